@@ -122,6 +122,9 @@ pub struct SettingsRecord {
     /// Whether the cluster follows another chain or has taken one over.
     #[serde(default, skip_serializing_if = "BlockSource::is_unrecorded")]
     pub source: BlockSource,
+    /// The height of the last block that a followed BlockRaFT chain has taken over. Later blocks have the rules of the merge.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adopted_take_over: Option<u64>,
     /// The agreed allowlists. Neither `genesis` nor `changes` repeats them.
     #[serde(default, skip_serializing_if = "Allowlists::is_open")]
     pub allowlists: Allowlists,
@@ -327,7 +330,7 @@ impl Settings {
         let forks: Vec<_> = forks.filter(|(key, _)| chain_spec::runs_fork(key)).collect();
         let blobs = record.changes.iter().flat_map(|change| &change.blob_schedule);
         let blobs: Vec<_> = blobs.collect();
-        let spec = genesis_spec.with_take_over(record.source.taken_over_at());
+        let spec = genesis_spec.with_take_over(record.first_take_over());
         let spec = match forks.is_empty() && blobs.is_empty() {
             true => spec,
             false => spec.with_forks(forks.into_iter(), blobs.into_iter())?,

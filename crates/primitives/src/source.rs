@@ -40,6 +40,8 @@ pub enum SourceChange {
         genesis: Option<Box<ClusterOptions>>,
         /// The followed chain's changes.
         changes: Vec<SettingsChange>,
+        /// The height of the last block that the followed chain has itself taken over, if any.
+        taken_over_at: Option<u64>,
     },
     /// Ends following. It has no effect unless this block is the head.
     TakeOver(ForeignBlock),
@@ -57,6 +59,13 @@ impl BlockSource {
             Self::TakenOver(last) => Some(last.number),
             Self::Unrecorded | Self::Following => None,
         }
+    }
+}
+
+impl SettingsRecord {
+    /// Returns the height above which blocks are those of a BlockRaFT cluster: this one, or one that it has followed.
+    pub fn first_take_over(&self) -> Option<u64> {
+        self.adopted_take_over.or(self.source.taken_over_at())
     }
 }
 
@@ -81,9 +90,10 @@ impl SourceChange {
             }
             (Self::Follow, _) => record.source = BlockSource::Following,
             (Self::Adopt { .. }, BlockSource::Unrecorded) => return Err(SettingsError::Outdated),
-            (Self::Adopt { genesis, changes }, BlockSource::Following) => {
+            (Self::Adopt { genesis, changes, taken_over_at }, BlockSource::Following) => {
                 record.genesis = genesis.as_deref().cloned().or(record.genesis.take());
                 record.changes.clone_from(changes);
+                record.adopted_take_over = *taken_over_at;
             }
             (Self::TakeOver(last), _) if last.number != head.number => {
                 return Err(SettingsError::OtherHead);

@@ -50,7 +50,7 @@ impl Capabilities {
             SettingsContent::Version(version) => needed.extend(version_feature(*version)),
             SettingsContent::Source(change) => {
                 needed.insert(FOLLOW.to_owned());
-                if let SourceChange::Adopt { genesis, changes } = change {
+                if let SourceChange::Adopt { genesis, changes, .. } = change {
                     needed.extend(genesis.iter().flat_map(keys));
                     needed.extend(changes.iter().flat_map(keys));
                     needed.extend(scheduled(changes.iter().flat_map(|change| &change.forks)));

@@ -56,11 +56,14 @@ impl PayloadRules {
     /// Returns the rules of a followed chain's block. A BlockRaFT cluster's blocks have the exceptions of its own chain.
     pub(super) fn of_followed(builder: &BlockBuilder, header: &Header) -> Self {
         let store = &builder.chain.store;
-        let is_clusters = Origin::is_marked(header)
-            || store.genesis().genesis.config.extra_fields.contains_key("blockraft");
+        let spec = builder.spec_of_payload(header);
+        // The rules of signers decide on equal timestamps themselves, and their genesis has the key only for its block time.
+        let has_signers = spec.signers().is_some();
+        let has_key = store.genesis().genesis.config.extra_fields.contains_key("blockraft");
+        let is_clusters = Origin::is_marked(header) || (has_key && !has_signers);
         let gasless = store.settings().at(header.number).gasless;
         let headers = HeaderRules { equal_timestamps: is_clusters, gasless };
-        Self { spec: builder.spec_of_payload(header), headers, system_contracts: !is_clusters }
+        Self { spec, headers, system_contracts: !is_clusters && !has_signers }
     }
 
     /// Whether blocks of this chain have no base fee.

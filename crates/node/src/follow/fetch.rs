@@ -125,10 +125,7 @@ impl Source {
         if block.header.number != number {
             return Err(self.missing(number));
         }
-        let hash = {
-            let _ = spec;
-            block.header.hash_slow()
-        };
+        let hash = spec.hash_header(&block.header);
         match named.filter(|named| *named != hash) {
             None => Ok(FollowedBlock { hash, block, access_list: None, transactions: None }),
             Some(named) => {

@@ -13,12 +13,11 @@ use alloy_eips::BlockNumHash;
 use alloy_primitives::B256;
 use blockraft_fork::ForkError;
 use blockraft_primitives::{
-    ClusterOptions, SettingsChange, SourceChange,
+    ClusterOptions, SettingsRecord, SourceChange,
     limits::{FOLLOW_BATCH_BLOCK_COUNT_MAX, FOLLOW_BATCH_BYTES, LEADER_WAIT_MS},
 };
 use blockraft_protocol::{Branch, FinalityTags, FollowOutcome, ImportOrder, next_finality};
 use blockraft_raft::Spawner;
-use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};
 use tokio::{task::block_in_place, time::Instant};
@@ -48,13 +47,6 @@ impl ImportFailure {
         };
         FollowOutcome::Failed { retry_after_ms: pause.min(RETRY_AFTER_MAX).as_millis() as u64 }
     }
-}
-
-/// The part of `blockraft_settings` that a follower adopts.
-#[derive(Deserialize)]
-struct UpstreamSettings {
-    genesis: Option<ClusterOptions>,
-    changes: Vec<SettingsChange>,
 }
 
 /// The importer of one term.
@@ -206,8 +198,9 @@ impl<'a> Importer<'a> {
     /// Replaces the settings with those of a BlockRaFT upstream. The rules of development chains stay those of the local genesis.
     async fn adopt(&self, json: Value) -> Result<(), String> {
         let unreadable = |_| "they need a newer release of this program".to_owned();
-        let UpstreamSettings { genesis, changes } =
-            serde_json::from_value(json).map_err(unreadable)?;
+        let theirs: SettingsRecord = serde_json::from_value(json).map_err(unreadable)?;
+        let taken_over_at = theirs.first_take_over();
+        let SettingsRecord { genesis, changes, .. } = theirs;
         let settings = self.service.chain.store.settings();
         let (record, own) = (settings.record(), settings.at(0));
         let genesis = genesis.map(|theirs| ClusterOptions {
@@ -218,10 +211,13 @@ impl<'a> Importer<'a> {
             shards: own.shards,
             ..theirs
         });
-        if record.changes == changes && (genesis.is_none() || record.genesis == genesis) {
+        if record.changes == changes
+            && record.adopted_take_over == taken_over_at
+            && (genesis.is_none() || record.genesis == genesis)
+        {
             return Ok(());
         }
-        let change = SourceChange::Adopt { genesis: genesis.map(Box::new), changes };
+        let change = SourceChange::Adopt { genesis: genesis.map(Box::new), changes, taken_over_at };
         self.service.settings.check_source_change(&change).await?;
         self.service.settings.change_source(change).await
     }

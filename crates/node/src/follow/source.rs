@@ -1,12 +1,14 @@
 //! The URLs of the upstream, and the task that watches the head of each.
 
 use crate::{FollowOptions, chain::Chain, clock::Stopwatch, error::NodeError};
+use alloy_consensus::Header;
 use alloy_eips::{BlockNumHash, BlockNumberOrTag};
-use alloy_primitives::{B256, Bytes, U64};
+use alloy_primitives::{B256, Bytes, U64, U256};
 use blockraft_api::BadBlocks;
 use blockraft_fork::{Anchor, ForkError, Upstream};
 use blockraft_primitives::Tick;
 use blockraft_protocol::{FinalityTag, FinalityTags, PollTimer};
+use blockraft_replica::Origin;
 use blockraft_storage::Store;
 use futures::{StreamExt, future::join_all, stream::BoxStream};
 use parking_lot::Mutex;
@@ -45,6 +47,8 @@ pub(super) struct RemoteHeader {
     pub(super) timestamp: U64,
     #[serde(default)]
     extra_data: Bytes,
+    #[serde(default)]
+    difficulty: U256,
 }
 
 impl RemoteHeader {
@@ -54,11 +58,17 @@ impl RemoteHeader {
 
     /// Returns whether a BlockRaFT cluster has built the block.
     fn is_marked(&self) -> bool {
-        let extra_data = self.extra_data.clone();
-        blockraft_replica::Origin::is_marked(&alloy_consensus::Header {
-            extra_data,
-            ..Default::default()
-        })
+        Origin::is_marked(&self.partial_header())
+    }
+
+    /// Returns a header with the fields that show which consensus has built the block.
+    fn partial_header(&self) -> Header {
+        Header {
+            number: self.number.saturating_to(),
+            difficulty: self.difficulty,
+            extra_data: self.extra_data.clone(),
+            ..Header::default()
+        }
     }
 }
 
@@ -256,13 +266,19 @@ impl Source {
         self.view.lock().head.clone()?.ok()
     }
 
+    /// Returns whether the upstream's blocks are final at once: those of a BlockRaFT cluster, and those of IBFT and QBFT.
+    fn has_instant_finality(&self, head: &RemoteHeader) -> bool {
+        let engine = self.store.settings().spec().foreign_engine(&head.partial_header());
+        head.is_marked() || engine.is_some_and(|engine| engine.is_final())
+    }
+
     async fn watch_tags(&self, changed: &Notify) {
         loop {
             let Some(head) = self.last_head() else {
                 sleep(RETRY_PAUSE / 10).await;
                 continue;
             };
-            let is_instant = head.is_marked() || has_instant_finality(&self.store);
+            let is_instant = self.has_instant_finality(&head);
             let absent = FinalityTag::Depth(if is_instant { 0 } else { FINALITY_DEPTH });
             let read = async |tag| match self.header(tag).await {
                 Ok(header) => FinalityTag::At(header.id()),
@@ -300,13 +316,6 @@ impl Source {
             sleep(CONFIG_INTERVAL).await;
         }
     }
-}
-
-/// Returns whether the genesis names a consensus whose blocks are final at once.
-fn has_instant_finality(store: &Store) -> bool {
-    let genesis = store.genesis();
-    let mut keys = genesis.genesis.config.extra_fields.keys();
-    keys.any(|key| ["qbft", "ibft2", "ibft", "istanbul"].contains(&key.to_lowercase().as_str()))
 }
 
 /// Waits for the next announced head. Returns `None` and removes the subscription if it has ended or is unreadable.

@@ -6,7 +6,7 @@ mod chains;
 mod damage;
 mod era;
 pub(crate) mod files;
-mod follow;
+pub(crate) mod follow;
 mod rpc_cases;
 mod serve;
 mod server;

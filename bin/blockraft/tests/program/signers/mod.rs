@@ -1,6 +1,7 @@
 //! Chains that began under Clique, IBFT or QBFT: their genesis files, their import, and the take-over.
 
 mod cluster;
+mod follow;
 mod generator;
 mod genesis;
 mod import;

@@ -1,0 +1,19 @@
+//! Following a chain of signers.
+
+use super::generator::Chain;
+use crate::import::follow::assert_is_followed;
+use blockraft_primitives::SignerEngine::{Clique, Qbft};
+use serde_json::json;
+use std::fs;
+
+#[test]
+fn clique_and_qbft_blocks_are_followed_with_their_hashes() {
+    for (config, engine) in
+        [(json!({ "clique": { "period": 1 } }), Clique), (json!({ "qbft": {} }), Qbft)]
+    {
+        let (chain, dir) = (Chain::new(config).extend(engine, 3), tempfile::tempdir().unwrap());
+        fs::write(dir.path().join("genesis.json"), chain.genesis.to_string()).unwrap();
+        fs::write(dir.path().join("chain.rlp"), chain.rlp()).unwrap();
+        assert_is_followed(dir.path());
+    }
+}
