@@ -39,6 +39,7 @@ pub use blockraft_rpc::{
     Certificate, CertificateSource, Drain, JwtSecret, JwtSecretError, MemberCalls,
 };
 pub use chain::read_only::is_read_only;
+pub use cluster::bootstrap::has_no_peers;
 pub use cluster::membership;
 pub use cluster::settings;
 pub use config::{

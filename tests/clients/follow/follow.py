@@ -46,6 +46,12 @@ def assert_same_chain(node, upstream, first=1):
         assert node.call("eth_getBlockReceipts", number) == upstream.call("eth_getBlockReceipts", number), number
 
 
+def halt_of(node):
+    """Waits until the chain stops before an invalid block, and returns the reason."""
+    until("the halt", lambda: "is invalid here" in node.follow_status().get("fault", ""))
+    return node.follow_status()["fault"]
+
+
 def steady_sends(test, node):
     nonces = itertools.count()
     return Background(test, lambda: node.send(sign(ALICE, next(nonces))))
@@ -75,19 +81,19 @@ def test_anvil_without_raw_blocks(test):
     proxy.hook = without_debug
     node = test.follower(proxy.url, datadir=datadir)
     authorization = BOB.sign_authorization({"chainId": 1337, "address": COUNTER, "nonce": 0})
+    # anvil computes the transactions root of a blob transaction over its blobs. `chain_file` covers that type.
     kinds = [
         {"gasPrice": 10**11},
         {"gasPrice": 10**11, "accessList": [{"address": COUNTER, "storageKeys": ["0x" + "00" * 32]}]},
         {},
-        {"type": 3, "maxFeePerBlobGas": 10**9, "blobs": [bytes(131_072)]},
         {"authorizationList": [authorization]},
     ]
     receipts = [node.receipt(node.send(sign(ALICE, nonce, **fields))) for nonce, fields in enumerate(kinds)]
-    assert [(receipt["type"], receipt["status"]) for receipt in receipts] == [(hex(kind), "0x1") for kind in range(5)]
+    assert [(receipt["type"], receipt["status"]) for receipt in receipts] == [(hex(kind), "0x1") for kind in (0, 1, 2, 4)]
     node.reach(anvil)
     anvil.call("anvil_setBalance", BOB.address, "0x1")
     anvil.call("evm_mine")
-    assert "test methods" in until("the halt", lambda: node.follow_status().get("fault"))
+    assert "test methods" in halt_of(node)
 
 
 def chain_file(test):
@@ -178,6 +184,13 @@ def test_foundry_sends_through_a_follower(test):
     assert node.metric("blockraft_follow_forwarded_total") >= 54
 
 
+def revert(anvil, snapshot, number):
+    """Reverts anvil to a snapshot at a block, and restores the next base fee, which anvil keeps."""
+    base_fee = anvil.block(number + 1)["baseFeePerGas"]
+    anvil.call("evm_revert", snapshot)
+    anvil.call("anvil_setNextBlockBaseFeePerGas", base_fee)
+
+
 def test_reorganisations(test):
     anvil, datadir = test.anvil()
     node = test.follower(anvil.ws, datadir=datadir)
@@ -185,7 +198,7 @@ def test_reorganisations(test):
     snapshot = anvil.call("evm_snapshot")
     removed = [anvil.receipt(anvil.send(sign(ALICE, nonce)))["transactionHash"] for nonce in range(5)]
     node.reach(anvil)
-    anvil.call("evm_revert", snapshot)
+    revert(anvil, snapshot, 1)
     for nonce in range(6):
         anvil.receipt(anvil.send(sign(BOB, nonce)))
     node.reach(anvil)
@@ -199,11 +212,11 @@ def test_reorganisations(test):
     snapshot = anvil.call("evm_snapshot")
     anvil.call("anvil_mine", hex(300))
     head = node.block(node.reach(anvil))
-    anvil.call("evm_revert", snapshot)
+    revert(anvil, snapshot, 7)
     anvil.receipt(anvil.send(sign(ALICE, 0)))
     anvil.call("anvil_mine", hex(301))
-    fault = until("the halt", lambda: node.follow_status().get("fault"))
-    assert "is invalid here" in fault and "forks off" in fault, fault
+    fault = halt_of(node)
+    assert "forks off" in fault, fault
     assert node.block() == head and not node.is_ready()
 
 
@@ -219,7 +232,7 @@ def test_an_invalid_block_is_never_visible(test):
     liar.hook = lambda call: {"result": "0x" + rlp.encode(forged).hex()} if is_forged(call) else None
     nodes = test.cluster(liar.url)
     for node in nodes:
-        fault = until("the halt", lambda node=node: node.follow_status().get("fault"))
+        fault = halt_of(node)
         assert fault.startswith(f"block 4 ({forged_hash}) of {liar.host} is invalid here: state root"), fault
         assert [bad["hash"] for bad in until("the bad block", lambda node=node: node.call("debug_getBadBlocks"))] == [forged_hash]
         assert node.head() == 3 and node.call("eth_getBlockByHash", forged_hash, False) is None and not node.is_ready()

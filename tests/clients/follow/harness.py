@@ -58,9 +58,8 @@ def free_ports(count):
 def sign(signer, nonce, **fields):
     """Returns a signed call of the counter."""
     fees = {} if "gasPrice" in fields else {"maxFeePerGas": 10**11, "maxPriorityFeePerGas": 10**9}
-    blobs = fields.pop("blobs", None)
     tx = {"chainId": 1337, "nonce": nonce, "gas": 200_000, "to": COUNTER, "value": 0, **fees, **fields}
-    return "0x" + signer.sign_transaction({k: v for k, v in tx.items() if v is not None}, blobs).raw_transaction.hex()
+    return "0x" + signer.sign_transaction({k: v for k, v in tx.items() if v is not None}).raw_transaction.hex()
 
 
 class Client:

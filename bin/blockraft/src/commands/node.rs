@@ -12,7 +12,7 @@ use anyhow::Context;
 use blockraft_fork::Upstream;
 use blockraft_node::{
     BlocksOptions, Drain, ForkOptions, Member, Node, NodeConfig, NodeError, RaftOptions,
-    RpcOptions, StorageOptions, is_read_only, maintenance,
+    RpcOptions, StorageOptions, has_no_peers, is_read_only, maintenance,
 };
 use blockraft_primitives::{ClusterGenesis, node_number};
 use blockraft_storage::StoreOptions;
@@ -342,5 +342,6 @@ fn sole_member(datadir: &Path, has_upstream: bool) -> anyhow::Result<Option<u64>
     }
     let store = datadir::open(datadir, StoreOptions::default())?;
     let is_foreign = has_upstream || !store.settings().record().source.is_unrecorded();
-    Ok((is_foreign || is_read_only(&store)).then(|| node_number(store.identity().node_id)))
+    let is_alone = is_read_only(&store) || (is_foreign && has_no_peers(&store)?);
+    Ok(is_alone.then(|| node_number(store.identity().node_id)))
 }

@@ -95,6 +95,12 @@ pub(crate) fn check_members(
     Ok(())
 }
 
+/// Returns whether a directory has no log yet, or a log with only one member.
+pub fn has_no_peers(store: &Store) -> Result<bool, NodeError> {
+    let log = store.raft_log();
+    Ok(log.bounds()?.last.is_none() || survey(&log, &store.applied())?.members.len() <= 1)
+}
+
 fn list<'a>(members: impl Iterator<Item = (u64, &'a Member)>) -> String {
     // A machine may have two ids while it gets the log again.
     let members: BTreeSet<_> =

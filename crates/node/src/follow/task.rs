@@ -149,10 +149,20 @@ impl FollowTask {
                     && self.fitness.check_now().await == Some(true)
                     && settings.change_source(SourceChange::Follow).await.is_ok()
                 {
-                    return;
+                    return self.persist_mode();
                 }
             }
             sleep(STEP_INTERVAL).await;
+        }
+    }
+
+    /// Writes the new mode to the database of a lone node. Its next start reads the mode before the log, to learn that it needs no
+    /// address for peers.
+    fn persist_mode(&self) {
+        let FollowService { chain, peers, .. } = &*self.service;
+        let is_alone = peers.raft.status().borrow().members.len() == 1;
+        if is_alone && let Err(error) = tokio::task::block_in_place(|| chain.store.persist()) {
+            tracing::warn!(%error, "the mode is in the log, and not yet in the database");
         }
     }
 

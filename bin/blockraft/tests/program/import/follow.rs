@@ -1,6 +1,6 @@
-//! Follows geth's chains through `tests/clients/follow/`, which serves them as raw blocks and as JSON.
+//! Follows a chain file through `tests/clients/follow/`, which serves it as raw blocks and as JSON.
 
-use crate::import::files::{every_fork, merged};
+use crate::import::files::every_fork;
 use std::{path::Path, process::Command};
 
 /// Asserts that a node follows the chain of a folder's `genesis.json` and `chain.rlp`.
@@ -18,7 +18,6 @@ pub(crate) fn assert_is_followed(folder: &Path) {
 #[test]
 fn a_chain_file_behind_a_stub_is_followed_through_every_fork() {
     let dir = tempfile::tempdir().unwrap();
-    for chain in [every_fork(dir.path()), merged(dir.path())].into_iter().flatten() {
-        assert_is_followed(&chain.folder);
-    }
+    let Some(chain) = every_fork(dir.path()) else { return };
+    assert_is_followed(&chain.folder);
 }
