@@ -41,6 +41,9 @@ pub(crate) struct ClusterBanner {
     #[serde(serialize_with = "serialize_distribution")]
     pub(crate) distribution: Distribution,
     pub(crate) shards: u8,
+    /// The hosts of `--follow`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) follows: Vec<String>,
 }
 
 fn serialize_distribution<S: Serializer>(value: &Distribution, out: S) -> Result<S::Ok, S::Error> {
@@ -65,7 +68,9 @@ impl ClusterBanner {
             Distribution::Off => {
                 Err("on the leader (--distribution always dispatches by partition)")
             }
-            _ if nodes[0].engine_api.is_some() => Err("payloads are split by predicted conflicts"),
+            _ if nodes[0].engine_api.is_some() || !self.follows.is_empty() => {
+                Err("payloads are split by predicted conflicts")
+            }
             Distribution::Auto => {
                 Err("shared where that is faster (--distribution always dispatches by partition)")
             }
@@ -167,7 +172,9 @@ fn write_banner(
         writeln!(out, "Fork of     {fork}")?;
     }
     let engine = banner.nodes.first().and_then(|node| node.engine_api.as_ref());
+    let follows = cluster.map_or(&[][..], |cluster| &cluster.follows);
     let block_time = match banner.block_time_ms {
+        _ if !follows.is_empty() => format!("those of {}", follows.join(", ")),
         _ if engine.is_some() => {
             "none by themselves: a consensus client makes them, through the Engine API".to_owned()
         }
@@ -304,7 +311,7 @@ mod tests {
             read_only: false,
             fork: None,
         };
-        ClusterBanner { banner, distribution, shards: 4 }
+        ClusterBanner { banner, distribution, shards: 4, follows: Vec::new() }
     }
 
     #[test]

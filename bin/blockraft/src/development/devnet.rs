@@ -80,7 +80,8 @@ struct Plan {
     nodes: Vec<PlannedNode>,
     /// The nodes' `--block-time`. After a take-over, the followed chain's applies without one.
     block_time_ms: Option<u64>,
-    is_following: bool,
+    /// The hosts of `--follow`.
+    follows: Vec<String>,
     history: History,
     blocks: Option<History>,
     distribution: Distribution,
@@ -144,7 +145,7 @@ impl Plan {
         // A following node has no pool to take the nonces of its own transactions from.
         variables.extend((!args.follow.is_on()).then(|| ("BLOCKRAFT_DEVNET_KEYS", keys.join(","))));
         variables.extend(args.follow.variables());
-        args.follow.options(own)?;
+        let follows = args.follow.options(own)?.upstreams.iter().map(|it| it.host()).collect();
         accounts::read_balances(&genesis.accounts, &mut accounts);
         let raft_port = match args.raft_port {
             Some(port) => port,
@@ -167,7 +168,8 @@ impl Plan {
             })
             .collect::<anyhow::Result<_>>()?;
         // A round trip to the owners is hidden by the wait for the next block.
-        let has_block_time = genesis.options.block_time_ms > 0 && !args.authrpc.is_on();
+        let has_block_time =
+            genesis.options.block_time_ms > 0 && !args.authrpc.is_on() && !args.follow.is_on();
         let default = if has_block_time { Distribution::Always } else { Distribution::Auto };
         let block_time_ms = match args.follow.is_on() {
             true => args.chain.block_time.map(|time| time.0),
@@ -175,7 +177,7 @@ impl Plan {
         };
         Ok(Self {
             block_time_ms,
-            is_following: args.follow.is_on(),
+            follows,
             root,
             genesis,
             accounts,
@@ -379,6 +381,7 @@ async fn supervise(plan: &Plan, running: &mut [Child], format: OutputFormat) -> 
         banner,
         distribution: plan.distribution,
         shards: plan.genesis.options.shards,
+        follows: plan.follows.clone(),
     };
     match format {
         OutputFormat::Text => output::print(&banner.text()),
@@ -419,7 +422,7 @@ async fn watch_nodes(plan: &Plan, running: &mut [Child]) -> anyhow::Error {
                     node.id,
                     config_path(&node.datadir).display(),
                     if plan.test_key.is_some() { " --test-key KEY" } else { "" },
-                    if plan.is_following { " --follow URL" } else { "" },
+                    if plan.follows.is_empty() { "" } else { " --follow URL" },
                 ));
             }
         }

@@ -202,14 +202,16 @@ impl<'a> Importer<'a> {
         let taken_over_at = theirs.first_take_over();
         let SettingsRecord { genesis, changes, .. } = theirs;
         let settings = self.service.chain.store.settings();
-        let (record, own) = (settings.record(), settings.at(0));
-        let genesis = genesis.map(|theirs| ClusterOptions {
-            development: own.development,
-            tx_gas_cap: own.tx_gas_cap,
-            dialect: own.dialect,
-            engine: own.engine,
-            shards: own.shards,
-            ..theirs
+        let record = settings.record();
+        let genesis = genesis.zip(record.genesis.clone()).map(|(theirs, own)| ClusterOptions {
+            block_time_ms: theirs.block_time_ms,
+            empty_block_time_ms: theirs.empty_block_time_ms,
+            fee_recipient: theirs.fee_recipient,
+            gas_limit: theirs.gas_limit,
+            gasless: theirs.gasless,
+            min_priority_fee: theirs.min_priority_fee,
+            code_size_limit: theirs.code_size_limit,
+            ..own
         });
         if record.changes == changes
             && record.adopted_take_over == taken_over_at
