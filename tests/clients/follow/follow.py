@@ -228,7 +228,7 @@ def test_an_invalid_block_is_never_visible(test):
     forged[0][3] = bytes(32)
     forged_hash = "0x" + keccak(rlp.encode(forged[0])).hex()
     liar = Proxy(test, upstream)
-    is_forged = lambda call: (call["method"], call["params"]) == ("debug_getRawBlock", ["0x4"])  # noqa: E731
+    is_forged = lambda call: (call["method"], call["params"]) == ("debug_getRawBlock", ["0x4"])
     liar.hook = lambda call: {"result": "0x" + rlp.encode(forged).hex()} if is_forged(call) else None
     nodes = test.cluster(liar.url)
     for node in nodes:
@@ -431,7 +431,7 @@ def main(binary, tools, *names):
         with tempfile.TemporaryDirectory(prefix="blockraft-follow-") as folder, ExitStack() as stack:
             try:
                 globals()[name](Test(binary, tools, folder, stack))
-            except Exception:
+            except Exception:  # noqa: BLE001 - one failed test must not hide the others
                 failed.append(name)
                 traceback.print_exc()
                 for log in sorted(Path(folder).rglob("*.log")):

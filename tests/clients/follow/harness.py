@@ -243,7 +243,7 @@ class Background:
             try:
                 while not self.stopped.wait(pause):
                     step()
-            except Exception as error:
+            except Exception as error:  # noqa: BLE001 - `stop` raises it again
                 self.failure = error
 
         self.thread = threading.Thread(target=run, daemon=True)
