@@ -72,7 +72,7 @@ impl SettingsRecord {
 impl Settings {
     /// Returns whether a member must not build blocks: the cluster follows another chain, or the member has an upstream and the
     /// log does not name a source yet.
-    pub fn awaits_foreign_blocks(&self, has_upstream: bool) -> bool {
+    pub fn expects_foreign_blocks(&self, has_upstream: bool) -> bool {
         self.is_following() || (has_upstream && self.record().source.is_unrecorded())
     }
 }

@@ -375,7 +375,7 @@ impl<C> Producer<C> {
         let needs_fork_block = self.fork_time > Some(tip.header.timestamp);
         let (head, mut requested) =
             (head_of(&tip.header), tip.requested_blocks.max(needs_fork_block.into()));
-        if cx.chain.settings().awaits_foreign_blocks(self.has_upstream) {
+        if cx.chain.settings().expects_foreign_blocks(self.has_upstream) {
             (timing.on_demand, requested) = (true, 0);
         }
         if self.seen.timing.is_some_and(|seen| seen != timing) {

@@ -29,7 +29,7 @@ impl ChainMode {
         let genesis = &store.genesis().options;
         if serves_engine_api || genesis.engine {
             Self::ConsensusClient
-        } else if store.settings().awaits_foreign_blocks(has_upstream) {
+        } else if store.settings().expects_foreign_blocks(has_upstream) {
             Self::Follower
         } else if is_read_only(store) {
             Self::ReadOnly

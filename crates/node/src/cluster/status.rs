@@ -195,7 +195,7 @@ impl StatusTask {
         status.fault = fault.or(status.fault);
         status.follow = self.follow_status();
         let awaits_upstream =
-            self.chain.store.settings().awaits_foreign_blocks(self.monitor.has_upstream);
+            self.chain.store.settings().expects_foreign_blocks(self.monitor.has_upstream);
         if awaits_upstream
             && status.follow.is_none()
             && !Origin::is_marked(&self.chain.store.head())

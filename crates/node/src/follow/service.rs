@@ -131,7 +131,7 @@ impl FollowService {
 
     /// Returns whether the cluster follows another chain, or this member is configured to begin that.
     pub(crate) fn is_following(&self) -> bool {
-        self.chain.store.settings().awaits_foreign_blocks(self.sources.has_url())
+        self.chain.store.settings().expects_foreign_blocks(self.sources.has_url())
     }
 
     /// Responds to another member.
