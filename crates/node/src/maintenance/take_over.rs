@@ -2,7 +2,9 @@
 
 use crate::chain::read_only::is_read_only;
 use alloy_primitives::B256;
-use blockraft_primitives::{AppliedStep, BlockSource, ForeignBlock, SettingsRecord, node_number};
+use blockraft_primitives::{
+    AppliedStep, BlockSource, ForeignBlock, SettingsChange, SettingsRecord, node_number,
+};
 use blockraft_raft::survey;
 use blockraft_replica::Origin;
 use blockraft_storage::{StorageError, Store};
@@ -63,8 +65,17 @@ pub fn take_over(store: &Store, at: Option<B256>) -> Result<ForeignBlock, TakeOv
     check_directory(store)?;
     // The log does not have this change, so new members must pull the state.
     store.set_unlogged()?;
-    let record =
+    let mut record =
         SettingsRecord { source: BlockSource::TakenOver(last), ..settings.record().clone() };
+    // Signers vote on the gas limit. Without a setting, own blocks would move back to that of block 0.
+    let genesis = store.genesis();
+    if genesis.options.gas_limit.is_none()
+        && record.changes.is_empty()
+        && head.gas_limit != genesis.block_gas_limit()
+    {
+        let (from_block, gas_limit) = (Some(last.number + 1), Some(head.gas_limit));
+        record.changes.push(SettingsChange { from_block, gas_limit, ..Default::default() });
+    }
     let step = AppliedStep::blank(store.applied());
     store.apply(AppliedStep { settings: Some(Arc::new(record)), ..step });
     store.persist()?;

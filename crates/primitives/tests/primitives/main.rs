@@ -8,3 +8,4 @@ mod genesis_files;
 mod log_bytes;
 mod recovery;
 mod settings;
+mod signers;

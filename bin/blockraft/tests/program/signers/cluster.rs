@@ -151,6 +151,7 @@ async fn three_members_continue_a_qbft_chain_when_their_leader_dies() {
             json!([own["parentHash"], own["difficulty"]]),
             json!([chain.head_hash(), "0x0"])
         );
+        assert_eq!(own["gasLimit"], json!(U256::from(chain.blocks[2].header.gas_limit)));
         assert_eq!(member.slot(0x104).await, own["mixHash"], "PREVRANDAO");
         assert_eq!(member.slot(0x204).await, json!(chain.head_hash()), "BLOCKHASH");
     }

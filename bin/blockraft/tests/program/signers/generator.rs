@@ -101,6 +101,7 @@ impl Chain {
             logs_bloom: receipt.logs_bloom,
             receipts_root: calculate_receipt_root(&[ReceiptEnvelope::Legacy(receipt)]),
             gas_used: CALL_GAS,
+            gas_limit: self.head.gas_limit + 1,
             timestamp: self.head.timestamp + self.period,
             ..self.head.clone()
         };
@@ -147,7 +148,7 @@ impl Chain {
     }
 }
 
-/// Runs a command that may print progress before its error. Returns its JSON output, or all that it printed as errors.
+/// Runs a command on a data directory. Returns its JSON output, or its whole standard error if it fails.
 pub(super) fn command(datadir: &Path, args: &[&str]) -> Result<Value, String> {
     let mut command = blockraft(args);
     let output = command.args(["-o", "json", "--datadir"]).arg(datadir).output().unwrap();

@@ -1,0 +1,129 @@
+//! Genesis files of signers' chains: their forks, their block times, and the rules of their own blocks.
+
+use alloy_consensus::Header;
+use alloy_primitives::U256;
+use blockraft_primitives::{ClusterGenesis, KeyEffect, Settings, SettingsChange, SettingsRecord};
+use serde_json::{Value, json};
+
+fn read(mut config: Value) -> ClusterGenesis {
+    config["chainId"] = 7.into();
+    let file = json!({ "config": config, "gasLimit": 30_000_000, "difficulty": 1 });
+    ClusterGenesis::from_file(file.to_string().as_bytes()).unwrap()
+}
+
+/// Returns the genesis as a data directory stores it, with or without the record of its rules.
+fn stored(genesis: &ClusterGenesis, is_current: bool) -> ClusterGenesis {
+    let mut bytes = Vec::new();
+    genesis.write_json(&mut bytes).unwrap();
+    let mut file: Value = serde_json::from_slice(&bytes).unwrap();
+    file.as_object_mut().unwrap().retain(|key, _| is_current || key != "signersRules");
+    ClusterGenesis::from_stored_json(file.to_string().as_bytes()).unwrap()
+}
+
+#[test]
+fn missing_forks_begin_with_the_next_one() {
+    // The first blocks of Byzantium, Petersburg, Istanbul, Berlin and London.
+    for (config, expected) in [
+        (json!({ "qbft": {}, "londonBlock": 0 }), json!([0, 0, 0, 0, 0])),
+        (json!({ "IBFT2": {}, "muirglacierblock": 0, "londonBlock": 9 }), json!([0, 0, 0, 9, 9])),
+        (json!({ "clique": {}, "constantinopleFixBlock": 0 }), json!([0, 0, null, null, null])),
+        (
+            json!({ "qbft": {}, "constantinopleBlock": 1, "constantinoplefixblock": 4 }),
+            json!([1, 4, null, null, null]),
+        ),
+        (json!({ "qbft": {}, "cancunTime": 0 }), json!([0, 0, 0, 0, 0])),
+        (
+            json!({ "isQuorum": true, "istanbulBlock": 0, "berlinBlock": 9, "londonBlock": 0 }),
+            json!([0, 0, 0, 9, null]),
+        ),
+    ] {
+        let genesis = read(config.clone());
+        let forks = genesis.spec.config();
+        let petersburg = forks.petersburg_block.or(forks.constantinople_block);
+        let got = [
+            forks.byzantium_block,
+            petersburg,
+            forks.istanbul_block,
+            forks.berlin_block,
+            forks.london_block,
+        ];
+        assert_eq!(json!(got), expected, "{config}");
+        assert!(genesis.notes.last().unwrap().contains("homesteadBlock"), "{config}");
+        let again = stored(&genesis, true).as_read_today().unwrap();
+        assert_eq!(again.genesis, genesis.genesis, "a complete schedule does not change");
+    }
+}
+
+#[test]
+fn the_engines_period_is_the_default_block_time() {
+    for (config, expected) in [
+        (json!({ "clique": { "period": 5 } }), (5000, 0)),
+        (json!({ "CLIQUE": { "Period": "0x2" } }), (2000, 0)),
+        (json!({ "clique": { "period": 0 } }), (0, 0)),
+        (
+            json!({ "clique": { "blockperiodseconds": 15, "createemptyblocks": false } }),
+            (15_000, 86_400_000),
+        ),
+        (
+            json!({ "qbft": { "blockPeriodSeconds": 2, "emptyBlockPeriodSeconds": 60 } }),
+            (2000, 60_000),
+        ),
+        (json!({ "istanbul": {} }), (1000, 0)),
+        (json!({ "qbft": { "blockperiodseconds": 2 }, "blockraft": { "blockTimeMs": 0 } }), (0, 0)),
+    ] {
+        let options = read(config.clone()).options;
+        assert_eq!((options.block_time_ms, options.empty_block_time_ms), expected, "{config}");
+    }
+}
+
+#[test]
+fn keys_that_change_the_ledger_are_obeyed_or_refused() {
+    let sizes = |block: u64| json!([{ "block": block, "contractSizeLimit": 64 }]);
+    let obeyed = read(json!({ "qbft": {}, "transitions": sizes(0) }));
+    assert_eq!((obeyed.spec.code_size_limit(1), obeyed.review(0)), (Some(65_536), vec![]));
+    for (key, value) in [
+        ("transitions", sizes(5)),
+        ("transitions", json!([{ "block": 5, "beneficiaryMode": "list" }])),
+        ("transitions", json!({ "qbft": [{ "blockreward": "1" }] })),
+        ("qbft", json!({ "blockreward": "five" })),
+        ("qbft", json!({ "miningbeneficiary": "0x12" })),
+        ("atlantisBlock", json!(0)),
+    ] {
+        let mut config = json!({ "qbft": {} });
+        config[key] = value;
+        let findings = read(config.clone()).review(0);
+        let findings: Vec<_> =
+            findings.iter().map(|finding| (&*finding.key, finding.effect)).collect();
+        assert_eq!(findings, [(key, KeyEffect::Refused)], "{config}");
+    }
+}
+
+#[test]
+fn the_log_and_the_chain_decide_the_rules_of_own_blocks_whatever_a_members_directory_says() {
+    let file = read(json!({ "clique": {}, "londonBlock": 0 }));
+    let directories = [stored(&file, false), stored(&file, true)];
+    let shanghai = SettingsChange {
+        forks: [("shanghaiTime".to_owned(), Some(9))].into(),
+        ..Default::default()
+    };
+    for founder in &directories {
+        let agreed = founder.agreed_options();
+        for member in &directories {
+            let record = SettingsRecord { genesis: Some(agreed.clone()), ..Default::default() };
+            let settings = Settings::new(member, record).unwrap();
+            let spec = settings.spec();
+            assert_eq!(spec.is_merged_after(&member.header), founder.has_signers_rules);
+            assert_eq!(
+                settings.check(&shanghai, &member.header).is_ok(),
+                founder.has_signers_rules
+            );
+            let own = |difficulty| Header { number: 1, difficulty, ..Header::default() };
+            let rules = |header| (spec.is_merged_after(&header), spec.fixed_reward(&header));
+            assert_eq!(
+                [U256::ZERO, U256::ONE].map(own).map(rules),
+                [(true, Some(0)), (false, None)]
+            );
+        }
+    }
+    assert_eq!(directories.map(|genesis| genesis.has_signers_rules), [false, true]);
+}
