@@ -310,11 +310,14 @@ def test_settings_of_a_blockraft_upstream_are_adopted(test):
     upstream = test.dev("--block-time", 0.25)
     early = test.follower(upstream.url)
     early.reach(upstream)
-    fork = f"amsterdam={int(time.time()) + 3}"
-    test.run("settings", "set", "--code-size-limit", 40_000, "--fork", fork, "--datadir", upstream.datadir)
+    test.run("settings", "set", "--code-size-limit", 40_000, "--datadir", upstream.datadir)
     # The init code returns 30,000 bytes, which is more than EIP-170 allows.
     deployed = early.receipt(early.send(sign(ALICE, 0, to=None, data="0x6175305ff3", gas=16_000_000)))
     assert deployed["status"] == "0x1"
+    # The fork lies an hour ahead, and the upstream's clock is moved past it.
+    fork = f"amsterdam={int(time.time()) + 3600}"
+    test.run("settings", "set", "--fork", fork, "--install-contracts", "--datadir", upstream.datadir)
+    upstream.call("evm_increaseTime", 7200)
     until("Amsterdam", lambda: early.block().get("blockAccessListHash"))
     early.receipt(early.send(sign(ALICE, 1, gas=1_000_000)))
     for node in (early, test.follower(upstream.url)):

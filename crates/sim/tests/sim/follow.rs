@@ -4,7 +4,7 @@ use crate::seeds::number;
 use blockraft_sim::run_following;
 
 #[test]
-fn members_agree_and_show_no_invalid_block_whatever_the_upstream_does() {
+fn every_invariant_holds_whatever_the_upstream_does() {
     let first = number("BLOCKRAFT_SIM_FIRST").unwrap_or(0);
     let count = number("BLOCKRAFT_SIM_SEEDS").unwrap_or(12);
     let (mut blocks, mut reorganisations, mut refused, mut late) = (0, 0, 0, 0);
