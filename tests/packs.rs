@@ -21,6 +21,10 @@ pub(crate) type PackedFile = (String, Vec<u8>);
 
 /// Streams the files of a pack whose path is wanted, in the order of the pack. Reports a skip and returns `None` if the pack is
 /// missing.
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a thread decompresses the pack while the test reads it"
+)]
 pub(crate) fn files<F: Fn(&str) -> bool + Send + 'static>(
     pack: &str,
     is_wanted: F,

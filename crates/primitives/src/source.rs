@@ -65,7 +65,7 @@ impl BlockSource {
 impl SettingsRecord {
     /// Returns the height above which blocks are those of a BlockRaFT cluster: this one, or one that it has followed.
     pub fn first_take_over(&self) -> Option<u64> {
-        self.adopted_take_over.or(self.source.taken_over_at())
+        self.adopted_take_over.or_else(|| self.source.taken_over_at())
     }
 }
 
@@ -91,7 +91,7 @@ impl SourceChange {
             (Self::Follow, _) => record.source = BlockSource::Following,
             (Self::Adopt { .. }, BlockSource::Unrecorded) => return Err(SettingsError::Outdated),
             (Self::Adopt { genesis, changes, taken_over_at }, BlockSource::Following) => {
-                record.genesis = genesis.as_deref().cloned().or(record.genesis.take());
+                record.genesis = genesis.as_deref().cloned().or_else(|| record.genesis.take());
                 record.changes.clone_from(changes);
                 record.adopted_take_over = *taken_over_at;
             }

@@ -45,7 +45,7 @@ pub fn precheck(
 /// Reads what the pool needs to admit a committed batch.
 pub(crate) fn prepare(chain: &impl ChainView, batch: AdmitBatch) -> Result<PoolUpdate, StateError> {
     let accounts = senders_of(&head_state(chain)?, &batch.transactions)?;
-    Ok(PoolUpdate::Admit { batch, accounts, rules: admission_rules(chain) })
+    Ok(PoolUpdate::Admit { batch, accounts, rules: Box::new(admission_rules(chain)) })
 }
 
 /// Returns whether the transaction is in the pool or in a block.

@@ -78,7 +78,7 @@ pub(crate) enum PoolUpdate {
     Admit {
         batch: AdmitBatch,
         accounts: AddressMap<Account>,
-        rules: AdmissionRules,
+        rules: Box<AdmissionRules>,
     },
     Evict {
         pool_index: u64,

@@ -216,7 +216,7 @@ fn followed_genesis(
     }
     let development = init::development_genesis(&args.chain, funded, block_time_ms)?;
     let mut genesis = development.to_genesis();
-    let options = ClusterOptions { development: false, ..development.options.clone() };
+    let options = ClusterOptions { development: false, ..development.options };
     genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
     Ok(ClusterGenesis::new(genesis)?)
 }

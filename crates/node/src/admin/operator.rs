@@ -96,7 +96,7 @@ pub(crate) struct AdminContext {
 /// Sends a membership command to the node running on `datadir`. Returns the leader's view of the cluster afterwards.
 pub async fn change_members(datadir: &Path, command: Command) -> Result<ClusterStatus, AskError> {
     match ask(datadir, &Request::Members(command)).await? {
-        Reply::Done(cluster) => Ok(cluster),
+        Reply::Done(cluster) => Ok(*cluster),
         Reply::Refused(reason) => Err(AskError::Refused(reason)),
         Reply::NotLeader => Err(AskError::NoLeader),
     }

@@ -56,7 +56,7 @@ pub enum Command {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Reply {
     /// It is done: the cluster, as the leader that did it sees it.
-    Done(ClusterStatus),
+    Done(Box<ClusterStatus>),
     /// Why not.
     Refused(String),
     /// This node does not lead, or not any more.
@@ -120,7 +120,7 @@ async fn lead(raft: &RaftNode, command: &Command) -> Reply {
             if *command != Command::List {
                 tracing::info!(?command, "an operator changed the cluster");
             }
-            Reply::Done(cluster_status(&raft.status().borrow(), None))
+            Reply::Done(Box::new(cluster_status(&raft.status().borrow(), None)))
         }
         Ok(Err(reply)) => reply,
         Err(_) => Reply::Refused(format!(
@@ -349,7 +349,7 @@ mod tests {
     #[test]
     fn bytes_on_the_wire_are_frozen() {
         wire::golden(Kind::Membership, "request", &add(5, "new:1").encode());
-        let reply = Reply::Done(cluster_status(&cluster(), None));
+        let reply = Reply::Done(Box::new(cluster_status(&cluster(), None)));
         wire::golden(Kind::Membership, "response", &wire::to_json(&reply));
     }
 }

@@ -25,7 +25,9 @@ pub(super) fn from_rlp(raw: &[u8]) -> Result<Block<TxEnvelope>, Undecodable> {
         });
         Undecodable {
             hash: parts.first().map(alloy_primitives::keccak256).unwrap_or_default(),
-            reason: types.find_map(foreign_type).unwrap_or(format!("it does not decode: {error}")),
+            reason: types
+                .find_map(foreign_type)
+                .unwrap_or_else(|| format!("it does not decode: {error}")),
         }
     })
 }

@@ -202,7 +202,7 @@ impl FollowTask {
     fn publish(&self, term: &mut Term) {
         let FollowService { chain, sources, settings, .. } = &*self.service;
         let (head, now, halt) = (chain.store.head(), term.now(), term.follower.halt());
-        let index = term.follower.best_source().or(halt.map(|(index, _)| index));
+        let index = term.follower.best_source().or_else(|| halt.map(|(index, _)| index));
         let source = sources.blocks.get(index.unwrap_or(0));
         let (theirs, error) = match source.and_then(|source| source.view.lock().head.clone()) {
             Some(Ok(theirs)) => (Some((theirs.id().number, theirs.timestamp.to::<u64>())), None),

@@ -99,8 +99,9 @@ fn engine_changes(config: &ChainConfig) -> Vec<Change<'_>> {
         return Vec::from_iter(first);
     }
     // GoQuorum changes to QBFT without a section of that name, and keeps the values of the earlier one.
-    let values = field(config, "qbft")
-        .or_else(|| qbft_start(config).and(first.as_ref().map(|first| first.values)));
+    let values = field(config, "qbft").or_else(|| {
+        first.as_ref().filter(|_| qbft_start(config).is_some()).map(|first| first.values)
+    });
     let first_block = qbft_start(config).unwrap_or(0);
     let engine = Some(SignerEngine::Qbft);
     let qbft = values.map(|values| Change { first_block, key: "qbft", engine, values });
@@ -155,7 +156,7 @@ impl SignerRules {
             .or(self.block_time_ms);
         let skips_empty = member(values, "createemptyblocks") == Some(&Value::Bool(false));
         self.empty_block_time_ms = seconds(["emptyblockperiodseconds", "xemptyblockperiodseconds"])
-            .or(skips_empty.then_some(BLOCK_TIME_MS_MAX))
+            .or_else(|| skips_empty.then_some(BLOCK_TIME_MS_MAX))
             .or(self.empty_block_time_ms);
     }
 

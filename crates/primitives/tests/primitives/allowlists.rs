@@ -43,7 +43,7 @@ fn genesis_keys_are_obeyed_or_named() {
         (json!({ "evolve": { "deployAllowlist": [] } }), None, vec![]),
         (json!({ "evolve": { "mintAdmin": A } }), None, refused.clone()),
         (json!({ "txAllowListConfig": { "blockTimestamp": 0 } }), None, refused.clone()),
-        (json!({ "contractDeployerAllowListConfig": {} }), None, refused.clone()),
+        (json!({ "contractDeployerAllowListConfig": {} }), None, refused),
     ] {
         let read = genesis(keys.clone()).unwrap();
         let found: Vec<_> = read.review(0).iter().map(|finding| finding.effect).collect();

@@ -85,7 +85,7 @@ impl Chain {
         let is_clique = engine == SignerEngine::Clique;
         let difficulty = U256::from(if is_clique { 1 + number % 2 } else { 1 });
         let transactions = vec![recorder_call(chain_id, number - 1)];
-        self.execute(self.beneficiary.unwrap_or(signer.address()), difficulty, parent_hash);
+        self.execute(self.beneficiary.unwrap_or_else(|| signer.address()), difficulty, parent_hash);
         let logs = vec![Log::new_unchecked(RECORDER, Vec::new(), Bytes::new())];
         let receipt = Receipt { status: true.into(), cumulative_gas_used: CALL_GAS, logs };
         let receipt = receipt.with_bloom();

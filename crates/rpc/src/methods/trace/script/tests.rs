@@ -9,6 +9,7 @@ const OUTER: Address = address!("0x00000000000000000000000000000000000000bb");
 const INNER: Address = address!("0x00000000000000000000000000000000000000cc");
 
 /// Runs `script` on a call of `OUTER` with 5 wei. Each of the three accounts has 1,000 wei and the nonce 3, and every slot holds 7.
+#[allow(clippy::disallowed_methods, reason = "the thread stands for the child process")]
 fn trace(script: &str, outer: &[u8], inner: &[u8]) -> Result<Value, String> {
     let (mut stream, host) = UnixStream::pair().unwrap();
     let thread = std::thread::spawn(move || {
