@@ -161,14 +161,21 @@ impl FollowService {
     /// Returns the time within which the running upstream makes a block even without transactions.
     fn block_time(&self) -> Option<Duration> {
         let (store, head) = (&self.chain.store, self.chain.store.head());
-        let options = store.settings().at(head.number + 1);
+        let settings = store.settings();
+        let has_signers = settings.spec().foreign_engine(&head).is_some();
+        // Signers keep the period of the genesis file, whatever the operator has set for the time after the take-over.
+        let options = match has_signers {
+            true => store.genesis().options.clone(),
+            false => settings.at(head.number + 1),
+        };
         let first =
             store.genesis().header.number.max(head.number.saturating_sub(SAMPLE_BLOCK_COUNT));
         let headers = (first + 1..=head.number).filter_map(|number| store.header(number).ok()?);
         let blocks: Vec<_> = headers.map(|it| (it.timestamp, it.gas_used == 0)).collect();
         // The settings of a BlockRaFT chain are the upstream's, but its leader's flag may name another block time.
         let configured = options.block_time_ms.max(options.empty_block_time_ms);
-        let configured = Some(configured).filter(|ms| *ms > 0 && Origin::is_marked(&head));
+        let configured =
+            Some(configured).filter(|ms| *ms > 0 && (has_signers || Origin::is_marked(&head)));
         let block_time_ms = configured.max(regular_interval_ms(&blocks));
         block_time_ms.filter(|ms| *ms <= BLOCK_TIME_MS_MAX).map(Duration::from_millis)
     }
