@@ -235,3 +235,20 @@ fn unusual_blocks_read_back() {
         assert!(LogEntry::decode(&bytes[..length]).is_err(), "cut to {length}");
     }
 }
+
+#[test]
+fn settings_of_following_and_private_chains_are_frozen() {
+    let (hash, account) = (format!("0x{}", "11".repeat(32)), format!("0x{}", "22".repeat(20)));
+    for content in [
+        r#"{"source":"follow"}"#.to_owned(),
+        format!(r#"{{"source":{{"takeOver":{{"number":9,"hash":"{hash}"}}}}}}"#),
+        r#"{"change":{"hardfork":{"key":"osakaTime","time":5},"freeGas":true}}"#.to_owned(),
+        format!(
+            r#"{{"change":{{"senders":{{"edit":{{"add":["{account}"],"remove":[]}}}},"deployers":"any"}}}}"#
+        ),
+    ] {
+        let bytes = format!("\x04\x05{{\"after\":7,\"content\":{content}}}");
+        let entry = LogEntry::decode(bytes.as_bytes()).unwrap();
+        assert_eq!(String::from_utf8_lossy(&entry.encode()), bytes);
+    }
+}
