@@ -140,7 +140,7 @@ pub const PEER_CONNECTION_COUNT_MAX: usize = 256;
 pub const OPERATOR_COUNT_MAX: usize = 16;
 /// Nodes without a log that a member remembers.
 pub const VISITOR_COUNT_MAX: usize = 64;
-/// A command to a running node, bytes. Two full allowlists fit.
+/// A command to a running node, bytes. Two full allowlists fit. Refuses.
 pub const OPERATOR_REQUEST_BYTES_MAX: u64 = 20 * 1024 * 1024;
 /// Log entries that a member may lack when it is made a voter: commits may have to wait for them.
 pub const PROMOTED_LAG_ENTRY_COUNT_MAX: u64 = 256;
@@ -205,7 +205,7 @@ pub const IMPORT_SIDE_KEY_COUNT_MAX: usize = 4_000_000;
 pub const SETTINGS_CHANGE_COUNT_MAX: usize = 128;
 /// Changes of settings that may wait for their block. Refuses.
 pub const SETTINGS_WAITING_COUNT_MAX: usize = 64;
-/// Accounts in the allowlist of senders, and in that of deployers. A change or a genesis file with more is refused.
+/// Accounts in the allowlist of senders, and in that of deployers, in a change or a genesis file. Refuses.
 pub const ALLOWLIST_ADDRESS_COUNT_MAX: usize = 100_000;
 /// Highest time of a genesis or a fork, in seconds since 1970 (the year 5138); a higher one is taken for milliseconds. Refuses.
 pub const TIMESTAMP_SECONDS_MAX: u64 = 100_000_000_000;
