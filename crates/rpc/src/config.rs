@@ -50,6 +50,8 @@ pub struct RpcConfig {
     /// Keys that the node signs with for its clients: those of a development chain's accounts. Without keys there are
     /// no signing methods.
     pub signers: Vec<PrivateKeySigner>,
+    /// Whether to serve `testing_buildBlockV1` on a chain that is not for development, as `dev` does for a consensus client.
+    pub builds_test_blocks: bool,
     /// If set, the key that test methods and signing methods require.
     pub test_key: Option<crate::TestKey>,
     /// The `perm_` methods; `None` serves none.
@@ -99,6 +101,7 @@ impl RpcConfig {
             ui: false,
             finality: None,
             signers: Vec::new(),
+            builds_test_blocks: false,
             test_key: None,
             admin: None,
             script_host: None,

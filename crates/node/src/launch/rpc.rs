@@ -31,7 +31,7 @@ pub(super) async fn start(
         .map(|api| start_engine(Engine::new(builder.clone(), &tasks.peers, spawner), api, spawner));
     let driven = tasks.mode == ChainMode::ConsensusClient;
     let development = config.development.clone().unwrap_or_default();
-    spawner.spawn_critical("upkeep of metrics", telemetry::drain_samples(metrics.clone()));
+    spawner.spawn_critical("maintenance of metrics", telemetry::drain_samples(metrics.clone()));
     let store = chain.store.clone();
     // The server takes members' names from the log, which is empty until the cluster is founded.
     let member_names = config.raft.members.iter().map(|(_, member)| &member.rpc_addr);
@@ -50,6 +50,7 @@ pub(super) async fn start(
             .rpc
             .admin_key
             .map(|key| AdminConfig { key, allowlists: Arc::new(tasks.settings.clone()) }),
+        builds_test_blocks: config.development.is_some(),
         script_host: config.rpc.script_host.clone(),
         activity: development.activity.clone(),
         holds_clients: config.development.is_some(),

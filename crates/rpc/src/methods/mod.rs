@@ -22,6 +22,7 @@ pub(crate) mod txpool;
 pub(crate) mod wallet;
 pub(crate) mod witness;
 
+use crate::RpcConfig;
 use crate::context::api::Api;
 use filters::Filters;
 use module::Module;
@@ -31,11 +32,12 @@ use std::sync::Arc;
 const PUBLIC_TEST_METHODS: [&str; 3] = ["anvil_nodeInfo", "anvil_metadata", "hardhat_metadata"];
 
 /// Returns every method but those of the Engine API and of `perm_`, which have their own keys.
-pub(crate) fn register(api: Arc<Api>, filters: &Arc<Filters>) -> Module {
+pub(crate) fn register(api: Arc<Api>, filters: &Arc<Filters>, config: &RpcConfig) -> Module {
     let is_for_development = api.development.is_some();
     let has_keys = !api.wallet.addresses().is_empty() || is_for_development;
     // A development chain that is read-only or follows a consensus client has no other test methods.
-    let builds_test_blocks = is_for_development || api.spec().rules().is_development;
+    let builds_test_blocks =
+        config.builds_test_blocks || is_for_development || api.spec().rules().is_development;
     let mut module = Module::new(api);
     if has_keys {
         wallet::register(&mut module);

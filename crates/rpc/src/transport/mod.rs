@@ -93,7 +93,7 @@ impl RpcServer {
         let rules = anvil::rules(&context.store);
         let api = Arc::new(Api::new(&config, context, rules));
         let (filters, probes) = (Arc::new(Filters::default()), Arc::new(Probes::default()));
-        let mut module = methods::register(api.clone(), &filters);
+        let mut module = methods::register(api.clone(), &filters, &config);
         let recorders = anvil::install(&mut module);
         if let Some(admin) = &config.admin {
             methods::perm::register(&mut module, &admin.allowlists);
