@@ -271,10 +271,19 @@ impl Engine {
             Some(build::Build { built: Some(built), .. }) => return Ok(built.clone()),
             Some(build::Build { parent, request, .. }) => (*parent, request.clone()),
         };
-        let branch = self.find(parent, deadline).await?.ok_or(EngineError::UnknownPayload)?;
-        let rules = PayloadRules::new(&self.builder);
-        let building = || build::build(&self.builder, &rules, &branch, &request);
-        let (candidate, built) = tokio::task::block_in_place(building).map_err(internal)?;
+        let (candidate, built) = loop {
+            let unwind_count = self.chain.store.unwind_count();
+            let branch = self.find(parent, deadline).await?.ok_or(EngineError::UnknownPayload)?;
+            let rules = PayloadRules::new(&self.builder);
+            let building = || build::build(&self.builder, &rules, &branch, &request);
+            match tokio::task::block_in_place(building) {
+                // Another member's client has moved the head meanwhile, so the parent is now on a branch.
+                Err(_)
+                    if self.chain.store.unwind_count() != unwind_count
+                        && Instant::now() < deadline => {}
+                built => break built.map_err(internal)?,
+            }
+        };
         let built = Arc::new(built);
         self.payloads.insert(candidate);
         self.builds.finish(id, built.clone());
