@@ -99,6 +99,14 @@ pub trait Backend: Send + Sync {
     /// Waits until this node has applied everything that was committed before the call. The error is a text for the client.
     async fn read_barrier(&self) -> Result<(), String>;
 
+    /// Returns whether this node is a follower with entries in its log that it has not applied.
+    fn has_unapplied_entries(&self) -> bool {
+        false
+    }
+
+    /// Waits for a limited time until this node has applied the committed entries that are in its log.
+    async fn apply_logged_entries(&self) {}
+
     /// Forwards a JSON-RPC request to the member with this number; `None` if it does not respond.
     async fn forward(&self, member: u64, request: String) -> Option<String>;
 }

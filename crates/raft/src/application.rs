@@ -23,6 +23,12 @@ pub trait Application: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether followers may learn of this entry's commit with the next append or heartbeat, instead of at once. See
+    /// [`crate::RaftNode::announce_commit`]. This method must not block.
+    fn may_defer_commit(&self, _entry: &[u8]) -> bool {
+        false
+    }
+
     /// Returns the position of the state on disk, which survives a restart. The log may be purged up to it.
     fn persisted(&self) -> AppliedPosition;
 

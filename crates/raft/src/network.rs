@@ -2,6 +2,7 @@
 //! responds to them.
 
 mod client;
+mod commit;
 mod contact;
 mod handler;
 mod message;
@@ -9,6 +10,7 @@ mod probe;
 mod wire;
 
 pub(crate) use client::NetworkFactory;
+pub(crate) use commit::CommitAnnouncer;
 pub(crate) use contact::Contact;
 pub(crate) use handler::{RaftHandler, SnapshotHandler};
 pub(crate) use message::{COMPARE, HOLD, OFFER, PULL};

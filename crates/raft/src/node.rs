@@ -14,8 +14,8 @@ pub use propose::Proposal;
 use crate::{
     Application, Handler, LogDevice, Member, MembershipChangeError, RaftConfig, RaftError,
     RaftStatus, Spawner, StateRelation, StateTransfer, Transport,
-    log::LogStore,
-    network::{Contact, NetworkFactory, Probes, RaftHandler, SnapshotHandler},
+    log::{LogCache, LogStore},
+    network::{CommitAnnouncer, Contact, NetworkFactory, Probes, RaftHandler, SnapshotHandler},
     quarantine::{Quarantine, Review},
     runtime,
     state_machine::StateMachine,
@@ -50,6 +50,8 @@ pub struct RaftNode {
     change: Arc<Mutex<()>>,
     /// Has a token for each read barrier that is under way; the network looks at it.
     barriers: TaskTracker,
+    commits: Arc<CommitAnnouncer>,
+    log_cache: Arc<parking_lot::Mutex<LogCache>>,
     failure: Failure,
     config: RaftConfig,
 }
@@ -94,11 +96,14 @@ impl RaftNode {
         );
         let (log_writer, state_machine) = (store.activity.clone(), machine.activity.clone());
         let applied = application.applied().position.as_ref().map(log_id);
+        let log_cache = store.cache.clone();
         let quarantine =
-            Arc::new(Quarantine::new(store.cache.clone(), applied, log.is_quarantined()));
+            Arc::new(Quarantine::new(log_cache.clone(), applied, log.is_quarantined()));
         let barriers = TaskTracker::new();
+        let commits = Arc::new(CommitAnnouncer::new(application.clone()));
         let network = NetworkFactory {
             barriers: barriers.clone(),
+            commits: commits.clone(),
             transport: transport.clone(),
             append_timeout: config.append_timeout(),
             holds: Arc::clone(&holds),
@@ -169,6 +174,8 @@ impl RaftNode {
             quarantine,
             change,
             barriers,
+            commits,
+            log_cache,
             failure,
             config,
         };
@@ -203,6 +210,11 @@ impl RaftNode {
     /// This node's view of the cluster, now and whenever it changes.
     pub fn status(&self) -> tokio_watch::Receiver<RaftStatus> {
         self.status.clone()
+    }
+
+    /// Returns the index of the last entry in this member's log. Unlike [`Self::status`], it never lags.
+    pub fn last_log_index(&self) -> Option<u64> {
+        self.log_cache.lock().last().map(|id| id.index)
     }
 
     /// Reports the application's comparison of its state with that of each responding member. A member whose state differs gets

@@ -181,6 +181,10 @@ impl Application for ChainApplication {
             && !self.chain.pool.is_locked()
     }
 
+    fn may_defer_commit(&self, entry: &[u8]) -> bool {
+        is_admit(entry)
+    }
+
     fn persisted(&self) -> AppliedPosition {
         self.chain.store.persisted()
     }

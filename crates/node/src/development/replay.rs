@@ -50,7 +50,7 @@ pub(crate) struct Replayer {
 impl Replayer {
     pub(crate) fn new(builder: Arc<BlockBuilder>, peers: Peers, spawner: &Spawner) -> Self {
         let distributor =
-            Distributor::for_measuring(peers.transport.clone(), spawner.clone(), builder.threads());
+            Distributor::for_measuring(peers.clone(), spawner.clone(), builder.threads());
         Self { builder, peers, upload: Mutex::default(), distributor: Mutex::new(distributor) }
     }
 

@@ -26,6 +26,8 @@ use tokio::{sync::watch, time::Instant};
 
 /// How long a linearizable read waits for the read barrier: about one election.
 const BARRIER_WAIT: Duration = Duration::from_secs(2);
+/// How long a read of the pool waits for the entries in this member's log. After that it is served from the current pool.
+const LOGGED_ENTRIES_WAIT: Duration = Duration::from_secs(1);
 
 /// Returns everything that the RPC server needs of this node.
 pub(super) fn context(
@@ -134,6 +136,14 @@ impl Backend for NodeBackend {
             .read_barrier(Instant::now() + BARRIER_WAIT)
             .await
             .map_err(|error| error.to_string())
+    }
+
+    fn has_unapplied_entries(&self) -> bool {
+        self.peers.has_unapplied_entries()
+    }
+
+    async fn apply_logged_entries(&self) {
+        self.peers.apply_logged_entries(Instant::now() + LOGGED_ENTRIES_WAIT).await;
     }
 
     async fn forward(&self, member: u64, request: String) -> Option<String> {

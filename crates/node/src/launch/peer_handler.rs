@@ -106,7 +106,12 @@ impl PeerServices {
             refused(error)
         })?;
         let response = match request {
-            Request::Submit(batch) => self.submit(batch).await,
+            Request::Submit(batch) => {
+                let response = self.submit(batch).await;
+                // The follower responds to its client only after it has applied the admission.
+                self.raft.announce_commit(peer);
+                response
+            }
             Request::Propose(entry) => propose_here(&self.raft, entry.into()).await,
             Request::Work(unit) => self.executor.work(unit).await,
             Request::Recover(signed) => {

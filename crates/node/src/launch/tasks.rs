@@ -332,14 +332,14 @@ impl Launcher<'_> {
     /// Lets other members execute parts of the blocks that this node builds.
     fn start_work_sharing(&self) {
         let (options, spawner) = (&self.config.blocks, self.spawner);
-        let (transport, threads) = (&self.peers.transport, self.builder.threads());
+        let threads = self.builder.threads();
         let watcher = ClusterWatcher {
             raft: self.peers.raft.status(),
             heads: self.chain.heads.subscribe(),
             store: self.chain.store.clone(),
         };
         let distributor =
-            Distributor::new(transport.clone(), spawner.clone(), threads, options.distribution);
+            Distributor::new(self.peers.clone(), spawner.clone(), threads, options.distribution);
         spawner.spawn_critical("distributor", distributor.clone().follow(watcher));
         self.builder.share_out(distributor);
     }

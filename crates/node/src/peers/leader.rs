@@ -11,6 +11,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// the change.
 const DEPOSED_WAIT: Duration = Duration::from_secs(2);
 
+/// How long a follower waits for the next append to commit its last entry, before it asks the leader.
+const COMMIT_WAIT: Duration = Duration::from_millis(1);
+
 /// A request that only the leader can serve.
 pub(crate) trait LeaderRequest: PeerRequest {
     /// Whether the request may be sent again when its outcome is unknown.
@@ -92,6 +95,26 @@ impl Peers {
         match self.at_leader(&Request::Barrier, here, deadline).await? {
             Response::Reached { index } => self.wait_for_index(index, deadline).await,
             _ => Err(LeaderError::NoLeader),
+        }
+    }
+
+    /// Returns whether this member follows a leader, and has entries in its log that it has not applied.
+    pub(crate) fn has_unapplied_entries(&self) -> bool {
+        let applied = *self.progress.borrow();
+        self.raft.last_log_index() > Some(applied) && !self.raft.status().borrow().is_leader()
+    }
+
+    /// Completes when this member has applied the committed entries that are in its log, or at the deadline. Under load this needs
+    /// no request to the leader, unlike [`Self::read_barrier`].
+    pub(crate) async fn apply_logged_entries(&self, deadline: Instant) {
+        let ask_leader = async {
+            sleep(COMMIT_WAIT).await;
+            self.read_barrier(deadline).await
+        };
+        tokio::select! {
+            biased;
+            _ = self.wait_for_index(self.raft.last_log_index().unwrap_or(0), deadline) => {}
+            _ = ask_leader => {}
         }
     }
 

@@ -3,6 +3,7 @@
 use crate::{
     clock::Stopwatch,
     observe::dispatch::{Dispatch, PlannedMap},
+    peers::Peers,
     sharing::{job_runner::JobRunner, watcher::ClusterWatcher},
 };
 use blockraft_api::{Disagreement, DisagreementAnswer};
@@ -12,7 +13,7 @@ use blockraft_protocol::{
     BlockFeedback, BlockWork, Distribution, Evidence, JobEvent, JobId, JobTracker, PartitionMap,
     WriteLocation, WriteSet,
 };
-use blockraft_raft::{Spawner, Transport};
+use blockraft_raft::Spawner;
 use bytes::Bytes;
 use rayon::{
     ThreadPool,
@@ -70,21 +71,21 @@ impl Distributor {
     /// Creates the distributor of a node that runs blocks on `threads` threads. Call it within the runtime that its messages
     /// travel in.
     pub(crate) fn new(
-        transport: Transport,
+        peers: Peers,
         spawner: Spawner,
         threads: usize,
         distribution: Distribution,
     ) -> Self {
-        let identity = transport.identity();
+        let identity = peers.transport.identity();
         let tracker = JobTracker::new(identity.node_id, identity.cluster_id, threads, distribution);
-        Self(JobRunner::new(transport, spawner, tracker))
+        Self(JobRunner::new(peers, spawner, tracker))
     }
 
     /// Creates a distributor that has every member take part; see [`JobTracker::for_measuring`].
-    pub(crate) fn for_measuring(transport: Transport, spawner: Spawner, threads: usize) -> Self {
-        let identity = transport.identity();
+    pub(crate) fn for_measuring(peers: Peers, spawner: Spawner, threads: usize) -> Self {
+        let identity = peers.transport.identity();
         let tracker = JobTracker::for_measuring(identity.node_id, identity.cluster_id, threads);
-        Self(JobRunner::new(transport, spawner, tracker))
+        Self(JobRunner::new(peers, spawner, tracker))
     }
 
     /// Follows members, leadership and applied blocks, until the node stops.

@@ -1,13 +1,13 @@
 //! The shell around a [`JobTracker`]: it sends units to members, hands their answers to
 //! the tracker, and holds results until the thread that makes the block takes them.
 
-use crate::{clock::Clock, peers, sharing::watcher::ClusterWatcher};
+use crate::{clock::Clock, peers::Peers, sharing::watcher::ClusterWatcher};
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_protocol::{
     Evidence, JobCommand, JobEvent, JobId, JobTracker, LocalReason, Micros, Request, Response,
     Unit, UnitId,
 };
-use blockraft_raft::{Spawner, Transport};
+use blockraft_raft::Spawner;
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use std::{
@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 /// Runs the jobs of a [`JobTracker`].
 pub(crate) struct JobRunner {
     pub(super) node_id: NodeId,
-    transport: Transport,
+    peers: Peers,
     spawner: Spawner,
     runtime: Handle,
     clock: Clock,
@@ -55,10 +55,10 @@ impl fmt::Debug for JobRunner {
 
 impl JobRunner {
     /// Creates a runner. Call it within the runtime that its messages travel in.
-    pub(crate) fn new(transport: Transport, spawner: Spawner, tracker: JobTracker) -> Arc<Self> {
+    pub(crate) fn new(peers: Peers, spawner: Spawner, tracker: JobTracker) -> Arc<Self> {
         Arc::new(Self {
-            node_id: transport.identity().node_id,
-            transport,
+            node_id: peers.own_id(),
+            peers,
             spawner,
             runtime: Handle::current(),
             clock: Clock::start(),
@@ -237,7 +237,9 @@ impl JobRunner {
     }
 
     async fn ask(&self, to: NodeId, unit: Unit) -> Option<JobEvent> {
-        match peers::ask(&self.transport, to, &Request::Work(unit)).await {
+        // A unit refers to admitted transactions, so the member must have applied them.
+        self.peers.raft.announce_commit(to);
+        match self.peers.ask(to, &Request::Work(unit)).await {
             Ok(Response::Executed(answer)) => Some(JobEvent::Answered(answer)),
             Ok(Response::NotExecuted(refused)) => Some(JobEvent::Refused(refused)),
             Ok(_) => {

@@ -1,6 +1,7 @@
 //! The sending side of Raft's network, called by openraft's core and replication tasks.
 
 use super::{
+    commit::{CommitAnnouncer, CommitFilter},
     message::{APPEND, PRE_VOTE, TRANSFER, VOTE, encode_append},
     wire::Wire,
 };
@@ -18,7 +19,11 @@ use crate::{
 };
 use blockraft_primitives::NodeId;
 use bytes::Bytes;
-use futures::{FutureExt, Stream, StreamExt, future::BoxFuture, stream::BoxStream};
+use futures::{
+    FutureExt, Stream, StreamExt,
+    future::BoxFuture,
+    stream::{self, BoxStream},
+};
 use openraft::{
     OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2,
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable},
@@ -50,6 +55,7 @@ pub(crate) struct NetworkFactory {
     pub(crate) quarantine: Arc<Quarantine>,
     /// The read barriers that are under way.
     pub(crate) barriers: TaskTracker,
+    pub(crate) commits: Arc<CommitAnnouncer>,
 }
 
 impl NetworkFactory {
@@ -188,7 +194,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         Self::append(self.transport().clone(), self.target, self.plane, rpc, deadline).await
     }
 
-    /// Pipelines append requests; responses are returned in request order.
+    /// Pipelines append requests; responses are returned in request order. A deferred request that is superseded has no response.
     ///
     /// openraft treats a success as the response to every request that ends at the same entry, including a later empty one, and as
     /// confirming its leadership at that later time. A read barrier in between could then pass on a deposed leader. While a barrier
@@ -202,24 +208,45 @@ impl RaftNetworkV2<TypeConfig> for Network {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         let barriers = self.factory.barriers.clone();
-        // The last entry of each request that has no answer yet.
+        // Heartbeats use this method too, on the control plane.
+        let mut commits = (self.plane == Plane::Replication)
+            .then(|| self.factory.commits.open_stream(self.target));
+        // The last entry of each request that has no response yet.
         let ends = Arc::new(Mutex::new(VecDeque::new()));
         let sent_ends = Arc::clone(&ends);
         let answers = input
-            .map(move |request| {
-                let deadline = self.append_deadline(&option);
-                let prev = request.prev_log_id;
+            .map(Some)
+            .chain(stream::iter([None]))
+            .filter_map(move |request| {
+                let Some(request) = request else {
+                    // A deferred request would keep the stream from ending.
+                    commits.iter_mut().for_each(CommitFilter::supersede);
+                    return ready(None);
+                };
+                let may_defer = self.factory.barriers.is_empty();
+                let deferral = commits.as_mut().and_then(|it| it.defer(&request, may_defer));
+                let (prev, deadline) = (request.prev_log_id, self.append_deadline(&option));
                 let last = request.entries.last().map(|entry| entry.log_id).or(prev);
                 sent_ends.lock().push_back(last);
-                Self::append(self.transport().clone(), self.target, self.plane, request, deadline)
-                    .map(move |answer| Ok(answer?.into_stream_result(prev, last)))
+                let (transport, target, plane) =
+                    (self.transport().clone(), self.target, self.plane);
+                ready(Some(async move {
+                    if let Some(deferral) = deferral
+                        && !deferral.is_released().await
+                    {
+                        return None;
+                    }
+                    let answer = Self::append(transport, target, plane, request, deadline).await;
+                    Some(answer.map(|answer| answer.into_stream_result(prev, last)))
+                }))
             })
             .buffered(APPEND_PIPELINE_LEN)
-            .filter(move |answer| {
+            .filter_map(move |answer| {
                 let mut ends = ends.lock();
                 ends.pop_front();
-                let is_ambiguous = matches!(answer, Ok(Ok(end)) if ends.front() == Some(end));
-                ready(!is_ambiguous || barriers.is_empty())
+                let is_ambiguous =
+                    matches!(&answer, Some(Ok(Ok(end))) if ends.front() == Some(end));
+                ready(answer.filter(|_| !is_ambiguous || barriers.is_empty()))
             })
             .boxed();
         async move { Ok(answers) }.boxed()

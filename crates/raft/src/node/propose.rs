@@ -5,6 +5,7 @@ use crate::{
     BarrierError, Output, ProposeError, metric,
     types::{EntryData, TypeConfig},
 };
+use blockraft_primitives::NodeId;
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
 use openraft::{
@@ -77,10 +78,17 @@ impl RaftNode {
         Ok(Proposal { outcome: outcome.boxed() })
     }
 
+    /// Sends the commit index to a follower that waits for it, if [`crate::Application::may_defer_commit`] has deferred it.
+    pub fn announce_commit(&self, follower: NodeId) {
+        self.commits.announce(|member| member == follower);
+    }
+
     /// Confirms with a quorum that this node leads, and waits until it has applied everything that was committed before the call.
     /// Returns the index that was reached. A new leader calls it before it builds on its state.
     pub async fn barrier(&self) -> Result<u64, BarrierError> {
         let _token = self.barriers.token();
+        // A follower may wait for the barrier's index.
+        self.commits.announce(|_| true);
         match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(read) => Ok(read.index()),
             Err(OpenraftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {

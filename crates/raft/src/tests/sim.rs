@@ -5,6 +5,7 @@
 
 mod application;
 mod cluster;
+mod commits;
 pub(super) mod disk;
 pub(super) mod executor;
 mod failover;

@@ -3,7 +3,7 @@
 //! Every call passes a stack of jsonrpsee middleware:
 //!
 //! ```text
-//! parse -> Batches -> Metrics -> Turns -> Fork -> MethodService -> jsonrpsee's Methods
+//! parse -> Batches -> Metrics -> ReadPermits -> Fork -> MethodService -> jsonrpsee's Methods
 //! ```
 
 mod batches;
@@ -13,6 +13,7 @@ mod ids;
 mod members;
 mod metrics;
 mod parse;
+mod pool_reads;
 mod read_permits;
 mod service;
 
@@ -20,7 +21,7 @@ pub use members::MemberCalls;
 
 use self::metrics::Metrics;
 use crate::{
-    context::{connections::Connection, rules::NormalizeParams, session::Message},
+    context::{api::Api, connections::Connection, session::Message},
     error::RpcError,
     methods::module::Module,
 };
@@ -56,19 +57,19 @@ trait Service:
 /// The methods of one port, behind their middleware.
 pub(crate) struct Dispatcher {
     service: Batches<Metrics<ReadPermits<Fork<MethodService>>>>,
-    normalize_params: Option<NormalizeParams>,
+    api: Arc<Api>,
 }
 
 impl Dispatcher {
     pub(crate) fn new(module: Module, response_bytes_max: usize, batch_timeout: Duration) -> Self {
         let Module { api, methods, reads, public } = module;
-        let (public, normalize_params) = (Arc::new(public), api.rules.normalize_params);
+        let public = Arc::new(public);
         let service =
             MethodService::new(api.clone(), methods.clone(), public.clone(), response_bytes_max);
-        let service = ReadPermits::new(Fork::new(service, api, response_bytes_max), reads);
+        let service = ReadPermits::new(Fork::new(service, api.clone(), response_bytes_max), reads);
         let service = Metrics::new(service, &methods);
         let service = Batches::new(service, public, response_bytes_max, batch_timeout);
-        Self { service, normalize_params }
+        Self { service, api }
     }
 
     /// Returns the response to a call or batch; `None` if there are only notifications.
@@ -81,8 +82,11 @@ impl Dispatcher {
         message: Option<&Arc<Message>>,
     ) -> Option<String> {
         let mut parsed = parse::parse(text, message);
-        if let Some(normalize) = self.normalize_params {
+        if let Some(normalize) = self.api.rules.normalize_params {
             parsed.normalize(normalize);
+        }
+        if pool_reads::must_catch_up(&self.api, &parsed) {
+            self.api.backend.apply_logged_entries().await;
         }
         match parsed {
             Parsed::Single(Ok(BatchEntry::Call(request))) => {

@@ -27,7 +27,16 @@ pub(super) enum Parsed<'a> {
     BatchTooLarge(BatchEntryErr<'a>),
 }
 
-impl Parsed<'_> {
+impl<'a> Parsed<'a> {
+    /// Returns the entries that will be run.
+    pub(super) fn entries(&self) -> &[Entry<'a>] {
+        match self {
+            Self::Single(entry) => std::slice::from_ref(entry),
+            Self::Batch(entries) => entries,
+            Self::BatchTooLarge(_) => &[],
+        }
+    }
+
     /// Rewrites the parameters of each call into their standard form.
     pub(super) fn normalize(&mut self, normalize: NormalizeParams) {
         let entries = match self {

@@ -126,3 +126,30 @@ async fn blocks_fill_by_gas_used_and_come_until_the_base_fee_has_fallen() {
     let mined = quantity(&receipt(&client, hashes[3]).await["blockNumber"]);
     assert_eq!(mined, quantity(&last["blockNumber"]) + 7, "one empty block between two full ones");
 }
+
+/// With one member stopped, the remaining follower has logged each transaction before the leader acknowledges it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_knows_a_transaction_directly_after_the_leader_has_acknowledged_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["--block-time", "100"]);
+    let status = call(&net.node(1).client(), "blockraft_status", vec![]).await.unwrap();
+    let leader = status["leader"].as_u64().unwrap();
+    net.node((leader + 1) % 3 + 1).kill();
+    let (follower, leader) = (net.node(leader % 3 + 1).client(), net.node(leader).client());
+    let key = &net.keys[0];
+    for sent in 0..30 {
+        let (hash, raw) = transfer(key, sent, RECEIVER);
+        call(&leader, "eth_sendRawTransaction", vec![json!(raw)]).await.unwrap();
+        match sent % 3 {
+            0 => assert_eq!(nonce(&follower, key, "pending").await, sent + 1),
+            1 => {
+                let found = call(&follower, "eth_getTransactionByHash", vec![json!(hash)]).await;
+                assert_eq!(found.unwrap()["hash"], json!(hash));
+            }
+            _ => {
+                let pool = call(&follower, "txpool_status", vec![]).await.unwrap();
+                assert_eq!(quantity(&pool["pending"]), sent + 1);
+            }
+        }
+    }
+}

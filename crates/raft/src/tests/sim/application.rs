@@ -139,6 +139,11 @@ impl Application for Ledger {
         Ok(responses)
     }
 
+    /// Defers the commit of even writes.
+    fn may_defer_commit(&self, mut entry: &[u8]) -> bool {
+        entry.get_u64().is_multiple_of(2)
+    }
+
     fn persisted(&self) -> AppliedPosition {
         self.0.lock().durable.applied.clone()
     }

@@ -1,0 +1,127 @@
+//! Defers the requests that carry nothing but a new commit index.
+//!
+//! openraft sends one to every follower after each commit, which doubles the messages of a lone entry. If no follower waits for the
+//! committed entries, the request is held until the next append supersedes it. Heartbeats carry the commit index as well, which
+//! bounds the delay.
+
+use crate::{
+    Application,
+    types::{Entry, EntryPayload, TypeConfig},
+};
+use blockraft_primitives::NodeId;
+use openraft::raft::AppendEntriesRequest;
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::{Arc, Weak},
+};
+use tokio::sync::{Notify, oneshot};
+
+/// Releases the deferred requests of a leader's replication streams.
+pub(crate) struct CommitAnnouncer {
+    application: Arc<dyn Application>,
+    /// The release signal of each follower's stream.
+    streams: Mutex<BTreeMap<NodeId, Weak<Notify>>>,
+}
+
+impl fmt::Debug for CommitAnnouncer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CommitAnnouncer").finish_non_exhaustive()
+    }
+}
+
+impl CommitAnnouncer {
+    pub(crate) fn new(application: Arc<dyn Application>) -> Self {
+        Self { application, streams: Mutex::default() }
+    }
+
+    /// Releases the deferred request of each follower for which `is_waiting` holds. If it has none, its next one is not deferred.
+    pub(crate) fn announce(&self, is_waiting: impl Fn(NodeId) -> bool) {
+        let streams = self.streams.lock();
+        let waiting = streams.iter().filter(|(follower, _)| is_waiting(**follower));
+        waiting.filter_map(|(_, stream)| stream.upgrade()).for_each(|stream| stream.notify_one());
+    }
+
+    /// Registers a new replication stream to `follower`.
+    pub(super) fn open_stream(&self, follower: NodeId) -> CommitFilter {
+        let release = Arc::new(Notify::new());
+        let mut streams = self.streams.lock();
+        streams.retain(|_, stream| stream.strong_count() > 0);
+        streams.insert(follower, Arc::downgrade(&release));
+        CommitFilter { application: self.application.clone(), release, progress: None, held: None }
+    }
+}
+
+/// Decides which requests of one replication stream are deferred.
+pub(super) struct CommitFilter {
+    application: Arc<dyn Application>,
+    release: Arc<Notify>,
+    /// `None` before the first request.
+    progress: Option<Progress>,
+    /// Dropped to supersede the deferred request.
+    held: Option<oneshot::Sender<()>>,
+}
+
+#[derive(Clone, Copy)]
+struct Progress {
+    /// The commit index of the last request that was not deferred.
+    announced: Option<u64>,
+    /// The last entry whose commit the follower must learn at once.
+    urgent: Option<u64>,
+}
+
+/// A request that is sent only if it is released before it is superseded.
+pub(super) struct Deferral {
+    release: Arc<Notify>,
+    superseded: oneshot::Receiver<()>,
+}
+
+impl CommitFilter {
+    /// Takes the stream's next request, which supersedes a deferred one. Returns `None` if the request must be sent at once.
+    pub(super) fn defer(
+        &mut self,
+        request: &AppendEntriesRequest<TypeConfig>,
+        may_defer: bool,
+    ) -> Option<Deferral> {
+        self.supersede();
+        let urgent = match self.progress {
+            Some(Progress { announced, urgent })
+                if may_defer && request.entries.is_empty() && urgent <= announced =>
+            {
+                let (held, superseded) = oneshot::channel();
+                self.held = Some(held);
+                return Some(Deferral { release: self.release.clone(), superseded });
+            }
+            Some(progress) => progress.urgent,
+            // The entries before this stream's first one are unknown.
+            None => request.prev_log_id.map(|id| id.index),
+        };
+        let last_urgent = request.entries.iter().rfind(|entry| self.is_urgent(entry));
+        self.progress = Some(Progress {
+            announced: request.leader_commit.map(|id| id.index),
+            urgent: urgent.max(last_urgent.map(|entry| entry.log_id.index)),
+        });
+        None
+    }
+
+    /// Cancels the deferred request, if there is one.
+    pub(super) fn supersede(&mut self) {
+        self.held = None;
+    }
+
+    fn is_urgent(&self, entry: &Entry) -> bool {
+        !matches!(&entry.payload, EntryPayload::Normal(data) if self.application.may_defer_commit(&data.0))
+    }
+}
+
+impl Deferral {
+    /// Waits until the request is released (`true`) or superseded (`false`).
+    pub(super) async fn is_released(self) -> bool {
+        tokio::select! {
+            biased;
+            _ = self.superseded => false,
+            () = self.release.notified() => true,
+        }
+    }
+}
