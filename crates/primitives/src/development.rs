@@ -116,6 +116,14 @@ impl DevelopmentCommand {
     pub fn goes_back(&self) -> bool {
         matches!(self, Self::Revert(_) | Self::Rollback { .. } | Self::Reset | Self::ResetChain)
     }
+
+    /// Returns the command that [`Self::WithHistory`] wraps, or else this one.
+    pub fn without_history(&self) -> &Self {
+        match self {
+            Self::WithHistory { command, .. } => command.without_history(),
+            command => command,
+        }
+    }
 }
 
 /// New values of one account; absent fields are left unchanged.
@@ -311,6 +319,24 @@ impl Development {
         Self { index, start: Some(start), ..self.clone() }
     }
 
+    /// Returns the entry for a command of a leader whose clock reads `now_ms`.
+    ///
+    /// A command that restores a recorded time is never dated before the record. A leader whose clock is behind would otherwise
+    /// store the difference as the chain's offset, and the next leader's blocks would run ahead by that much.
+    pub fn entry(&self, command: DevelopmentCommand, now_ms: u64) -> DevelopmentEntry {
+        let recorded = match command.without_history() {
+            DevelopmentCommand::Revert(id) => self.moment(*id).map(|it| (&it.controls, it.time_ms)),
+            DevelopmentCommand::Reset | DevelopmentCommand::ResetChain => {
+                self.start.as_ref().map(|start| (&start.controls, start.time_ms))
+            }
+            _ => None,
+        };
+        let recorded_ms = recorded.map_or(0, |(controls, time_ms)| {
+            u64::try_from(time_ms.saturating_sub(controls.time_offset_ms)).unwrap_or(0)
+        });
+        DevelopmentEntry { now_ms: now_ms.max(recorded_ms), command }
+    }
+
     /// Returns the state after a reset. Without a marked start, controls are the default and the clock is the leader's.
     pub fn after_reset(&self, index: u64, now_ms: u64) -> Self {
         let controls = self.start.as_ref().map_or_else(Controls::default, |start| {
@@ -493,6 +519,21 @@ mod tests {
     ) -> Development {
         let diff = changes_of(&MemoryState::default(), edits).unwrap();
         development.with_edits(index, head, &diff)
+    }
+
+    #[test]
+    fn a_leader_whose_clock_is_behind_does_not_move_the_chain_ahead() {
+        let (then_ms, behind_ms, rules) = (9_000_000, 1_000, ChainRules::default());
+        let started = Development::default().with_start(1, then_ms);
+        let (before, id) = started.remember(2, then_ms, (0, B256::ZERO), Vec::new());
+        for (now_ms, offset_ms) in [(behind_ms, 0), (then_ms + 5, -5)] {
+            let revert = before.entry(DevelopmentCommand::Revert(id), now_ms).now_ms;
+            let reverted = before.after_revert(3, revert, (id, before.moment(id).unwrap()), rules);
+            assert_eq!(reverted.controls.time_offset_ms, offset_ms);
+            let reset =
+                before.after_reset(3, before.entry(DevelopmentCommand::Reset, now_ms).now_ms);
+            assert_eq!(reset.controls.time_offset_ms, offset_ms);
+        }
     }
 
     #[test]

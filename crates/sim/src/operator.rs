@@ -6,8 +6,8 @@ use crate::{
 };
 use alloy_primitives::Address;
 use blockraft_primitives::{
-    AllowlistChange, ClusterVersion, DevelopmentCommand, DevelopmentEntry, LogEntry,
-    SettingsChange, SettingsContent, SettingsEntry,
+    AllowlistChange, ClusterVersion, DevelopmentCommand, LogEntry, SettingsChange, SettingsContent,
+    SettingsEntry,
 };
 use blockraft_replica::ChainView;
 
@@ -84,7 +84,7 @@ impl Node {
             }
             _ => return,
         };
-        let entry = DevelopmentEntry { now_ms: self.time(ctx.now).unix_ms, command };
+        let entry = self.chain.development().entry(command, self.time(ctx.now).unix_ms);
         self.raft.append(LogEntry::Development(Box::new(entry)).encode());
     }
 }

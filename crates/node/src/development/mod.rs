@@ -1,5 +1,5 @@
-//! Commands of clients for a development chain: `evm_mine` and its kin. The leader puts them into the log; the member that was
-//! asked answers when it has applied them itself, so that its next read sees them.
+//! Test methods of a development chain, such as `evm_mine`. The leader logs their commands. The member that was called responds
+//! after it has applied them, so that its next read sees them.
 
 pub(crate) mod fork;
 pub(crate) mod replay;
@@ -12,7 +12,7 @@ use crate::{
 use blockraft_api::DevelopmentError;
 use blockraft_fork::Key;
 use blockraft_primitives::{
-    DevelopmentCommand, DevelopmentEntry, DevelopmentOutcome, DevelopmentReply, LogEntry,
+    DevelopmentCommand, DevelopmentOutcome, DevelopmentReply, LogEntry,
     limits::{DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX, LEADER_WAIT_MS},
 };
 use blockraft_raft::{HandlerError, Output, ProposeError};
@@ -126,7 +126,8 @@ impl DevelopmentService {
                 return Answer::Applied(DevelopmentReply { index, outcome });
             }
         }
-        let entry = LogEntry::Development(Box::new(DevelopmentEntry { now_ms, command })).encode();
+        let entry = self.chain.store.development().entry(command, now_ms);
+        let entry = LogEntry::Development(Box::new(entry)).encode();
         match self.peers.raft.propose(entry.into()).await.map(Output::downcast) {
             Ok(Some(EntryResult::Development(reply))) => Answer::Applied(reply),
             Err(ProposeError::NotLeader { .. }) => Answer::NotLeader,
