@@ -173,6 +173,8 @@ pub struct RpcOptions {
     pub script_host: Option<PathBuf>,
     /// How long `/readyz` reports that the node is stopping, before it stops.
     pub drain: Drain,
+    /// See [`blockraft_rpc::RpcConfig::runtime`].
+    pub runtime: Option<tokio::runtime::Handle>,
 }
 
 impl RpcOptions {
@@ -192,6 +194,7 @@ impl RpcOptions {
             certificate: None,
             script_host: None,
             drain: Drain::For(Duration::ZERO),
+            runtime: None,
         }
     }
 }

@@ -11,7 +11,10 @@ use blockraft_primitives::{
     },
 };
 use std::{fmt, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
-use tokio::sync::{mpsc, watch};
+use tokio::{
+    runtime::Handle,
+    sync::{mpsc, watch},
+};
 
 /// Renders all metrics in Prometheus' text format.
 pub type MetricsSource = dyn Fn() -> String + Send + Sync;
@@ -31,6 +34,8 @@ pub struct RpcConfig {
     pub namespaces: Vec<String>,
     /// Connections at a time.
     pub connection_count_max: usize,
+    /// The runtime of reads and of all connections but the first few, if the caller's runtime has only one thread.
+    pub runtime: Option<Handle>,
     /// Time limits for clients.
     pub timeouts: Timeouts,
     /// The result of `web3_clientVersion`.
@@ -92,6 +97,7 @@ impl RpcConfig {
             certificate: None,
             namespaces: Vec::new(),
             connection_count_max: RPC_CONNECTION_COUNT_MAX,
+            runtime: None,
             timeouts: Timeouts::default(),
             client_version: concat!("blockraft/v", env!("CARGO_PKG_VERSION")).to_owned(),
             commit: String::new(),

@@ -17,6 +17,7 @@ use blockraft_node::{
 use blockraft_primitives::{ClusterGenesis, node_number};
 use blockraft_storage::StoreOptions;
 use std::{net::SocketAddr, num::NonZeroU64, path::Path, process::ExitCode, sync::Arc};
+use tokio::runtime::{Builder, Runtime};
 use tokio::time::Instant;
 use tracing_subscriber::{EnvFilter, filter::filter_fn, prelude::*};
 
@@ -148,15 +149,24 @@ pub(crate) async fn serve_started(
 /// Stack of a thread that serves calls. Decoding a blob from JSON puts many copies of its 128 KiB there.
 const STACK_BYTES: usize = 8 << 20;
 
-/// The runtime of a serving process.
-pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
+/// Starts a runtime with a worker thread for each core.
+pub(crate) fn runtime() -> anyhow::Result<Runtime> {
+    start_runtime(Builder::new_multi_thread())
+}
+
+/// Starts the runtime of a node that is its whole cluster. It has one worker thread, so that a request passes from task to task
+/// without a context switch. Members of a larger cluster need more, or a slow disk would delay their heartbeats (decision 0026).
+pub(crate) fn standalone_runtime() -> anyhow::Result<Runtime> {
+    // `block_in_place` panics on a current-thread runtime.
+    let mut builder = Builder::new_multi_thread();
+    builder.worker_threads(1);
+    start_runtime(builder)
+}
+
+fn start_runtime(mut builder: Builder) -> anyhow::Result<Runtime> {
     files::open_as_many_as_allowed();
-    tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .thread_name("blockraft")
-        .thread_stack_size(STACK_BYTES)
-        .build()
-        .context("cannot start the runtime")
+    builder.enable_all().thread_name("blockraft").thread_stack_size(STACK_BYTES);
+    builder.build().context("cannot start the runtime")
 }
 
 /// The default of `RUST_LOG`. openraft logs every unanswered heartbeat, and errors for work that a stop ends; our own
@@ -302,6 +312,7 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             certificate: https::certificate(args.http_tls_cert, args.http_tls_key)?,
             script_host: script_host::program(),
             drain: args.drain.map_or(Drain::Noticed, Drain::For),
+            runtime: None,
         },
         storage: StorageOptions {
             history_blocks: Some(history.blocks()),

@@ -10,7 +10,7 @@ pub(crate) use genesis::set_forks;
 use crate::{
     accounts::{self, DevAccount},
     cli::{AnvilArgs, History, TransactionOrder},
-    commands::node::{runtime, start_quiet_logging},
+    commands::node::{runtime, standalone_runtime, start_quiet_logging},
     development::{
         activity, banner,
         dev::{DevNode, fresh_datadir},
@@ -63,7 +63,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
     let chain = TemporaryChain::new(&std::env::temp_dir())?;
     let mut accounts = accounts::derive(&args.mnemonic, &args.derivation_path, args.accounts)?;
     let saved_timestamp = state.as_ref().and_then(StateFile::genesis_timestamp);
-    let runtime = runtime()?;
+    let (rpc_runtime, runtime) = (runtime()?, standalone_runtime()?);
     let fork = runtime.block_on(Fork::from_flags(&args.fork, address))?;
     let genesis =
         runtime.block_on(genesis::build_on(&args, &accounts, saved_timestamp, fork.as_ref()))?;
@@ -103,6 +103,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         fork: Default::default(),
         base,
         fork_opener: Some(Arc::new(opener)),
+        rpc_runtime: rpc_runtime.handle().clone(),
     };
     let ended = runtime.block_on(async {
         let (mut running, _) = node.start().await?;
@@ -142,7 +143,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         std::mem::forget(running);
         ended
     });
-    std::mem::forget(runtime);
+    std::mem::forget((runtime, rpc_runtime));
     // Tasks still run while the chain's folder is removed. Holding the lock keeps their complaints off standard error.
     std::mem::forget(std::io::stderr().lock());
     ended.map(|()| ExitCode::SUCCESS)

@@ -5,7 +5,7 @@ use crate::{
     cli::{DEFAULT_CLUSTER_NAME, DevArgs, History},
     commands::{
         engine_api, init,
-        node::{runtime, serve_started, start_logging, warn_of_replays},
+        node::{runtime, serve_started, standalone_runtime, start_logging, warn_of_replays},
         script_host,
     },
     development::{
@@ -36,7 +36,7 @@ use std::{
     process::ExitCode,
     sync::Arc,
 };
-use tokio::sync::mpsc;
+use tokio::{runtime::Handle, sync::mpsc};
 
 pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     start_logging(false);
@@ -49,7 +49,7 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
     let (mnemonic, count) = (&args.chain.mnemonic, args.chain.accounts);
     let mut accounts = accounts::derive(mnemonic, accounts::DERIVATION_PATH, count)?;
     let block_time_ms = args.chain.block_time.map_or(0, |t| t.0);
-    let runtime = runtime()?;
+    let (rpc_runtime, runtime) = (runtime()?, standalone_runtime()?);
     let plain = init::development_genesis(&args.chain, &accounts, Some(block_time_ms))?;
     let genesis = init::existing_genesis(&datadir, &args.chain, plain, &mut accounts)?;
     let chain = LastingFork::of_development(
@@ -81,6 +81,7 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
         fork,
         base: None,
         fork_opener: None,
+        rpc_runtime: rpc_runtime.handle().clone(),
     };
     runtime.block_on(async move {
         let (running, raft_addr) = node.start().await?;
@@ -139,6 +140,8 @@ pub(crate) struct DevNode {
     /// The state of the chain that a temporary one continues.
     pub(crate) base: Option<Base>,
     pub(crate) fork_opener: Option<Arc<dyn ForkOpener>>,
+    /// The runtime of reads and of further connections.
+    pub(crate) rpc_runtime: Handle,
 }
 
 impl DevNode {
@@ -181,6 +184,7 @@ impl DevNode {
                 cors_domains: self.cors_domains.clone(),
                 virtual_hosts: self.virtual_hosts.clone(),
                 script_host: script_host::program(),
+                runtime: Some(self.rpc_runtime.clone()),
                 ..RpcOptions::new(rpc_addr, self.client_version.clone())
             },
             storage: StorageOptions {

@@ -41,6 +41,7 @@ pub(super) async fn start(
         namespaces: config.rpc.namespaces.clone(),
         certificate: config.rpc.certificate.clone(),
         connection_count_max: connection_count_max(),
+        runtime: config.rpc.runtime.clone(),
         client_version: config.rpc.client_version.clone(),
         commit: config.rpc.commit.clone(),
         ui: config.rpc.ui,

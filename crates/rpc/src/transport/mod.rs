@@ -7,6 +7,7 @@ mod frames;
 mod freshness;
 mod hosts;
 mod jwt;
+mod placement;
 mod port;
 mod stream;
 mod tls;
@@ -39,6 +40,7 @@ use filter::{BLOCK, HttpFilter, ROLE, TERM};
 use futures::future::OptionFuture;
 use hosts::is_allowed_origin;
 use http::{HeaderValue, Method};
+use placement::Placement;
 use port::{Port, ShutdownTokens};
 use std::{collections::BTreeSet, fmt, io, net::SocketAddr, sync::Arc, time::Duration};
 use tls::Tls;
@@ -83,7 +85,7 @@ pub struct RpcServer;
 
 impl RpcServer {
     /// Listens and serves until the returned handle is stopped or dropped. Each connection is a task on the caller's
-    /// runtime; blocking work is done on its blocking threads.
+    /// runtime, or on [`RpcConfig::runtime`].
     pub async fn start(
         config: RpcConfig,
         context: RpcContext,
@@ -118,6 +120,7 @@ impl RpcServer {
             request_bytes_max: api.rules.request_bytes_max,
             response_bytes_max: api.rules.response_bytes_max,
             connection_count_max: config.connection_count_max,
+            runtime: config.runtime.clone(),
             timeouts: config.timeouts,
             compresses: true,
             holds_clients: config.holds_clients,
@@ -153,6 +156,7 @@ impl RpcServer {
             request_bytes_max: limits::ENGINE_REQUEST_BYTES_MAX,
             response_bytes_max: limits::ENGINE_RESPONSE_BYTES_MAX,
             connection_count_max: limits::ENGINE_CONNECTION_COUNT_MAX,
+            runtime: None,
             timeouts: Timeouts::default(),
             compresses: false,
             holds_clients: false,
@@ -175,6 +179,7 @@ struct PortConfig {
     request_bytes_max: u32,
     response_bytes_max: u32,
     connection_count_max: usize,
+    runtime: Option<tokio::runtime::Handle>,
     timeouts: Timeouts,
     compresses: bool,
     holds_clients: bool,
@@ -223,6 +228,7 @@ impl PortServer {
             compresses: config.compresses,
             cors: config.cors,
             connections: Connections::new(config.connection_count_max, stop.connections.clone()),
+            placement: Placement::new(config.runtime),
             tasks: tasks.clone(),
             stop: stop.clone(),
         });

@@ -5,6 +5,7 @@ use super::{
     body::{BodyError, HttpRequest, RequestText},
     filter::HttpFilter,
     freshness::{Freshness, stale_state_error},
+    placement::{Placed, Placement},
     stream::{Socket, Stream},
     tls::Tls,
     websocket,
@@ -74,6 +75,7 @@ pub(crate) struct Port {
     /// The rules for browsers.
     pub(super) cors: Option<CorsLayer>,
     pub(super) connections: Arc<Connections>,
+    pub(super) placement: Placement,
     /// A task for each connection and each subscription.
     pub(super) tasks: TaskTracker,
     pub(super) stop: ShutdownTokens,
@@ -143,12 +145,14 @@ impl Port {
     }
 
     fn take(self: &Arc<Self>, socket: TcpStream) {
-        if let Err(error) = socket.set_nodelay(true) {
-            tracing::debug!(%error, "a client has left already");
-            return;
-        }
+        let placed = socket.set_nodelay(true).and_then(|()| self.placement.place(socket));
+        let Placed { socket, runtime, permit } = match placed {
+            Ok(placed) => placed,
+            Err(error) => return tracing::debug!(%error, "a client has left already"),
+        };
         if let Some(place) = self.connections.open() {
-            self.tasks.spawn(self.clone().serve(socket, place));
+            let serve = self.clone().serve(socket, place).map(move |()| drop(permit));
+            self.tasks.spawn_on(serve, &runtime);
         } else if self.tls.is_none() {
             let _gone = socket.try_write(ALL_BUSY);
         }
