@@ -125,19 +125,36 @@ impl ChainApplication {
         Ok(response)
     }
 
-    /// Returns the length of an entry whose cost is proportional to it: an admission, or a test method that only records its
-    /// arguments. An edit of a fork may wait for the upstream, so it does not qualify.
+    /// Returns the length of an entry that is cheap to apply if it is short: an admission, or a test method that unwinds no block.
+    /// On a fork a test method may wait for the upstream, so it does not qualify.
     fn quick_len(&self, entry: &AppliedEntry) -> Option<usize> {
-        use DevelopmentCommand::{Edit, Mine, Set};
         let Payload::Entry(bytes) = &entry.payload else { return None };
-        let is_small_command = || {
+        let is_quick_command = || {
             bytes.len() <= QUICK_BYTES_MAX
                 && is_development(bytes)
                 && self.chain.fork().is_none()
                 && matches!(LogEntry::decode(bytes), Ok(LogEntry::Development(entry))
-                    if matches!(entry.command, Edit(_) | Set(_) | Mine { .. }))
+                    if self.is_quick_command(entry.command.without_history()))
         };
-        (is_admit(bytes) || is_small_command()).then_some(bytes.len())
+        (is_admit(bytes) || is_quick_command()).then_some(bytes.len())
+    }
+
+    fn is_quick_command(&self, command: &DevelopmentCommand) -> bool {
+        use DevelopmentCommand::{Edit, Mine, Revert, Set, Snapshot};
+        let Chain { store, pool, trie, .. } = &*self.chain;
+        // A snapshot copies the pool, and a revert replaces it.
+        let is_pool_empty = || pool.try_read().is_some_and(|pool| pool.is_empty());
+        match command {
+            Edit(_) | Set(_) | Mine { .. } => true,
+            Snapshot => is_pool_empty(),
+            Revert(id) => {
+                let is_at_head = store.development().moment(*id).is_some_and(|snapshot| {
+                    snapshot.block.0 == store.head_number() && snapshot.transactions.is_empty()
+                });
+                is_at_head && is_pool_empty() && trie.is_idle()
+            }
+            _ => false,
+        }
     }
 
     fn apply_entry(&self, entry: AppliedEntry) -> Result<Output, NodeError> {

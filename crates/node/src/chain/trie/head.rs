@@ -204,6 +204,11 @@ impl HeadTrie {
         slot
     }
 
+    /// Returns whether [`Self::lock`] would return at once.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.slot.try_lock().is_some_and(|slot| !matches!(slot.content, SlotContent::Leased(_)))
+    }
+
     fn wait(&self, slot: &mut MutexGuard<'_, TrieSlot>) {
         while matches!(slot.content, SlotContent::Leased(_)) {
             self.returned.wait(slot);
