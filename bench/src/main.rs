@@ -32,6 +32,7 @@ mod scale;
 mod scenario;
 mod send;
 mod soak;
+mod speed;
 mod state;
 mod stats;
 mod straggler;
@@ -76,6 +77,8 @@ enum Command {
     Floors(floors::FloorsArgs),
     /// Measure clusters of several sizes, each node with the same small share of a core.
     Scale(scale::ScaleArgs),
+    /// Measure the serial time of a transaction, and CPU, latency and cold reads against a baseline and anvil.
+    Speed(speed::SpeedArgs),
     /// Measure how long blocks take while one member is slow, and while it is stopped.
     Straggler(straggler::StragglerArgs),
     /// Run a cluster under a light load for long, and see whether its processes grow.
@@ -110,6 +113,7 @@ fn main() -> ExitCode {
         Command::CatchUp(args) => block_on(catch_up::run(args, cli.output)),
         Command::Floors(args) => floors::run(args, cli.output).map(|()| true),
         Command::Scale(args) => block_on(scale::run(args, cli.output)),
+        Command::Speed(args) => block_on(speed::run(args, cli.output)),
         Command::Straggler(args) => block_on(straggler::run(args, cli.output)),
         Command::Soak(args) => block_on(soak::run(args, cli.output)),
         Command::Age(args) => block_on(age::run(args, cli.output)),

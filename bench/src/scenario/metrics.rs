@@ -2,7 +2,7 @@
 
 use crate::http::Endpoint;
 use anyhow::Context;
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -49,6 +49,16 @@ impl Metrics {
         self.text.lines().find_map(value).unwrap_or_default()
     }
 
+    /// Returns the values of a metric that has one label, by the value of that label.
+    pub(crate) fn by_label(&self, name: &str, label: &str) -> BTreeMap<String, f64> {
+        let prefix = format!("{name}{{{label}=\"");
+        let entry = |line: &str| {
+            let (key, value) = line.strip_prefix(&prefix)?.split_once("\"} ")?;
+            Some((key.to_owned(), value.parse().ok()?))
+        };
+        self.text.lines().filter_map(entry).collect()
+    }
+
     /// The sum over all labels.
     pub(crate) fn sum(&self, name: &str) -> u64 {
         let value = |line: &str| {
@@ -69,6 +79,7 @@ mod tests {
         let text = "# TYPE a counter\na 3\na{b=\"c d\"} 4\na_total 9\nnone\n".to_owned();
         let metrics = Metrics { text };
         assert_eq!(metrics.sum("a"), 7);
+        assert_eq!(metrics.by_label("a", "b"), [("c d".to_owned(), 4.0)].into());
         assert_eq!(["a{b=\"c d\"}", "a", "b"].map(|series| metrics.value(series)), [4, 3, 0]);
     }
 }

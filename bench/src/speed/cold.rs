@@ -1,0 +1,235 @@
+//! The rows that read a large data directory which is not in the page cache.
+
+use super::{
+    Bench,
+    loads::{IN_BATCHES, send},
+    nodes::{BLOCK_TIME, Program, Role},
+    requests::NO_BLOCKS,
+};
+use crate::{accounts, generate, genesis::CHAIN_ID, process::Process, workload::SignedTx};
+use alloy_primitives::{Address, B256, U64, U256};
+use alloy_signer_local::PrivateKeySigner;
+use anyhow::{Context, ensure};
+use serde_json::{Value, json};
+use std::{
+    fs::{self, File},
+    ops::Range,
+    path::{Path, PathBuf},
+    process::Command,
+    time::{Duration, Instant},
+};
+
+/// Code of a contract that adds 1 to [`SLOTS_PER_CALL`] consecutive slots. The first word of the input names the lowest.
+pub(super) const COUNTER: &str = "0x5f3560c881015b600190038054600101815581811160065700";
+/// Number of such contracts. There are several because a contract's storage lies in one shard.
+pub(super) const COUNTER_COUNT: u64 = 16;
+const SLOTS_PER_CALL: u64 = 200;
+const CALL_GAS: u64 = 4_600_000;
+/// Calls that the fill sends at a time. They use less than half a block, so that the base fee does not rise.
+const FILL_CALLS: u64 = 100;
+/// Calls of one measurement of cold slots, which fit in one block.
+const COLD_CALLS: u64 = 200;
+/// Timeout of a backup, a verification or a scrub.
+const COMMAND_WITHIN: Duration = Duration::from_secs(1_800);
+
+/// A chain whose slots the baseline has written. Each program has its own copy of the data directory.
+pub(super) struct Filled {
+    signers: Vec<PrivateKeySigner>,
+    /// Number of calls that write every slot once.
+    calls: u64,
+    /// The last block of the fill.
+    head: u64,
+    /// Number of calls in each copy, by role.
+    sent: [u64; 2],
+    /// Whether a backup of the program under test has been verified.
+    is_verified: bool,
+}
+
+impl Filled {
+    const fn keys(&self) -> u64 {
+        self.calls * SLOTS_PER_CALL
+    }
+
+    /// Returns the contract and the lowest slot of a call. After the fill, calls update the same slots again.
+    fn target(&self, number: u64) -> (Address, B256) {
+        let index = number % self.calls;
+        (counter_address(index % COUNTER_COUNT), U256::from(index * SLOTS_PER_CALL).into())
+    }
+
+    fn sign(&self, numbers: Range<u64>) -> Vec<SignedTx> {
+        let senders = self.signers.len() as u64;
+        let sign = |number: u64| {
+            let (signer, (to, slot)) =
+                (&self.signers[(number % senders) as usize], self.target(number));
+            generate::call(signer, CHAIN_ID, number / senders, (to, slot.into(), CALL_GAS))
+        };
+        numbers.map(sign).collect()
+    }
+}
+
+impl Bench<'_> {
+    /// Fills a data directory through the baseline and copies it for the program under test, unless that is done.
+    pub(super) async fn fill(&mut self) -> anyhow::Result<()> {
+        if self.filled.is_some() {
+            return Ok(());
+        }
+        let (Some(baseline), Some(tested)) =
+            (self.program(Role::Baseline), self.program(Role::Tested))
+        else {
+            anyhow::bail!("the cold rows need both programs");
+        };
+        let (original, copy) = (self.datadir(baseline), self.datadir(tested));
+        ensure!(!original.exists(), "it failed for an earlier row");
+        let calls = self.args.keys.div_ceil(SLOTS_PER_CALL);
+        let signers = accounts::senders(self.args.accounts.into());
+        let mut filled = Filled { signers, calls, head: 0, sent: [calls; 2], is_verified: false };
+        let mut node = self.start_dev(baseline, &original, 0.0).await?;
+        for first in (0..calls).step_by(FILL_CALLS as usize) {
+            if first % (25 * FILL_CALLS) == 0 {
+                let (done, keys) = (first * SLOTS_PER_CALL, filled.keys());
+                self.scenario.format.note(format_args!("  filling: {done} of {keys} keys"));
+            }
+            let transactions = filled.sign(first..calls.min(first + FILL_CALLS));
+            send(&node, transactions, (1, FILL_CALLS as usize)).await?;
+        }
+        filled.head = node.client.call::<U64>("eth_blockNumber", json!([])).await?.to();
+        node.stop()?;
+        for file in files(&original)? {
+            let target = copy.join(file.strip_prefix(&original)?);
+            fs::create_dir_all(target.parent().context("a file has a folder")?)?;
+            fs::copy(&file, target)?;
+        }
+        // The first start may migrate the directory, which is not measured.
+        self.start_dev(tested, &copy, NO_BLOCKS).await?.stop()?;
+        self.filled = Some(filled);
+        Ok(())
+    }
+
+    /// Returns the keys a second of a backup from a node that has just started. The first backup of the program under test is
+    /// also verified.
+    pub(super) async fn backup_rate(
+        &mut self,
+        program: &Program,
+        dir: &Path,
+    ) -> anyhow::Result<f64> {
+        let (datadir, file) = (self.evicted_datadir(program)?, dir.join("backup"));
+        let node = self.start_dev(program, &datadir, NO_BLOCKS).await?;
+        let mut save = Command::new(&program.path);
+        save.args(["snapshot", "save"]).arg(&file).arg("--datadir").arg(&datadir);
+        let (saved, seconds) = run_timed(save, &dir.join("save.log")).await?;
+        node.stop()?;
+        let filled = self.filled()?;
+        let is_complete = saved["block"].as_u64() >= Some(filled.head)
+            && fs::metadata(&file)?.len() >= filled.keys();
+        ensure!(is_complete, "the backup is incomplete: {saved}");
+        if program.role == Role::Tested && !filled.is_verified {
+            let mut verify = Command::new(&program.path);
+            verify.args(["snapshot", "verify"]).arg(&file);
+            run_timed(verify, &dir.join("verify.log")).await?;
+            filled.is_verified = true;
+        }
+        Ok(filled.keys() as f64 / seconds)
+    }
+
+    /// Returns the keys a second of a scrub.
+    pub(super) async fn scrub_rate(
+        &mut self,
+        program: &Program,
+        dir: &Path,
+    ) -> anyhow::Result<f64> {
+        let mut scrub = Command::new(&program.path);
+        scrub.args(["db", "scrub", "--datadir"]).arg(self.evicted_datadir(program)?);
+        let (report, seconds) = run_timed(scrub, &dir.join("scrub.log")).await?;
+        let keys = self.filled()?.keys();
+        ensure!(report["slots"].as_u64() >= Some(keys), "the scrub missed slots: {report}");
+        Ok(keys as f64 / seconds)
+    }
+
+    /// Returns the slots a second that calls update on a node that has just started, from the first send to the last block.
+    pub(super) async fn cold_slot_rate(&mut self, program: &Program) -> anyhow::Result<f64> {
+        let datadir = self.evicted_datadir(program)?;
+        let mut node = self.start_dev(program, &datadir, BLOCK_TIME).await?;
+        let filled = self.filled()?;
+        let sent = &mut filled.sent[usize::from(program.role == Role::Tested)];
+        let numbers = *sent..*sent + COLD_CALLS.min(filled.calls);
+        *sent = numbers.end;
+        let report = send(&node, filled.sign(numbers.clone()), IN_BATCHES).await?;
+        for number in numbers {
+            let ((contract, slot), expected) = (filled.target(number), number / filled.calls + 1);
+            let params = json!([contract, slot, "latest"]);
+            let value: U256 = node.client.call("eth_getStorageAt", params).await?;
+            ensure!(value == U256::from(expected), "slot {slot} holds {value}, not {expected}");
+        }
+        node.stop()?;
+        Ok(report.included_per_s * SLOTS_PER_CALL as f64)
+    }
+
+    fn filled(&mut self) -> anyhow::Result<&mut Filled> {
+        self.filled.as_mut().context("the data directory is not filled")
+    }
+
+    fn datadir(&self, program: &Program) -> PathBuf {
+        self.scenario.dir.join(format!("filled-{program}"))
+    }
+
+    /// Removes a program's data directory from the page cache, and returns its path.
+    fn evicted_datadir(&self, program: &Program) -> anyhow::Result<PathBuf> {
+        let datadir = self.datadir(program);
+        for path in files(&datadir)? {
+            let file = File::open(path)?;
+            // The kernel keeps dirty pages.
+            file.sync_data()?;
+            #[cfg(target_os = "linux")]
+            nix::fcntl::posix_fadvise(
+                &file,
+                0,
+                0,
+                nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED,
+            )?;
+        }
+        Ok(datadir)
+    }
+}
+
+pub(super) const fn counter_address(index: u64) -> Address {
+    Address::repeat_byte(0x70 + index as u8)
+}
+
+/// Returns whether files in a folder can be removed from the page cache.
+#[cfg(target_os = "linux")]
+pub(super) fn can_evict(dir: &Path) -> anyhow::Result<bool> {
+    use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+    Ok(statfs(dir)?.filesystem_type() != TMPFS_MAGIC)
+}
+
+/// Returns false, because only Linux has the call that removes a file from the page cache.
+#[cfg(not(target_os = "linux"))]
+pub(super) fn can_evict(_: &Path) -> anyhow::Result<bool> {
+    Ok(false)
+}
+
+/// Runs a `blockraft` command that must succeed, and returns its JSON result and its duration in seconds.
+async fn run_timed(mut command: Command, log: &Path) -> anyhow::Result<(Value, f64)> {
+    let start = Instant::now();
+    Process::start(command.args(["-o", "json"]), log)?.succeed(COMMAND_WITHIN).await?;
+    let seconds = start.elapsed().as_secs_f64();
+    // Progress lines precede the result.
+    let text = fs::read_to_string(log)?;
+    let result: String = text.lines().skip_while(|line| !line.starts_with('{')).collect();
+    let result = serde_json::from_str(&result);
+    Ok((result.with_context(|| format!("{} has no result", log.display()))?, seconds))
+}
+
+/// Returns the regular files in a folder and below it.
+fn files(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let mut all = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            all.extend(files(&path)?);
+        } else if path.is_file() {
+            all.push(path);
+        }
+    }
+    Ok(all)
+}

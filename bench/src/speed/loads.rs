@@ -1,0 +1,113 @@
+//! The rows that send a workload through the load generator, which checks that every transaction is included.
+
+use super::{
+    Bench,
+    nodes::{BLOCK_TIME, Node, Program, Role},
+    report::Sample,
+};
+use crate::{
+    accounts::DEV_ACCOUNT_COUNT,
+    compare,
+    generate::{GenArgs, Kind, generate},
+    scenario::metrics,
+    send::{SendOptions, drive, report::Report},
+    workload::{SignedTx, Workload},
+};
+use anyhow::ensure;
+use std::{collections::BTreeMap, path::Path};
+
+/// The counter of the time that a node spends in stages that exclude each other.
+const SERIAL_SECONDS: &str = "blockraft_serial_seconds_total";
+/// Connections, and transactions in a request, of a load in batches.
+pub(super) const IN_BATCHES: (usize, usize) = (8, 100);
+/// Receipts that are read after a load. The other transactions are looked up in their blocks.
+const RECEIPT_SAMPLE: usize = 20;
+
+impl Bench<'_> {
+    /// Returns the serial time of a transaction in microseconds, with its stages.
+    pub(super) async fn serial_time(
+        &mut self,
+        program: &Program,
+        dir: &Path,
+        kind: Kind,
+    ) -> anyhow::Result<Sample> {
+        let (count, senders) = (self.args.count, self.args.accounts.into());
+        let Workload { setup, measured } = self.workload(kind, count, senders)?;
+        let node = self.start_dev(program, &dir.join("data"), BLOCK_TIME).await?;
+        send(&node, setup, IN_BATCHES).await?;
+        let before = serial_seconds(&node).await?;
+        send(&node, measured, IN_BATCHES).await?;
+        let mut stages = serial_seconds(&node).await?;
+        for (stage, seconds) in &mut stages {
+            *seconds = (*seconds - before.get(stage).unwrap_or(&0.0)) * 1e6 / count as f64;
+        }
+        let value = stages.values().sum();
+        ensure!(value > 0.0, "the program does not report {SERIAL_SECONDS}");
+        Ok(Sample { value, stages })
+    }
+
+    /// Returns the CPU time of a transfer in batches, in microseconds.
+    pub(super) async fn batch_cpu(&mut self, program: &Program, dir: &Path) -> anyhow::Result<f64> {
+        let workload = self.workload(Kind::Transfer, self.args.count, self.args.accounts.into())?;
+        let node = self.start_dev(program, &dir.join("data"), BLOCK_TIME).await?;
+        Ok(compare::cpu(&send(&node, workload.measured, IN_BATCHES).await?) * 1e3)
+    }
+
+    /// Returns the transfers a second that are included when one connection sends them one by one.
+    pub(super) async fn one_connection_rate(
+        &mut self,
+        program: &Program,
+        dir: &Path,
+    ) -> anyhow::Result<f64> {
+        let workload = self.workload(Kind::Transfer, self.anvil_requests(), DEV_ACCOUNT_COUNT)?;
+        let node = if program.role == Role::Anvil {
+            let arguments = ["--block-time", &BLOCK_TIME.to_string(), "--gas-limit", "1000000000"];
+            self.start_anvil(program, dir, &arguments).await?
+        } else {
+            self.start_dev(program, &dir.join("data"), BLOCK_TIME).await?
+        };
+        let report = send(&node, workload.measured, (1, 1)).await?;
+        node.stop()?;
+        Ok(report.included_per_s)
+    }
+
+    /// Returns the number of requests in the rows against anvil, whose requests are the cheapest.
+    pub(super) const fn anvil_requests(&self) -> u64 {
+        5 * self.args.requests
+    }
+
+    /// Returns a workload, which is signed on its first use.
+    pub(super) fn workload(
+        &mut self,
+        kind: Kind,
+        count: u64,
+        accounts: usize,
+    ) -> anyhow::Result<Workload> {
+        let key = (kind, count, accounts);
+        if let Some((_, workload)) = self.workloads.iter().find(|(known, _)| *known == key) {
+            return Ok(workload.clone());
+        }
+        let workload = generate(&GenArgs { count, accounts, ..GenArgs::of(kind) })?;
+        self.workloads.push((key, workload.clone()));
+        Ok(workload)
+    }
+}
+
+/// Sends transactions, and fails unless each is included once.
+pub(super) async fn send(
+    node: &Node,
+    transactions: Vec<SignedTx>,
+    (connections, batch): (usize, usize),
+) -> anyhow::Result<Report> {
+    let sample = Some(RECEIPT_SAMPLE);
+    let options = SendOptions { connections, batch, tps: None, timeout: 120, sample, poll_ms: 20 };
+    let workload = Workload { setup: Vec::new(), measured: transactions };
+    let endpoints = [node.client.endpoint().clone()];
+    let report = drive(workload, &endpoints, &options, &node.pids).await?;
+    ensure!(report.is_clean(), "the load did not succeed:\n{report}");
+    Ok(report)
+}
+
+async fn serial_seconds(node: &Node) -> anyhow::Result<BTreeMap<String, f64>> {
+    Ok(metrics::read(node.client.endpoint()).await?.by_label(SERIAL_SECONDS, "stage"))
+}

@@ -1,0 +1,222 @@
+//! `blockraft-bench speed`: the serial time of a transaction, and costs relative to an earlier release and to anvil.
+
+mod cold;
+mod loads;
+mod nodes;
+mod report;
+mod requests;
+
+use crate::{
+    generate::Kind,
+    output::Format,
+    process::{blockraft_binary, scratch_dir},
+    scenario::Scenario,
+    workload::Workload,
+};
+use anyhow::Context;
+use clap::{Args, ValueEnum, value_parser};
+use nodes::{Program, Role};
+use report::{Outcome, Report, Sample, Summary};
+use std::{fs, path::PathBuf};
+
+/// `blockraft-bench speed`
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Other commands measure the rest:
+  blockraft-bench scale --nodes 1,3 --workloads transfer   three members against one
+  blockraft-bench engine --mainnet PACK --only mainnet     mainnet blocks against plain revm
+  blockraft replay --executors 16 PACK                     mainnet blocks on simulated executors")]
+pub(crate) struct SpeedArgs {
+    /// The `blockraft` program under test; the one beside this program when absent.
+    #[arg(long, value_name = "PROGRAM")]
+    bin: Option<PathBuf>,
+    /// The `blockraft` program to compare with, such as the previous release.
+    #[arg(long, value_name = "PROGRAM")]
+    baseline: Option<PathBuf>,
+    /// The anvil program to compare with (npm package `@foundry-rs/anvil`).
+    #[arg(long, value_name = "PROGRAM")]
+    anvil: Option<PathBuf>,
+    /// Rows to measure; all when absent.
+    #[arg(long, value_name = "ROW", value_enum, value_delimiter = ',')]
+    only: Vec<Row>,
+    /// Repetitions of each row. Each runs both programs, in alternating order.
+    #[arg(long, default_value_t = 3, default_value_if("short", "true", "1"), value_parser = value_parser!(u32).range(1..))]
+    repeats: u32,
+    /// Transactions of a load that is sent in batches.
+    #[arg(long, default_value_t = 100_000, default_value_if("short", "true", "2000"), value_parser = value_parser!(u64).range(1_000..))]
+    count: u64,
+    /// Senders of the loads that are sent in batches.
+    #[arg(long, default_value_t = 10_000, default_value_if("short", "true", "200"), value_parser = value_parser!(u16).range(1..=10_000))]
+    accounts: u16,
+    /// Requests of a load that is sent one by one. The rows against anvil send five times as many.
+    #[arg(long, default_value_t = 1_500, default_value_if("short", "true", "40"), value_parser = value_parser!(u64).range(1..=20_000))]
+    requests: u64,
+    /// Storage slots in the data directory of `backup`, `scrub` and `cold-slots`.
+    #[arg(long, default_value_t = 3_000_000, default_value_if("short", "true", "10000"), value_parser = value_parser!(u64).range(1_000..))]
+    keys: u64,
+    /// Small sizes and one repetition, which show in half a minute that every row works.
+    #[arg(long)]
+    short: bool,
+    /// RPC port of the first node; Raft ports begin 100 above.
+    #[arg(long, default_value_t = 19_500, value_parser = value_parser!(u16).range(1..65_000))]
+    port: u16,
+    /// Also writes the report as JSON to this file.
+    #[arg(long)]
+    report: Option<PathBuf>,
+}
+
+/// A measurement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Row {
+    /// Serial time of a transfer on `dev`, by stage, and the throughput ceiling that follows from it.
+    SerialTransfer,
+    /// Serial time of a token transfer on `dev`, by stage, and the throughput ceiling that follows from it.
+    SerialToken,
+    /// CPU time of a transfer in batches on `dev`, against the baseline.
+    Batches,
+    /// CPU time of a lone transfer on three members without blocks, against the baseline.
+    LoneCluster,
+    /// CPU time of a lone transfer on `dev` without blocks, against the baseline.
+    LoneDev,
+    /// Median latency of `eth_sendRawTransactionSync` with instant blocks on three members, against the baseline.
+    InstantCluster,
+    /// Transfers a second over one connection to `dev`, which stores them durably, against anvil.
+    OneConnection,
+    /// Server CPU time of `anvil_setBalance`, against anvil.
+    SetBalance,
+    /// Server CPU time of `evm_snapshot` with `evm_revert`, against anvil.
+    SnapshotRevert,
+    /// Keys a second of `snapshot save` with a cold page cache, against the baseline.
+    Backup,
+    /// Keys a second of `db scrub` with a cold page cache, against the baseline.
+    Scrub,
+    /// Slots a second of calls that update slots outside the page cache, against the baseline.
+    ColdSlots,
+}
+
+impl Row {
+    /// Returns the name that `--only` takes.
+    fn name(self) -> String {
+        self.to_possible_value().expect("no row is hidden").get_name().to_owned()
+    }
+
+    const fn unit(self) -> &'static str {
+        match self {
+            Self::SerialTransfer | Self::SerialToken => "serial µs",
+            Self::Batches
+            | Self::LoneCluster
+            | Self::LoneDev
+            | Self::SetBalance
+            | Self::SnapshotRevert => "CPU µs",
+            Self::InstantCluster => "median µs",
+            Self::OneConnection => "transfers/s",
+            Self::Backup | Self::Scrub => "keys/s",
+            Self::ColdSlots => "slots/s",
+        }
+    }
+
+    /// Returns the program that the row compares with.
+    const fn reference(self) -> Option<Role> {
+        match self {
+            Self::SerialTransfer | Self::SerialToken => None,
+            Self::OneConnection | Self::SetBalance | Self::SnapshotRevert => Some(Role::Anvil),
+            _ => Some(Role::Baseline),
+        }
+    }
+}
+
+/// The programs of a run, and the inputs that its rows share.
+struct Bench<'a> {
+    args: &'a SpeedArgs,
+    scenario: &'a Scenario,
+    programs: Vec<Program>,
+    /// Signed workloads, by kind, number of transactions and number of senders.
+    workloads: Vec<((Kind, u64, usize), Workload)>,
+    /// The filled data directories, once a cold row has needed them.
+    filled: Option<cold::Filled>,
+}
+
+/// Runs the command. Returns false if a row failed; the figures themselves never fail it.
+pub(crate) async fn run(args: &SpeedArgs, format: Format) -> anyhow::Result<bool> {
+    let tested = Program { role: Role::Tested, path: blockraft_binary(args.bin.as_deref())? };
+    let others = [(Role::Baseline, &args.baseline), (Role::Anvil, &args.anvil)];
+    let others = others.map(|(role, path)| path.clone().map(|path| Program { role, path }));
+    let programs = others.into_iter().flatten().chain([tested]).collect();
+    let (dir, report) = (scratch_dir("speed")?, args.report.clone());
+    let scenario = Scenario { dir, is_temporary: true, report, format };
+    let bench = Bench { args, scenario: &scenario, programs, workloads: Vec::new(), filled: None };
+    scenario.run(bench.measure_all()).await
+}
+
+impl Bench<'_> {
+    /// Measures the selected rows. A row that fails is reported, and the others still run.
+    async fn measure_all(mut self) -> anyhow::Result<Report> {
+        fs::write(self.genesis_path(), nodes::genesis().to_string())?;
+        let (only, mut report) = (&self.args.only, Report::default());
+        for &row in Row::value_variants().iter().filter(|r| only.is_empty() || only.contains(r)) {
+            let outcome = self.measure(row).await;
+            let outcome = outcome.unwrap_or_else(|error| Outcome::Failed(format!("{error:#}")));
+            self.scenario.format.note(report.add(row, outcome));
+        }
+        Ok(report)
+    }
+
+    async fn measure(&mut self, row: Row) -> anyhow::Result<Outcome> {
+        let mut sides = Vec::new();
+        for role in [Role::Tested].into_iter().chain(row.reference()) {
+            match self.program(role) {
+                Some(program) => sides.push((program.clone(), Vec::new())),
+                None => return Ok(Outcome::Skipped(format!("needs --{role} PROGRAM"))),
+            }
+        }
+        if matches!(row, Row::Backup | Row::Scrub | Row::ColdSlots) {
+            if !cold::can_evict(&self.scenario.dir)? {
+                return Ok(Outcome::Skipped("needs Linux, and TMPDIR on a disk".to_owned()));
+            }
+            self.fill().await.context("filling the data directory")?;
+        }
+        let (name, unit, repeats) = (row.name(), row.unit(), self.args.repeats);
+        for repetition in 1..=repeats {
+            for offset in 0..sides.len() {
+                let index = (repetition as usize + offset) % sides.len();
+                let (program, samples) = &mut sides[index];
+                let label = format!("{name}, repetition {repetition} of {repeats}, {program}");
+                let sample = self.sample(row, program).await.with_context(|| label.clone())?;
+                self.scenario.format.note(format_args!("  {label}: {:.1} {unit}", sample.value));
+                samples.push(sample);
+            }
+        }
+        let reference = sides.get(1).map(|(_, samples)| samples.as_slice());
+        Ok(Outcome::Measured(Summary::of(&sides[0].1, reference)))
+    }
+
+    /// Measures one program once, in a folder of its own that is kept only after a failure.
+    async fn sample(&mut self, row: Row, program: &Program) -> anyhow::Result<Sample> {
+        let dir = &self.scenario.dir.join(row.name());
+        fs::create_dir(dir)?;
+        let sample = match row {
+            Row::SerialTransfer => self.serial_time(program, dir, Kind::Transfer).await?,
+            Row::SerialToken => self.serial_time(program, dir, Kind::Erc20).await?,
+            Row::Batches => self.batch_cpu(program, dir).await?.into(),
+            Row::LoneCluster => self.lone_cluster_cpu(program, dir).await?.into(),
+            Row::LoneDev => self.lone_dev_cpu(program, dir).await?.into(),
+            Row::InstantCluster => self.instant_latency(program, dir).await?.into(),
+            Row::OneConnection => self.one_connection_rate(program, dir).await?.into(),
+            Row::SetBalance => self.set_balance_cpu(program, dir).await?.into(),
+            Row::SnapshotRevert => self.snapshot_revert_cpu(program, dir).await?.into(),
+            Row::Backup => self.backup_rate(program, dir).await?.into(),
+            Row::Scrub => self.scrub_rate(program, dir).await?.into(),
+            Row::ColdSlots => self.cold_slot_rate(program).await?.into(),
+        };
+        fs::remove_dir_all(dir)?;
+        Ok(sample)
+    }
+
+    fn program(&self, role: Role) -> Option<&Program> {
+        self.programs.iter().find(|program| program.role == role)
+    }
+
+    fn genesis_path(&self) -> PathBuf {
+        self.scenario.dir.join("genesis.json")
+    }
+}

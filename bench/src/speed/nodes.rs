@@ -1,0 +1,151 @@
+//! Starts the programs that are compared, and reads their CPU time.
+
+use super::{Bench, cold};
+use crate::{
+    accounts::{DEV_ACCOUNT_COUNT, DEV_MNEMONIC},
+    cluster::{Cluster, ClusterPlan},
+    cpu::precise_cpu_ms,
+    genesis::{CHAIN_ID, without_blobs},
+    http::Endpoint,
+    process::{Process, child_processes, ensure_free},
+    rpc::Client,
+    scenario::SETTLED_WITHIN,
+};
+use anyhow::Context;
+use serde_json::{Value, json};
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+/// Seconds between blocks under a load.
+pub(super) const BLOCK_TIME: f64 = 0.25;
+
+/// The part of a program in a comparison.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    Tested,
+    Baseline,
+    Anvil,
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Tested => "tested",
+            Self::Baseline => "baseline",
+            Self::Anvil => "anvil",
+        })
+    }
+}
+
+/// A program that is measured.
+#[derive(Clone, Debug)]
+pub(super) struct Program {
+    pub(super) role: Role,
+    pub(super) path: PathBuf,
+}
+
+impl fmt::Display for Program {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.role.fmt(f)
+    }
+}
+
+/// A running single node.
+pub(super) struct Node {
+    process: Process,
+    /// The processes that serve requests. They are the children if the program is a launcher, as npm's `anvil` is.
+    pub(super) pids: Vec<u32>,
+    pub(super) client: Client,
+}
+
+impl Node {
+    pub(super) fn stop(self) -> anyhow::Result<()> {
+        self.process.terminate()
+    }
+}
+
+/// Returns the stress chain with the contracts of the cold rows. It follows Shanghai, so that no node loads the KZG setup.
+pub(super) fn genesis() -> Value {
+    let mut genesis = without_blobs(include_str!("../../../genesis/stress-10k.json"));
+    for address in (0..cold::COUNTER_COUNT).map(cold::counter_address) {
+        genesis["alloc"][address.to_string()] = json!({"balance": "0x0", "code": cold::COUNTER});
+    }
+    genesis
+}
+
+/// Returns the CPU time that the processes have used so far, in microseconds.
+pub(super) fn cpu_us(pids: &[u32]) -> anyhow::Result<f64> {
+    let read = |pid: &u32| precise_cpu_ms(*pid).with_context(|| format!("no CPU time of {pid}"));
+    Ok(pids.iter().map(read).sum::<anyhow::Result<f64>>()? * 1e3)
+}
+
+impl Bench<'_> {
+    /// Starts `blockraft dev` on `datadir`, which may hold a chain already. Its log is beside that directory.
+    pub(super) async fn start_dev(
+        &self,
+        program: &Program,
+        datadir: &Path,
+        block_time: f64,
+    ) -> anyhow::Result<Node> {
+        let mut command = Command::new(&program.path);
+        command.args(["dev", "--block-time", &block_time.to_string()]);
+        command.arg("--genesis").arg(self.genesis_path()).arg("--datadir").arg(datadir);
+        self.start(command, &datadir.with_extension("log")).await
+    }
+
+    /// Starts anvil or `blockraft anvil`, with more arguments.
+    pub(super) async fn start_anvil(
+        &self,
+        program: &Program,
+        dir: &Path,
+        arguments: &[&str],
+    ) -> anyhow::Result<Node> {
+        let mut command = Command::new(&program.path);
+        if program.role != Role::Anvil {
+            command.arg("anvil");
+        }
+        command.args(["--hardfork", "shanghai", "--mnemonic", DEV_MNEMONIC]);
+        command.args(["--accounts", &DEV_ACCOUNT_COUNT.to_string()]);
+        command.args(["--chain-id", &CHAIN_ID.to_string()]).args(arguments);
+        self.start(command, &dir.join("anvil.log")).await
+    }
+
+    async fn start(&self, mut command: Command, log: &Path) -> anyhow::Result<Node> {
+        let port = self.args.port;
+        ensure_free(port)?;
+        // With any `RUST_LOG`, anvil logs every call.
+        command.env_remove("RUST_LOG").args(["--silent", "--port", &port.to_string()]);
+        let (mut process, endpoint) = (Process::start(&mut command, log)?, Endpoint::local(port));
+        process.wait_until_it_answers(&endpoint, "eth_chainId").await?;
+        let children = child_processes(process.pid())?;
+        let pids = if children.is_empty() { vec![process.pid()] } else { children };
+        Ok(Node { process, pids, client: Client::new(endpoint) })
+    }
+
+    /// Starts three members, and returns them with a client of their leader.
+    pub(super) async fn start_cluster(
+        &self,
+        program: &Program,
+        dir: &Path,
+        block_time: f64,
+    ) -> anyhow::Result<(Cluster, Client)> {
+        let mut cluster = Cluster::start(&ClusterPlan {
+            binary: &program.path,
+            genesis: &self.genesis_path(),
+            dir,
+            count: 3,
+            port: self.args.port,
+            raft_proxy: None,
+            env: Vec::new(),
+            settings: &format!("block-time = {block_time:?}\n"),
+            join: Vec::new(),
+        })
+        .await?;
+        let (leader, _) = cluster.wait_for_leader(SETTLED_WITHIN).await?;
+        let leader = Client::new(cluster.endpoints().swap_remove(leader as usize - 1));
+        Ok((cluster, leader))
+    }
+}

@@ -1,0 +1,155 @@
+//! The rows that send one request at a time, with no other traffic.
+
+use super::{
+    Bench,
+    nodes::{Program, cpu_us},
+};
+use crate::{
+    accounts::DEV_ACCOUNT_COUNT, generate::Kind, rpc::Client, stats::median, workload::SignedTx,
+};
+use alloy_primitives::{Address, B256, U64, U256};
+use anyhow::ensure;
+use serde_json::{Value, json};
+use std::{collections::BTreeMap, path::Path, time::Instant};
+
+/// A block time in seconds that no measurement reaches.
+pub(super) const NO_BLOCKS: f64 = 3_600.0;
+/// The account that the test methods change.
+const ACCOUNT: Address = Address::repeat_byte(0x11);
+
+impl Bench<'_> {
+    /// Returns the CPU time that three members use to admit a transfer sent to their leader, in microseconds.
+    pub(super) async fn lone_cluster_cpu(
+        &mut self,
+        program: &Program,
+        dir: &Path,
+    ) -> anyhow::Result<f64> {
+        let transfers = self.lone_transfers()?;
+        let (cluster, mut leader) = self.start_cluster(program, dir, NO_BLOCKS).await?;
+        admission_cpu(&mut leader, &cluster.pids(), &transfers).await
+    }
+
+    /// Returns the CPU time that `dev` uses to admit a transfer, in microseconds.
+    pub(super) async fn lone_dev_cpu(
+        &mut self,
+        program: &Program,
+        dir: &Path,
+    ) -> anyhow::Result<f64> {
+        let transfers = self.lone_transfers()?;
+        let mut node = self.start_dev(program, &dir.join("data"), NO_BLOCKS).await?;
+        admission_cpu(&mut node.client, &node.pids, &transfers).await
+    }
+
+    /// Returns the median time from sending a transfer to the leader of three members until its receipt, in microseconds.
+    pub(super) async fn instant_latency(
+        &mut self,
+        program: &Program,
+        dir: &Path,
+    ) -> anyhow::Result<f64> {
+        let transfers = self.lone_transfers()?;
+        let (_cluster, mut leader) = self.start_cluster(program, dir, 0.0).await?;
+        let mut latencies = Vec::new();
+        for tx in &transfers {
+            let start = Instant::now();
+            let receipt: Value = leader.call("eth_sendRawTransactionSync", json!([tx.raw])).await?;
+            latencies.push(start.elapsed().as_secs_f64() * 1e6);
+            ensure!(
+                receipt["status"] == "0x1" && receipt["transactionHash"] == json!(tx.hash),
+                "the receipt of {} is {receipt}",
+                tx.hash
+            );
+        }
+        Ok(median(latencies))
+    }
+
+    /// Returns the server's CPU time for `anvil_setBalance`, in microseconds.
+    pub(super) async fn set_balance_cpu(
+        &self,
+        program: &Program,
+        dir: &Path,
+    ) -> anyhow::Result<f64> {
+        let mut node = self.start_anvil(program, dir, &[]).await?;
+        // The first write waits for the end of the start, which is not measured.
+        set_balance(&mut node.client, 0).await?;
+        let (count, before) = (self.anvil_requests(), cpu_us(&node.pids)?);
+        for wei in 1..=count {
+            set_balance(&mut node.client, wei).await?;
+        }
+        let used = cpu_us(&node.pids)? - before;
+        check_balance(&mut node.client, count).await?;
+        node.stop()?;
+        Ok(used / count as f64)
+    }
+
+    /// Returns the server's CPU time for `evm_snapshot` and `evm_revert` together, in microseconds.
+    pub(super) async fn snapshot_revert_cpu(
+        &self,
+        program: &Program,
+        dir: &Path,
+    ) -> anyhow::Result<f64> {
+        let mut node = self.start_anvil(program, dir, &[]).await?;
+        let client = &mut node.client;
+        // An outer snapshot around a change proves afterwards that reverts restore the state.
+        let outer = client.call("evm_snapshot", json!([])).await?;
+        set_balance(client, 1).await?;
+        let (count, before) = (self.anvil_requests(), cpu_us(&node.pids)?);
+        for _ in 0..count {
+            let snapshot = client.call("evm_snapshot", json!([])).await?;
+            revert(client, snapshot).await?;
+        }
+        let used = cpu_us(&node.pids)? - before;
+        check_balance(client, 1).await?;
+        revert(client, outer).await?;
+        check_balance(client, 0).await?;
+        node.stop()?;
+        Ok(used / count as f64)
+    }
+
+    /// Returns a transfer for each request, and one more for the warm-up.
+    fn lone_transfers(&mut self) -> anyhow::Result<Vec<SignedTx>> {
+        Ok(self.workload(Kind::Transfer, self.args.requests + 1, DEV_ACCOUNT_COUNT)?.measured)
+    }
+}
+
+/// Sends transfers one by one, checks that all are pending, and returns the CPU time of each in microseconds. The first transfer
+/// waits for the end of the start and is not measured.
+async fn admission_cpu(
+    client: &mut Client,
+    pids: &[u32],
+    transfers: &[SignedTx],
+) -> anyhow::Result<f64> {
+    admit(client, &transfers[0]).await?;
+    let before = cpu_us(pids)?;
+    for tx in &transfers[1..] {
+        admit(client, tx).await?;
+    }
+    let used = cpu_us(pids)? - before;
+    let next_nonces: BTreeMap<_, _> = transfers.iter().map(|tx| (tx.from, tx.nonce + 1)).collect();
+    for (sender, expected) in next_nonces {
+        let nonce: U64 = client.call("eth_getTransactionCount", json!([sender, "pending"])).await?;
+        ensure!(nonce == U64::from(expected), "{sender} has pending nonce {nonce}, not {expected}");
+    }
+    Ok(used / (transfers.len() - 1) as f64)
+}
+
+async fn admit(client: &mut Client, tx: &SignedTx) -> anyhow::Result<()> {
+    let hash: B256 = client.call("eth_sendRawTransaction", json!([tx.raw])).await?;
+    ensure!(hash == tx.hash, "{} was acknowledged as {hash}", tx.hash);
+    Ok(())
+}
+
+async fn set_balance(client: &mut Client, wei: u64) -> anyhow::Result<()> {
+    client.call::<Value>("anvil_setBalance", json!([ACCOUNT, U256::from(wei)])).await.map(drop)
+}
+
+async fn check_balance(client: &mut Client, expected: u64) -> anyhow::Result<()> {
+    let wei: U256 = client.call("eth_getBalance", json!([ACCOUNT, "latest"])).await?;
+    ensure!(wei == U256::from(expected), "{ACCOUNT} has {wei} wei, not {expected}");
+    Ok(())
+}
+
+async fn revert(client: &mut Client, snapshot: Value) -> anyhow::Result<()> {
+    let is_reverted: bool = client.call("evm_revert", json!([snapshot])).await?;
+    ensure!(is_reverted, "the revert to snapshot {snapshot} was refused");
+    Ok(())
+}
