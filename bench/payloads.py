@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Measures blocks of the workloads `heavy` and `hot` through the Engine API, turn by turn.
+"""Measures blocks of the workloads `heavy` and `hot` through the Engine API, alternately.
 
-One node makes the blocks. In each turn a new node, which has not seen their transactions, gets them by `reth_newPayload`.
+One node makes the blocks. In each repetition a new node, which has not seen their transactions, gets them by `reth_newPayload`.
 The variable PORT is the first of two ports.
 """
 
@@ -110,19 +110,19 @@ def main() -> None:
     """Prints the median of each workload, and their ratio."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder", type=Path, help="has blockraft and blockraft-bench")
-    parser.add_argument("turns", type=int, nargs="?", default=3)
+    parser.add_argument("repeats", type=int, nargs="?", default=3)
     parser.add_argument("-o", "--output", choices=("text", "json"), default="text")
     args = parser.parse_args()
-    programs, turns = args.folder, args.turns
+    programs, repeats = args.folder, args.repeats
     rates: dict[str, list[float]] = {workload: [] for workload in WORKLOADS}
     with tempfile.TemporaryDirectory() as folder:
         secret = Path(folder, "secret")
         secret.write_text(SECRET.hex())
         blocks = {workload: make_blocks(programs, workload, Path(folder, workload)) for workload in WORKLOADS}
-        for turn in range(1, turns + 1):
+        for repetition in range(1, repeats + 1):
             for workload in WORKLOADS:
                 rates[workload].append(measure(programs, blocks[workload], secret))
-                print(f"turn {turn}, {workload}: {rates[workload][-1]:.0f} Mgas/s", file=sys.stderr)
+                print(f"repetition {repetition}, {workload}: {rates[workload][-1]:.0f} Mgas/s", file=sys.stderr)
     heavy, hot = (statistics.median(rates[workload]) for workload in WORKLOADS)
     if args.output == "json":
         print(json.dumps({"heavyMgasPerSecond": heavy, "hotMgasPerSecond": hot, "ratio": hot / heavy}))

@@ -36,7 +36,7 @@ const FLOORS_BLOCK: usize = 10_000;
 /// How long a cluster may take to elect its first leader.
 const LEADER_WITHIN: Duration = Duration::from_secs(30);
 
-/// Sends the same files to fresh `blockraft dev`, a fresh cluster and fresh anvil, turn by turn.
+/// Sends the same files to fresh `blockraft dev`, a fresh cluster and fresh anvil, alternately.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct CompareArgs {
     /// A workload from `gen`, signed from nonce 0 by at most 20 accounts; may be repeated.
@@ -65,7 +65,7 @@ pub(crate) struct PeerArgs {
     #[arg(long, default_value_t = 3)]
     runs: u32,
     /// Nodes of ours, on this machine: 1 is `blockraft dev`, more a `blockraft devnet`. Several are measured
-    /// in turns.
+    /// alternately.
     #[arg(long, value_delimiter = ',', default_values_t = [1])]
     nodes: Vec<u16>,
     /// Seconds between blocks on both sides. anvil's other mode makes a block a transaction.
@@ -190,14 +190,14 @@ async fn compare(
 ) -> anyhow::Result<Workloads> {
     let [mut anvil, mut hardhat] = [const { Vec::new() }; 2];
     let mut ours: Vec<Vec<Report>> = vec![Vec::new(); args.nodes.len()];
-    for turn in 1..=args.runs {
+    for run in 1..=args.runs {
         for (nodes, runs) in args.nodes.iter().zip(&mut ours) {
             let datadir = dir.join("data");
             let command = blockraft_command(binary, args, *nodes, &datadir);
             let report =
                 run_one(command, args, *nodes, workload, &dir.join("blockraft.log")).await?;
             std::fs::remove_dir_all(&datadir)?;
-            format.note(format_args!("{} run {turn}, {nodes} nodes: {report}", file.display()));
+            format.note(format_args!("{} run {run}, {nodes} nodes: {report}", file.display()));
             runs.push(report);
         }
         let others = [
@@ -207,7 +207,7 @@ async fn compare(
         for (command, runs, log) in others {
             let Some(command) = command else { continue };
             let report = run_one(command, args, 1, workload, &dir.join(log)).await?;
-            format.note(format_args!("{} run {turn}: {report}", file.display()));
+            format.note(format_args!("{} run {run}: {report}", file.display()));
             runs.push(report);
         }
     }

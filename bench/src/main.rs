@@ -93,7 +93,7 @@ enum Command {
     Recovery(recovery::RecoveryArgs),
     /// Measure imports of chain files beside a plain serial loop over the same blocks.
     Import(import::ImportArgs),
-    /// Send one file to `blockraft dev` and to anvil, turn by turn, and print the ratios.
+    /// Send one file to `blockraft dev` and to anvil alternately, and print the ratios.
     CompareAnvil(compare::CompareArgs),
     /// Compare `blockraft` with anvil, Hardhat's node and a plain loop over revm, and write a page with plots and all figures.
     Report(report::ReportArgs),

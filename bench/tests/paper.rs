@@ -74,7 +74,7 @@ fn a_run_writes_seven_figures_and_leaves_nothing_behind() {
     let run = Run::new(22_245);
     fs::write(run.dir.path().join("paper.md"), include_str!("../../docs/paper.md")).unwrap();
     let arguments =
-        "--workloads voting --turns 1 --members 1,3 --operations 200 --quota 0 --docs .";
+        "--workloads voting --repeats 1 --members 1,3 --operations 200 --quota 0 --docs .";
     let output = run.command(arguments).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     run.assert_nothing_is_left();
@@ -105,7 +105,7 @@ fn a_run_writes_seven_figures_and_leaves_nothing_behind() {
 #[test]
 fn an_interrupted_run_leaves_nothing_behind() {
     let run = Run::new(22_445);
-    let mut command = run.command("--only conflicts --workloads wallet --turns 3 --quota 0");
+    let mut command = run.command("--only conflicts --workloads wallet --repeats 3 --quota 0");
     let mut bench = Running(command.stderr(Stdio::piped()).spawn().unwrap());
     let mut lines = BufReader::new(bench.0.stderr.take().unwrap()).lines().map(Result::unwrap);
     assert!(lines.any(|line| line.starts_with("conflicts at 0 %")));
@@ -136,7 +136,8 @@ fn a_corrupted_outcome_fails_the_run_and_names_the_point() {
         let output = run.command(&arguments).output().unwrap();
         let errors = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(1), "{errors}");
-        let point = "error: block-size at 12 transactions (wallet, weight 0), cluster, turn 1";
+        let point =
+            "error: block-size at 12 transactions (wallet, weight 0), cluster, repetition 1";
         assert!(errors.contains(point) && errors.contains(expected), "{errors}");
         assert!(!run.dir.path().join("paper-report/index.html").exists());
         assert!(is_automining(node_port).unwrap(), "mining is resumed");

@@ -48,8 +48,8 @@ pub(crate) struct AgeArgs {
     #[arg(long, default_value_t = 200_000, default_value_if("short", "true", "10000"), value_parser = clap::value_parser!(u64).range(PROOF_KEYS..))]
     count: u64,
     /// Loads on each chain, and proofs; their median counts.
-    #[arg(long, default_value_t = 3, default_value_if("short", "true", "1"), value_parser = clap::value_parser!(u32).range(1..))]
-    turns: u32,
+    #[arg(long, alias = "turns", default_value_t = 3, default_value_if("short", "true", "1"), value_parser = clap::value_parser!(u32).range(1..))]
+    repeats: u32,
     /// Empty blocks whose size is measured.
     #[arg(long, default_value_t = 50_000, default_value_if("short", "true", "8000"), value_parser = clap::value_parser!(u64).range(1_000..))]
     empty_blocks: u64,
@@ -187,9 +187,9 @@ impl Bench<'_> {
     async fn aged(&self) -> anyhow::Result<[Aged; 2]> {
         let age = self.args.age;
         let mut chains = [self.fill_aged(age / 10).await?, self.fill_aged(age).await?];
-        for turn in 1..=self.args.turns {
+        for repetition in 1..=self.args.repeats {
             for (chain, aged) in &mut chains {
-                self.note_turn(turn, chain);
+                self.note_repetition(repetition, chain);
                 let transfers = self.transfers(chain, self.args.count, |n| n % ACCOUNT_COUNT);
                 let mut node = chain.plan.start().await?;
                 aged.costs.push(node.load(transfers).await?);
@@ -234,12 +234,12 @@ impl Bench<'_> {
     async fn grown(&self) -> anyhow::Result<[Grown; 2]> {
         let [mut small, mut large] = [Grown::default(), Grown::default()];
         let mut large_chain = self.fill_grown(self.args.accounts, &mut large).await?;
-        for turn in 1..=self.args.turns {
+        for repetition in 1..=self.args.repeats {
             let mut small_chain = self.fill_grown(self.args.accounts / 10, &mut small).await?;
             for (chain, grown) in [(&mut small_chain, &mut small), (&mut large_chain, &mut large)] {
-                self.note_turn(turn, chain);
+                self.note_repetition(repetition, chain);
                 let node = self.grow(chain, grown).await?;
-                match turn == self.args.turns {
+                match repetition == self.args.repeats {
                     true => self.examine(chain, node, grown).await?,
                     false => node.stop()?,
                 }
@@ -281,7 +281,7 @@ impl Bench<'_> {
         grown: &mut Grown,
     ) -> anyhow::Result<()> {
         let mut proof_ms = Vec::new();
-        for _ in 0..self.args.turns {
+        for _ in 0..self.args.repeats {
             let proof = [json!([recipient(0, 0), [], U64::from(head(&mut node).await?)])];
             node.load(self.transfers_to_new(chain, PROOF_KEYS)).await?;
             proof_ms.push(node.median_ms("eth_getProof", proof, Value::is_object).await?);
@@ -309,9 +309,9 @@ impl Bench<'_> {
         node.stop()
     }
 
-    fn note_turn(&self, turn: u32, chain: &Chain) {
+    fn note_repetition(&self, repetition: u32, chain: &Chain) {
         let name = chain.plan.datadir.file_name().unwrap_or_default().display();
-        self.format.note(format_args!("turn {turn} of {}: {name}", self.args.turns));
+        self.format.note(format_args!("repetition {repetition} of {}: {name}", self.args.repeats));
     }
 
     /// Returns the bytes that an empty block occupies permanently. Its state history is pruned according to `--history`.

@@ -42,9 +42,9 @@ fn measure_building(
     for kind in kinds {
         let [osaka, amsterdam] = [kind(world.clone())?, kind(later.clone())?];
         let mut ratios = Vec::new();
-        for turn in 0..=repeats {
+        for repetition in 0..=repeats {
             let (before, after) = (building_time(&osaka, trie)?, building_time(&amsterdam, trie)?);
-            if turn > 0 {
+            if repetition > 0 {
                 ratios.push(after / before);
             }
         }
@@ -86,7 +86,7 @@ fn measure_import(
         let workload = kind(world.clone())?;
         let list = workload.access_list.as_ref().context("a block of Amsterdam has a list")?;
         let mut ratios = Vec::new();
-        for turn in 0..=repeats {
+        for repetition in 0..=repeats {
             let (input, state) = (workload.input(), &workload.state);
             let mut own = trie.clone();
             let start = seconds(ClockId::CLOCK_MONOTONIC);
@@ -107,7 +107,7 @@ fn measure_import(
             );
             let with = seconds(ClockId::CLOCK_MONOTONIC) - start;
             ensure!(by_list.as_ref() == Some(&block) && root_by_list == root, "another block");
-            if turn > 0 {
+            if repetition > 0 {
                 ratios.push(without / with);
             }
         }

@@ -72,8 +72,8 @@ fn rows(repeats: u32, binary: &Path, blocks: &Path, report: &mut Report) -> anyh
             ("serial oracle", &total.serial_seconds, FREE),
         ];
         for (name, seconds, bounds) in sides {
-            let turns = seconds.iter().zip(&total.engine_seconds);
-            let spread = Spread::of(turns.map(|(other, engine)| other / engine));
+            let pairs = seconds.iter().zip(&total.engine_seconds);
+            let spread = Spread::of(pairs.map(|(other, engine)| other / engine));
             let detail = format!(
                 "{:.1} ms to {:.1} ms, {passed} blocks, {} transactions, {} run again",
                 millis(seconds),

@@ -206,7 +206,7 @@ fn traced_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result<(
         let all: Vec<usize> = (0..workload.len()).collect();
         let [mut plain, mut traced, mut encoded] = [const { Times(Vec::new()) }; 3];
         let [mut with_roots, mut whole, mut serial] = [const { Times(Vec::new()) }; 3];
-        for turn in 0..=repeats {
+        for repetition in 0..=repeats {
             let times = [
                 bench.plain(ClockId::CLOCK_THREAD_CPUTIME_ID)?,
                 {
@@ -228,7 +228,7 @@ fn traced_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result<(
                     time
                 },
             ];
-            if turn == 0 {
+            if repetition == 0 {
                 // Warms caches and allocator.
                 encoded.0.clear();
                 continue;
@@ -269,13 +269,13 @@ fn speed_up(
     let pool = pool(threads)?;
     let [mut plain, mut engine] = [const { Times(Vec::new()) }; 2];
     let mut again = 0;
-    for turn in 0..=repeats {
+    for repetition in 0..=repeats {
         let one = pool.install(|| bench.plain_block(ClockId::CLOCK_MONOTONIC))?;
         let outcomes = outcomes.to_vec();
         let (other, result) =
             pool.install(|| bench.engine(outcomes, threads, ClockId::CLOCK_MONOTONIC))?;
         ensure!(result.block.receipts == bench.workload.receipts, "the engine differs");
-        if turn > 0 {
+        if repetition > 0 {
             plain.0.push(one);
             engine.0.push(other);
             again += result.executed_again;
@@ -305,13 +305,13 @@ pub(super) fn threads(repeats: usize, report: &mut Report) -> anyhow::Result<()>
         report.add(what, (spread, "x"), detail, bounds);
         let [mut plain, mut halves, mut serial] = [const { Times(Vec::new()) }; 3];
         let (alone, pool) = (pool(1)?, pool(2)?);
-        for turn in 0..=repeats {
+        for repetition in 0..=repeats {
             let times = [
                 alone.install(|| bench.plain_block(ClockId::CLOCK_MONOTONIC))?,
                 pool.install(|| bench.plain_block(ClockId::CLOCK_MONOTONIC))?,
                 pool.install(|| bench.plain_halves())?,
             ];
-            if turn > 0 {
+            if repetition > 0 {
                 let sinks = [&mut serial, &mut plain, &mut halves];
                 sinks.into_iter().zip(times).for_each(|(sink, time)| sink.0.push(time));
             }
@@ -381,7 +381,7 @@ fn outcomes_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result
         let sent = encode_outcomes(&outcomes);
         let [mut merging, mut drawing, mut decoding] = [const { Vec::new() }; 3];
         let [mut all, mut roots, mut system] = [const { Times(Vec::new()) }; 3];
-        for turn in 0..=repeats {
+        for repetition in 0..=repeats {
             let (merged, whole) = bench.measure_commit(outcomes.clone())?;
             let receipts: &[Receipt] = &workload.receipts;
             let (hashing, _) = cpu(|| receipts_root_and_bloom(&workload.transactions, receipts));
@@ -389,7 +389,7 @@ fn outcomes_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result
             let (calls, calls_whole) = empty.measure_commit(outcomes[..1].to_vec())?;
             let (read, decoded) = cpu(|| decode_outcomes(&sent));
             ensure!(decoded?.len() == outcomes.len(), "outcomes were lost on the way");
-            if turn > 0 {
+            if repetition > 0 {
                 let each = |seconds: f64| seconds * 1e6 / workload.len() as f64;
                 decoding.push(each(read));
                 merging.push(each(merged - calls));

@@ -314,7 +314,7 @@ impl World {
         self.call(user(number), self.tokens[0], transferCall { to, value: U256::from(1) })
     }
 
-    /// Directions take turns, so that one pool's price stays where it is.
+    /// Directions alternate, so that one pool's price stays where it is.
     fn swap(&mut self, number: u64, pool: u64) -> Transaction {
         let to = user(number);
         let amount = U256::from(19_000 * ETHER);

@@ -127,8 +127,8 @@ fn measure(
 ) -> anyhow::Result<Row> {
     let gas = chain.gas() as f64;
     let (mut serial, mut import) = (Vec::new(), Vec::new());
-    for turn in 0..args.repeats {
-        format.note(format_args!("measuring: {}, turn {}", chain.name, turn + 1));
+    for repetition in 0..args.repeats {
+        format.note(format_args!("measuring: {}, repetition {}", chain.name, repetition + 1));
         serial.push(serial_loop(chain)?);
         import.push(import_once(args, binary, dir, chain)?);
     }

@@ -40,7 +40,7 @@ pub(super) async fn measure(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
         panel.is_logarithmic = true;
         let setups = [Setup { name: name.clone(), members: Some(size), threads: None }];
         lab.with_session(&setups, conditions, async |session| {
-            let healthy = session.measure("crashes at 0 dead", shape, plan.turns, Detail::Time);
+            let healthy = session.measure("crashes at 0 dead", shape, plan.repeats, Detail::Time);
             let healthy = healthy.await?.samples.remove(0).1;
             for has_leader in [false, true] {
                 let times: Vec<_> = healthy.iter().map(|sample| sample.block_ms).collect();
@@ -58,10 +58,10 @@ pub(super) async fn measure(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
                     let role = SERIES[usize::from(has_leader)][0];
                     let label = format!("crashes at {count} dead of {name}, {role}");
                     let mut times = [Vec::new(), Vec::new()];
-                    for turn in 1..=plan.turns {
+                    for repetition in 1..=plan.repeats {
                         let taken = crash_once(session, shape, count, has_leader).await;
                         let (during, after) =
-                            taken.with_context(|| format!("{label}, turn {turn}"))?;
+                            taken.with_context(|| format!("{label}, repetition {repetition}"))?;
                         times[0].push(during);
                         times[1].push(after.block_ms);
                         later.push(after);

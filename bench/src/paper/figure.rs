@@ -68,7 +68,8 @@ pub(super) struct Measured {
     pub(super) median: f64,
     pub(super) min: f64,
     pub(super) max: f64,
-    pub(super) turns: Vec<f64>,
+    #[serde(rename = "turns")]
+    pub(super) samples: Vec<f64>,
 }
 
 /// The appearance of a series. The number selects a colour.
@@ -133,10 +134,10 @@ impl Panel {
         &mut self,
         (name, unit, style): (&str, &'static str, Style),
         x: usize,
-        turns: impl IntoIterator<Item = f64>,
+        samples: impl IntoIterator<Item = f64>,
     ) {
-        let turns: Vec<f64> = turns.into_iter().collect();
-        if turns.is_empty() {
+        let samples: Vec<f64> = samples.into_iter().collect();
+        if samples.is_empty() {
             return;
         }
         if !self.x.contains(&x) {
@@ -147,9 +148,9 @@ impl Panel {
                 self.series.push(Series { name: name.to_owned(), unit, style, points: Vec::new() });
                 self.series.len() - 1
             });
-        let Spread { min, max, .. } = Spread::of(turns.iter().copied());
-        let median = median(turns.iter().copied());
-        self.series[index].points.push(Measured { x, median, min, max, turns });
+        let Spread { min, max, .. } = Spread::of(samples.iter().copied());
+        let median = median(samples.iter().copied());
+        self.series[index].points.push(Measured { x, median, min, max, samples });
     }
 
     /// Returns the medians of a series by `x`; none if the panel lacks the series.

@@ -60,13 +60,13 @@ pub(super) async fn measure(plan: &Plan, format: Format) -> anyhow::Result<Figur
             Panel { y_label: "ms", is_logarithmic: true, ..Panel::new(title, x_label, cpu) };
         for (x, load) in loads {
             let label = format!("merkle at {x} ({x_label})");
-            let mut turns = Vec::new();
-            for turn in 0..plan.turns {
-                turns.push(tries.run(load, turn).with_context(|| label.clone())?);
+            let mut repetitions = Vec::new();
+            for repetition in 0..plan.repeats {
+                repetitions.push(tries.run(load, repetition).with_context(|| label.clone())?);
                 // The runtime sees a signal only while this task is suspended.
                 tokio::task::yield_now().await;
             }
-            let of = |variant: usize| turns.iter().map(move |times| times[variant]);
+            let of = |variant: usize| repetitions.iter().map(move |times| times[variant]);
             for (index, name) in VARIANTS.into_iter().enumerate() {
                 panel.add((name, "ms", Style::Line(index)), x, of(index));
             }
@@ -124,7 +124,7 @@ impl Tries {
             )
         }));
         let mut times = [0.0; 3];
-        for variant in (first..first + 3).map(|turn| turn % 3) {
+        for variant in (first..first + 3).map(|index| index % 3) {
             let threads = if variant == 2 { load.threads } else { 1 };
             let run = if variant == 0 { root_after_each_write } else { one_root };
             let trie = &mut self.tries[variant];
@@ -190,8 +190,8 @@ mod tests {
     #[test]
     fn the_variants_give_the_root_of_alloy_trie_and_a_wrong_one_is_named() {
         let mut tries = Tries::new(300, 1);
-        for (turn, writes_percent) in [0, 50, 100].into_iter().enumerate() {
-            tries.run(Load { operations: 200, writes_percent, threads: 2 }, turn).unwrap();
+        for (repetition, writes_percent) in [0, 50, 100].into_iter().enumerate() {
+            tries.run(Load { operations: 200, writes_percent, threads: 2 }, repetition).unwrap();
         }
         tries.tries[2].update(&diff_of([(address(300), U256::from(1))]));
         let load = Load { operations: 10, writes_percent: 50, threads: 2 };

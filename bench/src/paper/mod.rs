@@ -67,8 +67,8 @@ pub(crate) struct PaperArgs {
     #[arg(long, value_parser = value_parser!(u32).range(20..=40_000))]
     transactions: Option<u32>,
     /// Blocks that are measured for each point.
-    #[arg(long, default_value_t = 5, value_parser = value_parser!(u32).range(1..=1_000))]
-    turns: u32,
+    #[arg(long, alias = "turns", default_value_t = 5, value_parser = value_parser!(u32).range(1..=1_000))]
+    repeats: u32,
     /// The contracts that the blocks call.
     #[arg(long, value_enum, value_delimiter = ',', default_values = ["wallet", "voting"])]
     workloads: Vec<Contract>,
@@ -103,7 +103,7 @@ struct Plan {
     /// One for each panel of a sweep.
     variants: Vec<Variant>,
     transactions: usize,
-    turns: usize,
+    repeats: usize,
     /// Ascending.
     members: Vec<u16>,
     operations: usize,
@@ -149,7 +149,7 @@ pub(crate) async fn run(args: &PaperArgs, format: Format) -> anyhow::Result<()> 
         version,
         hosts_version: hosts.map(|hosts| hosts.client_version),
         command: format!("blockraft-bench {}", arguments.join(" ")),
-        turns: plan.turns,
+        repeats: plan.repeats,
         seconds: start.elapsed().as_secs(),
         figures: figures?,
     };
@@ -243,7 +243,7 @@ impl Plan {
             figures,
             variants,
             transactions: args.transactions.unwrap_or(transactions) as usize,
-            turns: args.turns as usize,
+            repeats: args.repeats as usize,
             members,
             operations: args.operations as usize,
             quota: args.quota,

@@ -57,7 +57,8 @@ pub(super) struct Data {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) hosts_version: Option<String>,
     pub(super) command: String,
-    pub(super) turns: usize,
+    #[serde(rename = "turns")]
+    pub(super) repeats: usize,
     /// Duration of the run.
     pub(super) seconds: u64,
     pub(super) figures: Vec<Figure>,
@@ -86,10 +87,10 @@ impl Data {
     }
 
     fn summary(&self) -> String {
-        let Self { machine, version, turns, seconds, .. } = self;
+        let Self { machine, version, repeats, seconds, .. } = self;
         let hosts = self.hosts_version.as_ref().map(|version| format!(" The hosts run {version}."));
         format!(
-            "{version} on {machine}.{} The run took {seconds} s. A point is the median of its turns ({turns}), and its whisker is their range.",
+            "{version} on {machine}.{} The run took {seconds} s. A point is the median of its repetitions ({repeats}), and its whisker is their range.",
             hosts.unwrap_or_default()
         )
     }
@@ -110,7 +111,7 @@ impl Data {
             panels.iter().try_for_each(|panel| write_table(out, panel))?;
             writeln!(out, "</details>\n<p><a href=\"{name}.csv\">{name}.csv</a></p>")?;
         }
-        out.push_str("<p>Every turn: <a href=\"data.json\">data.json</a>.</p>\n</main>\n");
+        out.push_str("<p>Every repetition: <a href=\"data.json\">data.json</a>.</p>\n</main>\n");
         Ok(())
     }
 }

@@ -76,10 +76,10 @@ pub(super) struct Shape {
     pub(super) percent: u8,
 }
 
-/// The turns of a point.
+/// The repetitions of a point.
 #[derive(Debug)]
 pub(super) struct Point {
-    /// The dependencies of each turn's block.
+    /// The dependencies of each repetition's block.
     pub(super) conflicts: Vec<Conflicts>,
     /// The name and the samples of each system.
     pub(super) samples: Vec<(String, Vec<Sample>)>,
@@ -242,24 +242,26 @@ impl Session {
         Ok((self.sign(calls), Conflicts::of(&transfers)))
     }
 
-    /// Measures one point. In each turn all systems get the same block, and another system goes first. Errors name the point.
+    /// Measures one point. In each repetition all systems get the same block, and another system goes first. Errors name the point.
     pub(super) async fn measure(
         &mut self,
         label: &str,
         shape: Shape,
-        turns: usize,
+        repeats: usize,
         detail: Detail,
     ) -> anyhow::Result<Point> {
         let samples = self.systems.iter().map(|system| (system.name.clone(), Vec::new()));
         let mut point = Point { conflicts: Vec::new(), samples: samples.collect() };
-        for turn in 0..turns {
+        for repetition in 0..repeats {
             let (txs, conflicts) = self.next_block(shape)?;
             point.conflicts.push(conflicts);
             for offset in 0..self.systems.len() {
-                let index = (turn + offset) % self.systems.len();
+                let index = (repetition + offset) % self.systems.len();
                 let sample = self.systems[index].measure(&txs, detail).await;
                 let (name, samples) = &mut point.samples[index];
-                let place = || format!("{label} ({}), {name}, turn {}", shape.variant, turn + 1);
+                let place = || {
+                    format!("{label} ({}), {name}, repetition {}", shape.variant, repetition + 1)
+                };
                 samples.push(sample.with_context(place)?);
             }
         }

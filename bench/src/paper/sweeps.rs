@@ -35,8 +35,8 @@ pub(super) async fn conflicts(lab: &mut Lab<'_>) -> anyhow::Result<[Figure; 2]> 
         add_systems(&mut panels[panel], x, point, quota);
         let samples = || point.samples.iter().flat_map(|(_, samples)| samples);
         for (index, stage) in STAGES.into_iter().enumerate() {
-            let turns = samples().filter_map(|sample| Some(sample.stages_ms?[index]));
-            stages[panel].add((stage, "ms", Style::Stacked(index)), x, turns);
+            let times = samples().filter_map(|sample| Some(sample.stages_ms?[index]));
+            stages[panel].add((stage, "ms", Style::Stacked(index)), x, times);
         }
         let cluster = point.samples.iter().filter(|(name, _)| name == CLUSTER);
         add_busiest(&mut stages[panel], x, cluster.flat_map(|(_, samples)| samples), quota);
@@ -194,7 +194,7 @@ async fn sweep(
         let mut points = Vec::new();
         for &(_, x, shape) in steps {
             let label = format!("{name} at {x} {unit}");
-            let point = session.measure(&label, shape, plan.turns, detail).await?;
+            let point = session.measure(&label, shape, plan.repeats, detail).await?;
             print_point(format, &label, shape, &point);
             points.push(point);
         }

@@ -45,7 +45,7 @@ fn write_page(page: &mut String, data: &Data) -> std::fmt::Result {
     }
     page.push_str(
         "<h2>Blocks, engine against a plain loop over revm</h2>\n\
-         <p>Median of the turns, least and greatest. The plain loop keeps its state in memory and computes what a block needs.</p>\n\
+         <p>Median of the repetitions, least and greatest. The plain loop keeps its state in memory and computes what a block needs.</p>\n\
          <table><tr><th>measured</th><th>ratio</th><th>plain loop to engine, for each transaction</th></tr>\n",
     );
     for row in data.engine.rows_with_bounds() {

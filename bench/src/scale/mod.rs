@@ -87,10 +87,10 @@ async fn measure(args: &ScaleArgs, scenario: &Scenario) -> anyhow::Result<Scale>
     let mut bench = Bench::new(args, scenario)?;
     let setups = setups(args);
     let mut runs = Vec::new();
-    for turn in 1..=args.repeats {
+    for repetition in 1..=args.repeats {
         for setup in &setups {
             let run = bench.run_setup(setup).await.with_context(|| format!("{setup:?}"))?;
-            scenario.format.note(format_args!("turn {turn}: {run}"));
+            scenario.format.note(format_args!("repetition {repetition}: {run}"));
             runs.push(run);
         }
     }

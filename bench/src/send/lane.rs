@@ -17,8 +17,8 @@ use std::{
 
 /// Pause before a refused transaction is sent again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// After this long at another endpoint a lane tries its own again.
-const HOMESICK_AFTER: Duration = Duration::from_secs(3);
+/// Time after a failover at which a lane tries its own endpoint again.
+const FAILBACK_AFTER: Duration = Duration::from_secs(3);
 
 /// A load that several lanes share.
 #[derive(Debug)]
@@ -236,7 +236,7 @@ impl Sender {
     }
 
     fn go_home_when_due(&mut self) {
-        if self.endpoint != self.home && self.left_home.elapsed() >= HOMESICK_AFTER {
+        if self.endpoint != self.home && self.left_home.elapsed() >= FAILBACK_AFTER {
             self.endpoint = self.home;
             self.connection = None;
         }

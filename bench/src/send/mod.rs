@@ -94,8 +94,8 @@ pub(crate) async fn drive(
     let mut node = AnyNode::new(endpoints);
     let client: String = node.client().call("web3_clientVersion", json!([])).await?;
     check_nonces(&mut node, &workload).await?;
-    let unpaced = SendOptions { tps: None, ..options.clone() };
-    let setup = run_phase(workload.setup, endpoints, &unpaced, &[]).await.context("setup")?;
+    let unthrottled = SendOptions { tps: None, ..options.clone() };
+    let setup = run_phase(workload.setup, endpoints, &unthrottled, &[]).await.context("setup")?;
     ensure!(setup.is_clean(), "setup did not succeed:\n{setup}");
     let mut report = run_phase(workload.measured, endpoints, options, pids).await?;
     report.client = client;
