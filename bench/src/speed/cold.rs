@@ -68,7 +68,7 @@ impl Filled {
 }
 
 impl Bench<'_> {
-    /// Fills a data directory through the baseline and copies it for the program under test, unless that is done.
+    /// Fills a data directory through the baseline and copies it for each program, unless that is done.
     pub(super) async fn fill(&mut self) -> anyhow::Result<()> {
         if self.filled.is_some() {
             return Ok(());
@@ -78,14 +78,14 @@ impl Bench<'_> {
         else {
             anyhow::bail!("the cold rows need both programs");
         };
-        let (original, copy) = (self.datadir(baseline), self.datadir(tested));
+        let original = self.scenario.dir.join("filled");
         ensure!(!original.exists(), "it failed for an earlier row");
         let calls = self.args.keys.div_ceil(SLOTS_PER_CALL);
         let signers = accounts::senders(self.args.accounts.into());
         let mut filled = Filled { signers, calls, head: 0, sent: [calls; 2], is_verified: false };
         let mut node = self.start_dev(baseline, &original, 0.0).await?;
         for first in (0..calls).step_by(FILL_CALLS as usize) {
-            if first % (25 * FILL_CALLS) == 0 {
+            if first.is_multiple_of(25 * FILL_CALLS) {
                 let (done, keys) = (first * SLOTS_PER_CALL, filled.keys());
                 self.scenario.format.note(format_args!("  filling: {done} of {keys} keys"));
             }
@@ -94,13 +94,18 @@ impl Bench<'_> {
         }
         filled.head = node.client.call::<U64>("eth_blockNumber", json!([])).await?.to();
         node.stop()?;
-        for file in files(&original)? {
-            let target = copy.join(file.strip_prefix(&original)?);
-            fs::create_dir_all(target.parent().context("a file has a folder")?)?;
-            fs::copy(&file, target)?;
+        // Both programs get a copy, because a copy is less fragmented on disk than the original.
+        for program in [baseline, tested] {
+            let copy = self.datadir(program);
+            for file in files(&original)? {
+                let target = copy.join(file.strip_prefix(&original)?);
+                fs::create_dir_all(target.parent().context("a file has a folder")?)?;
+                fs::copy(&file, target)?;
+            }
+            // The first start may migrate the directory, which is not measured.
+            self.start_dev(program, &copy, NO_BLOCKS).await?.stop()?;
         }
-        // The first start may migrate the directory, which is not measured.
-        self.start_dev(tested, &copy, NO_BLOCKS).await?.stop()?;
+        fs::remove_dir_all(original)?;
         self.filled = Some(filled);
         Ok(())
     }
@@ -191,6 +196,7 @@ impl Bench<'_> {
     }
 }
 
+/// Returns the address of the counter contract with this index.
 pub(super) const fn counter_address(index: u64) -> Address {
     Address::repeat_byte(0x70 + index as u8)
 }

@@ -22,7 +22,7 @@ use std::{
 /// Seconds between blocks under a load.
 pub(super) const BLOCK_TIME: f64 = 0.25;
 
-/// The part of a program in a comparison.
+/// The role of a program in a comparison. The baseline and anvil are displayed as the flags that provide them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
     Tested,
