@@ -239,7 +239,8 @@ impl ChainSpec {
         self.contract_installs.contains(&block)
     }
 
-    /// Returns the rules that do not depend on the fork.
+    /// Returns the rules that do not depend on the fork. Only the specification of [`Settings::spec`](crate::Settings::spec) has
+    /// the chain's own; any other has those of a production chain.
     pub fn rules(&self) -> ChainRules {
         self.rules
     }

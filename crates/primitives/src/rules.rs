@@ -14,8 +14,6 @@ use serde::{Deserialize, Serialize};
 /// Most of them decide replicated outcomes, so the rules of an existing set of options must never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChainRules {
-    /// The chain is for development: test methods may change accounts, time and block production.
-    pub is_development: bool,
     /// Contracts may send transactions (EIP-3607), and so may accounts without a signature.
     pub any_sender: bool,
     /// A transaction may use all gas of a block (EIP-7825).
@@ -66,12 +64,8 @@ impl ChainRules {
         if !options.development {
             return production;
         }
-        let development = Self {
-            is_development: true,
-            any_sender: true,
-            any_gas_limit: !options.tx_gas_cap,
-            ..production
-        };
+        let development =
+            Self { any_sender: true, any_gas_limit: !options.tx_gas_cap, ..production };
         match options.dialect {
             Dialect::Geth => development,
             Dialect::Anvil(anvil) => Self {
@@ -98,7 +92,6 @@ impl ChainRules {
 impl Default for ChainRules {
     fn default() -> Self {
         Self {
-            is_development: false,
             any_sender: false,
             any_gas_limit: false,
             tx_size_max: TX_SIZE_MAX,
@@ -166,6 +159,6 @@ mod tests {
         let options = ClusterOptions { dialect, ..Default::default() };
         assert_eq!(ChainRules::of(&options), ChainRules::default());
         let rules = ChainRules::of(&ClusterOptions { development: true, ..options });
-        assert!(rules.is_development && rules.any_sender && rules.allows_past_timestamps);
+        assert!(rules.any_sender && rules.allows_past_timestamps);
     }
 }

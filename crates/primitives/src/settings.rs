@@ -370,10 +370,17 @@ impl Settings {
         self.record.source.taken_over_at()
     }
 
-    /// Returns whether the members have agreed that this is a development chain. Until the log has their genesis options, the
-    /// rules are those of the local genesis file, on which no replicated outcome may depend.
+    /// Returns whether this is a development chain, on which test methods may change accounts, time and block production.
+    ///
+    /// Until the log has the members' genesis options, the local genesis file decides. Replicated outcomes must therefore use
+    /// [`Self::is_for_development`].
+    pub fn is_development(&self) -> bool {
+        self.base.development
+    }
+
+    /// Returns whether this is a development chain and the log records that, so that all members agree.
     pub fn is_for_development(&self) -> bool {
-        self.record.genesis.is_some() && self.spec.rules().is_development
+        self.record.genesis.is_some() && self.is_development()
     }
 
     /// Returns the allowlists that this member enforces as leader: the agreed ones, or those of its genesis file until the log has

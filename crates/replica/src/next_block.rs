@@ -77,8 +77,7 @@ pub fn admission_rules(chain: &impl ChainView) -> AdmissionRules {
 /// Returns the next block's base fee on a development chain, which refuses transactions that offer less. Other chains keep such
 /// transactions in the pool, and return `None`.
 pub fn least_fee(chain: &impl ChainView) -> Option<u64> {
-    let is_development = chain.settings().spec().rules().is_development;
-    is_development.then(|| next_base_fee(chain, &chain.head())).flatten()
+    chain.settings().is_development().then(|| next_base_fee(chain, &chain.head())).flatten()
 }
 
 /// Returns the base fee of a block on `parent`, or `None` before London.

@@ -97,7 +97,7 @@ impl Api {
         self.next_options().gas_limit.unwrap_or_else(|| self.store.head().gas_limit)
     }
 
-    /// How this node and its cluster are now.
+    /// Returns the current status of this node and its cluster.
     pub(crate) fn cluster(&self) -> ClusterStatus {
         self.cluster.borrow().at(Instant::now(), self.store.head_number())
     }
@@ -112,7 +112,12 @@ impl Api {
 
     /// Whether blocks may be replaced: by a consensus client, by a followed chain, or by a developer's tests.
     pub(crate) fn may_go_back(&self) -> bool {
-        self.finality().is_some() || self.development.is_some()
+        self.finality().is_some() || self.has_test_methods()
+    }
+
+    /// Whether this node serves test methods. It does on a development chain whose blocks the cluster builds itself.
+    pub(crate) fn has_test_methods(&self) -> bool {
+        self.development.is_some()
     }
 
     /// Returns the backend of the test methods, or an error on a chain that has none.
@@ -129,7 +134,7 @@ impl Api {
 
     /// Whether clients may send transactions of an account without its key.
     pub(crate) fn impersonates(&self, address: &Address) -> bool {
-        self.development.is_some() && self.store.development().controls.impersonates(address)
+        self.has_test_methods() && self.store.development().controls.impersonates(address)
     }
 
     /// Returns the accounts that the node sends transactions for: those with keys, and the impersonated ones.

@@ -54,14 +54,11 @@ fn register_replay(module: &mut Module) {
         Run::Scan,
         "blockraft_replayUpload",
         |api, (Quantity(offset), piece): (Quantity, Bytes)| {
-            let backend =
-                api.development.as_ref().expect("only a development chain has test methods");
-            backend.upload_replay(offset as usize, &piece).map_err(RpcError::server)
+            api.development()?.upload_replay(offset as usize, &piece).map_err(RpcError::server)
         },
     );
     module.add_async("blockraft_replayBlock", |api, (hash,): (B256,)| async move {
-        let backend = api.development.clone().expect("only a development chain has test methods");
-        backend.replay(hash).await.map_err(RpcError::server)
+        api.development()?.replay(hash).await.map_err(RpcError::server)
     });
 }
 

@@ -33,11 +33,11 @@ const PUBLIC_TEST_METHODS: [&str; 3] = ["anvil_nodeInfo", "anvil_metadata", "har
 
 /// Returns every method but those of the Engine API and of `perm_`, which have their own keys.
 pub(crate) fn register(api: Arc<Api>, filters: &Arc<Filters>, config: &RpcConfig) -> Module {
-    let is_for_development = api.development.is_some();
-    let has_keys = !api.wallet.addresses().is_empty() || is_for_development;
+    let has_test_methods = api.has_test_methods();
+    let has_keys = !api.wallet.addresses().is_empty() || has_test_methods;
     // A development chain that is read-only or follows a consensus client has no other test methods.
     let builds_test_blocks =
-        config.builds_test_blocks || is_for_development || api.spec().rules().is_development;
+        config.builds_test_blocks || has_test_methods || api.store.settings().is_development();
     let mut module = Module::new(api);
     if has_keys {
         wallet::register(&mut module);
@@ -45,7 +45,7 @@ pub(crate) fn register(api: Arc<Api>, filters: &Arc<Filters>, config: &RpcConfig
     if builds_test_blocks {
         testing::register(&mut module);
     }
-    if is_for_development {
+    if has_test_methods {
         development::register(&mut module);
     }
     module.public.extend(PUBLIC_TEST_METHODS);

@@ -124,7 +124,7 @@ pub(super) async fn sign_transaction(
     let signing = api.clone();
     api.workers
         .call(move |cancel| {
-            if signing.development.is_some() {
+            if signing.has_test_methods() {
                 request.from = request.from.or_else(|| signing.wallet.addresses().first().copied());
             }
             let from = request.from.unwrap_or_default();

@@ -45,7 +45,7 @@ pub(crate) fn estimate_gas(
             let mut header = api.next_header(&head.header);
             let is_short =
                 header.base_fee_per_gas.is_some_and(|next| fee_cap(&request) < U256::from(next));
-            if is_short && api.development.is_none() {
+            if is_short && !api.has_test_methods() {
                 // A transaction may wait for the base fee to fall. geth asks for the head's.
                 header.base_fee_per_gas = head.header.base_fee_per_gas.or(header.base_fee_per_gas);
             }
