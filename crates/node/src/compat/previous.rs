@@ -1,13 +1,18 @@
 //! Support for members of release 0.2.0 (aead74f).
 //!
 //! Their response to a probe does not say whether they lead, so they exchange [`Request::Status`] with the leader for readiness.
+//! They also cannot reset a fork to another block.
 
-use crate::peers::Peers;
+use crate::peers::{Peers, pull};
 use blockraft_api::ClusterStatus;
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_protocol::{NodeStatus, Request, Response};
-use blockraft_storage::Store;
-use tokio::time::Instant;
+use blockraft_storage::{Store, transfer};
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+
+/// How long a member may take to show that it supports the reset of a fork.
+const RESET_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Features that release 0.2.0 has, separated by commas. Every member that is not refused has them.
 pub(crate) const FEATURES: &str = "settings,fromBlock,gasLimit,blockTimeMs,emptyBlockTimeMs,minPriorityFee,feeRecipient,forks,\
@@ -38,4 +43,22 @@ pub(crate) fn respond_to_status(store: &Store, cluster: &ClusterStatus) -> Respo
         head_number: head.number,
         head_hash: head.hash(),
     })
+}
+
+/// Refuses to reset a fork to another block unless every member supports that. A member shows it by serving its genesis, which
+/// release 0.2.0 does not. After the first reset no such member remains, because that release cannot read the new genesis.
+pub(crate) async fn check_fork_reset(store: &Store, peers: &Peers) -> Result<(), String> {
+    if store.was_fork_reset() {
+        return Ok(());
+    }
+    for member in peers.others() {
+        let genesis = pull::fetch(&peers.transport, member, transfer::Request::Genesis);
+        if !matches!(timeout(RESET_CHECK_TIMEOUT, genesis).await, Ok(Ok(_))) {
+            return Err(format!(
+                "node {} does not respond, or runs a release that cannot reset a fork to another block: start, upgrade or remove it first",
+                node_number(member)
+            ));
+        }
+    }
+    Ok(())
 }

@@ -4,7 +4,7 @@ use crate::{
     ForkOptions,
     chain::Chain,
     error::NodeError,
-    peers::{Kind, LeaderRequest, Malformed, PeerRequest, Peers, pull, wire},
+    peers::{Kind, LeaderRequest, Malformed, PeerRequest, Peers, wire},
 };
 use alloy_primitives::U64;
 use blockraft_fork::{
@@ -13,24 +13,21 @@ use blockraft_fork::{
 use blockraft_primitives::{
     BaseValue, LogEntry,
     limits::{FORK_ENTRY_BYTES, LEADER_WAIT_MS, UPSTREAM_REQUEST_COUNT_MAX},
-    node_number,
 };
 use blockraft_raft::{HandlerError, RaftNode};
 use blockraft_replica::EntryResult;
-use blockraft_storage::{Store, transfer};
+use blockraft_storage::Store;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use serde_json::json;
 use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::mpsc,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep},
 };
 
 /// Delay before retrying values that no leader has accepted.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// How long a member may take to show that it can follow a reset.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long another member may take for calls, with all its attempts.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -171,10 +168,8 @@ async fn propose(raft: &RaftNode, values: Vec<BaseValue>) -> Option<u64> {
 /// Relays each batch of upstream calls to the first member that can serve it.
 async fn relay(mut queue: mpsc::Receiver<RelayedCalls>, peers: &Peers) {
     let ask = |(calls, reply): RelayedCalls| async move {
-        let members: Vec<_> =
-            peers.raft.status().borrow().members.iter().map(|member| member.id).collect();
         let request = MakeCalls(calls);
-        for member in members.into_iter().filter(|member| *member != peers.own_id()) {
+        for member in peers.others() {
             if let Ok(outcomes) = peers.ask(member, &request).await {
                 // The caller may have gone.
                 let _ = reply.send(outcomes);
@@ -185,26 +180,6 @@ async fn relay(mut queue: mpsc::Receiver<RelayedCalls>, peers: &Peers) {
     stream::poll_fn(|context| queue.poll_recv(context))
         .for_each_concurrent(UPSTREAM_REQUEST_COUNT_MAX, ask)
         .await;
-}
-
-/// Refuses the reset to another block unless every member can follow it. A member shows that by serving its genesis, which earlier
-/// releases do not. After the first reset no such member remains, because those releases cannot read the new genesis.
-pub(super) async fn check_reset(store: &Store, peers: &Peers) -> Result<(), String> {
-    if store.was_fork_reset() {
-        return Ok(());
-    }
-    let members: Vec<_> =
-        peers.raft.status().borrow().members.iter().map(|member| member.id).collect();
-    for member in members.into_iter().filter(|member| *member != peers.own_id()) {
-        let genesis = pull::fetch(&peers.transport, member, transfer::Request::Genesis);
-        if !matches!(timeout(CHECK_TIMEOUT, genesis).await, Ok(Ok(_))) {
-            return Err(format!(
-                "node {} does not respond, or runs a release that cannot reset a fork to another block: start, upgrade or remove it first",
-                node_number(member)
-            ));
-        }
-    }
-    Ok(())
 }
 
 /// Responds to another member's values.

@@ -7,6 +7,7 @@ pub(crate) mod replay;
 use crate::{
     chain::Chain,
     clock::BlockClock,
+    compat::previous,
     peers::{Kind, LeaderError, LeaderRequest, Malformed, PeerRequest, Peers, wire},
 };
 use blockraft_api::DevelopmentError;
@@ -76,7 +77,8 @@ impl DevelopmentService {
     ) -> Result<DevelopmentOutcome, DevelopmentError> {
         if let Some(base) = self.chain.fork() {
             if matches!(command, DevelopmentCommand::Restart(_))
-                && let Err(reason) = fork::check_reset(&self.chain.store, &self.peers).await
+                && let Err(reason) =
+                    previous::check_fork_reset(&self.chain.store, &self.peers).await
             {
                 return Ok(DevelopmentOutcome::Refused(reason));
             }

@@ -49,6 +49,13 @@ impl Peers {
         self.transport.identity().node_id
     }
 
+    /// Returns the Raft ids of all other members, learners included.
+    pub(crate) fn others(&self) -> Vec<NodeId> {
+        let status = self.raft.status();
+        let status = status.borrow();
+        status.members.iter().map(|member| member.id).filter(|id| *id != status.id).collect()
+    }
+
     /// Sends a request to a member. Requests to one member leave in the order in which their futures are first polled.
     pub(crate) async fn ask<R: PeerRequest>(
         &self,
