@@ -282,12 +282,5 @@ impl ForkError {
 
 /// Returns the beginning of a provider's text as one line that cannot control a terminal.
 pub(crate) fn printable(text: &str) -> String {
-    let mut escaped = String::new();
-    for c in text.chars().take(REASON_LEN_MAX) {
-        match c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
-            true => escaped.extend(c.escape_default()),
-            false => escaped.push(c),
-        }
-    }
-    escaped
+    blockraft_primitives::printable(&text.chars().take(REASON_LEN_MAX).collect::<String>())
 }

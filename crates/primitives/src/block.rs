@@ -2,8 +2,7 @@
 
 use crate::StateDiff;
 use alloy_consensus::{
-    Header, ReceiptEnvelope, ReceiptWithBloom, Sealed, Signed, Transaction as _, TxEip4844Variant,
-    TxEnvelope, TxType,
+    Header, ReceiptEnvelope, Sealed, Signed, Transaction as _, TxEip4844Variant, TxEnvelope,
     proofs::{calculate_receipt_root, calculate_transaction_root},
     transaction::Recovered,
 };
@@ -158,17 +157,9 @@ pub fn receipts_root(transactions: &[Transaction], receipts: &[Receipt]) -> B256
     let envelopes: Vec<ReceiptEnvelope> = transactions
         .iter()
         .zip(receipts)
-        .map(|(tx, receipt)| envelope(tx.tx_type(), receipt.clone().with_bloom()))
+        .map(|(tx, receipt)| {
+            ReceiptEnvelope::from_typed(tx.tx_type(), receipt.clone().with_bloom())
+        })
         .collect();
     calculate_receipt_root(&envelopes)
-}
-
-fn envelope(tx_type: TxType, receipt: ReceiptWithBloom<Receipt>) -> ReceiptEnvelope {
-    match tx_type {
-        TxType::Legacy => ReceiptEnvelope::Legacy(receipt),
-        TxType::Eip2930 => ReceiptEnvelope::Eip2930(receipt),
-        TxType::Eip1559 => ReceiptEnvelope::Eip1559(receipt),
-        TxType::Eip4844 => ReceiptEnvelope::Eip4844(receipt),
-        TxType::Eip7702 => ReceiptEnvelope::Eip7702(receipt),
-    }
 }

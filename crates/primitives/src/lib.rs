@@ -78,5 +78,5 @@ pub use signers::{SealError, SignerEngine, SignerRules, Signers};
 pub use source::{BlockSource, ForeignBlock, SourceChange};
 pub use state::{DiffIndex, DiffLayer, LayeredState, MemoryState, StateError, StateReader};
 pub use step::AppliedStep;
-pub use text::{TextError, decode_text};
+pub use text::{TextError, decode_text, printable};
 pub use version::ClusterVersion;

@@ -1,4 +1,5 @@
-//! Decodes user-written text files: UTF-8, or UTF-16 as Windows tools save it, with or without a byte-order mark.
+//! Text from outside the program. Decodes user-written files (UTF-8, or UTF-16 as Windows tools save it, with or without a
+//! byte-order mark), and escapes text for a terminal.
 
 use std::{
     borrow::Cow,
@@ -20,6 +21,19 @@ pub enum TextError {
     /// The file is UTF-32, which is not supported.
     #[error("the file is UTF-32: save it as UTF-8")]
     Utf32,
+}
+
+/// Returns text from another machine with its control characters escaped, so that a terminal shows them and obeys none.
+pub fn printable(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        // Overrides of the writing direction can reorder the rest of a line.
+        match c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
+            true => escaped.extend(c.escape_default()),
+            false => escaped.push(c),
+        }
+    }
+    escaped
 }
 
 /// Decodes a file's text, detecting the encoding from its first bytes. A byte-order mark is removed.

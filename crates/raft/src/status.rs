@@ -28,8 +28,6 @@ pub struct RaftStatus {
     pub committed_index: Option<u64>,
     /// The last entry that was applied here.
     pub applied_index: Option<u64>,
-    /// The position of the database when the log was last cut.
-    pub snapshot_index: Option<u64>,
     /// The last entry dropped from the log.
     pub purged_index: Option<u64>,
     /// All members, ordered by id.
@@ -156,7 +154,6 @@ impl RaftStatus {
             last_log_index: metrics.last_log_index,
             committed_index: index(&metrics.local_committed),
             applied_index: index(&metrics.last_applied),
-            snapshot_index: index(&metrics.snapshot),
             purged_index: index(&metrics.purged),
             members,
             transfers: BTreeMap::new(),

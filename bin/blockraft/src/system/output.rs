@@ -1,5 +1,7 @@
 //! The one place that writes to standard output and standard error.
 
+pub(crate) use blockraft_primitives::printable;
+
 use clap::ValueEnum;
 use nix::{
     errno::Errno,
@@ -43,19 +45,6 @@ pub(crate) fn line(text: &str) -> bool {
 /// Prints a result as JSON.
 pub(crate) fn print_json(value: &impl Serialize) {
     print(&serde_json::to_string_pretty(value).expect("results have string keys"));
-}
-
-/// Returns text from another machine with its control characters escaped, so that a terminal shows them and obeys none.
-pub(crate) fn printable(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for c in text.chars() {
-        // Overrides of the writing direction can reorder the rest of a line.
-        match c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
-            true => escaped.extend(c.escape_default()),
-            false => escaped.push(c),
-        }
-    }
-    escaped
 }
 
 /// Returns a path or name as one word of a command that is printed for pasting.
