@@ -32,7 +32,7 @@ pub struct RpcConfig {
     pub certificate: Option<CertificateSource>,
     /// Namespaces of the methods that are served; all when empty.
     pub namespaces: Vec<String>,
-    /// Connections at a time.
+    /// The maximum number of open connections.
     pub connection_count_max: usize,
     /// The runtime of reads and of all connections but the first few, if the caller's runtime has only one thread.
     pub runtime: Option<Handle>,
@@ -44,7 +44,7 @@ pub struct RpcConfig {
     pub commit: String,
     /// Threads that reads may occupy at once.
     pub read_worker_count: usize,
-    /// Threads that EVM runs (`eth_call` and its kin) and proofs may occupy at once.
+    /// Threads that EVM runs (such as `eth_call`) and proofs may occupy at once.
     pub call_worker_count: usize,
     /// Renders `GET /metrics`; without it there is no such page.
     pub metrics: Option<Arc<MetricsSource>>,
@@ -61,10 +61,10 @@ pub struct RpcConfig {
     pub test_key: Option<crate::TestKey>,
     /// The `perm_` methods; `None` serves none.
     pub admin: Option<AdminConfig>,
-    /// A program that runs [`host_scripts`](crate::host_scripts) when its first argument is `host-scripts`: for tracers in
-    /// JavaScript, which there are none without it.
+    /// A program that runs [`host_scripts`](crate::host_scripts) when its first argument is `host-scripts`. JavaScript tracers
+    /// are not available without it.
     pub script_host: Option<PathBuf>,
-    /// Takes a line for each transaction and block, see [`RunningRpc::tell_activity`](crate::RunningRpc::tell_activity).
+    /// Receives a line for each transaction and block, see [`RunningRpc::tell_activity`](crate::RunningRpc::tell_activity).
     pub activity: Option<mpsc::Sender<String>>,
     /// Clients of the public port wait until [`RunningRpc::admit_clients`](crate::RunningRpc::admit_clients).
     pub holds_clients: bool,
@@ -74,16 +74,7 @@ pub struct RpcConfig {
 
 impl fmt::Debug for RpcConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RpcConfig")
-            .field("listen", &self.listen)
-            .field("cors_origins", &self.cors_origins)
-            .field("hosts", &self.hosts)
-            .field("namespaces", &self.namespaces)
-            .field("client_version", &self.client_version)
-            .field("read_worker_count", &self.read_worker_count)
-            .field("call_worker_count", &self.call_worker_count)
-            .field("engine", &self.engine)
-            .finish_non_exhaustive()
+        f.debug_struct("RpcConfig").field("listen", &self.listen).finish_non_exhaustive()
     }
 }
 

@@ -37,7 +37,7 @@ pub(crate) const PARSE_ERROR: i32 = -32700;
 pub(crate) const INVALID_REQUEST: i32 = -32600;
 /// No such method.
 pub(crate) const METHOD_NOT_FOUND: i32 = -32601;
-/// Arguments that do not fit.
+/// The parameters are invalid.
 pub(crate) const INVALID_PARAMS: i32 = -32602;
 /// The node's own fault.
 pub(crate) const INTERNAL: i32 = -32603;
@@ -87,12 +87,17 @@ impl RpcError {
     }
 
     /// An error without a code of its own.
-    pub(crate) fn server(message: impl Into<String>) -> Self {
-        Self::new(SERVER, message)
+    pub(crate) fn server(message: impl fmt::Display) -> Self {
+        Self::new(SERVER, message.to_string())
     }
 
-    pub(crate) fn invalid_params(message: impl Into<String>) -> Self {
-        Self::new(INVALID_PARAMS, message)
+    /// A failure of the node, which the request did not cause.
+    pub(crate) fn internal(message: impl fmt::Display) -> Self {
+        Self::new(INTERNAL, message.to_string())
+    }
+
+    pub(crate) fn invalid_params(message: impl fmt::Display) -> Self {
+        Self::new(INVALID_PARAMS, message.to_string())
     }
 
     pub(crate) fn invalid_argument(index: usize, problem: impl std::fmt::Display) -> Self {
@@ -164,11 +169,9 @@ impl From<StateError> for RpcError {
     fn from(error: StateError) -> Self {
         match error {
             StateError::Pruned { .. } | StateError::UnknownBlock(_) | StateError::Remote(_) => {
-                Self::server(error.to_string())
+                Self::server(error)
             }
-            StateError::Database(_) | StateError::Corrupt { .. } => {
-                Self::new(INTERNAL, error.to_string())
-            }
+            StateError::Database(_) | StateError::Corrupt { .. } => Self::internal(error),
         }
     }
 }
@@ -179,7 +182,7 @@ impl From<ErrorObjectOwned> for RpcError {
     }
 }
 
-/// The upstream's own errors are handed on with their code and data.
+/// The upstream's own errors are passed on with their code and data.
 impl From<ForkError> for RpcError {
     fn from(error: ForkError) -> Self {
         match error.remote() {
@@ -197,8 +200,8 @@ impl From<StorageError> for RpcError {
             StorageError::BlockPruned { .. } => {
                 Self::new(PRUNED_HISTORY, "pruned history unavailable")
             }
-            StorageError::IndexIncomplete => Self::server(error.to_string()),
-            _ => Self::new(INTERNAL, error.without_directories().to_string()),
+            StorageError::IndexIncomplete => Self::server(error),
+            _ => Self::internal(error.without_directories()),
         }
     }
 }
@@ -206,7 +209,7 @@ impl From<StorageError> for RpcError {
 impl From<ProofError> for RpcError {
     fn from(error: ProofError) -> Self {
         match error {
-            ProofError::TooOld { .. } => Self::server(error.to_string()),
+            ProofError::TooOld { .. } => Self::server(error),
             ProofError::State(error) => error.into(),
         }
     }

@@ -3,7 +3,7 @@
 use crate::{
     config::RpcConfig,
     context::{pending::PendingBlock, rules::RpcRules, wallet::Wallet, workers::Workers},
-    error::{INTERNAL, RpcError, RpcResult},
+    error::{RpcError, RpcResult},
 };
 use alloy_primitives::{Address, B256};
 use blockraft_api::{ClusterStatus, DevelopmentBackend, RpcContext};
@@ -122,7 +122,7 @@ impl Api {
 
     /// Returns the backend of the test methods, or an error on a chain that has none.
     pub(crate) fn development(&self) -> RpcResult<&dyn DevelopmentBackend> {
-        let missing = || RpcError::new(INTERNAL, "this chain is not for development");
+        let missing = || RpcError::internal("this chain is not for development");
         self.development.as_deref().ok_or_else(missing)
     }
 

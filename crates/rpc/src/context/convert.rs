@@ -1,7 +1,7 @@
 //! Converts blocks, transactions and receipts to the JSON that geth returns.
 
 use alloy_consensus::{
-    Header, ReceiptEnvelope, ReceiptWithBloom, Sealable, Sealed, Transaction as _, TxType,
+    Header, ReceiptEnvelope, ReceiptWithBloom, Sealable, Sealed, Transaction as _,
 };
 use alloy_primitives::{B256, U256};
 use alloy_rpc_types_eth::{
@@ -89,7 +89,7 @@ pub(crate) fn receipt(
         spec.blob_params(block.header.timestamp).and_then(|params| block.header.blob_fee(params))
     });
     TransactionReceipt {
-        inner: envelope(tx.tx_type(), rpc_receipt(block, index, first_log)),
+        inner: ReceiptEnvelope::from_typed(tx.tx_type(), rpc_receipt(block, index, first_log)),
         transaction_hash: *tx.tx_hash(),
         transaction_index: Some(index as u64),
         block_hash: Some(block.hash()),
@@ -163,20 +163,10 @@ fn rpc_receipt(
 
 /// A receipt as a receipt trie holds it.
 pub(crate) fn consensus_receipt(block: &SealedBlock, index: usize) -> ReceiptEnvelope {
-    envelope(block.transactions[index].tx_type(), block.receipts[index].clone().with_bloom())
-}
-
-fn envelope<L>(
-    tx_type: TxType,
-    receipt: ReceiptWithBloom<alloy_consensus::Receipt<L>>,
-) -> ReceiptEnvelope<L> {
-    match tx_type {
-        TxType::Legacy => ReceiptEnvelope::Legacy(receipt),
-        TxType::Eip2930 => ReceiptEnvelope::Eip2930(receipt),
-        TxType::Eip1559 => ReceiptEnvelope::Eip1559(receipt),
-        TxType::Eip4844 => ReceiptEnvelope::Eip4844(receipt),
-        TxType::Eip7702 => ReceiptEnvelope::Eip7702(receipt),
-    }
+    ReceiptEnvelope::from_typed(
+        block.transactions[index].tx_type(),
+        block.receipts[index].clone().with_bloom(),
+    )
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 
 use crate::{
     context::api::Api,
-    error::{INTERNAL, RpcError, RpcResult},
+    error::{RpcError, RpcResult},
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
@@ -89,7 +89,7 @@ impl Api {
         let options = ExecutionOptions { deadline, ..ExecutionOptions::default() };
         let built =
             build(&input, &RingBuffers::new(head_view, self.fork().map(|_| &input)), options);
-        let built = built.map_err(|error| RpcError::new(INTERNAL, error.to_string()))?.block;
+        let built = built.map_err(RpcError::internal)?.block;
         let changes = DiffIndex::over(
             development.edits_on(parent.number).map(|edits| edits.index.clone()),
             &built.diff,

@@ -31,17 +31,14 @@ impl Wallet {
 
     /// Signs a message with the prefix that keeps it from being a transaction (EIP-191).
     pub(crate) fn sign_message(&self, address: Address, message: &Bytes) -> RpcResult<Bytes> {
-        let signature = self.signer(address)?.sign_message_sync(message).map_err(signing_error)?;
+        let signature =
+            self.signer(address)?.sign_message_sync(message).map_err(RpcError::server)?;
         Ok(signature.as_bytes().into())
     }
 
     /// Signs typed data (EIP-712).
     pub(crate) fn sign_typed_data(&self, address: Address, data: &TypedData) -> RpcResult<Bytes> {
         let signature = self.signer(address)?.sign_dynamic_typed_data_sync(data);
-        Ok(signature.map_err(signing_error)?.as_bytes().into())
+        Ok(signature.map_err(RpcError::server)?.as_bytes().into())
     }
-}
-
-pub(crate) fn signing_error(error: impl std::fmt::Display) -> RpcError {
-    RpcError::server(error.to_string())
 }

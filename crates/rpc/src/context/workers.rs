@@ -1,11 +1,12 @@
 //! The threads on which methods read MDBX and run the EVM. Only reads of microseconds stay on the async threads.
 
-use crate::error::{INTERNAL, RpcError, RpcResult, UNAVAILABLE};
+use crate::error::{RpcError, RpcResult, UNAVAILABLE};
 use blockraft_primitives::limits::{
     RPC_EVM_TIMEOUT_MS, RPC_READ_TIMEOUT_MS, RPC_STARTED_COUNT_MAX, RPC_TURN_WAIT_MS,
 };
 use parking_lot::Mutex;
 use std::{
+    any::Any,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
         Arc,
@@ -20,8 +21,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// How long a thread works on one thing while others wait.
-const TURN: Duration = Duration::from_millis(25);
+/// How long a job may keep its thread while other jobs wait.
+const TIME_SLICE: Duration = Duration::from_millis(25);
 
 /// How often a short read yields and retries before it moves to a worker thread.
 const SHORT_READ_TRIES: usize = 4;
@@ -30,15 +31,15 @@ const SHORT_READ_TRIES: usize = 4;
 #[derive(Clone, Debug)]
 pub(crate) struct Workers {
     runtime: Handle,
-    /// One permit less than the runtime has threads: should the disk keep reads waiting, one is left for blocks.
+    /// Has one permit less than the runtime has threads, so that reads that wait for the disk cannot occupy all of them.
     short_reads: Arc<Semaphore>,
     reads: Arc<Threads>,
     calls: Arc<Threads>,
-    /// Calls may run as long as reads: on a node for tests.
+    /// Whether calls have the longer time limit of reads, as on a node for tests.
     pub(crate) has_long_calls: bool,
 }
 
-/// A number of threads that may run at a time.
+/// Limits the number of jobs that run at the same time.
 #[derive(Debug)]
 struct Threads {
     free: Arc<Semaphore>,
@@ -57,7 +58,7 @@ struct JobControl {
     signal: AtomicU8,
     threads: Arc<Threads>,
     runtime: Handle,
-    /// Taken while the work runs.
+    /// The job's permit to run; `None` while it waits for its next time slice.
     thread: Mutex<Option<OwnedSemaphorePermit>>,
 }
 
@@ -72,7 +73,7 @@ impl CancelToken {
     /// The token of work that runs on the caller's thread, which nothing interrupts.
     pub(crate) const NEVER: Self = Self(None);
 
-    /// Returns whether the work must stop. If other jobs wait, it first yields its thread and blocks until its next turn.
+    /// Returns whether the work must stop. If other jobs wait, it first yields its thread and blocks until its next time slice.
     pub(crate) fn is_set(&self) -> bool {
         let Some(job) = &self.0 else { return false };
         match job.signal.load(Relaxed) {
@@ -120,7 +121,7 @@ impl Threads {
     }
 }
 
-/// Counts while it lives.
+/// Increments a counter until it is dropped.
 struct WaiterGuard<'a>(&'a AtomicUsize);
 
 impl<'a> WaiterGuard<'a> {
@@ -206,8 +207,7 @@ impl Workers {
         self.run_with_timeout(running_ms, &self.calls, Box::new(work), error).await
     }
 
-    /// Runs `work` for `running_ms` at most. The time in which it waits for a thread does not count, but has a limit of its
-    /// own.
+    /// Runs `work` for at most `running_ms`. Time spent waiting for a thread does not count, but has a limit of its own.
     async fn run_with_timeout<T: Send + 'static>(
         &self,
         running_ms: u64,
@@ -215,6 +215,19 @@ impl Workers {
         work: Work<T>,
         timeout_error: fn() -> RpcError,
     ) -> RpcResult<T> {
+        let work: Work<Box<dyn Any + Send>> = Box::new(|cancel| Ok(Box::new(work(cancel)?)));
+        let result = self.run_erased(running_ms, threads, work, timeout_error).await?;
+        Ok(*result.downcast().expect("the work returns a T"))
+    }
+
+    /// [`Self::run_with_timeout`] without the result's type, so that the task and its timers are compiled only once.
+    async fn run_erased(
+        &self,
+        running_ms: u64,
+        threads: &Arc<Threads>,
+        work: Work<Box<dyn Any + Send>>,
+        timeout_error: fn() -> RpcError,
+    ) -> RpcResult<Box<dyn Any + Send>> {
         let wait = Duration::from_millis(RPC_TURN_WAIT_MS);
         let begin = async { (threads.may_start.acquire().await.ok(), threads.wait().await) };
         let (_started, thread) = timeout(wait, begin).await.map_err(|_| read_timeout_error())?;
@@ -235,16 +248,16 @@ impl Workers {
         loop {
             tokio::select! {
                 ended = &mut task => return ended.unwrap_or_else(|error| Err(join_error(error))),
-                () = sleep(TURN) => {}
+                () = sleep(TIME_SLICE) => {}
             }
             if !current.is_running() {
-                waited += TURN;
+                waited += TIME_SLICE;
                 if waited >= wait {
                     return Err(read_timeout_error());
                 }
                 continue;
             }
-            ran += TURN;
+            ran += TIME_SLICE;
             if ran >= Duration::from_millis(running_ms) {
                 return Err(timeout_error());
             }
@@ -274,11 +287,11 @@ fn join_error(error: JoinError) -> RpcError {
 
 /// The panic itself is on standard error.
 fn panic_error() -> RpcError {
-    RpcError::new(INTERNAL, "method handler crashed")
+    RpcError::internal("method handler crashed")
 }
 
 fn shutdown_error() -> RpcError {
-    RpcError::new(INTERNAL, "the node is shutting down")
+    RpcError::internal("the node is shutting down")
 }
 
 /// geth's code and text for a request that took too long.
@@ -295,6 +308,7 @@ pub(crate) fn timeout_error() -> RpcError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::INTERNAL;
     use std::task::Poll;
     use tokio::sync::oneshot;
 
@@ -344,7 +358,7 @@ mod tests {
         let short = async {
             // The long ones have the thread, and each would keep it for its whole time.
             for _ in 0..3 {
-                sleep(TURN).await;
+                sleep(TIME_SLICE).await;
                 workers.call(|_| Ok(())).await.expect("its turn comes");
             }
             "short ones first"

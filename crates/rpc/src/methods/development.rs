@@ -16,11 +16,11 @@ pub(super) use node::node_info;
 
 use crate::{
     context::{api::Api, convert},
-    error::{INTERNAL, INVALID_PARAMS, RpcError, RpcResult, UNAVAILABLE},
+    error::{RpcError, RpcResult, UNAVAILABLE},
     methods::{
         eth::state::parse_slot,
-        module::{Module, Run},
-        params::{FreeText, Ignored, Param},
+        module::{Module, Names, Run},
+        params::{FreeText, FromParams, Ignored, Param},
     },
 };
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
@@ -47,6 +47,17 @@ pub(crate) fn register(module: &mut Module) {
     tenderly::register(module);
     tokens::register(module);
     register_replay(module);
+}
+
+impl Module {
+    /// Adds a method that sets one control of the chain and returns `null`.
+    fn add_control<P: FromParams + 'static>(
+        &mut self,
+        names: impl Names,
+        control: fn(P) -> Control,
+    ) {
+        self.add_async(names, move |api, params| set_control(api, control(params)));
+    }
 }
 
 fn register_replay(module: &mut Module) {
@@ -90,21 +101,15 @@ fn register_accounts(module: &mut Module) {
         Ok(true)
     });
     let names = ["anvil_impersonateAccount", "hardhat_impersonateAccount"];
-    module.add_async(names, |api, (address,): (Address,)| async move {
-        api.set(Control::Impersonation(address, true)).await
-    });
+    module.add_control(names, |(address,): (Address,)| Control::Impersonation(address, true));
     let names = ["anvil_stopImpersonatingAccount", "hardhat_stopImpersonatingAccount"];
-    module.add_async(names, |api, (address,): (Address,)| async move {
-        api.set(Control::Impersonation(address, false)).await
-    });
+    module.add_control(names, |(address,): (Address,)| Control::Impersonation(address, false));
     module.add_async(
         "eth_sendUnsignedTransaction",
         |api, (request,): (TransactionRequest,)| async move { api.send(request, true).await },
     );
     let names = ["anvil_autoImpersonateAccount", "hardhat_autoImpersonateAccount"];
-    module.add_async(names, |api, (enabled,): (bool,)| async move {
-        api.set(Control::ImpersonateAll(enabled)).await
-    });
+    module.add_control(names, |(enabled,): (bool,)| Control::ImpersonateAll(enabled));
 }
 
 fn register_blocks(module: &mut Module) {
@@ -163,22 +168,15 @@ fn register_blocks(module: &mut Module) {
     });
     module.add_async(["anvil_reorg", "hardhat_reorg"], reorganise);
     fork::register(module);
-    module.add_async("blockraft_orderByTip", |api, (enabled,): (bool,)| async move {
-        api.set(Control::OrderByTip(enabled)).await
-    });
+    module.add_control("blockraft_orderByTip", |(enabled,): (bool,)| Control::OrderByTip(enabled));
     module.add_async("blockraft_markStart", |api, ()| async move {
         api.develop(Command::MarkStart).await.map(drop)
     });
     let names = ["evm_setAutomine", "anvil_setAutomine"];
-    module.add_async(names, |api, (enabled,): (bool,)| async move {
-        api.set(Control::Automine(enabled)).await
+    module.add_control(names, |(enabled,): (bool,)| Control::Automine(enabled));
+    module.add_async("anvil_setIntervalMining", |api, (IntervalSeconds(ms),)| async move {
+        api.mine_by_the_clock(ms).await
     });
-    module.add_async(
-        "anvil_setIntervalMining",
-        |api, (interval,): (IntervalSeconds,)| async move {
-            api.mine_by_the_clock(interval.as_ms()).await
-        },
-    );
     module.add_async("evm_setIntervalMining", |api, (IntervalMs(ms),): (IntervalMs,)| async move {
         api.mine_by_the_clock(ms).await
     });
@@ -189,21 +187,16 @@ fn register_blocks(module: &mut Module) {
         Ok((block_time_ms > 0).then(|| block_time_ms.div_ceil(1000)))
     });
     let names = ["anvil_setNextBlockBaseFeePerGas", "hardhat_setNextBlockBaseFeePerGas"];
-    module.add_async(names, |api, (Quantity(base_fee),): (Quantity,)| async move {
-        api.set(Control::NextBaseFee(base_fee)).await
-    });
+    module.add_control(names, |(Quantity(base_fee),): (Quantity,)| Control::NextBaseFee(base_fee));
     let names = ["anvil_setPrevRandao", "hardhat_setPrevRandao", "anvil_setNextBlockPrevRandao"];
     module.add_async(names, |api, (value,): (String,)| async move {
         api.set(Control::NextPrevRandao(parse_slot(&value)?.into())).await
     });
-    module
-        .add_async("anvil_setNextBlockParentBeaconBlockRoot", |api, (root,): (B256,)| async move {
-            api.set(Control::NextBeaconRoot(root)).await
-        });
-    let names = ["anvil_setCoinbase", "hardhat_setCoinbase"];
-    module.add_async(names, |api, (address,): (Address,)| async move {
-        api.set(Control::FeeRecipient(address)).await
+    module.add_control("anvil_setNextBlockParentBeaconBlockRoot", |(root,): (B256,)| {
+        Control::NextBeaconRoot(root)
     });
+    let names = ["anvil_setCoinbase", "hardhat_setCoinbase"];
+    module.add_control(names, |(address,): (Address,)| Control::FeeRecipient(address));
     let names = ["evm_setBlockGasLimit", "anvil_setBlockGasLimit"];
     module.add_async(names, |api, (Quantity(gas),): (Quantity,)| async move {
         api.set(Control::GasLimit(gas)).await?;
@@ -218,8 +211,8 @@ fn register_time(module: &mut Module) {
         Ok((api.store.development().controls.time_offset_ms + 500).div_euclid(1000))
     });
     let names = ["evm_setNextBlockTimestamp", "anvil_setNextBlockTimestamp"];
-    module.add_async(names, |api, (Quantity(timestamp),): (Quantity,)| async move {
-        api.set(Control::NextTimestamp(timestamp)).await
+    module.add_control(names, |(Quantity(timestamp),): (Quantity,)| {
+        Control::NextTimestamp(timestamp)
     });
     let names = ["evm_setTime", "anvil_setTime"];
     module.add_async(names, |api, (Quantity(time),): (Quantity,)| async move {
@@ -234,12 +227,9 @@ fn register_time(module: &mut Module) {
         api.set(Control::Time(time)).await?;
         Ok(time.saturating_sub(before))
     });
-    module.add_async(
-        "anvil_setBlockTimestampInterval",
-        |api, (seconds,): (Quantity,)| async move {
-            api.set(Control::TimestampInterval(Some(seconds.0))).await
-        },
-    );
+    module.add_control("anvil_setBlockTimestampInterval", |(seconds,): (Quantity,)| {
+        Control::TimestampInterval(Some(seconds.0))
+    });
     module.add_async("anvil_removeBlockTimestampInterval", |api, ()| async move {
         let had_one = api.store.development().controls.timestamp_interval.is_some();
         api.set(Control::TimestampInterval(None)).await?;
@@ -325,7 +315,7 @@ impl Api {
         self.set(Control::BlockTimeMs(block_time_ms)).await
     }
 
-    /// Does work that counts blocks while none are made by the clock.
+    /// Pauses interval mining during `work`, which depends on the head's number.
     async fn without_intervals<T>(&self, work: impl Future<Output = RpcResult<T>>) -> RpcResult<T> {
         let block_time_ms = self.development()?.timing().block_time_ms;
         if block_time_ms == 0 {
@@ -359,6 +349,11 @@ impl Api {
         let now_ms = self.development()?.now_ms();
         Ok((self.store.development().controls.time_ms(now_ms) / 1000).max(0) as u64)
     }
+}
+
+/// [`Api::set`] as one future type for all methods of [`Module::add_control`].
+async fn set_control(api: Arc<Api>, control: Control) -> RpcResult<()> {
+    api.set(control).await
 }
 
 /// Serves `anvil_mine`.
@@ -448,7 +443,7 @@ async fn reorganise(
         .map_err(|error| RpcError::invalid_argument(1, error))?;
     if let Some((_, block)) = pairs.iter().find(|(_, block)| *block >= depth) {
         let text = format!("block {block} is not among the {depth} new ones, counted from 0");
-        return Err(RpcError::new(INVALID_PARAMS, text));
+        return Err(RpcError::invalid_params(text));
     }
     let (head, was_instant) = (api.store.head().hash(), api.makes_instant_blocks());
     api.set(Control::Automine(false)).await?;
@@ -483,14 +478,8 @@ async fn reorganise(
     made
 }
 
-/// The time between blocks as anvil reads it. A range can only be Hardhat's, and is in milliseconds.
-pub(super) struct IntervalSeconds(u64);
-
-impl IntervalSeconds {
-    pub(super) fn as_ms(&self) -> u64 {
-        self.0
-    }
-}
+/// The time between blocks in milliseconds, decoded from anvil's seconds. A range can only be Hardhat's, and is in milliseconds.
+pub(super) struct IntervalSeconds(pub(super) u64);
 
 impl Param for IntervalSeconds {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
@@ -520,7 +509,7 @@ impl Param for IntervalMs {
 }
 
 fn outcome_error(outcome: &Outcome) -> RpcError {
-    RpcError::new(INTERNAL, format!("unexpected outcome: {outcome:?}"))
+    RpcError::internal(format!("unexpected outcome: {outcome:?}"))
 }
 
 impl From<DevelopmentError> for RpcError {

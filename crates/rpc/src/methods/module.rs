@@ -10,7 +10,7 @@ use crate::{
         fork::{self, TrialScope},
         workers::CancelToken,
     },
-    error::{INTERNAL, RpcError, RpcResult},
+    error::{RpcError, RpcResult},
 };
 use blockraft_fork::Trial;
 use futures::{
@@ -298,7 +298,7 @@ impl<'a> Responder<'a> {
 
 /// Encodes a value whose size its method has limited.
 pub(crate) fn raw_json(value: &impl Serialize) -> RpcResult<Box<RawValue>> {
-    to_raw_value(value).map_err(|error| RpcError::new(INTERNAL, error.to_string()))
+    to_raw_value(value).map_err(RpcError::internal)
 }
 
 #[cfg(test)]

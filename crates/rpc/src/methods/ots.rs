@@ -6,9 +6,9 @@ use crate::{
         convert,
         workers::{CancelToken, timeout_error},
     },
-    error::{INTERNAL, RpcError, RpcResult},
+    error::{RpcError, RpcResult},
     methods::{
-        eth::{evm::RunError, replay::run_again},
+        eth::replay::run_again,
         module::{Module, Run},
         params::Param,
         trace::{calls_of_block, calls_of_transaction, rewards},
@@ -151,10 +151,7 @@ fn transaction_error(
     if block.receipts[index].status.coerce_status() {
         return Ok(Some(Bytes::new()));
     }
-    let result = run_again(api, &block, index, cancel).map_err(|error| match error {
-        RunError::Invalid(invalid) => RpcError::server(invalid.to_string()),
-        RunError::Other(error) => error,
-    })?;
+    let result = run_again(api, &block, index, cancel)?;
     Ok(Some(match result {
         ExecutionResult::Revert { output, .. } => output,
         _ => Bytes::new(),
@@ -248,8 +245,7 @@ fn block_transactions(
 /// Returns a receipt with the time of its block. `first_log` is the index in the block of its first log.
 fn receipt(api: &Api, block: &SealedBlock, index: usize, first_log: usize) -> RpcResult<Value> {
     let receipt = convert::receipt(&api.spec(), block, index, first_log);
-    let mut value = serde_json::to_value(receipt)
-        .map_err(|error| RpcError::new(INTERNAL, error.to_string()))?;
+    let mut value = serde_json::to_value(receipt).map_err(RpcError::internal)?;
     value["timestamp"] = json!(block.header.timestamp);
     Ok(value)
 }

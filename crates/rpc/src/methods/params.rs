@@ -150,9 +150,8 @@ impl<'a> Visitor<'a> for Split<'_, 'a> {
 
 /// A signed transaction as it is sent (EIP-2718), with its sender.
 pub(crate) fn decode_transaction(raw: &Bytes) -> RpcResult<Transaction> {
-    let invalid = |error: &dyn std::fmt::Display| RpcError::invalid_params(error.to_string());
-    let tx = TxEnvelope::decode_2718_exact(raw).map_err(|error| invalid(&error))?;
-    let sender = tx.recover_signer().map_err(|error| invalid(&error))?;
+    let tx = TxEnvelope::decode_2718_exact(raw).map_err(RpcError::invalid_params)?;
+    let sender = tx.recover_signer().map_err(RpcError::invalid_params)?;
     Ok(Arc::new(Recovered::new_unchecked(tx, sender)))
 }
 

@@ -59,7 +59,7 @@ async fn change_accounts(
         Err(error @ AllowlistChangeError::NoLeader) => {
             Err(RpcError::new(UNAVAILABLE, error.to_string()))
         }
-        Err(error) => Err(RpcError::server(error.to_string())),
+        Err(error) => Err(RpcError::server(error)),
     }
 }
 

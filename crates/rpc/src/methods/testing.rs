@@ -2,7 +2,7 @@
 
 use crate::{
     context::{api::Api, workers::CancelToken},
-    error::{INTERNAL, RpcError, RpcResult},
+    error::{RpcError, RpcResult},
     methods::{
         engine::newest_answer,
         module::{Module, Run},
@@ -52,14 +52,13 @@ fn build(
         Some(raw) => raw.iter().map(decode_transaction).collect::<RpcResult<_>>()?,
         None => pool_candidates(api),
     };
-    let failed = |error: &dyn std::fmt::Display| RpcError::server(error.to_string());
     let mut built = build_block(&spec, &parent.view, &parent.header, &attributes, &candidates)
-        .map_err(|error| failed(&error))?;
+        .map_err(RpcError::server)?;
     if given.is_some() && built.included.len() < candidates.len() {
         // Executing them as a fixed block names the transaction and the rule that it breaks.
         let header = next_header(&spec, &parent.header, &attributes);
         execute_block(&spec, &parent.view, &header, &candidates, &[], withdrawals)
-            .map_err(|error| failed(&error))?;
+            .map_err(RpcError::server)?;
         return Err(RpcError::server("not all transactions fit into one block"));
     }
     built.header.state_root =
@@ -75,7 +74,7 @@ fn build(
         block: Block { header: built.header, body },
         blobs: Vec::new(),
     };
-    newest_answer(&payload, &spec).map_err(|error| RpcError::new(INTERNAL, error.to_string()))
+    newest_answer(&payload, &spec).map_err(RpcError::internal)
 }
 
 /// The pool's transactions for the next block, without blob transactions.

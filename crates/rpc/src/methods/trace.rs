@@ -18,16 +18,13 @@ use crate::{
     error::{RpcError, RpcResult},
     methods::{
         eth::{
-            evm::{CallState, RunError, Simulation},
-            replay::{
-                env_of, replay_error, state_before_block, state_before_transaction,
-                state_inside_block,
-            },
+            evm::{CallState, DynInspector, Simulation},
+            replay::{env_of, state_before_block, state_before_transaction, state_inside_block},
         },
         module::Module,
     },
 };
-use alloy_evm::{EvmFactory, eth::EthEvmFactory};
+use alloy_evm::eth::EthEvmContext;
 use blockraft_primitives::{
     SealedBlock,
     limits::{RPC_RESPONSE_BYTES_MAX, RPC_TRACE_BYTES_MAX, RPC_TRACE_STEP_COUNT_MAX},
@@ -59,7 +56,7 @@ pub(crate) fn watch_block<I>(
     mut after_each: impl FnMut(I, &ExecutionResult),
 ) -> RpcResult<()>
 where
-    I: for<'s> Inspector<<EthEvmFactory as EvmFactory>::Context<&'s mut CallState>>,
+    I: for<'s> Inspector<EthEvmContext<&'s mut CallState>>,
 {
     let mut simulation = state_before_block(api, block, cancel)?;
     for tx in &block.transactions {
@@ -121,11 +118,11 @@ fn watch<I>(
     steps: Option<&mut u64>,
 ) -> RpcResult<(I, ResultAndState)>
 where
-    I: for<'s> Inspector<<EthEvmFactory as EvmFactory>::Context<&'s mut CallState>>,
+    I: for<'s> Inspector<EthEvmContext<&'s mut CallState>>,
 {
     let limit = StepLimit { left: steps.as_deref().copied().unwrap_or(u64::MAX) };
     let mut watching = (tracer, (limit, simulation.stopper()));
-    let ran = simulation.run_with(tx.clone(), &mut watching);
+    let ran = simulation.run_with::<DynInspector<'_>>(tx.clone(), &mut watching);
     let (tracer, (limit, _)) = watching;
     if limit.left == 0 {
         let text = format!(
@@ -136,12 +133,8 @@ where
     if let Some(steps) = steps {
         *steps = limit.left;
     }
-    let ran = ran.map_err(|error| match error {
-        RunError::Invalid(invalid) => {
-            let text = simulation.invalid_text(&invalid, tx);
-            RpcError::server(format!("tracing failed: {text}"))
-        }
-        RunError::Other(error) => error,
+    let ran = ran?.map_err(|invalid| {
+        RpcError::server(format!("tracing failed: {}", simulation.invalid_text(&invalid, tx)))
     })?;
     Ok((tracer, ran))
 }

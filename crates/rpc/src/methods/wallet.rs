@@ -2,7 +2,7 @@
 //! Hardhat does.
 
 use crate::{
-    context::{api::Api, wallet::signing_error, workers::CancelToken},
+    context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         eth::{
@@ -37,7 +37,7 @@ fn fill_transaction(
     cancel: &CancelToken,
 ) -> RpcResult<Value> {
     let request = complete(api, request, cancel)?;
-    let tx = request.build_consensus_tx().map_err(|error| signing_error(error.error))?;
+    let tx = request.build_consensus_tx().map_err(|error| RpcError::server(error.error))?;
     let tx = TxEnvelope::new_unhashed(tx, Signature::new(U256::ZERO, U256::ZERO, false));
     Ok(json!({ "raw": Bytes::from(tx.encoded_2718()), "tx": tx }))
 }
@@ -139,10 +139,10 @@ pub(super) async fn sign_transaction(
             };
             let request =
                 signing.rules.complete_request.unwrap_or(complete)(&signing, request, cancel)?;
-            let tx = request.build_consensus_tx().map_err(|error| signing_error(error.error))?;
+            let tx = request.build_consensus_tx().map_err(|error| RpcError::server(error.error))?;
             let signature = match signer {
                 Some(signer) => {
-                    signer.sign_hash_sync(&tx.signature_hash()).map_err(signing_error)?
+                    signer.sign_hash_sync(&tx.signature_hash()).map_err(RpcError::server)?
                 }
                 None => impersonated_signature(from),
             };

@@ -169,9 +169,9 @@ impl Port {
 
     async fn serve_requests(self: Arc<Self>, socket: TcpStream, connection: &Arc<Connection>) {
         let socket = match &self.tls {
-            None => Socket::Plain(socket),
+            None => Socket::Left(socket),
             Some(tls) => match tls.accept(socket).await {
-                Ok(socket) => Socket::Tls(Box::new(socket)),
+                Ok(socket) => Socket::Right(Box::new(socket)),
                 Err(error) => return tracing::debug!(%error, "a client did not agree on keys"),
             },
         };

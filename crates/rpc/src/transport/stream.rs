@@ -16,17 +16,15 @@ use tokio::{
     time::Sleep,
 };
 use tokio_rustls::server::TlsStream;
+use tokio_util::either::Either;
 
 /// How long a client may keep sending a request after its response has been written.
 const LINGER: Duration = Duration::from_secs(10);
-/// Bytes that have to move for a client to count as one that reads or sends.
+/// A connection counts as active each time it has transferred this many bytes.
 const MOVED_BYTES: usize = 16 * 1024;
 
-/// The socket itself.
-pub(crate) enum Socket {
-    Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
-}
+/// A socket without TLS, or with it.
+pub(crate) type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 /// The socket of a connection.
 pub(crate) struct Stream {
@@ -77,7 +75,7 @@ impl AsyncRead for Stream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        ready!(self.socket.poll_read(context, buffer))?;
+        ready!(Pin::new(&mut self.socket).poll_read(context, buffer))?;
         self.note(buffer.filled().len() - before);
         Poll::Ready(Ok(()))
     }
@@ -89,10 +87,7 @@ impl AsyncWrite for Stream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = match &mut self.socket {
-            Socket::Plain(socket) => Pin::new(socket).poll_write(context, bytes),
-            Socket::Tls(socket) => Pin::new(socket).poll_write(context, bytes),
-        };
+        let written = Pin::new(&mut self.socket).poll_write(context, bytes);
         let count = ready!(self.check_write(context, written))?;
         self.note(count);
         Poll::Ready(Ok(count))
@@ -103,38 +98,26 @@ impl AsyncWrite for Stream {
         context: &mut Context<'_>,
         pieces: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = match &mut self.socket {
-            Socket::Plain(socket) => Pin::new(socket).poll_write_vectored(context, pieces),
-            Socket::Tls(socket) => Pin::new(socket).poll_write_vectored(context, pieces),
-        };
+        let written = Pin::new(&mut self.socket).poll_write_vectored(context, pieces);
         let count = ready!(self.check_write(context, written))?;
         self.note(count);
         Poll::Ready(Ok(count))
     }
 
     fn is_write_vectored(&self) -> bool {
-        match &self.socket {
-            Socket::Plain(socket) => socket.is_write_vectored(),
-            Socket::Tls(socket) => socket.is_write_vectored(),
-        }
+        self.socket.is_write_vectored()
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let flushed = match &mut self.socket {
-            Socket::Plain(socket) => Pin::new(socket).poll_flush(context),
-            Socket::Tls(socket) => Pin::new(socket).poll_flush(context),
-        };
+        let flushed = Pin::new(&mut self.socket).poll_flush(context);
         self.check_write(context, flushed)
     }
 
-    /// Closes the sending side. Input that arrives later would reset the connection and might take the response
-    /// with it, so it is read and dropped, for a while.
+    /// Closes the sending side. Input that arrives later would reset the connection, and the client might lose the response. So
+    /// input is read and discarded for up to [`LINGER`].
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.linger.is_none() {
-            let closed = match &mut self.socket {
-                Socket::Plain(socket) => Pin::new(socket).poll_shutdown(context),
-                Socket::Tls(socket) => Pin::new(socket).poll_shutdown(context),
-            };
+            let closed = Pin::new(&mut self.socket).poll_shutdown(context);
             ready!(self.check_write(context, closed))?;
             if !self.connection.has_unread_body.load(Relaxed) {
                 return Poll::Ready(Ok(()));
@@ -145,24 +128,11 @@ impl AsyncWrite for Stream {
         while self.linger.as_mut().is_some_and(|linger| linger.as_mut().poll(context).is_pending())
         {
             let mut buffer = ReadBuf::new(&mut bytes);
-            let read = ready!(self.socket.poll_read(context, &mut buffer));
+            let read = ready!(Pin::new(&mut self.socket).poll_read(context, &mut buffer));
             if read.is_err() || buffer.filled().is_empty() {
                 break;
             }
         }
         Poll::Ready(Ok(()))
-    }
-}
-
-impl Socket {
-    fn poll_read(
-        &mut self,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        match self {
-            Self::Plain(socket) => Pin::new(socket).poll_read(context, buffer),
-            Self::Tls(socket) => Pin::new(socket).poll_read(context, buffer),
-        }
     }
 }

@@ -3,7 +3,7 @@
 
 use super::{Fork, Routed, Service};
 use crate::{
-    error::{INTERNAL, RpcError, RpcResult},
+    error::{RpcError, RpcResult},
     methods::module::raw_json,
 };
 use alloy_eips::{BlockId, BlockNumberOrTag};
@@ -187,6 +187,6 @@ impl<S: Service> Fork<S> {
 
 pub(super) fn decode<'a, T: Deserialize<'a>>(json: &'a str) -> RpcResult<T> {
     serde_json::from_str(json).map_err(|error| {
-        RpcError::new(INTERNAL, format!("a part of the response cannot be read: {error}"))
+        RpcError::internal(format!("a part of the response cannot be read: {error}"))
     })
 }

@@ -4,7 +4,7 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        eth::evm::{RunError, Simulation},
+        eth::evm::Simulation,
         module::{Module, Run},
         params::decode_transaction,
     },
@@ -15,7 +15,7 @@ use alloy_evm::ToTxEnv;
 use alloy_primitives::{Address, Bytes, Keccak256, U64, U256};
 use blockraft_api::Quantity;
 use blockraft_primitives::limits::RPC_SIMULATED_CALL_COUNT_MAX;
-use revm::{Database, DatabaseCommit, context::TxEnv};
+use revm::context::TxEnv;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -55,25 +55,22 @@ fn call_bundle(api: &Api, (bundle,): (Bundle,), cancel: &CancelToken) -> RpcResu
     for raw in &bundle.txs {
         let tx = decode_transaction(raw)?;
         let env: TxEnv = tx.as_ref().to_tx_env();
-        let before = balance(&mut simulation, header.beneficiary)?;
-        let mut stopper = simulation.stopper();
-        let ran = simulation.run_with(env.clone(), &mut stopper).map_err(|error| match error {
-            RunError::Invalid(invalid) => RpcError::server(simulation.invalid_text(&invalid, &env)),
-            RunError::Other(error) => error,
-        })?;
-        simulation.state.commit(ran.state);
+        let before = simulation.account(header.beneficiary)?.balance;
+        let result = simulation
+            .commit(env.clone())?
+            .map_err(|invalid| RpcError::server(simulation.invalid_text(&invalid, &env)))?;
         let tip = tx.effective_tip_per_gas(header.base_fee_per_gas.unwrap_or(0)).unwrap_or(0);
-        let gas = ran.result.tx_gas_used();
-        let received = balance(&mut simulation, header.beneficiary)?.saturating_sub(before);
+        let gas = result.tx_gas_used();
+        let received = simulation.account(header.beneficiary)?.balance.saturating_sub(before);
         let payment = Payment { gas, fees: U256::from(gas) * U256::from(tip), received };
-        let outcome = if ran.result.is_success() { "value" } else { "revert" };
+        let outcome = if result.is_success() { "value" } else { "revert" };
         results.push(payment.describe(json!({
             "txHash": tx.tx_hash(),
             "fromAddress": tx.signer(),
             "toAddress": tx.to(),
             "gasPrice": tip.to_string(),
             "gasUsed": U64::from(gas),
-            outcome: ran.result.output().cloned().unwrap_or_default(),
+            outcome: result.output().cloned().unwrap_or_default(),
         })));
         hash.update(tx.tx_hash());
         total.gas += gas;
@@ -125,9 +122,4 @@ impl Payment {
         result["gasFees"] = self.fees.to_string().into();
         result
     }
-}
-
-fn balance(simulation: &mut Simulation<'_>, address: Address) -> RpcResult<U256> {
-    let account = simulation.state.basic(address).map_err(|e| RpcError::server(e.to_string()))?;
-    Ok(account.unwrap_or_default().balance)
 }

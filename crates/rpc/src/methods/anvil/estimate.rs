@@ -6,14 +6,13 @@ use crate::{
     error::{RpcError, RpcResult},
     methods::eth::{
         self,
-        evm::{CallParams, RunError, Simulation, fee_cap, halt_text},
+        evm::{CallParams, Simulation, fee_cap, halt_text},
     },
 };
 use alloy_eips::BlockId;
 use alloy_primitives::{Address, TxKind, U64};
 use alloy_rpc_types_eth::TransactionRequest;
 use revm::{
-    Database,
     context::{
         TxEnv,
         result::{ExecutionResult, HaltReason, InvalidTransaction},
@@ -53,37 +52,35 @@ pub(super) fn estimate_gas(api: &Api, params: CallParams, cancel: &CancelToken) 
     let mut run = |gas_limit| simulation.run(TxEnv { gas_limit, ..tx.clone() });
     let out_of_gas =
         || RpcError::new(REJECTED, format!("Out of gas: gas required exceeds allowance: {high}"));
-    let peak = match run(high) {
+    let peak = match run(high)? {
         Ok(ExecutionResult::Success { gas, .. }) => gas.total_gas_spent().max(gas.floor_gas()),
         Ok(ExecutionResult::Revert { output, .. }) => return Err(RpcError::revert(&output)),
         Ok(ExecutionResult::Halt { reason: HaltReason::OutOfGas(_), .. })
-        | Err(RunError::Invalid(
+        | Err(
             InvalidTransaction::CallGasCostMoreThanGasLimit { .. }
             | InvalidTransaction::GasFloorMoreThanGasLimit { .. },
-        )) => return Err(out_of_gas()),
+        ) => return Err(out_of_gas()),
         Ok(ExecutionResult::Halt { reason, .. }) => {
             return Err(RpcError::server(halt_text(&reason)));
         }
-        Err(RunError::Invalid(invalid)) => {
+        Err(invalid) => {
             return Err(RpcError::server(simulation.invalid_text(&invalid, &tx)));
         }
-        Err(RunError::Other(error)) => return Err(error),
     };
     // Most transactions need what they spend, or a little more for the gas that calls hold back (EIP-150).
     let mut guesses = [peak, peak + peak / 16 + 2_300].into_iter();
     let mut low = peak.saturating_sub(1);
     while low + 1 < high {
         let gas = guesses.next().filter(|gas| *gas < high).unwrap_or_else(|| low.midpoint(high));
-        match run(gas) {
+        match run(gas)? {
             Ok(ExecutionResult::Success { .. }) => high = gas,
-            Ok(_) | Err(RunError::Invalid(_)) => low = gas,
-            Err(RunError::Other(error)) => return Err(error),
+            _ => low = gas,
         }
     }
     Ok(U64::from(high))
 }
 
-/// Returns whether nothing runs. anvil does not ask then whether the sender can pay.
+/// Returns whether the request runs no code. anvil does not check the sender's balance for such a request.
 fn is_plain_transfer(
     simulation: &mut Simulation<'_>,
     request: &TransactionRequest,
@@ -93,17 +90,16 @@ fn is_plain_transfer(
         && request.authorization_list.is_none()
         && request.access_list.is_none()
         && request.blob_versioned_hashes.is_none();
-    let account = simulation.state.basic(to).map_err(|e| RpcError::server(e.to_string()))?;
+    let account = simulation.account(to)?;
     let may_be_precompile = !to.is_zero() && to <= PRECOMPILE_MAX;
-    Ok(is_bare && !may_be_precompile && account.is_none_or(|account| account.is_empty_code_hash()))
+    Ok(is_bare && !may_be_precompile && account.is_empty_code_hash())
 }
 
 /// Returns the most gas that the sender can pay for.
 fn allowance(simulation: &mut Simulation<'_>, request: &TransactionRequest) -> RpcResult<u64> {
     let price = fee_cap(request);
     let Some(sender) = request.from.filter(|_| !price.is_zero()) else { return Ok(u64::MAX) };
-    let account = simulation.state.basic(sender).map_err(|e| RpcError::server(e.to_string()))?;
-    let left = account.unwrap_or_default().balance.checked_sub(request.value.unwrap_or_default());
+    let left = simulation.account(sender)?.balance.checked_sub(request.value.unwrap_or_default());
     let left = left.ok_or_else(|| RpcError::server("insufficient funds for transfer"))?;
     Ok((left / price).saturating_to())
 }

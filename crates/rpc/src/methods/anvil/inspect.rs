@@ -57,7 +57,7 @@ fn account_info_at(
 ) -> RpcResult<AccountInfo> {
     let count = usize::try_from(index).unwrap_or(usize::MAX).saturating_add(1);
     let mut state = state_inside_block(api, id, count, (None, None), cancel)?.state;
-    let account = state.basic(address).map_err(|error| RpcError::server(error.to_string()))?;
+    let account = state.basic(address).map_err(RpcError::server)?;
     let account = account.unwrap_or_default();
     let code = match state.cache.contracts.get(&account.code_hash) {
         Some(code) => code.original_bytes(),

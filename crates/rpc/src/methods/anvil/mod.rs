@@ -97,8 +97,8 @@ fn register_reads(module: &mut Module) {
 /// The test methods that anvil reads in another way than Hardhat, and those that only this dialect allows.
 fn register_test_methods(module: &mut Module) {
     module.add_async("hardhat_mine", mine_at_intervals);
-    module.add_async("evm_setIntervalMining", |api, (interval,): (IntervalSeconds,)| async move {
-        api.mine_by_the_clock(interval.as_ms()).await
+    module.add_async("evm_setIntervalMining", |api, (IntervalSeconds(ms),)| async move {
+        api.mine_by_the_clock(ms).await
     });
     module.add_async("hardhat_reset", |api, (options,): (Value,)| {
         reset(api, options, Command::ResetChain)

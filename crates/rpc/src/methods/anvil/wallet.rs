@@ -2,7 +2,7 @@
 
 use super::{TIP_DEFAULT, estimate::estimate_gas, gas_price};
 use crate::{
-    context::{api::Api, convert, wallet::signing_error, workers::CancelToken},
+    context::{api::Api, convert, workers::CancelToken},
     error::{RESOURCE_NOT_FOUND, RpcError, RpcResult},
     methods::{
         eth::submit::{SEND_RAW, SEND_RAW_SYNC, receipt_within},
@@ -104,7 +104,7 @@ fn fill_transaction(
     let from = request.from.or_else(|| api.accounts().first().copied());
     let from = from.ok_or_else(|| RpcError::server("unknown account"))?;
     let request = complete(api, TransactionRequest { from: Some(from), ..request }, cancel)?;
-    let tx = request.build_consensus_tx().map_err(|error| signing_error(error.error))?;
+    let tx = request.build_consensus_tx().map_err(|error| RpcError::server(error.error))?;
     let tx = TxEnvelope::new_unhashed(tx, Signature::new(U256::ZERO, U256::ZERO, false));
     let raw = Bytes::from(tx.encoded_2718());
     let tx = convert::pending_transaction(&Arc::new(Recovered::new_unchecked(tx, from)));

@@ -5,7 +5,7 @@ use super::saved_state::{
 };
 use crate::{
     context::{api::Api, convert},
-    error::{INTERNAL, RpcError, RpcResult},
+    error::{RpcError, RpcResult},
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_primitives::{Address, B256, Bytes, U64};
@@ -36,7 +36,7 @@ pub(super) fn dump(api: &Api) -> RpcResult<Bytes> {
         out.into_inner().map_err(IntoInnerError::into_error)?.gzip.finish()
     };
     let compressed = api.store.read_stable(compress);
-    compressed.map(Bytes::from).map_err(|error| RpcError::new(INTERNAL, error.to_string()))
+    compressed.map(Bytes::from).map_err(RpcError::internal)
 }
 
 /// A compressor that fails once its input or its output is too large for a request.

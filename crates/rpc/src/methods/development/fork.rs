@@ -67,7 +67,7 @@ pub(crate) async fn set_rpc_url(api: Arc<Api>, (url,): (String,)) -> RpcResult<(
         RpcError::invalid_params("this chain is no fork: `anvil_reset` with `forking` makes it one")
     })?;
     let upstream = opener(&api)?.upstream(&url).map_err(RpcError::invalid_params)?;
-    base.set_upstream(upstream).await.map_err(|error| RpcError::server(error.to_string()))
+    base.set_upstream(upstream).await.map_err(RpcError::server)
 }
 
 fn opener(api: &Api) -> RpcResult<Arc<dyn ForkOpener>> {

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     context::api::Api,
-    error::{INTERNAL, RpcError, RpcResult},
+    error::{RpcError, RpcResult},
     methods::params::Deferred,
 };
 use alloy_primitives::{Address, Bytes, KECCAK256_EMPTY, U256, keccak256};
@@ -100,7 +100,7 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> RpcResult<T> + Send + 'static,
 ) -> RpcResult<T> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| RpcError::new(INTERNAL, error.to_string()))?
+    done.map_err(RpcError::internal)?
 }
 
 /// A state whose blocks are being appended to the chain. Its index lists the blocks that are still to come.

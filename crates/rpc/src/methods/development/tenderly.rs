@@ -5,10 +5,7 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        eth::{
-            call::invalid_call,
-            evm::{RunError, Simulation},
-        },
+        eth::{call::invalid_call, evm::Simulation},
         module::{Module, Run},
         ots,
         params::FreeText,
@@ -149,10 +146,8 @@ fn simulate(
     let overrides = (state.clone(), header.clone());
     let mut simulation = Simulation::at(api, block.unwrap_or_default(), overrides, cancel)?;
     let tx = simulation.transaction(request.clone())?;
-    let result = simulation.run(tx.clone()).map_err(|error| match error {
-        RunError::Invalid(invalid) => invalid_call(&simulation, &invalid, &tx),
-        RunError::Other(error) => error,
-    })?;
+    let result =
+        simulation.run(tx.clone())?.map_err(|invalid| invalid_call(&simulation, &invalid, &tx))?;
     let types = [TraceType::Trace].into_iter().collect();
     let calls = trace_call(api, (request, types, block, state, header), cancel)?.trace;
     let logs = result

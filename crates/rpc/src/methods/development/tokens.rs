@@ -4,7 +4,7 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        eth::evm::{RunError, Simulation},
+        eth::evm::{DynInspector, Simulation},
         module::Module,
     },
 };
@@ -75,11 +75,10 @@ impl Api {
             let mut simulation = Simulation::at(&api, BlockId::latest(), (None, None), cancel)?;
             let tx = simulation
                 .transaction(TransactionRequest::default().to(token).input(input.into()))?;
-            match simulation.run(tx) {
+            match simulation.run(tx)? {
                 Ok(ExecutionResult::Success { output, .. }) if output.data().len() == 32 => {
                     Ok(U256::from_be_slice(output.data()))
                 }
-                Err(RunError::Other(error)) => Err(error),
                 _ => Err(RpcError::server(format!("{token} does not respond to balanceOf"))),
             }
         };
@@ -122,14 +121,14 @@ fn find_slot(
     let tx = simulation.transaction(request())?;
     let mut watching = (AccessListInspector::new(Default::default()), simulation.stopper());
     // A call that fails reads nothing that could be changed.
-    let _ = simulation.run_with(tx, &mut watching);
+    let _ = simulation.run_with::<DynInspector<'_>>(tx, &mut watching);
     for item in watching.0.into_access_list().0 {
         for slot in item.storage_keys {
             let state_diff = Some(B256Map::from_iter([(slot, B256::from(answer))]));
             let account = AccountOverride { state_diff, ..AccountOverride::default() };
             let mut simulation = simulate(StateOverride::from_iter([(item.address, account)]))?;
             let tx = simulation.transaction(request())?;
-            if let Ok(ExecutionResult::Success { output, .. }) = simulation.run(tx)
+            if let Ok(Ok(ExecutionResult::Success { output, .. })) = simulation.run(tx)
                 && output.data().as_ref() == answer.to_be_bytes::<32>()
             {
                 return Ok(Some((item.address, slot.into())));

@@ -9,7 +9,7 @@ use super::{
 use crate::{
     config::EngineConfig,
     context::api::Api,
-    error::{INTERNAL, RpcError, RpcResult},
+    error::{RpcError, RpcResult},
     methods::{
         module::{Module, Run},
         params::{Deferred, Ignored},
@@ -209,8 +209,7 @@ async fn get_payload(
     let built = engine.ask(|reply| EngineCall::GetPayload { id, reply }).await?;
     let fork = Fork::at(&api.spec(), built.block.header.timestamp);
     check_get_payload(version, fork)?;
-    encode_payload(&built, version, fork)
-        .map_err(|error| RpcError::new(INTERNAL, error.to_string()))
+    encode_payload(&built, version, fork).map_err(RpcError::internal)
 }
 
 impl Engine {

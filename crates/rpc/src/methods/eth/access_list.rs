@@ -6,7 +6,7 @@ use crate::{
     methods::{
         eth::{
             call::invalid_call,
-            evm::{CallParams, RunError, Simulation, halt_text},
+            evm::{CallParams, DynInspector, Simulation, halt_text},
         },
         module::{Module, Run},
     },
@@ -43,13 +43,8 @@ fn create_access_list(
     loop {
         let seed = AccessListInspector::new(tx.access_list.clone());
         let mut inspector = (seed, simulation.stopper());
-        let result = match simulation.run_with(tx.clone(), &mut inspector) {
-            Ok(ran) => ran.result,
-            Err(RunError::Invalid(invalid)) => {
-                return Err(invalid_call(&simulation, &invalid, &tx));
-            }
-            Err(RunError::Other(error)) => return Err(error),
-        };
+        let ran = simulation.run_with::<DynInspector<'_>>(tx.clone(), &mut inspector)?;
+        let result = ran.map_err(|invalid| invalid_call(&simulation, &invalid, &tx))?.result;
         let list = inspector.0.into_access_list();
         rounds += 1;
         if list == tx.access_list || rounds == ROUND_COUNT_MAX {

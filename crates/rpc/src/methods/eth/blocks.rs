@@ -2,7 +2,7 @@
 
 use crate::{
     context::{api::Api, convert},
-    error::{INTERNAL, RpcError, RpcResult},
+    error::{RpcError, RpcResult},
     methods::{
         module::{Module, Run, raw_json},
         params::{self},
@@ -171,5 +171,5 @@ fn raw_receipts(api: &Api, (id,): (BlockId,)) -> RpcResult<Vec<Bytes>> {
 }
 
 fn json(value: &impl Serialize) -> RpcResult<Value> {
-    serde_json::to_value(value).map_err(|error| RpcError::new(INTERNAL, error.to_string()))
+    serde_json::to_value(value).map_err(RpcError::internal)
 }

@@ -5,7 +5,7 @@ use crate::{
     error::{RpcError, RpcResult},
     methods::{
         console::ConsoleLogs,
-        eth::evm::{CallParams, RunError, Simulation, halt_text},
+        eth::evm::{CallParams, Simulation, halt_text},
         module::{Module, Run},
     },
 };
@@ -29,18 +29,17 @@ fn call(
     let tx = simulation.transaction(request)?;
     let mut watching = (ConsoleLogs::default(), simulation.stopper());
     let ran = match api.activity.is_some() {
-        true => simulation.run_with(tx.clone(), &mut watching).map(|ran| ran.result),
+        true => simulation.run_with(tx.clone(), &mut watching).map(|ran| ran.map(|ran| ran.result)),
         false => simulation.run(tx.clone()),
     };
     if !fork::has_guessed() {
         api.print(watching.0.into_lines());
     }
-    match ran {
+    match ran? {
         Ok(ExecutionResult::Success { output, .. }) => Ok(output.into_data()),
         Ok(ExecutionResult::Revert { output, .. }) => Err(RpcError::revert(&output)),
         Ok(ExecutionResult::Halt { reason, .. }) => Err(RpcError::server(halt_text(&reason))),
-        Err(RunError::Invalid(invalid)) => Err(invalid_call(&simulation, &invalid, &tx)),
-        Err(RunError::Other(error)) => Err(error),
+        Err(invalid) => Err(invalid_call(&simulation, &invalid, &tx)),
     }
 }
 

@@ -5,7 +5,7 @@ use crate::{
     error::{REQUEST_TOO_LARGE, RpcError, RpcResult, revert_text},
     methods::{
         eth::{
-            evm::{RunError, Simulation, halt_text},
+            evm::{Simulation, halt_text},
             replay::state_inside_block,
         },
         module::{Module, Run},
@@ -17,10 +17,7 @@ use alloy_rpc_types_eth::{
     state::StateOverride,
 };
 use blockraft_primitives::limits::RPC_SIMULATED_CALL_COUNT_MAX;
-use revm::{
-    DatabaseCommit,
-    context::{TxEnv, result::ExecutionResult},
-};
+use revm::context::{TxEnv, result::ExecutionResult};
 
 pub(crate) fn register(module: &mut Module) {
     module.add_cancellable(Run::Call, "eth_callMany", call_many);
@@ -95,17 +92,12 @@ fn call_many(
     cancel: &CancelToken,
 ) -> RpcResult<Vec<Vec<EthCallResponse>>> {
     Bundles::prepare(api, bundles, context, (overrides, None), cancel)?.run(|simulation, tx| {
-        let mut stopper = simulation.stopper();
         let failed = |text| EthCallResponse { value: None, error: Some(text) };
-        let ran = match simulation.run_with(tx.clone(), &mut stopper) {
-            Ok(ran) => ran,
-            Err(RunError::Invalid(invalid)) => {
-                return Ok(failed(simulation.invalid_text(&invalid, &tx)));
-            }
-            Err(RunError::Other(error)) => return Err(error),
+        let result = match simulation.commit(tx.clone())? {
+            Ok(result) => result,
+            Err(invalid) => return Ok(failed(simulation.invalid_text(&invalid, &tx))),
         };
-        simulation.state.commit(ran.state);
-        Ok(match ran.result {
+        Ok(match result {
             ExecutionResult::Success { output, .. } => {
                 EthCallResponse { value: Some(output.into_data()), error: None }
             }

@@ -4,7 +4,7 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        eth::evm::{CallParams, RunError, Simulation, fee_cap, halt_text},
+        eth::evm::{CallParams, Simulation, fee_cap, halt_text},
         module::{Module, Run},
     },
 };
@@ -12,7 +12,6 @@ use alloy_eips::eip7825::MAX_TX_GAS_LIMIT_OSAKA;
 use alloy_primitives::{TxKind, U64, U256};
 use alloy_rpc_types_eth::TransactionRequest;
 use revm::{
-    Database,
     context::{
         TxEnv,
         result::{ExecutionResult, HaltReason, InvalidTransaction},
@@ -83,8 +82,7 @@ fn gas_allowance(simulation: &mut Simulation<'_>, request: &TransactionRequest) 
         return Ok(u64::MAX);
     }
     let sender = request.from.unwrap_or_default();
-    let account = simulation.state.basic(sender).map_err(|e| RpcError::server(e.to_string()))?;
-    let balance = account.unwrap_or_default().balance;
+    let balance = simulation.account(sender)?.balance;
     // A sender that transfers its whole balance has nothing left for gas.
     if request.value.is_some_and(|value| value >= balance) {
         return Err(RpcError::server("insufficient funds for transfer"));
@@ -111,18 +109,17 @@ struct Search<'a> {
 impl Search<'_> {
     fn attempt(&mut self, gas_limit: u64) -> RpcResult<Attempt> {
         let tx = TxEnv { gas_limit, ..self.tx.clone() };
-        match self.simulation.run(tx.clone()) {
+        match self.simulation.run(tx.clone())? {
             Ok(result) => Ok(attempt(&result)),
-            Err(RunError::Invalid(
+            Err(
                 InvalidTransaction::CallGasCostMoreThanGasLimit { .. }
                 | InvalidTransaction::GasFloorMoreThanGasLimit { .. },
-            )) => Ok(Attempt::OutOfGas),
-            Err(RunError::Invalid(invalid)) => {
+            ) => Ok(Attempt::OutOfGas),
+            Err(invalid) => {
                 let text = self.simulation.invalid_text(&invalid, &tx);
                 let text = format!("failed with {gas_limit} gas: {text}");
                 Ok(Attempt::Failed(RpcError::server(text)))
             }
-            Err(RunError::Other(error)) => Err(error),
         }
     }
 
@@ -132,9 +129,7 @@ impl Search<'_> {
         if !self.tx.data.is_empty() || !self.tx.authorization_list.is_empty() {
             return Ok(false);
         }
-        let account =
-            self.simulation.state.basic(to).map_err(|e| RpcError::server(e.to_string()))?;
-        Ok(account.is_none_or(|account| account.is_empty_code_hash()))
+        Ok(self.simulation.account(to)?.is_empty_code_hash())
     }
 
     /// Returns the gas of a transfer to an account without code; `None` if it fails with the highest limit.

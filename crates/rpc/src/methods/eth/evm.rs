@@ -7,13 +7,13 @@ use crate::{
         rules::CallRules,
         workers::{CancelToken, timeout_error},
     },
-    error::{INTERNAL, RpcError, RpcResult},
+    error::{RpcError, RpcResult},
 };
 use alloy_consensus::Header;
 use alloy_eips::BlockId;
 use alloy_evm::{
     Evm, EvmEnv, EvmFactory,
-    eth::EthEvmFactory,
+    eth::{EthEvmContext, EthEvmFactory},
     overrides::{apply_block_overrides, apply_state_overrides},
     precompiles::{MovePrecompileError, PrecompilesMap},
     rpc::TryIntoTxEnv,
@@ -23,10 +23,10 @@ use alloy_rpc_types_eth::{
     BlockOverrides, TransactionRequest,
     state::{AccountOverride, StateOverride},
 };
-use blockraft_execution::{DatabaseError, StateDatabase, evm_env};
+use blockraft_execution::{StateDatabase, evm_env};
 use blockraft_storage::StateView;
 use revm::{
-    Inspector,
+    Database, DatabaseCommit, Inspector,
     context::{
         JournalTr, TxEnv,
         result::{EVMError, ExecutionResult, HaltReason, InvalidTransaction, ResultAndState},
@@ -34,12 +34,13 @@ use revm::{
     database::CacheDB,
     interpreter::{InstructionResult, Interpreter},
     primitives::hardfork::SpecId,
+    state::AccountInfo,
 };
 
 /// The state that calls run on, with a cache of their reads.
 pub(crate) type CallState = CacheDB<StateDatabase<StateView>>;
 
-/// The parameters of `eth_call` and its kin: the call, its block, and overrides of the state and of the block.
+/// The parameters of `eth_call` and similar methods: the call, its block, and overrides of the state and of the block.
 pub(crate) type CallParams =
     (TransactionRequest, Option<BlockId>, Option<StateOverride>, Option<BlockOverrides>);
 
@@ -53,13 +54,12 @@ pub(crate) struct Simulation<'a> {
     cancel: &'a CancelToken,
 }
 
-/// Errors that end a run before there is a result.
-pub(crate) enum RunError {
-    /// The transaction is invalid and cannot be included in any block.
-    Invalid(InvalidTransaction),
-    /// Anything else.
-    Other(RpcError),
-}
+/// The outcome of running a transaction. The inner error is for a transaction that no block could include, which each method
+/// reports in its own way. The outer error ends the request.
+pub(crate) type RunResult<T> = RpcResult<Result<T, InvalidTransaction>>;
+
+/// Any inspector of a simulation.
+pub(crate) type DynInspector<'a> = dyn for<'s> Inspector<EthEvmContext<&'s mut CallState>> + 'a;
 
 impl<'a> Simulation<'a> {
     /// The state at a block, with overrides of it and of the block.
@@ -113,7 +113,7 @@ impl<'a> Simulation<'a> {
         Self { state, env, overridden: Vec::new(), rules: api.rules.calls, cancel }
     }
 
-    /// A call is not a transaction that a block has to take: no nonce, any sender, any gas limit.
+    /// Disables the checks that only apply to transactions in a block: of the nonce, the sender's code and the gas limit.
     pub(crate) fn relax_checks(&mut self) {
         let gas_max = self.execution_gas_cap();
         let rules = &mut self.env.cfg_env;
@@ -145,7 +145,7 @@ impl<'a> Simulation<'a> {
         }
     }
 
-    /// Changes accounts. Precompiles that were moved before are back in their places.
+    /// Applies overrides to accounts. Precompiles that earlier overrides moved return to their addresses.
     pub(crate) fn override_state(&mut self, overrides: StateOverride) -> RpcResult<()> {
         let moved = |(address, account): (&Address, &AccountOverride)| {
             (*address, account.move_precompile_to)
@@ -157,11 +157,15 @@ impl<'a> Simulation<'a> {
             let mut evm = EthEvmFactory::default().create_evm(&mut self.state, env);
             replace_precompiles(evm.precompiles_mut(), &self.overridden)?;
         }
-        apply_state_overrides(overrides, &mut self.state)
-            .map_err(|error| RpcError::server(error.to_string()))
+        apply_state_overrides(overrides, &mut self.state).map_err(RpcError::server)
     }
 
-    /// Returns an error if the client is gone.
+    /// Returns an account of the state; a missing one is empty.
+    pub(crate) fn account(&mut self, address: Address) -> RpcResult<AccountInfo> {
+        Ok(self.state.basic(address).map_err(RpcError::server)?.unwrap_or_default())
+    }
+
+    /// Returns an error if the client is gone or the time is up.
     pub(crate) fn check_time(&self) -> RpcResult<()> {
         if self.cancel.is_set() { Err(timeout_error()) } else { Ok(()) }
     }
@@ -187,9 +191,7 @@ impl<'a> Simulation<'a> {
         let (cap, tip) = (request.max_fee_per_gas, request.max_priority_fee_per_gas);
         let short = cap.filter(|fee| (1..base_fee).contains(fee));
         request.max_fee_per_gas = short.map(|_| base_fee).or(cap);
-        let mut tx: TxEnv = request
-            .try_into_tx_env(&self.env)
-            .map_err(|error| RpcError::server(error.to_string()))?;
+        let mut tx: TxEnv = request.try_into_tx_env(&self.env).map_err(RpcError::server)?;
         tx.gas_price = short.unwrap_or(tx.gas_price);
         if let Some(cap) = cap.filter(|_| self.rules.charges_fee_cap) {
             (tx.gas_price, tx.gas_priority_fee) = (cap, tip);
@@ -201,19 +203,24 @@ impl<'a> Simulation<'a> {
     }
 
     /// Runs a transaction without committing its state changes.
-    pub(crate) fn run(&mut self, tx: TxEnv) -> Result<ExecutionResult, RunError> {
-        let mut stopper = self.stopper();
-        self.run_with(tx, &mut stopper).map(|ran| ran.result)
+    pub(crate) fn run(&mut self, tx: TxEnv) -> RunResult<ExecutionResult> {
+        Ok(self.run_with(tx, &mut self.stopper())?.map(|ran| ran.result))
+    }
+
+    /// Runs a transaction and commits its state changes.
+    pub(crate) fn commit(&mut self, tx: TxEnv) -> RunResult<ExecutionResult> {
+        Ok(self.run_with(tx, &mut self.stopper())?.map(|ran| {
+            self.state.commit(ran.state);
+            ran.result
+        }))
     }
 
     /// Runs a transaction with an inspector, without committing its state changes. The inspector must stop on cancellation.
-    pub(crate) fn run_with<I>(
-        &mut self,
-        tx: TxEnv,
-        inspector: &mut I,
-    ) -> Result<ResultAndState, RunError>
+    ///
+    /// The EVM's loop is compiled again for each `I`. Use [`DynInspector`] unless a dynamic call per instruction matters.
+    pub(crate) fn run_with<I>(&mut self, tx: TxEnv, inspector: &mut I) -> RunResult<ResultAndState>
     where
-        I: for<'s> Inspector<<EthEvmFactory as EvmFactory>::Context<&'s mut CallState>>,
+        I: for<'s> Inspector<EthEvmContext<&'s mut CallState>> + ?Sized,
     {
         let env = self.env.clone();
         let factory = EthEvmFactory::default();
@@ -222,15 +229,16 @@ impl<'a> Simulation<'a> {
             // As in geth, the usual addresses are warm whatever runs there, and one that a precompile moves to is cold.
             let usual = evm.precompiles().addresses().copied().collect();
             evm.ctx_mut().journaled_state.warm_precompiles(&usual);
-            replace_precompiles(evm.precompiles_mut(), &self.overridden)
-                .map_err(RunError::Other)?;
+            replace_precompiles(evm.precompiles_mut(), &self.overridden)?;
         }
         let outcome = evm.transact_raw(tx);
-        self.check_time().map_err(RunError::Other)?;
+        self.check_time()?;
         match outcome {
-            Ok(ran) => Ok(ran),
-            Err(EVMError::Transaction(invalid)) => Err(RunError::Invalid(invalid)),
-            Err(error) => Err(RunError::Other(evm_error(error))),
+            Ok(ran) => Ok(Ok(ran)),
+            Err(EVMError::Transaction(invalid)) => Ok(Err(invalid)),
+            // A tracer has reached its memory limit.
+            Err(EVMError::Custom(text)) => Err(RpcError::server(text)),
+            Err(error) => Err(RpcError::internal(error)),
         }
     }
 
@@ -305,14 +313,6 @@ pub(crate) fn replace_precompiles(
     Ok(())
 }
 
-fn evm_error(error: EVMError<DatabaseError>) -> RpcError {
-    match error {
-        // A tracer that has no room left.
-        EVMError::Custom(text) => RpcError::server(text),
-        error => RpcError::new(INTERNAL, error.to_string()),
-    }
-}
-
 /// An inspector that aborts execution when the client disconnects or the request times out.
 #[derive(Clone, Debug)]
 pub(crate) struct CancelInspector {
@@ -322,7 +322,7 @@ pub(crate) struct CancelInspector {
 
 impl<CTX> Inspector<CTX> for CancelInspector {
     fn step(&mut self, interpreter: &mut Interpreter, _: &mut CTX) {
-        // Every 256th instruction: a look costs more than most instructions do.
+        // Every 256th instruction: the check costs more than most instructions do.
         self.step_count = self.step_count.wrapping_add(1);
         if self.step_count == 0 && self.cancel.is_set() {
             // All parent frames halt in the same way. `run_with` reports the real reason.

@@ -1,6 +1,6 @@
 //! Rebuilds the state inside a block by executing its transactions again.
 
-use super::evm::{RunError, Simulation};
+use super::evm::Simulation;
 use crate::{
     context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
@@ -11,10 +11,7 @@ use alloy_primitives::U256;
 use alloy_rpc_types_eth::{BlockOverrides, state::StateOverride};
 use blockraft_execution::{before_transactions, evm_env, overwritten_slots};
 use blockraft_primitives::{SealedBlock, Transaction};
-use revm::{
-    DatabaseCommit,
-    context::{TxEnv, result::ExecutionResult},
-};
+use revm::context::{TxEnv, result::ExecutionResult};
 
 /// The state that a block's transactions began with, under the block's own rules.
 pub(crate) fn state_before_block<'a>(
@@ -31,14 +28,13 @@ pub(crate) fn state_before_block<'a>(
         for (address, slot) in overwritten_slots(&view, &api.spec(), parent, block.header.timestamp)
         {
             let set = simulation.state.insert_account_storage(address, slot, U256::MAX);
-            set.map_err(|error| RpcError::server(error.to_string()))?;
+            set.map_err(RpcError::server)?;
         }
     }
     simulation.env = evm_env(&api.spec(), &block.header);
     let env = simulation.env.clone();
     let mut evm = EthEvmFactory::default().create_evm(&mut simulation.state, env);
-    before_transactions(&api.spec(), &mut evm, &block.header)
-        .map_err(|error| RpcError::server(error.to_string()))?;
+    before_transactions(&api.spec(), &mut evm, &block.header).map_err(RpcError::server)?;
     drop(evm);
     Ok(simulation)
 }
@@ -52,9 +48,7 @@ pub(crate) fn state_before_transaction<'a>(
 ) -> RpcResult<Simulation<'a>> {
     let mut simulation = state_before_block(api, block, cancel)?;
     for earlier in &block.transactions[..index] {
-        let mut stopper = simulation.stopper();
-        let ran = simulation.run_with(env_of(earlier), &mut stopper).map_err(replay_error)?;
-        simulation.state.commit(ran.state);
+        simulation.commit(env_of(earlier))?.map_err(RpcError::server)?;
     }
     Ok(simulation)
 }
@@ -86,19 +80,11 @@ pub(crate) fn run_again(
     block: &SealedBlock,
     index: usize,
     cancel: &CancelToken,
-) -> Result<ExecutionResult, RunError> {
-    let simulation = state_before_transaction(api, block, index, cancel);
-    simulation.map_err(RunError::Other)?.run(env_of(&block.transactions[index]))
+) -> RpcResult<ExecutionResult> {
+    let mut simulation = state_before_transaction(api, block, index, cancel)?;
+    simulation.run(env_of(&block.transactions[index]))?.map_err(RpcError::server)
 }
 
 pub(crate) fn env_of(tx: &Transaction) -> TxEnv {
     tx.as_ref().to_tx_env()
-}
-
-/// Converts an error from the replay of an included transaction.
-pub(crate) fn replay_error(error: RunError) -> RpcError {
-    match error {
-        RunError::Invalid(invalid) => RpcError::server(invalid.to_string()),
-        RunError::Other(error) => error,
-    }
 }

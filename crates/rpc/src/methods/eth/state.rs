@@ -8,16 +8,15 @@ use crate::{
         params::FreeText,
     },
 };
-use alloy_consensus::EMPTY_ROOT_HASH;
+use alloy_consensus::TrieAccount;
 use alloy_eips::BlockId;
-use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U64, U256, hex};
+use alloy_primitives::{Address, B256, Bytes, U64, U256, hex};
 use alloy_rpc_types_eth::AccountInfo;
 use blockraft_primitives::{
     Account, AccountProof, StateReader, limits::RPC_STORAGE_VALUE_COUNT_MAX,
 };
 use blockraft_storage::StateView;
 use jsonrpsee::types::Params;
-use serde::Serialize;
 use std::collections::BTreeMap;
 
 pub(crate) fn register(module: &mut Module) {
@@ -94,23 +93,12 @@ fn get_account(
 ) -> RpcResult<Option<TrieAccount>> {
     let state = api.state(block.unwrap_or_default())?;
     if state.view.account(address)?.is_none() {
-        let (storage_root, code_hash) = (EMPTY_ROOT_HASH, KECCAK256_EMPTY);
-        let empty = TrieAccount { nonce: U64::ZERO, balance: U256::ZERO, storage_root, code_hash };
-        return Ok(api.rules.absent_account_is_empty.then_some(empty));
+        return Ok(api.rules.absent_account_is_empty.then(TrieAccount::default));
     }
     let AccountProof { account, storage_root, .. } =
         api.backend.prove(state.header.number, address, &[], &|| cancel.is_set())?;
     let Account { nonce, balance, code_hash } = account.unwrap_or_default();
-    Ok(Some(TrieAccount { nonce: U64::from(nonce), balance, code_hash, storage_root }))
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct TrieAccount {
-    nonce: U64,
-    balance: U256,
-    storage_root: B256,
-    code_hash: B256,
+    Ok(Some(TrieAccount { nonce, balance, code_hash, storage_root }))
 }
 
 fn get_account_info(

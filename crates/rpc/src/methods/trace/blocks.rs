@@ -3,7 +3,7 @@
 use super::{
     env_of,
     geth::{NamedTrace, trace_transactions},
-    replay_error, state_before_block,
+    state_before_block,
 };
 use crate::{
     context::{
@@ -26,7 +26,6 @@ use alloy_rlp::Decodable;
 use alloy_rpc_types_trace::geth::GethDebugTracingOptions;
 use blockraft_execution::execute_block;
 use blockraft_primitives::{SealedBlock, limits::RPC_TRACE_FILTER_COUNT_MAX};
-use revm::DatabaseCommit;
 use serde::{Deserialize, Deserializer, de::Error as _};
 use serde_json::Value;
 use std::{collections::BTreeSet, sync::Arc};
@@ -80,9 +79,7 @@ fn intermediate_roots(
     let mut roots = Vec::with_capacity(block.transactions.len());
     let mut simulation = state_before_block(api, &block, cancel)?;
     for tx in &block.transactions {
-        let mut stopper = simulation.stopper();
-        let ran = simulation.run_with(env_of(tx), &mut stopper).map_err(replay_error)?;
-        simulation.state.commit(ran.state);
+        simulation.commit(env_of(tx))?.map_err(RpcError::server)?;
         if cancel.is_set() {
             return Err(timeout_error());
         }
@@ -140,7 +137,7 @@ fn modified_accounts(
         let parent = api.state((number - 1).into())?.view;
         let executed =
             execute_block(&api.spec(), &parent, header, transactions, ommers, withdrawals)
-                .map_err(|error| RpcError::server(error.to_string()))?;
+                .map_err(RpcError::server)?;
         modified.extend(executed.diff.accounts.iter().map(|account| account.address));
         if modified.len() > RPC_TRACE_FILTER_COUNT_MAX {
             let text =

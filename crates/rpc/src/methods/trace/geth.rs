@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     context::{api::Api, workers::CancelToken},
-    error::{INTERNAL, RpcError, RpcResult},
+    error::{RpcError, RpcResult},
     methods::{
         eth::{call_many::Bundles, evm::Simulation},
         module::{Module, Run, raw_json},
@@ -206,7 +206,7 @@ fn trace(
             }
             let (trace, length) = tracer
                 .finish(&ran.result, simulation.env.cfg_env.spec)
-                .map_err(|error| RpcError::new(INTERNAL, error.to_string()))?;
+                .map_err(RpcError::internal)?;
             room.text -= length;
             Ok((trace, ran))
         }
@@ -221,7 +221,7 @@ fn trace_with_each(
     options: GethDebugTracingOptions,
     room: &mut TraceBudget,
 ) -> RpcResult<(Trace, ResultAndState)> {
-    let tracers = options.tracer_config.into_mux_config().map_err(invalid_config)?;
+    let tracers = options.tracer_config.into_mux_config().map_err(RpcError::invalid_params)?;
     let (mut traces, mut last_run) = (BTreeMap::new(), None);
     for (tracer, config) in tracers.0 {
         let name = tracer.as_str().to_owned();
@@ -247,7 +247,7 @@ fn trace_built_in(
     room: &mut TraceBudget,
 ) -> RpcResult<(GethTrace, ResultAndState)> {
     let config = options.tracer_config.clone();
-    let mut tracer = DebugInspector::new(options).map_err(invalid_config)?;
+    let mut tracer = DebugInspector::new(options).map_err(RpcError::invalid_params)?;
     if let Some(recorder) = recorder(&mut tracer) {
         *recorder = std::mem::take(recorder).with_limits(room.limits());
         // The library would hide other calls than geth does.
@@ -265,7 +265,7 @@ fn trace_built_in(
     }
     let mut flat = FlatCallConfig::default();
     if let DebugInspector::FlatCallTracer(recorder) = &mut tracer {
-        flat = config.clone().into_flat_call_config().map_err(invalid_config)?;
+        flat = config.clone().into_flat_call_config().map_err(RpcError::invalid_params)?;
         recorder.set_transaction_gas_used(ran.result.tx_gas_used());
         if flat.include_precompiles != Some(true) {
             let nodes = recorder.traces_mut().nodes_mut();
@@ -275,7 +275,7 @@ fn trace_built_in(
     let Simulation { state, env, .. } = simulation;
     let trace = tracer
         .get_result(Some(position.context), tx, &env.block_env, &ran, state)
-        .map_err(|error| RpcError::server(error.to_string()))?;
+        .map_err(RpcError::server)?;
     let nodes = recorder(&mut tracer).map_or(&[][..], |recorder| recorder.traces().nodes());
     let first_log = position.first_log;
     let trace = match trace {
@@ -315,10 +315,6 @@ impl<CTX> Inspector<CTX> for StackLimit {
             interpreter.halt(InstructionResult::OutOfGas);
         }
     }
-}
-
-fn invalid_config(error: impl std::fmt::Display) -> RpcError {
-    RpcError::invalid_params(error.to_string())
 }
 
 /// Returns the inspector that copies memory and input, if the tracer has one.

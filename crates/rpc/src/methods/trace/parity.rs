@@ -273,7 +273,7 @@ fn trace(
     let results = tracer
         .into_parity_builder()
         .into_trace_results_with_state(&ran, types, &simulation.state)
-        .map_err(|error| RpcError::server(error.to_string()))?;
+        .map_err(RpcError::server)?;
     Ok((results, ran.state))
 }
 

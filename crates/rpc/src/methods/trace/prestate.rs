@@ -29,7 +29,7 @@ impl Options {
         if config.is_null() {
             return Ok(Self::default());
         }
-        config.clone().from_value().map_err(|error| RpcError::invalid_params(error.to_string()))
+        config.clone().from_value().map_err(RpcError::invalid_params)
     }
 
     /// Returns geth's form of the library's `frame`. `changed` holds the transaction's changes to `state`.
@@ -169,7 +169,7 @@ fn name(address: Address) -> String {
 }
 
 pub(super) fn info(state: &CallState, address: Address) -> RpcResult<AccountInfo> {
-    let info = state.basic_ref(address).map_err(|error| RpcError::server(error.to_string()))?;
+    let info = state.basic_ref(address).map_err(RpcError::server)?;
     Ok(info.unwrap_or_default())
 }
 
@@ -178,5 +178,5 @@ pub(super) fn code_of(state: &CallState, info: &AccountInfo) -> RpcResult<Bytes>
         return Ok(code.original_bytes());
     }
     let code = state.code_by_hash_ref(info.code_hash);
-    Ok(code.map_err(|error| RpcError::server(error.to_string()))?.original_bytes())
+    Ok(code.map_err(RpcError::server)?.original_bytes())
 }

@@ -164,20 +164,20 @@ impl ScriptHost {
         loop {
             match self.receive(simulation)? {
                 Message::Account(address) => {
-                    let info = state.basic_ref(address).map_err(decode_error)?;
+                    let info = state.basic_ref(address).map_err(RpcError::server)?;
                     let answer: AccountAnswer =
                         info.map(|info| (info.balance, info.nonce, info.code_hash));
                     self.send(&answer)?;
                 }
                 Message::Storage(address, slot) => {
-                    self.send(&state.storage_ref(address, slot).map_err(decode_error)?)?;
+                    self.send(&state.storage_ref(address, slot).map_err(RpcError::server)?)?;
                 }
                 Message::Code(hash) => {
-                    let code = state.code_by_hash_ref(hash).map_err(decode_error)?;
+                    let code = state.code_by_hash_ref(hash).map_err(RpcError::server)?;
                     self.send(&code.original_bytes())?;
                 }
                 Message::BlockHash(number) => {
-                    self.send(&state.block_hash_ref(number).map_err(decode_error)?)?;
+                    self.send(&state.block_hash_ref(number).map_err(RpcError::server)?)?;
                 }
                 Message::Result(result) => return Ok(result),
                 Message::Failure(text) => return Err(RpcError::server(text)),
@@ -228,10 +228,6 @@ fn memory_error_text() -> String {
         "the tracer needed more than {} MiB, or too deep a stack",
         SCRIPT_MEMORY_BYTES_MAX >> 20
     )
-}
-
-fn decode_error(error: impl std::fmt::Display) -> RpcError {
-    RpcError::server(error.to_string())
 }
 
 fn write_line(output: &mut impl Write, message: &impl Serialize) -> std::io::Result<()> {

@@ -14,7 +14,7 @@ use crate::{
         INTRINSIC_GAS, INVALID_PARAMS, NONCE_TOO_HIGH, NONCE_TOO_LOW, REVERT, RpcError, RpcResult,
         VM_ERROR, revert_text,
     },
-    methods::eth::evm::{CallState, RunError, Simulation, halt_text},
+    methods::eth::evm::{CallState, DynInspector, Simulation, halt_text},
 };
 use alloy_consensus::{
     Eip658Value, Header, Sealable, Sealed, Transaction as _, proofs::calculate_transaction_root,
@@ -25,7 +25,7 @@ use alloy_eips::{
     eip7685::Requests,
     eip7928::compute_block_access_list_hash,
 };
-use alloy_evm::{EvmFactory, ToTxEnv, block::BlockExecutionError, eth::EthEvmFactory};
+use alloy_evm::{EvmFactory, ToTxEnv, eth::EthEvmFactory};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{B256, Signature, TxKind, U256};
 use alloy_rpc_types_eth::{
@@ -168,7 +168,7 @@ impl<'a> Simulator<'a> {
         let env = self.simulation.env.clone();
         let state = ran.recorder(&mut self.simulation.state);
         let mut evm = EthEvmFactory::default().create_evm(state, env);
-        before_transactions(&self.api.spec(), &mut evm, header).map_err(broken_block)
+        before_transactions(&self.api.spec(), &mut evm, header).map_err(RpcError::server)
     }
 
     fn end_block(
@@ -186,7 +186,7 @@ impl<'a> Simulator<'a> {
         let requests = after_transactions(&spec, &mut evm, reward, &receipts, &[], withdrawals);
         drop(evm);
         ran.receipts = receipts;
-        requests.map_err(broken_block)
+        requests.map_err(RpcError::server)
     }
 
     fn state_root(&self, number: u64) -> RpcResult<B256> {
@@ -241,11 +241,8 @@ impl<'a> Simulator<'a> {
         // From Amsterdam on the EVM itself logs them (EIP-7708).
         let trace_transfers = trace_transfers && block.accesses.is_none();
         let mut inspector = (CallLogs::new(trace_transfers), self.simulation.stopper());
-        let mut ran = match self.simulation.run_with(env.clone(), &mut inspector) {
-            Ok(ran) => ran,
-            Err(RunError::Invalid(invalid)) => return Err(self.refusal(&invalid, &env)),
-            Err(RunError::Other(error)) => return Err(error),
-        };
+        let ran = self.simulation.run_with::<DynInspector<'_>>(env.clone(), &mut inspector)?;
+        let mut ran = ran.map_err(|invalid| self.refusal(&invalid, &env))?;
         if last_nonce && let Some(sender) = ran.state.get_mut(&env.caller) {
             sender.info.nonce = 0;
         }
@@ -294,7 +291,7 @@ impl<'a> Simulator<'a> {
         })?;
         if call.nonce.is_none() {
             let account = self.simulation.state.basic(sender);
-            let account = account.map_err(|error| RpcError::new(INTERNAL, error.to_string()))?;
+            let account = account.map_err(RpcError::internal)?;
             call.nonce = Some(account.unwrap_or_default().nonce);
         }
         call.gas = Some(required.min(self.gas_left));
@@ -312,10 +309,6 @@ impl<'a> Simulator<'a> {
         let unsigned = Signature::new(U256::ZERO, U256::ZERO, false);
         Ok(Arc::new(Recovered::new_unchecked(tx.into_envelope(unsigned), sender)))
     }
-}
-
-fn broken_block(error: BlockExecutionError) -> RpcError {
-    RpcError::server(error.to_string())
 }
 
 /// The result of a call without its logs, which name the block that it is in.
