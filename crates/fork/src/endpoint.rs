@@ -8,7 +8,7 @@ use crate::{
 };
 use base64::{Engine, prelude::BASE64_STANDARD};
 use blockraft_primitives::limits::{UPSTREAM_BATCH_LEN_MAX, UPSTREAM_RESPONSE_BYTES_MAX};
-use futures::stream::BoxStream;
+use futures::{future::BoxFuture, stream::BoxStream};
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
@@ -100,14 +100,15 @@ impl Endpoint {
 
     /// Sends the calls in one request, and returns an outcome for each.
     pub(crate) async fn send(&self, calls: &[&Call]) -> Vec<Outcome> {
-        let outcomes = timeout(self.timeout, self.exchange(calls)).await.unwrap_or_else(|_| {
-            // The connection may be dead without having been closed.
-            if let Transport::WebSocket(socket) = &self.transport {
-                socket.disconnect();
-            }
-            let reason = format!("no response within {} ms", self.timeout.as_millis());
-            Err(ForkError::Unreachable { host: self.url.to_string(), reason })
-        });
+        let outcomes =
+            timeout(self.timeout, self.exchange_boxed(calls)).await.unwrap_or_else(|_| {
+                // The connection may be dead without having been closed.
+                if let Transport::WebSocket(socket) = &self.transport {
+                    socket.disconnect();
+                }
+                let reason = format!("no response within {} ms", self.timeout.as_millis());
+                Err(ForkError::Unreachable { host: self.url.to_string(), reason })
+            });
         outcomes.unwrap_or_else(|error| vec![Err(error); calls.len()])
     }
 
@@ -136,6 +137,14 @@ impl Endpoint {
 
     pub(crate) fn malformed(&self, reason: &str) -> ForkError {
         ForkError::Malformed { host: self.url.to_string(), reason: printable(&self.redact(reason)) }
+    }
+
+    /// Hides the future's type. Otherwise every crate that checks an endpoint would compile the transports again.
+    fn exchange_boxed<'a>(
+        &'a self,
+        calls: &'a [&Call],
+    ) -> BoxFuture<'a, Result<Vec<Outcome>, ForkError>> {
+        Box::pin(self.exchange(calls))
     }
 
     async fn exchange(&self, calls: &[&Call]) -> Result<Vec<Outcome>, ForkError> {

@@ -9,7 +9,10 @@ use crate::{
     throttle::Throttle,
 };
 use blockraft_primitives::limits::{UPSTREAM_BATCH_LEN_MAX, UPSTREAM_REQUEST_COUNT_MAX};
-use futures::{future::join_all, stream::BoxStream};
+use futures::{
+    future::{BoxFuture, join_all},
+    stream::BoxStream,
+};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, value::RawValue};
@@ -243,14 +246,13 @@ impl Upstream {
                 join_all(batches).await.into_iter().flatten().collect()
             }
             None if self.options().is_offline => vec![Err(ForkError::Offline); calls.len()],
-            // Boxed, so that the futures of callers stay small.
-            None => Box::pin(self.send_with_retries(calls, retry)).await,
+            None => self.send_boxed(calls, retry).await,
         }
     }
 
     /// Subscribes to the headers of new blocks at the first endpoint. Returns `None` if that is no WebSocket, or refuses.
-    pub async fn subscribe_to_heads(&self) -> Option<BoxStream<'static, Box<RawValue>>> {
-        self.endpoints().first()?.subscribe_to_heads().await
+    pub fn subscribe_to_heads(&self) -> BoxFuture<'_, Option<BoxStream<'static, Box<RawValue>>>> {
+        Box::pin(async { self.endpoints().first()?.subscribe_to_heads().await })
     }
 
     /// Decodes the result of a call.
@@ -272,6 +274,11 @@ impl Upstream {
         let _ = relay.send((calls.to_vec(), reply)).await;
         let outcomes = outcomes.await.ok().filter(|outcomes| outcomes.len() == calls.len());
         outcomes.unwrap_or_else(|| vec![Err(ForkError::NoRelay); calls.len()])
+    }
+
+    /// Hides the future's type. Otherwise every crate that makes a call would compile the transports again.
+    fn send_boxed<'a>(&'a self, calls: &'a [Call], retry: Retry) -> BoxFuture<'a, Vec<Outcome>> {
+        Box::pin(self.send_with_retries(calls, retry))
     }
 
     async fn send_with_retries(&self, calls: &[Call], retry: Retry) -> Vec<Outcome> {

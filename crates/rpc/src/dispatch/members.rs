@@ -2,6 +2,7 @@
 
 use super::Dispatcher;
 use crate::methods::filters::FORWARDED_METHODS;
+use futures::future::BoxFuture;
 use jsonrpsee::{
     core::middleware::RpcServiceT,
     types::{Id, Request, Response, ResponsePayload},
@@ -28,25 +29,34 @@ impl MemberCalls {
     }
 
     /// Returns the response to a request that another member forwarded; `None` if members do not forward its method.
-    pub async fn answer(&self, request: &str) -> Option<String> {
-        let call: Request<'_> = serde_json::from_str(request).ok()?;
-        if !FORWARDED_METHODS.contains(&call.method_name()) {
-            return None;
-        }
-        self.0.upgrade()?.respond(request.as_bytes(), None, None).await
+    pub fn answer<'a>(&'a self, request: &'a str) -> BoxFuture<'a, Option<String>> {
+        // Boxed here and below, so that the crates of callers do not compile the dispatcher again.
+        Box::pin(async move {
+            let call: Request<'_> = serde_json::from_str(request).ok()?;
+            if !FORWARDED_METHODS.contains(&call.method_name()) {
+                return None;
+            }
+            self.0.upgrade()?.respond(request.as_bytes(), None, None).await
+        })
     }
 
     /// Calls any method in this process. The error is the method's message.
-    pub async fn call(&self, method: &str, params: Value) -> Result<Value, String> {
-        let dispatcher = self.0.upgrade().ok_or("the node is shutting down")?;
-        let params = to_raw_value(&params).map_err(|error| error.to_string())?;
-        let response =
-            dispatcher.service.call(Request::borrowed(method, Some(&params), Id::Null)).await;
-        let response: Response<'_, Value> =
-            serde_json::from_str(response.as_ref()).map_err(|error| error.to_string())?;
-        match response.payload {
-            ResponsePayload::Success(result) => Ok(result.into_owned()),
-            ResponsePayload::Error(error) => Err(error.message().to_owned()),
-        }
+    pub fn call<'a>(
+        &'a self,
+        method: &'a str,
+        params: Value,
+    ) -> BoxFuture<'a, Result<Value, String>> {
+        Box::pin(async move {
+            let dispatcher = self.0.upgrade().ok_or("the node is shutting down")?;
+            let params = to_raw_value(&params).map_err(|error| error.to_string())?;
+            let response =
+                dispatcher.service.call(Request::borrowed(method, Some(&params), Id::Null)).await;
+            let response: Response<'_, Value> =
+                serde_json::from_str(response.as_ref()).map_err(|error| error.to_string())?;
+            match response.payload {
+                ResponsePayload::Success(result) => Ok(result.into_owned()),
+                ResponsePayload::Error(error) => Err(error.message().to_owned()),
+            }
+        })
     }
 }

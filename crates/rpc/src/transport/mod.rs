@@ -37,7 +37,7 @@ use auth::TokenCheck;
 use blockraft_api::RpcContext;
 use blockraft_primitives::limits;
 use filter::{BLOCK, HttpFilter, ROLE, TERM};
-use futures::future::OptionFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use hosts::is_allowed_origin;
 use http::{HeaderValue, Method};
 use placement::Placement;
@@ -278,8 +278,8 @@ impl RunningRpc {
     }
 
     /// Sends a line for every block to the configured terminal, for as long as it is polled.
-    pub fn tell_activity(&self) -> impl Future<Output = ()> + Send + 'static {
-        self.api.clone().tell_activity()
+    pub fn tell_activity(&self) -> BoxFuture<'static, ()> {
+        Box::pin(self.api.clone().tell_activity())
     }
 
     /// Returns a handle for calls that other members forward, and for calls within this process.

@@ -2,6 +2,7 @@
 
 use super::{dump, load, state_index::IndexedState};
 use crate::context::api::Api;
+use futures::future::BoxFuture;
 use std::{
     fmt,
     io::{self, Write},
@@ -28,8 +29,10 @@ impl SavedStates {
     }
 
     /// Loads a state. Returns whether the chain now has all of its history.
-    pub async fn load(&self, state: IndexedState) -> io::Result<bool> {
-        load::apply(&self.0, state).await.map_err(|error| io::Error::other(error.to_string()))
+    pub fn load(&self, state: IndexedState) -> BoxFuture<'_, io::Result<bool>> {
+        Box::pin(async {
+            load::apply(&self.0, state).await.map_err(|error| io::Error::other(error.to_string()))
+        })
     }
 }
 
