@@ -10,11 +10,24 @@ use crate::cluster::{
 use alloy_primitives::{Address, B256};
 use serde_json::Value;
 use std::{fs, path::Path, process::Command, time::Duration};
+use tempfile::TempDir;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-fn start(dir: &Path, block_time: &str) -> Devnet {
-    Devnet::start_with(&dir.join("net"), &["--block-time", block_time], &[("BLOCKRAFT_DRAIN", "0")])
+/// Starts three members. Their data lives as long as the returned directory.
+fn start(block_time: &str) -> (TempDir, Devnet) {
+    let dir = tempfile::tempdir().unwrap();
+    let (flags, settings) = (["--block-time", block_time], [("BLOCKRAFT_DRAIN", "0")]);
+    let net = Devnet::start_with(&dir.path().join("net"), &flags, &settings);
+    (dir, net)
+}
+
+/// Starts three members with one block, which has the transfer of key 0. Member 1 leads.
+async fn start_led_by_first() -> (TempDir, Devnet) {
+    let (dir, mut net) = start("0");
+    pay(&mut net, 1, 0).await;
+    lead(&mut net, 1).await;
+    (dir, net)
 }
 
 async fn status(node: &Node) -> Option<Value> {
@@ -67,6 +80,25 @@ fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
 }
 
+fn copy_while_running(node: &Node, image: &Path) {
+    signal(node.pid, "STOP");
+    copy(&node.datadir, image);
+    signal(node.pid, "CONT");
+}
+
+/// Makes the majority lose blocks that member 1 keeps. Stops member 1, puts the older `image` in place of member 2's data, and
+/// starts members 2 and 3. Member 3 must be down.
+async fn continue_from_image(net: &mut Devnet, image: &Path) {
+    persist(net.node(1));
+    kill(net.node(1)).await;
+    kill(net.node(2)).await;
+    fs::remove_dir_all(&net.node(2).datadir).unwrap();
+    fs::rename(image, &net.node(2).datadir).unwrap();
+    net.node(2).restart();
+    net.node(3).restart();
+    until_ready(net.node(2)).await;
+}
+
 /// Replaces a node's data by a backup, under the cluster's name and at the node's own addresses.
 fn restore(node: &Node, backup: &Path) {
     let old = node.datadir.with_extension("old");
@@ -84,24 +116,12 @@ fn restore(node: &Node, backup: &Path) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_blocks_that_the_majority_has_lost_is_not_ready_and_joins_again() {
     // Without a block time the chains differ only in that this member is ahead.
-    let dir = tempfile::tempdir().unwrap();
-    let mut net = start(dir.path(), "0");
-    pay(&mut net, 1, 0).await;
-    lead(&mut net, 1).await;
+    let (dir, mut net) = start_led_by_first().await;
     let image = dir.path().join("image");
-    signal(net.node(2).pid, "STOP");
-    copy(&net.node(2).datadir, &image);
-    signal(net.node(2).pid, "CONT");
+    copy_while_running(net.node(2), &image);
     kill(net.node(3)).await;
     let (lost, raw) = pay(&mut net, 1, 1).await;
-    persist(net.node(1));
-    kill(net.node(1)).await;
-    kill(net.node(2)).await;
-    fs::remove_dir_all(&net.node(2).datadir).unwrap();
-    fs::rename(&image, &net.node(2).datadir).unwrap();
-    net.node(2).restart();
-    net.node(3).restart();
-    until_ready(net.node(2)).await;
+    continue_from_image(&mut net, &image).await;
 
     net.node(1).restart();
     until_ready(net.node(1)).await;
@@ -119,24 +139,12 @@ async fn a_member_with_blocks_that_the_majority_has_lost_is_not_ready_and_joins_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_contradicted_member_stays_in_quarantine_without_its_rival_and_then_joins_again() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut net = start(dir.path(), "0");
-    pay(&mut net, 1, 0).await;
-    lead(&mut net, 1).await;
+    let (dir, mut net) = start_led_by_first().await;
     let image = dir.path().join("image");
     kill(net.node(3)).await;
-    signal(net.node(2).pid, "STOP");
-    copy(&net.node(2).datadir, &image);
-    signal(net.node(2).pid, "CONT");
+    copy_while_running(net.node(2), &image);
     pay(&mut net, 1, 1).await;
-    persist(net.node(1));
-    kill(net.node(1)).await;
-    kill(net.node(2)).await;
-    fs::remove_dir_all(&net.node(2).datadir).unwrap();
-    fs::rename(&image, &net.node(2).datadir).unwrap();
-    net.node(2).restart();
-    net.node(3).restart();
-    until_ready(net.node(2)).await;
+    continue_from_image(&mut net, &image).await;
     let (kept, _) = pay(&mut net, 2, 2).await;
 
     kill(net.node(3)).await;
@@ -158,8 +166,7 @@ async fn a_contradicted_member_stays_in_quarantine_without_its_rival_and_then_jo
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_split_is_found_on_a_busy_development_chain_whose_term_was_reused() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut net = start(dir.path(), "0.05");
+    let (dir, mut net) = start("0.05");
     pay(&mut net, 1, 0).await;
     for node in &mut net.nodes {
         node.stop().await;
@@ -170,16 +177,8 @@ async fn a_split_is_found_on_a_busy_development_chain_whose_term_was_reused() {
     net.node(2).restart();
     until_ready(net.node(1)).await;
     let (lost, _) = pay(&mut net, 1, 1).await;
-    persist(net.node(1));
-    kill(net.node(1)).await;
-    kill(net.node(2)).await;
-    fs::remove_dir_all(&net.node(2).datadir).unwrap();
-    fs::rename(&image, &net.node(2).datadir).unwrap();
-
-    // Neither member knows of the last election, so they normally use its term again, and write the same log ids.
-    net.node(2).restart();
-    net.node(3).restart();
-    until_ready(net.node(2)).await;
+    // Members 2 and 3 will not know of the last election, so they normally use its term again, and write the same log ids.
+    continue_from_image(&mut net, &image).await;
     let (kept, _) = pay(&mut net, 2, 2).await;
     net.node(1).restart();
     let client = net.node(1).client();
@@ -193,10 +192,7 @@ async fn a_split_is_found_on_a_busy_development_chain_whose_term_was_reused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_a_shortened_log_takes_a_new_id_and_loses_no_transaction() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut net = start(dir.path(), "0");
-    pay(&mut net, 1, 0).await;
-    lead(&mut net, 1).await;
+    let (_dir, mut net) = start_led_by_first().await;
     kill(net.node(3)).await;
     let datadir = net.node(2).datadir.clone();
     let (file, identity) = (datadir.join("log/0000000001.wal"), datadir.join("identity"));
@@ -250,10 +246,7 @@ async fn the_only_voter_refuses_a_lost_log_until_it_is_back_or_given_up() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_node_never_serves_beside_another_cluster_of_its_name() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut net = start(dir.path(), "0");
-    pay(&mut net, 1, 0).await;
-    lead(&mut net, 1).await;
+    let (dir, mut net) = start_led_by_first().await;
     let backup = dir.path().join("backup");
     run(&net.node(1).datadir, &["snapshot", "save", backup.to_str().unwrap()]).unwrap();
     pay(&mut net, 1, 1).await;
@@ -290,8 +283,7 @@ async fn a_restored_node_never_serves_beside_another_cluster_of_its_name() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_moves_is_taken_back_and_one_that_is_removed_is_told() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut net = start(dir.path(), "0");
+    let (_dir, mut net) = start("0");
     lead(&mut net, 1).await;
     let node = net.node(3);
     kill(node).await;
