@@ -120,7 +120,7 @@ async fn lead(raft: &RaftNode, command: &Command) -> Reply {
             if *command != Command::List {
                 tracing::info!(?command, "an operator changed the cluster");
             }
-            Reply::Done(Box::new(cluster_status(&raft.status().borrow(), None)))
+            Reply::Done(Box::new(cluster_status(&raft.status().borrow())))
         }
         Ok(Err(reply)) => reply,
         Err(_) => Reply::Refused(format!(
@@ -349,7 +349,7 @@ mod tests {
     #[test]
     fn bytes_on_the_wire_are_frozen() {
         wire::golden(Kind::Membership, "request", &add(5, "new:1").encode());
-        let reply = Reply::Done(Box::new(cluster_status(&cluster(), None)));
+        let reply = Reply::Done(Box::new(cluster_status(&cluster())));
         wire::golden(Kind::Membership, "response", &wire::to_json(&reply));
     }
 }

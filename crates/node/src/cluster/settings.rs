@@ -4,6 +4,7 @@
 use super::{
     capabilities::Capabilities,
     free_gas::has_free_transactions,
+    membership::COMMIT_TIMEOUT,
     monitor::{PeerMonitor, ProbeError},
     probe::Probe,
 };
@@ -147,8 +148,6 @@ impl LeaderRequest for SettingsChange {
     }
 }
 
-/// How long a change may take to be committed.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a leader waits for the entries of earlier terms before it validates a change.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 /// First pause before a leader asks again whether all members are there.

@@ -121,8 +121,8 @@ impl SyncState {
 
     fn status(&self, raft: &RaftStatus, now: Instant, own: Position) -> ClusterStatus {
         let valid = self.valid(now);
-        let mut status = cluster_status(raft, None);
-        // A member that was removed may still be answered; it is turned away where it matters.
+        let mut status = cluster_status(raft);
+        // A leader may still answer the probes of a removed member. Other checks refuse that member.
         let answers = |id: &NodeId| valid.is_some_and(|answer| answer.leader == *id);
         let leader = raft.leader.filter(|id| !raft.is_cut_off && answers(id));
         status.leader = leader.map(node_number);
@@ -272,8 +272,8 @@ fn record_lag(raft: &RaftStatus, last: Option<Answer>, own: Position, peers: &mu
     }
 }
 
-/// Converts Raft's status and this node's fault into the response of `blockraft_status`.
-pub(crate) fn cluster_status(raft: &RaftStatus, fault: Option<String>) -> ClusterStatus {
+/// Converts Raft's status into the response of `blockraft_status`. The fields that Raft does not know stay empty.
+pub(crate) fn cluster_status(raft: &RaftStatus) -> ClusterStatus {
     let mut status = ClusterStatus {
         node_id: node_number(raft.id),
         role: role(raft.role),
@@ -294,7 +294,7 @@ pub(crate) fn cluster_status(raft: &RaftStatus, fault: Option<String>) -> Cluste
                 answers: m.answers,
             })
             .collect(),
-        fault,
+        fault: None,
         syncing: None,
         transfers: raft.transfers.iter().map(|(id, status)| transfer(*id, *status)).collect(),
         follow: None,

@@ -5,9 +5,7 @@ use super::{
     validate::{PayloadRules, access_of},
 };
 use crate::{chain::BlockBuilder, error::NodeError};
-use alloy_consensus::{
-    Block, BlockBody, Header, Sealed, TxEip4844Variant, TxEnvelope, transaction::Recovered,
-};
+use alloy_consensus::{Block, BlockBody, Header, Sealed, TxEip4844Variant, TxEnvelope};
 use alloy_eips::{Encodable2718, eip4895::Withdrawals, eip7594::BlobTransactionSidecarVariant};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{B256, keccak256};
@@ -17,6 +15,7 @@ use blockraft_execution::{BlockAttributes, BuiltBlock, next_header};
 use blockraft_primitives::{
     DiffIndex, PayloadBuild, PayloadEntry, PayloadRequest, Transaction,
     limits::{BLOCK_ENTRY_BYTES_MAX, BLOCK_TX_COUNT_MAX, ENGINE_BUILD_COUNT_MAX},
+    without_sidecar,
 };
 use blockraft_protocol::{Branch, Candidate};
 use std::{collections::VecDeque, sync::Arc};
@@ -192,8 +191,5 @@ fn without_blobs(
     if sidecar.is_eip7594() != osaka {
         return None;
     }
-    let bare = TxEip4844Variant::TxEip4844(with_blobs.tx.clone());
-    let bare = alloy_consensus::Signed::new_unchecked(bare, *signed.signature(), *signed.hash());
-    let bare = Recovered::new_unchecked(TxEnvelope::Eip4844(bare), tx.signer());
-    Some((Arc::new(bare), Some(sidecar)))
+    Some((without_sidecar(&tx), Some(sidecar)))
 }

@@ -67,13 +67,8 @@ type GivenPayload<'a> = (B256, &'a Block<TxEnvelope>, Option<&'a BlockAccessList
 impl Engine {
     pub(crate) fn new(builder: Arc<BlockBuilder>, peers: &Peers, spawner: &Spawner) -> Self {
         let chain = builder.chain.clone();
-        let proposer = Proposer {
-            chain: chain.clone(),
-            node_id: chain.store.identity().node_id,
-            raft: peers.raft.clone(),
-            peers: peers.clone(),
-            spawner: spawner.clone(),
-        };
+        let proposer =
+            Proposer { chain: chain.clone(), peers: peers.clone(), spawner: spawner.clone() };
         let terminal = chain.store.genesis().spec.terminal_total_difficulty();
         Self {
             terminal: TerminalBlock::new(terminal),

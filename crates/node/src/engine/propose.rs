@@ -6,11 +6,9 @@ use crate::{
 };
 use alloy_primitives::{B256, Bytes};
 use blockraft_api::EngineError;
-use blockraft_primitives::{
-    LogEntry, NamedPayload, NodeId, limits::PAYLOAD_ENTRY_BYTES_MAX, node_number,
-};
+use blockraft_primitives::{LogEntry, NamedPayload, limits::PAYLOAD_ENTRY_BYTES_MAX, node_number};
 use blockraft_protocol::{Request, Response};
-use blockraft_raft::{RaftNode, Spawner};
+use blockraft_raft::Spawner;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::{sync::Arc, time::Duration};
 use tokio::{
@@ -25,8 +23,6 @@ const FOLLOW_PATIENCE: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub(crate) struct Proposer {
     pub(crate) chain: Arc<Chain>,
-    pub(crate) node_id: NodeId,
-    pub(crate) raft: RaftNode,
     pub(crate) peers: Peers,
     pub(crate) spawner: Spawner,
 }
@@ -37,7 +33,7 @@ pub(super) type Proposal = JoinHandle<Result<bool, EngineError>>;
 impl Proposer {
     /// Whether the cluster has no other member.
     pub(super) fn is_alone(&self) -> bool {
-        self.raft.status().borrow().members.len() == 1
+        self.peers.raft.status().borrow().members.len() == 1
     }
 
     /// Proposes an entry, and waits until it is applied here too: the head is `expected` then, unless the entry did not fit the
@@ -74,7 +70,7 @@ impl Proposer {
                 entry.len()
             )));
         }
-        let here = || propose_here(&self.raft, entry.clone().into());
+        let here = || propose_here(&self.peers.raft, entry.clone().into());
         match self.peers.at_leader(&Request::Propose(entry.clone()), here, deadline).await {
             Ok(Response::Proposed { accepted }) => Ok(accepted),
             Ok(_) | Err(_) => Err(self.unavailable()),
@@ -98,13 +94,12 @@ impl Proposer {
 
     /// Fetches a payload from the other members. Returns `None` if none has it.
     pub(super) async fn fetch(&self, hash: B256) -> Option<NamedPayload> {
-        let others: Vec<NodeId> = {
-            let status = self.raft.status();
-            let status = status.borrow();
-            status.members.iter().map(|member| member.id).filter(|id| *id != self.node_id).collect()
-        };
-        let mut answers: FuturesUnordered<_> =
-            others.into_iter().map(|peer| self.peers.named_payload(peer, hash)).collect();
+        let mut answers: FuturesUnordered<_> = self
+            .peers
+            .others()
+            .into_iter()
+            .map(|peer| self.peers.named_payload(peer, hash))
+            .collect();
         while let Some(answer) = answers.next().await {
             if answer.is_some() {
                 return answer;
@@ -114,7 +109,7 @@ impl Proposer {
     }
 
     fn unavailable(&self) -> EngineError {
-        let status = self.raft.status();
+        let status = self.peers.raft.status();
         let status = status.borrow();
         let leader = status.leader.map(node_number);
         let leader = leader.map_or_else(|| "no leader".to_owned(), |id| format!("leader {id}"));

@@ -1,9 +1,9 @@
 //! Side chains during an import: valid non-canonical blocks with their state diffs, so that they can be extended.
 
 use super::{ImportError, rules::Tip};
-use alloy_primitives::{Address, B256, Bytes, U256, map::B256Map};
+use alloy_primitives::{B256, map::B256Map};
 use blockraft_primitives::{
-    Account, CommittedBlock, DiffIndex, StateError, StateReader,
+    CommittedBlock, DiffIndex, DiffLayer, LayeredState,
     limits::{IMPORT_SIDE_BLOCK_COUNT_MAX, IMPORT_SIDE_KEY_COUNT_MAX},
 };
 use blockraft_storage::{StateView, Store};
@@ -14,12 +14,12 @@ use std::{collections::VecDeque, sync::Arc};
 pub(super) struct SideBlock {
     pub(super) tip: Tip,
     pub(super) committed: CommittedBlock,
-    index: DiffIndex,
+    index: Arc<DiffIndex>,
 }
 
 impl SideBlock {
     pub(super) fn new(tip: Tip, committed: CommittedBlock) -> Self {
-        let index = DiffIndex::new(&committed.diff);
+        let index = Arc::new(DiffIndex::new(&committed.diff));
         Self { tip, committed, index }
     }
 
@@ -87,42 +87,13 @@ pub(super) struct Branch {
     pub(super) blocks: Vec<Arc<SideBlock>>,
 }
 
-/// The state at the end of a branch: the ancestor's state overlaid with the branch's diffs.
-#[derive(Debug)]
-pub(super) struct BranchState<'a> {
-    pub(super) base: StateView,
-    pub(super) branch: &'a Branch,
-}
-
-impl BranchState<'_> {
-    fn newest<T>(&self, read: impl Fn(&DiffIndex) -> Option<T>) -> Option<T> {
-        self.branch.blocks.iter().rev().find_map(|block| read(&block.index))
-    }
-}
-
-impl StateReader for BranchState<'_> {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
-        let known = self.newest(|index| index.account(&address));
-        known.map_or_else(|| self.base.account(address), Ok)
-    }
-
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
-        let known = self.newest(|index| index.storage(&address, &slot));
-        known.map_or_else(|| self.base.storage(address, slot), Ok)
-    }
-
-    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
-        let known = self.newest(|index| index.has_storage(&address));
-        known.map_or_else(|| self.base.has_storage(address), Ok)
-    }
-
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
-        let known = self.newest(|index| index.code(&code_hash).cloned());
-        known.map_or_else(|| self.base.code(code_hash), Ok)
-    }
-
-    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
-        let block = self.branch.blocks.iter().find(|block| block.tip.header.number == number);
-        block.map_or_else(|| self.base.block_hash(number), |block| Ok(block.tip.header.hash()))
+impl Branch {
+    /// Returns the state at the end of the branch. `base` is the ancestor's state.
+    pub(super) fn state(&self, base: StateView) -> LayeredState<StateView> {
+        let layers = self.blocks.iter().map(|block| DiffLayer {
+            diff: block.index.clone(),
+            block: (block.tip.header.number, block.tip.header.hash()),
+        });
+        LayeredState { base, layers: layers.collect() }
     }
 }

@@ -6,7 +6,7 @@
 
 use super::{
     ImportError, ImportStages,
-    branches::{Branch, BranchState, SideBlock, SideBlocks},
+    branches::{Branch, SideBlock, SideBlocks},
     prepare::PreparedBlock,
     rules::{ChainRules, Tip},
     settings,
@@ -212,7 +212,7 @@ impl StoredChain {
         let mut hash = || check_state(rules, &tip.header, &block.diff, &mut trie);
         let execute_child = |child: &mut PreparedBlock| {
             let blocks = vec![Arc::new(SideBlock::new(tip.clone(), block.clone()))];
-            let state = BranchState { base, branch: &Branch { ancestor, blocks } };
+            let state = Branch { ancestor, blocks }.state(base);
             child.executed = Some(execute(rules, &tip, child, (&state, None), workers));
         };
         let child = next.filter(|next| next.header.parent_hash == tip.header.hash());
@@ -239,7 +239,7 @@ impl StoredChain {
             Some((hash, trie)) if hash == parent => trie,
             _ => self.trie_of(&branch)?,
         };
-        let state = BranchState { base: self.store.view(branch.ancestor)?, branch: &branch };
+        let state = branch.state(self.store.view(branch.ancestor)?);
         let on = (&state as _, Some(&mut trie));
         let verified = execute(&self.rules, &parent_tip, &mut block, on, self.workers)?;
         self.stages.execute += verified.took;
