@@ -9,7 +9,7 @@ use clap::{Args, builder::BoolishValueParser};
 use std::{net::IpAddr, path::PathBuf};
 
 /// The chain that `dev` and `devnet` start when their data directory is new.
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub(crate) struct ChainArgs {
     /// Genesis file; the built-in one for development when absent.
     #[arg(long, env = "BLOCKRAFT_GENESIS")]

@@ -152,13 +152,14 @@ pub(crate) enum Hardfork {
     Amsterdam,
 }
 
-/// How many blocks below the head keep a state that can be read, or are kept themselves.
+/// For how many blocks below the head the state, or the block itself, is kept. In TOML it is a number or `"full"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(into = "HistoryValue")]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum History {
     /// All of them.
     Full,
     /// A number of blocks.
+    #[serde(untagged)]
     Blocks(u64),
 }
 
@@ -170,7 +171,7 @@ impl History {
         }
     }
 
-    /// Returns the history for `--history` and `--blocks`: without the first, `default` or as many as blocks are kept.
+    /// Returns the state history for `--history` and `--blocks`. Without `--history` it is `default`, limited to `--blocks`.
     pub(crate) fn within(
         history: Option<Self>,
         blocks: Option<Self>,
@@ -185,23 +186,6 @@ impl History {
             kept.blocks()
         );
         Ok(history)
-    }
-}
-
-/// As a TOML file has it: a number, or `"full"`.
-#[derive(Serialize)]
-#[serde(untagged)]
-enum HistoryValue {
-    Blocks(u64),
-    Word(String),
-}
-
-impl From<History> for HistoryValue {
-    fn from(history: History) -> Self {
-        match history {
-            History::Full => Self::Word("full".to_owned()),
-            History::Blocks(blocks) => Self::Blocks(blocks),
-        }
     }
 }
 

@@ -87,16 +87,10 @@ fn make_secret(path: &Path) -> anyhow::Result<JwtSecret> {
 }
 
 /// Writes a new file that only its owner can read.
-#[cfg(unix)]
 fn write_private(path: &Path, text: &str) -> io::Result<()> {
     use std::{io::Write, os::unix::fs::OpenOptionsExt};
     let mut options = fs::OpenOptions::new();
     options.write(true).create_new(true).mode(0o600).open(path)?.write_all(text.as_bytes())
-}
-
-#[cfg(not(unix))]
-fn write_private(path: &Path, text: &str) -> io::Result<()> {
-    fs::write(path, text)
 }
 
 #[cfg(test)]

@@ -1,19 +1,17 @@
-//! How many files a serving process may have open: each client is one.
+//! The limit on open files of a serving process. Each client's connection counts as one.
 
-/// Raises the number to the most that the system lets this process choose. The usual 1,024 are kept low for programs that
-/// cannot count further.
+use nix::sys::resource::{Resource::RLIMIT_NOFILE, getrlimit, rlim_t, setrlimit};
+
+/// The highest soft limit that every macOS accepts. Its hard limit is infinite, which it may refuse as a soft one.
+const OPEN_MAX: rlim_t = 10_240;
+
+/// Raises the soft limit to the hard one. The usual soft limit of 1,024 only protects programs that use `select`.
 pub(crate) fn open_as_many_as_allowed() {
-    #[cfg(unix)]
-    {
-        use nix::sys::resource::{Resource::RLIMIT_NOFILE, getrlimit, setrlimit};
-        /// The highest number that every macOS takes. Its hard limit is infinite, which it may refuse as a soft one.
-        const OPEN_MAX: nix::sys::resource::rlim_t = 10_240;
-        let raised = getrlimit(RLIMIT_NOFILE).and_then(|(soft, hard)| {
-            setrlimit(RLIMIT_NOFILE, hard, hard)
-                .or_else(|_| setrlimit(RLIMIT_NOFILE, OPEN_MAX.min(hard).max(soft), hard))
-        });
-        if let Err(error) = raised {
-            tracing::debug!(%error, "the number of open files stays as it is");
-        }
+    let raised = getrlimit(RLIMIT_NOFILE).and_then(|(soft, hard)| {
+        setrlimit(RLIMIT_NOFILE, hard, hard)
+            .or_else(|_| setrlimit(RLIMIT_NOFILE, OPEN_MAX.min(hard).max(soft), hard))
+    });
+    if let Err(error) = raised {
+        tracing::debug!(%error, "the number of open files stays as it is");
     }
 }

@@ -84,7 +84,7 @@ impl Message {
     }
 
     /// Waits for a permit to read, and until the client has read enough of its earlier responses.
-    pub(crate) async fn take_turn(&self) {
+    pub(crate) async fn acquire_permit(&self) {
         let permit = async {
             let permit = self.session.permits.clone().acquire_owned().await;
             while !self.session.connection.has_room() {

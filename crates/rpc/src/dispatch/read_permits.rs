@@ -39,7 +39,7 @@ impl<S: Service> RpcServiceT for ReadPermits<S> {
         };
         let inner = self.inner.clone();
         Either::Right(Box::pin(async move {
-            message.take_turn().await;
+            message.acquire_permit().await;
             inner.call(request).await
         }))
     }

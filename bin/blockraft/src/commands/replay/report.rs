@@ -10,10 +10,11 @@ use std::{
 };
 
 /// The result of a block.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Status {
     /// Both serial and engine execution match the header.
+    #[default]
     Passed,
     /// Something differs.
     Failed,
@@ -68,7 +69,7 @@ pub(super) struct Share {
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Stages {
-    /// Bringing block and state to the members, once. It is in no speed.
+    /// Time to send the block and its state to the members, once. The speeds do not include it.
     pub(super) load_seconds: f64,
     /// Mean time per repetition to plan, run the parts on the members, and collect their outcomes.
     pub(super) dispatch_seconds: f64,
@@ -77,7 +78,7 @@ pub(super) struct Stages {
 }
 
 /// One block.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct BlockReport {
     pub(super) block: Option<u64>,
@@ -222,18 +223,9 @@ impl BlockReport {
         Self {
             block: Some(block.header.number),
             path: folder.to_owned(),
-            status: Status::Passed,
-            error: None,
             transactions: block.transactions.len(),
             gas_used: block.header.gas_used,
-            state_root_checked: false,
-            times: Vec::new(),
-            speed: None,
-            stages: None,
-            as_in_header: Vec::new(),
-            conflicts: 0,
-            executed_again: 0,
-            shares: Vec::new(),
+            ..Self::default()
         }
     }
 
@@ -246,20 +238,10 @@ impl BlockReport {
             reason: format!("{error:#}"),
         };
         Self {
-            block: None,
             path: folder.to_owned(),
             status: Status::Unreadable,
             error: Some(error),
-            transactions: 0,
-            gas_used: 0,
-            state_root_checked: false,
-            times: Vec::new(),
-            speed: None,
-            stages: None,
-            as_in_header: Vec::new(),
-            conflicts: 0,
-            executed_again: 0,
-            shares: Vec::new(),
+            ..Self::default()
         }
     }
 

@@ -80,7 +80,7 @@ impl Set {
     }
 
     fn rounds(&self, block: &PreparedBlock, report: &mut BlockReport) -> Result<(), Stop> {
-        let (header, serial) = self.first_turn(block)?;
+        let (header, serial) = self.first_repetition(block)?;
         if let Some(witness) = &block.witness {
             check_state_root(witness, &header, &serial)?;
             report.state_root_checked = true;
@@ -104,7 +104,7 @@ impl Set {
                         Some(error) => Difference::of_cluster(&error.message).into(),
                         None => Stop::NoCluster(error.into()),
                     })?;
-                    report.as_in_header = check_turn(&run, &input, &serial)?;
+                    report.as_in_header = check_repetition(&run, &input, &serial)?;
                     let (stages, seconds) = (
                         report.stages.get_or_insert_default(),
                         run.dispatch_seconds + run.commit_seconds,
@@ -152,7 +152,10 @@ impl Set {
 
     /// Returns the reference executor's result and the header that it was checked against. If the pre-state lacks the request
     /// contracts, the requests hash cannot be verified and is taken from execution.
-    fn first_turn(&self, block: &PreparedBlock) -> Result<(Header, ExecutedBlock), Difference> {
+    fn first_repetition(
+        &self,
+        block: &PreparedBlock,
+    ) -> Result<(Header, ExecutedBlock), Difference> {
         let mut header = block.header.clone();
         let requests =
             [WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS, CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS];
@@ -252,7 +255,7 @@ impl Set {
 
 /// Compares a cluster's result with the oracle's, and returns the fields in which it is the header's. Before Byzantium the
 /// receipts root is not among them: it covers state roots, which a pack cannot give.
-fn check_turn(
+fn check_repetition(
     run: &ReplayRound,
     input: &BlockInput<'_>,
     serial: &ExecutedBlock,

@@ -90,23 +90,15 @@ pub(super) async fn build_on(
 /// The genesis of `dev` with anvil's chain id and gas limit.
 fn built_in(args: &AnvilArgs) -> anyhow::Result<Genesis> {
     let chain = ChainArgs {
-        genesis: None,
-        hardfork: None,
         chain_id: Some(CHAIN_ID),
-        balance: None,
-        accounts: 0,
         mnemonic: args.mnemonic.clone(),
-        block_time: None,
-        gas_limit: None,
-        datadir: None,
-        history: None,
-        blocks: None,
+        ..ChainArgs::default()
     };
     let genesis = init::development_genesis(&chain, &[], None)?.to_genesis();
     Ok(Genesis { gas_limit: GAS_LIMIT, ..genesis })
 }
 
-/// The flags over the options of a genesis file.
+/// Returns the options of a genesis file, overridden by the flags.
 fn options(args: &AnvilArgs, own: ClusterOptions) -> ClusterOptions {
     let interval_ms = args.block_time.map_or(0, |time| time.0);
     let code_size_limit =
