@@ -38,7 +38,7 @@ pub struct ReplayRound {
     pub diff_hash: B256,
     /// Every voter, by ascending number, with what it ran.
     pub parts: Vec<ReplayPart>,
-    /// Planning, running the parts on the members, and gathering their outcomes.
+    /// Planning, running the parts on the members, and collecting their outcomes.
     pub dispatch_seconds: f64,
     /// Committing the outcomes in block order, and running stale ones again.
     pub commit_seconds: f64,

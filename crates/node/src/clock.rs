@@ -12,7 +12,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Ticks since it was made.
+/// A monotonic clock that starts at its creation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     started: Instant,

@@ -43,7 +43,7 @@ pub enum NodeError {
     /// Raft stopped while the node ran.
     #[error("raft failed: {0}")]
     RaftFailed(std::sync::Arc<blockraft_raft::RaftError>),
-    /// A member is not what it was taken for.
+    /// A change of the membership failed.
     #[error(transparent)]
     Membership(#[from] blockraft_raft::MembershipChangeError),
     /// The configured members belong to a different cluster than the log.
@@ -89,7 +89,7 @@ pub enum NodeError {
         /// The index of the last entry in the database.
         applied: u64,
     },
-    /// The id leaves no room to tell the logs of one machine apart.
+    /// The node id is too large: a Raft id also needs bits that distinguish the successive logs of one node.
     #[error("node id {0} is too great for a new log: choose one below 4294967296")]
     NodeIdTooGreat(u64),
     /// The state trie could not be loaded.
@@ -116,7 +116,7 @@ pub enum NodeError {
         /// The state root in the header.
         expected: B256,
     },
-    /// An earlier failure left the trie half way.
+    /// An earlier failure left the trie partly updated.
     #[error("the state trie is not usable after an earlier failure: this node must start again")]
     TrieLost,
     /// The running node detected that its state has diverged.
@@ -130,7 +130,7 @@ pub enum NodeError {
         /// Id in the configuration.
         expected: NodeId,
     },
-    /// The genesis fits no rules.
+    /// The genesis is invalid.
     #[error(transparent)]
     Genesis(#[from] blockraft_primitives::GenesisError),
     /// A chain that a consensus client drives keeps the states that it may go back to.
@@ -146,18 +146,18 @@ pub enum NodeError {
     /// The scrub found damaged state, and no other member can lead.
     #[error("the state on disk is damaged: {0}: run `blockraft db repair`")]
     StateDamaged(String),
-    /// The address for other nodes.
+    /// The port for other nodes cannot be opened.
     #[error("cannot listen for other nodes on {address}: {source}")]
     Listen {
         /// The address.
         address: SocketAddr,
-        /// Why not.
+        /// The cause.
         source: std::io::Error,
     },
     /// A snapshot is restored into a new directory only.
     #[error("{0} holds a chain already: name a new directory")]
     InUse(PathBuf),
-    /// A damaged shard cannot be rebuilt from what there is.
+    /// A damaged shard cannot be rebuilt from the available data.
     #[error("cannot rebuild: {0}")]
     NoSource(String),
     /// A log record cannot be decoded.
@@ -173,10 +173,10 @@ pub enum NodeError {
     PeerSnapshot {
         /// The peer.
         peer: NodeId,
-        /// Why not.
+        /// The cause.
         problem: String,
     },
-    /// The metrics registry is taken.
+    /// The metrics recorder could not be installed.
     #[error("metrics: {0}")]
     Metrics(String),
     /// An essential thread or task ended unexpectedly.

@@ -160,9 +160,9 @@ pub struct EngineConfig {
     pub secret: JwtSecret,
     /// Host names that clients may use in addition to the local ones. `*` allows any.
     pub hosts: Vec<String>,
-    /// Tokens have an age.
+    /// The clock against which the age of a token is checked.
     pub clock: Arc<UnixClock>,
-    /// Takes the calls, in the order in which they came.
+    /// Receives the calls in their order of arrival.
     pub calls: mpsc::Sender<EngineCall>,
     /// The commit that the node was built from, as `engine_getClientVersionV1` names it: `0x` and eight digits.
     pub commit: String,

@@ -121,7 +121,7 @@ pub enum ConsensusError {
     Field {
         /// Its name.
         field: &'static str,
-        /// Whether it is there.
+        /// Whether the header has the field.
         present: bool,
     },
     /// The excess blob gas does not follow from the parent (EIP-4844, EIP-7918).

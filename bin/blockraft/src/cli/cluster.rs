@@ -84,7 +84,7 @@ pub(crate) struct RaftTlsArgs {
 }
 
 impl RaftTlsArgs {
-    /// These over those of a file.
+    /// Merges these flags with the values of a configuration file. The flags take precedence.
     pub(crate) fn over(self, file: Self) -> Self {
         Self {
             raft_tls_ca: self.raft_tls_ca.or(file.raft_tls_ca),

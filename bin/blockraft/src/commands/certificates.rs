@@ -27,7 +27,7 @@ use std::{
 const CA_CERT: &str = "ca.pem";
 const CA_KEY: &str = "ca.key";
 const DAY: Duration = Duration::from_secs(86_400);
-/// Clocks of machines may differ by so much.
+/// The tolerated difference between the clocks of machines.
 const CLOCK_SLACK: Duration = Duration::from_secs(3_600);
 /// Validity in days of authorities and certificates that are created automatically.
 pub(crate) const DAYS_LONG: u32 = 3650;

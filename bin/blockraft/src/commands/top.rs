@@ -26,7 +26,7 @@ use std::{
 };
 use tokio::time::timeout;
 
-/// Time between two looks at the cluster.
+/// The interval between polls of the cluster.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// How long a node may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -95,7 +95,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         // Containers call each other by names.
         virtual_hosts: vec!["*".to_owned()],
         engine_api: None,
-        // Hardhat's helpers look at how it begins.
+        // Hardhat's helpers recognise the node by this prefix.
         client_version: version::client_version(Some("anvil")),
         activity: lines,
         test_key: None,

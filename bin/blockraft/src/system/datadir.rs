@@ -1,11 +1,11 @@
-//! Data directories that another process has only just left.
+//! Opens a data directory whose previous process may still be exiting.
 
 use blockraft_storage::{StorageError, Store, StoreOptions};
 use std::{path::Path, thread, time::Duration};
 
 /// Pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Attempts: five seconds' worth, as a node that starts waits.
+/// The number of attempts. They take five seconds, which is as long as a starting node waits.
 const ATTEMPTS: u32 = 100;
 
 /// Opens a directory, once no other process uses it: a killed process holds its lock until the kernel has removed it.

@@ -57,7 +57,7 @@ pub(crate) fn shell_word(word: impl AsRef<OsStr>) -> String {
     }
 }
 
-/// Text in a style where a person looks at the result: plain in a pipe or a file, and with `NO_COLOR`.
+/// Styles text for a terminal. It stays plain in a pipe or a file, and with `NO_COLOR`.
 pub(crate) fn styled(text: &str, style: impl FnOnce(ContentStyle) -> ContentStyle) -> String {
     let is_watched = io::stdout().is_terminal() && env::var_os("NO_COLOR").is_none();
     if is_watched { style(ContentStyle::new()).apply(text).to_string() } else { text.to_owned() }

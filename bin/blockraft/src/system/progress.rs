@@ -9,12 +9,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Between two lines where there is no terminal.
+/// The interval between progress lines without a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
-/// Between two looks at the bar.
+/// The interval between updates of the bar.
 const BAR_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Blocks that are worked off.
+/// The progress display of a command that processes blocks.
 #[derive(Debug)]
 pub(crate) struct Progress {
     verb: &'static str,
@@ -55,7 +55,7 @@ impl Progress {
         }
     }
 
-    /// Leaves no trace on a terminal. Returns how long it took.
+    /// Removes the bar from the terminal, and returns the elapsed time.
     pub(crate) fn finish(self) -> Duration {
         if let Some(bar) = self.bar {
             bar.finish_and_clear();

@@ -1,5 +1,5 @@
-//! A node without a log. It founds a cluster with the other first members when all of them are there and none has a log;
-//! otherwise it waits until a cluster takes it in ([`crate::cluster::reconcile`]).
+//! A node without a log. It founds a cluster with the other initial members once all respond and none has a log;
+//! otherwise it waits until a cluster adds it ([`crate::cluster::reconcile`]).
 
 use crate::{
     cluster::{
@@ -23,7 +23,7 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// Pause between two looks at the others.
+/// The interval between polls of the other members.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// How long the only first member of a cluster listens before it founds one. A cluster that it belonged to before it lost
@@ -126,9 +126,9 @@ pub(crate) struct FoundingTask {
 enum Plan {
     /// Found the cluster of these members.
     Found(BTreeSet<NodeId>),
-    /// Tell the node at this address that this one is there.
+    /// Announce this node to the member at this address.
     Join(String),
-    /// Look again later. The text says why.
+    /// Try again later. The text says why.
     Wait(String),
 }
 

@@ -55,9 +55,9 @@ pub enum Command {
 /// The answer to a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Reply {
-    /// It is done: the cluster, as the leader that did it sees it.
+    /// The change is committed. Holds the leader's view of the cluster after it.
     Done(Box<ClusterStatus>),
-    /// Why not.
+    /// The request was refused, for this reason.
     Refused(String),
     /// This node does not lead, or not any more.
     NotLeader,

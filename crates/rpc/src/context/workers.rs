@@ -161,7 +161,7 @@ impl Workers {
         }
     }
 
-    /// Runs a read of microseconds on the caller's thread: to hand it to another one takes longer.
+    /// Runs a read of microseconds on the caller's thread, because moving it to a worker would take longer.
     /// Returns `None` if the read does, or if the threads stay busy with other short reads.
     pub(crate) async fn short_read<T>(
         &self,
@@ -184,8 +184,8 @@ impl Workers {
         self.long_read(|_| work()).await
     }
 
-    /// Runs a read that may take long and looks at its [`CancelToken`]. It takes a database snapshot for each
-    /// block, so that none is kept long.
+    /// Runs a read that may take long. `work` must check its [`CancelToken`], and take a new database snapshot for each block so
+    /// that none stays open for long.
     pub(crate) async fn long_read<T: Send + 'static>(
         &self,
         work: impl FnOnce(&CancelToken) -> RpcResult<T> + Send + 'static,
@@ -194,8 +194,7 @@ impl Workers {
             .await
     }
 
-    /// Runs something that may take long and looks at its [`CancelToken`]; returns geth's error when the time
-    /// that a call may run is over.
+    /// Runs EVM or trie work, which must check its [`CancelToken`]. Returns geth's error when the time limit of a call is over.
     pub(crate) async fn call<T: Send + 'static>(
         &self,
         work: impl FnOnce(&CancelToken) -> RpcResult<T> + Send + 'static,

@@ -272,7 +272,7 @@ impl Api {
     }
 
     async fn edit(&self, mut edits: Vec<AccountEdit>) -> RpcResult<()> {
-        // The log of a lasting fork may be read by members of earlier releases, which lack the field.
+        // The log of a persistent fork may be read by members of earlier releases, which lack the field.
         if self.fork().is_some_and(|base| !base.is_lasting()) {
             edits.iter_mut().for_each(|edit| edit.keeps_storage = true);
         }

@@ -24,7 +24,7 @@ use blockraft_primitives::{StateReader, impersonated_signature};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-/// Needs no key, so every node has it.
+/// Adds `eth_fillTransaction`. It needs no signing key, so every node serves it.
 pub(crate) fn register_filling(module: &mut Module) {
     module.add_cancellable(Run::Call, "eth_fillTransaction", fill_transaction);
 }

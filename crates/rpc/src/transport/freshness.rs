@@ -52,7 +52,7 @@ impl Freshness {
             if let Some(number) = self.min_block {
                 let mut heads = api.heads.subscribe();
                 while api.store.head_number() < number {
-                    // Messages that were missed are no less a reason to look again.
+                    // A lagging receiver also means that the head has changed, so the error is ignored.
                     let _ = heads.recv().await;
                 }
             }

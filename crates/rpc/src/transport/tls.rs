@@ -80,13 +80,13 @@ impl Tls {
         Ok(Self { source, current: RwLock::new((certificate, acceptor)) })
     }
 
-    /// Agrees on keys with a client.
+    /// Performs the TLS handshake, with a time limit.
     pub(crate) async fn accept(&self, socket: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         let acceptor = self.current.read().1.clone();
         tokio::time::timeout(HANDSHAKE_TIME, acceptor.accept(socket)).await?
     }
 
-    /// Takes renewed files up, for ever. Where they cannot be used, the certificate from before stays.
+    /// Reloads the certificate files periodically, and never returns. If new files are invalid, the previous certificate stays.
     pub(crate) async fn keep_renewed(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(RENEWAL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

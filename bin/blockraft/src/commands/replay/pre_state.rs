@@ -1,4 +1,4 @@
-//! The state on which one block runs, as far as that block looks at it.
+//! The state on which one block runs, limited to what that block reads.
 
 use super::fetch::Reads;
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256};

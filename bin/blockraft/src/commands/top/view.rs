@@ -15,7 +15,7 @@ use ratatui::{
 const LAG_NEAR: u64 = 64;
 /// The time span of the timeline, in milliseconds.
 const WINDOW_MS: u64 = 60_000;
-/// Rates are taken over so much, milliseconds.
+/// The window over which rates are averaged, in milliseconds.
 const RATE_WINDOW_MS: u64 = 5_000;
 
 /// Stages in their order, with their names.

@@ -1,4 +1,4 @@
-//! Moves a lasting fork to another block of its upstream.
+//! Moves a persistent fork to another block of its upstream.
 
 use super::{Fork, genesis::SYSTEM_CONTRACTS, lasting::Recipe};
 use crate::{
@@ -19,7 +19,7 @@ const PUBLIC_ACCOUNT_COUNT: u32 = 20;
 const KEEPS_UPSTREAM: &str =
     "a fork that lasts keeps its upstream: restart the node with another --fork-url";
 
-/// Makes the genesis of a lasting fork at another block. It depends on no flag, so every member makes an equivalent one.
+/// Makes the genesis of a persistent fork at another block. It depends on no flag, so all members make equivalent ones.
 #[derive(Debug)]
 pub(super) struct Reset {
     /// The genesis that this node started with.

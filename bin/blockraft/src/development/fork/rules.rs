@@ -12,7 +12,7 @@ pub(super) const ARB_SYS: Address = address!("0000000000000000000000000000000000
 pub(super) const ARB_SYS_CODE: Bytes =
     bytes!("60003560e01c63a3b1b31d14601357600080fd5b4360005260206000f3");
 
-/// The families of chains that need a word.
+/// The chain families that a fork treats differently, or warns about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Family {
     Ethereum,

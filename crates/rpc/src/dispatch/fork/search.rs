@@ -1,5 +1,5 @@
 //! Otterscan's address searches, joined across the forked block. Standard methods cannot find the transactions of an address, so
-//! the older part is there only if the upstream has Otterscan's methods.
+//! the older part is available only if the upstream has Otterscan's methods.
 
 use super::{Fork, Routed, Service, old_number, ranges::decode};
 use crate::{error::RpcResult, methods::module::raw_json};

@@ -121,7 +121,7 @@ pub(super) fn complete(
     request.to.get_or_insert(TxKind::Create);
     request.populate_blob_hashes();
     if request.gas.is_none() {
-        // Unlike its `eth_estimateGas`, anvil does not look at the pool here.
+        // Unlike its `eth_estimateGas`, anvil ignores the pool here.
         let params = (request.clone(), Some(BlockId::latest()), None, None);
         let estimate = estimate_gas(api, params, cancel);
         let cap = match spec.rules().any_gas_limit

@@ -23,7 +23,7 @@ use revm::{
 const TRANSFER_GAS: u64 = 21_000;
 /// The least gas of a transaction from Amsterdam on (EIP-2780).
 const TX_GAS_MIN_AMSTERDAM: u64 = 12_000;
-/// Gas that a call with value hands on for free (EIP-150).
+/// Gas that a call with value gives its callee for free (EIP-150).
 const CALL_STIPEND: u64 = 2_300;
 
 pub(crate) fn register(module: &mut Module) {

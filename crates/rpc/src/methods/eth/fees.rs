@@ -17,7 +17,7 @@ use blockraft_primitives::{
 
 /// Blocks that the tip oracle looks back (geth: 20).
 const ORACLE_BLOCK_COUNT: u64 = 20;
-/// Lowest tips of each block that it looks at (geth: 3).
+/// How many of each block's lowest tips the gas price oracle samples (geth: 3).
 const ORACLE_TIPS_PER_BLOCK: usize = 3;
 /// The percentile of those tips that it suggests (geth: 60 %).
 const ORACLE_PERCENTILE: usize = 60;

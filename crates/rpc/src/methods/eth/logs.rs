@@ -207,8 +207,8 @@ impl Api {
         }))
     }
 
-    /// The matching logs of some blocks, which exist, as far as they fit into one response, and the last block that they are
-    /// of. One block is always returned whole.
+    /// Returns the matching logs of as many of `blocks` as fit into one response, and the last block that was searched. The blocks
+    /// must exist. The first one is always returned whole.
     pub(crate) fn logs_that_fit(
         &self,
         filter: &LogFilter,
@@ -245,7 +245,7 @@ pub(crate) fn check_range(from: u64, to: u64, head: u64) -> RpcResult<()> {
     Ok(())
 }
 
-/// Whether they are few enough to be looked through at once.
+/// Fails if the inclusive range has more than `most` blocks. The error names a range that fits.
 pub(crate) fn check_range_len(from: u64, to: u64, most: u64) -> RpcResult<()> {
     if to - from < most {
         return Ok(());

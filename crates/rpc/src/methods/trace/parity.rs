@@ -87,7 +87,7 @@ enum NumberOrTag {
     Tag(BlockNumberOrTag),
 }
 
-/// The latest block where none is named.
+/// Resolves a number or tag to a block number. The default is `head`.
 fn number(api: &Api, block: Option<NumberOrTag>, head: u64) -> u64 {
     match block {
         Some(NumberOrTag::Number(number)) => number,
@@ -253,7 +253,7 @@ fn replay(
     Ok(traces)
 }
 
-/// Calls alone.
+/// Returns the trace types that select only the call trace.
 fn calls() -> Types {
     Types::from_iter([TraceType::Trace])
 }
