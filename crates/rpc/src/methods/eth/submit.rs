@@ -1,7 +1,7 @@
 //! Sending transactions. A response with a hash means: the transaction is in a committed log entry, and this member has it.
 
 use crate::{
-    context::api::Api,
+    context::{api::Api, convert},
     error::{RpcError, RpcResult, SYNC_NOT_READY, SYNC_TIMEOUT},
     methods::module::Module,
 };
@@ -11,7 +11,10 @@ use alloy_rpc_types_eth::TransactionReceipt;
 use blockraft_api::{
     HeadChange, Quantity, QueueReason, Submission, SubmitError, TxStatus, Verdict,
 };
-use blockraft_primitives::limits::{RPC_SYNC_TIMEOUT_DEFAULT_MS, RPC_SYNC_TIMEOUT_MAX_MS};
+use blockraft_primitives::{
+    SealedBlock,
+    limits::{RPC_SYNC_TIMEOUT_DEFAULT_MS, RPC_SYNC_TIMEOUT_MAX_MS},
+};
 use blockraft_protocol::{Pool, hash_of};
 use std::{sync::Arc, time::Duration};
 use tokio::sync::{
@@ -143,7 +146,7 @@ async fn send_sync(
     (raw, timeout): (Bytes, Option<Quantity>),
 ) -> RpcResult<TransactionReceipt> {
     let wait_ms = sync_timeout_ms(timeout);
-    let raw_hash = hash_of(&raw);
+    let (raw_hash, mut heads) = (hash_of(&raw), api.heads.subscribe());
     let hash = match api.submit(raw).await {
         Ok(hash) => hash,
         Err(error @ SubmitError::NoLeader { .. }) => {
@@ -151,6 +154,13 @@ async fn send_sync(
         }
         Err(error) => return Err(error.into()),
     };
+    // An instant block is announced before the verdict arrives, which saves a read of the store on another thread.
+    while let Ok(HeadChange::Added(block)) = heads.try_recv() {
+        if let Some(receipt) = receipt_in(&api, &block, hash) {
+            return Ok(receipt);
+        }
+    }
+    drop(heads);
     receipt_within(&api, hash, wait_ms).await
 }
 
@@ -197,18 +207,24 @@ async fn wait_for_receipt(
     hash: B256,
 ) -> RpcResult<TransactionReceipt> {
     loop {
-        let look = match heads.recv().await {
-            Ok(HeadChange::Added(block)) => {
-                block.transactions.iter().any(|tx| *tx.tx_hash() == hash)
+        let receipt = match heads.recv().await {
+            Ok(HeadChange::Added(block)) => receipt_in(api, &block, hash),
+            Ok(HeadChange::Removed(_)) => None,
+            Ok(HeadChange::Jumped { .. }) | Err(RecvError::Lagged(_)) => {
+                read_receipt(api, hash).await?
             }
-            Ok(HeadChange::Removed(_)) => false,
-            Ok(HeadChange::Jumped { .. }) | Err(RecvError::Lagged(_)) => true,
             Err(RecvError::Closed) => return Err(SubmitError::ShuttingDown.into()),
         };
-        if look && let Some(receipt) = read_receipt(api, hash).await? {
+        if let Some(receipt) = receipt {
             return Ok(receipt);
         }
     }
+}
+
+/// Returns the transaction's receipt, if the block includes it.
+fn receipt_in(api: &Api, block: &SealedBlock, hash: B256) -> Option<TransactionReceipt> {
+    let index = block.transactions.iter().position(|tx| *tx.tx_hash() == hash)?;
+    Some(convert::receipt(&api.spec(), block, index, block.first_log_index(index)))
 }
 
 async fn read_receipt(api: &Arc<Api>, hash: B256) -> RpcResult<Option<TransactionReceipt>> {
