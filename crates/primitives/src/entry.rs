@@ -40,6 +40,7 @@ const MAKE_ROOM: Tag = [4, 6];
 const DEVELOPMENT: Tag = [4, 7];
 const EXPIRE: Tag = [4, 8];
 const BASE_VALUES: Tag = [4, 9];
+const INSTANT_BLOCK: Tag = [4, 10];
 const NAMED_PAYLOAD: Tag = [4, 16];
 const NEW_HEAD: Tag = [4, 17];
 
@@ -54,6 +55,8 @@ pub enum LogEntry {
     Admit(AdmitBatch),
     /// A block joins the chain.
     Block(Box<BlockEntry>),
+    /// A block joins the chain with transactions that were not admitted before. Written from cluster version 3 on.
+    InstantBlock(Box<InstantBlockEntry>),
     /// A block that a consensus client named joins the chain.
     Payload(Box<PayloadEntry>),
     /// A consensus client sets the head; blocks above it are unwound.
@@ -108,6 +111,15 @@ pub struct BlockEntry {
     pub subtrie_roots: Bytes,
     /// The block access list, RLP (EIP-7928); `None` before Amsterdam.
     pub access_list: Option<Bytes>,
+}
+
+/// A batch together with the block that consists of it. If the block is rejected, the batch is offered to the pool.
+#[derive(Clone, Debug, PartialEq)]
+pub struct InstantBlockEntry {
+    /// The block's transactions, in order. The header's transactions root binds the block to them.
+    pub batch: AdmitBatch,
+    /// The block. It names no admission ids.
+    pub block: BlockEntry,
 }
 
 /// A transaction that leaves the pool without a receipt, on the record.
@@ -170,6 +182,7 @@ impl LogEntry {
         match self {
             Self::Admit(batch) => batch.encode_entry(),
             Self::Block(block) => block.encode_entry(),
+            Self::InstantBlock(entry) => entry.encode_entry(),
             Self::Payload(payload) => {
                 let tag =
                     if payload.access_list.is_some() { PAYLOAD_WITH_ACCESS_LIST } else { PAYLOAD };
@@ -203,6 +216,9 @@ impl LogEntry {
             ADMIT => return AdmitBatch::decode(payload).map(Self::Admit),
             tag @ (BLOCK | BLOCK_WITH_ACCESS_LIST) => {
                 return BlockEntry::decode(tag, payload).map(|b| Self::Block(Box::new(b)));
+            }
+            INSTANT_BLOCK => {
+                return InstantBlockEntry::decode(payload).map(|e| Self::InstantBlock(Box::new(e)));
             }
             // The list of accesses is behind everything else.
             PAYLOAD | PAYLOAD_WITH_ACCESS_LIST => {
@@ -299,6 +315,28 @@ impl BlockEntry {
         }
         input.finish()?;
         Ok(block)
+    }
+}
+
+impl InstantBlockEntry {
+    /// Encodes the tag, the batch, and then the block as a whole `Block` entry.
+    fn encode_entry(&self) -> Bytes {
+        let mut out = self.batch.writer();
+        out.raw(&INSTANT_BLOCK);
+        bytes::put_batch(&self.batch, &mut out);
+        out.raw(&self.block.encode_entry());
+        out.finish().into()
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, EntryError> {
+        let mut input = Reader::new(bytes);
+        let batch = bytes::take_batch(&mut input)?;
+        match [input.byte()?, input.byte()?] {
+            tag @ (BLOCK | BLOCK_WITH_ACCESS_LIST) => {
+                Ok(Self { batch, block: BlockEntry::decode(tag, input.buffer())? })
+            }
+            [_, got] => Err(EntryError::Kind { got }),
+        }
     }
 }
 

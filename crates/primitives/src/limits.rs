@@ -41,6 +41,12 @@ pub const POOL_BLOB_PRICE_BUMP_PERCENT: u128 = 100;
 pub const ADMIT_TX_COUNT_MAX: usize = 2_000;
 /// Bytes of raw transactions in one `Admit` entry.
 pub const ADMIT_BYTES_MAX: usize = 1024 * 1024;
+/// Transactions of a batch that shares a log entry with its block. Continues with separate entries.
+pub const INSTANT_TX_COUNT_MAX: usize = 32;
+/// Sum of the gas limits of such a batch, unless it is a single transaction. Continues with separate entries.
+pub const INSTANT_BATCH_GAS_MAX: u64 = 4_000_000;
+/// Time for which submissions wait for the block of such a batch, milliseconds. Continues with separate entries.
+pub const INSTANT_BUILD_WAIT_MS: u64 = 20;
 /// Blobs of a block that a setting may allow.
 pub const BLOCK_BLOB_COUNT_MAX: u64 = 4096;
 /// Transactions in one block.

@@ -12,11 +12,13 @@ pub enum ClusterVersion {
     /// The pool takes nonces at any distance, knows the nonces of a sender's own authorizations, keeps a replacement in its
     /// place, and lets transactions behind a gap expire.
     V2,
+    /// A batch and its block may share a log entry.
+    V3,
 }
 
 impl ClusterVersion {
     /// The newest version that this program has.
-    pub const LATEST: Self = Self::V2;
+    pub const LATEST: Self = Self::V3;
 
     /// Returns whether this is the first version, which is omitted when serialized.
     pub(crate) fn is_first(&self) -> bool {

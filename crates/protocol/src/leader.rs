@@ -12,6 +12,8 @@
 //! | `ProposeAdmit` | proposes `LogEntry::Admit` | `AdmitApplied` once applied here, else `AdmitFailed` |
 //! | `BuildBlock` | takes candidates from the pool, without those in proposed blocks, and runs them on the parent | `BlockBuilt` or `BuildFailed` |
 //! | `ProposeBlock` | proposes the built block, after earlier proposals | `BlockApplied` once applied here, else `ProposalFailed` |
+//! | `BuildInstantBlock` | runs the given transactions on the parent; all of them must be in the block | `BlockBuilt` or `BuildFailed` |
+//! | `ProposeInstantBlock` | proposes `LogEntry::InstantBlock` | those of both `ProposeAdmit` and `ProposeBlock` |
 //! | `DiscardBlock` | drops the built block, whether or not it was proposed | |
 //! | `Reply`, `Refuse` | responds to the submissions with these tickets | |
 //! | `Wake` | sets its one timer | `Timer` |
@@ -40,12 +42,14 @@ use alloy_primitives::B256;
 use blockraft_primitives::{AdmitBatch, NodeId, Tick, Transaction, limits};
 use std::collections::{BTreeMap, VecDeque};
 
+mod instant;
 mod pipeline;
 mod schedule;
 mod submissions;
 #[cfg(test)]
 mod tests;
 
+use instant::InstantBuild;
 use pipeline::Pipeline;
 pub use schedule::BlockTiming;
 use schedule::Schedule;
@@ -140,6 +144,13 @@ pub enum Event {
     },
     /// Transactions came in, from this node's gateway or another's.
     Submitted {
+        /// Identifies the submission in the reply.
+        ticket: Ticket,
+        /// The transactions, whose order is preserved.
+        transactions: Vec<Transaction>,
+    },
+    /// A submission that may share a log entry with its block, because the pool has nothing to run and the log is applied.
+    SubmittedToIdlePool {
         /// Identifies the submission in the reply.
         ticket: Ticket,
         /// The transactions, whose order is preserved.
@@ -246,6 +257,26 @@ pub enum Command {
         /// Its id.
         build: BuildId,
     },
+    /// Build a block that consists of a submission.
+    BuildInstantBlock {
+        /// Its id in later events.
+        build: BuildId,
+        /// Its parent: the last block applied.
+        parent: Head,
+        /// Its timestamp, seconds since 1970.
+        timestamp: u64,
+        /// Its transactions, which are not in the pool.
+        transactions: Vec<Transaction>,
+    },
+    /// Propose a batch and the block that was built from it in one entry.
+    ProposeInstantBlock {
+        /// The batch's id in later events.
+        admit: AdmitId,
+        /// The batch.
+        batch: AdmitBatch,
+        /// The block's id.
+        build: BuildId,
+    },
     /// Discard a built block, which will not be part of the chain.
     DiscardBlock {
         /// Its id.
@@ -304,6 +335,8 @@ pub struct Leader {
     submissions: Submissions,
     pipeline: Pipeline,
     schedule: Schedule,
+    /// The last build of an instant block, until its result arrives.
+    instant: Option<InstantBuild>,
     /// Whether the pool has had an executable transaction since the last build started.
     ready: bool,
     build_seq: u64,
@@ -327,6 +360,7 @@ impl Leader {
             submissions: Submissions::default(),
             pipeline: Pipeline::default(),
             schedule: Schedule::new(BlockTiming { block_time_ms, ..BlockTiming::default() }),
+            instant: None,
             ready: false,
             build_seq: 0,
             build_failures: 0,
@@ -363,12 +397,14 @@ impl Leader {
         let mut out = Vec::new();
         self.handle(now, event, &mut out);
         if let (Role::Leading { term }, true) = (self.role, self.is_fit) {
-            self.submissions.propose(term, &mut out);
+            if self.hold_deadline(now.tick).is_none() {
+                self.submissions.propose(term, &mut out);
+            }
             self.build(term, now, &mut out);
             if !self.pipeline.are_outcomes_known() && now.tick >= self.step_down_at {
                 self.step_down(term, now, &mut out);
             }
-            self.set_timer(&mut out);
+            self.set_timer(now.tick, &mut out);
         }
         out
     }
@@ -392,6 +428,9 @@ impl Leader {
             Event::Deposed { leader } => self.on_deposed(leader, out),
             Event::Submitted { ticket, transactions } => {
                 self.on_submitted(ticket, transactions, out)
+            }
+            Event::SubmittedToIdlePool { ticket, transactions } => {
+                self.on_submitted_to_idle_pool(ticket, transactions, now, out);
             }
             Event::AdmitApplied { admit, verdicts } => {
                 self.submissions.on_applied(admit, verdicts, out);
@@ -503,16 +542,23 @@ impl Leader {
         now: ClockReading,
         out: &mut Vec<Command>,
     ) {
+        let is_held = self.held().is_some();
         if !self.pipeline.finish(build) {
             out.push(Command::DiscardBlock { build });
             return;
         }
         self.build_failures = 0;
+        if self.instant.take().is_some_and(|instant| instant.build == build) {
+            self.schedule.due_after(now.tick);
+        }
         if empty && !self.schedule.keep_empty() {
             out.push(Command::DiscardBlock { build });
         } else if self.pipeline.are_outcomes_known() && self.is_fit {
             self.pipeline.propose(build, head, empty && self.has_requested_blocks());
-            out.push(Command::ProposeBlock { build });
+            out.push(match is_held.then(|| self.submissions.take_first(build.term)).flatten() {
+                Some((admit, batch)) => Command::ProposeInstantBlock { admit, batch, build },
+                None => Command::ProposeBlock { build },
+            });
         } else {
             out.push(Command::DiscardBlock { build });
             self.schedule.retry_at(now.tick.after(BUILD_RETRY_MS));
@@ -520,7 +566,8 @@ impl Leader {
     }
 
     fn on_build_failed(&mut self, build: BuildId, now: ClockReading, out: &mut Vec<Command>) {
-        if !self.pipeline.finish(build) {
+        // An instant build fails whenever its batch needs the pool, which is no fault of this node.
+        if !self.pipeline.finish(build) || self.instant.take().is_some_and(|it| it.build == build) {
             return;
         }
         self.build_failures += 1;
@@ -567,13 +614,18 @@ impl Leader {
         {
             return;
         }
+        let (build, parent, timestamp) = self.begin_build(term, now);
+        out.push(Command::BuildBlock { build, parent, timestamp });
+    }
+
+    /// Begins a build, and returns its id, its parent and its timestamp.
+    fn begin_build(&mut self, term: u64, now: ClockReading) -> (BuildId, Head, u64) {
         let build = BuildId { term, seq: self.build_seq };
         self.build_seq += 1;
         self.ready = false;
         self.pipeline.begin(build);
         let parent = self.pipeline.tip(self.head);
-        let timestamp = self.schedule.timestamp(now, parent);
-        out.push(Command::BuildBlock { build, parent, timestamp });
+        (build, parent, self.schedule.timestamp(now, parent))
     }
 
     /// Returns whether more immediate blocks are requested than are already proposed.
@@ -581,13 +633,13 @@ impl Leader {
         self.requested > self.pipeline.proposed_count()
     }
 
-    fn set_timer(&mut self, out: &mut Vec<Command>) {
+    fn set_timer(&mut self, now: Tick, out: &mut Vec<Command>) {
         let wanted = self
             .pipeline
             .can_begin()
             .then(|| self.schedule.next_wake(self.ready, self.has_requested_blocks()));
         let wanted = if self.pipeline.are_outcomes_known() {
-            wanted.flatten()
+            wanted.flatten().or_else(|| self.hold_deadline(now))
         } else {
             Some(self.step_down_at)
         };

@@ -195,6 +195,7 @@ impl Request {
                 | LogEntry::NewHead(_) => Ok(Self::Propose(Bytes::copy_from_slice(entry))),
                 LogEntry::Admit(_)
                 | LogEntry::Block(_)
+                | LogEntry::InstantBlock(_)
                 | LogEntry::Settings(_)
                 | LogEntry::MakeRoom { .. }
                 | LogEntry::Expire { .. }

@@ -14,8 +14,20 @@ pub(crate) fn step(
     position: LogPosition,
     entry: Box<BlockEntry>,
 ) -> Result<Step, ReplicaError> {
+    if let Some(rejection) = check(chain, &entry)? {
+        return Ok(Update::rejection(position, rejection).into());
+    }
+    let hash = entry.header.hash_slow();
+    Ok(Step::Append(Box::new(Append { position, is_last: true, hash, body: Body::Own(entry) })))
+}
+
+/// Returns the reason to reject the block, if there is one.
+pub(crate) fn check(
+    chain: &impl ChainView,
+    entry: &BlockEntry,
+) -> Result<Option<Rejection>, ReplicaError> {
     let (head, settings, header) = (chain.head(), chain.settings(), &entry.header);
-    let reject = |rejection| Ok(Update::rejection(position, rejection).into());
+    let reject = |rejection| Ok(Some(rejection));
     if !chain.development().holds_for(entry.pool_index) {
         return reject(Rejection::Stale);
     }
@@ -28,7 +40,7 @@ pub(crate) fn step(
     if let Some(fork) = settings.missing_fork(header.number, header.timestamp) {
         return Err(ReplicaError::MissingFork { fork: fork.to_owned() });
     }
-    if let Err(error) = chain.pool().check_block(&entry) {
+    if let Err(error) = chain.pool().check_block(entry) {
         return reject(Rejection::invalid(header, BlockFault::Pool(error)));
     }
     // Logs of cluster version 1 were applied without this check, and test methods may set any header field.
@@ -39,8 +51,7 @@ pub(crate) fn step(
     if is_checked && let Some(field) = wrong_field(&settings, &head, header) {
         return reject(Rejection::invalid(header, BlockFault::Header(field)));
     }
-    let hash = header.hash_slow();
-    Ok(Step::Append(Box::new(Append { position, is_last: true, hash, body: Body::Own(entry) })))
+    Ok(None)
 }
 
 /// Returns whether `header` directly follows `parent`.

@@ -19,6 +19,9 @@ pub enum ReplicaError {
         /// The fork's key in a genesis file.
         fork: String,
     },
+    /// A batch cannot form an instant block. The leader admits it to the pool instead.
+    #[error("the batch does not form a block by itself")]
+    BatchNeedsPool,
     /// The parent of a new block is neither the head nor a descendant of it.
     #[error("the head is {got}, the block was to be built on {expected}")]
     HeadMoved {

@@ -21,6 +21,7 @@ mod block;
 mod development;
 mod error;
 mod forwarding;
+mod instant;
 mod mutant;
 mod next_block;
 mod outcome;

@@ -21,6 +21,13 @@ pub enum EntryResult {
     Rejected(Rejection),
     /// The pool's verdict on each transaction of an `Admit` entry.
     Admitted(Vec<Result<(), PoolError>>),
+    /// The block of an `InstantBlock` entry was rejected, and its batch was offered to the pool.
+    AdmittedWithoutBlock {
+        /// The pool's verdict on each transaction.
+        verdicts: Vec<Result<(), PoolError>>,
+        /// The reason why the block was rejected.
+        rejection: Rejection,
+    },
     /// The outcome of a test method's command.
     Development(DevelopmentReply),
 }
@@ -29,6 +36,24 @@ impl EntryResult {
     /// Returns whether this is [`Self::Accepted`].
     pub fn is_accepted(&self) -> bool {
         matches!(self, Self::Accepted { .. })
+    }
+
+    /// Returns the reason why the entry or its block was rejected.
+    pub fn rejection(&self) -> Option<&Rejection> {
+        match self {
+            Self::Rejected(rejection) | Self::AdmittedWithoutBlock { rejection, .. } => {
+                Some(rejection)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the result of an entry whose batch was offered to the pool.
+    pub(crate) fn with_verdicts(self, verdicts: Vec<Result<(), PoolError>>) -> Self {
+        match self {
+            Self::Rejected(rejection) => Self::AdmittedWithoutBlock { verdicts, rejection },
+            _ => Self::Admitted(verdicts),
+        }
     }
 }
 
@@ -77,6 +102,9 @@ pub enum BlockFault {
     /// The block includes a transaction that does not fit the pool.
     #[error(transparent)]
     Pool(IncludeError),
+    /// The block of an `InstantBlock` entry does not consist of the entry's batch.
+    #[error("its transactions are not those of its batch")]
+    OtherTransactions,
     /// The named header field violates the settings or the rules of the fork.
     #[error("its {0} does not follow the settings and forks in force")]
     Header(&'static str),
@@ -104,6 +132,8 @@ pub enum ChainEvent {
     Evicted(usize),
     /// A block became the head.
     BlockAdded(Arc<SealedBlock>),
+    /// A block became the head, and its transactions were accepted with it. They were never in the pool.
+    InstantBlockAdded(Arc<SealedBlock>),
     /// Blocks were unwound. They are listed oldest first.
     BlocksRemoved(Vec<Arc<SealedBlock>>),
     /// The settings changed.

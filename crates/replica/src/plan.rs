@@ -3,6 +3,8 @@
 //! The caller creates a [`BlockPlan`], executes its candidates, completes the diff, computes the state root and seals the block.
 //! It repeats this with a smaller [`Cut`] while [`BlockLimits::next_cut`] returns one.
 
+mod batch;
+
 use crate::{
     ChainView, LocalOptions, Mutant, NextBlockContext, Origin, ReplicaError, Tip, UnappliedBlock,
     above_head, block_attributes,
@@ -48,6 +50,8 @@ pub struct BuildOrder {
     pub time_max: Option<Duration>,
     /// The log index of the last test method that the leader had seen.
     pub command_index: u64,
+    /// The transactions of an instant block, which are not in the pool. See [`BlockPlan::select_batch`].
+    pub batch: Option<Vec<Transaction>>,
 }
 
 impl BuildOrder {

@@ -3,6 +3,8 @@
 //! [`Producer`] connects the protocol's [`Leader`] to the chain. It derives the leader's events from the chain and the pool, keeps
 //! the blocks and submissions in flight, and turns the leader's commands into log entries, build orders and responses.
 
+mod instant;
+
 use crate::{
     BuildOrder, ChainView, EntryResult, LocalOptions, Mutant, NextBlockContext, Origin, Proposal,
     Tip, UnappliedBlock, is_known, next_block::next_base_fee, view::applied_index,
@@ -11,12 +13,12 @@ use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip1559::MIN_PROTOCOL_BASE_FEE;
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{
-    AdmitBatch, ClusterVersion, LogEntry, NodeId, Tick,
+    AdmitBatch, BlockEntry, ClusterVersion, LogEntry, NodeId, Tick,
     limits::{BLOCK_RUN_MS_MAX, BLOCK_RUN_MS_MIN},
 };
 use blockraft_protocol::{
-    AdmissionTimes, AdmitId, BlockTiming, BuildId, ClockReading, Command, Event, Head, Leader,
-    PendingNonces, PoolError, PrecheckedBatch, ProposalFailure, Refusal, Ticket,
+    AdmissionTimes, AdmitId, BlockTiming, BuildId, ClockReading, Command, Distribution, Event,
+    Head, Leader, PendingNonces, PoolError, PrecheckedBatch, ProposalFailure, Refusal, Ticket,
 };
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -30,6 +32,15 @@ pub enum ProposalId {
     Admit(AdmitId),
     /// A `Block` entry.
     Block(BuildId),
+    /// An `InstantBlock` entry.
+    InstantBlock {
+        /// Its batch.
+        admit: AdmitId,
+        /// Its block.
+        build: BuildId,
+        /// The number of its transactions.
+        count: usize,
+    },
 }
 
 /// An input of the [`Producer`]. `C` identifies the gateway that waits for a batch.
@@ -65,8 +76,15 @@ pub enum Input<C> {
     Serving,
     /// One or more entries were applied.
     Applied,
-    /// A gateway submitted a batch, which has passed [`precheck`](crate::precheck).
-    Submitted(C, PrecheckedBatch),
+    /// A gateway submitted a batch.
+    Submitted {
+        /// The gateway.
+        client: C,
+        /// The result of [`precheck`](crate::precheck).
+        batch: PrecheckedBatch,
+        /// The index of the last entry in this member's log.
+        last_index: u64,
+    },
     /// A build has ended, with a block or with a failure.
     Built(BuildId, Option<Proposal>),
     /// A proposed entry was applied on this member, or its proposal has failed.
@@ -140,6 +158,8 @@ pub struct Producer<C> {
     local: LocalOptions,
     /// Whether this member is configured to follow another chain.
     has_upstream: bool,
+    /// Whether a block may be built from a batch that is not admitted yet.
+    builds_from_batches: bool,
     /// The wall clock at the start, in milliseconds since 1970.
     started_ms: u64,
     /// The term in which this member leads, according to Raft.
@@ -195,6 +215,7 @@ impl<C> Producer<C> {
             proposer,
             local,
             has_upstream: false,
+            builds_from_batches: true,
             started_ms: now.unix_ms,
             term: None,
             seen: SeenChain { head, command_index: 0, requested_blocks: 0, timing },
@@ -212,6 +233,12 @@ impl<C> Producer<C> {
     /// Sets whether this member is configured to follow another chain. It then builds no block before a take-over.
     pub fn with_upstream(self, has_upstream: bool) -> Self {
         Self { has_upstream, ..self }
+    }
+
+    /// Sets how this member shares the execution of blocks. The owners of partitions take transactions from their own pools, so
+    /// with [`Distribution::Always`] every batch is admitted before its block is built.
+    pub fn with_distribution(self, distribution: Distribution) -> Self {
+        Self { builds_from_batches: distribution != Distribution::Always, ..self }
     }
 
     /// Returns the term in which this member leads and has passed its barrier.
@@ -248,12 +275,17 @@ impl<C> Producer<C> {
             Input::Fitness { is_fit } => self.on_fitness(cx, is_fit),
             Input::Serving => self.notify(cx, Event::Serving),
             Input::Applied => self.on_applied(cx),
-            Input::Submitted(client, batch) => self.on_submitted(cx, client, batch),
+            Input::Submitted { client, batch, last_index } => {
+                self.on_submitted(cx, client, batch, last_index)
+            }
             Input::Built(build, proposal) => self.on_built(cx, build, proposal),
             Input::Outcome(ProposalId::Admit(admit), outcome) => {
                 self.notify(cx, admit_event(admit, outcome));
             }
             Input::Outcome(ProposalId::Block(build), outcome) => self.on_block(cx, build, outcome),
+            Input::Outcome(ProposalId::InstantBlock { admit, build, count }, outcome) => {
+                self.on_instant_block(cx, (admit, count), build, outcome);
+            }
             Input::Timer => self.notify(cx, Event::Timer),
             Input::Tick => self.on_tick(cx),
         }
@@ -290,12 +322,17 @@ impl<C> Producer<C> {
         cx: &mut Context<'_, V, C>,
         client: C,
         batch: PrecheckedBatch,
+        last_index: u64,
     ) {
         self.check_room(cx);
         let (ticket, transactions) = (self.next_ticket, batch.passed.clone());
         self.next_ticket += 1;
         self.waiting.insert(ticket, (client, batch));
-        self.notify(cx, Event::Submitted { ticket, transactions });
+        let event = match self.is_instant(cx, &transactions, last_index) {
+            true => Event::SubmittedToIdlePool { ticket, transactions },
+            false => Event::Submitted { ticket, transactions },
+        };
+        self.notify(cx, event);
     }
 
     fn on_built<V: ChainView>(
@@ -305,7 +342,13 @@ impl<C> Producer<C> {
         proposal: Option<Proposal>,
     ) {
         self.follow_commands(cx);
-        let Some(proposal) = proposal else { return self.notify(cx, Event::BuildFailed { build }) };
+        let Some(mut proposal) = proposal else {
+            return self.notify(cx, Event::BuildFailed { build });
+        };
+        if self.leader.is_overdue(build) && !instant::bind_to_pool(cx.chain, &mut proposal) {
+            cx.actions.push(Action::Abandon(proposal.block.header.hash()));
+            return self.notify(cx, Event::BuildFailed { build });
+        }
         let (head, empty) = (head_of(&proposal.block.header), proposal.is_empty);
         self.built = Some((build, proposal));
         self.notify(cx, Event::BlockBuilt { build, head, empty });
@@ -431,6 +474,14 @@ impl<C> Producer<C> {
                     cx.actions.push(Action::Build(build, order));
                 }
                 Command::ProposeBlock { build } => self.propose_block(cx, build),
+                Command::BuildInstantBlock { build, parent, timestamp, transactions } => {
+                    let order = self.order(cx.now, build, parent, timestamp);
+                    let order = BuildOrder { batch: Some(transactions), ..order };
+                    cx.actions.push(Action::Build(build, order));
+                }
+                Command::ProposeInstantBlock { admit, batch, build } => {
+                    self.propose_instant_block(cx, (admit, batch), build);
+                }
                 Command::DiscardBlock { build } => cx.actions.extend(self.discard(build)),
                 Command::Reply { ticket, verdicts } => {
                     cx.actions.extend(self.waiting.remove(&ticket).map(|(client, batch)| {
@@ -482,10 +533,12 @@ impl<C> Producer<C> {
             in_flight: self.in_flight.clone(),
             command_index: self.seen.command_index,
             time_max: run_ms.map(Duration::from_millis),
+            batch: None,
         }
     }
 
-    fn propose_block<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>, build: BuildId) {
+    /// Records the built block as proposed, and returns its encoded and its decoded entry.
+    fn mark_proposed(&mut self, build: BuildId) -> (Bytes, Box<BlockEntry>) {
         let built = self.built.take_if(|(id, _)| *id == build);
         let (_, Proposal { block, entry: bytes, content, .. }) =
             built.expect("the leader proposes a block in the step that reports it");
@@ -496,6 +549,11 @@ impl<C> Producer<C> {
         );
         self.proposed.push((build, block));
         self.retain_proposed(|_, _| true);
+        (bytes, content)
+    }
+
+    fn propose_block<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>, build: BuildId) {
+        let (bytes, content) = self.mark_proposed(build);
         let (id, entry) = (Some(ProposalId::Block(build)), LogEntry::Block(content));
         let action = Action::Propose { id, bytes, entry };
         if cx.chain.mutant() == Some(Mutant::ChildBeforeParent) && self.delayed.is_none() {

@@ -4,7 +4,8 @@
 //! result, so a transaction is always in the pool or in the chain. These methods never call [`ChainView::pool`].
 
 use crate::{
-    BlockFault, ChainEvent, ChainView, EntryResult, Mutant, Rejection, Restore, view::with_accounts,
+    BlockFault, ChainEvent, ChainView, EntryResult, Mutant, Rejection, ReplicaError, Restore,
+    instant, view::with_accounts,
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip4895::Withdrawals;
@@ -12,8 +13,8 @@ use alloy_primitives::{Address, B256, map::AddressMap};
 use blockraft_primitives::{
     Account, AdmissionId, AdmitBatch, Allowlists, AppliedPosition, AppliedStep, BaseValue,
     BlockEntry, ClusterGenesis, CommittedBlock, Development, DevelopmentOutcome, DevelopmentReply,
-    Finality, LogPosition, NamedPayload, PayloadBuild, PayloadEntry, SealedBlock, SettingsRecord,
-    StateDiff, StateError, Transaction,
+    Finality, InstantBlockEntry, LogPosition, NamedPayload, PayloadBuild, PayloadEntry,
+    SealedBlock, SettingsRecord, StateDiff, StateError, Transaction,
 };
 use blockraft_protocol::{AdmissionRules, Pool};
 use std::sync::Arc;
@@ -130,7 +131,7 @@ impl Update {
                 entered.retain(|_| verdicts.next().is_some_and(Result::is_ok));
                 event = Some(ChainEvent::Admitted { entered, executable: admitted.readied });
                 let verdicts = admitted.verdicts.into_iter().map(|verdict| verdict.map(drop));
-                result = EntryResult::Admitted(verdicts.collect());
+                result = result.with_verdicts(verdicts.collect());
                 admitted.changes
             }
             PoolUpdate::Evict { pool_index } => {
@@ -176,6 +177,8 @@ pub struct Append {
 pub(crate) enum Body {
     /// A block that the leader built from the pool.
     Own(Box<BlockEntry>),
+    /// A block that the leader built from the batch in the same entry.
+    Instant(Box<InstantBlockEntry>),
     /// A block of a consensus client, which the leader has validated.
     Payload(PayloadEntry),
     /// A block of a saved state. Subscribers are not notified of it.
@@ -192,6 +195,7 @@ impl Append {
     pub fn header(&self) -> &Header {
         match &self.body {
             Body::Own(entry) => &entry.header,
+            Body::Instant(entry) => &entry.block.header,
             Body::Payload(entry) | Body::Restored(entry) => &entry.header,
         }
     }
@@ -200,6 +204,7 @@ impl Append {
     pub fn diff(&self) -> &StateDiff {
         match &self.body {
             Body::Own(entry) => &entry.diff,
+            Body::Instant(entry) => &entry.block.diff,
             Body::Payload(entry) | Body::Restored(entry) => &entry.diff,
         }
     }
@@ -208,10 +213,21 @@ impl Append {
     /// verified the parent's root, so that every member with a correct state rejects the block.
     ///
     /// Returns `None` for a block from outside the cluster. Its root was verified before it was proposed, so this member is wrong.
-    pub fn rejection(&self, root: B256) -> Option<Update> {
+    pub fn rejection(
+        &self,
+        chain: &impl ChainView,
+        root: B256,
+    ) -> Result<Option<Update>, ReplicaError> {
         let fault = BlockFault::WrongRoot { got: root, expected: self.header().state_root };
         let rejection = Rejection::invalid(self.header(), fault);
-        matches!(self.body, Body::Own(_)).then(|| Update::rejection(self.position, rejection))
+        match &self.body {
+            Body::Own(_) => Ok(Some(Update::rejection(self.position, rejection))),
+            Body::Instant(entry) => {
+                instant::admit_instead(chain, self.position, entry.batch.clone(), rejection)
+                    .map(Some)
+            }
+            Body::Payload(_) | Body::Restored(_) => Ok(None),
+        }
     }
 
     /// Applies the block to the pool.
@@ -222,19 +238,30 @@ impl Append {
         let (head, header) = (chain.head(), self.header());
         let parent = (header.number - 1, header.parent_hash);
         assert_eq!(parent, (head.number, head.hash()), "a block is appended only to its parent");
-        let (index, is_announced) = (self.position.index, !matches!(self.body, Body::Restored(_)));
+        let index = self.position.index;
+        let announce: Option<fn(Arc<SealedBlock>) -> ChainEvent> = match self.body {
+            Body::Own(_) | Body::Payload(_) => Some(ChainEvent::BlockAdded),
+            Body::Instant(_) => Some(ChainEvent::InstantBlockAdded),
+            Body::Restored(_) => None,
+        };
         let (block, changes, development) = match self.body {
             Body::Own(entry) => {
                 let included = pool.include(index, &entry).expect("the block was checked");
                 let block = own_block(*entry, self.hash, included.transactions);
                 (block, included.changes, chain.development().after_block())
             }
+            Body::Instant(entry) => {
+                let InstantBlockEntry { batch, block } = *entry;
+                let changes = pool.include(index, &block).expect("the block names no ids").changes;
+                let block = own_block(block, self.hash, batch.transactions);
+                (block, changes, chain.development().after_block())
+            }
             Body::Payload(entry) | Body::Restored(entry) => {
                 let changes = pool.apply_diff(index, &entry.diff);
                 (payload_block(entry, self.hash), changes, None)
             }
         };
-        let event = is_announced.then(|| ChainEvent::BlockAdded(block.block.clone()));
+        let event = announce.map(|event| event(block.block.clone()));
         let step = AppliedStep {
             applied: position_after(chain, pool, self.is_last.then_some(self.position)),
             block: Some(block),

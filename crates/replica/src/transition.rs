@@ -2,7 +2,7 @@
 
 use crate::{
     ChainEvent, ChainView, Mutant, Rejection, ReplicaError, Step, Update, admission, block,
-    development, payload, restore, step::PoolUpdate,
+    development, instant, payload, restore, step::PoolUpdate,
 };
 use blockraft_primitives::{
     BaseValue, EntryError, Finality, LogEntry, LogPosition, RestoredBlock, SettingsContent,
@@ -60,6 +60,9 @@ impl Transition {
             LogEntry::MakeRoom { pool_index } => update_pool(PoolUpdate::Evict { pool_index }),
             LogEntry::Expire { below } => update_pool(PoolUpdate::Expire { below }),
             LogEntry::Block(entry) => Self::of(position, [block::step(chain, position, entry)?]),
+            LogEntry::InstantBlock(entry) => {
+                Self::of(position, [instant::step(chain, position, entry)?])
+            }
             LogEntry::Settings(entry) => Self::of(position, [settings(chain, position, *entry)]),
             LogEntry::BaseValues(values) => Self::base_values(position, values),
             LogEntry::NamedPayload(payload) => {

@@ -39,6 +39,8 @@ pub(crate) struct ChainConfig {
 pub(crate) enum Corruption {
     StateRoot,
     GasLimit,
+    /// The block does not consist of its batch.
+    TransactionsRoot,
 }
 
 /// The chain of a running member.
@@ -131,7 +133,7 @@ impl Chain {
                     return Ok(append.apply(self, &mut self.pool.borrow_mut()));
                 }
                 self.trie = self.ledger.trie();
-                self.run(append.rejection(root).ok_or("a payload has a wrong root")?.into())
+                self.run(append.rejection(self, root)?.ok_or("a payload has a wrong root")?.into())
             }
             step => Err(format!("no simulated client causes {step:?}").into()),
         }
@@ -157,10 +159,12 @@ impl Chain {
         corruption: Option<Corruption>,
     ) -> Result<Proposal, Failure> {
         let mut plan = BlockPlan::new(self, order, Cut::WHOLE)?;
+        plan.select_batch(self, order, Cut::WHOLE)?;
         plan.exclude(|tx| tx.input().starts_with(&POISON), Some(DropReason::Poison));
         let state = state_after(self.ledger.state.clone(), plan.unapplied);
         let BuildInput { spec, parent, attributes, candidates } = plan.input();
         let mut built = build_block(spec, &state, parent, attributes, candidates)?;
+        order.check_batch(&built)?;
         built.diff = plan.complete_diff(self, built.diff, &state)?;
         let mut trie = self.trie.clone();
         plan.unapplied.iter().for_each(|block| trie.update(&block.diff));
@@ -169,6 +173,7 @@ impl Chain {
         match corruption {
             Some(Corruption::StateRoot) => root.0[0] ^= 1,
             Some(Corruption::GasLimit) => built.header.gas_limit ^= 1,
+            Some(Corruption::TransactionsRoot) => built.header.transactions_root.0[0] ^= 1,
             None => {}
         }
         Ok(plan.seal(built, root))

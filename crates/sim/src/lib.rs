@@ -64,6 +64,8 @@ pub struct Summary {
     pub denied: usize,
     /// Committed blocks that were refused as invalid.
     pub refused: usize,
+    /// Blocks that were built from a batch before its admission.
+    pub instant: InstantCounts,
     /// The last Raft term.
     pub terms: u64,
     /// Disks that were lost.
@@ -72,6 +74,19 @@ pub struct Summary {
     pub wrong_clocks: u64,
     /// Simulated milliseconds.
     pub virtual_ms: u64,
+}
+
+/// Counts of the builds of instant blocks, by their outcome.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct InstantCounts {
+    /// The block joined the chain in one entry with its batch.
+    pub added: u64,
+    /// The block was rejected, and the batch in its entry was admitted.
+    pub rejected: u64,
+    /// The block joined the chain in an entry of its own, because the build was overdue.
+    pub overdue: u64,
+    /// The batch formed no block.
+    pub failed: u64,
 }
 
 /// The result of a seed.

@@ -1,6 +1,7 @@
 //! Derives facts from the entries that members apply, and checks them against the invariants.
 
 use crate::{
+    InstantCounts,
     chain::Chain,
     invariants::{Fact, Fingerprint, Invariants},
     producer::EPOCH_MS,
@@ -21,6 +22,11 @@ pub(crate) struct Observer {
     pub(crate) pipelined: u64,
     /// The log indexes at which each block was applied.
     pub(crate) applied_at: BTreeSet<(B256, u64)>,
+    /// The hashes of the blocks that were built from a batch.
+    pub(crate) built_from_batch: BTreeSet<B256>,
+    pub(crate) instant: InstantCounts,
+    /// The highest log index that any member has applied.
+    last_index: u64,
     /// The log indexes of blocks that were refused as invalid.
     pub(crate) refused_at: BTreeSet<u64>,
     /// Transactions that were evicted from the pool.
@@ -50,6 +56,9 @@ impl Observer {
             trace: Trace::new(whole_trace),
             pipelined: 0,
             applied_at: BTreeSet::new(),
+            built_from_batch: BTreeSet::new(),
+            instant: InstantCounts::default(),
+            last_index: 0,
             refused_at: BTreeSet::new(),
             evicted: BTreeSet::new(),
             denied: BTreeSet::new(),
@@ -85,6 +94,10 @@ impl Observer {
         let AppliedEntry { node, bytes, pooled: mut known, result, events } = entry;
         let (index, epoch) = (chain.index(), chain.development().index);
         self.trace.line(now, node, || format!("{index}: {result:?}"));
+        if index > self.last_index {
+            self.last_index = index;
+            self.count_instant_blocks(result, events);
+        }
         let mut added = None;
         for event in events {
             match event {
@@ -93,7 +106,7 @@ impl Observer {
                     let unwound = blocks.iter().flat_map(|block| &block.transactions);
                     unwound.for_each(|tx| self.observe_departure(tx, Departure::Removed));
                 }
-                ChainEvent::BlockAdded(block) => {
+                ChainEvent::BlockAdded(block) | ChainEvent::InstantBlockAdded(block) => {
                     self.trace.line(now, node, || {
                         let (number, count) = (block.number(), block.transactions.len());
                         format!("{index}: block {number} {} with {count}", block.hash())
@@ -112,7 +125,7 @@ impl Observer {
                 self.observe_departure(tx, departure);
             }
         }
-        if let EntryResult::Rejected(rejection) = result {
+        if let Some(rejection) = result.rejection() {
             self.observe_rejection(chain, bytes, rejection);
         }
         self.observe(&Fact::Settings {
@@ -121,6 +134,17 @@ impl Observer {
             block: added,
             pool: &pool,
         });
+    }
+
+    fn count_instant_blocks(&mut self, result: &EntryResult, events: &[ChainEvent]) {
+        match (result, events) {
+            (EntryResult::AdmittedWithoutBlock { .. }, _) => self.instant.rejected += 1,
+            (_, [ChainEvent::InstantBlockAdded(_)]) => self.instant.added += 1,
+            (_, [ChainEvent::BlockAdded(block)]) => {
+                self.instant.overdue += u64::from(self.built_from_batch.contains(&block.hash()));
+            }
+            _ => {}
+        }
     }
 
     fn observe_departure(&mut self, tx: &Transaction, departure: Departure) {
@@ -134,8 +158,12 @@ impl Observer {
     }
 
     fn observe_rejection(&mut self, chain: &Chain, bytes: &[u8], rejection: &Rejection) {
-        let Ok(LogEntry::Block(entry)) = LogEntry::decode(bytes) else { return };
-        let (header, (index, term)) = (&entry.header, chain.ledger.position());
+        let header = &match LogEntry::decode(bytes) {
+            Ok(LogEntry::Block(entry)) => entry.header,
+            Ok(LogEntry::InstantBlock(entry)) => entry.block.header,
+            _ => return,
+        };
+        let (index, term) = chain.ledger.position();
         let hash = header.hash_slow();
         let is_of_its_term = Origin::of(header).is_some_and(|origin| origin.term == term);
         match rejection {

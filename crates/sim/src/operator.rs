@@ -77,9 +77,13 @@ impl Node {
         }
         let snapshot = self.chain.development().moments().last().map(|(id, _)| id);
         let command = match (proposed, snapshot) {
-            (LogEntry::Admit(_), _) if ctx.rng.chance(300) => DevelopmentCommand::Snapshot,
-            (LogEntry::Block(_), Some(id)) if ctx.rng.chance(500) => DevelopmentCommand::Revert(id),
-            (LogEntry::Block(_), _) if ctx.rng.chance(200) => {
+            (LogEntry::Admit(_) | LogEntry::InstantBlock(_), _) if ctx.rng.chance(300) => {
+                DevelopmentCommand::Snapshot
+            }
+            (LogEntry::Block(_) | LogEntry::InstantBlock(_), Some(id)) if ctx.rng.chance(500) => {
+                DevelopmentCommand::Revert(id)
+            }
+            (LogEntry::Block(_) | LogEntry::InstantBlock(_), _) if ctx.rng.chance(200) => {
                 DevelopmentCommand::Rollback { depth: ctx.rng.within(1..=2) }
             }
             _ => return,

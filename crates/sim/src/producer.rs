@@ -54,7 +54,10 @@ impl Node {
         ctx: &mut Context<'_>,
     ) {
         match precheck(&self.chain, transactions) {
-            Ok(batch) => self.step(Input::Submitted(submitter, batch), ctx),
+            Ok(batch) => {
+                let last_index = self.raft.last_index();
+                self.step(Input::Submitted { client: submitter, batch, last_index }, ctx);
+            }
             Err(_) => self.respond(submitter, Err(Refusal::StateRead), ctx),
         }
     }
@@ -100,13 +103,18 @@ impl Node {
     }
 
     pub(crate) fn build(&self, build: BuildId, order: &BuildOrder, ctx: &mut Context<'_>) {
-        let corruption = self.draw_corruption(ctx);
+        let corruption = self.draw_corruption(order, ctx);
         let proposal = self.chain.build(order, corruption);
+        if let (Ok(proposal), Some(_)) = (&proposal, &order.batch) {
+            ctx.observer.built_from_batch.insert(proposal.block.header.hash());
+        }
         match &proposal {
             Ok(proposal) if corruption.is_some() => {
                 ctx.observer.observe(&Fact::BlockCorrupted { hash: proposal.block.header.hash() });
             }
             Ok(_) => {}
+            // A batch that forms no block is admitted instead.
+            Err(_) if order.batch.is_some() => ctx.observer.instant.failed += 1,
             Err(error) => {
                 ctx.observer.trace.line(ctx.now, self.id, || format!("build failed: {error}"));
                 let (epoch, height) = (self.chain.development().index, self.chain.head().number);
@@ -119,11 +127,12 @@ impl Node {
     }
 
     /// Occasionally returns a corruption of the next block that every member can detect.
-    fn draw_corruption(&self, ctx: &mut Context<'_>) -> Option<Corruption> {
+    fn draw_corruption(&self, order: &BuildOrder, ctx: &mut Context<'_>) -> Option<Corruption> {
         let settings = self.chain.settings();
         let checks_headers =
             settings.version() >= ClusterVersion::V2 && !settings.is_for_development();
         (ctx.faulty && ctx.rng.chance(70)).then(|| match checks_headers && ctx.rng.chance(500) {
+            _ if order.batch.is_some() && ctx.rng.chance(300) => Corruption::TransactionsRoot,
             true => Corruption::GasLimit,
             false => Corruption::StateRoot,
         })

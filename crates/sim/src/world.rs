@@ -521,6 +521,7 @@ impl World {
             evicted: self.observer.evicted.len(),
             denied: self.observer.denied.len(),
             refused: self.observer.refused_at.len(),
+            instant: self.observer.instant,
             terms: self.nodes.iter().map(|node| node.raft.term()).max().unwrap_or_default(),
             wipes: self.wipes,
             wrong_clocks: self.wrong_clocks,

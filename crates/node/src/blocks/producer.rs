@@ -11,7 +11,7 @@ use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{
     LogEntry, NodeId, Tick, Transaction, limits::SUBMISSION_QUEUE_LEN_MAX, node_number,
 };
-use blockraft_protocol::{BuildId, ProposalFailure, Refusal};
+use blockraft_protocol::{BuildId, Distribution, ProposalFailure, Refusal};
 use blockraft_raft::{BarrierError, ProposeError, RaftNode, RaftStatus, Spawner};
 use blockraft_replica::{
     Action, BuildOrder, PendingVerdicts, Producer, Proposal, ProposalId, Tip, Verdicts,
@@ -114,7 +114,7 @@ impl ProducerTask {
         builder: Arc<BlockBuilder>,
         raft: RaftNode,
         node_id: NodeId,
-        (builds_blocks, has_upstream): (bool, bool),
+        (builds_blocks, has_upstream, distribution): (bool, bool, Distribution),
         fitness: Arc<Fitness>,
         spawner: Spawner,
         queue: &ProducerQueue,
@@ -123,7 +123,8 @@ impl ProducerTask {
         let proposer = node_number(node_id);
         Self {
             producer: Producer::new(&*chain, clock.now(), proposer, chain.local, builds_blocks)
-                .with_upstream(has_upstream),
+                .with_upstream(has_upstream)
+                .with_distribution(distribution),
             chain,
             builder,
             raft,
@@ -197,7 +198,10 @@ impl ProducerTask {
             Message::Submit(transactions, client) => {
                 let is_long = transactions.len() > INLINE_TX_COUNT_MAX;
                 match blocking_if(is_long, || self.chain.precheck(transactions)) {
-                    Ok(batch) => Some(Input::Submitted(client, batch)),
+                    Ok(batch) => {
+                        let last_index = self.raft.status().borrow().last_log_index.unwrap_or(0);
+                        Some(Input::Submitted { client, batch, last_index })
+                    }
                     Err(error) => {
                         tracing::error!(%error, "transactions could not be checked against the state");
                         let _ = client.send(Err(Refusal::StateRead));
@@ -237,7 +241,8 @@ impl ProducerTask {
     }
 
     async fn propose(&mut self, id: Option<ProposalId>, bytes: Bytes, entry: LogEntry) {
-        if let Some((hash, stages)) = self.built.take_if(|_| matches!(entry, LogEntry::Block(_))) {
+        let is_block = matches!(entry, LogEntry::Block(_) | LogEntry::InstantBlock(_));
+        if let Some((hash, stages)) = self.built.take_if(|_| is_block) {
             self.chain.timelines.record_proposal(hash, stages);
         }
         self.chain.own_entries.keep(bytes.clone(), entry);
@@ -305,7 +310,8 @@ impl ProducerTask {
         self.spawner.tasks.spawn_blocking(move || {
             let _guard = guard;
             let built = builder.build(&order).inspect_err(|error| {
-                if !order.is_superseded(&Tip::of(&*builder.chain)) {
+                // After an instant build has failed, the batch is admitted. An ordinary build then reports any lasting error.
+                if order.batch.is_none() && !order.is_superseded(&Tip::of(&*builder.chain)) {
                     tracing::error!(%error, parent = %order.parent, "block could not be built");
                 }
             });

@@ -31,8 +31,9 @@ impl Chain {
         stopwatch.record_stage("apply");
         self.record_pool();
         match &result {
-            Ok(EntryResult::Rejected(rejection)) => self.log_rejection(index, rejection),
-            Ok(_) => {}
+            Ok(result) => {
+                result.rejection().into_iter().for_each(|it| self.log_rejection(index, it))
+            }
             Err(error) => self.divergence.check(error, Some(FailedEntry { index, bytes })),
         }
         result
@@ -48,6 +49,11 @@ impl Chain {
         let mut transition = match own_entry.map_or_else(|| LogEntry::decode(bytes), Ok) {
             Ok(entry) => {
                 self.read_ahead.entry(&entry);
+                // The timeline of a block includes the admission of its transactions, so that is recorded first.
+                if let LogEntry::InstantBlock(entry) = &entry {
+                    let transactions = entry.batch.transactions.iter();
+                    self.timelines.record_admission(transactions, position.index, is_own);
+                }
                 Transition::new(self, position, entry)?
             }
             Err(error) => Transition::undecodable(position, error)?,
@@ -116,7 +122,10 @@ impl Chain {
             // The trie has verified the parent's root. The block's builder has applied it without this check, and is healed once the
             // members have compared their chains.
             Err(error @ NodeError::WrongRoot { number, got, .. }) if number == header.number => {
-                return append.rejection(got).map(|rejection| self.update(rejection)).ok_or(error);
+                return append
+                    .rejection(self, got)?
+                    .map(|rejection| self.update(rejection))
+                    .ok_or(error);
             }
             trie => trie?,
         };
@@ -171,6 +180,12 @@ impl Chain {
                 tracing::warn!(changes, "the pool is crowded: transactions are evicted");
             }
             ChainEvent::BlockAdded(block) => drop(self.heads.send(HeadChange::Added(block))),
+            ChainEvent::InstantBlockAdded(block) => {
+                if self.pending.receiver_count() > 0 {
+                    let _ = self.pending.send(block.transactions.as_slice().into());
+                }
+                let _ = self.heads.send(HeadChange::Added(block));
+            }
             ChainEvent::BlocksRemoved(mut blocks) => {
                 // One message carries all blocks with logs, so that a deep unwind cannot overrun the channel.
                 blocks.retain(|block| !block.header.logs_bloom.is_zero());

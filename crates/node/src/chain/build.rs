@@ -78,6 +78,11 @@ pub(crate) enum ParentAccess {
 /// Returns what other members must know to run parts of a block's first candidates, given their number.
 type SourceOf<'a> = &'a dyn Fn(usize) -> BlockSource;
 
+/// Returns `source` if other members have the block's state, and otherwise the reason to run the block here.
+fn shared_if(has_state: bool, source: SourceOf<'_>) -> Result<SourceOf<'_>, LocalReason> {
+    has_state.then_some(source).ok_or(LocalReason::LocalState)
+}
+
 /// Starts the threads that make blocks.
 pub(super) fn workers(threads: Option<usize>) -> Result<ThreadPool, NodeError> {
     rayon::ThreadPoolBuilder::new()
@@ -191,8 +196,10 @@ impl BlockBuilder {
         let Chain { timelines, trie, .. } = &*self.chain;
         let mut stages = BuildStages { begun: timelines.now(), ..BuildStages::default() };
         let mut plan = BlockPlan::new(&*self.chain, order, cut)?;
+        plan.select_batch(&*self.chain, order, cut)?;
         stages.cut = timelines.now();
         let built = self.execute_plan(order, &mut plan)?;
+        order.check_batch(&built)?;
         stages.executed = timelines.now();
         let mut lease = trie.lease(&order.unapplied, order.parent)?;
         let root = lease.update(&built.diff)?;
@@ -225,7 +232,11 @@ impl BlockBuilder {
             })
         };
         // Other members may not have a fork's base values yet.
-        let source = (!plan.has_overrides() && base.is_none()).then_some(&source as _);
+        let mut source = shared_if(!plan.has_overrides() && base.is_none(), &source);
+        if source.is_ok() && order.batch.is_some() {
+            source =
+                Err(self.distributor.get().map_or(LocalReason::Off, |it| it.small_block_reason()));
+        }
         let state = state_after(view, plan.unapplied);
         let state = RingBuffers::new(state, base.as_ref().map(|_| &input));
         let mut built = self.run_candidates(&input, source, order.time_max, &state)?;
@@ -246,7 +257,7 @@ impl BlockBuilder {
         let input = BuildInput { spec, parent, attributes, candidates };
         let source =
             |_: usize| BlockSource::Payload(Arc::new(next_header(spec, parent, attributes)));
-        let source = (access == ParentAccess::Everywhere).then_some(&source as _);
+        let source = shared_if(access == ParentAccess::Everywhere, &source);
         self.run_candidates(
             &input,
             source,
@@ -263,7 +274,7 @@ impl BlockBuilder {
     ) -> Result<ExecutedBlock, ExecutionError> {
         let BlockInput { header, transactions, .. } = input;
         let source = |_: usize| BlockSource::Payload(Arc::new(header.clone()));
-        let source = (access == ParentAccess::Everywhere).then_some(&source as _);
+        let source = shared_if(access == ParentAccess::Everywhere, &source);
         let (remote_outcomes, samples, dispatch) = self.run_remotely(&input, source, state);
         let threads = self.threads();
         let options = ExecutionOptions { threads, remote_outcomes, ..self.code_options() };
@@ -281,7 +292,7 @@ impl BlockBuilder {
     fn run_candidates(
         &self,
         input: &BuildInput<'_>,
-        source: Option<SourceOf<'_>>,
+        source: Result<SourceOf<'_>, LocalReason>,
         time_max: Option<Duration>,
         state: &impl StateReader,
     ) -> Result<BuiltBlock, ExecutionError> {
@@ -335,11 +346,11 @@ impl BlockBuilder {
     fn run_remotely(
         &self,
         input: &BlockInput<'_>,
-        source: Option<SourceOf<'_>>,
+        source: Result<SourceOf<'_>, LocalReason>,
         state: &impl StateReader,
     ) -> (Vec<(usize, Outcome)>, CostSamples, Dispatch) {
-        let (Some(distributor), Some(source)) = (self.distributor.get(), source) else {
-            let reason = if source.is_none() { LocalReason::LocalState } else { LocalReason::Off };
+        let (Some(distributor), Ok(source)) = (self.distributor.get(), source) else {
+            let reason = source.err().unwrap_or(LocalReason::Off);
             let dispatch = Dispatch::local(self.chain.store.identity().node_id, reason);
             return (Vec::new(), CostSamples::default(), dispatch);
         };

@@ -18,6 +18,7 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 mod development;
+mod instant;
 mod long_blocks;
 mod refused;
 mod witness;
@@ -275,6 +276,7 @@ fn order_on(chain: &Chain, unapplied: &[Arc<UnappliedBlock>], seconds: u64) -> B
         unapplied: unapplied.to_vec(),
         in_flight: Arc::new(in_flight),
         time_max: None,
+        batch: None,
     }
 }
 

@@ -213,6 +213,17 @@ mod tests {
     }
 
     #[test]
+    fn the_previous_release_lacks_the_version_of_instant_blocks() {
+        let previous = Capabilities([SETTINGS.to_owned()].into()).implied();
+        let record = SettingsRecord { version: ClusterVersion::V3, ..SettingsRecord::default() };
+        let raise = Capabilities::needed_for(&SettingsContent::Version(ClusterVersion::V3));
+        for needed in [raise, Capabilities::needed_by(&record)] {
+            assert_eq!(previous.lacks(&needed).as_deref(), Some("cluster version V3"));
+            assert_eq!(Capabilities::own().lacks(&needed), None);
+        }
+    }
+
+    #[test]
     fn a_log_needs_its_settings_and_the_forks_that_are_still_scheduled() {
         assert_eq!(Capabilities::needed_by(&SettingsRecord::default()), Capabilities::default());
         let changes = vec![fork("laterTime", Some(9))];

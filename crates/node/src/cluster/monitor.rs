@@ -38,7 +38,7 @@ const LEADER_INTERVAL_SYNCING: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub(crate) struct PeerMonitor {
     store: Store,
-    mode: ChainMode,
+    pub(super) mode: ChainMode,
     /// Whether this member has a URL to follow.
     pub(crate) has_upstream: bool,
     pub(super) peers: Peers,

@@ -9,7 +9,7 @@ use super::{
     probe::Probe,
 };
 use crate::{
-    chain::{Chain, missing_contracts},
+    chain::{Chain, ChainMode, missing_contracts},
     clock,
     compat::unsupported,
     peers::{Kind, LeaderError, LeaderRequest, Malformed, PeerError, PeerRequest, Peers, wire},
@@ -228,7 +228,7 @@ impl SettingsService {
     }
 
     /// While this node leads, raises the cluster version and writes down what its genesis file says, each once all members can
-    /// read it. Returns when the log has both.
+    /// read it. Returns when the log has the genesis options and the latest version.
     pub(crate) async fn keep_genesis(self) {
         let store = &self.chain.store;
         let mut status = self.peers.raft.status();
@@ -236,21 +236,20 @@ impl SettingsService {
         let lacks_development = |agreed: &ClusterOptions| self.development && !agreed.development;
         let lacks_genesis =
             || store.settings().record().genesis.as_ref().is_none_or(lacks_development);
-        let lacks_version = || store.settings().version() < ClusterVersion::LATEST;
-        while lacks_genesis() || lacks_version() {
+        while lacks_genesis() || store.settings().version() < ClusterVersion::LATEST {
             if status.wait_for(|status| status.is_leader()).await.is_err() {
                 return;
             }
-            let members = self.probe_members().await;
-            let mut contents = Vec::new();
-            contents.extend(
-                lacks_version().then_some(SettingsContent::Version(ClusterVersion::LATEST)),
-            );
-            if lacks_genesis() {
-                contents.push(SettingsContent::Genesis(self.genesis_options()));
-            }
-            for content in contents {
-                if self.check_programs(&members, &content).is_ok() {
+            let versions = self.wanted_versions();
+            if lacks_genesis() || !versions.is_empty() {
+                let members = self.probe_members().await;
+                let is_supported =
+                    |content: &SettingsContent| self.check_programs(&members, content).is_ok();
+                let version = versions.into_iter().rfind(is_supported);
+                let genesis =
+                    lacks_genesis().then(|| SettingsContent::Genesis(self.genesis_options()));
+                let genesis = genesis.filter(is_supported);
+                for content in version.into_iter().chain(genesis) {
                     // If it is refused or lost, the next iteration proposes it again.
                     let _ = self.propose(content).await;
                 }
@@ -258,6 +257,18 @@ impl SettingsService {
             sleep(pause).await;
             pause = (2 * pause).min(MEMBERS_PAUSE_MAX);
         }
+    }
+
+    /// Returns the changes to the versions that the cluster lacks and would use, oldest first. Version 3 serves only instant blocks,
+    /// so other chains stay at a version that the previous release has.
+    fn wanted_versions(&self) -> Vec<SettingsContent> {
+        let settings = self.chain.store.settings();
+        let has_instant_blocks = self.chain.timing().is_instant()
+            && self.monitor.mode != ChainMode::ConsensusClient
+            && !settings.expects_foreign_blocks(self.monitor.has_upstream);
+        let wanted = [Some(ClusterVersion::V2), has_instant_blocks.then_some(ClusterVersion::V3)];
+        let missing = wanted.into_iter().flatten().filter(|version| *version > settings.version());
+        missing.map(SettingsContent::Version).collect()
     }
 
     /// Puts a change into the log, if this node leads.

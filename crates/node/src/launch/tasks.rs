@@ -354,6 +354,7 @@ impl Launcher<'_> {
             (
                 self.mode.builds_blocks() || self.mode == ChainMode::Follower,
                 self.monitor.has_upstream,
+                self.config.blocks.distribution,
             ),
             fitness.clone(),
             self.spawner.clone(),

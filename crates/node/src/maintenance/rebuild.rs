@@ -236,6 +236,9 @@ fn blocks_in(index: u64, record: &bytes::Bytes) -> Result<Vec<(Header, StateDiff
     let Some(entry) = entry else { return Ok(Vec::new()) };
     Ok(match LogEntry::decode(&entry).map_err(ReplicaError::from)? {
         LogEntry::Block(entry) => vec![(entry.header, Arc::unwrap_or_clone(entry.diff))],
+        LogEntry::InstantBlock(entry) => {
+            vec![(entry.block.header, Arc::unwrap_or_clone(entry.block.diff))]
+        }
         LogEntry::Payload(entry) => vec![(entry.header, entry.diff)],
         LogEntry::NewHead(entry) => {
             let payloads = entry.payloads.into_iter().map(Arc::unwrap_or_clone);

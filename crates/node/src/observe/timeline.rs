@@ -232,10 +232,15 @@ impl Timelines {
         if let Some(build) = build {
             record_stages(&build, committed);
         }
-        let arrivals = {
+        let mut arrivals: Vec<_> = {
             let known = self.arrivals.lock();
             block.transactions.iter().map(|tx| known.get(tx.tx_hash())).collect()
         };
+        // The builder of an instant block has accepted its transactions before it began the block.
+        if let Some(build) = build {
+            let instant = arrivals.iter_mut().filter(|arrival| arrival.log_index == log_index);
+            instant.for_each(|arrival| arrival.admitted = build.begun);
+        }
         let origin = Origin::of(&block.header);
         // This node may have executed another block on the same parent.
         let dispatch = self.take_dispatch(block.header.parent_hash).filter(|dispatch| {

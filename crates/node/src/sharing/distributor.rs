@@ -6,7 +6,7 @@ use crate::{
     peers::Peers,
     sharing::{job_runner::JobRunner, watcher::ClusterWatcher},
 };
-use blockraft_api::{Disagreement, DisagreementAnswer};
+use blockraft_api::{Disagreement, DisagreementAnswer, LocalReason};
 use blockraft_execution::{ExecutionError, Outcome, decode_outcomes};
 use blockraft_primitives::{NodeId, Transaction};
 use blockraft_protocol::{
@@ -136,6 +136,11 @@ impl Distributor {
         dispatch.parts = self.0.executors(job);
         outcomes.remote = self.0.take_results(job);
         (outcomes, dispatch)
+    }
+
+    /// Returns the reason to report for a block that is too small to be offered to other members.
+    pub(crate) fn small_block_reason(&self) -> LocalReason {
+        self.0.with_tracker(|tracker| tracker.decline()).map_or(LocalReason::Light, Into::into)
     }
 
     /// Waits on the thread that makes the block, not on a worker.

@@ -52,6 +52,10 @@ impl Pipeline {
         self.building.is_none() && self.proposed.is_empty()
     }
 
+    pub(super) fn is_building(&self, build: BuildId) -> bool {
+        self.building == Some(build)
+    }
+
     pub(super) fn begin(&mut self, build: BuildId) {
         assert!(self.can_begin(), "one block is built at a time");
         self.building = Some(build);

@@ -146,7 +146,15 @@ impl Schedule {
         begin
     }
 
-    fn due_after(&mut self, last: Tick) {
+    /// Returns whether a transaction that arrives at `now` makes a block due immediately.
+    pub(super) fn is_instant(&self, now: Tick) -> bool {
+        self.timing.is_instant()
+            && self.retry_at.is_none()
+            && self.due.is_some_and(|due| now >= due)
+    }
+
+    /// Schedules the blocks that follow one at `last`.
+    pub(super) fn due_after(&mut self, last: Tick) {
         self.due = Some(last.after(self.timing.block_time_ms));
         self.empty_due = self.timing.empty_interval_ms().map(|interval_ms| last.after(interval_ms));
     }
@@ -170,6 +178,11 @@ impl Schedule {
 }
 
 impl BlockTiming {
+    /// Returns whether every transaction triggers a block.
+    pub fn is_instant(self) -> bool {
+        self.block_time_ms == 0 && !self.on_demand
+    }
+
     /// Milliseconds from a block to an empty one; `None` if there are no empty blocks.
     fn empty_interval_ms(self) -> Option<u64> {
         let interval_ms = self.block_time_ms.max(self.empty_block_time_ms);

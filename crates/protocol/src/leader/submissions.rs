@@ -47,13 +47,35 @@ impl Submissions {
         let of_term = AdmitId { term, seq: 0 }..=AdmitId { term, seq: u64::MAX };
         let mut in_flight = self.in_log.range(of_term).count();
         while in_flight < ADMIT_IN_FLIGHT_MAX && !self.queue.is_empty() {
-            let admit = AdmitId { term, seq: self.seq };
-            self.seq += 1;
             in_flight += 1;
             let (tickets, transactions) = self.cut();
-            self.in_log.insert(admit, tickets);
+            let admit = self.mark_proposed(term, tickets);
             out.push(Command::ProposeAdmit { admit, batch: AdmitBatch { transactions } });
         }
+    }
+
+    /// Returns whether no submission is queued or proposed.
+    pub(super) fn is_idle(&self) -> bool {
+        self.waiting == 0
+    }
+
+    /// Returns the ticket at the front of the queue.
+    pub(super) fn first_ticket(&self) -> Option<Ticket> {
+        self.queue.front().map(|(ticket, ..)| *ticket)
+    }
+
+    /// Takes the first submission as a batch of its own, which the caller proposes.
+    pub(super) fn take_first(&mut self, term: u64) -> Option<(AdmitId, AdmitBatch)> {
+        let (ticket, transactions, _) = self.queue.pop_front()?;
+        let admit = self.mark_proposed(term, vec![(ticket, transactions.len())]);
+        Some((admit, AdmitBatch { transactions }))
+    }
+
+    fn mark_proposed(&mut self, term: u64, tickets: Vec<(Ticket, usize)>) -> AdmitId {
+        let admit = AdmitId { term, seq: self.seq };
+        self.seq += 1;
+        self.in_log.insert(admit, tickets);
+        admit
     }
 
     /// Takes as many whole submissions from the queue as fit into one entry. The first one always fits.

@@ -165,6 +165,14 @@ impl Shell {
                 assert_eq!(other, None, "one block on a parent");
                 self.jobs.push(Job::Block(build));
             }
+            Command::BuildInstantBlock { build, parent, timestamp, .. } => {
+                assert_eq!((self.interval_ms, parent), (0, self.head), "no block is in flight");
+                self.carry_out(Command::BuildBlock { build, parent, timestamp });
+            }
+            Command::ProposeInstantBlock { admit, batch, build } => {
+                self.carry_out(Command::ProposeAdmit { admit, batch });
+                self.carry_out(Command::ProposeBlock { build });
+            }
             Command::DiscardBlock { build } => {
                 let proposed = self.on_parent.values().any(|proposed| *proposed == build);
                 assert!(!proposed, "what the log may hold is not given up");
@@ -266,7 +274,10 @@ impl Shell {
         let first = (ticket + 1) * 10_000;
         let transactions = (first..first + count).map(|nonce| transfer(0, nonce, 1)).collect();
         self.sizes.insert(ticket, count as usize);
-        self.send(Event::Submitted { ticket, transactions });
+        self.send(match count.is_multiple_of(2) {
+            true => Event::Submitted { ticket, transactions },
+            false => Event::SubmittedToIdlePool { ticket, transactions },
+        });
     }
 
     /// Blocks that were proposed before may have been committed.

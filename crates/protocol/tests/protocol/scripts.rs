@@ -131,7 +131,9 @@ impl Fixture {
         let now = ClockReading { tick: Tick(line.tick), unix_ms: self.unix_ms + line.tick };
         let commands = self.leader.step(now, event_of(line, &self.begun));
         for command in &commands {
-            if let Command::BuildBlock { build, parent, timestamp } = *command {
+            if let Command::BuildBlock { build, parent, timestamp }
+            | Command::BuildInstantBlock { build, parent, timestamp, .. } = *command
+            {
                 self.begun.insert(build, head(parent.number + 1, timestamp));
             }
         }
@@ -155,12 +157,15 @@ fn event_of(line: &Line, begun: &BTreeMap<BuildId, Head>) -> Event {
             Event::BarrierFailed { term: line.number("term"), leader: line.node("leader") }
         }
         "deposed" => Event::Deposed { leader: line.node("leader") },
-        "submitted" => {
+        name @ ("submitted" | "submitted_to_idle_pool") => {
             let ticket = line.number("ticket");
             let bytes = line.number_or("bytes", 0);
             let transaction = |i| transaction(ticket * 10_000 + i, bytes);
             let transactions = (0..line.number("count")).map(transaction).collect();
-            Event::Submitted { ticket, transactions }
+            match name {
+                "submitted" => Event::Submitted { ticket, transactions },
+                _ => Event::SubmittedToIdlePool { ticket, transactions },
+            }
         }
         "admit_applied" => Event::AdmitApplied { admit: admit(), verdicts: verdicts_of(line) },
         "admit_failed" => Event::AdmitFailed { admit: admit(), failure: line.failure() },
@@ -227,6 +232,18 @@ fn show(command: &Command) -> String {
             format!("build_block {term}.{seq} parent={} time={timestamp}", parent.number)
         }
         Command::ProposeBlock { build } => format!("propose_block {}.{}", build.term, build.seq),
+        Command::BuildInstantBlock { build, parent, transactions, .. } => {
+            let batch = show_batch(&AdmitBatch { transactions: transactions.clone() });
+            format!(
+                "build_instant_block {}.{} parent={} {batch}",
+                build.term, build.seq, parent.number
+            )
+        }
+        Command::ProposeInstantBlock { admit, batch, build } => {
+            let ids =
+                format!("admit={}.{} build={}.{}", admit.term, admit.seq, build.term, build.seq);
+            format!("propose_instant_block {ids} {}", show_batch(batch))
+        }
         Command::DiscardBlock { build } => format!("discard_block {}.{}", build.term, build.seq),
         Command::Reply { ticket, verdicts } => {
             let mut runs: Vec<(String, usize)> = Vec::new();

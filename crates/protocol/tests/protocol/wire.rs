@@ -17,9 +17,9 @@ use alloy_primitives::{
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, AccountEdit, AdmissionId, AdmitBatch, BlockEntry,
     ChainSpec, ClusterOptions, DevelopmentCommand, DevelopmentEntry, DropReason,
-    DroppedTransaction, Finality, ForkchoiceEntry, LogEntry, NamedPayload, NewHeadEntry,
-    PartitionSet, PayloadBuild, PayloadEntry, PayloadRequest, PoolRecord, Receipt, SlotChange,
-    StateDiff, Transaction, encode_diff, is_named_payload,
+    DroppedTransaction, Finality, ForkchoiceEntry, InstantBlockEntry, LogEntry, NamedPayload,
+    NewHeadEntry, PartitionSet, PayloadBuild, PayloadEntry, PayloadRequest, PoolRecord, Receipt,
+    SlotChange, StateDiff, Transaction, encode_diff, is_named_payload,
 };
 use blockraft_protocol::{
     AdmissionRules, Fence, JobId, NodeStatus, PayloadWork, PoolError, PoolWork, Refusal, Request,
@@ -318,12 +318,19 @@ fn withdrawals_of_a_payload_may_be_absent() {
     }
 }
 
+fn instant_block(block: BlockEntry) -> LogEntry {
+    let batch = AdmitBatch { transactions: transactions() };
+    LogEntry::InstantBlock(Box::new(InstantBlockEntry { batch, block }))
+}
+
 #[test]
 fn log_entries_keep_their_bytes() {
     for (name, entry) in [
         ("entry_admit", LogEntry::Admit(AdmitBatch { transactions: transactions() })),
         ("entry_admit_empty", LogEntry::Admit(AdmitBatch::default())),
         ("entry_block", LogEntry::Block(Box::new(block()))),
+        ("entry_instant_block", instant_block(block())),
+        ("entry_instant_block_amsterdam", instant_block(amsterdam_block())),
         ("entry_payload", LogEntry::Payload(Box::new(payload()))),
         ("entry_forkchoice", LogEntry::Forkchoice(forkchoice())),
         ("entry_block_amsterdam", LogEntry::Block(Box::new(amsterdam_block()))),

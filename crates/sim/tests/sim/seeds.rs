@@ -1,7 +1,7 @@
 //! Seeds that must pass. `BLOCKRAFT_SIM_SEEDS=10000` runs as many instead of the fixed ones, from
 //! `BLOCKRAFT_SIM_FIRST` on; `BLOCKRAFT_SIM_SEED=N` replays one and prints its trace.
 
-use blockraft_sim::{Options, Outcome, run};
+use blockraft_sim::{InstantCounts, Options, Outcome, run};
 
 const FIXED_COUNT: u64 = 50;
 
@@ -32,7 +32,7 @@ fn every_invariant_holds_for_every_seed() {
     let (mut blocks, mut pipelined, mut transactions, mut terms) = (0, 0, 0, 0);
     let (mut wipes, mut wrong_clocks, mut unwound, mut repeated) = (0, 0, 0, 0);
     let (mut evicted, mut refused, mut denied) = (0, 0, 0);
-    let mut first_failure = None;
+    let (mut first_failure, mut instant) = (None, InstantCounts::default());
     for seed in first..first + count {
         let outcome = run(seed, &Options::default());
         if let Some((invariant, problem)) = &outcome.violation {
@@ -48,13 +48,18 @@ fn every_invariant_holds_for_every_seed() {
         evicted += outcome.summary.evicted as u64;
         denied += outcome.summary.denied as u64;
         refused += outcome.summary.refused as u64;
+        instant.added += outcome.summary.instant.added;
+        instant.rejected += outcome.summary.instant.rejected;
+        instant.overdue += outcome.summary.instant.overdue;
+        instant.failed += outcome.summary.instant.failed;
         wipes += outcome.summary.wipes;
         wrong_clocks += outcome.summary.wrong_clocks;
     }
     eprintln!(
         "{count} seeds: {blocks} blocks, {pipelined} begun on one that was not applied, \
          {transactions} transactions, {terms} terms, {wipes} disks lost, {wrong_clocks} clocks wrong, \
-         {unwound} blocks unwound, {repeated} repeated, {refused} refused, {evicted} transactions evicted, {denied} denied"
+         {unwound} blocks unwound, {repeated} repeated, {refused} refused, {evicted} transactions evicted, {denied} denied, \
+         {instant:?}"
     );
     if let Some((seed, outcome)) = first_failure {
         check(seed, &outcome);
@@ -63,6 +68,8 @@ fn every_invariant_holds_for_every_seed() {
     assert!(pipelined > count && wipes > count / 4 && wrong_clocks > count / 8);
     assert!(unwound > count / 2 && repeated as u64 > count / 10);
     assert!(evicted > count && refused > count / 4 && denied > count / 2);
+    assert!(instant.added > count && instant.failed > count / 2);
+    assert!(instant.rejected > count / 10 && instant.overdue > count / 10);
     assert!(blocks > 10 * count && transactions as u64 > 50 * count && terms > 3 * count);
 }
 

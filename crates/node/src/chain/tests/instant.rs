@@ -1,0 +1,90 @@
+//! Entries that hold a batch together with its block.
+
+use super::*;
+use crate::error::NodeError;
+use alloy_consensus::Transaction as _;
+use blockraft_primitives::{InstantBlockEntry, LogEntry};
+use blockraft_replica::{ChainView, ReplicaError};
+
+fn transfers(world: &mut World, count: usize) -> Vec<Transaction> {
+    (0..count).map(|_| world.sign(bystander(0), 1, Vec::new())).collect()
+}
+
+fn build(world: &World, batch: &[Transaction]) -> Result<InstantBlockEntry, NodeError> {
+    let order = BuildOrder { batch: Some(batch.to_vec()), ..order_on(&world.chain, &[], 1) };
+    let mut block = *world.builder.build(&order)?.0.content;
+    block.transactions.clear();
+    Ok(InstantBlockEntry { batch: AdmitBatch { transactions: batch.to_vec() }, block })
+}
+
+fn apply(world: &mut World, entry: InstantBlockEntry) -> EntryResult {
+    let position = world.next_position();
+    world.chain.apply(position, &LogEntry::InstantBlock(Box::new(entry)).encode()).unwrap()
+}
+
+#[test]
+fn an_instant_block_is_the_block_that_the_pool_would_give() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut world, mut pooled] =
+        ["a", "b"].map(|name| World::new(&dir.path().join(name), &[("shanghai", 0)], 1));
+    let batch = transfers(&mut world, 8);
+    let mut pending = world.chain.pending.subscribe();
+    let entry = build(&world, &batch).unwrap();
+    assert!(apply(&mut world, entry).is_accepted());
+    assert_eq!(pending.try_recv().unwrap()[..], batch[..]);
+    assert!(world.chain.pool().is_empty());
+
+    let position = pooled.next_position();
+    pooled.chain.apply(position, &AdmitBatch { transactions: batch }.encode_entry()).unwrap();
+    let proposal = pooled.build();
+    pooled.apply_block(&proposal.entry);
+    let [instant, ordinary] = [&world, &pooled].map(|it| it.chain.store.block(1).unwrap().unwrap());
+    assert_eq!(
+        (&instant.header, &instant.transactions),
+        (&ordinary.header, &ordinary.transactions)
+    );
+}
+
+#[test]
+fn the_batch_of_a_rejected_block_is_admitted() {
+    let edits: [fn(&mut InstantBlockEntry); 4] = [
+        |entry| entry.block.header.state_root = B256::ZERO,
+        |entry| entry.block.header.parent_hash = B256::ZERO,
+        |entry| entry.block.receipts.truncate(1),
+        |entry| entry.batch.transactions.reverse(),
+    ];
+    for (row, edit) in edits.into_iter().enumerate() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
+        let batch = transfers(&mut world, 2);
+        let mut entry = build(&world, &batch).unwrap();
+        edit(&mut entry);
+        let result = apply(&mut world, entry);
+        let EntryResult::AdmittedWithoutBlock { verdicts, .. } = result else {
+            panic!("row {row}: {result:?}")
+        };
+        assert_eq!((verdicts, world.chain.store.head_number()), (vec![Ok(()); 2], 0), "row {row}");
+        let proposal = world.build();
+        assert_eq!(proposal.block.transactions.len(), 2, "row {row}");
+        world.apply_block(&proposal.entry);
+    }
+}
+
+#[test]
+fn a_batch_that_needs_the_pool_forms_no_block() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
+    world.keys.truncate(1);
+    let batch = transfers(&mut world, 3);
+    let needs_pool = |world: &World, batch: &[Transaction]| {
+        matches!(build(world, batch), Err(NodeError::Replica(ReplicaError::BatchNeedsPool)))
+    };
+    assert!(needs_pool(&world, &batch[1..]), "behind a nonce gap");
+    assert!(needs_pool(&world, &[batch[0].clone(), batch[0].clone()]), "a nonce twice");
+
+    let position = world.next_position();
+    let gapped = AdmitBatch { transactions: vec![batch[1].clone()] };
+    world.chain.apply(position, &gapped.encode_entry()).unwrap();
+    assert_eq!(batch[0].nonce(), 0);
+    assert!(needs_pool(&world, &batch[..1]), "it closes a gap in the pool");
+}
