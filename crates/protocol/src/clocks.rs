@@ -19,7 +19,7 @@ pub enum ClockVerdict {
 
 /// Judges this member's clock. `others` are the offsets of other voters' clocks from it, in milliseconds. `voters` counts all
 /// voters, including this member.
-pub fn judge_clock(others: &[i64], voters: usize) -> ClockVerdict {
+pub(crate) fn judge_clock(others: &[i64], voters: usize) -> ClockVerdict {
     if 2 * (others.len() + 1) <= voters {
         return ClockVerdict::Unknown;
     }
@@ -43,7 +43,7 @@ fn excess_offset_ms(others: &[i64]) -> Option<i64> {
 
 /// Returns whether a majority of `voters`, including this member, is close to this member's clock,
 /// so that the remaining responses cannot change the verdict.
-pub fn is_clock_confirmed(others: &[i64], voters: usize) -> bool {
+pub(crate) fn is_clock_confirmed(others: &[i64], voters: usize) -> bool {
     let near = others.iter().filter(|ahead| ahead.unsigned_abs() <= CLOCK_OFFSET_MS_MAX).count();
     2 * (near + 1) > voters
 }

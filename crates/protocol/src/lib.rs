@@ -14,6 +14,7 @@
 
 mod blob_error;
 mod checks;
+mod clock_probes;
 mod clocks;
 mod error;
 mod follow;
@@ -36,7 +37,8 @@ pub use checks::{
     AdmissionRules, SubmissionRules, UnpayableTransaction, check_unpayable, decode, hash_of,
     load_trusted_setup, parse, recover, unsigned_sender, with_sender,
 };
-pub use clocks::{ClockVerdict, is_clock_confirmed, judge_clock};
+pub use clock_probes::{ClockCheck, ClockProbes, ClockSample};
+pub use clocks::ClockVerdict;
 pub use error::{PoolError, Refusal};
 pub use follow::{
     FinalityTag, FinalityTags, FollowCommand, FollowOutcome, Follower, ImportOrder, LagTimer,

@@ -85,7 +85,7 @@ pub(crate) enum Packet {
     },
     Clock {
         round: u64,
-        unix_ms: i64,
+        unix_ms: u64,
         is_fit: bool,
     },
 }
@@ -253,7 +253,7 @@ impl Node {
             NodeEvent::Build { build, order } => self.build(build, &order, ctx),
             NodeEvent::Barrier { term } => self.begin_barrier(term, ctx),
             NodeEvent::CompareClocks => self.compare_again(ctx),
-            NodeEvent::JudgeClock { round } => self.judge(round, ctx),
+            NodeEvent::JudgeClock { round } => self.on_probe_timeout(round, ctx),
             NodeEvent::Wake(at) => {
                 if self.wake_at.take_if(|wake_at| *wake_at == at).is_some() {
                     self.step(Input::Timer, ctx);

@@ -86,7 +86,7 @@ impl Node {
             }
             Action::StepDown { term } => {
                 ctx.observer.trace.line(ctx.now, self.id, || format!("steps down from {term}"));
-                self.raft.hand_over(self.clock.successors());
+                self.raft.hand_over(&self.successors());
             }
         }
     }

@@ -17,7 +17,7 @@ use crate::{
 };
 use blockraft_api::ClusterStatus;
 use blockraft_primitives::{BlockSource, ENTRY_VERSION, NodeId, limits::LEADER_DISK_BYTES_MIN};
-use blockraft_protocol::{ClockVerdict, is_clock_confirmed, judge_clock};
+use blockraft_protocol::{ClockCheck, ClockProbes, ClockVerdict};
 use blockraft_raft::RaftStatus;
 use blockraft_replica::Origin;
 use bytes::Bytes;
@@ -132,8 +132,7 @@ impl Fitness {
         // Before a new cluster's first block, any voter may be the one with a URL to follow.
         let is_new = self.chain.store.head_number() == self.chain.store.genesis().header.number
             && self.chain.store.settings().record().source.is_unrecorded();
-        while (is_new
-            || !is_clock_confirmed(&self.clock_offsets(&raft, since, reading), voter_count(&raft)))
+        while (is_new || !self.evaluate(&raft, since, reading, ClockProbes::is_confirmed))
             && polls.next().await.is_some()
         {}
         let clock = self.judge_clock(&raft, since, reading);
@@ -141,14 +140,11 @@ impl Fitness {
     }
 
     fn update(&self, clock: ClockVerdict) -> bool {
-        let wrong_clock = match clock {
-            ClockVerdict::Right => None,
-            ClockVerdict::Wrong { ahead_ms } => Some(Impediment::Clock { ahead_ms }),
-            ClockVerdict::Unknown => {
-                let known = self.impediment.borrow().clone();
-                known.filter(|known| matches!(known, Impediment::Clock { .. }))
-            }
+        let earlier = match *self.impediment.borrow() {
+            Some(Impediment::Clock { ahead_ms }) => Some(ahead_ms),
+            _ => None,
         };
+        let wrong_clock = clock.error_ms(earlier).map(|ahead_ms| Impediment::Clock { ahead_ms });
         let fault = || self.faults.against_leading().map(Impediment::Fault);
         let found = wrong_clock.or_else(fault).or_else(|| self.find_lack_of_room());
         let found = found.or_else(|| self.find_other_source());
@@ -197,21 +193,30 @@ impl Fitness {
     /// Judges a reading of this member's clock by the voters that were probed at `since` or later. A correct reading becomes the
     /// time of blocks.
     fn judge_clock(&self, raft: &RaftStatus, since: Instant, reading: WallClock) -> ClockVerdict {
-        let clocks = self.clock_offsets(raft, since, reading);
+        let clocks = self.evaluate(raft, since, reading, ClockProbes::offsets);
         let farthest = clocks.iter().copied().max_by_key(|ahead_ms| ahead_ms.unsigned_abs());
         if let Some(ahead_ms) = farthest {
             metrics::gauge!("blockraft_clock_difference_seconds").set(ahead_ms as f64 / 1000.0);
         }
-        let verdict = judge_clock(&clocks, voter_count(raft));
+        let verdict = self.evaluate(raft, since, reading, ClockProbes::judge);
         if verdict == ClockVerdict::Right {
             self.clock.adopt(reading);
         }
         verdict
     }
 
-    fn clock_offsets(&self, raft: &RaftStatus, since: Instant, reading: WallClock) -> Vec<i64> {
+    /// Compares a reading of this member's clock with the responses to the probes that were sent at `since` or later.
+    fn evaluate<T>(
+        &self,
+        raft: &RaftStatus,
+        since: Instant,
+        reading: WallClock,
+        compare: impl FnOnce(&ClockProbes<Instant>, &ClockCheck<'_, Instant>) -> T,
+    ) -> T {
+        let voters: Vec<_> = raft.members.iter().filter(|it| it.voter).map(|it| it.id).collect();
         let table = self.monitor.table();
-        table.clock_offsets(raft, since, (Instant::now(), self.clock.unix_ms(reading)))
+        let (now, unix_ms) = (Instant::now(), self.clock.unix_ms(reading));
+        compare(&table.clocks, &ClockCheck { unix_ms, now, since, voters: &voters })
     }
 
     /// Checks this member's `--follow` against the other voters'. One member's flag must not stop a chain that the cluster builds.
@@ -248,10 +253,6 @@ impl Fitness {
             }
         }
     }
-}
-
-fn voter_count(raft: &RaftStatus) -> usize {
-    raft.members.iter().filter(|member| member.voter).count()
 }
 
 /// See [`Fitness::changes`].

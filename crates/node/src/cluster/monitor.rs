@@ -6,7 +6,7 @@ use super::{
     capabilities::Capabilities,
     comparison::{ChainPoint, PeerChain},
     faults::{Fault, Faults},
-    peer_table::{PeerTable, Program, Sample},
+    peer_table::{PeerTable, Program},
     probe::{Condition, Details, Probe, ProbeResponse},
     status::{ANSWER_VALID, Answer, Position},
 };
@@ -17,6 +17,7 @@ use crate::{
 };
 use blockraft_api::FollowStatus;
 use blockraft_primitives::NodeId;
+use blockraft_protocol::ClockSample;
 use blockraft_raft::RaftStatus;
 use blockraft_storage::Store;
 use futures::future::join_all;
@@ -150,11 +151,13 @@ impl PeerMonitor {
         let (asked_at, applied) = (Instant::now(), self.table().history.earlier);
         let Ok((condition, details)) = self.probe(peer, probe).await else {
             return self.update(|table| {
-                let row = table.row(peer);
-                (row.sample, row.chain) = (None, None);
+                table.row(peer).chain = None;
+                table.clocks.forget(peer);
             });
         };
-        let sample = Sample { condition, sent_at: asked_at, round_trip: asked_at.elapsed() };
+        let Condition { unix_ms, is_fit, .. } = condition;
+        let sample =
+            ClockSample { unix_ms, is_fit, sent_at: asked_at, received_at: Instant::now() };
         let own_block = probe.block.and_then(|number| self.store.header(number).ok()?);
         let own_block = own_block.map(|header| (header.number, header.hash()));
         let committed = (self.raft.borrow().leader == Some(peer)).then_some(applied);
@@ -162,8 +165,7 @@ impl PeerMonitor {
             let confirmed_at = (details.leads == Some(true)).then_some(asked_at);
             let chain = self.observe(table, peer, details.point, confirmed_at);
             chain.observe_details(&details, own_block, committed);
-            let row = table.row(peer);
-            row.sample = row.sample.filter(|last| last.sent_at > asked_at).or(Some(sample));
+            table.clocks.record(peer, sample);
         });
     }
 

@@ -6,12 +6,12 @@
 use super::{
     capabilities::Capabilities,
     comparison::{ChainHistory, PeerChain},
-    probe::Condition,
     status::SyncState,
 };
 use crate::compat::unsupported;
 use blockraft_api::FollowStatus;
 use blockraft_primitives::{NodeId, node_number};
+use blockraft_protocol::ClockProbes;
 use blockraft_raft::RaftStatus;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
@@ -23,6 +23,8 @@ const NON_MEMBER_LIFETIME: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(crate) struct PeerTable {
     pub(super) rows: BTreeMap<NodeId, Row>,
+    /// The peers' clocks and fitness.
+    pub(super) clocks: ClockProbes<Instant>,
     /// The features that the log requires, and the index of the settings entry that they follow from.
     pub(super) needed: (u64, Capabilities),
     /// The last result of [`Self::exclusions`]. Every incoming request is checked against it.
@@ -42,8 +44,6 @@ pub(super) struct Row {
     pub(super) probed_at: Option<Instant>,
     /// Whether it had a URL to follow at that probe.
     pub(super) has_upstream: bool,
-    /// Its last response; `None` while it is silent.
-    pub(super) sample: Option<Sample>,
     /// The comparison of its chain with this member's; `None` while it is silent.
     pub(super) chain: Option<PeerChain>,
 }
@@ -55,14 +55,6 @@ pub(super) enum Program {
     Supported(Capabilities),
     /// An older release.
     Unsupported,
-}
-
-/// A peer's clock and fitness, with the time span in which it read them.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Sample {
-    pub(super) condition: Condition,
-    pub(super) sent_at: Instant,
-    pub(super) round_trip: Duration,
 }
 
 impl PeerTable {
@@ -78,6 +70,7 @@ impl PeerTable {
                 return true;
             }
             row.chain = None;
+            self.clocks.forget(*id);
             row.probed_at.is_some_and(|at| now - at < NON_MEMBER_LIFETIME)
         });
     }
@@ -111,10 +104,7 @@ impl PeerTable {
 
     /// Returns the fit voter that has most of the log.
     pub(super) fn successor(&self, raft: &RaftStatus) -> Option<NodeId> {
-        let is_fit = |id| {
-            self.sample(id).is_some_and(|sample| sample.condition.is_fit)
-                && !self.excluded.contains_key(&id)
-        };
+        let is_fit = |id| self.clocks.is_fit(id) && !self.excluded.contains_key(&id);
         let fit = raft.members.iter().filter(|member| member.voter && is_fit(member.id));
         fit.max_by_key(|member| member.matched_index).map(|member| member.id)
     }
@@ -122,38 +112,17 @@ impl PeerTable {
     /// Returns, for each other voter that has responded to a probe, whether it has a URL to follow and whether it is fit now.
     pub(super) fn upstreams(&self, raft: &RaftStatus) -> Vec<(bool, bool)> {
         let voters = raft.members.iter().filter(|member| member.voter && member.id != raft.id);
-        let rows = voters.filter_map(|voter| self.rows.get(&voter.id));
-        let is_fit = |row: &Row| row.sample.is_some_and(|sample| sample.condition.is_fit);
-        rows.filter(|row| row.program.is_some())
-            .map(|row| (row.has_upstream, is_fit(row)))
+        let rows = voters.filter_map(|voter| self.rows.get_key_value(&voter.id));
+        rows.filter(|(_, row)| row.program.is_some())
+            .map(|(id, row)| (row.has_upstream, self.clocks.is_fit(*id)))
             .collect()
-    }
-
-    /// Returns the milliseconds by which the other voters' clocks are ahead of a clock that shows `unix_ms` at `now`. Only
-    /// responses to probes that were sent at `since` or later count.
-    pub(super) fn clock_offsets(
-        &self,
-        raft: &RaftStatus,
-        since: Instant,
-        (now, unix_ms): (Instant, u64),
-    ) -> Vec<i64> {
-        let voters = raft.members.iter().filter(|member| member.voter);
-        let samples = voters.filter_map(|voter| self.sample(voter.id));
-        let offset = |sample: Sample| {
-            let age_ms = (now - (sample.sent_at + sample.round_trip / 2)).as_millis() as u64;
-            sample.condition.unix_ms.saturating_add(age_ms).cast_signed() - unix_ms.cast_signed()
-        };
-        samples.filter(|sample| sample.sent_at >= since).map(offset).collect()
-    }
-
-    fn sample(&self, peer: NodeId) -> Option<Sample> {
-        self.rows.get(&peer)?.sample
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use blockraft_protocol::ClockSample;
     use blockraft_raft::MemberStatus;
 
     /// Node 1 of the voters 1 to 3 and the learner 4. A higher number has more of the log.
@@ -170,11 +139,6 @@ mod tests {
 
     fn supported(features: &str) -> Option<Program> {
         Some(Program::Supported(serde_json::from_str(features).unwrap()))
-    }
-
-    fn sample(sent_at: Instant, unix_ms: u64, is_fit: bool) -> Sample {
-        let condition = Condition { unix_ms, is_fit, entry_version: 4 };
-        Sample { condition, sent_at, round_trip: Duration::from_millis(200) }
     }
 
     #[test]
@@ -195,26 +159,18 @@ mod tests {
                 [(2, &current, Some(true)), (3, &program, is_fit), (4, &current, Some(true))]
             {
                 table.row(id).program.clone_from(program);
-                table.row(id).sample = is_fit.map(|is_fit| sample(Instant::now(), 0, is_fit));
+                if let Some(is_fit) = is_fit {
+                    let (sent_at, received_at) = (Instant::now(), Instant::now());
+                    table
+                        .clocks
+                        .record(id, ClockSample { unix_ms: 0, is_fit, sent_at, received_at });
+                }
             }
             table.excluded = table.exclusions();
             assert_eq!(table.excluded.len(), usize::from(reason.is_some()), "{claim}");
             assert!(reason.is_none_or(|reason| table.excluded[&3].contains(reason)), "{claim}");
             assert_eq!(table.refusal().is_some(), program == old, "{claim}");
             assert_eq!(table.successor(&raft()), Some(successor), "{claim}");
-        }
-    }
-
-    #[test]
-    fn only_recent_clocks_of_voters_count() {
-        let start = Instant::now();
-        let at = |ms| start + Duration::from_millis(ms);
-        let mut table = PeerTable::default();
-        for (id, sent_ms, unix_ms) in [(2, 0, 50_100), (3, 500, 57_600), (4, 500, 0)] {
-            table.row(id).sample = Some(sample(at(sent_ms), unix_ms, true));
-        }
-        for (since_ms, expected) in [(0, &[0, 7000][..]), (1, &[7000]), (501, &[])] {
-            assert_eq!(table.clock_offsets(&raft(), at(since_ms), (at(1000), 51_000)), expected);
         }
     }
 
