@@ -17,7 +17,7 @@ use anyhow::ensure;
 use std::{collections::BTreeMap, path::Path};
 
 /// The counter of the time that a node spends in stages that exclude each other.
-const SERIAL_SECONDS: &str = "blockraft_serial_seconds_total";
+const SERIAL_MICROSECONDS: &str = "blockraft_serial_microseconds_total";
 /// Connections, and transactions in a request, of a load in batches.
 pub(super) const IN_BATCHES: (usize, usize) = (8, 100);
 /// Receipts that are read after a load. The other transactions are looked up in their blocks.
@@ -35,14 +35,14 @@ impl Bench<'_> {
         let Workload { setup, measured } = self.workload(kind, count, senders)?;
         let node = self.start_dev(program, &dir.join("data"), BLOCK_TIME).await?;
         send(&node, setup, IN_BATCHES).await?;
-        let before = serial_seconds(&node).await?;
+        let before = serial_us(&node).await?;
         send(&node, measured, IN_BATCHES).await?;
-        let mut stages = serial_seconds(&node).await?;
-        for (stage, seconds) in &mut stages {
-            *seconds = (*seconds - before.get(stage).unwrap_or(&0.0)) * 1e6 / count as f64;
+        let mut stages = serial_us(&node).await?;
+        for (stage, us) in &mut stages {
+            *us = (*us - before.get(stage).unwrap_or(&0.0)) / count as f64;
         }
         let value = stages.values().sum();
-        ensure!(value > 0.0, "the program does not report {SERIAL_SECONDS}");
+        ensure!(value > 0.0, "the program does not report {SERIAL_MICROSECONDS}");
         Ok(Sample { value, stages })
     }
 
@@ -108,6 +108,6 @@ pub(super) async fn send(
     Ok(report)
 }
 
-async fn serial_seconds(node: &Node) -> anyhow::Result<BTreeMap<String, f64>> {
-    Ok(metrics::read(node.client.endpoint()).await?.by_label(SERIAL_SECONDS, "stage"))
+async fn serial_us(node: &Node) -> anyhow::Result<BTreeMap<String, f64>> {
+    Ok(metrics::read(node.client.endpoint()).await?.by_label(SERIAL_MICROSECONDS, "stage"))
 }
