@@ -201,14 +201,14 @@ if wants foundry || wants viem || wants ethers || wants web3py || wants examples
 fi
 
 # A part of web3.py's suite on a chain of its own: its log tests want a fresh one.
-suite_part() { # name, block time, which tests
+suite_part() { # name, which tests
     local node
-    launch "$1" dev --port "$(free_ports 1)" --genesis "$work/suite-genesis.json" --datadir "$work/$1" --block-time "$2"
+    launch "$1" dev --port "$(free_ports 1)" --genesis "$work/suite-genesis.json" --datadir "$work/$1" --block-time 0
     node=$launched
     # Failures are expected; which tests passed is compared below.
     (cd "$work/tests/web3py" \
         && SUITE_URL="$(told "$1" "it['nodes'][0]['rpc']")" PRIVATE_KEY="$(told "$1" "it['accounts'][0]['privateKey']")" \
-            "$python" -m pytest -q --tb=line -k "$3" test_suite.py) >>"$work/pytest.log" 2>&1 || true
+            "$python" -m pytest -q --tb=line -k "$2" test_suite.py) >>"$work/pytest.log" 2>&1 || true
     tail -n 1 "$work/pytest.log"
     stop "$node" || { echo "clients: dev did not stop cleanly" >&2; failed+=("stopping dev"); }
 }
@@ -224,17 +224,8 @@ PY
     expected="$here/web3py/expected_pass.txt"
     export SUITE_PASSED="$work/passed.txt"
     touch "$SUITE_PASSED"
-    suite_part instant 0 "not TestWebSocket"
-    # Subscriptions to heads wait for blocks that nobody asked for.
-    suite_part timed 0.25 TestWebSocket
-    # The suite reads "latest" and acts on it while blocks come and go, so a test may lose a race that is its
-    # own. What is pinned and did not pass gets one more chance, on a chain of its own, and it is said.
-    LC_ALL=C sort -u -o "$SUITE_PASSED" "$SUITE_PASSED"
-    again="$(LC_ALL=C comm -23 "$expected" "$SUITE_PASSED" | sed 's/.*:://; s/\[.*//' | sort -u)"
-    if [ -n "$again" ] && [ "$(wc -l <<<"$again")" -le 3 ]; then
-        echo "clients: once more, on a fresh chain:" $again
-        suite_part again 0.25 "$(paste -sd'|' <<<"$again" | sed 's/|/ or /g')"
-    fi
+    suite_part http "not TestWebSocket"
+    suite_part websocket TestWebSocket
     LC_ALL=C sort -u -o "$SUITE_PASSED" "$SUITE_PASSED"
     [ -z "${SUITE_LOG:-}" ] || cp "$work/pytest.log" "$SUITE_LOG"
     if [ "${UPDATE_EXPECT:-}" = 1 ]; then cp "$SUITE_PASSED" "$expected"; fi
@@ -243,7 +234,7 @@ PY
     echo "clients: web3.py suite: $(wc -l <"$SUITE_PASSED") passed, $(wc -l <"$expected") pinned, $((SECONDS - began)) s"
     if [ -n "$missing" ]; then
         cut -c1-400 "$work/pytest.log" | grep -E '^(E  |FAILED|ERROR)' | tail -n 150 >&2 || true
-        tail -n 20 "$work"/{instant,timed}.log >&2
+        tail -n 20 "$work"/{http,websocket}.log >&2
         printf 'clients: PINNED AND NOT PASSED:\n%s\n' "$missing" >&2
         failed+=("web3.py's suite")
     fi

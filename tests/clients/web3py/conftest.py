@@ -81,8 +81,9 @@ def chain():
 def settled_pool(chain):
     """Tests of the suite read `latest` nonces; what the test before has sent must be in a block by then."""
     request = chain["w3"].provider.make_request
-    deadline = time.monotonic() + 5
-    while int(request("txpool_status", [])["result"]["pending"], 16) and time.monotonic() < deadline:
+    deadline = time.monotonic() + 10
+    while int(request("txpool_status", [])["result"]["pending"], 16):
+        assert time.monotonic() < deadline, "the previous test's transactions were not mined"
         time.sleep(0.01)
 
 
@@ -158,12 +159,8 @@ for fixture_name, fixture_function in FIXTURES.items():
 
 
 OUTCOMES = {}
-# Tests that say nothing here, or not the same twice.
-NOT_COUNTED = (
-    "eth_accounts",  # answered above
-    # Unsubscribes at once; jsonrpsee registers a subscription after it has answered with its id.
-    "test_async_logs_subscription_with_and_or_topic_patterns",
-)
+# Tests that do not reach the node: `OwnAccounts` responds to them.
+NOT_COUNTED = ("eth_accounts",)
 
 
 def pytest_runtest_logreport(report):
