@@ -1,4 +1,5 @@
-//! Finds and reads the packs of the public test suites, for the tests of every crate. See `tests/suites/README.md`.
+//! Finds and reads the public test suites, as packs or as upstream checkouts, for the tests of every crate. See
+//! `tests/suites/README.md`.
 
 #![allow(dead_code, reason = "each test program uses some of the functions")]
 
@@ -8,13 +9,54 @@ pub(crate) mod skip;
 use std::{
     env,
     fs::{self, File},
-    io,
+    io::{self, BufRead as _, BufReader},
     path::{Path, PathBuf},
     sync::mpsc::{SyncSender, sync_channel},
     thread,
 };
 
 const MANIFEST: &str = include_str!("suites/manifest.toml");
+
+/// Larger files of a checkout are left out, as `fetch.py` leaves them out of a pack.
+const FILE_BYTES_MAX: u64 = 4 << 20;
+
+/// The first bytes of the placeholder that Git LFS leaves for a file that it has not downloaded.
+const LFS_POINTER: &[u8] = b"version https://git-lfs";
+
+/// The place of a suite on this machine.
+pub(crate) enum Source {
+    /// A `.tar.zst` file.
+    Pack(PathBuf),
+    /// A checkout of the upstream repository. Its `folders` are read as if they were below `root` in a pack.
+    Checkout { path: PathBuf, root: &'static str, folders: Vec<&'static str> },
+}
+
+impl Source {
+    /// Looks in `folder` for the pack, and then for a checkout that is named as the suite's repository.
+    pub(crate) fn find_in(folder: &Path, pack: &str) -> Option<Self> {
+        if folder.join(pack).exists() {
+            return Some(Self::Pack(folder.join(pack)));
+        }
+        let (_owner, repository) = manifest_values(pack, "repository")?.first()?.split_once('/')?;
+        let (path, root) = (folder.join(repository), *manifest_values(pack, "root")?.first()?);
+        let mut folders = manifest_values(pack, "folders")?;
+        folders.retain(|name| path.join(name).is_dir());
+        (!folders.is_empty()).then_some(Self::Checkout { path, root, folders })
+    }
+
+    /// Calls `visit` with the path in the pack and the content of each regular file.
+    pub(crate) fn visit_files(&self, visit: &mut Visitor<'_>) -> io::Result<()> {
+        match self {
+            Self::Pack(path) => visit_pack(path, visit),
+            Self::Checkout { path, root, folders } => folders.iter().try_for_each(|name| {
+                visit_folder(&path.join(name), &Path::new(root).join(name), visit)
+            }),
+        }
+    }
+}
+
+/// A callback that takes the path and the content of a file.
+pub(crate) type Visitor<'a> = dyn FnMut(String, &mut dyn io::Read) -> io::Result<()> + 'a;
 
 /// The path of a file within its pack, and its content.
 pub(crate) type PackedFile = (String, Vec<u8>);
@@ -29,10 +71,10 @@ pub(crate) fn files<F: Fn(&str) -> bool + Send + 'static>(
     pack: &str,
     is_wanted: F,
 ) -> Option<impl Iterator<Item = PackedFile> + Send + use<F>> {
-    let path = find(pack)?;
+    let source = find(pack)?;
     let (sender, files) = sync_channel(64);
     thread::spawn(move || {
-        if let Err(error) = send_files(&path, is_wanted, &sender) {
+        if let Err(error) = send_files(&source, is_wanted, &sender) {
             let _ = sender.send(Err(error));
         }
     });
@@ -47,7 +89,7 @@ pub(crate) fn unpack(
     mut is_wanted: impl FnMut(&str) -> bool,
 ) -> Option<Vec<PathBuf>> {
     let mut paths = Vec::new();
-    let unpacked = visit_files(&find(pack)?, |name, content| {
+    let unpacked = find(pack)?.visit_files(&mut |name, content| {
         if is_wanted(&name) {
             let path = target.join(name);
             fs::create_dir_all(path.parent().unwrap_or(target))?;
@@ -63,11 +105,11 @@ pub(crate) fn unpack(
 
 /// Sends the wanted files of a pack, until the receiver is dropped.
 fn send_files(
-    pack: &Path,
+    source: &Source,
     is_wanted: impl Fn(&str) -> bool,
     sender: &SyncSender<io::Result<PackedFile>>,
 ) -> io::Result<()> {
-    visit_files(pack, |name, content| {
+    source.visit_files(&mut |name, content| {
         if is_wanted(&name) {
             let mut bytes = Vec::new();
             content.read_to_end(&mut bytes)?;
@@ -77,11 +119,8 @@ fn send_files(
     })
 }
 
-/// Calls `visit` with the path and the content of each regular file of a pack.
-fn visit_files(
-    pack: &Path,
-    mut visit: impl FnMut(String, &mut dyn io::Read) -> io::Result<()>,
-) -> io::Result<()> {
+/// Visits the regular files of a pack.
+fn visit_pack(pack: &Path, visit: &mut Visitor<'_>) -> io::Result<()> {
     for entry in tar::Archive::new(zstd::Decoder::new(File::open(pack)?)?).entries()? {
         let mut entry = entry?;
         if entry.header().entry_type().is_file() {
@@ -91,11 +130,36 @@ fn visit_files(
     Ok(())
 }
 
-/// Returns the path of a pack. Reports a skip and returns `None` if it is missing.
-pub(crate) fn find(pack: &str) -> Option<PathBuf> {
-    let found = folders().into_iter().map(|folder| folder.join(pack)).find(|path| path.exists());
+/// Visits the files below `folder` in the order of their names, with `prefix` in place of the folder's path.
+fn visit_folder(folder: &Path, prefix: &Path, visit: &mut Visitor<'_>) -> io::Result<()> {
+    let mut entries = fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;
+    entries.sort_by_key(fs::DirEntry::file_name);
+    for entry in entries {
+        let (name, metadata) = (prefix.join(entry.file_name()), entry.metadata()?);
+        if metadata.is_dir() {
+            visit_folder(&entry.path(), &name, visit)?;
+        } else if metadata.is_file() && metadata.len() < FILE_BYTES_MAX {
+            let mut file = BufReader::new(File::open(entry.path())?);
+            if !file.fill_buf()?.starts_with(LFS_POINTER) {
+                visit(name.to_string_lossy().into_owned(), &mut file)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the strings of a key in the manifest's section for a pack, or `None` if the pack is not public.
+fn manifest_values(pack: &str, key: &str) -> Option<Vec<&'static str>> {
+    let (_, section) = MANIFEST.split_once(&format!("[{}]", pack.trim_end_matches(".tar.zst")))?;
+    let value = section.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(" = "))?;
+    Some(value.split('"').skip(1).step_by(2).collect())
+}
+
+/// Returns the source of a pack's files. Reports a skip and returns `None` if there is none.
+fn find(pack: &str) -> Option<Source> {
+    let found = folders().iter().find_map(|folder| Source::find_in(folder, pack));
     if found.is_none() {
-        let is_public = MANIFEST.contains(&format!("[{}]", pack.trim_end_matches(".tar.zst")));
+        let is_public = manifest_values(pack, "repository").is_some();
         let requirement = format!("{pack} (see tests/suites/README.md)");
         skip::skip(&requirement, is_public.then_some("tests/suites/fetch.py"));
     }

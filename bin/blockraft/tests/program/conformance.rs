@@ -117,3 +117,35 @@ fn blocks_of_transactions_that_depend_on_each_other_pass_on_any_executors_and_th
         assert!(alone == suite.check("blocktest", &arguments, 61), "{arguments:?}");
     }
 }
+
+#[test]
+fn an_upstream_checkout_is_read_like_its_pack() {
+    let folder = tempfile::tempdir().unwrap();
+    let read = |pack| {
+        let mut files = Vec::new();
+        let visited =
+            packs::Source::find_in(folder.path(), pack)?.visit_files(&mut |name, file| {
+                files.push(format!("{name}: {}", std::io::read_to_string(file)?));
+                Ok(())
+            });
+        visited.unwrap();
+        Some(files)
+    };
+    for (name, content) in [
+        ("tests/TrieTests/b/c.json", "2"),
+        ("tests/TrieTests/a.json", "1"),
+        ("tests/TrieTests/large.json", " ".repeat(4 << 20).as_str()),
+        ("tests/TrieTests/pointer.json", "version https://git-lfs.github.com/spec/v1"),
+        ("tests/src/filler.yml", ""),
+        ("eest-fixtures/benchmark/d.json", "3"),
+    ] {
+        let path = folder.path().join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, content).unwrap();
+    }
+    let trie_tests = ["ethereum-tests/TrieTests/a.json: 1", "ethereum-tests/TrieTests/b/c.json: 2"];
+    assert_eq!(read("ethereum-tests.tar.zst").unwrap(), trie_tests);
+    assert_eq!(read("eest-benchmark.tar.zst").unwrap(), ["benchmark/d.json: 3"]);
+    assert_eq!(read("eest-state.tar.zst"), None, "the checkout lacks this suite's folder");
+    assert_eq!(read("amsterdam.tar.zst"), None, "a generated pack has no upstream");
+}

@@ -12,7 +12,7 @@ use std::{
 
 const RICH: &str = "0x00000000000000000000000000000000000000aa";
 
-/// Runs a command in a folder. Returns whether it succeeded, and all that it printed.
+/// Runs a command in a folder. Returns whether it succeeded, and its output.
 fn run(folder: &Path, line: &str) -> (bool, String) {
     let output =
         blockraft(&line.split(' ').collect::<Vec<_>>()).current_dir(folder).output().unwrap();

@@ -1,4 +1,4 @@
-//! A file system that is really full: nothing is lost, readers go on, and room heals it.
+//! Tests on a full file system: no data is lost, reads continue, and writes resume once there is space.
 
 use crate::common::Chain;
 use crate::skip::skip;
@@ -33,7 +33,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // What is left is in memory, and goes with the machine at last.
+        // A failed unmount is ignored: a tmpfs holds only memory, which a reboot frees.
         let _ = Command::new("umount").arg("-l").arg(self.path()).status();
     }
 }

@@ -1,4 +1,4 @@
-//! The leader dies under load: nothing that was acknowledged is lost, and blocks go on.
+//! Kills the leader under load, and checks that block production resumes and no acknowledged transaction is lost.
 
 use crate::cluster::harness::{
     Devnet, assert_same_chain, block_number, call, eventually, quantity, transfer,

@@ -32,7 +32,7 @@ impl Disks {
 impl Drop for Disks {
     fn drop(&mut self) {
         for path in &self.0 {
-            // What is left is in memory, and goes with the machine at last.
+            // A failed unmount is ignored: a tmpfs holds only memory, which a reboot frees.
             let _ = Command::new("umount").arg("-l").arg(path).status();
         }
     }
