@@ -65,7 +65,7 @@ pub use plan::{
 };
 pub use pool::{
     AdmissionTimes, AdmitResult, Departure, IncludeError, IncludeResult, PendingNonces, Pool,
-    PrecheckedBatch, Priority, SenderContent,
+    PoolTask, PoolWorkers, PrecheckedBatch, Priority, SenderContent,
 };
 pub use recovery::{RecoveryBalancer, RecoveryPolicy, signed_hash};
 pub use units::{

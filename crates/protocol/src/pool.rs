@@ -24,6 +24,8 @@ mod include;
 mod lifetime;
 mod nonces;
 mod offer;
+mod parallel;
+mod partitions;
 mod payload;
 mod sender;
 #[cfg(test)]
@@ -34,19 +36,21 @@ pub use departures::Departure;
 pub use include::{IncludeError, IncludeResult};
 pub use lifetime::AdmissionTimes;
 pub use offer::{PendingNonces, Priority};
+pub use partitions::{PoolTask, PoolWorkers};
 
 use alloy_consensus::Transaction as _;
 use alloy_eips::eip2718::Encodable2718;
-use alloy_primitives::{
-    Address, B256,
-    map::{AddressMap, B256Map},
-};
+use alloy_primitives::{Address, B256, map::B256Map};
 use blockraft_primitives::{Account, AdmissionId, PoolChange, PoolRecord, Transaction};
 use departures::Departures;
 use eviction::Capacity;
 use offer::Offers;
-use sender::{Sender, Slot};
-use std::collections::{BTreeMap, BTreeSet};
+use partitions::{Partition, Senders};
+use sender::{Sender, SenderSummary, Slot};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::OnceLock,
+};
 
 /// The transactions that were admitted and not yet included.
 #[derive(Clone, Debug, Default)]
@@ -56,11 +60,11 @@ pub struct Pool {
     /// Ids of live transactions.
     by_hash: B256Map<AdmissionId>,
     /// Senders of live transactions.
-    senders: AddressMap<Sender>,
+    senders: Senders,
     /// When each retired transaction was retired: the index of the log entry that did it.
     retired: BTreeSet<(u64, AdmissionId)>,
-    /// Each sender's next executable transaction, derived from `senders`.
-    offers: Offers,
+    /// Each sender's next executable transaction, derived from `senders` on first use. Followers rarely need it.
+    offers: OnceLock<Offers>,
     /// Authority, nonce and transaction id of each authorization in a live transaction, derived from `senders`.
     authorizations: BTreeSet<(Address, u64, AdmissionId)>,
     departures: Departures,
@@ -71,11 +75,38 @@ pub struct Pool {
     retired_bytes: usize,
 }
 
-/// A record and the length of its transaction.
+/// A record, and the length, sender and nonce of its transaction.
 #[derive(Clone, Debug, PartialEq)]
 struct PoolItem {
     record: PoolRecord,
     bytes: usize,
+    sender: Address,
+    nonce: u64,
+}
+
+/// A change of a sender's queue that the pool's indexes do not show yet.
+struct SenderEdit {
+    before: SenderSummary,
+    after: SenderSummary,
+    removed: Vec<Slot>,
+}
+
+impl SenderEdit {
+    /// Applies `edit` to a sender's queue, if it has one. `edit` returns the slots that it removed.
+    fn apply(
+        partition: &mut Partition,
+        address: Address,
+        edit: impl FnOnce(&mut Sender) -> Vec<Slot>,
+    ) -> Option<Self> {
+        let sender = partition.get_mut(&address)?;
+        let before = sender.summary();
+        let removed = edit(sender);
+        let after = sender.summary();
+        if sender.is_empty() {
+            partition.remove(&address);
+        }
+        Some(Self { before, after, removed })
+    }
 }
 
 /// A sender's live transactions, in nonce order.
@@ -108,7 +139,8 @@ impl Pool {
                 let nonce = nonce.unwrap_or_else(|| account_of(sender).nonce);
                 pool.put_live(&record, nonce);
             }
-            pool.put_record(record);
+            let bytes = record.transaction.encode_2718_len();
+            pool.put_record(record, bytes);
         }
         pool
     }
@@ -176,15 +208,15 @@ impl Pool {
         self.bytes
     }
 
-    fn put_record(&mut self, record: PoolRecord) {
-        let bytes = record.transaction.encode_2718_len();
+    fn put_record(&mut self, record: PoolRecord, bytes: usize) {
         if let Some(at) = record.replaced_at {
             self.retired.insert((at, record.id));
             self.retired_bytes += bytes;
         }
         self.next_id = self.next_id.max(AdmissionId(record.id.0 + 1));
         self.bytes += bytes;
-        self.records.insert(record.id, PoolItem { record, bytes });
+        let (sender, nonce) = (record.transaction.signer(), record.transaction.nonce());
+        self.records.insert(record.id, PoolItem { record, bytes, sender, nonce });
     }
 
     fn remove_record(&mut self, id: AdmissionId) -> Option<PoolRecord> {
@@ -209,14 +241,15 @@ impl Pool {
 
     /// Inserts the transaction into its sender's queue and returns the one that it replaces.
     fn put_live(&mut self, record: &PoolRecord, state_nonce: u64) -> Option<Slot> {
-        let (slot, tx) = (Slot::new(record), &record.transaction);
-        self.by_hash.insert(*tx.tx_hash(), slot.id);
+        let (slot, address) = (Slot::new(record), record.transaction.signer());
+        self.by_hash.insert(slot.hash, slot.id);
         self.authorizations.extend(slot.authorizations());
-        let sender = self.senders.entry(tx.signer()).or_insert_with(|| Sender::new(state_nonce));
+        let sender = self.senders.partition_mut(&address).entry(address);
+        let sender = sender.or_insert_with(|| Sender::new(state_nonce));
         let before = sender.summary();
-        let replaced = sender.insert(tx.nonce(), slot);
-        self.offers.update(tx.signer(), before, sender.summary());
-        self.executable = self.executable + sender.executable() - before.executable;
+        let replaced = sender.insert(slot);
+        let after = sender.summary();
+        self.reindex_sender(address, before, after);
         if let Some(slot) = &replaced {
             self.unindex(slot);
         }
@@ -225,31 +258,34 @@ impl Pool {
 
     /// Removes a slot that has left its sender's queue from the indexes by hash and by authority.
     fn unindex(&mut self, slot: &Slot) {
-        self.by_hash.remove(slot.transaction.tx_hash());
+        self.by_hash.remove(&slot.hash);
         for authorization in slot.authorizations() {
             self.authorizations.remove(&authorization);
         }
     }
 
-    /// Applies `edit` to a sender's queue and updates the indexes. `edit` returns the slots that it removed; the caller
-    /// removes or retires their records.
-    fn edit_sender(
-        &mut self,
-        address: Address,
-        edit: impl FnOnce(&mut Sender) -> Vec<Slot>,
-    ) -> Vec<Slot> {
-        let Some(sender) = self.senders.get_mut(&address) else { return Vec::new() };
-        let before = sender.summary();
-        let removed = edit(sender);
-        self.offers.update(address, before, sender.summary());
-        self.executable = self.executable + sender.executable() - before.executable;
-        if sender.is_empty() {
-            self.senders.remove(&address);
+    /// Updates the offers and the count of executable transactions after a change of a sender's queue.
+    fn reindex_sender(&mut self, address: Address, before: SenderSummary, after: SenderSummary) {
+        if let Some(offers) = self.offers.get_mut() {
+            offers.update(address, before, after);
         }
-        for slot in &removed {
-            self.unindex(slot);
+        self.executable = self.executable + after.executable - before.executable;
+    }
+
+    /// Updates the indexes after an edit. The caller removes or retires the records of the removed slots.
+    fn reindex(&mut self, address: Address, edit: &SenderEdit) {
+        self.reindex_sender(address, edit.before, edit.after);
+        edit.removed.iter().for_each(|slot| self.unindex(slot));
+    }
+
+    /// Removes a live transaction from its sender's queue and from the indexes. The caller removes or retires its record.
+    fn remove_live(&mut self, tx: &Transaction) {
+        let (address, remove) =
+            (tx.signer(), |sender: &mut Sender| sender.remove(tx.nonce()).into_iter().collect());
+        if let Some(edit) = SenderEdit::apply(self.senders.partition_mut(&address), address, remove)
+        {
+            self.reindex(address, &edit);
         }
-        removed
     }
 }
 

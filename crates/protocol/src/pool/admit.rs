@@ -1,7 +1,7 @@
 //! Admission of transactions to the pool.
 
 use super::{
-    Departure, Pool,
+    Departure, Pool, PoolWorkers,
     allowlists::check_allowlists,
     nonces::{authorized_nonces, nonce_after},
     sender::{Sender, cost_of},
@@ -72,26 +72,6 @@ impl PrecheckedBatch {
 }
 
 impl Pool {
-    /// Whether the transaction would be admitted now.
-    pub fn check(
-        &self,
-        tx: &Transaction,
-        account: Account,
-        rules: &AdmissionRules,
-    ) -> Result<(), PoolError> {
-        let pooled = self.senders.get(&tx.signer());
-        self.check_basics(tx, account, rules)?;
-        if rules.version < ClusterVersion::V2 {
-            check_gap(tx, pooled.map_or(account.nonce, |s| s.next))?;
-        } else if let Some(sender) = pooled {
-            check_own_authorizations(tx, sender)?;
-        }
-        if let Some(sender) = pooled {
-            check_against_pooled(tx, account.balance, sender, rules)?;
-        }
-        self.check_capacity(tx)
-    }
-
     /// The leader's check before it proposes a transaction. It rejects only transactions that would certainly be
     /// rejected when the entry is applied. Entries in flight may still close a nonce gap, so gaps, replacements and
     /// cumulative costs are left to [`Pool::admit`]. So is a nonce used in a proposed block, which may never join the
@@ -102,9 +82,12 @@ impl Pool {
         account: Account,
         rules: &AdmissionRules,
     ) -> Result<(), PoolError> {
-        self.check_basics(tx, account, rules)?;
+        self.check_unknown(tx)?;
+        check_basics(tx, account, rules)?;
         self.check_rank(tx)?;
-        self.check_capacity(tx)
+        // Computing the length is slow, and a pool with room for a whole entry has room for any transaction in one.
+        self.check_capacity(limits::ADMIT_BYTES_MAX)
+            .or_else(|_| self.check_capacity(tx.encode_2718_len()))
     }
 
     /// [`Self::check_early`] for a batch, before the leader's shell passes it to the [`Leader`](crate::Leader). `is_contract`
@@ -116,11 +99,12 @@ impl Pool {
         mut is_contract: impl FnMut(&Account) -> bool,
         rules: &AdmissionRules,
     ) -> PrecheckedBatch {
-        let mut accounts = AddressMap::<Account>::default();
-        let mut prechecked = PrecheckedBatch::default();
+        let len = transactions.len();
+        let mut prechecked =
+            PrecheckedBatch { passed: Vec::with_capacity(len), checked: Vec::with_capacity(len) };
         for tx in transactions {
             let sender = tx.signer();
-            let account = *accounts.entry(sender).or_insert_with(|| account_of(sender));
+            let account = account_of(sender);
             let mut verdict =
                 check_fork(&tx, rules).and_then(|()| self.check_early(&tx, account, rules));
             if verdict.is_ok() && account.has_code() && is_contract(&account) {
@@ -145,79 +129,112 @@ impl Pool {
         rules: &AdmissionRules,
     ) -> AdmitResult {
         let mut accounts = AddressMap::<Account>::default();
-        let mut verdicts = Vec::with_capacity(batch.transactions.len());
-        let mut changes = Vec::with_capacity(batch.transactions.len());
-        let mut readied = Vec::with_capacity(batch.transactions.len());
         for tx in &batch.transactions {
-            let sender = tx.signer();
-            let account = *accounts.entry(sender).or_insert_with(|| account_of(sender));
-            let verdict = self.check(tx, account, rules);
-            let entered =
-                verdict.map(|()| self.enter(index, tx, account.nonce, rules, &mut changes));
-            if let Ok((_, replaces)) = entered {
-                readied.extend(self.senders[&sender].promotions_by(tx.nonce(), replaces).cloned());
-            }
-            verdicts.push(entered.map(|(id, _)| id));
+            accounts.entry(tx.signer()).or_insert_with(|| account_of(tx.signer()));
         }
-        AdmitResult { verdicts, changes, readied }
+        self.admit_with(index, batch, &accounts, rules, None)
     }
 
-    /// Inserts a checked transaction. Returns its id and whether it replaces another.
+    /// Like [`Self::admit`], with the account of every sender already read, and optionally on several threads.
+    pub fn admit_with(
+        &mut self,
+        index: u64,
+        AdmitBatch { transactions }: &AdmitBatch,
+        accounts: &AddressMap<Account>,
+        rules: &AdmissionRules,
+        workers: Option<&dyn PoolWorkers>,
+    ) -> AdmitResult {
+        let mut result = AdmitResult {
+            verdicts: Vec::with_capacity(transactions.len()),
+            changes: Vec::with_capacity(transactions.len()),
+            readied: Vec::with_capacity(transactions.len()),
+        };
+        if let Some(workers) = workers {
+            self.admit_in_parallel(index, transactions, (accounts, rules), workers, &mut result);
+        }
+        for tx in &transactions[result.verdicts.len()..] {
+            let verdict = self.enter(index, tx, accounts[&tx.signer()], rules, &mut result);
+            result.verdicts.push(verdict);
+        }
+        result
+    }
+
+    /// Checks and inserts a transaction, and adds its changes and promotions to `result`.
     fn enter(
         &mut self,
         index: u64,
         tx: &Transaction,
-        state_nonce: u64,
+        account: Account,
         rules: &AdmissionRules,
-        changes: &mut Vec<PoolChange>,
-    ) -> (AdmissionId, bool) {
-        let id = self.next_id;
-        let old = self.senders.get(&tx.signer()).and_then(|s| s.by_nonce.get(&tx.nonce()));
+        result: &mut AdmitResult,
+    ) -> Result<AdmissionId, PoolError> {
+        let (id, bytes, pooled) =
+            (self.next_id, tx.encode_2718_len(), self.senders.get(&tx.signer()));
+        self.check_unknown(tx)?;
+        check_sender(tx, account, pooled, rules)?;
+        self.check_capacity(bytes)?;
+        let old = pooled.and_then(|sender| sender.slot(tx.nonce()));
         let place = old.filter(|_| rules.version >= ClusterVersion::V2).map(|old| old.place);
         let transaction = tx.clone();
         let record = PoolRecord { id, admitted_at: index, replaced_at: None, transaction, place };
-        let replaced = self.put_live(&record, state_nonce);
+        let replaced = self.put_live(&record, account.nonce);
         if let Some(old) = &replaced {
-            changes.push(self.retire_record(
-                old.id,
-                index,
-                Departure::Replaced { by: *tx.tx_hash() },
-            ));
+            let departure = Departure::Replaced { by: *tx.tx_hash() };
+            result.changes.push(self.retire_record(old.id, index, departure));
         }
-        changes.push(PoolChange::Put(record.clone()));
-        self.put_record(record);
-        (id, replaced.is_some())
+        result.changes.push(PoolChange::Put(record.clone()));
+        self.put_record(record, bytes);
+        let sender = self.senders.get(&tx.signer()).expect("the transaction was inserted");
+        result.readied.extend(sender.promotions_by(tx.nonce(), replaced.is_some()).cloned());
+        Ok(id)
     }
 
-    /// Checks a transaction independently of its sender's other transactions. The checks are in
-    /// geth's order, so that both report the same error.
-    fn check_basics(
-        &self,
-        tx: &Transaction,
-        account: Account,
-        rules: &AdmissionRules,
-    ) -> Result<(), PoolError> {
-        if self.by_hash.contains_key(tx.tx_hash()) {
-            return Err(PoolError::AlreadyKnown);
-        }
-        check_allowlists(tx, &rules.allowlists)?;
-        check_block_gas(tx, rules)?;
-        check_priority_fee(tx, rules)?;
-        if tx.nonce() < account.nonce {
-            return Err(PoolError::NonceTooLow { next: account.nonce, nonce: tx.nonce() });
-        }
-        let (balance, cost) = (account.balance, cost_of(tx));
-        if cost > balance {
-            return Err(PoolError::Funds { balance, cost });
-        }
-        Ok(())
+    pub(super) fn check_unknown(&self, tx: &Transaction) -> Result<(), PoolError> {
+        if self.by_hash.contains_key(tx.tx_hash()) { Err(PoolError::AlreadyKnown) } else { Ok(()) }
     }
 
-    fn check_capacity(&self, tx: &Transaction) -> Result<(), PoolError> {
-        let full = self.records.len() >= self.capacity.count
-            || self.bytes + tx.encode_2718_len() > self.capacity.bytes;
+    /// Checks that the pool has room for a transaction of this length.
+    pub(super) fn check_capacity(&self, bytes: usize) -> Result<(), PoolError> {
+        let full =
+            self.records.len() >= self.capacity.count || self.bytes + bytes > self.capacity.bytes;
         if full { Err(PoolError::PoolFull) } else { Ok(()) }
     }
+}
+
+/// Checks a transaction against its sender's account and queue.
+pub(super) fn check_sender(
+    tx: &Transaction,
+    account: Account,
+    pooled: Option<&Sender>,
+    rules: &AdmissionRules,
+) -> Result<(), PoolError> {
+    check_basics(tx, account, rules)?;
+    if rules.version < ClusterVersion::V2 {
+        check_gap(tx, pooled.map_or(account.nonce, |s| s.next))?;
+    } else if let Some(sender) = pooled {
+        check_own_authorizations(tx, sender)?;
+    }
+    pooled.map_or(Ok(()), |sender| check_against_pooled(tx, account.balance, sender, rules))
+}
+
+/// Checks a transaction independently of its sender's other transactions. The checks are in geth's order, so that both report the
+/// same error.
+fn check_basics(
+    tx: &Transaction,
+    account: Account,
+    rules: &AdmissionRules,
+) -> Result<(), PoolError> {
+    check_allowlists(tx, &rules.allowlists)?;
+    check_block_gas(tx, rules)?;
+    check_priority_fee(tx, rules)?;
+    if tx.nonce() < account.nonce {
+        return Err(PoolError::NonceTooLow { next: account.nonce, nonce: tx.nonce() });
+    }
+    let (balance, cost) = (account.balance, cost_of(tx));
+    if cost > balance {
+        return Err(PoolError::Funds { balance, cost });
+    }
+    Ok(())
 }
 
 /// Enforces cluster version 1's limit on the distance of a nonce from the sender's next nonce, `gapped`.
@@ -233,14 +250,14 @@ fn check_gap(tx: &Transaction, gapped: u64) -> Result<(), PoolError> {
 /// two could run.
 fn check_own_authorizations(tx: &Transaction, sender: &Sender) -> Result<(), PoolError> {
     let nonce = tx.nonce();
-    if let Some((_, before)) = sender.by_nonce.range(..nonce).next_back()
+    if let Some(before) = sender.slots.range(..sender.position(nonce)).next_back()
         && before.nonce_after > nonce
     {
         return Err(PoolError::NonceTooLow { next: before.nonce_after, nonce });
     }
     if tx.is_eip7702()
-        && let Some((later, _)) = sender.by_nonce.range(nonce.saturating_add(1)..).next()
-        && *later < nonce_after(tx, &authorized_nonces(tx))
+        && let Some(later) = sender.slots_from(nonce.saturating_add(1)).next()
+        && later.nonce < nonce_after(tx, &authorized_nonces(tx))
     {
         return Err(PoolError::AuthorityReserved);
     }
@@ -255,10 +272,10 @@ fn check_against_pooled(
 ) -> Result<(), PoolError> {
     let (cost, queued) = (cost_of(tx), sender.executable_cost);
     let blobs = tx.is_eip4844();
-    if sender.by_nonce.values().next().is_some_and(|slot| slot.transaction.is_eip4844() != blobs) {
+    if sender.slots.front().is_some_and(|slot| slot.transaction.is_eip4844() != blobs) {
         return Err(PoolError::AddressReserved);
     }
-    let old = sender.by_nonce.get(&tx.nonce());
+    let old = sender.slot(tx.nonce());
     match old.filter(|_| tx.nonce() < sender.next) {
         // A cheaper replacement is always affordable.
         Some(old) if cost <= old.cost => {}
@@ -272,7 +289,7 @@ fn check_against_pooled(
         None => {}
     }
     let Some(old) = old else {
-        let pooled = sender.by_nonce.len();
+        let pooled = sender.slots.len();
         let max = if blobs {
             limits::POOL_BLOB_TX_PER_SENDER_MAX
         } else {

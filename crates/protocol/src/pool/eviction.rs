@@ -84,14 +84,10 @@ impl Pool {
 
     /// Refuses a transaction that would be the next one evicted.
     pub(super) fn check_rank(&self, tx: &Transaction) -> Result<(), PoolError> {
-        let Some(((least, _), _)) = self
-            .offers
-            .by_fee
-            .first_key_value()
-            .filter(|_| self.exceeds(&self.capacity.low_watermark()))
-        else {
+        if !self.exceeds(&self.capacity.low_watermark()) {
             return Ok(());
-        };
+        }
+        let Some(((least, _), _)) = self.offers().by_fee.first_key_value() else { return Ok(()) };
         let sender = self.senders.get(&tx.signer()).filter(|sender| tx.nonce() > sender.nonce);
         let head = sender.and_then(|sender| sender.summary().head);
         let fee_cap = head.map_or_else(|| tx.max_fee_per_gas(), |head| head.fee_cap);
@@ -117,8 +113,8 @@ impl Pool {
     }
 
     fn last_of_cheapest(&self) -> Option<AdmissionId> {
-        let sender = self.senders.get(self.offers.by_fee.values().next()?)?;
-        sender.by_nonce.values().next_back().map(|slot| slot.id)
+        let sender = self.senders.get(self.offers().by_fee.values().next()?)?;
+        sender.slots.back().map(|slot| slot.id)
     }
 
     /// Retires a transaction. Its record stays, because a proposed block may contain it.
@@ -130,7 +126,7 @@ impl Pool {
         changes: &mut Vec<PoolChange>,
     ) {
         let tx = self.by_id(id).expect("it was found in the pool").clone();
-        self.edit_sender(tx.signer(), |sender| sender.remove(tx.nonce()).into_iter().collect());
+        self.remove_live(&tx);
         changes.push(self.retire_record(id, index, departure));
     }
 }

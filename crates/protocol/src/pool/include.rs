@@ -1,12 +1,14 @@
 //! Removal of transactions from the pool when a block is applied.
 
-use super::{Departure, Pool};
-use alloy_consensus::Transaction as _;
-use alloy_primitives::Address;
+use super::{Departure, Pool, PoolWorkers, SenderEdit, partitions::Partition};
+use alloy_primitives::{Address, map::AddressMap};
 use blockraft_primitives::{
-    Account, AccountChange, AdmissionId, BlockEntry, PoolChange, StateDiff, Transaction,
-    without_sidecar,
+    Account, AccountChange, AccountDiff, AdmissionId, BlockEntry, PoolChange, StateDiff,
+    Transaction, without_sidecar,
 };
+
+/// The fewest changed accounts for which the offers may be discarded instead of updated.
+const BULK_ACCOUNT_COUNT_MIN: usize = 64;
 
 /// The result of applying a `Block` entry.
 #[derive(Clone, Debug, PartialEq)]
@@ -47,60 +49,90 @@ impl Pool {
         index: u64,
         entry: &BlockEntry,
     ) -> Result<IncludeResult, IncludeError> {
-        let transactions = self.resolve(entry)?;
-        let mut changes = Vec::with_capacity(entry.transactions.len() + entry.dropped.len());
-        for &id in &entry.transactions {
-            self.remove_record(id);
+        self.check_block(entry)?;
+        Ok(self.include_checked(index, entry, None))
+    }
+
+    /// Returns the error that [`Self::include`] would fail with, without changing anything.
+    pub fn check_block(&self, entry: &BlockEntry) -> Result<(), IncludeError> {
+        let mut nonces = AddressMap::default();
+        nonces.reserve(entry.transactions.len());
+        nonces.extend(entry.diff.accounts.iter().filter_map(|diff| match diff.change {
+            AccountChange::Set(account) if account.nonce > 0 => Some((diff.address, account.nonce)),
+            _ => None,
+        }));
+        let number = entry.header.number;
+        entry.transactions.iter().try_for_each(|&id| {
+            let held = self.records.get(&id).ok_or(IncludeError::Unknown { number, id })?;
+            match nonces.get(&held.sender) {
+                Some(next) if *next > held.nonce => Ok(()),
+                _ => Err(IncludeError::NonceUnused { number, id }),
+            }
+        })
+    }
+
+    /// Like [`Self::include`] for a block that has passed [`Self::check_block`], and optionally on several threads.
+    ///
+    /// # Panics
+    /// If the pool does not hold one of the block's transactions.
+    pub fn include_checked(
+        &mut self,
+        index: u64,
+        entry: &BlockEntry,
+        workers: Option<&dyn PoolWorkers>,
+    ) -> IncludeResult {
+        let ids = &entry.transactions;
+        let mut transactions: Vec<Transaction> = Vec::with_capacity(ids.len());
+        let mut changes = Vec::with_capacity(ids.len() + entry.dropped.len());
+        for &id in ids {
+            let tx = match self.remove_record(id) {
+                Some(record) if record.transaction.is_eip4844() => {
+                    without_sidecar(&record.transaction)
+                }
+                Some(record) => record.transaction,
+                // The check accepts a repeated id, so applying it must not fail.
+                None => {
+                    let earlier = ids.iter().zip(&transactions).find(|(other, _)| **other == id);
+                    earlier.expect("the block was checked").1.clone()
+                }
+            };
+            transactions.push(tx);
             changes.push(PoolChange::Remove(id));
         }
         for dropped in &entry.dropped {
             self.drop_one(dropped.id, Departure::Dropped(dropped.reason), &mut changes);
         }
-        self.update_senders(index, &entry.diff, &mut changes);
+        self.update_senders(index, &entry.diff, workers, &mut changes);
         self.forget_retired(entry.pool_index, &mut changes);
-        Ok(IncludeResult { transactions, changes })
+        IncludeResult { transactions, changes }
     }
 
     /// Updates the queue of every sender whose account `diff` changes.
     pub(super) fn update_senders(
         &mut self,
         index: u64,
-        diff: &StateDiff,
+        StateDiff { accounts, .. }: &StateDiff,
+        workers: Option<&dyn PoolWorkers>,
         changes: &mut Vec<PoolChange>,
     ) {
-        for diff in &diff.accounts {
-            match diff.change {
-                AccountChange::Unchanged => {}
-                AccountChange::Deleted => {
-                    self.update_sender(index, diff.address, Account::default(), changes);
-                }
-                AccountChange::Set(account) => {
-                    self.update_sender(index, diff.address, account, changes);
-                }
-            }
+        // Rebuilding the offers is cheaper than updating a large part of them, and a follower never has to.
+        if accounts.len() >= BULK_ACCOUNT_COUNT_MIN.max(self.senders.len() / 2) {
+            self.offers.take();
         }
-    }
-
-    /// Returns the error that [`Self::include`] would fail with, without changing anything.
-    pub fn check_block(&self, entry: &BlockEntry) -> Result<(), IncludeError> {
-        entry.transactions.iter().try_for_each(|id| self.resolve_one(entry, *id).map(drop))
-    }
-
-    fn resolve(&self, entry: &BlockEntry) -> Result<Vec<Transaction>, IncludeError> {
-        let ids = entry.transactions.iter();
-        ids.map(|id| self.resolve_one(entry, *id).map(without_sidecar)).collect()
-    }
-
-    fn resolve_one(
-        &self,
-        entry: &BlockEntry,
-        id: AdmissionId,
-    ) -> Result<&Transaction, IncludeError> {
-        let number = entry.header.number;
-        let tx = self.by_id(id).ok_or(IncludeError::Unknown { number, id })?;
-        match nonce_after(&entry.diff, tx.signer()) {
-            Some(next) if next > tx.nonce() => Ok(tx),
-            _ => Err(IncludeError::NonceUnused { number, id }),
+        let mut edits = workers.map(|workers| {
+            let addresses = accounts.iter().map(|diff| diff.address);
+            let edit =
+                |partition: &mut Partition, at: usize| update_queue(partition, &accounts[at]);
+            self.senders.edit_in_parallel(workers, addresses, edit)
+        });
+        for (at, diff) in accounts.iter().enumerate() {
+            let edit = match &mut edits {
+                Some(edits) => edits[at].take(),
+                None => update_queue(self.senders.partition_mut(&diff.address), diff),
+            };
+            if let Some((edit, nonce)) = edit {
+                self.update_records(index, (diff.address, nonce), &edit, changes);
+            }
         }
     }
 
@@ -115,35 +147,26 @@ impl Pool {
         changes.push(PoolChange::Remove(id));
         if record.replaced_at.is_none() {
             self.departures.record(*record.transaction.tx_hash(), departure);
-            let nonce = record.transaction.nonce();
-            self.edit_sender(record.transaction.signer(), |sender| {
-                sender.remove(nonce).into_iter().collect()
-            });
+            self.remove_live(&record.transaction);
         }
     }
 
-    /// Updates a sender's queue for its new `account`. Transactions with used nonces are removed
-    /// immediately, because no block can contain them any more. Those that it cannot pay for are
-    /// retired, because a block that was cut before this one was applied may fund the sender first.
-    fn update_sender(
+    /// Updates the indexes and records of a sender whose account now has `nonce`. Transactions with used nonces are removed
+    /// immediately, because no block can contain them any more. Those that it cannot pay for are retired, because a block that was
+    /// cut before this one was applied may fund the sender first.
+    fn update_records(
         &mut self,
         index: u64,
-        address: Address,
-        account: Account,
+        (address, nonce): (Address, u64),
+        edit: &SenderEdit,
         changes: &mut Vec<PoolChange>,
     ) {
-        let mut stale_count = 0;
-        let removed = self.edit_sender(address, |sender| {
-            let mut removed = sender.set_nonce(account.nonce);
-            stale_count = removed.len();
-            removed.extend(sender.remove_unaffordable(account.balance));
-            removed
-        });
-        for (at, slot) in removed.into_iter().enumerate() {
-            if at >= stale_count {
+        self.reindex(address, edit);
+        for slot in &edit.removed {
+            if slot.nonce >= nonce {
                 changes.push(self.retire_record(slot.id, index, Departure::Unaffordable));
             } else if self.remove_record(slot.id).is_some() {
-                self.departures.record(*slot.transaction.tx_hash(), Departure::NonceUsed);
+                self.departures.record(slot.hash, Departure::NonceUsed);
                 changes.push(PoolChange::Remove(slot.id));
             }
         }
@@ -160,10 +183,17 @@ impl Pool {
     }
 }
 
-fn nonce_after(diff: &StateDiff, address: Address) -> Option<u64> {
-    let at = diff.accounts.binary_search_by_key(&address, |a| a.address).ok()?;
-    match diff.accounts[at].change {
-        AccountChange::Set(account) => Some(account.nonce),
-        AccountChange::Unchanged | AccountChange::Deleted => None,
-    }
+/// Removes the stale and the unaffordable slots of a changed account. Returns the edit and the account's nonce.
+fn update_queue(partition: &mut Partition, diff: &AccountDiff) -> Option<(SenderEdit, u64)> {
+    let account = match diff.change {
+        AccountChange::Unchanged => return None,
+        AccountChange::Deleted => Account::default(),
+        AccountChange::Set(account) => account,
+    };
+    let edit = SenderEdit::apply(partition, diff.address, |sender| {
+        let mut removed = sender.set_nonce(account.nonce);
+        removed.extend(sender.remove_unaffordable(account.balance));
+        removed
+    });
+    Some((edit?, account.nonce))
 }

@@ -20,7 +20,7 @@ impl Pool {
         let is_taken = |nonce: u64| {
             let carriers =
                 (address, nonce, AdmissionId(0))..=(address, nonce, AdmissionId(u64::MAX));
-            sender.is_some_and(|sender| sender.by_nonce.contains_key(&nonce))
+            sender.is_some_and(|sender| sender.slot(nonce).is_some())
                 || self.authorizations.range(carriers).any(|(.., id)| will_run(*id))
         };
         let mut nonce = sender.map_or(state_nonce, |sender| sender.next.max(state_nonce));

@@ -2,6 +2,7 @@
 
 use super::{
     Pool,
+    partitions::Senders,
     sender::{Sender, SenderHead, SenderSummary, Slot},
 };
 use crate::AdmissionRules;
@@ -14,11 +15,14 @@ use alloy_primitives::{
 use blockraft_primitives::{AdmissionId, ChainSpec, Controls, Transaction, TxOrder};
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, btree_map},
+    collections::{BTreeMap, vec_deque},
 };
 
 /// Gas assumed for a candidate, unless its limit is lower: that of a transfer. The actual usage is known only after execution.
 const CANDIDATE_GAS: u64 = 21_000;
+
+/// Senders that [`Pool::has_executable`] examines before it builds the offers.
+const SAMPLE_SENDER_COUNT: usize = 8;
 
 /// Each sender's first executable transaction, by age and by fee.
 #[derive(Clone, Debug, Default)]
@@ -30,6 +34,15 @@ pub(super) struct Offers {
 }
 
 impl Offers {
+    fn new(senders: &Senders) -> Self {
+        let heads = senders.iter().filter_map(|(address, it)| Some((*address, it.summary().head?)));
+        let heads: Vec<_> = heads.collect();
+        Self {
+            by_age: heads.iter().map(|(sender, it)| (it.place, (*sender, it.fee_cap))).collect(),
+            by_fee: heads.iter().map(|(sender, it)| ((it.fee_cap, it.id), *sender)).collect(),
+        }
+    }
+
     pub(super) fn update(&mut self, sender: Address, before: SenderSummary, after: SenderSummary) {
         if before.head == after.head {
             return;
@@ -107,14 +120,22 @@ impl PendingNonces {
 }
 
 impl Pool {
+    pub(super) fn offers(&self) -> &Offers {
+        self.offers.get_or_init(|| Offers::new(&self.senders))
+    }
+
     /// Whether a block with this base fee would have anything to run.
     pub fn has_executable(&self, base_fee: u128) -> bool {
-        self.offers.by_fee.keys().next_back().is_some_and(|(fee_cap, _)| *fee_cap >= base_fee)
+        // The sample can only confirm the result, so its order does not matter.
+        let mut sample = self.senders.iter().take(SAMPLE_SENDER_COUNT);
+        sample.any(|(_, sender)| sender.summary().head.is_some_and(|head| head.fee_cap >= base_fee))
+            || self.offers().by_fee.keys().next_back().is_some_and(|(cap, _)| *cap >= base_fee)
     }
 
     /// Returns whether a sender waits for nothing but a base fee below `base_fee`, and empty blocks can take it that low.
     pub fn waits_for_base_fee(&self, in_flight: &PendingNonces, base_fee: u128) -> bool {
-        let reachable = self.offers.by_fee.range((MIN_PROTOCOL_BASE_FEE.into(), AdmissionId(0))..);
+        let reachable =
+            self.offers().by_fee.range((MIN_PROTOCOL_BASE_FEE.into(), AdmissionId(0))..);
         let mut waiting = reachable.take_while(|((fee_cap, _), _)| *fee_cap < base_fee);
         waiting.any(|(_, sender)| in_flight.next_nonce(*sender).is_none())
     }
@@ -161,7 +182,7 @@ impl Pool {
         count_max: usize,
         gas_max: u64,
     ) -> Vec<(AdmissionId, Transaction)> {
-        let mut heads = self.offers.by_age.iter().peekable();
+        let mut heads = self.offers().by_age.iter().peekable();
         let mut runs = BTreeMap::<Rank, Run<'_>>::new();
         let rank = |run: &Run<'_>| -> Rank {
             let Slot { id, place, transaction: tx, .. } = run.slot;
@@ -195,7 +216,7 @@ impl Pool {
             }
             let Some((_, run)) = runs.pop_last() else { break };
             let tx = &run.slot.transaction;
-            if tx.max_fee_per_gas() < base_fee {
+            if run.slot.fee_cap < base_fee {
                 continue;
             }
             let Some(left) = gas_left.checked_sub(tx.gas_limit().min(CANDIDATE_GAS)) else { break };
@@ -216,13 +237,13 @@ struct Run<'a> {
     slot: &'a Slot,
     /// The latest position among the run's transactions before `slot`. Until that admission, `slot` was behind a gap.
     opened: AdmissionId,
-    later: btree_map::Range<'a, u64, Slot>,
+    later: vec_deque::Iter<'a, Slot>,
 }
 
 impl<'a> Run<'a> {
     fn new(sender: &'a Sender, in_flight_nonce: Option<u64>) -> Option<Self> {
         let nonce = in_flight_nonce.unwrap_or(0).max(sender.nonce);
-        Self::from_range(nonce, AdmissionId(0), sender.by_nonce.range(nonce..))
+        Self::from_range(nonce, AdmissionId(0), sender.slots_from(nonce))
     }
 
     fn advance(self) -> Option<Self> {
@@ -232,9 +253,9 @@ impl<'a> Run<'a> {
     fn from_range(
         nonce: u64,
         opened: AdmissionId,
-        mut later: btree_map::Range<'a, u64, Slot>,
+        mut later: vec_deque::Iter<'a, Slot>,
     ) -> Option<Self> {
-        let (found, slot) = later.find(|(found, _)| **found >= nonce)?;
-        (*found == nonce).then_some(Self { slot, opened, later })
+        let slot = later.find(|slot| slot.nonce >= nonce)?;
+        (slot.nonce == nonce).then_some(Self { slot, opened, later })
     }
 }

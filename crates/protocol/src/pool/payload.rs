@@ -10,7 +10,7 @@ impl Pool {
     /// included transactions and those that became invalid.
     pub fn apply_diff(&mut self, index: u64, diff: &StateDiff) -> Vec<PoolChange> {
         let mut changes = Vec::new();
-        self.update_senders(index, diff, &mut changes);
+        self.update_senders(index, diff, None, &mut changes);
         // Payloads do not refer to transactions by admission id, so retired records are no longer needed.
         self.forget_retired(index, &mut changes);
         changes

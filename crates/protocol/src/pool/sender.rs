@@ -6,17 +6,20 @@ use super::{
 };
 use crate::checks::blob_cost;
 use alloy_consensus::Transaction as _;
-use alloy_primitives::{Address, U256};
+use alloy_primitives::{Address, B256, U256};
 use blockraft_primitives::{AdmissionId, PoolRecord, Transaction};
-use std::collections::BTreeMap;
+use std::collections::{VecDeque, vec_deque};
 
-/// A live transaction.
+/// A live transaction. It repeats the fields that the indexes need, because reading the transaction is usually a cache miss.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Slot {
     pub(super) id: AdmissionId,
     /// Its position in the selection order: its id, or the position of the transaction that it replaced.
     pub(super) place: AdmissionId,
     pub(super) transaction: Transaction,
+    pub(super) hash: B256,
+    pub(super) nonce: u64,
+    pub(super) fee_cap: u128,
     pub(super) cost: U256,
     /// The sender's nonce once the transaction has run.
     pub(super) nonce_after: u64,
@@ -24,14 +27,15 @@ pub(super) struct Slot {
     authorized: Box<[(Address, u64)]>,
 }
 
-/// A sender's queue. `next` and the costs are derived from `by_nonce`.
+/// A sender's queue. `next` and the costs are derived from `slots`.
 #[derive(Clone, Debug)]
 pub(super) struct Sender {
     /// The account's nonce in the state.
     pub(super) nonce: u64,
     /// The first nonce from `nonce` on that has no pooled transaction.
     pub(super) next: u64,
-    pub(super) by_nonce: BTreeMap<u64, Slot>,
+    /// The transactions in nonce order.
+    pub(super) slots: VecDeque<Slot>,
     /// Total cost of the executable slots, wei, modulo 2^256. Those behind a gap may never run.
     pub(super) executable_cost: U256,
     /// Upper bound on the cost of a slot. It only saves a scan, so it is not lowered when a slot is removed.
@@ -69,6 +73,9 @@ impl Slot {
         Self {
             id: record.id,
             place: record.place.unwrap_or(record.id),
+            hash: *transaction.tx_hash(),
+            nonce: transaction.nonce(),
+            fee_cap: transaction.max_fee_per_gas(),
             cost: cost_of(&transaction),
             nonce_after: nonce_after(&transaction, &authorized),
             authorized: authorized.into(),
@@ -87,39 +94,64 @@ impl Sender {
         Self {
             nonce,
             next: nonce,
-            by_nonce: BTreeMap::new(),
+            // Most senders never have a second transaction in the pool.
+            slots: VecDeque::with_capacity(1),
             executable_cost: U256::ZERO,
             cost_bound: U256::ZERO,
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.by_nonce.is_empty()
+        self.slots.is_empty()
     }
 
     pub(super) fn executable(&self) -> usize {
         (self.next - self.nonce) as usize
     }
 
+    /// Returns the number of slots below `nonce`.
+    pub(super) fn position(&self, nonce: u64) -> usize {
+        match (self.slots.front(), self.slots.back()) {
+            (Some(first), _) if nonce <= first.nonce => 0,
+            (_, Some(last)) if nonce > last.nonce => self.slots.len(),
+            _ => self.slots.partition_point(|slot| slot.nonce < nonce),
+        }
+    }
+
+    /// Returns the slots from `nonce` on.
+    pub(super) fn slots_from(&self, nonce: u64) -> vec_deque::Iter<'_, Slot> {
+        self.slots.range(self.position(nonce)..)
+    }
+
+    pub(super) fn slot(&self, nonce: u64) -> Option<&Slot> {
+        self.slots.get(self.position(nonce)).filter(|slot| slot.nonce == nonce)
+    }
+
+    /// Returns whether a transaction with this nonce would neither replace another nor make another executable.
+    pub(super) fn is_isolated(&self, nonce: u64) -> bool {
+        let closes_gap = nonce == self.next && self.slot(nonce.saturating_add(1)).is_some();
+        nonce >= self.next && self.slot(nonce).is_none() && !closes_gap
+    }
+
     pub(super) fn summary(&self) -> SenderSummary {
-        let head = self.by_nonce.get(&self.nonce);
-        let head = head.map(|Slot { id, place, transaction, .. }| SenderHead {
-            id: *id,
-            place: *place,
-            fee_cap: transaction.max_fee_per_gas(),
-        });
+        let head = self.slot(self.nonce);
+        let head = head.map(|&Slot { id, place, fee_cap, .. }| SenderHead { id, place, fee_cap });
         SenderSummary { head, executable: self.executable() }
     }
 
-    pub(super) fn insert(&mut self, nonce: u64, slot: Slot) -> Option<Slot> {
-        let cost = slot.cost;
+    /// Inserts a slot, and returns the one that it replaces.
+    pub(super) fn insert(&mut self, slot: Slot) -> Option<Slot> {
+        let (at, cost) = (self.position(slot.nonce), slot.cost);
         self.cost_bound = self.cost_bound.max(cost);
-        let replaced = self.by_nonce.insert(nonce, slot);
-        if let Some(old) = replaced.as_ref().filter(|_| nonce < self.next) {
+        let Some(old) = self.slots.get_mut(at).filter(|old| old.nonce == slot.nonce) else {
+            self.slots.insert(at, slot);
+            self.advance();
+            return None;
+        };
+        if old.nonce < self.next {
             self.executable_cost = self.executable_cost - old.cost + cost;
         }
-        self.advance();
-        replaced
+        Some(std::mem::replace(old, slot))
     }
 
     /// The transactions that became executable by the one with this nonce: none if it is behind a gap, and only itself if
@@ -130,24 +162,28 @@ impl Sender {
         replaces: bool,
     ) -> impl Iterator<Item = &Transaction> {
         let end = if replaces { self.next.min(nonce + 1) } else { self.next };
-        self.by_nonce.range(nonce..end.max(nonce)).map(|(_, slot)| &slot.transaction)
+        self.between(nonce, end).map(|slot| &slot.transaction)
     }
 
     pub(super) fn remove(&mut self, nonce: u64) -> Option<Slot> {
-        let slot = self.by_nonce.remove(&nonce)?;
+        self.slot(nonce)?;
         if nonce < self.next {
-            let behind = self.by_nonce.range(nonce..self.next).map(|(_, slot)| slot.cost);
-            self.executable_cost -= slot.cost + behind.sum::<U256>();
+            let costs = self.between(nonce, self.next).map(|slot| slot.cost).sum::<U256>();
+            self.executable_cost -= costs;
             self.next = nonce;
         }
-        Some(slot)
+        let slot = self.slots.remove(self.position(nonce));
+        self.shrink();
+        slot
     }
 
     /// Sets the state nonce and removes the slots below it.
     pub(super) fn set_nonce(&mut self, nonce: u64) -> Vec<Slot> {
-        let kept = self.by_nonce.split_off(&nonce);
-        let stale = std::mem::replace(&mut self.by_nonce, kept);
-        let stale: Vec<Slot> = stale.into_values().collect();
+        let stale: Vec<Slot> = match self.position(nonce) {
+            count if count == self.slots.len() => std::mem::take(&mut self.slots).into(),
+            count => self.slots.drain(..count).collect(),
+        };
+        self.shrink();
         // A nonce can fall too: an account that was destroyed and funded again starts at zero.
         if (self.nonce..self.next).contains(&nonce) {
             self.executable_cost -= stale.iter().map(|slot| slot.cost).sum::<U256>();
@@ -165,31 +201,40 @@ impl Sender {
             return Vec::new();
         }
         self.cost_bound = balance;
-        let dear = |(nonce, slot): (&u64, &Slot)| (slot.cost > balance).then_some(*nonce);
-        let nonces: Vec<u64> = self.by_nonce.iter().filter_map(dear).collect();
-        nonces.into_iter().filter_map(|nonce| self.remove(nonce)).collect()
+        let (removed, kept): (Vec<_>, Vec<_>) =
+            self.slots.drain(..).partition(|slot| slot.cost > balance);
+        (self.slots, self.next, self.executable_cost) = (kept.into(), self.nonce, U256::ZERO);
+        self.advance();
+        removed
     }
 
     pub(super) fn content(&self) -> SenderContent {
-        let transactions = |range: std::ops::Range<u64>| {
-            self.by_nonce.range(range).map(|(_, slot)| slot.transaction.clone()).collect()
-        };
+        let transactions =
+            |start, end| self.between(start, end).map(|slot| slot.transaction.clone()).collect();
         SenderContent {
-            executable: transactions(self.nonce..self.next),
-            queued: transactions(self.next..u64::MAX),
+            executable: transactions(self.nonce, self.next),
+            queued: transactions(self.next, u64::MAX),
         }
     }
 
+    fn between(&self, start: u64, end: u64) -> impl Iterator<Item = &Slot> {
+        self.slots_from(start).take_while(move |slot| slot.nonce < end)
+    }
+
     fn advance(&mut self) {
-        if !self.by_nonce.contains_key(&self.next) {
-            return;
-        }
-        for (nonce, slot) in self.by_nonce.range(self.next..) {
-            if *nonce != self.next {
+        for slot in self.slots.range(self.position(self.next)..) {
+            if slot.nonce != self.next {
                 break;
             }
             self.executable_cost += slot.cost;
             self.next += 1;
+        }
+    }
+
+    /// Keeps the allocation proportional to the number of slots.
+    fn shrink(&mut self) {
+        if self.slots.len() < self.slots.capacity() / 4 {
+            self.slots.shrink_to(2 * self.slots.len());
         }
     }
 }
@@ -197,6 +242,6 @@ impl Sender {
 /// Ignores `cost_bound`, which affects no result.
 impl PartialEq for Sender {
     fn eq(&self, other: &Self) -> bool {
-        self.nonce == other.nonce && self.by_nonce == other.by_nonce
+        self.nonce == other.nonce && self.slots == other.slots
     }
 }

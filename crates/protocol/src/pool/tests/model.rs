@@ -1,4 +1,4 @@
-//! Random histories of a pool with blocks in flight.
+//! Random histories of a pool with blocks in flight. The leader applies entries serially, and the follower in parallel.
 
 use super::*;
 use proptest::prelude::*;
@@ -31,6 +31,15 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
+/// Runs tasks in reverse order. They share no mutable data, so threads could only change their order.
+struct Reversed;
+
+impl PoolWorkers for Reversed {
+    fn run(&self, tasks: Vec<PoolTask<'_>>) {
+        tasks.into_iter().rev().for_each(|task| task());
+    }
+}
+
 struct ProposedBlock {
     chosen: Vec<(AdmissionId, Transaction)>,
     dropped: Vec<(AdmissionId, Transaction)>,
@@ -47,11 +56,12 @@ struct Model {
 }
 
 impl Model {
-    fn new() -> Self {
+    fn new(capacity: usize, version: ClusterVersion) -> Self {
+        let pool = Pool::new().with_capacity(capacity);
         let balances: Vec<_> = (0..SENDERS).map(|s| (s, 21_000 * 100)).collect();
         Self {
-            leader: Fixture::new(&balances),
-            follower: Pool::new(),
+            leader: Fixture { pool: pool.clone(), version, ..Fixture::new(&balances) },
+            follower: pool,
             proposed: Default::default(),
             requested: BTreeSet::new(),
         }
@@ -72,16 +82,15 @@ impl Model {
             transfer(*s, nonce.saturating_sub(1), *fee)
         };
         let transactions: Vec<_> = offers.iter().map(tx).collect();
-        let accounts = self.leader.accounts.clone();
-        let verdicts = transactions.iter().zip(self.leader.admit(&transactions));
+        let admitted = self.leader.apply(&transactions);
+        let verdicts = transactions.iter().zip(&admitted.verdicts);
         self.requested
             .extend(verdicts.filter(|(_, verdict)| verdict.is_ok()).map(|(tx, _)| *tx.tx_hash()));
-        self.follower.admit(
-            self.leader.index,
-            &AdmitBatch { transactions },
-            |a| accounts[&a],
-            &rules(),
-        );
+        let (accounts, mut rules) = (self.leader.accounts.clone().into_iter().collect(), rules());
+        rules.version = self.leader.version;
+        let (index, batch) = (self.leader.index, AdmitBatch { transactions });
+        let parallel = self.follower.admit_with(index, &batch, &accounts, &rules, Some(&Reversed));
+        assert_eq!(parallel, admitted);
     }
 
     fn make_room(&mut self, count: usize, gapped: usize) {
@@ -159,13 +168,22 @@ impl Model {
         let included = self.leader.include(&entry).expect("what is on its way can be resolved");
         let index = self.leader.index;
         self.requested.retain(|hash| included.transactions.iter().all(|tx| tx.tx_hash() != hash));
-        assert_eq!(self.follower.include(index, &entry), Ok(included));
+        assert_eq!(self.follower.include_checked(index, &entry, Some(&Reversed)), included);
     }
 
     fn check(&self) {
         let Fixture { pool, accounts, .. } = &self.leader;
         assert_eq!(pool, &self.follower, "same entries, same pool");
+        let indexes = |pool: &Pool| {
+            let sender =
+                |(address, it): (&Address, &Sender)| (*address, (it.next, it.executable_cost));
+            let senders: BTreeMap<_, _> = pool.senders.iter().map(sender).collect();
+            let candidates = pool.candidates(6, usize::MAX, u64::MAX);
+            (senders, pool.by_hash.clone(), pool.status(), pool.bytes(), candidates)
+        };
+        assert_eq!(indexes(pool), indexes(&self.follower));
         for hash in &self.requested {
+            assert_eq!(pool.departure(hash), self.follower.departure(hash));
             assert!(pool.by_hash(hash).is_some() || pool.departure(hash).is_some(), "it vanished");
         }
         let records = pool.records().cloned().collect();
@@ -185,7 +203,7 @@ impl Model {
             assert_eq!(nonces, (nonce..next).collect::<Vec<_>>());
             assert!(live.queued.iter().all(|tx| tx.nonce() > next));
             let costs = live.executable.iter().map(super::super::sender::cost_of);
-            assert_eq!(pool.senders[&address].executable_cost, costs.sum::<U256>());
+            assert_eq!(pool.senders.get(&address).unwrap().executable_cost, costs.sum::<U256>());
             for tx in live.executable.iter().chain(&live.queued) {
                 assert!(super::super::sender::cost_of(tx) <= accounts[&address].balance);
                 assert_eq!(pool.by_hash(tx.tx_hash()).map(|(_, found)| found), Some(tx));
@@ -194,12 +212,41 @@ impl Model {
     }
 }
 
+#[test]
+fn a_plain_batch_is_admitted_in_parallel_and_its_block_discards_the_offers() {
+    let mut fixture = Fixture::new(&(0..100).map(|s| (s, RICH)).collect::<Vec<_>>());
+    let transactions: Vec<_> = (0..200).map(|n| transfer(n % 100, n / 100, 10)).collect();
+    let (accounts, mut pool) = (fixture.accounts.clone().into_iter().collect(), Pool::new());
+    let mut result = AdmitResult { verdicts: vec![], changes: vec![], readied: vec![] };
+    pool.admit_in_parallel(1, &transactions, (&accounts, &rules()), &Reversed, &mut result);
+    assert_eq!(result, fixture.apply(&transactions));
+    assert!(pool.has_executable(10) && pool.offers.get().is_none());
+
+    assert_eq!(ids_of(&pool.candidates(10, 2, u64::MAX)), [0, 1]);
+    let entry = fixture.entry(&(0..100).collect::<Vec<_>>(), &[], &[]);
+    assert_eq!(Ok(pool.include_checked(2, &entry, Some(&Reversed))), fixture.include(&entry));
+    assert!(pool.offers.get().is_none());
+    assert_eq!(ids_of(&pool.candidates(10, 2, u64::MAX)), [100, 101]);
+}
+
+#[test]
+fn a_block_that_repeats_an_id_includes_the_transaction_twice() {
+    let (mut fixture, tx) = (Fixture::new(&[(0, RICH)]), transfer(0, 0, 10));
+    fixture.admit_one(&tx).unwrap();
+    let included = fixture.include(&fixture.entry(&[0, 0], &[], &[])).unwrap();
+    assert_eq!(included.transactions, [tx.clone(), tx]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn histories_keep_the_pool_whole(steps in prop::collection::vec(step(), 1..60)) {
-        let mut model = Model::new();
+    fn histories_keep_the_pool_whole(
+        steps in prop::collection::vec(step(), 1..60),
+        capacity in prop::sample::select(vec![6, 12, limits::POOL_TX_COUNT_MAX]),
+        version in prop::sample::select(vec![ClusterVersion::V1, ClusterVersion::LATEST]),
+    ) {
+        let mut model = Model::new(capacity, version);
         for step in steps {
             model.run(step);
             model.check();

@@ -1,0 +1,69 @@
+//! The senders' queues, partitioned by address so that several threads can edit them.
+
+use super::sender::Sender;
+use alloy_primitives::{Address, map::AddressMap};
+
+/// The number of partitions. It affects no result.
+const PARTITION_COUNT: usize = 16;
+
+/// The queues of one partition.
+pub(super) type Partition = AddressMap<Sender>;
+
+/// A task that shares no mutable data with other tasks.
+pub type PoolTask<'a> = Box<dyn FnOnce() + Send + 'a>;
+
+/// The threads that apply a large entry to the pool. The result is the same as without them.
+pub trait PoolWorkers {
+    /// Runs every task, in any order, and returns when all have finished.
+    fn run(&self, tasks: Vec<PoolTask<'_>>);
+}
+
+/// The queues of all senders that have live transactions.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Senders([Partition; PARTITION_COUNT]);
+
+impl Senders {
+    pub(super) fn get(&self, address: &Address) -> Option<&Sender> {
+        self.0[index_of(address)].get(address)
+    }
+
+    pub(super) fn partition_mut(&mut self, address: &Address) -> &mut Partition {
+        &mut self.0[index_of(address)]
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.0.iter().map(Partition::len).sum()
+    }
+
+    /// Returns the queues in no particular order.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&Address, &Sender)> {
+        self.0.iter().flatten()
+    }
+
+    /// Calls `edit` with the partition and the position of each address, and returns the results in the order of the addresses.
+    /// Calls for one partition are made in that order too.
+    pub(super) fn edit_in_parallel<T: Send>(
+        &mut self,
+        workers: &dyn PoolWorkers,
+        addresses: impl ExactSizeIterator<Item = Address>,
+        edit: impl Fn(&mut Partition, usize) -> Option<T> + Sync,
+    ) -> Vec<Option<T>> {
+        let mut results: Vec<Option<T>> = (0..addresses.len()).map(|_| None).collect();
+        let mut shares: [Vec<_>; PARTITION_COUNT] = Default::default();
+        for (at, (address, result)) in addresses.zip(&mut results).enumerate() {
+            shares[index_of(&address)].push((at, result));
+        }
+        let (edit, mut tasks) = (&edit, Vec::<PoolTask<'_>>::new());
+        for (partition, share) in self.0.iter_mut().zip(shares).filter(|(_, it)| !it.is_empty()) {
+            tasks.push(Box::new(move || {
+                share.into_iter().for_each(|(at, result)| *result = edit(partition, at));
+            }));
+        }
+        workers.run(tasks);
+        results
+    }
+}
+
+fn index_of(address: &Address) -> usize {
+    usize::from(address[19]) % PARTITION_COUNT
+}
