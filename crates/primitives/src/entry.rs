@@ -385,16 +385,16 @@ fn frame(tag: Tag, payload: &impl Encodable) -> Bytes {
 }
 
 pub(crate) fn decode_transaction(wire: WireTransaction) -> Result<Transaction, EntryError> {
-    decode_raw_transaction(wire.sender, &wire.raw)
+    Ok(Arc::new(Recovered::new_unchecked(decode_envelope(&wire.raw)?, wire.sender)))
 }
 
-fn decode_raw_transaction(sender: Address, mut raw: &[u8]) -> Result<Transaction, EntryError> {
+fn decode_envelope(mut raw: &[u8]) -> Result<TxEnvelope, EntryError> {
     let tx = TxEnvelope::decode_2718(&mut raw)
         .map_err(|error| EntryError::Transaction(error.to_string()))?;
     if !raw.is_empty() {
         return Err(EntryError::Transaction("bytes left over".to_owned()));
     }
-    Ok(Arc::new(Recovered::new_unchecked(tx, sender)))
+    Ok(tx)
 }
 
 #[derive(RlpEncodable, RlpDecodable)]

@@ -34,6 +34,7 @@ mod source;
 mod state;
 mod step;
 mod text;
+mod transaction;
 mod version;
 
 pub use account::Account;
@@ -77,7 +78,10 @@ pub use settings::{
 };
 pub use signers::{SealError, SignerEngine, SignerRules, Signers};
 pub use source::{BlockSource, ForeignBlock, SourceChange};
-pub use state::{DiffIndex, DiffLayer, LayeredState, MemoryState, StateError, StateReader};
+pub use state::{
+    DiffIndex, DiffLayer, LayeredState, MemoryState, StateError, StateReader, complete_accounts,
+};
 pub use step::AppliedStep;
 pub use text::{TextError, decode_text, printable};
+pub use transaction::{body_memory_bytes, log_memory_bytes, with_raw_hash};
 pub use version::ClusterVersion;

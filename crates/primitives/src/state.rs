@@ -42,6 +42,10 @@ pub enum StateError {
 pub trait StateReader: Send + Sync {
     /// The account, or `None` where there is none.
     fn account(&self, address: Address) -> Result<Option<Account>, StateError>;
+    /// Returns [`Self::account`] for each address. A stored state reads many accounts faster together.
+    fn accounts(&self, addresses: &[Address]) -> Result<Vec<Option<Account>>, StateError> {
+        addresses.iter().map(|address| self.account(*address)).collect()
+    }
     /// A storage slot; zero where there is none.
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError>;
     /// Returns whether an account without nonce and code has storage, which forbids creating a contract at its address (EIP-7610).
@@ -51,6 +55,18 @@ pub trait StateReader: Send + Sync {
     fn code(&self, code_hash: B256) -> Result<Bytes, StateError>;
     /// The hash of an ancestor block (BLOCKHASH); zero where there is none.
     fn block_hash(&self, number: u64) -> Result<B256, StateError>;
+}
+
+/// Returns the account of each address: from `known` if it has a value at that position, and otherwise from one call of `read`.
+pub fn complete_accounts(
+    addresses: &[Address],
+    known: Vec<Option<Option<Account>>>,
+    read: impl FnOnce(&[Address]) -> Result<Vec<Option<Account>>, StateError>,
+) -> Result<Vec<Option<Account>>, StateError> {
+    let missing = addresses.iter().zip(&known).filter(|(_, known)| known.is_none());
+    let mut read = read(&missing.map(|(address, _)| *address).collect::<Vec<_>>())?.into_iter();
+    let account = |known: Option<_>| known.or_else(|| read.next()).expect("each address was read");
+    Ok(known.into_iter().map(account).collect())
 }
 
 impl<T: StateReader + ?Sized> StateReader for Arc<T> {
@@ -201,6 +217,10 @@ impl<S: StateReader> StateReader for LayeredState<S> {
     fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
         let known = self.newest(|diff| diff.account(&address));
         known.map_or_else(|| self.base.account(address), Ok)
+    }
+    fn accounts(&self, addresses: &[Address]) -> Result<Vec<Option<Account>>, StateError> {
+        let known = addresses.iter().map(|address| self.newest(|diff| diff.account(address)));
+        complete_accounts(addresses, known.collect(), |missing| self.base.accounts(missing))
     }
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
         let known = self.newest(|diff| diff.storage(&address, &slot));

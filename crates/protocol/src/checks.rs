@@ -29,7 +29,7 @@ use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, U256, keccak256};
 use blockraft_primitives::{
     Allowlists, ChainRules, ChainSpec, ClusterOptions, ClusterVersion, Transaction,
-    impersonated_sender, limits,
+    impersonated_sender, limits, with_raw_hash,
 };
 use std::sync::Arc;
 
@@ -267,7 +267,7 @@ fn decode_envelope(raw: &[u8], size_max: usize) -> Result<TxEnvelope, PoolError>
     if tx.encoded_2718() != raw {
         return Err(PoolError::Rlp("non-canonical transaction encoding".to_owned()));
     }
-    Ok(tx)
+    Ok(if blobs { tx } else { with_raw_hash(tx, keccak256(raw)) })
 }
 
 /// Converts a decoding error, to geth's text where geth has the same case.

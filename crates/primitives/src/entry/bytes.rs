@@ -3,19 +3,22 @@
 //! Each sender is written once per batch. A block lists runs of transaction ids. A receipt takes one byte if it equals the previous
 //! one and has no logs. Repeated addresses and topics are back-references.
 
-use super::{
-    AdmitBatch, BlockEntry, DropReason, DroppedTransaction, EntryError, decode_raw_transaction,
-};
+use super::{AdmitBatch, BlockEntry, DropReason, DroppedTransaction, EntryError, decode_envelope};
 use crate::{
     Account, AccountChange, AccountDiff, AdmissionId, Receipt, SlotChange, StateDiff,
     compact::{Reader, Writer},
     limits::{BLOCK_LOG_BYTES_MAX, BLOCK_TX_COUNT_MAX},
+    with_raw_hash,
 };
-use alloy_consensus::{Eip658Value, Header};
+use alloy_consensus::{Eip658Value, Header, transaction::Recovered};
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, Log, LogData, map::AddressMap};
 use alloy_rlp::{Decodable, Encodable};
+use blockraft_keccak::hash_all;
 use std::sync::Arc;
+
+/// Transactions that are hashed together. This number stays on the calling thread.
+const HASH_CHUNK_LEN: usize = 256;
 
 // The first byte of a receipt: its status, whether it took the gas of the one before, and the logs.
 const STATUS_MASK: u8 = 0b11;
@@ -61,7 +64,7 @@ pub(super) fn put_batch(batch: &AdmitBatch, out: &mut Writer) {
 pub(super) fn take_batch(input: &mut Reader<'_>) -> Result<AdmitBatch, EntryError> {
     let count = input.count()?;
     let mut senders = Vec::new();
-    let mut transactions = Vec::with_capacity(count);
+    let mut encoded = Vec::with_capacity(count);
     for _ in 0..count {
         let place = input.integer()?;
         if place == senders.len() as u64 {
@@ -69,7 +72,16 @@ pub(super) fn take_batch(input: &mut Reader<'_>) -> Result<AdmitBatch, EntryErro
         }
         let sender = usize::try_from(place).ok().and_then(|place| senders.get(place));
         let sender = *sender.ok_or(EntryError::Malformed("sender"))?;
-        transactions.push(decode_raw_transaction(sender, input.bytes()?)?);
+        encoded.push((sender, input.bytes()?));
+    }
+    // Hashing here uses SIMD lanes, and keeps the work out of the pool's lock.
+    let mut transactions = Vec::with_capacity(count);
+    for encoded in encoded.chunks(HASH_CHUNK_LEN) {
+        let hashes = hash_all(encoded, |(_, raw), out| out.extend_from_slice(raw));
+        for ((sender, raw), hash) in encoded.iter().zip(hashes) {
+            let tx = with_raw_hash(decode_envelope(raw)?, hash);
+            transactions.push(Arc::new(Recovered::new_unchecked(tx, *sender)));
+        }
     }
     Ok(AdmitBatch { transactions })
 }

@@ -24,10 +24,17 @@ pub(crate) struct Overlay {
 /// The overlay's versions of one account. Each list is in block order.
 #[derive(Debug, Default)]
 struct Versions {
-    account: Vec<(u64, Option<Account>)>,
+    account: Values<Option<Account>>,
     /// Blocks that made every slot zero before their own slot changes.
     wipes: Vec<u64>,
-    slots: U256Map<Vec<(u64, U256)>>,
+    slots: U256Map<Values<U256>>,
+}
+
+/// The values of one key, each with its block. Most keys have only one, which needs no allocation.
+#[derive(Debug, Default)]
+struct Values<T> {
+    last: Option<(u64, T)>,
+    earlier: Vec<(u64, T)>,
 }
 
 impl Overlay {
@@ -108,14 +115,28 @@ impl Overlay {
     /// Returns the account after block `number`. The outer `None` means that the overlay has no entry.
     pub(crate) fn account(&self, address: &Address, number: u64) -> Option<Option<Account>> {
         let part = self.part(address).read();
-        last_until(&part.get(address)?.account, number).map(|(_, account)| account)
+        part.get(address)?.account.last_until(number).map(|(_, account)| account)
+    }
+
+    /// Returns [`Self::account`] for each address. Without a lock between them, the lookups' cache misses overlap.
+    pub(crate) fn accounts(
+        &self,
+        addresses: &[Address],
+        number: u64,
+    ) -> Vec<Option<Option<Account>>> {
+        let parts = self.parts.each_ref().map(RwLock::read);
+        let account = |address: &Address| {
+            let versions = parts[part_index(address)].get(address)?;
+            versions.account.last_until(number).map(|(_, account)| account)
+        };
+        addresses.iter().map(account).collect()
     }
 
     /// Returns the slot after block `number`, or `None` if the overlay has no entry.
     pub(crate) fn storage(&self, address: &Address, slot: &U256, number: u64) -> Option<U256> {
         let part = self.part(address).read();
         let versions = part.get(address)?;
-        let written = versions.slots.get(slot).and_then(|values| last_until(values, number));
+        let written = versions.slots.get(slot).and_then(|values| values.last_until(number));
         let wiped = versions.wipes.iter().rev().find(|at| **at <= number);
         match (written, wiped) {
             (Some((at, _)), Some(wiped)) if at < *wiped => Some(U256::ZERO),
@@ -131,7 +152,7 @@ impl Overlay {
         let versions = part.get(address)?;
         let wiped = versions.wipes.iter().rev().find(|at| **at <= number);
         let holds = versions.slots.values().any(|values| {
-            last_until(values, number).is_some_and(|(at, value)| {
+            values.last_until(number).is_some_and(|(at, value)| {
                 !value.is_zero() && wiped.is_none_or(|wiped| at >= *wiped)
             })
         });
@@ -144,7 +165,7 @@ impl Overlay {
     }
 
     fn part(&self, address: &Address) -> &RwLock<AddressMap<Versions>> {
-        &self.parts[usize::from(address[19]) % PART_COUNT]
+        &self.parts[part_index(address)]
     }
 }
 
@@ -154,8 +175,28 @@ impl Versions {
     }
 }
 
-fn last_until<T: Copy>(versions: &[(u64, T)], number: u64) -> Option<(u64, T)> {
-    versions.iter().rev().find(|(at, _)| *at <= number).copied()
+impl<T: Copy> Values<T> {
+    fn push(&mut self, value: (u64, T)) {
+        self.earlier.extend(self.last.replace(value));
+    }
+
+    fn retain(&mut self, is_kept: impl Fn(&(u64, T)) -> bool) {
+        self.earlier.retain(&is_kept);
+        self.last = self.last.filter(is_kept).or_else(|| self.earlier.pop());
+    }
+
+    fn is_empty(&self) -> bool {
+        self.last.is_none()
+    }
+
+    /// Returns the last value at or below block `number`.
+    fn last_until(&self, number: u64) -> Option<(u64, T)> {
+        self.last.iter().chain(self.earlier.iter().rev()).find(|(at, _)| *at <= number).copied()
+    }
+}
+
+fn part_index(address: &Address) -> usize {
+    usize::from(address[19]) % PART_COUNT
 }
 
 #[cfg(test)]

@@ -3,8 +3,16 @@
 use crate::store::database::Database;
 use alloy_eips::eip2935;
 use alloy_primitives::{Address, B256, Bytes, U256};
-use blockraft_primitives::{Account, ChainRules, DiffIndex, ForkedState, StateError, StateReader};
+use blockraft_keccak::hash_all;
+use blockraft_primitives::{
+    Account, ChainRules, DiffIndex, ForkedState, StateError, StateReader, complete_accounts,
+};
 use std::{fmt, sync::Arc};
+
+/// The fewest accounts that are faster to read together.
+const BATCH_LEN_MIN: usize = 8;
+/// Addresses that are hashed together. This number stays on the calling thread.
+const HASH_CHUNK_LEN: usize = 256;
 
 /// A view of the state at one block, which stays consistent while other blocks are applied, persisted or installed. It holds no
 /// MDBX transaction between calls, so it may be long-lived. It returns [`StateError::Pruned`] once its block leaves the history
@@ -100,6 +108,21 @@ impl StateReader for StateView {
             return self.check_not_unwound(account);
         }
         self.check_not_unwound(self.read(|state| state.account(address))?)
+    }
+
+    fn accounts(&self, addresses: &[Address]) -> Result<Vec<Option<Account>>, StateError> {
+        if addresses.len() < BATCH_LEN_MIN || self.edits.is_some() || self.base.is_some() {
+            return addresses.iter().map(|address| self.account(*address)).collect();
+        }
+        let (database, number) = (&self.database, self.number);
+        let known = database.overlay.accounts(addresses, number);
+        let accounts = complete_accounts(addresses, known, |missing| {
+            let hash =
+                |chunk| hash_all(chunk, |it: &Address, out| out.extend_from_slice(it.as_slice()));
+            let hashes = missing.chunks(HASH_CHUNK_LEN).flat_map(hash);
+            hashes.map(|hashed| database.shard(&hashed).account_at(&hashed, number)).collect()
+        });
+        self.check_not_unwound(accounts?)
     }
 
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
