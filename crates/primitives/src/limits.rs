@@ -169,6 +169,8 @@ pub const SEGMENT_BLOCK_COUNT_MAX: u64 = 8_192;
 pub const BLOCK_CACHE_COUNT_MAX: usize = 64;
 /// Memory of the cache of decoded blocks, and of that of frames, bytes.
 pub const BLOCK_CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Memory of the last persisted blocks, which stay decoded for clients, bytes.
+pub const RECENT_BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Damaged blocks that a store remembers until they are healed; the scrub finds the others again.
 pub const DAMAGED_BLOCK_COUNT_MAX: usize = 65_536;
 /// Blocks in one response to a member that heals or completes its chain, bytes; a larger block comes alone.
@@ -348,6 +350,8 @@ pub const RPC_STORAGE_VALUE_COUNT_MAX: usize = 1024;
 pub const RPC_ACCOUNT_RANGE_COUNT_MAX: usize = 256;
 /// Invalid blocks that `debug_getBadBlocks` returns (geth: 10). Evicts.
 pub const RPC_BAD_BLOCK_COUNT_MAX: usize = 10;
+/// RLP of those invalid blocks, bytes; the newest one always stays. Evicts.
+pub const RPC_BAD_BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Keys of one `eth_getProof` (geth: 1024). Refuses.
 pub const RPC_PROOF_KEY_COUNT_MAX: usize = 1024;
 /// Changed keys that a proof of an older block unwinds in the head's trie. With more, it builds separate subtries. Continues.
@@ -364,6 +368,8 @@ pub const UI_WATCHER_COUNT_MAX: usize = 64;
 pub const RPC_BLOCK_WAIT_MS: u64 = 5_000;
 /// Filters on one node; the least recently polled goes first. Evicts.
 pub const RPC_FILTER_COUNT_MAX: usize = 1000;
+/// Logs that a filter keeps, to report them as removed after a reorganisation, bytes; the oldest blocks go first. Evicts.
+pub const RPC_FILTER_REPORTED_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Idle time after which a filter is removed, milliseconds (geth: 5 min). Evicts.
 pub const RPC_FILTER_IDLE_MS: u64 = 300_000;
 /// Pending transactions that wait for a poll of any filter, bytes; the oldest go first. Evicts.
@@ -387,6 +393,8 @@ pub const ENGINE_REORG_BLOCK_COUNT_MAX: u64 = 256;
 pub const ENGINE_PAYLOAD_COUNT_MAX: usize = 512;
 /// Changed keys in the valid payloads that are kept in memory. Evicts.
 pub const ENGINE_PAYLOAD_KEY_COUNT_MAX: usize = 4_000_000;
+/// Memory of the transactions and receipts in those valid payloads, bytes. Evicts.
+pub const ENGINE_PAYLOAD_BYTES_MAX: usize = 512 * 1024 * 1024;
 /// Payloads from consensus clients that every member keeps, executed or not, bytes. Evicts.
 pub const ENGINE_NAMED_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Time that a call of the Engine API may wait, milliseconds (specification: 8 s). Refuses.

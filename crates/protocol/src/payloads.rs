@@ -5,15 +5,15 @@
 //! It is kept when it becomes the head, so that the chain can switch back to an abandoned branch.
 //!
 //! **Invariants**: a branch returned by [`Payloads::branch`] is connected from a committed block to
-//! the tip; the numbers of payloads and keys never exceed their limits.
+//! the tip; the numbers of payloads, keys and bytes never exceed their limits.
 
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{B256, map::B256Map};
 use blockraft_primitives::{
-    DiffIndex, PayloadEntry,
+    DiffIndex, PayloadEntry, body_memory_bytes,
     limits::{
-        ENGINE_INVALID_COUNT_MAX, ENGINE_PAYLOAD_COUNT_MAX, ENGINE_PAYLOAD_KEY_COUNT_MAX,
-        ENGINE_REORG_BLOCK_COUNT_MAX,
+        ENGINE_INVALID_COUNT_MAX, ENGINE_PAYLOAD_BYTES_MAX, ENGINE_PAYLOAD_COUNT_MAX,
+        ENGINE_PAYLOAD_KEY_COUNT_MAX, ENGINE_REORG_BLOCK_COUNT_MAX,
     },
 };
 use std::{
@@ -54,10 +54,12 @@ pub struct Branch {
 #[derive(Debug, Default)]
 pub struct Payloads {
     valid: B256Map<Candidate>,
-    /// The key count of each valid payload, by height, so that the lowest is evicted first.
-    by_number: BTreeMap<(u64, B256), usize>,
+    /// The key count and the bytes of each valid payload, by height, so that the lowest is evicted first.
+    by_number: BTreeMap<(u64, B256), (usize, usize)>,
     /// Total number of changed keys in all valid payloads.
     keys: usize,
+    /// Total memory of their transactions and receipts.
+    bytes: usize,
     invalid: B256Map<InvalidPayload>,
     /// Hashes in `invalid`, oldest first.
     invalid_order: VecDeque<B256>,
@@ -106,12 +108,15 @@ impl Payloads {
     pub fn insert(&mut self, candidate: Candidate) {
         let hash = candidate.header.hash();
         let keys = candidate.entry.diff.key_count();
-        if self.by_number.insert((candidate.header.number, hash), keys).is_none() {
+        let bytes = body_memory_bytes(&candidate.entry.transactions, &candidate.entry.receipts);
+        if self.by_number.insert((candidate.header.number, hash), (keys, bytes)).is_none() {
+            self.bytes += bytes;
             self.keys += keys;
         }
         self.valid.insert(hash, candidate);
         while self.by_number.len() > ENGINE_PAYLOAD_COUNT_MAX
-            || (self.keys > ENGINE_PAYLOAD_KEY_COUNT_MAX && self.by_number.len() > 1)
+            || ((self.keys > ENGINE_PAYLOAD_KEY_COUNT_MAX || self.bytes > ENGINE_PAYLOAD_BYTES_MAX)
+                && self.by_number.len() > 1)
         {
             self.forget_oldest();
         }
@@ -126,8 +131,9 @@ impl Payloads {
     }
 
     fn forget_oldest(&mut self) {
-        let Some(((_, hash), keys)) = self.by_number.pop_first() else { return };
+        let Some(((_, hash), (keys, bytes))) = self.by_number.pop_first() else { return };
         self.keys -= keys;
+        self.bytes -= bytes;
         self.valid.remove(&hash);
     }
 

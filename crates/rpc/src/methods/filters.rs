@@ -17,9 +17,10 @@ use arrivals::Arrivals;
 use blockraft_primitives::{
     Transaction,
     limits::{
-        ENGINE_REORG_BLOCK_COUNT_MAX, RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_MS, RPC_LOGS_COUNT_MAX,
-        RPC_RESPONSE_BYTES_MAX,
+        ENGINE_REORG_BLOCK_COUNT_MAX, RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_MS,
+        RPC_FILTER_REPORTED_BYTES_MAX, RPC_LOGS_COUNT_MAX, RPC_RESPONSE_BYTES_MAX,
     },
+    log_memory_bytes,
 };
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -260,6 +261,8 @@ struct ReportedBlock {
     number: u64,
     hash: B256,
     logs: Vec<Log>,
+    /// The memory of `logs`.
+    bytes: usize,
 }
 
 impl Kind {
@@ -351,9 +354,17 @@ impl Progress {
             while let Some(log) = logs.next_if(|log| log.block_number <= Some(number)) {
                 of_block.extend(Some(log).filter(|log| log.block_number == Some(number)));
             }
-            self.reported.push_back(ReportedBlock { number, hash: header.hash(), logs: of_block });
+            let bytes = of_block.iter().map(|log| size_of::<Log>() + log_memory_bytes(&log.inner));
+            let (hash, bytes) = (header.hash(), bytes.sum());
+            self.reported.push_back(ReportedBlock { number, hash, logs: of_block, bytes });
         }
-        let surplus = self.reported.len().saturating_sub(ENGINE_REORG_BLOCK_COUNT_MAX as usize);
+        let mut bytes = 0;
+        let fitting = self.reported.iter().rev().take_while(|block| {
+            bytes += block.bytes;
+            bytes <= RPC_FILTER_REPORTED_BYTES_MAX
+        });
+        let kept = fitting.count().clamp(1, ENGINE_REORG_BLOCK_COUNT_MAX as usize);
+        let surplus = self.reported.len().saturating_sub(kept);
         self.reported.drain(..surplus);
         Ok(())
     }

@@ -2,16 +2,17 @@
 
 use crate::TransactionLocation;
 use alloy_primitives::{B256, map::B256Map};
-use blockraft_primitives::SealedBlock;
+use blockraft_primitives::{SealedBlock, body_memory_bytes, limits::RECENT_BLOCK_BYTES_MAX};
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Number of persisted blocks that stay in memory, because clients request the newest blocks most often.
-const PERSISTED_BLOCKS_KEPT: usize = 128;
+/// The least memory that a block counts for, in bytes. At most 128 persisted blocks stay.
+const BLOCK_BYTES_MIN: usize = RECENT_BLOCK_BYTES_MAX / 128;
 
 /// The last blocks, in memory.
 #[derive(Debug, Default)]
 pub(crate) struct RecentBlocks {
-    blocks: BTreeMap<u64, Arc<SealedBlock>>,
+    /// Each block with its estimated memory, in bytes.
+    blocks: BTreeMap<u64, (Arc<SealedBlock>, usize)>,
     hashes: B256Map<u64>,
     transactions: B256Map<TransactionLocation>,
 }
@@ -24,33 +25,40 @@ impl RecentBlocks {
             let location = TransactionLocation { block: number, index };
             self.transactions.insert(*tx.tx_hash(), location);
         }
-        self.blocks.insert(number, block);
+        let bytes = body_memory_bytes(&block.transactions, &block.receipts).max(BLOCK_BYTES_MIN);
+        self.blocks.insert(number, (block, bytes));
     }
 
-    /// Drops the blocks up to `persisted`, except for the last few.
+    /// Evicts the blocks up to `persisted`, except for the newest that fit into the limit: clients request those most often.
     pub(crate) fn shrink(&mut self, persisted: u64) {
-        let on_disk = self.blocks.range(..=persisted).count();
-        for _ in PERSISTED_BLOCKS_KEPT..on_disk {
-            let Some((_, block)) = self.blocks.pop_first() else { return };
-            self.hashes.remove(&block.hash());
-            for tx in &block.transactions {
-                self.transactions.remove(tx.tx_hash());
-            }
+        let mut total = 0;
+        let excess = self.blocks.range(..=persisted).rev().find(|(_, (_, bytes))| {
+            total += bytes;
+            total > RECENT_BLOCK_BYTES_MAX
+        });
+        let Some((&last_evicted, _)) = excess else { return };
+        while let Some(oldest) = self.blocks.first_entry().filter(|it| *it.key() <= last_evicted) {
+            let (block, _) = oldest.remove();
+            self.unindex(&block);
         }
     }
 
     /// Removes the blocks above `number`, which were unwound.
     pub(crate) fn truncate(&mut self, number: u64) {
-        for block in self.blocks.split_off(&(number + 1)).into_values() {
-            self.hashes.remove(&block.hash());
-            for tx in &block.transactions {
-                self.transactions.remove(tx.tx_hash());
-            }
+        for (block, _) in self.blocks.split_off(&(number + 1)).into_values() {
+            self.unindex(&block);
+        }
+    }
+
+    fn unindex(&mut self, block: &SealedBlock) {
+        self.hashes.remove(&block.hash());
+        for tx in &block.transactions {
+            self.transactions.remove(tx.tx_hash());
         }
     }
 
     pub(crate) fn block(&self, number: u64) -> Option<&Arc<SealedBlock>> {
-        self.blocks.get(&number)
+        self.blocks.get(&number).map(|(block, _)| block)
     }
 
     pub(crate) fn number_of(&self, hash: &B256) -> Option<u64> {
@@ -59,5 +67,37 @@ impl RecentBlocks {
 
     pub(crate) fn transaction(&self, hash: &B256) -> Option<TransactionLocation> {
         self.transactions.get(hash).copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloy_consensus::{Header, Receipt, Sealable};
+    use alloy_primitives::{Address, Bytes, Log};
+
+    /// Returns the oldest block that stays of blocks 1 to 200, each with a log of this length.
+    fn oldest_kept(log_bytes: usize, persisted: u64) -> Option<u64> {
+        let log = Log::new_unchecked(Address::ZERO, Vec::new(), Bytes::from(vec![0; log_bytes]));
+        let mut recent = RecentBlocks::default();
+        for number in 1..=200 {
+            recent.insert(Arc::new(SealedBlock {
+                header: Header { number, ..Header::default() }.seal_slow(),
+                transactions: Vec::new(),
+                receipts: vec![Receipt { logs: vec![log.clone()], ..Receipt::default() }],
+                ommers: Vec::new(),
+                withdrawals: None,
+            }));
+        }
+        recent.shrink(persisted);
+        assert_eq!(recent.hashes.len(), recent.blocks.len());
+        recent.blocks.keys().next().copied()
+    }
+
+    #[test]
+    fn persisted_blocks_are_bounded_in_bytes_and_the_others_stay() {
+        assert_eq!(oldest_kept(0, 200), Some(73));
+        assert_eq!(oldest_kept(RECENT_BLOCK_BYTES_MAX / 4, 200), Some(198));
+        assert_eq!(oldest_kept(RECENT_BLOCK_BYTES_MAX, 150), Some(151));
     }
 }
