@@ -73,6 +73,9 @@ impl<T: StateReader + ?Sized> StateReader for Arc<T> {
     fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
         (**self).account(address)
     }
+    fn accounts(&self, addresses: &[Address]) -> Result<Vec<Option<Account>>, StateError> {
+        (**self).accounts(addresses)
+    }
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
         (**self).storage(address, slot)
     }
@@ -90,6 +93,9 @@ impl<T: StateReader + ?Sized> StateReader for Arc<T> {
 impl<T: StateReader + ?Sized> StateReader for &T {
     fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
         (**self).account(address)
+    }
+    fn accounts(&self, addresses: &[Address]) -> Result<Vec<Option<Account>>, StateError> {
+        (**self).accounts(addresses)
     }
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
         (**self).storage(address, slot)

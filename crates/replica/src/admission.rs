@@ -1,16 +1,13 @@
 //! Checks transactions against the pool and the head's state.
 
 use crate::{
-    ChainView, Mutant, admission_rules,
+    ChainView, Mutant, SerialStage, admission_rules,
     step::PoolUpdate,
     view::{head_state, with_accounts},
 };
 use alloy_consensus::Transaction as _;
 use alloy_eips::eip7702::constants::EIP7702_DELEGATION_DESIGNATOR;
-use alloy_primitives::{
-    B256,
-    map::{AddressMap, Entry},
-};
+use alloy_primitives::{B256, map::AddressMap};
 use blockraft_primitives::{Account, AdmitBatch, PoolRecord, StateError, StateReader, Transaction};
 use blockraft_protocol::{Pool, PrecheckedBatch};
 
@@ -33,18 +30,19 @@ pub fn precheck(
 ) -> Result<PrecheckedBatch, StateError> {
     let (state, mut rules) = (head_state(chain)?, admission_rules(chain));
     rules.allowlists = chain.settings().effective_allowlists();
-    let accounts = senders_of(&state, &transactions)?;
+    let accounts = senders_of(&state, transactions.iter())?;
     // If the code cannot be read here, execution checks the sender instead.
     let is_contract = |account: &Account| {
         !rules.chain.any_sender
             && state.code(account.code_hash).is_ok_and(|code| !is_delegation(&code))
     };
-    Ok(chain.pool().precheck(transactions, |sender| accounts[&sender], is_contract, &rules))
+    let pool = chain.pool_for(SerialStage::Precheck);
+    Ok(pool.precheck(transactions, |sender| accounts[&sender], is_contract, &rules))
 }
 
 /// Reads what the pool needs to admit a committed batch.
 pub(crate) fn prepare(chain: &impl ChainView, batch: AdmitBatch) -> Result<PoolUpdate, StateError> {
-    let accounts = senders_of(&head_state(chain)?, &batch.transactions)?;
+    let accounts = senders_of(&head_state(chain)?, batch.transactions.iter())?;
     Ok(PoolUpdate::Admit { batch, accounts, rules: Box::new(admission_rules(chain)) })
 }
 
@@ -65,28 +63,27 @@ pub fn are_known(chain: &impl ChainView, transactions: &[Transaction]) -> Vec<bo
     }
     // The state is opened after the pool was read, so it shows any transaction that has since moved from the pool to a block.
     let Ok(state) = head_state(chain) else { return known };
-    let mut nonces = AddressMap::<u64>::default();
+    let unknown = transactions.iter().zip(&known).filter(|(_, known)| !**known);
+    // If the accounts cannot be read, the chain is searched for every transaction.
+    let accounts = senders_of(&state, unknown.map(|(tx, _)| tx)).unwrap_or_default();
     for (tx, known) in transactions.iter().zip(&mut known).filter(|(_, known)| !**known) {
-        let nonce = nonces.entry(tx.signer()).or_insert_with(|| match state.account(tx.signer()) {
-            Ok(account) => account.map_or(0, |account| account.nonce),
-            Err(_) => u64::MAX,
-        });
-        *known = tx.nonce() < *nonce && chain.is_included(tx.tx_hash());
+        let is_used = accounts.get(&tx.signer()).is_none_or(|account| tx.nonce() < account.nonce);
+        *known = is_used && chain.is_included(tx.tx_hash());
     }
     known
 }
 
 /// Reads the account of each sender once.
-fn senders_of(
+fn senders_of<'a>(
     state: &impl StateReader,
-    transactions: &[Transaction],
+    transactions: impl Iterator<Item = &'a Transaction>,
 ) -> Result<AddressMap<Account>, StateError> {
     let mut accounts = AddressMap::default();
-    for tx in transactions {
-        if let Entry::Vacant(entry) = accounts.entry(tx.signer()) {
-            entry.insert(state.account(tx.signer())?.unwrap_or_default());
-        }
-    }
+    accounts.reserve(transactions.size_hint().1.unwrap_or(0));
+    let mut senders: Vec<_> = transactions.map(|tx| tx.signer()).collect();
+    senders.retain(|sender| accounts.insert(*sender, Account::default()).is_none());
+    let stored = senders.iter().zip(state.accounts(&senders)?);
+    stored.for_each(|(sender, account)| _ = accounts.insert(*sender, account.unwrap_or_default()));
     Ok(accounts)
 }
 

@@ -2,7 +2,8 @@
 //! references to the pool, and its header. The caller's trie checks the state root.
 
 use crate::{
-    Append, BlockFault, ChainView, Mutant, Rejection, ReplicaError, Step, Update, step::Body,
+    Append, BlockFault, ChainView, Mutant, Rejection, ReplicaError, SerialStage, Step, Update,
+    step::Body,
 };
 use alloy_consensus::{Header, Sealed};
 use blockraft_execution::{BlockAttributes, next_header};
@@ -40,7 +41,7 @@ pub(crate) fn check(
     if let Some(fork) = settings.missing_fork(header.number, header.timestamp) {
         return Err(ReplicaError::MissingFork { fork: fork.to_owned() });
     }
-    if let Err(error) = chain.pool().check_block(entry) {
+    if let Err(error) = chain.pool_for(SerialStage::Include).check_block(entry) {
         return reject(Rejection::invalid(header, BlockFault::Pool(error)));
     }
     // Logs of cluster version 1 were applied without this check, and test methods may set any header field.

@@ -19,7 +19,7 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub struct Tip {
     /// The head.
-    pub header: Sealed<Header>,
+    pub header: Arc<Sealed<Header>>,
     /// The number of blocks that clients have asked to be mined immediately.
     pub requested_blocks: u64,
     /// The log index of the last command of a test method. It increases even if the head returns to the same block.
@@ -102,7 +102,7 @@ struct Context<'a, C> {
     now_ms: u64,
     /// The oldest block that the chain may be unwound to.
     oldest_target: u64,
-    head: Sealed<Header>,
+    head: Arc<Sealed<Header>>,
     before: Arc<Development>,
 }
 

@@ -49,4 +49,4 @@ pub use restore::Restore;
 pub use step::{Append, Applied, Restart, Step, Unwind, Update};
 pub use transition::Transition;
 pub use unapplied::{UnappliedBlock, above_head, state_after};
-pub use view::ChainView;
+pub use view::{ChainView, SerialStage};

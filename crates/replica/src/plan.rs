@@ -6,8 +6,8 @@
 mod batch;
 
 use crate::{
-    ChainView, LocalOptions, Mutant, NextBlockContext, Origin, ReplicaError, Tip, UnappliedBlock,
-    above_head, block_attributes,
+    ChainView, LocalOptions, Mutant, NextBlockContext, Origin, ReplicaError, SerialStage, Tip,
+    UnappliedBlock, above_head, block_attributes,
     view::{applied_index, stored_changes},
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
@@ -119,10 +119,10 @@ impl<'a> BlockPlan<'a> {
         order: &'a BuildOrder,
         cut: Cut,
     ) -> Result<Self, ReplicaError> {
-        let pool = chain.pool();
+        let pool = chain.pool_for(SerialStage::Cut);
         let (head, settings, pool_index) = (chain.head(), chain.settings(), applied_index(chain));
         let unapplied = above_head(&order.unapplied, &head, order.parent)?;
-        let parent = unapplied.last().map_or(&head, |block| &block.header).clone();
+        let parent = unapplied.last().map_or(&*head, |block| &block.header).clone();
         let overrides = Overrides::new(chain, head.number, unapplied.len());
         let attributes = overrides.attributes(chain, order, &parent);
         let (spec, in_flight) = (settings.spec(), &*order.in_flight);
@@ -139,8 +139,8 @@ impl<'a> BlockPlan<'a> {
         let outdated = new_fork.map_or_else(Vec::new, |rules| pool.outdated(in_flight, &rules));
         drop(pool);
         let outdated = outdated.into_iter().map(|(id, tx)| (id, tx, DropReason::Invalid));
-        let (ids, candidates) =
-            selected.into_iter().map(|(id, tx)| (id, without_sidecar(&tx))).unzip();
+        let bare = |tx: Transaction| if tx.is_eip4844() { without_sidecar(&tx) } else { tx };
+        let (ids, candidates) = selected.into_iter().map(|(id, tx)| (id, bare(tx))).unzip();
         Ok(Self {
             head_number: head.number,
             unapplied: if chain.mutant() == Some(Mutant::StateOfTheHead) { &[] } else { unapplied },

@@ -125,7 +125,8 @@ impl Update {
         let changes = match self.pool {
             PoolUpdate::None => Vec::new(),
             PoolUpdate::Admit { batch, accounts, rules } => {
-                let admitted = pool.admit(index, &batch, |sender| accounts[&sender], &rules);
+                let workers = chain.pool_workers(batch.transactions.len());
+                let admitted = pool.admit_with(index, &batch, &accounts, &rules, workers);
                 let mut verdicts = admitted.verdicts.iter();
                 let mut entered = batch.transactions;
                 entered.retain(|_| verdicts.next().is_some_and(Result::is_ok));
@@ -246,7 +247,8 @@ impl Append {
         };
         let (block, changes, development) = match self.body {
             Body::Own(entry) => {
-                let included = pool.include(index, &entry).expect("the block was checked");
+                let workers = chain.pool_workers(entry.transactions.len());
+                let included = pool.include_checked(index, &entry, workers);
                 let block = own_block(*entry, self.hash, included.transactions);
                 (block, included.changes, chain.development().after_block())
             }

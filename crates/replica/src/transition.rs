@@ -48,7 +48,7 @@ impl Transition {
         position: LogPosition,
         entry: LogEntry,
     ) -> Result<Self, ReplicaError> {
-        let applied = chain.applied().position.map(|applied| applied.index);
+        let applied = chain.applied_index();
         assert!(applied < Some(position.index), "entries are applied once, in log order");
         let accepted = || Update::accepted(position);
         let update_pool = |pool| Self::of(position, [Update { pool, ..accepted() }]);

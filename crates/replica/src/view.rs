@@ -7,8 +7,21 @@ use blockraft_primitives::{
     Account, AppliedPosition, ClusterGenesis, Development, DiffIndex, SealedBlock, Settings,
     StateDiff, StateError, StateReader, localize,
 };
-use blockraft_protocol::Pool;
+use blockraft_protocol::{Pool, PoolWorkers};
 use std::{ops::Deref, sync::Arc};
+
+/// A stage of a transaction's path that holds the pool's lock.
+#[derive(Clone, Copy, Debug)]
+pub enum SerialStage {
+    /// The leader checks a batch before it proposes it.
+    Precheck,
+    /// An entry without a block is applied.
+    Admit,
+    /// The leader selects the candidates of a block.
+    Cut,
+    /// A block is checked against the pool, or applied.
+    Include,
+}
 
 /// A member's chain, as of the last step that it has stored.
 pub trait ChainView {
@@ -17,6 +30,11 @@ pub trait ChainView {
 
     /// Returns the position in the log.
     fn applied(&self) -> AppliedPosition;
+
+    /// Returns the index of the last applied entry.
+    fn applied_index(&self) -> Option<u64> {
+        self.applied().position.map(|position| position.index)
+    }
 
     /// Returns the genesis. Its accounts may be omitted.
     fn genesis(&self) -> Arc<ClusterGenesis>;
@@ -28,7 +46,7 @@ pub trait ChainView {
     fn development(&self) -> Arc<Development>;
 
     /// Returns the header of the last block.
-    fn head(&self) -> Sealed<Header>;
+    fn head(&self) -> Arc<Sealed<Header>>;
 
     /// Returns a header of the chain, or `None` if there is no block at this height.
     fn header(&self, number: u64) -> Result<Option<Sealed<Header>>, StateError>;
@@ -49,6 +67,16 @@ pub trait ChainView {
     /// settings and the development state belong to one log index.
     fn pool(&self) -> impl Deref<Target = Pool>;
 
+    /// Like [`Self::pool`]. A node adds the lifetime of the guard to the time of the stage.
+    fn pool_for(&self, _stage: SerialStage) -> impl Deref<Target = Pool> {
+        self.pool()
+    }
+
+    /// Returns the threads that apply an entry with this number of transactions to the pool, or `None` for the calling thread.
+    fn pool_workers(&self, _tx_count: usize) -> Option<&dyn PoolWorkers> {
+        None
+    }
+
     /// Returns whether the state continues that of another chain.
     fn is_fork(&self) -> bool;
 
@@ -60,7 +88,7 @@ pub trait ChainView {
 
 /// Returns the index of the last applied entry, or 0 before the first.
 pub(crate) fn applied_index(chain: &impl ChainView) -> u64 {
-    chain.applied().position.map_or(0, |position| position.index)
+    chain.applied_index().unwrap_or(0)
 }
 
 /// Returns the state after the head, with the edits of test methods.

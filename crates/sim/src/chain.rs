@@ -199,8 +199,8 @@ impl ChainView for Chain {
         self.ledger.development.clone()
     }
 
-    fn head(&self) -> Sealed<Header> {
-        self.ledger.head().clone()
+    fn head(&self) -> Arc<Sealed<Header>> {
+        Arc::new(self.ledger.head().clone())
     }
 
     fn header(&self, number: u64) -> Result<Option<Sealed<Header>>, StateError> {

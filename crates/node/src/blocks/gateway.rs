@@ -335,11 +335,12 @@ impl Gateway {
         let ask_at = deadline.min(Instant::now() + APPLY_WAIT);
         loop {
             progress.mark_unchanged();
-            // The last transaction is usually in the latest entry, so one lookup suffices.
-            while let Some((last, before)) = accepted.split_last()
+            // The last transaction is usually in the latest entry, so the others are looked up only once it is known.
+            if let Some((last, before)) = accepted.split_last()
                 && self.chain.are_known(std::slice::from_ref(last)) == [true]
             {
-                accepted = before;
+                let missing = self.chain.are_known(before).iter().rposition(|known| !known);
+                accepted = &before[..missing.map_or(0, |at| at + 1)];
             }
             let Some(missing) = accepted.last() else { return true };
             // One that has left the pool may have done so before it was sent this time, and one that came and went within a

@@ -4,11 +4,12 @@
 //! at the same head.
 
 use super::{Chain, divergence::FailedEntry, trie::TrieUpdate};
-use crate::{clock::Stopwatch, error::NodeError};
+use crate::{clock::Stopwatch, error::NodeError, observe::serial::TimedGuard};
 use blockraft_api::HeadChange;
 use blockraft_primitives::{AppliedPosition, AppliedStep, LogEntry, LogPosition, SealedBlock};
 use blockraft_replica::{
-    Append, Applied, ChainEvent, EntryResult, Rejection, Step, Transition, Unwind, Update,
+    Append, Applied, ChainEvent, EntryResult, Rejection, SerialStage, Step, Transition, Unwind,
+    Update,
 };
 
 /// The notification and the response that remain of a stored step.
@@ -108,7 +109,7 @@ impl Chain {
     }
 
     pub(super) fn update(&self, update: Update) -> Stored {
-        let mut pool = self.pool.write();
+        let mut pool = TimedGuard::new(self.pool.write(), SerialStage::Admit);
         let Applied { step, event, result } = update.apply(self, &mut pool);
         self.store.apply(step);
         (event, result)
@@ -129,7 +130,7 @@ impl Chain {
             }
             trie => trie?,
         };
-        let mut pool = self.pool.write();
+        let mut pool = TimedGuard::new(self.pool.write(), SerialStage::Include);
         let Applied { step, event, result } = append.apply(self, &mut pool);
         let block = step.block.as_ref().expect("the step appends a block").block.clone();
         self.store.apply(step);

@@ -1,6 +1,6 @@
 //! Builds and executes blocks: those that a leader makes from the pool, and payloads of a consensus client.
 
-use super::{Chain, gas_ratio::GasRatio, replay::StagedBlock};
+use super::{Chain, gas_ratio::GasRatio, prefetch::Prefetched, replay::StagedBlock};
 use crate::{
     clock::Stopwatch,
     error::NodeError,
@@ -238,6 +238,10 @@ impl BlockBuilder {
                 Err(self.distributor.get().map_or(LocalReason::Off, |it| it.small_block_reason()));
         }
         let state = state_after(view, plan.unapplied);
+        // A read of a fork's state may be a request to its upstream.
+        let prefetched = if base.is_none() { input.candidates } else { &[] };
+        let fitting = self.gas_ratio.fitting_count(prefetched, input.attributes.gas_limit);
+        let state = Prefetched::new(state, &prefetched[..fitting], &self.workers);
         let state = RingBuffers::new(state, base.as_ref().map(|_| &input));
         let mut built = self.run_candidates(&input, source, order.time_max, &state)?;
         built.diff = plan.complete_diff(&*self.chain, built.diff, &state)?;

@@ -33,12 +33,14 @@ pub(crate) use mode::ChainMode;
 pub(crate) use trie::HeadTrie;
 
 use divergence::Divergence;
+use pool_threads::PoolThreads;
 use read_ahead::ReadAhead;
 
 /// Applies log entries to state, trie and pool.
 pub(crate) struct Chain {
     pub(crate) store: Store,
     pub(crate) pool: Arc<RwLock<Pool>>,
+    pool_threads: Option<PoolThreads>,
     /// How this node builds blocks, unless the settings say otherwise.
     pub(crate) local: LocalOptions,
     /// Broadcasts each block that is added to or removed from the canonical chain.
@@ -78,6 +80,7 @@ pub(crate) fn open(
     let trie = HeadTrie::open(store.clone(), workers.clone(), trie_memory_bytes)?;
     let chain = Arc::new(Chain {
         pool: Arc::default(),
+        pool_threads: PoolThreads::start(workers.current_num_threads())?,
         local: options.local,
         heads: broadcast::channel(1024).0,
         pending: broadcast::channel(16 * 1024).0,
@@ -216,6 +219,8 @@ mod gas_ratio;
 mod listed;
 mod mode;
 mod payload;
+mod pool_threads;
+mod prefetch;
 mod read_ahead;
 mod replay;
 mod settings;

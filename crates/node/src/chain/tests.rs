@@ -19,6 +19,7 @@ use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 mod development;
 mod instant;
+mod large_blocks;
 mod long_blocks;
 mod refused;
 mod witness;

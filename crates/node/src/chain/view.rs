@@ -1,13 +1,14 @@
 //! Presents the store and the pool to the `replica` crate.
 
 use super::Chain;
+use crate::observe::serial::TimedGuard;
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
 use blockraft_primitives::{
     AppliedPosition, ClusterGenesis, Development, DiffIndex, SealedBlock, Settings, StateError,
 };
-use blockraft_protocol::Pool;
-use blockraft_replica::ChainView;
+use blockraft_protocol::{Pool, PoolWorkers};
+use blockraft_replica::{ChainView, SerialStage};
 use blockraft_storage::{StateView, StorageError};
 use std::{ops::Deref, sync::Arc};
 
@@ -16,6 +17,10 @@ impl ChainView for Chain {
 
     fn applied(&self) -> AppliedPosition {
         self.store.applied()
+    }
+
+    fn applied_index(&self) -> Option<u64> {
+        self.store.applied_index()
     }
 
     fn genesis(&self) -> Arc<ClusterGenesis> {
@@ -30,8 +35,8 @@ impl ChainView for Chain {
         self.store.development()
     }
 
-    fn head(&self) -> Sealed<Header> {
-        self.store.head()
+    fn head(&self) -> Arc<Sealed<Header>> {
+        self.store.shared_head()
     }
 
     fn header(&self, number: u64) -> Result<Option<Sealed<Header>>, StateError> {
@@ -52,6 +57,14 @@ impl ChainView for Chain {
 
     fn pool(&self) -> impl Deref<Target = Pool> {
         self.pool.read()
+    }
+
+    fn pool_for(&self, stage: SerialStage) -> impl Deref<Target = Pool> {
+        TimedGuard::new(self.pool.read(), stage)
+    }
+
+    fn pool_workers(&self, tx_count: usize) -> Option<&dyn PoolWorkers> {
+        self.pool_threads.as_ref()?.for_entry(tx_count)
     }
 
     fn is_fork(&self) -> bool {

@@ -94,6 +94,7 @@ blockraft_rpc_server_connections_cut_total Connections that gave way to others: 
 blockraft_rpc_server_forwarded_total Transactions passed on to the leader.
 blockraft_scrub_partitions Partitions of the state on disk that the present check has read, of 256.
 blockraft_scrub_rounds_total Checks of the whole state on disk.
+blockraft_serial_microseconds_total Time for which each stage held the pool's lock: precheck and cut on the leader, admit and include on every member.
 blockraft_snapshot_waits_for_space 1 while there is too little room for the state that this member pulls.
 blockraft_state_damaged 1 when this member found its own state to be wrong.
 blockraft_storage_backlog_blocks Applied blocks that are not on disk yet.
@@ -173,6 +174,7 @@ pub(crate) fn page(registry: &PrometheusHandle, store: &Store) -> String {
         }),
         Err(error) => tracing::debug!(%error, "the free space of the disks is not known"),
     }
+    super::serial::record_totals();
     let mut page = registry.render();
     write_process(&mut page, &collect());
     page

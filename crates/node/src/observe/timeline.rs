@@ -120,13 +120,14 @@ impl Arrivals {
         if self.young.len() >= TIMELINE_TX_COUNT_MAX / 2 {
             self.old = std::mem::take(&mut self.young);
         }
-        let mut arrival = self.old.get(hash).copied().unwrap_or_default();
+        let mut arrival = self.old.remove(hash).unwrap_or_default();
         note(&mut arrival);
         self.young.insert(*hash, arrival);
     }
 
-    fn get(&self, hash: &B256) -> Arrival {
-        self.young.get(hash).or_else(|| self.old.get(hash)).copied().unwrap_or_default()
+    /// Removes an included transaction, which keeps the maps as small as the pool.
+    fn take(&mut self, hash: &B256) -> Arrival {
+        self.young.remove(hash).or_else(|| self.old.remove(hash)).unwrap_or_default()
     }
 }
 
@@ -233,8 +234,8 @@ impl Timelines {
             record_stages(&build, committed);
         }
         let mut arrivals: Vec<_> = {
-            let known = self.arrivals.lock();
-            block.transactions.iter().map(|tx| known.get(tx.tx_hash())).collect()
+            let mut known = self.arrivals.lock();
+            block.transactions.iter().map(|tx| known.take(tx.tx_hash())).collect()
         };
         // The builder of an instant block has accepted its transactions before it began the block.
         if let Some(build) = build {

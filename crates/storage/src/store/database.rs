@@ -58,7 +58,7 @@ pub(crate) struct Database {
 /// The present state of the state machine.
 #[derive(Debug)]
 pub(crate) struct CurrentState {
-    pub(crate) head: Sealed<Header>,
+    pub(crate) head: Arc<Sealed<Header>>,
     pub(crate) applied: AppliedPosition,
     /// Steps that are not on disk, oldest first.
     pub(crate) queue: VecDeque<Arc<AppliedStep>>,
@@ -134,7 +134,7 @@ impl Database {
             recent.insert(block);
         }
         let live = CurrentState {
-            head,
+            head: Arc::new(head),
             applied: meta.applied.clone(),
             queue: VecDeque::new(),
             backlog: Backlog::default(),
@@ -175,7 +175,7 @@ impl Database {
         }
         let mut live = self.live.write();
         if let Some(committed) = &step.block {
-            live.head = committed.block.header.clone();
+            live.head = Arc::new(committed.block.header.clone());
             live.backlog.blocks += 1;
             live.backlog.keys += committed.diff.key_count();
         }

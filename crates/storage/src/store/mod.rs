@@ -237,6 +237,11 @@ impl Store {
         self.database().live.read().applied.clone()
     }
 
+    /// Returns the log index of [`Self::applied`].
+    pub fn applied_index(&self) -> Option<u64> {
+        self.database().live.read().applied.position.map(|position| position.index)
+    }
+
     /// The stored pool as of [`Self::persisted`], sorted by id. For the start.
     pub fn pool_records(&self) -> Result<Vec<PoolRecord>, StorageError> {
         self.database().chain.pool()
@@ -333,6 +338,11 @@ impl Store {
 
     /// The last block.
     pub fn head(&self) -> Sealed<Header> {
+        Sealed::clone(&self.shared_head())
+    }
+
+    /// Returns [`Self::head`] without copying it.
+    pub fn shared_head(&self) -> Arc<Sealed<Header>> {
         self.database().live.read().head.clone()
     }
 

@@ -102,7 +102,7 @@ impl Database {
         self.unwinds.push(to);
         {
             let mut live = self.live.write();
-            live.head = header;
+            live.head = header.into();
             live.applied = applied;
         }
         self.recent.write().truncate(to);
@@ -140,7 +140,7 @@ impl Database {
         let blocks = || gone.iter().filter_map(|step| step.block.as_ref());
         live.backlog.blocks -= blocks().count();
         live.backlog.keys -= blocks().map(|block| block.diff.key_count()).sum::<usize>();
-        live.head = header;
+        live.head = header.into();
         live.applied = merged.applied.clone();
         live.queue.push_back(Arc::new(merged));
         drop(live);

@@ -1,0 +1,43 @@
+//! The threads that apply large entries to the pool.
+//!
+//! They are separate from those that execute blocks and recover senders. The pool is locked while they run, so their tasks must
+//! not queue behind others.
+
+use crate::error::NodeError;
+use blockraft_protocol::{PoolTask, PoolWorkers};
+use rayon::{ThreadPool, ThreadPoolBuilder};
+
+/// The fewest cores on which the threads are used. With fewer, they would wait for a core while the pool is locked.
+const THREAD_COUNT_MIN: usize = 4;
+const THREAD_COUNT_MAX: usize = 8;
+/// The fewest transactions of an entry that are worth waking the threads.
+const TX_COUNT_MIN: usize = 512;
+
+/// The threads of a node that has enough cores.
+pub(super) struct PoolThreads(ThreadPool);
+
+impl PoolThreads {
+    /// Starts the threads of a node that builds blocks on `block_threads` threads.
+    pub(super) fn start(block_threads: usize) -> Result<Option<Self>, NodeError> {
+        if block_threads < THREAD_COUNT_MIN {
+            return Ok(None);
+        }
+        let threads = ThreadPoolBuilder::new()
+            .num_threads(block_threads.min(THREAD_COUNT_MAX))
+            .thread_name(|index| format!("pool-{index}"))
+            .build()
+            .map_err(|error| NodeError::Thread(std::io::Error::other(error)))?;
+        Ok(Some(Self(threads)))
+    }
+
+    /// Returns the threads if an entry with this number of transactions gains from them.
+    pub(super) fn for_entry(&self, tx_count: usize) -> Option<&dyn PoolWorkers> {
+        (tx_count >= TX_COUNT_MIN).then_some(self)
+    }
+}
+
+impl PoolWorkers for PoolThreads {
+    fn run(&self, tasks: Vec<PoolTask<'_>>) {
+        self.0.in_place_scope(|scope| tasks.into_iter().for_each(|task| scope.spawn(|_| task())));
+    }
+}

@@ -1,0 +1,70 @@
+//! Reads the accounts of a block's transfers before it is executed.
+//!
+//! Transfers run on one thread, and most of their time is the reading of two accounts. Those are known in advance, so all threads
+//! read them in batches.
+
+use alloy_consensus::Transaction as _;
+use alloy_primitives::{
+    Address, B256, Bytes, U256,
+    map::{AddressMap, AddressSet},
+};
+use blockraft_primitives::{Account, StateError, StateReader, Transaction};
+use rayon::{ThreadPool, prelude::*};
+
+/// The fewest candidates for which accounts are prefetched.
+const CANDIDATE_COUNT_MIN: usize = 64;
+/// Accounts that a thread reads at once.
+const CHUNK_LEN: usize = 512;
+
+/// A state with some of its accounts in memory.
+pub(super) struct Prefetched<S> {
+    state: S,
+    accounts: AddressMap<Option<Account>>,
+}
+
+impl<S: StateReader> Prefetched<S> {
+    /// Reads the senders and recipients of the candidates without calldata. Errors are left to the reads of execution.
+    pub(super) fn new(state: S, candidates: &[Transaction], workers: &ThreadPool) -> Self {
+        let mut accounts = AddressMap::default();
+        if candidates.len() >= CANDIDATE_COUNT_MIN {
+            let transfers = candidates.iter().filter(|tx| tx.input().is_empty());
+            let mut addresses: Vec<Address> =
+                transfers.flat_map(|tx| [Some(tx.signer()), tx.to()]).flatten().collect();
+            let mut seen =
+                AddressSet::with_capacity_and_hasher(addresses.len(), Default::default());
+            addresses.retain(|address| seen.insert(*address));
+            let read = |chunk: &[Address]| state.accounts(chunk).unwrap_or_default();
+            let chunks: Vec<_> = match addresses.len() > CHUNK_LEN {
+                true => workers.install(|| addresses.par_chunks(CHUNK_LEN).map(read).collect()),
+                false => vec![read(&addresses)],
+            };
+            accounts.reserve(addresses.len());
+            for (addresses, chunk) in addresses.chunks(CHUNK_LEN).zip(chunks) {
+                accounts.extend(addresses.iter().copied().zip(chunk));
+            }
+        }
+        Self { state, accounts }
+    }
+}
+
+impl<S: StateReader> StateReader for Prefetched<S> {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+        self.accounts.get(&address).map_or_else(|| self.state.account(address), |it| Ok(*it))
+    }
+
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+        self.state.storage(address, slot)
+    }
+
+    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+        self.state.has_storage(address)
+    }
+
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+        self.state.code(code_hash)
+    }
+
+    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+        self.state.block_hash(number)
+    }
+}
