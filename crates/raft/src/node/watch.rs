@@ -11,14 +11,15 @@ use crate::{
     types::TypeConfig,
 };
 use blockraft_primitives::node_number;
+use futures::FutureExt;
 use openraft::{Raft, ServerState, async_runtime::watch::WatchReceiver, errors::Fatal};
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 
 /// Polling interval for detecting silence, which triggers no metrics update.
 const LISTENING_INTERVAL: Duration = Duration::from_millis(500);
-/// Changes of the metrics that are published at once within one [`BURST_WINDOW`]. Every entry changes them several times, and
-/// every publication wakes all tasks that watch the status.
+/// Changes of the metrics that are published at once within one [`BURST_WINDOW`]. After that, one is published per window until
+/// a window passes without a change. Every entry changes the metrics several times, and every publication wakes all watchers.
 const BURST_LEN_MAX: u32 = 16;
 /// The longest time by which the published indexes lag under load. A change of vote, role or members never waits.
 const BURST_WINDOW: Duration = Duration::from_millis(25);
@@ -53,16 +54,19 @@ pub(super) fn spawn(
         let _guard = guard;
         let (mut burst_began, mut burst_len) = (Instant::now(), 0);
         loop {
-            let left = BURST_WINDOW.saturating_sub(burst_began.elapsed());
-            if burst_len >= BURST_LEN_MAX && !left.is_zero() {
+            if burst_len >= BURST_LEN_MAX {
                 // However the wait ends, the latest metrics are published next.
-                let _ = timeout(left, roles.changed()).await;
+                let _ = timeout(BURST_WINDOW, roles.changed()).await;
             }
-            if burst_len >= BURST_LEN_MAX || left.is_zero() {
-                (burst_began, burst_len) = (Instant::now(), 0);
+            let mut change = metrics.changed().now_or_never();
+            if change.is_none() {
+                if burst_began.elapsed() >= BURST_WINDOW {
+                    (burst_began, burst_len) = (Instant::now(), 0);
+                }
+                change = timeout(LISTENING_INTERVAL, metrics.changed()).await.ok();
             }
-            burst_len += 1;
-            let ended = matches!(timeout(LISTENING_INTERVAL, metrics.changed()).await, Ok(Err(_)));
+            burst_len = BURST_LEN_MAX.min(burst_len + 1);
+            let ended = matches!(change, Some(Err(_)));
             let (mut now, stopped) = {
                 let metrics = metrics.borrow_watched();
                 if sender.borrow().is_leader() && metrics.state != ServerState::Leader {
