@@ -4,32 +4,54 @@ use crate::{
     SubtrieRoot, TrieError,
     encode::{common_prefix, nibble},
     leaf::{Leaf, SlotLeaf, encode_account},
+    memory::Tick,
     parallel::join,
-    subtrie::SubtrieTop,
+    subtrie::{HashBuffers, Subtrie, SubtrieTop},
 };
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::Account;
+
+/// Leaves that a trie buffers, so that their nodes are hashed in SIMD lanes.
+const BUFFERED_LEAVES_MAX: usize = 2048;
+/// A subtrie with fewer leaves is hashed node by node.
+const BATCHED_LEAVES_MIN: usize = 8;
 
 /// Computes the root of one partition. The slots of an account come before the account.
 #[derive(Debug)]
 pub struct RootStream {
     prefix: u8,
-    accounts: OpenBranches,
-    slots: OpenBranches,
+    accounts: SortedTrie,
+    slots: SortedTrie,
 }
 
-/// The right edge of a trie whose leaves come in order.
+/// A trie whose leaves arrive in order.
+#[derive(Debug, Default)]
+struct SortedTrie {
+    /// The last leaves, which are not hashed yet.
+    leaves: Vec<EncodedLeaf>,
+    edge: OpenBranches,
+}
+
+/// A leaf with its value as the trie stores it.
+#[derive(Clone, Debug, Default)]
+struct EncodedLeaf {
+    key: B256,
+    value: Vec<u8>,
+}
+
+/// The right edge of a trie whose subtries arrive in order.
 #[derive(Debug, Default)]
 struct OpenBranches {
-    /// The depth and the finished children of each branch above the last leaf.
+    /// The depth and the finished children of each branch above the last subtrie.
     branches: Vec<(usize, [SubtrieTop; 16])>,
-    last: Option<(B256, Vec<u8>)>,
+    /// The last subtrie, and one of its keys.
+    last: Option<(B256, SubtrieTop)>,
 }
 
 impl RootStream {
     /// Starts the partition whose hashed addresses begin with `prefix`.
     pub fn new(prefix: u8) -> Self {
-        Self { prefix, accounts: OpenBranches::default(), slots: OpenBranches::default() }
+        Self { prefix, accounts: SortedTrie::default(), slots: SortedTrie::default() }
     }
 
     /// Adds a non-zero slot of the next account.
@@ -48,36 +70,89 @@ impl RootStream {
     /// Fails if `key` is not above the previous account's, or belongs to another partition.
     pub fn add_account(&mut self, key: B256, account: &Account) -> Result<(), TrieError> {
         let mut encoded = Vec::with_capacity(112);
-        encode_account(account, &self.slots.close(0).root_hash(), &mut encoded);
+        encode_account(account, &self.slots.finish().root_hash(), &mut encoded);
         let added = (key[0] == self.prefix).then(|| self.accounts.add(key, encoded));
         added.flatten().ok_or(TrieError::LeafOrder { prefix: self.prefix, key })
     }
 
     /// The root of the accounts so far.
     pub fn finish(mut self) -> SubtrieRoot {
-        SubtrieRoot::new(self.prefix, self.accounts.close(0))
+        SubtrieRoot::new(self.prefix, self.accounts.finish())
+    }
+}
+
+impl SortedTrie {
+    /// Adds a leaf. Returns `None` if the key is out of order.
+    fn add(&mut self, key: B256, value: Vec<u8>) -> Option<()> {
+        self.leaves.last().is_none_or(|last| last.key < key).then_some(())?;
+        self.leaves.push(EncodedLeaf { key, value });
+        if self.leaves.len() == BUFFERED_LEAVES_MAX {
+            self.hash_subtries(false);
+        }
+        Some(())
+    }
+
+    /// Returns the top of the trie, and leaves it empty.
+    fn finish(&mut self) -> SubtrieTop {
+        self.hash_subtries(true);
+        self.edge.close(0)
+    }
+
+    /// Moves complete subtries from the buffer to the edge. Unless the trie is complete, stops once the buffer is half empty, and
+    /// keeps the last leaf.
+    fn hash_subtries(&mut self, is_complete: bool) {
+        let kept = if is_complete { 0 } else { BUFFERED_LEAVES_MAX / 2 };
+        while self.leaves.len() > kept {
+            // The first leaf's largest subtrie that contains neither an earlier leaf nor one that is yet to come.
+            let first = self.leaves[0].key;
+            let before = self.edge.last.as_ref().map(|(key, _)| key);
+            let after = self.leaves.last().filter(|_| !is_complete).map(|leaf| &leaf.key);
+            let outside = before.into_iter().chain(after);
+            let depth = outside.map(|key| common_prefix(&first, key) + 1).max().unwrap_or(0);
+            let len = self.leaves.partition_point(|leaf| common_prefix(&first, &leaf.key) >= depth);
+            let leaves = self.leaves.drain(..len);
+            if len < BATCHED_LEAVES_MIN {
+                for EncodedLeaf { key, value } in leaves {
+                    self.edge.add(key, SubtrieTop::Leaf { key, value });
+                }
+            } else {
+                let mut trie = Subtrie::build(leaves.collect(), (), Tick::ZERO);
+                let mut tops = Subtrie::hash_group(&mut [&mut trie], &mut HashBuffers::new());
+                self.edge.add(first, tops.pop().expect("one top for one subtrie"));
+            }
+        }
+    }
+}
+
+impl Leaf for EncodedLeaf {
+    type SideTable = ();
+
+    fn key(&self) -> &B256 {
+        &self.key
+    }
+
+    fn encode_value(&self, (): &(), out: &mut Vec<u8>) {
+        out.clone_from(&self.value);
     }
 }
 
 impl OpenBranches {
-    /// Adds a leaf. Returns `None` if the key is out of order.
-    fn add(&mut self, key: B256, value: Vec<u8>) -> Option<()> {
+    /// Adds the complete subtrie that contains `key`.
+    fn add(&mut self, key: B256, top: SubtrieTop) {
         if let Some(&(last, _)) = self.last.as_ref() {
-            let depth = (last < key).then(|| common_prefix(&last, &key))?;
+            let depth = common_prefix(&last, &key);
             let finished = self.close(depth + 1);
-            if self.branches.last().is_none_or(|(open, _)| *open < depth) {
-                self.branches.push((depth, [const { SubtrieTop::Empty }; 16]));
-            }
-            self.branches.last_mut()?.1[nibble(&last, depth)] = finished;
+            let open = self.branches.pop_if(|(open, _)| *open == depth);
+            let mut children = open.map_or([const { SubtrieTop::Empty }; 16], |open| open.1);
+            children[nibble(&last, depth)] = finished;
+            self.branches.push((depth, children));
         }
-        self.last = Some((key, value));
-        Some(())
+        self.last = Some((key, top));
     }
 
-    /// Finishes the last leaf and the branches above it from `depth` down, and returns the highest of these nodes.
+    /// Finishes the branches above the last subtrie from `depth` down, and returns the highest node.
     fn close(&mut self, depth: usize) -> SubtrieTop {
-        let Some((key, value)) = self.last.take() else { return SubtrieTop::Empty };
-        let mut top = SubtrieTop::Leaf { key, value };
+        let Some((key, mut top)) = self.last.take() else { return SubtrieTop::Empty };
         while let Some((open, mut children)) = self.branches.pop_if(|(open, _)| *open >= depth) {
             children[nibble(&key, open)] = top;
             top = join(&children, open);

@@ -4,7 +4,8 @@ use crate::common::{Mix, expected_root, random_diff, rng};
 use alloy_primitives::{B256, U256, keccak256};
 use blockraft_primitives::{Account, MemoryState};
 use blockraft_trie::{RootStream, StateTrie, SubtrieBuilder, TrieError, assemble_root};
-use std::collections::BTreeMap;
+use rand::Rng;
+use std::collections::{BTreeMap, BTreeSet};
 
 type FlatAccounts = BTreeMap<B256, (Account, BTreeMap<B256, U256>)>;
 
@@ -73,6 +74,29 @@ fn streamed_roots_are_those_of_the_subtries() {
         }
         let roots: Vec<_> = streams.into_iter().map(RootStream::finish).collect();
         assert_eq!(roots, trie.subtrie_roots());
+    }
+}
+
+#[test]
+fn a_stream_longer_than_its_buffer_has_the_root_of_a_built_subtrie() {
+    // Keys with few distinct nibbles have long common prefixes, which give extensions and uneven subtries.
+    for (seed, count, mask) in [(9, 2_048, 0xff), (10, 7_000, 0xff), (11, 5_000, 0x10)] {
+        let mut rng = rng(seed);
+        let mut keys = || -> BTreeSet<B256> {
+            let key = |_| B256::from(rng.random::<[u8; 32]>()) & B256::repeat_byte(mask);
+            (0..count).map(key).collect()
+        };
+        let slots: Vec<_> = keys().into_iter().zip((1..).map(U256::from::<u64>)).collect();
+        let in_partition = |key: B256| key & !B256::right_padding_from(&[0xff]);
+        let accounts: BTreeSet<B256> = keys().into_iter().map(in_partition).collect();
+        let (mut stream, mut builder) = (RootStream::new(0), SubtrieBuilder::new(0));
+        for (index, key) in accounts.into_iter().enumerate() {
+            let slots = &slots[..if index == 30 { slots.len() } else { index % 3 }];
+            slots.iter().for_each(|(slot, value)| stream.add_slot(*slot, *value).unwrap());
+            stream.add_account(key, &Account::default()).unwrap();
+            builder.add_account(key, &Account::default(), slots.iter().copied()).unwrap();
+        }
+        assert_eq!(stream.finish(), builder.finish().root(), "seed {seed}");
     }
 }
 
