@@ -42,6 +42,7 @@ pub use datadir::pending::PendingFile;
 pub use error::StorageError;
 pub use log::RaftLog;
 pub use mdbx::plain::PlainTables;
+pub use mdbx::prefetch::Prefetcher;
 pub use state::shard::{ScanCounts, StaleKeys, TrieWrite, TrieWriteKind};
 pub use store::compact::{Compaction, compact};
 pub use store::fork::StoredBaseValues;

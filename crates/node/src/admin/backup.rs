@@ -113,7 +113,7 @@ impl BackupService {
         mut stream: BufReader<tokio::net::UnixStream>,
     ) -> io::Result<()> {
         let store = self.store.clone();
-        let donor = Arc::new(spawn_blocking(move || store.donor()).await?);
+        let donor = Arc::new(spawn_blocking(move || store.donor().for_backup()).await?);
         let is_driven = matches!(self.mode, ChainMode::ConsensusClient | ChainMode::Follower)
             || self.store.settings().is_following();
         stream.write_u8(if is_driven { HAS_CONSENSUS_CLIENT } else { 0 }).await?;

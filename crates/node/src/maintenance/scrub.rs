@@ -3,7 +3,7 @@
 use super::{Damage, Maintenance};
 use crate::error::NodeError;
 use alloy_primitives::B256;
-use blockraft_storage::ScanCounts;
+use blockraft_storage::{Prefetcher, ScanCounts};
 use blockraft_trie::{RootStream, SubtrieRoot, assemble_root};
 use parking_lot::Mutex;
 use rayon::prelude::*;
@@ -61,9 +61,9 @@ pub fn scrub(
     maintenance: &Maintenance,
     progress: impl Fn(Progress) + Sync,
 ) -> Result<ScrubReport, NodeError> {
-    let done = Mutex::new(Progress::default());
+    let (done, prefetcher) = (Mutex::new(Progress::default()), Prefetcher::bulk());
     let scan = |prefix: u8| {
-        let scanned = scan_partition(maintenance, prefix);
+        let scanned = scan_partition(maintenance, prefix, &prefetcher);
         let mut done = done.lock();
         done.partitions += 1;
         done.accounts += scanned.counts.accounts;
@@ -71,7 +71,12 @@ pub fn scrub(
         progress(*done);
         scanned
     };
-    let partitions: Vec<Partition> = (0..=u8::MAX).into_par_iter().map(scan).collect();
+    let shards = (0..maintenance.shard_count()).into_par_iter();
+    // One large contract occupies one thread in each of the two scans, so they run side by side.
+    let (partitions, rest): (Vec<Partition>, Vec<_>) = rayon::join(
+        || (0..=u8::MAX).into_par_iter().map(scan).collect(),
+        || shards.map(|shard| maintenance.scan_rest(shard)).collect(),
+    );
     assert_eq!(partitions.len(), PARTITIONS, "every first byte is a partition");
 
     let mut damage = maintenance.check();
@@ -82,8 +87,10 @@ pub fn scrub(
         damage.extend(partition.damage);
         roots.push(partition.root);
     }
-    let rest = counts.par_iter().enumerate().map(|(shard, sum)| maintenance.scan_rest(shard, *sum));
-    damage.extend(rest.collect::<Vec<_>>().into_iter().flatten());
+    for (shard, (rest, sum)) in rest.into_iter().zip(&counts).enumerate() {
+        damage.extend(rest);
+        damage.extend(maintenance.check_counts(shard, *sum));
+    }
     let head = maintenance.head();
     let report = ScrubReport {
         block: head.number,
@@ -102,13 +109,14 @@ struct Partition {
     damage: Vec<Damage>,
 }
 
-fn scan_partition(maintenance: &Maintenance, prefix: u8) -> Partition {
+fn scan_partition(maintenance: &Maintenance, prefix: u8, prefetcher: &Prefetcher) -> Partition {
     let mut damage = Vec::new();
     let mut stream = RootStream::new(prefix);
     // An account's slots may come in several calls: it is added when the next account begins.
     let (mut open, mut added) = (None, Ok(()));
     let counts = maintenance.scan_partition(
         prefix,
+        prefetcher,
         &mut |hashed, account, slots| {
             let finished = open.replace((hashed, account)).filter(|(last, _)| *last != hashed);
             if added.is_ok() {

@@ -26,6 +26,7 @@ use std::{
     cell::Cell,
     fmt, fs,
     path::{Path, PathBuf},
+    sync::OnceLock,
 };
 
 /// Maximum key length. MDBX allows 2022 bytes at this page size, but all keys here are far shorter.
@@ -33,7 +34,7 @@ const KEY_BYTES_MAX: usize = 512;
 /// MDBX would take 2 GiB; a larger value than this is a fault of ours.
 const VALUE_BYTES_MAX: usize = 1 << 30;
 /// Fixed, so that a directory can move between machines.
-const PAGE_BYTES: usize = 4096;
+pub(super) const PAGE_BYTES: usize = 4096;
 /// Bytes by which a file grows.
 const GROWTH_BYTES: isize = 16 << 20;
 /// More readers at once than any configuration has threads.
@@ -47,6 +48,8 @@ const LOCK_FILE_BYTES: u64 = 256 << 10;
 const DIRTY_PAGES_MAX: u64 = 2048;
 /// Idle read transactions kept.
 const IDLE_READERS_MAX: usize = 64;
+/// The handle of MDBX's main table, which has a record for each named table.
+const MAIN_TABLE: u32 = 1;
 
 /// A key and value as MDBX holds them.
 pub(crate) type Record<'tx> = (Cow<'tx, [u8]>, Cow<'tx, [u8]>);
@@ -62,6 +65,8 @@ pub(crate) struct Env {
     writer: Mutex<()>,
     /// After the pooled transactions above in drop order.
     environment: Environment,
+    /// The data file, for read-ahead. It is closed after the environment, because closing it can release MDBX's file locks.
+    file: OnceLock<Option<fs::File>>,
 }
 
 #[derive(Default)]
@@ -134,6 +139,7 @@ impl Env {
             readers: Mutex::default(),
             writer: Mutex::default(),
             environment,
+            file: OnceLock::new(),
         })
     }
 
@@ -230,6 +236,21 @@ impl ReadTx<'_> {
         let note = derive(self)?;
         self.reader().note.set(Some(note));
         Ok(note)
+    }
+
+    /// Returns MDBX's own record of a table's B-tree in this snapshot.
+    pub(super) fn tree_record(&self, table: Table) -> Option<Cow<'_, [u8]>> {
+        self.reader().tx.get(MAIN_TABLE, table.name.as_bytes()).ok()?
+    }
+
+    /// Returns the environment's data file, unless it cannot be opened.
+    pub(super) fn file(&self) -> Option<&fs::File> {
+        self.env.file.get_or_init(|| fs::File::open(self.env.path.join(DATA_FILE)).ok()).as_ref()
+    }
+
+    /// Returns a number that identifies the environment among the open ones.
+    pub(super) fn env_id(&self) -> usize {
+        std::ptr::from_ref(self.env).addr()
     }
 
     fn reader(&self) -> &Reader {
@@ -416,7 +437,7 @@ fn open_mapped(
         })
         .set_flags(EnvironmentFlags {
             mode: Mode::ReadWrite { sync_mode: sync },
-            // Keys are hashes, so access is random and readahead does not help.
+            // Keys are hashes, so access is random. Walks request their pages themselves, see `prefetch.rs`.
             no_rdahead: true,
             ..Default::default()
         })

@@ -3,3 +3,4 @@
 pub(crate) mod codec;
 pub(crate) mod env;
 pub(crate) mod plain;
+pub(crate) mod prefetch;

@@ -14,18 +14,21 @@ use crate::{
     StorageError,
     mdbx::{
         codec::decode_u64,
-        env::{TableCursor, WriteTx},
+        env::{ReadTx, TableCursor, WriteTx},
     },
     state::history_index::skip_carried,
     tables::REVERSE_DIFFS,
 };
 use alloy_primitives::B256;
 use signet_libmdbx::Ro;
+use std::{borrow::Cow, collections::BTreeMap};
 
 /// Maximum size of a chunk, chosen so that three chunks fill a page.
 const CHUNK_BYTES: usize = 1240;
 const CRC_BYTES: usize = 4;
 const RECORD_HEAD_BYTES: usize = 1 + 32 + 2;
+/// Blocks for which a [`DiffCursor`] keeps a position, at about 100 bytes each.
+const POSITIONS_MAX: usize = 1 << 17;
 
 const NAME: u8 = 0;
 const ACCOUNT: u8 = 1;
@@ -143,35 +146,54 @@ pub(crate) fn block_of(key: &[u8]) -> Result<u64, StorageError> {
     decode_u64("a key of the history", key.get(..8).unwrap_or(key))
 }
 
-/// Looks up a key in a block's reverse diff and passes the record to the callback.
-pub(crate) fn find<T>(
-    table: &mut TableCursor<'_, Ro>,
-    number: u64,
-    key: &Key,
-    found: impl FnOnce(PreviousValue<'_>) -> Result<T, StorageError>,
-) -> Result<T, StorageError> {
-    let missing = || {
-        let (account, slot) = key;
-        let place = format!("reverse diff of block {number}");
-        let slot = slot.map(|slot| format!(" slot {slot}")).unwrap_or_default();
-        StorageError::corrupt(place, format!("has nothing of {account}{slot}"))
-    };
-    let mut sought = [0; 8 + 64];
-    let len = put_chunk_key(number, key, &mut sought);
-    let (at, chunk) = table.seek(&sought[..len])?.ok_or_else(missing)?;
-    if at.get(..8) != Some(&sought[..8]) {
-        return Err(missing());
+/// Looks up keys in the reverse diffs. It keeps its position in each block's diff, so lookups in key order merge the diffs and
+/// seek only once for each chunk.
+pub(crate) struct DiffCursor<'tx> {
+    table: TableCursor<'tx, Ro>,
+    /// For each block, the rest of a chunk from the record that was found last.
+    positions: BTreeMap<u64, Records<'tx>>,
+}
+
+impl<'tx> DiffCursor<'tx> {
+    pub(crate) fn new(tx: &'tx ReadTx<'_>) -> Result<Self, StorageError> {
+        Ok(Self { table: tx.cursor(REVERSE_DIFFS)?, positions: BTreeMap::new() })
     }
-    let mut records = Records::new(number, &chunk)?;
-    while let Some(previous) = records.next()? {
-        if previous.key == *key {
-            return found(previous);
+
+    /// Returns the record of a key in the reverse diff of block `number`.
+    pub(crate) fn find(
+        &mut self,
+        number: u64,
+        key: &Key,
+    ) -> Result<PreviousValue<'tx>, StorageError> {
+        if let Some(records) = self.positions.get_mut(&number)
+            && let Ok(Some(found)) = records.advance_to(key)
+        {
+            return Ok(found);
         }
+        let missing = || {
+            let (account, slot) = key;
+            let slot = slot.map(|slot| format!(" slot {slot}")).unwrap_or_default();
+            corrupt(number, &format!("has nothing of {account}{slot}"))
+        };
+        let mut sought = [0; 8 + 64];
+        let len = put_chunk_key(number, key, &mut sought);
+        let (at, chunk) = self.table.seek(&sought[..len])?.ok_or_else(missing)?;
+        if at.get(..8) != Some(&sought[..8]) {
+            return Err(missing());
+        }
+        let Cow::Borrowed(chunk) = chunk else { unreachable!("a read transaction copies nothing") };
+        let mut records = Records::new(number, chunk)?;
+        let found = records.advance_to(key)?.ok_or_else(missing)?;
+        if self.positions.len() == POSITIONS_MAX {
+            self.positions.clear();
+        }
+        self.positions.insert(number, records);
+        Ok(found)
     }
-    Err(missing())
 }
 
 /// The records of a chunk.
+#[derive(Clone)]
 pub(crate) struct Records<'a> {
     number: u64,
     rest: &'a [u8],
@@ -194,6 +216,18 @@ impl<'a> Records<'a> {
             return Err(corrupt(number, "a chunk does not match its checksum"));
         }
         Ok(records)
+    }
+
+    /// Skips the records before `key`, and returns that of `key` without consuming it.
+    fn advance_to(&mut self, key: &Key) -> Result<Option<PreviousValue<'a>>, StorageError> {
+        loop {
+            let mut ahead = self.clone();
+            match ahead.next()? {
+                Some(record) if record.key == *key => return Ok(Some(record)),
+                Some(record) if record.key < *key => *self = ahead,
+                _ => return Ok(None),
+            }
+        }
     }
 
     /// The next record.

@@ -3,15 +3,19 @@
 //! **Invariant: the marker tells the truth.** It is written in the MDBX transaction that brings the
 //! data to it, and every read looks at the marker of the very snapshot it reads from.
 
+pub(crate) mod diffs;
 mod history;
+mod history_scan;
 mod scan;
+#[cfg(test)]
+mod tests;
 mod trie;
 mod walk;
 mod write;
 
 pub(crate) use self::trie::TrieRecord;
 use self::{
-    history::{History, block_before, keys_after, prune, unwind},
+    history::{History, keys_after, prune, unwind},
     walk::SlotWalk,
     write::Writer,
 };
@@ -28,7 +32,7 @@ use crate::{
     tables::{ACCOUNTS, ALL_SHARD_TABLES, CODES, FORMAT_VERSION, SHARD_META, STORAGE},
 };
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256, map::B256Set};
-use blockraft_primitives::{Account, AccountDiff, StateDiff, StateError};
+use blockraft_primitives::{Account, AccountDiff, StateError};
 use parking_lot::Mutex;
 use signet_libmdbx::SyncMode;
 use std::path::Path;
@@ -223,7 +227,7 @@ impl Shard {
     pub(crate) fn has_storage_at(&self, address: &B256, number: u64) -> Result<bool, StateError> {
         let tx = self.env.read()?;
         let past = self.needs_history(&tx, number)?;
-        let mut slots = SlotWalk::new(&tx, address.as_slice(), past.then_some(number))?;
+        let mut slots = SlotWalk::new(&tx, address.as_slice(), past.then_some(number), None)?;
         Ok(slots.pop(address)?.is_some())
     }
 
@@ -276,12 +280,6 @@ impl Shard {
             Ok(collect(ScanItem::Change(block, address, Some(decode_slot(&bytes)?.name))))
         })?;
         Ok(())
-    }
-
-    /// This shard's part of the diff that undoes a block; empty if the block changed nothing here.
-    pub(crate) fn reverse_diff(&self, number: u64) -> Result<StateDiff, StorageError> {
-        let tx = self.env.read()?;
-        block_before(&tx, number)
     }
 
     fn needs_history(&self, tx: &ReadTx<'_>, number: u64) -> Result<bool, StateError> {

@@ -1,12 +1,16 @@
 //! One generation of chain and state: the persisted data, and the in-memory changes applied on top of it.
 
 use crate::{
-    AppliedStep, Backlog, RaftLog, StorageError, StoreOptions, TransactionLocation,
+    AppliedStep, Backlog, Prefetcher, RaftLog, StorageError, StoreOptions, TransactionLocation,
     chain::{Chain, ChainMeta, recent::RecentBlocks},
     datadir::{DATA_FILE, DirLock, Generation, absence},
     state::{
         overlay::Overlay,
-        shard::{Change, Shard, hash_address, shard_of},
+        shard::{
+            Change, Shard,
+            diffs::{BlockDiff, Direction, read_diffs},
+            hash_address, shard_of,
+        },
     },
     store::{fork::ForkBase, genesis, trie::TrieTable, unwind::Unwinds},
 };
@@ -19,6 +23,7 @@ use blockraft_primitives::{
 use parking_lot::{Mutex, RwLock};
 use std::{
     collections::VecDeque,
+    ops::RangeInclusive,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
@@ -194,17 +199,25 @@ impl Database {
 
     /// See [`crate::Store::reverse_diff`].
     pub(crate) fn reverse_diff(&self, number: u64) -> Result<StateDiff, StateError> {
-        self.check_height(number)?;
+        Ok(self.diffs(number..=number, 0, Direction::Reverse, None)?.swap_remove(0).diff)
+    }
+
+    /// Returns the diffs of the first of `blocks`: at least one, and about `key_count` keys.
+    pub(crate) fn diffs(
+        &self,
+        blocks: RangeInclusive<u64>,
+        key_count: usize,
+        direction: Direction,
+        prefetcher: Option<&Prefetcher>,
+    ) -> Result<Vec<BlockDiff>, StateError> {
         let oldest = self.oldest_state();
-        if number <= oldest || number > self.durable.read().head.0 {
-            return Err(StateError::Pruned { requested: number, oldest });
+        for number in [*blocks.start(), *blocks.end()] {
+            self.check_height(number)?;
+            if number <= oldest || number > self.durable.read().head.0 {
+                return Err(StateError::Pruned { requested: number, oldest });
+            }
         }
-        let mut whole = StateDiff::default();
-        for shard in &self.shards {
-            whole.accounts.extend(shard.reverse_diff(number)?.accounts);
-        }
-        whole.accounts.sort_unstable_by_key(|account| account.address);
-        Ok(whole)
+        read_diffs(&self.shards, blocks, key_count, direction, prefetcher)
     }
 
     /// The first block after proof of work; `None` where there is none yet.

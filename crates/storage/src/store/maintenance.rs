@@ -8,7 +8,7 @@ mod pull;
 mod replay;
 
 use crate::{
-    Damage, Identity, RaftLog, ScanCounts, StorageError, StoreOptions,
+    Damage, Identity, Prefetcher, RaftLog, ScanCounts, StorageError, StoreOptions,
     chain::{Chain, ChainMeta},
     datadir::{self, DATA_FILE, DataDir, DirLock, Generation, volumes},
     mdbx::env::Env,
@@ -271,18 +271,24 @@ impl Maintenance {
     pub fn scan_partition(
         &self,
         partition: u8,
+        prefetcher: &Prefetcher,
         visit: &mut dyn FnMut(B256, Account, Vec<(B256, U256)>),
         damage: &mut Vec<Damage>,
     ) -> ScanCounts {
         match self.readable_shard(self.shard_of(partition)) {
-            Some(shard) => shard.scan_partition(partition, visit, damage),
+            Some(shard) => shard.scan_partition(partition, prefetcher, visit, damage),
             None => ScanCounts::default(),
         }
     }
 
-    /// Checks what of a shard is not flat state; `scanned` is the sum over its partitions.
-    pub fn scan_rest(&self, shard: usize, scanned: ScanCounts) -> Vec<Damage> {
-        self.readable_shard(shard).map(|shard| shard.scan_rest(scanned)).unwrap_or_default()
+    /// Checks the codes and the history of a shard.
+    pub fn scan_rest(&self, shard: usize) -> Vec<Damage> {
+        self.readable_shard(shard).map(Shard::scan_rest).unwrap_or_default()
+    }
+
+    /// Checks that the scans of a shard's partitions, whose sum is `scanned`, have seen all of its flat records.
+    pub fn check_counts(&self, shard: usize, scanned: ScanCounts) -> Vec<Damage> {
+        self.readable_shard(shard).map(|shard| shard.check_counts(scanned)).unwrap_or_default()
     }
 
     /// The snapshots that an earlier release left in this directory, newest first.

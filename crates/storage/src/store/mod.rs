@@ -484,7 +484,12 @@ impl Store {
         let database = self.database();
         let mut damage = Vec::new();
         let shard = &database.shards[self.shard_of(partition)];
-        shard.scan_partition(partition, &mut |_, _, _| {}, &mut damage);
+        shard.scan_partition(
+            partition,
+            &crate::Prefetcher::background(),
+            &mut |_, _, _| {},
+            &mut damage,
+        );
         damage
     }
 

@@ -4,11 +4,11 @@
 //! sync of its own: after a crash it may be slightly stale, which its markers record.
 
 use crate::{
-    StaleKeys, StorageError, Store, TrieWrite, TrieWriteKind,
-    state::shard::{Shard, TrieRecord, shard_of},
+    Prefetcher, StaleKeys, StorageError, Store, TrieWrite, TrieWriteKind,
+    state::shard::{Shard, TrieRecord, hash_address, hash_slot, shard_of},
     store::database::Database,
 };
-use alloy_primitives::{B256, U256};
+use alloy_primitives::{Address, B256, U256};
 use blockraft_primitives::{Account, StateError};
 use parking_lot::{Mutex, MutexGuard};
 use std::{
@@ -20,9 +20,12 @@ use std::{
     time::Duration,
 };
 
+/// Slots that [`TrieStore::prefetch_slot`] reads at most. A node without a record normally has no more than 64.
+const SIBLING_SLOTS_MAX: usize = 128;
+
 /// A handle of one generation's flat state and trie table. Block numbers must be on disk; a higher one reads the newest state there.
 #[derive(Clone, Debug)]
-pub struct TrieStore(Arc<Database>);
+pub struct TrieStore(Arc<Database>, Option<Arc<Prefetcher>>);
 
 /// The right to write the trie's table. While it is held, no queued flush is written, so that reads belong together. Its holder may share it with other threads.
 #[derive(Debug)]
@@ -59,11 +62,35 @@ struct Flush {
 impl Store {
     /// The handle for the state trie. It stays with the present generation when a snapshot is installed.
     pub fn trie(&self) -> TrieStore {
-        TrieStore(self.database())
+        TrieStore(self.database(), None)
     }
 }
 
 impl TrieStore {
+    /// Returns a handle for one pass over the flat state in key order. It reads ahead in small windows.
+    pub fn with_read_ahead(self) -> Self {
+        Self(self.0, Some(Arc::new(Prefetcher::background())))
+    }
+
+    /// Reads the pages from which a trie reloads its evicted nodes above a slot: the records on the slot's path, and the slots below
+    /// the first node without a record.
+    pub fn prefetch_slot(&self, address: &Address, slot: U256) -> Result<(), StateError> {
+        let (account, slot) = (hash_address(address), hash_slot(slot));
+        let shard = self.0.shard(&account);
+        let bytes = account.iter().chain(slot.iter());
+        let path: Vec<u8> = bytes.flat_map(|byte| [byte >> 4, byte & 0x0f]).collect();
+        let mut len = 64;
+        while len < path.len() && shard.first_trie_record(&path[..len])?.is_some() {
+            len += 1;
+        }
+        let below = B256::from(U256::MAX >> (4 * (len - 64)));
+        let (from, to, mut count) = (slot & !below, slot | below, 0);
+        shard.slots_between(u64::MAX, &account, (&from, &to), None, &mut |_, _| {
+            count += 1;
+            count < SIBLING_SLOTS_MAX
+        })
+    }
+
     /// Visits the accounts after a block in an inclusive range within one partition, until the visitor returns `false`. The flag says
     /// whether the account has storage.
     pub fn accounts(
@@ -76,6 +103,7 @@ impl TrieStore {
         let read = self.0.shard(&from).accounts_between(
             number,
             (&from, &to),
+            self.1.as_deref(),
             &mut |key, account, has_storage| {
                 count += 1;
                 visit(key, account, has_storage)
@@ -98,6 +126,7 @@ impl TrieStore {
             number,
             &account,
             (&from, &to),
+            self.1.as_deref(),
             &mut |key, value| {
                 count += 1;
                 visit(key, value)

@@ -13,7 +13,7 @@ use blockraft_trie::{BuiltSubtrie, MemoryBudget, SubtrieRoot};
 impl HeadTrie {
     /// Computes the root of a partition from the flat state after a block that is on disk.
     pub(crate) fn flat_root(&self, prefix: u8, number: u64) -> Result<SubtrieRoot, NodeError> {
-        let source = StoredSource::flat(&self.store.trie(), number);
+        let source = StoredSource::flat(&self.store.trie().with_read_ahead(), number);
         let load = || BuiltSubtrie::load(prefix, &source, &MemoryBudget::new(0), None);
         let built = self.scrub_pool.get("scrub", 1)?.install(load);
         Ok(built.map_err(|error| source.explain(error))?.root())

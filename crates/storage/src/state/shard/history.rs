@@ -11,24 +11,24 @@ use crate::{
     },
     state::{
         history_index::{HistoryIndex, first_after, narrow},
-        reverse::{Key, PreviousValue, Records, block_of, find},
+        reverse::{DiffCursor, Key, PreviousValue, Records, block_of},
     },
     tables::{ACCOUNTS, REMOVALS, REVERSE_DIFFS, STORAGE},
 };
 use alloy_primitives::{B256, U256};
-use blockraft_primitives::{Account, AccountChange, AccountDiff, SlotChange, StateDiff};
-use signet_libmdbx::{Ro, Rw};
+use blockraft_primitives::Account;
+use signet_libmdbx::Rw;
 
 /// Reads values of earlier blocks in one snapshot.
 pub(super) struct History<'tx> {
-    diffs: TableCursor<'tx, Ro>,
+    diffs: DiffCursor<'tx>,
     number: u64,
 }
 
 impl<'tx> History<'tx> {
     /// Creates a reader of the state after block `number`.
     pub(super) fn new(tx: &'tx ReadTx<'_>, number: u64) -> Result<Self, StorageError> {
-        Ok(Self { diffs: tx.cursor(REVERSE_DIFFS)?, number })
+        Ok(Self { diffs: DiffCursor::new(tx)?, number })
     }
 
     /// The earlier value of a flat record; `now` is its present value, `history_index` its history index.
@@ -59,32 +59,22 @@ impl<'tx> History<'tx> {
         history_index: &[u8],
         decode: impl Fn(&[u8]) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
-        let Some(mut lead) = first_after(history_index, self.number)? else { return Ok(now) };
-        while lead.below > 0 {
-            let number = self.number;
-            let on = |previous: PreviousValue<'_>| narrow(lead, previous.carried, number);
-            lead = find(&mut self.diffs, lead.block, key, on)?;
-        }
-        find(&mut self.diffs, lead.block, key, |previous| decode(previous.value))
+        self.next_change(key, history_index)?.map_or(Ok(now), |(_, value)| decode(value))
     }
 
-    /// Returns the block of a key's first change, if the change is found where the history index points.
-    pub(super) fn first_change(
+    /// Returns the block of a key's first change after the reader's block, and the key's value before that change.
+    pub(super) fn next_change(
         &mut self,
         key: &Key,
         history_index: &[u8],
-    ) -> Result<Option<u64>, StorageError> {
+    ) -> Result<Option<(u64, &'tx [u8])>, StorageError> {
         let Some(mut lead) = first_after(history_index, self.number)? else { return Ok(None) };
         loop {
-            let number = self.number;
-            let on = |previous: PreviousValue<'_>| match lead.below {
-                0 => Ok(None),
-                _ => narrow(lead, previous.carried, number).map(Some),
-            };
-            match find(&mut self.diffs, lead.block, key, on)? {
-                Some(narrowed) => lead = narrowed,
-                None => return Ok(Some(lead.block)),
+            let previous = self.diffs.find(lead.block, key)?;
+            if lead.below == 0 {
+                return Ok(Some((lead.block, previous.value)));
             }
+            lead = narrow(lead, previous.carried, self.number)?;
         }
     }
 
@@ -180,7 +170,7 @@ fn history_index_before(
     Ok(history_index)
 }
 
-fn missing_history_error(number: u64, hashed: &B256) -> StorageError {
+pub(super) fn missing_history_error(number: u64, hashed: &B256) -> StorageError {
     let place = format!("reverse diff of block {number}");
     StorageError::corrupt(place, format!("speaks of {hashed}, of which there is no record"))
 }
@@ -231,48 +221,6 @@ fn drop_tombstone(
         table.delete_here()?;
     }
     Ok(())
-}
-
-/// The previous values of a block's changes, in the order of hashed keys.
-pub(super) fn block_before(tx: &ReadTx<'_>, number: u64) -> Result<StateDiff, StorageError> {
-    let (mut accounts, mut storage) = (tx.cursor(ACCOUNTS)?, tx.cursor(STORAGE)?);
-    let mut diffs = tx.cursor(REVERSE_DIFFS)?;
-    let mut last = None;
-    let mut diff = StateDiff::default();
-    let mut next = diffs.seek(&number.to_be_bytes())?;
-    while let Some((key, chunk)) = next {
-        if block_of(&key)? != number {
-            break;
-        }
-        let mut records = Records::checked(number, &chunk)?;
-        while let Some(PreviousValue { key: (hashed, slot), value, .. }) = records.next()? {
-            let missing = || missing_history_error(number, &hashed);
-            if last != Some(hashed) {
-                let flat = accounts.get(hashed.as_slice())?.ok_or_else(missing)?;
-                let (address, change) = (decode_account(&flat)?.name, AccountChange::Unchanged);
-                let storage = Vec::new();
-                diff.accounts.push(AccountDiff { address, change, storage_wiped: false, storage });
-                last = Some(hashed);
-            }
-            let account = diff.accounts.last_mut().expect("added above, or before");
-            match slot {
-                None => {
-                    let before = decode_previous_account(value)?;
-                    account.change = before.map_or(AccountChange::Deleted, AccountChange::Set);
-                }
-                Some(slot) => {
-                    let flat = storage.get(&slot_key(&hashed, &slot))?.ok_or_else(missing)?;
-                    let (slot, value) = (decode_slot(&flat)?.name, decode_previous_slot(value)?);
-                    account.storage.push(SlotChange { slot, value });
-                }
-            }
-        }
-        next = diffs.next()?;
-    }
-    for account in &mut diff.accounts {
-        account.storage.sort_unstable_by_key(|change| change.slot);
-    }
-    Ok(diff)
 }
 
 /// Visits the keys that the blocks after `number` changed, newest block first, until `visit` returns `false`.

@@ -1,29 +1,29 @@
-//! Reading a shard in distrust: every record against its key, the history indexes against the reverse diffs, and one
+//! Checks of a shard that may be damaged: every record against its key, the history indexes against the reverse diffs, and one
 //! shard against another.
 
-use super::{Shard, hash_slot, history::History};
+use super::{Shard, history_scan::scan_history};
 use crate::{
-    Damage, StorageError,
+    Damage, Prefetcher, StorageError,
     mdbx::{
-        codec::{decode_account, decode_slot, slot_key},
-        env::{ReadTx, Record, TableCursor},
+        codec::{decode_account, decode_slot},
+        env::{ReadTx, Record},
+        prefetch::Scan,
     },
-    state::{
-        history_index::HistoryIndex,
-        reverse::{Key, Records, block_of},
-    },
-    tables::{ACCOUNTS, CODES, REMOVALS, REVERSE_DIFFS, STORAGE, Table},
+    tables::{ACCOUNTS, CODES, REVERSE_DIFFS, STORAGE, Table},
 };
 use alloy_primitives::{B256, U256, keccak256};
+use blockraft_keccak::hash_short;
 use blockraft_primitives::Account;
-use signet_libmdbx::Ro;
 use std::{borrow::Cow, cmp::Ordering, ops::AddAssign};
 
 /// Damage of one kind beyond this is counted, not listed.
-const DAMAGE_LISTED_MAX: usize = 64;
+pub(super) const DAMAGE_LISTED_MAX: usize = 64;
 
 /// Slots that a visitor gets at once.
 const VISITED_SLOTS_MAX: usize = 4096;
+
+/// Records whose addresses or slots are hashed together.
+const HASHED_RECORDS: usize = 64;
 
 /// The callback of [`Shard::scan_partition`] for each intact account with its slots. Many slots come in several calls.
 pub(crate) type ScanVisitor<'f> = dyn FnMut(B256, Account, Vec<(B256, U256)>) + 'f;
@@ -54,11 +54,12 @@ impl Shard {
     pub(crate) fn scan_partition(
         &self,
         partition: u8,
+        prefetcher: &Prefetcher,
         visit: &mut ScanVisitor<'_>,
         damage: &mut Vec<Damage>,
     ) -> ScanCounts {
         let mut scanned = ScanCounts::default();
-        if let Err(error) = self.try_scan(partition, visit, damage, &mut scanned) {
+        if let Err(error) = self.try_scan(partition, prefetcher, visit, damage, &mut scanned) {
             let place = Damage { partition: Some(partition), ..Damage::default() };
             damage.push(Damage { shard: Some(self.index), problem: error.to_string(), ..place });
         }
@@ -68,13 +69,14 @@ impl Shard {
     fn try_scan(
         &self,
         partition: u8,
+        prefetcher: &Prefetcher,
         visit: &mut ScanVisitor<'_>,
         damage: &mut Vec<Damage>,
         scanned: &mut ScanCounts,
     ) -> Result<(), StorageError> {
         let tx = self.env.read()?;
-        let mut accounts = Walk::new(&tx, ACCOUNTS, self.index, partition)?;
-        let mut slots = Walk::new(&tx, STORAGE, self.index, partition)?;
+        let mut accounts = Walk::new(&tx, ACCOUNTS, self.index, partition, prefetcher)?;
+        let mut slots = Walk::new(&tx, STORAGE, self.index, partition, prefetcher)?;
         let mut slot = slots.next(damage)?.map(|record| self.slot(&record, damage));
         while let Some(record) = accounts.next(damage)? {
             let account = self.account(&record, damage);
@@ -115,7 +117,7 @@ impl Shard {
 
     fn account(
         &self,
-        (key, value): &Record<'_>,
+        ((key, value), name_hash): &HashedRecord<'_>,
         damage: &mut Vec<Damage>,
     ) -> Option<(B256, Option<Account>)> {
         let mut report_damage = |problem: String| {
@@ -126,7 +128,7 @@ impl Shard {
             return report_damage("the key has a wrong length".to_owned());
         };
         match decode_account(value) {
-            Ok(flat) if keccak256(flat.name) != hashed => report_damage(format!(
+            Ok(flat) if *name_hash != hashed => report_damage(format!(
                 "the key is not the hash of the address {} beside it",
                 flat.name
             )),
@@ -138,7 +140,11 @@ impl Shard {
         }
     }
 
-    fn slot(&self, (key, value): &Record<'_>, damage: &mut Vec<Damage>) -> ScannedSlot {
+    fn slot(
+        &self,
+        ((key, value), name_hash): &HashedRecord<'_>,
+        damage: &mut Vec<Damage>,
+    ) -> ScannedSlot {
         let mut report_damage = |problem: String| {
             damage.push(Damage::at_key(self.index, STORAGE.name, key, problem));
             None
@@ -148,7 +154,7 @@ impl Shard {
         }
         let hashed = B256::from_slice(&key[32..]);
         match decode_slot(value) {
-            Ok(flat) if hash_slot(flat.name) != hashed => report_damage(format!(
+            Ok(flat) if *name_hash != hashed => report_damage(format!(
                 "the key is not the hash of the slot {:#x} beside it",
                 flat.name
             )),
@@ -160,23 +166,25 @@ impl Shard {
         }
     }
 
-    /// Verifies everything except the flat state: code against its hash, history indexes against the reverse diffs, and the number
-    /// of flat records against `scanned`, the total of the partition scans.
-    pub(crate) fn scan_rest(&self, scanned: ScanCounts) -> Vec<Damage> {
+    /// Verifies everything except the flat state: code against its hash, and history indexes against the reverse diffs.
+    pub(crate) fn scan_rest(&self) -> Vec<Damage> {
         let mut damage = Vec::new();
         for (table, scan) in [
             (CODES, Self::scan_codes as fn(&Self, &mut Vec<Damage>) -> Result<(), StorageError>),
-            (REVERSE_DIFFS, Self::scan_history),
+            (REVERSE_DIFFS, scan_history),
         ] {
             if let Err(error) = scan(self, &mut damage) {
                 damage.push(Damage::error(self.index, table.name, &error));
             }
         }
-        let accounts = scanned.accounts + scanned.removed.0;
-        let slots = scanned.slots + scanned.removed.1;
-        for (table, seen) in [(ACCOUNTS, accounts), (STORAGE, slots)] {
-            self.check_count(table, seen, &mut damage);
-        }
+        damage
+    }
+
+    /// Verifies the number of flat records against `scanned`, the total of the partition scans.
+    pub(crate) fn check_counts(&self, scanned: ScanCounts) -> Vec<Damage> {
+        let mut damage = Vec::new();
+        self.check_count(ACCOUNTS, scanned.accounts + scanned.removed.0, &mut damage);
+        self.check_count(STORAGE, scanned.slots + scanned.removed.1, &mut damage);
         damage
     }
 
@@ -192,8 +200,8 @@ impl Shard {
     }
 
     fn scan_codes(&self, damage: &mut Vec<Damage>) -> Result<(), StorageError> {
-        let tx = self.env.read()?;
-        let mut codes = tx.cursor(CODES)?;
+        let (tx, prefetcher) = (self.env.read()?, Prefetcher::bulk());
+        let mut codes = Scan::new(&tx, CODES, Some(&prefetcher))?;
         let mut next = codes.first()?;
         while let Some((key, code)) = next {
             if keccak256(&code)[..] != key[..] {
@@ -201,45 +209,6 @@ impl Shard {
                 damage.push(Damage::at_key(self.index, CODES.name, &key, problem));
             }
             next = codes.next()?;
-        }
-        Ok(())
-    }
-
-    /// Every reverse diff is as it was written, its key's history index leads to it, and every history index to one.
-    fn scan_history(&self, damage: &mut Vec<Damage>) -> Result<(), StorageError> {
-        let tx = self.env.read()?;
-        let (oldest, head) = self.marker()?.map_or((0, 0), |marker| (marker.oldest, marker.number));
-        let mut scan = HistoryScan {
-            shard: self.index,
-            within: (oldest, head),
-            accounts: tx.cursor(ACCOUNTS)?,
-            storage: tx.cursor(STORAGE)?,
-            history: History::new(&tx, head)?,
-            history_index: HistoryIndex::default(),
-            damage,
-        };
-        let mut diffs = tx.cursor(REVERSE_DIFFS)?;
-        let mut next = diffs.first()?;
-        while let Some((key, chunk)) = next {
-            scan.chunk(&key, &chunk);
-            next = diffs.next()?;
-        }
-        for table in [ACCOUNTS, STORAGE] {
-            let mut records = tx.cursor(table)?;
-            let mut next = records.first()?;
-            while let Some((key, value)) = next {
-                scan.flat(&key, &value);
-                next = records.next()?;
-            }
-        }
-        let mut removals = tx.cursor(REMOVALS)?;
-        let mut next = removals.first()?;
-        while let Some((key, _)) = next {
-            let block = block_of(&key)?;
-            if block <= oldest || block > head {
-                scan.report_damage(REMOVALS, block, &key[8..], OUTSIDE);
-            }
-            next = removals.next()?;
         }
         Ok(())
     }
@@ -262,8 +231,9 @@ impl Shard {
         damage: &mut Vec<Damage>,
     ) -> Result<(), StorageError> {
         let (here, there) = (self.env.read()?, right.env.read()?);
-        let (mut here, mut there) =
-            (LiveRecords::new(&here, table)?, LiveRecords::new(&there, table)?);
+        let prefetcher = Prefetcher::bulk();
+        let mut here = LiveRecords::new(&here, table, &prefetcher)?;
+        let mut there = LiveRecords::new(&there, table, &prefetcher)?;
         let (mut got, mut expected) = (here.next()?, there.next()?);
         while damage.len() < DAMAGE_LISTED_MAX {
             let order = match (&got, &expected) {
@@ -302,131 +272,22 @@ impl ScanCounts {
     }
 }
 
-const OUTSIDE: &str = "the block lies outside of the history";
-
-/// Holds the history against the flat tables.
-struct HistoryScan<'a, 'tx> {
-    shard: usize,
-    /// The oldest block that can be shown, and the last.
-    within: (u64, u64),
-    accounts: TableCursor<'tx, Ro>,
-    storage: TableCursor<'tx, Ro>,
-    history: History<'tx>,
-    history_index: HistoryIndex,
-    damage: &'a mut Vec<Damage>,
-}
-
-impl<'tx> HistoryScan<'_, 'tx> {
-    fn report_damage(&mut self, table: Table, block: u64, key: &[u8], problem: impl Into<String>) {
-        if self.damage.len() < DAMAGE_LISTED_MAX {
-            let at_key = Damage::at_key(self.shard, table.name, key, problem);
-            self.damage.push(Damage { block: Some(block), ..at_key });
-        }
-    }
-
-    fn chunk(&mut self, key: &[u8], chunk: &[u8]) {
-        let block = match block_of(key) {
-            Ok(block) => block,
-            Err(error) => return self.report_damage(REVERSE_DIFFS, 0, &[], error.to_string()),
-        };
-        if block <= self.within.0 || block > self.within.1 {
-            return self.report_damage(REVERSE_DIFFS, block, &[], OUTSIDE);
-        }
-        if let Err(error) = self.records(block, chunk) {
-            self.report_damage(REVERSE_DIFFS, block, &key[8..], error.to_string());
-        }
-    }
-
-    fn records(&mut self, block: u64, chunk: &[u8]) -> Result<(), StorageError> {
-        let mut records = Records::checked(block, chunk)?;
-        while let Some(previous) = records.next()? {
-            let key = flat_key(&previous.key);
-            let Some(flat) = self.flat_value(&previous.key, &key)? else {
-                self.report_damage(
-                    REVERSE_DIFFS,
-                    block,
-                    &key,
-                    "speaks of a key that has no record",
-                );
-                continue;
-            };
-            self.history.go_to(block - 1);
-            if self.history.first_change(&previous.key, history_index_of(&key, &flat)?)?
-                != Some(block)
-            {
-                self.report_damage(
-                    REVERSE_DIFFS,
-                    block,
-                    &key,
-                    "the history index of the key does not lead here",
-                );
-            }
-        }
-        Ok(())
-    }
-
-    fn flat_value(
-        &mut self,
-        (_, slot): &Key,
-        key: &[u8],
-    ) -> Result<Option<Cow<'tx, [u8]>>, StorageError> {
-        if slot.is_some() { self.storage.get(key) } else { self.accounts.get(key) }
-    }
-
-    /// Checks that the history holds the last change of a flat-state record. Undecodable records are skipped, because they were
-    /// already reported.
-    fn flat(&mut self, key: &[u8], value: &[u8]) {
-        let Ok(history_index) = history_index_of(key, value) else { return };
-        let table = if key.len() == 64 { STORAGE } else { ACCOUNTS };
-        let at = |problem: String| Damage::at_key(self.shard, table.name, key, problem);
-        if let Err(error) = self.history_index.read(history_index) {
-            return self.damage.push(at(error.to_string()));
-        }
-        let Some(newest) = self.history_index.newest().filter(|newest| *newest > self.within.0)
-        else {
-            return;
-        };
-        if newest > self.within.1 {
-            return self.damage.push(at(format!("changed at block {newest}, which is to come")));
-        }
-        let (account, slot) = key.split_at(32);
-        let slot = (!slot.is_empty()).then(|| B256::from_slice(slot));
-        self.history.go_to(newest - 1);
-        let found = self.history.first_change(&(B256::from_slice(account), slot), history_index);
-        if let Err(error) = found {
-            self.report_damage(REVERSE_DIFFS, newest, key, error.to_string());
-        }
-    }
-}
-
-fn flat_key((account, slot): &Key) -> Vec<u8> {
-    match slot {
-        Some(slot) => slot_key(account, slot).to_vec(),
-        None => account.to_vec(),
-    }
-}
-
-/// Returns the history index of a flat record. The key's length determines whether it is an account or a slot.
-fn history_index_of<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], StorageError> {
-    match key.len() {
-        32 => decode_account(value).map(|flat| flat.history_index),
-        64 => decode_slot(value).map(|flat| flat.history_index),
-        _ => Err(StorageError::corrupt("a key", "has a wrong length")),
-    }
-}
-
 type KeyAndValue = (Vec<u8>, Vec<u8>);
 
 /// The records of a table without what only the history needs: tombstones and history indexes.
 struct LiveRecords<'tx> {
-    cursor: TableCursor<'tx, Ro>,
+    cursor: Scan<'tx>,
     table: Table,
     begun: bool,
 }
 
 impl<'tx> LiveRecords<'tx> {
-    fn new(tx: &'tx ReadTx<'_>, table: Table) -> Result<Self, StorageError> {
-        Ok(Self { cursor: tx.cursor(table)?, table, begun: false })
+    fn new(
+        tx: &'tx ReadTx<'_>,
+        table: Table,
+        prefetcher: &'tx Prefetcher,
+    ) -> Result<Self, StorageError> {
+        Ok(Self { cursor: Scan::new(tx, table, Some(prefetcher))?, table, begun: false })
     }
 
     fn next(&mut self) -> Result<Option<KeyAndValue>, StorageError> {
@@ -455,14 +316,19 @@ impl<'tx> LiveRecords<'tx> {
     }
 }
 
+/// A flat record, and the hash of the address or slot in its value. The hash is meaningless if the value does not decode.
+type HashedRecord<'tx> = (Record<'tx>, B256);
+
 /// A walk over one partition of a table that reports keys out of order and leaves them out.
 struct Walk<'tx> {
-    cursor: TableCursor<'tx, Ro>,
+    cursor: Scan<'tx>,
     table: Table,
     shard: usize,
     partition: u8,
     next: Option<Record<'tx>>,
-    last: Option<Vec<u8>>,
+    last: Option<Cow<'tx, [u8]>>,
+    /// Records that were read ahead, the last first, each with its address or slot as 32 bytes.
+    hashed: Vec<(HashedRecord<'tx>, B256)>,
 }
 
 impl<'tx> Walk<'tx> {
@@ -471,13 +337,39 @@ impl<'tx> Walk<'tx> {
         table: Table,
         shard: usize,
         partition: u8,
+        prefetcher: &'tx Prefetcher,
     ) -> Result<Self, StorageError> {
-        let mut cursor = tx.cursor(table)?;
+        let mut cursor = Scan::new(tx, table, Some(prefetcher))?;
         let next = cursor.seek(&[partition])?;
-        Ok(Self { cursor, table, shard, partition, next, last: None })
+        Ok(Self { cursor, table, shard, partition, next, last: None, hashed: Vec::new() })
     }
 
-    fn next(&mut self, damage: &mut Vec<Damage>) -> Result<Option<Record<'tx>>, StorageError> {
+    fn next(
+        &mut self,
+        damage: &mut Vec<Damage>,
+    ) -> Result<Option<HashedRecord<'tx>>, StorageError> {
+        if self.hashed.is_empty() {
+            let is_slot = self.table == STORAGE;
+            while self.hashed.len() < HASHED_RECORDS
+                && let Some(record) = self.next_in_order(damage)?
+            {
+                let name = match is_slot {
+                    true => decode_slot(&record.1).ok().map(|flat| flat.name.into()),
+                    false => record.1.get(..20).map(B256::left_padding_from),
+                };
+                self.hashed.push(((record, B256::ZERO), name.unwrap_or_default()));
+            }
+            let start = if is_slot { 0 } else { 12 };
+            hash_short(&mut self.hashed, |((_, hash), name)| (&name[start..], hash));
+            self.hashed.reverse();
+        }
+        Ok(self.hashed.pop().map(|(record, _)| record))
+    }
+
+    fn next_in_order(
+        &mut self,
+        damage: &mut Vec<Damage>,
+    ) -> Result<Option<Record<'tx>>, StorageError> {
         loop {
             let Some((key, value)) = self.next.take() else { return Ok(None) };
             let in_order = self.last.as_ref().is_none_or(|last| last[..] < key[..]);
@@ -491,7 +383,7 @@ impl<'tx> Walk<'tx> {
             } else {
                 self.next = self.cursor.next()?;
                 if in_order {
-                    self.last = Some(key.to_vec());
+                    self.last = Some(key.clone());
                     return Ok(Some((key, value)));
                 }
             }

@@ -2,20 +2,22 @@
 
 use super::{Shard, hash_of, history::History};
 use crate::{
-    NamedAccount, NamedSlot, StorageError,
+    NamedAccount, NamedSlot, Prefetcher, StorageError,
     mdbx::{
         codec::{decode_account, decode_slot, slot_key},
-        env::{ReadTx, Record, TableCursor},
+        env::{ReadTx, Record},
+        prefetch::Scan,
     },
-    tables::{ACCOUNTS, CODES, STORAGE},
+    tables::{ACCOUNTS, CODES, REVERSE_DIFFS, STORAGE},
 };
 use alloy_primitives::{B256, Bytes, U256, map::B256Map};
-use blockraft_primitives::{Account, MemoryState, StateError};
-use signet_libmdbx::Ro;
+use blockraft_primitives::{
+    Account, AccountChange, AccountDiff, MemoryState, SlotChange, StateError,
+};
 
 /// A walk over slots that hold something.
 pub(super) struct SlotWalk<'tx> {
-    cursor: TableCursor<'tx, Ro>,
+    cursor: Scan<'tx>,
     history: Option<History<'tx>>,
     /// The next record, which may be a tombstone.
     next: Option<Record<'tx>>,
@@ -27,8 +29,9 @@ impl<'tx> SlotWalk<'tx> {
         tx: &'tx ReadTx<'_>,
         from: &[u8],
         past: Option<u64>,
+        prefetcher: Option<&'tx Prefetcher>,
     ) -> Result<Self, StorageError> {
-        let mut cursor = tx.cursor(STORAGE)?;
+        let mut cursor = Scan::new(tx, STORAGE, prefetcher)?;
         let next = cursor.seek(from)?;
         let history = past.map(|number| History::new(tx, number)).transpose()?;
         Ok(Self { cursor, history, next })
@@ -87,7 +90,7 @@ impl Shard {
     ) -> Result<Vec<NamedSlot>, StateError> {
         let tx = self.env.read()?;
         let past = self.needs_history(&tx, number)?;
-        let mut walk = SlotWalk::new(&tx, &slot_key(account, from), past.then_some(number))?;
+        let mut walk = SlotWalk::new(&tx, &slot_key(account, from), past.then_some(number), None)?;
         let mut slots = Vec::new();
         while slots.len() < most
             && let Some(slot) = walk.pop_named(account)?
@@ -122,18 +125,64 @@ impl Shard {
         Ok(())
     }
 
+    /// Adds the accounts and slots after block `number` to `found`, from a hashed address and a hashed slot on, and deducts them
+    /// from `room`. Returns the next key, or `None` at the end of the shard.
+    pub(crate) fn state_range(
+        &self,
+        number: u64,
+        (from, from_slot): (B256, B256),
+        room: &mut usize,
+        prefetcher: &Prefetcher,
+        found: &mut Vec<AccountDiff>,
+    ) -> Result<Option<(B256, B256)>, StateError> {
+        let tx = self.env.read()?;
+        let past = self.needs_history(&tx, number)?.then_some(number);
+        if past.is_some() {
+            prefetcher.load(&tx, REVERSE_DIFFS, &(number + 1).to_be_bytes());
+        }
+        let mut history = History::new(&tx, number)?;
+        let mut slots = SlotWalk::new(&tx, &slot_key(&from, &from_slot), past, Some(prefetcher))?;
+        let mut accounts = Scan::new(&tx, ACCOUNTS, Some(prefetcher))?;
+        let mut next = accounts.seek(from.as_slice())?;
+        while let Some((key, value)) = next {
+            next = accounts.next()?;
+            let (hash, flat) = (hash_of(&key, "accounts")?, decode_account(&value)?);
+            let Some(account) = history.account(&hash, flat.value, flat.history_index)? else {
+                continue;
+            };
+            if *room == 0 {
+                return Ok(Some((hash, B256::ZERO)));
+            }
+            slots.skip_to(&hash)?;
+            let (mut storage, mut rest) = (Vec::new(), slots.pop_named(&hash)?);
+            while let Some(NamedSlot { slot, value, .. }) = rest.take_if(|_| storage.len() < *room)
+            {
+                storage.push(SlotChange { slot, value });
+                rest = slots.pop_named(&hash)?;
+            }
+            *room = room.saturating_sub(1 + storage.len());
+            let change = AccountChange::Set(account);
+            found.push(AccountDiff { address: flat.name, change, storage_wiped: false, storage });
+            if let Some(rest) = rest {
+                return Ok(Some((hash, rest.hash)));
+            }
+        }
+        Ok(None)
+    }
+
     /// See [`crate::TrieStore::accounts`].
     pub(crate) fn accounts_between(
         &self,
         number: u64,
         (from, to): (&B256, &B256),
+        prefetcher: Option<&Prefetcher>,
         visit: &mut dyn FnMut(B256, Account, bool) -> bool,
     ) -> Result<(), StateError> {
         let tx = self.env.read()?;
         let past = self.needs_history(&tx, number)?.then_some(number);
         let mut history = past.map(|number| History::new(&tx, number)).transpose()?;
-        let mut slots = SlotWalk::new(&tx, from.as_slice(), past)?;
-        let mut accounts = tx.cursor(ACCOUNTS)?;
+        let mut slots = SlotWalk::new(&tx, from.as_slice(), past, prefetcher)?;
+        let mut accounts = Scan::new(&tx, ACCOUNTS, prefetcher)?;
         let mut next = accounts.seek(from.as_slice())?;
         while let Some((key, value)) = next.filter(|(key, _)| key[..] <= to[..]) {
             let (hash, flat) = (hash_of(&key, "accounts")?, decode_account(&value)?);
@@ -158,11 +207,12 @@ impl Shard {
         number: u64,
         account: &B256,
         (from, to): (&B256, &B256),
+        prefetcher: Option<&Prefetcher>,
         visit: &mut dyn FnMut(B256, U256) -> bool,
     ) -> Result<(), StateError> {
         let tx = self.env.read()?;
         let past = self.needs_history(&tx, number)?.then_some(number);
-        let mut slots = SlotWalk::new(&tx, &slot_key(account, from), past)?;
+        let mut slots = SlotWalk::new(&tx, &slot_key(account, from), past, prefetcher)?;
         while let Some(slot) = slots.pop_up_to(account, to)?
             && visit(slot.hash, slot.value)
         {}

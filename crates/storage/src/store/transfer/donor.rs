@@ -5,25 +5,28 @@ use super::{
     StateCursor, StateRange, Summary, TransferError,
 };
 use crate::{
-    BlockRecord, StorageError, Store,
+    BlockRecord, Prefetcher, StorageError, Store,
     datadir::{self, write_file},
-    state::shard::shard_of,
+    state::shard::{
+        diffs::{BlockDiff, Direction},
+        shard_of,
+    },
     store::database::Database,
     tables::{ACCOUNTS, CODES, STORAGE},
 };
 use alloy_primitives::{B256, keccak256};
-use blockraft_primitives::{
-    AccountChange, AccountDiff, SlotChange, StateDiff, StateError, StateReader,
-    limits::TRANSFER_PART_BYTES,
-};
+use blockraft_primitives::{StateDiff, StateError, limits::TRANSFER_PART_BYTES};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::{
+    collections::VecDeque,
     path::PathBuf,
     sync::{Arc, atomic::Ordering},
 };
 
-/// Accounts of one read transaction.
-const ACCOUNT_BATCH_LEN: usize = 1024;
+/// Parts whose diffs a backup computes at once: half a million keys, at about 200 bytes each. The more keys are looked up together,
+/// the fewer passes over the flat state they take.
+const BACKUP_BATCH_PARTS: usize = 16;
 /// More than an account or a slot takes in a part.
 const KEY_BYTES: usize = 128;
 /// The marker file of [`Store::set_unlogged`].
@@ -35,6 +38,12 @@ pub struct Donor {
     store: Store,
     held: HistoryHold,
     part_bytes: usize,
+    /// Parts whose diffs are computed at once.
+    batch_parts: usize,
+    /// The request for the next range of blocks, and its first diffs. The request fixes the chain by the hash of its last block, so
+    /// the diffs stay valid for it after any unwind.
+    prepared: Mutex<Option<(Request, VecDeque<BlockDiff>)>>,
+    prefetcher: Prefetcher,
 }
 
 /// Prevents the pruning of states and blocks in one generation until it is dropped.
@@ -44,7 +53,14 @@ pub struct HistoryHold(Arc<Database>);
 impl Store {
     /// Holds the history, and serves parts.
     pub fn donor(&self) -> Donor {
-        Donor { store: self.clone(), held: self.hold_history(), part_bytes: TRANSFER_PART_BYTES }
+        Donor {
+            store: self.clone(),
+            held: self.hold_history(),
+            part_bytes: TRANSFER_PART_BYTES,
+            batch_parts: 1,
+            prepared: Mutex::default(),
+            prefetcher: Prefetcher::background(),
+        }
     }
 
     /// Keeps every state from [`Self::oldest_state`] on readable. It waits for a write that is under way.
@@ -90,6 +106,12 @@ impl Donor {
         self
     }
 
+    /// Reads further ahead, for a single reader on this machine. That is faster overall, but some requests take longer than a
+    /// member would wait.
+    pub fn for_backup(self) -> Self {
+        Self { batch_parts: BACKUP_BATCH_PARTS, prefetcher: Prefetcher::bulk(), ..self }
+    }
+
     /// Whether the store still uses the generation that this holds.
     pub fn is_current(&self) -> bool {
         Arc::ptr_eq(&self.held.0, &self.store.database())
@@ -104,7 +126,12 @@ impl Donor {
                 Part::State(self.on_chain_of(base, || self.state(base.0, from))?)
             }
             Request::Blocks { from, base, last } => {
-                Part::Blocks(self.on_chain_of(last, || self.blocks(from, base, last.0))?)
+                let prepared = self.prepared.lock().take().filter(|(next, _)| next == request);
+                let mut diffs = prepared.map(|(_, diffs)| diffs).unwrap_or_default();
+                let read = || self.blocks(from, base, last.0, &mut diffs);
+                let part = Part::Blocks(self.on_chain_of(last, read)?);
+                *self.prepared.lock() = request.after(&part).map(|next| (next, diffs));
+                part
             }
             Request::Position => Part::Position(self.read_position()?),
             Request::BaseValues(from) => {
@@ -170,6 +197,9 @@ impl Donor {
     }
 
     fn state(&self, base: u64, from: StateCursor) -> Result<StateRange, TransferError> {
+        if from == StateCursor::START {
+            self.prefetcher.restart();
+        }
         let mut diff = StateDiff::default();
         let next = match from {
             StateCursor::Code(hash) => Some(self.read_codes(hash, &mut diff)?),
@@ -207,37 +237,28 @@ impl Donor {
     fn read_accounts(
         &self,
         base: u64,
-        (mut from, mut from_slot): (B256, B256),
+        from: (B256, B256),
         diff: &mut StateDiff,
     ) -> Result<Option<StateCursor>, StateError> {
-        let mut room = self.part_bytes.div_ceil(KEY_BYTES);
-        loop {
-            let mut accounts = self.store.accounts_at(&from, base, ACCOUNT_BATCH_LEN + 1)?;
-            let following = (accounts.len() > ACCOUNT_BATCH_LEN).then(|| accounts.pop()).flatten();
-            for named in accounts {
-                if room == 0 {
-                    return Ok(Some(StateCursor::Account(named.hash, B256::ZERO)));
-                }
-                let mut slots = self.store.slots_at(&named.address, &from_slot, base, room + 1)?;
-                let rest = (slots.len() > room).then(|| slots.pop()).flatten();
-                (room, from_slot) = (room.saturating_sub(1 + slots.len()), B256::ZERO);
-                let slots = slots.iter().map(|at| SlotChange { slot: at.slot, value: at.value });
-                diff.accounts.push(AccountDiff {
-                    address: named.address,
-                    change: AccountChange::Set(named.account),
-                    storage_wiped: false,
-                    storage: slots.collect(),
-                });
-                if let Some(rest) = rest {
-                    return Ok(Some(StateCursor::Account(named.hash, rest.hash)));
-                }
+        let (database, mut room) = (self.store.database(), self.part_bytes.div_ceil(KEY_BYTES));
+        for shard in &database.shards[shard_of(&from.0, database.shards.len())..] {
+            let accounts = &mut diff.accounts;
+            let next = shard.state_range(base, from, &mut room, &self.prefetcher, accounts)?;
+            if let Some((account, slot)) = next {
+                return Ok(Some(StateCursor::Account(account, slot)));
             }
-            let Some(following) = following else { return Ok(None) };
-            from = following.hash;
         }
+        Ok(None)
     }
 
-    fn blocks(&self, from: u64, base: u64, last: u64) -> Result<BlockRange, TransferError> {
+    /// Reads a range of blocks. `prepared` holds the diffs from the first block above `base` on, and keeps those that are left over.
+    fn blocks(
+        &self,
+        from: u64,
+        base: u64,
+        last: u64,
+        prepared: &mut VecDeque<BlockDiff>,
+    ) -> Result<BlockRange, TransferError> {
         if from > last {
             return Err(TransferError::Unavailable(format!("block {from} is after block {last}")));
         }
@@ -245,7 +266,8 @@ impl Donor {
         let (mut diffs, mut bytes, mut count) = (Vec::new(), 0, 0);
         for record in &records {
             if record.number() > base {
-                let diff = Bytes::from(alloy_rlp::encode(self.forward_diff(record.number())?));
+                let diff = self.forward_diff(record.number(), last, prepared)?;
+                let diff = Bytes::from(alloy_rlp::encode(diff));
                 bytes += diff.len();
                 diffs.push(diff);
             }
@@ -259,26 +281,22 @@ impl Donor {
         Ok(BlockRange { last, records: BlockRecord::encode_all(&records).into(), diffs })
     }
 
-    /// The keys of a block's reverse diff, with their values after the block.
-    fn forward_diff(&self, number: u64) -> Result<StateDiff, StateError> {
-        let mut diff = self.store.reverse_diff(number)?;
-        let after = self.store.view_with(number, None)?;
-        for account in &mut diff.accounts {
-            for change in &mut account.storage {
-                change.value = after.storage(account.address, change.slot)?;
-            }
-            let code_before = match account.change {
-                AccountChange::Unchanged => continue,
-                AccountChange::Deleted => None,
-                AccountChange::Set(before) => Some(before.code_hash),
-            };
-            let now = after.account(account.address)?;
-            account.change = now.map_or(AccountChange::Deleted, AccountChange::Set);
-            if let Some(now) =
-                now.filter(|now| now.has_code() && Some(now.code_hash) != code_before)
-            {
-                diff.codes.extend(self.store.code(&now.code_hash)?);
-            }
+    /// Returns the diff of block `number`, which is the first of `prepared`. If that is empty, refills it with diffs up to `last`.
+    fn forward_diff(
+        &self,
+        number: u64,
+        last: u64,
+        prepared: &mut VecDeque<BlockDiff>,
+    ) -> Result<StateDiff, StateError> {
+        let database = self.store.database();
+        if prepared.is_empty() {
+            let keys = self.batch_parts * self.part_bytes.div_ceil(KEY_BYTES);
+            let prefetcher = Some(&self.prefetcher);
+            *prepared = database.diffs(number..=last, keys, Direction::Forward, prefetcher)?.into();
+        }
+        let BlockDiff { mut diff, new_codes } = prepared.pop_front().expect("just filled");
+        for (_, hash) in new_codes {
+            diff.codes.extend(database.known_code(&hash)?);
         }
         Ok(diff)
     }

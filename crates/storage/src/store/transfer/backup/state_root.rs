@@ -1,13 +1,16 @@
 //! Computes a state root from the ordered ranges of a state and from later diffs, without a database.
 
 use crate::StorageError;
-use alloy_primitives::{B256, U256, keccak256};
-use blockraft_primitives::{Account, AccountChange, StateDiff};
+use alloy_primitives::{B256, U256};
+use blockraft_keccak::hash_all;
+use blockraft_primitives::{Account, AccountChange, AccountDiff, StateDiff};
 use blockraft_trie::{RootStream, SubtrieRoot, TrieError};
 use std::{collections::BTreeMap, ops::Range};
 
 /// The number of partitions of the state.
 const PARTITIONS: usize = 256;
+/// The memory of a changed account, in slots.
+const ACCOUNT_WEIGHT: usize = 2;
 
 /// The merged diffs of consecutive blocks, for a range of partitions.
 #[derive(Debug)]
@@ -25,7 +28,30 @@ struct AccountChanges {
     account: Option<Option<Account>>,
     /// Whether the slots of the earlier state are gone.
     is_wiped: bool,
-    slots: BTreeMap<B256, U256>,
+    /// By hashed slot. A later entry overrides an earlier one.
+    slots: Vec<(B256, U256)>,
+    /// The length of `slots` after the last compaction.
+    compacted_len: usize,
+}
+
+impl AccountChanges {
+    /// Sorts the slots in descending order, and keeps the last value of each.
+    fn compact(&mut self) {
+        self.slots.sort_by(|(a, _), (b, _)| b.cmp(a));
+        self.slots.dedup_by(|later, kept| {
+            let is_same = later.0 == kept.0;
+            if is_same {
+                kept.1 = later.1;
+            }
+            is_same
+        });
+        self.compacted_len = self.slots.len();
+    }
+
+    /// Removes the lowest slot of compacted changes, if `is_next` accepts its hash.
+    fn pop_slot(&mut self, is_next: impl FnOnce(&B256) -> bool) -> Option<(B256, U256)> {
+        self.slots.pop_if(|(key, _)| is_next(key))
+    }
 }
 
 impl Changes {
@@ -42,33 +68,37 @@ impl Changes {
 
     /// Adds the diff of the next block.
     pub(super) fn add(&mut self, diff: &StateDiff) {
-        for change in &diff.accounts {
-            let hashed = keccak256(change.address);
-            if !self.partitions.contains(&hashed[0].into()) {
-                continue;
-            }
+        let (accounts, slots) = hash_keys(diff, &self.partitions);
+        let mut slots = slots.into_iter();
+        for (hashed, change) in accounts {
             let entry = self.accounts.entry(hashed).or_insert_with(|| {
-                self.keys += 1;
+                self.keys += ACCOUNT_WEIGHT;
                 AccountChanges::default()
             });
             self.keys -= entry.slots.len();
             if change.storage_wiped || change.change == AccountChange::Deleted {
                 entry.is_wiped = true;
-                entry.slots.clear();
+                entry.slots = Vec::new();
+                entry.compacted_len = 0;
             }
             match change.change {
                 AccountChange::Unchanged => {}
                 AccountChange::Deleted => entry.account = Some(None),
                 AccountChange::Set(account) => entry.account = Some(Some(account)),
             }
-            entry.slots.extend(change.storage.iter().map(|at| (hash_slot(at.slot), at.value)));
+            let values = change.storage.iter().map(|at| at.value);
+            entry.slots.extend(values.zip(&mut slots).map(|(value, key)| (key, value)));
+            if entry.slots.len() > 2 * entry.compacted_len {
+                entry.compact();
+            }
             self.keys += entry.slots.len();
         }
         while self.keys > self.keys_max && self.partitions.len() > 1 {
             self.partitions.end -= 1;
             let start = B256::right_padding_from(&[self.partitions.end as u8]);
             let dropped = self.accounts.split_off(&start);
-            self.keys -= dropped.values().map(|entry| 1 + entry.slots.len()).sum::<usize>();
+            self.keys -=
+                dropped.values().map(|entry| ACCOUNT_WEIGHT + entry.slots.len()).sum::<usize>();
         }
     }
 }
@@ -77,44 +107,28 @@ impl Changes {
 #[derive(Debug)]
 pub(super) struct StateHasher {
     changes: Changes,
-    /// One for each partition of `changes`.
-    streams: Vec<RootStream>,
+    /// The roots of the finished partitions.
+    roots: Vec<SubtrieRoot>,
+    /// The partition after those.
+    stream: RootStream,
     /// The account whose slots are arriving, with its remaining changes.
     open: Option<(B256, AccountChanges)>,
 }
 
 impl StateHasher {
     pub(super) fn new(changes: Changes) -> Self {
-        let streams = changes.partitions.clone().map(|at| RootStream::new(at as u8)).collect();
-        Self { changes, streams, open: None }
+        let stream = RootStream::new(changes.partitions.start as u8);
+        Self { changes, roots: Vec::new(), stream, open: None }
     }
 
     /// Adds the next range of the state. It may continue the last account of the previous range.
     pub(super) fn add(&mut self, range: &StateDiff) -> Result<(), StorageError> {
-        for stored in &range.accounts {
-            let hashed = keccak256(stored.address);
-            if !self.changes.partitions.contains(&hashed[0].into()) {
-                continue;
-            }
-            if self.open.as_ref().is_none_or(|(open, _)| *open != hashed) {
-                self.close_before(Some(hashed)).map_err(out_of_order)?;
-            }
-            let (_, changes) = self.open.get_or_insert_with(|| {
-                (hashed, self.changes.accounts.remove(&hashed).unwrap_or_default())
-            });
-            if let AccountChange::Set(account) = stored.change {
-                changes.account.get_or_insert(Some(account));
-            }
-            if changes.is_wiped || changes.account.flatten().is_none() {
-                continue;
-            }
-            let stream = &mut self.streams[usize::from(hashed[0]) - self.changes.partitions.start];
-            for slot in &stored.storage {
-                let key = hash_slot(slot.slot);
-                // A changed value takes precedence.
-                changes.slots.entry(key).or_insert(slot.value);
-                add_slots_up_to(stream, &mut changes.slots, key).map_err(out_of_order)?;
-            }
+        let (accounts, slots) = hash_keys(range, &self.changes.partitions);
+        let mut slots = &slots[..];
+        for (hashed, stored) in accounts {
+            let keys;
+            (keys, slots) = slots.split_at(stored.storage.len());
+            self.add_stored(hashed, stored, keys).map_err(out_of_order)?;
         }
         Ok(())
     }
@@ -122,41 +136,87 @@ impl StateHasher {
     /// Returns the roots of the partitions.
     pub(super) fn finish(mut self) -> Result<Vec<SubtrieRoot>, StorageError> {
         self.close_before(None).map_err(out_of_order)?;
-        Ok(self.streams.into_iter().map(RootStream::finish).collect())
+        self.finish_partitions(self.changes.partitions.end);
+        Ok(self.roots)
+    }
+
+    /// Merges slots of the state, whose hashes are `keys`, with the changes of their account.
+    fn add_stored(
+        &mut self,
+        hashed: B256,
+        stored: &AccountDiff,
+        keys: &[B256],
+    ) -> Result<(), TrieError> {
+        let mut changes = match self.open.take_if(|(open, _)| *open == hashed) {
+            Some((_, changes)) => changes,
+            None => {
+                self.close_before(Some(hashed))?;
+                self.begin_account(hashed)
+            }
+        };
+        if let AccountChange::Set(account) = stored.change {
+            changes.account.get_or_insert(Some(account));
+        }
+        if !changes.is_wiped && changes.account.flatten().is_some() {
+            for (key, slot) in keys.iter().zip(&stored.storage) {
+                while let Some(lower) = changes.pop_slot(|changed| changed < key) {
+                    self.add_slot(lower)?;
+                }
+                let changed = changes.pop_slot(|changed| changed == key);
+                self.add_slot(changed.unwrap_or((*key, slot.value)))?;
+            }
+        }
+        self.open = Some((hashed, changes));
+        Ok(())
+    }
+
+    /// Moves on to an account's partition, and returns the account's changes.
+    fn begin_account(&mut self, hashed: B256) -> AccountChanges {
+        self.finish_partitions(hashed[0].into());
+        let mut changes = self.changes.accounts.remove(&hashed).unwrap_or_default();
+        changes.compact();
+        changes
     }
 
     /// Completes the open account, and adds the accounts below `next` that only the changes have.
     fn close_before(&mut self, next: Option<B256>) -> Result<(), TrieError> {
         while let Some((hashed, mut changes)) = self.open.take().or_else(|| {
-            let first = self.changes.accounts.first_entry()?;
-            next.is_none_or(|next| *first.key() < next).then(|| first.remove_entry())
+            let first = *self.changes.accounts.first_key_value()?.0;
+            next.is_none_or(|next| first < next).then(|| (first, self.begin_account(first)))
         }) {
             let Some(account) = changes.account.flatten() else { continue };
-            let stream = &mut self.streams[usize::from(hashed[0]) - self.changes.partitions.start];
-            add_slots_up_to(stream, &mut changes.slots, B256::repeat_byte(0xff))?;
-            stream.add_account(hashed, &account)?;
+            while let Some(slot) = changes.slots.pop() {
+                self.add_slot(slot)?;
+            }
+            self.stream.add_account(hashed, &account)?;
         }
         Ok(())
     }
-}
 
-/// Moves the slots up to and including `last` into the stream.
-fn add_slots_up_to(
-    stream: &mut RootStream,
-    slots: &mut BTreeMap<B256, U256>,
-    last: B256,
-) -> Result<(), TrieError> {
-    while let Some(first) = slots.first_entry().filter(|first| *first.key() <= last) {
-        let (key, value) = first.remove_entry();
-        if !value.is_zero() {
-            stream.add_slot(key, value)?;
+    fn add_slot(&mut self, (key, value): (B256, U256)) -> Result<(), TrieError> {
+        if value.is_zero() { Ok(()) } else { self.stream.add_slot(key, value) }
+    }
+
+    /// Finishes the partitions below `end`.
+    fn finish_partitions(&mut self, end: usize) {
+        for partition in self.changes.partitions.start + self.roots.len()..end {
+            let next = RootStream::new((partition as u8).wrapping_add(1));
+            self.roots.push(std::mem::replace(&mut self.stream, next).finish());
         }
     }
-    Ok(())
 }
 
-fn hash_slot(slot: U256) -> B256 {
-    keccak256(B256::from(slot))
+/// Returns the accounts of a diff that are in `partitions` with their hashed addresses, and the hashes of all their slots.
+fn hash_keys<'a>(
+    diff: &'a StateDiff,
+    partitions: &Range<usize>,
+) -> (Vec<(B256, &'a AccountDiff)>, Vec<B256>) {
+    let hashes = hash_all(&diff.accounts, |account, out| out.extend(account.address.as_slice()));
+    let mut accounts: Vec<_> = hashes.into_iter().zip(&diff.accounts).collect();
+    accounts.retain(|(hashed, _)| partitions.contains(&hashed[0].into()));
+    let slots: Vec<_> = accounts.iter().flat_map(|(_, account)| &account.storage).collect();
+    let slots = hash_all(&slots, |at, out| out.extend_from_slice(&at.slot.to_be_bytes::<32>()));
+    (accounts, slots)
 }
 
 fn out_of_order(error: TrieError) -> StorageError {
@@ -166,8 +226,8 @@ fn out_of_order(error: TrieError) -> StorageError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use alloy_primitives::Address;
-    use blockraft_primitives::{AccountDiff, MemoryState, SlotChange};
+    use alloy_primitives::{Address, keccak256};
+    use blockraft_primitives::{MemoryState, SlotChange};
     use blockraft_trie::assemble_root;
     use rand::{Rng, SeedableRng, rngs::SmallRng};
 
@@ -202,7 +262,7 @@ mod tests {
             let slots = state.storage.get(&address).into_iter().flatten();
             let mut slots: Vec<_> =
                 slots.map(|(&slot, &value)| SlotChange { slot, value }).collect();
-            slots.sort_by_key(|change| hash_slot(change.slot));
+            slots.sort_by_key(|change| keccak256(B256::from(change.slot)));
             for storage in slots.chunks(2).map(<[_]>::to_vec).chain([Vec::new()]) {
                 let change = AccountChange::Set(account);
                 let account = AccountDiff { address, change, storage_wiped: false, storage };

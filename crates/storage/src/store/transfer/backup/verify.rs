@@ -23,8 +23,8 @@ use blockraft_primitives::{
 use blockraft_trie::{SubtrieRoot, assemble_root};
 use std::fmt::Display;
 
-/// Changed keys that one pass holds in memory, at about 150 bytes each.
-const CHANGED_KEY_COUNT_MAX: usize = 1 << 21;
+/// Changed slots that one pass holds in memory, at about 75 bytes each. An account counts as two.
+const CHANGED_KEY_COUNT_MAX: usize = 1 << 22;
 /// The largest state of a stream that is kept in memory for the second pass.
 const RETAINED_STATE_BYTES_MAX: usize = 256 << 20;
 

@@ -132,7 +132,7 @@ impl Store {
         if !file.exists() {
             fs::create_dir_all(&folder).map_err(|error| StorageError::io(&folder, error))?;
             datadir::sync_dir(self.dir().root())?;
-            save_to_file(&mut self.donor(), &file, &mut |_| {})?;
+            save_to_file(&mut self.donor().for_backup(), &file, &mut |_| {})?;
         }
         Ok(Some(file))
     }

@@ -1,0 +1,324 @@
+//! Read-ahead for walks over a table.
+//!
+//! The leaves of a B-tree are scattered over its file, so the kernel's read-ahead cannot predict them, and a cursor waits for each
+//! one. This module reads the branch pages, which list the leaves, and requests many leaves at once in file order. The requests are
+//! hints: an error or a malformed page only ends the read-ahead.
+
+use super::env::{PAGE_BYTES, ReadTx, Record, TableCursor};
+use crate::{StorageError, memory_limit_bytes, tables::Table};
+use parking_lot::Mutex;
+use signet_libmdbx::Ro;
+use std::{collections::BTreeMap, fs::File, ops::Bound, os::unix::fs::FileExt};
+
+/// Pages in a window of a throttled walk (512 KiB).
+const WINDOW_PAGES_MIN: usize = 128;
+/// Pages in a window of a walk at full speed (64 MiB).
+const WINDOW_PAGES_MAX: usize = 16_384;
+/// A window takes at most the available memory divided by this.
+const MEMORY_DIVISOR: u64 = 256;
+/// Windows that [`Prefetcher::load`] requests.
+const LOADED_WINDOWS_MAX: usize = 16;
+/// Pages in one request. The kernel cuts longer requests to the read-ahead size of the device, 128 KiB by default.
+const REQUEST_PAGES_MAX: u32 = 32;
+/// Unneeded pages that are read to join two requests.
+const GAP_PAGES_MAX: u32 = 2;
+/// Bytes of MDBX's page header, which the offsets of the page's nodes follow.
+const PAGE_HEADER_BYTES: usize = 20;
+/// The type of a branch page in that header.
+const BRANCH_PAGE: usize = 1;
+
+/// The exclusive end of a range of keys; `None` at the end of a table.
+type End = Option<Vec<u8>>;
+/// The ranges of a table that were requested, by their first key.
+type Windows = BTreeMap<Vec<u8>, End>;
+
+/// Requests the pages of one pass over the tables, a window at a time. Each window is requested once, even if the pass spans
+/// several transactions and threads.
+#[derive(Debug)]
+pub struct Prefetcher {
+    window_pages: usize,
+    /// By environment and table.
+    windows: Mutex<BTreeMap<(usize, usize), Windows>>,
+}
+
+impl Prefetcher {
+    /// Creates a prefetcher for a pass at full speed. Its windows are a small fraction of the available memory.
+    pub fn bulk() -> Self {
+        let pages =
+            memory_limit_bytes().map_or(0, |bytes| bytes / MEMORY_DIVISOR / PAGE_BYTES as u64);
+        Self::new((pages as usize).clamp(WINDOW_PAGES_MIN, WINDOW_PAGES_MAX))
+    }
+
+    /// Creates a prefetcher with small windows, for a pass that must leave the disk and the page cache to other work.
+    pub(crate) fn background() -> Self {
+        Self::new(WINDOW_PAGES_MIN)
+    }
+
+    fn new(window_pages: usize) -> Self {
+        Self { window_pages, windows: Mutex::default() }
+    }
+
+    /// Starts another pass.
+    pub(crate) fn restart(&self) {
+        self.windows.lock().clear();
+    }
+
+    /// Requests a bounded part of a table from `from` on, for lookups in no particular order.
+    pub(crate) fn load(&self, tx: &ReadTx<'_>, table: Table, from: &[u8]) {
+        (0..LOADED_WINDOWS_MAX).try_fold(from.to_vec(), |from, _| self.cover(tx, table, &from));
+    }
+
+    /// Requests a window that starts at `key`, unless an earlier window contains the key. Returns the end of the window.
+    fn cover(&self, tx: &ReadTx<'_>, table: Table, key: &[u8]) -> End {
+        let mut windows = self.windows.lock();
+        let windows = windows.entry((tx.env_id(), table.slot)).or_default();
+        let mut earlier = windows.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
+        if let Some((_, end)) = earlier.next_back().filter(|(_, end)| is_below(key, end.as_deref()))
+        {
+            return end.clone();
+        }
+        let end = request(tx, table, &[key], self.window_pages).filter(|end| key < &end[..]);
+        windows.insert(key.to_vec(), end.clone());
+        end
+    }
+}
+
+/// A cursor that moves forward, and reads ahead if it has a prefetcher.
+pub(crate) struct Scan<'tx> {
+    cursor: TableCursor<'tx, Ro>,
+    tx: &'tx ReadTx<'tx>,
+    table: Table,
+    prefetcher: Option<&'tx Prefetcher>,
+    /// The end of the current window.
+    end: End,
+}
+
+impl<'tx> Scan<'tx> {
+    pub(crate) fn new(
+        tx: &'tx ReadTx<'_>,
+        table: Table,
+        prefetcher: Option<&'tx Prefetcher>,
+    ) -> Result<Self, StorageError> {
+        Ok(Self { cursor: tx.cursor(table)?, tx, table, prefetcher, end: Some(Vec::new()) })
+    }
+
+    /// Returns the first record of the table.
+    pub(crate) fn first(&mut self) -> Result<Option<Record<'tx>>, StorageError> {
+        self.reach(&[]);
+        self.cursor.first()
+    }
+
+    /// Returns the first record at or after `key`.
+    pub(crate) fn seek(&mut self, key: &[u8]) -> Result<Option<Record<'tx>>, StorageError> {
+        self.reach(key);
+        self.cursor.seek(key)
+    }
+
+    /// Returns the next record.
+    pub(crate) fn next(&mut self) -> Result<Option<Record<'tx>>, StorageError> {
+        Ok(self.cursor.next()?.inspect(|(key, _)| self.reach(key)))
+    }
+
+    fn reach(&mut self, key: &[u8]) {
+        if let Some(prefetcher) = self.prefetcher
+            && !is_below(key, self.end.as_deref())
+        {
+            self.end = prefetcher.cover(self.tx, self.table, key);
+        }
+    }
+}
+
+/// Requests the leaves that hold the sorted `keys`, and up to `following` leaves after them. Returns the end of the last leaf.
+pub(crate) fn request(tx: &ReadTx<'_>, table: Table, keys: &[&[u8]], following: usize) -> End {
+    request_leaves(tx, table, keys, following)?.pop()?.1
+}
+
+/// Descends a level at a time, so that branch pages are requested together too. Returns the leaves with the ends of their keys.
+fn request_leaves(
+    tx: &ReadTx<'_>,
+    table: Table,
+    keys: &[&[u8]],
+    following: usize,
+) -> Option<Vec<(u32, End)>> {
+    // MDBX's record of a tree: flags (2), height (2), unused here (4), root page (4).
+    let (file, tree) = (tx.file()?, tx.tree_record(table)?);
+    let height = read_u16(&tree, 2).filter(|height| *height > 0 && !keys.is_empty())?;
+    let mut level = vec![(read_u32(&tree, 8)?, None)];
+    for levels_below in (0..height as u32 - 1).rev() {
+        // A branch has more than 16 children on average.
+        let following = following.div_ceil(16_usize.saturating_pow(levels_below));
+        level = select_children(file, &level, keys, following)?;
+        request_pages(file, level.iter().map(|(page, _)| *page).collect());
+    }
+    Some(level)
+}
+
+/// Returns the children of `branches` that lead to `keys`, and up to `following` children after them.
+fn select_children(
+    file: &File,
+    branches: &[(u32, End)],
+    mut keys: &[&[u8]],
+    mut following: usize,
+) -> Option<Vec<(u32, End)>> {
+    let (mut selected, mut page) = (Vec::new(), [0; PAGE_BYTES]);
+    for (number, branch_end) in branches {
+        file.read_exact_at(&mut page, u64::from(*number) * PAGE_BYTES as u64).ok()?;
+        // The header has the page's type at byte 10, and the length of the list of nodes at byte 12.
+        read_u16(&page, 10).filter(|kind| *kind == BRANCH_PAGE)?;
+        let count = read_u16(&page, 12)? / 2;
+        for index in 0..count {
+            let end = match index + 1 < count {
+                true => Some(branch_node(&page, index + 1)?.1),
+                false => branch_end.as_deref(),
+            };
+            match keys.iter().take_while(|key| is_below(key, end)).count() {
+                0 if !keys.is_empty() => continue,
+                0 if following == 0 => return Some(selected),
+                0 => following -= 1,
+                within => keys = &keys[within..],
+            }
+            selected.push((branch_node(&page, index)?.0, end.map(<[u8]>::to_vec)));
+        }
+    }
+    Some(selected)
+}
+
+/// Returns the page and the lowest key of a branch's child. A node is: page (4), flags (2), length of the key (2), key.
+fn branch_node(page: &[u8], index: usize) -> Option<(u32, &[u8])> {
+    let node = page.get(PAGE_HEADER_BYTES + read_u16(page, PAGE_HEADER_BYTES + 2 * index)?..)?;
+    Some((read_u32(node, 0)?, node.get(8..8 + read_u16(node, 6)?)?))
+}
+
+/// Requests pages in file order, adjacent ones together.
+fn request_pages(file: &File, mut pages: Vec<u32>) {
+    pages.sort_unstable();
+    for run in pages.chunk_by(|a, b| {
+        b - a <= GAP_PAGES_MAX + 1 && a / REQUEST_PAGES_MAX == b / REQUEST_PAGES_MAX
+    }) {
+        let (first, count) = (run[0], run[run.len() - 1] - run[0] + 1);
+        will_need(file, i64::from(first) * PAGE_BYTES as i64, i64::from(count) * PAGE_BYTES as i64);
+    }
+}
+
+/// Asks the kernel to read a range of a file into the page cache, without waiting for it.
+#[cfg(all(target_os = "linux", not(portable)))]
+fn will_need(file: &File, offset: i64, len: i64) {
+    use nix::fcntl::{PosixFadviseAdvice::POSIX_FADV_WILLNEED, posix_fadvise};
+    // The read that needs the page reports any error.
+    let _ = posix_fadvise(file, offset, len, POSIX_FADV_WILLNEED);
+}
+
+/// Other systems read each page when it is needed.
+#[cfg(not(all(target_os = "linux", not(portable))))]
+fn will_need(_file: &File, _offset: i64, _len: i64) {}
+
+fn is_below(key: &[u8], end: Option<&[u8]>) -> bool {
+    end.is_none_or(|end| key < end)
+}
+
+fn read_u16(bytes: &[u8], at: usize) -> Option<usize> {
+    Some(u16::from_le_bytes(*bytes.get(at..)?.first_chunk()?).into())
+}
+
+fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{mdbx::env::Env, tables::LOG_TABLES};
+    use rand::{Rng, SeedableRng, rngs::SmallRng};
+    use signet_libmdbx::SyncMode;
+    use std::collections::BTreeSet;
+
+    const TABLE: Table = LOG_TABLES[0];
+    const VALUE: [u8; 300] = [0xee; 300];
+
+    /// Returns a table of random keys that was written in several transactions, and its keys in order.
+    fn table(rng: &mut SmallRng, count: usize) -> (tempfile::TempDir, Env, Vec<[u8; 32]>) {
+        let dir = tempfile::tempdir().unwrap();
+        let env = Env::open(dir.path(), LOG_TABLES, SyncMode::UtterlyNoSync, 1 << 30).unwrap();
+        let mut keys: Vec<[u8; 32]> = (0..count).map(|_| rng.random()).collect();
+        for keys in keys.chunks(1_000) {
+            let tx = env.write().unwrap();
+            keys.iter().for_each(|key| tx.put(TABLE, key, &VALUE).unwrap());
+            tx.commit().unwrap();
+        }
+        keys.sort_unstable();
+        (dir, env, keys)
+    }
+
+    /// Returns the keys in these pages of the file, page by page.
+    fn keys_in(tx: &ReadTx<'_>, leaves: &[(u32, End)]) -> Vec<Vec<Vec<u8>>> {
+        let keys = |(number, _): &(u32, End)| {
+            let (mut page, at) = ([0; PAGE_BYTES], u64::from(*number) * PAGE_BYTES as u64);
+            tx.file().unwrap().read_exact_at(&mut page, at).unwrap();
+            let count = read_u16(&page, 12).unwrap() / 2;
+            (0..count).map(|index| branch_node(&page, index).unwrap().1.to_vec()).collect()
+        };
+        leaves.iter().map(keys).collect()
+    }
+
+    /// Also fails if a new version of MDBX changes the layout of its pages.
+    #[test]
+    fn windows_are_bounded_and_hold_every_record_once() {
+        for (count, window) in [(1, 4), (100, 0), (5_000, 7), (5_000, 200)] {
+            let (_dir, env, keys) = table(&mut SmallRng::seed_from_u64(1), count);
+            let (tx, mut from, mut found) = (env.read().unwrap(), Some(Vec::new()), Vec::new());
+            while let Some(key) = from {
+                let leaves = request_leaves(&tx, TABLE, &[&key[..]], window).unwrap();
+                from = leaves.last().unwrap().1.clone();
+                assert!(leaves.len() == window + 1 || (from.is_none() && leaves.len() <= window));
+                found.extend(keys_in(&tx, &leaves).concat());
+            }
+            assert!(found == keys, "{count} keys, window {window}");
+        }
+    }
+
+    #[test]
+    fn a_request_for_keys_selects_exactly_their_leaves() {
+        let mut rng = SmallRng::seed_from_u64(2);
+        let (_dir, env, keys) = table(&mut rng, 5_000);
+        let tx = env.read().unwrap();
+        for share in [0.002, 0.05, 1.0] {
+            let wanted: Vec<&[u8]> =
+                keys.iter().filter(|_| rng.random_bool(share)).map(|key| &key[..]).collect();
+            let leaves = keys_in(&tx, &request_leaves(&tx, TABLE, &wanted, 0).unwrap());
+            let is_wanted = |key: &Vec<u8>| wanted.binary_search(&&key[..]).is_ok();
+            assert!(leaves.iter().all(|keys| keys.iter().any(is_wanted)), "{share}");
+            let found: BTreeSet<_> = leaves.concat().into_iter().filter(is_wanted).collect();
+            assert_eq!(found.len(), wanted.len(), "{share}");
+        }
+    }
+
+    #[test]
+    fn a_scan_requests_one_window_at_a_time_and_none_twice() {
+        let (_dir, env, keys) = table(&mut SmallRng::seed_from_u64(3), 5_000);
+        let (tx, prefetcher) = (env.read().unwrap(), Prefetcher::new(49));
+        let windows = || prefetcher.windows.lock().values().map(BTreeMap::len).sum::<usize>();
+        let leaves = request_leaves(&tx, TABLE, &[&[]], keys.len()).unwrap().len();
+        for after_first_record in [1, leaves.div_ceil(50)] {
+            let mut scan = Scan::new(&tx, TABLE, Some(&prefetcher)).unwrap();
+            let first = scan.first().unwrap();
+            assert_eq!(windows(), after_first_record);
+            let records = first.into_iter().chain(std::iter::from_fn(|| scan.next().unwrap()));
+            assert!(records.map(|(key, _)| key.to_vec()).eq(keys.iter().map(|key| key.to_vec())));
+            assert_eq!(windows(), leaves.div_ceil(50));
+        }
+        assert_eq!(request(&tx, LOG_TABLES[1], &[&[]], 9), None, "an empty table");
+    }
+
+    #[test]
+    fn a_malformed_branch_ends_the_read_ahead() {
+        let (file, mut rng) = (tempfile::tempfile().unwrap(), SmallRng::seed_from_u64(4));
+        for _ in 0..200 {
+            let mut page = [0; PAGE_BYTES];
+            rng.fill(&mut page[..]);
+            page[10..14].copy_from_slice(&[1, 0, 200, 0]);
+            file.write_all_at(&page, 0).unwrap();
+            assert_eq!(select_children(&file, &[(0, None)], &[&[]], 1_000), None);
+        }
+        assert_eq!(select_children(&file, &[(u32::MAX, None)], &[&[]], 0), None);
+    }
+}

@@ -1,0 +1,232 @@
+//! The diffs of stored blocks, from a sorted join of their reverse diffs with the flat state.
+//!
+//! A reverse diff has only hashed keys and previous values. The flat state has the addresses and slots, and leads to the values
+//! after the block. The keys of many blocks are sorted before they are looked up, so that each page of the flat state is read once.
+
+use super::{Shard, history::History, history::missing_history_error};
+use crate::{
+    Prefetcher, StorageError,
+    mdbx::{
+        codec::{
+            decode_account, decode_previous_account, decode_previous_slot, decode_slot, slot_key,
+        },
+        env::{ReadTx, Record},
+        prefetch::{self, Scan},
+    },
+    state::reverse::{Key, PreviousValue, Records, block_of},
+    tables::{ACCOUNTS, REVERSE_DIFFS, STORAGE},
+};
+use alloy_primitives::{Address, B256, U256};
+use blockraft_primitives::{AccountChange, AccountDiff, SlotChange, StateDiff, StateError};
+use std::{borrow::Cow, ops::RangeInclusive};
+
+/// Keys whose pages are requested at once.
+const PREFETCHED_KEYS_MAX: usize = 16_384;
+/// Fewer keys are looked up without a request for their pages.
+const PREFETCHED_KEYS_MIN: usize = 256;
+
+/// Selects the values in a [`BlockDiff`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Direction {
+    /// The values after the block.
+    Forward,
+    /// The values before the block.
+    Reverse,
+}
+
+/// The changes of one block, without codes.
+#[derive(Debug, Default)]
+pub(crate) struct BlockDiff {
+    pub(crate) diff: StateDiff,
+    /// The accounts that have another code after the block, with its hash. Empty in a reverse diff.
+    pub(crate) new_codes: Vec<(Address, B256)>,
+}
+
+/// A key that a block changed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ChangedKey {
+    pub(super) block: u64,
+    /// The hashed address and the hashed slot, which is zero for an account.
+    bytes: [u8; 64],
+    is_slot: bool,
+    /// The indices of the account and the slot in the block's diff.
+    place: (u32, u32),
+}
+
+impl ChangedKey {
+    pub(super) fn new(block: u64, (account, slot): Key) -> Self {
+        let bytes = slot_key(&account, &slot.unwrap_or_default());
+        Self { block, bytes, is_slot: slot.is_some(), place: (0, 0) }
+    }
+
+    pub(super) fn key(&self) -> Key {
+        let (account, slot) = self.bytes.split_at(32);
+        (B256::from_slice(account), self.is_slot.then(|| B256::from_slice(slot)))
+    }
+
+    /// Returns the key of the flat record.
+    pub(super) fn flat_key(&self) -> &[u8] {
+        if self.is_slot { &self.bytes } else { &self.bytes[..32] }
+    }
+}
+
+/// The result of looking up a flat record.
+pub(super) type Lookup<'a> = Result<Option<Cow<'a, [u8]>>, StorageError>;
+
+/// Looks up the flat record of each key, and passes it to `visit`. The order is that of the keys' prefixes, and then of `keys`.
+pub(super) fn join_flat(
+    tx: &ReadTx<'_>,
+    keys: &[ChangedKey],
+    visit: &mut dyn FnMut(&ChangedKey, Lookup<'_>) -> Result<(), StorageError>,
+) -> Result<(), StorageError> {
+    // Prefixes and index in one integer sort several times faster than the keys. Only locality depends on the order.
+    let sort_key = |(key, index): (&ChangedKey, u32)| {
+        let mut bytes = [0; 16];
+        bytes[..6].copy_from_slice(&key.bytes[..6]);
+        bytes[6..12].copy_from_slice(&key.bytes[32..38]);
+        u128::from_be_bytes(bytes) | u128::from(index)
+    };
+    let mut order: Vec<u128> = keys.iter().zip(0..).map(sort_key).collect();
+    order.sort_unstable();
+    let (mut accounts, mut storage) = (tx.cursor(ACCOUNTS)?, tx.cursor(STORAGE)?);
+    for order in order.chunks(PREFETCHED_KEYS_MAX) {
+        let keys: Vec<ChangedKey> = order.iter().map(|at| keys[*at as u32 as usize]).collect();
+        if keys.len() >= PREFETCHED_KEYS_MIN {
+            for (table, is_slot) in [(ACCOUNTS, false), (STORAGE, true)] {
+                let keys = keys.iter().filter(|key| key.is_slot == is_slot);
+                let keys: Vec<&[u8]> = keys.map(ChangedKey::flat_key).collect();
+                prefetch::request(tx, table, &keys, 0);
+            }
+        }
+        for key in &keys {
+            let table = if key.is_slot { &mut storage } else { &mut accounts };
+            visit(key, table.get(key.flat_key()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the diffs of the first of `blocks`, which must be persisted and not empty. Stops after the block with which it has
+/// `key_count` keys.
+pub(crate) fn read_diffs(
+    shards: &[Shard],
+    blocks: RangeInclusive<u64>,
+    key_count: usize,
+    direction: Direction,
+    prefetcher: Option<&Prefetcher>,
+) -> Result<Vec<BlockDiff>, StateError> {
+    let first = *blocks.start();
+    let txs = shards.iter().map(|shard| shard.env.read()).collect::<Result<Vec<_>, _>>()?;
+    let mut readers = Vec::new();
+    for (shard, tx) in shards.iter().zip(&txs) {
+        shard.needs_history(tx, first - 1)?;
+        let mut chunks = Scan::new(tx, REVERSE_DIFFS, prefetcher)?;
+        let next = chunks.seek(&first.to_be_bytes())?;
+        readers.push(DiffReader { chunks, next, keys: Vec::new() });
+    }
+    let mut diffs = Vec::new();
+    for block in blocks {
+        let mut diff = StateDiff::default();
+        readers.iter_mut().try_for_each(|reader| reader.read_block(block, &mut diff))?;
+        diffs.push(BlockDiff { diff, new_codes: Vec::new() });
+        if diffs.len() + readers.iter().map(|reader| reader.keys.len()).sum::<usize>() >= key_count
+        {
+            break;
+        }
+    }
+    for (tx, DiffReader { keys, .. }) in txs.iter().zip(readers) {
+        let mut history = History::new(tx, first)?;
+        join_flat(tx, &keys, &mut |key, flat| {
+            let flat = flat?.ok_or_else(|| missing_history_error(key.block, &key.key().0))?;
+            history.go_to(key.block);
+            let after = (direction == Direction::Forward).then_some(&mut history);
+            diffs[(key.block - first) as usize].complete(key, &flat, after)
+        })?;
+    }
+    for BlockDiff { diff, new_codes } in &mut diffs {
+        new_codes.sort_unstable();
+        diff.accounts.sort_unstable_by_key(|account| account.address);
+        for account in &mut diff.accounts {
+            account.storage.sort_unstable_by_key(|change| change.slot);
+        }
+    }
+    Ok(diffs)
+}
+
+/// Reads the reverse diffs of one shard in the order of their blocks.
+struct DiffReader<'tx> {
+    chunks: Scan<'tx>,
+    next: Option<Record<'tx>>,
+    /// The keys that were read. An account is listed even if only its slots changed.
+    keys: Vec<ChangedKey>,
+}
+
+impl DiffReader<'_> {
+    /// Adds the previous values of the next block to `diff`. Addresses and slots are left zero.
+    fn read_block(&mut self, block: u64, diff: &mut StateDiff) -> Result<(), StorageError> {
+        let mut last = None;
+        while let Some((key, chunk)) = &self.next
+            && block_of(key)? <= block
+        {
+            let mut records = Records::checked(block, chunk)?;
+            while let Some(PreviousValue { key: (hashed, slot), value, .. }) = records.next()? {
+                if last.replace(hashed) != Some(hashed) {
+                    let place = (diff.accounts.len() as u32, 0);
+                    self.keys.push(ChangedKey { place, ..ChangedKey::new(block, (hashed, None)) });
+                    diff.accounts.push(AccountDiff {
+                        address: Address::ZERO,
+                        change: AccountChange::Unchanged,
+                        storage_wiped: false,
+                        storage: Vec::new(),
+                    });
+                }
+                let index = diff.accounts.len() - 1;
+                let account = &mut diff.accounts[index];
+                if slot.is_some() {
+                    let place = (index as u32, account.storage.len() as u32);
+                    self.keys.push(ChangedKey { place, ..ChangedKey::new(block, (hashed, slot)) });
+                    let value = decode_previous_slot(value)?;
+                    account.storage.push(SlotChange { slot: U256::ZERO, value });
+                } else {
+                    let before = decode_previous_account(value)?;
+                    account.change = before.map_or(AccountChange::Deleted, AccountChange::Set);
+                }
+            }
+            self.next = self.chunks.next()?;
+        }
+        Ok(())
+    }
+}
+
+impl BlockDiff {
+    /// Sets the address or slot of a key from its flat record. With `after`, replaces its value with the one after the block.
+    fn complete(
+        &mut self,
+        key: &ChangedKey,
+        flat: &[u8],
+        after: Option<&mut History<'_>>,
+    ) -> Result<(), StorageError> {
+        let account = &mut self.diff.accounts[key.place.0 as usize];
+        let (hashed, slot) = key.key();
+        if let Some(slot) = slot {
+            let (flat, change) = (decode_slot(flat)?, &mut account.storage[key.place.1 as usize]);
+            change.slot = flat.name;
+            if let Some(after) = after {
+                change.value = after.slot(&hashed, &slot, flat.value, flat.history_index)?;
+            }
+            return Ok(());
+        }
+        let flat = decode_account(flat)?;
+        account.address = flat.name;
+        let (after, code_before) = match (after, account.change) {
+            (None, _) | (_, AccountChange::Unchanged) => return Ok(()),
+            (Some(after), AccountChange::Deleted) => (after, None),
+            (Some(after), AccountChange::Set(before)) => (after, Some(before.code_hash)),
+        };
+        let now = after.account(&hashed, flat.value, flat.history_index)?;
+        account.change = now.map_or(AccountChange::Deleted, AccountChange::Set);
+        let deployed = now.filter(|now| now.has_code() && Some(now.code_hash) != code_before);
+        self.new_codes.extend(deployed.map(|now| (flat.name, now.code_hash)));
+        Ok(())
+    }
+}

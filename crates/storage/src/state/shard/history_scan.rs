@@ -1,0 +1,224 @@
+//! Checks the history of a shard against its flat state.
+//!
+//! The reverse diffs are read in order, and their keys are joined with the flat state in sorted batches. The opposite direction is
+//! checked by a count, and by lookups only if that count is wrong.
+
+use super::{
+    Shard,
+    diffs::{ChangedKey, Lookup, join_flat},
+    history::History,
+    scan::DAMAGE_LISTED_MAX,
+};
+use crate::{
+    Damage, Prefetcher, StorageError,
+    mdbx::{
+        codec::{decode_account, decode_slot},
+        env::{ReadTx, TableCursor},
+        prefetch::Scan,
+    },
+    state::{
+        history_index::{HistoryIndex, first_after},
+        reverse::{Key, Records, block_of, chunk_key},
+    },
+    tables::{ACCOUNTS, REMOVALS, REVERSE_DIFFS, STORAGE, Table},
+};
+use alloy_primitives::B256;
+use signet_libmdbx::Ro;
+
+/// Keys that are joined with the flat state at once, at about 100 bytes each.
+const BATCH_KEYS: usize = if cfg!(test) { 100 } else { 1 << 19 };
+
+const OUTSIDE: &str = "the block lies outside of the history";
+
+/// Checks that every reverse diff is intact, that the history index of each of its keys leads to it, and that the history holds the
+/// last change of every flat record.
+pub(super) fn scan_history(shard: &Shard, damage: &mut Vec<Damage>) -> Result<(), StorageError> {
+    let tx = shard.env.read()?;
+    let (oldest, head) = shard.marker()?.map_or((0, 0), |marker| (marker.oldest, marker.number));
+    let mut scan = HistoryScan {
+        tx: &tx,
+        shard: shard.index,
+        oldest,
+        head,
+        chunks: tx.cursor(REVERSE_DIFFS)?,
+        history: History::new(&tx, head)?,
+        history_index: HistoryIndex::default(),
+        batch: Vec::new(),
+        previous: None,
+        last_changes: 0,
+        damage,
+    };
+    for_each(&tx, REVERSE_DIFFS, &mut |key, chunk| {
+        scan.check_chunk(key, chunk);
+        if scan.batch.len() < BATCH_KEYS { Ok(()) } else { scan.check_batch() }
+    })?;
+    scan.check_batch()?;
+    scan.check_flat_records()?;
+    for_each(&tx, REMOVALS, &mut |key, _| {
+        let block = block_of(key)?;
+        if block <= oldest || block > head {
+            scan.report_damage(REMOVALS, block, &key[8..], OUTSIDE);
+        }
+        Ok(())
+    })
+}
+
+/// The callback of [`for_each`], which gets a key and a value.
+type Visitor<'f> = dyn FnMut(&[u8], &[u8]) -> Result<(), StorageError> + 'f;
+
+/// Visits all records of a table, with read-ahead.
+fn for_each(tx: &ReadTx<'_>, table: Table, visit: &mut Visitor<'_>) -> Result<(), StorageError> {
+    let prefetcher = Prefetcher::bulk();
+    let mut records = Scan::new(tx, table, Some(&prefetcher))?;
+    let mut next = records.first()?;
+    while let Some((key, value)) = next {
+        visit(&key, &value)?;
+        next = records.next()?;
+    }
+    Ok(())
+}
+
+struct HistoryScan<'a, 'tx> {
+    tx: &'tx ReadTx<'tx>,
+    shard: usize,
+    /// The oldest block whose state can be read.
+    oldest: u64,
+    head: u64,
+    /// Looks up chunks as a reader of the history does.
+    chunks: TableCursor<'tx, Ro>,
+    history: History<'tx>,
+    history_index: HistoryIndex,
+    /// Keys of the reverse diffs that are not checked yet.
+    batch: Vec<ChangedKey>,
+    /// The block and key of the last record of the reverse diffs.
+    previous: Option<(u64, Key)>,
+    /// The number of flat records whose last change was found in the reverse diffs.
+    last_changes: u64,
+    damage: &'a mut Vec<Damage>,
+}
+
+impl HistoryScan<'_, '_> {
+    fn report_damage(&mut self, table: Table, block: u64, key: &[u8], problem: impl Into<String>) {
+        if self.damage.len() < DAMAGE_LISTED_MAX {
+            let at_key = Damage::at_key(self.shard, table.name, key, problem);
+            self.damage.push(Damage { block: Some(block), ..at_key });
+        }
+    }
+
+    fn check_chunk(&mut self, key: &[u8], chunk: &[u8]) {
+        let block = match block_of(key) {
+            Ok(block) => block,
+            Err(error) => return self.report_damage(REVERSE_DIFFS, 0, &[], error.to_string()),
+        };
+        if block <= self.oldest || block > self.head {
+            return self.report_damage(REVERSE_DIFFS, block, &[], OUTSIDE);
+        }
+        if let Err(error) = self.read_chunk(block, key, chunk) {
+            self.report_damage(REVERSE_DIFFS, block, &key[8..], error.to_string());
+        }
+    }
+
+    /// Adds the keys of a chunk to the batch, and checks that a seek for any of them ends at this chunk.
+    fn read_chunk(&mut self, block: u64, key: &[u8], chunk: &[u8]) -> Result<(), StorageError> {
+        let corrupt =
+            |problem| StorageError::corrupt(format!("reverse diff of block {block}"), problem);
+        let mut records = Records::checked(block, chunk)?;
+        while let Some(record) = records.next()? {
+            if self.previous >= Some((block, record.key)) {
+                return Err(corrupt("a record is out of order"));
+            }
+            self.previous = Some((block, record.key));
+            self.batch.push(ChangedKey::new(block, record.key));
+        }
+        let expected = self.previous.map(|(block, last)| chunk_key(block, &last));
+        if expected.as_deref() != Some(key) || self.chunks.get(key)?.is_none() {
+            return Err(corrupt("a chunk is not stored under its last key"));
+        }
+        Ok(())
+    }
+
+    fn check_batch(&mut self) -> Result<(), StorageError> {
+        let batch = std::mem::take(&mut self.batch);
+        join_flat(self.tx, &batch, &mut |key, flat| {
+            let problem = match self.check_change(key, flat) {
+                Ok(None) => return Ok(()),
+                Ok(Some(problem)) => problem.to_owned(),
+                Err(error) => error.to_string(),
+            };
+            self.report_damage(REVERSE_DIFFS, key.block, key.flat_key(), problem);
+            Ok(())
+        })
+    }
+
+    /// Returns the problem, unless the history index in a key's flat record leads to this change.
+    fn check_change(
+        &mut self,
+        key: &ChangedKey,
+        flat: Lookup<'_>,
+    ) -> Result<Option<&'static str>, StorageError> {
+        let Some(flat) = flat? else { return Ok(Some("speaks of a key that has no record")) };
+        let history_index = history_index_of(key.flat_key(), &flat)?;
+        self.history.go_to(key.block - 1);
+        let found = self.history.next_change(&key.key(), history_index)?;
+        if found.is_none_or(|(block, _)| block != key.block) {
+            return Ok(Some("the history index of the key does not lead here"));
+        }
+        self.last_changes += u64::from(first_after(history_index, key.block)?.is_none());
+        Ok(None)
+    }
+
+    /// Checks the history indexes, and that the reverse diffs hold the last change of each. No key is twice in a block's diff, so
+    /// equal counts prove that none is missing.
+    fn check_flat_records(&mut self) -> Result<(), StorageError> {
+        let mut changed = 0;
+        for table in [ACCOUNTS, STORAGE] {
+            for_each(self.tx, table, &mut |key, value| {
+                match self.last_change(key, value) {
+                    Ok(block) => changed += u64::from(block.is_some()),
+                    Err(problem) => {
+                        self.damage.push(Damage::at_key(self.shard, table.name, key, problem));
+                    }
+                }
+                Ok(())
+            })?;
+        }
+        if changed == self.last_changes {
+            return Ok(());
+        }
+        [ACCOUNTS, STORAGE].into_iter().try_for_each(|table| {
+            for_each(self.tx, table, &mut |key, value| {
+                let Ok(Some(block)) = self.last_change(key, value) else { return Ok(()) };
+                let (account, slot) = key.split_at(32);
+                let slot = (!slot.is_empty()).then(|| B256::from_slice(slot));
+                let (hashed, index) = (B256::from_slice(account), history_index_of(key, value)?);
+                self.history.go_to(block - 1);
+                if let Err(error) = self.history.next_change(&(hashed, slot), index) {
+                    self.report_damage(REVERSE_DIFFS, block, key, error.to_string());
+                }
+                Ok(())
+            })
+        })
+    }
+
+    /// Returns the block of a flat record's last change, if it is within the history. A record that does not decode has none,
+    /// because the scan of its partition reports it.
+    fn last_change(&mut self, key: &[u8], value: &[u8]) -> Result<Option<u64>, String> {
+        let Ok(history_index) = history_index_of(key, value) else { return Ok(None) };
+        self.history_index.read(history_index).map_err(|error| error.to_string())?;
+        match self.history_index.newest().filter(|newest| *newest > self.oldest) {
+            Some(newest) if newest > self.head => {
+                Err(format!("changed at block {newest}, which is to come"))
+            }
+            newest => Ok(newest),
+        }
+    }
+}
+
+/// Returns the history index of a flat record. The key's length determines whether it is an account or a slot.
+fn history_index_of<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], StorageError> {
+    match key.len() {
+        32 => decode_account(value).map(|flat| flat.history_index),
+        64 => decode_slot(value).map(|flat| flat.history_index),
+        _ => Err(StorageError::corrupt("a key", "has a wrong length")),
+    }
+}

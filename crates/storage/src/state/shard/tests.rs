@@ -1,0 +1,219 @@
+//! Compares the sequential readers of a shard with a model and with lookups of single keys, over random histories.
+
+use super::{
+    Marker, Shard,
+    diffs::{BlockDiff, Direction, read_diffs},
+    hash_address, hash_slot, shard_of,
+};
+use crate::{
+    Prefetcher, StoreOptions,
+    mdbx::codec::decode_slot,
+    store::transfer::download::write_diffs,
+    tables::{REVERSE_DIFFS, STORAGE, Table},
+};
+use alloy_primitives::{Address, B256, U256};
+use blockraft_primitives::{
+    Account, AccountChange, AccountDiff, MemoryState, SlotChange, StateDiff, StateReader,
+};
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+
+/// Enough for the history indexes of busy keys to spill into the reverse diffs.
+const HEAD: u64 = 80;
+const SLOTS: u64 = 60;
+
+struct Fixture {
+    shards: Vec<Shard>,
+    /// The state after each block.
+    states: Vec<MemoryState>,
+    _dir: tempfile::TempDir,
+}
+
+fn addresses() -> impl Iterator<Item = Address> {
+    (1..=5).map(Address::repeat_byte)
+}
+
+fn random_diff(rng: &mut SmallRng, state: &MemoryState) -> StateDiff {
+    let mut diff = StateDiff::default();
+    for address in addresses() {
+        let code_hash = B256::with_last_byte(rng.random_range(1..3));
+        let account = Account { nonce: rng.random_range(0..4), code_hash, ..Account::default() };
+        let (change, share) = match rng.random_range(0..20) {
+            0 => (AccountChange::Deleted, 0.0),
+            1..5 => continue,
+            5..10 if state.accounts.contains_key(&address) => (AccountChange::Unchanged, 0.1),
+            _ => (AccountChange::Set(account), 0.9),
+        };
+        let mut storage = Vec::new();
+        for slot in (0..SLOTS).map(U256::from) {
+            if rng.random_bool(share) {
+                storage.push(SlotChange { slot, value: U256::from(rng.random_range(0..9_u64)) });
+            }
+        }
+        let storage_wiped = rng.random_ratio(1, 20);
+        diff.accounts.push(AccountDiff { address, change, storage_wiped, storage });
+    }
+    diff
+}
+
+impl Fixture {
+    fn new(seed: u64, count: usize) -> Self {
+        let (dir, mut rng) = (tempfile::tempdir().unwrap(), SmallRng::seed_from_u64(seed));
+        let options =
+            StoreOptions { is_durable: false, map_bytes_max: 1 << 30, ..StoreOptions::default() };
+        let open = |index: usize| {
+            let path = dir.path().join(index.to_string());
+            let shard = Shard::open(&path, index, count, options).unwrap();
+            shard.write(&[], &[], Marker { number: 0, hash: B256::ZERO, oldest: 0 }).unwrap();
+            Some(shard)
+        };
+        let shards: Vec<_> = (0..count).map(open).collect();
+        let (mut state, mut blocks) = (MemoryState::default(), Vec::new());
+        let mut states = vec![state.clone()];
+        for number in 1..=HEAD {
+            let diff = random_diff(&mut rng, &state);
+            state.apply(&diff);
+            states.push(state.clone());
+            blocks.push((number, B256::ZERO, diff));
+        }
+        blocks.chunks(30).for_each(|blocks| write_diffs(&shards, blocks).unwrap());
+        Self { shards: shards.into_iter().flatten().collect(), states, _dir: dir }
+    }
+
+    /// Returns the keys that differ between the states after two blocks, with their values after `to`.
+    fn difference(&self, from: u64, to: u64) -> StateDiff {
+        let (from, to) = (&self.states[from as usize], &self.states[to as usize]);
+        let account = |address| {
+            let change = match to.account(address).unwrap() {
+                now if now == from.account(address).unwrap() => AccountChange::Unchanged,
+                now => now.map_or(AccountChange::Deleted, AccountChange::Set),
+            };
+            let changed = |slot| {
+                let value = to.storage(address, slot).unwrap();
+                (value != from.storage(address, slot).unwrap())
+                    .then_some(SlotChange { slot, value })
+            };
+            let storage: Vec<_> = (0..SLOTS).map(U256::from).filter_map(changed).collect();
+            let is_changed = change != AccountChange::Unchanged || !storage.is_empty();
+            is_changed.then_some(AccountDiff { address, change, storage_wiped: false, storage })
+        };
+        StateDiff { accounts: addresses().filter_map(account).collect(), codes: Vec::new() }
+    }
+
+    fn new_codes(&self, block: u64) -> Vec<(Address, B256)> {
+        let code = |block: u64, address| {
+            self.states[block as usize].accounts.get(&address).map(|account| account.code_hash)
+        };
+        let changed =
+            addresses().filter(|address| code(block, *address) != code(block - 1, *address));
+        changed.filter_map(|address| Some((address, code(block, address)?))).collect()
+    }
+}
+
+#[test]
+fn diffs_equal_the_differences_of_the_states_in_batches_of_any_size() {
+    for (seed, shards, key_count) in [(1, 1, 0), (2, 2, 700), (3, 4, usize::MAX)] {
+        let fixture = Fixture::new(seed, shards);
+        for direction in [Direction::Forward, Direction::Reverse] {
+            let (mut block, prefetcher) = (1, Prefetcher::background());
+            while block <= HEAD {
+                let (shards, prefetcher) = (&fixture.shards, Some(&prefetcher));
+                let diffs = read_diffs(shards, block..=HEAD, key_count, direction, prefetcher);
+                let diffs = diffs.unwrap();
+                let before_last = diffs.iter().rev().skip(1).map(|at| at.diff.key_count());
+                assert!(before_last.sum::<usize>() <= key_count, "the batch is bounded");
+                for BlockDiff { diff, new_codes } in diffs {
+                    let expected = match direction {
+                        Direction::Forward => {
+                            (fixture.difference(block - 1, block), fixture.new_codes(block))
+                        }
+                        Direction::Reverse => (fixture.difference(block, block - 1), Vec::new()),
+                    };
+                    assert_eq!((diff, new_codes), expected, "seed {seed}, block {block}");
+                    block += 1;
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn ranges_of_a_past_state_equal_lookups_of_single_keys() {
+    let (fixture, prefetcher) = (Fixture::new(4, 2), Prefetcher::background());
+    for (block, size) in [(0, 5), (1, 1), (33, 7), (47, 1_000), (HEAD, 50)] {
+        let mut walked = MemoryState::default();
+        for shard in &fixture.shards {
+            let mut next = Some((B256::ZERO, B256::ZERO));
+            while let Some(from) = next {
+                let (mut range, mut room) = (StateDiff::default(), size);
+                let accounts = &mut range.accounts;
+                next = shard.state_range(block, from, &mut room, &prefetcher, accounts).unwrap();
+                assert!(range.key_count() <= size + 1);
+                walked.apply(&range);
+            }
+        }
+        assert_eq!(walked.accounts, fixture.states[block as usize].accounts, "block {block}");
+        for address in addresses() {
+            let hashed = hash_address(&address);
+            let shard = &fixture.shards[shard_of(&hashed, 2)];
+            for slot in (0..SLOTS).map(U256::from) {
+                let expected = shard.slot_at(&hashed, &hash_slot(slot), block).unwrap();
+                assert_eq!(walked.storage(address, slot).unwrap(), expected, "block {block}");
+            }
+        }
+    }
+}
+
+/// Returns the record that replaces one, if any.
+type Corruption = fn(Vec<u8>, Vec<u8>) -> Option<(Vec<u8>, Vec<u8>)>;
+
+#[test]
+fn the_history_scan_finds_each_kind_of_damage_anywhere() {
+    let (fixture, mut rng) = (Fixture::new(5, 1), SmallRng::seed_from_u64(5));
+    let shard = &fixture.shards[0];
+    let corruptions: [(Table, &str, Corruption); 6] = [
+        (REVERSE_DIFFS, "checksum", |key, mut chunk| {
+            *chunk.last_mut()? ^= 1;
+            Some((key, chunk))
+        }),
+        (REVERSE_DIFFS, "not stored under its last key", |mut key, chunk| {
+            *key.last_mut()? ^= 1;
+            Some((key, chunk))
+        }),
+        (REVERSE_DIFFS, "has nothing of", |_, _| None),
+        (STORAGE, "has no record", |_, _| None),
+        (STORAGE, "does not lead here", |key, mut value| {
+            value.truncate(value.len() - decode_slot(&value).ok()?.history_index.len());
+            Some((key, value))
+        }),
+        (STORAGE, "is to come", |key, mut value| {
+            value.truncate(value.len() - decode_slot(&value).ok()?.history_index.len());
+            value.extend([1, HEAD as u8 + 1]);
+            Some((key, value))
+        }),
+    ];
+    for (table, problem, corrupt) in corruptions {
+        // A lost chunk is noticed through the keys whose last change it held, so it is taken from the last block.
+        let is_lost = problem == "has nothing of";
+        let (key, value) = {
+            let tx = shard.env.read().unwrap();
+            let mut cursor = tx.cursor(table).unwrap();
+            let mut record = cursor.last().unwrap();
+            for _ in 0..if is_lost { 0 } else { rng.random_range(0..200) } {
+                record = cursor.previous().unwrap();
+            }
+            record.map(|(key, value)| (key.to_vec(), value.to_vec())).unwrap()
+        };
+        let replace = |old: Option<&Vec<u8>>, new: Option<(&Vec<u8>, &Vec<u8>)>| {
+            let tx = shard.env.write().unwrap();
+            old.into_iter().for_each(|key| assert!(tx.delete(table, key).unwrap()));
+            new.into_iter().for_each(|(key, value)| tx.put(table, key, value).unwrap());
+            tx.commit().unwrap();
+        };
+        let corrupted = corrupt(key.clone(), value.clone());
+        replace(Some(&key), corrupted.as_ref().map(|(key, value)| (key, value)));
+        let damage = shard.scan_rest();
+        assert!(damage.iter().any(|at| at.problem.contains(problem)), "{problem}: {damage:?}");
+        replace(corrupted.as_ref().map(|(key, _)| key), Some((&key, &value)));
+    }
+    assert_eq!(shard.scan_rest(), []);
+}
