@@ -2,6 +2,11 @@
 //!
 //! A block's threads read one page after the other, and wait for the disk each time. Once the state is larger than memory, that
 //! wait is most of a block's time. The prefetched values are discarded: no outcome depends on it.
+//!
+//! The slots of a call are found by trial runs when it is admitted. Pages from disk pay for the gas of these runs, so a node whose
+//! state is in memory makes none.
+
+mod trial;
 
 use crate::clock::Stopwatch;
 use alloy_consensus::Transaction as _;
@@ -16,26 +21,49 @@ use std::{
     time::Duration,
 };
 use tokio::runtime::Handle;
+use trial::Pass;
 
 /// Reads that wait for the disk at once.
 const READER_COUNT_MAX: usize = 16;
-/// Keys that wait for a reader. Further ones are read when they are needed.
+/// Jobs that wait for a reader. The keys of further ones are read when they are needed.
 const QUEUE_LEN_MAX: usize = 100_000;
 /// Interval between checks of whether pages are being read from disk.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// With more keys for each page from disk, reading every key twice costs more than it saves.
 const KEYS_PER_PAGE_MAX: u64 = 32;
+/// The gas of a plain transfer, which runs no code.
+const TRANSFER_GAS: u64 = 21_000;
+/// Calls that wait for a trial run. Further ones get none.
+const CALL_COUNT_MAX: usize = 4096;
+/// The gas of trial runs that each page from disk allows. It takes about as long as the wait for the page.
+const TRIAL_GAS_PER_PAGE: u64 = 1 << 17;
+/// The most gas that trial runs may use after the last page from disk, apart from the runs under way.
+const TRIAL_GAS_MAX: u64 = 1 << 27;
 
 /// An account, or one of its slots.
 type Key = (Address, Option<U256>);
 
+/// The work of a reader thread.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Job {
+    /// Reads a key.
+    Read(Key),
+    /// Reads the pages that the state root needs when a slot changes.
+    TrieNodes(Address, U256),
+    /// Runs a call on trial.
+    Trial(Transaction, Pass),
+}
+
+/// Runs a job, and returns the jobs that follow from it.
+type RunJob = Box<dyn Fn(Job) -> Vec<Job> + Send + Sync>;
+
 /// Reads ahead while pages come from disk; else it does nothing. It is idle until [`Self::start`].
 #[derive(Default)]
-pub(crate) struct ReadAhead(OnceLock<(Arc<Readers>, Mutex<DiskGauge>)>);
+pub(crate) struct ReadAhead(OnceLock<(Arc<Readers>, Arc<Mutex<DiskGauge>>)>);
 
-/// Reader threads, which are spawned when keys are queued and exit when the queue is empty.
+/// Reader threads, which are spawned when jobs are queued and exit when the queue is empty.
 struct Readers {
-    read: Box<dyn Fn(Key) + Send + Sync>,
+    run_job: RunJob,
     spawner: Spawner,
     runtime: Handle,
     queue: Mutex<Queue>,
@@ -43,7 +71,9 @@ struct Readers {
 
 #[derive(Default)]
 struct Queue {
-    keys: VecDeque<Key>,
+    jobs: VecDeque<Job>,
+    /// Calls whose first trial run begins when no job waits.
+    calls: VecDeque<Transaction>,
     reader_count: usize,
 }
 
@@ -55,21 +85,19 @@ struct DiskGauge {
     /// Keys since then.
     key_count: u64,
     is_reading: bool,
+    /// The gas that trial runs may still use. It outlasts `is_reading`, because calls are admitted between the reads of blocks.
+    trial_gas: u64,
+    /// The process's count when `trial_gas` was last raised.
+    credited_page_count: u64,
 }
 
 impl ReadAhead {
     /// Begins to read from this store. Call it within the runtime.
     pub(crate) fn start(&self, store: Store, spawner: Spawner) {
-        let read = move |(address, slot): Key| {
-            // Errors are ignored, because the real read will report them. A fork's base state is not on this disk.
-            let Ok(view) = store.view(store.head_number()) else { return };
-            let _ = match slot {
-                None => view.without_base().account(address).map(drop),
-                Some(slot) => view.without_base().storage(address, slot).map(drop),
-            };
-        };
-        let gauge = DiskGauge::at(page_read_count(), false);
-        self.0.get_or_init(|| (Readers::new(Box::new(read), spawner), Mutex::new(gauge)));
+        let gauge = Arc::new(Mutex::new(DiskGauge::new(page_read_count())));
+        let shared = gauge.clone();
+        let run = move |job| run_job(&store, &shared, job, page_read_count);
+        self.0.get_or_init(|| (Readers::new(Box::new(run), spawner), gauge));
     }
 
     /// Reads the senders of transactions but the first, which the caller is about to read itself.
@@ -79,12 +107,17 @@ impl ReadAhead {
         self.request(transactions.len(), keys);
     }
 
-    /// Reads the senders and recipients of the transactions that an entry admits.
+    /// Reads the senders and recipients of the transactions that an entry admits, and the slots of its calls.
     pub(super) fn entry(&self, entry: &LogEntry) {
         let LogEntry::Admit(AdmitBatch { transactions }) = entry else { return };
         self.senders(transactions);
         let recipients = transactions.iter().filter_map(|tx| Some((tx.to()?, None)));
         self.request(transactions.len(), recipients);
+        if let Some((readers, gauge)) = self.0.get()
+            && gauge.lock().trial_gas > 0
+        {
+            readers.add(std::iter::empty(), transactions);
+        }
     }
 
     /// Reads the keys that a block changes.
@@ -101,49 +134,107 @@ impl ReadAhead {
         if let Some((readers, gauge)) = self.0.get()
             && gauge.lock().add_keys(count)
         {
-            readers.add(keys);
+            readers.add(keys.map(Job::Read), &[]);
         }
     }
 }
 
+/// Runs a job, and returns the jobs that follow from it. Errors are ignored, because the real read will report them.
+fn run_job(store: &Store, gauge: &Mutex<DiskGauge>, job: Job, page_count: fn() -> u64) -> Vec<Job> {
+    match job {
+        Job::Read((address, slot)) => {
+            // A fork's base state is not on this disk.
+            let _ = store.view(store.head_number()).and_then(|view| match slot {
+                None => view.without_base().account(address).map(drop),
+                Some(slot) => view.without_base().storage(address, slot).map(drop),
+            });
+        }
+        Job::TrieNodes(address, slot) => drop(store.trie().prefetch_slot(&address, slot)),
+        Job::Trial(tx, pass) => {
+            let page_count = page_count();
+            if gauge.lock().credit(page_count) > 0 || pass == Pass::Read {
+                let (jobs, gas) = trial::run(store, &tx, pass);
+                gauge.lock().charge(gas);
+                return jobs;
+            }
+        }
+    }
+    Vec::new()
+}
+
 impl Readers {
-    fn new(read: Box<dyn Fn(Key) + Send + Sync>, spawner: Spawner) -> Arc<Self> {
-        Arc::new(Self { read, spawner, runtime: Handle::current(), queue: Mutex::default() })
+    fn new(run_job: RunJob, spawner: Spawner) -> Arc<Self> {
+        Arc::new(Self { run_job, spawner, runtime: Handle::current(), queue: Mutex::default() })
     }
 
-    fn add(self: &Arc<Self>, keys: impl Iterator<Item = Key>) {
+    /// Queues as many of `jobs`, and of the calls among `transactions`, as fit.
+    fn add(self: &Arc<Self>, jobs: impl Iterator<Item = Job>, transactions: &[Transaction]) {
+        let is_call = |tx: &&Transaction| {
+            (TRANSFER_GAS + 1..=trial::GAS_LIMIT_MAX).contains(&tx.gas_limit()) && tx.to().is_some()
+        };
         let mut queue = self.queue.lock();
-        let before = queue.keys.len();
-        queue.keys.extend(keys.take(QUEUE_LEN_MAX - before));
-        let added = queue.keys.len() - before;
+        let (job_count, call_count) = (queue.jobs.len(), queue.calls.len());
+        queue.jobs.extend(jobs.take(QUEUE_LEN_MAX - job_count));
+        let calls = transactions.iter().filter(is_call).take(CALL_COUNT_MAX - call_count);
+        queue.calls.extend(calls.cloned());
+        let keys = queue.jobs.range(job_count..).filter(|job| matches!(job, Job::Read(_))).count();
+        let added = queue.jobs.len() + queue.calls.len() - job_count - call_count;
         let new_readers = added.min(READER_COUNT_MAX - queue.reader_count);
         queue.reader_count += new_readers;
         drop(queue);
-        metrics::counter!("blockraft_storage_read_ahead_keys_total").increment(added as u64);
+        metrics::counter!("blockraft_storage_read_ahead_keys_total").increment(keys as u64);
         for _ in 0..new_readers {
             let readers = self.clone();
             self.spawner.tasks.spawn_blocking_on(move || readers.run(), &self.runtime);
         }
     }
 
-    fn run(&self) {
-        while let Some(key) = self.next() {
-            (self.read)(key);
+    fn run(self: &Arc<Self>) {
+        while let Some(job) = self.next() {
+            let following = (self.run_job)(job);
+            if !following.is_empty() {
+                self.add(following.into_iter(), &[]);
+            }
         }
     }
 
-    /// The next key for a reader. Without one, the reader counts as gone.
-    fn next(&self) -> Option<Key> {
+    /// The next job for a reader. Without one, the reader counts as gone.
+    fn next(&self) -> Option<Job> {
         let mut queue = self.queue.lock();
-        let key = queue.keys.pop_front().filter(|_| !self.spawner.stop.is_cancelled());
-        queue.reader_count -= usize::from(key.is_none());
-        key
+        let job = queue.jobs.pop_front();
+        let job = job.or_else(|| Some(Job::Trial(queue.calls.pop_front()?, Pass::Guess)));
+        let job = job.filter(|_| !self.spawner.stop.is_cancelled());
+        queue.reader_count -= usize::from(job.is_none());
+        job
     }
 }
 
 impl DiskGauge {
-    fn at(page_count: u64, is_reading: bool) -> Self {
-        Self { checked: Stopwatch::start(), page_count, key_count: 0, is_reading }
+    /// Creates the gauge of a process that has read `page_count` pages. They pay for trial runs, since a start with a cold page
+    /// cache is followed by cold calls.
+    fn new(page_count: u64) -> Self {
+        let mut gauge = Self {
+            checked: Stopwatch::start(),
+            page_count,
+            key_count: 0,
+            is_reading: false,
+            trial_gas: 0,
+            credited_page_count: 0,
+        };
+        gauge.credit(page_count);
+        gauge
+    }
+
+    /// Adds gas for the pages that were read since the last call, and returns the gas that trial runs may use.
+    fn credit(&mut self, page_count: u64) -> u64 {
+        let pages = page_count.saturating_sub(self.credited_page_count);
+        self.credited_page_count += pages;
+        self.trial_gas = TRIAL_GAS_MAX.min(self.trial_gas + pages * TRIAL_GAS_PER_PAGE);
+        self.trial_gas
+    }
+
+    fn charge(&mut self, gas: u64) {
+        self.trial_gas = self.trial_gas.saturating_sub(gas);
     }
 
     /// Counts keys, and returns whether to read them ahead.
@@ -157,7 +248,9 @@ impl DiskGauge {
 
     fn check(&mut self, page_count: u64) {
         let pages = page_count.saturating_sub(self.page_count);
-        *self = Self::at(page_count, pages * KEYS_PER_PAGE_MAX > self.key_count);
+        self.is_reading = pages * KEYS_PER_PAGE_MAX > self.key_count;
+        (self.checked, self.page_count, self.key_count) = (Stopwatch::start(), page_count, 0);
+        self.credit(page_count);
     }
 }
 
@@ -171,14 +264,17 @@ mod tests {
     async fn read_after_a_hang(spawner: Spawner, meanwhile: impl FnOnce()) -> Vec<Key> {
         let (disk, (begun, mut reads)) = (Arc::new(RwLock::new(())), mpsc::unbounded_channel());
         let hanging = disk.clone();
-        let read = move |key| {
+        let read = move |job| {
+            let Job::Read(key) = job else { unreachable!("only keys are queued") };
             begun.send(key).unwrap();
             drop(hanging.read());
+            Vec::new()
         };
         let readers = Readers::new(Box::new(read), spawner.clone());
         let mut keys = tokio::task::block_in_place(|| {
             let _hang = disk.write();
-            readers.add((0..2 * QUEUE_LEN_MAX).map(|n| (Address::ZERO, Some(U256::from(n)))));
+            let keys = (0..2 * QUEUE_LEN_MAX).map(|n| (Address::ZERO, Some(U256::from(n))));
+            readers.add(keys.map(Job::Read), &[]);
             let keys: Vec<Key> =
                 (0..READER_COUNT_MAX).map(|_| reads.blocking_recv().unwrap()).collect();
             assert_eq!(readers.queue.lock().reader_count, READER_COUNT_MAX);
@@ -201,13 +297,53 @@ mod tests {
 
     #[test]
     fn keys_are_read_ahead_only_while_many_of_them_come_from_disk() {
-        let mut gauge = DiskGauge::at(500, false);
+        let mut gauge = DiskGauge::new(500);
         for (keys, pages, is_reading) in
             [(0, 0, false), (2_000, 10, false), (2_000, 400, true), (2, 1, true), (2, 0, false)]
         {
             gauge.key_count += keys;
             gauge.check(gauge.page_count + pages);
             assert_eq!(gauge.is_reading, is_reading, "{pages} pages for {keys} keys");
+        }
+    }
+
+    #[test]
+    fn trial_runs_use_only_the_gas_that_pages_from_disk_pay_for() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, gauge) = (trial::tests::store(&dir), Mutex::new(DiskGauge::new(0)));
+        let calls_run = |page_count: fn() -> u64| {
+            let runs = |_: &u32| {
+                let mut jobs = vec![Job::Trial(trial::tests::call(3, 100_000), Pass::Guess)];
+                let mut count = 0;
+                while let Some(job) = jobs.pop() {
+                    jobs.extend(run_job(&store, &gauge, job, page_count));
+                    count += 1;
+                }
+                count > 1
+            };
+            (0..20).filter(runs).count()
+        };
+        // The two runs of a call use about 95,000 gas.
+        assert_eq!([calls_run(|| 0), calls_run(|| 3), calls_run(|| 3)], [0, 5, 0]);
+        assert_eq!(gauge.lock().credit(u32::MAX.into()), TRIAL_GAS_MAX);
+    }
+
+    #[tokio::test]
+    async fn only_bounded_calls_are_queued_and_only_after_reads_from_disk() {
+        let call = |gas_limit| trial::tests::call(3, gas_limit);
+        let others = [call(TRANSFER_GAS), call(trial::GAS_LIMIT_MAX + 1)];
+        let calls = std::iter::repeat_n(call(50_000), CALL_COUNT_MAX + 1);
+        let transactions = others.into_iter().chain(calls).collect();
+        let entry = LogEntry::Admit(AdmitBatch { transactions });
+        for (trial_gas, expected) in [(0, 0), (1, CALL_COUNT_MAX)] {
+            let readers = Readers::new(Box::new(|_| Vec::new()), Spawner::default());
+            // All readers count as busy, so the queue is left as it is filled.
+            readers.queue.lock().reader_count = READER_COUNT_MAX;
+            let gauge = DiskGauge { trial_gas, ..DiskGauge::new(u64::from(u32::MAX)) };
+            ReadAhead((readers.clone(), Arc::new(Mutex::new(gauge))).into()).entry(&entry);
+            let queue = readers.queue.lock();
+            assert_eq!(queue.calls.len(), expected);
+            assert!(queue.calls.iter().all(|tx| tx.gas_limit() == 50_000));
         }
     }
 

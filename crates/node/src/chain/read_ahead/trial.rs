@@ -1,0 +1,152 @@
+//! Trial runs of calls in the pool, which find the slots that the calls will need. Their results are discarded.
+
+use super::Job;
+use alloy_consensus::Transaction as _;
+use alloy_primitives::{Address, B256, Bytes, U256};
+use blockraft_execution::{BlockAttributes, execute_transaction, next_header};
+use blockraft_primitives::{Account, StateError, StateReader, Transaction};
+use blockraft_storage::{StateView, Store};
+use parking_lot::Mutex;
+
+/// The highest gas limit of a call that gets a trial run. It bounds the time and the memory of one run.
+pub(super) const GAS_LIMIT_MAX: u64 = 1 << 25;
+
+/// How a trial run reads slots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Pass {
+    /// Takes every slot for zero without waiting for the disk, so that all of them can be read at once afterwards.
+    Guess,
+    /// Reads the stored values, which finds the slots that depend on other slots.
+    Read,
+}
+
+/// Runs a call on the head's state. Returns the jobs that follow from the run, and the gas to charge for the call's runs, which is
+/// zero until the last one.
+pub(super) fn run(store: &Store, tx: &Transaction, pass: Pass) -> (Vec<Job>, u64) {
+    let (head, settings) = (store.head(), store.settings());
+    // A fork has its own trial runs, which fetch from the other chain.
+    let view = store.view(head.number).ok().filter(|view| view.forked_hash().is_none());
+    let is_pending = |view: &StateView| {
+        view.account(tx.signer()).is_ok_and(|sender| sender.unwrap_or_default().nonce <= tx.nonce())
+    };
+    let Some(view) = view.filter(is_pending) else { return (Vec::new(), 0) };
+    let attributes = BlockAttributes {
+        timestamp: head.timestamp.saturating_add(1),
+        gas_limit: head.gas_limit.max(tx.gas_limit()),
+        exact_gas_limit: true,
+        base_fee: Some(0),
+        ..BlockAttributes::default()
+    };
+    let header = next_header(settings.spec(), &head, &attributes);
+    let state = TrialState { view, tx, guessed: (pass == Pass::Guess).then(Mutex::default) };
+    let Ok((receipt, diff)) = execute_transaction(settings.spec(), &state, &header, tx) else {
+        return (Vec::new(), tx.gas_limit());
+    };
+    let gas = receipt.cumulative_gas_used;
+    match state.guessed.map(Mutex::into_inner) {
+        Some(reads) if reads.is_empty() => (reads, gas),
+        Some(mut reads) => {
+            reads.push(Job::Trial(tx.clone(), Pass::Read));
+            (reads, 0)
+        }
+        None => {
+            let written = diff.accounts.iter().flat_map(|account| {
+                account.storage.iter().map(|change| Job::TrieNodes(account.address, change.slot))
+            });
+            (written.collect(), 2 * gas)
+        }
+    }
+}
+
+/// The head's state, in which a call is its sender's next transaction.
+struct TrialState<'a> {
+    view: StateView,
+    tx: &'a Transaction,
+    /// The reads of the slots that were guessed; `None` if slots are read.
+    guessed: Option<Mutex<Vec<Job>>>,
+}
+
+impl StateReader for TrialState<'_> {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+        let account = self.view.account(address)?;
+        if address != self.tx.signer() {
+            return Ok(account);
+        }
+        Ok(Some(Account { nonce: self.tx.nonce(), ..account.unwrap_or_default() }))
+    }
+
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+        let Some(guessed) = &self.guessed else { return self.view.storage(address, slot) };
+        guessed.lock().push(Job::Read((address, Some(slot))));
+        Ok(U256::ZERO)
+    }
+
+    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+        self.view.has_storage(address)
+    }
+
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+        self.view.code(code_hash)
+    }
+
+    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+        self.view.block_hash(number)
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use alloy_consensus::{SignableTransaction, TxEip1559, transaction::Recovered};
+    use alloy_primitives::Signature;
+    use blockraft_primitives::{ClusterGenesis, network};
+    use blockraft_storage::Identity;
+    use std::sync::Arc;
+
+    const SENDER: Address = Address::repeat_byte(0x51);
+    const CONTRACT: Address = Address::repeat_byte(0xc0);
+
+    /// Opens a chain whose contract reads slot 1, and adds one to the slot whose number is in slot 2.
+    pub(crate) fn store(dir: &tempfile::TempDir) -> Store {
+        let word = |number| B256::with_last_byte(number).to_string();
+        let genesis = serde_json::json!({
+            "config": network("Shanghai", 7).unwrap(), "gasLimit": "0x1c9c380", "difficulty": "0x0",
+            "alloc": {
+                SENDER.to_string(): { "balance": "0xffffffffffff", "nonce": "0x3" },
+                CONTRACT.to_string(): {
+                    "balance": "0x0",
+                    "code": "0x600154506002548054600101905500",
+                    "storage": { word(2): word(9) },
+                },
+            },
+        });
+        let genesis = ClusterGenesis::new(serde_json::from_value(genesis).unwrap()).unwrap();
+        let identity = Identity { cluster_id: B256::ZERO, node_id: 1 };
+        blockraft_storage::init(dir.path(), &genesis, &identity).unwrap();
+        Store::open(dir.path()).unwrap()
+    }
+
+    pub(crate) fn call(nonce: u64, gas_limit: u64) -> Transaction {
+        let to = CONTRACT.into();
+        let tx = TxEip1559 { chain_id: 7, nonce, gas_limit, to, ..Default::default() };
+        let tx = tx.into_signed(Signature::test_signature());
+        Arc::new(Recovered::new_unchecked(tx.into(), SENDER))
+    }
+
+    #[test]
+    fn two_runs_find_independent_and_dependent_slots_and_change_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store(&dir);
+        let read = |slot: u64| Job::Read((CONTRACT, Some(U256::from(slot))));
+        // The second call waits behind others of its sender.
+        for tx in [call(3, 100_000), call(8, 100_000)] {
+            let expected = vec![read(1), read(2), read(0), Job::Trial(tx.clone(), Pass::Read)];
+            assert_eq!(run(&store, &tx, Pass::Guess), (expected, 0));
+            let (jobs, gas) = run(&store, &tx, Pass::Read);
+            assert_eq!(jobs, [Job::TrieNodes(CONTRACT, U256::from(9))]);
+            assert!((80_000..200_000).contains(&gas), "{gas}");
+        }
+        assert_eq!(store.view(0).unwrap().storage(CONTRACT, U256::from(9)).unwrap(), U256::ZERO);
+        assert_eq!(run(&store, &call(2, 100_000), Pass::Guess), (Vec::new(), 0), "it is included");
+    }
+}
