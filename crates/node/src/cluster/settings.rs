@@ -36,9 +36,9 @@ use tokio::{
 /// A command of an operator about the settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Tell the settings.
+    /// Returns the settings.
     Show,
-    /// Change some.
+    /// Changes some settings.
     Set(Box<SettingsChange>),
 }
 
@@ -46,7 +46,7 @@ pub enum Command {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterSettings {
-    /// The block that the values hold for.
+    /// The block to which the values apply.
     pub next_block: u64,
     /// Gas limit that blocks move to.
     pub gas_limit: u64,
@@ -106,9 +106,9 @@ pub enum Release {
 /// The answer to a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Reply {
-    /// The settings after it.
+    /// The request succeeded. Holds the settings after it.
     Done(Box<ClusterSettings>),
-    /// Why not.
+    /// The request was refused, for this reason.
     Refused(String),
     /// The change does not fit the allowlist of this name.
     Allowlist { list: String, error: AllowlistError },
@@ -150,9 +150,9 @@ impl LeaderRequest for SettingsChange {
 
 /// How long a leader waits for the entries of earlier terms before it validates a change.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
-/// First pause before a leader asks again whether all members are there.
+/// The first delay before a leader checks again whether all members respond.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
-/// Longest pause before a leader asks again whether all members are there.
+/// The longest delay before a leader checks again whether all members respond.
 const MEMBERS_PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// The services that hold and change the settings.
