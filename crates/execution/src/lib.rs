@@ -1,10 +1,11 @@
 //! Executes and builds blocks on revm, using optimistic parallel execution with the same result as serial execution. As in
 //! Block-STM, transactions run speculatively and are validated by their read sets. Unlike Block-STM, each worker has a private
-//! state instead of a shared multi-version one, and a single committer re-executes stale transactions in block order.
+//! state instead of a shared multi-version one, and a single committer validates in block order and schedules re-execution.
 //!
 //! **Public API**: [`execute`] runs an existing block and [`build()`] builds one from ordered candidates, both with [`ExecutionOptions`].
-//! [`execute_share`] runs part of a block for another member. [`execute_block`] and [`build_block`] use one thread, and
-//! [`execute_listed`] uses a block access list. [`evm_env`] and [`StateDatabase`] serve read-only calls (`eth_call`).
+//! [`execute_share`] runs part of a block for another member, and [`execute_prefix`] its beginning while senders are recovered.
+//! [`execute_block`] and [`build_block`] use one thread, and [`execute_listed`] uses a block access list. [`evm_env`] and
+//! [`StateDatabase`] serve read-only calls (`eth_call`).
 //!
 //! **Invariants**: pure: no clock, no randomness, no file, no await. Without a [`Deadline`], the same parent
 //! state, attributes and candidates give the same block, bit for bit, on any number of threads and members.
@@ -28,7 +29,7 @@ mod state;
 
 pub use block::{
     build::{BuiltBlock, build_block},
-    execute::{BlockResult, build, execute},
+    execute::{BlockResult, build, execute, has_enough_calls},
     listed::{ListedBlock, execute_listed},
     ring_buffers::{RingBuffers, overwritten_slots},
     serial::ExecutedBlock,
@@ -45,7 +46,7 @@ pub use evm::{
     system::{after_transactions, before_transactions, request_contracts},
     watchdog::{Deadline, Watchdog},
 };
-pub use parallel::worker::execute_share;
+pub use parallel::worker::{execute_prefix, execute_share};
 pub use reference::{execute_block, execute_block_with_roots, execute_transaction};
 pub use rules::gas::GasUsed;
 pub use rwset::{

@@ -3,14 +3,16 @@
 //!
 //! Each worker has a [state of its own](crate::state::block_state) over the parent state, so that workers share no locks and no
 //! memory. Transactions that will probably conflict are [assigned](assign) to the same worker. A worker that has finished a batch
-//! [commits](commit) the available outcomes, unless another one is committing; a stale transaction runs again on the committed
-//! state. Outcomes of other members are committed in the same way.
+//! [commits](commit) the available outcomes, unless another one is committing. Independent stale transactions become
+//! [tasks](lookahead) that any worker runs; the others run again on the committed state. Outcomes of other members are committed in
+//! the same way. No worker ever waits: one without work returns its thread to the pool, and is started again for new tasks.
 //!
 //! **Invariant**: receipts, gas, logs and state diff are those of [`execute_block`](crate::execute_block), whatever the number
 //! of workers and their speed.
 
 pub(crate) mod assign;
 pub(crate) mod commit;
+mod lookahead;
 pub(crate) mod progress;
 pub(crate) mod receipts;
 mod sync;
@@ -20,27 +22,27 @@ use crate::{
     evm::{
         codes::CodeCache,
         database::{DatabaseError, ParentBlock},
-        error::ExecutionError,
         executor::TxExecutor,
         input::account_count,
         watchdog::Watchdog,
     },
-    rwset::{Writes, outcome::Outcome},
+    rwset::Writes,
     state::{block_state::BlockState, commit_state::CommitState},
 };
 use alloy_consensus::Transaction as _;
 use alloy_evm::EvmEnv;
 use alloy_primitives::map::AddressMap;
-use assign::Assigner;
+use assign::{Assigner, take_long};
 use blockraft_primitives::{StateReader, Transaction};
 use commit::{Committer, MissingOutcome};
+use lookahead::Task;
 use receipts::ReceiptChunk;
-use std::{cell::RefCell, mem::take};
+use std::{cell::RefCell, collections::VecDeque, mem::take};
 use sync::{
     Mutex, MutexGuard,
     atomic::{AtomicBool, Ordering::Relaxed},
 };
-use worker::Worker;
+use worker::{Outcomes, Worker};
 
 /// Minimum number of transactions per worker that justifies setting up the worker's state.
 const TXS_PER_WORKER_MIN: usize = 16;
@@ -81,23 +83,35 @@ pub(crate) fn run_transactions<'s>(
     state: &mut CommitState<'s>,
     threads: usize,
 ) -> Result<bool, DatabaseError> {
-    committer.commit(state, MissingOutcome::Wait);
     let mut chain_len = CHAIN_LEN_MIN;
-    while !committer.is_finished() && !state.needs_serial() {
-        let missing = committer.missing();
+    while threads > 1 && !committer.is_finished() && !state.needs_serial() {
+        let mut tasks = committer.commit(state, MissingOutcome::Wait);
+        let mut missing = committer.missing();
         let workers = worker_count(missing.len(), threads);
         if workers < 2 {
+            // The committer runs so few itself.
+            committer.add(missing.drain(..).map(|index| (index, None)).collect());
+            if tasks.is_empty() {
+                tasks = committer.commit(state, MissingOutcome::Wait);
+            }
+        }
+        if committer.is_finished() || state.needs_serial() {
             break;
         }
+        // A candidate of a block being built may never be reached, so it is not started early.
+        if committer.progress.selection.is_none() {
+            let long = take_long(committer.transactions, &mut missing);
+            tasks.extend(long.into_iter().map(Task::on_parent));
+        }
         committer.start_workers();
-        let written = state.writes_so_far()?;
-        let parallel = ParallelRun::new(parent, committer, state, &written, (missing, workers));
+        let written = if missing.is_empty() { Writes::default() } else { state.writes_so_far()? };
+        let started = workers.max(tasks.len()).min(threads);
+        let tasks = TaskQueue { tasks: tasks.into(), idle: threads - started };
+        let parallel =
+            ParallelRun::new(parent, committer, state, &written, (missing, started), tasks);
         rayon::scope(|scope| {
-            for worker in 1..workers {
-                let parallel = &parallel;
-                scope.spawn(move |_| parallel.work(worker));
-            }
-            parallel.work(0);
+            (1..started).for_each(|worker| parallel.spawn(scope, Some(worker)));
+            parallel.work(Some(0), &|| parallel.spawn(scope, None));
         });
         parallel.finish();
         if !committer.is_chain() {
@@ -132,6 +146,7 @@ fn call_one_account(transactions: &[Transaction]) -> bool {
 /// One round of optimistic parallel execution, shared by its workers.
 struct ParallelRun<'a, 'b, 's> {
     parent: &'a ParentState<'s>,
+    transactions: &'b [Transaction],
     env: &'b EvmEnv,
     watchdog: Option<Watchdog>,
     /// The block's committed writes at the time the workers started.
@@ -140,10 +155,18 @@ struct ParallelRun<'a, 'b, 's> {
     account_count: usize,
     assigner: Mutex<Assigner<'b>>,
     /// Finished outcomes that await validation.
-    finished: Mutex<Vec<(usize, Option<Outcome>)>>,
+    finished: Mutex<Outcomes>,
+    tasks: Mutex<TaskQueue>,
     commit: Mutex<Commit<'a, 'b, 's>>,
     hashed: Mutex<Vec<ReceiptChunk>>,
     is_over: AtomicBool,
+}
+
+/// Tasks that wait for a worker. They go before the assigned transactions, because the committer needs them sooner.
+struct TaskQueue {
+    tasks: VecDeque<Task>,
+    /// Number of threads that the block may use and that have no worker.
+    idle: usize,
 }
 
 /// The committer and its state, locked together by the committing thread.
@@ -160,6 +183,7 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
         state: &'a mut CommitState<'s>,
         written: &'a Writes,
         (indices, workers): (Vec<usize>, usize),
+        tasks: TaskQueue,
     ) -> Self {
         let Committer { transactions, env, .. } = *committer;
         let sampled = indices.iter().step_by(SAMPLED_EVERY).map(|index| &transactions[*index]);
@@ -167,57 +191,104 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
         let account_count = account_count(sampled) * SAMPLED_EVERY * 9 / 8 / workers;
         Self {
             parent,
+            transactions,
             env,
             watchdog: committer.watchdog.clone(),
             written,
             account_count,
             assigner: Mutex::new(Assigner::new(transactions, indices, workers)),
             finished: Mutex::default(),
+            tasks: Mutex::new(tasks),
             commit: Mutex::new(Commit { committer, state }),
             hashed: Mutex::default(),
             is_over: AtomicBool::new(false),
         }
     }
 
-    /// Executes a worker's assigned transactions in batches and commits the outcomes that are ready.
-    fn work(&self, worker: usize) {
+    /// Starts a worker on the rayon pool.
+    fn spawn<'scope>(&'scope self, scope: &rayon::Scope<'scope>, worker: Option<usize>) {
+        scope.spawn(move |scope| self.work(worker, &|| self.spawn(scope, None)));
+    }
+
+    /// Runs tasks and the transactions assigned to `worker`, and commits the outcomes that are ready. A worker without a number
+    /// runs only tasks; `spawn` starts such a worker on another thread.
+    fn work(&self, worker: Option<usize>, spawn: &dyn Fn()) {
         // If the worker's state cannot be set up, its transactions run when they are committed, and the error is reported
         // there.
-        let Ok(state) = self.worker_state() else { return };
+        let Ok(state) = self.worker_state(worker.is_some()) else { return };
+        let state = RefCell::new(state);
         let executor = TxExecutor::new(&state, self.env.clone(), self.watchdog.clone());
-        let mut runner = Worker::new(lock(&self.assigner).transactions(), executor);
+        let mut runner = Worker::new(executor);
         let (mut batch, mut hot, mut outcomes) = (Vec::new(), Vec::new(), Vec::new());
         let is_over = || self.is_over.load(Relaxed);
         while !is_over() {
-            batch.clear();
-            lock(&self.assigner).take(worker, &mut batch, &mut hot);
-            outcomes.extend(hot.drain(..).map(|index| (index, None)));
-            if batch.is_empty() && outcomes.is_empty() {
-                return self.hash_receipts(0);
+            let task = lock(&self.tasks).tasks.pop_front();
+            if let Some(task) = task {
+                self.run_task(&task, &mut runner, &mut outcomes);
+            } else {
+                batch.clear();
+                if let Some(worker) = worker {
+                    lock(&self.assigner).take(worker, &mut batch, &mut hot);
+                }
+                outcomes.extend(hot.drain(..).map(|index| (index, None)));
+                runner.run(self.transactions, &batch, &mut outcomes, is_over);
             }
-            runner.run(&batch, &mut outcomes, is_over);
+            if outcomes.is_empty() {
+                self.hash_receipts(0);
+                // Hashing held the commit lock for a moment, so another worker may have left its outcomes.
+                self.commit(spawn);
+                let mut queue = lock(&self.tasks);
+                if queue.tasks.is_empty() {
+                    queue.idle += 1;
+                    return;
+                }
+                continue;
+            }
             lock(&self.finished).append(&mut outcomes);
-            self.commit();
+            self.commit(spawn);
             self.hash_receipts(CHUNK_GAS);
         }
     }
 
-    fn worker_state(&self) -> Result<RefCell<BlockState<'s>>, ExecutionError> {
+    /// Creates a worker's state: for assigned transactions the committed state at the start of the round, else the parent state.
+    fn worker_state(&self, is_assigned: bool) -> Result<BlockState<'s>, DatabaseError> {
         let ParentState { state, block, code_cache } = self.parent;
-        let mut state = BlockState::new(*state, *block, code_cache.clone(), self.account_count);
+        let account_count = if is_assigned { self.account_count } else { 0 };
+        let mut state = BlockState::new(*state, *block, code_cache.clone(), account_count);
         state.load(self.env.block_env.beneficiary)?;
-        state.write_unread(self.written)?;
-        Ok(RefCell::new(state))
+        if is_assigned {
+            state.write_unread(self.written)?;
+        }
+        Ok(state)
+    }
+
+    /// Runs a task on a state of its own, because it is out of order among the worker's assigned transactions. A transaction
+    /// whose state cannot be set up gets no outcome, and the committer reports the error.
+    fn run_task(&self, task: &Task, runner: &mut Worker<'_, 's>, outcomes: &mut Outcomes) {
+        let state = runner.state();
+        let assigned = self.worker_state(false).map(|fresh| state.replace(fresh));
+        for (index, inputs) in &task.steps {
+            let is_wanted = assigned.is_ok() && !self.is_over.load(Relaxed);
+            if is_wanted && state.borrow_mut().write_unread(inputs).is_ok() {
+                runner.run(self.transactions, &[*index], outcomes, || false);
+            } else {
+                outcomes.push((*index, None));
+            }
+        }
+        if let Ok(assigned) = assigned {
+            state.replace(assigned);
+        }
     }
 
     /// Commits the finished outcomes. Returns at once if another worker is committing, because that worker checks for new outcomes
     /// after it releases the lock.
-    fn commit(&self) {
+    fn commit(&self, spawn: &dyn Fn()) {
         while !lock(&self.finished).is_empty() {
             let Ok(mut commit) = self.commit.try_lock() else { return };
             let Commit { committer, state, .. } = &mut *commit;
             committer.add(take(&mut *lock(&self.finished)));
-            committer.commit(state, MissingOutcome::Wait);
+            while self.publish(committer.commit(state, MissingOutcome::Wait), spawn) {}
+            committer.limit_speculation(state);
             let hot = committer.take_hot_contracts();
             if !hot.is_empty() {
                 lock(&self.assigner).add_hot_contracts(hot);
@@ -226,6 +297,20 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
                 self.is_over.store(true, Relaxed);
             }
         }
+    }
+
+    /// Queues tasks and starts workers for them on idle threads. Returns whether there were any.
+    fn publish(&self, tasks: Vec<Task>, spawn: &dyn Fn()) -> bool {
+        if tasks.is_empty() {
+            return false;
+        }
+        let mut queue = lock(&self.tasks);
+        let started = queue.idle.min(tasks.len());
+        queue.idle -= started;
+        queue.tasks.extend(tasks);
+        drop(queue);
+        (0..started).for_each(|_| spawn());
+        true
     }
 
     /// Hashes committed receipts, if their transactions used at least `gas_min`.
@@ -245,6 +330,9 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
         let mut commit = lock(&self.commit);
         let committer = &mut *commit.committer;
         committer.add(take(&mut *lock(&self.finished)));
+        for task in &lock(&self.tasks).tasks {
+            committer.cancel(task);
+        }
         committer.progress.hashed.append(&mut lock(&self.hashed));
     }
 }

@@ -18,7 +18,7 @@ use crate::{
     parallel::{ParentState, commit::Committer, run_transactions, worker_count},
     state::{commit_state::CommitState, selection::Selection},
 };
-use alloy_consensus::Transaction as _;
+use alloy_consensus::{Transaction as _, TxEnvelope};
 use blockraft_primitives::{StateReader, Transaction};
 use revm::primitives::hardfork::SpecId;
 
@@ -33,11 +33,15 @@ pub struct BlockResult<B> {
     pub kept_indices: Vec<usize>,
     /// Transactions that ran again because their outcome was stale.
     pub executed_again: usize,
+    /// Those of them whose committed outcome came from a worker, so that the committer did not run them.
+    pub retried_by_workers: usize,
 }
 
 impl<B> BlockResult<B> {
-    const fn new(block: B, kept_indices: Vec<usize>, executed_again: usize) -> Self {
-        Self { block, remote_outcomes_kept: kept_indices.len(), kept_indices, executed_again }
+    fn new(block: B, counts: Counts) -> Self {
+        let Counts { kept_indices, executed_again, retried_by_workers } = counts;
+        let remote_outcomes_kept = kept_indices.len();
+        Self { block, remote_outcomes_kept, kept_indices, executed_again, retried_by_workers }
     }
 }
 
@@ -49,15 +53,15 @@ pub fn execute(
 ) -> Result<BlockResult<ExecutedBlock>, ExecutionError> {
     let runner_options = RunnerOptions::fast(input.transactions.len(), &options);
     match run(input, state, None, options)? {
-        Some(Run { mut output, roots, kept_indices, executed_again, .. }) => {
+        Some(Run { mut output, roots, counts, .. }) => {
             let roots = roots.expect("a given block has all its transactions");
             let list = output.access_list.take().map(AccessListBuilder::seal);
             let block = serial::check_result(input.spec, input.header, output, roots, list)?;
-            Ok(BlockResult::new(block, kept_indices, executed_again))
+            Ok(BlockResult::new(block, counts))
         }
         None => {
             let block = serial::run(input, state, runner_options)?;
-            Ok(BlockResult::new(block, Vec::new(), 0))
+            Ok(BlockResult::new(block, Counts::default()))
         }
     }
 }
@@ -87,14 +91,14 @@ pub fn build(
         run => run?,
     };
     match run {
-        Some(Run { output, selection, kept_indices, executed_again, .. }) => {
+        Some(Run { output, selection, counts, .. }) => {
             let selection = selection.expect("it was passed in above");
             let block = assemble(spec, header, &attributes.withdrawals, selection, output);
-            Ok(BlockResult::new(block, kept_indices, executed_again))
+            Ok(BlockResult::new(block, counts))
         }
         None => {
             let block = build::run(input, state, runner_options, deadline.as_ref())?;
-            Ok(BlockResult::new(block, Vec::new(), 0))
+            Ok(BlockResult::new(block, Counts::default()))
         }
     }
 }
@@ -105,8 +109,15 @@ struct Run {
     /// Set only when executing a given block, not when building one.
     roots: Option<ReceiptRoots>,
     selection: Option<Selection>,
+    counts: Counts,
+}
+
+/// The statistics of a [`BlockResult`].
+#[derive(Default)]
+struct Counts {
     kept_indices: Vec<usize>,
     executed_again: usize,
+    retried_by_workers: usize,
 }
 
 /// Runs a block with workers and a committer. Returns `None` if the block has to run serially, or runs as fast that way.
@@ -121,7 +132,8 @@ fn run(
     if !PARALLEL_FORKS.contains(&env.cfg_env.spec) || is_faster_serially(transactions, &options) {
         return Ok(None);
     }
-    let ExecutionOptions { threads, remote_outcomes, watchdog, code_cache, .. } = options;
+    let ExecutionOptions { threads, remote_outcomes, early_outcomes, watchdog, code_cache, .. } =
+        options;
     let parent = ParentState { state, block: ParentBlock::of(header), code_cache };
     // A transaction writes two accounts on average, and the system calls a few.
     let account_count = 2 * transactions.len() + SYSTEM_ACCOUNTS;
@@ -137,22 +149,19 @@ fn run(
     calls_before(input, &env, &state, &mut access_list)?;
     let mut committer =
         Committer::new(transactions, &env, watchdog, selection, remote_outcomes, access_list);
+    committer.add(early_outcomes.into_iter().map(|(index, it)| (index, Some(it))).collect());
     let is_run = run_transactions(&parent, &mut committer, &mut state, threads)?;
     if !is_run || state.needs_serial() {
         return Ok(None);
     }
-    let Committer { mut progress, access_list, remote_kept, executed_again, .. } = committer;
+    let Committer { executed_again, retried_by_workers, .. } = committer;
+    let Committer { mut progress, access_list, remote_kept: kept_indices, .. } = committer;
+    let counts = Counts { kept_indices, executed_again, retried_by_workers };
     if let Some(failure) = progress.failure {
         return Err(failure);
     }
     let output = finish(input, &env, state, &mut progress, access_list, threads)?;
-    Ok(output.map(|(output, roots)| Run {
-        output,
-        roots,
-        selection: progress.selection,
-        kept_indices: remote_kept,
-        executed_again,
-    }))
+    Ok(output.map(|(output, roots)| Run { output, roots, selection: progress.selection, counts }))
 }
 
 /// Accounts that system calls write.
@@ -164,10 +173,16 @@ const CALLS_EVERY: usize = 8;
 
 /// Whether one thread without a committer is at least as fast.
 fn is_faster_serially(transactions: &[Transaction], options: &ExecutionOptions) -> bool {
-    if !options.remote_outcomes.is_empty() {
+    if !options.remote_outcomes.is_empty() || !options.early_outcomes.is_empty() {
         return false;
     }
-    let calls = transactions.iter().filter(|tx| !tx.input().is_empty() || tx.is_create());
+    worker_count(transactions.len(), options.threads) < 2
+        || !has_enough_calls(transactions.iter().map(|tx| tx.inner()))
+}
+
+/// Returns whether enough of a block's transactions run code to gain from a second thread.
+pub fn has_enough_calls<'a>(transactions: impl ExactSizeIterator<Item = &'a TxEnvelope>) -> bool {
     let enough = transactions.len().div_ceil(CALLS_EVERY);
-    worker_count(transactions.len(), options.threads) < 2 || calls.take(enough).count() < enough
+    let calls = transactions.filter(|&tx| !tx.input().is_empty() || tx.is_create());
+    calls.take(enough).count() == enough
 }

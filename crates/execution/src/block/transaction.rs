@@ -33,7 +33,7 @@ pub fn execute_transaction_shared(
     worker_state.account(env.block_env.beneficiary)?;
     let executor = TxExecutor::new(&worker_state, env.clone(), None);
     let mut outcomes = Vec::new();
-    Worker::new(transactions, executor).run(&[0], &mut outcomes, || false);
+    Worker::new(executor).run(transactions, &[0], &mut outcomes, || false);
     let Some((_, Some(outcome))) = outcomes.pop() else { return Ok(None) };
     let sent = encode_outcomes(&[(0, outcome)]);
     let received = decode_outcomes(&sent).expect("bytes that were just encoded");

@@ -52,6 +52,8 @@ pub struct ExecutionOptions {
     /// Outcomes that other members computed on the same parent state, by the index of their transaction. Missing, stale and
     /// duplicate ones only cost time.
     pub remote_outcomes: Vec<(usize, Outcome)>,
+    /// Outcomes of [`execute_prefix`](crate::execute_prefix). They take precedence over remote ones.
+    pub early_outcomes: Vec<(usize, Outcome)>,
     /// Aborts transactions that run for too long.
     pub watchdog: Option<Watchdog>,
     /// Stops adding transactions to a block being built.

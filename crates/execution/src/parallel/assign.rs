@@ -7,7 +7,7 @@ use alloy_primitives::{
 };
 use blockraft_primitives::Transaction;
 use prefetch_index::prefetch_index;
-use std::collections::VecDeque;
+use std::{cmp::Reverse, collections::VecDeque};
 
 /// The most transactions that a worker takes at once.
 const BATCH_LEN_MAX: usize = 32;
@@ -28,6 +28,30 @@ const HINTED_QUEUE_MAX: usize = 16;
 /// Locations that a transaction changes, on average.
 const LOCATIONS_PER_TX: usize = 3;
 
+/// Minimum gas limit of a [long](take_long) transaction, and the part of all gas limits that it must have.
+const LONG_GAS_MIN: u64 = 1_000_000;
+const LONG_PART: u64 = 16;
+
+/// Removes from `indices` the transactions that may take a large part of the block's time, and returns them, the largest first. They
+/// start before all others, so that the block does not end with one busy worker. A transaction that shares its sender or its
+/// recipient with another one stays in order.
+pub(crate) fn take_long(transactions: &[Transaction], indices: &mut Vec<usize>) -> Vec<usize> {
+    let gas_limit = |index: &usize| transactions[*index].gas_limit();
+    let all = indices.iter().map(gas_limit).fold(0, u64::saturating_add);
+    let gas_min = LONG_GAS_MIN.max(all / LONG_PART);
+    let is_independent = |index: &usize| {
+        let (sender, to) = (transactions[*index].signer(), transactions[*index].to());
+        let is_related = |tx: &&Transaction| {
+            tx.signer() == sender || tx.to() == Some(sender) || (to.is_some() && tx.to() == to)
+        };
+        transactions.iter().filter(is_related).count() == 1
+    };
+    let is_long = |index: &mut usize| gas_limit(index) >= gas_min && is_independent(index);
+    let mut long: Vec<usize> = indices.extract_if(.., is_long).collect();
+    long.sort_by_key(|index| Reverse(gas_limit(index)));
+    long
+}
+
 /// Assigns transactions to workers, roughly in block order, so that likely conflicts stay on one worker. Transactions share a
 /// worker if they have the same sender, if one pays the other's sender, or if they involve the same token holder. So do swaps of
 /// the same token pair, and calls to one contract without address arguments, unless that worker's queue is long.
@@ -42,8 +66,8 @@ pub(crate) struct Assigner<'a> {
     owners: HashMap<u32, u16>,
     /// The worker that last got a token pair, or a contract called without address arguments.
     hints: HashMap<u32, u16>,
-    /// Assigned transactions that the worker has not taken.
-    queues: Vec<VecDeque<usize>>,
+    /// Assigned transactions that the worker has not taken, each with whether it is tied to that worker by a location.
+    queues: Vec<VecDeque<(usize, bool)>>,
     /// See [`Self::add_hot_contracts`].
     hot_contracts: AddressSet,
 }
@@ -66,10 +90,6 @@ impl<'a> Assigner<'a> {
         }
     }
 
-    pub(crate) fn transactions(&self) -> &'a [Transaction] {
-        self.transactions
-    }
-
     /// Marks contracts whose calls mostly conflict with each other. Workers run no further calls to
     /// them: after the first stale one, a worker's state would be wrong for all the rest.
     pub(crate) fn add_hot_contracts(&mut self, contracts: Vec<Address>) {
@@ -89,7 +109,7 @@ impl<'a> Assigner<'a> {
         let len = (from_an_end / 8).clamp(1, BATCH_LEN_MAX);
         let mut gas = 0_u64;
         while batch.len() < len && gas < BATCH_GAS {
-            if let Some(index) = self.queues[worker].pop_front() {
+            if let Some((index, _)) = self.queues[worker].pop_front() {
                 if self.is_hot(index) {
                     hot.push(index)
                 } else {
@@ -98,7 +118,12 @@ impl<'a> Assigner<'a> {
                 }
                 continue;
             }
-            let Some(index) = self.indices.get(self.next).copied() else { break };
+            let Some(index) = self.indices.get(self.next).copied() else {
+                if batch.is_empty() && self.steal(worker) {
+                    continue;
+                }
+                break;
+            };
             if self.is_hot(index) {
                 hot.push(index);
                 self.next += 1;
@@ -107,14 +132,25 @@ impl<'a> Assigner<'a> {
             if let Some(later) = self.indices.get(self.next + PREFETCHED) {
                 prefetch_index(self.transactions[*later].input(), 0);
             }
-            let owner = self.owner(&self.transactions[index], worker);
-            self.queues[owner].push_back(index);
+            let (owner, is_tied) = self.owner(&self.transactions[index], worker);
+            self.queues[owner].push_back((index, is_tied));
             self.next += 1;
         }
     }
 
-    /// Chooses a worker for `tx`: the owner of one of its locations, else a hinted worker, else `worker`.
-    fn owner(&mut self, tx: &Transaction, worker: usize) -> usize {
+    /// Moves the last transaction of another queue to `worker`, which would otherwise be idle, and returns whether there was one.
+    /// Only a hint may have placed it. If the hint was right, the transaction runs again, no later than it would have run.
+    fn steal(&mut self, worker: usize) -> bool {
+        let is_hinted = |queue: &&mut VecDeque<_>| matches!(queue.back(), Some((_, false)));
+        let longest = self.queues.iter_mut().filter(is_hinted).max_by_key(|queue| queue.len());
+        let Some(stolen) = longest.and_then(VecDeque::pop_back) else { return false };
+        self.queues[worker].push_back(stolen);
+        true
+    }
+
+    /// Chooses a worker for `tx`: the owner of one of its locations, else a hinted worker, else `worker`. Also returns whether it
+    /// is such an owner.
+    fn owner(&mut self, tx: &Transaction, worker: usize) -> (usize, bool) {
         let (sender, to) = (short_id(tx.signer()), tx.to().map(short_id));
         let contract = to.filter(|_| !tx.input().is_empty());
         let accounts = account_arguments(tx);
@@ -133,12 +169,13 @@ impl<'a> Assigner<'a> {
         let known = locations.clone().find_map(|location| self.owners.get(&location));
         let hinted = || hints.clone().find_map(|hint| self.hints.get(&hint)).filter(is_free);
         let owner = known.or_else(hinted).copied().unwrap_or(worker as u16);
+        let is_tied = known.is_some();
         let paid = to.filter(|_| !tx.value().is_zero());
         for location in locations.chain(paid) {
             self.owners.entry(location).or_insert(owner);
         }
         self.hints.extend(hints.map(|hint| (hint, owner)));
-        owner.into()
+        (owner.into(), is_tied)
     }
 }
 

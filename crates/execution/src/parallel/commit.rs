@@ -1,13 +1,17 @@
 //! The validation and commit phase of optimistic execution: commits transactions in block order.
 //!
 //! An outcome is valid if each of its reads would return the same value on the committed state. Then its writes are applied.
-//! If it is stale, or if there is none, the committer runs the transaction again on the committed state and continues.
+//! If it is stale, the committer [looks ahead](super::lookahead) for further stale outcomes, and hands independent ones to the
+//! workers. Otherwise, or if there is no outcome, it runs the transaction on the committed state and continues.
 
-use super::progress::Progress;
+use super::{
+    lookahead::{Lookahead, Task},
+    progress::Progress,
+};
 use crate::{
     evm::{
         access_list::AccessListBuilder, database::DatabaseError, error::ExecutionError,
-        executor::TxExecutor, refusal::Refusal, watchdog::Watchdog,
+        executor::TxExecutor, refusal::Refusal, transfer::TRANSFER_GAS, watchdog::Watchdog,
     },
     rules::gas::BlockGas,
     rwset::{
@@ -32,6 +36,12 @@ const CHAIN_STALE_MIN: usize = 4;
 /// Minimum number of stale calls for [marking a contract as hot](Committer::take_hot_contracts).
 const HOT_STALE_MIN: usize = 4;
 
+/// Number of uncommitted outcomes at which the committer [checks the speculation](Committer::limit_speculation).
+const UNCHECKED_MAX: usize = 64;
+
+/// Maximum number of outcomes that one search for stale transactions visits.
+const LOOKAHEAD_LEN_MAX: usize = 256;
+
 /// The committer of one block.
 pub(crate) struct Committer<'a> {
     pub(crate) transactions: &'a [Transaction],
@@ -45,13 +55,31 @@ pub(crate) struct Committer<'a> {
     attempts: Vec<Attempt>,
     /// Ascending indices of the transactions whose remote outcomes were valid.
     pub(crate) remote_kept: Vec<usize>,
-    /// Transactions whose outcome was stale.
+    /// Transactions that ran again because their outcome was stale.
     pub(crate) executed_again: usize,
-    /// `progress.index` and `executed_again` when the present workers started.
-    start: (usize, usize),
-    /// Stale calls by contract, since the present workers started.
-    stale_calls: AddressMap<usize>,
+    /// Transactions that a worker ran again, and whose new outcome was committed.
+    pub(crate) retried_by_workers: usize,
+    round: Round,
+    /// The index before which no further search for stale transactions starts.
+    lookahead_from: usize,
+    /// Number of outcomes to skip after the next search that finds no tasks.
+    lookahead_backoff: usize,
     hot_contracts: Vec<Address>,
+}
+
+/// Statistics since the present workers started.
+#[derive(Debug, Default)]
+struct Round {
+    /// The first transaction that was not committed then.
+    start: usize,
+    /// Stale transactions that the committer ran.
+    stale: usize,
+    /// Their number by called contract.
+    stale_calls: AddressMap<usize>,
+    /// Transactions that workers have returned.
+    added: usize,
+    /// Number of uncommitted outcomes at the last check of the speculation.
+    checked: usize,
 }
 
 /// Where a transaction has run so far.
@@ -60,12 +88,16 @@ enum Attempt {
     None,
     Local,
     Remote,
+    /// Its outcome is predicted to be stale, and a [`Task`] will replace it.
+    Queued,
+    /// It has been part of a task. If it is still stale, the committer runs it.
+    Retried,
 }
 
 /// The committer's policy for a transaction that has not been executed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MissingOutcome {
-    /// Stop committing: a worker will execute the transaction.
+    /// Stop committing: a worker will execute the transaction. Workers also get stale transactions.
     Wait,
     /// Execute the transaction on the committing thread if its index is below this bound.
     RunBelow(usize),
@@ -101,8 +133,10 @@ impl<'a> Committer<'a> {
             attempts,
             remote_kept: Vec::with_capacity(remote_count),
             executed_again: 0,
-            start: (0, 0),
-            stale_calls: AddressMap::default(),
+            retried_by_workers: 0,
+            round: Round::default(),
+            lookahead_from: 0,
+            lookahead_backoff: 0,
             hot_contracts: Vec::new(),
         }
     }
@@ -111,7 +145,22 @@ impl<'a> Committer<'a> {
     pub(crate) fn add(&mut self, outcomes: Vec<(usize, Option<Outcome>)>) {
         for (index, outcome) in outcomes {
             self.outcomes[index] = outcome;
-            self.attempts[index] = Attempt::Local;
+            if self.attempts[index] == Attempt::Queued {
+                self.attempts[index] = Attempt::Retried;
+                self.executed_again += 1;
+            } else {
+                self.attempts[index] = Attempt::Local;
+                self.round.added += 1;
+            }
+        }
+    }
+
+    /// Leaves the transactions of a task that no worker will run to the committer.
+    pub(super) fn cancel(&mut self, task: &Task) {
+        for (index, _) in &task.steps {
+            if self.attempts[*index] == Attempt::Queued {
+                self.attempts[*index] = Attempt::Local;
+            }
         }
     }
 
@@ -128,8 +177,7 @@ impl<'a> Committer<'a> {
 
     /// Records that a new round of workers starts from the current committed state.
     pub(super) fn start_workers(&mut self) {
-        self.start = (self.progress.index, self.executed_again);
-        self.stale_calls.clear();
+        self.round = Round { start: self.progress.index, ..Round::default() };
     }
 
     /// Contracts that turned out to be hot since the last call: most of their calls since the workers started were stale.
@@ -137,12 +185,68 @@ impl<'a> Committer<'a> {
         take(&mut self.hot_contracts)
     }
 
+    /// Bounds the speculation. Once workers are [`UNCHECKED_MAX`] outcomes ahead of the committer, and whenever that number has
+    /// doubled, the outcomes are checked in advance. If most are stale, the contracts that they call become hot.
+    ///
+    /// Workers with valid outcomes continue: a fixed bound would leave them idle during every long transaction.
+    pub(super) fn limit_speculation(&mut self, state: &CommitState<'_>) {
+        let first = self.progress.index;
+        let pending = self.round.added.saturating_sub(first - self.round.start);
+        if pending < UNCHECKED_MAX.max(2 * self.round.checked) {
+            return;
+        }
+        self.round.checked = pending;
+        let mut lookahead = Lookahead::new(state, self.env.block_env.beneficiary, pending);
+        let (mut visited, mut stale) = (0, Vec::new());
+        for (index, outcome) in self.outcomes.iter().enumerate().skip(first) {
+            let Some(outcome) = outcome else { continue };
+            visited += 1;
+            if lookahead.visit(index, outcome, false) {
+                stale.extend(self.transactions[index].to());
+            }
+        }
+        if 2 * stale.len() > visited.max(UNCHECKED_MAX / 2) {
+            self.hot_contracts.append(&mut stale);
+        }
+    }
+
+    /// Searches the outcomes from the next one, which is stale, to the first that is not there yet. Returns tasks for the stale ones,
+    /// or none if they cannot run in parallel.
+    fn find_tasks(&mut self, state: &CommitState<'_>) -> Vec<Task> {
+        let first = self.progress.index;
+        let is_call = |outcome: &Outcome| outcome.result.gas_used.paid > TRANSFER_GAS;
+        if first < self.lookahead_from || !self.outcomes[first].as_ref().is_some_and(is_call) {
+            return Vec::new();
+        }
+        let attempts = self.attempts[first..].iter().take(LOOKAHEAD_LEN_MAX);
+        let len = attempts.take_while(|it| !matches!(it, Attempt::None | Attempt::Queued)).count();
+        let mut lookahead = Lookahead::new(state, self.env.block_env.beneficiary, len);
+        for index in first..first + len {
+            if let Some(outcome) = &self.outcomes[index] {
+                lookahead.visit(index, outcome, self.attempts[index] != Attempt::Retried);
+            }
+        }
+        let tasks = lookahead.into_tasks();
+        self.lookahead_from = first + len;
+        if tasks.len() < 2 {
+            self.lookahead_from += self.lookahead_backoff;
+            self.lookahead_backoff = 2 * self.lookahead_backoff + len;
+            return Vec::new();
+        }
+        self.lookahead_backoff = 0;
+        for (index, _) in tasks.iter().flat_map(|task| &task.steps) {
+            self.attempts[*index] = Attempt::Queued;
+        }
+        tasks
+    }
+
     /// Counts the next transaction as stale.
     fn note_stale(&mut self) {
-        self.executed_again += 1;
-        let (start, index) = (self.start.0, self.progress.index);
+        let (start, index) = (self.round.start, self.progress.index);
+        self.executed_again += usize::from(self.attempts[index] != Attempt::Retried);
+        self.round.stale += 1;
         let Some(contract) = self.transactions[index].to() else { return };
-        let stale = self.stale_calls.entry(contract).or_default();
+        let stale = self.round.stale_calls.entry(contract).or_default();
         *stale += 1;
         // Check only at powers of two, because each scan is longer than the last.
         if *stale >= HOT_STALE_MIN && stale.is_power_of_two() {
@@ -156,28 +260,36 @@ impl<'a> Committer<'a> {
 
     /// Whether most transactions since the workers started depend on one another, so that parallel execution is of no use.
     pub(super) fn is_chain(&self) -> bool {
-        let (index, executed_again) = self.start;
-        let stale = self.executed_again - executed_again;
-        stale >= CHAIN_STALE_MIN && 2 * stale > self.progress.index - index
+        let Round { start, stale, .. } = self.round;
+        stale >= CHAIN_STALE_MIN && 2 * stale > self.progress.index - start
     }
 
-    /// Commits up to the end of the block, or as far as `missing` says.
-    pub(crate) fn commit(&mut self, state: &CommitState<'_>, missing: MissingOutcome) {
+    /// Commits up to the end of the block, or as far as `missing` says. With [`MissingOutcome::Wait`] it may stop earlier and return
+    /// tasks, each of which the caller must run or [cancel](Self::cancel).
+    pub(crate) fn commit(&mut self, state: &CommitState<'_>, missing: MissingOutcome) -> Vec<Task> {
         let mut rerun = None;
         loop {
             if let Err(error) = self.commit_valid(state) {
                 self.progress.failure = Some(ExecutionError::State(error));
             }
             if self.is_finished() || state.needs_serial() {
-                return;
+                return Vec::new();
             }
             let index = self.progress.index;
             let is_end = match missing {
-                MissingOutcome::Wait => self.attempts[index] == Attempt::None,
+                MissingOutcome::Wait => {
+                    matches!(self.attempts[index], Attempt::None | Attempt::Queued)
+                }
                 MissingOutcome::RunBelow(end) => index >= end,
             };
             if is_end {
-                return;
+                return Vec::new();
+            }
+            if missing == MissingOutcome::Wait {
+                let tasks = self.find_tasks(state);
+                if !tasks.is_empty() {
+                    return tasks;
+                }
             }
             if self.outcomes[index].take().is_some() {
                 self.note_stale();
@@ -220,8 +332,10 @@ impl<'a> Committer<'a> {
             let Outcome { result, rwset, codes } = outcome;
             state.add_codes(codes);
             progress.include(tx, blob_gas, result);
-            if self.attempts[index] == Attempt::Remote {
-                self.remote_kept.push(index);
+            match self.attempts[index] {
+                Attempt::Remote => self.remote_kept.push(index),
+                Attempt::Retried => self.retried_by_workers += 1,
+                _ => {}
             }
             if let Some(list) = &mut self.access_list {
                 list_accesses(list, progress.tx_count, &rwset, self.env, state)?;

@@ -10,6 +10,7 @@ use crate::{
         testing::unsigned,
     },
     parallel::worker::execute_share,
+    rwset::outcome::Outcome,
 };
 use alloy_consensus::{Header, TxEip1559};
 use alloy_genesis::{ChainConfig, Genesis};
@@ -23,11 +24,16 @@ const COUNTER: Address = Address::repeat_byte(0xc1);
 /// Stores the balances of the fee recipient and of its caller.
 const OBSERVER: Address = Address::repeat_byte(0xc2);
 
+/// Adds one to the slot of its caller.
+const OWN_COUNTER: Address = Address::repeat_byte(0xc3);
+/// Two more contracts like [`COUNTER`].
+const COUNTERS: [Address; 2] = [Address::repeat_byte(0xc4), Address::repeat_byte(0xc5)];
+
 fn user(number: u8) -> Address {
     Address::repeat_byte(number)
 }
 
-/// A block full of conflicts: a counter, balances that are read, senders that were paid.
+/// A block with its serial result.
 struct Block {
     spec: ChainSpec,
     header: Header,
@@ -36,12 +42,24 @@ struct Block {
     transactions: Vec<Transaction>,
     receipts: Vec<Receipt>,
     diff: StateDiff,
-    /// Outcomes of other members, some of them missing or stale.
-    remote_outcomes: Vec<(usize, Outcome)>,
 }
 
 impl Block {
-    fn new() -> Self {
+    /// A block full of conflicts: a counter, balances that are read, senders that were paid.
+    fn of_conflicts() -> Self {
+        Self::new(&[
+            (1, COUNTER, 0),
+            (2, user(3), 700_000),
+            (3, COUNTER, 0),
+            (1, OBSERVER, 9),
+            (3, user(4), 1),
+            (4, COUNTER, 0),
+            (2, OBSERVER, 0),
+        ])
+    }
+
+    /// Creates a block from the sender, recipient and value of each transaction.
+    fn new(rows: &[(u8, Address, u64)]) -> Self {
         let spec = spec();
         let header = Header {
             number: 1,
@@ -53,16 +71,8 @@ impl Block {
         let state = state();
         let env = evm_env(&spec, &header);
         let mut transactions = Vec::new();
-        let mut nonces = [0; 5];
-        for (sender, to, wei) in [
-            (1, COUNTER, 0),
-            (2, user(3), 700_000),
-            (3, COUNTER, 0),
-            (1, OBSERVER, 9),
-            (3, user(4), 1),
-            (4, COUNTER, 0),
-            (2, OBSERVER, 0),
-        ] {
+        let mut nonces = [0; 20];
+        for &(sender, to, wei) in rows {
             let nonce = &mut nonces[usize::from(sender)];
             transactions.push(tx(user(sender), *nonce, to, wei));
             *nonce += 1;
@@ -73,17 +83,17 @@ impl Block {
             runner.run(tx).unwrap();
         }
         let (receipts, diff) = runner.into_parts();
-        // One member ran the first three; another one two that depend on them.
-        let input = input(&spec, &header, &transactions);
-        let share = |indices: &[usize]| {
-            execute_share(&input, &state, indices, ExecutionOptions::default()).unwrap()
-        };
-        let remote_outcomes = [share(&[0, 1, 2]), share(&[5, 6])].concat();
-        Self { spec, header, env, state, transactions, receipts, diff, remote_outcomes }
+        Self { spec, header, env, state, transactions, receipts, diff }
     }
 
-    /// Runs the block on this many threads of shuttle, and compares.
-    fn check(&self, threads: usize, remote_outcomes: Vec<(usize, Outcome)>) {
+    /// Returns the outcomes of a member that ran these transactions.
+    fn share(&self, indices: &[usize]) -> Vec<(usize, Outcome)> {
+        let input = input(&self.spec, &self.header, &self.transactions);
+        execute_share(&input, &self.state, indices, ExecutionOptions::default()).unwrap()
+    }
+
+    /// Runs the block on this many threads of shuttle, and compares. Returns how many transactions workers ran again.
+    fn check(&self, threads: usize, remote_outcomes: Vec<(usize, Outcome)>) -> usize {
         let Self { spec, header, env, transactions, .. } = self;
         let block = ParentBlock::of(header);
         let parent = ParentState { state: &self.state, block, code_cache: None };
@@ -91,24 +101,32 @@ impl Block {
         calls_before(&input(spec, header, transactions), env, &state, &mut None).unwrap();
         let mut committer = Committer::new(transactions, env, None, None, remote_outcomes, None);
         let (indices, written) = (committer.missing(), state.writes_so_far().unwrap());
+        let (assigned, tasks) = ((indices, threads), TaskQueue { tasks: VecDeque::new(), idle: 0 });
         let parallel =
-            ParallelRun::new(&parent, &mut committer, &mut state, &written, (indices, threads));
+            ParallelRun::new(&parent, &mut committer, &mut state, &written, assigned, tasks);
         thread::scope(|scope| {
-            let parallel = &parallel;
-            for worker in 1..threads {
-                scope.spawn(move || parallel.work(worker));
-            }
-            parallel.work(0);
+            (1..threads).for_each(|worker| spawn(&parallel, scope, Some(worker)));
+            parallel.work(Some(0), &|| spawn(&parallel, scope, None));
         });
         parallel.finish();
         committer.commit(&state, MissingOutcome::RunBelow(usize::MAX));
-        let Committer { progress, .. } = committer;
+        let Committer { progress, retried_by_workers, .. } = committer;
         let receipts = ReceiptChunk::join(progress.hashed, progress.receipts).0;
         assert_eq!(
             (receipts, state.into_diff().unwrap()),
             (self.receipts.clone(), self.diff.clone())
         );
+        retried_by_workers
     }
+}
+
+/// Starts a worker on a thread of shuttle.
+fn spawn<'scope>(
+    parallel: &'scope ParallelRun<'_, '_, '_>,
+    scope: &'scope thread::Scope<'scope, '_>,
+    worker: Option<usize>,
+) {
+    scope.spawn(move || parallel.work(worker, &|| spawn(parallel, scope, None)));
 }
 
 fn input<'a>(
@@ -142,23 +160,24 @@ fn spec() -> ChainSpec {
 
 fn state() -> MemoryState {
     let mut state = MemoryState::default();
-    let codes =
-        [(COUNTER, bytes!("5f546001015f5500")), (OBSERVER, bytes!("41315f5533316001550000"))];
-    for (address, code) in codes {
+    let counters = [COUNTER, COUNTERS[0], COUNTERS[1]].map(|at| (at, bytes!("5f546001015f5500")));
+    let others =
+        [(OBSERVER, bytes!("41315f5533316001550000")), (OWN_COUNTER, bytes!("3354600101335500"))];
+    for (address, code) in counters.into_iter().chain(others) {
         let code_hash = keccak256(&code);
         state.codes.insert(code_hash, code);
         state.accounts.insert(address, Account { nonce: 1, code_hash, ..Default::default() });
     }
     // The third sender has nothing before the second one has paid it.
-    for (number, balance) in [(1, 1_000_000_000), (2, 1_000_000_000), (4, 1_000_000_000)] {
-        let account = Account { balance: U256::from(balance), ..Default::default() };
+    for number in (1..20).filter(|number| *number != 3) {
+        let account = Account { balance: U256::from(1_000_000_000), ..Default::default() };
         state.accounts.insert(user(number), account);
     }
     state
 }
 
 fn tx(sender: Address, nonce: u64, to: Address, wei: u64) -> Transaction {
-    let plain = to != COUNTER && to != OBSERVER;
+    let plain = to < COUNTER;
     let tx = TxEip1559 {
         chain_id: 1,
         nonce,
@@ -199,7 +218,7 @@ fn a_block_that_calls_one_account_is_recognised() {
 
 #[test]
 fn workers_in_any_order_give_the_serial_result() {
-    let block = Block::new();
+    let block = Block::of_conflicts();
     in_any_order(3_000, move || {
         block.check(2, Vec::new());
         block.check(3, Vec::new());
@@ -208,6 +227,47 @@ fn workers_in_any_order_give_the_serial_result() {
 
 #[test]
 fn workers_and_remote_outcomes_in_any_order_give_the_serial_result() {
-    let block = Block::new();
-    in_any_order(2_000, move || block.check(2, block.remote_outcomes.clone()));
+    let block = Block::of_conflicts();
+    // One member ran the first three; another one two that depend on them.
+    let remote_outcomes = [block.share(&[0, 1, 2]), block.share(&[5, 6])].concat();
+    in_any_order(2_000, move || {
+        block.check(2, remote_outcomes.clone());
+    });
+}
+
+#[test]
+fn workers_run_stale_transactions_again_in_any_order() {
+    let [first, second] = COUNTERS;
+    let called = [COUNTER, first, second].into_iter().cycle();
+    let mut rows: Vec<_> = (5..14).zip(called).map(|(sender, to)| (sender, to, 0)).collect();
+    // This one reads the fee recipient's balance, so it is left to the committer.
+    rows.push((1, OBSERVER, 0));
+    let block = Block::new(&rows);
+    // Each ran alone. The first is missing, so the stale ones are found while workers run, some of which have stopped.
+    let remote_outcomes: Vec<_> = (1..rows.len()).flat_map(|index| block.share(&[index])).collect();
+    in_any_order(500, move || {
+        assert_eq!(block.check(3, remote_outcomes.clone()), 6);
+        // Without remote outcomes, the order of the threads decides which ones are stale.
+        block.check(3, Vec::new());
+    });
+}
+
+#[test]
+fn speculation_stops_after_64_outcomes_only_if_they_are_stale() {
+    for (contract, is_hot) in [(COUNTER, true), (OWN_COUNTER, false)] {
+        // One worker runs the first sender's calls, while another one runs ahead with the second sender's.
+        let block = Block::new(&[[(1, contract, 0); 70], [(2, contract, 0); 70]].concat());
+        let state =
+            CommitState::new(&block.state, ParentBlock::of(&block.header), None, COINBASE, 0);
+        let mut committer =
+            Committer::new(&block.transactions, &block.env, None, None, Vec::new(), None);
+        let outcomes = [block.share(&[0]), block.share(&Vec::from_iter(70..134))].concat();
+        for (index, outcome) in outcomes {
+            committer.add(vec![(index, Some(outcome))]);
+            committer.commit(&state, MissingOutcome::Wait);
+            committer.limit_speculation(&state);
+            let hot = committer.take_hot_contracts();
+            assert_eq!(hot.contains(&contract), is_hot && index == 133, "at {index}");
+        }
+    }
 }

@@ -35,18 +35,52 @@ pub fn execute_share(
     indices: &[usize],
     options: ExecutionOptions,
 ) -> Result<Vec<(usize, Outcome)>, ExecutionError> {
+    let account_count = account_count(indices.iter().map(|index| &input.transactions[*index]));
+    with_worker(input, state, options, account_count, &mut |worker, outcomes| {
+        outcomes.reserve(indices.len());
+        worker.run(input.transactions, indices, outcomes, || false);
+    })
+}
+
+/// Runs the first transactions of a block as `groups` yields them, so that execution can begin while later senders are recovered.
+/// Returns the [`ExecutionOptions::early_outcomes`]. The transactions of `input` are not used.
+pub fn execute_prefix(
+    input: &BlockInput<'_>,
+    state: &dyn StateReader,
+    groups: &mut dyn Iterator<Item = &[Transaction]>,
+    options: ExecutionOptions,
+) -> Result<Vec<(usize, Outcome)>, ExecutionError> {
+    with_worker(input, state, options, 0, &mut |worker, outcomes| {
+        for group in &mut *groups {
+            let (first, indices) = (outcomes.len(), Vec::from_iter(0..group.len()));
+            worker.run(group, &indices, outcomes, || false);
+            outcomes[first..].iter_mut().for_each(|(index, _)| *index += first);
+        }
+    })
+}
+
+/// Outcomes by transaction index; `None` for a refused transaction.
+pub(super) type Outcomes = Vec<(usize, Option<Outcome>)>;
+
+/// Calls `run` with a worker on the state before the block's first transaction, and returns the outcomes that it adds.
+fn with_worker(
+    input: &BlockInput<'_>,
+    state: &dyn StateReader,
+    options: ExecutionOptions,
+    account_count: usize,
+    run: &mut dyn FnMut(&mut Worker<'_, '_>, &mut Outcomes),
+) -> Result<Vec<(usize, Outcome)>, ExecutionError> {
     let env = evm_env(input.spec, input.header);
     if !PARALLEL_FORKS.contains(&env.cfg_env.spec) {
         return Ok(Vec::new());
     }
     let parent = ParentBlock::of(input.header);
-    let account_count = account_count(indices.iter().map(|index| &input.transactions[*index]));
     let state = BlockState::new(state, parent, options.code_cache, account_count);
     let state = RefCell::new(state);
     calls_before(input, &env, &state, &mut None)?;
     let executor = TxExecutor::new(&state, env, options.watchdog);
-    let mut outcomes = Vec::with_capacity(indices.len());
-    Worker::new(input.transactions, executor).run(indices, &mut outcomes, || false);
+    let mut outcomes = Vec::new();
+    run(&mut Worker::new(executor), &mut outcomes);
     let ran = |(index, outcome): (usize, Option<Outcome>)| Some((index, outcome?));
     Ok(outcomes.into_iter().filter_map(ran).collect())
 }
@@ -56,30 +90,32 @@ pub fn execute_share(
 /// Transactions run in groups, and a group's outcomes are packed afterwards, because the code for
 /// execution and for packing does not fit into the L1 instruction cache together.
 pub(crate) struct Worker<'a, 's> {
-    transactions: &'a [Transaction],
     executor: TxExecutor<'a, RefCell<BlockState<'s>>>,
     outputs: [TxOutput; TOGETHER],
     packer: Packer,
 }
 
 impl<'a, 's> Worker<'a, 's> {
-    pub(crate) fn new(
-        transactions: &'a [Transaction],
-        executor: TxExecutor<'a, RefCell<BlockState<'s>>>,
-    ) -> Self {
+    pub(crate) fn new(executor: TxExecutor<'a, RefCell<BlockState<'s>>>) -> Self {
         let packer = Packer::new(executor.fee_recipient());
-        Self { transactions, executor, outputs: Default::default(), packer }
+        Self { executor, outputs: Default::default(), packer }
+    }
+
+    /// The worker's private state.
+    pub(super) fn state(&self) -> &'a RefCell<BlockState<'s>> {
+        self.executor.state()
     }
 
     /// Runs the transactions at `indices` in this order and adds their outcomes, `None` for a refused one. Stops early if
     /// `is_over` returns `true`.
     pub(crate) fn run(
         &mut self,
+        transactions: &[Transaction],
         indices: &[usize],
-        outcomes: &mut Vec<(usize, Option<Outcome>)>,
+        outcomes: &mut Outcomes,
         is_over: impl Fn() -> bool,
     ) {
-        let Self { transactions, executor, outputs, packer } = self;
+        let Self { executor, outputs, packer } = self;
         let prefetch = Prefetch::new(indices.iter().map(|index| &transactions[*index]));
         for (first, indices) in (0..).step_by(TOGETHER).zip(indices.chunks(TOGETHER)) {
             if is_over() {

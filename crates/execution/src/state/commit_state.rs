@@ -137,9 +137,15 @@ impl<'a> CommitState<'a> {
             && self.reader.has_storage(address)?)
     }
 
+    /// The account, if the block has written it. The fee recipient's balance lacks the latest tips.
+    pub(crate) fn written_account(&self, address: &Address) -> Option<Option<Account>> {
+        let changes = self.changes.borrow();
+        changes.account(changes.find(address).position()?)
+    }
+
     /// The slot, if the block has written it.
     #[inline]
-    fn written_slot(&self, address: &Address, slot: &U256) -> Option<U256> {
+    pub(crate) fn written_slot(&self, address: &Address, slot: &U256) -> Option<U256> {
         let mut changes = self.changes.borrow_mut();
         let position = changes.find(address).position()?;
         let found = changes.find_slot(position, slot);

@@ -18,4 +18,5 @@ mod generator;
 mod mainnet_tests;
 mod options_tests;
 mod parallel_tests;
+mod retry_tests;
 mod settings_tests;

@@ -11,8 +11,8 @@ use alloy_eips::eip6110::MAINNET_DEPOSIT_CONTRACT_ADDRESS;
 use alloy_primitives::{Address, B256, KECCAK256_EMPTY, TxKind, U256, bytes, keccak256};
 use blockraft_execution::{
     BlockInput, BuildInput, BuiltBlock, ExecutedBlock, ExecutionOptions, Outcome, build,
-    build_block, decode_outcomes, encode_outcomes, execute, execute_block, execute_share,
-    next_header,
+    build_block, decode_outcomes, encode_outcomes, execute, execute_block, execute_prefix,
+    execute_share, next_header,
 };
 use blockraft_primitives::{MemoryState, StateReader};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
@@ -131,8 +131,13 @@ pub(crate) fn dealt(
     decode_outcomes(&encode_outcomes(&outcomes.flatten().collect::<Vec<_>>())).unwrap()
 }
 
-/// Compares parallel execution with the oracle in several set-ups. Returns how many transactions ran again.
-pub(crate) fn check(rng: &mut SmallRng, input: &BlockInput<'_>, parent: &MemoryState) -> usize {
+/// Compares parallel execution with the oracle in several set-ups. Returns how many transactions ran again without other members,
+/// and how many workers ran again with them.
+pub(crate) fn check(
+    rng: &mut SmallRng,
+    input: &BlockInput<'_>,
+    parent: &MemoryState,
+) -> (usize, usize) {
     let BlockInput { spec, header, transactions, ommers, withdrawals } = *input;
     let expected = execute_block(spec, parent, header, transactions, ommers, withdrawals).unwrap();
     let mut again = 0;
@@ -147,21 +152,43 @@ pub(crate) fn check(rng: &mut SmallRng, input: &BlockInput<'_>, parent: &MemoryS
         let result = execute(input, parent, with_outcomes(threads, outcomes)).unwrap();
         assert_eq!(result.block, expected, "{members} members, {threads} threads");
     }
-    check_complete(rng, input, parent, &expected);
-    again
+    let retried = check_complete(rng, input, parent, &expected);
+    check_early(rng, input, parent, &expected);
+    (again, retried)
 }
 
-/// Compares execution with the oracle when members ran all transactions, assigned round-robin.
-fn check_complete(
+/// Compares execution with the oracle when the first transactions ran in advance, alone and together with remote outcomes.
+fn check_early(
     rng: &mut SmallRng,
     input: &BlockInput<'_>,
     parent: &MemoryState,
     expected: &ExecutedBlock,
 ) {
+    let len = rng.random_range(0..=input.transactions.len());
+    let groups = &mut input.transactions[..len].chunks(rng.random_range(1..12));
+    let early_outcomes = execute_prefix(input, parent, groups, Default::default()).unwrap();
+    assert!(early_outcomes.is_empty() || early_outcomes.iter().map(|(index, _)| *index).eq(0..len));
+    let members = rng.random_range(0..3);
+    let options = with_outcomes(2, dealt(input, parent, members));
+    let result = execute(input, parent, ExecutionOptions { early_outcomes, ..options }).unwrap();
+    assert_eq!(result.block, *expected, "{len} in advance, {members} members");
+    assert!(result.kept_indices.iter().all(|index| *index >= len));
+}
+
+/// Compares execution with the oracle when members ran all transactions, assigned round-robin. Returns how many of them
+/// workers ran again.
+fn check_complete(
+    rng: &mut SmallRng,
+    input: &BlockInput<'_>,
+    parent: &MemoryState,
+    expected: &ExecutedBlock,
+) -> usize {
+    let mut retried = 0;
     for (members, threads) in [(1, 1), (2, 1), (3, 2), (8, 4)] {
         let outcomes = dealt(input, parent, members);
         let result = execute(input, parent, with_outcomes(threads, outcomes)).unwrap();
         assert_eq!(result.block, *expected, "dealt to {members}, {threads} threads");
+        retried += result.retried_by_workers;
         if members == 1 {
             let kept = result.remote_outcomes_kept;
             let all = kept == input.transactions.len() || kept == 0;
@@ -176,6 +203,7 @@ fn check_complete(
         let result = execute(input, parent, with_outcomes(2, outcomes)).unwrap();
         assert_eq!(result.block, *expected, "without outcome {missing} and each {every} from it");
     }
+    retried
 }
 
 #[test]
@@ -204,7 +232,7 @@ fn generated_conflict_blocks_equal_the_oracle() {
     });
     println!("{count} blocks, seeds {seeds:?}, {stats:?}");
     if count >= 300 {
-        assert!(stats.again > 0 && stats.reverted > 0, "{stats:?}");
+        assert!(stats.again > 0 && stats.retried > 0 && stats.reverted > 0, "{stats:?}");
         assert!(stats.included * 10 > stats.candidates * 7, "{stats:?}");
         assert!(stats.included < stats.candidates, "{stats:?}");
     }
@@ -254,7 +282,9 @@ fn check_next(
     stats.included += block.included.len();
     stats.candidates += candidates.len();
     stats.reverted += block.receipts.iter().filter(|r| !r.status.coerce_status()).count();
-    stats.again += check(rng, &input, &parent);
+    let (again, retried) = check(rng, &input, &parent);
+    stats.again += again;
+    stats.retried += retried;
     check_build(rng, &to_build, &parent, &block);
     if block.access_list.is_some() {
         amsterdam_tests::check(&input, &parent);
@@ -268,6 +298,7 @@ struct Stats {
     included: usize,
     reverted: usize,
     again: usize,
+    retried: usize,
 }
 
 impl std::ops::Add for Stats {
@@ -279,6 +310,7 @@ impl std::ops::Add for Stats {
             included: self.included + other.included,
             reverted: self.reverted + other.reverted,
             again: self.again + other.again,
+            retried: self.retried + other.retried,
         }
     }
 }

@@ -113,3 +113,30 @@ fn calls_of_hot_contracts_are_left_to_the_committer() {
     }
     assert_eq!((taken, hot), (vec![0, 1, 3, 4], vec![2, 5]));
 }
+
+#[test]
+fn long_transactions_start_first_unless_they_share_an_account() {
+    let call = |sender: u8, to: u8, gas_limit: u64| {
+        let to = TxKind::Call(Address::repeat_byte(to));
+        unsigned(Address::repeat_byte(sender), TxEip1559 { to, gas_limit, ..TxEip1559::default() })
+    };
+    // After a short one: a known sender, a known recipient, a sender that was paid, and two independent ones.
+    let rows = [(1, 9, 0), (1, 20, 4), (2, 9, 4), (9, 21, 4), (3, 22, 3), (4, 23, 5)];
+    let transactions = rows.map(|(sender, to, mgas)| call(sender, to, 21_000 + mgas * 1_000_000));
+    let mut indices = Vec::from_iter(0..rows.len());
+    assert_eq!((take_long(&transactions, &mut indices), indices), (vec![5, 4], vec![0, 1, 2, 3]));
+}
+
+#[test]
+fn an_idle_worker_takes_hinted_transactions_but_not_those_of_a_known_sender() {
+    for (senders, stolen) in [([1, 2, 3], vec![2]), ([1, 2, 2], vec![])] {
+        let transactions = senders.map(|sender| tx(sender, TOKEN, 0, vec![0; 4]));
+        let mut assigner = Assigner::new(&transactions, (0..3).collect(), 2);
+        let taken = [0, 1].map(|worker| {
+            let mut batch = Vec::new();
+            assigner.take(worker, &mut batch, &mut Vec::new());
+            batch
+        });
+        assert_eq!(taken, [vec![0], stolen]);
+    }
+}

@@ -1,0 +1,223 @@
+//! Predicts which uncommitted outcomes are stale, so that workers can run them again before the committer reaches them.
+//!
+//! The pending outcomes are replayed in block order over the committed state. A stale transaction gets the predicted values of the
+//! locations that it read, and joins the [`Task`] of the stale transaction that it depends on. A wrong prediction costs time, never
+//! correctness, because the new outcome is validated like any other.
+
+use crate::{
+    evm::source::StateSource,
+    rwset::{
+        Read, Writes,
+        outcome::Outcome,
+        packed::{ReadWriteSet, Record, TouchedAccount},
+    },
+    state::commit_state::CommitState,
+};
+use alloy_primitives::{
+    Address, U256,
+    map::{AddressMap, HashMap},
+};
+use blockraft_primitives::{Account, AccountChange, AccountDiff, SlotChange};
+
+/// Minimum gas of a task. Cheaper transactions run on the committer faster than they can be handed to a worker.
+const TASK_GAS_MIN: u64 = 80_000;
+
+/// Position of the pseudo-task whose transactions are left to the committer.
+const COMMITTER: usize = 0;
+
+/// Transactions that any worker can run, in order, on a fresh state over the parent state.
+#[derive(Debug, Default)]
+pub(crate) struct Task {
+    /// The index of each transaction, and the values to write to the state before it runs.
+    pub(super) steps: Vec<(usize, Writes)>,
+    /// Gas that the transactions used in their first run.
+    gas: u64,
+}
+
+impl Task {
+    /// Creates the task that runs one transaction on the parent state.
+    pub(super) fn on_parent(index: usize) -> Self {
+        Self { steps: vec![(index, Writes::default())], gas: 0 }
+    }
+}
+
+/// The predicted value of a location.
+#[derive(Clone, Copy, Debug)]
+struct Predicted<T> {
+    value: T,
+    /// The task of the last writer, if that transaction is stale. The value is then only an estimate.
+    task: Option<usize>,
+}
+
+/// The committed state with the writes of the pending outcomes visited so far.
+pub(super) struct Lookahead<'a, 's> {
+    state: &'a CommitState<'s>,
+    /// The fee recipient's account is not predicted, because it depends on the gas of every earlier transaction.
+    fee_recipient: Address,
+    accounts: AddressMap<Predicted<Option<Account>>>,
+    slots: HashMap<(Address, U256), Predicted<U256>>,
+    tasks: Vec<Task>,
+}
+
+impl<'a, 's> Lookahead<'a, 's> {
+    /// Creates a lookahead for about `count` outcomes.
+    pub(super) fn new(state: &'a CommitState<'s>, fee_recipient: Address, count: usize) -> Self {
+        let accounts = AddressMap::with_capacity_and_hasher(2 * count, Default::default());
+        let slots = HashMap::with_capacity_and_hasher(2 * count, Default::default());
+        Self { state, fee_recipient, accounts, slots, tasks: vec![Task::default()] }
+    }
+
+    /// Visits the next pending outcome, and returns whether it is predicted to be stale. If so, it is added to a task, provided
+    /// that `may_retry` is set.
+    pub(super) fn visit(&mut self, index: usize, outcome: &Outcome, may_retry: bool) -> bool {
+        let task = self.task_if_stale(&outcome.rwset);
+        let task = task.map(|task| if may_retry { task } else { COMMITTER });
+        if let Some(task) = task.filter(|task| *task != COMMITTER) {
+            let inputs = self.inputs(&outcome.rwset, task);
+            if task == self.tasks.len() {
+                self.tasks.push(Task::default());
+            }
+            self.tasks[task].steps.push((index, inputs));
+            self.tasks[task].gas += outcome.result.gas_used.paid;
+        }
+        self.write(&outcome.rwset, task);
+        task.is_some()
+    }
+
+    /// Returns the tasks that are worth a worker, in block order of their first transactions.
+    pub(super) fn into_tasks(mut self) -> Vec<Task> {
+        self.tasks.retain(|task| task.gas >= TASK_GAS_MIN);
+        self.tasks
+    }
+
+    fn account(&self, address: &Address) -> Option<Predicted<Option<Account>>> {
+        if *address == self.fee_recipient {
+            return None;
+        }
+        let committed =
+            || Some(Predicted { value: self.state.written_account(address)?, task: None });
+        self.accounts.get(address).copied().or_else(committed)
+    }
+
+    fn slot(&self, address: Address, slot: U256) -> Option<Predicted<U256>> {
+        let committed =
+            || Some(Predicted { value: self.state.written_slot(&address, &slot)?, task: None });
+        self.slots.get(&(address, slot)).copied().or_else(committed)
+    }
+
+    /// Returns the task for a stale transaction: that of the stale transactions that it depends on, a new one if there are none,
+    /// and the committer's if they are in several.
+    ///
+    /// A slot that a stale transaction wrote will probably get another value, so its readers count as stale. The account of that
+    /// transaction's sender usually keeps its value, so accounts are only compared.
+    fn task_if_stale(&self, rwset: &ReadWriteSet) -> Option<usize> {
+        let (mut is_stale, mut by_slot, mut by_account) = (false, None, None);
+        let mut address = Address::ZERO;
+        for record in rwset.records() {
+            match record {
+                Record::Account(account) => {
+                    address = *account.address();
+                    let Some(Read::Account(_, read)) = account.read() else { continue };
+                    if let Some(now) = self.account(&address) {
+                        is_stale |= now.value != read;
+                        by_account = by_account.or(now.task);
+                    } else {
+                        is_stale |= account.is_block_read() && address != self.fee_recipient;
+                    }
+                }
+                Record::Slot(slot) => match self.slot(address, slot.slot()) {
+                    Some(Predicted { task: Some(task), .. }) => {
+                        let is_only = by_slot.is_none_or(|other| other == task);
+                        by_slot = Some(if is_only { task } else { COMMITTER });
+                    }
+                    Some(now) => is_stale |= now.value != slot.old_value(),
+                    // A creation records zeros that it has not read from the parent state.
+                    None => is_stale |= slot.is_block_read() && !slot.old_value().is_zero(),
+                },
+            }
+        }
+        by_slot.or_else(|| is_stale.then(|| by_account.unwrap_or(self.tasks.len())))
+    }
+
+    /// Returns the predicted values of the locations that a transaction read, except those that its own task writes.
+    fn inputs(&self, rwset: &ReadWriteSet, task: usize) -> Writes {
+        let (mut inputs, mut records) = (Writes::default(), rwset.records());
+        while let Some(account) = records.account() {
+            let address = *account.address();
+            let now = self.account(&address).filter(|now| now.task != Some(task));
+            let change = match now.map(|now| now.value) {
+                Some(None) => AccountChange::Deleted,
+                Some(Some(now)) if self.add_code(address, now, &mut inputs) => {
+                    AccountChange::Set(now)
+                }
+                _ => AccountChange::Unchanged,
+            };
+            let mut storage = Vec::new();
+            while let Some(slot) = records.slot() {
+                let slot = slot.slot();
+                let now = self.slot(address, slot).filter(|now| now.task != Some(task));
+                storage.extend(now.map(|Predicted { value, .. }| SlotChange { slot, value }));
+            }
+            if change != AccountChange::Unchanged || !storage.is_empty() {
+                inputs.accounts.push(AccountDiff {
+                    address,
+                    change,
+                    storage_wiped: false,
+                    storage,
+                });
+            }
+        }
+        inputs
+    }
+
+    /// Adds the code of a predicted account to `inputs`. Returns `false` if the committed account has other code.
+    ///
+    /// A worker must never see a code hash without its code: validation compares only the hash, and a state may return empty code
+    /// for a hash that it does not know.
+    fn add_code(&self, address: Address, account: Account, inputs: &mut Writes) -> bool {
+        if !account.has_code() {
+            return true;
+        }
+        let committed = self.state.account(address).ok().and_then(|(account, _)| account);
+        let same = committed.filter(|committed| committed.code_hash == account.code_hash);
+        let Some(code) = same.and_then(|_| self.state.code(account.code_hash).ok()) else {
+            return false;
+        };
+        inputs.codes.push((account.code_hash, code));
+        true
+    }
+
+    /// Applies the writes of a transaction, which belongs to `task` if it is stale.
+    fn write(&mut self, rwset: &ReadWriteSet, task: Option<usize>) {
+        let mut records = rwset.records();
+        while let Some(account) = records.account() {
+            let address = *account.address();
+            if account.is_account_changed() {
+                self.write_account(&account, task);
+            }
+            while let Some(slot) = records.slot() {
+                if let Some(value) = slot.now() {
+                    self.slots.insert((address, slot.slot()), Predicted { value, task });
+                }
+            }
+        }
+    }
+
+    fn write_account(&mut self, touched: &TouchedAccount<'_>, task: Option<usize>) {
+        let address = *touched.address();
+        let mut now = match touched.change() {
+            AccountChange::Set(account) => Predicted { value: Some(account), task },
+            AccountChange::Deleted => Predicted { value: None, task },
+            AccountChange::Unchanged => self.account(&address).unwrap_or_else(|| {
+                // The committer reports a failed read.
+                let read = || self.state.parent().account(address).ok().flatten();
+                Predicted { value: touched.parent_account().or_else(read), task }
+            }),
+        };
+        if let Some(wei) = touched.delta() {
+            let account = now.value.get_or_insert_default();
+            account.balance = account.balance.wrapping_add(wei);
+        }
+        self.accounts.insert(address, now);
+    }
+}

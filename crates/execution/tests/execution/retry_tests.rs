@@ -1,0 +1,127 @@
+//! Stale transactions run again on any worker, and long ones start early.
+
+use crate::{
+    chain::{Chain, ETHER, call, from, osaka, user},
+    contracts::{CONTRACTS, COUNTER, POOL, deploy},
+    generator::{Family, Generator},
+    parallel_tests::{check, dealt, with_outcomes},
+};
+use alloy_consensus::TxEip1559;
+use alloy_primitives::{Address, B256, Bytes, TxKind, U256, bytes};
+use blockraft_execution::execute;
+use blockraft_primitives::{Account, MemoryState, StateError, StateReader};
+use rand::{SeedableRng, rngs::SmallRng};
+use std::{
+    collections::HashSet,
+    sync::{Condvar, Mutex},
+    thread::{self, ThreadId},
+    time::Duration,
+};
+
+/// A state in which a read of the storage of `contracts` waits until two threads have made one.
+struct Rendezvous<'a> {
+    state: &'a MemoryState,
+    contracts: &'a [Address],
+    threads: Mutex<HashSet<ThreadId>>,
+    arrived: Condvar,
+}
+
+impl StateReader for Rendezvous<'_> {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+        self.state.account(address)
+    }
+
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+        if self.contracts.contains(&address) {
+            let mut threads = self.threads.lock().unwrap();
+            threads.insert(thread::current().id());
+            self.arrived.notify_all();
+            let limit = Duration::from_secs(60);
+            let waited = self.arrived.wait_timeout_while(threads, limit, |seen| seen.len() < 2);
+            assert!(!waited.unwrap().1.timed_out(), "only one thread runs stale transactions");
+        }
+        self.state.storage(address, slot)
+    }
+
+    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+        self.state.has_storage(address)
+    }
+
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+        self.state.code(code_hash)
+    }
+
+    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+        self.state.block_hash(number)
+    }
+}
+
+fn pool() -> rayon::ThreadPool {
+    rayon::ThreadPoolBuilder::new().num_threads(2).build().unwrap()
+}
+
+#[test]
+fn two_workers_run_stale_transactions_at_the_same_time() {
+    let mut chain = Chain::new(osaka());
+    let contracts = [200, 201, 202].map(user);
+    contracts.iter().for_each(|address| chain.deploy(*address, CONTRACTS[COUNTER].1.clone()));
+    let parent = chain.state.clone();
+    let counts = |n: u64| from(user(n), call(0, contracts[n as usize % 3], 0));
+    let block = chain.build(&(1..=30).map(counts).collect::<Vec<_>>());
+    let input = chain.input(&block);
+    // Each transaction ran alone, so all but the first call of each counter are stale.
+    let options = with_outcomes(2, dealt(&input, &parent, 30));
+    let (threads, arrived) = Default::default();
+    let state = Rendezvous { state: &parent, contracts: &contracts, threads, arrived };
+    let result = pool().install(|| execute(&input, &state, options)).unwrap();
+    assert_eq!((result.block.receipts, result.block.diff), (block.receipts, block.diff));
+    let counts = (result.remote_outcomes_kept, result.executed_again, result.retried_by_workers);
+    assert_eq!(counts, (3, 27, 27));
+}
+
+/// The parent state returns empty code for a hash that it does not know, and validation compares only the hash.
+#[test]
+fn workers_run_stale_calls_with_the_code_that_the_block_deployed() {
+    let mut chain = Chain::new(osaka());
+    deploy(&mut chain);
+    let parent = chain.state.clone();
+    // Two counters with different code hashes. The first is committed when the first stale call is found, the second is not.
+    let codes =
+        [bytes!("675f546002015f55005f5260086018f3"), bytes!("675f546003015f55005f5260086018f3")];
+    let [first, second] = [1, 2].map(|n: usize| {
+        let (to, input) = (TxKind::Create, codes[n - 1].clone());
+        from(user(n as u64), TxEip1559 { to, input, ..call(0, Address::ZERO, 0) })
+    });
+    // The data makes the calls expensive enough for a worker.
+    let count = |sender: u64, creator: u64| {
+        let input = vec![1; 1_600].into();
+        from(user(sender), TxEip1559 { input, ..call(0, user(creator).create(0), 0) })
+    };
+    let block = chain.build(&[first, count(3, 1), second, count(4, 2), count(5, 2), count(6, 1)]);
+    let counted = [1, 2].map(|n| chain.state.storage(user(n).create(0), U256::ZERO).unwrap());
+    assert_eq!(counted, [4, 6].map(U256::from));
+    let input = chain.input(&block);
+    let options = with_outcomes(2, dealt(&input, &parent, 6));
+    let result = pool().install(|| execute(&input, &parent, options)).unwrap();
+    assert_eq!((result.block.receipts, result.block.diff), (block.receipts, block.diff));
+    assert_eq!((result.executed_again, result.retried_by_workers), (4, 1));
+}
+
+#[test]
+fn long_transactions_that_start_early_equal_the_oracle() {
+    let mut rng = SmallRng::seed_from_u64(11);
+    let mut chain = Chain::new(osaka());
+    deploy(&mut chain);
+    let mut candidates = Generator::new(&mut rng, &chain).transactions(Family::Pool, 80);
+    // The first depends on no other transaction. The second calls the pool, so its early outcome is stale.
+    for (n, code, index) in [(200, COUNTER, 40), (202, POOL + 1, 70)] {
+        chain.fund(user(n), ETHER);
+        chain.deploy(user(n + 1), CONTRACTS[code].1.clone());
+        let tx = TxEip1559 { gas_limit: 9_000_000, ..call(0, user(n + 1), 0) };
+        candidates.insert(index, from(user(n), tx));
+    }
+    let parent = chain.state.clone();
+    let block = chain.build(&candidates);
+    assert!(block.included.contains(&40) && block.included.contains(&70));
+    pool().install(|| check(&mut rng, &chain.input(&block), &parent));
+}
