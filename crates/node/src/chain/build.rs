@@ -270,24 +270,29 @@ impl BlockBuilder {
         )
     }
 
-    /// Executes a block from outside the cluster on its parent's state, and checks its header.
+    /// Executes a block from outside the cluster on its parent's state, and checks its header. `early_outcomes` are those of the
+    /// first transactions, if they have run already.
     pub(crate) fn execute_payload(
         &self,
         input: BlockInput<'_>,
+        early_outcomes: Vec<(usize, Outcome)>,
         (access, state): (ParentAccess, &impl StateReader),
     ) -> Result<ExecutedBlock, ExecutionError> {
         let BlockInput { header, transactions, .. } = input;
         let source = |_: usize| BlockSource::Payload(Arc::new(header.clone()));
         let source = shared_if(access == ParentAccess::Everywhere, &source);
         let (remote_outcomes, samples, dispatch) = self.run_remotely(&input, source, state);
-        let threads = self.threads();
-        let options = ExecutionOptions { threads, remote_outcomes, ..self.code_options() };
+        let (threads, early_count) = (self.threads(), early_outcomes.len());
+        let options =
+            ExecutionOptions { threads, remote_outcomes, early_outcomes, ..self.code_options() };
         let running = Stopwatch::start();
-        let result = self.workers.install(|| execute(&input, state, options))?;
+        let result = self.on_workers(transactions, || execute(&input, state, options))?;
         let (kept, included) = (result.kept_indices, (0..transactions.len()).collect());
         self.record_run(header, Dispatch { kept, included, ..dispatch }, result.executed_again);
         let gas_used: Vec<_> = gas_used_of(&result.block.receipts).enumerate().collect();
-        self.learn(transactions, &gas_used, samples, running.elapsed_ns());
+        // The cost model needs the time of the whole block, so that of the early transactions is extrapolated.
+        let each_ns = running.elapsed_ns() / (transactions.len() - early_count).max(1) as u64;
+        self.learn(transactions, &gas_used, samples, each_ns * transactions.len() as u64);
         Ok(result.block)
     }
 
@@ -319,11 +324,7 @@ impl BlockBuilder {
             deadline,
             ..self.code_options()
         };
-        let result = match transactions {
-            // A single transaction needs no second thread, and waking one takes longer than most.
-            [] | [_] => build(input, state, options),
-            _ => self.workers.install(|| build(input, state, options)),
-        }?;
+        let result = self.on_workers(transactions, || build(input, state, options))?;
         if dispatch.local_reason.is_none() {
             running.record_stage("commit");
         }
@@ -344,6 +345,15 @@ impl BlockBuilder {
             );
         }
         Ok(block)
+    }
+
+    /// Runs a block on the workers. A single transaction runs on this thread, because waking another takes longer than most.
+    fn on_workers<T: Send>(
+        &self,
+        transactions: &[Transaction],
+        run: impl FnOnce() -> T + Send,
+    ) -> T {
+        if transactions.len() < 2 { run() } else { self.workers.install(run) }
     }
 
     /// Runs transactions on this node and other members before the block is built, if that pays. Returns their outcomes by index.
@@ -392,7 +402,7 @@ impl BlockBuilder {
     }
 
     /// Options with the code cache alone, for a share of a block.
-    pub(super) fn code_options(&self) -> ExecutionOptions {
+    pub(crate) fn code_options(&self) -> ExecutionOptions {
         ExecutionOptions { code_cache: Some(self.codes.clone()), ..ExecutionOptions::default() }
     }
 }

@@ -10,6 +10,7 @@ mod find;
 mod followed;
 mod head;
 mod propose;
+mod recovery;
 mod terminal;
 mod validate;
 

@@ -1,19 +1,18 @@
 //! Validation of a payload by the rules of its fork.
 
-use super::BranchState;
+use super::{BranchState, recovery::SenderRecovery};
 use crate::{
     chain::{BlockBuilder, Chain, ParentAccess},
     clock::Stopwatch,
     error::NodeError,
     import::ImportError,
-    sharing::senders::recover_block,
 };
 use alloy_consensus::{Block, Header, Sealed, TxEnvelope};
 use alloy_eips::eip7928::{BlockAccessList, validate_block_access_list};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256};
 use blockraft_execution::{
-    BlockInput, ExecutedBlock, ExecutionError, HeaderMismatch, execute_block_with_roots,
+    BlockInput, ExecutedBlock, ExecutionError, HeaderMismatch, Outcome, execute_block_with_roots,
     request_contracts,
 };
 use blockraft_primitives::{
@@ -35,6 +34,9 @@ pub(super) struct PayloadRules {
     /// Whether a block is invalid if its system contracts are missing. A cluster's own chain does not require them.
     system_contracts: bool,
 }
+
+/// Outcomes of a block's first transactions, which ran while the senders of later ones were recovered.
+type EarlyOutcomes = Vec<(usize, Outcome)>;
 
 /// The result of validating a payload.
 #[derive(Debug)]
@@ -85,8 +87,9 @@ pub(super) fn validate(
 ) -> Result<Verdict, NodeError> {
     let chain = &builder.chain;
     let state = BranchState::new(chain, branch)?;
-    let transactions = match check(chain, rules, parent, block, recovered) {
-        Ok(transactions) => transactions,
+    let early_state = access_list.is_none().then_some(&state);
+    let (transactions, early) = match check(builder, rules, parent, block, recovered, early_state) {
+        Ok(checked) => checked,
         Err(error) => return Ok(Verdict::Invalid(Box::new(error))),
     };
     if !block.body.ommers.is_empty() {
@@ -109,7 +112,7 @@ pub(super) fn validate(
     };
     let executed = match by_list {
         Some((executed, root)) => Ok((executed, Some(root))),
-        None => run(builder, input, branch, &state)?
+        None => run(builder, input, early, branch, &state)?
             .map(|executed| (executed, None))
             .map_err(|error| name_rule(error, access_list, transactions.len())),
     };
@@ -149,40 +152,28 @@ pub(super) fn validate(
     Ok(Verdict::Valid(Box::new(Candidate { header, entry: Arc::new(entry), index })))
 }
 
-/// Runs the checks that need no execution, and returns the transactions with their senders.
+/// Runs the checks that need no execution, and returns the transactions with their senders. Given the parent's `state`, execution
+/// may begin during sender recovery.
 fn check(
-    chain: &Chain,
+    builder: &BlockBuilder,
     rules: &PayloadRules,
     parent: &Sealed<Header>,
     block: &Block<TxEnvelope>,
     recovered: Option<&[Transaction]>,
-) -> Result<Vec<Transaction>, ImportError> {
-    check_header(&rules.spec, rules.headers, parent, &block.header)?;
-    check_body(&rules.spec, block)?;
+    state: Option<&BranchState<'_>>,
+) -> Result<(Vec<Transaction>, EarlyOutcomes), ImportError> {
+    let (spec, number) = (&*rules.spec, block.header.number);
+    check_header(spec, rules.headers, parent, &block.header)?;
+    check_body(spec, block)?;
     if let Some(recovered) = recovered {
-        return Ok(recovered.to_vec());
+        return Ok((recovered.to_vec(), Vec::new()));
     }
-    let number = block.header.number;
-    // Transactions that are in the pool need no second sender recovery.
-    let pooled: Vec<Option<Transaction>> = {
-        let pool = chain.pool.read();
-        let by_hash = |tx: &TxEnvelope| pool.by_hash(tx.tx_hash()).map(|(_, tx)| tx.clone());
-        block.body.transactions.iter().map(by_hash).collect()
+    let recovery = SenderRecovery::new(builder, spec, number, &block.body.transactions);
+    let (transactions, early) = match state {
+        Some(state) => recovery.recover_and_execute(builder, &input_of(spec, block, &[]), state),
+        None => (recovery.recover(), Vec::new()),
     };
-    // A pooled blob transaction includes its sidecar, unlike the one in the block, so it cannot be reused.
-    let is_whole = |(tx, pooled): (&TxEnvelope, Option<Transaction>)| {
-        pooled.filter(|pooled| pooled.inner() == tx)
-    };
-    let known: Vec<Option<Transaction>> =
-        block.body.transactions.iter().zip(pooled).map(is_whole).collect();
-    let others = block.body.transactions.iter().enumerate();
-    let others: Vec<_> = others.filter(|(index, _)| known[*index].is_none()).collect();
-    let mut recovered = recover_block(&rules.spec, number, &others).into_iter();
-    let transactions = known.into_iter().filter_map(|known| match known {
-        Some(known) => Some(Ok(known)),
-        None => recovered.next(),
-    });
-    Ok(transactions.collect::<Result<_, ConsensusError>>()?)
+    Ok((transactions?, early))
 }
 
 fn input_of<'a>(
@@ -223,13 +214,14 @@ fn name_rule(
 fn run(
     builder: &BlockBuilder,
     input: BlockInput<'_>,
+    early: EarlyOutcomes,
     branch: &Branch,
     state: &BranchState<'_>,
 ) -> Result<Result<ExecutedBlock, ImportError>, NodeError> {
     let execution = Stopwatch::start();
     let mut failure = None;
     let executed = if input.spec.is_byzantium_active_at_block(input.header.number) {
-        builder.execute_payload(input, (access_of(branch), state))
+        builder.execute_payload(input, early, (access_of(branch), state))
     } else {
         // Receipts carry the state root after their transaction. These changes belong to no block, so they get no hash.
         execute_block_with_roots(&input, state, &mut |diff| {

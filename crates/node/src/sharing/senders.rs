@@ -21,7 +21,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_util::task::TaskTracker;
 
 /// The most signatures that one thread recovers before it looks for more: as many as gain from being recovered together.
-const CHUNK_LEN_MAX: usize = 64;
+pub(crate) const CHUNK_LEN_MAX: usize = 64;
 
 /// The least that are worth another thread.
 const CHUNK_LEN_MIN: usize = 16;
@@ -195,7 +195,16 @@ pub(crate) fn recover_block(
     number: u64,
     transactions: &[(usize, &TxEnvelope)],
 ) -> Vec<Result<Transaction, ConsensusError>> {
-    on_cores(transactions, |transactions| recover(&RECOVERER, spec, number, transactions))
+    on_cores(transactions, |transactions| recover_on_this_thread(spec, number, transactions))
+}
+
+/// Recovers senders as [`recover_block`] does, without other threads.
+pub(crate) fn recover_on_this_thread(
+    spec: &ChainSpec,
+    number: u64,
+    transactions: &[(usize, &TxEnvelope)],
+) -> Vec<Result<Transaction, ConsensusError>> {
+    recover(&RECOVERER, spec, number, transactions)
 }
 
 /// Applies `work` to chunks of the items, on all cores if that pays, and returns the results in order.

@@ -1,0 +1,187 @@
+//! Recovers the senders of a payload's transactions, while one thread already executes the first of them.
+//!
+//! The overlap matters for blocks whose transactions depend on each other: their execution uses one core, and recovery the others.
+
+use crate::{
+    chain::BlockBuilder,
+    sharing::senders::{CHUNK_LEN_MAX, recover_block, recover_on_this_thread},
+};
+use alloy_consensus::{Transaction as _, TxEnvelope};
+use blockraft_execution::{BlockInput, Outcome, execute_prefix, has_enough_calls};
+use blockraft_primitives::{ChainSpec, StateReader, Transaction};
+use blockraft_validation::ConsensusError;
+use std::{
+    ops::Range,
+    sync::{
+        OnceLock,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+};
+
+/// Number of transactions that are executed between two checks of whether recovery has ended.
+const GROUP_LEN: usize = 8;
+
+/// Recovery overlaps execution only if each thread has at least this many chunks to recover.
+const CHUNKS_PER_THREAD_MIN: usize = 2;
+
+/// Transactions with their senders, or the first violation among them.
+type Recovered = Result<Vec<Transaction>, ConsensusError>;
+
+/// A function that recovers transactions of a block, given with their indices.
+type RecoverFn =
+    fn(&ChainSpec, u64, &[(usize, &TxEnvelope)]) -> Vec<Result<Transaction, ConsensusError>>;
+
+/// The transactions of a block whose senders are needed.
+pub(super) struct SenderRecovery<'a> {
+    spec: &'a ChainSpec,
+    number: u64,
+    transactions: &'a [TxEnvelope],
+    /// The pool's copy of each transaction, which needs no second recovery.
+    pooled: Vec<Option<Transaction>>,
+}
+
+impl<'a> SenderRecovery<'a> {
+    /// Looks up the transactions of block `number` in the pool.
+    pub(super) fn new(
+        builder: &BlockBuilder,
+        spec: &'a ChainSpec,
+        number: u64,
+        transactions: &'a [TxEnvelope],
+    ) -> Self {
+        let mut pooled: Vec<Option<Transaction>> = {
+            let pool = builder.chain.pool.read();
+            let by_hash = |tx: &TxEnvelope| pool.by_hash(tx.tx_hash()).map(|(_, tx)| tx.clone());
+            transactions.iter().map(by_hash).collect()
+        };
+        // A pooled blob transaction includes its sidecar, unlike the one in the block, so it cannot be reused.
+        for (pooled, tx) in pooled.iter_mut().zip(transactions) {
+            pooled.take_if(|pooled| pooled.inner() != tx);
+        }
+        Self { spec, number, transactions, pooled }
+    }
+
+    /// Recovers all senders, on all cores.
+    pub(super) fn recover(&self) -> Recovered {
+        self.recover_range(0..self.transactions.len(), recover_block)
+    }
+
+    /// Recovers all senders, and returns them with the outcomes of the transactions that were executed meanwhile. There are none for
+    /// a short block or one of plain transfers. The transactions of `input` are not used.
+    pub(super) fn recover_and_execute(
+        &self,
+        builder: &BlockBuilder,
+        input: &BlockInput<'_>,
+        state: &dyn StateReader,
+    ) -> (Recovered, Vec<(usize, Outcome)>) {
+        let threads = rayon::current_num_threads();
+        let unknown = self.pooled.iter().filter(|pooled| pooled.is_none()).count();
+        let is_long = unknown >= CHUNKS_PER_THREAD_MIN * CHUNK_LEN_MAX * threads;
+        if threads < 2 || !is_long || !has_enough_calls(self.transactions.iter()) {
+            return (self.recover(), Vec::new());
+        }
+        // The other cores would be idle if a long transaction outlasted the recovery.
+        let gas_max = input.header.gas_used / GROUP_LEN as u64;
+        let is_short = |group: &&[Transaction]| group.iter().all(|tx| tx.gas_limit() <= gas_max);
+        let mut outcomes = Vec::new();
+        let recovered = self.recover_beside(threads - 1, |groups| {
+            let (groups, options) = (&mut groups.take_while(is_short), builder.code_options());
+            // The execution of the whole block reports a failure.
+            outcomes = execute_prefix(input, state, groups, options).unwrap_or_default();
+        });
+        (recovered, outcomes)
+    }
+
+    /// Recovers all senders in block order on `helpers` threads of the rayon pool, while this thread runs `consume`. Its iterator
+    /// yields the first transactions in groups, until a helper has nothing left to do. It recovers senders instead of waiting.
+    fn recover_beside(
+        &self,
+        helpers: usize,
+        consume: impl FnOnce(&mut dyn Iterator<Item = &[Transaction]>),
+    ) -> Recovered {
+        let (len, next) = (self.transactions.len(), AtomicUsize::new(0));
+        let chunks = vec![OnceLock::new(); len.div_ceil(CHUNK_LEN_MAX)];
+        let recover_next = || {
+            let at = next.fetch_add(1, Relaxed);
+            let Some(chunk) = chunks.get(at) else { return false };
+            let range = at * CHUNK_LEN_MAX..len.min((at + 1) * CHUNK_LEN_MAX);
+            chunk.get_or_init(|| self.recover_range(range, recover_on_this_thread));
+            true
+        };
+        rayon::in_place_scope(|scope| {
+            (0..helpers).for_each(|_| scope.spawn(|_| while recover_next() {}));
+            let ready = chunks.iter().map_while(|chunk| {
+                while chunk.get().is_none() && recover_next() {}
+                chunk.get()?.as_ref().ok()
+            });
+            let groups = ready.flat_map(|chunk| chunk.chunks(GROUP_LEN));
+            consume(&mut groups.take_while(|_| next.load(Relaxed) <= chunks.len()));
+            while recover_next() {}
+        });
+        let mut all = Vec::with_capacity(len);
+        for chunk in chunks {
+            all.extend(chunk.into_inner().expect("every chunk was recovered above")?);
+        }
+        Ok(all)
+    }
+
+    fn recover_range(&self, range: Range<usize>, recover: RecoverFn) -> Recovered {
+        let unknown = range.clone().filter(|index| self.pooled[*index].is_none());
+        let unknown: Vec<_> = unknown.map(|index| (index, &self.transactions[index])).collect();
+        let mut recovered = recover(self.spec, self.number, &unknown).into_iter();
+        let pooled = self.pooled[range].iter();
+        pooled.filter_map(|pooled| pooled.clone().map(Ok).or_else(|| recovered.next())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloy_consensus::{SignableTransaction, TxEip1559};
+    use alloy_primitives::{Signature, U256};
+    use blockraft_primitives::network;
+
+    const COUNT: usize = 3 * CHUNK_LEN_MAX + 5;
+
+    fn signed(nonce: usize, r: U256) -> TxEnvelope {
+        let tx = TxEip1559 { nonce: nonce as u64, ..TxEip1559::default() };
+        tx.into_signed(Signature::new(r, U256::from(1), false)).into()
+    }
+
+    /// Returns the transactions that were yielded during the recovery, and its result.
+    fn overlapped(recovery: &SenderRecovery<'_>, helpers: usize) -> (Vec<Transaction>, Recovered) {
+        let mut yielded = Vec::new();
+        let all =
+            recovery.recover_beside(helpers, |groups| yielded.extend(groups.flatten().cloned()));
+        (yielded, all)
+    }
+
+    #[test]
+    fn overlapped_recovery_yields_a_prefix_and_reports_the_first_bad_signature() {
+        let spec = &ChainSpec::new(&network("Osaka", 1).unwrap()).unwrap();
+        let r = Signature::test_signature().r();
+        let mut transactions: Vec<_> = (0..COUNT).map(|nonce| signed(nonce, r)).collect();
+        let pooled = vec![None; COUNT];
+        let mut recovery = SenderRecovery { spec, number: 1, transactions: &transactions, pooled };
+        let expected = recovery.recover().unwrap();
+        for index in (0..COUNT).step_by(3) {
+            recovery.pooled[index] = Some(expected[index].clone());
+        }
+        for helpers in [0, 1, 3] {
+            let (yielded, all) = overlapped(&recovery, helpers);
+            assert_eq!(all.unwrap(), expected, "{helpers} helpers");
+            assert!(expected.starts_with(&yielded) && (helpers > 0 || yielded == expected));
+        }
+
+        let bad = CHUNK_LEN_MAX + 1;
+        for index in [bad, COUNT - 1] {
+            transactions[index] = signed(index, U256::ZERO);
+        }
+        let pooled = vec![None; COUNT];
+        let recovery = SenderRecovery { spec, number: 1, transactions: &transactions, pooled };
+        for helpers in [0, 1, 3] {
+            let (yielded, all) = overlapped(&recovery, helpers);
+            assert!(matches!(all, Err(ConsensusError::Signature { index }) if index == bad));
+            assert!(expected[..bad].starts_with(&yielded));
+        }
+    }
+}
