@@ -22,6 +22,9 @@ use revm::state::Account as EvmAccount;
 use rlp::ReverseRlp;
 use std::{cmp::Reverse, convert::Infallible};
 
+/// Minimum number of accounts for sealing a list on another thread. A block of one transaction usually has fewer.
+const SEALED_BESIDE_MIN: usize = 64;
+
 /// Approximate RLP size of an account, a slot or a change, in bytes.
 const ITEM_BYTES: usize = 32;
 
@@ -173,8 +176,10 @@ impl AccessListBuilder {
         other: impl FnOnce() -> T + Send,
     ) -> (Option<Sealed<Bytes>>, T) {
         match list {
-            Some(list) => rayon::join(|| Some(list.seal()), other),
-            None => (None, other()),
+            Some(list) if list.accounts.len() >= SEALED_BESIDE_MIN => {
+                rayon::join(|| Some(list.seal()), other)
+            }
+            list => (list.map(Self::seal), other()),
         }
     }
 
