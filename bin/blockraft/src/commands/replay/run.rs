@@ -20,6 +20,7 @@ use blockraft_fork::WitnessState;
 use blockraft_primitives::{ChainSpec, Receipt, Transaction};
 use blockraft_validation::receipts_root_and_bloom;
 use nix::time::{ClockId, clock_gettime};
+use rayon::prelude::*;
 use std::path::Path;
 
 /// Header fields that execution gives.
@@ -193,10 +194,9 @@ impl Set {
             }
         }
         let (seconds, result) = measure_seconds(|| {
-            let mut remote_outcomes = Vec::new();
-            for answer in &answers {
-                remote_outcomes.extend(decode_outcomes(answer).expect("they were encoded above"));
-            }
+            // As on a leader, the responses are decoded on all threads.
+            let decode = |bytes: &Vec<u8>| decode_outcomes(bytes).expect("they were encoded above");
+            let remote_outcomes: Vec<_> = answers.par_iter().flat_map_iter(decode).collect();
             let count = remote_outcomes.len();
             let threads = self.threads;
             let options = ExecutionOptions { threads, remote_outcomes, ..self.options() };
