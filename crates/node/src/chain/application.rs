@@ -125,8 +125,8 @@ impl ChainApplication {
         Ok(response)
     }
 
-    /// Returns the length of an entry that is cheap to apply if it is short: an admission, or a test method that unwinds no block.
-    /// On a fork a test method may wait for the upstream, so it does not qualify.
+    /// Returns the length of an entry that is cheap to apply if it is short: an admission, an instant block that this node has
+    /// built, or a test method that unwinds no block. On a fork a test method may wait for the upstream, so it does not qualify.
     fn quick_len(&self, entry: &AppliedEntry) -> Option<usize> {
         let Payload::Entry(bytes) = &entry.payload else { return None };
         let is_quick_command = || {
@@ -136,7 +136,11 @@ impl ChainApplication {
                 && matches!(LogEntry::decode(bytes), Ok(LogEntry::Development(entry))
                     if self.is_quick_command(entry.command.without_history()))
         };
-        (is_admit(bytes) || is_quick_command()).then_some(bytes.len())
+        let is_own_instant_block = || {
+            let diff = self.chain.own_entries.instant_diff(bytes);
+            diff.is_some_and(|diff| self.chain.trie.holds_next(&diff))
+        };
+        (is_admit(bytes) || is_own_instant_block() || is_quick_command()).then_some(bytes.len())
     }
 
     fn is_quick_command(&self, command: &DevelopmentCommand) -> bool {

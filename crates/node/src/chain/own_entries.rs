@@ -5,9 +5,9 @@
 //! An entry that was read from disk has another one and is decoded.
 
 use alloy_primitives::Bytes;
-use blockraft_primitives::{LogEntry, limits::OWN_ENTRY_COUNT_MAX};
+use blockraft_primitives::{LogEntry, StateDiff, limits::OWN_ENTRY_COUNT_MAX};
 use parking_lot::Mutex;
-use std::collections::VecDeque;
+use std::{collections::VecDeque, sync::Arc};
 
 /// Decoded entries that this node has proposed and not applied.
 #[derive(Debug, Default)]
@@ -31,6 +31,14 @@ impl OwnEntries {
         let mut entries = self.entries.lock();
         let at = entries.iter().position(|(own, _)| std::ptr::eq::<[u8]>(&own[..], bytes))?;
         entries.drain(..=at).next_back().map(|(_, entry)| entry)
+    }
+
+    /// Returns the state changes of the entry with these bytes, if it was kept and is an instant block.
+    pub(crate) fn instant_diff(&self, bytes: &[u8]) -> Option<Arc<StateDiff>> {
+        match self.entries.lock().iter().find(|(own, _)| std::ptr::eq::<[u8]>(&own[..], bytes))? {
+            (_, LogEntry::InstantBlock(entry)) => Some(entry.block.diff.clone()),
+            _ => None,
+        }
     }
 
     /// Drops all kept entries once they are no longer being proposed.

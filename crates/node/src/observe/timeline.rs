@@ -237,10 +237,10 @@ impl Timelines {
             let mut known = self.arrivals.lock();
             block.transactions.iter().map(|tx| known.take(tx.tx_hash())).collect()
         };
-        // The builder of an instant block has accepted its transactions before it began the block.
+        // An instant block is cut before its transactions are in the log. Its builder had accepted them when it began the block.
         if let Some(build) = build {
-            let instant = arrivals.iter_mut().filter(|arrival| arrival.log_index == log_index);
-            instant.for_each(|arrival| arrival.admitted = build.begun);
+            let instant = arrivals.iter_mut().filter(|arrival| arrival.admitted > build.cut);
+            instant.for_each(|arrival| arrival.admitted = build.begun.max(arrival.received));
         }
         let origin = Origin::of(&block.header);
         // This node may have executed another block on the same parent.

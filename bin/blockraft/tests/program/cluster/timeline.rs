@@ -58,3 +58,22 @@ async fn gateway_builder_and_the_third_node_each_tell_their_part_of_a_timeline()
     }
     assert_eq!(builders, 1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lone_transaction_shares_a_log_entry_with_its_instant_block() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start(dir.path(), &["--block-time", "0"]);
+    let client = net.nodes.iter().find(|node| node.id != net.leader).unwrap().client();
+    // The cluster version may not be raised yet, and on a busy machine a build may be overdue.
+    let mut nonces = 0..;
+    eventually("one entry for both", Duration::from_secs(60), async || {
+        let (hash, raw) = transfer(&net.keys[0], nonces.next()?, Address::repeat_byte(1));
+        let sent =
+            call(&client, "eth_sendRawTransactionSync", vec![raw.into(), 20_000.into()]).await;
+        assert_eq!(sent.unwrap(), receipt(&client, hash).await);
+        let timeline =
+            call(&client, "blockraft_txTimeline", vec![hash.to_string().into()]).await.ok()?;
+        (timeline["admitLogIndex"].as_u64()? == timeline["blockLogIndex"].as_u64()?).then_some(())
+    })
+    .await;
+}

@@ -30,6 +30,8 @@ fn an_instant_block_is_the_block_that_the_pool_would_give() {
     let batch = transfers(&mut world, 8);
     let mut pending = world.chain.pending.subscribe();
     let entry = build(&world, &batch).unwrap();
+    let diff = entry.block.diff.clone();
+    assert!(world.chain.trie.holds_next(&diff) && !pooled.chain.trie.holds_next(&diff));
     assert!(apply(&mut world, entry).is_accepted());
     assert_eq!(pending.try_recv().unwrap()[..], batch[..]);
     assert!(world.chain.pool().is_empty());

@@ -5,6 +5,8 @@
 //! meanwhile. All other users wait until it is returned. Uncommitted changes are reverted before the trie is used for
 //! anything else.
 
+mod quick;
+
 use super::{
     maintenance::TrieMaintenance,
     open::open,
