@@ -18,7 +18,7 @@ pub(super) struct InstantBuild {
 
 impl Leader {
     /// Returns whether a transaction would trigger a block at `now`, and no submission or block is in flight.
-    pub fn awaits_instant_block(&self, now: Tick) -> bool {
+    pub fn can_begin_instant_block(&self, now: Tick) -> bool {
         self.schedule.is_instant(now)
             && self.submissions.is_idle()
             && self.pipeline.is_idle()
@@ -52,7 +52,7 @@ impl Leader {
         now: ClockReading,
         out: &mut Vec<Command>,
     ) {
-        let was_idle = self.awaits_instant_block(now.tick);
+        let was_idle = self.can_begin_instant_block(now.tick);
         self.on_submitted(ticket, transactions.clone(), out);
         let is_queued = self.submissions.first_ticket() == Some(ticket);
         let Some(term) = self.leading_term().filter(|_| was_idle && is_queued) else { return };

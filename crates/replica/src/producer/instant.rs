@@ -19,7 +19,7 @@ impl<C> Producer<C> {
         last_index: u64,
     ) -> bool {
         self.builds_from_batches
-            && self.leader.awaits_instant_block(cx.now.tick)
+            && self.leader.can_begin_instant_block(cx.now.tick)
             && is_small(batch)
             && cx.chain.settings().version() >= ClusterVersion::V3
             && last_index <= applied_index(cx.chain)
