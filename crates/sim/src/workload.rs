@@ -145,6 +145,22 @@ impl Workload {
         (now, later)
     }
 
+    /// Returns one or two transactions of a sender in nonce order, or none if `next_nonce` shows that earlier ones are outstanding.
+    pub(crate) fn in_order(
+        &mut self,
+        rng: &mut Rng,
+        sender_index: usize,
+        next_nonce: u64,
+    ) -> Vec<RawTransaction> {
+        if next_nonce < self.senders[sender_index].next_nonce {
+            return Vec::new();
+        }
+        let count = rng.within(1..=2);
+        self.senders[sender_index].next_nonce += count;
+        let nonces = next_nonce..next_nonce + count;
+        nonces.map(|nonce| self.sign(rng, sender_index, (nonce, 20), false)).collect()
+    }
+
     /// Returns one more transaction from every sender.
     pub(crate) fn last_round(&mut self, rng: &mut Rng) -> Vec<RawTransaction> {
         let round = (0..self.senders.len()).map(|sender_index| {

@@ -95,6 +95,8 @@ pub(crate) struct World {
     pub(crate) observer: Observer,
     blocks_after_faults: Option<u64>,
     quiet: bool,
+    /// Whether each client waits for its transactions' inclusion before it sends more, which leaves the pool idle.
+    is_sequential: bool,
     /// How many nonces ahead of the chain a sender can be without overflowing the pool.
     nonce_window: u64,
     founders: u64,
@@ -106,7 +108,8 @@ impl World {
     pub(crate) fn new(seed: u64, options: &Options) -> Self {
         let mut rng = Rng::new(seed);
         let workload = Workload::new(rng.within(2..=SENDER_COUNT_MAX));
-        let block_time_ms = [0, 0, 0, 100, 1000][rng.index(5)];
+        let is_sequential = matches!(seed % 7, 0 | 6) && options.mutant.is_none();
+        let block_time_ms = if is_sequential { 0 } else { [0, 0, 0, 100, 1000][rng.index(5)] };
         // Reverts can hide a bug's effects, so the other planted bugs are looked for on chains that only grow.
         let reverts =
             seed % 4 == 2 && matches!(options.mutant, None | Some(Mutant::RevertsIgnored));
@@ -140,6 +143,7 @@ impl World {
             observer: Observer::new(options.whole_trace),
             blocks_after_faults: None,
             quiet: false,
+            is_sequential,
             founders,
             wipes: 0,
             wrong_clocks: 0,
@@ -289,7 +293,10 @@ impl World {
         if self.blocks_after_faults.is_some() {
             return;
         }
-        let (now, later) = self.workload.burst(&mut self.rng);
+        let (now, later) = match self.is_sequential {
+            true => (self.next_in_order(), Vec::new()),
+            false => self.workload.burst(&mut self.rng),
+        };
         let node = self.rng.below(self.nodes.len() as u64);
         let raws = now.iter().map(|tx| tx.raw.clone()).collect();
         for tx in now {
@@ -303,6 +310,21 @@ impl World {
         self.schedule(1, Event::Raw { node, raws });
         let pause = self.rng.within(10..=90);
         self.schedule(pause, Event::Burst);
+    }
+
+    /// Returns a random sender's new transactions. If its last ones are not in the chain, it sends the first of those again instead.
+    fn next_in_order(&mut self) -> Vec<RawTransaction> {
+        let senders = self.workload.addresses();
+        let index = self.rng.index(senders.len());
+        let accounts =
+            self.nodes.iter().filter_map(|it| it.chain.ledger.state.accounts.get(&senders[index]));
+        let nonce = accounts.map(|account| account.nonce).max().unwrap_or(0);
+        let mut sent = self.submissions.values().map(|submission| &submission.tx);
+        if let Some(tx) = sent.find(|tx| (tx.sender, tx.nonce) == (senders[index], nonce)) {
+            let (raws, node) = (vec![tx.raw.clone()], self.rng.below(self.nodes.len() as u64));
+            self.schedule(1, Event::Raw { node, raws });
+        }
+        self.workload.in_order(&mut self.rng, index, nonce)
     }
 
     fn submit(&mut self, tx: RawTransaction, try_after: u64) {
