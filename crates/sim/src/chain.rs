@@ -39,8 +39,6 @@ pub(crate) struct ChainConfig {
 pub(crate) enum Corruption {
     StateRoot,
     GasLimit,
-    /// The block does not consist of its batch.
-    TransactionsRoot,
 }
 
 /// The chain of a running member.
@@ -173,7 +171,6 @@ impl Chain {
         match corruption {
             Some(Corruption::StateRoot) => root.0[0] ^= 1,
             Some(Corruption::GasLimit) => built.header.gas_limit ^= 1,
-            Some(Corruption::TransactionsRoot) => built.header.transactions_root.0[0] ^= 1,
             None => {}
         }
         Ok(plan.seal(built, root))

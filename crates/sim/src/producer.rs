@@ -103,7 +103,7 @@ impl Node {
     }
 
     pub(crate) fn build(&self, build: BuildId, order: &BuildOrder, ctx: &mut Context<'_>) {
-        let corruption = self.draw_corruption(order, ctx);
+        let corruption = self.draw_corruption(ctx);
         let proposal = self.chain.build(order, corruption);
         if let (Ok(proposal), Some(_)) = (&proposal, &order.batch) {
             ctx.observer.built_from_batch.insert(proposal.block.header.hash());
@@ -127,12 +127,11 @@ impl Node {
     }
 
     /// Occasionally returns a corruption of the next block that every member can detect.
-    fn draw_corruption(&self, order: &BuildOrder, ctx: &mut Context<'_>) -> Option<Corruption> {
+    fn draw_corruption(&self, ctx: &mut Context<'_>) -> Option<Corruption> {
         let settings = self.chain.settings();
         let checks_headers =
             settings.version() >= ClusterVersion::V2 && !settings.is_for_development();
         (ctx.faulty && ctx.rng.chance(70)).then(|| match checks_headers && ctx.rng.chance(500) {
-            _ if order.batch.is_some() && ctx.rng.chance(300) => Corruption::TransactionsRoot,
             true => Corruption::GasLimit,
             false => Corruption::StateRoot,
         })
