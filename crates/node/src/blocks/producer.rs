@@ -199,7 +199,7 @@ impl ProducerTask {
                 let is_long = transactions.len() > INLINE_TX_COUNT_MAX;
                 match blocking_if(is_long, || self.chain.precheck(transactions)) {
                     Ok(batch) => {
-                        let last_index = self.raft.status().borrow().last_log_index.unwrap_or(0);
+                        let last_index = self.raft.last_log_index().unwrap_or(0);
                         Some(Input::Submitted { client, batch, last_index })
                     }
                     Err(error) => {
