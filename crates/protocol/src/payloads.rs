@@ -208,7 +208,8 @@ pub fn plan_head<E>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use blockraft_primitives::StateDiff;
+    use alloy_primitives::{Address, Bytes, Log};
+    use blockraft_primitives::{Receipt, StateDiff};
     use std::convert::Infallible;
 
     /// The block at a height of a branch; every branch begins with block 0 of branch 0.
@@ -346,5 +347,20 @@ mod tests {
         // Kept twice, counted once.
         payloads.insert(candidate(0, count, hash(0, count - 1)));
         assert_eq!(payloads.valid.len(), payloads.by_number.len());
+    }
+
+    #[test]
+    fn large_payloads_are_evicted_by_their_bytes() {
+        let data = Bytes::from(vec![0; ENGINE_PAYLOAD_BYTES_MAX / 64]);
+        let logs = vec![Log::new_unchecked(Address::ZERO, Vec::new(), data); 24];
+        let mut payloads = Payloads::default();
+        for number in 1..=4 {
+            let mut large = candidate(0, number, hash(0, number - 1));
+            let receipt = Receipt { logs: logs.clone(), ..Receipt::default() };
+            Arc::make_mut(&mut large.entry).receipts.push(receipt);
+            payloads.insert(large);
+        }
+        let kept = [1, 2, 3, 4].map(|number| payloads.get(&hash(0, number)).is_some());
+        assert_eq!(kept, [false, false, true, true]);
     }
 }
