@@ -30,9 +30,9 @@ pub(crate) struct Answer<'a> {
 /// A JSON-RPC error.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub(crate) struct RpcError {
-    /// Its code.
+    /// The JSON-RPC error code.
     pub(crate) code: i64,
-    /// Its text.
+    /// The error message.
     pub(crate) message: String,
 }
 

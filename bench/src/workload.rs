@@ -15,11 +15,11 @@ use std::{
 pub(crate) struct SignedTx {
     /// The EIP-2718 envelope, `0x` hex: the parameter of `eth_sendRawTransaction` as it is.
     pub(crate) raw: String,
-    /// Its hash.
+    /// The transaction hash.
     pub(crate) hash: B256,
     /// The signer.
     pub(crate) from: Address,
-    /// Its nonce.
+    /// The transaction's nonce.
     pub(crate) nonce: u64,
     /// `setup` for a transaction that must be included before the rest is sent, and that is not measured.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -103,7 +103,7 @@ struct Grown {
     /// Costs of the load that follows the first one and sends to new accounts.
     costs: Vec<Cost>,
     proof_ms: f64,
-    /// After a kill, and after a stop.
+    /// The start time after a kill and after a clean stop.
     start_seconds: [f64; 2],
     /// A second backup over the first.
     backup_percent: f64,

@@ -32,7 +32,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Transactions that only a bare majority gets before some of it is set back.
+/// The number of transactions that are committed by a bare majority before one of its members is
+/// rolled back.
 const TX_COUNT: u64 = 5;
 /// How long the cluster is observed while a faulty member is running.
 const WATCHED_FOR: Duration = Duration::from_secs(3);

@@ -10,7 +10,7 @@ const CLOCK_JUMPS_S: [i64; 3] = [20, 3600, 30 * 86_400];
 const DELAY_MS_MAX: u64 = 200;
 /// Added to a step with a fault that members take seconds to notice.
 const NOTICED_AFTER: Duration = Duration::from_secs(4);
-/// Added to an absence, so that the short log is cut beyond the member.
+/// Extra time added to a member's absence, so that the shortened log is cut beyond its position.
 const LOG_CUT_AFTER: Duration = Duration::from_secs(5);
 
 /// A fault. Members are named by their numbers.

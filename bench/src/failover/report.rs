@@ -37,11 +37,11 @@ impl fmt::Display for Round {
     }
 }
 
-/// The whole run.
+/// The report of a failover run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Failover {
-    /// Each kill.
+    /// One round for each kill of the leader.
     pub(crate) rounds: Vec<Round>,
     /// Outcomes of the submitted transactions.
     #[serde(flatten)]

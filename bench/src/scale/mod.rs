@@ -115,7 +115,7 @@ fn setups(args: &ScaleArgs) -> Vec<Setup> {
 struct Bench<'a> {
     args: &'a ScaleArgs,
     scenario: &'a Scenario,
-    /// Absent without quotas.
+    /// The CPU quotas; `None` if the run has none.
     quotas: Option<Quotas>,
     workloads: Vec<(Kind, Workload)>,
     calibration: Calibration,

@@ -31,7 +31,7 @@ pub(crate) struct Load {
     pub(crate) batch: usize,
     /// Offered rate; without it each lane sends as fast as it is answered.
     pub(crate) tps: Option<f64>,
-    /// Zero of every time in the results.
+    /// The instant that all times in the results are relative to.
     pub(crate) start: Instant,
     /// When lanes give up.
     pub(crate) deadline: Instant,
@@ -83,7 +83,7 @@ pub(crate) enum Verdict {
 /// A transaction's way to its verdict.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SentTransaction {
-    /// Its place in [`Load::txs`].
+    /// The transaction's index in [`Load::txs`].
     pub(crate) index: usize,
     /// When it was first sent, or when it was due if the load has a rate, microseconds.
     pub(crate) from_us: u64,

@@ -26,7 +26,7 @@ const SAMPLES_PER_REQUEST: usize = 20;
 /// A block as it became visible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SeenBlock {
-    /// Its number.
+    /// The block number.
     pub(crate) number: u64,
     /// Transactions in it.
     pub(crate) tx_count: u64,
@@ -240,7 +240,7 @@ pub(crate) struct ReceiptSummary {
     pub(crate) succeeded: u64,
     /// Receipts with status 0.
     pub(crate) failed: Vec<B256>,
-    /// No receipt.
+    /// The transactions that have no receipt.
     pub(crate) lost: Vec<B256>,
 }
 

@@ -26,7 +26,7 @@ pub(crate) struct ResourceUse {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Sample {
     seconds: f64,
-    /// By member.
+    /// The resource use of each member.
     members: Vec<ResourceUse>,
     /// Disk usage of all data directories, in bytes.
     disk: u64,

@@ -91,7 +91,7 @@ impl fmt::Display for Bound {
     }
 }
 
-/// The table.
+/// The result table of the `state` command.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Report {
     rows: Vec<Row>,
@@ -152,7 +152,7 @@ pub(crate) const fn at_most(must: f64, reach: f64) -> (Option<Bound>, Option<Bou
     (Some(Bound::AtMost(must)), Some(Bound::AtMost(reach)))
 }
 
-/// No bound is promised.
+/// The bounds of a row that has no limit.
 const FREE: (Option<Bound>, Option<Bound>) = (None, None);
 
 /// Runs the measurements and prints the report. Returns `false` if a row misses its required bound.

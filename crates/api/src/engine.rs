@@ -72,7 +72,7 @@ pub enum EngineCall {
 /// A block that the node built for the consensus client.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BuiltPayload {
-    /// Its hash.
+    /// The block hash.
     pub hash: B256,
     /// The block; blob transactions without their blobs.
     pub block: Block<TxEnvelope>,

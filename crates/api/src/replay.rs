@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 pub struct ReplayBlock {
     /// A genesis file with the rules of its chain.
     pub genesis: Bytes,
-    /// Its header.
+    /// The block's header.
     pub header: Header,
     /// The transactions, encoded by `encode_transactions`.
     pub transactions: Bytes,
-    /// Its withdrawals.
+    /// The block's withdrawals.
     pub withdrawals: Vec<Withdrawal>,
     /// The accounts, slots and codes before it, as a diff on the empty state.
     pub state: StateDiff,

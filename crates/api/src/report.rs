@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 pub struct ClusterReport {
     /// The reporting node.
     pub node_id: NodeId,
-    /// Its clock, milliseconds since 1970.
+    /// The reporting member's clock, in milliseconds since 1970.
     pub unix_ms: u64,
     /// The chain id.
     pub chain_id: u64,
@@ -49,11 +49,11 @@ pub struct PartitionMapReport {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct MemberReport {
-    /// Its id.
+    /// The member's id.
     pub id: NodeId,
-    /// Its Raft address.
+    /// The member's Raft address.
     pub raft_addr: String,
-    /// Its JSON-RPC address.
+    /// The member's JSON-RPC address.
     pub rpc_addr: String,
     /// Whether it votes.
     pub voter: bool,
@@ -136,9 +136,9 @@ pub struct HelpReport {
 pub struct BlockReport {
     /// The reporting node's count of blocks that have become visible since it started.
     pub sequence: u64,
-    /// Its number. A repeated number replaces the earlier block and those above it.
+    /// The block number. A repeated number replaces the earlier block and those above it.
     pub number: u64,
-    /// Its hash.
+    /// The block hash.
     pub hash: B256,
     /// Seconds since 1970, as in its header.
     pub timestamp: u64,
@@ -146,9 +146,9 @@ pub struct BlockReport {
     pub applied_unix_ms: u64,
     /// Number of its transactions.
     pub transaction_count: u64,
-    /// Its gas used.
+    /// The block's gas used.
     pub gas_used: u64,
-    /// Its gas limit.
+    /// The block's gas limit.
     pub gas_limit: u64,
     /// The member that built it; `None` for a block of a consensus client.
     pub builder_id: Option<NodeId>,

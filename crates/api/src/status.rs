@@ -46,9 +46,9 @@ impl fmt::Display for Role {
 pub struct ClusterStatus {
     /// The reporting node.
     pub node_id: NodeId,
-    /// Its role.
+    /// This node's Raft role.
     pub role: Role,
-    /// Its Raft term.
+    /// This node's Raft term.
     pub term: u64,
     /// The leader: this node, if a majority has confirmed it lately, or another one that has told this node so.
     pub leader: Option<NodeId>,
@@ -89,7 +89,7 @@ pub struct Transfer {
     pub seconds_left: Option<u64>,
     /// Its release is too old for this cluster, so it gets neither entries nor the state.
     pub needs_upgrade: bool,
-    /// Its disk has no room for the state.
+    /// Whether the receiver's disk lacks room for the state.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub waits_for_space: bool,
 }
@@ -146,11 +146,11 @@ impl ClusterStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MemberStatus {
-    /// Its id.
+    /// The member's id.
     pub id: NodeId,
-    /// Its Raft address.
+    /// The member's Raft address.
     pub raft_addr: String,
-    /// Its JSON-RPC address.
+    /// The member's JSON-RPC address.
     pub rpc_addr: String,
     /// Whether it votes.
     pub voter: bool,
@@ -169,7 +169,7 @@ pub struct NodeStatus {
     pub cluster: ClusterStatus,
     /// Number of the last visible block.
     pub block_number: u64,
-    /// Its hash.
+    /// The hash of the head block.
     pub block_hash: B256,
     /// Transactions in the pool that could go into the next block.
     pub pool_pending: u64,

@@ -11,11 +11,11 @@ use std::fmt;
 pub struct StageTimes {
     /// The node that received the client's request began to process it.
     pub received: Option<u64>,
-    /// Its `Admit` entry was applied.
+    /// When the transaction's `Admit` entry was applied.
     pub admitted: Option<u64>,
     /// Building of its block began. This and the next four stages are recorded by the builder.
     pub begun: Option<u64>,
-    /// It was taken from the pool.
+    /// When the transaction was taken from the pool for a block.
     pub in_block: Option<u64>,
     /// The block's transactions had run.
     pub executed: Option<u64>,
@@ -103,7 +103,7 @@ pub struct TxTimeline {
     pub block_number: u64,
     /// Hash of its block.
     pub block_hash: B256,
-    /// Its index in the block.
+    /// The transaction's index in the block.
     pub transaction_index: u64,
     /// The reporting node.
     pub node_id: NodeId,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "status", rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum TxStatus {
-    /// It is in a block.
+    /// The transaction is in a block.
     Included {
         /// The block.
         block_number: U64,
@@ -26,7 +26,7 @@ pub enum TxStatus {
         /// The replacement.
         by: B256,
     },
-    /// It has left the pool.
+    /// The transaction has left the pool.
     Dropped {
         /// The reason for the drop.
         reason: TxDropReason,

@@ -11,7 +11,8 @@ use tokio::time::timeout;
 /// The time that [`Upstream::check_endpoints`] waits for an endpoint.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The identity of a chain. An endpoint of a [pinned](Upstream::pinned) upstream serves no call before it has shown it.
+/// The identity of a chain. An endpoint of a [pinned](Upstream::pinned) upstream is not used until
+/// it has matched this identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Anchor {
     /// The chain id.

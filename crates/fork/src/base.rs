@@ -1,4 +1,5 @@
-//! The state after the origin: known values, and one fetch for each missing key however many readers wait for it.
+//! The upstream's state at the origin block. Values are cached, and concurrent readers of a missing
+//! key share one fetch.
 
 use crate::{
     Call, ForkError, Key, Origin, Record, Retry, UnloggedValues, Upstream, budget,
@@ -31,7 +32,7 @@ use tokio::{
 /// The number of hashes that [`Base::note_local_transaction`] keeps.
 const LOCAL_TRANSACTION_COUNT_MAX: usize = 16 * 1024;
 
-/// Keeps records beyond the process. It is called before a reader sees them.
+/// A callback that persists fetched records. It is called before a reader sees them.
 pub type Journal = Box<dyn Fn(&[Record]) + Send + Sync>;
 
 type Fetch = Shared<BoxFuture<'static, Result<(), ForkError>>>;
@@ -53,7 +54,8 @@ struct Inner {
     holds: Holds,
     /// The hashes of the latest transactions that were sent to this fork, oldest first.
     local_transactions: Mutex<VecDeque<B256>>,
-    /// `None` unless the values go into a log.
+    /// The progress of writing fetched values to the Raft log; `None` unless the fork is
+    /// persistent.
     progress: Option<watch::Sender<LogProgress>>,
     /// The channel of [`Base::hand_over`].
     successor: Mutex<Option<oneshot::Sender<UnloggedValues>>>,
@@ -105,7 +107,7 @@ impl Base {
         }))
     }
 
-    /// Returns the block that this is the state of.
+    /// Returns the block whose state this is.
     pub fn origin(&self) -> &Origin {
         &self.0.origin
     }
@@ -115,24 +117,26 @@ impl Base {
         self.0.fetcher.load().upstream.clone()
     }
 
-    /// Returns why the last fetch has failed, if it has.
+    /// Returns the error of the last fetch, if it failed.
     pub fn failure(&self) -> Option<String> {
         self.0.failure.lock().clone()
     }
 
-    /// Returns whether the upstream has had another block at the origin's height, in this run or in one that shared its journal.
+    /// Returns whether the upstream has reorganised the origin block away, as seen by this run or
+    /// by one that shared its journal.
     pub fn is_orphaned(&self) -> bool {
         self.values().response(&orphan_mark().name()).is_some()
     }
 
-    /// Reads from another upstream from now on. Fails unless that has the same chain and origin.
+    /// Switches to another upstream. Fails unless it has the same chain and origin.
     pub async fn set_upstream(&self, upstream: Arc<Upstream>) -> Result<(), ForkError> {
         self.origin().check(&upstream).await?;
         self.0.fetcher.store(Arc::new(Fetcher::new(&upstream, self.origin())));
         Ok(())
     }
 
-    /// Makes keys known, in one round trip. A slot brings its account. The error names a key that is still missing.
+    /// Fetches the missing keys in one round trip, and the account of each slot. The error names a
+    /// key that is still missing.
     pub async fn fetch(&self, keys: impl IntoIterator<Item = Key>) -> Result<(), StateError> {
         let with_account = |key| match key {
             Key::Slot(address, _) => [Key::Account(address), key],
@@ -152,8 +156,8 @@ impl Base {
         )))
     }
 
-    /// Fetches the keys that a [`Trial`](crate::Trial) has guessed. Only the first one is certain to be needed, so the failure
-    /// of another is no error.
+    /// Fetches the keys that a [`Trial`](crate::Trial) has guessed. Only the first one is certain
+    /// to be needed, so failures of the others are ignored.
     pub async fn fetch_guessed(&self, keys: &[Key]) -> Result<(), StateError> {
         let fetched = self.fetch(keys.to_vec()).await;
         if keys.first().is_some_and(|key| self.has(key)) { Ok(()) } else { fetched }
@@ -171,7 +175,8 @@ impl Base {
         self.0.fetcher.load().cost(key)
     }
 
-    /// Blocks the thread until [`Self::fetch_guessed`] has ended, or for `patience`. The fetch continues in any case.
+    /// Blocks the thread until [`Self::fetch_guessed`] completes or `patience` has elapsed. The
+    /// fetch continues after a timeout.
     pub fn fetch_within(&self, keys: &[Key], patience: Duration) -> Result<(), StateError> {
         let _runtime = self.runtime().enter();
         let late = |_| {
@@ -221,7 +226,7 @@ impl Base {
         Ok(result)
     }
 
-    /// Keeps records, and makes them known.
+    /// Writes records to the journal and adds them to the cache.
     fn add(&self, records: Vec<Record>) {
         if let Some(journal) = &self.0.journal {
             journal(&records);
@@ -231,8 +236,8 @@ impl Base {
         self.count_addition(&values);
     }
 
-    /// Makes the values of a saved state known. The journal does not get them: no upstream has vouched for them. The error is the
-    /// key of a malformed value.
+    /// Adds the values of a saved state to the cache. They are not journaled, because no upstream
+    /// has confirmed them. The error is the key of a malformed value.
     pub fn restore(&self, mut saved: Vec<BaseValue>) -> Result<(), B256> {
         saved.sort_unstable_by_key(|value| value.key);
         let mut values = self.0.values.write();
@@ -241,7 +246,8 @@ impl Base {
         restored
     }
 
-    /// Called under the lock, so that a reader of the new values waits for this count.
+    /// Counts an addition to the values. It runs under their lock, so a reader of the new values
+    /// waits for this count to be logged.
     fn count_addition(&self, values: &Values) {
         metrics::gauge!("blockraft_fork_base_values").set(values.count() as f64);
         self.progress().inspect(|progress| progress.send_modify(|progress| progress.added += 1));
@@ -291,7 +297,8 @@ impl Base {
         self.0.values.read()
     }
 
-    /// Returns the fetches that bring the missing keys; those that are not under way yet start as one.
+    /// Returns the fetches for the missing keys. Keys that are not in flight yet share one new
+    /// fetch.
     fn start_fetches(&self, keys: &BTreeSet<Key>) -> Result<Vec<Fetch>, ForkError> {
         let mut in_flight = self.0.in_flight.lock();
         let (mut fetches, mut new) = (Vec::new(), Vec::new());
@@ -349,7 +356,7 @@ impl Base {
     }
 }
 
-/// Returns the call under which [`Base::is_orphaned`] is remembered. It is never sent.
+/// Returns the cache key under which [`Base::is_orphaned`] is stored. This call is never sent.
 fn orphan_mark() -> Call {
     Call::new("orphaned", serde_json::json!([]))
 }

@@ -9,7 +9,8 @@ use blockraft_primitives::limits::UPSTREAM_REQUEST_COUNT_MAX;
 use std::{collections::VecDeque, time::Duration};
 use tokio::time::Instant;
 
-/// The time after which a learned limit doubles, because a passing fault looks like a limit.
+/// The time after which a learned limit doubles, because a transient fault may have been mistaken
+/// for a limit.
 const RECOVERY_INTERVAL: Duration = Duration::from_secs(120);
 /// The factor by which the number of concurrent requests grows after a wave without failures.
 const WIDTH_GROWTH: usize = 4;
@@ -18,7 +19,7 @@ const WIDTH_GROWTH: usize = 4;
 #[derive(Debug)]
 pub(crate) struct BatchLimit {
     len_max: usize,
-    /// The size that followed the last refused batch, and the time of that refusal.
+    /// The batch size chosen after the last refusal, and the time of that refusal.
     learned: Option<(usize, Instant)>,
     longest_served: usize,
 }
@@ -36,14 +37,14 @@ impl BatchLimit {
     }
 }
 
-/// The batch sizes of one request at one endpoint. It lasts through the request's retries.
+/// The batch sizes of one request at one endpoint. It is kept across the request's retries.
 #[derive(Debug)]
 pub(crate) struct BatchPlan {
     len: usize,
     /// The number of batches in the next wave.
     width: usize,
     needs_probe: bool,
-    /// The length of the failed batch that the next probe judges.
+    /// The length of the failed batch whose cause the next probe will determine.
     suspect: Option<usize>,
     has_refused_batch: bool,
 }
@@ -89,7 +90,7 @@ impl<'a> Attempt<'a> {
         Some(wave.chunks(self.plan.len).map(<[_]>::to_vec).collect())
     }
 
-    /// Takes the outcomes of each batch of a wave.
+    /// Records the outcomes of each batch of a wave.
     pub(crate) fn record(
         &mut self,
         wave: impl IntoIterator<Item = (Vec<usize>, Vec<Outcome>)>,
@@ -126,7 +127,9 @@ impl<'a> Attempt<'a> {
         (outcomes.collect(), self.has_single_failure)
     }
 
-    /// Remembers the shorter size. One failure of a length that has been served before is taken for a passing fault.
+    /// Stores the reduced batch size as the endpoint's limit after a batch of `len` calls has
+    /// failed. The first failure at a length that has succeeded before is treated as transient and
+    /// ignored.
     fn blame_batch(&mut self, len: usize, limit: &mut BatchLimit, now: Instant) {
         if std::mem::replace(&mut self.plan.has_refused_batch, true) || len > limit.longest_served {
             limit.learned = Some((self.plan.len, now));

@@ -1,4 +1,4 @@
-//! Limits the calls to the upstream that some clients cause together.
+//! A shared rate limit on the upstream calls that a group of clients causes.
 
 use crate::ForkError;
 use blockraft_primitives::limits::{FORK_GUEST_CALL_COUNT_MAX, FORK_GUEST_CALLS_PER_SECOND};
@@ -16,7 +16,7 @@ tokio::task_local! {
 /// A budget of calls. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Budget {
-    /// The time at which it is full again.
+    /// The time at which the budget is full again.
     full_at: Arc<Mutex<Instant>>,
 }
 
@@ -32,13 +32,13 @@ impl Budget {
         BUDGET.scope(self.clone(), work)
     }
 
-    /// Returns whether the running work has a budget, and that is used up.
+    /// Returns whether the current task has a budget and has exhausted it.
     pub fn is_used_up() -> bool {
         spend(0).is_err()
     }
 }
 
-/// Takes calls from the budget of the running work, if it has one. The last request may overdraw it.
+/// Charges calls to the current task's budget, if it has one. The last request may overdraw it.
 pub(crate) fn spend(calls: usize) -> Result<(), ForkError> {
     let spend = |budget: &Budget| {
         let (mut full_at, now) = (budget.full_at.lock(), Instant::now());

@@ -21,7 +21,7 @@ use url::Url;
 /// The number of passed checks that an endpoint remembers. A replay reads the states of several blocks at a time.
 const CHECKED_COUNT_MAX: usize = 32;
 
-/// The result of one call, as the upstream wrote it.
+/// The raw JSON result of one call, or its error.
 pub type Outcome = Result<Box<RawValue>, ForkError>;
 
 pub(crate) struct Endpoint {
@@ -163,7 +163,7 @@ impl Endpoint {
         self.outcomes(&body, calls.len())
     }
 
-    /// Returns the body of a successful HTTP response. Any other gives an error with the provider's reason.
+    /// Returns the body of a successful HTTP response, or an error with the provider's reason.
     fn body_of(&self, Reply { status, retry_after, body }: Reply) -> Result<Vec<u8>, ForkError> {
         if (200..300).contains(&status) {
             return Ok(body);

@@ -11,7 +11,7 @@ const REVERTED: i32 = 3;
 /// The number of characters of a provider's text that an error shows.
 const REASON_LEN_MAX: usize = 400;
 
-/// A JSON-RPC error of the upstream. Clients of a fork get it as it is.
+/// A JSON-RPC error of the upstream. It is passed to the fork's clients unchanged.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct RemoteError {
     /// The error's code.
@@ -64,7 +64,8 @@ impl RemoteError {
             ])
     }
 
-    /// Returns whether the same call may succeed later. Code -32055 is a passing failure of Cloudflare's gateway.
+    /// Returns whether the same call may succeed later. Code -32055 is a transient failure of
+    /// Cloudflare's gateway.
     pub(crate) fn is_transient(&self) -> bool {
         self.is_rate_limit() || self.is_unknown_block() || self.code == -32055
     }
@@ -93,12 +94,12 @@ impl RemoteError {
 /// Members relay these as JSON, so a member of an earlier release must be able to read every variant.
 #[derive(Clone, Debug, Deserialize, Serialize, thiserror::Error)]
 pub enum ForkError {
-    /// The text is no URL. It is not repeated, because it may hold a key.
+    /// The text is not a URL. The error omits it, because it may hold an API key.
     #[error(
         "the upstream's address is neither a URL with http, https, ws or wss nor the path of an IPC socket"
     )]
     Url,
-    /// The text is no header.
+    /// The text is not a valid header.
     #[error("a header for the upstream must read `Name: value`")]
     Header,
     /// No response came.
@@ -120,7 +121,7 @@ pub enum ForkError {
         #[serde(default, skip_serializing_if = "String::is_empty")]
         reason: String,
     },
-    /// Another HTTP status that is no success.
+    /// Any other HTTP error status.
     #[error("{host} responded with HTTP {status}{}{reason}", if .reason.is_empty() { "" } else { ": " })]
     Status {
         /// Scheme, host and port.
@@ -149,7 +150,7 @@ pub enum ForkError {
         /// The parser's error.
         reason: String,
     },
-    /// Requests are turned off.
+    /// The fork is in offline mode.
     #[error("it is not in the cache, and --fork-offline allows no request")]
     Offline,
     /// The clients without the test key have caused too many requests.
@@ -178,7 +179,7 @@ pub enum ForkError {
         /// The block or transaction.
         what: String,
     },
-    /// The upstream has the origin and not its state.
+    /// The upstream has the origin block, but has pruned its state.
     #[error(
         "{host} no longer has the state of block {number} ({reason}): use an archive node, or a newer block"
     )]
@@ -187,7 +188,7 @@ pub enum ForkError {
         host: String,
         /// The origin.
         number: u64,
-        /// The upstream's words.
+        /// The upstream's error message.
         reason: String,
     },
     /// The upstream is on another branch.
@@ -209,9 +210,9 @@ pub enum ForkError {
     OtherChain {
         /// Scheme, host and port.
         host: String,
-        /// Its chain id.
+        /// The endpoint's chain id.
         got: u64,
-        /// The origin's.
+        /// The origin's chain id.
         expected: u64,
     },
 }
@@ -259,7 +260,8 @@ impl ForkError {
             || self.remote().is_some_and(RemoteError::is_rate_limit)
     }
 
-    /// Returns whether the upstream is there and does not take such a request, so that another method may succeed.
+    /// Returns whether the upstream is reachable but does not support the request, so that another
+    /// method may succeed.
     pub fn is_unsupported(&self) -> bool {
         let is_response = matches!(
             self,

@@ -24,9 +24,11 @@ pub(crate) struct Fetcher {
 
 #[derive(Clone, Copy, Debug)]
 struct Methods {
-    /// An account is one `eth_getAccountInfo`, not three calls. `None` until the upstream has served an account.
+    /// Whether the upstream supports `eth_getAccountInfo`, which replaces three calls. `None` until
+    /// it has served an account.
     has_account_info: Option<bool>,
-    /// The block is named by its hash (EIP-1898), so that a reorganisation cannot mix two states.
+    /// Whether requests name the block by hash (EIP-1898), so that a reorganisation cannot mix two
+    /// states.
     by_hash: bool,
 }
 
@@ -121,7 +123,8 @@ impl Fetcher {
         Ok(())
     }
 
-    /// Moves the keys that are served from `keys` to `records`. Returns the error of the first key that is not.
+    /// Fetches `keys`, and moves those that succeed to `records`. Returns the error of the first
+    /// key that fails.
     async fn fetch_by(
         &self,
         (methods, retry): (Methods, Retry),

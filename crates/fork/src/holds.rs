@@ -1,4 +1,5 @@
-//! Senders whose next transaction waits for base values. Other senders get their blocks meanwhile.
+//! Tracks senders whose next transaction waits for upstream values, so that blocks continue for
+//! other senders.
 
 use crate::{Base, Key};
 use alloy_primitives::Address;
@@ -9,7 +10,8 @@ use tokio::time::sleep;
 
 /// Pause between two fetches of the values that a transaction waits for.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Fetches after which the builder looks at the transaction again: it may have left the pool.
+/// The number of fetch attempts after which the builder checks the transaction again, since it may
+/// have left the pool.
 const ATTEMPTS: usize = 30;
 
 #[derive(Debug, Default)]
@@ -30,7 +32,8 @@ impl Holds {
 }
 
 impl Base {
-    /// Keeps a sender's transactions out of blocks until the first of the keys that a trial has guessed is fetched.
+    /// Excludes a sender's transactions from blocks until the first of `keys`, which a trial run
+    /// has guessed, is fetched.
     pub fn hold(&self, sender: Address, keys: Vec<Key>, reason: &StateError) {
         let Some(&needed) = keys.first() else { return };
         tracing::warn!(%sender, %reason, "a transaction waits for the forked chain");

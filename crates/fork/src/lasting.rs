@@ -1,5 +1,6 @@
-//! The base of a fork that outlives its process. A fetched value is read at once, and stays in memory until the log has it.
-//! An entry that depends on base values is proposed only after that, so applying an entry needs no upstream.
+//! The base state of a persistent fork. A fetched value is readable at once, and stays in memory
+//! until the Raft log has it. An entry that depends on base values is proposed only after that, so
+//! applying an entry needs no upstream.
 
 use crate::{
     Base, LoggedValues, Origin, Upstream,
@@ -13,11 +14,11 @@ use tokio::{
     time::timeout,
 };
 
-/// Counts of the additions to the values in memory.
+/// Counters that track how many fetched values have reached the log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogProgress {
     pub(crate) added: u64,
-    /// The part of `added` whose values are all in the log.
+    /// The number of additions whose values are all in the log.
     logged: u64,
     /// Whether logging has stopped.
     is_closed: bool,
@@ -33,7 +34,8 @@ pub struct UnloggedValues {
 }
 
 impl Base {
-    /// Creates a base that reads the log's values, and also knows the values of another base's [`Self::in_memory`].
+    /// Creates a persistent base that reads values from the log, and starts with the values of
+    /// another base's [`Self::in_memory`].
     pub fn lasting(
         origin: Origin,
         upstream: Arc<Upstream>,
@@ -49,7 +51,8 @@ impl Base {
         (base.clone(), UnloggedValues { base, progress, successor: Some(successor) })
     }
 
-    /// Creates the lasting base of another origin, on the same upstream. Any thread may call it.
+    /// Creates a persistent base for another origin block on the same upstream. Any thread may call
+    /// it.
     pub fn at_origin(
         &self,
         origin: Origin,
@@ -60,12 +63,14 @@ impl Base {
         Self::lasting(origin, self.upstream(), known, logged)
     }
 
-    /// Returns whether this base's values go into a log.
+    /// Returns whether this base is persistent, that is, whether its values are written to the Raft
+    /// log.
     pub fn is_lasting(&self) -> bool {
         self.progress().is_some()
     }
 
-    /// Ends the logging of this base's values, and has the same task log those of the base that replaces it.
+    /// Stops logging this base's values, and switches the logging task to the base that replaces
+    /// it.
     pub fn hand_over(&self, successor: UnloggedValues) {
         // Without a receiver the node is stopping.
         let _ = self.successor().lock().take().map(|sender| sender.send(successor));
@@ -83,7 +88,8 @@ impl Base {
         self.values().in_memory()
     }
 
-    /// Completes when this member has applied entries with all values that it has read so far; at once without a log.
+    /// Waits until every value that this member has read is in an applied entry. Returns at once on
+    /// a temporary fork.
     pub async fn wait_until_logged(&self) -> Result<(), StateError> {
         let Some(mut progress) = self.progress().map(watch::Sender::subscribe) else {
             return Ok(());

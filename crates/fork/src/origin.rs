@@ -6,7 +6,8 @@ use blockraft_primitives::ClusterGenesis;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-/// Blocks below the head that are tried where a balancer's nodes do not all serve the head yet.
+/// The number of blocks below the head to fall back to if some nodes behind a load balancer do not
+/// have the head yet.
 const HEAD_LAG_MAX: u64 = 2;
 
 /// The block that a user names.

@@ -1,11 +1,13 @@
-//! Speculative execution that finds the keys of a run in bulk.
+//! Speculative execution that discovers which keys a run reads, so that they can be fetched in
+//! bulk.
 //!
-//! A run takes unknown values for zero and records their keys. These are fetched together, and the run is repeated. Only a run
-//! without a guess counts.
+//! A run substitutes zero for unknown values and records their keys. These are fetched together,
+//! and the run is repeated. Only the result of a run without guesses is valid.
 //!
-//! A wrong guess can lead a run through thousands of keys that the real run never reads, so guesses are rationed. A key is
-//! *confirmed* when a run reads it before its first guess. The calls for unconfirmed keys never exceed [`INITIAL_CREDIT`] plus
-//! [`CREDIT_PER_CONFIRMED_CALL`] times the calls for confirmed ones.
+//! A wrong guess can lead a run through thousands of keys that the real run never reads, so guesses
+//! are limited. A key is *confirmed* when a run reads it before its first guess. The calls for
+//! unconfirmed keys never exceed [`INITIAL_CREDIT`] plus [`CREDIT_PER_CONFIRMED_CALL`] times the
+//! calls for confirmed ones.
 
 use crate::{Base, Key};
 use alloy_primitives::{Address, B256, Bytes, U256};
@@ -17,12 +19,14 @@ use std::{collections::BTreeSet, sync::Arc};
 const INITIAL_CREDIT: usize = 24;
 /// The further calls that each call for a confirmed key allows.
 const CREDIT_PER_CONFIRMED_CALL: usize = 2;
-/// The calls that one run may always spend of the credit, for each transaction. It keeps one wrong loop from using all of it.
+/// The part of the credit, in calls per transaction, that one run may always spend. It keeps one
+/// wrong loop from using all of it.
 const RUN_ALLOWANCE: usize = 8;
 /// The further calls that a run may spend for each call that it has confirmed.
 const RUN_GROWTH: usize = 4;
 
-/// A reader of a base that never waits. One trial serves all runs of a request.
+/// A non-blocking reader of a base, which guesses unknown values. One trial serves all runs of a
+/// request.
 #[derive(Debug)]
 pub struct Trial {
     base: Base,
@@ -132,7 +136,8 @@ impl Trial {
         }
     }
 
-    /// Returns the known value or the guess. A run that has used up its guesses is stopped by an error, as void as its result.
+    /// Returns the known value, or a guess. A run that has exhausted its guesses is aborted with an
+    /// error, which is discarded with its result.
     fn or_guess<T: Default>(&self, key: Key, known: Option<T>) -> Result<T, StateError> {
         let mut guesses = self.guesses.lock();
         match known {

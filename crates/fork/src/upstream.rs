@@ -75,7 +75,7 @@ pub struct UpstreamOptions {
     pub backoff: Duration,
     /// The provider's limit in compute units per second. `None` disables throttling.
     pub units_per_second: Option<u32>,
-    /// Every request fails without being made.
+    /// Whether every request fails without being sent.
     pub is_offline: bool,
     /// Reads of state name the block by number, not by hash.
     pub state_by_number: bool,
@@ -118,7 +118,7 @@ pub struct Upstream {
 
 /// The connections and limits that an upstream shares with its pinned copies.
 struct Shared {
-    /// Empty with a relay.
+    /// The endpoints; empty if calls are relayed through another member.
     endpoints: Vec<Endpoint>,
     relay: Option<mpsc::Sender<RelayedCalls>>,
     options: UpstreamOptions,
@@ -142,7 +142,8 @@ struct Request<'a> {
 #[derive(Default)]
 struct Round {
     has_progress: bool,
-    /// A call that was sent alone has failed. The failure of a batch does not count as an attempt.
+    /// Whether a call that was sent alone has failed. The failure of a batch does not count as an
+    /// attempt.
     has_single_failure: bool,
     /// The transient error that decides on the pause; `None` if there is nothing to retry.
     error: Option<ForkError>,
@@ -313,8 +314,8 @@ impl Upstream {
         request.outcomes
     }
 
-    /// Offers the open calls to the preferred endpoint, and those that fail in any way to the next one. Afterwards the open
-    /// calls are those that no endpoint has served and that one has failed transiently.
+    /// Sends the open calls to the preferred endpoint, and those that fail to the next one. A call
+    /// stays open if no endpoint served it and at least one failed transiently.
     async fn send_round(&self, request: &mut Request<'_>) -> Round {
         let (first, count) =
             (self.shared.preferred.load(Ordering::Relaxed), self.endpoints().len());

@@ -1,4 +1,4 @@
-//! The base values that are known: as records of a cache, and encoded, in memory and in the log.
+//! The cache of upstream values, with their encodings for the journal, memory and the Raft log.
 
 use alloy_primitives::{
     Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256,
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use std::fmt;
 
-/// Names a base value.
+/// The key of an upstream value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Key {
     /// An account with its code.
@@ -45,7 +45,7 @@ pub enum Record {
     Response(String, Box<RawValue>),
 }
 
-/// Returns the encoded value of a key that the log has brought.
+/// A callback that reads a key's encoded value from the applied Raft log.
 pub type LoggedValues = Box<dyn Fn(&B256) -> Result<Option<Bytes>, StateError> + Send + Sync>;
 
 /// The first byte of an encoded key. Values are logged and copied in the order of their keys, so an account never lacks its code.
@@ -78,8 +78,8 @@ impl Key {
     }
 }
 
-/// Returns the value that names the origin of the other values in a log entry. It is encoded as a response, which every release
-/// can store.
+/// Returns the marker that identifies the origin block of a log entry's values. It is encoded as a
+/// response, which every release can store.
 pub(crate) fn origin_tag(hash: B256) -> BaseValue {
     let bytes = alloy_rlp::encode(format!("\"{hash}\"")).into();
     BaseValue { key: Kind::Response.key("origin"), bytes }
@@ -92,12 +92,14 @@ struct EncodedAccount {
     code_hash: B256,
 }
 
-/// Encoded values are RLP.
+/// The known upstream values, RLP-encoded.
 pub(crate) struct Values {
-    /// All values or, if there is a log, those that are not yet in it.
+    /// The values in memory: all of them, or on a persistent fork those that are not yet in the
+    /// log.
     memory: B256Map<Bytes>,
     logged: Option<LoggedValues>,
-    /// How the names of calls for the origin begin. Clients begin with that block, so it is kept like the state.
+    /// The name prefix of calls that fetch the origin block. Clients request that block first, so
+    /// it is persisted like state.
     origin_call: String,
     /// The results of other calls.
     responses: HashMap<String, Box<RawValue>>,
@@ -115,7 +117,7 @@ impl Values {
         }
     }
 
-    /// Adds a record. A value that is known stays.
+    /// Adds a record, without overwriting a known value.
     pub(crate) fn insert(&mut self, record: Record) {
         match record {
             Record::Account(address, nonce, balance, code) => {
@@ -140,7 +142,7 @@ impl Values {
         }
     }
 
-    /// Adds values of [`Self::in_memory`].
+    /// Adds values that [`Self::in_memory`] returned.
     pub(crate) fn extend(&mut self, values: Vec<BaseValue>) {
         self.memory.extend(values.into_iter().map(|value| (value.key, value.bytes)));
     }
@@ -182,20 +184,22 @@ impl Values {
         values
     }
 
-    /// Removes the values that the log has from memory. Returns the number of those for which it has another value.
+    /// Evicts logged values from memory. Returns the number of values that conflict with the logged
+    /// ones.
     pub(crate) fn evict_logged(&mut self) -> usize {
         let Some(logged) = &self.logged else { return 0 };
         let mut conflicts = 0;
         self.memory.retain(|key, own| {
             let Ok(Some(first)) = logged(key) else { return true };
-            // Clients write one block in different ways.
+            // Responses never conflict, because clients serialise the same block differently.
             conflicts += usize::from(first != *own && key[0] != Kind::Response as u8);
             false
         });
         conflicts
     }
 
-    /// The inner `None`: the account does not exist.
+    /// Returns an account: `None` if it has not been fetched, and `Some(None)` if it does not
+    /// exist.
     pub(crate) fn account(&self, address: Address) -> Result<Option<Option<Account>>, StateError> {
         Ok(self.get(Key::Account(address).encode())?.map(
             |EncodedAccount { nonce, balance, code_hash }| {

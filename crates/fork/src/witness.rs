@@ -1,5 +1,5 @@
-//! The state that an execution witness reveals, and the state root after a block on it. It uses alloy's trie, so it is also a
-//! judge of this project's own.
+//! The state that an execution witness reveals, and the state root after a block on it. It uses
+//! alloy's trie, so it also cross-checks this project's trie.
 
 use alloy_consensus::Header;
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256, map::B256Map};
@@ -110,8 +110,9 @@ impl WitnessState {
                 None => items.remove(&path),
             };
         }
-        // The builder takes an unopened node for a branch. A leaf or an extension that has lost its siblings moves up, so the
-        // witness holds it, and it is opened here. Where the witness lacks it, the root comes out wrong.
+        // The builder assumes that an unresolved node is a branch. A leaf or extension that has
+        // lost its siblings moves up, so the witness holds it, and it is resolved here. If the
+        // witness lacks it, the root is wrong.
         let mut builder = HashBuilder::default();
         while let Some((position, item)) = items.pop_first() {
             match item {
@@ -127,7 +128,7 @@ impl WitnessState {
         Ok(builder.root())
     }
 
-    /// Opens the nodes on the way to a key.
+    /// Resolves the nodes on the path to a key.
     fn open_path(&self, items: &mut Items, path: Nibbles) -> Result<(), StateError> {
         while let Some((&position, Item::Node(node))) =
             items.range(..=path).next_back().filter(|(position, _)| path.starts_with(position))

@@ -82,7 +82,7 @@ impl HashBatch {
     }
 }
 
-/// Hashes as many of the last messages as there are lanes together, or the last one alone if that is quicker.
+/// Hashes the last messages together, one per lane, or only the last one if that is faster.
 fn deliver_longest(
     messages: &mut Vec<Message>,
     lanes: usize,

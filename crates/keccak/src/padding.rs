@@ -11,7 +11,8 @@ pub(crate) fn pad(message: &mut Vec<u8>) {
     message[padded - 1] |= 0x80;
 }
 
-/// The last block of a message that ends with these bytes, fewer than a block.
+/// Returns the padded final block of a message whose remaining bytes, fewer than a block, are
+/// `rest`.
 pub(crate) fn last_block(rest: &[u8]) -> [u8; RATE] {
     let mut block = [0; RATE];
     block[..rest.len()].copy_from_slice(rest);

@@ -54,7 +54,7 @@ pub enum NodeError {
     OtherMembers {
         /// The members configured.
         configured: String,
-        /// Those of the log.
+        /// The members that the log names.
         logged: String,
     },
     /// The machine belongs to another cluster than the one that this node has founded.
@@ -163,7 +163,7 @@ pub enum NodeError {
     /// A log record cannot be decoded.
     #[error("log entry {index} cannot be read: {source}")]
     LogRecord {
-        /// Its index.
+        /// The entry's log index.
         index: u64,
         /// The decoding error.
         source: std::io::Error,

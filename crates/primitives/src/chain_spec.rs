@@ -165,14 +165,16 @@ impl ChainSpec {
         }
     }
 
-    /// Returns whether a block has the rules of the merge: no difficulty, no reward, and short extra data. On a signers' chain and
-    /// after a take-over these hold for own blocks, whatever the fork.
+    /// Returns whether a block follows post-merge rules: no difficulty, no reward, and short extra
+    /// data. On a signers' chain and after a take-over, the cluster's own blocks do so in every
+    /// fork.
     pub fn is_merged(&self, header: &Header) -> bool {
         self.is_merged_at(header.number) || (self.signers.is_some() && header.difficulty.is_zero())
     }
 
-    /// Returns whether an own block on `parent` has the rules of the merge. A chain keeps the rules of its first own block, so
-    /// one that an earlier release began keeps its proof-of-work rewards, whichever member leads.
+    /// Returns whether a block that the cluster builds on `parent` follows post-merge rules. A
+    /// chain keeps the rules of the cluster's first block, so one that an earlier release began
+    /// keeps its proof-of-work rewards, whichever member leads.
     pub fn is_merged_after(&self, parent: &Header) -> bool {
         let on_signers_chain = || match parent.number <= self.first_block {
             true => self.rules.merges_signers_chain,
@@ -181,7 +183,8 @@ impl ChainSpec {
         self.is_merged_at(parent.number + 1) || (self.signers.is_some() && on_signers_chain())
     }
 
-    /// Returns whether `header` must have the rules of the merge, as the child of `parent`. No foreign block follows an own one.
+    /// Returns whether `header` must follow post-merge rules as the child of `parent`. A foreign
+    /// block never follows one that the cluster built.
     pub fn requires_merge(&self, parent: &Header, header: &Header) -> bool {
         self.is_merged(header) || (parent.number > self.first_block && self.is_merged(parent))
     }
@@ -227,7 +230,7 @@ impl ChainSpec {
         }
     }
 
-    /// Returns the bytes of code that a contract created in a block may have, where a setting replaces the fork's limit (EIP-170).
+    /// Returns the maximum code size at a block, if a setting replaces the fork's limit (EIP-170).
     /// Init code may be twice as long (EIP-3860).
     pub fn code_size_limit(&self, block: u64) -> Option<usize> {
         let (_, limit) = self.code_size_limits.iter().rfind(|(from, _)| *from <= block)?;
@@ -264,8 +267,8 @@ impl ChainSpec {
         &self.config
     }
 
-    /// The total difficulty that ends proof of work, where the height at which that happens follows from the
-    /// blocks. `mergeNetsplitBlock` is no such height: it may come later, as on Sepolia.
+    /// Returns the terminal total difficulty, if the merge height must be derived from the blocks.
+    /// `mergeNetsplitBlock` does not give that height: it may come later, as on Sepolia.
     pub fn terminal_total_difficulty(&self) -> Option<U256> {
         let terminal = self.config.terminal_total_difficulty?;
         (!merged_from_genesis(&self.config, terminal)).then_some(terminal)

@@ -46,7 +46,7 @@ pub enum DevelopmentCommand {
     Set(Control),
     /// Make blocks at once.
     Mine {
-        /// How many.
+        /// The number of blocks to mine.
         blocks: u64,
         /// Seconds between their timestamps; `None` follows the clock.
         interval: Option<u64>,
@@ -57,20 +57,22 @@ pub enum DevelopmentCommand {
     Revert(u64),
     /// Unwind the last blocks.
     Rollback {
-        /// How many.
+        /// The number of blocks to unwind.
         depth: u64,
     },
-    /// Go back to block 0, with the controls and the clock of the start.
+    /// Reset to block 0, and restore the initial controls and clock.
     Reset,
     /// Reset to block 0, but keep the mining settings and impersonated accounts.
     ResetChain,
     /// Record the current controls and clock as those that a reset restores.
     MarkStart,
-    /// An unwinding command, wrapped by a leader that keeps less history than such a command may request.
+    /// A command that unwinds blocks, together with the leader's history window, so that all
+    /// members refuse too deep an unwind alike. A leader adds it only if its history is shorter
+    /// than such a command may request.
     WithHistory {
         /// Blocks below the head whose state the leader keeps.
         blocks: u64,
-        /// The oldest block whose state it has.
+        /// The oldest block whose state the leader has.
         oldest: u64,
         /// The command.
         command: Box<Self>,
@@ -83,7 +85,7 @@ pub enum DevelopmentCommand {
     SetChainId(u64),
     /// Append blocks of a saved state, without running them.
     Restore(Vec<RestoredBlock>),
-    /// Replace a temporary chain or a lasting fork by the chain of this genesis file.
+    /// Replace a temporary chain or a persistent fork with the chain of this genesis file.
     Restart(String),
 }
 
@@ -91,18 +93,18 @@ pub enum DevelopmentCommand {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct RestoredBlock {
-    /// Its header. Parent hash and state root become those of the chain that it joins.
+    /// The header. Its parent hash and state root are replaced to fit the chain that it joins.
     pub header: Header,
-    /// Its transactions, by [`encode_transactions`].
+    /// The transactions, encoded by [`encode_transactions`].
     pub transactions: Bytes,
-    /// Their receipts, by [`crate::encode_receipts`].
+    /// The receipts, encoded by [`crate::encode_receipts`].
     pub receipts: Bytes,
-    /// Its changes of accounts, as far as they were saved.
+    /// The block's account changes, if the saved state has them.
     pub edits: Vec<AccountEdit>,
 }
 
 impl DevelopmentCommand {
-    /// Returns the changes of accounts that it carries.
+    /// Returns the account edits that the command contains.
     pub fn edits(&self) -> impl Iterator<Item = &AccountEdit> {
         let (edits, blocks): (&[_], &[_]) = match self {
             Self::Edit(edits) => (edits, &[]),
@@ -132,16 +134,16 @@ impl DevelopmentCommand {
 pub struct AccountEdit {
     /// The account.
     pub address: Address,
-    /// Transactions sent.
+    /// The new nonce.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nonce: Option<u64>,
-    /// Wei.
+    /// The new balance, in wei.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub balance: Option<U256>,
-    /// Wei that are added to the balance.
+    /// An amount to add to the balance, in wei.
     #[serde(skip_serializing_if = "U256::is_zero")]
     pub earned: U256,
-    /// Code; none if empty.
+    /// The new code; empty bytes remove it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code: Option<Bytes>,
     /// Slots and their values.
@@ -162,9 +164,9 @@ pub enum DevelopmentOutcome {
     Snapshot(u64),
     /// There was no such snapshot.
     NoSnapshot,
-    /// The blocks up to this height are made next.
+    /// Mining of the requested blocks has been scheduled.
     Mining {
-        /// Height of the last one.
+        /// The height of the last requested block.
         until: u64,
     },
     /// These transactions have left the pool.
@@ -173,7 +175,7 @@ pub enum DevelopmentOutcome {
     Refused(String),
 }
 
-/// An applied command, as its proposer learns of it.
+/// The response to the proposer of an applied command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DevelopmentReply {
     /// Log index of its entry.
@@ -217,7 +219,7 @@ pub struct Development {
     pub reset_index: u64,
     start: Option<StartControls>,
     edits: EditedBlocks,
-    /// Shared, so that only a snapshot or an unwind copies the map.
+    /// The snapshots by id. The map is shared, so that only a snapshot or an unwind copies it.
     moments: Arc<BTreeMap<u64, Arc<ChainMoment>>>,
     next_moment: u64,
 }
@@ -235,12 +237,12 @@ impl Development {
         pool_index >= self.index
     }
 
-    /// Changes of accounts on top of a block.
+    /// Returns the account edits that apply on top of `block`, if there are any.
     pub fn edits_on(&self, block: u64) -> Option<&StateEdits> {
         self.edits.get(block)
     }
 
-    /// The state after one more block; `None` where that changes nothing.
+    /// Returns the state after a new block, or `None` if it is unchanged.
     pub fn after_block(&self) -> Option<Self> {
         let controls = self.controls.after_block();
         (controls != self.controls).then(|| Self { controls, ..self.clone() })
@@ -355,7 +357,8 @@ impl Development {
         )
     }
 
-    /// Returns the state on a new chain that begins with `genesis`: the start's controls, and the genesis' time.
+    /// Returns the state for a new chain that begins with `genesis`. It has the initial controls
+    /// and the genesis block's time.
     pub fn after_restart(&self, index: u64, now_ms: u64, genesis: &Header) -> Self {
         let mut controls = self.after_reset(index, now_ms).controls;
         let behind_ms = (genesis.timestamp as i64)
@@ -375,7 +378,7 @@ impl Development {
         Self { index, edits, moments, ..self.clone() }
     }
 
-    /// The stored form.
+    /// Encodes the state for storage.
     pub fn to_bytes(&self) -> Vec<u8> {
         let edits = |edits: &StateEdits| encode_diff(&edits.diff());
         let stored = StoredDevelopment {
@@ -402,7 +405,7 @@ impl Development {
         serde_json::to_vec(&stored).expect("numbers and bytes always serialise")
     }
 
-    /// Reads [`Self::to_bytes`] back.
+    /// Decodes the output of [`Self::to_bytes`].
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, EntryError> {
         let stored: StoredDevelopment = serde_json::from_slice(bytes)
             .map_err(|error| EntryError::Development(error.to_string()))?;
@@ -556,7 +559,7 @@ mod tests {
         assert_eq!((account.nonce, account.balance), (9, U256::from(7)));
         assert_eq!(state.code(account.code_hash).unwrap(), Bytes::from_static(&[0x60]));
         assert_eq!(state.storage(ALICE, U256::from(1)).unwrap(), U256::from(3));
-        // Nothing is left of an account with nothing in it.
+        // An empty account is treated as nonexistent.
         let nothing = [
             AccountEdit { nonce: Some(0), code: Some(Bytes::new()), ..balance(0) },
             AccountEdit { address: ALICE, storage: vec![slot(0)], ..AccountEdit::default() },

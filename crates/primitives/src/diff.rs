@@ -19,7 +19,7 @@ pub struct StateDiff {
 pub struct AccountDiff {
     /// The account's address.
     pub address: Address,
-    /// Its nonce, balance and code hash.
+    /// The change of the account's nonce, balance and code hash.
     pub change: AccountChange,
     /// Every slot not named in `storage` becomes zero (self-destruct, or creation over old storage).
     pub storage_wiped: bool,
@@ -32,7 +32,7 @@ pub struct AccountDiff {
 pub struct SlotChange {
     /// The slot's number, not hashed.
     pub slot: U256,
-    /// Zero removes the slot.
+    /// The new value; zero removes the slot.
     pub value: U256,
 }
 

@@ -57,7 +57,7 @@ pub enum LogEntry {
     Block(Box<BlockEntry>),
     /// A block joins the chain with transactions that were not admitted before. Written from cluster version 3 on.
     InstantBlock(Box<InstantBlockEntry>),
-    /// A block that a consensus client named joins the chain.
+    /// Appends a block that a consensus client submitted.
     Payload(Box<PayloadEntry>),
     /// A consensus client sets the head; blocks above it are unwound.
     Forkchoice(ForkchoiceEntry),
@@ -65,36 +65,36 @@ pub enum LogEntry {
     Settings(Box<SettingsEntry>),
     /// Evicts transactions from the pool to make room for others.
     MakeRoom {
-        /// Blocks that are applied later were cut when the leader's pool had applied this log index at least.
+        /// A lower bound on the `pool_index` of all blocks that are applied later.
         pool_index: u64,
     },
     /// Old transactions behind nonce gaps leave the pool. Written from cluster version 2 on.
     Expire {
-        /// Transactions with lower ids have had their lifetime.
+        /// Only transactions with a lower id have expired.
         below: AdmissionId,
     },
-    /// A consensus client has named a payload, which may become the head.
+    /// Stores a payload that a consensus client submitted, which may later become the head.
     NamedPayload(Box<NamedPayload>),
     /// A consensus client sets the head, possibly on another branch.
     NewHead(Box<NewHeadEntry>),
     /// A test method's command to a development chain.
     Development(Box<DevelopmentEntry>),
-    /// Values of the chain that a fork continues. Of two values for one key, the first in the log stands.
+    /// Upstream values of a fork. If a key appears twice, the first value in the log wins.
     BaseValues(Vec<BaseValue>),
 }
 
-/// Transactions in the order in which they are offered to the pool. The pool's verdict on each is
-/// reached when the entry is applied, by every node alike.
+/// A batch of transactions for the pool, in admission order. Every member accepts or rejects each
+/// one deterministically when it applies the entry.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AdmitBatch {
-    /// With their senders.
+    /// The transactions with their recovered senders.
     pub transactions: Vec<Transaction>,
 }
 
 /// A block as the leader proposes it: transactions by reference, results by value.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BlockEntry {
-    /// Complete, with state root.
+    /// The complete header, including the state root.
     pub header: Header,
     /// Pool transactions in block order.
     pub transactions: Vec<AdmissionId>,
@@ -122,12 +122,12 @@ pub struct InstantBlockEntry {
     pub block: BlockEntry,
 }
 
-/// A transaction that leaves the pool without a receipt, on the record.
+/// A transaction that a block removes from the pool without executing it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DroppedTransaction {
-    /// Which one.
+    /// The transaction's admission id.
     pub id: AdmissionId,
-    /// Why.
+    /// The reason for dropping it.
     pub reason: DropReason,
 }
 
@@ -144,10 +144,10 @@ pub enum DropReason {
 /// An error while decoding a log entry.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum EntryError {
-    /// Nothing there.
+    /// The entry has no bytes.
     #[error("log entry is empty")]
     Empty,
-    /// Written by another version.
+    /// The entry has an unsupported version.
     #[error("log entry version {got} is not supported, the newest is {ENTRY_VERSION}")]
     Version {
         /// Version found.
@@ -177,7 +177,7 @@ pub enum EntryError {
 }
 
 impl LogEntry {
-    /// The entry's bytes.
+    /// Encodes the entry.
     pub fn encode(&self) -> Bytes {
         match self {
             Self::Admit(batch) => batch.encode_entry(),
@@ -205,7 +205,7 @@ impl LogEntry {
         }
     }
 
-    /// Reads an entry back.
+    /// Decodes an entry.
     pub fn decode(bytes: &[u8]) -> Result<Self, EntryError> {
         let (&version, rest) = bytes.split_first().ok_or(EntryError::Empty)?;
         if !(FIRST_VERSION..=ENTRY_VERSION).contains(&version) {
@@ -220,7 +220,7 @@ impl LogEntry {
             INSTANT_BLOCK => {
                 return InstantBlockEntry::decode(payload).map(|e| Self::InstantBlock(Box::new(e)));
             }
-            // The list of accesses is behind everything else.
+            // The block access list comes last.
             PAYLOAD | PAYLOAD_WITH_ACCESS_LIST => {
                 Self::Payload(Box::new(WirePayload::decode(&mut payload)?.try_into()?))
             }
@@ -267,7 +267,7 @@ pub fn is_new_head(bytes: &[u8]) -> bool {
 }
 
 impl AdmitBatch {
-    /// The bytes of `LogEntry::Admit`.
+    /// Encodes the batch as a `LogEntry::Admit`.
     pub fn encode_entry(&self) -> Bytes {
         let mut out = self.writer();
         out.raw(&ADMIT);
@@ -275,14 +275,14 @@ impl AdmitBatch {
         out.finish().into()
     }
 
-    /// The batch alone, as it travels from a gateway to the leader.
+    /// Encodes the batch without an entry tag, as a gateway sends it to the leader.
     pub fn encode(&self) -> Bytes {
         let mut out = self.writer();
         bytes::put_batch(self, &mut out);
         out.finish().into()
     }
 
-    /// Reads [`Self::encode`] back.
+    /// Decodes the output of [`Self::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, EntryError> {
         let mut input = Reader::new(bytes);
         let batch = bytes::take_batch(&mut input)?;
@@ -296,7 +296,7 @@ impl AdmitBatch {
 }
 
 impl BlockEntry {
-    /// The bytes of `LogEntry::Block`.
+    /// Encodes the block as a `LogEntry::Block`.
     pub fn encode_entry(&self) -> Bytes {
         let mut out = Writer::with_capacity(BLOCK_TX_BYTES_EXPECTED * self.transactions.len());
         out.raw(if self.access_list.is_some() { &BLOCK_WITH_ACCESS_LIST } else { &BLOCK });
@@ -340,14 +340,14 @@ impl InstantBlockEntry {
     }
 }
 
-/// The bytes of a diff, as in a block's entry.
+/// Encodes a state diff as in a block entry.
 pub fn encode_diff(diff: &StateDiff) -> Bytes {
     let mut out = Writer::with_capacity(BLOCK_TX_BYTES_EXPECTED * diff.accounts.len());
     bytes::put_diff(diff, &mut out);
     out.finish().into()
 }
 
-/// Reads [`encode_diff`] back.
+/// Decodes the output of [`encode_diff`].
 pub fn decode_diff(bytes: &[u8]) -> Result<StateDiff, EntryError> {
     let mut input = Reader::new(bytes);
     let diff = bytes::take_diff(&mut input)?;
@@ -355,23 +355,23 @@ pub fn decode_diff(bytes: &[u8]) -> Result<StateDiff, EntryError> {
     Ok(diff)
 }
 
-/// The bytes of a block's transactions at rest, with their senders: RLP.
+/// Encodes a block's transactions and their senders as RLP, for storage.
 pub fn encode_transactions(transactions: &[Transaction]) -> Vec<u8> {
     at_rest::transactions(transactions)
 }
 
-/// Reads [`encode_transactions`] back from the front of `bytes`.
+/// Decodes the output of [`encode_transactions`] from the front of `bytes`.
 pub fn decode_transactions(bytes: &mut &[u8]) -> Result<Vec<Transaction>, EntryError> {
     let wire = WireTransactions::decode(bytes)?;
     wire.transactions.into_iter().map(decode_transaction).collect()
 }
 
-/// The bytes of a block's receipts at rest: RLP, without blooms.
+/// Encodes a block's receipts as RLP without blooms, for storage.
 pub fn encode_receipts(receipts: &[Receipt]) -> Vec<u8> {
     at_rest::receipts(receipts)
 }
 
-/// Reads [`encode_receipts`] back.
+/// Decodes the output of [`encode_receipts`].
 pub fn decode_receipts(mut bytes: &[u8]) -> Result<Vec<Receipt>, EntryError> {
     let wire = Vec::<WireReceipt>::decode(&mut bytes)?;
     Ok(wire.into_iter().map(Receipt::try_from).collect::<Result<_, _>>()?)
@@ -414,7 +414,8 @@ impl From<&Transaction> for WireTransaction {
     }
 }
 
-/// `status` is one byte (0 or 1, EIP-658) or, before Byzantium, a state root.
+/// The RLP form of a receipt. `status` is one byte (0 or 1, EIP-658) or, before Byzantium, a state
+/// root.
 #[derive(RlpEncodable, RlpDecodable)]
 pub(crate) struct WireReceipt {
     status: Bytes,

@@ -13,7 +13,8 @@ use std::collections::BTreeSet;
 /// The account whose storage holds the marks. Slot 0 holds the state root of the forked block.
 pub const FORK_MARKS: Address = address!("0xffffffffffffffffffffffffffffff666f726b73");
 
-/// The block of another chain that a genesis stands for. Number, time and fees are the genesis' own fields.
+/// The block of another chain at which a fork begins. Its number, time and fees are in the genesis
+/// file's own fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ForkedBlock {
@@ -37,12 +38,13 @@ pub struct ForkedBlock {
     pub first_hashes: Option<[B256; 2]>,
 }
 
-/// A value of the base as the log and the store hold it. The fork crate gives key and bytes their meaning.
+/// An upstream value as the log and the store hold it. The fork crate defines the encoding of key
+/// and bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, RlpEncodable, RlpDecodable)]
 pub struct BaseValue {
     /// The key that identifies the value.
     pub key: B256,
-    /// Its encoding.
+    /// The encoded value.
     pub bytes: Bytes,
 }
 
@@ -133,7 +135,7 @@ pub fn localize(mut diff: StateDiff, before: &impl StateReader) -> Result<StateD
     Ok(diff.followed_by(&StateDiff { accounts: vec![marks], codes: Vec::new() }))
 }
 
-/// Hides an account of the base with all its storage.
+/// Returns the slot of the mark that hides a base account and all its storage.
 fn account_mark(address: Address) -> U256 {
     keccak256(address).into()
 }

@@ -46,11 +46,11 @@ const SIGNERS_RULES_KEY: &str = "signersRules";
 pub struct ClusterGenesis {
     /// The file's content, with an empty `alloc`.
     pub genesis: Genesis,
-    /// Its `alloc`.
+    /// The accounts of `alloc`.
     pub accounts: Arc<Allocation>,
-    /// Its rules.
+    /// The chain's rules.
     pub spec: ChainSpec,
-    /// Its `config.blockraft`.
+    /// The options of `config.blockraft`.
     pub options: ClusterOptions,
     /// Block 0.
     pub header: Sealed<Header>,
@@ -61,7 +61,7 @@ pub struct ClusterGenesis {
     pub notes: Vec<String>,
 }
 
-/// `config.blockraft`: what a cluster agrees on beside Ethereum's own rules.
+/// The section `config.blockraft`: cluster options in addition to Ethereum's rules.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct ClusterOptions {
@@ -73,21 +73,21 @@ pub struct ClusterOptions {
     pub fee_recipient: Address,
     /// Gas limit of blocks; the genesis block's own when absent.
     pub gas_limit: Option<u64>,
-    /// Base fee zero for ever.
+    /// Whether the base fee is permanently zero.
     pub gasless: bool,
     /// Blocks come from a consensus client through the Engine API; the cluster makes none of its own.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub engine: bool,
-    /// Milliseconds between blocks while there are no transactions; 0 makes no difference between the two.
+    /// Milliseconds between blocks while there are no transactions; 0 uses the normal block time.
     #[serde(skip_serializing_if = "is_zero")]
     pub empty_block_time_ms: u64,
-    /// Wei a gas that a transaction must offer beyond the base fee.
+    /// The minimum priority fee of a transaction, in wei per gas.
     #[serde(skip_serializing_if = "is_zero")]
     pub min_priority_fee: u64,
     /// The chain is for development: clients may change accounts, time and the way in which blocks are made.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub development: bool,
-    /// On a development chain, too, a transaction has a highest gas limit (EIP-7825).
+    /// Whether a development chain enforces the transaction gas cap (EIP-7825).
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub tx_gas_cap: bool,
     /// The program that a development chain follows where geth and anvil differ.
@@ -108,13 +108,13 @@ pub struct ClusterOptions {
     /// Block 0 of a gasless chain keeps its base fee, as it does with Besu's `zeroBaseFee`. Not replicated.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keep_genesis_base_fee: bool,
-    /// The block of another chain that the genesis stands for. Not replicated.
+    /// The block of another chain at which this chain forks. Not replicated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fork: Option<ForkedBlock>,
     /// The RLP of the first block's header, if the chain begins with the state after a block. Not replicated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first_header: Option<Bytes>,
-    /// Keys of the genesis that this release cannot obey, and that the operator accepts without effect. Not replicated.
+    /// Unsupported genesis keys that the operator has chosen to ignore. Not replicated.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ignored_keys: Vec<String>,
 }
@@ -181,10 +181,10 @@ struct RequiredKeys {
 /// A genesis file that cannot start a chain.
 #[derive(Debug, thiserror::Error)]
 pub enum GenesisError {
-    /// Not JSON, or not a genesis.
+    /// The file is not JSON, or not a genesis.
     #[error("invalid genesis file: {0}")]
     Json(#[from] serde_json::Error),
-    /// Forks out of order.
+    /// The forks are out of order.
     #[error(
         "unsupported fork ordering: {later:?} is scheduled although {earlier:?} is not, or before it"
     )]
@@ -194,41 +194,41 @@ pub enum GenesisError {
         /// The fork that builds on it.
         later: EthereumHardfork,
     },
-    /// `config.blockraft.shards`.
+    /// `config.blockraft.shards` is invalid.
     #[error("config.blockraft.shards must be 1, 2, 4, 8 or 16, got {got}")]
     Shards {
         /// The value found.
         got: u8,
     },
-    /// The bytes of a file are no text.
+    /// The file is not valid text.
     #[error("invalid genesis file: {0}")]
     Text(#[from] TextError),
     /// The file cannot be read to its end.
     #[error("cannot read the genesis file: {0}")]
     Io(io::Error),
-    /// A key that every chain needs.
+    /// A required key is missing.
     #[error("invalid genesis file: `{key}` is missing")]
     Missing {
         /// The key.
         key: &'static str,
     },
-    /// One key in two spellings.
+    /// A key appears twice, in different spellings.
     #[error("invalid genesis file: `{first}` and `{second}` are the same key: keep one of them")]
     Twice {
-        /// As it is written first.
+        /// The first spelling.
         first: String,
-        /// As it is written later.
+        /// The second spelling.
         second: String,
     },
-    /// A value that is not of its key's kind.
+    /// A value has the wrong type for its key.
     #[error("invalid genesis file: `{key}` cannot be {got}")]
     Value {
-        /// Where.
+        /// The key of the value.
         key: String,
         /// The value found.
         got: String,
     },
-    /// A key of `alloc`.
+    /// A key of `alloc` is not an address.
     #[error("invalid genesis file: `alloc` has an account {got}, which is no address")]
     Address {
         /// The key found.
@@ -237,7 +237,7 @@ pub enum GenesisError {
     /// A state dump that does not parse.
     #[error("invalid state dump: {0}")]
     Dump(serde_json::Error),
-    /// `config.blockraft.firstHeader`.
+    /// `config.blockraft.firstHeader` does not decode.
     #[error("invalid genesis file: `config.blockraft.firstHeader` is no header: {0}")]
     Header(alloy_rlp::Error),
     /// The accounts are not the state after the first block.
@@ -270,8 +270,8 @@ impl ClusterGenesis {
         Ok(Self { notes, ..Self::with_state_root(genesis, accounts.state_root(), accounts)? })
     }
 
-    /// Reads a genesis as this program writes it: keys in other letter case mean nothing. A data directory of an
-    /// earlier release may have some.
+    /// Reads a genesis as this program writes it. Keys in another letter case, which a data
+    /// directory of an earlier release may have, are ignored.
     pub fn from_json(text: &str) -> Result<Self, GenesisError> {
         let _: RequiredKeys = serde_json::from_str(text)?;
         Self::new(serde_json::from_str(text)?)
@@ -290,7 +290,8 @@ impl ClusterGenesis {
         Self::from_stored(genesis, state_root, none, is_marked)
     }
 
-    /// A stored genesis has a slot number if its block 0 has one. Those of release 850412d have none.
+    /// Builds a genesis from its stored form. Block 0 has a slot number only if one is stored;
+    /// release 850412d stored none.
     fn from_stored(
         genesis: Genesis,
         state_root: B256,
@@ -354,8 +355,9 @@ impl ClusterGenesis {
         Ok(Self { genesis, accounts, spec, options, header, has_signers_rules, notes: Vec::new() })
     }
 
-    /// Returns this stored genesis as its file is read today, without the accounts. Earlier releases did not complete the forks of
-    /// a signers' chain, so block 0 and the config may differ.
+    /// Returns this stored genesis as the current release would read its file, without the
+    /// accounts. Earlier releases did not complete the forks of a signers' chain, so block 0 and
+    /// the config may differ.
     pub fn as_read_today(&self) -> Result<Self, GenesisError> {
         let mut genesis = self.genesis.clone();
         forks::complete(&mut genesis);
@@ -397,12 +399,13 @@ impl ClusterGenesis {
         }
     }
 
-    /// Returns the file's content with its accounts, to make another genesis of it.
+    /// Returns the file's content including its accounts, as the basis of another genesis.
     pub fn to_genesis(&self) -> Genesis {
         Genesis { alloc: self.accounts.iter().collect(), ..self.genesis.clone() }
     }
 
-    /// Writes the genesis of a data directory, one account a line. It reads back the same, whatever the size of its numbers.
+    /// Writes the genesis of a data directory, one account per line. Numbers of any size survive
+    /// the round trip.
     pub fn write_json(&self, mut out: impl Write) -> io::Result<()> {
         let mut genesis = self.genesis.clone();
         let is_read = |ttd| ttd <= U256::from(u64::MAX) || ttd == U256::from(MAINNET_DIFFICULTY);

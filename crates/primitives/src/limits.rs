@@ -267,7 +267,7 @@ pub const FOLLOW_BATCH_BYTES: usize = 1024 * 1024;
 pub const FORK_ENTRY_BYTES: usize = 1024 * 1024;
 /// Calls to a fork's upstream that all clients without the test key may cause in a second, on average. Refuses.
 pub const FORK_GUEST_CALLS_PER_SECOND: u32 = 10;
-/// Such calls in a burst. Refuses.
+/// Calls to a fork's upstream that all clients without the test key may cause in a burst. Refuses.
 pub const FORK_GUEST_CALL_COUNT_MAX: u32 = 5_000;
 /// A block with the state that it reads, for a replay on a cluster, bytes. Refuses.
 pub const REPLAY_BLOCK_BYTES_MAX: usize = FRAME_BYTES_MAX - 1024 * 1024;

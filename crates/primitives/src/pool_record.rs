@@ -36,10 +36,12 @@ pub enum PoolChange {
 struct WireRecord {
     id: AdmissionId,
     admitted_at: u64,
-    /// Zero stands for none: log index 0 is never an `Admit` entry (it holds the first membership).
+    /// The index of the replacing entry, or zero for none. Log index 0 holds the first membership,
+    /// so it is never an `Admit` entry.
     replaced_at: u64,
     transaction: WireTransaction,
-    /// The place plus one: RLP cannot tell a trailing zero from none.
+    /// The ordering position plus one, because RLP cannot distinguish a trailing zero from an
+    /// absent value.
     place: Option<u64>,
 }
 

@@ -21,7 +21,7 @@ pub struct AccountProof {
 pub struct SlotProof {
     /// The slot's number, not hashed.
     pub slot: U256,
-    /// Zero if the proof shows its absence.
+    /// The slot's value; zero if the proof shows its absence.
     pub value: U256,
     /// RLP of the nodes from the storage root to the slot, or to the end of its path.
     pub nodes: Vec<Bytes>,

@@ -14,9 +14,10 @@ use serde::{Deserialize, Serialize};
 /// Most of them decide replicated outcomes, so the rules of an existing set of options must never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChainRules {
-    /// Contracts may send transactions (EIP-3607), and so may accounts without a signature.
+    /// Contracts may send transactions despite EIP-3607, and impersonated accounts need no
+    /// signature.
     pub any_sender: bool,
-    /// A transaction may use all gas of a block (EIP-7825).
+    /// A transaction may use the whole block gas limit; the cap of EIP-7825 does not apply.
     pub any_gas_limit: bool,
     /// The largest raw transaction without blobs, in bytes.
     pub tx_size_max: usize,
@@ -32,9 +33,9 @@ pub struct ChainRules {
     pub mines_for_waiting: bool,
     /// The second block has the base fee of the first, and a base fee of zero stays zero.
     pub holds_initial_base_fee: bool,
-    /// Empty accounts stay in the state when a block touches them (EIP-161).
+    /// Touched empty accounts stay in the state, contrary to EIP-161.
     pub keeps_empty_accounts: bool,
-    /// A contract may be created at an address that has storage (EIP-7610).
+    /// A contract may be created at an address that has storage, contrary to EIP-7610.
     pub allows_creation_over_storage: bool,
     /// A block may be older than its parent, because a test may set the clock back.
     pub allows_past_timestamps: bool,
@@ -42,7 +43,8 @@ pub struct ChainRules {
     pub clock_follows_head: bool,
     /// Reverting to a snapshot restores the block gas limit too.
     pub revert_restores_gas_limit: bool,
-    /// The first block of a signers' chain has the rules of the merge. Chains of earlier releases pay proof-of-work rewards instead.
+    /// The cluster's blocks on a signers' chain follow post-merge rules. Chains of earlier releases
+    /// pay proof-of-work rewards instead.
     pub merges_signers_chain: bool,
     /// If set, `safe` is this many blocks behind the head, and `finalized` twice as many.
     pub safe_depth: Option<u64>,
@@ -117,10 +119,10 @@ impl Default for ChainRules {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Dialect {
-    /// geth's.
+    /// geth's behaviour.
     #[default]
     Geth,
-    /// anvil's.
+    /// anvil's behaviour.
     Anvil(AnvilOptions),
 }
 

@@ -93,7 +93,7 @@ pub struct SettingsChange {
     pub deployers: Option<AllowlistChange>,
 }
 
-/// How many blobs a block has, as in a genesis file's `blobSchedule` (EIP-7840).
+/// The blob limits of a fork, as in a genesis file's `blobSchedule` (EIP-7840).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct BlobLimits {
@@ -111,7 +111,7 @@ pub struct BlobLimits {
 pub struct SettingsRecord {
     /// Index of the last entry; 0 where there was none.
     pub index: u64,
-    /// The options that the first entry brought.
+    /// The genesis options that the first entry recorded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub genesis: Option<ClusterOptions>,
     /// Later changes, in the order in which they take effect. Each has its first block.
@@ -223,7 +223,7 @@ pub enum SettingsError {
     /// An allowlist cannot be changed before the log has the genesis options.
     #[error("the members have not agreed on their genesis options yet: start all of them first")]
     NoGenesis,
-    /// The change names a first block for a setting that cannot wait for one.
+    /// The change has a `from_block`, but one of its settings cannot be scheduled.
     #[error("allowlists and `--hardfork` apply from the next block: leave `--from-block` out")]
     NotSchedulable,
     /// The cluster follows another chain, which decides on forks.
@@ -389,7 +389,8 @@ impl Settings {
         Allowlists { senders: self.base.senders.clone(), deployers: self.base.deployers.clone() }
     }
 
-    /// Returns the lowest timestamp at which `block` has the forks that an upgrade activates with it, or 0.
+    /// Returns the minimum timestamp of `block` if a `hardfork` change takes effect there, so that
+    /// its forks are active. Otherwise returns 0.
     pub fn earliest_timestamp(&self, block: u64) -> u64 {
         let changes = self.record.changes.iter().filter(|change| change.from_block == Some(block));
         let upgrades = changes.filter(|change| change.hardfork.is_some());
@@ -403,7 +404,7 @@ impl Settings {
         &self.spec
     }
 
-    /// The operators' changes that apply to a block.
+    /// Returns the merged operator changes that are in effect at `block`.
     pub fn set_at(&self, block: u64) -> SettingsChange {
         let holds = |change: &&SettingsChange| change.from_block.is_none_or(|from| from <= block);
         let changes = self.record.changes.iter().filter(holds).cloned();
@@ -515,7 +516,8 @@ impl Settings {
             content: SettingsContent::Change(change.clone()),
         };
         let after = self.apply(&entry, self.record.index + 1, head)?;
-        // Earlier releases reject later forks without Paris. Each of these records shows that no member runs one.
+        // Earlier releases reject later forks without Paris. Either record proves that no member
+        // runs such a release.
         let is_agreed = self.record.genesis.as_ref().is_some_and(|options| options.signers);
         if !is_agreed && self.record.source.is_unrecorded() && self.spec.check_paris().is_ok() {
             after.spec.check_paris()?;
@@ -530,7 +532,8 @@ impl Settings {
         Ok(())
     }
 
-    /// The settings after the entry at log index `index`, which is applied on the block `head`.
+    /// Returns the settings after applying the entry at log index `index` on top of the block
+    /// `head`.
     pub fn apply(
         &self,
         entry: &SettingsEntry,
@@ -605,7 +608,8 @@ impl Settings {
 }
 
 impl SettingsRecord {
-    /// Records the genesis options. Only the first ones bring allowlists, so that later ones cannot undo a change.
+    /// Records the genesis options. Allowlists are taken only from the first call, so that a later
+    /// one cannot undo a change.
     pub fn set_genesis(&mut self, mut options: ClusterOptions) {
         let (senders, deployers) = (options.senders.take(), options.deployers.take());
         if self.genesis.replace(options).is_none() {

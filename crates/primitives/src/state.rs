@@ -21,7 +21,7 @@ pub enum StateError {
     /// A block that is not there yet.
     #[error("header not found")]
     UnknownBlock(u64),
-    /// The database failed; the node stops over this.
+    /// The database failed. This error stops the node.
     #[error("state database: {0}")]
     Database(String),
     /// A value of the chain that a fork continues could not be fetched. Never fatal: the read may succeed later.
@@ -111,7 +111,8 @@ impl<T: StateReader + ?Sized> StateReader for &T {
     }
 }
 
-/// A diff turned into maps, to read through. It may lie over the index of earlier diffs, and then reads as their merge.
+/// A diff indexed for lookups. It may be stacked on the index of earlier diffs, and then reads as
+/// their merge.
 #[derive(Debug, Default)]
 pub struct DiffIndex {
     accounts: AddressMap<AccountLayer>,
@@ -204,12 +205,13 @@ pub struct DiffLayer {
     pub block: (u64, B256),
 }
 
-/// A state with more blocks on top: what block b+1 executes on while b is being replicated.
+/// A state with uncommitted blocks on top. Block b+1 executes on it while block b is being
+/// replicated.
 #[derive(Clone, Debug)]
 pub struct LayeredState<S> {
     /// The state below.
     pub base: S,
-    /// In block order.
+    /// The blocks' changes, in block order.
     pub layers: Vec<DiffLayer>,
 }
 
@@ -246,7 +248,7 @@ impl<S: StateReader> StateReader for LayeredState<S> {
     }
 }
 
-/// A whole state in memory: what oracles and tests run on.
+/// A complete state in memory, for oracles and tests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemoryState {
     /// Accounts that exist.

@@ -19,7 +19,7 @@ pub struct AppliedStep {
 }
 
 impl AppliedStep {
-    /// A step that moves the position alone.
+    /// Creates a step that only advances the applied position.
     pub fn blank(applied: AppliedPosition) -> Self {
         Self { applied, block: None, pool: Vec::new(), settings: None, development: None }
     }

@@ -188,7 +188,7 @@ pub enum PoolError {
     SenderNotEoa {
         /// The sender.
         address: Address,
-        /// Of its code.
+        /// The hash of the sender's code.
         code_hash: B256,
     },
 

@@ -115,7 +115,7 @@ pub enum JobEvent {
     },
     /// This node has applied a block.
     Applied {
-        /// Its height.
+        /// The height of the applied block.
         height: u64,
     },
     /// This node has done a share itself.

@@ -81,7 +81,8 @@ pub enum Response {
     Hashed(UnitAnswer),
     /// To [`Request::Work`]: it was not done.
     NotExecuted(UnitRefusalReply),
-    /// To [`Request::Recover`]: a sender each, where there is one.
+    /// The response to [`Request::Recover`]: the sender of each signature, or `None` if it is
+    /// invalid.
     Recovered(Vec<Option<Address>>),
     /// To [`Request::Barrier`].
     Reached {
@@ -105,7 +106,7 @@ pub struct NodeStatus {
     pub applied_index: u64,
     /// Height of the last block applied.
     pub head_number: u64,
-    /// Its hash.
+    /// The hash of the head block.
     pub head_hash: B256,
 }
 

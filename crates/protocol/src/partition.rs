@@ -31,7 +31,7 @@ impl PartitionId {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionMap {
     epoch: u64,
-    /// By partition; [`PARTITION_COUNT`] of them.
+    /// The owner of each of the [`PARTITION_COUNT`] partitions.
     owners: Vec<NodeId>,
 }
 

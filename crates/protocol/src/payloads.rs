@@ -24,7 +24,7 @@ use std::{
 /// A valid payload.
 #[derive(Clone, Debug)]
 pub struct Candidate {
-    /// Its header and hash.
+    /// The payload's header and hash.
     pub header: Sealed<Header>,
     /// The log entry that makes it the head.
     pub entry: Arc<PayloadEntry>,

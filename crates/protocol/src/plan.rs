@@ -60,7 +60,7 @@ pub struct Share {
 /// The policy for distributing blocks across members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Distribution {
-    /// Never.
+    /// Never distribute execution.
     Off,
     /// If that is predicted to save time.
     #[default]
@@ -83,7 +83,7 @@ impl Distribution {
 /// Why a node does a block's work alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LocalReason {
-    /// It is switched off.
+    /// Distribution is switched off.
     Off,
     /// No other member is available and fast enough.
     Alone,

@@ -47,7 +47,7 @@ pub struct UnitId {
 /// A share of a block's work, done on the state of the block's parent.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Unit {
-    /// Its id, which the answer repeats.
+    /// The unit's id, which the response repeats.
     pub id: UnitId,
     /// The work to perform.
     pub work: UnitWork,
@@ -80,7 +80,7 @@ impl UnitWork {
 pub struct PayloadWork {
     /// The block's header, as far as transactions can see it.
     pub header: Arc<Header>,
-    /// In block order.
+    /// The transactions, in block order.
     pub transactions: Vec<Transaction>,
 }
 
@@ -214,7 +214,7 @@ impl UnitRefusal {
 /// A member's view of leadership, chain and log when a unit arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExecutorPosition {
-    /// Its cluster.
+    /// The executor's cluster id.
     pub cluster: B256,
     /// The latest term that it knows.
     pub term: u64,
@@ -242,7 +242,7 @@ pub enum UnitDecision {
     Run,
     /// Perhaps when more has been applied; after a time limit the member answers [`ExecutorPosition::lag_refusal`].
     Wait,
-    /// Never.
+    /// The unit is refused for good.
     Refuse(UnitRefusal),
 }
 

@@ -45,9 +45,9 @@ pub trait Application: Send + Sync + 'static {
 /// A committed entry for the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppliedEntry {
-    /// Its position in the log. `leader` is 0: a term has one leader.
+    /// The entry's position in the log. `leader` is 0: a term has one leader.
     pub position: LogPosition,
-    /// Its content.
+    /// The entry's content.
     pub payload: Payload,
 }
 

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 /// The state-transfer status of a member that cannot catch up from the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransferStatus {
-    /// It pulls the state.
+    /// The member is pulling the state.
     Running {
         /// The estimated part that is done.
         percent: u8,

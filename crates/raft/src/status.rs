@@ -13,7 +13,7 @@ const PATIENCE: Duration = Duration::from_secs(3);
 pub struct RaftStatus {
     /// This node.
     pub id: NodeId,
-    /// Its part in the present term.
+    /// This node's role in the current term.
     pub role: Role,
     /// The present term.
     pub term: u64,
@@ -96,9 +96,9 @@ pub struct LeaderChange {
 /// One member, as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// Its id.
+    /// The member's id.
     pub id: NodeId,
-    /// Its addresses.
+    /// The member's addresses.
     pub member: Member,
     /// Whether it votes.
     pub voter: bool,

@@ -36,7 +36,7 @@ pub struct Spawner {
     pub tasks: TaskTracker,
     /// Cancelled when the node stops: connections close, the transport's tasks end.
     pub stop: CancellationToken,
-    /// The first task that ended although the node needs it.
+    /// The name of the first critical task that exited prematurely.
     ended: Arc<watch::Sender<Option<&'static str>>>,
 }
 
@@ -55,7 +55,7 @@ impl Spawner {
     fn spawn_critical_boxed(&self, name: &'static str, task: BoxFuture<'static, ()>) {
         let guard = Guard { name, lasts: true, spawner: self.clone() };
         runtime::spawn(&self.tasks, async move {
-            // Stopped or ended by itself: the guard tells.
+            // The guard distinguishes a shutdown from a premature exit.
             let _ = guard.spawner.stop.run_until_cancelled(task).await;
         });
     }
@@ -77,7 +77,8 @@ impl Spawner {
 #[derive(Debug)]
 pub struct Guard {
     name: &'static str,
-    /// Any end before the node stops is too early, not only a panic.
+    /// Whether the task must run until shutdown, so that a normal exit is reported as well as a
+    /// panic.
     lasts: bool,
     spawner: Spawner,
 }

@@ -13,7 +13,7 @@ pub(crate) struct Anchor {
 }
 
 impl Anchor {
-    /// The anchor of a seed.
+    /// Derives an anchor from a seed.
     pub(crate) fn new(seed: B256) -> Self {
         // `start` is non-zero modulo the prime order, and so is its product with a power of two.
         let start = U256::from_be_bytes(seed.0).reduce_mod(ORDER - U256::ONE) + U256::ONE;
@@ -23,7 +23,7 @@ impl Anchor {
     }
 }
 
-/// A multiple of the generator.
+/// Returns the affine coordinates of `scalar` times the generator.
 fn multiple(scalar: U256) -> [U256; 2] {
     let scalar = SecretKey::from_slice(&scalar.to_be_bytes::<32>()).expect("it is from 1 to n - 1");
     let [_, point @ ..] = PublicKey::from_secret_key(SECP256K1, &scalar).serialize_uncompressed();

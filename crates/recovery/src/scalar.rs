@@ -147,7 +147,7 @@ const fn digit_table() -> [Digit; 64] {
     table
 }
 
-/// Enters a digit unless its place is taken.
+/// Inserts a digit into the table unless its slot is occupied.
 const fn enter(table: &mut [Digit; 64], digit: Digit) {
     let entry = &mut table[(digit.a.rem_euclid(8) * 8 + digit.b.rem_euclid(8)) as usize];
     if entry.a == 0 && entry.b == 0 {

@@ -182,7 +182,7 @@ pub enum StorageError {
         "state shard {shard} is damaged: {problem}. Put the file back, or run `blockraft db repair`"
     )]
     ShardDamaged {
-        /// Which shard.
+        /// The shard's index.
         shard: usize,
         /// Description of the problem.
         problem: String,
@@ -195,7 +195,7 @@ pub enum StorageError {
     ShardBehind {
         /// The shard's file.
         path: PathBuf,
-        /// Which shard.
+        /// The shard's index.
         shard: usize,
         /// The block that the shard is at.
         got: u64,
@@ -253,7 +253,7 @@ pub enum StorageError {
         table: &'static str,
         /// `key` or `value`.
         what: &'static str,
-        /// Its length, bytes.
+        /// The length in bytes.
         got: usize,
         /// The limit, bytes.
         limit: usize,

@@ -10,7 +10,7 @@ use alloy_primitives::{B256, KECCAK256_EMPTY, U256};
 use alloy_trie::EMPTY_ROOT_HASH;
 use blockraft_primitives::Account;
 
-/// The value at the end of a key.
+/// A leaf of a trie: a hashed key and its value.
 pub(crate) trait Leaf: Clone + Default + std::fmt::Debug + Send + Sync {
     /// Additional data of one subtrie's leaves.
     type SideTable: Clone + Default + std::fmt::Debug + Send + Sync;
@@ -24,7 +24,7 @@ pub(crate) trait Leaf: Clone + Default + std::fmt::Debug + Send + Sync {
     fn last_change(&self, _side: &Self::SideTable) -> Option<Tick> {
         None
     }
-    /// Adds the records of its storage that changed after `since`.
+    /// Adds the records of the leaf's storage trie that changed after `since` to `out`.
     fn storage_records(&self, _side: &mut Self::SideTable, _since: Tick, _out: &mut RecordUpdate) {}
     /// Moves the leaf from one subtrie to another.
     fn move_to(&self, _from: &mut Self::SideTable, _to: &mut Self::SideTable) -> Self {
@@ -161,7 +161,7 @@ impl AccountLeaf {
         }
     }
 
-    /// Writes nonce, balance and code hash; storage stays.
+    /// Sets nonce, balance and code hash, and leaves the storage unchanged.
     pub(crate) fn set_account(&mut self, account: &Account, extras: &mut Extras) {
         let [low_0, low_1, high_0, high_1] = *account.balance.as_limbs();
         self.nonce = account.nonce;

@@ -1,5 +1,5 @@
-//! Memory management of a trie over a source: logical time that tracks which changes are on disk,
-//! record flushes, and incremental eviction.
+//! Keeps a disk-backed trie within its memory limit: a logical clock that tracks which changes are
+//! on disk, record flushes, and incremental eviction.
 
 use crate::{
     BuiltSubtrie, StateTrie, TrieSource, cold::Eviction, parallel::ROW, record::RecordUpdate,
@@ -57,8 +57,9 @@ impl StateTrie {
         std::mem::replace(&mut self.clock, Tick(next))
     }
 
-    /// The update that brings a partition's records from the tick `since`, or a later one, to the last [`Self::tick`], after which
-    /// the trie must not have changed.
+    /// Returns the changes to a partition's records between the tick `since` and the last
+    /// [`Self::tick`]. They also apply to records of any later tick. The trie must not have changed
+    /// since the last tick.
     pub fn records(&mut self, prefix: u8, since: Tick) -> RecordUpdate {
         let mut update = RecordUpdate::new(&Span::partition(prefix));
         self.accounts.part_at_mut(prefix).records(None, since, &mut update);

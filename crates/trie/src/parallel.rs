@@ -226,7 +226,7 @@ fn groups<'g, 'f, L: Leaf>(
     groups
 }
 
-/// The root of a trie that is split as a [`Forest`] is.
+/// Computes the state root from the tops of a [`Forest`]'s 256 parts.
 pub(crate) fn assemble(tops: &[SubtrieTop]) -> B256 {
     let rows: Vec<SubtrieTop> = tops.chunks(ROW).map(|row| join(row, 1)).collect();
     join(&rows, 0).root_hash()

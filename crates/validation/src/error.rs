@@ -10,7 +10,7 @@ pub enum ConsensusError {
     /// The parent hash does not match the parent block.
     #[error("parent hash {got}, expected {expected}")]
     ParentHash {
-        /// In the header.
+        /// The value in the header.
         got: B256,
         /// The parent's hash.
         expected: B256,
@@ -18,7 +18,7 @@ pub enum ConsensusError {
     /// The block number is not the parent's plus one.
     #[error("block number {got}, expected {expected}")]
     Number {
-        /// In the header.
+        /// The value in the header.
         got: u64,
         /// The parent's plus one.
         expected: u64,
@@ -26,7 +26,7 @@ pub enum ConsensusError {
     /// The timestamp does not advance from the parent's.
     #[error("timestamp {got} is not above the parent's {parent}")]
     Timestamp {
-        /// In the header.
+        /// The value in the header.
         got: u64,
         /// The parent's.
         parent: u64,
@@ -34,7 +34,7 @@ pub enum ConsensusError {
     /// The extra data is longer than 32 bytes.
     #[error("extra data of {got} bytes, at most 32 are allowed")]
     ExtraData {
-        /// Its length.
+        /// The length of the extra data.
         got: usize,
     },
     /// One of the first ten blocks of the DAO fork lacks the required extra data (EIP-779).
@@ -43,13 +43,13 @@ pub enum ConsensusError {
     /// The gas limit is below 5000 or does not fit in 63 bits.
     #[error("gas limit {got} is out of range")]
     GasLimitRange {
-        /// In the header.
+        /// The value in the header.
         got: u64,
     },
     /// The gas limit differs from the parent's by 1/1024 or more.
     #[error("gas limit {got} is too far from the parent's {parent}")]
     GasLimitStep {
-        /// In the header.
+        /// The value in the header.
         got: u64,
         /// The parent's, doubled at the London fork.
         parent: u64,
@@ -57,15 +57,15 @@ pub enum ConsensusError {
     /// The gas used exceeds the gas limit.
     #[error("gas used {got} is above the gas limit {limit}")]
     GasUsed {
-        /// In the header.
+        /// The header's gas used.
         got: u64,
-        /// In the header.
+        /// The header's gas limit.
         limit: u64,
     },
     /// The base fee does not follow from the parent (EIP-1559).
     #[error("base fee {got:?}, expected {expected:?}")]
     BaseFee {
-        /// In the header.
+        /// The value in the header.
         got: Option<u64>,
         /// From the parent; `None` before London.
         expected: Option<u64>,
@@ -73,7 +73,7 @@ pub enum ConsensusError {
     /// The difficulty does not match the formula, or is not zero after the merge (EIP-3675).
     #[error("difficulty {got}, expected {expected}")]
     Difficulty {
-        /// In the header.
+        /// The value in the header.
         got: U256,
         /// From the parent.
         expected: U256,
@@ -81,7 +81,7 @@ pub enum ConsensusError {
     /// The difficulty is not one that the signers' engine uses.
     #[error("difficulty {got} is not possible under {engine}")]
     SignerDifficulty {
-        /// In the header.
+        /// The value in the header.
         got: U256,
         /// The engine at the block's height.
         engine: SignerEngine,
@@ -101,7 +101,7 @@ pub enum ConsensusError {
          whose `alloc` has the accounts of a state dump"
     )]
     Nanoseconds {
-        /// In the header.
+        /// The value in the header.
         got: u64,
     },
     /// A transaction is a private one of GoQuorum.
@@ -119,7 +119,7 @@ pub enum ConsensusError {
     /// The header has a field that its fork does not define, or lacks one that it requires.
     #[error("header field {field} is {}", if *.present { "not known in this fork" } else { "missing" })]
     Field {
-        /// Its name.
+        /// The field's name.
         field: &'static str,
         /// Whether the header has the field.
         present: bool,
@@ -127,7 +127,7 @@ pub enum ConsensusError {
     /// The excess blob gas does not follow from the parent (EIP-4844, EIP-7918).
     #[error("excess blob gas {got}, expected {expected}")]
     ExcessBlobGas {
-        /// In the header.
+        /// The value in the header.
         got: u64,
         /// From the parent.
         expected: u64,
@@ -135,7 +135,7 @@ pub enum ConsensusError {
     /// The blob gas used exceeds the fork's maximum or is not a whole number of blobs (EIP-4844).
     #[error("blob gas used {got} is not possible, the maximum is {limit}")]
     BlobGasRange {
-        /// In the header.
+        /// The value in the header.
         got: u64,
         /// The fork's maximum.
         limit: u64,
@@ -143,7 +143,7 @@ pub enum ConsensusError {
     /// The blob gas used differs from the sum over the transactions (EIP-4844).
     #[error("blob gas used {got}, expected {expected}")]
     BlobGasUsed {
-        /// In the header.
+        /// The value in the header.
         got: u64,
         /// From the transactions.
         expected: u64,
@@ -151,7 +151,7 @@ pub enum ConsensusError {
     /// Too many blobs in the block's transactions (EIP-4844).
     #[error("blob gas of transactions {got} is above the maximum of {limit}")]
     TooManyBlobs {
-        /// From the transactions.
+        /// The blob gas of the transactions.
         got: u64,
         /// The fork's maximum.
         limit: u64,
@@ -159,7 +159,7 @@ pub enum ConsensusError {
     /// The transactions root does not match the body.
     #[error("transactions root {got}, expected {expected}")]
     TransactionsRoot {
-        /// In the header.
+        /// The value in the header.
         got: B256,
         /// Computed from the body.
         expected: B256,
@@ -167,7 +167,7 @@ pub enum ConsensusError {
     /// The withdrawals root does not match the body (EIP-4895).
     #[error("withdrawals root {got:?}, expected {expected:?}")]
     WithdrawalsRoot {
-        /// In the header.
+        /// The value in the header.
         got: Option<B256>,
         /// Computed from the body.
         expected: Option<B256>,
@@ -175,7 +175,7 @@ pub enum ConsensusError {
     /// The ommers hash does not match the body.
     #[error("ommers hash {got}, expected {expected}")]
     OmmersHash {
-        /// In the header.
+        /// The value in the header.
         got: B256,
         /// Computed from the body.
         expected: B256,
@@ -186,25 +186,25 @@ pub enum ConsensusError {
     /// The block has more than two ommers.
     #[error("{got} ommers, at most 2 are allowed")]
     OmmerCount {
-        /// In the body.
+        /// The number of ommers in the body.
         got: usize,
     },
     /// An ommer was already included, appears twice, or is an ancestor.
     #[error("ommer {hash} was included before")]
     OmmerKnown {
-        /// Its hash.
+        /// The ommer's hash.
         hash: B256,
     },
     /// An ommer is not a child of a recent ancestor.
     #[error("ommer {hash} is no sibling of a recent ancestor")]
     OmmerUnrelated {
-        /// Its hash.
+        /// The ommer's hash.
         hash: B256,
     },
     /// An ommer's header is invalid.
     #[error("ommer {hash}: {error}")]
     Ommer {
-        /// Its hash.
+        /// The ommer's hash.
         hash: B256,
         /// The rule that it breaks.
         error: Box<Self>,

@@ -13,7 +13,7 @@ const OMMER_COUNT_MAX: usize = 2;
 /// The data of an ancestor block that ommer validation needs.
 #[derive(Clone, Debug)]
 pub struct Ancestor {
-    /// Its header.
+    /// The ancestor's header.
     pub header: Sealed<Header>,
     /// Hashes of the ommers that it includes.
     pub ommers: Vec<B256>,

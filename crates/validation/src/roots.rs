@@ -17,7 +17,8 @@ use std::{
     slice,
 };
 
-/// 2^64 divided by the golden ratio. The upper bits of a product with it depend on all bits of the other factor.
+/// The multiplier of Fibonacci hashing: 2^64 divided by the golden ratio. The upper bits of a
+/// product with it depend on all bits of the other factor.
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Number of logs whose bloom one thread computes. A single receipt can have ten thousand.
@@ -53,7 +54,7 @@ impl HashedReceipts {
         hashed.reduce(Self::default, Self::followed_by)
     }
 
-    /// [`Self::new`] without other threads.
+    /// Like [`Self::new`], but runs on the calling thread only.
     pub fn on_this_thread(tx_types: &[u8], first: usize, receipts: &[Receipt]) -> Self {
         let blooms = blooms(receipts);
         let places: Vec<usize> = (0..receipts.len()).collect();
@@ -132,7 +133,7 @@ fn blooms(receipts: &[Receipt]) -> Vec<Bloom> {
     receipts.iter().map(whole).collect()
 }
 
-/// A recent address or topic.
+/// An entry in the cache of recently hashed addresses and topics.
 #[derive(Clone, Copy, Default)]
 struct LoggedInput<'a> {
     input: &'a [u8],

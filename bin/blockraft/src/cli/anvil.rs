@@ -199,7 +199,7 @@ enum Values {
 enum Effect {
     /// The node already behaves as the flag requests.
     Given,
-    /// It changes nothing, for this reason.
+    /// The flag has no effect, for this reason.
     Without(&'static str),
     /// The flag is unsupported and is rejected, for this reason.
     Refused(&'static str),
@@ -275,7 +275,7 @@ impl OtherFlag {
     }
 }
 
-/// Those of [`OTHERS`] that were given.
+/// The flags of [`OTHERS`] that were given.
 #[derive(Debug, Default)]
 pub(crate) struct OtherFlags(Vec<&'static OtherFlag>);
 

@@ -126,7 +126,7 @@ pub(crate) enum MemberCommand {
     },
     /// Give a vote to members that have caught up.
     Promote {
-        /// Their ids.
+        /// The node ids of the members to promote.
         #[arg(value_name = "ID", required = true, value_delimiter = ',')]
         ids: Vec<NodeId>,
         #[command(flatten)]
@@ -134,7 +134,7 @@ pub(crate) enum MemberCommand {
     },
     /// Remove a member, whether it runs or not.
     Remove {
-        /// Its id.
+        /// The node id of the member to remove.
         id: NodeId,
         #[command(flatten)]
         node: RunningNodeArgs,

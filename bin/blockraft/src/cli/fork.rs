@@ -197,7 +197,8 @@ impl UpstreamArgs {
         variables.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
     }
 
-    /// These arguments over those of a file. Headers go with their URLs, because they hold the key of that provider.
+    /// Merges these arguments over those of a configuration file. Headers stay with their URLs,
+    /// because they hold that provider's key.
     pub(crate) fn over(self, file: Self) -> Self {
         let (fork_url, fork_header) = match self.has_url() {
             true => (self.fork_url, self.fork_header),

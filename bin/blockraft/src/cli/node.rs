@@ -232,7 +232,7 @@ impl NodeArgs {
         Ok(rules)
     }
 
-    /// These settings over those of a file.
+    /// Merges these settings with those of a configuration file. These take precedence.
     pub(crate) fn over(self, file: Self) -> Self {
         Self {
             config: self.config,

@@ -33,7 +33,7 @@ const TLS_ALERT: u8 = 0x15;
 pub(crate) struct Readiness {
     pub(crate) ready: bool,
     pub(crate) reasons: Vec<String>,
-    /// Absent in the responses of release 0.2.0.
+    /// The node ids of the voters; absent in the responses of release 0.2.0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) voters: Option<BTreeSet<NodeId>>,
 }

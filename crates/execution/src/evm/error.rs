@@ -31,7 +31,7 @@ pub enum ExecutionError {
         index: usize,
         /// Transaction hash.
         hash: B256,
-        /// Its gas limit.
+        /// The transaction's gas limit.
         gas_limit: u64,
         /// Gas that was left.
         available: u64,
@@ -76,7 +76,7 @@ pub enum ExecutionError {
     /// The extra data is longer than 32 bytes.
     #[error("extra data of {got} bytes, at most 32 are allowed")]
     ExtraData {
-        /// Its length.
+        /// The length of the extra data.
         got: usize,
     },
 }
@@ -87,7 +87,7 @@ pub enum HeaderMismatch {
     /// The gas used differs from the sum over the transactions.
     #[error("gas used {got}, expected {expected}")]
     GasUsed {
-        /// In the header.
+        /// The value in the header.
         got: u64,
         /// From execution.
         expected: u64,
@@ -95,7 +95,7 @@ pub enum HeaderMismatch {
     /// The receipts root differs.
     #[error("receipts root {got}, expected {expected}")]
     ReceiptsRoot {
-        /// In the header.
+        /// The value in the header.
         got: B256,
         /// From execution.
         expected: B256,
@@ -103,7 +103,7 @@ pub enum HeaderMismatch {
     /// The logs bloom differs.
     #[error("logs bloom {got}, expected {expected}")]
     LogsBloom {
-        /// In the header.
+        /// The value in the header.
         got: Box<Bloom>,
         /// From execution.
         expected: Box<Bloom>,
@@ -111,7 +111,7 @@ pub enum HeaderMismatch {
     /// The blob gas used differs (EIP-4844). It is absent before Cancun.
     #[error("blob gas used {got:?}, expected {expected:?}")]
     BlobGasUsed {
-        /// In the header.
+        /// The value in the header.
         got: Option<u64>,
         /// From execution.
         expected: Option<u64>,
@@ -119,7 +119,7 @@ pub enum HeaderMismatch {
     /// The requests hash differs (EIP-7685). It is absent before Prague.
     #[error("requests hash {got:?}, expected {expected:?}")]
     RequestsHash {
-        /// In the header.
+        /// The value in the header.
         got: Option<B256>,
         /// From execution.
         expected: Option<B256>,
@@ -127,7 +127,7 @@ pub enum HeaderMismatch {
     /// The block access list hash differs (EIP-7928). It is absent before Amsterdam.
     #[error("block access list hash {got:?}, expected {expected:?}")]
     AccessListHash {
-        /// In the header.
+        /// The value in the header.
         got: Option<B256>,
         /// From execution.
         expected: Option<B256>,

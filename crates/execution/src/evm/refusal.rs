@@ -11,11 +11,11 @@ use revm::context_interface::result::{EVMError, InvalidTransaction};
 pub(crate) enum Refusal {
     /// Its gas limit is above the gas that the block has left.
     Gas { available: u64 },
-    /// It breaks a rule of transactions.
+    /// The transaction is invalid.
     Invalid(InvalidTransaction),
     /// The EVM failed for another reason.
     Failed(String),
-    /// It ran for too long.
+    /// The transaction exceeded its execution time limit.
     Overdue,
     /// The EVM panicked and must be recreated before it is used again.
     Panicked,

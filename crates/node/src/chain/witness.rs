@@ -55,7 +55,7 @@ struct ReadRecorder {
 
 #[derive(Default)]
 struct Reads {
-    /// With their slots.
+    /// The accounts that were read, each with the slots that were read.
     accounts: BTreeMap<Address, BTreeSet<U256>>,
     codes: BTreeSet<Bytes>,
     /// Numbers of the blocks whose hashes were read.

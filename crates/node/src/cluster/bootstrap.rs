@@ -115,7 +115,7 @@ pub(crate) struct FoundingTask {
     pub(crate) transport: Transport,
     pub(crate) introducer: Arc<Introducer>,
     pub(crate) faults: Faults,
-    /// It may found a cluster.
+    /// Whether this node may found a cluster.
     pub(crate) is_founder: bool,
     /// No earlier cluster can know it, so it need not listen for one.
     pub(crate) is_standalone: bool,

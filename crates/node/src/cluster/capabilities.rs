@@ -106,7 +106,8 @@ fn version_feature(version: ClusterVersion) -> Option<String> {
     (version != ClusterVersion::default()).then(|| version_name(format_args!("{version:?}")))
 }
 
-/// Returns the forks whose last change sets an activation point.
+/// Returns the keys of the forks that these changes leave scheduled, without those that a later
+/// change cancels.
 fn scheduled<'a>(changes: impl Iterator<Item = (&'a String, &'a Option<u64>)>) -> Vec<String> {
     let last: BTreeMap<_, _> = changes.collect();
     last.into_iter().filter(|(_, at)| at.is_some()).map(|(key, _)| key.clone()).collect()

@@ -20,9 +20,9 @@ use tokio::sync::watch;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Introduction {
-    /// Its Raft id.
+    /// The node's Raft id.
     pub(crate) id: NodeId,
-    /// Its advertised addresses, if known.
+    /// The node's advertised addresses, if known.
     pub(crate) address: Option<Member>,
     /// Numbers of the members that it would found a cluster with.
     pub(crate) founders: BTreeSet<u64>,

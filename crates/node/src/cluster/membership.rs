@@ -28,7 +28,7 @@ pub enum Command {
     List,
     /// Add a learner, which receives the log but does not vote.
     Add {
-        /// Its id.
+        /// The id of the member to add.
         id: NodeId,
         /// `host:port` for the other members.
         raft_addr: String,
@@ -37,12 +37,12 @@ pub enum Command {
     },
     /// Promote a learner to a voter.
     Promote {
-        /// Its id.
+        /// The id of the member to promote.
         id: NodeId,
     },
     /// Remove a member.
     Remove {
-        /// Its id.
+        /// The id of the member to remove.
         id: NodeId,
     },
     /// Transfer leadership to another member.

@@ -40,7 +40,7 @@ pub(crate) struct Condition {
 pub(crate) struct Details {
     /// The features of the member's program.
     pub(crate) capabilities: Capabilities,
-    /// Its head.
+    /// The member's head block.
     pub(crate) point: ChainPoint,
     /// The last index of its log.
     pub(crate) last_log_index: u64,

@@ -40,11 +40,12 @@ enum DueChange {
 /// The decision about a node that answers at a member's address but is not that member.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
-    /// It is the same machine without its log: add it as a learner in place of these learners.
+    /// The node is a known machine that has lost its log: add it as a learner in place of these
+    /// learners.
     TakeIn { instead_of: BTreeSet<NodeId> },
-    /// It belongs to the cluster already.
+    /// The node is already a member.
     Known,
-    /// It stays out. The text says why.
+    /// The node is refused, for this reason.
     Refuse(String),
 }
 

@@ -95,11 +95,11 @@ pub struct MemberRelease {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Release {
-    /// It is within the window.
+    /// The member's release is within the upgrade window.
     Current,
-    /// It is older, and the member is refused.
+    /// The member's release is too old, so it is refused.
     Older,
-    /// It does not answer.
+    /// The member does not respond.
     Unknown,
 }
 

@@ -26,7 +26,7 @@ const NEAR_BLOCK_COUNT: u64 = 8;
 pub(super) struct Position {
     /// Last log entry that it has applied.
     index: u64,
-    /// Its last block.
+    /// The number of the member's last block.
     block: u64,
 }
 

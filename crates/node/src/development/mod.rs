@@ -32,7 +32,7 @@ pub(crate) enum Answer {
     Applied(DevelopmentReply),
     /// Nothing was written.
     NotLeader,
-    /// It may be committed one day, or not.
+    /// The outcome is unknown: the entry may still be committed.
     Unknown,
 }
 

@@ -42,7 +42,7 @@ pub enum ImportError {
     /// The state root after the block differs from the header's.
     #[error("state root {got}, expected {expected}")]
     StateRoot {
-        /// In the header.
+        /// The state root in the header.
         got: B256,
         /// From execution.
         expected: B256,
@@ -50,7 +50,7 @@ pub enum ImportError {
     /// The total difficulty in the file differs from the computed one.
     #[error("total difficulty {got}, expected {expected}")]
     TotalDifficulty {
-        /// In the file.
+        /// The total difficulty in the file.
         got: U256,
         /// The sum.
         expected: U256,
@@ -114,7 +114,7 @@ pub struct ImportFailure {
 pub enum FailedBlock {
     /// The block's header could be decoded.
     Known {
-        /// Its number.
+        /// The block number.
         number: u64,
         /// Its hash; `None` where it does not decode as a whole.
         hash: Option<B256>,

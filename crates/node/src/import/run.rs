@@ -67,9 +67,9 @@ pub struct ImportSummary {
     pub stages: ImportStages,
     /// Number of the best branch's last block.
     pub number: u64,
-    /// Its hash.
+    /// The hash of the head block.
     pub head: B256,
-    /// Its state root.
+    /// The state root of the head block.
     pub root: B256,
     /// The failure that ended the import early, if any. The valid blocks before it are kept.
     pub failure: Option<ImportFailure>,

@@ -8,9 +8,9 @@ use std::io::{self, BufRead, BufReader, Read, Seek};
 /// An undecoded block of a chain file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawBlock {
-    /// Where it begins in the file.
+    /// The block's offset in the file.
     pub offset: u64,
-    /// Its RLP.
+    /// The block's RLP.
     pub bytes: Vec<u8>,
     /// The total difficulty up to this block, if the file has it (era1).
     pub total_difficulty: Option<U256>,
@@ -39,7 +39,7 @@ pub enum SourceError {
     TooLong {
         /// The offset in the file.
         offset: u64,
-        /// Its length.
+        /// The length in bytes.
         got: u64,
         /// The limit.
         limit: u64,

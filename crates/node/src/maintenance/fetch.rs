@@ -16,9 +16,9 @@ use tokio::runtime::Handle;
 /// A member to fetch from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotPeer {
-    /// Its number.
+    /// The peer's node number.
     pub id: u64,
-    /// Where it listens for other members, host:port.
+    /// The peer's Raft address, as host:port.
     pub address: String,
 }
 

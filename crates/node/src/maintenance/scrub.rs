@@ -15,7 +15,7 @@ const PARTITIONS: usize = 256;
 /// The progress of a scrub.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Of 256.
+    /// The number of finished partitions, out of 256.
     pub partitions: usize,
     /// Accounts hashed.
     pub accounts: usize,

@@ -30,7 +30,8 @@ const CHUNK_LEN_MIN: usize = 16;
 /// another thread and back takes longer.
 const INLINE_COUNT_MAX: usize = CHUNK_LEN_MIN;
 
-/// Their bytes together. A transaction with blobs is longer.
+/// The maximum total size of transactions whose senders are recovered inline. A transaction with
+/// blobs exceeds it.
 const INLINE_BYTES_MAX: usize = 32 * 1024;
 
 /// The shared sender recoverer for all transactions that may enter the chain.

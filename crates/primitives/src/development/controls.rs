@@ -36,7 +36,7 @@ pub enum Control {
     Impersonation(Address, bool),
     /// Whether all accounts may send transactions without a signature.
     ImpersonateAll(bool),
-    /// Whether the highest tip goes first into a block, instead of the oldest transaction.
+    /// Whether blocks order transactions by tip instead of by age.
     OrderByTip(bool),
     /// The suggested price before London, wei a gas. Only `blockraft anvil` sets it.
     GasPrice(u64),
@@ -46,26 +46,26 @@ pub enum Control {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct Controls {
-    /// Whether a transaction makes a block at once, where blocks have no time between them.
+    /// Whether each transaction triggers a block while the block time is zero.
     pub automine: bool,
-    /// Milliseconds between blocks; as the settings say if absent.
+    /// Overrides the milliseconds between blocks.
     pub block_time_ms: Option<u64>,
     /// Offset of the chain's clock from the leader's, in milliseconds.
     pub time_offset_ms: i64,
     /// Seconds between consecutive block timestamps; `None` follows the clock.
     pub timestamp_interval: Option<u64>,
-    /// Receives priority fees; as the settings say if absent.
+    /// Overrides the recipient of priority fees.
     pub fee_recipient: Option<Address>,
-    /// Gas limit of blocks, from the next one on; as the settings say if absent.
+    /// Overrides the block gas limit, from the next block on.
     pub gas_limit: Option<u64>,
     /// Accounts that send transactions without a signature.
     pub impersonated: BTreeSet<Address>,
     /// Whether all accounts may send transactions without a signature.
     pub impersonates_all: bool,
-    /// The highest tip goes first into a block, instead of the oldest transaction.
+    /// Whether blocks order transactions by tip instead of by age.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub orders_by_tip: bool,
-    /// The suggested price before London, wei a gas; that of the genesis options if absent.
+    /// Overrides the suggested gas price before London, in wei per gas.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gas_price: Option<u64>,
     /// Overrides for the next block only.
@@ -75,19 +75,19 @@ pub struct Controls {
     pub requested: Option<RequestedBlocks>,
 }
 
-/// Values that hold for one block.
+/// Overrides that apply to one block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct NextBlock {
     /// Seconds since 1970.
     pub timestamp: Option<u64>,
-    /// Wei a gas.
+    /// The base fee, in wei per gas.
     pub base_fee: Option<u64>,
     /// PREVRANDAO.
     pub prev_randao: Option<B256>,
     /// Beacon root (EIP-4788).
     pub beacon_root: Option<B256>,
-    /// The time that counts as its parent's, seconds since 1970: the clock may have been set below that.
+    /// The timestamp to use in place of the parent's, because the clock may have been set below it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parent_timestamp: Option<u64>,
 }
@@ -96,11 +96,11 @@ pub struct NextBlock {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct RequestedBlocks {
-    /// How many are still to be made.
+    /// The number of blocks that remain to be mined.
     pub count: u64,
     /// Seconds between their timestamps; `None` follows the clock.
     pub interval: Option<u64>,
-    /// None of them is made yet.
+    /// Whether none of the blocks has been mined yet.
     pub is_first: bool,
 }
 
@@ -160,7 +160,8 @@ impl Controls {
             }
             Control::TimestampInterval(interval) => {
                 new.timestamp_interval = interval;
-                // Intervals may have taken the blocks ahead of the clock: their time would stand still.
+                // Fixed intervals may have moved block times ahead of the clock; later timestamps
+                // would then stall.
                 let is_behind = self.time_ms(now_ms) < clock_ms(last.saturating_mul(1000));
                 if rules.clock_follows_head && interval.is_none() && is_behind {
                     new.set_clock(last.saturating_add(1), now_ms);
@@ -185,7 +186,7 @@ impl Controls {
         Ok(new)
     }
 
-    /// Adds blocks to those that are made at once.
+    /// Returns the controls with `blocks` more blocks to be mined immediately.
     pub fn with_requested_blocks(&self, blocks: u64, interval: Option<u64>) -> Self {
         let before = self.requested.map_or(0, |requested| requested.count);
         let count = before.saturating_add(blocks);
@@ -203,7 +204,8 @@ impl Controls {
         self.next == NextBlock::default() && self.gas_limit.is_none()
     }
 
-    /// The options of the next block, given those of the settings.
+    /// Applies the overrides to the options from the settings, and returns the next block's
+    /// options.
     pub fn over(&self, options: ClusterOptions) -> ClusterOptions {
         ClusterOptions {
             block_time_ms: self.block_time_ms.unwrap_or(options.block_time_ms),
@@ -222,7 +224,7 @@ impl Controls {
         clock_ms(now_ms).saturating_add(self.time_offset_ms)
     }
 
-    /// The next block's time, seconds since 1970. `earliest` is the lowest that it can have.
+    /// Returns the next block's timestamp, which is at least `earliest`.
     pub fn timestamp(&self, now_ms: u64, parent: &Header, earliest: u64) -> u64 {
         let later_interval = self
             .requested
@@ -251,7 +253,8 @@ impl Controls {
         after
     }
 
-    /// The controls after the chain went back to a moment when they were `then` and its clock was at `time_ms`.
+    /// Returns the controls after a revert to a snapshot that had the controls `then` and the clock
+    /// `time_ms`.
     pub(super) fn after_revert(&self, then: &Self, time_ms: i64, now_ms: u64) -> Self {
         Self {
             time_offset_ms: time_ms.saturating_sub(clock_ms(now_ms)),

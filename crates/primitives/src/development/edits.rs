@@ -60,7 +60,7 @@ fn weight_of(diff: &StateDiff) -> usize {
     diff.key_count() + diff.codes.iter().map(|code| code.len() / CODE_BYTES_PER_KEY).sum::<usize>()
 }
 
-/// The edits of recent blocks, by the number of the block that they are read on.
+/// The edits of recent blocks, by the number of the block that they apply on top of.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct EditedBlocks {
     /// Shared, so that a further edit of the highest block does not copy them.

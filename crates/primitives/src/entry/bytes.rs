@@ -20,15 +20,16 @@ use std::sync::Arc;
 /// Transactions that are hashed together. This number stays on the calling thread.
 const HASH_CHUNK_LEN: usize = 256;
 
-// The first byte of a receipt: its status, whether it took the gas of the one before, and the logs.
+// The first byte of a receipt holds its status, whether it used as much gas as the previous one,
+// and its log count.
 const STATUS_MASK: u8 = 0b11;
 const STATUS_FAILED: u8 = 0;
 const STATUS_SUCCEEDED: u8 = 1;
-/// Before Byzantium.
+/// The status of a receipt before Byzantium, which is followed by a state root.
 const STATUS_ROOT: u8 = 2;
 const SAME_GAS: u8 = 1 << 2;
 const LOG_COUNT_SHIFT: u32 = 3;
-/// The number of logs follows.
+/// The log count which means that the actual count follows separately.
 const LOGS_MANY: u8 = 31;
 
 // The first byte of an account's change.
@@ -60,7 +61,7 @@ pub(super) fn put_batch(batch: &AdmitBatch, out: &mut Writer) {
     }
 }
 
-/// Reads [`put_batch`] back.
+/// Decodes the output of [`put_batch`].
 pub(super) fn take_batch(input: &mut Reader<'_>) -> Result<AdmitBatch, EntryError> {
     let count = input.count()?;
     let mut senders = Vec::new();

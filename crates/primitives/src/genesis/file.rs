@@ -174,7 +174,8 @@ struct TopLevel {
     allocation: Allocation,
     /// All members but `alloc`.
     others: Vec<(String, Box<RawValue>)>,
-    /// Why reading stopped: serde's errors carry only text.
+    /// The typed error that stopped parsing. It is kept here because serde's errors carry only
+    /// text.
     refusal: Option<GenesisError>,
 }
 
@@ -224,7 +225,7 @@ impl<'de> Visitor<'de> for &mut TopLevel {
 
 /// Reads `alloc`, one account after the other.
 struct AllocReader<'a> {
-    /// Why an account cannot be read.
+    /// Receives the error of an account that cannot be parsed.
     refusal: &'a mut Option<GenesisError>,
 }
 

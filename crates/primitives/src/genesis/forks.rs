@@ -87,7 +87,7 @@ fn complete_blocks(config: &mut ChainConfig, next: Option<u64>, implied: &mut Ve
     imply("homesteadBlock", &mut config.homestead_block, next, implied);
 }
 
-/// Lets a missing fork begin with the `next` one, and returns its beginning.
+/// Activates a missing fork together with the `next` one, and returns its activation point.
 fn imply(
     key: &str,
     start: &mut Option<u64>,

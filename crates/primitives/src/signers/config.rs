@@ -9,7 +9,8 @@ use serde_json::Value;
 /// The keys of `config` that make a signers' chain.
 pub(crate) const ENGINE_KEYS: [&str; 5] = ["clique", "istanbul", "ibft", "ibft2", "qbft"];
 
-/// The BFT engines by key. Of several in one file, the first makes the first blocks.
+/// The BFT engines by genesis key. If a file has several, the earliest in this list made the first
+/// blocks.
 const BFT_ENGINES: [(&str, SignerEngine); 4] = [
     ("istanbul", SignerEngine::Ibft1),
     ("ibft", SignerEngine::Ibft1),

@@ -44,7 +44,8 @@ impl SignerEngine {
         Ok(hash_with(header, hashed))
     }
 
-    /// Returns the account that made a foreign block. Its right to do so is not checked.
+    /// Returns the account that proposed a foreign block, without checking that it was an
+    /// authorised signer.
     pub(crate) fn proposer(self, header: &Header) -> Result<Address, SealError> {
         match self {
             Self::Clique => {

@@ -18,7 +18,7 @@ const SIGNATURE_FIELD_COUNT: usize = 3;
 /// A valid transaction whose fee exceeds all ether.
 #[derive(Clone, Debug, PartialEq)]
 pub struct UnpayableTransaction {
-    /// Its hash.
+    /// The transaction hash.
     pub hash: B256,
     /// The sender.
     pub sender: Address,

@@ -31,7 +31,7 @@ pub struct BlockWork {
     pub parent: B256,
     /// Where the block comes from.
     pub source: BlockSource,
-    /// In block order.
+    /// The transactions, in block order.
     pub transactions: Vec<Transaction>,
 }
 
@@ -51,9 +51,9 @@ pub struct PoolBlock {
     pub term: u64,
     /// Seconds since 1970.
     pub timestamp: u64,
-    /// As in the header.
+    /// The header's fee recipient.
     pub fee_recipient: Address,
-    /// As in the header.
+    /// The header's gas limit.
     pub gas_limit: u64,
     /// Index of a log entry after which every member's pool holds the transactions.
     pub pool_index: u64,

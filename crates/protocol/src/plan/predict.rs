@@ -39,7 +39,7 @@ const COST_NS_MAX: u64 = 20_000_000_000;
 /// The locations that a transaction wrote, without pure credits: those never conflict.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriteSet {
-    /// In any order.
+    /// The written locations, in any order.
     pub locations: Vec<WriteLocation>,
 }
 
@@ -149,7 +149,7 @@ struct CallProfile {
     cost_ns: RunningMean,
     /// Calls whose writes were observed.
     observed: u64,
-    /// With their confidence.
+    /// The learned write rules, each with its confidence.
     rules: Vec<(WriteRule, u8)>,
     /// When the kind was last used, to drop the oldest.
     used_at: u64,

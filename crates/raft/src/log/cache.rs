@@ -23,9 +23,9 @@ pub(crate) struct LogCache {
     last: Option<LogId>,
     /// The last entry that was purged.
     purged: Option<LogId>,
-    /// As last saved.
+    /// The last saved vote.
     pub(crate) vote: Option<Vote>,
-    /// As last saved.
+    /// The last saved commit position.
     pub(crate) committed: Option<LogId>,
     /// The first entry of each term in the log, ascending. The first of them may have been purged.
     pub(super) term_starts: Vec<LogId>,

@@ -48,7 +48,7 @@ type Error = RPCError<TypeConfig>;
 #[derive(Clone, Debug)]
 pub(crate) struct NetworkFactory {
     pub(crate) transport: Transport,
-    /// For requests on the replication plane.
+    /// The timeout of requests on the replication plane.
     pub(crate) append_timeout: Duration,
     pub(crate) holds: Arc<Holds>,
     pub(crate) transfers: Arc<Transfers>,

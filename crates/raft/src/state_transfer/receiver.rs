@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use std::{fmt, sync::Arc, time::Duration};
 use tokio::sync::{oneshot, watch};
 
-/// The time for a response to a hold.
+/// The timeout of a request that asks a member to retain its log.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two checks that pulled state is still of use.
 const DELIVERY_PAUSE: Duration = Duration::from_millis(100);
@@ -37,7 +37,7 @@ pub async fn pull(
 
 /// Another member's state, verified and on disk but not yet installed.
 pub struct PulledState {
-    /// Its position.
+    /// The applied position of the pulled state.
     pub applied: AppliedPosition,
     /// Replaces the application's state by it, durably. It runs on the thread that applies entries.
     pub install: Box<dyn FnOnce() -> Result<(), ApplicationError> + Send>,

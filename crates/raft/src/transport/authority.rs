@@ -87,7 +87,7 @@ pub(super) fn is_named(cert: &CertificateDer<'_>, number: u64) -> bool {
     matches!((cert, name), (Ok(cert), Ok(name)) if verify_server_name(&cert, &name).is_ok())
 }
 
-/// The fault of a certificate. The text continues "the certificate ..".
+/// Describes a certificate error, as text that follows the words "the certificate".
 pub(super) fn describe_certificate(error: &CertificateError) -> String {
     let date = |time: &UnixTime| {
         let date = ASN1Time::from_timestamp(time.as_secs().cast_signed());

@@ -27,27 +27,28 @@ use std::{
 };
 use tokio::sync::{broadcast, mpsc, oneshot};
 
-/// Requests that wait for one link to write them.
+/// The maximum number of requests queued on one link.
 const LINK_QUEUE_LEN_MAX: usize = 1024;
 
 /// Security, deadlines and limits of the transport.
 #[derive(Clone, Debug)]
 pub struct TransportConfig {
-    /// Certificates.
+    /// The TLS configuration.
     pub security: Security,
-    /// The addresses of host names.
+    /// The resolver for host names.
     pub resolver: Resolver,
-    /// Connecting, and the hello that follows, on either side. The first lookup of a name may take as long before that.
+    /// The timeout for connecting and exchanging hellos, on either side. The first lookup of a name
+    /// may take as long again.
     pub handshake_timeout: Duration,
     /// The pause after the first failed attempt to connect; doubles with each further one.
     pub backoff_min: Duration,
-    /// The longest pause.
+    /// The maximum pause between connection attempts.
     pub backoff_max: Duration,
-    /// A connection that has been silent for this long when a request runs out of time is given up.
+    /// A connection is closed if a request times out after the peer has been silent for this long.
     pub silence_max: Duration,
-    /// Connections accepted at a time.
+    /// The maximum number of inbound connections.
     pub connection_count_max: usize,
-    /// Requests of one connection that are being answered at a time; further ones wait unread.
+    /// The maximum number of concurrent requests on one connection; further ones are not read yet.
     pub request_count_max: usize,
 }
 
@@ -66,7 +67,7 @@ impl Default for TransportConfig {
     }
 }
 
-/// Why a request has no answer.
+/// The reason why a request got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransportError {
     /// No address is known for the node.
@@ -80,7 +81,7 @@ pub enum TransportError {
         /// The operating system's error message.
         reason: String,
     },
-    /// The nodes do not belong together. Nothing was sent.
+    /// The handshake was rejected. Nothing was sent.
     #[error("no connection to node {}: {rejection}", node_number(*peer))]
     Rejected {
         /// The other node.
@@ -88,15 +89,15 @@ pub enum TransportError {
         /// The reason for the rejection.
         rejection: Rejection,
     },
-    /// No answer in time; the request may have been carried out.
+    /// The request timed out; it may have been executed.
     #[error("node {} did not answer within {after:?}", node_number(*peer))]
     Timeout {
         /// The other node.
         peer: NodeId,
-        /// How long was waited.
+        /// The elapsed timeout.
         after: Duration,
     },
-    /// The connection broke before the answer; the request may have been carried out.
+    /// The connection broke before the response; the request may have been executed.
     #[error("the connection to node {} broke before it answered", node_number(*peer))]
     Disconnected {
         /// The other node.
@@ -110,7 +111,7 @@ pub enum TransportError {
         /// The handler's error message.
         message: String,
     },
-    /// Longer than a frame may be. Nothing was sent.
+    /// The payload exceeds the frame limit. Nothing was sent.
     #[error("request of {got} bytes, at most {max} fit into a frame")]
     TooLong {
         /// The payload's length.
@@ -141,14 +142,14 @@ struct TransportState {
 #[derive(Default)]
 struct Peers {
     addresses: BTreeMap<NodeId, String>,
-    /// By node number: where an operator expects it.
+    /// Fallback addresses that the operator configured, by node number.
     hints: BTreeMap<u64, String>,
     links: BTreeMap<(NodeId, Plane), Link>,
     /// See [`Transport::set_excluded`].
     excluded: BTreeSet<NodeId>,
 }
 
-/// The way to a link's task.
+/// A handle to a link's task.
 #[derive(Clone)]
 struct Link {
     addresses: Vec<String>,
@@ -172,7 +173,7 @@ impl fmt::Debug for Transport {
 }
 
 impl Transport {
-    /// A transport without peers. Nothing is opened yet.
+    /// Creates a transport without peers or connections.
     pub fn new(identity: Identity, config: TransportConfig, spawner: Spawner) -> Self {
         config.security.report(identity.node_id);
         let (peers, callers, outages) = (Mutex::default(), Arc::default(), Arc::default());
@@ -190,7 +191,7 @@ impl Transport {
         TcpListener::bind(address).await
     }
 
-    /// Answers other members on `listener` until the spawner stops. Returns the address.
+    /// Serves other members on `listener` until the spawner stops. Returns the bound address.
     pub fn serve(
         &self,
         listener: TcpListener,
@@ -209,13 +210,14 @@ impl Transport {
         Ok(address)
     }
 
-    /// Tells where an operator expects the node with this number. It is dialled there, too, where the membership's address
-    /// is not its own any more.
+    /// Sets a fallback address for the node with this number. It is dialled if the membership's
+    /// address is out of date.
     pub fn hint_address(&self, number: u64, address: &str) {
         self.inner.peers.lock().hints.insert(number, address.to_owned());
     }
 
-    /// Tells where a peer listens by the cluster's membership. Links to an older address are dropped.
+    /// Sets a peer's address from the cluster's membership. Links to its previous address are
+    /// dropped.
     pub fn set_address(&self, peer: NodeId, address: &str) {
         let mut peers = self.inner.peers.lock();
         if peers.addresses.get(&peer).is_some_and(|known| known == address) {
@@ -225,8 +227,9 @@ impl Transport {
         peers.links.retain(|(node, _), _| *node != peer);
     }
 
-    /// Names the members whose program is too old for this cluster. They get no entries, heartbeats, snapshots or requests
-    /// for votes, and no hand-over chooses them; the node's own planes stay open.
+    /// Sets the members whose release is too old for this cluster. They get no entries, heartbeats,
+    /// snapshots or vote requests, and no hand-over chooses them; the application's planes stay
+    /// open.
     pub fn set_excluded(&self, excluded: BTreeSet<NodeId>) {
         self.inner.peers.lock().excluded = excluded;
     }
@@ -260,18 +263,18 @@ impl Transport {
         })
     }
 
-    /// How long it is since another node of this cluster dialled this one; only those for which `counts` holds.
+    /// Returns the time since the last inbound connection from a member for which `counts` holds.
     pub fn silence_of_callers(&self, counts: impl Fn(NodeId) -> bool) -> Option<Duration> {
         self.inner.callers.silence(counts)
     }
 
-    /// The members whose control connection to this node ends from now on.
+    /// Subscribes to the ids of members whose inbound control connection closes.
     pub(crate) fn hang_ups(&self) -> broadcast::Receiver<NodeId> {
         self.inner.callers.hang_ups.subscribe()
     }
 
-    /// Asks `peer`. Requests of one caller to one peer and plane are written in the order of the
-    /// first polls; answers come in any order. Connects when there is no connection.
+    /// Sends a request to `peer`, connecting if necessary. One caller's requests to one peer and
+    /// plane are written in the order of their first polls; responses may arrive in any order.
     pub async fn request(
         &self,
         peer: NodeId,
@@ -303,7 +306,7 @@ impl Transport {
         }
     }
 
-    /// The queue of the link, which is started when there is none.
+    /// Returns the queue of the link to `peer`, and starts the link if necessary.
     fn link(&self, peer: NodeId, plane: Plane) -> Result<mpsc::Sender<Request>, TransportError> {
         let TransportState { identity, config, spawner, peers, callers, outages } = &*self.inner;
         if spawner.stop.is_cancelled() {

@@ -1,8 +1,10 @@
-//! This member's certificate: read from its files, checked as peers will check it, and renewed while the member runs.
+//! Loads this member's certificate, validates it as peers will, and reloads it while the member
+//! runs.
 //!
-//! Open connections outlive a certificate, so a wrong one would show only at the next election. A renewal that peers would
-//! refuse is therefore not taken up. At the start there is no older one to keep: the member logs the fault and runs, since the
-//! files or the clock may be mended meanwhile.
+//! Open connections outlive a certificate, so an invalid one would go unnoticed until the next
+//! election. A renewal that peers would refuse is therefore rejected. At startup there is no older
+//! certificate to keep: the member logs the error and runs, since the files or the clock may be
+//! fixed later.
 
 use super::authority::{Authority, describe_certificate, is_named, member_name};
 use crate::metric;
@@ -26,12 +28,12 @@ use tokio_rustls::rustls::{
 use x509_parser::{parse_x509_certificate, time::ASN1Time};
 
 const DAY_SECONDS: u64 = 24 * 3600;
-/// Days before the end of the certificate from which the log warns, once a day.
+/// The number of days before the certificate expires from which a warning is logged daily.
 const WARNING_DAYS: u64 = 28;
 /// Seconds between two lines about a certificate that peers refuse.
 const REMINDER_SECONDS: u64 = 60;
 
-/// Where a member's certificate lies, and which other members it talks to.
+/// The paths of a member's TLS files, and whether peers must have certificates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsOptions {
     /// Certificate of the cluster's authority, PEM.
@@ -40,7 +42,8 @@ pub struct TlsOptions {
     pub cert: PathBuf,
     /// The private key of that certificate, PEM.
     pub key: PathBuf,
-    /// Members without certificates are talked to as well, unencrypted: while a cluster changes over.
+    /// Whether peers without a certificate are accepted, unencrypted. This lets a running cluster
+    /// switch to TLS.
     pub optional: bool,
 }
 
@@ -52,7 +55,7 @@ pub(super) struct Keeper {
     logged: Mutex<Logged>,
 }
 
-/// The last lines in the log, so that they are not repeated at every look.
+/// The most recently logged messages, so that each check does not repeat them.
 #[derive(Debug, Default)]
 struct Logged {
     refusal: Option<String>,
@@ -67,9 +70,9 @@ pub(super) struct Credentials {
     pub(super) server: Arc<ServerConfig>,
     authorities: Vec<CertificateDer<'static>>,
     chain: Vec<CertificateDer<'static>>,
-    /// The earliest end of a certificate in `chain`.
+    /// The earliest expiry of a certificate in `chain`.
     expires: ASN1Time,
-    /// The check of a dialled member, and that of a dialling one.
+    /// The verifiers of server certificates and of client certificates.
     verifiers: (Arc<Authority>, Arc<dyn ClientCertVerifier>),
 }
 
@@ -83,10 +86,11 @@ impl Keeper {
         Arc::clone(&self.held.lock())
     }
 
-    /// Reads the files, and takes them up if they have changed and peers will accept them. `number` is this member's.
+    /// Reloads the files, and uses them if they have changed and peers will accept them. `number`
+    /// is this member's node number.
     ///
     /// # Errors
-    /// The reason for which the old credentials stay.
+    /// Returns the reason why the old credentials are kept.
     pub(super) fn renew(&self, number: u64, now: UnixTime) -> Result<(), String> {
         let held = self.credentials();
         let read = Credentials::read(&self.options).map_err(|error| error.to_string())?;
@@ -120,7 +124,7 @@ impl Keeper {
         self.report(number, now);
     }
 
-    /// Tells the log and the metrics whether the certificate in use is valid, and for how long.
+    /// Reports the validity and expiry of the current certificate in the log and the metrics.
     pub(super) fn report(&self, number: u64, now: UnixTime) {
         let (held, cert) = (self.credentials(), self.options.cert.display());
         let (checked, expires) = (held.check(number, now), held.expires);
@@ -167,7 +171,7 @@ impl Credentials {
         let expires = expires.expect("a chain has a certificate");
 
         let mut provider = crypto::ring::default_provider();
-        // The fastest comes first. It is as strong as the keys of the certificates.
+        // Prefer the fastest cipher suite, which is as strong as the certificates' keys.
         provider.cipher_suites.sort_by_key(|suite| suite.suite() != TLS13_AES_128_GCM_SHA256);
         let (roots, provider) = (Arc::new(roots), Arc::new(provider));
         let of_clients =
@@ -204,7 +208,8 @@ impl Credentials {
         Ok(Self { client, server, authorities, chain, expires, verifiers })
     }
 
-    /// Checks the own certificate as a peer with the same authorities does. The error continues "the certificate ..".
+    /// Validates this member's certificate as a peer with the same CAs would. The error text
+    /// follows the words "the certificate".
     fn check(&self, number: u64, now: UnixTime) -> Result<(), String> {
         self.verify(&self.chain, now).map_err(|error| match error {
             Error::InvalidCertificate(error) => describe_certificate(&error),
@@ -227,7 +232,7 @@ impl Credentials {
     }
 }
 
-/// The text of a PEM file. Files that were joined have a byte-order mark before each part.
+/// Reads a PEM file. Concatenated files may have a byte-order mark before each part.
 fn read_pem(path: &Path) -> io::Result<String> {
     let bytes = fs::read(path).map_err(|error| unusable(path, &error))?;
     let text =

@@ -8,7 +8,7 @@ use std::io;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 
-/// Bytes of a frame before its payload, the length not counted.
+/// The size of a frame's header, excluding the length field.
 const HEADER_BYTES: usize = 9;
 /// The longest payload.
 pub(super) const PAYLOAD_BYTES_MAX: usize = FRAME_BYTES_MAX - HEADER_BYTES;
@@ -45,7 +45,7 @@ fn parse(mut bytes: Bytes) -> io::Result<Frame> {
     Ok(Frame { id: bytes.get_u64(), kind: bytes.get_u8(), payload: bytes })
 }
 
-/// Writes one frame. The payload is not copied when the writer lets long writes through.
+/// Writes one frame. The payload is not copied if the writer bypasses its buffer for long writes.
 pub(super) async fn write_frame<W: AsyncWrite + Unpin>(
     write: &mut W,
     frame: &Frame,

@@ -22,7 +22,7 @@ const MAGIC: [u8; 8] = *b"BLKRAFT\n";
 const HELLO_BYTES: usize = 52;
 const ACCEPTED: u8 = 0;
 
-/// The purpose of a connection. Planes never share one.
+/// The traffic class of a connection. Each plane has its own connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Plane {
@@ -32,7 +32,7 @@ pub enum Plane {
     Replication = 2,
     /// Snapshots.
     Snapshot = 3,
-    /// The node's own messages: forwarding, questions.
+    /// The application's messages, such as forwarded transactions and queries.
     Data = 4,
     /// Units of work and their outcomes: long messages in bursts.
     Execution = 5,
@@ -58,13 +58,13 @@ impl fmt::Display for Plane {
     }
 }
 
-/// Why two nodes do not talk to each other.
+/// The reason why a handshake was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     /// The other side did not open with a hello.
     #[error("{}", describe_opening(got))]
     Magic {
-        /// Its first bytes.
+        /// The first bytes that the peer sent.
         got: [u8; 8],
     },
     /// The other side runs an incompatible build.
@@ -72,9 +72,9 @@ pub enum Rejection {
         "the peer speaks wire protocol version {got}, this node {expected}: upgrade the older one"
     )]
     Version {
-        /// Theirs.
+        /// The peer's version.
         got: u16,
-        /// Ours.
+        /// This node's version.
         expected: u16,
     },
     /// The other side belongs to another cluster, or has another genesis.
@@ -83,15 +83,15 @@ pub enum Rejection {
          --cluster-name, from their first start on; a node that began with another needs an empty data directory"
     )]
     Cluster {
-        /// Theirs.
+        /// The peer's cluster id.
         got: B256,
-        /// Ours.
+        /// This node's cluster id.
         expected: B256,
     },
     /// The address belongs to another node than the one that was dialled, or that node has lost its log.
     #[error("{}", describe_other(*got, *expected))]
     Node {
-        /// Theirs.
+        /// The peer's id.
         got: NodeId,
         /// The one that was dialled.
         expected: NodeId,
@@ -102,7 +102,7 @@ pub enum Rejection {
     /// A plane that this build does not know.
     #[error("unknown plane {got}")]
     Plane {
-        /// The byte that came.
+        /// The plane byte that was received.
         got: u8,
     },
     /// The TLS handshake failed.
@@ -120,7 +120,7 @@ pub enum Rejection {
     /// The other side refused.
     #[error("{}", describe_refusal(*.0))]
     Refused(u8),
-    /// No hello in time.
+    /// The peer's hello did not arrive in time.
     #[error("no hello within {0:?}")]
     Deadline(Duration),
 }
@@ -156,7 +156,7 @@ fn describe_refusal(code: u8) -> String {
 }
 
 impl Rejection {
-    /// The code that the peer gets.
+    /// Returns the verdict byte that is sent to the peer.
     fn verdict(&self) -> u8 {
         match self {
             Self::Magic { .. } => 1,
@@ -300,7 +300,8 @@ pub(super) async fn accept(
     }
 }
 
-/// Reads the magic first, so that garbage shorter than a hello is named as such.
+/// Reads the peer's hello. The magic is checked first, so that garbage shorter than a hello is
+/// reported as such.
 async fn read_hello(stream: &mut Channel) -> Result<Hello, HandshakeError> {
     let mut bytes = [0; HELLO_BYTES];
     stream.read_exact(&mut bytes[..8]).await?;

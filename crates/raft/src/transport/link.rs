@@ -22,7 +22,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// A request on its way.
+/// A queued request.
 pub(super) struct Request {
     pub(super) kind: u8,
     pub(super) payload: Bytes,
@@ -35,7 +35,7 @@ pub(super) struct Link {
     pub(super) identity: Identity,
     pub(super) peer: NodeId,
     pub(super) plane: Plane,
-    /// Where the peer may listen, the likeliest first.
+    /// The peer's candidate addresses, the most likely first.
     pub(super) addresses: Vec<String>,
     pub(super) config: TransportConfig,
     pub(super) outages: Arc<Outages>,
@@ -55,7 +55,7 @@ struct Waiter {
 }
 
 impl Link {
-    /// The task's body.
+    /// Runs the link until its queue closes or the node stops.
     pub(super) async fn run(self, mut queue: mpsc::Receiver<Request>) {
         let stop = self.stop.clone();
         // The remaining callers see their sender dropped.
@@ -82,8 +82,8 @@ impl Link {
         }
     }
 
-    /// Dials all addresses at a time: a machine that is gone may not even refuse. Where none is the peer's, the first
-    /// one's error counts.
+    /// Dials all addresses concurrently, because a dead machine may never respond. If none reaches
+    /// the peer, returns the first one's error.
     async fn connect(&self) -> Result<secure::Channel, TransportError> {
         let dials = self.addresses.iter().enumerate();
         let mut dials: FuturesUnordered<_> =
@@ -122,8 +122,8 @@ impl Link {
         timeout(deadline, attempt).await.unwrap_or_else(late)
     }
 
-    /// The pause after a failed attempt: requests fail at once meanwhile. It ends early when the peer dials this node: it is
-    /// back, and an election may need it.
+    /// Backs off after a failed connection attempt, and fails requests immediately meanwhile. It
+    /// ends early when the peer connects to this node, because an election may need it.
     async fn refuse_for(
         &self,
         pause: Duration,
@@ -132,7 +132,7 @@ impl Link {
     ) {
         let refuse = async {
             while let Some(request) = queue.recv().await {
-                // As above.
+                // The caller may have dropped its receiver.
                 let _ = request.answer.send(Err(error.clone()));
             }
         };
@@ -145,7 +145,7 @@ impl Link {
         }
     }
 
-    /// One connection, from its hello to its end.
+    /// Serves requests on one connection until it closes.
     async fn converse(
         &self,
         stream: secure::Channel,
@@ -166,7 +166,7 @@ impl Link {
             tracing::debug!(peer = node_number(self.peer), plane = %self.plane, %error, pending = lost.len(), "connection ended");
         }
         for waiter in lost.into_values() {
-            // As above.
+            // The caller may have dropped its receiver.
             let _ = waiter.answer.send(Err(TransportError::Disconnected { peer: self.peer }));
         }
     }
@@ -224,7 +224,7 @@ impl Link {
                 let message = String::from_utf8_lossy(&payload).into_owned();
                 Err(TransportError::Refused { peer: self.peer, message })
             };
-            // As above.
+            // The caller may have dropped its receiver.
             let _ = waiter.answer.send(result);
         }
         Err(io::ErrorKind::UnexpectedEof.into())

@@ -18,9 +18,10 @@ use tokio::sync::watch;
 
 /// The shortest time between two lookups of a name that has addresses. A lookup that takes longer is mentioned in errors.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
-/// The time that one address of a name has before the next one is tried beside it (RFC 8305).
+/// The delay before the next address of a name is tried concurrently (Happy Eyeballs, RFC 8305).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// Names that are remembered. Nodes that ask to join announce theirs, so the membership is no bound.
+/// The maximum number of cached names. Joining nodes announce theirs, so the membership does not
+/// bound it.
 const NAME_COUNT_MAX: usize = 1024;
 
 type Lookup = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
@@ -29,7 +30,7 @@ type Lookup = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 #[derive(Clone)]
 pub struct Resolver {
     lookup: Arc<Lookup>,
-    /// By `host:port`.
+    /// The cached lookups, by `host:port`.
     names: Arc<Mutex<BTreeMap<String, watch::Sender<Name>>>>,
 }
 
@@ -164,8 +165,8 @@ impl Name {
     }
 }
 
-/// Tries the addresses in order, each when the one before has failed or is slow. Without a success it returns the first one's
-/// error, if there is an address.
+/// Tries the addresses in order, starting each when the previous one has failed or is slow. If all
+/// fail, returns the first one's error.
 async fn first_success<T, F: Future<Output = Result<T, HandshakeError>>>(
     candidates: Vec<SocketAddr>,
     attempt: impl Fn(SocketAddr) -> F,

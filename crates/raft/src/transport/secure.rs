@@ -1,7 +1,8 @@
-//! Security between members: every connection passes here once, on either side, before its hello.
+//! Mutual TLS between members. Every inbound and outbound connection passes through here before its
+//! hello.
 //!
-//! With certificates, both sides show one that the cluster's own authority has signed. The hello then says which
-//! member is there, and its certificate must be one for that member: it names `node-3` for number 3.
+//! Both sides present a certificate that the cluster's CA has signed. The hello then identifies the
+//! member, and the certificate must match it: `node-3` for node number 3.
 
 use super::{
     Rejection, TlsOptions,
@@ -35,7 +36,7 @@ pub(super) const TLS_HANDSHAKE: u8 = 0x16;
 /// Bytes that are read from an encrypted connection at a time.
 const READ_BYTES: usize = 64 * 1024;
 
-/// How long a refused peer has to read why.
+/// The time that a rejected peer has to read the TLS alert.
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Interval between checks of the certificate files.
@@ -46,10 +47,10 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
 pub struct Security(Option<Arc<Keeper>>);
 
 impl Security {
-    /// Reads the certificates. Files that are renewed later are read again, and used for new connections.
+    /// Loads the certificates. Renewed files are reloaded later, and used for new connections.
     ///
     /// # Errors
-    /// A file cannot be read, or does not fit the others: the text names it.
+    /// Fails if a file is unreadable or does not match the others. The message names the file.
     pub fn with_certificates(options: TlsOptions) -> io::Result<Self> {
         Ok(Self(Some(Arc::new(Keeper::read(options)?))))
     }
@@ -64,7 +65,7 @@ impl Security {
         self.0.as_ref().is_some_and(|tls| !tls.options.optional)
     }
 
-    /// Tells the metrics, and the log if peers will refuse the certificate for this node.
+    /// Updates the TLS metrics, and logs an error if peers will refuse this node's certificate.
     pub(super) fn report(&self, id: NodeId) {
         metric::tls_required(self.is_required());
         if let Some(keeper) = &self.0 {
@@ -78,12 +79,13 @@ impl Security {
             sleep(RENEWAL_INTERVAL).await;
             let keeper = self.0.clone();
             let look = move || keeper.map(|keeper| keeper.look(node_number(id), UnixTime::now()));
-            // After a panic the next look comes all the same.
+            // A panic does not prevent the next check.
             let _ = run_blocking(&tasks, look).await;
         }
     }
 
-    /// One look of [`Self::keep_renewed`]; the error is the reason for which the old certificate stays.
+    /// Runs one check of [`Self::keep_renewed`]. The error is the reason why the old certificate is
+    /// kept.
     #[cfg(test)]
     pub(crate) fn renew(&self, id: NodeId) -> Result<(), String> {
         self.0.as_ref().unwrap().renew(node_number(id), UnixTime::now())
@@ -92,7 +94,7 @@ impl Security {
     pub(super) async fn dial(&self, address: SocketAddr) -> Result<Channel, HandshakeError> {
         let stream = connect(address).await?;
         let Some(tls) = &self.0 else { return Ok(Channel::Plain { stream, is_allowed: true }) };
-        // The name is checked after the hello, which tells it.
+        // The name is verified after the hello, which identifies the peer.
         let name = ServerName::try_from("member").expect("a host's name");
         let connector = TlsConnector::from(Arc::clone(&tls.credentials().client));
         match connector.connect(name, buffered(stream)).await {
@@ -120,7 +122,8 @@ impl Security {
         match acceptor.accept(buffered(stream)).into_fallible().await {
             Ok(stream) => Ok(Channel::Tls(Box::new(stream.into()))),
             Err((error, mut stream)) => {
-                // Closed at once, with bytes of the peer unread, the connection would lose the reason.
+                // Closing with unread input would reset the connection, and the peer would lose the
+                // alert.
                 let farewell = async {
                     stream.shutdown().await?;
                     copy(&mut stream, &mut sink()).await
@@ -139,7 +142,7 @@ async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// rustls reads 4 KiB at a time, and would make a system call for each.
+/// Adds a read buffer, because rustls reads 4 KiB at a time and would make a system call for each.
 fn buffered(stream: TcpStream) -> BufReader<TcpStream> {
     BufReader::with_capacity(READ_BYTES, stream)
 }

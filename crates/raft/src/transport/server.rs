@@ -25,20 +25,19 @@ use tokio::{
     task::coop::unconstrained,
 };
 
-/// Answers that wait to be written on one connection.
+/// The maximum number of responses queued on one connection.
 const ANSWER_QUEUE_LEN_MAX: usize = 64;
 
-/// Addresses whose last refusal is remembered.
+/// The maximum number of addresses whose last rejection is remembered.
 const REFUSAL_COUNT_MAX: usize = 256;
 
-/// Members whose last call is remembered.
+/// The maximum number of members whose last connection time is remembered.
 const CALLER_COUNT_MAX: usize = 256;
 
-/// Answers requests of other members.
+/// Handles requests from other members.
 pub trait Handler: Send + Sync + 'static {
-    /// Answers one request. Requests of one connection are polled first in the order in which they
-    /// came, and then side by side, on the connection's own task: work that blocks or computes for
-    /// long belongs elsewhere.
+    /// Handles one request. A connection's requests are first polled in arrival order, and then
+    /// concurrently on the connection's task, so blocking or long work must be spawned elsewhere.
     fn handle(
         &self,
         peer: NodeId,
@@ -53,7 +52,7 @@ pub trait Handler: Send + Sync + 'static {
 #[error("{0}")]
 pub struct HandlerError(pub String);
 
-/// Other members of the cluster that have dialled this node, and when each did last.
+/// The members that have connected to this node, with the time of each one's last connection.
 #[derive(Debug)]
 pub(super) struct Callers {
     last_calls: Mutex<BTreeMap<NodeId, Instant>>,
@@ -77,7 +76,7 @@ impl Callers {
             callers.pop_first();
         }
         callers.insert(id, Instant::now());
-        // Only links that wait after a failed attempt listen.
+        // There are receivers only while links are backing off.
         let _ = self.arrivals.send(id);
     }
 
@@ -147,7 +146,7 @@ impl Server {
     async fn connection(&self, stream: TcpStream, from: SocketAddr) {
         let (stream, peer, plane) = match self.greet(stream).await {
             Ok(greeted) => greeted,
-            // A node that looks for itself among the members' addresses has found its own.
+            // This node has dialled its own address while looking for itself among the members.
             Err(HandshakeError::Rejected(Rejection::SameNode(_))) => return,
             Err(HandshakeError::Rejected(rejection)) => {
                 if self.is_news(from.ip(), &rejection) {

@@ -1,4 +1,5 @@
-//! The steps of a batch. Each is done for all groups of four before the next one, so that they share inversions.
+//! Recovers a batch of public keys. Each step runs for all groups of four before the next one, so
+//! that they share inversions.
 
 use super::{
     Anchor,
@@ -45,7 +46,7 @@ const ROUNDS: [&[[usize; 3]]; 3] = [
     &[[8, 0, 5], [9, HELPER, 6], [10, 0, 7]],
 ];
 
-/// The multiples as additions read them, those of each lane together.
+/// The lookup table of the multiples of R, grouped by lane.
 type Table = [[Entry<4>; STORED.len()]; 4];
 
 /// Returns the outcome of each task, or `None` if an inverse does not exist, which provably cannot happen.
@@ -103,8 +104,8 @@ fn mask(chosen: [bool; 4]) -> __m256i {
     _mm256_set_epi64x(d, c, b, a)
 }
 
-/// The multiples of each point. No denominator is zero, because n is prime: none of these points is its own opposite, and no two
-/// that are added are equal or opposite.
+/// Computes the stored multiples of each point. No denominator is zero, because n is prime: none of
+/// these points is its own negation, and no two summands are equal or opposite.
 #[target_feature(enable = "avx2")]
 fn multiples(points: &[Affine]) -> Option<Vec<Multiples>> {
     let beta = Element::all(BETA);
@@ -134,7 +135,7 @@ fn multiples(points: &[Affine]) -> Option<Vec<Multiples>> {
     Some(all)
 }
 
-/// `p + q`, by the inverse of `x(q) - x(p)`, or of `2 y(p)` where they are equal.
+/// Returns `p + q`, given the inverse of `x(q) - x(p)`, or of `2 y(p)` if the points are equal.
 #[target_feature(enable = "avx2")]
 fn add_affine(p: &Affine, q: &Affine, are_equal: bool, inverse: &Element) -> Affine {
     let mut slope = q.y.minus(&p.y);
@@ -160,7 +161,7 @@ fn fill(table: &mut Table, multiples: &Multiples) {
     }
 }
 
-/// `u1 G + u2 R` for each task, by one chain of doublings for both.
+/// Computes `u1 G + u2 R` for each task, with one shared chain of doublings (Shamir's trick).
 #[target_feature(enable = "avx2")]
 fn sum(constants: &Constants, table: &Table, group: &Group<'_>) -> Point {
     // The formulas cannot handle the point at infinity, so the sum starts at the anchor, which is subtracted at the end.

@@ -61,7 +61,7 @@ impl Range {
         Self { low: self.low * other.low, high: self.high * other.high }
     }
 
-    /// The lowest bits of a column, and the others.
+    /// Splits a column's range into that of its lowest `bits` and that of its carry.
     fn split(self, bits: i32) -> (Self, Self) {
         assert!(self.low >= 0 && self.high < 1 << 64, "{self:?}");
         let (low, high) = (self.low >> bits, self.high >> bits);
@@ -87,7 +87,7 @@ fn double_limbs(a: Limbs) -> Limbs {
     plus(a, a)
 }
 
-/// The numbers and their opposites.
+/// Widens limb ranges to include their negations.
 fn either_sign(a: Limbs) -> Limbs {
     each(a, minus([only(0); 9], a), Range::or)
 }
@@ -164,7 +164,7 @@ fn square_minus(a: Limbs, c: Limbs) -> Limbs {
     reduce(minus(lifted, c))
 }
 
-/// `Sum::double`, from a point of reduced numbers.
+/// Returns the output ranges of `Sum::double` for a point with limbs in `r`.
 fn double(r: Limbs) -> [Limbs; 3] {
     let (e, b, z) = (thrice_square(r), square(r), times(r, r));
     let d = times(r, b);
@@ -172,7 +172,7 @@ fn double(r: Limbs) -> [Limbs; 3] {
     [x, times_minus(double_limbs(e), minus(d, x), square(b)), z]
 }
 
-/// `Sum::add`, to a point of reduced numbers.
+/// Returns the output ranges of `Sum::add` for an accumulator with limbs in `r`.
 fn add(r: Limbs, x: Limbs, y: Limbs) -> [Limbs; 3] {
     let zz = square(r);
     let (h, slope) = (times_minus(x, zz, r), times_minus(y, times(r, zz), r));
@@ -183,7 +183,8 @@ fn add(r: Limbs, x: Limbs, y: Limbs) -> [Limbs; 3] {
     [x, y, times(r, double_limbs(h))]
 }
 
-/// Affine points of a table: their y may have been negated.
+/// Returns the ranges of all products in the affine additions that build a table. The inputs' y may
+/// be negated.
 fn table(r: Limbs) -> Vec<Limbs> {
     let (zero, y) = ([only(0); 9], either_sign(r));
     let inverted =

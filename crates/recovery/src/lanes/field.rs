@@ -105,7 +105,7 @@ impl Element {
         product
     }
 
-    /// `a b - c`
+    /// Returns `a b - c`, where `a` is `self`.
     #[target_feature(enable = "avx2")]
     pub(super) fn times_minus(&self, b: &Self, c: &Self) -> Self {
         let mut product = *self;
@@ -113,7 +113,7 @@ impl Element {
         product
     }
 
-    /// `a + b`, computed limb by limb like the following operations.
+    /// Returns `a + b`. This and the following operations work limb by limb, without reduction.
     #[inline]
     #[target_feature(enable = "avx2")]
     pub(super) fn plus(&self, b: &Self) -> Self {

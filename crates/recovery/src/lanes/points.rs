@@ -4,8 +4,9 @@
 use super::field::Element;
 use std::arch::x86_64::__m256i;
 
-/// The point `(x / z^2, y / (2 z^3))`: twice the usual y saves scaling. If z is zero, an addition met two points with the same x, which
-/// it cannot add. Every later z is a product with that one, so it stays zero.
+/// A point in Jacobian coordinates, `(x / z^2, y / (2 z^3))`; storing twice the usual y saves
+/// scaling. If z is zero, an addition met two points with the same x, which the formulas cannot
+/// add. Every later z is a multiple of it, so it stays zero.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Point {
     pub(super) x: Element,
@@ -23,7 +24,7 @@ pub(super) struct Sum {
 }
 
 impl Sum {
-    /// Begins with the point `(x, y / 2)`.
+    /// Creates an accumulator that starts at the point `(x, y / 2)`.
     pub(super) fn new(x: Element, y: Element, one: Element) -> Self {
         Self { points: [Point { x, y, z: one }; 2], current: false, temporaries: [one; 7] }
     }

@@ -52,7 +52,7 @@ impl<const COORDINATES: usize> Entry<COORDINATES> {
     }
 }
 
-/// The lower halves of two words in one.
+/// Packs the lower 32 bits of `low` and `high` into one 64-bit word, in each lane.
 #[inline]
 #[target_feature(enable = "avx2")]
 fn pair(low: __m256i, high: __m256i) -> __m256i {
@@ -80,7 +80,7 @@ pub(super) fn read<const COORDINATES: usize>(
     Element([p, odd[0], q, odd[1], r, odd[2], s, odd[3], top])
 }
 
-/// The number that [`read`] returned, negated where a sign is -1 and not where it is 1.
+/// Negates an element from [`read`] in the lanes whose sign is -1. The other signs must be 1.
 #[inline]
 #[target_feature(enable = "avx2")]
 pub(super) fn with_signs(Element(mut words): Element, [a, b, c, d]: [i64; 4]) -> Element {
@@ -91,7 +91,7 @@ pub(super) fn with_signs(Element(mut words): Element, [a, b, c, d]: [i64; 4]) ->
     Element(words)
 }
 
-/// Rows of 64-bit words to columns.
+/// Transposes a 4x4 matrix of 64-bit words.
 #[inline]
 #[target_feature(enable = "avx2")]
 fn transpose([a, b, c, d]: [__m256i; 4]) -> [__m256i; 4] {

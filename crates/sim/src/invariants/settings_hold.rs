@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
 pub(super) struct SettingsHold {
-    /// By log index.
+    /// The settings records, by log index.
     records: BTreeMap<u64, SettingsRecord>,
 }
 

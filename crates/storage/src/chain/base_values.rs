@@ -1,5 +1,5 @@
-//! The base values of a fork. A value is never changed or removed, so the table may be ahead of the position on disk, and one
-//! member's table serves every earlier position.
+//! Stores the upstream values of a fork. A value is never changed or removed, so the table may be
+//! ahead of the applied position, and any member's table is valid for every earlier position.
 
 use super::Chain;
 use crate::{StorageError, tables::BASE_VALUES};
@@ -7,7 +7,7 @@ use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::BaseValue;
 
 impl Chain {
-    /// Adds the values whose keys have none, durably.
+    /// Durably adds values, skipping keys that already have one.
     pub(crate) fn add_base_values(&self, values: &[BaseValue]) -> Result<(), StorageError> {
         let tx = self.env.write()?;
         for BaseValue { key, bytes } in values {

@@ -39,7 +39,7 @@ use std::{
     },
 };
 
-/// The folder of segments and runs, within the chain's.
+/// The subfolder of the chain's folder that holds segments and runs.
 const FOLDER: &str = "segments";
 /// Memory of a decoded block, as a multiple of its stored size.
 const DECODED_FACTOR: usize = 4;
@@ -54,7 +54,8 @@ pub(crate) struct Blocks {
     pub(super) maintenance: Mutex<MaintenanceState>,
     /// Blocks that a read or a scrub has found damaged.
     pub(super) damaged: Mutex<BTreeSet<u64>>,
-    /// Counts unwinds: a block that was read before one may not be the chain's any more.
+    /// The number of unwinds so far. A block that was read before an unwind may no longer be
+    /// canonical.
     pub(super) unwinds: AtomicU64,
     /// Whether the other members were asked for the missing older blocks, and none has them.
     pub(crate) are_older_unavailable: AtomicBool,
@@ -98,7 +99,7 @@ impl Blocks {
         Ok(blocks)
     }
 
-    /// The number of the genesis block: 0, but for a chain that continues another.
+    /// Returns the number of the genesis block, which is 0 unless the chain continues another.
     pub(crate) fn genesis(&self) -> Result<u64, StorageError> {
         Ok(Extent::read(&self.env.read()?)?.genesis)
     }
@@ -165,7 +166,7 @@ impl Blocks {
                 Ok(None) | Err(_) => break,
             };
             bytes += record.size_bytes();
-            // Another parent means that the chain was unwound between two reads.
+            // A parent mismatch means that the chain was unwound between two reads.
             let ends =
                 |last: &BlockRecord| bytes > bytes_max || last.hash() != record.parent_hash();
             if records.last().is_some_and(ends) {
@@ -216,8 +217,8 @@ impl Blocks {
         Ok(())
     }
 
-    /// Deletes the blocks above `head`, in one MDBX transaction with `also`. A segment is not rewritten: it counts for
-    /// fewer blocks.
+    /// Deletes the blocks above `head`, and runs `also` in the same MDBX transaction. A segment is
+    /// not rewritten; only its listed range shrinks.
     pub(crate) fn truncate(
         &self,
         head: u64,
@@ -261,7 +262,8 @@ impl Blocks {
         Ok(())
     }
 
-    /// Writes the rows of one block. Its postings are visible at once: a search checks them against the block.
+    /// Writes the rows of one block. Its postings become visible before the commit, which is safe
+    /// because searches verify each hit.
     pub(super) fn put(
         &self,
         tx: &WriteTx<'_>,
@@ -381,7 +383,8 @@ impl Blocks {
             decode(number, &self.value(tx, &self.segments, place, number, Part::Header)?)
         });
         read.or_else(|error| {
-            // The checksum covers the number, so the copy passes for the head alone.
+            // The checksum covers the block number, so the head's copy decodes only if `number` is
+            // the head.
             let tx = self.env.read()?;
             let copy = tx.get(BLOCK_META, HEAD)?.and_then(|copy| decode(number, &copy).ok());
             copy.map(Some).ok_or(error)
@@ -397,7 +400,7 @@ impl Blocks {
     }
 }
 
-/// Returns where a block lies; `None` if the chain has no such block.
+/// Returns the location of a block, or `None` if the chain has no such block.
 pub(super) fn place(tx: &ReadTx<'_>, number: u64) -> Result<Option<Place>, StorageError> {
     let extent = Extent::read(tx)?;
     if number >= extent.end || number < extent.genesis {
@@ -424,7 +427,7 @@ pub(crate) fn put_values(
         .try_for_each(|(part, value)| table.put(&part.key(number), value))
 }
 
-/// Records that the first block that a chain gets is its genesis block.
+/// Records `number` as the genesis block if the chain is empty.
 pub(super) fn set_genesis_if_empty(tx: &WriteTx<'_>, number: u64) -> Result<(), StorageError> {
     let set = |extent: &mut Extent| {
         if extent.end == 0 {

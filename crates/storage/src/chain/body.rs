@@ -12,7 +12,7 @@ use blockraft_primitives::{
 pub(crate) struct Body {
     pub(crate) transactions: Vec<Transaction>,
     pub(crate) ommers: Vec<Header>,
-    /// An absent list is not an empty one.
+    /// The withdrawals; `None` before Shanghai, which differs from an empty list.
     pub(crate) withdrawals: Option<Withdrawals>,
 }
 

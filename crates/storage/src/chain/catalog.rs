@@ -27,7 +27,7 @@ pub(crate) struct Extent {
     /// The first block in the table after the genesis block. It equals `sealed` once `migrate/blocks.rs` has run.
     pub(crate) table: u64,
     pub(crate) end: u64,
-    /// No listed file has this id or a higher one.
+    /// An upper bound on file ids: every listed file has a lower one.
     pub(super) next_file: u64,
 }
 
@@ -35,7 +35,8 @@ pub(crate) struct Extent {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Listed {
     pub(super) id: u64,
-    /// The blocks for which the file counts. It may hold more, which were unwound or pruned.
+    /// The valid block range of the file. The file may hold more blocks, which were unwound or
+    /// pruned.
     pub(super) blocks: Range<u64>,
     pub(super) bytes: u64,
     /// Postings of a run; zero for a segment.
@@ -50,7 +51,7 @@ impl Extent {
         Self::decode(tx.get(BLOCK_META, EXTENT)?)
     }
 
-    /// Makes the blocks behind the genesis block begin at `first`.
+    /// Sets `first` as the first stored block after the genesis block.
     pub(crate) fn begin_at(&mut self, first: u64) {
         [self.first, self.sealed, self.table] = [first; 3];
     }

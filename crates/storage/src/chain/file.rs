@@ -1,6 +1,6 @@
-//! Files that are written once: pieces with checksums, then a trailer that describes them.
+//! Write-once files that consist of checksummed pieces and a trailer that describes them.
 //!
-//! A file counts only once the chain's environment lists it, so it needs no temporary name.
+//! A file is valid only once the chain's catalog lists it, so it needs no temporary name.
 
 use super::checksum::{self, CHECKSUM_BYTES};
 use crate::{StorageError, datadir::sync_dir};
@@ -13,7 +13,8 @@ use std::{
 };
 
 const BUFFER_BYTES: usize = 256 * 1024;
-/// Bytes after which a long file is synced on the way: one sync of all of it would hold up the Raft log's.
+/// The interval, in bytes, at which a long file is synced while it is written. One large sync at
+/// the end would delay the Raft log's.
 const SYNC_BYTES: u64 = 16 << 20;
 const LENGTH_BYTES: u64 = 4;
 
@@ -93,7 +94,7 @@ impl FileReader {
         Ok((reader, trailer))
     }
 
-    /// Fails unless the file has the size under which the chain's environment lists it.
+    /// Fails unless the file has the size that the catalog records.
     pub(super) fn check_size(&self, listed: u64) -> Result<(), StorageError> {
         if self.len == listed {
             return Ok(());

@@ -18,11 +18,12 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-/// Blocks that one look at the postings in memory returns at most.
+/// The maximum number of blocks that one query of the in-memory postings returns.
 const BATCH_BLOCKS: usize = 256;
-/// Postings that are removed from memory under one lock.
+/// The maximum number of postings that are removed from memory under one lock.
 const REMOVED_AT_ONCE: usize = 4096;
-/// Steps after which a search returns a block that does not match, so that its caller can give up.
+/// The number of steps after which a search yields a false positive, so that its caller can check
+/// for cancellation.
 const SEARCH_STEPS_MAX: usize = 1 << 16;
 
 /// A listed run and its file.
@@ -37,7 +38,7 @@ struct RunFile {
     run: Option<Run>,
     /// The blocks that were unreadable when the run was made, in ascending order.
     unindexed: Vec<u64>,
-    /// The first error. A run that has one is dropped and made again from its segments.
+    /// The first read error. A damaged run is dropped and rebuilt from its segments.
     damage: OnceLock<String>,
 }
 
@@ -88,11 +89,11 @@ impl IndexRun {
     }
 }
 
-/// Where the postings of a range of blocks are.
+/// The location of the postings of a block range.
 #[derive(Clone, Debug)]
 enum Source {
     Run(IndexRun),
-    /// The run was damaged and has not been made again yet.
+    /// The run was damaged and has not been rebuilt yet.
     Missing,
     Memory,
 }
@@ -107,7 +108,7 @@ pub(super) struct Index {
 
 #[derive(Debug, Default)]
 struct State {
-    /// In the order of their blocks.
+    /// The indexed block ranges, in ascending order.
     spans: Spans,
     memory: BTreeSet<Posting>,
 }
@@ -161,10 +162,11 @@ impl Index {
         }
     }
 
-    /// Calls `check` for the blocks with a key, newest first, until it returns something.
+    /// Calls `check` for the blocks with a key, newest first, until it returns a value.
     ///
     /// # Errors
-    /// Nothing was found, and a part of the index, a block with the key or an unindexed block cannot be read.
+    /// Fails if no value was found and a part of the index, a block with the key or an unindexed
+    /// block cannot be read.
     pub(super) fn lookup<T>(
         &self,
         key: Key,
@@ -255,12 +257,12 @@ impl Source {
     }
 }
 
-/// A search for the blocks that have one key of each of several lists. It leaps from one list's next block to the
-/// other's, so its cost follows the rarest list.
+/// An intersection of posting lists: it finds the blocks that have one key of each of several
+/// lists. It is a leapfrog join, so its cost is proportional to the shortest list.
 #[derive(Debug)]
 pub(super) struct Search {
     constraints: Vec<Vec<KeyCursor>>,
-    /// The blocks that have not been passed yet.
+    /// The block range that remains to be searched.
     blocks: Range<u64>,
     order: Order,
 }

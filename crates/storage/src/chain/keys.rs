@@ -1,7 +1,7 @@
 //! The keys under which the index lists a block.
 //!
-//! A key is a fingerprint of 48 bits. The index may therefore name a block too many, never one too few: readers check
-//! every hit against the block.
+//! A key is a 48-bit fingerprint. The index therefore has false positives but no false negatives,
+//! and readers verify every hit against the block.
 
 use crate::LogQuery;
 use alloy_consensus::Transaction as _;

@@ -28,9 +28,9 @@ use std::{collections::BTreeSet, ops::Range, path::Path};
 /// Which blocks background work moves into segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sealing {
-    /// Those that fill a segment.
+    /// Only blocks that fill a whole segment.
     Full,
-    /// All, also if the last segment is small.
+    /// All blocks, even if the last segment is small.
     All,
 }
 
@@ -39,7 +39,7 @@ pub enum Sealing {
 pub(super) struct MaintenanceState {
     next_file: u64,
     merge: Option<Merge>,
-    /// Whether the folder holds no unlisted file beside the merge's.
+    /// Whether unlisted files, other than the current merge's output, have been deleted.
     is_swept: bool,
 }
 
@@ -48,7 +48,7 @@ impl MaintenanceState {
         Self { next_file, merge: None, is_swept: false }
     }
 
-    /// Gives up the merge in progress, whose runs are about to change.
+    /// Abandons the merge in progress, because its input runs are about to change.
     pub(super) fn abandon_merge(&mut self) {
         if let Some(merge) = self.merge.take() {
             remove(&merge.path);
@@ -76,7 +76,8 @@ impl Blocks {
         })
     }
 
-    /// Appends blocks from elsewhere, durably. Behind the genesis block they may begin at any number.
+    /// Durably appends blocks from another member or a backup. If the chain has only its genesis
+    /// block, they may start at any number.
     pub(super) fn append_records(&self, records: &[BlockRecord]) -> Result<(), StorageError> {
         let (Some(first), Some(last)) = (records.first(), records.last()) else { return Ok(()) };
         BlockRecord::check_chain(records, last.hash())?;
@@ -379,7 +380,8 @@ impl Blocks {
         Ok(IndexRun::open(Listed { id, blocks, bytes, postings }, self.run_path(id)))
     }
 
-    /// Deletes the files that are not listed. Spares all segments while the list lacks one: its row may be damaged.
+    /// Deletes unlisted files. All segments are kept while the list has a gap, because a row may be
+    /// damaged.
     fn sweep(&self, state: &mut MaintenanceState) -> Result<(), StorageError> {
         state.abandon_merge();
         let (extent, segments, runs) = {
@@ -409,13 +411,15 @@ impl Blocks {
         Ok(())
     }
 
-    /// Background work leaves the last free space to the log.
+    /// Fails unless the disk has room for `bytes` beyond the space that is reserved for the Raft
+    /// log.
     fn require_room(&self, bytes: u64) -> Result<(), StorageError> {
         disk::require(self.segments.folder(), bytes + LEADER_DISK_BYTES_MIN)
     }
 }
 
-/// Writes the access lists of those records that are young enough in a chain of `end` blocks.
+/// Writes the access lists of the records that are within the retention period of a chain of `end`
+/// blocks.
 pub(super) fn put_access_lists(
     tx: &WriteTx<'_>,
     records: &[BlockRecord],

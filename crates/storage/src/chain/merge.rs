@@ -8,17 +8,17 @@ use super::{
 use crate::StorageError;
 use std::{ops::Range, path::PathBuf};
 
-/// Runs that are merged into one.
+/// The range for the number of runs that one merge combines.
 const WIDTHS: Range<usize> = 4..7;
 /// Smaller runs count as this many postings.
 const POSTINGS_MIN: u64 = 1 << 16;
-/// No merge makes a larger run, about 7 GB: it bounds the free space that a merge needs.
+/// The maximum size of a merged run, about 7 GB. It bounds the free space that a merge needs.
 const POSTINGS_MAX: u64 = 1 << 30;
 /// Postings that one step of a merge handles.
 const STEP_POSTINGS: usize = 1 << 19;
 
-/// Chooses adjacent runs to merge: the smallest group in which no run is more than half. Every merge so at least doubles
-/// the run that a posting is in.
+/// Chooses adjacent runs to merge: the smallest group in which no run holds more than half of the
+/// postings. Every merge therefore at least doubles the size of a posting's run.
 pub(super) fn choose(runs: &[&Listed]) -> Option<Range<usize>> {
     let size = |group: &Range<usize>| {
         let runs = runs.get(group.clone())?;

@@ -53,7 +53,7 @@ pub(crate) struct Chain {
     pub(crate) finality: Mutex<Finality>,
 }
 
-/// The position of the chain on disk. On disk the format version precedes it.
+/// The chain's persisted metadata and position. Its encoding begins with the format version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ChainMeta {
     /// Hash of block 0.
@@ -145,7 +145,8 @@ impl Chain {
         })
     }
 
-    /// Appends blocks to a chain that is being built, durably. Behind the genesis block they may begin at any number.
+    /// Durably appends blocks to a chain that is being built. The first block after the genesis
+    /// block may have any number.
     pub(crate) fn append_records(&self, records: &[BlockRecord]) -> Result<(), StorageError> {
         self.blocks.append_records(records)
     }

@@ -42,7 +42,8 @@ struct WireRecord {
     header: Bytes,
     body: Bytes,
     receipts: Bytes,
-    /// Empty for none: the RLP of an empty list has a byte.
+    /// The block access list, or no bytes if there is none. This is unambiguous, because an empty
+    /// list encodes as one byte.
     access_list: Bytes,
 }
 
@@ -60,7 +61,7 @@ impl Part {
         checksum::append(&self.key(number), bytes).into()
     }
 
-    /// Returns a value without its checksum.
+    /// Verifies a value's checksum, and returns the value without it.
     pub(super) fn verify(self, number: u64, value: &[u8]) -> Result<&[u8], StorageError> {
         checksum::verify(&self.key(number), value)
             .ok_or_else(|| self.corrupt(number, "it is missing or does not match its checksum"))
@@ -73,7 +74,7 @@ impl Part {
 }
 
 impl BlockRecord {
-    /// Verifies stored values.
+    /// Creates a record from stored values, after verifying them.
     pub(super) fn new(
         number: u64,
         values: Values,
@@ -128,7 +129,7 @@ impl BlockRecord {
         out
     }
 
-    /// Reads [`Self::encode_all`] back and verifies the checksums.
+    /// Decodes the output of [`Self::encode_all`] and verifies the checksums.
     pub fn decode_all(bytes: &[u8]) -> Result<Vec<Self>, StorageError> {
         let place = "a list of blocks";
         let (&version, rlp) =
@@ -215,7 +216,7 @@ pub(crate) fn derive_keys(number: u64, values: &Values) -> Vec<Key> {
     }
 }
 
-/// An access list needs no checksum: the header has its hash.
+/// Verifies an access list against the hash in its header, which makes a checksum unnecessary.
 pub(super) fn verify_access_list(header: &Header, list: &[u8]) -> Result<(), StorageError> {
     if header.block_access_list_hash.is_none_or(|hash| hash == keccak256(list)) {
         return Ok(());

@@ -94,9 +94,11 @@ impl Blocks {
         Ok(damage)
     }
 
-    /// Marks a run as damaged if it is not the one of its blocks, or lacks blocks that have become readable.
+    /// Marks a run as damaged if it does not match its block range, or lacks blocks that have
+    /// become readable.
     ///
-    /// A run lists each block under its hash. The hashes of its first and last block therefore bind it to its range and its chain.
+    /// A run lists each block under its hash. The hashes of its first and last block therefore bind
+    /// it to its range and its chain.
     pub(super) fn check_run(&self, run: &IndexRun) {
         let Range { start, end } = run.listed.blocks;
         let unindexed: Vec<u64> = run.unindexed().collect();
@@ -230,7 +232,8 @@ impl Blocks {
         path.display().to_string()
     }
 
-    /// Returns the blocks that are rewritten to heal one: its segment, or itself. `None` if it is not stored any more.
+    /// Returns the range that must be rewritten to repair a block: its segment, or the block alone.
+    /// Returns `None` if it is no longer stored.
     fn rewritten_with(&self, number: u64) -> Result<Option<Range<u64>>, StorageError> {
         let extent = Extent::read(&self.env.read()?)?;
         if (extent.first..extent.sealed).contains(&number) {
@@ -285,7 +288,8 @@ impl Blocks {
         })
     }
 
-    /// Returns the records of a range: the own ones that are intact, the others from `source`.
+    /// Returns the records of a range: local ones where they are intact, and the others from
+    /// `source`.
     fn collect_records(
         &self,
         blocks: Range<u64>,

@@ -21,11 +21,11 @@ use std::{ops::Range, path::PathBuf};
 
 const PAGE_BYTES: usize = 4096;
 const COUNT_BYTES: usize = 2;
-/// Two varints of 48 and 64 bits.
+/// The maximum size of a posting: two varints of 48 and 64 bits.
 const POSTING_BYTES_MAX: usize = 7 + 10;
 /// Postings that always fit into a page.
 const FENCES_PER_PAGE: usize = (PAGE_BYTES - COUNT_BYTES - CHECKSUM_BYTES) / POSTING_BYTES_MAX;
-/// Names the format in the checksum of the trailer.
+/// The format identifier, which is included in the trailer's checksum.
 const FORMAT: &[u8] = b"run 1";
 
 /// A key and a block that has it.
@@ -33,7 +33,7 @@ pub(super) type Posting = (Key, u64);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Trailer {
-    /// No posting has a lower block.
+    /// A lower bound on the block numbers of all postings.
     base: u64,
     leaves: u64,
     top: Vec<Posting>,
@@ -123,7 +123,8 @@ impl Run {
         Ok(Self { file, trailer })
     }
 
-    /// Fails unless the file has the size of the listed run, and can hold its first block.
+    /// Checks that the file matches its catalog entry: it has the listed size, and its base is not
+    /// above the first listed block.
     pub(super) fn check_listing(&self, listed: &Listed) -> Result<(), StorageError> {
         self.file.check_size(listed.bytes)?;
         if self.trailer.base > listed.blocks.start {

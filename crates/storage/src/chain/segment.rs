@@ -103,7 +103,7 @@ impl SegmentWriter {
 #[derive(Debug)]
 struct Segment {
     file: FileReader,
-    /// Sorted by part and first block.
+    /// The frames, sorted by part and first block.
     frames: Vec<Frame>,
 }
 
@@ -133,7 +133,7 @@ impl SegmentReader {
         self.folder.join(format!("{id:010}.blocks"))
     }
 
-    /// Closes the open files: the space of a deleted file is free only then.
+    /// Closes the open files, so that the space of deleted ones is freed.
     pub(super) fn close_files(&self) {
         self.files.clear();
     }

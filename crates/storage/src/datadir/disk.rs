@@ -23,7 +23,7 @@ pub fn disk_space(path: &Path) -> Result<DiskSpace, StorageError> {
     })
 }
 
-/// A number that has 32 or 64 bits, as the system likes it.
+/// Converts an integer whose width depends on the platform to `u64`.
 fn widen(number: impl Into<u64>) -> u64 {
     number.into()
 }
@@ -51,7 +51,7 @@ pub(crate) fn allocate(path: &Path, bytes: u64) -> Result<(), StorageError> {
     })
 }
 
-/// Has the file system set aside the first `bytes` of a file.
+/// Preallocates the first `bytes` of a file.
 #[cfg(all(target_os = "linux", not(portable)))]
 fn take_space(file: &File, bytes: u64) -> io::Result<()> {
     use nix::{errno::Errno, fcntl::posix_fallocate};

@@ -17,7 +17,7 @@ const PREFIX: &str = "generation-";
 /// The paths of one generation of chain and state.
 #[derive(Clone, Debug)]
 pub(crate) struct Generation {
-    /// Counts transfers and restores, from 0.
+    /// The generation's number. It starts at 0, and each transfer or restore increments it.
     pub(crate) number: u64,
     /// The directory that holds `chain` and the shards. For generation 0 it is the data directory.
     pub(crate) root: PathBuf,
@@ -50,7 +50,7 @@ impl DataDir {
         Err(other.map_or(failure, |other| self.wrong_current(&other)))
     }
 
-    /// Returns the error for a `CURRENT` that should name `actual`.
+    /// Returns the error for a `CURRENT` file that names another generation than `actual`.
     pub(crate) fn wrong_current(&self, actual: &Generation) -> StorageError {
         let path = self.root.join(CURRENT);
         let problem = format!(
@@ -85,7 +85,8 @@ impl DataDir {
             || self.later_generations(0).is_ok_and(|later| !later.is_empty())
     }
 
-    /// Removes what interrupted work left behind: other generations and half-written files. `current` must have been opened.
+    /// Removes the leftovers of interrupted work: other generations and half-written files.
+    /// `current` must have been opened.
     pub(crate) fn remove_leftovers(&self, current: &Generation) -> Result<(), StorageError> {
         remove_dir(self.init().root())?;
         if current.number > 0 {

@@ -10,13 +10,13 @@ fn kernel_file(path: impl AsRef<Path>) -> Option<String> {
     std::fs::read_to_string(path).ok()
 }
 
-/// Other systems have no such files.
+/// Returns `None`, because only Linux has these files.
 #[cfg(not(all(target_os = "linux", not(portable))))]
 fn kernel_file(_path: impl AsRef<Path>) -> Option<String> {
     None
 }
 
-/// The number behind a name at the beginning of a line.
+/// Parses the number that follows `name` at the beginning of a line.
 fn value(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     line.split_whitespace().next()?.parse().ok()
@@ -38,7 +38,7 @@ pub fn memory_limit_bytes() -> Option<u64> {
     let machine = value(&machine, "MemTotal:")? * 1024;
     let groups = kernel_file("/proc/self/cgroup").unwrap_or_default();
     let limits = group_files(&groups).into_iter().filter_map(|file| {
-        // "max" is no number.
+        // The value "max", which means no limit, fails to parse.
         kernel_file(file)?.trim().parse::<u64>().ok()
     });
     Some(limits.fold(machine, u64::min))

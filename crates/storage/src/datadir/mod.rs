@@ -35,7 +35,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The file that a process holds a lock of.
+/// The name of the lock file.
 pub(crate) const LOCK: &str = "LOCK";
 const GENESIS: &str = "genesis.json";
 const GENESIS_ADVICE: &str = "Put the file back, or copy it from another member's data directory";
@@ -78,8 +78,9 @@ impl DirLock {
 }
 
 impl Drop for DirLock {
-    /// Closing the file would not do: a child that another thread is just starting holds a copy of it
-    /// until it runs its own program, and the kernel's lock lasts as long as any copy.
+    /// Unlocks explicitly. Closing the file is not enough: a child process that another thread is
+    /// spawning holds a copy of the descriptor until it calls `exec`, and the lock lasts as long as
+    /// any copy.
     fn drop(&mut self) {
         if let Err(error) = self.file.unlock() {
             tracing::warn!(%error, "could not unlock the data directory; closing it will");
@@ -179,8 +180,9 @@ impl DataDir {
         write_file(&path, text.as_bytes())
     }
 
-    /// Creates an empty folder for `init` to build in. It removes what a killed `init` has left, which it may have
-    /// moved in part. Chain data without such a folder belong to another program and are not touched.
+    /// Creates an empty folder for `init` to build in, and removes the leftovers of a killed
+    /// `init`, including parts that it had already moved. Chain data without such a folder belongs
+    /// to another program and is not touched.
     pub(crate) fn begin_init(&self) -> Result<Self, StorageError> {
         let built = self.init();
         if built.root.exists() {
@@ -248,7 +250,7 @@ impl DataDir {
     }
 }
 
-/// Writes a file so that, whenever the process or machine dies, there is the old one or the new one.
+/// Replaces a file atomically and durably: after a crash it has either the old or the new content.
 pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<(), StorageError> {
     write_file_with(path, |file| file.write_all(bytes))
 }
@@ -281,7 +283,7 @@ pub(crate) fn sync_dir(path: &Path) -> Result<(), StorageError> {
     sync().map_err(|error| StorageError::io(path, error))
 }
 
-/// Removes a file or a directory with all in it; nothing there is fine.
+/// Removes a file, or a directory recursively. A missing path is not an error.
 pub(crate) fn remove_dir(path: &Path) -> Result<(), StorageError> {
     let result = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
     match result {

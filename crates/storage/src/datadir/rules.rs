@@ -6,7 +6,8 @@ use std::{fs::File, os::unix::fs::FileExt};
 
 /// Number of bytes at each end of the file that are searched for the boundaries of the allocation.
 const END_BYTES: u64 = 64 << 10;
-/// Every release writes these: the configuration, then the allocation, then numbers and hashes only.
+/// The start of the configuration in a stored genesis. Every release writes the configuration
+/// first, then the allocation, and then only numbers and hashes.
 const CONFIG: &str = "\n  \"config\": {";
 const ALLOCATION_START: &str = "\n  \"alloc\": {";
 const ALLOCATION_END: &str = "\n  }";

@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The folder that belongs to the file system of a mount point.
+/// The folder that a file system creates at its mount point.
 const LOST_AND_FOUND: &str = "lost+found";
 
 /// Whether a folder is a link, or on another file system than its parent.
@@ -18,7 +18,7 @@ pub(super) fn is_volume(folder: &Path) -> bool {
         && (folder.is_symlink() || device(folder) != device(&folder.with_file_name(".")))
 }
 
-/// Returns the entries of a folder without those of its file system.
+/// Returns the entries of a folder, except `lost+found`.
 pub(super) fn contents(folder: &Path) -> Result<Vec<PathBuf>, StorageError> {
     let mut paths = list(folder)?;
     paths.retain(|path| !path.ends_with(LOST_AND_FOUND));

@@ -11,10 +11,10 @@ use std::{
 
 /// The number of a new log's first file.
 pub(crate) const FIRST_FILE: u32 = 1;
-/// A file of this length takes no further frame.
+/// The size at which a file is sealed.
 pub(super) const FILE_BYTES: u64 = 16 << 20;
-/// Zeros written ahead of small frames. A flush within them changes neither the file's length nor its blocks, so it does
-/// not wait for the file system's journal.
+/// The number of zero bytes that are preallocated after small frames. A flush within them changes
+/// neither the file's length nor its blocks, so it does not wait for the file system's journal.
 const ROOM_BYTES: u64 = 256 << 10;
 /// Frames of at least this length are not followed by zero padding, which would cost more than it saves.
 const SMALL_FRAME_BYTES: u64 = 32 << 10;
@@ -43,7 +43,7 @@ pub(crate) struct Appender {
     file: File,
     /// The place of the next frame.
     end: Place,
-    /// The file's length: it holds zeros from `end` to here.
+    /// The file's length. The bytes from `end` to this offset are preallocated zeros.
     room_end: u64,
     /// Whether a write has failed and may have left partial data after `end`.
     is_torn: bool,
@@ -122,7 +122,8 @@ impl Appender {
         self.write(frame, [].into_iter(), false).map(drop)
     }
 
-    /// The next file exists before this one is sealed, so a sealed file without a successor means that a file was lost.
+    /// Starts the next file. It is created before the current one is sealed, so a sealed file
+    /// without a successor proves that a file was lost.
     fn begin_next_file(&mut self) -> Result<(), StorageError> {
         let number = self.end.file + 1;
         let next = self.folder.open(number)?;
@@ -173,7 +174,8 @@ impl Appender {
         Ok(())
     }
 
-    /// Writes zeros ahead, as far as the disk takes them: a frame that fits must not fail for their sake.
+    /// Preallocates zeros after the last frame. Errors are ignored, so that a full disk does not
+    /// fail a frame that fits.
     fn make_room(&mut self) {
         let goal = self.room_end.next_multiple_of(ROOM_BYTES).min(self.folder.file_bytes);
         while self.room_end < goal {

@@ -4,7 +4,7 @@ use super::frame::{Action, EntryInfo, Frame, Marks, Place};
 use crate::LogBounds;
 use std::{collections::VecDeque, ops::Range};
 
-/// The effect of all frames so far.
+/// The log's state in memory: the result of applying all frames so far.
 #[derive(Debug, Default)]
 pub(crate) struct Index {
     pub(super) marks: Marks,
@@ -55,7 +55,7 @@ impl Index {
         LogBounds { first: self.range().next(), last: self.range().next_back() }
     }
 
-    /// The index that an append must begin with; `None` where any will do.
+    /// Returns the index at which the next append must begin, or `None` if any is allowed.
     pub(super) fn next_index(&self) -> Option<u64> {
         let purged = self.marks.purged.as_ref().map(|(index, _)| *index);
         self.bounds().last.or(purged).map(|index| index + 1)

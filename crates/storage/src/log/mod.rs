@@ -28,7 +28,7 @@ use std::{
     sync::Arc,
 };
 
-/// The longest entry.
+/// The maximum size of an entry.
 const ENTRY_BYTES_MAX: usize = 1 << 30;
 /// Bytes of an entry that [`RaftLog::read_back`] shows to its filter.
 const PREFIX_BYTES: u32 = 64;
@@ -44,7 +44,7 @@ struct Inner {
     folder: Folder,
     /// Held from reading `index` until the write is applied to it.
     writer: Mutex<Writer>,
-    /// The content of the disk. Never held while the disk is used.
+    /// The index of the entries on disk. This lock is never held during I/O.
     index: RwLock<Index>,
     /// The commit mark, which may be newer than the disk's.
     committed: Mutex<Option<Bytes>>,
@@ -70,7 +70,8 @@ struct Reader<'l> {
 }
 
 impl RaftLog {
-    /// Gives the folder at `path` the current format, so that an earlier release refuses the directory.
+    /// Writes the current format marker into the folder at `path`, so that an earlier release
+    /// refuses the directory.
     pub(crate) fn prepare(path: &Path, options: StoreOptions) -> Result<(), StorageError> {
         format::prepare(&folder(path, options), options.map_bytes_max)
     }
@@ -137,8 +138,8 @@ impl RaftLog {
         self.inner.write(&mut writer, frame, entries)
     }
 
-    /// Entries of a range of indices, in order: as many as there are and as fit in `bytes_max`, but at
-    /// least one if the first index of the range is in the log.
+    /// Reads the entries of an index range in order, up to `bytes_max` in total. Returns at least
+    /// one if the range's first index is in the log.
     pub fn read(
         &self,
         range: Range<u64>,
@@ -162,15 +163,16 @@ impl RaftLog {
         for (index, location) in wanted {
             match reader.entry(index, location)? {
                 Some(record) => records.push(record),
-                // It was purged meanwhile, and so were those before it.
+                // The entry was purged concurrently, and so were all earlier ones.
                 None => records.clear(),
             }
         }
         Ok(records)
     }
 
-    /// The last entries up to `last` that `is_wanted`, newest first, `count_max` at most. It is given an entry's first 64 bytes
-    /// before they are checked, so other entries are passed over without being read.
+    /// Returns up to `count_max` entries at or below `last` that `is_wanted` accepts, newest first.
+    /// The filter sees only an entry's first 64 bytes, unverified, so rejected entries are not read
+    /// in full.
     pub fn read_back(
         &self,
         last: u64,
@@ -280,7 +282,8 @@ impl RaftLog {
         self.inner.index.read().marks.vote.as_deref().map(<[u8]>::to_vec)
     }
 
-    /// Remembers the committed id; it reaches the disk with the next write. Raft finds it out again should it be lost.
+    /// Records the committed log id, which reaches the disk with the next write. Raft recovers it
+    /// if it is lost.
     pub fn save_committed(&self, committed: &[u8]) -> Result<(), StorageError> {
         *self.inner.committed.lock() = Some(Bytes::copy_from_slice(committed));
         Ok(())
@@ -291,14 +294,15 @@ impl RaftLog {
         self.inner.committed.lock().as_deref().map(<[u8]>::to_vec)
     }
 
-    /// Stores the last entry that a member whose log began empty needs before it takes part in elections, durably.
+    /// Durably stores the index that a member whose log began empty must reach before it takes part
+    /// in elections.
     pub fn save_needed(&self, index: u64) -> Result<(), StorageError> {
         let mut writer = self.inner.writer.lock();
         let marks = Marks { needed: Some(index), ..self.inner.marks() };
         self.inner.write(&mut writer, Frame { marks, ..Frame::default() }, &[])
     }
 
-    /// The entry last stored as needed.
+    /// Returns the index stored by [`Self::save_needed`].
     pub fn read_needed(&self) -> Option<u64> {
         self.inner.index.read().marks.needed
     }

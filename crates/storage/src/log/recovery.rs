@@ -126,8 +126,9 @@ impl FileReader {
         Ok(Some(Found { frame, entries: Place { offset, ..place }, end }))
     }
 
-    /// Whether a part of the last frame's entries never reached the disk. Such a part is missing or reads as zeros up to a
-    /// sector's border. A wrong entry without one was written and then damaged: it stays, and reading it fails.
+    /// Returns whether the last frame is torn: a part of its entries is missing, or reads as zeros
+    /// up to a sector boundary. An invalid entry without such a part was written and damaged later;
+    /// it is kept, and reading it fails.
     fn is_incomplete(&self, found: &Found) -> io::Result<bool> {
         let Action::WriteFrom(from) = found.frame.action else { return Ok(false) };
         if found.end.offset > self.length {

@@ -63,7 +63,8 @@ pub(crate) struct Env {
     /// Held by the write transaction until it is dropped. MDBX has one object for all write transactions and unlocks it
     /// when a commit fails; the binding aborts it after that, when the next writer could own it.
     writer: Mutex<()>,
-    /// After the pooled transactions above in drop order.
+    /// The MDBX environment. It is declared after the pooled transactions, so that it is dropped
+    /// after them.
     environment: Environment,
     /// The data file, for read-ahead. It is closed after the environment, because closing it can release MDBX's file locks.
     file: OnceLock<Option<fs::File>>,
@@ -86,7 +87,7 @@ struct Reader {
 pub(crate) struct Tx<'e, K: TransactionKind<Access = PtrUnsync>> {
     env: &'e Env,
     tx: TxUnsync<K>,
-    /// After the transaction in drop order.
+    /// The writer lock. It is declared after the transaction, so that it is released after it.
     _writer: MutexGuard<'e, ()>,
 }
 

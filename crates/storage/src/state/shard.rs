@@ -57,7 +57,7 @@ pub(crate) struct Shard {
 pub(crate) struct Marker {
     /// The flat tables are the state after this block.
     pub(crate) number: u64,
-    /// Its hash.
+    /// The block hash.
     pub(crate) hash: B256,
     /// The oldest block whose state the history still gives.
     pub(crate) oldest: u64,

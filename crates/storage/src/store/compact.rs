@@ -20,9 +20,9 @@ const COPIED_AT_ONCE: usize = 64 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Compaction {
-    /// Before the compaction.
+    /// The size before the compaction.
     pub bytes_before: u64,
-    /// After it.
+    /// The size after the compaction.
     pub bytes_after: u64,
 }
 

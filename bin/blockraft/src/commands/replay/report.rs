@@ -20,7 +20,7 @@ pub(super) enum Status {
     Failed,
     /// The block's files lack some of the data that its execution reads.
     Incomplete,
-    /// Its files cannot be read.
+    /// The block's files cannot be read.
     Unreadable,
 }
 

@@ -54,7 +54,7 @@ fn case(file: &Path) -> Case {
     Case { name, shape_only: text.contains("speconly:"), exchanges }
 }
 
-/// Without the texts of errors, wherever both sides have one.
+/// Removes the error texts from both values, wherever both have one.
 fn strip(got: &mut Value, expected: &mut Value) {
     match (got, expected) {
         (Value::Object(got), Value::Object(expected)) => {

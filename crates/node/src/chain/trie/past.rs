@@ -157,7 +157,8 @@ impl PastTrie {
         Self { block, unwind_count, partitions, stale: None, is_table_distrusted: false }
     }
 
-    /// Loads the missing partitions with the table's help, and all without it if that gives a wrong root.
+    /// Loads the missing partitions using the table of records. If that gives a wrong root, loads
+    /// all of them without the table.
     fn open(
         &mut self,
         disk: &TrieStore,

@@ -15,7 +15,8 @@ const ACCOUNT_WEIGHT: usize = 2;
 /// The merged diffs of consecutive blocks, for a range of partitions.
 #[derive(Debug)]
 pub(super) struct Changes {
-    /// Shrinks from its end while the changes exceed `keys_max`.
+    /// The partitions whose changes are held. The range shrinks from its end while the changes
+    /// exceed `keys_max`.
     partitions: Range<usize>,
     accounts: BTreeMap<B256, AccountChanges>,
     keys: usize,
