@@ -453,7 +453,7 @@ methods:
     params: []
     result: {name: Level, schema: {type: integer}}
   - name: ots_getBlockDetails
-    summary: 'A block without its transactions, what was issued for it, and the fees paid in it.'
+    summary: 'A block without its transactions, with its issuance and total fees.'
     params:
       - {name: Block number, required: true, schema: {type: integer}}
     result: {name: Block, schema: {oneOf: [{type: object}, {$ref: '#/components/schemas/notFound'}]}}

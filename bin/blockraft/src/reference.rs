@@ -156,7 +156,7 @@ fn config(example: &str) -> String {
 }
 
 fn methods(documents: [String; 3]) -> String {
-    let introduction = "HTTP and WebSocket on one port. Every member answers every method; writes go on to the leader. Parameters in brackets may be\n\
+    let introduction = "HTTP and WebSocket on one port. Every member serves every method, and forwards writes to the leader. Parameters in brackets may be\n\
         left out. Schemas of parameters and results are in [openrpc.json](../../rpc-spec/openrpc.json), [perm.json](../../rpc-spec/perm.json) and\n\
         [engine.json](../../rpc-spec/engine.json). Subscriptions (`eth_subscribe`) need a WebSocket.";
     let mut text = page("JSON-RPC", "`rpc-spec/`", introduction);
@@ -219,7 +219,7 @@ const EFFECTS: [(&str, &str); 6] = [
     ("Waits", "further work waits until there is room"),
     ("Clamps", "the request is served up to the limit"),
     ("Closes", "the connection or subscription ends"),
-    ("Continues", "the work goes on in another way, without an error"),
+    ("Continues", "the work continues in another way, without an error"),
 ];
 
 /// One constant of `limits.rs`.

@@ -29,8 +29,8 @@ blockraft_blocks_missing Older blocks that this member would keep and does not h
 blockraft_blocks_scrub_rounds_total Checks of all stored blocks and their index.
 blockraft_build_info 1; the label names the version.
 blockraft_clock_difference_seconds Time by which the clock of the voter that differs most is ahead of this member's.
-blockraft_engine_unwound_blocks_total Blocks that a consensus client took back.
-blockraft_execution_decisions_total Blocks by what was decided about sharing their execution out, and why.
+blockraft_engine_unwound_blocks_total Blocks that a consensus client unwound.
+blockraft_execution_decisions_total Blocks by the decision whether to distribute their execution, and its reason.
 blockraft_execution_executed_again_txs_total Transactions of own blocks that ran again, because what they had read was stale.
 blockraft_execution_outcomes_kept_total Transactions of own blocks whose dispatched outcome was kept, by the member that ran them; the leader is one of them.
 blockraft_execution_partition_map_epoch Version of the map from partitions to members for execution.
@@ -45,7 +45,7 @@ blockraft_follow_forwarded_total Transactions from this member's clients that we
 blockraft_follow_lag_blocks Blocks by which the cluster is behind the chain that it follows.
 blockraft_follow_reorgs_total Reorganisations of the followed chain that this member has applied.
 blockraft_follow_upstream_up 1 while a URL of the followed chain answers the leader, 0 while none does, and NaN after a take-over.
-blockraft_fork_base_values Values of the forked chain that are in memory; on a fork that lasts, those that wait for the log.
+blockraft_fork_base_values Values of the forked chain that are in memory; on a persistent fork, those that wait for the log.
 blockraft_fork_calls_total Calls to the upstream of a fork or of a following node, by method and outcome.
 blockraft_fork_conflicts_total Values for which the upstream of this member differed from the log.
 blockraft_fork_misses_total Values of the forked chain that had to be fetched.
