@@ -311,7 +311,7 @@ pub const RPC_GAS_CAP: u64 = 50_000_000;
 /// Calls that have started and take turns on the worker threads; reads have the same limit. Waits.
 pub const RPC_STARTED_COUNT_MAX: usize = 64;
 /// Total time that a call or read may wait for a thread, milliseconds. Refuses.
-pub const RPC_TURN_WAIT_MS: u64 = 30_000;
+pub const RPC_THREAD_WAIT_MS: u64 = 30_000;
 /// Time that an `eth_call` may run, milliseconds (geth: 5 s). Waiting for a thread does not count. Refuses.
 pub const RPC_EVM_TIMEOUT_MS: u64 = 5_000;
 /// Time that a read other than a call may run, milliseconds. Refuses.

@@ -103,7 +103,7 @@ pub enum MembershipChangeError {
     #[error("the change would leave no voters")]
     NoVoters,
     /// A known member would change its address.
-    #[error("the change is not supported: remove the member and add it anew")]
+    #[error("the change is not supported: remove the member and add it again")]
     Unsupported,
     /// Leadership was lost on the way: look at the membership before trying again.
     #[error("leadership was lost, the outcome of the change is unknown")]

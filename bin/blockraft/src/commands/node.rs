@@ -96,7 +96,9 @@ pub(crate) async fn serve(
             Some(NodeError::OtherChain { .. }) => {
                 let before = outvoted_at.replace(Instant::now());
                 if before.is_some_and(|at| at.elapsed() < REJOIN_PAUSE_MIN) {
-                    return Err(error.context("joining anew has not helped: compare the members' releases and genesis files"));
+                    return Err(error.context(
+                        "rejoining has not helped: compare the members' releases and genesis files",
+                    ));
                 }
                 None
             }
@@ -104,7 +106,7 @@ pub(crate) async fn serve(
         };
         maintenance::reset_to_genesis(&config.datadir, unused_at).await?;
         config.raft.bootstrap = false;
-        tracing::warn!("this node joins its cluster anew");
+        tracing::warn!("this node rejoins its cluster with an empty state");
     };
     if !error.downcast_ref::<NodeError>().is_some_and(NodeError::is_wrong_state) {
         return Err(error);
@@ -155,7 +157,7 @@ pub(crate) fn runtime() -> anyhow::Result<Runtime> {
 }
 
 /// Starts the runtime of a node that is its whole cluster. It has one worker thread, so that a request passes from task to task
-/// without a context switch. Members of a larger cluster need more, or a slow disk would delay their heartbeats (decision 0026).
+/// without a context switch. Members of a larger cluster need more, or a slow disk would delay their heartbeats (decision 0025).
 pub(crate) fn standalone_runtime() -> anyhow::Result<Runtime> {
     // `block_in_place` panics on a current-thread runtime.
     let mut builder = Builder::new_multi_thread();

@@ -55,7 +55,9 @@ impl Chain {
                 );
                 (Some(base), Some((old, unlogged)))
             }
-            (Some(_), None) => return refuse("a fork that lasts stays a fork"),
+            (Some(_), None) => {
+                return refuse("a persistent fork cannot be reset to a chain that is not a fork");
+            }
             (None, _) if is_staged => (staged, None),
             (None, _) => return refuse("another reset came in between"),
         };

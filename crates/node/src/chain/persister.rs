@@ -13,14 +13,14 @@ use std::{
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Under continuous load, the batching time is this multiple of the duration of the last write. In a large state a short batch
 /// copies a page for nearly every key; a longer one has several keys on each.
-const GATHER_FACTOR: u32 = 10;
+const BATCH_TIME_FACTOR: u32 = 10;
 /// Upper bound of the batching time.
-const GATHER_MAX: Duration = Duration::from_secs(4);
+const BATCH_TIME_MAX: Duration = Duration::from_secs(4);
 /// Bytes of the trie's memory limit per pending changed key. A pending key takes about 1 KiB with its transaction, so together they
 /// may use an additional fifth of that limit.
 const TRIE_BYTES_PER_KEY: usize = 5 << 10;
 /// Number of changed keys that may accumulate regardless of the memory limit.
-const GATHER_KEY_COUNT_MIN: usize = 50_000;
+const BATCH_KEY_COUNT_MIN: usize = 50_000;
 /// Rounds without a block after which pool changes are persisted anyway. Until then the next block would usually delete them again,
 /// and the log holds them.
 const ROUNDS_WITHOUT_BLOCK_MAX: u32 = 10;
@@ -47,30 +47,30 @@ struct State {
     stop: bool,
 }
 
-/// Decides whether a write is put off.
+/// Decides whether a write is postponed.
 #[derive(Debug)]
 struct WriteBatching {
     key_count_max: usize,
-    /// How long blocks may gather from the beginning of the last write.
+    /// How long blocks may accumulate, from the beginning of the last write.
     time: Duration,
-    /// Blocks that waited when the write was last put off.
+    /// The number of queued blocks when the write was last postponed.
     blocks: usize,
 }
 
 impl WriteBatching {
     fn new(trie_memory_bytes: usize) -> Self {
         let keys = trie_memory_bytes / TRIE_BYTES_PER_KEY;
-        Self { key_count_max: keys.max(GATHER_KEY_COUNT_MIN), time: Duration::ZERO, blocks: 0 }
+        Self { key_count_max: keys.max(BATCH_KEY_COUNT_MIN), time: Duration::ZERO, blocks: 0 }
     }
 
     /// Returns whether blocks keep coming and more may wait. The last write began `elapsed` ago.
-    fn goes_on(&mut self, elapsed: Duration, Backlog { blocks, keys }: Backlog) -> bool {
+    fn should_wait(&mut self, elapsed: Duration, Backlog { blocks, keys }: Backlog) -> bool {
         let has_grown = blocks > std::mem::replace(&mut self.blocks, blocks);
         has_grown && elapsed < self.time && keys < self.key_count_max
     }
 
     fn note_write(&mut self, took: Duration) {
-        (self.time, self.blocks) = ((took * GATHER_FACTOR).min(GATHER_MAX), 0);
+        (self.time, self.blocks) = ((took * BATCH_TIME_FACTOR).min(BATCH_TIME_MAX), 0);
     }
 }
 
@@ -88,7 +88,7 @@ impl Persistence {
         let mut batching = WriteBatching::new(trie_memory_bytes);
         loop {
             let State { hurry, stop: stopping } = self.wait(INTERVAL);
-            if !hurry && !stopping && batching.goes_on(began.elapsed(), store.backlog()) {
+            if !hurry && !stopping && batching.should_wait(began.elapsed(), store.backlog()) {
                 continue;
             }
             began = Stopwatch::start();
@@ -177,7 +177,7 @@ mod tests {
         batching.note_write(Duration::from_millis(write_ms));
         let mut is_written = |round: &u32| {
             let blocks = block_count.min(*round as usize);
-            !batching.goes_on(INTERVAL * *round, Backlog { blocks, keys: blocks * keys })
+            !batching.should_wait(INTERVAL * *round, Backlog { blocks, keys: blocks * keys })
         };
         (1..).find(&mut is_written).unwrap()
     }

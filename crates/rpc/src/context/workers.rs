@@ -2,7 +2,7 @@
 
 use crate::error::{RpcError, RpcResult, UNAVAILABLE};
 use blockraft_primitives::limits::{
-    RPC_EVM_TIMEOUT_MS, RPC_READ_TIMEOUT_MS, RPC_STARTED_COUNT_MAX, RPC_TURN_WAIT_MS,
+    RPC_EVM_TIMEOUT_MS, RPC_READ_TIMEOUT_MS, RPC_STARTED_COUNT_MAX, RPC_THREAD_WAIT_MS,
 };
 use parking_lot::Mutex;
 use std::{
@@ -227,7 +227,7 @@ impl Workers {
         work: Work<Box<dyn Any + Send>>,
         timeout_error: fn() -> RpcError,
     ) -> RpcResult<Box<dyn Any + Send>> {
-        let wait = Duration::from_millis(RPC_TURN_WAIT_MS);
+        let wait = Duration::from_millis(RPC_THREAD_WAIT_MS);
         let begin = async { (threads.may_start.acquire().await.ok(), threads.wait().await) };
         let (_started, thread) = timeout(wait, begin).await.map_err(|_| read_timeout_error())?;
         let job = Arc::new(JobControl {

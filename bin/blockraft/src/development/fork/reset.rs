@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// The number of well-known development accounts that are checked for a delegation.
 const PUBLIC_ACCOUNT_COUNT: u32 = 20;
 const KEEPS_UPSTREAM: &str =
-    "a fork that lasts keeps its upstream: restart the node with another --fork-url";
+    "a persistent fork keeps its upstream: restart the node with another --fork-url";
 
 /// Makes the genesis of a persistent fork at another block. It depends on no flag, so all members make equivalent ones.
 #[derive(Debug)]
@@ -32,8 +32,9 @@ impl Reset {
         target: Option<ForkTarget>,
         present: Option<Base>,
     ) -> anyhow::Result<(String, Base)> {
-        let (ForkTarget { url, number }, present) =
-            target.zip(present).context("a fork that lasts stays a fork")?;
+        let (ForkTarget { url, number }, present) = target
+            .zip(present)
+            .context("a persistent fork cannot be reset to a chain that is not a fork")?;
         let (upstream, expected) = (present.upstream(), present.origin().chain_id);
         let is_present =
             |url: String| url.parse().is_ok_and(|url| upstream.urls().any(|known| *known == url));
