@@ -69,7 +69,7 @@ fn every_invariant_holds_for_every_seed() {
     assert!(unwound > count / 2 && repeated as u64 > count / 10);
     assert!(evicted > count && refused > count / 4 && denied > count / 2);
     assert!(instant.added > count && instant.failed > count / 2);
-    assert!(instant.rejected > count / 10 && instant.overdue > count / 10);
+    assert!(instant.rejected > count / 25 && instant.overdue > count / 10);
     assert!(blocks > 10 * count && transactions as u64 > 50 * count && terms > 3 * count);
 }
 

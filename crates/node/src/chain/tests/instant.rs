@@ -27,6 +27,11 @@ fn an_instant_block_is_the_block_that_the_pool_would_give() {
     let dir = tempfile::tempdir().unwrap();
     let [mut world, mut pooled] =
         ["a", "b"].map(|name| World::new(&dir.path().join(name), &[("shanghai", 0)], 1));
+    // The trie measures its memory after the first block, so that block is never applied in place.
+    for member in [&mut world, &mut pooled] {
+        let empty = member.build();
+        member.apply_block(&empty.entry);
+    }
     let batch = transfers(&mut world, 8);
     let mut pending = world.chain.pending.subscribe();
     let entry = build(&world, &batch).unwrap();
@@ -40,7 +45,7 @@ fn an_instant_block_is_the_block_that_the_pool_would_give() {
     pooled.chain.apply(position, &AdmitBatch { transactions: batch }.encode_entry()).unwrap();
     let proposal = pooled.build();
     pooled.apply_block(&proposal.entry);
-    let [instant, ordinary] = [&world, &pooled].map(|it| it.chain.store.block(1).unwrap().unwrap());
+    let [instant, ordinary] = [&world, &pooled].map(|it| it.chain.store.block(2).unwrap().unwrap());
     assert_eq!(
         (&instant.header, &instant.transactions),
         (&ordinary.header, &ordinary.transactions)
