@@ -58,15 +58,15 @@ pub(crate) struct MistakeReport {
     pub(crate) ended_by_flip: u64,
     /// Transactions that were acknowledged before a directory came back older.
     pub(crate) acked_before_older: u64,
-    /// Those that the cluster no longer has.
+    /// Transactions that were acknowledged before such a rollback, and that the cluster no longer has.
     pub(crate) lost_to_older: u64,
-    /// Those of them that are in no member's evidence folder.
+    /// Lost transactions that are in no member's evidence folder.
     pub(crate) lost_without_evidence: u64,
     /// Panics of members with a flipped bit or an earlier release, which may end that way.
     pub(crate) excused_panics: usize,
     /// Comparisons of two or more ready members.
     pub(crate) ready_comparisons: u64,
-    /// Those that found two hashes.
+    /// Comparisons in which ready members had two hashes at one height.
     pub(crate) ready_with_two_hashes: u64,
 }
 
@@ -269,7 +269,7 @@ impl<'a> Mistakes<'a> {
         Ok(has_ended)
     }
 
-    /// Compares the ready members for a while, and requires a new block.
+    /// Checks repeatedly that the ready members agree on their blocks, and then waits for a new block.
     async fn watch(&mut self) -> anyhow::Result<()> {
         self.injector.cluster.wait_for_leader(SETTLED_WITHIN).await?;
         let (height, until) =

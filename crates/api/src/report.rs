@@ -63,7 +63,7 @@ pub struct MemberReport {
     pub heard_ms: Option<u64>,
     /// The round-trip time from this node, microseconds.
     pub round_trip_us: Option<u64>,
-    /// Its own report; `None` if it does not respond.
+    /// The member's own report; `None` if it does not respond.
     pub node: Option<NodeReport>,
 }
 

@@ -37,7 +37,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 pub struct Call {
     /// The method.
     pub method: String,
-    /// Its parameters, as an array.
+    /// The call's parameters, as an array.
     pub params: Value,
 }
 

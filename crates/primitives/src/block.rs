@@ -52,9 +52,9 @@ pub struct SealedBlock {
 pub struct CommittedBlock {
     /// The block.
     pub block: Arc<SealedBlock>,
-    /// Its state changes.
+    /// The block's state changes.
     pub diff: Arc<StateDiff>,
-    /// Its block access list, RLP (EIP-7928); `None` before Amsterdam.
+    /// The block access list as RLP (EIP-7928); `None` before Amsterdam.
     pub access_list: Option<Bytes>,
 }
 

@@ -173,7 +173,7 @@ pub enum SettingsError {
     ForkBegun {
         /// The fork.
         key: String,
-        /// Its time or height.
+        /// The fork's activation time or height.
         at: u64,
         /// The head block's time or height.
         head: u64,

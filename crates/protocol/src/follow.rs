@@ -101,7 +101,7 @@ pub enum SourceFault {
         /// The rule that it breaks.
         rule: String,
     },
-    /// It has another block at a height that cannot be replaced.
+    /// The upstream has another block at a height that cannot be replaced.
     Diverged {
         /// The source's block.
         block: BlockNumHash,

@@ -108,12 +108,12 @@ pub struct BuildId {
 /// The outcome of a proposal that was not applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProposalFailure {
-    /// It never entered the log.
+    /// The proposal never entered the log.
     NotProposed {
         /// The leader, if known.
         leader: Option<NodeId>,
     },
-    /// It may still be committed.
+    /// The proposal may still be committed.
     Unknown,
 }
 
@@ -158,14 +158,14 @@ pub enum Event {
     },
     /// A proposed batch is committed and applied.
     AdmitApplied {
-        /// Its id.
+        /// The batch's id.
         admit: AdmitId,
         /// One verdict for each transaction.
         verdicts: Vec<Result<(), PoolError>>,
     },
     /// A proposed batch was not applied, as far as is known.
     AdmitFailed {
-        /// Its id.
+        /// The batch's id.
         admit: AdmitId,
         /// Whether it may still be committed.
         failure: ProposalFailure,
@@ -182,7 +182,7 @@ pub enum Event {
     },
     /// A block was built.
     BlockBuilt {
-        /// Its id.
+        /// The build's id.
         build: BuildId,
         /// The block, as the parent of the next one.
         head: Head,
@@ -191,7 +191,7 @@ pub enum Event {
     },
     /// A block could not be built.
     BuildFailed {
-        /// Its id.
+        /// The build's id.
         build: BuildId,
     },
     /// A block is applied on this node.
@@ -201,7 +201,7 @@ pub enum Event {
     },
     /// A proposed block was not applied, as far as is known.
     ProposalFailed {
-        /// Its id.
+        /// The build's id.
         build: BuildId,
         /// Whether it may still be committed.
         failure: ProposalFailure,
@@ -238,34 +238,34 @@ pub enum Command {
     },
     /// Propose a batch to the log.
     ProposeAdmit {
-        /// Its id in later events.
+        /// The batch's id in later events.
         admit: AdmitId,
         /// The entry.
         batch: AdmitBatch,
     },
     /// Build a block.
     BuildBlock {
-        /// Its id in later events.
+        /// The build's id in later events.
         build: BuildId,
-        /// Its parent: the last block applied or the last one proposed.
+        /// The block's parent: the last block applied or the last one proposed.
         parent: Head,
-        /// Its timestamp, seconds since 1970.
+        /// The block's timestamp, seconds since 1970.
         timestamp: u64,
     },
     /// Propose a built block to the log.
     ProposeBlock {
-        /// Its id.
+        /// The build's id.
         build: BuildId,
     },
     /// Build a block that consists of a submission.
     BuildInstantBlock {
-        /// Its id in later events.
+        /// The build's id in later events.
         build: BuildId,
-        /// Its parent: the last block applied.
+        /// The block's parent: the last block applied.
         parent: Head,
-        /// Its timestamp, seconds since 1970.
+        /// The block's timestamp, seconds since 1970.
         timestamp: u64,
-        /// Its transactions, which are not in the pool.
+        /// The block's transactions, which are not in the pool.
         transactions: Vec<Transaction>,
     },
     /// Propose a batch and the block that was built from it in one entry.
@@ -279,19 +279,19 @@ pub enum Command {
     },
     /// Discard a built block, which will not be part of the chain.
     DiscardBlock {
-        /// Its id.
+        /// The build's id.
         build: BuildId,
     },
     /// Reply to a submission whose batch is committed and applied.
     Reply {
-        /// Its id.
+        /// The submission's id.
         ticket: Ticket,
         /// One verdict for each transaction.
         verdicts: Vec<Result<(), PoolError>>,
     },
     /// Refuse submissions.
     Refuse {
-        /// Their ids.
+        /// The submissions' ids.
         tickets: Vec<Ticket>,
         /// The reason.
         refusal: Refusal,

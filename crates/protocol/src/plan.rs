@@ -40,7 +40,7 @@ const COST_MEMORY: u64 = 16;
 pub struct Worker {
     /// The member.
     pub node: NodeId,
-    /// Its run time relative to this node's; 1000 is the same.
+    /// The member's run time relative to this node's; 1000 is the same.
     pub slowness_permille: u64,
     /// Fixed cost of giving it work: the round trip, nanoseconds.
     pub overhead_ns: u64,

@@ -150,7 +150,7 @@ pub enum UnitRefusal {
     /// Another node leads in that term.
     #[error("node {known} leads in that term")]
     Leader {
-        /// That node.
+        /// The leader of that term.
         known: NodeId,
     },
     /// The partition map was replaced.
@@ -176,7 +176,7 @@ pub enum UnitRefusal {
     /// The chain has another block in the parent's place.
     #[error("the block before is {got}")]
     Parent {
-        /// That block.
+        /// The hash of the block in the parent's place.
         got: B256,
     },
     /// The pool does not hold a transaction.

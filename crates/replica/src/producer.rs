@@ -34,9 +34,9 @@ pub enum ProposalId {
     Block(BuildId),
     /// An `InstantBlock` entry.
     InstantBlock {
-        /// Its batch.
+        /// The id of the entry's batch.
         admit: AdmitId,
-        /// Its block.
+        /// The id of the entry's block.
         build: BuildId,
         /// The number of its transactions.
         count: usize,

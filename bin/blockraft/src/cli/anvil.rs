@@ -142,9 +142,9 @@ pub(crate) struct AnvilArgs {
 /// Which transactions go first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum TransactionOrder {
-    /// Those that came first.
+    /// The oldest transactions first.
     Fifo,
-    /// Those with the highest fee cap.
+    /// The transactions with the highest fee cap first.
     Fees,
 }
 

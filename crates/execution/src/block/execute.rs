@@ -33,7 +33,7 @@ pub struct BlockResult<B> {
     pub kept_indices: Vec<usize>,
     /// Transactions that ran again because their outcome was stale.
     pub executed_again: usize,
-    /// Those of them whose committed outcome came from a worker, so that the committer did not run them.
+    /// Stale transactions that a worker executed again, instead of the committer.
     pub retried_by_workers: usize,
 }
 

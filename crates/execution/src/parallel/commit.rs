@@ -74,7 +74,7 @@ struct Round {
     start: usize,
     /// Stale transactions that the committer ran.
     stale: usize,
-    /// Their number by called contract.
+    /// The number of stale transactions by called contract.
     stale_calls: AddressMap<usize>,
     /// Transactions that workers have returned.
     added: usize,

@@ -47,7 +47,7 @@ pub enum Command {
     },
     /// Transfer leadership to another member.
     MoveLeader {
-        /// Its id; by default the member with the longest log.
+        /// The successor's id; by default the member with the longest log.
         to: Option<NodeId>,
     },
 }

@@ -34,7 +34,7 @@ pub(crate) struct Condition {
     pub(crate) entry_version: u8,
 }
 
-/// The rest of the response. Later releases may add fields.
+/// The part of a probe's response that follows the member's condition. Later releases may add fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Details {

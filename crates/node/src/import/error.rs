@@ -116,7 +116,7 @@ pub enum FailedBlock {
     Known {
         /// The block number.
         number: u64,
-        /// Its hash; `None` where it does not decode as a whole.
+        /// The block's hash; `None` if the block does not decode.
         hash: Option<B256>,
     },
     /// The bytes at this point of the file are not a valid block.

@@ -39,7 +39,7 @@ pub(crate) struct BuildStages {
     pub(crate) rooted: Micros,
     /// The log entry is written.
     pub(crate) encoded: Micros,
-    /// It was given to Raft.
+    /// The time at which the block was proposed to Raft.
     pub(crate) proposed: Micros,
 }
 

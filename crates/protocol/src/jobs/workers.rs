@@ -53,7 +53,7 @@ pub(super) struct WorkerTable {
 struct WorkerRecord {
     /// The latest round trips without the run, microseconds.
     round_trips: VecDeque<u64>,
-    /// Their running mean.
+    /// The running mean of those round trips, microseconds.
     overhead_us: u64,
     slowness_permille: u64,
     failures: u32,

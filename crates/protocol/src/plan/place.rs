@@ -13,7 +13,7 @@ const PIECE_COUNT_MAX: u64 = 8;
 #[derive(Clone, Debug)]
 pub(super) struct Item {
     pub(super) cost_ns: u64,
-    /// It takes no longer to run than its outcome takes to check, on a leader of any speed.
+    /// Whether the transaction is a plain transfer, which runs no slower than its outcome is validated.
     pub(super) is_plain_transfer: bool,
     /// Fingerprints of the predicted writes, the sender's account first: it orders the sender's nonces.
     pub(super) writes: Vec<u64>,

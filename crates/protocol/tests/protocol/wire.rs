@@ -207,7 +207,7 @@ fn pool_errors() -> Vec<PoolError> {
     ]
 }
 
-/// Those that came later.
+/// The pool errors that were added after the first golden file.
 fn more_pool_errors() -> Vec<PoolError> {
     let cost = U256::from(5);
     vec![PoolError::FeeVeryHigh, PoolError::TipVeryHigh, PoolError::Unpayable { cost }]

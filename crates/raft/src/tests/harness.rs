@@ -183,7 +183,7 @@ pub(super) async fn cluster(count: u64, config: RaftConfig) -> BTreeMap<NodeId, 
     nodes
 }
 
-/// Their entries in the membership.
+/// Returns the membership entries of the nodes.
 pub(super) fn members(nodes: &BTreeMap<NodeId, TestNode>) -> BTreeMap<NodeId, Member> {
     nodes.values().map(|node| (node.id, node.member())).collect()
 }

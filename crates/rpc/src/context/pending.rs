@@ -24,7 +24,7 @@ use tokio::time::Instant;
 /// The pool's transactions that fit the next block, executed on the head.
 #[derive(Debug)]
 pub(crate) struct PendingBlock {
-    /// Its hash is zero, and its state root is the parent's.
+    /// The pending block. Its hash is zero, and its state root is the parent's.
     pub(crate) block: SealedBlock,
     /// The state after it.
     pub(crate) view: StateView,

@@ -62,7 +62,7 @@ pub enum CertificateError {
     /// There is no private key in the file, or it is damaged.
     #[error("no private key in PEM form: {0}")]
     Key(String),
-    /// They are not a pair, or of a kind that is not known.
+    /// The certificate and the key do not match, or their kind is not supported.
     #[error("certificate and key cannot be used together: {0}")]
     Pair(#[from] tokio_rustls::rustls::Error),
 }

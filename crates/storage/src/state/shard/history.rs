@@ -41,7 +41,7 @@ impl<'tx> History<'tx> {
         self.read(&(*hashed, None), now, history_index, decode_previous_account)
     }
 
-    /// As [`Self::account`].
+    /// Returns the earlier value of a slot, like [`Self::account`] for an account.
     pub(super) fn slot(
         &mut self,
         account: &B256,

@@ -50,7 +50,7 @@ struct BlockFile {
     file: Listed,
     first: u64,
     last: BlockId,
-    /// Its blocks above this one have diffs.
+    /// The block above which the backup has diffs.
     base: u64,
 }
 
