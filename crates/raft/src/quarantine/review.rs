@@ -99,6 +99,12 @@ impl Review {
                 "a majority confirms this member's log: it acknowledges and votes again"
             );
             state.is_active = false;
+        } else if !state.is_active && state.rival.is_some() && majority_says(false) {
+            // A voter that was far behind confirms any history, and may have continued with the rival's since.
+            tracing::error!(
+                "TWO CHAINS: a majority has withdrawn its confirmation of this member's log: it neither acknowledges nor votes"
+            );
+            state.is_active = true;
         }
         state.rival.take_if(|rival| {
             rival.leader_id.term < status.term || says(rival.leader_id.voted_for, true)
