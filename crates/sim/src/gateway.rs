@@ -4,14 +4,23 @@ use crate::{
     node::{Context, Effect, Node, NodeEvent, Packet},
     producer::Submitter,
 };
-use alloy_primitives::Bytes;
+use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{AdmitBatch, Transaction, limits::LEADER_WAIT_MS};
 use blockraft_protocol::{Refusal, Request, Response, decode};
-use blockraft_replica::{Forwarding, Verdicts, admission_rules, is_known};
+use blockraft_replica::{Forwarding, SubmitFailure, Verdicts, admission_rules, is_known};
 use std::collections::BTreeMap;
 
 /// How long a forwarded batch waits for a response.
 const ATTEMPT_MS: u64 = 800;
+
+/// The response to a client for one transaction.
+#[derive(Debug)]
+pub(crate) struct Answer {
+    pub(crate) hash: B256,
+    /// When the request reached the gateway.
+    pub(crate) asked_at: u64,
+    pub(crate) result: Result<(), SubmitFailure>,
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Gateway {
@@ -33,7 +42,7 @@ impl Gateway {
 #[derive(Debug)]
 struct Batch {
     transactions: Vec<Transaction>,
-    deadline: u64,
+    asked_at: u64,
     forwarding: Forwarding,
 }
 
@@ -47,7 +56,8 @@ impl Node {
         for raw in raws {
             match decode(raw, &rules) {
                 Ok(tx) if is_known(&self.chain, tx.tx_hash()) => {
-                    ctx.out.push(Effect::Answer { hash: *tx.tx_hash(), result: Ok(()) });
+                    let (hash, asked_at) = (*tx.tx_hash(), ctx.now);
+                    ctx.out.push(Effect::Answer(Answer { hash, asked_at, result: Ok(()) }));
                 }
                 Ok(tx) => transactions.push(tx),
                 Err(error) => ctx.observer.fail("workload", error.to_string()),
@@ -56,8 +66,8 @@ impl Node {
         if !transactions.is_empty() {
             let batch = self.gateway.next_batch;
             self.gateway.next_batch += 1;
-            let (deadline, forwarding) = (ctx.now + LEADER_WAIT_MS, Forwarding::default());
-            self.gateway.batches.insert(batch, Batch { transactions, deadline, forwarding });
+            let (asked_at, forwarding) = (ctx.now, Forwarding::default());
+            self.gateway.batches.insert(batch, Batch { transactions, asked_at, forwarding });
             self.offer(batch, ctx);
         }
         self.flush(ctx);
@@ -98,13 +108,13 @@ impl Node {
     pub(crate) fn finish(&mut self, attempt: u64, verdicts: Verdicts, ctx: &mut Context<'_>) {
         let Some(id) = self.gateway.attempts.remove(&attempt) else { return };
         let Some(mut batch) = self.gateway.batches.remove(&id) else { return };
-        let Batch { transactions, deadline, forwarding } = &mut batch;
-        match forwarding.on_response(&self.chain, transactions, verdicts, ctx.now >= *deadline) {
+        let Batch { ref transactions, asked_at, ref mut forwarding } = batch;
+        let is_overdue = ctx.now >= asked_at + LEADER_WAIT_MS;
+        match forwarding.on_response(&self.chain, transactions, verdicts, is_overdue) {
             Some(results) => {
                 let hashes = transactions.iter().map(|tx| *tx.tx_hash());
-                ctx.out.extend(
-                    hashes.zip(results).map(|(hash, result)| Effect::Answer { hash, result }),
-                );
+                let answer = |(hash, result)| Effect::Answer(Answer { hash, asked_at, result });
+                ctx.out.extend(hashes.zip(results).map(answer));
             }
             None => {
                 self.gateway.batches.insert(id, batch);

@@ -33,10 +33,13 @@ pub(crate) enum Fact<'a> {
     /// A client was told that its transaction is accepted.
     Acked {
         hash: B256,
+        at: u64,
     },
     /// A client was told that its transaction is refused.
     Refused {
         hash: B256,
+        /// When the refused request reached a gateway.
+        asked_at: u64,
         error: String,
     },
     /// A node's state machine reached this log index, by applying an entry, restarting or installing a transfer.

@@ -3,7 +3,7 @@
 use crate::{
     chain::{Chain, ChainConfig, Failure},
     clocks::Clock,
-    gateway::Gateway,
+    gateway::{Answer, Gateway},
     invariants::Fact,
     members::Members,
     observer::{AppliedEntry, Observer},
@@ -13,11 +13,11 @@ use crate::{
     store::Disk,
     transfer::{Transfer, TransferMessage},
 };
-use alloy_primitives::{B256, Bytes};
+use alloy_primitives::Bytes;
 use blockraft_primitives::{LogPosition, NodeId, Tick, node_number};
 use blockraft_protocol::{BuildId, ClockReading, ProposalFailure};
 use blockraft_replica::{
-    BuildOrder, ChainView, EntryResult, Input, LocalOptions, Producer, ProposalId, SubmitFailure,
+    BuildOrder, ChainView, EntryResult, Input, LocalOptions, Producer, ProposalId,
 };
 use std::{collections::BTreeMap, rc::Rc};
 
@@ -94,7 +94,7 @@ pub(crate) enum Packet {
 pub(crate) enum Effect {
     Later { delay: u64, event: NodeEvent },
     Send { to: NodeId, packet: Packet },
-    Answer { hash: B256, result: Result<(), SubmitFailure> },
+    Answer(Answer),
 }
 
 /// The services of a node while it handles an event.

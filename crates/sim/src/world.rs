@@ -4,6 +4,7 @@ use crate::{
     Mutant, Options,
     chain::{ChainConfig, Failure},
     faults::{self, CLOCK_ERROR_MS_MAX, Fault},
+    gateway::Answer,
     invariants::{Fact, FinalState},
     members::Members,
     network::Network,
@@ -56,10 +57,7 @@ enum Event {
         node: NodeId,
         raws: Vec<Bytes>,
     },
-    Answer {
-        hash: B256,
-        result: Result<(), SubmitFailure>,
-    },
+    Answer(Answer),
     Fault,
     StopFaults,
     /// Checks whether the cluster has settled.
@@ -222,7 +220,7 @@ impl World {
             }
             Event::Burst => self.burst(),
             Event::Try { hash } => self.try_again(hash),
-            Event::Answer { hash, result } => self.on_answer(hash, result),
+            Event::Answer(answer) => self.on_answer(answer),
             Event::Fault if self.blocks_after_faults.is_none() => {
                 let fault = Fault::draw(&mut self.rng, &self.nodes);
                 self.inject(fault);
@@ -278,11 +276,11 @@ impl World {
                         self.schedule(delay, Event::Packet { from, to, packet });
                     }
                 }
-                Effect::Answer { hash, result } => {
+                Effect::Answer(answer) => {
                     // A client's connection breaks now and then.
                     if self.blocks_after_faults.is_some() || !self.rng.chance(50) {
                         let delay = self.rng.within(1..=10);
-                        self.schedule(delay, Event::Answer { hash, result });
+                        self.schedule(delay, Event::Answer(answer));
                     }
                 }
             }
@@ -378,12 +376,12 @@ impl World {
         self.schedule(1, Event::Raw { node, raws });
     }
 
-    fn on_answer(&mut self, hash: B256, result: Result<(), SubmitFailure>) {
+    fn on_answer(&mut self, Answer { hash, asked_at, result }: Answer) {
         let Some(submission) = self.submissions.get_mut(&hash) else { return };
         match result {
             Ok(()) => {
                 submission.state = SubmissionState::Acked;
-                self.observer.observe(&Fact::Acked { hash });
+                self.observer.observe(&Fact::Acked { hash, at: self.now });
             }
             Err(SubmitFailure::Refused(error)) => {
                 use PoolError as E;
@@ -398,7 +396,8 @@ impl World {
                     submission.state = SubmissionState::Refused;
                 }
                 if for_good {
-                    self.observer.observe(&Fact::Refused { hash, error: error.to_string() });
+                    let error = error.to_string();
+                    self.observer.observe(&Fact::Refused { hash, asked_at, error });
                 }
             }
             Err(_) => {}

@@ -2,7 +2,8 @@
 //! ones: it was replaced by its sender, its nonce was used by another transaction, a block dropped it, it was evicted, or
 //! a test method reverted it.
 //!
-//! Resubmission is idempotent on any node: a transaction that was acknowledged and included is never rejected later.
+//! Resubmission is idempotent on any node: a transaction that was acknowledged and included is never rejected later. A request that
+//! began before the acknowledgement may be ordered before the admission, so its rejection does not count.
 
 use super::{Fact, Invariant, in_every_pool};
 use alloy_primitives::B256;
@@ -10,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
 pub(super) struct NoAckedTxLost {
-    acked: BTreeSet<B256>,
+    /// The time of each transaction's first acknowledgement.
+    acked: BTreeMap<B256, u64>,
     refused_later: BTreeMap<B256, String>,
     excused: BTreeSet<B256>,
 }
@@ -22,13 +24,15 @@ impl Invariant for NoAckedTxLost {
 
     fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
         match fact {
-            Fact::Acked { hash } => {
-                self.acked.insert(*hash);
+            Fact::Acked { hash, at } => {
+                self.acked.entry(*hash).or_insert(*at);
             }
             Fact::Departed { hash } => {
                 self.excused.insert(*hash);
             }
-            Fact::Refused { hash, error } if self.acked.contains(hash) => {
+            Fact::Refused { hash, asked_at, error }
+                if self.acked.get(hash).is_some_and(|at| at <= asked_at) =>
+            {
                 self.refused_later.insert(*hash, error.clone());
             }
             Fact::End(end) => {
@@ -37,7 +41,7 @@ impl Invariant for NoAckedTxLost {
                 for tx in chain.ledger.blocks.iter().flat_map(|block| &block.transactions) {
                     *included.entry(*tx.tx_hash()).or_default() += 1;
                 }
-                for hash in &self.acked {
+                for hash in self.acked.keys() {
                     match included.get(hash) {
                         Some(1) => {
                             // A transaction that was replaced, and then included by a block cut
