@@ -12,7 +12,6 @@ use blockraft_execution::execute;
 use blockraft_primitives::{Account, MemoryState, StateError, StateReader};
 use rand::{SeedableRng, rngs::SmallRng};
 use std::{
-    collections::HashSet,
     sync::{Condvar, Mutex},
     thread::{self, ThreadId},
     time::Duration,
@@ -22,7 +21,7 @@ use std::{
 struct Rendezvous<'a> {
     state: &'a MemoryState,
     contracts: &'a [Address],
-    threads: Mutex<HashSet<ThreadId>>,
+    threads: Mutex<Vec<ThreadId>>,
     arrived: Condvar,
 }
 
@@ -34,7 +33,10 @@ impl StateReader for Rendezvous<'_> {
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
         if self.contracts.contains(&address) {
             let mut threads = self.threads.lock().unwrap();
-            threads.insert(thread::current().id());
+            let id = thread::current().id();
+            if !threads.contains(&id) {
+                threads.push(id);
+            }
             self.arrived.notify_all();
             let limit = Duration::from_secs(60);
             let waited = self.arrived.wait_timeout_while(threads, limit, |seen| seen.len() < 2);

@@ -232,7 +232,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
                     (self.transport().clone(), self.target, self.plane);
                 ready(Some(async move {
                     if let Some(deferral) = deferral
-                        && !deferral.is_released().await
+                        && !deferral.wait().await
                     {
                         return None;
                     }

@@ -117,7 +117,7 @@ impl CommitFilter {
 
 impl Deferral {
     /// Waits until the request is released (`true`) or superseded (`false`).
-    pub(super) async fn is_released(self) -> bool {
+    pub(super) async fn wait(self) -> bool {
         tokio::select! {
             biased;
             _ = self.superseded => false,
