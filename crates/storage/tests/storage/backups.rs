@@ -41,6 +41,32 @@ impl BackupSource for Driven {
     }
 }
 
+/// A donor whose first responses are right, and whose later ones pass through a function.
+struct Faulty {
+    donor: Donor,
+    right_count: usize,
+    spoil: fn(Part) -> Result<Part, TransferError>,
+}
+
+impl Source for Faulty {
+    fn fetch(&mut self, request: &Request) -> Result<Part, TransferError> {
+        let part = self.donor.fetch(request)?;
+        let Some(left) = self.right_count.checked_sub(1) else { return (self.spoil)(part) };
+        self.right_count = left;
+        Ok(part)
+    }
+}
+
+impl BackupSource for Faulty {
+    fn datadir(&self) -> &Path {
+        self.donor.datadir()
+    }
+
+    fn has_consensus_client(&self) -> bool {
+        false
+    }
+}
+
 /// Returns the chain of a seed. It leaves the seed's usual blocks after block `common`.
 fn chain_of(common: u64, head: u64) -> Chain {
     let mut chain = Chain::new(31, 2);
@@ -126,6 +152,31 @@ fn a_member_with_a_wrong_state_saves_nothing() {
     assert!(contents(&folder) == before);
     let stream = BackupReader::from_stream(Cursor::new(stream), Path::new("pipe")).unwrap();
     assert!(stream.verify(None, &mut |_| {}).unwrap_err().to_string().contains("ends too early"));
+}
+
+/// The writer and the verifier of a file run at the same time. The failure of either must end both, wherever it occurs.
+#[test]
+fn a_save_that_fails_at_any_part_reports_the_cause_and_leaves_no_file() {
+    let (_dir, store) = store_of(&chain_of(u64::MAX, 90), options(100));
+    let target = TempDir::new().unwrap();
+    let save = |right_count, spoil| {
+        let mut source = Faulty { donor: store.donor().with_part_bytes(2), right_count, spoil };
+        let result = save_to_file(&mut source, &target.path().join("backup"), &mut |_| {});
+        (result, source.right_count)
+    };
+    let request_count = usize::MAX - save(usize::MAX, Ok).1;
+    assert!(request_count > 90, "the writer must be able to outrun the verifier");
+    fs::remove_file(target.path().join("backup")).unwrap();
+
+    for right_count in (0..request_count).step_by(3) {
+        let gone = |_| Err(TransferError::Unavailable("gone".to_owned()));
+        assert_eq!(save(right_count, gone).0.unwrap_err().to_string(), "gone");
+    }
+    // The verifier fails at the state, and the writer continues with the blocks.
+    let without_state = |part| Ok(if let Part::State(_) = part { Part::Hash(None) } else { part });
+    let error = save(0, without_state).0.unwrap_err();
+    assert!(error.to_string().contains("a part is missing or out of order"), "{error}");
+    assert!(contents(target.path()).is_empty());
 }
 
 #[test]

@@ -19,8 +19,11 @@ use super::{
 };
 use crate::{PendingFile, StorageError, datadir::DataDir};
 use blockraft_primitives::ClusterGenesis;
-use std::{io::Write, path::Path};
-use verify::Verifier;
+use std::{io::Write, panic::resume_unwind, path::Path, sync::mpsc, thread};
+use verify::{Verifier, later_passes, verify_growing_file};
+
+/// Parts by which the writing of a file may be ahead of its verification. The bound keeps the reported progress accurate.
+const UNVERIFIED_PARTS_MAX: usize = 64;
 
 /// A store on this machine that can be backed up.
 pub trait BackupSource: Source {
@@ -51,7 +54,8 @@ impl Saved {
     }
 }
 
-/// Writes a full backup of `source` to a new file. The file gets its name after it has been read back and verified.
+/// Writes a full backup of `source` to a new file. Another thread reads it back meanwhile. The file gets its name after it has
+/// been verified.
 pub fn save_to_file(
     source: &mut dyn BackupSource,
     path: &Path,
@@ -59,10 +63,23 @@ pub fn save_to_file(
 ) -> Result<Saved, TransferError> {
     let mut file = PendingFile::create_new(path)?;
     let mut copy = FullCopy::begin(source, progress)?;
+    let temporary = file.temporary_path().to_owned();
     let mut writer = PartWriter::begin(&mut file, path, Some(&copy.genesis))?;
-    copy.run(source, &mut |part| writer.write(part))?;
+    let (backup, pass) = thread::scope(|scope| {
+        let (announce, written) = mpsc::sync_channel(UNVERIFIED_PARTS_MAX);
+        let verifier = scope.spawn(|| verify_growing_file(&temporary, written));
+        copy.run(source, &mut |part| {
+            writer.write(part)?;
+            writer.flush()?;
+            // A verifier that has failed reports its error below.
+            let _ = announce.send(());
+            Ok(())
+        })?;
+        drop(announce);
+        Ok::<_, TransferError>(verifier.join().unwrap_or_else(|panic| resume_unwind(panic))?)
+    })?;
     let saved = copy.saved(writer.finish()?.bytes);
-    verify_files(Backup::open_file(file.temporary_path())?, None, &mut copy.meter)?;
+    later_passes(&backup, pass, &mut copy.meter)?;
     file.publish_new()?;
     Ok(saved)
 }
@@ -121,7 +138,7 @@ impl<'a> FullCopy<'a> {
         let plan = Plan::new(&summary, source.block_id(summary.oldest_state)?);
         let genesis = read_genesis(source, plan.genesis)?;
         let blocks = (head.0 + 1).saturating_sub(plan.first_block);
-        let meter = Meter::new(3 * plan.keys, 2 * blocks, progress);
+        let meter = Meter::new(2 * plan.keys, blocks, progress);
         Ok(Self { genesis, plan, head, position: Part::Position(position), meter })
     }
 

@@ -70,9 +70,13 @@ impl<'a> PartWriter<'a> {
         self.put_frame(&part.encode()).map_err(|error| StorageError::io(self.path, error))
     }
 
-    /// Flushes the output.
-    pub(crate) fn finish(self) -> Result<Digest, StorageError> {
-        self.output.flush().map_err(|error| StorageError::io(self.path, error))?;
+    pub(crate) fn flush(&mut self) -> Result<(), StorageError> {
+        self.output.flush().map_err(|error| StorageError::io(self.path, error))
+    }
+
+    /// Flushes the output, and returns its digest.
+    pub(crate) fn finish(mut self) -> Result<Digest, StorageError> {
+        self.flush()?;
         Ok(self.digest)
     }
 

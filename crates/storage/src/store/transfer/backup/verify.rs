@@ -21,7 +21,7 @@ use blockraft_primitives::{
     ClusterGenesis, Development, PoolRecord, Settings, SettingsRecord, StateDiff,
 };
 use blockraft_trie::{SubtrieRoot, assemble_root};
-use std::fmt::Display;
+use std::{fmt::Display, path::Path, sync::mpsc::Receiver};
 
 /// Changed slots that one pass holds in memory, at about 75 bytes each. An account counts as two.
 const CHANGED_KEY_COUNT_MAX: usize = 1 << 22;
@@ -59,7 +59,36 @@ pub(crate) fn verify_files(
     genesis: Option<&ClusterGenesis>,
     meter: &mut Meter<'_>,
 ) -> Result<Verified, StorageError> {
-    let (mut verified, mut next) = first_pass(&mut backup, genesis, meter, &mut |_| {})?;
+    let (mut verified, next) = first_pass(&mut backup, genesis, meter, &mut |_| {})?;
+    if next.is_some() {
+        verified.state_root_block = Some(verified.head.0);
+    }
+    later_passes(&backup, next, meter).map(|()| verified)
+}
+
+/// Runs the first pass over a file that is still being written. `written` yields once for each complete part, and is closed after
+/// the last. Returns the arguments for [`later_passes`].
+pub(super) fn verify_growing_file(
+    path: &Path,
+    written: Receiver<()>,
+) -> Result<(Backup, Option<RootPass>), StorageError> {
+    // Once the channel is closed, the file is complete and nothing needs to wait.
+    let wait_for_part = || written.recv().unwrap_or_default();
+    wait_for_part();
+    let mut backup = Backup::open_file(path)?;
+    wait_for_part();
+    let mut ignore = |_| {};
+    let mut meter = Meter::new(0, 0, &mut ignore);
+    let (_, next) = first_pass(&mut backup, None, &mut meter, &mut |_| wait_for_part())?;
+    Ok((backup, next))
+}
+
+/// Runs `next` and the passes that follow it, which check the root at the last block.
+pub(super) fn later_passes(
+    backup: &Backup,
+    mut next: Option<RootPass>,
+    meter: &mut Meter<'_>,
+) -> Result<(), StorageError> {
     while let Some(mut pass) = next {
         let mut again = backup.reopen()?.ok_or_else(unexpected_part)?;
         while pass.needs_parts()
@@ -69,9 +98,8 @@ pub(crate) fn verify_files(
             pass.add(&part).map_err(|error| again.blame(error))?;
         }
         next = pass.finish()?;
-        verified.state_root_block = Some(verified.head.0);
     }
-    Ok(verified)
+    Ok(())
 }
 
 /// Verifies a backup that can be read only once. The root at the last block is checked if state and diffs fit into memory.
@@ -105,7 +133,7 @@ fn first_pass(
     backup: &mut Backup,
     genesis: Option<&ClusterGenesis>,
     meter: &mut Meter<'_>,
-    retain: &mut dyn FnMut(Part),
+    after_part: &mut dyn FnMut(Part),
 ) -> Result<(Verified, Option<RootPass>), StorageError> {
     let own = backup.genesis.take();
     let mut verifier = Verifier::new(backup.plan, own.as_ref().or(genesis))?;
@@ -113,7 +141,7 @@ fn first_pass(
     while let Some(part) = backup.next()? {
         meter.add(&part);
         verifier.add(&part).map_err(|error| backup.blame(error))?;
-        retain(part);
+        after_part(part);
     }
     verifier.finish().map_err(|error| backup.blame(error))
 }
