@@ -6,6 +6,7 @@ Usage: follow.py BLOCKRAFT FOUNDRY_PACKAGES [NAME..]. Without names, all tests r
 import itertools
 import json
 import os
+import re
 import statistics
 import subprocess
 import sys
@@ -377,9 +378,11 @@ def test_a_lone_member_without_its_flag_waits_for_a_take_over(test):
     node = test.follower(upstream.url)
     until("blocks", lambda: node.head() > 2)
     upstream.kill()
+    served = node.head()
     node.kill()
     node.start(without="--follow")
-    until("the status", lambda: node.is_ready() and node.follow_status()["host"] is None)
+    until("the status", lambda: node.is_ready() and node.follow_status().get("host", "not published yet") is None)
+    assert int(re.findall(r"node started .* head=(\d+)", node.log.read_text())[-1]) >= served
     head = node.block()
     assert node.error("eth_sendRawTransaction", sign(ALICE, 0))["message"] == NO_UPSTREAM
     assert f"--at {head['hash']}" in test.run("take-over", "--datadir", node.datadir, succeeds=False)

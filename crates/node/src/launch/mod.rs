@@ -88,11 +88,15 @@ impl Node {
             spawner.spawn_critical("logging of base values", maintenance.run(tasks.peers.clone()));
         }
         if config.raft.is_standalone && config.raft.members.len() == 1 {
-            // A single-member cluster waits for its own election, so that the first client finds a leader. After the timeout,
-            // clients wait instead.
+            // A single-member cluster waits for its own election and applies the rest of its log, so that the first client
+            // finds a leader and every write that was acknowledged before a crash. After the timeout, clients wait instead.
             let mut status = tasks.raft.status();
-            let leads = status.wait_for(|now| now.is_leader() && now.applied_index.is_some());
-            let _ = tokio::time::timeout(ELECTION_TIMEOUT, leads).await;
+            let caught_up = async {
+                if status.wait_for(|now| now.is_leader()).await.is_ok() {
+                    let _ = tasks.raft.barrier().await;
+                }
+            };
+            let _ = tokio::time::timeout(ELECTION_TIMEOUT, caught_up).await;
         }
         if config.engine_api.is_some() && config.raft.members.len() > 1 {
             // Catch up with the cluster first: a consensus client does not fail over while it can reach this member.
