@@ -360,6 +360,7 @@ def test_take_over_under_steady_sends(test):
     wait_for_sends()
     restarted = leader_of(nodes)
     restarted.kill()
+    restarted.log.write_text("")
     restarted.start()
     wait_for_sends()
     load.stop()
@@ -370,7 +371,7 @@ def test_take_over_under_steady_sends(test):
     included = [tx_hash for block in blocks for tx_hash in block["transactions"]]
     assert all(included.count(tx_hash) == 1 for tx_hash in acknowledged)
     assert blocks[report["number"]]["parentHash"] == last["hash"]
-    assert "--follow has no effect" in restarted.log.read_text()
+    until("the warning", lambda: "--follow has no effect" in restarted.log.read_text())
 
 
 def test_a_lone_member_without_its_flag_waits_for_a_take_over(test):

@@ -92,6 +92,11 @@ pub(super) struct Source {
     store: Store,
 }
 
+/// Tells the operator that `--follow` can be removed, because the chain was taken over after block `number`.
+pub(super) fn warn_of_unused_flag(number: u64) {
+    tracing::warn!("--follow has no effect: the chain was taken over after block {number}");
+}
+
 /// All URLs of this member.
 pub(crate) struct Sources {
     /// The URLs of `--follow`.
@@ -112,9 +117,7 @@ impl Sources {
         let mut sources = Self { blocks: Vec::new(), forwarder: None, changed: Arc::default() };
         if let Some(number) = store.settings().taken_over_at() {
             if !options.upstreams.is_empty() {
-                tracing::warn!(
-                    "--follow has no effect: the chain was taken over after block {number}"
-                );
+                warn_of_unused_flag(number);
             }
             return Ok(sources);
         }

@@ -1,6 +1,10 @@
 //! The task that runs the [`Follower`] state machine while this member leads.
 
-use super::{import::Importer, service::FollowService, source::Source};
+use super::{
+    import::Importer,
+    service::FollowService,
+    source::{Source, warn_of_unused_flag},
+};
 use crate::{chain::Chain, clock::Stopwatch, cluster::fitness::Fitness, engine::Engine};
 use alloy_eips::BlockNumHash;
 use alloy_primitives::B256;
@@ -79,6 +83,9 @@ impl FollowTask {
                 is_running = deposed => if !is_running { return },
                 () = self.lead() => {}
             }
+        }
+        if let Some(number) = chain.store.settings().taken_over_at().filter(|_| sources.has_url()) {
+            warn_of_unused_flag(number);
         }
     }
 
