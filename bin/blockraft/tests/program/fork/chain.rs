@@ -196,8 +196,9 @@ fn a_fork_in_a_data_directory_goes_on_while_its_upstream_is_down() {
     [1, 2].into_iter().for_each(|slot| drop(upstream.node.store(&store, slot, 7)));
     let line = format!("dev --datadir data --retries 0 --fork-url {}", upstream.url);
     let fork = Node::start(&upstream.folder, &line);
-    let receipt = fork.store(&store, 1, 0);
+    // A read does not wait until its value is logged, but the next block does.
     assert_eq!(fork.slot(&store, 2), 7);
+    let receipt = fork.store(&store, 1, 0);
     drop(fork);
 
     upstream.node.call("evm_mine", json!([]));

@@ -23,6 +23,17 @@ fn metric(client: &Client, name: &str) -> u64 {
     crate::cluster::distributed::metric(&format!("127.0.0.1:{}", client.port), name)
 }
 
+/// Mines blocks until all `members` have cut their present log, so that a new member needs a state transfer.
+fn cut_log(members: &[Client]) {
+    let applied = members.iter().map(|member| metric(member, "blockraft_raft_applied_index"));
+    let applied = applied.max().unwrap();
+    let is_cut = |member| metric(member, "blockraft_raft_cut_index") > applied;
+    until("the log to be cut", || {
+        members[0].call("anvil_mine", json!([10]));
+        members.iter().all(is_cut).then_some(())
+    });
+}
+
 fn trace(client: &Client, hash: &Value) -> Result<Value, String> {
     client.try_call("debug_traceTransaction", json!([hash, { "tracer": "prestateTracer" }]))
 }
@@ -69,14 +80,7 @@ fn a_failover_a_new_member_and_a_backup_need_no_upstream() {
 
     let datadir = net.node(first).datadir.clone();
     run(&datadir, &["member", "remove", &old.to_string()]).unwrap();
-    let logged = metric(&members[1], "blockraft_raft_applied_index");
-    until("the log to be cut", || {
-        members[0].call("anvil_mine", json!([10]));
-        members
-            .iter()
-            .all(|member| metric(member, "blockraft_raft_cut_index") > logged)
-            .then_some(())
-    });
+    cut_log(&members);
     let new = net.start_stranger(4, folder.join("node-4"));
     let address = format!("4={}/{}", new.raft, new.url.trim_start_matches("http://"));
     let fourth = client(&mut net, 4);
@@ -175,6 +179,7 @@ fn a_reset_to_another_block_reaches_every_member() {
     net.node(absent).restart();
     wait_for_state(&client(&mut net, absent), 2);
 
+    cut_log(&[1, 2, 3].map(|id| client(&mut net, id)));
     until("the new node to be added", || run(&datadir, &["member", "add", &address]).ok());
     let fourth = client(&mut net, 4);
     wait_for_state(&fourth, 2);
