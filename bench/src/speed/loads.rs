@@ -17,7 +17,7 @@ use anyhow::ensure;
 use std::{collections::BTreeMap, path::Path};
 
 /// The counter of the time that a node spends in stages that exclude each other.
-const SERIAL_MICROSECONDS: &str = "blockraft_serial_microseconds_total";
+const SERIAL_SECONDS: &str = "blockraft_serial_seconds_total";
 /// Connections, and transactions in a request, of a load in batches.
 pub(super) const IN_BATCHES: (usize, usize) = (8, 100);
 /// Receipts that are read after a load. The other transactions are looked up in their blocks.
@@ -42,7 +42,7 @@ impl Bench<'_> {
             *us = (*us - before.get(stage).unwrap_or(&0.0)) / count as f64;
         }
         let value = stages.values().sum();
-        ensure!(value > 0.0, "the program does not report {SERIAL_MICROSECONDS}");
+        ensure!(value > 0.0, "the program does not report {SERIAL_SECONDS}");
         Ok(Sample { value, stages })
     }
 
@@ -109,5 +109,6 @@ pub(super) async fn send(
 }
 
 async fn serial_us(node: &Node) -> anyhow::Result<BTreeMap<String, f64>> {
-    Ok(metrics::read(node.client.endpoint()).await?.by_label(SERIAL_MICROSECONDS, "stage"))
+    let seconds = metrics::read(node.client.endpoint()).await?.by_label(SERIAL_SECONDS, "stage");
+    Ok(seconds.into_iter().map(|(stage, seconds)| (stage, seconds * 1e6)).collect())
 }

@@ -14,7 +14,7 @@ const STAGES: [(SerialStage, &str); 4] = [
     (SerialStage::Include, "include"),
 ];
 
-/// Nanoseconds by stage. The registry is updated only when it is read, which spares every entry its lookups.
+/// Nanoseconds by stage. They are kept outside the registry, which spares every entry its lookups.
 static TOTALS_NS: [AtomicU64; STAGES.len()] = [const { AtomicU64::new(0) }; STAGES.len()];
 
 /// A lock guard whose lifetime is added to a stage. The wait for the lock is not.
@@ -50,10 +50,9 @@ impl<G> Drop for TimedGuard<G> {
     }
 }
 
-/// Copies the totals to the registry.
-pub(super) fn record_totals() {
-    for (stage, label) in STAGES {
-        let micros = TOTALS_NS[stage as usize].load(Ordering::Relaxed) / 1000;
-        metrics::counter!("blockraft_serial_microseconds_total", "stage" => label).absolute(micros);
-    }
+/// Returns the seconds for which each stage has held the lock, with the stage's label.
+pub(super) fn seconds() -> [(&'static str, f64); STAGES.len()] {
+    STAGES.map(|(stage, label)| {
+        (label, TOTALS_NS[stage as usize].load(Ordering::Relaxed) as f64 / 1e9)
+    })
 }

@@ -1,10 +1,11 @@
 //! The process's metrics: their registry, what each of them says, and the page that Prometheus reads.
 
+use super::serial;
 use crate::{clock, error::NodeError};
 use blockraft_storage::Store;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use metrics_process::collector::{Metrics, collect};
-use std::{fmt::Write as _, sync::OnceLock, time::Duration};
+use std::{sync::OnceLock, time::Duration};
 
 /// Bounds of every `_seconds` histogram: 0.1 ms to 10 s.
 const SECONDS: [f64; 16] = [
@@ -94,7 +95,7 @@ blockraft_rpc_server_connections_cut_total Connections that gave way to others: 
 blockraft_rpc_server_forwarded_total Transactions passed on to the leader.
 blockraft_scrub_partitions Partitions of the state on disk that the present check has read, of 256.
 blockraft_scrub_rounds_total Checks of the whole state on disk.
-blockraft_serial_microseconds_total Time for which each stage held the pool's lock: precheck and cut on the leader, admit and include on every member.
+blockraft_serial_seconds_total Time for which each stage held the pool's lock: precheck and cut on the leader, admit and include on every member.
 blockraft_snapshot_waits_for_space 1 while there is too little room for the state that this member pulls.
 blockraft_state_damaged 1 when this member found its own state to be wrong.
 blockraft_storage_backlog_blocks Applied blocks that are not on disk yet.
@@ -174,14 +175,23 @@ pub(crate) fn page(registry: &PrometheusHandle, store: &Store) -> String {
         }),
         Err(error) => tracing::debug!(%error, "the free space of the disks is not known"),
     }
-    super::serial::record_totals();
     let mut page = registry.render();
+    let stages = serial::seconds().map(|(stage, sum)| (format!("{{stage=\"{stage}\"}}"), sum));
+    write_metric(&mut page, "blockraft_serial_seconds_total", "counter", &stages);
     write_process(&mut page, &collect());
     page
 }
 
-/// The figures that every exporter has of its process. The registry's counters are whole numbers, and processor time
-/// is not.
+/// Appends a metric with a sample for each set of labels. The registry's counters are integers, so they cannot hold
+/// seconds.
+fn write_metric(page: &mut String, name: &str, kind: &str, samples: &[(String, f64)]) {
+    let help = HELP.lines().find(|line| line.split(' ').next() == Some(name)).unwrap_or(name);
+    page.push_str(&format!("# HELP {help}\n# TYPE {name} {kind}\n"));
+    page.extend(samples.iter().map(|(labels, value)| format!("{name}{labels} {value}\n")));
+    page.push('\n');
+}
+
+/// Appends the standard process metrics.
 fn write_process(page: &mut String, used: &Metrics) {
     let whole = |figure: Option<u64>| figure.map(|figure| figure as f64);
     let figures = [
@@ -195,9 +205,7 @@ fn write_process(page: &mut String, used: &Metrics) {
     ];
     for (name, kind, figure) in figures {
         let Some(figure) = figure else { continue };
-        let help = HELP.lines().find(|line| line.split(' ').next() == Some(name)).unwrap_or(name);
-        writeln!(page, "# HELP {help}\n# TYPE {name} {kind}\n{name} {figure}\n")
-            .expect("writing to a string does not fail");
+        write_metric(page, name, kind, &[(String::new(), figure)]);
     }
 }
 
