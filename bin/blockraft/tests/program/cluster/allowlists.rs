@@ -77,10 +77,15 @@ fn deployment(key: &PrivateKeySigner, nonce: u64, to: TxKind) -> (B256, String) 
     signed(key, tx)
 }
 
-/// Returns the index of the last entry that a member has applied.
-async fn applied_index(client: &HttpClient) -> u64 {
-    let status = call(client, "blockraft_status", vec![]).await.unwrap();
-    status["appliedIndex"].as_u64().unwrap()
+/// Sends a transaction that must succeed, and returns the log indexes of its admission and of its block.
+async fn log_indexes(client: &HttpClient, tx: &(B256, String)) -> (u64, u64) {
+    send(client, tx).await.unwrap();
+    assert_eq!(receipt(client, tx.0).await["status"], "0x1");
+    eventually("the timeline", PATIENCE, async || {
+        let timeline = call(client, "blockraft_txTimeline", vec![json!(tx.0)]).await.ok()?;
+        Some((timeline["admitLogIndex"].as_u64()?, timeline["blockLogIndex"].as_u64()?))
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -90,11 +95,17 @@ async fn unlisted_accounts_are_refused_on_every_path_without_a_log_entry() {
     let file = genesis(dir.path(), &["--senders", &senders, "--deployers", &deployers]);
     let flags = ["--genesis", file.to_str().unwrap(), "--block-time", "0"];
     let net = Devnet::start(&dir.path().join("chain"), &flags);
-    // Once a change returns, the leader has no settings entry left to write.
+    // The leader writes settings entries in the background. None is left once the version is raised and a change has returned.
     let leader = &net.nodes[net.leader as usize - 1];
+    eventually("cluster version 3", PATIENCE, async || {
+        let log = fs::read_to_string(leader.datadir.join("node.log")).ok()?;
+        log.contains("cluster version raised version=V3").then_some(())
+    })
+    .await;
     set(&leader.datadir, &["--allow-deployer", &Address::repeat_byte(7).to_string()]).unwrap();
     let stranger = transfer(&net.keys[2], 0, FIRST);
-    let before = applied_index(&leader.client()).await;
+    let client = leader.client();
+    let (_, before) = log_indexes(&client, &deployment(&net.keys[0], 0, TxKind::Create)).await;
 
     for node in &net.nodes {
         let http = node.client();
@@ -119,12 +130,8 @@ async fn unlisted_accounts_are_refused_on_every_path_without_a_log_entry() {
         assert_eq!(call(&http, "eth_call", vec![creation]).await.unwrap(), "0x");
         assert_eq!(refusal(call(&http, "perm_getAccountsAllowlist", vec![]).await).0, -32601);
     }
-    let client = leader.client();
-    assert_eq!(applied_index(&client).await, before);
-    for tx in [transfer(&net.keys[1], 0, FIRST), deployment(&net.keys[0], 0, TxKind::Create)] {
-        send(&client, &tx).await.unwrap();
-        assert_eq!(receipt(&client, tx.0).await["status"], "0x1");
-    }
+    let (after, _) = log_indexes(&client, &transfer(&net.keys[1], 0, FIRST)).await;
+    assert_eq!(after, before + 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
