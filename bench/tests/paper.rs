@@ -63,7 +63,7 @@ impl Run {
 
     fn assert_nothing_is_left(&self) {
         assert_eq!(fs::read_dir(self.dir.path().join("tmp")).unwrap().count(), 0);
-        for port in self.port..self.port + 5 {
+        for port in self.port..self.port + 8 {
             assert!(TcpStream::connect(("127.0.0.1", port)).is_err(), "a node listens at {port}");
         }
     }
@@ -93,7 +93,14 @@ fn a_run_writes_seven_figures_and_leaves_nothing_behind() {
     let without_namespace = page.replace("xmlns=\"http://www.w3.org/2000/svg\"", "");
     assert!(!without_namespace.contains("//") && !page.contains("<script"));
 
-    assert_eq!(run.read("paper-report/conflicts.csv").matches("\"cluster\",ms").count(), 11);
+    for series in ["\"cluster\",ms", "\"auto\",ms"] {
+        assert_eq!(run.read("paper-report/conflicts.csv").matches(series).count(), 11);
+    }
+    for name in FIGURES.iter().filter(|name| **name != "merkle") {
+        assert!(run.read(&format!("paper/{name}.svg")).contains(">serial<"), "{name}");
+    }
+    assert!(document.contains("| voting, weight 0 | 3 % | 3 members, auto |"), "{document}");
+    assert!(!document.contains("| wallet, weight"), "the rows of the earlier run are replaced");
     let crashes = run.read("paper-report/crashes.csv");
     for row in
         ["1,\"followers die\"", "1,\"leader dies\"", "2,\"no majority\"", "3,\"no majority\""]

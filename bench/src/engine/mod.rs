@@ -11,6 +11,7 @@ mod rows;
 mod workload;
 
 use crate::output::Format;
+#[cfg(target_os = "linux")]
 use anyhow::Context;
 use clap::{Args, ValueEnum};
 pub(crate) use report::{Report as EngineReport, Spread};

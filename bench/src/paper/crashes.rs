@@ -3,7 +3,7 @@
 use super::{
     figure::{Figure, Name, Panel, Style, range},
     session::{Conditions, Lab, Session, Setup, Shape},
-    sweeps::{add_busiest, cpu_note},
+    sweeps::{add_busiest, add_serial, cpu_note},
     system::{Crash, Detail, Sample},
 };
 use crate::{generate::DEFAULT_CONFLICT, report::page::number, stats::median};
@@ -21,10 +21,13 @@ const SERIES: [[&str; 2]; 2] =
 /// Measures each cluster size with up to three dead members, as far as a majority remains.
 pub(super) async fn measure(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
     let (plan, format) = (lab.plan, lab.format);
-    let shape =
-        Shape { variant: plan.variants[0], count: plan.transactions, percent: DEFAULT_CONFLICT };
-    let quota = lab.quota(plan.members_max());
-    let conditions = Conditions { variants: &plan.variants[..1], quota, has_crashes: true };
+    let (shape, quota) = (plan.shape(plan.heaviest()), plan.quota);
+    let conditions = Conditions { variants: &[shape.variant], quota, has_crashes: true };
+    let serial = lab
+        .with_session(&[Setup::serial()], conditions, async |session| {
+            session.measure("crashes", shape, plan.repeats, Detail::Time).await
+        })
+        .await?;
     let mut caption = vec![
         format!(
             "Blocks of {} transactions ({}), {DEFAULT_CONFLICT} % of conflict. Members get SIGKILL while a block is built; \
@@ -38,7 +41,7 @@ pub(super) async fn measure(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
         let name = format!("{size} members");
         let mut panel = Panel::new(&name, "dead members", cpu_note(lab, quota));
         panel.is_logarithmic = true;
-        let setups = [Setup { name: name.clone(), members: Some(size), threads: None }];
+        let setups = [Setup::cluster(&name, Some(size))];
         lab.with_session(&setups, conditions, async |session| {
             let healthy = session.measure("crashes at 0 dead", shape, plan.repeats, Detail::Time);
             let healthy = healthy.await?.samples.remove(0).1;
@@ -75,10 +78,13 @@ pub(super) async fn measure(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
             Ok(())
         })
         .await?;
+        for dead in (0..=DEAD_MAX).filter(|dead| 2 * dead < usize::from(size)) {
+            add_serial(&mut panel, dead, &serial);
+        }
         caption.push(summary(&panel));
         panels.push(panel);
     }
-    Ok(Figure { name: Name::Crashes, caption, panels })
+    Ok(Figure::new(Name::Crashes, caption, panels))
 }
 
 /// Returns the milliseconds of a block in which members die, and the sample of the next block. The members are then started again.

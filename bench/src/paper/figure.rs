@@ -1,5 +1,6 @@
 //! The results: figures of panels of series, as they appear in `data.json` and the CSV files.
 
+use super::comparison::Comparison;
 use crate::{engine::Spread, stats::median};
 use clap::ValueEnum;
 use serde::Serialize;
@@ -32,6 +33,8 @@ pub(super) struct Figure {
     /// The fixed parameters, then the findings: one sentence each.
     pub(super) caption: Vec<String>,
     pub(super) panels: Vec<Panel>,
+    /// The rows that this figure contributes to the summary table.
+    pub(super) comparisons: Vec<Comparison>,
 }
 
 /// One plot of a figure. All of its drawn series are milliseconds on one scale.
@@ -105,6 +108,11 @@ impl fmt::Display for Name {
 }
 
 impl Figure {
+    /// Creates a figure without rows in the summary table.
+    pub(super) fn new(name: Name, caption: Vec<String>, panels: Vec<Panel>) -> Self {
+        Self { name, caption, panels, comparisons: Vec::new() }
+    }
+
     /// Returns one row for each point of each series, and one for each point without a majority.
     pub(super) fn csv(&self) -> String {
         let mut csv = "panel,x_label,x,series,unit,median,min,max\n".to_owned();
@@ -186,7 +194,7 @@ mod tests {
         panel.add(("a, b", "ms", Style::Line(0)), 1, [3.0, 1.0, 2.5]);
         panel.add(("a, b", "ms", Style::Line(0)), 2, []);
         panel.no_majority.push(2);
-        let figure = Figure { name: Name::Crashes, caption: Vec::new(), panels: vec![panel] };
+        let figure = Figure::new(Name::Crashes, Vec::new(), vec![panel]);
         let expected = "panel,x_label,x,series,unit,median,min,max\n\
             \"3 members\",\"dead members\",1,\"a, b\",ms,2.500,1.000,3.000\n\
             \"3 members\",\"dead members\",2,\"no majority\",,,,\n";

@@ -86,7 +86,7 @@ pub(super) async fn measure(plan: &Plan, format: Format) -> anyhow::Result<Figur
             range(&panel.ratios(VARIANTS[2], VARIANTS[1]), 2),
         )
     }));
-    Ok(Figure { name: Name::Merkle, caption, panels })
+    Ok(Figure::new(Name::Merkle, caption, panels))
 }
 
 impl Tries {

@@ -1,8 +1,9 @@
 //! `blockraft-bench paper`: the experiments of the BlockRaFT paper on real processes, as a page with seven figures.
 //!
 //! `sweeps`, `crashes` and `merkle` run the experiments. A `session` holds the systems that are compared, a `system` times one
-//! block, and `reference` checks it. `figure`, `plot` and `page` hold and write the results.
+//! block, and `reference` checks it. `comparison`, `figure`, `plot` and `page` hold and write the results.
 
+mod comparison;
 mod crashes;
 mod figure;
 mod hosts;
@@ -17,14 +18,14 @@ mod system;
 
 use crate::{
     generate::{
-        HEAVY_HASHES,
+        DEFAULT_CONFLICT, HEAVY_HASHES,
         contracts::{Contract, Variant, WEIGHT_MAX},
     },
     http::Endpoint,
     output::Format,
     process::blockraft_binary,
     report::machine,
-    scenario::cgroup::Groups,
+    scenario::cgroup::{Groups, PERIOD_US},
 };
 use alloy_primitives::Address;
 use anyhow::{Context, anyhow, ensure};
@@ -33,7 +34,7 @@ use figure::{Figure, Name};
 use hosts::Hosts;
 use page::{Data, Docs};
 use serde::Serialize;
-use session::Lab;
+use session::{Lab, Shape};
 use std::{collections::BTreeSet, fmt, fs, path::PathBuf, process::Command, time::Instant};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -43,6 +44,15 @@ const TRANSACTIONS: u32 = 800;
 const TRANSACTIONS_FULL: u32 = 4_000;
 /// Holders that the lowest level of conflict needs.
 const HOLDERS_MAX: usize = 4_000;
+/// Members of the cluster in the figures that do not vary them.
+const MEMBERS: u16 = 3;
+/// Quota periods that a serial block must span. A process runs at full speed within a period, so a quota hardly slows a short block.
+const PERIODS_MIN: u64 = 20;
+/// Low estimates of a serial node's CPU time for a call and for each of its hashes, in nanoseconds. They only size the blocks.
+const CALL_NS: u64 = 5_000;
+const HASH_NS: u64 = 350;
+/// Transactions up to which a block grows to span [`PERIODS_MIN`] periods.
+const TRANSACTIONS_GROWN_MAX: usize = 16_000;
 
 /// Runs the experiments of the BlockRaFT paper and writes a page.
 #[derive(Args, Clone, Debug)]
@@ -63,7 +73,8 @@ pub(crate) struct PaperArgs {
     /// blocks to its chain, and pauses its mining until the end.
     #[arg(long, value_delimiter = ',', value_parser = hosts::parse_host, conflicts_with_all = ["quota", "members"])]
     hosts: Vec<Endpoint>,
-    /// Transactions of a block; 4,000 with `--full`. When absent: 800, or as many as the blocks of `--hosts` hold.
+    /// Transactions of a block; 4,000 with `--full`. When absent: 800, or as many as the blocks of `--hosts` hold. Under
+    /// quotas, blocks of light calls then grow until they last twenty quota periods.
     #[arg(long, value_parser = value_parser!(u32).range(20..=40_000))]
     transactions: Option<u32>,
     /// Blocks that are measured for each point.
@@ -103,10 +114,13 @@ struct Plan {
     /// One for each panel of a sweep.
     variants: Vec<Variant>,
     transactions: usize,
+    /// Whether the user has chosen the number of transactions.
+    is_size_fixed: bool,
     repeats: usize,
     /// Ascending.
     members: Vec<u16>,
     operations: usize,
+    /// Percent of a core that each process has in every figure but `threads`; absent without control groups.
     quota: Option<u64>,
     cores: usize,
     seed: u64,
@@ -132,10 +146,10 @@ pub(crate) async fn run(args: &PaperArgs, format: Format) -> anyhow::Result<()> 
         endpoints => Some(Hosts::inspect(endpoints).await?),
     };
     if let Some(hosts) = &hosts {
-        plan.fit(hosts.gas_limit, args.transactions.is_none() && !args.full)?;
+        plan.fit(hosts.gas_limit, !plan.is_size_fixed)?;
     }
     fs::create_dir_all(&args.out).with_context(|| format!("--out {}", args.out.display()))?;
-    let figures = measure_until_signal(args, &plan, hosts.as_ref(), format).await;
+    let figures = measure_until_signal(args, &mut plan, hosts.as_ref(), format).await;
     if let Some(hosts) = &hosts
         && let Err(error) = hosts.resume_mining().await
     {
@@ -162,14 +176,14 @@ pub(crate) async fn run(args: &PaperArgs, format: Format) -> anyhow::Result<()> 
 /// Measures the figures. However it ends, no process, control group or data directory remains.
 async fn measure_until_signal(
     args: &PaperArgs,
-    plan: &Plan,
+    plan: &mut Plan,
     hosts: Option<&Hosts>,
     format: Format,
 ) -> anyhow::Result<Vec<Figure>> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let dir = tempfile::Builder::new().prefix("blockraft-paper-").tempdir()?;
-    let groups = match plan.quota {
+    let groups = match args.quota {
         Some(0) => None,
         Some(_) => Some(Groups::new()?),
         None if hosts.is_some() => None,
@@ -179,6 +193,7 @@ async fn measure_until_signal(
             })
             .ok(),
     };
+    plan.quota = groups.as_ref().map(|_| args.quota.unwrap_or_else(|| plan.equal_share()));
     let logs = args.out.join("logs");
     let mut lab = Lab { plan, format, groups, hosts, dir: dir.path(), logs: &logs, started: 0 };
     // Dropping the measurement kills its processes.
@@ -243,10 +258,11 @@ impl Plan {
             figures,
             variants,
             transactions: args.transactions.unwrap_or(transactions) as usize,
+            is_size_fixed: args.transactions.is_some() || args.full,
             repeats: args.repeats as usize,
             members,
             operations: args.operations as usize,
-            quota: args.quota,
+            quota: None,
             cores: std::thread::available_parallelism().map_or(1, usize::from),
             seed: args.seed,
             binary: blockraft_binary(args.bin.as_deref())?,
@@ -276,13 +292,41 @@ impl Plan {
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 
-    fn members_max(&self) -> u16 {
-        self.members.last().copied().unwrap_or(1)
+    /// Returns the percent of a core that the members of the largest cluster and this process can all use at once. A member has one
+    /// execution thread, so the share is at most one core.
+    fn equal_share(&self) -> u64 {
+        let members = self.members.iter().copied().fold(MEMBERS, u16::max);
+        (100 * self.cores as u64 / u64::from(members + 1)).min(100)
+    }
+
+    /// Returns the smallest block of a variant that the quota measures fairly; 0 if the sizes do not depend on a quota.
+    fn block_size_min(&self, variant: Variant) -> usize {
+        let Some(percent) = self.quota.filter(|_| !self.is_size_fixed) else { return 0 };
+        let cpu_ns = PERIODS_MIN * PERIOD_US * 1_000 * percent / 100;
+        let count = cpu_ns.div_ceil(CALL_NS + HASH_NS * variant.weight) as usize;
+        count.next_multiple_of(100).min(TRANSACTIONS_GROWN_MAX)
+    }
+
+    /// Returns the usual block of a variant.
+    fn shape(&self, variant: Variant) -> Shape {
+        let count = self.transactions.max(self.block_size_min(variant));
+        Shape { variant, count, percent: DEFAULT_CONFLICT }
     }
 
     /// Returns the sizes of the figure `block-size`: 1,000 to 5,000 where a block has 4,000 transactions.
-    fn block_sizes(&self) -> [usize; 5] {
-        [1, 2, 3, 4, 5].map(|quarters| self.transactions * quarters / 4)
+    fn block_sizes(&self, variant: Variant) -> [usize; 5] {
+        let step = self.shape(variant).count / 4;
+        [0, 1, 2, 3, 4].map(|steps| step.max(self.block_size_min(variant)) + steps * step)
+    }
+
+    /// Returns the first of the variants with the highest weight.
+    fn heaviest(&self) -> Variant {
+        *self
+            .variants
+            .iter()
+            .rev()
+            .max_by_key(|variant| variant.weight)
+            .expect("a run has a variant")
     }
 
     /// Returns the powers of two below the number of cores, and that number.
@@ -299,8 +343,8 @@ impl Plan {
     /// Returns the sum of the gas limits in the largest block, including the blocks of the setup.
     fn block_gas(&self) -> u64 {
         let holders = vec![Address::ZERO; self.holders()];
-        let [.., largest] = self.block_sizes();
         let gas = |variant: &Variant| {
+            let [.., largest] = self.block_sizes(*variant);
             let setup = variant.setup_calls(Address::ZERO, &holders);
             let setup: u64 = setup.iter().map(|call| call.gas_limit).sum();
             setup.max(variant.gas_limit() * largest as u64)
@@ -337,8 +381,18 @@ mod tests {
     fn a_full_run_has_the_sizes_of_the_paper_and_every_variant() {
         let (small, full) = (plan("").unwrap(), plan("--full").unwrap());
         assert_eq!([small.figures.len(), small.variants.len(), full.variants.len()], [7, 3, 4]);
-        assert_eq!(full.block_sizes(), [1_000, 2_000, 3_000, 4_000, 5_000]);
+        assert_eq!(full.block_sizes(full.heaviest()), [1_000, 2_000, 3_000, 4_000, 5_000]);
         assert_eq!(Plan { cores: 6, ..full }.thread_counts(), [1, 2, 4, 6]);
+    }
+
+    #[test]
+    fn light_blocks_grow_under_a_quota_unless_their_size_is_given() {
+        for (arguments, expected) in [("", [10_000, 10_000, 800]), ("--transactions 50", [50; 3])] {
+            let mut plan = Plan { cores: 2, ..plan(arguments).unwrap() };
+            plan.quota = Some(plan.equal_share());
+            let counts: Vec<_> = plan.variants.iter().map(|v| plan.shape(*v).count).collect();
+            assert_eq!((plan.quota, counts), (Some(25), expected.to_vec()));
+        }
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Writes the results: the page with its data files, and the section of `docs/paper.md`.
 
 use super::{
+    comparison::{Comparison, HEADINGS},
     figure::{Figure, Panel, Series},
     plot::{figure_svg, panel_svg},
 };
@@ -17,8 +18,10 @@ use std::{
 const MARKER: &str =
     "<!-- `blockraft-bench paper --docs docs` writes everything below this line. -->\n";
 
-const METHOD: &str = "Serial is a node with one thread, one node has all its threads, and the cluster is several such \
-    processes. A block's time runs from picking its first transaction until a majority has applied it. At every point, state root and \
+const METHOD: &str = "Serial is a node with one thread, and one node has a thread for each core. The cluster dispatches every block, \
+    and auto only where it predicts a gain. In the table, kept is the share of followers' outcomes that entered the block; executions \
+    and CPU are the busiest member's; all ratios are relative to serial, so lower is better. \
+    A block's time runs from picking its first transaction until a majority has applied it. At every point, state root and \
     receipts equal the serial executor's on all living members. Weight is the number of hashes that each call computes; 450 take \
     about as long as a swap.";
 
@@ -35,7 +38,7 @@ figure { margin: 0 0 1rem; }
 .panels { display: grid; grid-template-columns: repeat(auto-fill, minmax(min(100%, 24rem), 1fr)); gap: .5rem; }
 svg { width: 100%; height: auto; }
 figcaption p { margin: .3rem 0; }
-details { overflow-x: auto; }
+details, .summary { overflow-x: auto; }
 table { border-collapse: collapse; font-size: .85rem; margin: .5rem 0 1rem; font-variant-numeric: tabular-nums; }
 caption { text-align: left; font-weight: 600; }
 td, th { border-bottom: 1px solid #e2e5ea; padding: .2rem .5rem; text-align: right; }
@@ -68,7 +71,10 @@ pub(super) struct Data {
 #[derive(Debug)]
 pub(super) struct Docs {
     dir: PathBuf,
-    head: String,
+    /// The text up to the rows of the summary table.
+    above_rows: String,
+    /// The text from the end of that table to the marker.
+    below_rows: String,
 }
 
 impl Data {
@@ -95,10 +101,31 @@ impl Data {
         )
     }
 
+    /// Returns the rows of the summary table.
+    fn rows(&self) -> Vec<[String; 8]> {
+        self.figures.iter().flat_map(|figure| &figure.comparisons).map(Comparison::cells).collect()
+    }
+
     fn write_html(&self, out: &mut String) -> fmt::Result {
         writeln!(out, "<p><code>{}</code></p>", escape(&self.command))?;
         writeln!(out, "<p>{}</p>\n<p>{METHOD}</p>", escape(&self.summary()))?;
-        for Figure { name, caption, panels } in &self.figures {
+        let rows = self.rows();
+        if !rows.is_empty() {
+            writeln!(
+                out,
+                "<div class=\"summary\"><table><tr><th>{}</th></tr>",
+                HEADINGS.join("</th><th>")
+            )?;
+            for cells in rows {
+                writeln!(
+                    out,
+                    "<tr><td>{}</td></tr>",
+                    cells.map(|cell| escape(&cell)).join("</td><td>")
+                )?;
+            }
+            out.push_str("</table></div>\n");
+        }
+        for Figure { name, caption, panels, .. } in &self.figures {
             writeln!(
                 out,
                 "<h2 id=\"{name}\">{}</h2>\n<figure><div class=\"panels\">",
@@ -125,14 +152,27 @@ impl Docs {
         let (head, _) = text.split_once(MARKER).with_context(|| {
             format!("--docs: {} lacks the line {}", path.display(), MARKER.trim_end())
         })?;
-        Ok(Self { dir: dir.to_owned(), head: head.to_owned() })
+        let headings =
+            format!("| {} |\n{}|\n", HEADINGS.join(" | "), "|---".repeat(HEADINGS.len()));
+        let (above, rest) = head.split_once(&headings).with_context(|| {
+            format!(
+                "--docs: {} lacks a table with the columns {}",
+                path.display(),
+                HEADINGS.join(", ")
+            )
+        })?;
+        let below_rows =
+            rest.split_inclusive('\n').skip_while(|line| line.starts_with('|')).collect();
+        Ok(Self { dir: dir.to_owned(), above_rows: format!("{above}{headings}"), below_rows })
     }
 
-    /// Replaces the run in `paper.md`, and writes its plots and CSV files to `paper/` beside it. Returns the path of the document.
+    /// Replaces the summary table and the run in `paper.md`, and writes its plots and CSV files to `paper/` beside it. Returns the path of the document.
     pub(super) fn write(&self, data: &Data) -> anyhow::Result<PathBuf> {
         let folder = self.dir.join("paper");
         fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
-        let mut text = format!("{}{MARKER}\n## One run\n\n", self.head);
+        let mut text = self.above_rows.clone();
+        data.rows().iter().try_for_each(|cells| writeln!(text, "| {} |", cells.join(" | ")))?;
+        writeln!(text, "{}{MARKER}\n## One run\n", self.below_rows)?;
         writeln!(text, "```sh\n{}\n```\n\n{}", data.command, data.summary())?;
         for figure in &data.figures {
             let (name, title) = (figure.name, figure.name.title());

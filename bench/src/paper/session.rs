@@ -10,7 +10,7 @@ use super::{
 use crate::{
     cluster::ClusterPlan,
     generate::{
-        Call, DEFAULT_CONFLICT,
+        Call,
         conflicts::{Conflicts, Pattern, Transfer},
         contracts::Variant,
         sign_all,
@@ -28,6 +28,8 @@ use serde_json::json;
 use std::{fs, path::Path};
 use tempfile::TempDir;
 
+/// The name of the baseline: one node with one thread.
+pub(super) const SERIAL: &str = "serial";
 /// Wei that each holder gets for fees.
 const BALANCE: u128 = 1_000_000 * 1_000_000_000_000_000_000;
 /// Distance between the first holders of consecutive blocks.
@@ -54,8 +56,10 @@ pub(super) struct Setup {
     pub(super) name: String,
     /// Number of processes; `None` stands for the cluster of `--hosts`.
     pub(super) members: Option<u16>,
-    /// Threads of each member; one for each core if absent.
-    pub(super) threads: Option<usize>,
+    /// Execution threads of each member.
+    pub(super) threads: usize,
+    /// The value of `--distribution`.
+    pub(super) distribution: &'static str,
 }
 
 /// The conditions of a session.
@@ -79,6 +83,8 @@ pub(super) struct Shape {
 /// The repetitions of a point.
 #[derive(Debug)]
 pub(super) struct Point {
+    pub(super) shape: Shape,
+    pub(super) has_quota: bool,
     /// The dependencies of each repetition's block.
     pub(super) conflicts: Vec<Conflicts>,
     /// The name and the samples of each system.
@@ -99,13 +105,31 @@ pub(super) struct Session {
     dir: TempDir,
 }
 
-impl Lab<'_> {
-    /// Returns the percent of a core that each process gets where clusters have up to `members`.
-    pub(super) fn quota(&self, members: u16) -> Option<u64> {
-        let equal_share = 100 * self.plan.cores as u64 / u64::from(members);
-        self.groups.as_ref().map(|_| self.plan.quota.unwrap_or(equal_share))
+impl Setup {
+    /// Returns a single node.
+    pub(super) fn node(name: &str, threads: usize) -> Self {
+        Self { name: name.to_owned(), members: Some(1), threads, distribution: "auto" }
     }
 
+    /// Returns a cluster that dispatches every block, and whose members have one thread each.
+    pub(super) fn cluster(name: &str, members: Option<u16>) -> Self {
+        Self { name: name.to_owned(), members, threads: 1, distribution: "always" }
+    }
+
+    /// Returns the baseline, which neither plans nor shares.
+    pub(super) fn serial() -> Self {
+        Self { distribution: "off", ..Self::node(SERIAL, 1) }
+    }
+}
+
+impl Point {
+    /// Returns the samples of a system; none if it did not run.
+    pub(super) fn of(&self, system: &str) -> &[Sample] {
+        self.samples.iter().find(|(name, _)| name == system).map_or(&[], |(_, samples)| samples)
+    }
+}
+
+impl Lab<'_> {
     /// Starts systems, runs an experiment on them, and stops them. The logs of a failed experiment are kept.
     pub(super) async fn with_session<T>(
         &mut self,
@@ -174,8 +198,7 @@ impl Lab<'_> {
             port += setup.members.unwrap_or(0);
         }
         for &variant in conditions.variants {
-            let shape = Shape { variant, count: self.plan.transactions, percent: DEFAULT_CONFLICT };
-            session.measure("warm-up", shape, 1, Detail::Time).await?;
+            session.measure("warm-up", self.plan.shape(variant), 1, Detail::Time).await?;
         }
         Ok(())
     }
@@ -196,8 +219,8 @@ impl Lab<'_> {
         rules["gasLimit"] = json!(U64::from(2 * self.plan.block_gas()));
         let genesis = dir.join("genesis.json");
         fs::write(&genesis, rules.to_string())?;
-        let mut settings = "distribution = \"always\"\n".to_owned();
-        settings.extend(setup.threads.map(|threads| format!("threads = {threads}\n")));
+        let Setup { threads, distribution, .. } = setup;
+        let mut settings = format!("distribution = \"{distribution}\"\nthreads = {threads}\n");
         settings.extend((!conditions.has_crashes).then_some(scenario::SETTINGS));
         let mut groups = Vec::new();
         if let Some(all) = self.groups.as_mut().filter(|_| conditions.quota.is_some()) {
@@ -251,7 +274,9 @@ impl Session {
         detail: Detail,
     ) -> anyhow::Result<Point> {
         let samples = self.systems.iter().map(|system| (system.name.clone(), Vec::new()));
-        let mut point = Point { conflicts: Vec::new(), samples: samples.collect() };
+        let has_quota = self.systems.iter().any(|system| system.quota.is_some());
+        let mut point =
+            Point { shape, has_quota, conflicts: Vec::new(), samples: samples.collect() };
         for repetition in 0..repeats {
             let (txs, conflicts) = self.next_block(shape)?;
             point.conflicts.push(conflicts);

@@ -1,23 +1,22 @@
 //! The figures that compare systems over one parameter: conflicts with their stages, block size, threads and members.
 
 use super::{
-    figure::{Figure, Name, Panel, Style, range},
-    session::{Conditions, Lab, Point, Setup, Shape},
+    MEMBERS,
+    comparison::Comparison,
+    figure::{Figure, Name, Panel, Style},
+    session::{Conditions, Lab, Point, SERIAL, Setup, Shape},
     system::{Detail, STAGES, Sample},
 };
 use crate::{generate::DEFAULT_CONFLICT, output::Format, report::page::number, stats::median};
 
 /// The paper's levels of conflict, percent.
 const LEVELS: [u8; 11] = [0, 1, 2, 3, 4, 5, 20, 40, 60, 80, 100];
-/// Members of the cluster in the figures that do not vary them.
-const MEMBERS: u16 = 3;
+/// The lowest level at which a block is one connected group.
+const DENSE_LEVEL: u8 = 20;
 
-const SERIAL: &str = "serial";
 const ONE_NODE: &str = "one node";
 const CLUSTER: &str = "cluster";
-const BLOCK_TIME: &str = "block time";
-const FOLLOWERS: &str = "executed by followers";
-const KEPT: &str = "kept from followers";
+const AUTO: &str = "auto";
 const BUSIEST: &str = "busiest member's CPU";
 
 /// A point of a sweep: the index of its panel, its `x`, and its block.
@@ -25,102 +24,100 @@ type Step = (usize, usize, Shape);
 
 /// Measures the levels of conflict, and returns the figures of their block times and of the cluster's stages.
 pub(super) async fn conflicts(lab: &mut Lab<'_>) -> anyhow::Result<[Figure; 2]> {
-    let (count, quota) = (lab.plan.transactions, lab.quota(MEMBERS));
-    let steps = steps(lab, LEVELS.map(|percent| (percent.into(), count, percent)));
-    let setups = systems(lab, None);
+    let (quota, heaviest) = (lab.plan.quota, lab.plan.heaviest());
+    let steps =
+        steps(lab, |shape| LEVELS.map(|percent| (percent.into(), Shape { percent, ..shape })));
+    let setups = systems(lab, MEMBERS);
     let points = sweep(lab, (Name::Conflicts, "%"), &setups, quota, &steps).await?;
-    let mut panels = new_panels(lab, "conflicting pairs, %", quota);
+    let fixed = format!("{}; {}.", block_sizes(lab), cluster_size(lab));
+    let panels = new_panels(lab, "conflicting pairs, %", quota);
+    let mut figure = Figure::new(Name::Conflicts, vec![fixed.clone()], panels);
     let mut stages = new_panels(lab, "conflicting pairs, %", quota);
-    for (&(panel, x, _), point) in steps.iter().zip(&points) {
-        add_systems(&mut panels[panel], x, point, quota);
-        let samples = || point.samples.iter().flat_map(|(_, samples)| samples);
+    for (&(panel, x, shape), point) in steps.iter().zip(&points) {
+        add_systems(&mut figure.panels[panel], x, point, quota);
         for (index, stage) in STAGES.into_iter().enumerate() {
-            let times = samples().filter_map(|sample| Some(sample.stages_ms?[index]));
+            let times = point.of(CLUSTER).iter().filter_map(|s| Some(s.stages_ms?[index]));
             stages[panel].add((stage, "ms", Style::Stacked(index)), x, times);
         }
-        let cluster = point.samples.iter().filter(|(name, _)| name == CLUSTER);
-        add_busiest(&mut stages[panel], x, cluster.flat_map(|(_, samples)| samples), quota);
+        add_serial(&mut stages[panel], x, point);
+        if shape.percent == DEFAULT_CONFLICT
+            || (shape.percent == DENSE_LEVEL && shape.variant == heaviest)
+        {
+            figure.comparisons.extend(compare_clusters(point, &setups));
+        }
     }
-    let fixed = format!("Blocks of {count} transactions; {}.", cluster_size(lab));
-    let note =
-        "Recover and admit fill the pool, and are not part of the block time in other figures.";
-    let mut caption = vec![fixed.clone(), note.to_owned()];
+    let note = "Recover and admit fill the pool, and are not part of the serial line or of the block time in other figures.";
+    let mut caption = vec![fixed, note.to_owned()];
     caption.extend(stages.iter().filter_map(longest_stage));
-    Ok([
-        compared(Name::Conflicts, fixed, panels),
-        Figure { name: Name::Stages, caption, panels: stages },
-    ])
+    Ok([figure, Figure::new(Name::Stages, caption, stages)])
 }
 
-/// Measures blocks from a quarter to five quarters of the usual size.
+/// Measures five sizes of blocks.
 pub(super) async fn block_size(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
-    let quota = lab.quota(MEMBERS);
-    let steps = steps(lab, lab.plan.block_sizes().map(|count| (count, count, DEFAULT_CONFLICT)));
-    let setups = systems(lab, None);
+    let (plan, quota) = (lab.plan, lab.plan.quota);
+    let steps = steps(lab, |shape| {
+        plan.block_sizes(shape.variant).map(|count| (count, Shape { count, ..shape }))
+    });
+    let setups = systems(lab, MEMBERS);
     let points = sweep(lab, (Name::BlockSize, "transactions"), &setups, quota, &steps).await?;
     let mut panels = new_panels(lab, "transactions", quota);
     for (&(panel, x, _), point) in steps.iter().zip(&points) {
         add_systems(&mut panels[panel], x, point, quota);
     }
     let fixed = format!("{DEFAULT_CONFLICT} % of conflict; {}.", cluster_size(lab));
-    Ok(compared(Name::BlockSize, fixed, panels))
+    Ok(Figure::new(Name::BlockSize, vec![fixed], panels))
 }
 
 /// Measures numbers of threads. There are no quotas, because threads need cores.
 pub(super) async fn threads(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
-    let count = lab.plan.transactions;
-    let mut panels = new_panels(lab, "threads of each node", None);
-    for threads in lab.plan.thread_counts() {
-        let steps = steps(lab, [(threads, count, DEFAULT_CONFLICT)]);
-        let mut setups = systems(lab, Some(threads));
-        // The threads of a running cluster cannot be set.
-        setups.retain(|setup| setup.members.is_some());
-        let points = sweep(lab, (Name::Threads, "per node"), &setups, None, &steps).await?;
-        for (&(panel, x, _), point) in steps.iter().zip(&points) {
-            add_systems(&mut panels[panel], x, point, None);
-        }
-    }
     let cluster = match lab.hosts {
         Some(_) => "the cluster of --hosts is left out".to_owned(),
         None => cluster_size(lab),
     };
     let fixed = format!(
-        "Blocks of {count} transactions, {DEFAULT_CONFLICT} % of conflict; {cluster}. \
-         The serial system always has one thread."
+        "{}; {DEFAULT_CONFLICT} % of conflict; {cluster}. The serial system always has one thread.",
+        block_sizes(lab)
     );
-    Ok(compared(Name::Threads, fixed, panels))
-}
-
-/// Measures clusters of several sizes.
-pub(super) async fn members(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
-    let (count, sizes) = (lab.plan.transactions, &lab.plan.members);
-    let quota = lab.quota(lab.plan.members_max());
-    let setup = |size: &u16| Setup {
-        name: format!("cluster of {size}"),
-        members: Some(*size),
-        threads: None,
-    };
-    let setups: Vec<_> = sizes.iter().map(setup).collect();
-    let steps = steps(lab, [(count, count, DEFAULT_CONFLICT)]);
-    let points = sweep(lab, (Name::Members, "transactions"), &setups, quota, &steps).await?;
-    let mut panels = new_panels(lab, "members", quota);
-    let mut caption =
-        vec![format!("Blocks of {count} transactions, {DEFAULT_CONFLICT} % of conflict.")];
-    for (panel, point) in panels.iter_mut().zip(&points) {
-        for (size, (_, samples)) in sizes.iter().zip(&point.samples) {
-            let x = usize::from(*size);
-            let of = |value: fn(&Sample) -> Option<f64>| samples.iter().filter_map(value);
-            panel.add((BLOCK_TIME, "ms", Style::Line(2)), x, of(|s| Some(s.block_ms)));
-            panel.add(("leader's CPU", "ms", Style::Dashed(1)), x, of(|s| s.leader_cpu_ms));
-            add_busiest(panel, x, samples, quota);
-            add_shares(panel, x, samples);
+    let mut figure =
+        Figure::new(Name::Threads, vec![fixed], new_panels(lab, "threads of each node", None));
+    for threads in lab.plan.thread_counts() {
+        let steps = steps(lab, |shape| [(threads, shape)]);
+        let mut setups = vec![Setup::serial(), Setup::node(ONE_NODE, threads)];
+        // The threads of a running cluster cannot be set.
+        if lab.hosts.is_none() {
+            setups.extend(clusters(MEMBERS).map(|setup| Setup { threads, ..setup }));
         }
-        if let [(1, alone), clusters @ ..] = &panel.medians(BLOCK_TIME)[..] {
-            let ratios: Vec<_> = clusters.iter().map(|(x, ms)| (*x, ms / alone)).collect();
-            caption.extend(verdict(panel, &ratios));
+        let points = sweep(lab, (Name::Threads, "per node"), &setups, None, &steps).await?;
+        for (&(panel, x, shape), point) in steps.iter().zip(&points) {
+            add_systems(&mut figure.panels[panel], x, point, None);
+            if threads > 1 && threads == lab.plan.cores && shape.variant == lab.plan.heaviest() {
+                let label = format!("one node, {threads} threads, no quota");
+                figure.comparisons.push(Comparison::new(point, ONE_NODE, label));
+            }
         }
     }
-    Ok(Figure { name: Name::Members, caption, panels })
+    Ok(figure)
+}
+
+/// Measures clusters of several sizes. Each size has its own session and serial node, so that few idle processes run beside it.
+pub(super) async fn members(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
+    let (plan, quota) = (lab.plan, lab.plan.quota);
+    let fixed = format!("{}; {DEFAULT_CONFLICT} % of conflict.", block_sizes(lab));
+    let mut figure = Figure::new(Name::Members, vec![fixed], new_panels(lab, "members", quota));
+    for &size in &plan.members {
+        let (steps, setups) = (steps(lab, |shape| [(size.into(), shape)]), systems(lab, size));
+        let points = sweep(lab, (Name::Members, "members"), &setups, quota, &steps).await?;
+        for (&(panel, x, shape), point) in steps.iter().zip(&points) {
+            let panel = &mut figure.panels[panel];
+            add_systems(panel, x, point, quota);
+            let cpu = point.of(CLUSTER).iter().filter_map(|sample| sample.leader_cpu_ms);
+            panel.add(("leader's CPU", "ms", Style::Dashed(2)), x, cpu);
+            if Some(&size) == plan.members.last() && shape.variant == plan.heaviest() {
+                figure.comparisons.extend(compare_clusters(point, &setups));
+            }
+        }
+    }
+    Ok(figure)
 }
 
 /// Describes the CPU that the processes of a plot have.
@@ -140,22 +137,50 @@ pub(super) fn add_busiest<'a>(
     samples: impl IntoIterator<Item = &'a Sample>,
     quota: Option<u64>,
 ) {
-    let style = if quota.is_none() { Style::Dashed(7) } else { Style::Hidden };
+    let style = if quota.is_none() { Style::Dashed(0) } else { Style::Hidden };
     panel.add((BUSIEST, "ms", style), x, samples.into_iter().filter_map(|s| s.busiest_cpu_ms));
 }
 
-fn add_shares(panel: &mut Panel, x: usize, samples: &[Sample]) {
-    let of = |value: fn(&Sample) -> Option<f64>| samples.iter().filter_map(value);
-    panel.add((FOLLOWERS, "%", Style::Hidden), x, of(|sample| sample.followers_percent));
-    panel.add((KEPT, "%", Style::Hidden), x, of(|sample| sample.kept_percent));
+/// Adds the block time of the serial node.
+pub(super) fn add_serial(panel: &mut Panel, x: usize, point: &Point) {
+    panel.add((SERIAL, "ms", Style::Line(7)), x, point.of(SERIAL).iter().map(|s| s.block_ms));
 }
 
-/// Returns the three systems of the paper.
-fn systems(lab: &Lab<'_>, threads: Option<usize>) -> Vec<Setup> {
-    let cluster = lab.hosts.is_none().then_some(MEMBERS);
-    let systems =
-        [(SERIAL, Some(1), Some(1)), (ONE_NODE, Some(1), threads), (CLUSTER, cluster, threads)];
-    systems.map(|(name, members, threads)| Setup { name: name.to_owned(), members, threads }).into()
+/// Returns the systems that a figure compares. Under a quota, several threads would share a part of one core, so the node with
+/// all threads is left out.
+fn systems(lab: &Lab<'_>, members: u16) -> Vec<Setup> {
+    let mut setups = vec![Setup::serial()];
+    setups.extend(lab.plan.quota.is_none().then(|| Setup::node(ONE_NODE, lab.plan.cores)));
+    match lab.hosts {
+        Some(_) => setups.push(Setup::cluster(CLUSTER, None)),
+        None => setups.extend(clusters(members)),
+    }
+    setups
+}
+
+/// Returns a local cluster for each of the modes `always` and `auto`.
+fn clusters(members: u16) -> [Setup; 2] {
+    let auto = Setup { distribution: "auto", ..Setup::cluster(AUTO, Some(members)) };
+    [Setup::cluster(CLUSTER, Some(members)), auto]
+}
+
+fn compare_clusters(point: &Point, setups: &[Setup]) -> Vec<Comparison> {
+    let compare = |setup: &Setup| {
+        let label = match setup.members {
+            Some(members) => format!("{members} members, {}", setup.distribution),
+            None => "the cluster of --hosts".to_owned(),
+        };
+        Comparison::new(point, &setup.name, label)
+    };
+    setups.iter().filter(|setup| setup.members != Some(1)).map(compare).collect()
+}
+
+fn block_sizes(lab: &Lab<'_>) -> String {
+    let shapes = lab.plan.variants.iter().map(|variant| lab.plan.shape(*variant));
+    let mut sizes: Vec<_> =
+        shapes.map(|shape| format!("{} at weight {}", shape.count, shape.variant.weight)).collect();
+    sizes.dedup();
+    format!("Transactions of a block: {}", sizes.join(", "))
 }
 
 fn cluster_size(lab: &Lab<'_>) -> String {
@@ -170,11 +195,10 @@ fn new_panels(lab: &Lab<'_>, x_label: &'static str, quota: Option<u64>) -> Vec<P
     lab.plan.variants.iter().map(panel).collect()
 }
 
-/// Returns the steps of every variant, from the `x`, the size and the level of conflict of each block.
-fn steps<const N: usize>(lab: &Lab<'_>, blocks: [(usize, usize, u8); N]) -> Vec<Step> {
-    let of_variant = |(panel, &variant)| {
-        blocks.map(|(x, count, percent)| (panel, x, Shape { variant, count, percent }))
-    };
+/// Returns the steps of every variant. `vary` derives each `x` and its block from the variant's usual block.
+fn steps<const N: usize>(lab: &Lab<'_>, vary: impl Fn(Shape) -> [(usize, Shape); N]) -> Vec<Step> {
+    let of_variant =
+        |(panel, &variant)| vary(lab.plan.shape(variant)).map(|(x, shape)| (panel, x, shape));
     lab.plan.variants.iter().enumerate().flat_map(of_variant).collect()
 }
 
@@ -195,7 +219,7 @@ async fn sweep(
         for &(_, x, shape) in steps {
             let label = format!("{name} at {x} {unit}");
             let point = session.measure(&label, shape, plan.repeats, detail).await?;
-            print_point(format, &label, shape, &point);
+            print_point(format, &label, &point);
             points.push(point);
         }
         Ok(points)
@@ -203,29 +227,33 @@ async fn sweep(
     .await
 }
 
-fn print_point(format: Format, label: &str, shape: Shape, point: &Point) {
+fn print_point(format: Format, label: &str, point: &Point) {
     let time = |(name, samples): &(String, Vec<Sample>)| {
         format!("{name} {} ms", number(median(samples.iter().map(|sample| sample.block_ms))))
     };
     let times = point.samples.iter().map(time).collect::<Vec<_>>().join(", ");
-    format.note(format_args!("{label} ({}): {times}; {}", shape.variant, point.conflicts[0]));
+    format.note(format_args!("{label} ({}): {times}; {}", point.shape.variant, point.conflicts[0]));
 }
 
-/// Adds a point of the three systems.
+/// Adds the block time of each system at a point. The other measurements appear only in the data files.
 fn add_systems(panel: &mut Panel, x: usize, point: &Point, quota: Option<u64>) {
-    for (colour, (name, samples)) in point.samples.iter().enumerate() {
-        let of = |value: fn(&Sample) -> Option<f64>| samples.iter().filter_map(value);
-        panel.add((name, "ms", Style::Line(colour)), x, of(|s| Some(s.block_ms)));
-        if name == CLUSTER {
-            add_busiest(panel, x, samples, quota);
-            add_shares(panel, x, samples);
-        } else {
+    add_serial(panel, x, point);
+    for (name, colour) in [(ONE_NODE, 1), (CLUSTER, 2), (AUTO, 4)] {
+        panel.add((name, "ms", Style::Line(colour)), x, point.of(name).iter().map(|s| s.block_ms));
+    }
+    add_busiest(panel, x, point.of(CLUSTER), quota);
+    for (name, samples) in &point.samples {
+        let mut add = |quantity: &str, unit, value: fn(&Sample) -> Option<f64>| {
             panel.add(
-                (&format!("CPU of {name}"), "ms", Style::Hidden),
+                (&format!("{quantity} {name}"), unit, Style::Hidden),
                 x,
-                of(|s| s.busiest_cpu_ms),
+                samples.iter().filter_map(value),
             );
-        }
+        };
+        add("CPU of", "ms", |sample| sample.busiest_cpu_ms);
+        add("executions of", "blocks", |sample| sample.busiest_executions);
+        add("executed by followers of", "%", |sample| sample.followers_percent);
+        add("kept from followers of", "%", |sample| sample.kept_percent);
     }
     let blocks = || point.conflicts.iter();
     panel.add(("conflicting pairs", "%", Style::Hidden), x, blocks().map(|c| c.pairs_percent));
@@ -233,34 +261,6 @@ fn add_systems(panel: &mut Panel, x: usize, point: &Point, quota: Option<u64>) {
     panel.add(("largest group", "transactions", Style::Hidden), x, largest);
     let longest = blocks().map(|conflicts| conflicts.longest_chain as f64);
     panel.add(("longest chain", "transactions", Style::Hidden), x, longest);
-}
-
-/// Returns a figure whose caption compares the cluster with one node in each panel.
-fn compared(name: Name, fixed: String, panels: Vec<Panel>) -> Figure {
-    let verdicts = panels.iter().filter_map(|p| verdict(p, &p.ratios(CLUSTER, ONE_NODE)));
-    Figure { name, caption: std::iter::once(fixed).chain(verdicts).collect(), panels }
-}
-
-/// States where the cluster is slower than one node, given the ratios of their times.
-fn verdict(panel: &Panel, ratios: &[(usize, f64)]) -> Option<String> {
-    ratios.first()?;
-    let slower = ratios.iter().filter(|(_, ratio)| *ratio > 1.0);
-    let slower: Vec<_> = slower.map(|(x, _)| x.to_string()).collect();
-    let finding = match slower.len() {
-        0 => "faster than one node at every point".to_owned(),
-        count if count == ratios.len() => "slower than one node at every point".to_owned(),
-        _ => format!("slower than one node at {} ({})", slower.join(", "), panel.x_label),
-    };
-    let kept = match &panel.medians(KEPT)[..] {
-        [] => String::new(),
-        kept => format!(" The leader keeps their outcomes for {} %.", range(kept, 0)),
-    };
-    Some(format!(
-        "{}: the cluster is {finding}. It takes {} times as long, and followers execute {} % of the transactions.{kept}",
-        panel.title,
-        range(ratios, 2),
-        range(&panel.medians(FOLLOWERS), 0),
-    ))
 }
 
 fn longest_stage(panel: &Panel) -> Option<String> {
@@ -272,28 +272,4 @@ fn longest_stage(panel: &Panel) -> Option<String> {
         "{}: the longest stage is {longest}, with {percent:.0} % of the time.",
         panel.title
     ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_caption_says_where_the_cluster_is_slower() {
-        for (cluster_ms, expected) in [
-            ([5.0, 8.0], "faster than one node at every point. It takes 0.50 to 0.80 times"),
-            ([5.0, 20.0], "slower than one node at 40 (level). It takes 0.50 to 2.00 times"),
-            ([20.0, 20.0], "slower than one node at every point. It takes 2.00 times"),
-        ] {
-            let mut panel = Panel::new("wallet", "level", String::new());
-            for (x, ms) in [3, 40].into_iter().zip(cluster_ms) {
-                panel.add((ONE_NODE, "ms", Style::Line(1)), x, [10.0]);
-                panel.add((CLUSTER, "ms", Style::Line(2)), x, [ms]);
-                panel.add((FOLLOWERS, "%", Style::Hidden), x, [60.0]);
-            }
-            let figure = compared(Name::Conflicts, String::new(), vec![panel]);
-            let rest = "as long, and followers execute 60 % of the transactions.";
-            assert_eq!(figure.caption[1], format!("wallet: the cluster is {expected} {rest}"));
-        }
-    }
 }

@@ -38,8 +38,10 @@ pub(super) struct Sample {
     pub(super) busiest_cpu_ms: Option<f64>,
     /// Share of the transactions that followers executed; absent unless the detail includes it.
     pub(super) followers_percent: Option<f64>,
-    /// Share of the transactions whose outcome from a follower the leader kept; absent as above, and with earlier releases.
+    /// Share of the followers' outcomes that the leader kept; absent as above, and if followers executed nothing.
     pub(super) kept_percent: Option<f64>,
+    /// Executions of the busiest member for each transaction; absent unless the detail includes it.
+    pub(super) busiest_executions: Option<f64>,
     /// The time of each of [`STAGES`]; absent unless the detail includes it.
     pub(super) stages_ms: Option<[f64; 7]>,
 }
@@ -108,6 +110,19 @@ struct Part {
     kept_count: Option<usize>,
 }
 
+impl BuildReport {
+    /// Returns the highest number of executions by one member. The builder runs its own part, and then every transaction without a
+    /// kept outcome. Returns `None` for a release that does not report kept outcomes.
+    fn busiest_executions(&self, builder: u64, tx_count: usize) -> Option<usize> {
+        let kept = self.parts.iter().map(|part| part.kept_count).sum::<Option<usize>>()?;
+        let mut counts = BTreeMap::from([(builder, tx_count.saturating_sub(kept))]);
+        for part in &self.parts {
+            *counts.entry(part.node_id).or_default() += part.transaction_count;
+        }
+        counts.into_values().max()
+    }
+}
+
 impl System {
     /// Measures and checks one block of these transactions.
     pub(super) async fn measure(
@@ -148,9 +163,14 @@ impl System {
         }
         let build = self.build_report(builder, built.block_number).await?;
         let parts = || build.parts.iter().filter(|part| part.node_id != builder);
-        let percent = |count: usize| 100.0 * count as f64 / txs.len() as f64;
-        sample.followers_percent = Some(percent(parts().map(|part| part.transaction_count).sum()));
-        sample.kept_percent = parts().map(|part| part.kept_count).sum::<Option<_>>().map(percent);
+        let dispatched: usize = parts().map(|part| part.transaction_count).sum();
+        let kept: Option<usize> = parts().map(|part| part.kept_count).sum();
+        sample.followers_percent = Some(100.0 * dispatched as f64 / txs.len() as f64);
+        sample.kept_percent =
+            kept.filter(|_| dispatched > 0).map(|kept| 100.0 * kept as f64 / dispatched as f64);
+        sample.busiest_executions = build
+            .busiest_executions(builder, txs.len())
+            .map(|count| count as f64 / txs.len() as f64);
         // After an election, the sums are those of another member than the builder.
         if let Some(before) = sums_before.filter(|_| builder == leader) {
             let after = self.stage_sums_ms(leader, gateway).await?;

@@ -11,7 +11,7 @@ use std::{
 };
 
 /// Length of the period over which a share is counted, microseconds.
-const PERIOD_US: u64 = 10_000;
+pub(crate) const PERIOD_US: u64 = 10_000;
 /// The kernel takes no smaller share of a period, microseconds: the period of a tiny share is longer.
 const QUOTA_US_MIN: u64 = 1_000;
 /// Name prefix of the parent group; this process's id follows.

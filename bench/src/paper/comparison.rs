@@ -1,0 +1,127 @@
+//! The summary table: systems relative to the serial node that executed the same blocks.
+
+use super::{
+    PERIODS_MIN,
+    session::{Point, SERIAL, Shape},
+    system::Sample,
+};
+use crate::{engine::Spread, scenario::cgroup::PERIOD_US, stats::median};
+use serde::Serialize;
+
+/// The headings of [`Comparison::cells`].
+pub(super) const HEADINGS: [&str; 8] =
+    ["workload", "conflict", "system", "kept", "executions", "CPU", "block time", "verdict"];
+
+/// One system at one point. Ratios divide its medians by those of the serial node.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Comparison {
+    workload: String,
+    conflict_percent: u8,
+    system: String,
+    /// Share of the followers' outcomes that entered the block; absent if no block was shared.
+    kept_percent: Option<f64>,
+    /// Executions of the busiest member for each transaction of the block.
+    executions: Option<f64>,
+    /// CPU time of the busiest member.
+    cpu_ratio: Option<f64>,
+    time_ratio: f64,
+    verdict: Verdict,
+}
+
+/// The conclusion that the block times support.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+enum Verdict {
+    Faster,
+    Slower,
+    RangesOverlap,
+    /// One repetition gives no range.
+    OneRepetition,
+    /// The serial block spans too few periods for the quota to act like a slow processor.
+    BlockTooShort,
+}
+
+impl Comparison {
+    /// Compares the system `name` with the serial node. `label` describes the system in the table.
+    pub(super) fn new(point: &Point, name: &str, label: String) -> Self {
+        let (samples, serial) = (point.of(name), point.of(SERIAL));
+        let middle = |samples: &[Sample], value: fn(&Sample) -> Option<f64>| {
+            let values: Vec<_> = samples.iter().filter_map(value).collect();
+            (!values.is_empty()).then(|| median(values))
+        };
+        let cpu = |samples| middle(samples, |sample| sample.busiest_cpu_ms);
+        let [times, serial_times] =
+            [samples, serial].map(|all| all.iter().map(|s| s.block_ms).collect::<Vec<_>>());
+        let Shape { variant, percent, .. } = point.shape;
+        Self {
+            workload: variant.to_string(),
+            conflict_percent: percent,
+            system: label,
+            kept_percent: middle(samples, |sample| sample.kept_percent),
+            executions: middle(samples, |sample| sample.busiest_executions),
+            cpu_ratio: cpu(samples).zip(cpu(serial)).map(|(cpu, serial)| cpu / serial),
+            verdict: Verdict::of(&times, &serial_times, point.has_quota),
+            time_ratio: median(times) / median(serial_times),
+        }
+    }
+
+    /// Returns the row of the table.
+    pub(super) fn cells(&self) -> [String; 8] {
+        let ratio =
+            |value: Option<f64>| value.map(|value| format!("{value:.2}x")).unwrap_or_default();
+        let verdict = match self.verdict {
+            Verdict::Faster => "faster",
+            Verdict::Slower => "slower",
+            Verdict::RangesOverlap => "none: ranges overlap",
+            Verdict::OneRepetition => "none: one repetition",
+            Verdict::BlockTooShort => "none: block too short",
+        };
+        [
+            self.workload.clone(),
+            format!("{} %", self.conflict_percent),
+            self.system.clone(),
+            self.kept_percent.map(|percent| format!("{percent:.0} %")).unwrap_or_default(),
+            ratio(self.executions),
+            ratio(self.cpu_ratio),
+            ratio(Some(self.time_ratio)),
+            verdict.to_owned(),
+        ]
+    }
+}
+
+impl Verdict {
+    fn of(times_ms: &[f64], serial_ms: &[f64], has_quota: bool) -> Self {
+        let [times, serial] = [times_ms, serial_ms].map(|all| Spread::of(all.iter().copied()));
+        if times_ms.len() < 2 {
+            Self::OneRepetition
+        } else if has_quota && serial.value * 1e3 < (PERIODS_MIN * PERIOD_US) as f64 {
+            Self::BlockTooShort
+        } else if times.max < serial.min {
+            Self::Faster
+        } else if times.min > serial.max {
+            Self::Slower
+        } else {
+            Self::RangesOverlap
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_verdict_needs_separate_ranges_and_enough_quota_periods() {
+        for (times, serial, has_quota, expected) in [
+            (&[100.0, 290.0][..], &[300.0, 320.0][..], true, Verdict::Faster),
+            (&[330.0, 400.0], &[300.0, 320.0], true, Verdict::Slower),
+            (&[100.0, 310.0], &[300.0, 320.0], true, Verdict::RangesOverlap),
+            (&[10.0, 11.0], &[30.0, 32.0], true, Verdict::BlockTooShort),
+            (&[10.0, 11.0], &[30.0, 32.0], false, Verdict::Faster),
+            (&[10.0], &[300.0], false, Verdict::OneRepetition),
+        ] {
+            assert_eq!(Verdict::of(times, serial, has_quota), expected, "{times:?}");
+        }
+    }
+}
