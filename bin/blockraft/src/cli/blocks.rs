@@ -69,9 +69,9 @@ fn parse_executors(text: &str) -> Result<usize, String> {
 
 /// `blockraft replay`
 #[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("blocks").required(true).args(["dirs", "generate", "rpc_url"]))]
 pub(crate) struct ReplayArgs {
     /// Packs: folders with `block.json` and `pre_state.json`, folders of such, and tar archives of them.
-    #[arg(required_unless_present_any = ["rpc_url", "generate"])]
     pub(crate) dirs: Vec<PathBuf>,
     /// Generate this many blocks with mainnet's mix: transfers, tokens, swaps, and contracts that many of them share.
     #[arg(long, value_name = "BLOCKS", conflicts_with_all = ["dirs", "rpc_url", "genesis", "forks"])]
@@ -89,9 +89,9 @@ pub(crate) struct ReplayArgs {
     /// Last block to fetch; the first when absent.
     #[arg(long, requires = "rpc_url", value_parser = parse_block)]
     pub(crate) to: Option<OriginBlock>,
-    /// Folder that keeps the fetched blocks. Those that it has are not fetched again.
-    #[arg(long, value_name = "FOLDER", default_value = "replay-pack", requires = "rpc_url")]
-    pub(crate) pack: PathBuf,
+    /// Folder that keeps the fetched or generated blocks. Fetched ones go to `replay-pack` when absent, and are not fetched again.
+    #[arg(long, value_name = "FOLDER", conflicts_with = "dirs")]
+    pub(crate) pack: Option<PathBuf>,
     /// How the reads of a block are found; the first of these that the node has when absent.
     #[arg(long, value_enum, ignore_case = true, requires = "rpc_url")]
     pub(crate) source: Option<ReplaySource>,

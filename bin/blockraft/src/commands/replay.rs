@@ -15,6 +15,7 @@ mod pre_state;
 mod report;
 mod run;
 mod schedule;
+mod table;
 
 use crate::{
     cli::{ReplayArgs, connect_upstream},
@@ -44,6 +45,9 @@ use tempfile::TempDir;
 
 /// Stack of a thread that executes transactions.
 const STACK_BYTES: usize = 64 << 20;
+
+/// The folder for fetched blocks when `--pack` is absent.
+const DEFAULT_PACK: &str = "replay-pack";
 
 /// The caveat that is printed with all measurements.
 const WARM: &str =
@@ -77,7 +81,10 @@ pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<Exi
     let mut reports = Vec::new();
     let mut add = |report: BlockReport| {
         if format == OutputFormat::Text {
-            output::print(&report.to_string());
+            if reports.is_empty() {
+                output::print(&table::headings());
+            }
+            output::print(&table::row(&report));
         }
         reports.push(report);
     };
@@ -89,9 +96,12 @@ pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<Exi
         });
     }
     if let Some(count) = args.generate {
-        let mut mix = Mix::new(&set.spec)?;
+        let mut mix = Mix::new(&set.spec, args.pack.as_deref())?;
         for _ in 0..count {
             add(set.replay(Path::new("generated"), &mix.next_block()?)?);
+        }
+        if let Some(pack) = &args.pack {
+            print_pack_hint(pack);
         }
     }
     let failed = finish(&set, &reports, args, format)?;
@@ -129,7 +139,8 @@ fn finish(
     let failed = reports.len() - passed;
     match format {
         OutputFormat::Text => {
-            output::print(&format!("{total}\n{WARM}\n{passed} passed, {failed} failed"))
+            let footer = table::footer(&total, reports);
+            output::print(&format!("{footer}\n{WARM}\n{passed} passed, {failed} failed"))
         }
         OutputFormat::Json => {
             let result = json!({
@@ -180,16 +191,21 @@ async fn fetch_pack(
     let to = number(args.to.unwrap_or(OriginBlock::Number(from))).await?;
     ensure!(from > 0, "{} has no block after its genesis", upstream.host());
     ensure!(from <= to, "--from {from} lies after --to {to}");
-    let config = fetch::chain_config((&upstream, chain_id), &args.pack, given, from..=to).await?;
+    let pack = args.pack.as_deref().unwrap_or_else(|| Path::new(DEFAULT_PACK));
+    let config = fetch::chain_config((&upstream, chain_id), pack, given, from..=to).await?;
     let config = chain::with_forks(&config, &args.forks)?;
     let fetcher =
-        fetch::Fetcher::new(upstream, args.pack.clone(), chain::spec(config.clone())?, args.source);
+        fetch::Fetcher::new(upstream, pack.to_owned(), chain::spec(config.clone())?, args.source);
     let folders = fetcher.fetch(from..=to).await?;
+    print_pack_hint(pack);
+    Ok((folders, config))
+}
+
+fn print_pack_hint(pack: &Path) {
     output::progress(&format!(
         "`blockraft replay {}` runs the pack again without a request",
-        output::shell_word(&args.pack)
+        output::shell_word(pack)
     ));
-    Ok((folders, config))
 }
 
 /// Returns the folders of these packs. Archives are unpacked into temporary ones.

@@ -108,6 +108,24 @@ fn a_generated_mix_runs_on_a_devnet_and_gives_a_page() {
     }
 }
 
+#[test]
+fn generated_blocks_replay_from_their_pack_which_is_never_overwritten() {
+    let dir = tempfile::tempdir().unwrap();
+    let pack = dir.path().join("pack");
+    let generate = || replay(&["--repeats", "1", "--generate", "2", "--pack"], &[&pack]);
+    let [generated, saved] = [generate(), replay(&["--repeats", "1"], &[&pack])].map(|output| {
+        let text = text(&output);
+        assert!(text.ends_with("2 passed, 0 failed\n"), "{output:?}");
+        assert!(text.lines().all(|line| line.len() <= 100), "{text}");
+        // Number, transactions and gas of both blocks and of the total.
+        let cells = text.lines().skip(1).take(3).flat_map(|row| row.split_whitespace().take(3));
+        cells.map(str::to_owned).collect::<Vec<_>>()
+    });
+    assert_eq!(generated, saved);
+    assert_eq!(saved[6..8], ["total", "600"]);
+    assert!(String::from_utf8_lossy(&generate().stderr).contains("is not empty"));
+}
+
 /// A copy of a block to tamper with, codes and all.
 struct Copy {
     folder: PathBuf,
@@ -141,7 +159,7 @@ impl Copy {
         let text = text(&output);
         assert_eq!(output.status.code(), Some(1), "{text}");
         assert!(text.ends_with("0 passed, 1 failed\n"), "{text}");
-        text.lines().next().unwrap().to_owned()
+        text.lines().nth(1).unwrap().to_owned()
     }
 }
 

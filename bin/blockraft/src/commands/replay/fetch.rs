@@ -4,8 +4,8 @@
 //! source may therefore be incomplete: missing values are fetched individually.
 
 use super::{
-    blocks::{self, BLOCK, BlockBody, CHAIN, PRE_STATE, WITNESS, Witness},
-    chain,
+    blocks::{self, BLOCK, BlockBody, CHAIN, Witness},
+    chain, pack,
     pre_state::{PreAccount, Recorder},
     schedule,
 };
@@ -21,11 +21,10 @@ use blockraft_fork::{
 };
 use blockraft_primitives::{ChainSpec, StateReader, network};
 use futures::{StreamExt, TryStreamExt, stream};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
-    fs,
     ops::RangeInclusive,
     path::{Path, PathBuf},
     sync::{
@@ -113,8 +112,7 @@ pub(super) async fn chain_config(
             schedule::add_upstream_forks(&mut config, upstream, blocks).await?;
         }
     }
-    fs::create_dir_all(pack).with_context(|| format!("cannot create {}", pack.display()))?;
-    write(&file, &chain::to_json(&config))?;
+    pack::save_config(pack, &config)?;
     Ok(config)
 }
 
@@ -197,14 +195,7 @@ impl Fetcher {
                     continue;
                 }
             };
-            fs::create_dir_all(folder)?;
-            if let Some(witness) = witness {
-                write(&folder.join(WITNESS), &witness)?;
-            }
-            write(&folder.join(PRE_STATE), &reads.accounts)?;
-            write(&folder.join("block_hashes.json"), &reads.block_hashes)?;
-            // Last: a folder with a block is complete.
-            write(&folder.join(BLOCK), &json)?;
+            pack::save_block(folder, &json, &reads, witness.as_ref())?;
             return Ok(*source);
         }
         unreachable!("the last source returns")
@@ -309,12 +300,4 @@ fn keys_of_transactions(block: &BlockBody) -> Vec<Key> {
         }
     }
     keys
-}
-
-/// Writes a file whole or not at all.
-fn write(path: &Path, value: &impl Serialize) -> anyhow::Result<()> {
-    let temporary = path.with_extension("tmp");
-    let written = fs::write(&temporary, serde_json::to_vec(value)?)
-        .and_then(|()| fs::rename(&temporary, path));
-    written.with_context(|| format!("cannot write {}", path.display()))
 }

@@ -2,6 +2,7 @@
 
 use super::{
     blocks::PreparedBlock,
+    pack,
     pre_state::{PreState, Recorder},
 };
 use crate::commands::{
@@ -13,12 +14,13 @@ use alloy_consensus::{
 };
 use alloy_genesis::ChainConfig;
 use alloy_primitives::{Address, Signature, U256};
+use alloy_rpc_types_eth::{self as rpc, BlockTransactions, TransactionInfo};
 use anyhow::ensure;
 use blockraft_execution::{BlockAttributes, BuiltBlock, build_block};
 use blockraft_primitives::{
     Account, ChainSpec, ClusterGenesis, MemoryState, StateReader, Transaction,
 };
-use std::sync::Arc;
+use std::{fs, path::Path, sync::Arc};
 
 const USER_COUNT: u64 = 1_000;
 const POOL_COUNT: u64 = 24;
@@ -39,11 +41,18 @@ pub(super) struct Mix<'a> {
     state: MemoryState,
     head: Sealed<Header>,
     workload: Workload,
+    /// The folder in which the blocks are saved.
+    pack: Option<&'a Path>,
 }
 
 impl<'a> Mix<'a> {
-    /// Deploys tokens and pools, and gives every user ether and tokens.
-    pub(super) fn new(spec: &'a ChainSpec) -> anyhow::Result<Self> {
+    /// Deploys tokens and pools, and gives every user ether and tokens. A `pack` must be a new or empty folder.
+    pub(super) fn new(spec: &'a ChainSpec, pack: Option<&'a Path>) -> anyhow::Result<Self> {
+        if let Some(pack) = pack {
+            let is_used = fs::read_dir(pack).is_ok_and(|mut entries| entries.next().is_some());
+            ensure!(!is_used, "{} is not empty: name a new folder with --pack", pack.display());
+            pack::save_config(pack, &config()?)?;
+        }
         let genesis = ClusterGenesis::from_json(DEV_GENESIS)?;
         let mut state = MemoryState::default();
         state.apply(&genesis.state());
@@ -53,7 +62,7 @@ impl<'a> Mix<'a> {
         let head = Header { gas_limit: BLOCK_GAS_LIMIT, ..genesis.header.into_inner() }.seal_slow();
         let mut workload = Workload::new(users, POOL_COUNT);
         let set_up = workload.set_up()?;
-        let mut mix = Self { spec, state, head, workload };
+        let mut mix = Self { spec, state, head, workload, pack };
         let set_up: Vec<_> = set_up.into_iter().map(|tx| mix.with_sender(tx)).collect();
         let built = mix.build(&mix.state, &set_up)?;
         mix.append(&built);
@@ -70,6 +79,10 @@ impl<'a> Mix<'a> {
         let built = self.build(&recorder, &transactions)?;
         let reads = recorder.into_reads();
         self.append(&built);
+        if let Some(pack) = self.pack {
+            let block = rpc_block(&built.header, &transactions);
+            pack::save_block(&pack.join(built.header.number.to_string()), &block, &reads, None)?;
+        }
         let state = PreState::new(reads.accounts, reads.block_hashes, false, |_| None)?;
         Ok(PreparedBlock {
             header: built.header,
@@ -121,4 +134,12 @@ impl<'a> Mix<'a> {
         self.state.apply(&built.diff);
         self.head = built.header.clone().seal_slow();
     }
+}
+
+/// Returns a block as `eth_getBlockByNumber` does.
+fn rpc_block(header: &Header, transactions: &[Transaction]) -> rpc::Block {
+    let info = TransactionInfo { base_fee: header.base_fee_per_gas, ..TransactionInfo::default() };
+    let convert = |tx: &Transaction| rpc::Transaction::from_transaction((**tx).clone(), info);
+    let transactions = BlockTransactions::Full(transactions.iter().map(convert).collect());
+    rpc::Block::new(rpc::Header::new(header.clone()), transactions)
 }

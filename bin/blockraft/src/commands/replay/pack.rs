@@ -1,9 +1,16 @@
-//! Packs as archives: tar, plain or compressed with gzip or zstd.
+//! Writes packs, and unpacks their archives: tar, plain or compressed with gzip or zstd.
 
+use super::{
+    blocks::{BLOCK, CHAIN, PRE_STATE, WITNESS, Witness},
+    chain,
+    fetch::Reads,
+};
 use crate::system::compression::decompressed;
+use alloy_genesis::ChainConfig;
 use anyhow::{Context, ensure};
+use serde::Serialize;
 use std::{
-    fs::File,
+    fs::{self, File},
     io::{self, Read},
     path::Path,
 };
@@ -30,4 +37,34 @@ pub(super) fn unpack(archive: &Path) -> anyhow::Result<TempDir> {
     // The checksum follows the last entry.
     io::copy(&mut archive.into_inner(), &mut io::sink()).context(DAMAGED)?;
     Ok(folder)
+}
+
+/// Creates the folder of a pack, and writes the rules of its chain.
+pub(super) fn save_config(pack: &Path, config: &ChainConfig) -> anyhow::Result<()> {
+    fs::create_dir_all(pack).with_context(|| format!("cannot create {}", pack.display()))?;
+    write(&pack.join(CHAIN), &chain::to_json(config))
+}
+
+/// Writes the folder of one block. The block is written last, so that its presence shows that the folder is complete.
+pub(super) fn save_block(
+    folder: &Path,
+    block: &impl Serialize,
+    reads: &Reads,
+    witness: Option<&Witness>,
+) -> anyhow::Result<()> {
+    fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
+    if let Some(witness) = witness {
+        write(&folder.join(WITNESS), witness)?;
+    }
+    write(&folder.join(PRE_STATE), &reads.accounts)?;
+    write(&folder.join("block_hashes.json"), &reads.block_hashes)?;
+    write(&folder.join(BLOCK), block)
+}
+
+/// Writes a file atomically.
+fn write(path: &Path, value: &impl Serialize) -> anyhow::Result<()> {
+    let temporary = path.with_extension("tmp");
+    let written = fs::write(&temporary, serde_json::to_vec(value)?)
+        .and_then(|()| fs::rename(&temporary, path));
+    written.with_context(|| format!("cannot write {}", path.display()))
 }

@@ -4,6 +4,7 @@ use super::{
     WARM,
     report::{BlockReport, Speed, Stages, Total},
     run::Set,
+    table,
 };
 use std::{env::consts, fs, time::SystemTime};
 
@@ -62,7 +63,7 @@ pub(super) fn html(origin: &Origin, reports: &[BlockReport], total: &Total) -> S
     let failures: String = reports
         .iter()
         .filter(|report| report.error.is_some())
-        .map(|report| format!("<p class=failed>{}</p>", escape(&report.to_string())))
+        .map(|report| format!("<p class=failed>{}</p>", escape(&table::row(report))))
         .collect();
     let verdict = match failures.is_empty() {
         true => "<p>Gas, bloom and, from Byzantium on, the receipts root are the header's in every block.</p>".to_owned(),

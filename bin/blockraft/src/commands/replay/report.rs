@@ -82,12 +82,12 @@ pub(super) struct Stages {
 #[serde(rename_all = "camelCase")]
 pub(super) struct BlockReport {
     pub(super) block: Option<u64>,
-    path: PathBuf,
+    pub(super) path: PathBuf,
     pub(super) status: Status,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) error: Option<Difference>,
-    transactions: usize,
-    gas_used: u64,
+    pub(super) transactions: usize,
+    pub(super) gas_used: u64,
     /// A witness has confirmed the header's state root.
     pub(super) state_root_checked: bool,
     #[serde(skip)]
@@ -265,13 +265,17 @@ impl Speed {
             values.sort_by(f64::total_cmp);
             values[values.len() / 2]
         };
-        let of = |seconds: fn(&Times) -> f64| median(times.iter().map(seconds).collect());
+        let speed = |seconds: fn(&Times) -> f64| {
+            gas as f64 / 1e6 / median(times.iter().map(seconds).collect())
+        };
+        let (plain, serial, engine) =
+            (speed(|t| t.plain), speed(|t| t.serial), speed(|t| t.engine));
         Some(Self {
-            plain_mgas_per_second: gas as f64 / 1e6 / of(|round| round.plain),
-            serial_mgas_per_second: gas as f64 / 1e6 / of(|round| round.serial),
-            engine_mgas_per_second: gas as f64 / 1e6 / of(|round| round.engine),
-            speed_up: of(|round| round.serial / round.engine),
-            speed_up_over_plain: of(|round| round.plain / round.engine),
+            plain_mgas_per_second: plain,
+            serial_mgas_per_second: serial,
+            engine_mgas_per_second: engine,
+            speed_up: engine / serial,
+            speed_up_over_plain: engine / plain,
         })
     }
 }
@@ -305,19 +309,18 @@ impl Total {
             share_per_executor,
         }
     }
-}
 
-impl fmt::Display for Speed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "engine {:.1} Mgas/s, serial {:.1} Mgas/s, {:.2}x, plain loop {:.1} Mgas/s, {:.2}x",
-            self.engine_mgas_per_second,
-            self.serial_mgas_per_second,
-            self.speed_up,
-            self.plain_mgas_per_second,
-            self.speed_up_over_plain
-        )
+    /// Returns the lowest and the highest speed-up over the serial executor, if several repetitions were measured.
+    pub(super) fn speed_up_range(&self) -> Option<(f64, f64)> {
+        if self.speed.is_none() || self.serial_seconds.len() < 2 {
+            return None;
+        }
+        let ratios = self
+            .serial_seconds
+            .iter()
+            .zip(&self.engine_seconds)
+            .map(|(serial, engine)| serial / engine);
+        ratios.clone().reduce(f64::min).zip(ratios.reduce(f64::max))
     }
 }
 
@@ -339,46 +342,19 @@ impl fmt::Display for Difference {
     }
 }
 
-impl fmt::Display for BlockReport {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.block {
-            Some(number) => write!(f, "block {number}: ")?,
-            None => {
-                write!(f, "{}: ", crate::system::output::printable(&self.path.to_string_lossy()))?
-            }
-        }
-        if let Some(error) = &self.error {
-            return write!(f, "{error}");
-        }
-        let Self { transactions, conflicts, executed_again, .. } = self;
-        write!(f, "{transactions} transactions, {:.2} Mgas", self.gas_used as f64 / 1e6)?;
-        if let Some(speed) = &self.speed {
-            write!(f, ", {speed}")?;
-        }
-        if self.state_root_checked {
-            f.write_str(", state root checked")?;
-        }
-        if let Some(Stages { load_seconds, dispatch_seconds, commit_seconds }) = self.stages {
-            let [load, dispatch, commit] =
-                [load_seconds, dispatch_seconds, commit_seconds].map(|seconds| seconds * 1e3);
-            write!(f, ", load {load:.1} ms, dispatch {dispatch:.1} ms, commit {commit:.1} ms")?;
-            write!(f, ", as in the header: {}", self.as_in_header.join(" "))?;
-        }
-        let shares: Vec<usize> = self.shares.iter().map(|share| share.transactions).collect();
-        write!(f, ", conflicts {conflicts}, re-executions {executed_again}, shares {shares:?}")
-    }
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-impl fmt::Display for Total {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { transactions, conflicts, executed_again, .. } = self;
-        write!(f, "total: {transactions} transactions, {:.2} Mgas", self.gas_used as f64 / 1e6)?;
-        if let Some(speed) = &self.speed {
-            write!(f, ", {speed}")?;
-        }
-        write!(f, ", conflicts {conflicts}, re-executions {executed_again}, share per executor")?;
-        let percent = |count: &usize| 100.0 * *count as f64 / (*transactions).max(1) as f64;
-        let mut shares = self.share_per_executor.iter();
-        shares.try_for_each(|count| write!(f, " {count} ({:.0} %)", percent(count)))
+    #[test]
+    fn ratios_agree_with_speeds_when_repetitions_vary() {
+        let times = [(1.0, 0.5), (1.0, 4.0), (8.0, 4.0)].map(|(serial, engine)| Times {
+            plain: 2.0,
+            serial,
+            engine,
+        });
+        let speed = Speed::of(8_000_000, &times).unwrap();
+        assert_eq!([speed.engine_mgas_per_second, speed.serial_mgas_per_second], [2.0, 8.0]);
+        assert_eq!([speed.speed_up, speed.speed_up_over_plain], [0.25, 0.5]);
     }
 }
