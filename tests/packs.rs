@@ -157,7 +157,8 @@ fn manifest_values(pack: &str, key: &str) -> Option<Vec<&'static str>> {
 
 /// Returns the source of a pack's files. Reports a skip and returns `None` if there is none.
 fn find(pack: &str) -> Option<Source> {
-    let found = folders().iter().find_map(|folder| Source::find_in(folder, pack));
+    let folder = env::var_os("BLOCKRAFT_FIXTURES").map(PathBuf::from).or_else(|| cached("suites"));
+    let found = folder.and_then(|folder| Source::find_in(&folder, pack));
     if found.is_none() {
         let is_public = manifest_values(pack, "repository").is_some();
         let requirement = format!("{pack} (see tests/suites/README.md)");
@@ -166,13 +167,8 @@ fn find(pack: &str) -> Option<Source> {
     found
 }
 
-/// Returns the folder that `BLOCKRAFT_FIXTURES` names, or else one beside the checkout and that of `fetch.py`.
-fn folders() -> Vec<PathBuf> {
-    if let Some(folder) = env::var_os("BLOCKRAFT_FIXTURES") {
-        return vec![folder.into()];
-    }
+/// Returns a path in the cache that the scripts in `tests/` fill.
+pub(crate) fn cached(name: &str) -> Option<PathBuf> {
     let cache = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
-    let cache = cache.or_else(|| Some(env::home_dir()?.join(".cache")));
-    let beside = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/fixtures");
-    [beside].into_iter().chain(cache.map(|cache| cache.join("blockraft/suites"))).collect()
+    Some(cache.or_else(|| Some(env::home_dir()?.join(".cache")))?.join("blockraft").join(name))
 }

@@ -5,7 +5,7 @@ use super::{
         CHAIN_ID, Devnet, assert_same_chain, blockraft, call, client, eventually, receipt, run,
         signed, transfer,
     },
-    upgrade::{PREVIOUS, release},
+    upgrade::{OLDEST_MEMBER, release},
 };
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{Address, B256, TxKind, address};
@@ -263,9 +263,9 @@ async fn test_methods_neither_bypass_nor_revert_a_list() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_list_is_refused_while_a_member_runs_the_previous_release() {
+async fn a_list_is_refused_while_a_member_runs_a_release_without_allowlists() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(program) = release(PREVIOUS, dir.path()) else { return };
+    let Some(program) = release(OLDEST_MEMBER) else { return };
     let mut net = Devnet::start_program(&program, 3, &dir.path().join("chain"), &[], &[]);
     let datadir = net.node(1).datadir.clone();
     let senders = ["--senders", &FIRST.to_string()];

@@ -115,7 +115,7 @@ async fn a_member_that_cannot_unwind_pulls_the_state_while_it_runs_and_at_its_st
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_pulls_the_state_from_the_previous_release() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(program) = release(PREVIOUS, dir.path()) else { return };
+    let Some(program) = release(PREVIOUS) else { return };
     let (chain, flags) = (dir.path().join("chain"), ["--block-time", "0.03"]);
     let mut net = Devnet::start_program(&program, 3, &chain, &flags, &SHORT_LOG);
     let (late, follower) = leave_one_behind(&mut net).await;

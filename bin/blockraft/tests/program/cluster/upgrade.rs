@@ -3,12 +3,12 @@
 use crate::cluster::harness::{
     Devnet, Node, assert_same_chain, block_number, call, eventually, receipt, run, transfer,
 };
+use crate::packs;
 use alloy_primitives::{Address, B256};
 use alloy_signer_local::PrivateKeySigner;
 use jsonrpsee::{core::ClientError, http_client::HttpClient};
 use std::{
-    fs::{self, File},
-    os::unix::fs::PermissionsExt,
+    env, fs,
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -17,23 +17,27 @@ use std::{
     time::Duration,
 };
 
-/// The commit of the previous release, 0.2.0.
-pub(super) const PREVIOUS: &str = "aead74f";
+/// The commit of the previous release, 0.3.0.
+pub(super) const PREVIOUS: &str = "dfeb786";
+/// The commit of 0.2.0, the oldest release whose members can share a cluster with this version.
+pub(super) const OLDEST_MEMBER: &str = "aead74f";
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Unpacks the program of a release from the folder beside the public fixtures.
-pub(super) fn release(commit: &str, dir: &Path) -> Option<PathBuf> {
-    let here = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/fixtures");
-    let fixtures = std::env::var_os("BLOCKRAFT_FIXTURES").map_or(here, PathBuf::from);
-    let Ok(packed) = File::open(fixtures.join(format!("../released/{commit}/blockraft.zst")))
-    else {
-        crate::packs::skip::skip(&format!("the program of release {commit}"), None);
-        return None;
-    };
-    let program = dir.join(commit);
-    zstd::stream::copy_decode(packed, File::create(&program).unwrap()).unwrap();
-    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
-    Some(program)
+/// Returns the program of a release, or reports a skip. `BLOCKRAFT_PREVIOUS` overrides that of the previous release.
+pub(super) fn release(commit: &str) -> Option<PathBuf> {
+    if let Some(program) = env::var_os("BLOCKRAFT_PREVIOUS").filter(|_| commit == PREVIOUS) {
+        // Tests run in the folder of their crate, and users name paths from the root of the checkout.
+        let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(program);
+        assert!(program.is_file(), "BLOCKRAFT_PREVIOUS: {} does not exist", program.display());
+        return Some(program);
+    }
+    let program =
+        packs::cached(&format!("releases/blockraft-{commit}")).filter(|path| path.is_file());
+    if program.is_none() {
+        let build = format!("tests/compat/build-release.sh {commit}");
+        packs::skip::skip(&format!("the program of release {commit}"), Some(&build));
+    }
+    program
 }
 
 /// Transfers that are sent while the cluster changes.
@@ -94,8 +98,17 @@ async fn every_member_leads_once(net: &mut Devnet) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_upgraded_and_gets_certificates_while_it_serves() {
+    upgrade_under_load(PREVIOUS).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_of_the_oldest_supported_release_is_upgraded_while_it_serves() {
+    upgrade_under_load(OLDEST_MEMBER).await;
+}
+
+async fn upgrade_under_load(commit: &str) {
     let dir = tempfile::tempdir().unwrap();
-    let Some(program) = release(PREVIOUS, dir.path()) else { return };
+    let Some(program) = release(commit) else { return };
     let chain = dir.path().join("chain");
     let mut net = Devnet::start_program(&program, 3, &chain, &["--block-time", "0.1"], &[]);
     let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
@@ -177,7 +190,7 @@ async fn pay(net: &mut Devnet, id: u64, key: usize) -> B256 {
 /// Upgrades a cluster of a release before the window member by member, and then lets that release join again.
 async fn is_refused_as_leader_follower_and_newcomer(commit: &str) {
     let dir = tempfile::tempdir().unwrap();
-    let Some(program) = release(commit, dir.path()) else { return };
+    let Some(program) = release(commit) else { return };
     let (chain, settings) = (dir.path().join("chain"), [("BLOCKRAFT_DRAIN", "0")]);
     let mut net = Devnet::start_program(&program, 3, &chain, &["--block-time", "0"], &settings);
     let mut acknowledged = vec![pay(&mut net, 1, 0).await];
@@ -236,7 +249,7 @@ async fn a_member_of_86d84a7_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_is_rolled_back_while_an_upgraded_one_leads_with_a_cut_log() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(program) = release(PREVIOUS, dir.path()) else { return };
+    let Some(program) = release(PREVIOUS) else { return };
     let short_log =
         [("BLOCKRAFT_RAFT_SNAPSHOT_ENTRIES", "20"), ("BLOCKRAFT_RAFT_LOG_ENTRIES_KEPT", "5")];
     let (chain, flags) = (dir.path().join("chain"), ["--block-time", "0.05"]);
