@@ -10,8 +10,13 @@ permissions:
 
 jobs:
   ci:
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: [fast, test, compat, load, deploy, lint]
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    # Without a cache, the stage `test` also builds every earlier release.
+    timeout-minutes: 150
     # A bare Debian machine. The tests mount file systems and create network namespaces.
     container:
       image: rust:1.95-bookworm
@@ -23,8 +28,30 @@ jobs:
       - uses: actions/cache@v4
         with:
           path: ~/.cache/blockraft
-          key: ci-${{ hashFiles('Cargo.lock', 'tests/suites/manifest.toml') }}
+          key: ci-${{ matrix.stage }}-${{ hashFiles('Cargo.lock', 'tests/suites/manifest.toml') }}
       - run: |
           git config --global --add safe.directory "$PWD"
           rustup component add clippy rustfmt
-          .ci/run
+          .ci/run ${{ matrix.stage }}
+
+  # The README's two commands, on the systems that use the portable fallbacks.
+  quick-start:
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [macos-15, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup default 1.95
+      - run: cargo build --release
+      - name: Start a devnet, and wait until it is ready
+        run: |
+          cargo run --release -- devnet &
+          devnet=$!
+          curl --fail --silent --show-error --retry 60 --retry-delay 1 --retry-all-errors http://127.0.0.1:8545/readyz
+          kill "$devnet"
+          wait "$devnet"
+      # As for a newcomer, a test that lacks a tool or a public suite reports a skip.
+      - run: CI=false cargo test --release --workspace
