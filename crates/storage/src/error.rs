@@ -157,6 +157,18 @@ pub enum StorageError {
         /// Why.
         source: GenesisError,
     },
+    /// `genesis.json` has other rules than the chain in its directory.
+    #[error(
+        "{} was edited: it has {changes}. Undo the edit, or put the original file back. `blockraft settings set` changes forks \
+         and options on all members of a running chain; other keys cannot change",
+        path.display()
+    )]
+    GenesisEdited {
+        /// The file.
+        path: PathBuf,
+        /// The changed keys, each with its new and its original value.
+        changes: String,
+    },
     /// Written by another version of this program.
     #[error(
         "{place} has format version {got}, expected {expected}: make the directory again, or use the program that wrote it"

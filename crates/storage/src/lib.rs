@@ -39,6 +39,7 @@ pub use damage::Damage;
 pub use datadir::disk::{DiskSpace, disk_space};
 pub use datadir::machine::{free_disk_bytes, memory_limit_bytes, page_read_count};
 pub use datadir::pending::PendingFile;
+pub use datadir::removal::remove_file;
 pub use error::StorageError;
 pub use log::RaftLog;
 pub use mdbx::plain::PlainTables;

@@ -338,6 +338,15 @@ fn every_crate_takes_the_workspace_lints() {
 }
 
 #[test]
+fn crates_that_ban_removals_keep_the_other_clippy_settings() {
+    for name in ["crates/node/clippy.toml", "crates/storage/clippy.toml"] {
+        let own = read(name);
+        let shared = own.lines().skip(1).filter(|line| !line.contains("fs::remove_"));
+        assert!(shared.eq(read("clippy.toml").lines()), "{name} differs from clippy.toml");
+    }
+}
+
+#[test]
 fn every_library_explains_itself() {
     let mut complaints = Vec::new();
     for (name, (folder, _)) in manifests() {

@@ -158,7 +158,7 @@ impl SocketPath {
 impl Drop for SocketPath {
     fn drop(&mut self) {
         // A link that stays does no harm.
-        let _ = self.link.as_ref().map(fs::remove_file);
+        let _ = self.link.as_deref().map(blockraft_storage::remove_file);
     }
 }
 
@@ -201,10 +201,7 @@ pub(crate) async fn serve(datadir: PathBuf, node: AdminContext) {
 
 fn listen(path: &Path) -> io::Result<UnixListener> {
     // Remove the stale socket of a killed process.
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    blockraft_storage::remove_file(path).map_err(io::Error::other)?;
     let listener = UnixListener::bind(path)?;
     fs::set_permissions(path, Permissions::from_mode(0o600))?;
     Ok(listener)

@@ -1,4 +1,5 @@
 //! Bits flipped in the files of a real directory.
+#![expect(clippy::disallowed_methods, reason = "these tests delete files to damage a directory")]
 
 use super::{
     Damage, Maintenance, SnapshotPeer, Source, StoreOptions, locate, repair, repair_by_replay,

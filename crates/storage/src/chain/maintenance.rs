@@ -393,17 +393,15 @@ impl Blocks {
             let runs = runs.iter().flatten().map(|run| self.run_path(run.id));
             let segments = segments.iter().map(|segment| self.segments.path(segment.id));
             let listed: BTreeSet<_> = runs.chain(segments).collect();
-            let is_ours =
-                |path: &Path| path.extension().is_some_and(|e| e == "blocks" || e == "index");
             // A segment with an id that was never issued may belong to a newer copy of the environment. If a crash has left it
             // instead, the next file with that id overwrites it.
             let first_unissued = self.segments.path(state.next_file);
             let is_spared = |path: &Path| {
                 path.extension() == first_unissued.extension() && *path >= *first_unissued
             };
-            for path in datadir::list(self.segments.folder())? {
-                if is_ours(&path) && !listed.contains(&path) && !is_spared(&path) {
-                    remove(&path);
+            for entry in datadir::Layout::Segments.entries(self.segments.folder())? {
+                if !listed.contains(&entry.path) && !is_spared(&entry.path) {
+                    remove(&entry.path);
                 }
             }
         }
@@ -447,7 +445,7 @@ fn postings_of(records: &[BlockRecord]) -> Vec<Posting> {
 
 /// Deletes a file that is not listed. If that fails, the sweep after the next start tries again.
 fn remove(path: &Path) {
-    if let Err(error) = datadir::remove_dir(path) {
+    if let Err(error) = datadir::remove_file(path) {
         tracing::warn!(%error, "could not delete a file that is no longer needed");
     }
 }

@@ -1,7 +1,9 @@
 //! Generations of chain and state: their paths, the choice of the current one, and the removal of the others.
 
 use super::{
-    DATA_FILE, DOWNLOAD, DataDir, absence, list, read_if_there, remove_dir, sync_dir, volumes,
+    DATA_FILE, DOWNLOAD, DataDir, Layout, absence, clear_folder,
+    layout::{CHAIN_MARKERS, number_after},
+    list, read_if_there, remove_file, remove_folder, remove_if_empty, sync_dir, volumes,
     write_file,
 };
 use crate::StorageError;
@@ -11,7 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const CURRENT: &str = "CURRENT";
+pub(super) const CURRENT: &str = "CURRENT";
 const PREFIX: &str = "generation-";
 
 /// The paths of one generation of chain and state.
@@ -80,17 +82,31 @@ impl DataDir {
 
     /// Returns whether the directory has any chain data. An empty mount point does not count.
     pub(super) fn holds_chain(&self) -> bool {
-        volumes::contents(&self.generation(0).chain()).is_ok_and(|files| !files.is_empty())
-            || self.root.join(CURRENT).exists()
-            || self.later_generations(0).is_ok_and(|later| !later.is_empty())
+        let first = self.generation(0).chain();
+        let on_volume =
+            list(&first).unwrap_or_default().into_iter().filter(|path| number_of(path).is_some());
+        let later = self.later_generations(0).unwrap_or_default();
+        self.root.join(CURRENT).exists()
+            || on_volume.chain([first]).any(|chain| Layout::Environment.has_files(&chain))
+            || later.iter().any(|later| Layout::Directory.has_files(&later.root))
+    }
+
+    /// Deletes the generations above 0 and the files that describe the chain, before another chain is put in its place.
+    pub(crate) fn remove_chain_records(&self) -> Result<(), StorageError> {
+        clear_folder(&self.snapshots(), Layout::Snapshots)?;
+        remove_if_empty(&self.snapshots());
+        for name in [CURRENT].into_iter().chain(CHAIN_MARKERS) {
+            remove_file(&self.root.join(name))?;
+        }
+        self.later_generations(0)?.iter().try_for_each(Generation::remove)
     }
 
     /// Removes the leftovers of interrupted work: other generations and half-written files.
     /// `current` must have been opened.
     pub(crate) fn remove_leftovers(&self, current: &Generation) -> Result<(), StorageError> {
-        remove_dir(self.init().root())?;
+        remove_folder(self.init().root(), Layout::Directory)?;
         if current.number > 0 {
-            remove_dir(&current.root.join(DOWNLOAD))?;
+            remove_file(&current.root.join(DOWNLOAD))?;
         }
         for other in [self.generation(0)].into_iter().chain(self.later_generations(0)?) {
             // An interrupted transfer continues.
@@ -126,16 +142,16 @@ impl Generation {
     /// Creates the folder of a generation above 0, if there is none. Where generation 0 has a folder on a volume of its own, this
     /// one links to a subfolder there, so that its data stays on that volume.
     pub(crate) fn create(&self) -> Result<(), StorageError> {
-        if self.root.exists() {
-            return Ok(());
-        }
-        fs::create_dir(&self.root).map_err(|error| StorageError::io(&self.root, error))?;
+        fs::create_dir_all(&self.root).map_err(|error| StorageError::io(&self.root, error))?;
         for volume in self.first_folders()?.iter().filter(|folder| volumes::is_volume(folder)) {
             let (name, target) = (volume.file_name().unwrap_or_default(), self.folder_in(volume));
-            remove_dir(&target)?;
-            fs::create_dir(&target).map_err(|error| StorageError::io(&target, error))?;
-            sync_dir(volume)?;
             let link = self.root.join(name);
+            if link.symlink_metadata().is_ok() {
+                continue;
+            }
+            remove_folder(&target, Layout::Environment)?;
+            fs::create_dir_all(&target).map_err(|error| StorageError::io(&target, error))?;
+            sync_dir(volume)?;
             symlink(self.folder_in(&Path::new("..").join(name)), &link)
                 .map_err(|error| StorageError::io(&link, error))?;
         }
@@ -146,38 +162,32 @@ impl Generation {
     pub(super) fn replace_with(&self, built: &Path) -> Result<(), StorageError> {
         self.remove()?;
         self.create()?;
-        for path in list(built)? {
-            volumes::replace(&path, &self.root.join(path.file_name().unwrap_or_default()))?;
+        for entry in Layout::Directory.entries(built)? {
+            volumes::replace(&entry, &self.root)?;
         }
         sync_dir(&self.root)
     }
 
-    /// Deletes chain and shards. Open readers keep their files, and mount points stay.
+    /// Deletes chain and shards. Open readers keep their files, and mount points and foreign files stay.
     pub(crate) fn remove(&self) -> Result<(), StorageError> {
         for folder in self.first_folders()? {
             if self.number > 0 {
-                remove_dir(&self.folder_in(&folder))?;
+                remove_folder(&self.folder_in(&folder), Layout::Environment)?;
                 continue;
             }
-            let contents = volumes::contents(&folder)?;
-            let mut own = contents.iter().filter(|path| number_of(path).is_none());
-            own.try_for_each(|path| remove_dir(path))?;
-            // This fails for a mount point, a link, and a folder with later generations, all of which must stay.
-            let _ = fs::remove_dir(&folder);
+            clear_folder(&folder, Layout::Environment)?;
+            remove_if_empty(&folder);
         }
-        if self.number > 0 { remove_dir(&self.root) } else { Ok(()) }
+        if self.number > 0 { remove_folder(&self.root, Layout::Directory) } else { Ok(()) }
     }
 
     /// Returns the folders of generation 0 that exist.
     fn first_folders(&self) -> Result<Vec<PathBuf>, StorageError> {
         let datadir =
             if self.number == 0 { self.root.clone() } else { self.root.with_file_name(".") };
-        let mut paths = list(&datadir)?;
-        paths.retain(|path| {
-            let name = path.file_name().unwrap_or_default().to_string_lossy();
-            (name == "chain" || name.starts_with("state-")) && path.is_dir()
-        });
-        Ok(paths)
+        let mut entries = Layout::Directory.entries(&datadir)?;
+        entries.retain(|entry| entry.layout == Some(Layout::Environment));
+        Ok(entries.into_iter().map(|entry| entry.path).collect())
     }
 
     /// Returns the subfolder of this generation on a volume.
@@ -188,5 +198,5 @@ impl Generation {
 
 /// Returns the number in the name of a generation's folder.
 pub(super) fn number_of(path: &Path) -> Option<u64> {
-    path.file_name()?.to_str()?.strip_prefix(PREFIX)?.parse().ok().filter(|number| *number > 0)
+    number_after(PREFIX, path)
 }

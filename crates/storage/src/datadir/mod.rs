@@ -3,7 +3,7 @@
 //! ```text
 //! LOCK            held by the process that has the directory open (a kernel lock: it dies with it)
 //! genesis.json    the chain; written last by `init`, so a directory that has it is whole
-//! identity        cluster and node, JSON
+//! identity        cluster, node, and the rules that `genesis.json` must keep; JSON
 //! CURRENT         number of the generation in use; absent for 0. `linked` follows it if the generation has folders on volumes
 //! log/            Raft log, and the directory's format
 //! chain/ state-NN/                 generation 0: chain and state shards
@@ -19,14 +19,19 @@
 
 pub(crate) mod disk;
 mod generation;
+mod identity;
+pub(crate) mod layout;
 pub(crate) mod machine;
 pub(crate) mod pending;
+pub(crate) mod removal;
 mod rules;
 pub(crate) mod volumes;
 
 pub(crate) use generation::Generation;
+pub(crate) use layout::Layout;
+pub(crate) use removal::{clear_folder, remove_file, remove_folder, remove_if_empty};
 
-use crate::{Identity, StorageError};
+use crate::StorageError;
 use alloy_primitives::B256;
 use blockraft_primitives::{ClusterGenesis, GenesisError};
 use std::{
@@ -150,7 +155,10 @@ impl DataDir {
 
     /// Finishes a reset by moving the new chain's genesis file into its place. The caller holds the lock.
     pub(crate) fn adopt_staged_genesis(&self) -> Result<(), StorageError> {
-        self.staged_genesis().map_or(Ok(()), |path| rename(&path, &self.root.join(GENESIS)))
+        let Some(path) = self.staged_genesis() else { return Ok(()) };
+        let genesis = self.read_genesis()?.ok_or_else(|| self.not_initialised())?;
+        self.bind(&self.read_identity()?, &genesis)?;
+        rename(&path, &self.root.join(GENESIS))
     }
 
     pub(crate) fn write_genesis(&self, genesis: &ClusterGenesis) -> Result<(), StorageError> {
@@ -161,74 +169,65 @@ impl DataDir {
         })
     }
 
-    pub(crate) fn read_identity(&self) -> Result<Identity, StorageError> {
-        let path = self.root.join(IDENTITY);
-        let missing = || match self.has_genesis() {
-            true => StorageError::beyond_repair(path.display().to_string(), "it is missing"),
-            false => StorageError::NotInitialised { datadir: self.root.clone(), missing: IDENTITY },
-        };
-        let text = read_if_there(&path)?.ok_or_else(missing)?;
-        serde_json::from_str(&text).map_err(|error| {
-            StorageError::beyond_repair(path.display().to_string(), error.to_string())
-        })
-    }
-
-    pub(crate) fn write_identity(&self, identity: &Identity) -> Result<(), StorageError> {
-        let path = self.root.join(IDENTITY);
-        let text = serde_json::to_string_pretty(identity)
-            .map_err(|error| StorageError::io(&path, error.into()))?;
-        write_file(&path, text.as_bytes())
-    }
-
     /// Creates an empty folder for `init` to build in, and removes the leftovers of a killed
     /// `init`, including parts that it had already moved. Chain data without such a folder belongs
     /// to another program and is not touched.
     pub(crate) fn begin_init(&self) -> Result<Self, StorageError> {
         let built = self.init();
-        if built.root.exists() {
-            list(&built.root)?.iter().try_for_each(|path| remove_dir(path))?;
-        } else if self.holds_chain() {
-            return Err(self.not_initialised());
-        } else {
-            fs::create_dir(&built.root).map_err(|error| StorageError::io(&built.root, error))?;
-            sync_dir(&self.root)?;
-        }
+        self.check_replaceable()?;
+        fs::create_dir_all(&built.root).map_err(|error| StorageError::io(&built.root, error))?;
+        clear_folder(&built.root, Layout::Directory)?;
+        sync_dir(&self.root)?;
         Ok(built)
+    }
+
+    /// Fails if the directory looks uninitialised but holds a chain.
+    pub(crate) fn check_replaceable(&self) -> Result<(), StorageError> {
+        if self.has_lost_genesis() { Err(self.not_initialised()) } else { Ok(()) }
+    }
+
+    /// Returns whether the directory has a chain without a genesis file, and no interrupted `init` explains that.
+    fn has_lost_genesis(&self) -> bool {
+        // Foreign files keep the folder of a finished `init` in place.
+        let built = self.init().root;
+        let is_interrupted =
+            list(&built).is_ok_and(|paths| paths.is_empty() || Layout::Directory.has_files(&built));
+        !self.has_genesis() && self.holds_chain() && !is_interrupted
     }
 
     /// Marks the directory as uninitialised by removing its genesis, until [`Self::adopt_init`] has replaced its contents.
     pub(crate) fn forget_genesis(&self) -> Result<(), StorageError> {
-        remove_dir(&self.root.join(GENESIS))?;
+        remove_file(&self.root.join(GENESIS))?;
         sync_dir(&self.root)
     }
 
     /// Moves what `init` built into its place, the genesis last.
     pub(crate) fn adopt_init(&self) -> Result<(), StorageError> {
         let built = self.init();
-        let genesis = built.root.join(GENESIS);
-        for path in
-            list(&built.root)?.into_iter().filter(|path| *path != genesis).chain([genesis.clone()])
-        {
-            let Some(name) = path.file_name() else { continue };
+        let mut entries = Layout::Directory.entries(&built.root)?;
+        entries.retain(|entry| !entry.path.ends_with(INIT));
+        entries.sort_by_key(|entry| entry.path.ends_with(GENESIS));
+        for entry in entries {
             // A run of `init` that was killed may have moved some of it already.
-            match generation::number_of(&path) {
-                Some(number) => {
-                    self.generation(number).replace_with(&path)?;
+            match generation::number_of(&entry.path) {
+                Some(number) if built.generation(number).is_complete() => {
+                    self.generation(number).replace_with(&entry.path)?;
                     self.set_current(number)?;
                 }
-                None => volumes::replace(&path, &self.root.join(name))?,
+                Some(_) => {}
+                None => volumes::replace(&entry, &self.root)?,
             }
             fail::fail_point!("init-moved", |_| Err(StorageError::Injected {
                 point: "init-moved"
             }));
         }
         sync_dir(&self.root)?;
-        remove_dir(&built.root)
+        remove_folder(&built.root, Layout::Directory)
     }
 
     /// The error for a directory without a genesis.
     pub(crate) fn not_initialised(&self) -> StorageError {
-        if self.holds_chain() && !self.init().root.exists() {
+        if self.has_lost_genesis() {
             let problem =
                 format!("it is missing, and the directory holds a chain. {GENESIS_ADVICE}");
             return StorageError::corrupt(self.root.join(GENESIS).display().to_string(), problem);
@@ -237,10 +236,16 @@ impl DataDir {
     }
 
     /// Returns the error for a `genesis.json` that is not the one of the stored chain.
-    pub(crate) fn wrong_genesis(&self, got: B256, expected: B256) -> StorageError {
-        let problem = format!(
+    fn wrong_genesis(&self, got: B256, expected: B256, changes: &[String]) -> StorageError {
+        let mut problem = format!(
             "it gives the genesis hash {got}, and the chain has {expected}. {GENESIS_ADVICE}"
         );
+        if !changes.is_empty() {
+            problem += &format!(
+                ". It has {}. `blockraft settings set` changes the rules of a running chain",
+                changes.join("; ")
+            );
+        }
         StorageError::corrupt(self.root.join(GENESIS).display().to_string(), problem)
     }
 
@@ -281,15 +286,6 @@ pub(crate) fn rename(from: &Path, to: &Path) -> Result<(), StorageError> {
 pub(crate) fn sync_dir(path: &Path) -> Result<(), StorageError> {
     let sync = || File::open(path)?.sync_all();
     sync().map_err(|error| StorageError::io(path, error))
-}
-
-/// Removes a file, or a directory recursively. A missing path is not an error.
-pub(crate) fn remove_dir(path: &Path) -> Result<(), StorageError> {
-    let result = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
-    match result {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(StorageError::io(path, error)),
-        _ => Ok(()),
-    }
 }
 
 /// The paths in a directory, sorted.

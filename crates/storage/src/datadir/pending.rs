@@ -1,6 +1,6 @@
 //! Output files that appear under their name only when they are complete.
 
-use super::{TEMPORARY, sync_dir};
+use super::{TEMPORARY, remove_file, sync_dir};
 use crate::StorageError;
 use parking_lot::Mutex;
 use std::{
@@ -64,7 +64,7 @@ impl PendingFile {
     /// Syncs the file and gives it its name. Fails if another process has taken that name meanwhile.
     pub fn publish_new(self) -> Result<(), StorageError> {
         self.publish_with(|from, to| match fs::hard_link(from, to) {
-            Ok(()) => fs::remove_file(from),
+            Ok(()) => remove_file(from).map_err(io::Error::other),
             // Either the name is taken, or the file system has no hard links.
             Err(_) => ensure_absent(to).and_then(|()| fs::rename(from, to)),
         })
@@ -75,7 +75,7 @@ impl PendingFile {
         let mut temporaries = TEMPORARIES.lock();
         for temporary in temporaries.drain(..) {
             // The process exits either way.
-            let _ = fs::remove_file(temporary);
+            let _ = remove_file(&temporary);
         }
         temporaries
     }
@@ -112,7 +112,7 @@ impl Drop for PendingFile {
             let mut temporaries = TEMPORARIES.lock();
             temporaries.retain(|temporary| *temporary != self.temporary);
             // The caller reports the failure that led here.
-            let _ = fs::remove_file(&self.temporary);
+            let _ = remove_file(&self.temporary);
         }
     }
 }

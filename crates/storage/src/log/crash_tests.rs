@@ -1,4 +1,5 @@
 //! The log after interrupted writes and damage.
+#![expect(clippy::disallowed_methods, reason = "these tests delete files to damage a directory")]
 
 use super::{
     tests::{record, records, small_files, try_open},

@@ -67,7 +67,7 @@ impl Folder {
     /// Deletes the files with a number below `first`, oldest first.
     pub(crate) fn remove_below(&self, first: u32) -> Result<(), StorageError> {
         let mut below = self.numbers()?.into_iter().take_while(|number| *number < first);
-        below.try_for_each(|number| datadir::remove_dir(&self.file(number)))
+        below.try_for_each(|number| datadir::remove_file(&self.file(number)))
     }
 
     /// Opens a file for writing, and makes it and its name durable.

@@ -32,7 +32,12 @@ pub(super) fn prepare(folder: &Folder, map_bytes_max: usize) -> Result<(), Stora
         let tx = env.read()?;
         let version = tx.get(LOG_META, VERSION)?;
         match version.map(|bytes| bytes[..].try_into().map_or(0, u32::from_be_bytes)) {
-            Some(DIRECTORY_FORMAT) => return datadir::remove_dir(&folder.path.join(UNFINISHED)),
+            Some(DIRECTORY_FORMAT) => {
+                return datadir::remove_folder(
+                    &folder.path.join(UNFINISHED),
+                    datadir::Layout::Environment,
+                );
+            }
             // An earlier release was killed while it made the environment.
             None => {}
             Some(got) => {
@@ -56,7 +61,7 @@ pub(crate) fn open_env(
 /// Replaces the existing environment with one that holds only the current format version.
 pub(crate) fn write_format(folder: &Folder) -> Result<(), StorageError> {
     let unfinished = folder.path.join(UNFINISHED);
-    datadir::remove_dir(&unfinished)?;
+    datadir::remove_folder(&unfinished, datadir::Layout::Environment)?;
     {
         let env = open_env(folder, &unfinished, FORMAT_MAP_BYTES)?;
         let tx = env.write()?;
@@ -66,6 +71,6 @@ pub(crate) fn write_format(folder: &Folder) -> Result<(), StorageError> {
     fail::fail_point!("log-format-built");
     datadir::rename(&unfinished.join(DATA_FILE), &folder.path.join(DATA_FILE))?;
     fail::fail_point!("log-format-replaced");
-    datadir::remove_dir(&unfinished)?;
+    datadir::remove_folder(&unfinished, datadir::Layout::Environment)?;
     datadir::sync_dir(folder.path.parent().unwrap_or(&folder.path))
 }

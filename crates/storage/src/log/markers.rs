@@ -17,7 +17,7 @@ impl RaftLog {
         if is_quarantined {
             return datadir::write_file(&self.marker(QUARANTINE), &[]);
         }
-        datadir::remove_dir(&self.marker(QUARANTINE))?;
+        datadir::remove_file(&self.marker(QUARANTINE))?;
         datadir::sync_dir(&self.inner.folder.path)
     }
 
@@ -39,7 +39,7 @@ impl RaftLog {
     /// Removes the marker of an installation that a purge up to `purged` has completed.
     pub(super) fn end_install(&self, purged: u64) -> Result<(), StorageError> {
         match self.installing() {
-            Some(index) if index <= purged => datadir::remove_dir(&self.marker(INSTALLING)),
+            Some(index) if index <= purged => datadir::remove_file(&self.marker(INSTALLING)),
             _ => Ok(()),
         }
     }

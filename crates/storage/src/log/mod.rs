@@ -340,7 +340,10 @@ impl Drop for Inner {
             tracing::debug!(%error, "the log was not closed; it opens as after a kill");
         }
         if let Some(created) = self.created.as_ref().filter(|_| !writer.has_written)
-            && let Err(error) = datadir::remove_dir(created)
+            && let Err(error) = match created.is_dir() {
+                true => datadir::remove_folder(created, datadir::Layout::Log),
+                false => datadir::remove_file(created),
+            }
         {
             tracing::debug!(%error, "an empty log was not removed");
         }

@@ -50,7 +50,7 @@ pub(crate) fn recover(folder: &Folder) -> Result<(Index, Appender), StorageError
         if fs::metadata(&path).map_err(|error| StorageError::io(&path, error))?.len() > 0 {
             return Err(reader.damage());
         }
-        datadir::remove_dir(&path)?;
+        datadir::remove_file(&path)?;
     }
     if is_torn {
         let (file, offset) = (reader.path.display(), reader.end.offset);

@@ -26,7 +26,7 @@ const PROGRESS_LINES_MAX: u64 = 50;
 pub(crate) fn remove_obsolete_files(dir: &DataDir) -> Result<(), StorageError> {
     let mut paths = snapshot::list_with_extension(dir, "tmp")?;
     paths.extend(["trie.checkpoint", "fetched.snapshot.tmp"].map(|name| dir.root().join(name)));
-    paths.iter().try_for_each(|path| datadir::remove_dir(path))
+    paths.iter().try_for_each(|path| datadir::remove_file(path))
 }
 
 /// Adds the space that a step needs, and the operator's next step, to the error of a full disk.

@@ -135,7 +135,7 @@ pub(crate) fn remove_outdated(dir: &DataDir, first_index: u64) -> Result<(), Sto
     for path in list(dir)? {
         let index = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok());
         if index.is_some_and(|index| index.saturating_add(1) < first_index) {
-            datadir::remove_dir(&path)?;
+            datadir::remove_file(&path)?;
         }
     }
     Ok(())
@@ -146,8 +146,8 @@ pub(super) fn list_with_extension(
     dir: &DataDir,
     wanted: &str,
 ) -> Result<Vec<PathBuf>, StorageError> {
-    let folder = dir.snapshots();
-    let mut paths = if folder.exists() { datadir::list(&folder)? } else { Vec::new() };
+    let entries = datadir::Layout::Snapshots.entries(&dir.snapshots())?;
+    let mut paths: Vec<_> = entries.into_iter().map(|entry| entry.path).collect();
     paths.retain(|path| path.extension().is_some_and(|extension| extension == wanted));
     Ok(paths)
 }

@@ -1,4 +1,5 @@
 //! Directories of format 3, also half converted, damaged or killed during their migration.
+#![expect(clippy::disallowed_methods, reason = "these tests delete files to damage a directory")]
 
 use super::{blocks, log};
 use crate::{

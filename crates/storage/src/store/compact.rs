@@ -54,10 +54,10 @@ pub fn compact(datadir: &Path, progress: impl Fn(&str)) -> Result<Compaction, St
     for (path, tables) in &environments {
         progress(&format!("copying {}", path.display()));
         let copy = path.join(COPY);
-        datadir::remove_dir(&copy)?;
+        datadir::remove_folder(&copy, datadir::Layout::Environment)?;
         let replaced = copy_environment(path, &copy, tables, options)
             .and_then(|()| datadir::rename(&copy.join(DATA_FILE), &path.join(DATA_FILE)));
-        datadir::remove_dir(&copy)?;
+        datadir::remove_folder(&copy, datadir::Layout::Environment)?;
         replaced?;
     }
     drop(lock);

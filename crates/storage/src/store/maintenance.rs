@@ -10,7 +10,7 @@ mod replay;
 use crate::{
     Damage, Identity, Prefetcher, RaftLog, ScanCounts, StorageError, StoreOptions,
     chain::{Chain, ChainMeta},
-    datadir::{self, DATA_FILE, DataDir, DirLock, Generation, volumes},
+    datadir::{self, DATA_FILE, DataDir, DirLock, Generation, layout::OwnEntry, volumes},
     mdbx::env::Env,
     migrate::{self, snapshot},
     state::shard::{Shard, shard_of},
@@ -97,16 +97,14 @@ impl Maintenance {
         let genesis = Arc::new(dir.read_genesis()?.ok_or_else(|| dir.not_initialised())?);
         let identity = dir.read_identity()?;
         let generation = dir.current()?;
-        datadir::remove_dir(&dir.root().join(REBUILT))?;
+        datadir::remove_folder(&dir.root().join(REBUILT), datadir::Layout::Directory)?;
         let log = migrate::log::open(&dir.log(), options, &lock)?;
         let chain = Chain::open(&generation.chain(), options)?;
         let place = || generation.chain_file().display().to_string();
         let meta = chain
             .meta()?
             .ok_or_else(|| StorageError::beyond_repair(place(), "the chain is empty"))?;
-        if meta.genesis != genesis.hash() {
-            return Err(dir.wrong_genesis(genesis.hash(), meta.genesis));
-        }
+        dir.check_genesis(&genesis, meta.genesis)?;
         check_is_newest(&dir, &generation, &chain, &log, options)?;
         migrate::blocks::adopt(&chain)?;
         migrate::blocks::convert(&chain)?;
@@ -387,8 +385,9 @@ impl Maintenance {
             self.shards[index] = Err("is being replaced".to_owned());
             let place = self.generation.shard(index);
             // Remove the data file first and move it last, so that an interruption leaves no partial file under its name.
-            datadir::remove_dir(&place.join(DATA_FILE))?;
-            volumes::replace(&built, &place)?;
+            datadir::remove_file(&place.join(DATA_FILE))?;
+            let built = OwnEntry { path: built, layout: Some(datadir::Layout::Environment) };
+            volumes::replace(&built, &self.generation.root)?;
             datadir::sync_dir(&self.generation.root)?;
             let (opened, _) = open_shard(&self.generation, index, &self.meta, self.options)?;
             self.shards[index] = Ok(opened);
@@ -399,7 +398,7 @@ impl Maintenance {
     /// Deletes the shards that [`Self::rebuild`] created. Later scans read the live shards again.
     pub fn forget_rebuilt(&mut self) -> Result<(), StorageError> {
         self.rebuilt.fill_with(|| None);
-        datadir::remove_dir(&self.dir.root().join(REBUILT))
+        datadir::remove_folder(&self.dir.root().join(REBUILT), datadir::Layout::Directory)
     }
 
     /// The rebuilt shard if there is one, the one in use if it can be read.

@@ -72,7 +72,7 @@ pub fn init(
     }
     let built = dir.begin_init()?;
     Database::create(&built.generation(0), genesis, StoreOptions::default())?;
-    built.write_identity(identity)?;
+    built.bind(identity, genesis)?;
     built.write_genesis(genesis)?;
     // The genesis must read back unchanged, or the directory could never be opened.
     if built.read_rules(genesis.header.state_root)?.hash() != genesis.hash() {
@@ -160,6 +160,7 @@ impl Store {
         migrate::blocks::convert(&chain)?;
         drop(chain);
         let database = Database::open(current, genesis.clone(), options, lock.clone())?;
+        dir.bind_if_unbound(&genesis)?;
         let genesis = with_merge_block(genesis, &database)?;
         let settings = RwLock::new(stored_settings(&genesis, &database)?);
         let development = RwLock::new(stored_development(&database)?);

@@ -29,9 +29,7 @@ pub(super) fn stored_rules(dir: &DataDir, chain: &Chain) -> Result<ClusterGenesi
         return dir.read_genesis()?.ok_or_else(|| dir.not_initialised());
     };
     let rules = dir.read_rules(header.state_root)?;
-    if rules.hash() != header.hash() {
-        return Err(dir.wrong_genesis(rules.hash(), header.hash()));
-    }
+    dir.check_genesis(&rules, header.hash())?;
     Ok(rules)
 }
 

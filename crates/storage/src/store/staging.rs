@@ -2,14 +2,11 @@
 
 use crate::{
     Identity, StorageError,
-    datadir::{self, DataDir, DirLock, Generation},
+    datadir::{self, DataDir, DirLock},
     store::init,
 };
 use blockraft_primitives::ClusterGenesis;
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 /// A whole data directory within the one that it is to become. Dropped without [`Self::adopt`], it leaves nothing.
 #[derive(Debug)]
@@ -31,9 +28,10 @@ impl Staging {
         let is_new = !datadir.exists();
         let lock = DirLock::take(datadir)?;
         let dir = DataDir::new(datadir);
+        dir.check_replaceable()?;
         let path = dir.init().root().to_owned();
         let staging = Self { dir, path, is_new, _lock: lock };
-        datadir::remove_dir(&staging.path)?;
+        datadir::remove_folder(&staging.path, datadir::Layout::Directory)?;
         init(&staging.path, genesis, identity)?;
         Ok(staging)
     }
@@ -46,25 +44,20 @@ impl Staging {
     /// Moves the staged data into the data directory, replacing its contents.
     pub fn adopt(self) -> Result<(), StorageError> {
         self.dir.forget_genesis()?;
-        datadir::remove_dir(&self.dir.snapshots())?;
-        // A later generation of the old chain would be opened instead of the new chain's first.
-        for name in ["CURRENT", "HOLD", "UNLOGGED"] {
-            datadir::remove_dir(&self.dir.root().join(name))?;
-        }
-        self.dir.later_generations(0)?.iter().try_for_each(Generation::remove)?;
-        datadir::remove_dir(&self.path.join(datadir::LOCK))?;
+        self.dir.remove_chain_records()?;
+        datadir::remove_file(&self.path.join(datadir::LOCK))?;
         self.dir.adopt_init()
     }
 }
 
 impl Drop for Staging {
     fn drop(&mut self) {
-        let is_adopted = !self.path.exists();
+        let is_adopted = self.dir.has_genesis();
         // Anything that cannot be removed now is removed when the directory is next opened or initialised.
-        let _ = datadir::remove_dir(&self.path);
+        let _ = datadir::remove_folder(&self.path, datadir::Layout::Directory);
         if self.is_new && !is_adopted {
-            let _ = datadir::remove_dir(&self.dir.root().join(datadir::LOCK));
-            let _ = fs::remove_dir(self.dir.root());
+            let _ = datadir::remove_file(&self.dir.root().join(datadir::LOCK));
+            datadir::remove_if_empty(self.dir.root());
         }
     }
 }

@@ -1,6 +1,9 @@
 //! A start deletes no generation before the one that stays is known to be the newest, and generations stay on their volumes.
 
-use crate::common::{Chain, IDENTITY, options};
+use crate::{
+    common::{Chain, IDENTITY, options},
+    foreign_files::ForeignFiles,
+};
 use blockraft_storage::{Maintenance, Staging, Store, transfer::backup::save_to_file};
 use std::{
     fs,
@@ -114,4 +117,42 @@ fn the_chain_stays_on_its_volume_through_transfers_and_restores() {
     install(staging.path(), &file);
     staging.adopt().unwrap();
     check("generation-1");
+}
+
+#[test]
+fn foreign_files_survive_every_replacement_of_the_database() {
+    let (chain, _backups, file) = backup();
+    let restore = |datadir: &Path| {
+        let staging = Staging::begin(datadir, &chain.genesis, &IDENTITY).unwrap();
+        install(staging.path(), &file);
+        staging.adopt().unwrap();
+    };
+    let transfer = |datadir: &Path| install(datadir, &file);
+    let init = |datadir: &Path| chain.init(datadir);
+    let compact = |datadir: &Path| assert!(blockraft_storage::compact(datadir, |_| {}).is_ok());
+    let steps: [&dyn Fn(&Path); 6] = [&init, &transfer, &compact, &transfer, &restore, &transfer];
+    for linked in [&[][..], &["log", "chain", "state-00"]] {
+        let (dir, volumes) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        for name in linked {
+            fs::create_dir(volumes.path().join(name)).unwrap();
+            symlink(volumes.path().join(name), dir.path().join(name)).unwrap();
+        }
+        for name in ["init.tmp", "repair.tmp", "generation-1", "generation-9"] {
+            fs::create_dir(dir.path().join(name)).unwrap();
+        }
+        for step in steps {
+            let foreign = ForeignFiles::plant(dir.path());
+            step(dir.path());
+            drop(Maintenance::open(dir.path(), options(8)).unwrap());
+            drop(Store::open_with(dir.path(), options(8)).unwrap());
+            foreign.check().unwrap();
+        }
+        chain.check_store(&Store::open_with(dir.path(), options(8)).unwrap(), 0);
+        assert!(!dir.path().join("generation-1/chain/mdbx.dat").exists());
+        assert_eq!(dir.path().join("generation-2/chain").is_symlink(), !linked.is_empty());
+
+        fs::remove_file(dir.path().join("genesis.json")).unwrap();
+        let refused = Staging::begin(dir.path(), &chain.genesis, &IDENTITY).unwrap_err();
+        assert!(refused.to_string().contains("the directory holds a chain"), "{refused}");
+    }
 }

@@ -1,11 +1,14 @@
 //! A data directory against a model of its chain: reads, crashes, full disks and snapshots.
-
+#![expect(clippy::disallowed_methods, reason = "these tests delete files to damage a directory")]
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]
 
 mod backups;
 mod blocks;
 mod common;
 mod crash;
+mod edited_genesis;
+#[path = "../../../../tests/foreign_files.rs"]
+mod foreign_files;
 mod full_disk;
 mod generations;
 mod lock;

@@ -1,13 +1,17 @@
 //! The damage matrix: every kind of damage to every kind of file in a data directory and in a backup.
 //!
 //! Each operation must give right answers, or an error that names the file and the next step. No file may be deleted, and nothing
-//! may be lost once the original is back. `BLOCKRAFT_DAMAGE_CASES=TEXT` runs only the cases whose name contains the text.
+//! may be lost once the original is back. Every folder also holds foreign files, which must stay intact.
+//! `BLOCKRAFT_DAMAGE_CASES=TEXT` runs only the cases whose name contains the text.
 
 mod files;
 mod fixture;
+#[path = "../../../../../tests/foreign_files.rs"]
+mod foreign_files;
 
-use files::{Case, Damage, copy_tree, list_files};
+use files::{Case, Damage, copy_tree, link_to_volume, list_files};
 use fixture::{Fixture, Node, command, restore};
+use foreign_files::ForeignFiles;
 use std::{
     path::Path,
     sync::{
@@ -99,6 +103,12 @@ fn every_damage_gives_right_answers_or_an_error_with_the_file_and_the_next_step(
 fn damage_directory(fixture: &Fixture, case: &Case, scratch: &Path) -> Result<(), String> {
     let data = scratch.join("data");
     copy_tree(&fixture.data(), &data);
+    link_to_volume(&data, "log");
+    let restored = scratch.join("restored");
+    for name in ["log", "chain", "state-00"] {
+        link_to_volume(&restored, name);
+    }
+    let foreign = [&data, &restored].map(|folder| ForeignFiles::plant(folder));
     let originals = case.apply(&data, &scratch.join("originals"));
     let before = list_files(&data);
 
@@ -119,7 +129,7 @@ fn damage_directory(fixture: &Fixture, case: &Case, scratch: &Path) -> Result<()
         }
         let backup = scratch.join("backup");
         if accept(case, "the backup", save(&backup, &data))?.is_some() {
-            fixture.expect_head(&restore(&backup, &scratch.join("restored"))?, false)?;
+            fixture.expect_head(&restore(&backup, &restored)?, false)?;
         }
         node.stop()?;
     }
@@ -133,7 +143,8 @@ fn damage_directory(fixture: &Fixture, case: &Case, scratch: &Path) -> Result<()
     let after = |error| format!("with the original put back: {error}");
     let node = fixture.start(&data).map_err(after)?;
     fixture.expect_all_answers(&node).and_then(|()| Node::stop(node)).map_err(after)?;
-    command(&["db", "scrub", "--datadir"], &data).map(drop).map_err(after)
+    command(&["db", "scrub", "--datadir"], &data).map_err(after)?;
+    foreign.iter().try_for_each(ForeignFiles::check)
 }
 
 /// Verifies and restores a damaged backup, and adds to it if it is a folder. A node runs over `source`.
@@ -145,6 +156,7 @@ fn damage_backup(
 ) -> Result<(), String> {
     let backups = scratch.join("backups");
     copy_tree(&fixture.backups(), &backups);
+    let foreign = ForeignFiles::plant(&backups);
     let originals = case.apply(&backups, &scratch.join("originals"));
     let backup = backups.join(case.file.iter().next().unwrap());
     let verify = || command(&["snapshot", "verify"], &backup);
@@ -167,6 +179,7 @@ fn damage_backup(
             return Err("a failed backup has changed the folder".to_owned());
         }
     }
+    foreign.check()?;
     // After a successful backup, the original would be an outdated file.
     if !is_replaced {
         originals.put_back();

@@ -69,5 +69,7 @@ async fn a_directory_of_an_earlier_release_keeps_its_rewards() {
     let mut earlier: Value = serde_json::from_str(&earlier).unwrap();
     earlier["config"]["blockraft"] = json!({ "development": true });
     fs::write(member.join("genesis.json"), earlier.to_string()).unwrap();
+    let without_rules = json!(blockraft_storage::read_identity(&member).unwrap());
+    fs::write(member.join("identity"), without_rules.to_string()).unwrap();
     assert_eq!(mine(&datadir, &genesis, 2).await, ["0x1", &format!("{:#x}", 4 * 10_u64.pow(18))]);
 }

@@ -164,9 +164,7 @@ pub(super) fn read_genesis(
 ) -> Result<ClusterGenesis, StorageError> {
     let dir = DataDir::new(source.datadir());
     let genesis = dir.read_genesis()?.ok_or_else(|| dir.not_initialised())?;
-    if genesis.hash() != hash {
-        return Err(dir.wrong_genesis(genesis.hash(), hash));
-    }
+    dir.check_genesis(&genesis, hash)?;
     Ok(genesis)
 }
 

@@ -76,7 +76,7 @@ impl Store {
     /// Records on disk whether another member is pulling the state, for [`Self::was_donating`].
     pub fn set_donating(&self, is_donating: bool) -> Result<(), StorageError> {
         let path = self.hold_file();
-        if is_donating { write_file(&path, &[]) } else { datadir::remove_dir(&path) }
+        if is_donating { write_file(&path, &[]) } else { datadir::remove_file(&path) }
     }
 
     /// Whether another member was pulling the state when this one stopped.

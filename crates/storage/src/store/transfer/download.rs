@@ -128,7 +128,7 @@ impl Store {
     pub fn discard_download(&self) -> Result<(), StorageError> {
         let generation = self.next_generation();
         // Remove the cursor first. Without it, the remaining files count as leftovers.
-        datadir::remove_dir(&generation.root.join(DOWNLOAD))?;
+        datadir::remove_file(&generation.root.join(DOWNLOAD))?;
         generation.remove()
     }
 
@@ -160,7 +160,7 @@ impl Store {
         old.live.write().queue.clear();
         inner.dir.adopt_staged_genesis()?;
         // Removal is best effort, because opening the directory removes any leftovers.
-        let removed = datadir::remove_dir(&cursor);
+        let removed = datadir::remove_file(&cursor);
         if let Err(error) = removed.and_then(|()| old.generation.remove()) {
             tracing::warn!(%error, "could not remove the replaced database");
         }

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     BlockRecord, PendingFile, StorageError,
-    datadir::{self, DirLock, write_file},
+    datadir::{self, DirLock, layout::is_number, write_file},
     error::{damaged, unreadable},
 };
 use alloy_primitives::{B256, hex};
@@ -223,7 +223,9 @@ impl Manifest {
         match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|e| damaged(&path, e)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let is_part = |path: &PathBuf| path.to_string_lossy().ends_with(EXTENSION);
+                let is_part = |path: &PathBuf| {
+                    is_own_file(path) && path.to_string_lossy().ends_with(EXTENSION)
+                };
                 match datadir::list(folder)?.iter().any(is_part) {
                     true => Err(damaged(&path, "it is missing")),
                     false => Ok(None),
@@ -360,10 +362,8 @@ impl Manifest {
         write_file(&folder.join(MANIFEST), &json)?;
         for path in datadir::list(folder)? {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            let is_own = name.ends_with(EXTENSION)
-                || (name.contains(EXTENSION) && name.ends_with(datadir::TEMPORARY));
-            if is_own && self.files().all(|file| file.name != name) {
-                fs::remove_file(&path).map_err(|error| StorageError::io(&path, error))?;
+            if is_own_file(&path) && self.files().all(|file| file.name != name) {
+                datadir::remove_file(&path)?;
             }
         }
         Ok(())
@@ -372,6 +372,22 @@ impl Manifest {
 
 fn name(kind: &str, (number, hash): BlockId) -> String {
     format!("{kind}-{number:012}-{}{EXTENSION}", hex::encode(&hash[..4]))
+}
+
+/// Returns whether a file has a name that [`name`] returns, or a temporary form of one.
+fn is_own_file(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let Some((stem, suffix)) = name.split_once(EXTENSION) else { return false };
+    let (["genesis" | "state", number, hash] | ["blocks" | "position", _, number, hash]) =
+        stem.split('-').collect::<Vec<_>>()[..]
+    else {
+        return false;
+    };
+    let is_attempt = |text: &str| text.chars().all(|c| c == '.' || c.is_ascii_digit());
+    is_number(number, 12)
+        && hex::decode(hash).is_ok_and(|hash| hash.len() == 4)
+        && (suffix.is_empty() || suffix.strip_suffix(datadir::TEMPORARY).is_some_and(is_attempt))
+        && !path.is_dir()
 }
 
 fn open_parts(path: &Path) -> Result<PartReader, StorageError> {

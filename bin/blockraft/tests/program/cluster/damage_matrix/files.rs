@@ -167,3 +167,11 @@ pub(super) fn list_files(folder: &Path) -> Vec<PathBuf> {
 pub(super) fn copy_tree(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-R").args([from, to]).status().unwrap().success());
 }
+
+/// Moves a folder out of a data directory, and links to it. Missing folders are created first.
+pub(super) fn link_to_volume(datadir: &Path, name: &str) {
+    let (folder, volume) = (datadir.join(name), datadir.with_extension(format!("{name}-volume")));
+    fs::create_dir_all(&folder).unwrap();
+    fs::rename(&folder, &volume).unwrap();
+    std::os::unix::fs::symlink(volume, folder).unwrap();
+}

@@ -1,0 +1,148 @@
+//! The `identity` file: the cluster, the node, and the rules that `genesis.json` must keep.
+//!
+//! The hash of block 0 covers neither the chain id nor the forks, so an edit of these would change one member's rules without
+//! the log. The file therefore holds a copy of the genesis without its accounts. Earlier releases ignore that key.
+
+use super::{DataDir, GENESIS, IDENTITY, read_if_there, write_file};
+use crate::{Identity, StorageError};
+use alloy_primitives::B256;
+use blockraft_primitives::ClusterGenesis;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// The number of changed keys that an error names.
+const SHOWN_KEY_COUNT_MAX: usize = 8;
+
+#[derive(Debug, Serialize, Deserialize)]
+struct IdentityFile {
+    #[serde(flatten)]
+    identity: Identity,
+    /// Absent until this release has opened the directory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rules: Option<RecordedRules>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct RecordedRules {
+    genesis_hash: B256,
+    state_root: B256,
+    /// The genesis as JSON text, which preserves numbers of any size.
+    genesis: String,
+}
+
+impl DataDir {
+    pub(crate) fn read_identity(&self) -> Result<Identity, StorageError> {
+        Ok(self.read_identity_file()?.identity)
+    }
+
+    /// Replaces the cluster and node ids, and keeps the recorded rules.
+    pub(crate) fn write_identity(&self, identity: &Identity) -> Result<(), StorageError> {
+        self.write_identity_file(&IdentityFile {
+            identity: *identity,
+            ..self.read_identity_file()?
+        })
+    }
+
+    /// Writes the identity together with the rules of `genesis`.
+    pub(crate) fn bind(
+        &self,
+        identity: &Identity,
+        genesis: &ClusterGenesis,
+    ) -> Result<(), StorageError> {
+        let mut text = Vec::new();
+        let bare = ClusterGenesis { accounts: Arc::default(), ..genesis.clone() };
+        bare.write_json(&mut text).expect("writing to memory cannot fail");
+        let rules = RecordedRules {
+            genesis_hash: genesis.hash(),
+            state_root: genesis.header.state_root,
+            genesis: String::from_utf8_lossy(&text).lines().map(str::trim).collect(),
+        };
+        self.write_identity_file(&IdentityFile { identity: *identity, rules: Some(rules) })
+    }
+
+    /// Records the rules of a directory that an earlier release has created, or whose fork it has reset.
+    pub(crate) fn bind_if_unbound(&self, genesis: &ClusterGenesis) -> Result<(), StorageError> {
+        let IdentityFile { identity, rules } = self.read_identity_file()?;
+        match rules.is_some_and(|rules| rules.genesis_hash == genesis.hash()) {
+            true => Ok(()),
+            false => self.bind(&identity, genesis),
+        }
+    }
+
+    /// Fails unless the content of `genesis.json` has the recorded rules, and the hash of the stored chain's genesis block.
+    pub(crate) fn check_genesis(
+        &self,
+        file: &ClusterGenesis,
+        expected: B256,
+    ) -> Result<(), StorageError> {
+        let recorded = self.read_identity_file()?.rules.filter(|it| it.genesis_hash == expected);
+        let recorded = recorded
+            .map(|it| ClusterGenesis::without_accounts(it.genesis.as_bytes(), it.state_root))
+            .transpose()
+            .map_err(|error| self.damaged_identity(&error.to_string()))?;
+        let mut changes =
+            recorded.map(|recorded| changed_rules(file, &recorded)).unwrap_or_default();
+        changes.truncate(SHOWN_KEY_COUNT_MAX);
+        if file.hash() != expected {
+            return Err(self.wrong_genesis(file.hash(), expected, &changes));
+        }
+        if changes.is_empty() {
+            return Ok(());
+        }
+        Err(StorageError::GenesisEdited {
+            path: self.root.join(GENESIS),
+            changes: changes.join("; "),
+        })
+    }
+
+    fn read_identity_file(&self) -> Result<IdentityFile, StorageError> {
+        let missing = || match self.has_genesis() {
+            true => self.damaged_identity("it is missing"),
+            false => StorageError::NotInitialised { datadir: self.root.clone(), missing: IDENTITY },
+        };
+        let text = read_if_there(&self.root.join(IDENTITY))?.ok_or_else(missing)?;
+        serde_json::from_str(&text).map_err(|error| self.damaged_identity(&error.to_string()))
+    }
+
+    fn write_identity_file(&self, file: &IdentityFile) -> Result<(), StorageError> {
+        let json = serde_json::to_vec_pretty(file).expect("an identity is plain data");
+        write_file(&self.root.join(IDENTITY), &json)
+    }
+
+    fn damaged_identity(&self, problem: &str) -> StorageError {
+        StorageError::beyond_repair(self.root.join(IDENTITY).display().to_string(), problem)
+    }
+}
+
+/// Describes the differences between two genesis files that affect the chain.
+fn changed_rules(file: &ClusterGenesis, recorded: &ClusterGenesis) -> Vec<String> {
+    let has_extra_key =
+        |key: &str| [file, recorded].map(|it| it.genesis.config.extra_fields.contains_key(key));
+    let is_rule = |key: &str| {
+        let Some(key) = key.strip_prefix("config.") else { return file.hash() != recorded.hash() };
+        let section = key.split('.').next().unwrap_or(key);
+        match section {
+            "blockraft" => key != "blockraft.ignoredKeys",
+            "ethash" | "parlia" => false,
+            // Of other clients' keys, a stored genesis uses only those that describe signers.
+            _ if [key, section].iter().any(|key| has_extra_key(key).contains(&true)) => {
+                file.spec.signers() != recorded.spec.signers()
+            }
+            _ => true,
+        }
+    };
+    let differences = file.differences(recorded).into_iter().filter(|it| is_rule(&it.key));
+    let mut changes: Vec<_> = differences.map(|it| it.to_string()).collect();
+    for (key, [is_set, was_set]) in [
+        ("config.blockraft", has_extra_key("blockraft")),
+        ("signersRules", [file.has_signers_rules, recorded.has_signers_rules]),
+    ] {
+        if is_set != was_set {
+            changes.push(format!("{key}: {}", if is_set { "added" } else { "removed" }));
+        }
+    }
+    if file.header.state_root != recorded.header.state_root {
+        changes.push("alloc: other accounts".to_owned());
+    }
+    changes
+}

@@ -1,0 +1,110 @@
+//! The names of the files and folders that a node writes. Anything else belongs to the operator, and is never moved or deleted.
+
+use super::{DATA_FILE, DOWNLOAD, GENESIS, IDENTITY, INIT, LOCK, TEMPORARY, generation, list};
+use crate::StorageError;
+use std::path::{Path, PathBuf};
+
+/// The marker files in a data directory that describe its chain, and become invalid when that chain is replaced.
+pub(crate) const CHAIN_MARKERS: [&str; 3] = ["HOLD", "INHERITED", "UNLOGGED"];
+const MDBX_FILES: [&str; 2] = [DATA_FILE, "mdbx.lck"];
+
+/// A kind of folder, which determines the names that the node writes in it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Layout {
+    /// A generation, or a data directory nested in another one.
+    Directory,
+    /// The chain, a state shard, or a temporary MDBX environment.
+    Environment,
+    /// The Raft log.
+    Log,
+    /// The segments and index runs of a chain.
+    Segments,
+    /// The snapshots of disk format 3.
+    Snapshots,
+}
+
+/// A file or folder that the node has written.
+#[derive(Debug)]
+pub(crate) struct OwnEntry {
+    pub(crate) path: PathBuf,
+    /// The layout of a folder; `None` for a file.
+    pub(crate) layout: Option<Layout>,
+}
+
+impl Layout {
+    /// Returns the node's entries in `folder`, sorted by name. A missing folder has none.
+    pub(crate) fn entries(self, folder: &Path) -> Result<Vec<OwnEntry>, StorageError> {
+        if !folder.is_dir() {
+            return Ok(Vec::new());
+        }
+        let classify = |path: PathBuf| {
+            let name = path.file_name()?.to_str()?;
+            let layout = self.subfolder(name).filter(|_| !path.is_file());
+            let is_own = layout.is_some() || (self.has_file(name) && !path.is_dir());
+            is_own.then_some(OwnEntry { path, layout })
+        };
+        Ok(list(folder)?.into_iter().filter_map(classify).collect())
+    }
+
+    /// Returns whether the node has a file in `folder` or below it.
+    pub(crate) fn has_files(self, folder: &Path) -> bool {
+        let entries = self.entries(folder).unwrap_or_default();
+        entries.iter().any(|entry| entry.layout.is_none_or(|layout| layout.has_files(&entry.path)))
+    }
+
+    fn has_file(self, name: &str) -> bool {
+        let is_temporary = name.ends_with(TEMPORARY);
+        let name = name.strip_suffix(TEMPORARY).unwrap_or(name);
+        let is_numbered = |digits, extension| {
+            name.strip_suffix(extension).is_some_and(|stem| is_number(stem, digits))
+        };
+        match self {
+            Self::Directory => {
+                [LOCK, GENESIS, IDENTITY, DOWNLOAD, generation::CURRENT].contains(&name)
+                    || CHAIN_MARKERS.contains(&name)
+                    || (is_temporary && name == "input.snapshot")
+            }
+            Self::Environment => MDBX_FILES.contains(&name),
+            Self::Log => {
+                MDBX_FILES.contains(&name)
+                    || ["INSTALLING", "QUARANTINE"].contains(&name)
+                    || is_numbered(10, ".wal")
+            }
+            Self::Segments => is_numbered(10, ".blocks") || is_numbered(10, ".index"),
+            Self::Snapshots => is_numbered(20, ".snapshot"),
+        }
+    }
+
+    fn subfolder(self, name: &str) -> Option<Self> {
+        let is_shard = name.strip_prefix("state-").is_some_and(|index| is_number(index, 2));
+        match (self, name) {
+            (Self::Directory, "log") => Some(Self::Log),
+            (Self::Directory, INIT) => Some(Self::Directory),
+            (Self::Directory, _) if name == "chain" || is_shard => Some(Self::Environment),
+            (Self::Directory, _) => generation::number_of(Path::new(name)).map(|_| Self::Directory),
+            (Self::Environment, "segments") => Some(Self::Segments),
+            (Self::Environment, "compact.tmp") | (Self::Log, "format.tmp") => {
+                Some(Self::Environment)
+            }
+            _ => None,
+        }
+    }
+}
+
+impl OwnEntry {
+    /// Returns the path of this entry's name in another folder.
+    pub(crate) fn path_in(&self, folder: &Path) -> PathBuf {
+        folder.join(self.path.file_name().unwrap_or_default())
+    }
+}
+
+/// Returns whether `text` is a decimal number of exactly this many digits.
+pub(crate) fn is_number(text: &str, digits: usize) -> bool {
+    text.len() == digits && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// Returns the positive number that follows `prefix` in a path's name, unless it has a sign or leading zeros.
+pub(crate) fn number_after(prefix: &str, path: &Path) -> Option<u64> {
+    let digits = path.file_name()?.to_str()?.strip_prefix(prefix)?;
+    digits.parse().ok().filter(|_| !digits.starts_with(['0', '+']))
+}

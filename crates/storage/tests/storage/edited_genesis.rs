@@ -1,0 +1,73 @@
+//! An edit of a directory's `genesis.json` is refused exactly if it changes the rules.
+
+use crate::common::{Chain, IDENTITY, options};
+use blockraft_storage::{Maintenance, Store, init, transfer::backup::save_to_file};
+use serde_json::{Value, json};
+use std::{fs, path::Path};
+use tempfile::TempDir;
+
+/// Sets a key, given by its dotted path, and changes the file's formatting.
+fn edit(datadir: &Path, key: &str, value: Value) {
+    let path = datadir.join("genesis.json");
+    let mut file: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    *key.split('.').fold(&mut file, |section, name| &mut section[name]) = value;
+    fs::write(path, file.to_string()).unwrap();
+}
+
+#[test]
+fn a_changed_rule_is_named_by_every_reader() {
+    let (chain, dir) = (Chain::new(1, 1), TempDir::new().unwrap());
+    chain.init(dir.path());
+    let original = fs::read(dir.path().join("genesis.json")).unwrap();
+    for (key, value) in [
+        ("config.chainId", json!(5)),
+        ("config.homesteadBlock", json!(100)),
+        ("config.qbft", json!({ "blockperiodseconds": 2 })),
+        ("config.blockraft.development", json!(true)),
+        ("config.blockraft.codeSizeLimit", json!(100)),
+        ("gasLimit", json!("0x100000")),
+    ] {
+        let mut store = Store::open_with(dir.path(), options(8)).unwrap();
+        store.set_node_id(IDENTITY.node_id).unwrap();
+        edit(dir.path(), key, value);
+        let saved = save_to_file(&mut store.donor(), &dir.path().join("backup"), &mut |_| {});
+        drop(store);
+        for error in [
+            saved.unwrap_err().to_string(),
+            Store::open_with(dir.path(), options(8)).unwrap_err().to_string(),
+            Maintenance::open(dir.path(), options(8)).unwrap_err().to_string(),
+            init(dir.path(), &chain.genesis, &IDENTITY).unwrap_err().to_string(),
+        ] {
+            assert!(error.contains(key) && error.contains("blockraft settings set"), "{error}");
+        }
+        fs::write(dir.path().join("genesis.json"), &original).unwrap();
+    }
+}
+
+#[test]
+fn keys_without_effect_may_change() {
+    let (chain, dir) = (Chain::new(2, 1), TempDir::new().unwrap());
+    chain.init(dir.path());
+    for (key, value) in [
+        ("comment", json!("the staging chain")),
+        ("config._comment", json!({ "owner": "operations" })),
+        ("config.ethash", json!({})),
+        ("config.blockraft.ignoredKeys", json!(["_comment"])),
+        ("config.blockraft.gasless", json!(false)),
+    ] {
+        edit(dir.path(), key, value);
+        Store::open_with(dir.path(), options(8)).expect(key);
+    }
+}
+
+#[test]
+fn a_directory_of_an_earlier_release_is_bound_at_its_first_start() {
+    let (chain, dir) = (Chain::new(3, 1), TempDir::new().unwrap());
+    chain.init(dir.path());
+    fs::write(dir.path().join("identity"), json!(IDENTITY).to_string()).unwrap();
+    edit(dir.path(), "config.homesteadBlock", json!(100));
+    assert_eq!(*Store::open_with(dir.path(), options(8)).unwrap().identity(), IDENTITY);
+    edit(dir.path(), "config.homesteadBlock", json!(200));
+    let error = Store::open_with(dir.path(), options(8)).unwrap_err().to_string();
+    assert!(error.contains("config.homesteadBlock: 200, not 100"), "{error}");
+}

@@ -1,0 +1,51 @@
+//! Files of an operator, planted in every folder that a node writes to.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+/// Names that resemble the node's own.
+const NAMES: [&str; 10] = [
+    "notes.tmp",
+    "1.wal",
+    "0.blocks",
+    "old.index",
+    "1.snapshot",
+    "state-old.parts",
+    "mdbx.dat.bak",
+    "state-backup/mdbx.dat",
+    "generation-01/chain/mdbx.dat",
+    "snapshots/upload.tmp",
+];
+const CONTENT: &str = "not written by the node";
+
+/// The canonical paths of the planted files.
+pub(crate) struct ForeignFiles(Vec<PathBuf>);
+
+impl ForeignFiles {
+    /// Plants files and folders in `root` and in every folder below it, also behind links.
+    pub(crate) fn plant(root: &Path) -> Self {
+        let (root, mut planted) = (root.canonicalize().unwrap(), Vec::new());
+        for entry in fs::read_dir(&root).unwrap().map(Result::unwrap) {
+            let is_planted =
+                NAMES.iter().any(|name| Path::new(name).starts_with(entry.file_name()));
+            if entry.path().is_dir() && !is_planted {
+                planted.extend(Self::plant(&entry.path()).0);
+            }
+        }
+        for path in NAMES.map(|name| root.join(name)) {
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(&path, CONTENT).unwrap();
+            planted.push(path);
+        }
+        Self(planted)
+    }
+
+    /// Fails if a file was deleted, moved or changed.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        let lost =
+            self.0.iter().find(|path| fs::read_to_string(path).ok().as_deref() != Some(CONTENT));
+        lost.map_or(Ok(()), |path| Err(format!("the foreign file {} is lost", path.display())))
+    }
+}
