@@ -694,6 +694,7 @@ schemas:
       poolQueued: {type: integer}
       clientVersion: {type: string}
       upstreamFailure: {type: string}
+      retiredGenerations: {type: array, items: {type: string}}
   BlockAccessList:
     title: Block access list
     type: array

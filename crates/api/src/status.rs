@@ -180,4 +180,7 @@ pub struct NodeStatus {
     /// On a fork: why the last fetch from the upstream has failed, if it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upstream_failure: Option<String>,
+    /// The names of the chains that this node has abandoned and still keeps.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub retired_generations: Vec<String>,
 }

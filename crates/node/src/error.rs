@@ -49,7 +49,7 @@ pub enum NodeError {
     /// The configured members belong to a different cluster than the log.
     #[error(
         "--members names {configured}, and the log in the data directory is of a cluster of {logged}: \
-         --members only founds clusters. To join the other nodes instead, remove the data directory"
+         --members only founds clusters. To join the other nodes instead, save and then remove the data directory"
     )]
     OtherMembers {
         /// The members configured.
@@ -199,7 +199,7 @@ impl From<ReplicaError> for NodeError {
 impl NodeError {
     /// The way back into the cluster for a node that does not give its chain up by itself.
     pub const REJOIN_HINT: &str =
-        "stop it and remove its data directory, and it joins when it starts again";
+        "stop it, save and then remove its data directory, and it joins when it starts again";
 
     /// Whether this node's state is not the chain's: [`crate::maintenance::heal`] may help.
     pub const fn is_wrong_state(&self) -> bool {

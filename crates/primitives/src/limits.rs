@@ -115,6 +115,8 @@ pub const UNIT_QUEUE_LEN_MAX: usize = 64;
 pub const CLOSED_JOB_COUNT_MAX: usize = 16;
 /// Files that a node keeps as evidence of errors in its own state.
 pub const EVIDENCE_FILE_COUNT_MAX: usize = 16;
+/// Retired generations in a data directory. A member that would need another one stays unready.
+pub const RETIRED_GENERATION_COUNT_MAX: usize = 3;
 /// Disagreements between executors that are kept.
 pub const UNIT_EVIDENCE_COUNT_MAX: usize = 8;
 /// Kinds of transactions (callee and selector) whose costs and writes are remembered.

@@ -70,6 +70,12 @@ pub enum StorageError {
         /// An estimate of the space that the rest of the step takes, in bytes.
         needed: u64,
     },
+    /// The directory has the maximum number of retired generations.
+    #[error("the data directory already has {count} retired generations")]
+    RetiredLimit {
+        /// Their number.
+        count: usize,
+    },
     /// Another process has the directory open.
     #[error("data directory {} is in use by another process", datadir.display())]
     Locked {
@@ -107,7 +113,7 @@ pub enum StorageError {
     /// The directory belongs to a member of another cluster with the same block 0.
     #[error(
         "data directory {} belongs to a cluster with another name, or with other rules in the genesis file's `config`: \
-         give the --cluster-name and genesis that it was made with, or empty it to use it for another cluster",
+         give the --cluster-name and genesis that it was made with, or save its contents and empty it to use it for another cluster",
         datadir.display()
     )]
     AnotherCluster {
@@ -171,7 +177,7 @@ pub enum StorageError {
     },
     /// Written by another version of this program.
     #[error(
-        "{place} has format version {got}, expected {expected}: make the directory again, or use the program that wrote it"
+        "{place} has format version {got}, expected {expected}: use the program that wrote it, or save a copy and make the directory again"
     )]
     Version {
         /// The file or database that was read.
@@ -303,8 +309,8 @@ impl StorageError {
 
     /// Damage that no repair heals, with the operator's next step.
     pub(crate) fn beyond_repair(place: impl Into<String>, problem: impl AsRef<str>) -> Self {
-        let advice = "This is not repaired: put an intact copy of the file back, or empty this member's data directory and start it \
-                      again, and it gets the chain from the others. A node without others is restored from a backup";
+        let advice = "This is not repaired: put an intact copy of the file back, or save and then empty this member's data directory \
+                      and start it again, and it gets the chain from the others. A node without others is restored from a backup";
         Self::corrupt(place, format!("{}. {advice}", problem.as_ref()))
     }
 

@@ -18,9 +18,40 @@ pub(crate) enum DbCommand {
     Repair(DbRepairArgs),
     /// Move all blocks into segments and give free space back to the disk.
     Compact(DbArgs),
+    /// List, save or remove the chains that this member has set aside. The node may be running.
+    Retired(DbRetiredArgs),
 }
 
-/// Arguments of all `blockraft db` commands.
+/// `blockraft db retired`
+#[derive(Debug, Args)]
+pub(crate) struct DbRetiredArgs {
+    #[command(subcommand)]
+    pub(crate) command: Option<RetiredCommand>,
+    /// Data directory.
+    #[arg(long, env = "BLOCKRAFT_DATADIR", global = true)]
+    pub(crate) datadir: Option<PathBuf>,
+}
+
+/// The subcommands of `blockraft db retired`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum RetiredCommand {
+    /// List retired generations and backups. This is the default.
+    List,
+    /// Write a backup of one entry, for `blockraft snapshot restore`.
+    Save {
+        /// Name in the list, such as `chain-1`.
+        name: String,
+        /// Backup file to create.
+        file: PathBuf,
+    },
+    /// Delete one entry permanently.
+    Remove {
+        /// Name in the list, such as `chain-1`.
+        name: String,
+    },
+}
+
+/// Arguments of the `blockraft db` commands that open the database.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct DbArgs {
     /// Data directory.

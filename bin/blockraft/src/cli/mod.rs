@@ -26,7 +26,7 @@ pub(crate) use cluster::{
     CaArgs, CertArgs, ClusterCommand, MemberCommand, RaftTlsArgs, RecoverArgs, RunningNodeArgs,
     SnapshotCommand, SnapshotRestoreArgs, StatusArgs,
 };
-pub(crate) use db::{DbArgs, DbCommand, DbRepairArgs};
+pub(crate) use db::{DbArgs, DbCommand, DbRepairArgs, DbRetiredArgs, RetiredCommand};
 pub(crate) use development::{ChainArgs, DevArgs, DevnetArgs};
 pub(crate) use follow::FollowArgs;
 pub(crate) use fork::{

@@ -35,6 +35,7 @@ pub(crate) fn run(command: DbCommand, format: OutputFormat) -> ExitCode {
         DbCommand::Scrub(args) => scrub(&args, format),
         DbCommand::Repair(args) => repair(&args, format),
         DbCommand::Compact(args) => compact(&args, format),
+        DbCommand::Retired(args) => super::retired::run(args, format).map(|()| true),
     };
     match result {
         Ok(true) => ExitCode::SUCCESS,

@@ -17,6 +17,7 @@ pub(crate) mod node;
 mod node_development;
 pub(crate) mod recover;
 pub(crate) mod replay;
+mod retired;
 pub(crate) mod script_host;
 pub(crate) mod settings;
 pub(crate) mod snapshot;

@@ -115,6 +115,10 @@ fn write_table(out: &mut String, status: &NodeStatus) -> std::fmt::Result {
     if let Some(failure) = &status.upstream_failure {
         writeln!(out, "Upstream   {}", styled(&printable(failure), alarm))?;
     }
+    if !status.retired_generations.is_empty() {
+        let names = styled(&printable(&status.retired_generations.join(", ")), alarm);
+        writeln!(out, "Retired    {names} (see `blockraft db retired`)")?;
+    }
     writeln!(out, "Pool       {} pending, {} queued\n", status.pool_pending, status.pool_queued)?;
     write_members(out, cluster)?;
     if cluster.role != blockraft_api::Role::Leader

@@ -241,6 +241,7 @@ impl Reporter {
                 pool_queued: pool_queued as u64,
                 client_version: self.client_version.clone(),
                 upstream_failure: self.chain.fork().and_then(|base| base.failure()),
+                retired_generations: self.chain.store.retired_generations(),
             },
             heard_ms: silences.map(|(id, at)| (node_number(id), at.as_millis() as u64)).collect(),
             queues: QueueReport {

@@ -104,7 +104,7 @@ impl ChainApplication {
             return Ok(Output::default());
         }
         self.persistence.wait_for_room(store);
-        let response = match self.apply_entry(entry) {
+        let response = match self.chain.apply_entry(entry) {
             Err(error) if is_pruned(&error) => {
                 let applied = store.applied();
                 if !members_at(&applied)?.into_keys().eq([store.identity().node_id]) {
@@ -160,18 +160,21 @@ impl ChainApplication {
             _ => false,
         }
     }
+}
 
-    fn apply_entry(&self, entry: AppliedEntry) -> Result<Output, NodeError> {
-        let mut applied = self.chain.store.applied();
+impl Chain {
+    /// Applies a Raft entry of any kind.
+    pub(crate) fn apply_entry(&self, entry: AppliedEntry) -> Result<Output, NodeError> {
+        let mut applied = self.store.applied();
         applied.position = Some(entry.position);
         match entry.payload {
-            Payload::Blank => self.chain.apply_blank(applied),
+            Payload::Blank => self.apply_blank(applied),
             Payload::Membership(membership) => {
                 applied.membership = membership;
-                self.chain.apply_blank(applied);
+                self.apply_blank(applied);
             }
             Payload::Entry(bytes) => {
-                return self.chain.apply(entry.position, &bytes).map(Output::new);
+                return self.apply(entry.position, &bytes).map(Output::new);
             }
         }
         Ok(Output::default())

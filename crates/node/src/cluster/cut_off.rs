@@ -62,7 +62,7 @@ fn removal(own: &Introduction, leader: &Introduction) -> Option<String> {
     let number = node_number(own.id);
     (!leader.members.keys().any(|id| node_number(*id) == number)).then(|| {
         format!(
-            "node {number} was removed from its cluster, which node {} leads: stop it. To bring it back, remove its data \
+            "node {number} was removed from its cluster, which node {} leads: stop it. To bring it back, save and then remove its data \
              directory and run `blockraft member add`",
             node_number(leader.id)
         )

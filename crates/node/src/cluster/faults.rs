@@ -10,6 +10,8 @@ pub(crate) enum Fault {
     Damage,
     /// The log needs something that this program lacks.
     Program,
+    /// The member must abandon its chain, and has no room to keep it.
+    Retirement,
     /// The member needs another member's state, or its transfer cannot continue.
     Transfer,
     /// Another cluster of the same name exists.
@@ -32,6 +34,7 @@ impl Fault {
             self,
             Self::Damage
                 | Self::Program
+                | Self::Retirement
                 | Self::Transfer
                 | Self::SecondCluster
                 | Self::ContestedChain

@@ -15,6 +15,7 @@ pub(crate) mod outvoted;
 mod peer_table;
 pub(crate) mod probe;
 pub(crate) mod reconcile;
+mod retirement;
 pub mod settings;
 pub(crate) mod split_brain;
 pub(crate) mod status;

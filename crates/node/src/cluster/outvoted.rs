@@ -1,25 +1,18 @@
-//! A member whose chain is not the majority's. It saves the transactions that only it may have, and the node then joins its
-//! cluster again with an empty data directory.
+//! A member whose chain is not the majority's. It saves the transactions that only it may have, and the node then retires
+//! that chain and joins its cluster again.
 
 use super::{
     faults::{Fault, Faults},
     monitor::PeerMonitor,
     probe::Probe,
+    retirement,
     split_brain::is_own_chain,
 };
-use crate::{
-    chain::Chain,
-    error::NodeError,
-    peers::{Peers, pull::fetch},
-};
+use crate::{chain::Chain, error::NodeError, peers::Peers};
 use alloy_eips::Encodable2718;
 use alloy_primitives::hex;
 use blockraft_primitives::{NodeId, Transaction, node_number};
-use blockraft_storage::{
-    StorageError,
-    transfer::{Part, Request},
-};
-use futures::future::join_all;
+use blockraft_storage::StorageError;
 use std::sync::Arc;
 
 /// Bytes of evidence after which no further transaction is saved.
@@ -38,10 +31,7 @@ pub(crate) struct OutvotedTask {
 impl OutvotedTask {
     /// Completes with the error that ends the node. A chain that was imported stays, because it may be the only copy.
     pub(crate) async fn run(self) -> NodeError {
-        let mut outvoted_by = self.monitor.outvoted_by.subscribe();
-        let leader =
-            *outvoted_by.wait_for(Option::is_some).await.expect("the monitor has the sender");
-        let leader = leader.expect("that was waited for");
+        let leader = self.outvoted().await;
         let from = self.last_common_block(leader).await + 1;
         let chain = self.chain.clone();
         let saved = tokio::task::spawn_blocking(move || save_transactions(&chain, from)).await;
@@ -53,38 +43,27 @@ impl OutvotedTask {
         let error = NodeError::OtherChain { leader: node_number(leader), from };
         tracing::error!(evidence, "{error}");
         if is_own_chain(&self.chain.store) {
-            match self.retire().await {
-                Ok(()) => return error,
-                Err(error) => {
-                    tracing::error!(%error, "old blocks or states that no other member has cannot be saved")
-                }
-            }
+            return error;
         }
         self.faults.set(Fault::SecondCluster, Some(format!("{error}: {}", NodeError::REJOIN_HINT)));
         std::future::pending().await
     }
 
-    /// Saves a backup if this member archives old blocks or states that no other member has.
-    async fn retire(&self) -> Result<(), NodeError> {
-        let raft = self.peers.raft.status().borrow().clone();
-        let others = raft.members.iter().filter(|member| member.id != raft.id);
-        let ask = others.map(|member| fetch(&self.peers.transport, member.id, Request::Summary));
-        let (mut first_block, mut oldest_state) = (u64::MAX, u64::MAX);
-        for part in join_all(ask).await {
-            if let Ok(Part::Summary(summary)) = part {
-                first_block = first_block.min(summary.first_block);
-                oldest_state = oldest_state.min(summary.oldest_state);
+    /// Waits until this member is outvoted and has room to retire its chain. Returns a member of the majority.
+    async fn outvoted(&self) -> NodeId {
+        let (store, mut outvoted_by) = (&self.chain.store, self.monitor.outvoted_by.subscribe());
+        loop {
+            let rival =
+                *outvoted_by.wait_for(Option::is_some).await.expect("the monitor has the sender");
+            let cause = "a majority has another chain";
+            if !is_own_chain(store)
+                || !retirement::wait_until_possible(store, &self.faults, cause).await
+            {
+                return rival.expect("that was waited for");
             }
+            // The evidence is outdated after a wait, so the voters are asked again.
+            self.monitor.outvoted_by.send_replace(None);
         }
-        let store = self.chain.store.clone();
-        let retired = tokio::task::spawn_blocking(move || store.retire(first_block, oldest_state));
-        if let Some(file) = retired.await.map_err(|_| NodeError::TaskEnded("backup"))?? {
-            tracing::warn!(
-                "no other member has this one's oldest blocks or states: they are saved in {}, which `blockraft snapshot restore` reads",
-                file.display()
-            );
-        }
-        Ok(())
     }
 
     /// Finds the last block shared with the leader by binary search. A block for which the leader returns no hash counts as

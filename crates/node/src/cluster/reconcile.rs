@@ -196,7 +196,7 @@ fn classify(status: &RaftStatus, number: u64, found: &Introduction) -> Verdict {
     }
     if !found.members.is_empty() && found.members.keys().all(|id| !ids.contains(id)) {
         return Verdict::Refuse(format!(
-            "node {number} has a chain of its own, founded apart from this cluster: stop it and remove its data directory, and it joins when it starts again"
+            "node {number} has a chain of its own, founded apart from this cluster: stop it, save and then remove its data directory, and it joins when it starts again"
         ));
     }
     let learners = status.members.iter().filter(|m| !m.voter && node_number(m.id) == number);
@@ -270,7 +270,7 @@ mod tests {
         check(3, &[1, 2, 3], Verdict::Known);
         let other = "node 4 answers at the address of node 3";
         check(made(4, 8), &[], Verdict::Refuse(other.to_owned()));
-        let apart = "node 3 has a chain of its own, founded apart from this cluster: stop it and remove its data directory, and it joins when it starts again";
+        let apart = "node 3 has a chain of its own, founded apart from this cluster: stop it, save and then remove its data directory, and it joins when it starts again";
         check(made(3, 8), &[made(3, 8)], Verdict::Refuse(apart.to_owned()));
     }
 }

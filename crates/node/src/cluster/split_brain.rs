@@ -104,6 +104,7 @@ impl SplitWatcher {
         self.publish_usage();
         match self.unused_at.filter(|_| self.is_unused()) {
             Some(unused_at) => {
+                super::retirement::wait_until_possible(&self.store, &self.faults, &found).await;
                 tracing::warn!("{found}: no client has used that chain, so it is given up");
                 NodeError::FoundedApart { unused_at }
             }
@@ -142,7 +143,7 @@ fn decide(own: &Introduction, other: &Introduction) -> Option<Decision> {
 
 fn leaderless(rival: u64) -> String {
     format!(
-        "node {rival} still runs in a former cluster of the same name, which has no leader: stop it and remove its data \
+        "node {rival} still runs in a former cluster of the same name, which has no leader: stop it, save and then remove its data \
          directory, or restore this node with another --cluster-name"
     )
 }

@@ -292,7 +292,11 @@ impl TransferTask {
                 return Err(error);
             }
         };
-        let retired = self.store().retire_for(&staged).inspect_err(|error| {
+        // The log never unwinds the blocks that a production cluster has built.
+        let is_final = blockraft_replica::Origin::is_marked(&self.store().head())
+            && !self.store().settings().is_for_development()
+            && !self.store().settings().is_following();
+        let retired = self.store().retire_for(&staged, is_final).inspect_err(|error| {
             let fault = format!(
                 "the transfer would delete old blocks or states, and they cannot be saved: {error}. To give them up, {}",
                 NodeError::REJOIN_HINT

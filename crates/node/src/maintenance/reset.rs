@@ -3,10 +3,10 @@
 use super::heal::{on_worker, retry_while_locked};
 use crate::NodeError;
 use blockraft_primitives::AdmissionId;
-use blockraft_storage::{Staging, Store, read_genesis};
+use blockraft_storage::Store;
 use std::path::Path;
 
-/// Resets a directory to its genesis, so that its node rejoins the cluster as if it had lost its disk. If `unused_at` is given and
+/// Retires a directory's chain, so that its node rejoins the cluster as if it had lost its disk. If `unused_at` is given and
 /// differs from the next admission id, a client has used the chain, and it is left unchanged.
 pub async fn reset_to_genesis(
     datadir: &Path,
@@ -14,18 +14,20 @@ pub async fn reset_to_genesis(
 ) -> Result<(), NodeError> {
     let datadir = datadir.to_owned();
     on_worker(move || {
-        let identity = {
-            let store = retry_while_locked(|| Store::open(&datadir))?;
-            if unused_at.is_some_and(|unused| store.applied().next_admission != unused) {
-                return Ok(());
-            }
-            *store.identity()
+        let store = retry_while_locked(|| Store::open(&datadir))?;
+        if unused_at.is_some_and(|unused| store.applied().next_admission != unused) {
+            return Ok(());
+        }
+        let reason = match unused_at {
+            Some(_) => "a second cluster took precedence",
+            None => "a majority had another chain",
         };
-        let Some(genesis) = read_genesis(&datadir)? else { return Ok(()) };
-        let staging = Staging::begin(&datadir, &genesis, &identity)?;
-        // Opening makes a log, which takes the place of the old one.
-        drop(Store::open(staging.path())?);
-        Ok(staging.adopt()?)
+        let path = store.retire_chain(reason)?;
+        tracing::warn!(
+            "the abandoned chain is kept in {}: `blockraft db retired` saves or removes it",
+            path.display()
+        );
+        Ok(())
     })
     .await
 }

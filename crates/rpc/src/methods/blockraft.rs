@@ -76,6 +76,7 @@ impl BlockraftApiServer for Blockraft {
             pool_queued: pool_queued as u64,
             client_version: self.0.client_version.clone(),
             upstream_failure: self.0.fork().and_then(|base| base.failure()),
+            retired_generations: self.0.store.retired_generations(),
         })
     }
 

@@ -1,12 +1,19 @@
 //! The names of the files and folders that a node writes. Anything else belongs to the operator, and is never moved or deleted.
 
-use super::{DATA_FILE, DOWNLOAD, GENESIS, IDENTITY, INIT, LOCK, TEMPORARY, generation, list};
+use super::{
+    DATA_FILE, DOWNLOAD, GENESIS, IDENTITY, INIT, LOCK, TEMPORARY, generation, list,
+    retired::DESCRIPTION,
+};
 use crate::StorageError;
-use std::path::{Path, PathBuf};
+use std::{
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
 
 /// The marker files in a data directory that describe its chain, and become invalid when that chain is replaced.
 pub(crate) const CHAIN_MARKERS: [&str; 3] = ["HOLD", "INHERITED", "UNLOGGED"];
-const MDBX_FILES: [&str; 2] = [DATA_FILE, "mdbx.lck"];
+/// The files of an MDBX environment.
+pub(crate) const MDBX_FILES: [&str; 2] = [DATA_FILE, "mdbx.lck"];
 
 /// A kind of folder, which determines the names that the node writes in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +67,8 @@ impl Layout {
         };
         match self {
             Self::Directory => {
-                [LOCK, GENESIS, IDENTITY, DOWNLOAD, generation::CURRENT].contains(&name)
+                [LOCK, GENESIS, IDENTITY, DOWNLOAD, DESCRIPTION, generation::CURRENT]
+                    .contains(&name)
                     || CHAIN_MARKERS.contains(&name)
                     || (is_temporary && name == "input.snapshot")
             }
@@ -92,6 +100,14 @@ impl Layout {
 }
 
 impl OwnEntry {
+    /// Returns the disk space of the node's files in this entry, in bytes. Holes and unreadable files do not count.
+    pub(crate) fn disk_bytes(&self) -> u64 {
+        match self.layout {
+            Some(layout) => layout.entries(&self.path).iter().flatten().map(Self::disk_bytes).sum(),
+            None => self.path.metadata().map_or(0, |metadata| metadata.blocks() * 512),
+        }
+    }
+
     /// Returns the path of this entry's name in another folder.
     pub(crate) fn path_in(&self, folder: &Path) -> PathBuf {
         folder.join(self.path.file_name().unwrap_or_default())

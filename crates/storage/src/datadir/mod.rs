@@ -12,7 +12,8 @@
 //! generation-G/genesis.json        the genesis after a fork's reset, until it has replaced the one above
 //! HOLD            there while another member pulls the state: a restart keeps the history for it
 //! UNLOGGED        marks a state that a replay of the log would not give: new members pull it
-//! retired/        backups of old blocks and states that a transfer or a rejoin could not keep
+//! retired/        abandoned chains, and backups of blocks and states that a transfer could not keep
+//! RETIRING        there while the chain is being moved into `retired/`
 //! init.tmp/       an `init` that has not finished
 //! operator.sock   where a running node takes commands; not a file of this crate
 //! ```
@@ -24,6 +25,7 @@ pub(crate) mod layout;
 pub(crate) mod machine;
 pub(crate) mod pending;
 pub(crate) mod removal;
+pub(crate) mod retired;
 mod rules;
 pub(crate) mod volumes;
 
@@ -127,6 +129,13 @@ impl DataDir {
     /// The genesis, or `None` in a directory that was never initialised.
     pub(crate) fn read_genesis(&self) -> Result<Option<ClusterGenesis>, StorageError> {
         self.read_genesis_with(ClusterGenesis::from_stored_json)
+    }
+
+    /// Reads the whole genesis, which must have the recorded rules and the hash of the stored chain's genesis block.
+    pub(crate) fn read_checked_genesis(&self, hash: B256) -> Result<ClusterGenesis, StorageError> {
+        let genesis = self.read_genesis()?.ok_or_else(|| self.not_initialised())?;
+        self.check_genesis(&genesis, hash)?;
+        Ok(genesis)
     }
 
     /// Reads the genesis without its accounts, for callers that have them in the state. `state_root` is the state root of block 0.
@@ -305,7 +314,8 @@ pub(crate) fn absence(path: &Path) -> Result<Option<&'static str>, StorageError>
     }
 }
 
-fn read_if_there(path: &Path) -> Result<Option<String>, StorageError> {
+/// Returns the text of a file, or `None` if it is missing.
+pub(crate) fn read_if_there(path: &Path) -> Result<Option<String>, StorageError> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

@@ -11,11 +11,19 @@ use std::{
     path::Path,
 };
 
-/// Whether a folder is a link, or on another file system than its parent.
+/// Whether a folder is a link or a mount point.
 pub(super) fn is_volume(folder: &Path) -> bool {
+    folder.is_dir() && (folder.is_symlink() || !can_rename(folder, &folder.with_file_name(".")))
+}
+
+/// Returns whether files can be renamed from one folder into another.
+pub(super) fn can_rename(from: &Path, to: &Path) -> bool {
+    // A bind mount has the device of its file system. Linux reports the crossing of mounts before it looks the file up.
+    const ABSENT: &str = ".blockraft-mount-probe";
     let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
-    folder.is_dir()
-        && (folder.is_symlink() || device(folder) != device(&folder.with_file_name(".")))
+    let probe = fs::rename(from.join(ABSENT), to.join(ABSENT));
+    device(from) == device(to)
+        && !probe.is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices)
 }
 
 /// Moves a file or a folder into `parent`, where it replaces the node's data of that name. Mount points, links and foreign files

@@ -5,7 +5,7 @@
 
 use super::files::Folder;
 use crate::{
-    StorageError,
+    StorageError, StoreOptions,
     datadir::{self, DATA_FILE},
     mdbx::env::Env,
     tables::{LOG_META, LOG_TABLES},
@@ -15,6 +15,8 @@ use std::path::Path;
 
 /// The format of the data directories that this program reads and writes.
 const DIRECTORY_FORMAT: u32 = 4;
+/// The same format, in a directory with retired data that earlier releases would delete.
+const FENCED_FORMAT: u32 = 5;
 
 const VERSION: &[u8] = b"version";
 /// The folder in which the new environment is made.
@@ -27,26 +29,41 @@ const FORMAT_MAP_BYTES: usize = 1 << 20;
 /// # Errors
 /// [`StorageError::Version`] for another format.
 pub(super) fn prepare(folder: &Folder, map_bytes_max: usize) -> Result<(), StorageError> {
-    if folder.path.join(DATA_FILE).exists() {
-        let env = open_env(folder, &folder.path, map_bytes_max)?;
-        let tx = env.read()?;
-        let version = tx.get(LOG_META, VERSION)?;
-        match version.map(|bytes| bytes[..].try_into().map_or(0, u32::from_be_bytes)) {
-            Some(DIRECTORY_FORMAT) => {
-                return datadir::remove_folder(
-                    &folder.path.join(UNFINISHED),
-                    datadir::Layout::Environment,
-                );
-            }
-            // An earlier release was killed while it made the environment.
-            None => {}
-            Some(got) => {
-                let place = folder.path.display().to_string();
-                return Err(StorageError::Version { place, got, expected: DIRECTORY_FORMAT });
-            }
+    match read_version(folder, map_bytes_max)? {
+        Some(DIRECTORY_FORMAT | FENCED_FORMAT) => {
+            datadir::remove_folder(&folder.path.join(UNFINISHED), datadir::Layout::Environment)
         }
+        Some(got) => {
+            let place = folder.path.display().to_string();
+            Err(StorageError::Version { place, got, expected: DIRECTORY_FORMAT })
+        }
+        None => write_format(folder),
     }
-    write_format(folder)
+}
+
+/// Switches between [`DIRECTORY_FORMAT`] and [`FENCED_FORMAT`]. Any other format stays as it is.
+pub(crate) fn set_fenced(
+    path: &Path,
+    options: StoreOptions,
+    is_fenced: bool,
+) -> Result<(), StorageError> {
+    let folder = &super::folder(path, options);
+    match (read_version(folder, options.map_bytes_max)?, is_fenced) {
+        (None | Some(DIRECTORY_FORMAT), true) => write_version(folder, FENCED_FORMAT),
+        (Some(FENCED_FORMAT), false) => write_format(folder),
+        _ => Ok(()),
+    }
+}
+
+/// Returns `None` for a new folder, and if an earlier release was killed while it made the environment.
+fn read_version(folder: &Folder, map_bytes_max: usize) -> Result<Option<u32>, StorageError> {
+    if !folder.path.join(DATA_FILE).exists() {
+        return Ok(None);
+    }
+    let env = open_env(folder, &folder.path, map_bytes_max)?;
+    let tx = env.read()?;
+    let version = tx.get(LOG_META, VERSION)?;
+    Ok(version.map(|bytes| bytes[..].try_into().map_or(0, u32::from_be_bytes)))
 }
 
 pub(crate) fn open_env(
@@ -60,12 +77,16 @@ pub(crate) fn open_env(
 
 /// Replaces the existing environment with one that holds only the current format version.
 pub(crate) fn write_format(folder: &Folder) -> Result<(), StorageError> {
+    write_version(folder, DIRECTORY_FORMAT)
+}
+
+fn write_version(folder: &Folder, version: u32) -> Result<(), StorageError> {
     let unfinished = folder.path.join(UNFINISHED);
     datadir::remove_folder(&unfinished, datadir::Layout::Environment)?;
     {
         let env = open_env(folder, &unfinished, FORMAT_MAP_BYTES)?;
         let tx = env.write()?;
-        tx.put(LOG_META, VERSION, &DIRECTORY_FORMAT.to_be_bytes())?;
+        tx.put(LOG_META, VERSION, &version.to_be_bytes())?;
         tx.commit()?;
     }
     fail::fail_point!("log-format-built");

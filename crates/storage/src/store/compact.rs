@@ -40,8 +40,12 @@ pub fn compact(datadir: &Path, progress: impl Fn(&str)) -> Result<Compaction, St
         .into_iter()
         .chain(shards.map(|p| (p, ALL_SHARD_TABLES)))
         .collect();
-    let size = || environments.iter().map(|(path, _)| disk_bytes(path)).sum::<Result<u64, _>>();
-    let bytes_before = size()?;
+    let entry = |path: &Path| datadir::layout::OwnEntry {
+        path: path.to_owned(),
+        layout: Some(datadir::Layout::Environment),
+    };
+    let size = || environments.iter().map(|(path, _)| entry(path).disk_bytes()).sum::<u64>();
+    let bytes_before = size();
     let mut reported = None;
     while store.maintain_blocks(Sealing::All)? {
         let (sealed, head) = (store.database().chain.blocks.sealed_end()?, store.head_number());
@@ -61,7 +65,7 @@ pub fn compact(datadir: &Path, progress: impl Fn(&str)) -> Result<Compaction, St
         replaced?;
     }
     drop(lock);
-    Ok(Compaction { bytes_before, bytes_after: size()? })
+    Ok(Compaction { bytes_before, bytes_after: size() })
 }
 
 /// Copies all tables in the order of their keys, which fills every page. Both are closed when this returns.
@@ -108,14 +112,4 @@ pub(crate) fn copy_tables<E: From<StorageError>>(
         }
     }
     Ok(target.sync()?)
-}
-
-/// The space of the files in a folder and below it. Parts of a file that were never written do not count.
-fn disk_bytes(path: &Path) -> Result<u64, StorageError> {
-    use std::os::unix::fs::MetadataExt;
-    let metadata = path.metadata().map_err(|error| StorageError::io(path, error))?;
-    match metadata.is_dir() {
-        true => datadir::list(path)?.iter().map(|path| disk_bytes(path)).sum(),
-        false => Ok(metadata.blocks() * 512),
-    }
 }

@@ -96,6 +96,7 @@ impl Maintenance {
         let lock = Arc::new(DirLock::take(datadir)?);
         let genesis = Arc::new(dir.read_genesis()?.ok_or_else(|| dir.not_initialised())?);
         let identity = dir.read_identity()?;
+        super::retirement::resume(&dir, options)?;
         let generation = dir.current()?;
         datadir::remove_folder(&dir.root().join(REBUILT), datadir::Layout::Directory)?;
         let log = migrate::log::open(&dir.log(), options, &lock)?;

@@ -11,6 +11,7 @@ pub(crate) mod head_changes;
 pub(crate) mod maintenance;
 mod opening;
 pub(crate) mod persist;
+pub(crate) mod retirement;
 pub(crate) mod staging;
 pub mod transfer;
 pub(crate) mod trie;
@@ -54,6 +55,7 @@ pub fn init(
 ) -> Result<(), StorageError> {
     let _lock = DirLock::take(datadir)?;
     let dir = DataDir::new(datadir);
+    retirement::resume(&dir, StoreOptions::default())?;
     if dir.has_genesis() {
         let there =
             stored_rules(&dir, &open_chain(&dir, &dir.current()?, StoreOptions::default())?)?;
@@ -152,6 +154,7 @@ impl Store {
             return Err(dir.not_initialised());
         }
         let identity = dir.read_identity()?;
+        retirement::resume(&dir, options)?;
         let current = dir.current()?;
         let chain = open_chain(&dir, &current, options)?;
         let genesis = Arc::new(stored_rules(&dir, &chain)?);
@@ -167,6 +170,9 @@ impl Store {
         // Remove leftovers only after the current generation has opened successfully.
         dir.remove_leftovers(&database.generation)?;
         migrate::remove_obsolete_files(&dir)?;
+        if options.is_durable {
+            retirement::update_fence(&dir, options)?;
+        }
         let database = RwLock::new(Arc::new(database));
         let inner = Inner {
             dir,

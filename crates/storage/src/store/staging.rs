@@ -1,9 +1,9 @@
 //! A data directory that is filled before it counts.
 
 use crate::{
-    Identity, StorageError,
+    Identity, StorageError, StoreOptions,
     datadir::{self, DataDir, DirLock},
-    store::init,
+    store::{init, retirement},
 };
 use blockraft_primitives::ClusterGenesis;
 use std::path::{Path, PathBuf};
@@ -28,6 +28,7 @@ impl Staging {
         let is_new = !datadir.exists();
         let lock = DirLock::take(datadir)?;
         let dir = DataDir::new(datadir);
+        retirement::resume(&dir, StoreOptions::default())?;
         dir.check_replaceable()?;
         let path = dir.init().root().to_owned();
         let staging = Self { dir, path, is_new, _lock: lock };
@@ -46,7 +47,8 @@ impl Staging {
         self.dir.forget_genesis()?;
         self.dir.remove_chain_records()?;
         datadir::remove_file(&self.path.join(datadir::LOCK))?;
-        self.dir.adopt_init()
+        self.dir.adopt_init()?;
+        retirement::update_fence(&self.dir, StoreOptions::default())
     }
 }
 

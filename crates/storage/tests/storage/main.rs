@@ -13,6 +13,7 @@ mod full_disk;
 mod generations;
 mod lock;
 mod log_end;
+mod retirement;
 mod retry;
 mod reuse;
 mod segments;

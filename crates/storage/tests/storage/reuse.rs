@@ -57,7 +57,7 @@ fn transfer(store: &Store, donor: &Store) -> (Reuse, Vec<Request>, Option<PathBu
     let mut download = store.resume_download().unwrap().unwrap();
     let position = download.pull(&mut source, &mut |_| {}).unwrap();
     let staged = download.finish(&position).unwrap();
-    let retired = store.retire_for(&staged).unwrap();
+    let retired = store.retire_for(&staged, false).unwrap();
     assert_eq!(store.head(), head, "nothing counts before the switch");
     store.install(staged).unwrap();
     (plan.reuse, source.requests, retired)

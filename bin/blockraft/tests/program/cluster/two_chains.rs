@@ -8,7 +8,8 @@ use crate::cluster::{
     },
 };
 use alloy_primitives::{Address, B256};
-use serde_json::Value;
+use blockraft_node::maintenance::reset_to_genesis;
+use serde_json::{Value, json};
 use std::{fs, path::Path, process::Command, time::Duration};
 use tempfile::TempDir;
 
@@ -296,4 +297,73 @@ async fn a_member_that_moves_is_taken_back_and_one_that_is_removed_is_told() {
 
     run(&net.node(1).datadir, &["member", "remove", "3"]).unwrap();
     until_fault(net.node(3), "node 3 was removed from its cluster").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_receipt_is_restored_after_all_members_wrongly_abandon_their_chain() {
+    let (dir, mut net) = start("0");
+    let mut receipts = Vec::new();
+    for key in 0..6 {
+        let (hash, _) = pay(&mut net, 1 + key as u64 % 3, key).await;
+        for node in &net.nodes {
+            receipts.push((hash, receipt(&node.client(), hash).await));
+        }
+    }
+    // After a kill, the last blocks are normally only in the log.
+    net.nodes.iter_mut().for_each(Node::kill);
+    for node in &net.nodes {
+        reset_to_genesis(&node.datadir, None).await.unwrap();
+    }
+    net.nodes.iter_mut().for_each(Node::restart);
+    let backup = |node: &Node| dir.path().join(format!("{}.backup", node.id));
+    for node in &net.nodes {
+        let now = eventually("it serves", PATIENCE, async || status(node).await).await;
+        assert_eq!(
+            (&now["blockNumber"], &now["retiredGenerations"]),
+            (&json!(0), &json!(["chain-1"]))
+        );
+        let listed = run(&node.datadir, &["db", "retired"]).unwrap();
+        let name = listed["retired"][0]["name"].as_str().unwrap();
+        run(&node.datadir, &["db", "retired", "save", name, backup(node).to_str().unwrap()])
+            .unwrap();
+    }
+    for node in &mut net.nodes {
+        kill(node).await;
+    }
+    for node in &mut net.nodes {
+        restore(node, &backup(node));
+        node.restart();
+        until_ready(node).await;
+        for (hash, given) in &receipts {
+            assert_eq!(receipt(&node.client(), *hash).await, *given);
+        }
+        kill(node).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_outvoted_member_with_three_retired_generations_waits_for_a_removal() {
+    let (dir, mut net) = start_led_by_first().await;
+    let (image, spare) = (dir.path().join("image"), dir.path().join("spare"));
+    copy_while_running(net.node(2), &image);
+    copy(&image, &spare);
+    for _ in 0..3 {
+        reset_to_genesis(&spare, None).await.unwrap();
+    }
+    kill(net.node(3)).await;
+    pay(&mut net, 1, 1).await;
+    continue_from_image(&mut net, &image).await;
+    pay(&mut net, 2, 2).await;
+
+    let node = net.node(1);
+    fs::rename(spare.join("retired"), node.datadir.join("retired")).unwrap();
+    node.restart();
+    until_fault(node, "already has 3 retired generations").await;
+    let head = status(node).await.unwrap()["blockHash"].take();
+    let refusal = run(&node.datadir, &["db", "retired", "remove", "../chain"]).unwrap_err();
+    assert!(refusal.contains("no retired generation is named"), "{refusal}");
+    run(&node.datadir, &["db", "retired", "remove", "chain-2"]).unwrap();
+    until_ready(node).await;
+    let newest = run(&node.datadir, &["db", "retired", "list"]).unwrap()["retired"][2].take();
+    assert_eq!((&newest["name"], &newest["blockHash"]), (&json!("chain-4"), &head));
 }

@@ -162,10 +162,7 @@ pub(super) fn read_genesis(
     source: &dyn BackupSource,
     hash: alloy_primitives::B256,
 ) -> Result<ClusterGenesis, StorageError> {
-    let dir = DataDir::new(source.datadir());
-    let genesis = dir.read_genesis()?.ok_or_else(|| dir.not_initialised())?;
-    dir.check_genesis(&genesis, hash)?;
-    Ok(genesis)
+    DataDir::new(source.datadir()).read_checked_genesis(hash)
 }
 
 /// Fails unless the genesis of a backup has the chain id and the forks of `given`. The options in `config.blockraft` may differ, as

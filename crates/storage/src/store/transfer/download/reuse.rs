@@ -18,9 +18,6 @@ use crate::{
 use blockraft_primitives::{AppliedPosition, limits::LEADER_DISK_BYTES_MIN};
 use std::{fs, path::PathBuf};
 
-/// The folder of a data directory with backups of blocks and states that a transfer could not keep.
-const RETIRED: &str = "retired";
-
 /// The part of its own database that a member keeps in a download, from least to most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reuse {
@@ -103,30 +100,30 @@ impl Store {
         Ok(download)
     }
 
-    /// Saves this store as a backup if it keeps all blocks or all states, and `staged` lacks some that it has. Returns the file.
-    pub fn retire_for(&self, staged: &Staged) -> Result<Option<PathBuf>, TransferError> {
+    /// Saves this store as a backup if it keeps all blocks or all states, and `staged` lacks some that it has; or if its
+    /// head `is_final`, and `staged` contradicts it. Returns the file.
+    pub fn retire_for(
+        &self,
+        staged: &Staged,
+        is_final: bool,
+    ) -> Result<Option<PathBuf>, TransferError> {
         let next = staged.store();
         if next.genesis().hash() != self.genesis().hash() {
             // A reset has discarded this chain.
             return Ok(None);
         }
-        self.retire(next.database().chain.blocks.range()?.start, next.oldest_state())
-    }
-
-    /// Saves this store as a backup if it keeps all blocks and has one below `first_block`, or keeps all states and has one below
-    /// `oldest_state`. Returns the file.
-    pub fn retire(
-        &self,
-        first_block: u64,
-        oldest_state: u64,
-    ) -> Result<Option<PathBuf>, TransferError> {
         let (head, stored) = (self.head(), self.database().chain.blocks.range()?);
+        let first_block = next.database().chain.blocks.range()?.start;
         let loses_blocks = self.blocks_kept() == u64::MAX && stored.start < first_block;
-        let loses_states = self.history_blocks() == u64::MAX && self.oldest_state() < oldest_state;
-        if stored.is_empty() || !(loses_blocks || loses_states) {
+        let loses_states =
+            self.history_blocks() == u64::MAX && self.oldest_state() < next.oldest_state();
+        let loses_head = is_final
+            && (first_block..=next.head_number()).contains(&head.number)
+            && next.database().hash(head.number)? != Some(head.hash());
+        if !loses_head && (stored.is_empty() || !(loses_blocks || loses_states)) {
             return Ok(None);
         }
-        let folder = self.dir().root().join(RETIRED);
+        let folder = self.dir().retired_folder();
         let hash = alloy_primitives::hex::encode(&head.hash()[..4]);
         let file = folder.join(format!("block-{}-{hash}.backup", head.number));
         if !file.exists() {

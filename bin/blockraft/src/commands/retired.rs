@@ -1,0 +1,120 @@
+//! `blockraft db retired list|save|remove`: the chains that a member has set aside.
+
+use crate::{
+    cli::{DbRetiredArgs, RetiredCommand},
+    system::{
+        interrupt,
+        output::{self, OutputFormat, printable, shell_word},
+        progress::copy_progress,
+    },
+};
+use anyhow::Context;
+use blockraft_node::maintenance::save_retired;
+use blockraft_storage::{
+    PendingFile, Retired, RetiredChain, RetiredKind, list_retired, remove_retired,
+    transfer::backup::BackupReader,
+};
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::{fs::File, io, path::Path};
+
+/// One entry of the list.
+#[derive(Serialize)]
+struct Row<'a> {
+    #[serde(flatten)]
+    entry: &'a Retired,
+    #[serde(flatten)]
+    chain: Option<RetiredChain>,
+    bytes: u64,
+}
+
+pub(super) fn run(args: DbRetiredArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let datadir = args.datadir.context("name the data directory with --datadir")?;
+    let all = list_retired(&datadir)?;
+    let find = |name: &str| {
+        all.iter().find(|entry| entry.name == name).with_context(|| {
+            let datadir = shell_word(&datadir);
+            format!("no retired generation is named {name:?}: `blockraft db retired --datadir {datadir}` lists the names")
+        })
+    };
+    let (result, text) = match args.command.unwrap_or(RetiredCommand::List) {
+        RetiredCommand::List => list(&all, &datadir),
+        RetiredCommand::Save { name, file } => {
+            save(find(&name)?, &file).with_context(|| format!("cannot save {name}"))?
+        }
+        RetiredCommand::Remove { name } => {
+            remove_retired(&datadir, find(&name)?)
+                .with_context(|| format!("cannot remove {name}"))?;
+            (json!({ "removed": name }), format!("removed {name}"))
+        }
+    };
+    match format {
+        OutputFormat::Json => output::print_json(&result),
+        OutputFormat::Text => output::print(&text),
+    }
+    Ok(())
+}
+
+fn list(all: &[Retired], datadir: &Path) -> (Value, String) {
+    let rows: Vec<_> = all
+        .iter()
+        .map(|entry| Row { entry, chain: entry.chain(), bytes: entry.disk_bytes() })
+        .collect();
+    let (result, datadir) = (json!({ "retired": rows }), shell_word(datadir));
+    let Some(width) = all.iter().map(|entry| entry.name.len()).max() else {
+        return (result, format!("{datadir} has no retired generations"));
+    };
+    let mut text = format!("{:<width$}  {:>14}  content\n", "name", "bytes");
+    for Row { entry, chain, bytes } in rows {
+        let content = match (chain, entry.kind) {
+            (Some(chain), _) => {
+                format!("up to block {} ({}): {}", chain.block, chain.block_hash, chain.reason)
+            }
+            (None, RetiredKind::Backup) => "a backup of replaced blocks or states".to_owned(),
+            (None, RetiredKind::Generation) => "unknown: its description is unreadable".to_owned(),
+        };
+        text +=
+            &format!("{:<width$}  {bytes:>14}  {}\n", printable(&entry.name), printable(&content));
+    }
+    text += &format!(
+        "\nto back one up: blockraft db retired save NAME FILE --datadir {datadir}\n\
+         to delete one:  blockraft db retired remove NAME --datadir {datadir}"
+    );
+    (result, text)
+}
+
+fn save(entry: &Retired, file: &Path) -> anyhow::Result<(Value, String)> {
+    anyhow::ensure!(
+        file != Path::new("-"),
+        "this command does not write to standard output: name a file"
+    );
+    interrupt::discard_pending_files_on_signal()?;
+    let mut progress = copy_progress("saved");
+    let (block, bytes, log_error) = match entry.kind {
+        RetiredKind::Generation => {
+            let (saved, log_error) = save_retired(&entry.path, file, &mut progress)?;
+            (saved.block, saved.bytes, log_error.map(|error| error.to_string()))
+        }
+        RetiredKind::Backup => {
+            let mut copy = PendingFile::create_new(file)?;
+            let bytes = io::copy(&mut File::open(&entry.path)?, &mut copy)?;
+            let verified =
+                BackupReader::open(copy.temporary_path())?.verify(None, &mut progress)?;
+            copy.publish_new()?;
+            (verified.head.0, bytes, None)
+        }
+    };
+    if let Some(error) = &log_error {
+        output::progress(&format!(
+            "warning: the backup lacks the last entries of the log, which cannot be applied: {error}"
+        ));
+    }
+    let text = format!(
+        "{file} has the chain up to block {block}, {bytes} bytes were written\n\n\
+         to begin a cluster with it:\n  \
+         blockraft snapshot restore {file} --datadir NEW-DATADIR \\\n    \
+         --cluster-name NEW-NAME --member 1=RAFT-HOST:PORT/RPC-HOST:PORT",
+        file = shell_word(file),
+    );
+    Ok((json!({ "file": file, "block": block, "bytes": bytes, "logError": log_error }), text))
+}

@@ -1,0 +1,31 @@
+//! Keeps a member that must abandon its chain unready until that chain can be retired.
+
+use super::faults::{Fault, Faults};
+use blockraft_storage::Store;
+use std::time::Duration;
+
+/// Pause between two checks.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Waits until the chain can be retired, and reports the obstacle meanwhile. Returns whether it had to wait.
+pub(super) async fn wait_until_possible(store: &Store, faults: &Faults, cause: &str) -> bool {
+    loop {
+        let store = store.clone();
+        let obstacle = match tokio::task::spawn_blocking(move || store.check_retirement()).await {
+            Ok(Ok(())) => break,
+            Ok(Err(error)) => error.without_directories().to_string(),
+            Err(error) => error.to_string(),
+        };
+        let text = format!(
+            "{cause}. This member cannot set its chain aside: {obstacle}. It rejoins once there is room: `blockraft db retired` \
+             lists, saves and removes retired generations"
+        );
+        if faults.set(Fault::Retirement, Some(text.clone())) {
+            tracing::error!("{text}");
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    let has_waited = faults.has(Fault::Retirement);
+    faults.set(Fault::Retirement, None);
+    has_waited
+}

@@ -1,0 +1,191 @@
+//! The folder `retired/`: chains that the node has abandoned, and backups of data that a transfer has replaced.
+//!
+//! A retired generation, `retired/chain-N/`, is a complete data directory. Data on another volume stays there, in a folder
+//! `retired-K` that the generation links to.
+
+use super::{
+    DataDir, DirLock, Layout,
+    layout::{OwnEntry, number_after},
+    list, remove_file, remove_folder, sync_dir, volumes,
+};
+use crate::StorageError;
+use alloy_primitives::B256;
+use serde::{Deserialize, Serialize};
+use std::{
+    fs,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+};
+
+/// The file of a retired generation that holds its [`RetiredChain`]. It is written after all data has been moved.
+pub(crate) const DESCRIPTION: &str = "retired.json";
+const GENERATION_PREFIX: &str = "chain-";
+const VOLUME_PREFIX: &str = "retired-";
+
+/// An entry of the folder `retired/`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Retired {
+    /// The name by which commands refer to it.
+    pub name: String,
+    /// The folder or file.
+    pub path: PathBuf,
+    /// The form in which the data is kept.
+    pub kind: RetiredKind,
+}
+
+/// The form of a [`Retired`] entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub enum RetiredKind {
+    /// A data directory with a database and a log.
+    Generation,
+    /// A backup file.
+    Backup,
+}
+
+/// Describes a chain at the time of its retirement.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RetiredChain {
+    /// The last block in the database. The log may hold later ones.
+    pub block: u64,
+    /// The hash of that block.
+    pub block_hash: B256,
+    /// The reason why the node abandoned the chain.
+    pub reason: String,
+}
+
+impl Retired {
+    /// Returns the description of a generation, unless it is missing or damaged.
+    pub fn chain(&self) -> Option<RetiredChain> {
+        serde_json::from_slice(&fs::read(self.path.join(DESCRIPTION)).ok()?).ok()
+    }
+
+    /// Returns the disk space that the entry takes on all volumes, in bytes.
+    pub fn disk_bytes(&self) -> u64 {
+        let layout = (self.kind == RetiredKind::Generation).then_some(Layout::Directory);
+        OwnEntry { path: self.path.clone(), layout }.disk_bytes()
+    }
+
+    /// Returns whether some of the data lies on other volumes.
+    pub(crate) fn is_linked(&self) -> Result<bool, StorageError> {
+        Ok(!links(&self.path, Layout::Directory)?.is_empty())
+    }
+
+    /// Deletes the entry. An interrupted call can be repeated.
+    pub(crate) fn remove(&self) -> Result<(), StorageError> {
+        if self.kind == RetiredKind::Backup {
+            return remove_file(&self.path);
+        }
+        let _lock = DirLock::take(&self.path)?;
+        for (link, layout) in links(&self.path, Layout::Directory)? {
+            if let Ok(target) = link.canonicalize()
+                && number_after(VOLUME_PREFIX, &target).is_some()
+            {
+                remove_folder(&target, layout)?;
+            }
+        }
+        remove_folder(&self.path, Layout::Directory)
+    }
+}
+
+impl DataDir {
+    pub(crate) fn retired_folder(&self) -> PathBuf {
+        self.root.join("retired")
+    }
+
+    pub(crate) fn retired_generation(&self, number: u64) -> Self {
+        Self { root: self.retired_folder().join(format!("{GENERATION_PREFIX}{number}")) }
+    }
+
+    /// Returns a number above that of every retired generation.
+    pub(crate) fn next_retired_number(&self) -> Result<u64, StorageError> {
+        let paths = self.retired_paths()?;
+        let last = paths.iter().filter_map(|path| number_after(GENERATION_PREFIX, path)).max();
+        Ok(last.map_or(1, |last| last.saturating_add(1)))
+    }
+
+    /// Returns the backups by name, followed by the generations from oldest to newest.
+    pub(crate) fn retired(&self) -> Result<Vec<Retired>, StorageError> {
+        let classify = |path: PathBuf| {
+            let name = path.file_name()?.to_str()?.to_owned();
+            let kind = match number_after(GENERATION_PREFIX, &path) {
+                Some(_) if Layout::Directory.has_files(&path) => RetiredKind::Generation,
+                None if name.ends_with(".backup") && path.is_file() => RetiredKind::Backup,
+                _ => return None,
+            };
+            Some(Retired { name, path, kind })
+        };
+        let mut paths = self.retired_paths()?;
+        paths.sort_by_key(|path| number_after(GENERATION_PREFIX, path));
+        Ok(paths.into_iter().filter_map(classify).collect())
+    }
+
+    fn retired_paths(&self) -> Result<Vec<PathBuf>, StorageError> {
+        let folder = self.retired_folder();
+        if folder.is_dir() { list(&folder) } else { Ok(Vec::new()) }
+    }
+}
+
+/// Moves a file, or the node's files in a folder, into `parent`, except those at the paths in `kept`. It only renames, and an
+/// interrupted call can be repeated.
+pub(crate) fn move_into(
+    entry: &OwnEntry,
+    parent: &Path,
+    kept: &[PathBuf],
+) -> Result<(), StorageError> {
+    let (from, to) = (&entry.path, entry.path_in(parent));
+    fail::fail_point!("retire-step", |_| Err(StorageError::Injected { point: "retire-step" }));
+    let Some(layout) = entry.layout else {
+        return fs::rename(from, &to).map_err(|error| StorageError::io(from, error));
+    };
+    if to.symlink_metadata().is_err() {
+        let created = match from.is_symlink() || !volumes::can_rename(from, parent) {
+            true => symlink(create_on_volume(entry, parent)?, &to),
+            false => fs::create_dir(&to),
+        };
+        created.map_err(|error| StorageError::io(&to, error))?;
+    }
+    sync_dir(parent)?;
+    for inner in layout.entries(from)?.iter().filter(|inner| !kept.contains(&inner.path)) {
+        move_into(inner, &to, kept)?;
+    }
+    sync_dir(&to)?;
+    sync_dir(from)
+}
+
+/// Creates a new folder on the volume of `folder`, and returns its path for a link in `parent`. The path is relative if possible,
+/// so that it stays valid when the data directory or the volume is moved.
+fn create_on_volume(folder: &OwnEntry, parent: &Path) -> Result<PathBuf, StorageError> {
+    let own = folder.path.canonicalize().map_err(|error| StorageError::io(&folder.path, error))?;
+    let relative = folder.path_in(Path::new("../.."));
+    let is_same_volume =
+        |volume: PathBuf| own.starts_with(&volume) && volumes::can_rename(&own, &volume);
+    let volume = if parent.join(&relative).canonicalize().is_ok_and(is_same_volume) {
+        relative
+    } else {
+        own
+    };
+    let mut candidates =
+        (1..u64::MAX).map(|number| volume.join(format!("{VOLUME_PREFIX}{number}")));
+    let target = candidates
+        .find(|path| parent.join(path).symlink_metadata().is_err())
+        .expect("a folder has fewer entries");
+    let path = parent.join(&target);
+    fs::create_dir(&path).map_err(|error| StorageError::io(&path, error))?;
+    sync_dir(&parent.join(&volume))?;
+    Ok(target)
+}
+
+/// Returns the node's folders below `folder` that are links, innermost first.
+fn links(folder: &Path, layout: Layout) -> Result<Vec<(PathBuf, Layout)>, StorageError> {
+    let mut found = Vec::new();
+    for OwnEntry { path, layout } in layout.entries(folder)? {
+        let Some(layout) = layout else { continue };
+        found.extend(links(&path, layout)?);
+        if path.is_symlink() {
+            found.push((path, layout));
+        }
+    }
+    Ok(found)
+}

@@ -1,0 +1,125 @@
+//! A retired generation keeps the database and the log through crashes, on any volume, until it is removed.
+
+use crate::{
+    common::{Chain, IDENTITY, options, passes_in_own_process},
+    foreign_files::ForeignFiles,
+};
+use blockraft_storage::{
+    LogRecord, Sealing, Staging, StorageError, Store, list_retired, remove_retired,
+    transfer::backup::save_to_file,
+};
+use std::{
+    fs,
+    os::unix::fs::{MetadataExt, symlink},
+    path::{Path, PathBuf},
+};
+use tempfile::TempDir;
+
+fn open(datadir: &Path) -> Store {
+    Store::open_with(datadir, options(8)).unwrap()
+}
+
+fn log() -> Vec<LogRecord> {
+    vec![LogRecord { index: 1, bytes: b"an entry"[..].into() }]
+}
+
+/// Creates a directory with four sealed blocks and a log, and a backup beside it. The folders in `linked` are on volumes.
+fn fill(root: &Path, seed: u64, linked: &[&str]) -> (Chain, PathBuf) {
+    let (mut chain, datadir) = (Chain::new(seed, 1), root.join("data"));
+    fs::create_dir(&datadir).unwrap();
+    for name in linked {
+        fs::create_dir(root.join(name)).unwrap();
+        symlink(root.join(name), datadir.join(name)).unwrap();
+    }
+    chain.init(&datadir);
+    let store = open(&datadir);
+    (0..4).for_each(|_| store.apply(chain.extend()));
+    save_to_file(&mut store.donor(), &root.join("backup"), &mut |_| {}).unwrap();
+    while store.maintain_blocks(Sealing::All).unwrap() {}
+    store.raft_log().append(&log()).unwrap();
+    (chain, datadir)
+}
+
+fn transfer(datadir: &Path) {
+    let store = open(datadir);
+    let staged = store.stage_backup(&datadir.with_file_name("backup"), &mut |_| {}).unwrap();
+    store.install(staged).unwrap();
+}
+
+#[test]
+fn a_retirement_that_stops_at_any_step_is_finished_without_copying() {
+    if passes_in_own_process() {
+        return;
+    }
+    for (linked, generation) in [(&[][..], "."), (&["log", "chain"], "generation-1")] {
+        for step in 0.. {
+            let root = TempDir::new().unwrap();
+            let (chain, datadir) = fill(root.path(), 1, linked);
+            if generation != "." {
+                transfer(&datadir);
+            }
+            let inode = |folder: &Path| folder.join("chain/mdbx.dat").metadata().unwrap().ino();
+            let before = inode(&datadir.join(generation));
+            fail::cfg("retire-step", &format!("{step}*off->1*return")).unwrap();
+            let result = open(&datadir).retire_chain("test");
+            fail::remove("retire-step");
+
+            let store = open(&datadir);
+            Chain::new(1, 1).check_store(&store, 0);
+            assert_eq!(store.raft_log().bounds().unwrap().last, None);
+            assert_eq!(store.retired_generations(), ["chain-1"]);
+            let folder = datadir.join("retired/chain-1");
+            assert_eq!(inode(&folder), before);
+            let retired = open(&folder);
+            chain.check_store(&retired, 0);
+            assert_eq!(retired.raft_log().read(0..9, usize::MAX).unwrap(), log());
+            if !matches!(result, Err(StorageError::Injected { .. })) {
+                assert_eq!((result.unwrap(), step > 8), (folder, true));
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn only_a_removal_deletes_a_retired_generation_and_makes_room_for_a_fourth() {
+    for linked in [&[][..], &["log", "chain", "state-00"], &["retired"]] {
+        let root = TempDir::new().unwrap();
+        let (chain, datadir) = fill(root.path(), 2, linked);
+        let foreign = ForeignFiles::plant(&datadir);
+        for _ in 0..3 {
+            open(&datadir).retire_chain("test").unwrap();
+            transfer(&datadir);
+        }
+        let refused = open(&datadir).retire_chain("test");
+        assert!(matches!(refused, Err(StorageError::RetiredLimit { count: 3 })), "{refused:?}");
+        chain.check_store(&open(&datadir), 0);
+        Staging::begin(&datadir, &chain.genesis, &IDENTITY).unwrap().adopt().unwrap();
+
+        let (store, later_foreign) = (open(&datadir), ForeignFiles::plant(&datadir));
+        assert!(store.check_retirement().is_err());
+        for retired in list_retired(&datadir).unwrap() {
+            assert_eq!(retired.chain().unwrap().block_hash, chain.blocks[4].hash());
+            chain.check_store(&open(&retired.path), 0);
+            let file = retired.path.join("chain/mdbx.dat").canonicalize().unwrap();
+            remove_retired(&datadir, &retired).unwrap();
+            assert!(!file.exists());
+            store.check_retirement().unwrap();
+        }
+        assert_eq!(list_retired(&datadir).unwrap(), []);
+        foreign.check().and_then(|()| later_foreign.check()).unwrap();
+    }
+}
+
+#[test]
+fn a_transfer_that_contradicts_a_final_block_leaves_a_backup() {
+    let [own, other] = [(); 2].map(|()| TempDir::new().unwrap());
+    let (_, datadir) = fill(own.path(), 3, &[]);
+    fill(other.path(), 4, &[]);
+    let store = open(&datadir);
+    for (source, is_final, count) in [(&own, true, 0), (&other, false, 0), (&other, true, 1)] {
+        let staged = store.stage_backup(&source.path().join("backup"), &mut |_| {}).unwrap();
+        store.retire_for(&staged, is_final).unwrap();
+        assert_eq!(list_retired(&datadir).unwrap().len(), count);
+    }
+}
