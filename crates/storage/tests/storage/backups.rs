@@ -251,3 +251,21 @@ fn a_folder_that_began_at_a_pruning_member_gets_the_old_blocks_from_a_full_one()
     other.install(other.stage_backup(&folder, &mut |_| {}).unwrap()).unwrap();
     [1, 20, 273].into_iter().for_each(|number| chain.check_block(&other, number));
 }
+
+#[test]
+fn a_member_with_an_older_log_position_does_not_replace_the_backup() {
+    let (dir, store) = store_of(&chain_of(u64::MAX, 3), options(30));
+    let (folder, mut applied) = (dir.path().join("backups"), store.applied());
+    applied.position.as_mut().unwrap().index += 100;
+    store.apply(blockraft_storage::AppliedStep::blank(applied));
+    save(&mut store.donor(), &folder).unwrap();
+    let before = contents(&folder);
+    // A member that has missed a revert has a later head.
+    for head in [3, 5] {
+        let (_dir, stale) = store_of(&chain_of(u64::MAX, head), options(30));
+        let error = save(&mut stale.donor(), &folder).unwrap_err();
+        assert!(error.contains("it has applied log entry"), "{error}");
+        assert!(contents(&folder) == before);
+    }
+    save(&mut store.donor(), &folder).unwrap();
+}

@@ -5,7 +5,7 @@
 //! been verified, and the manifest is replaced last, so a save that fails leaves the previous backup unchanged.
 
 use super::{
-    BlockId, Part, Plan, Progress, Source, Summary, TransferError,
+    BlockId, Part, Plan, Position, Progress, Source, Summary, TransferError,
     backup::{
         Backup, BackupSource, Copier, Meter, Saved, Sink, check_rules, read_genesis, verify_files,
     },
@@ -16,7 +16,7 @@ use crate::{
     datadir::{self, DirLock, layout::is_number, write_file},
     error::{damaged, unreadable},
 };
-use alloy_primitives::{B256, hex};
+use alloy_primitives::hex;
 use blockraft_primitives::{ClusterGenesis, limits::ENGINE_REORG_BLOCK_COUNT_MAX as REORG_MAX};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -77,6 +77,7 @@ pub fn save_to_folder(
     if let Some(old) = &old {
         old.check_genesis(folder, &genesis)?;
         blocks = old.kept_blocks(folder, source, &summary)?;
+        old.check_position(folder, &position)?;
     }
     let old_first = old.as_ref().map_or(summary.first_block, |old| old.plan.first_block);
     let first_block = old_first.min(summary.first_block);
@@ -277,6 +278,30 @@ impl Manifest {
         Ok(own.map_or(Ok(()), |own| check_rules(&own, genesis))?)
     }
 
+    fn read_position(&self, folder: &Path) -> Result<Position, StorageError> {
+        let path = folder.join(&self.position.name);
+        let mut parts = open_parts(&path)?;
+        while let Some(part) = parts.next()? {
+            if let Part::Position(position) = part {
+                return Ok(position);
+            }
+        }
+        Err(damaged(&path, "it holds no log position"))
+    }
+
+    /// Fails if the source has applied less of the log than the backup has. The pool and the settings change without a new block.
+    fn check_position(&self, folder: &Path, source: &Position) -> Result<(), TransferError> {
+        let index = |at: &Position| at.applied.position.map_or(0, |position| position.index);
+        let (got, saved) = (index(source), index(&self.read_position(folder)?));
+        if got < saved {
+            return Err(TransferError::Unavailable(format!(
+                "the node does not continue this backup: it has applied log entry {got}, and the backup has entry {saved}. Try \
+                 another member, or save into a new folder"
+            )));
+        }
+        Ok(())
+    }
+
     /// Returns the files of blocks that the source's chain continues. A backup must outlive the mistake that resets a chain, so
     /// blocks are given up only for a reorganisation that a consensus client may have made.
     fn kept_blocks(
@@ -320,13 +345,7 @@ impl Manifest {
         file: &BlockFile,
         head: u64,
     ) -> Result<Option<BlockId>, StorageError> {
-        let mut finalized = B256::ZERO;
-        let mut parts = open_parts(&folder.join(&self.position.name))?;
-        while let Some(part) = parts.next()? {
-            if let Part::Position(position) = part {
-                finalized = position.finality.1;
-            }
-        }
+        let finalized = self.read_position(folder)?.finality.1;
         let mut settled = None;
         let mut parts = open_parts(&folder.join(&file.file.name))?;
         while let Some(Part::Blocks(range)) = parts.next()? {
