@@ -197,7 +197,7 @@ impl Engine {
     ) -> Result<PayloadStatus, EngineError> {
         let (parent, number) = (block.header.parent_hash, block.header.number);
         for _ in 0..PLAN_ATTEMPTS_MAX {
-            let head = self.chain.store.head();
+            let (unwind_count, head) = (self.chain.store.unwind_count(), self.chain.store.head());
             let depth = head.number.saturating_sub(branch.ancestor.0);
             if depth > ENGINE_REORG_BLOCK_COUNT_MAX {
                 return Ok(PayloadStatus::from_status(PayloadStatusEnum::Accepted));
@@ -231,8 +231,11 @@ impl Engine {
                 Err(NodeError::State(StateError::Pruned { .. })) => {
                     return Ok(PayloadStatus::from_status(PayloadStatusEnum::Accepted));
                 }
-                // The client of another member has moved the head meanwhile.
-                Err(_) if self.chain.store.head().hash() != head.hash() => {
+                // The client of another member has moved the head meanwhile, and may have moved it back.
+                Err(_)
+                    if self.chain.store.unwind_count() != unwind_count
+                        || self.chain.store.head().hash() != head.hash() =>
+                {
                     match self.branch(parent)? {
                         Some(now) => branch = now,
                         None => return Ok(PayloadStatus::from_status(PayloadStatusEnum::Syncing)),
