@@ -4,6 +4,7 @@ use crate::{
     accounts::DevAccount,
     cli::{ChainArgs, DEFAULT_CLUSTER_NAME, Hardfork, InitArgs},
     system::{
+        datadir::when_unlocked,
         memory,
         output::{self, OutputFormat},
     },
@@ -298,7 +299,7 @@ pub(crate) fn prepare(
     let stored = stored.or_else(|| with_incomplete_forks(datadir, genesis));
     let genesis = stored.as_ref().unwrap_or(genesis);
     let identity = identity(genesis, node_id, cluster_name)?;
-    blockraft_storage::init(datadir, genesis, &identity).map_err(|error| {
+    when_unlocked(|| blockraft_storage::init(datadir, genesis, &identity)).map_err(|error| {
         let others = match &error {
             StorageError::AnotherGenesis { .. } | StorageError::AnotherCluster { .. } => {
                 other_rules(datadir, genesis)
