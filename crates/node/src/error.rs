@@ -43,6 +43,15 @@ pub enum NodeError {
     /// Raft stopped while the node ran.
     #[error("raft failed: {0}")]
     RaftFailed(std::sync::Arc<blockraft_raft::RaftError>),
+    /// A new header has the fields of a fork without those of an earlier one.
+    #[error(
+        "block {number} would have an unreadable header, because a fork has begun before one that it builds on: \
+         `blockraft settings set --hardfork` activates the missing forks"
+    )]
+    UndecodableHeader {
+        /// The block's height.
+        number: u64,
+    },
     /// A change of the membership failed.
     #[error(transparent)]
     Membership(#[from] blockraft_raft::MembershipChangeError),

@@ -83,6 +83,15 @@ fn shared_if(has_state: bool, source: SourceOf<'_>) -> Result<SourceOf<'_>, Loca
     has_state.then_some(source).ok_or(LocalReason::LocalState)
 }
 
+/// Fails unless a header decodes to itself. The leader applies its own entries without decoding them, so it would otherwise
+/// acknowledge a block that no member can read.
+fn check_decodable(header: &Header) -> Result<(), NodeError> {
+    match alloy_rlp::decode_exact::<Header>(alloy_rlp::encode(header)) {
+        Ok(decoded) if decoded == *header => Ok(()),
+        _ => Err(NodeError::UndecodableHeader { number: header.number }),
+    }
+}
+
 /// Starts the threads that make blocks.
 pub(super) fn workers(threads: Option<usize>) -> Result<ThreadPool, NodeError> {
     rayon::ThreadPoolBuilder::new()
@@ -200,6 +209,7 @@ impl BlockBuilder {
         stages.cut = timelines.now();
         let built = self.execute_plan(order, &mut plan)?;
         order.check_batch(&built)?;
+        check_decodable(&built.header)?;
         stages.executed = timelines.now();
         let mut lease = trie.lease(&order.unapplied, order.parent)?;
         let root = lease.update(&built.diff)?;

@@ -2,6 +2,7 @@
 //! after it has applied them, so that its next read sees them.
 
 pub(crate) mod fork;
+mod history;
 pub(crate) mod replay;
 
 use crate::{
@@ -13,8 +14,7 @@ use crate::{
 use blockraft_api::DevelopmentError;
 use blockraft_fork::Key;
 use blockraft_primitives::{
-    DevelopmentCommand, DevelopmentOutcome, DevelopmentReply, LogEntry,
-    limits::{DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX, LEADER_WAIT_MS},
+    DevelopmentCommand, DevelopmentOutcome, DevelopmentReply, LogEntry, limits::LEADER_WAIT_MS,
 };
 use blockraft_raft::{HandlerError, Output, ProposeError};
 use blockraft_replica::{EntryResult, Tip, unwind_refusal};
@@ -115,7 +115,11 @@ impl DevelopmentService {
         if !self.chain.store.settings().is_for_development() {
             return Answer::NotLeader;
         }
-        let (now_ms, command) = (self.clock.now().unix_ms, self.with_history(command));
+        let Some(command) = history::with_history(&self.chain.store, &self.peers, command).await
+        else {
+            return Answer::NotLeader;
+        };
+        let now_ms = self.clock.now().unix_ms;
         let refusal = || unwind_refusal(&*self.chain, &command);
         // A member of an earlier release would fail on the entry. The barrier confirms that this member leads and is up to date.
         if refusal().is_some() {
@@ -134,16 +138,6 @@ impl DevelopmentService {
             Ok(Some(EntryResult::Development(reply))) => Answer::Applied(reply),
             Err(ProposeError::NotLeader { .. }) => Answer::NotLeader,
             Ok(_) | Err(_) => Answer::Unknown,
-        }
-    }
-
-    /// Adds this node's history to a command that may go below it. The entry then decides on the refusal, on every member alike.
-    fn with_history(&self, command: DevelopmentCommand) -> DevelopmentCommand {
-        let (blocks, oldest) = (self.chain.store.history_blocks(), self.chain.store.oldest_state());
-        let is_short = blocks < DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX || oldest > 0;
-        match is_short && command.goes_back() {
-            true => DevelopmentCommand::WithHistory { blocks, oldest, command: Box::new(command) },
-            false => command,
         }
     }
 

@@ -60,4 +60,10 @@ async fn a_chain_with_free_gas_goes_from_istanbul_to_osaka_in_one_block() {
     assert_ne!(code.await.unwrap(), "0x");
     assert_eq!(run_for_free(&client, &key, 1).await["status"], "0x1");
     assert_eq!(run(&follower.datadir, &upgrade).unwrap()["forks"], forks);
+
+    // Block 1 would have Shanghai's fields without London's.
+    let refusal = call(&client, "debug_setHead", vec![json!("0x0")]).await.unwrap_err();
+    assert!(refusal.to_string().contains("block 0 is too far back"), "{refusal}");
+    call(&client, "debug_setHead", vec![json!("0x1")]).await.unwrap();
+    assert_eq!(run_for_free(&client, &key, 1).await["status"], "0x1");
 }

@@ -126,3 +126,24 @@ async fn a_member_pulls_the_state_from_the_previous_release() {
     let log = fs::read_to_string(net.node(late).datadir.join("node.log")).unwrap();
     assert!(log.contains("snapshot installed"), "{log}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revert_that_a_majority_cannot_apply_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
+    let leader = net.node(net.leader).client();
+    let snapshot = call(&leader, "evm_snapshot", vec![]).await.unwrap();
+    for id in [net.leader % 3 + 1, (net.leader + 1) % 3 + 1] {
+        let node = net.node(id);
+        node.set("BLOCKRAFT_HISTORY", "2".to_owned());
+        node.replace().await;
+        let is_pruned = async || {
+            call(&leader, "anvil_mine", vec![json!(2)]).await.ok()?;
+            call(&node.client(), "eth_getBalance", vec![json!(RECIPIENT), json!("0x0")]).await.err()
+        };
+        eventually("the member prunes the snapshot's state", PATIENCE, is_pruned).await;
+    }
+    let refusal = call(&leader, "evm_revert", vec![snapshot]).await.unwrap_err();
+    assert!(refusal.to_string().contains("block 0 is too far back"), "{refusal}");
+    call(&leader, "anvil_rollback", vec![json!(1)]).await.unwrap();
+}
