@@ -82,7 +82,8 @@ pub(super) fn read_stored(
     text: &mut dyn Read,
     accounts: Accounts,
 ) -> Result<(Genesis, Allocation, bool), GenesisError> {
-    let TopLevel { others, allocation, .. } = TopLevel::read(text, accounts)?;
+    let TopLevel { others, allocation, .. } =
+        TopLevel::read(&mut text_reader(text).map_err(read_error)?, accounts)?;
     let is_marked = others.iter().any(|(key, _)| key == SIGNERS_RULES_KEY);
     let others = serde_json::to_string(&BTreeMap::from_iter(others))?;
     Ok((serde_json::from_str(&others)?, allocation, is_marked))

@@ -12,6 +12,8 @@ use std::sync::Arc;
 
 /// The number of changed keys that an error names.
 const SHOWN_KEY_COUNT_MAX: usize = 8;
+/// The size up to which a start hashes the accounts of `genesis.json`. Backups and `db` commands always do.
+const CHECKED_BYTES_MAX: u64 = 256 << 10;
 
 #[derive(Debug, Serialize, Deserialize)]
 struct IdentityFile {
@@ -60,13 +62,34 @@ impl DataDir {
         self.write_identity_file(&IdentityFile { identity: *identity, rules: Some(rules) })
     }
 
-    /// Records the rules of a directory that an earlier release has created, or whose fork it has reset.
-    pub(crate) fn bind_if_unbound(&self, genesis: &ClusterGenesis) -> Result<(), StorageError> {
-        let IdentityFile { identity, rules } = self.read_identity_file()?;
-        match rules.is_some_and(|rules| rules.genesis_hash == genesis.hash()) {
-            true => Ok(()),
-            false => self.bind(&identity, genesis),
+    /// Checks the accounts of a small genesis file, which a start otherwise skips. Records the rules instead if an earlier release
+    /// has created the directory, or has reset its fork.
+    pub(crate) fn check_accounts_or_bind(
+        &self,
+        rules: &ClusterGenesis,
+    ) -> Result<(), StorageError> {
+        let is_small =
+            self.root.join(GENESIS).metadata().is_ok_and(|file| file.len() <= CHECKED_BYTES_MAX);
+        let checked =
+            if is_small { self.read_checked_genesis(rules.hash()).map(drop) } else { Ok(()) };
+        if self.recorded_rules(rules.hash())?.is_some() {
+            return checked;
         }
+        if let Err(error) = checked {
+            tracing::warn!("backups of this member will fail: {error}");
+            return Ok(());
+        }
+        self.bind(&self.read_identity()?, rules)
+    }
+
+    /// Undoes the edits of `config` that leave the rules alone, because the cluster id is a hash of that whole section.
+    pub(super) fn without_neutral_edits(&self, mut file: ClusterGenesis) -> ClusterGenesis {
+        if let Ok(Some(recorded)) = self.recorded_rules(file.hash())
+            && changed_rules(&file, &recorded).is_empty()
+        {
+            file.genesis.config = recorded.genesis.config;
+        }
+        file
     }
 
     /// Fails unless the content of `genesis.json` has the recorded rules, and the hash of the stored chain's genesis block.
@@ -75,11 +98,7 @@ impl DataDir {
         file: &ClusterGenesis,
         expected: B256,
     ) -> Result<(), StorageError> {
-        let recorded = self.read_identity_file()?.rules.filter(|it| it.genesis_hash == expected);
-        let recorded = recorded
-            .map(|it| ClusterGenesis::without_accounts(it.genesis.as_bytes(), it.state_root))
-            .transpose()
-            .map_err(|error| self.damaged_identity(&error.to_string()))?;
+        let recorded = self.recorded_rules(expected)?;
         let mut changes =
             recorded.map(|recorded| changed_rules(file, &recorded)).unwrap_or_default();
         changes.truncate(SHOWN_KEY_COUNT_MAX);
@@ -93,6 +112,15 @@ impl DataDir {
             path: self.root.join(GENESIS),
             changes: changes.join("; "),
         })
+    }
+
+    /// Returns the recorded genesis, if it has this hash.
+    fn recorded_rules(&self, hash: B256) -> Result<Option<ClusterGenesis>, StorageError> {
+        let recorded = self.read_identity_file()?.rules.filter(|it| it.genesis_hash == hash);
+        recorded
+            .map(|it| ClusterGenesis::without_accounts(it.genesis.as_bytes(), it.state_root))
+            .transpose()
+            .map_err(|error| self.damaged_identity(&error.to_string()))
     }
 
     fn read_identity_file(&self) -> Result<IdentityFile, StorageError> {

@@ -153,7 +153,8 @@ impl DataDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             opened => opened.map_err(|error| StorageError::io(&path, error).at_opening())?,
         };
-        read(file).map(Some).map_err(|source| StorageError::Genesis { path, source })
+        let genesis = read(file).map_err(|source| StorageError::Genesis { path, source })?;
+        Ok(Some(self.without_neutral_edits(genesis)))
     }
 
     /// Returns the genesis file in the generation in use. It is there only while a reset replaces the chain.

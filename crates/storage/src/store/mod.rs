@@ -163,7 +163,9 @@ impl Store {
         migrate::blocks::convert(&chain)?;
         drop(chain);
         let database = Database::open(current, genesis.clone(), options, lock.clone())?;
-        dir.bind_if_unbound(&genesis)?;
+        if options.is_durable {
+            dir.check_accounts_or_bind(&genesis)?;
+        }
         let genesis = with_merge_block(genesis, &database)?;
         let settings = RwLock::new(stored_settings(&genesis, &database)?);
         let development = RwLock::new(stored_development(&database)?);

@@ -58,6 +58,23 @@ fn keys_without_effect_may_change() {
         edit(dir.path(), key, value);
         Store::open_with(dir.path(), options(8)).expect(key);
     }
+    let path = dir.path().join("genesis.json");
+    fs::write(&path, format!("\u{feff}{}", fs::read_to_string(&path).unwrap())).unwrap();
+    let read = blockraft_storage::read_genesis(dir.path()).unwrap().unwrap();
+    assert_eq!(read.genesis.config, chain.genesis.genesis.config);
+}
+
+#[test]
+fn changed_accounts_are_refused_unless_an_earlier_release_has_accepted_them() {
+    let (chain, dir) = (Chain::new(4, 1), TempDir::new().unwrap());
+    chain.init(dir.path());
+    edit(dir.path(), "alloc", json!({}));
+    let error = Store::open_with(dir.path(), options(8)).unwrap_err().to_string();
+    assert!(error.contains("alloc: other accounts"), "{error}");
+    fs::write(dir.path().join("identity"), json!(IDENTITY).to_string()).unwrap();
+    for _ in 0..2 {
+        chain.check_store(&Store::open_with(dir.path(), options(8)).unwrap(), 0);
+    }
 }
 
 #[test]
