@@ -10,11 +10,11 @@ use std::{
 };
 
 /// File systems in memory, unmounted when dropped.
-struct Disks(Vec<PathBuf>);
+pub(super) struct Disks(Vec<PathBuf>);
 
 impl Disks {
     /// `None` where this process may not mount.
-    fn mount(paths: Vec<PathBuf>) -> Option<Self> {
+    pub(super) fn mount(paths: Vec<PathBuf>) -> Option<Self> {
         let mut disks = Self(Vec::new());
         for path in paths {
             fs::create_dir_all(&path).unwrap();
@@ -39,7 +39,7 @@ impl Drop for Disks {
 }
 
 /// Takes the room of a disk but for a few MiB.
-fn fill(datadir: &Path) {
+pub(super) fn fill(datadir: &Path) {
     let free = blockraft_storage::disk_space(datadir).unwrap().free;
     fs::write(datadir.join("filler"), vec![7; (free - (4 << 20)) as usize]).unwrap();
 }

@@ -19,6 +19,7 @@ mod lifecycle;
 mod membership;
 mod recovery;
 mod replay;
+mod retired;
 mod settings;
 mod slots;
 mod snapshot;

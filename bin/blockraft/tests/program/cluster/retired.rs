@@ -1,0 +1,65 @@
+//! Retired generations on mounted volumes, and under an earlier release.
+
+use super::{
+    full_disk::{Disks, fill},
+    harness::run,
+    upgrade::release,
+};
+use blockraft_storage::{StorageError, Store};
+use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
+
+/// The commit of 0.3.0, the last release without retired generations.
+const UNAWARE_RELEASE: &str = "dfeb786";
+const GENESIS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../genesis/dev.json");
+
+fn save_and_remove(datadir: &Path) {
+    let backup = datadir.with_extension("backup");
+    run(datadir, &["db", "retired", "save", "chain-1", backup.to_str().unwrap()]).unwrap();
+    run(datadir, &["db", "retired", "remove", "chain-1"]).unwrap();
+}
+
+#[test]
+fn an_earlier_release_keeps_a_retired_generation_or_refuses_the_directory() {
+    let Some(program) = release(UNAWARE_RELEASE) else { return };
+    for is_linked in [false, true] {
+        let [dir, volume] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let datadir = dir.path().join("data");
+        fs::create_dir(&datadir).unwrap();
+        if is_linked {
+            symlink(volume.path(), datadir.join("chain")).unwrap();
+        }
+        run(&datadir, &["init", "--genesis", GENESIS]).unwrap();
+        Store::open(&datadir).unwrap().retire_chain("test").unwrap();
+        // This command opens the directory as a node does, and so removes leftovers.
+        let mut compact = Command::new(&program);
+        let output = compact.args(["db", "compact", "--datadir"]).arg(&datadir).output().unwrap();
+        let is_refused = String::from_utf8_lossy(&output.stderr).contains("format version 5");
+        assert_eq!((output.status.success(), is_refused), (!is_linked, is_linked), "{output:?}");
+        save_and_remove(&datadir);
+        assert!(compact.output().unwrap().status.success());
+    }
+}
+
+#[test]
+fn a_chain_is_retired_on_its_own_disk_and_needs_room_there() {
+    let dir = tempfile::tempdir().unwrap();
+    let datadir = dir.path().join("data");
+    let disk = datadir.join("state-00");
+    let Some(_disks) = Disks::mount(vec![disk.clone(), datadir.join("log")]) else {
+        return crate::packs::skip::skip("the right to mount", None);
+    };
+    run(&datadir, &["init", "--genesis", GENESIS]).unwrap();
+    let store = Store::open(&datadir).unwrap();
+    fill(&disk);
+    let refused = store.check_retirement();
+    assert!(
+        matches!(&refused, Err(StorageError::NoRoom { path, .. }) if *path == disk),
+        "{refused:?}"
+    );
+    fs::remove_file(disk.join("filler")).unwrap();
+    store.check_retirement().unwrap();
+    store.retire_chain("test").unwrap();
+    assert!(disk.join("retired-1/mdbx.dat").exists());
+    save_and_remove(&datadir);
+    assert!(!disk.join("retired-1").exists());
+}
