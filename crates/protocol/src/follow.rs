@@ -11,7 +11,7 @@ mod finality;
 mod tests;
 mod timing;
 
-pub use finality::{FinalityTag, FinalityTags, next_finality};
+pub use finality::{FINALITY_DEPTH, FinalityTag, FinalityTags, final_height, next_finality};
 pub use timing::{LagTimer, PollTimer, regular_interval_ms};
 
 use alloy_eips::BlockNumHash;
@@ -34,7 +34,7 @@ pub trait LocalChain {
     /// Returns the hash of the block at a height, or `None` if the chain does not have it.
     fn hash_at(&self, number: u64) -> Option<B256>;
 
-    /// Returns the height of the finalized block, or 0 if there is none.
+    /// Returns the height of the last block that must never be replaced, as [`final_height`] defines it.
     fn finalized(&self) -> u64;
 
     /// Returns the lowest block whose state is still stored.
@@ -260,13 +260,17 @@ impl Follower {
 
     /// Returns whether a head that is not above the local one replaces it. A lagging source may still show a branch that the chain
     /// has left, so only the source in use counts, and only if no other source supports the local chain up to that height.
+    /// A head that contradicts a final block always counts, because its search ends in a fault.
     fn has_reorganised(&self, index: usize, head: BlockNumHash, chain: &impl LocalChain) -> bool {
         let is_support =
             |other: BlockNumHash| other.number >= head.number && is_on_chain(other, chain);
-        !is_on_chain(head, chain)
-            && self.current.is_none_or(|current| current == index)
-            && self.sources.iter().all(|source| source.has_reported)
-            && !self.responding().any(|(_, other)| is_support(other))
+        let has_diverged =
+            |source: usize| matches!(self.fault(source), Some(SourceFault::Diverged { .. }));
+        let is_decisive =
+            self.current.is_none_or(|current| current == index || has_diverged(current))
+                && self.sources.iter().all(|source| source.has_reported)
+                && !self.responding().any(|(_, other)| is_support(other));
+        !is_on_chain(head, chain) && (is_decisive || head.number <= chain.finalized())
     }
 
     fn on_hash(&mut self, now: Tick, chain: &impl LocalChain, block: BlockNumHash) {
@@ -311,7 +315,7 @@ impl Follower {
 }
 
 /// Returns whether a block is on the local chain. A block that was pruned here counts as being on it.
-fn is_on_chain(block: BlockNumHash, chain: &impl LocalChain) -> bool {
+pub fn is_on_chain(block: BlockNumHash, chain: &impl LocalChain) -> bool {
     block.number <= chain.head().number
         && chain.hash_at(block.number).is_none_or(|hash| hash == block.hash)
 }

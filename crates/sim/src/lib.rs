@@ -34,7 +34,7 @@ mod workload;
 mod world;
 
 pub use blockraft_replica::Mutant;
-pub use follow::{FollowSummary, run_following};
+pub use follow::{FollowSummary, run_following, run_upstream_reset};
 use world::World;
 
 /// The options of a run.

@@ -16,7 +16,9 @@ use blockraft_primitives::{
     ClusterOptions, SettingsRecord, SourceChange,
     limits::{FOLLOW_BATCH_BLOCK_COUNT_MAX, FOLLOW_BATCH_BYTES, LEADER_WAIT_MS},
 };
-use blockraft_protocol::{Branch, FinalityTags, FollowOutcome, ImportOrder, next_finality};
+use blockraft_protocol::{
+    Branch, FinalityTags, FollowOutcome, ImportOrder, LocalChain, next_finality,
+};
 use blockraft_raft::Spawner;
 use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};
@@ -186,7 +188,12 @@ impl<'a> Importer<'a> {
         let known = *self.service.chain.finality.borrow();
         let locate = |hash| Some(BlockNumHash { number: store.number_of(&hash).ok()??, hash });
         let tip = (branch.ancestor.0 + branch.payloads.len() as u64, !branch.payloads.is_empty());
-        let finality = next_finality(tags, tip, [known.safe, known.finalized].map(locate), hash_at);
+        let number = self.service.chain.finalized();
+        if branch.ancestor.0 < number {
+            return Err(ImportFailure::Local(format!("block {number} is final")));
+        }
+        let finalized = hash_at(number).map(|hash| BlockNumHash { number, hash });
+        let finality = next_finality(tags, tip, [locate(known.safe), finalized], hash_at);
         if !self.service.leads() {
             return Err(ImportFailure::Local("this member no longer leads".to_owned()));
         }

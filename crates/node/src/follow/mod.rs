@@ -11,6 +11,7 @@ mod decode;
 mod fetch;
 mod forward;
 mod import;
+mod local;
 mod service;
 mod source;
 mod take_over;

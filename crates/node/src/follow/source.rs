@@ -1,5 +1,6 @@
 //! The URLs of the upstream, and the task that watches the head of each.
 
+use super::local::has_instant_finality;
 use crate::{FollowOptions, chain::Chain, clock::Stopwatch, error::NodeError};
 use alloy_consensus::Header;
 use alloy_eips::{BlockNumHash, BlockNumberOrTag};
@@ -7,7 +8,7 @@ use alloy_primitives::{B256, Bytes, U64, U256};
 use blockraft_api::BadBlocks;
 use blockraft_fork::{Anchor, ForkError, Upstream};
 use blockraft_primitives::Tick;
-use blockraft_protocol::{FinalityTag, FinalityTags, PollTimer};
+use blockraft_protocol::{FINALITY_DEPTH, FinalityTag, FinalityTags, PollTimer};
 use blockraft_replica::Origin;
 use blockraft_storage::Store;
 use futures::{StreamExt, future::join_all, stream::BoxStream};
@@ -35,8 +36,6 @@ const FAILURE_COUNT_MAX: u32 = 3;
 const TAG_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between requests for the next fork, and between attempts to subscribe.
 const CONFIG_INTERVAL: Duration = Duration::from_secs(10);
-/// The depth of the safe and finalized blocks on a chain that neither has these tags nor finalizes every block.
-const FINALITY_DEPTH: u64 = 64;
 
 /// The fields of the upstream's header that identify a block.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -269,19 +268,14 @@ impl Source {
         self.view.lock().head.clone()?.ok()
     }
 
-    /// Returns whether the upstream's blocks are final at once: those of a BlockRaFT cluster, and those of IBFT and QBFT.
-    fn has_instant_finality(&self, head: &RemoteHeader) -> bool {
-        let engine = self.store.settings().spec().foreign_engine(&head.partial_header());
-        head.is_marked() || engine.is_some_and(|engine| engine.is_final())
-    }
-
     async fn watch_tags(&self, changed: &Notify) {
         loop {
             let Some(head) = self.last_head() else {
                 sleep(RETRY_PAUSE / 10).await;
                 continue;
             };
-            let is_instant = self.has_instant_finality(&head);
+            let is_instant =
+                has_instant_finality(self.store.settings().spec(), &head.partial_header());
             let absent = FinalityTag::Depth(if is_instant { 0 } else { FINALITY_DEPTH });
             let read = async |tag| match self.header(tag).await {
                 Ok(header) => FinalityTag::At(header.id()),

@@ -5,14 +5,10 @@ use super::{
     service::FollowService,
     source::{Source, warn_of_unused_flag},
 };
-use crate::{chain::Chain, clock::Stopwatch, cluster::fitness::Fitness, engine::Engine};
-use alloy_eips::BlockNumHash;
-use alloy_primitives::B256;
+use crate::{clock::Stopwatch, cluster::fitness::Fitness, engine::Engine};
 use blockraft_api::FollowStatus;
 use blockraft_primitives::{SourceChange, Tick, limits::ENGINE_REORG_BLOCK_COUNT_MAX};
-use blockraft_protocol::{
-    FollowCommand, FollowOutcome, Follower, LagTimer, LocalChain, SourceFault,
-};
+use blockraft_protocol::{FollowCommand, FollowOutcome, Follower, LagTimer, SourceFault};
 use blockraft_raft::Spawner;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
@@ -243,7 +239,7 @@ fn describe(host: &str, fault: &SourceFault) -> String {
     let (block, rule) = match fault {
         SourceFault::Invalid { block, rule } => (block, rule.clone()),
         SourceFault::Diverged { block, is_final: true } => {
-            (block, "it is on a branch that forks off below the finalized block".to_owned())
+            (block, "it is on a branch that forks off below the finalized block, which is never replaced. Check --follow; if the network was reset, follow it in a new data directory".to_owned())
         }
         SourceFault::Diverged { block, is_final: false } => (
             block,
@@ -253,24 +249,4 @@ fn describe(host: &str, fault: &SourceFault) -> String {
         ),
     };
     format!("block {} ({}) of {host} is invalid here: {rule}", block.number, block.hash)
-}
-
-impl LocalChain for Chain {
-    fn head(&self) -> BlockNumHash {
-        let head = self.store.head();
-        BlockNumHash { number: head.number, hash: head.hash() }
-    }
-
-    fn hash_at(&self, number: u64) -> Option<B256> {
-        Some(self.store.header(number).ok()??.hash())
-    }
-
-    fn finalized(&self) -> u64 {
-        let hash = self.finality.borrow().finalized;
-        self.store.number_of(&hash).ok().flatten().unwrap_or(0)
-    }
-
-    fn oldest(&self) -> u64 {
-        self.store.oldest_state().max(self.store.genesis().header.number)
-    }
 }

@@ -4,6 +4,9 @@ use alloy_eips::BlockNumHash;
 use alloy_primitives::B256;
 use blockraft_primitives::Finality;
 
+/// The depth at which a block is final if neither its consensus nor an upstream decides that.
+pub const FINALITY_DEPTH: u64 = 64;
+
 /// The upstream's response for the tag `safe` or `finalized`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FinalityTag {
@@ -23,6 +26,20 @@ pub struct FinalityTags {
     pub safe: FinalityTag,
     /// The tag `finalized`.
     pub finalized: FinalityTag,
+}
+
+/// Returns the height of the last final block of a chain. `recorded` is the finalized block in the log; a chain that was imported or
+/// built here has none. `is_instant` says whether the consensus of a block makes it final at once.
+pub fn final_height(head: u64, recorded: Option<u64>, is_instant: impl Fn(u64) -> bool) -> u64 {
+    match recorded {
+        // Every move of the head records this height, so only the head can be newer than the record.
+        Some(_) if is_instant(head) => head,
+        Some(recorded) => recorded,
+        None => {
+            let deepest = head.saturating_sub(FINALITY_DEPTH);
+            (deepest..=head).rfind(|number| is_instant(*number)).unwrap_or(deepest)
+        }
+    }
 }
 
 /// Returns the safe and finalized blocks of a chain that ends at `tip`. The finalized block never moves back, and the safe block is

@@ -111,6 +111,32 @@ fn the_chain_halts_only_if_every_responding_source_has_a_fault() {
 }
 
 #[test]
+fn the_chain_halts_when_all_sources_are_reset() {
+    for reset in [branch(0, 3), branch(0, 8), branch(0, 30)] {
+        let (local, mut follower) = (Chain { finalized: 5, ..trunk(10) }, Follower::new(3));
+        follower.current = Some(1);
+        (0..3).for_each(|source| follower.on_head(source, Some(reset.head())));
+        while let Some(command) = follower.next(Tick(0), &local) {
+            let outcome = match command {
+                FollowCommand::Hash { number, .. } => FollowOutcome::Hash(reset.block(number).hash),
+                FollowCommand::Import(_) => FollowOutcome::Unlinked,
+            };
+            follower.on_outcome(Tick(0), &local, command, outcome);
+        }
+        assert!(follower.halt().is_some(), "{reset:?}");
+    }
+}
+
+#[test]
+fn blocks_are_final_without_a_record() {
+    for (recorded, last_instant, expected) in
+        [(None, 0, 36), (None, 90, 90), (None, 100, 100), (Some(10), 0, 10), (Some(10), 100, 100)]
+    {
+        assert_eq!(final_height(100, recorded, |number| number <= last_instant), expected);
+    }
+}
+
+#[test]
 fn finality_stays_on_the_local_chain() {
     use FinalityTag::{At, Depth, Unknown};
     let (chain, other) = (trunk(100), branch(80, 200));

@@ -11,9 +11,9 @@ use blockraft_execution::execute_block;
 use blockraft_primitives::{LogEntry, NewHeadEntry, PayloadEntry, Tick};
 use blockraft_protocol::{
     ClockReading, FinalityTags, FollowCommand, FollowOutcome, Follower, ImportOrder, LocalChain,
-    next_finality,
+    final_height, next_finality,
 };
-use blockraft_replica::{Action, ChainView, Input, LocalOptions, Producer};
+use blockraft_replica::{Action, ChainView, Input, LocalOptions, Origin, Producer};
 use std::{collections::VecDeque, sync::Arc};
 
 #[derive(Debug)]
@@ -42,6 +42,11 @@ impl Leader {
             inputs: inputs.into(),
             refused: 0,
         }
+    }
+
+    /// Returns whether every responding URL has a fault.
+    pub(super) fn is_halted(&self) -> bool {
+        self.follower.halt().is_some()
     }
 
     /// Runs the producer, and returns the entries that it proposes.
@@ -165,7 +170,8 @@ fn new_head(
         None => chain.hash_at(number),
     };
     let tip = (parent.number + payloads.len() as u64, !payloads.is_empty());
-    let known = [chain.finality.safe, chain.finality.finalized].map(|hash| locate(chain, hash));
+    let finalized = chain.hash_at(chain.finalized()).unwrap_or_default();
+    let known = [chain.finality.safe, finalized].map(|hash| locate(chain, hash));
     let finality = next_finality(tags, tip, known, hash_at);
     let from = chain.ledger.head().hash();
     NewHeadEntry {
@@ -193,7 +199,10 @@ impl LocalChain for Chain {
     }
 
     fn finalized(&self) -> u64 {
-        locate(self, self.finality.finalized).map_or(0, |block| block.number)
+        let recorded = locate(self, self.finality.finalized).map(|block| block.number);
+        final_height(self.ledger.head().number, recorded, |number| {
+            self.header(number).ok().flatten().is_some_and(|header| Origin::is_marked(&header))
+        })
     }
 
     fn oldest(&self) -> u64 {

@@ -4,7 +4,10 @@
 //! Raft, and is more hostile: a deposed leader's entry may be appended at any later time, even after the take-over.
 
 mod leader;
+mod reset;
 mod upstream;
+
+pub use reset::run_upstream_reset;
 
 use crate::{
     chain::{Chain, ChainConfig, Failure},

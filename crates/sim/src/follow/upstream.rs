@@ -15,6 +15,7 @@ use blockraft_primitives::{
     Transaction,
 };
 use blockraft_protocol::{AdmissionRules, FinalityTag, FinalityTags, decode};
+use blockraft_replica::Origin;
 use std::{collections::BTreeSet, sync::Arc};
 
 /// The depth of the upstream's finalized block below its highest head so far.
@@ -41,6 +42,8 @@ pub(super) struct Upstream {
     /// The hashes of all valid blocks that were ever built.
     pub(super) valid: BTreeSet<B256>,
     pub(super) urls: Vec<Url>,
+    /// Whether new blocks have the mark of a cluster, which makes them final at once.
+    pub(super) is_cluster: bool,
 }
 
 impl Upstream {
@@ -52,6 +55,7 @@ impl Upstream {
             workload,
             pool: Vec::new(),
             finalized: 0,
+            is_cluster: false,
             urls: vec![Url::default(); url_count],
         }
     }
@@ -69,7 +73,10 @@ impl Upstream {
         let attributes = BlockAttributes {
             timestamp: parent.timestamp + 1,
             gas_limit: parent.gas_limit,
-            extra_data: Bytes::from(rng.next().to_be_bytes()),
+            extra_data: match self.is_cluster {
+                true => Origin { term: rng.next(), proposer: 1 }.extra_data(),
+                false => Bytes::from(rng.next().to_be_bytes()),
+            },
             parent_beacon_block_root: Some(B256::ZERO),
             ..BlockAttributes::default()
         };
@@ -97,6 +104,20 @@ impl Upstream {
         let ancestor = head.saturating_sub(rng.within(1..=FINALITY_DEPTH)).max(self.finalized);
         unwind(&mut self.ledger, ancestor);
         (0..rng.within(1..=head - ancestor + 1)).try_for_each(|_| self.grow(rng))
+    }
+
+    /// Replaces the blocks above `ancestor` with `count` others at every URL, even final ones.
+    pub(super) fn reset(
+        &mut self,
+        ancestor: u64,
+        count: u64,
+        rng: &mut Rng,
+    ) -> Result<(), Failure> {
+        unwind(&mut self.ledger, ancestor);
+        self.finalized = 0;
+        (0..count).try_for_each(|_| self.grow(rng))?;
+        (0..self.urls.len()).for_each(|url| self.refresh(url, false, rng));
+        Ok(())
     }
 
     /// Lets a URL see the current chain. A lying URL changes the state root of a recent block, and links the later ones to it.

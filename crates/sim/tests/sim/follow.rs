@@ -1,7 +1,7 @@
 //! Seeds of a following cluster. `BLOCKRAFT_SIM_SEEDS` and `BLOCKRAFT_SIM_FIRST` choose others, as in `seeds.rs`.
 
 use crate::seeds::number;
-use blockraft_sim::run_following;
+use blockraft_sim::{run_following, run_upstream_reset};
 
 #[test]
 fn every_invariant_holds_whatever_the_upstream_does() {
@@ -20,4 +20,12 @@ fn every_invariant_holds_whatever_the_upstream_does() {
     );
     // Check that the runs actually exercised the faults.
     assert!(blocks > 20 * count && reorganisations > count && refused > count && late > count / 4);
+}
+
+#[test]
+fn final_blocks_survive_an_upstream_that_is_reset_or_replaced() {
+    let first = number("BLOCKRAFT_SIM_FIRST").unwrap_or(0);
+    for seed in first..first + number("BLOCKRAFT_SIM_SEEDS").unwrap_or(16) {
+        assert_eq!(run_upstream_reset(seed), Ok(()), "seed {seed}");
+    }
 }

@@ -1,0 +1,40 @@
+//! The local chain as the decisions of following see it.
+
+use crate::chain::Chain;
+use alloy_consensus::Header;
+use alloy_eips::BlockNumHash;
+use alloy_primitives::B256;
+use blockraft_primitives::{ChainSpec, SignerEngine};
+use blockraft_protocol::{LocalChain, final_height};
+use blockraft_replica::Origin;
+
+/// Returns whether a block is final at once, as those of a BlockRaFT cluster, of IBFT and of QBFT are.
+pub(super) fn has_instant_finality(spec: &ChainSpec, header: &Header) -> bool {
+    spec.foreign_engine(header).map_or_else(|| Origin::is_marked(header), SignerEngine::is_final)
+}
+
+impl LocalChain for Chain {
+    fn head(&self) -> BlockNumHash {
+        let head = self.store.head();
+        BlockNumHash { number: head.number, hash: head.hash() }
+    }
+
+    fn hash_at(&self, number: u64) -> Option<B256> {
+        Some(self.store.header(number).ok()??.hash())
+    }
+
+    fn finalized(&self) -> u64 {
+        let hash = self.finality.borrow().finalized;
+        let (recorded, settings) =
+            (self.store.number_of(&hash).ok().flatten(), self.store.settings());
+        final_height(self.store.head_number(), recorded, |number| match self.store.header(number) {
+            Ok(header) => header.is_some_and(|it| has_instant_finality(settings.spec(), &it)),
+            // A failed read must not permit a reorganisation.
+            Err(_) => true,
+        })
+    }
+
+    fn oldest(&self) -> u64 {
+        self.store.oldest_state().max(self.store.genesis().header.number)
+    }
+}
