@@ -22,6 +22,16 @@ pub enum NodeError {
         "a chain that follows another one, or has taken it over, can have neither a consensus client (--authrpc.*) nor a fork's base"
     )]
     TwoSources,
+    /// A directory that was imported with another cluster's take-over cannot become a replica.
+    #[error(
+        "this directory was imported from a chain that another cluster took over after block {number}, and can follow it only from \
+         its first start, as the only member: import into a new directory, start that with --follow, and then add members. To \
+         continue the chain here instead, leave --follow out"
+    )]
+    InheritedTakeOver {
+        /// The last foreign block.
+        number: u64,
+    },
     /// A test key was given for a chain without test methods.
     #[error("this chain is not for development, so it has no test methods: leave --test-key out")]
     NoTestMethods,

@@ -154,6 +154,12 @@ pub fn decode(raw: &[u8], rules: &AdmissionRules) -> Result<Transaction, PoolErr
     recover(parse(raw, rules)?, rules)
 }
 
+/// Checks a raw transaction against the allowlists, without the other rules of admission.
+pub fn check_raw_allowlists(raw: &[u8], rules: &AdmissionRules) -> Result<(), PoolError> {
+    let tx = recover(decode_envelope(raw, rules.chain.tx_size_max)?, rules)?;
+    crate::pool::check_allowlists(&tx, &rules.allowlists)
+}
+
 /// Decodes a raw transaction and checks all but its signature and its blobs.
 pub fn parse(raw: &[u8], rules: &AdmissionRules) -> Result<TxEnvelope, PoolError> {
     let tx = match decode_envelope(raw, rules.chain.tx_size_max) {

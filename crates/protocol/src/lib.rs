@@ -34,8 +34,8 @@ mod units;
 
 pub use blob_error::BlobError;
 pub use checks::{
-    AdmissionRules, SubmissionRules, UnpayableTransaction, check_unpayable, decode, hash_of,
-    load_trusted_setup, parse, recover, unsigned_sender, with_sender,
+    AdmissionRules, SubmissionRules, UnpayableTransaction, check_raw_allowlists, check_unpayable,
+    decode, hash_of, load_trusted_setup, parse, recover, unsigned_sender, with_sender,
 };
 pub use clock_probes::{ClockCheck, ClockProbes, ClockSample};
 pub use clocks::ClockVerdict;

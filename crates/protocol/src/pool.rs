@@ -32,6 +32,7 @@ mod sender;
 mod tests;
 
 pub use admit::{AdmitResult, PrecheckedBatch};
+pub(crate) use allowlists::check_allowlists;
 pub use departures::Departure;
 pub use include::{IncludeError, IncludeResult};
 pub use lifetime::AdmissionTimes;

@@ -6,19 +6,18 @@ use super::{
     fetch::METHOD_NOT_FOUND,
     service::{FollowService, READ_TIMEOUT, Reply, Request},
     source::Source,
+    targets::TargetState,
 };
 use crate::peers::{LeaderError, PeerError};
 use alloy_primitives::{B256, Bytes};
 use blockraft_api::{FollowBackend, SubmitError, Verdict, async_trait};
 use blockraft_fork::{Call, RemoteError, Retry};
 use blockraft_primitives::{Finality, limits::LEADER_WAIT_MS};
-use blockraft_protocol::hash_of;
+use blockraft_protocol::{PoolError, check_raw_allowlists, hash_of};
+use blockraft_replica::admission_rules;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{sync::atomic::Ordering, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
 /// The time that the leader may take for a send, over all URLs.
@@ -27,6 +26,10 @@ pub(super) const SEND_TIMEOUT: Duration = Duration::from_secs(25);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The number of times that a send is offered to each URL.
 const ROUND_COUNT: u32 = 3;
+/// The JSON-RPC code of a refused transaction.
+const SERVER_ERROR: i32 = -32000;
+/// Besu's JSON-RPC code for a sender that is not in the allowlist.
+const SENDER_NOT_AUTHORIZED: i32 = -32007;
 
 /// The upstream's response to one transaction.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -94,7 +97,7 @@ impl FollowService {
         if !self.is_following() {
             return Reply::NotFollowing;
         }
-        let mut outcomes = vec![SendOutcome::Unanswered; raw.len()];
+        let mut outcomes = self.check_allowlists(raw);
         // After the timeout, the remaining transactions stay unanswered.
         let _ = timeout(SEND_TIMEOUT, self.offer(raw, is_repeat, &mut outcomes)).await;
         // Another leader may have read the upstream's pool for a take-over before these transactions arrived there.
@@ -105,15 +108,42 @@ impl FollowService {
         }
     }
 
+    /// Refuses the transactions that the allowlists forbid, and leaves the others unanswered.
+    fn check_allowlists(&self, raw: &[Bytes]) -> Vec<SendOutcome> {
+        let allowlists = self.chain.store.settings().effective_allowlists();
+        if allowlists.is_open() {
+            return vec![SendOutcome::Unanswered; raw.len()];
+        }
+        let mut rules = admission_rules(&*self.chain);
+        rules.allowlists = allowlists;
+        let check = |raw: &Bytes| match check_raw_allowlists(raw, &rules) {
+            Ok(()) => SendOutcome::Unanswered,
+            Err(error @ PoolError::SenderNotAuthorized) => {
+                local_refusal(SENDER_NOT_AUTHORIZED, error.to_string())
+            }
+            Err(error) => local_refusal(SERVER_ERROR, error.to_string()),
+        };
+        tokio::task::block_in_place(|| raw.iter().map(check).collect())
+    }
+
     /// Offers transactions to one URL after the other, until each has a verdict. An error that says nothing about the transaction,
     /// such as a rate limit, stands only if no URL gives a verdict.
     async fn offer(&self, raw: &[Bytes], mut is_repeat: bool, outcomes: &mut [SendOutcome]) {
         let mut open: Vec<usize> = (0..raw.len()).collect();
+        open.retain(|index| matches!(outcomes[*index], SendOutcome::Unanswered));
+        if open.is_empty() || self.targets().is_empty() {
+            return;
+        }
         for round in 0..ROUND_COUNT {
             if round > 0 {
                 sleep(round * RETRY_PAUSE).await;
             }
             for (at, target) in self.targets() {
+                match self.target_state(&target).await {
+                    TargetState::Current => {}
+                    TargetState::Lagging if round > 0 => {}
+                    TargetState::Lagging | TargetState::Unusable => continue,
+                }
                 let call =
                     |index: &usize| Call::new("eth_sendRawTransaction", json!([raw[*index]]));
                 let calls: Vec<_> = open.iter().map(call).collect();
@@ -143,12 +173,19 @@ impl FollowService {
                 is_repeat = true;
             }
         }
+        if !is_repeat {
+            let message = "no upstream has this node's chain: the transaction was not passed on";
+            for index in open {
+                outcomes[index] = local_refusal(SERVER_ERROR, message.to_owned());
+            }
+        }
     }
 
     /// Makes a read-only call as the leader, to the first responding URL that has a result.
     pub(super) async fn ask_here(&self, call: &Call) -> Option<Value> {
         for (_, target) in self.targets().into_iter().filter(|(_, target)| !target.is_down()) {
             if self.is_following()
+                && self.target_state(&target).await != TargetState::Unusable
                 && let Ok(result) = target.upstream.request(&call.method, call.params.clone()).await
             {
                 return Some(result);
@@ -156,25 +193,11 @@ impl FollowService {
         }
         None
     }
+}
 
-    /// Returns whether a source is the forwarder, or the URL that last took transactions.
-    pub(super) fn takes_transactions(&self, source: &Arc<Source>) -> bool {
-        let preferred = self.sources.blocks.get(self.preferred.load(Ordering::Relaxed));
-        self.sources.forwarder.as_ref().or(preferred).is_some_and(|it| Arc::ptr_eq(it, source))
-    }
-
-    /// Returns the URLs that take transactions, with their indices, in the order in which they are tried. One sender's transactions
-    /// and nonces stay with one URL for as long as it responds.
-    fn targets(&self) -> Vec<(usize, Arc<Source>)> {
-        if let Some(forwarder) = &self.sources.forwarder {
-            return vec![(0, forwarder.clone())];
-        }
-        let preferred = self.preferred.load(Ordering::Relaxed);
-        let mut targets: Vec<_> = self.sources.blocks.iter().cloned().enumerate().collect();
-        targets.retain(|(_, source)| !source.view.lock().is_other_chain);
-        targets.sort_by_cached_key(|(index, source)| (source.is_down(), *index != preferred));
-        targets
-    }
+/// Returns a refusal by the leader, in the form that members of every release decode.
+fn local_refusal(code: i32, message: String) -> SendOutcome {
+    SendOutcome::Refused(RemoteError { code, message, data: None })
 }
 
 /// Returns the outcome of a refused transaction. A repeated one may be refused only because the earlier attempt has succeeded.

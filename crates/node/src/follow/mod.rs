@@ -11,12 +11,15 @@ mod decode;
 mod fetch;
 mod forward;
 mod import;
+mod inherited;
 mod local;
 mod service;
 mod source;
 mod take_over;
+mod targets;
 mod task;
 
+pub(crate) use inherited::settle_inherited_take_over;
 pub(crate) use service::FollowService;
 pub(crate) use source::Sources;
 pub use take_over::TakeOverReport;

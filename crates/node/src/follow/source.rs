@@ -79,6 +79,10 @@ pub(super) struct SourceView {
     pub(super) tags: FinalityTags,
     /// Whether the source serves another chain, so that it gets no transactions.
     pub(super) is_other_chain: bool,
+    /// Whether the source's branch was rejected, so that it gets no transactions.
+    pub(super) has_fault: bool,
+    /// The last time at which a request before a send found the source usable.
+    pub(super) confirmed_at: Option<Instant>,
 }
 
 /// One URL of the upstream.

@@ -226,8 +226,7 @@ impl FollowService {
                     pooled.extend(senders.flat_map(BTreeMap::into_values));
                 }
                 // Transactions that clients were promised may be in this pool alone.
-                Err(_) if self.takes_transactions(source) => checks.require_at(unread)?,
-                Err(_) => checks.warn(unread),
+                Err(_) => checks.require_at(unread)?,
             }
         }
         Ok(pooled)

@@ -114,6 +114,9 @@ impl FollowTask {
             }
             let (now, is_fit) = (term.now(), self.fitness.is_fit());
             let command = if is_fit { term.follower.next(now, &**chain) } else { None };
+            for (index, source) in sources.blocks.iter().enumerate() {
+                source.view.lock().has_fault = term.follower.fault(index).is_some();
+            }
             if has_reported {
                 self.publish(&mut term);
             }

@@ -131,6 +131,9 @@ impl StoredChain {
         {
             return Ok(());
         }
+        if matches!(record.source, BlockSource::TakenOver(_)) {
+            self.store.set_take_over_inherited()?;
+        }
         // The log does not have these settings, so new members must pull the state.
         self.store.set_unlogged()?;
         let settings = self.pending_settings.take().map(Arc::new);

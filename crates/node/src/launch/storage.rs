@@ -47,6 +47,7 @@ pub(super) async fn open(
             return Err(NodeError::ShortHistory { got, expected });
         }
         check_source(&config, &store)?;
+        crate::follow::settle_inherited_take_over(&config, &store)?;
         if config.blocks.root_sharing {
             tracing::warn!(
                 "--root-sharing has no effect: the leader always computes the state root"

@@ -25,7 +25,7 @@ impl Pool {
 }
 
 /// Refuses a transaction whose sender may not send it.
-pub(super) fn check_allowlists(tx: &Transaction, lists: &Allowlists) -> Result<(), PoolError> {
+pub(crate) fn check_allowlists(tx: &Transaction, lists: &Allowlists) -> Result<(), PoolError> {
     let denies =
         |list: &Option<Allowlist>| list.as_ref().is_some_and(|list| !list.contains(&tx.signer()));
     if denies(&lists.senders) {

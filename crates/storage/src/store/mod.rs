@@ -8,6 +8,7 @@ pub(crate) mod evidence;
 pub(crate) mod fork;
 pub(crate) mod genesis;
 pub(crate) mod head_changes;
+mod inherited;
 pub(crate) mod maintenance;
 mod opening;
 pub(crate) mod persist;

@@ -1,0 +1,85 @@
+//! Chooses the URLs that take transactions: only those that have the chain which this node shows.
+
+use super::{
+    service::{FollowService, READ_TIMEOUT},
+    source::{RemoteHeader, Source},
+};
+use alloy_eips::BlockNumberOrTag;
+use blockraft_protocol::{LocalChain, is_on_chain};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+use tokio::time::{Instant, timeout};
+
+/// The time for which a URL that has shown the local head is not asked again.
+const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(1);
+/// The number of blocks that a URL may lack without counting as stuck.
+const LAG_BLOCK_COUNT_MAX: u64 = 2;
+/// The lag, in seconds of block time, that a URL may have with any number of blocks.
+const LAG_SECONDS_MAX: u64 = 2;
+
+/// A URL's chain in relation to the local one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TargetState {
+    /// The URL has the local head, or does not say which blocks it has.
+    Current,
+    /// The URL lacks the last few blocks. It gets transactions only if no current URL takes them.
+    Lagging,
+    /// The URL is stuck, or has another chain or a rejected branch.
+    Unusable,
+}
+
+impl FollowService {
+    /// Returns the URLs that may take transactions, with their indices, in the order in which they are tried. One sender's
+    /// transactions and nonces stay with one URL for as long as it responds and is current.
+    pub(super) fn targets(&self) -> Vec<(usize, Arc<Source>)> {
+        if let Some(forwarder) = &self.sources.forwarder {
+            return vec![(0, forwarder.clone())];
+        }
+        let preferred = self.preferred.load(Ordering::Relaxed);
+        let mut targets: Vec<_> = self.sources.blocks.iter().cloned().enumerate().collect();
+        targets.sort_by_cached_key(|(index, source)| (source.is_down(), *index != preferred));
+        targets
+    }
+
+    /// Compares a URL's chain with the local one. It makes requests only if the last polled head does not decide that.
+    pub(super) async fn target_state(&self, target: &Source) -> TargetState {
+        let (view, own) = (target.view.lock().clone(), self.chain.head());
+        if view.is_other_chain || view.has_fault {
+            return TargetState::Unusable;
+        }
+        let polled = view.head.and_then(Result::ok);
+        let is_confirmed = view.confirmed_at.is_some_and(|at| at.elapsed() < CONFIRMATION_LIFETIME);
+        let lower = polled.filter(|head| head.id().number <= own.number);
+        if lower.as_ref().map_or(is_confirmed, |head| head.id() == own) {
+            return TargetState::Current;
+        }
+        let request = async {
+            match target.header(BlockNumberOrTag::Latest).await? {
+                head if head.id().number > own.number => target.header(own.number.into()).await,
+                head => Ok(head),
+            }
+        };
+        let block = timeout(READ_TIMEOUT, request).await.ok().and_then(Result::ok).or(lower);
+        let state = match block {
+            Some(block) if block.id() != own => self.state_at(&block),
+            _ => TargetState::Current,
+        };
+        target.view.lock().confirmed_at = (state == TargetState::Current).then(Instant::now);
+        state
+    }
+
+    /// Returns the state of a URL that has `block` and not the local head.
+    fn state_at(&self, block: &RemoteHeader) -> TargetState {
+        let head = self.chain.store.head();
+        let is_near = head.number.saturating_sub(block.id().number) <= LAG_BLOCK_COUNT_MAX
+            || head.timestamp.saturating_sub(block.timestamp.to()) <= LAG_SECONDS_MAX;
+        match is_on_chain(block.id(), &*self.chain) {
+            // The forwarder has no alternative, and may be a relay that lags by design.
+            true if self.sources.forwarder.is_some() => TargetState::Current,
+            true if is_near => TargetState::Lagging,
+            _ => TargetState::Unusable,
+        }
+    }
+}

@@ -1,0 +1,38 @@
+//! The marker of a directory whose take-over came with an imported file. It is local: transfers and backups do not carry it.
+
+use crate::{
+    StorageError, Store,
+    datadir::{removal::remove_file, write_file},
+};
+use std::{fs, path::PathBuf};
+
+/// The marker file. It is empty until a node starts on the directory, and then holds the height of the last imported block.
+const INHERITED: &str = "INHERITED";
+
+impl Store {
+    /// Records durably that another cluster made the chain's take-over.
+    pub fn set_take_over_inherited(&self) -> Result<(), StorageError> {
+        write_file(&self.inherited_file(), &[])
+    }
+
+    /// Records that the next block above the head makes an inherited take-over this directory's own.
+    pub fn claim_take_over(&self) -> Result<(), StorageError> {
+        write_file(&self.inherited_file(), self.head_number().to_string().as_bytes())
+    }
+
+    /// Removes the marker, if there is one.
+    pub fn clear_inherited_take_over(&self) -> Result<(), StorageError> {
+        remove_file(&self.inherited_file())
+    }
+
+    /// Returns whether another cluster made the chain's take-over, and no block has been built here since.
+    pub fn is_take_over_inherited(&self) -> bool {
+        let path = self.inherited_file();
+        let imported = fs::read_to_string(&path).ok().and_then(|text| text.parse::<u64>().ok());
+        path.exists() && imported.is_none_or(|imported| self.head_number() <= imported)
+    }
+
+    fn inherited_file(&self) -> PathBuf {
+        self.dir().root().join(INHERITED)
+    }
+}
