@@ -47,4 +47,5 @@ pub use config::{
     RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, RaftOptions, RpcOptions, StorageOptions,
 };
 pub use error::NodeError;
+pub use follow::settings_not_kept;
 pub use launch::Node;

@@ -633,7 +633,8 @@ impl SettingsRecord {
         Ok(())
     }
 
-    fn add(&mut self, change: SettingsChange) {
+    /// Inserts a change, which has its first block, in the order in which changes take effect.
+    pub fn add(&mut self, change: SettingsChange) {
         let place = self.changes.partition_point(|other| other.from_block <= change.from_block);
         self.changes.insert(place, change);
         // Merge the oldest changes. They are already in effect, because fewer changes may be pending than are kept.

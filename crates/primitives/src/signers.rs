@@ -34,6 +34,8 @@ pub enum SignerEngine {
 pub struct Signers {
     /// Ordered by their first blocks. The first one begins at block 0.
     stages: Vec<SignerRules>,
+    /// Whether the genesis is GoQuorum's.
+    is_quorum: bool,
     /// The keys of the genesis that cannot be obeyed, each with the reason.
     refused: Vec<(String, &'static str)>,
 }
@@ -42,6 +44,8 @@ pub struct Signers {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SignerRules {
     first_block: u64,
+    /// Whether Besu reads `first_block` as a timestamp, as it does for transitions from Shanghai on.
+    is_timed: bool,
     /// The engine that makes the blocks.
     pub engine: SignerEngine,
     /// The block reward, in wei.
@@ -52,6 +56,8 @@ pub struct SignerRules {
     pub block_time_ms: Option<u64>,
     /// Milliseconds between empty blocks, if the genesis names them.
     pub empty_block_time_ms: Option<u64>,
+    /// Milliseconds that validators wait for a proposer before they choose the next one, if the genesis names them.
+    round_timeout_ms: Option<u64>,
 }
 
 impl Signers {
@@ -59,6 +65,33 @@ impl Signers {
     pub fn at(&self, number: u64) -> &SignerRules {
         let begun = self.stages.iter().rfind(|stage| stage.first_block <= number);
         begun.expect("the first stage begins at block 0")
+    }
+
+    /// Returns the rules of a foreign block if transitions from Shanghai on name timestamps. The engine depends on the height alone.
+    pub fn at_time(&self, number: u64, timestamp: u64) -> SignerRules {
+        let has_begun = |stage: &&SignerRules| {
+            stage.first_block <= if stage.is_timed { timestamp } else { number }
+        };
+        let by_height = self.at(number);
+        SignerRules {
+            engine: by_height.engine,
+            ..*self.stages.iter().rfind(has_begun).unwrap_or(by_height)
+        }
+    }
+
+    /// Returns the milliseconds by which one absent proposer delays a block with these rules.
+    pub fn round_timeout_ms(&self, rules: &SignerRules) -> u64 {
+        rules.round_timeout_ms.unwrap_or(match rules.engine {
+            SignerEngine::Clique => 0,
+            // These are the clients' defaults.
+            _ if self.is_quorum => 10_000,
+            _ => 1000,
+        })
+    }
+
+    /// Returns whether a transition begins after this block.
+    pub fn changes_after(&self, head: &Header) -> bool {
+        self.at_time(head.number + 1, head.timestamp).first_block < self.at(u64::MAX).first_block
     }
 
     /// Returns the rules of a header if it is a foreign block's. Block 0 comes from the genesis file, and is not foreign.

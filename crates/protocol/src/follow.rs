@@ -12,7 +12,7 @@ mod tests;
 mod timing;
 
 pub use finality::{FINALITY_DEPTH, FinalityTag, FinalityTags, final_height, next_finality};
-pub use timing::{LagTimer, PollTimer, regular_interval_ms};
+pub use timing::{ConfiguredPauses, LagTimer, PollTimer, standstill_ms};
 
 use alloy_eips::BlockNumHash;
 use alloy_primitives::B256;

@@ -374,7 +374,12 @@ impl SettingsService {
 
     /// Proposes a change of the source of blocks, and waits until it is applied or this member has lost the lead.
     pub(crate) async fn change_source(&self, change: SourceChange) -> Result<(), String> {
-        match self.propose(SettingsContent::Source(change)).await {
+        self.write(SettingsContent::Source(change)).await
+    }
+
+    /// Proposes an entry that every member can apply, and waits until it is applied or this member has lost the lead.
+    pub(crate) async fn write(&self, content: SettingsContent) -> Result<(), String> {
+        match self.propose(content).await {
             Ok(true) => Ok(()),
             Ok(false) => Err("the chain or its settings have changed meanwhile".to_owned()),
             Err(_) => Err("the leader has changed, and the outcome is unknown".to_owned()),

@@ -84,7 +84,7 @@ impl<'a> Importer<'a> {
             return Ok(FollowOutcome::Unlinked);
         }
         if let Some(settings) = settings {
-            self.adopt(settings).await.map_err(ImportFailure::Settings)?;
+            service.adopt(settings).await.map_err(ImportFailure::Settings)?;
         }
         // Senders that were recovered under other rules are recovered again.
         if !spec.is_some_and(|spec| Arc::ptr_eq(&spec, service.chain.store.settings().spec())) {
@@ -201,14 +201,16 @@ impl<'a> Importer<'a> {
         let moved = self.engine.move_head(branch, finality, deadline).await;
         moved.map_err(|error| ImportFailure::Local(format!("{error:?}")))
     }
+}
 
+impl FollowService {
     /// Replaces the settings with those of a BlockRaFT upstream. The rules of development chains stay those of the local genesis.
-    async fn adopt(&self, json: Value) -> Result<(), String> {
+    pub(super) async fn adopt(&self, json: Value) -> Result<(), String> {
         let unreadable = |_| "they need a newer release of this program".to_owned();
         let theirs: SettingsRecord = serde_json::from_value(json).map_err(unreadable)?;
         let taken_over_at = theirs.first_take_over();
         let SettingsRecord { genesis, changes, .. } = theirs;
-        let settings = self.service.chain.store.settings();
+        let settings = self.chain.store.settings();
         let record = settings.record();
         let genesis = genesis.zip(record.genesis.clone()).map(|(theirs, own)| ClusterOptions {
             block_time_ms: theirs.block_time_ms,
@@ -227,8 +229,8 @@ impl<'a> Importer<'a> {
             return Ok(());
         }
         let change = SourceChange::Adopt { genesis: genesis.map(Box::new), changes, taken_over_at };
-        self.service.settings.check_source_change(&change).await?;
-        self.service.settings.change_source(change).await
+        self.settings.check_source_change(&change).await?;
+        self.settings.change_source(change).await
     }
 }
 
@@ -238,7 +240,8 @@ async fn with_cause(source: &Source, rule: String) -> String {
         if source.upstream.request::<Value>(method, json!([])).await.is_ok_and(|it| it.is_object())
         {
             return format!(
-                "{rule}. The upstream is a development chain, and changes by test methods cannot be followed"
+                "{rule}. The upstream is a development chain, and changes by test methods cannot be followed. With anvil, \
+                 another cause is a contract that has stored zero: anvil keeps such slots in its storage roots"
             );
         }
     }

@@ -12,14 +12,18 @@ mod fetch;
 mod forward;
 mod import;
 mod inherited;
+mod kept;
 mod local;
 mod service;
 mod source;
+mod standstill;
 mod take_over;
 mod targets;
 mod task;
 
 pub(crate) use inherited::settle_inherited_take_over;
+pub(crate) use kept::kept_settings;
+pub use kept::settings_not_kept;
 pub(crate) use service::FollowService;
 pub(crate) use source::Sources;
 pub use take_over::TakeOverReport;

@@ -2,33 +2,25 @@
 
 use super::{
     decode,
-    service::{FollowService, Reply, Request},
+    kept::{kept_settings, settings_not_kept},
+    service::{FollowService, READ_TIMEOUT, Reply, Request},
+    source::Source,
+    standstill::Checks,
 };
 use crate::peers::LeaderError;
-use alloy_eips::{BlockNumHash, BlockNumberOrTag, eip2718::Encodable2718};
+use alloy_eips::{BlockNumHash, eip2718::Encodable2718};
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{
-    BlockSource, ForeignBlock, SourceChange, Transaction,
+    BlockSource, ForeignBlock, SettingsContent, SourceChange, Transaction,
     limits::{ADMIT_BYTES_MAX, ADMIT_TX_COUNT_MAX, LEADER_WAIT_MS},
 };
-use blockraft_protocol::{LocalChain, PoolError, SubmissionRules, regular_interval_ms};
+use blockraft_protocol::{LocalChain, PoolError, SubmissionRules};
 use blockraft_replica::{Origin, admission_rules};
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, time::Duration};
-use tokio::time::{Instant, sleep};
-
-/// The number of block times for which the upstream's head must not move.
-const STILL_BLOCK_COUNT: u32 = 3;
-/// The shortest time for which the upstream's head must not move.
-const STILL_TIME_MIN: Duration = Duration::from_secs(1);
-/// The longest block time that is waited for, in milliseconds. A slower chain needs `--at`.
-const BLOCK_TIME_MS_MAX: u64 = 60_000;
-/// The interval between checks of the upstream's head.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The number of recent blocks that show the block time.
-const SAMPLE_BLOCK_COUNT: u64 = 64;
+use tokio::time::Instant;
 
 /// The result of a take-over.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +34,9 @@ pub struct TakeOverReport {
     pub copied_transactions: usize,
     /// Checks that could not be made, and transactions that could not be copied.
     pub warnings: Vec<String>,
+    /// The old chain's settings that do not apply to the cluster's blocks.
+    #[serde(default)]
+    pub not_carried: Vec<String>,
 }
 
 /// The result of `txpool_content`: transactions by sender and nonce.
@@ -52,35 +47,6 @@ struct PoolContent {
     queued: BTreeMap<String, BTreeMap<String, Value>>,
 }
 
-/// The checks of one take-over.
-struct Checks {
-    /// The hash of `--at`.
-    at: Option<B256>,
-    /// The local head when the take-over began to rely on it.
-    head: BlockNumHash,
-    warnings: Vec<String>,
-}
-
-impl Checks {
-    fn warn(&mut self, warning: String) {
-        if !self.warnings.contains(&warning) {
-            self.warnings.push(warning);
-        }
-    }
-
-    /// Records a gap in the checks, which the operator must accept with `--at`.
-    fn require_at(&mut self, gap: String) -> Result<(), String> {
-        if self.at.is_none() {
-            let BlockNumHash { number, hash } = self.head;
-            return Err(format!(
-                "{gap}. If the old chain has stopped at block {number}, take over regardless with --at {hash}"
-            ));
-        }
-        self.warn(gap);
-        Ok(())
-    }
-}
-
 impl FollowService {
     /// Has the leader end following. The error is a text for the operator.
     pub(crate) async fn take_over(&self, at: Option<B256>) -> Result<TakeOverReport, String> {
@@ -88,7 +54,7 @@ impl FollowService {
         match self.at_leader(&Request::TakeOver(at), deadline).await {
             Ok(Reply::TakenOver(result)) => {
                 // The operator's next command should see the change here. It is committed even if this wait fails.
-                let _ = self.peers.read_barrier(Instant::now() + STILL_TIME_MIN).await;
+                let _ = self.peers.read_barrier(Instant::now() + READ_TIMEOUT).await;
                 result
             }
             Ok(_) | Err(LeaderError::NoLeader) => {
@@ -118,100 +84,55 @@ impl FollowService {
 
     async fn end_following(&self, at: Option<B256>) -> Result<TakeOverReport, String> {
         let mut checks = Checks { at, head: self.chain.head(), warnings: Vec::new() };
+        self.adopt_last_settings(&mut checks).await;
         // Sends continue during this wait, which may be longer than a client waits.
         self.wait_for_standstill(&mut checks).await?;
         let BlockNumHash { number, hash } = checks.head;
-        if let Some(at) = at.filter(|at| *at != hash) {
-            return Err(format!("the head is block {number} ({hash}), not {at}"));
-        }
         // The lock is held until the entry's outcome is known.
         let _sending = self.sending.write().await;
         let pooled = self.read_pools(&mut checks).await?;
         // A transaction that has left the pool before it was read is in a block, which this check finds.
         self.check_heads(&mut checks).await?;
         let copied_transactions = self.admit(pooled, &mut checks).await?;
-        let change = SourceChange::TakeOver(ForeignBlock { number, hash });
-        let changed = self.settings.change_source(change).await;
-        changed.map_err(|reason| format!("{reason}: run the command again"))?;
-        Ok(TakeOverReport { number, hash, copied_transactions, warnings: checks.warnings })
+        let not_carried = settings_not_kept(&self.chain.store);
+        // The kept settings come first, so that no own block is built without them.
+        let kept = kept_settings(&self.chain.store).map(SettingsContent::Change);
+        let end = SettingsContent::Source(SourceChange::TakeOver(ForeignBlock { number, hash }));
+        for content in kept.into_iter().chain([end]) {
+            let written = self.settings.write(content).await;
+            written.map_err(|reason| format!("{reason}: run the command again"))?;
+        }
+        Ok(TakeOverReport {
+            number,
+            hash,
+            copied_transactions,
+            warnings: checks.warnings,
+            not_carried,
+        })
     }
 
-    /// Waits until the upstream's head has been the local one for three block times.
-    async fn wait_for_standstill(&self, checks: &mut Checks) -> Result<(), String> {
-        // The last block may still be on its way.
-        if self.check_heads(checks).await.is_err() {
-            sleep(STILL_TIME_MIN).await;
-            checks.head = self.chain.head();
-            self.check_heads(checks).await?;
+    /// Adopts the settings of a BlockRaFT upstream, which may have changed since its last block.
+    async fn adopt_last_settings(&self, checks: &mut Checks) {
+        if !Origin::is_marked(&self.chain.store.head()) {
+            return;
         }
-        let block_time = self.block_time();
-        let still = (STILL_BLOCK_COUNT * block_time.unwrap_or_default()).max(STILL_TIME_MIN);
-        let until = Instant::now() + still;
-        while Instant::now() < until {
-            sleep(CHECK_INTERVAL).await;
-            self.check_heads(checks).await?;
-        }
-        if block_time.is_none() {
-            let gap = "the old chain makes no regular empty blocks, so its head does not show that it has stopped";
-            checks.require_at(gap.to_owned())?;
-        }
-        Ok(())
-    }
-
-    /// Returns the time within which the running upstream makes a block even without transactions.
-    fn block_time(&self) -> Option<Duration> {
-        let (store, head) = (&self.chain.store, self.chain.store.head());
-        let settings = store.settings();
-        let has_signers = settings.spec().foreign_engine(&head).is_some();
-        // Signers keep the period of the genesis file, whatever the operator has set for the time after the take-over.
-        let options = match has_signers {
-            true => store.genesis().options.clone(),
-            false => settings.at(head.number + 1),
-        };
-        let first =
-            store.genesis().header.number.max(head.number.saturating_sub(SAMPLE_BLOCK_COUNT));
-        let headers = (first + 1..=head.number).filter_map(|number| store.header(number).ok()?);
-        let blocks: Vec<_> = headers.map(|it| (it.timestamp, it.gas_used == 0)).collect();
-        // The settings of a BlockRaFT chain are the upstream's, but its leader's flag may name another block time.
-        let configured = options.block_time_ms.max(options.empty_block_time_ms);
-        let configured =
-            Some(configured).filter(|ms| *ms > 0 && (has_signers || Origin::is_marked(&head)));
-        let block_time_ms = configured.max(regular_interval_ms(&blocks));
-        block_time_ms.filter(|ms| *ms <= BLOCK_TIME_MS_MAX).map(Duration::from_millis)
-    }
-
-    /// Checks that the head of every responding URL is the local one.
-    async fn check_heads(&self, checks: &mut Checks) -> Result<(), String> {
-        let sources = &self.sources.blocks;
-        let heads = join_all(sources.iter().map(|it| it.header(BlockNumberOrTag::Latest))).await;
-        let own = checks.head;
-        for (source, head) in sources.iter().zip(&heads) {
-            match head.as_ref().map(|head| head.id()) {
-                Ok(head) if head == own => {}
-                Ok(BlockNumHash { number, hash }) => {
-                    return Err(format!(
-                        "the head of {} is block {number} ({hash}), not block {} ({}): stop the old chain's block makers, and \
-                         wait until this cluster and all URLs have its last block",
-                        source.host(),
-                        own.number,
-                        own.hash
-                    ));
+        for source in &self.sources.blocks {
+            if source.last_head().is_some_and(|head| head.id() == checks.head)
+                && let Ok(json) = source.upstream.request("blockraft_settings", json!([])).await
+            {
+                if let Err(reason) = self.adopt(json).await {
+                    checks.warn(format!("the upstream's last settings were not adopted: {reason}"));
                 }
-                Err(_) => checks.warn(format!("the head of {} was not checked", source.host())),
+                return;
             }
         }
-        if heads.iter().all(Result::is_err) {
-            checks.require_at("no upstream answers, so it may have later blocks".to_owned())?;
-        }
-        Ok(())
     }
 
     /// Returns the pooled transactions of all URLs.
     async fn read_pools(&self, checks: &mut Checks) -> Result<Vec<Value>, String> {
         let sources: Vec<_> = self.sources.all().collect();
-        let read = sources.iter().map(|it| it.upstream.request("txpool_content", json!([])));
-        let contents: Vec<Result<PoolContent, _>> = join_all(read).await;
-        if contents.iter().all(Result::is_err) {
+        let contents = join_all(sources.iter().map(|source| read_pool(source))).await;
+        if contents.iter().all(Option::is_none) {
             let gap =
                 "no upstream serves txpool_content, so its pending transactions are not copied";
             checks.require_at(gap.to_owned())?;
@@ -221,12 +142,9 @@ impl FollowService {
         for (source, content) in sources.into_iter().zip(contents) {
             let unread = format!("the pool of {} was not copied", source.host());
             match content {
-                Ok(PoolContent { pending, queued }) => {
-                    let senders = pending.into_values().chain(queued.into_values());
-                    pooled.extend(senders.flat_map(BTreeMap::into_values));
-                }
+                Some(transactions) => pooled.extend(transactions),
                 // Transactions that clients were promised may be in this pool alone.
-                Err(_) => checks.require_at(unread)?,
+                None => checks.require_at(unread)?,
             }
         }
         Ok(pooled)
@@ -271,7 +189,7 @@ impl FollowService {
             match decode::transaction(json) {
                 None => refused.push(format!("{hash}: it cannot be read")),
                 Some(tx) if tx.is_eip4844() => {
-                    refused.push(format!("{hash}: txpool_content does not have its blobs"));
+                    refused.push(format!("{hash}: the upstream does not serve its blobs"));
                 }
                 Some(tx) => {
                     match blockraft_protocol::decode(&Bytes::from(tx.encoded_2718()), &rules) {
@@ -283,6 +201,18 @@ impl FollowService {
         }
         (transactions.into_values().collect(), refused)
     }
+}
+
+/// Returns the transactions in a source's pool, or `None` if it does not serve them.
+async fn read_pool(source: &Source) -> Option<Vec<Value>> {
+    if let Ok(PoolContent { pending, queued }) =
+        source.upstream.request("txpool_content", json!([])).await
+    {
+        let senders = pending.into_values().chain(queued.into_values());
+        return Some(senders.flat_map(BTreeMap::into_values).collect());
+    }
+    // Besu has only this method up to 26.2. Its parameter limits the number of results.
+    source.upstream.request("txpool_besuPendingTransactions", json!([i32::MAX])).await.ok()
 }
 
 /// Splits transactions into batches that each fit one `Admit` entry.

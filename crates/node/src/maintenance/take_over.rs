@@ -1,10 +1,8 @@
 //! Takes over the chain of a stopped data directory: the blocks above its head become the cluster's own.
 
-use crate::chain::read_only::is_read_only;
+use crate::{chain::read_only::is_read_only, follow::kept_settings};
 use alloy_primitives::B256;
-use blockraft_primitives::{
-    AppliedStep, BlockSource, ForeignBlock, SettingsChange, SettingsRecord, node_number,
-};
+use blockraft_primitives::{AppliedStep, BlockSource, ForeignBlock, SettingsRecord, node_number};
 use blockraft_raft::survey;
 use blockraft_replica::Origin;
 use blockraft_storage::{StorageError, Store};
@@ -20,6 +18,15 @@ pub enum TakeOverError {
         head: ForeignBlock,
         /// The hash that the operator has named.
         expected: B256,
+    },
+    /// The directory follows a chain that may still be running.
+    #[error(
+        "a stopped follower cannot check that the old chain has stopped: start the node, and run `take-over` again. If the old \
+         chain has stopped at block {}, take over regardless with --at {}", head.number, head.hash
+    )]
+    Unchecked {
+        /// The directory's head.
+        head: ForeignBlock,
     },
     /// The chain has no foreign head.
     #[error(
@@ -63,18 +70,15 @@ pub fn take_over(store: &Store, at: Option<B256>) -> Result<ForeignBlock, TakeOv
         return Ok(last);
     }
     check_directory(store)?;
+    if settings.is_following() && at.is_none() {
+        return Err(TakeOverError::Unchecked { head: last });
+    }
     // The log does not have this change, so new members must pull the state.
     store.set_unlogged()?;
     let mut record =
         SettingsRecord { source: BlockSource::TakenOver(last), ..settings.record().clone() };
-    // Signers vote on the gas limit. Without a setting, own blocks would move back to that of block 0.
-    let genesis = store.genesis();
-    if genesis.options.gas_limit.is_none()
-        && record.changes.is_empty()
-        && head.gas_limit != genesis.block_gas_limit()
-    {
-        let (from_block, gas_limit) = (Some(last.number + 1), Some(head.gas_limit));
-        record.changes.push(SettingsChange { from_block, gas_limit, ..Default::default() });
+    if let Some(kept) = kept_settings(store) {
+        record.add(kept);
     }
     let step = AppliedStep::blank(store.applied());
     store.apply(AppliedStep { settings: Some(Arc::new(record)), ..step });

@@ -1,7 +1,7 @@
 //! Reads the engine sections and `transitions` of geth's, Besu's and GoQuorum's genesis files, in any letter case.
 
 use super::{SignerEngine, SignerRules, Signers};
-use crate::genesis::values::{field, member, number, wide_number};
+use crate::genesis::values::{field, is_true, member, number, wide_number};
 use alloy_genesis::ChainConfig;
 use alloy_primitives::Address;
 use serde_json::Value;
@@ -26,6 +26,7 @@ const BFT_BLOCK_TIME_MS: u64 = 1000;
 /// An object of the genesis that changes the rules from a block on.
 struct Change<'a> {
     first_block: u64,
+    is_timed: bool,
     /// The key of `config` that holds it.
     key: &'static str,
     /// The engine that begins with it, and that starts from its default rules.
@@ -45,12 +46,17 @@ impl Signers {
         if clique.is_none() && changes.is_empty() {
             return None;
         }
-        let mut signers = Self { stages: Vec::from_iter(clique), refused: Vec::new() };
+        // GoQuorum does not require `isQuorum`, and no other client has the other two forms.
+        let is_quorum = field(config, "isQuorum").is_some_and(is_true)
+            || field(config, "istanbul").is_some()
+            || field(config, "transitions").is_some_and(Value::is_array);
+        let mut signers = Self { stages: Vec::from_iter(clique), is_quorum, refused: Vec::new() };
         let last_start = changes.last().map_or(0, |change| change.first_block);
         changes.extend(signers.transitions(config, last_start));
         changes.sort_by_key(|change| change.first_block);
-        for Change { first_block, key, engine, values } in changes {
-            let before = signers.stages.last().map(|rules| SignerRules { first_block, ..*rules });
+        for Change { first_block, is_timed, key, engine, values } in changes {
+            let before =
+                signers.stages.last().map(|rules| SignerRules { first_block, is_timed, ..*rules });
             let mut rules =
                 engine.map(|engine| SignerRules::new(first_block, engine)).or(before)?;
             rules.read_block_times(values);
@@ -83,17 +89,30 @@ impl Signers {
                     _ if last_start > 0 && block >= last_start => continue,
                     _ => block,
                 };
-                changes.push(Change { first_block, key: KEY, engine: None, values });
+                let is_timed = is_timestamp(config, engine_key, first_block);
+                changes.push(Change { first_block, is_timed, key: KEY, engine: None, values });
             }
         }
         changes
     }
 }
 
+/// Returns whether the `block` of a transition is a timestamp. In Besu it has the unit of the last fork at or below its value.
+/// GoQuorum's transitions have no `engine_key`.
+pub(super) fn is_timestamp(config: &ChainConfig, engine_key: &str, block: u64) -> bool {
+    !engine_key.is_empty() && config.shanghai_time.is_some_and(|time| time <= block)
+}
+
 /// Returns the beginnings of the BFT engines. QBFT may follow an earlier engine.
 fn engine_changes(config: &ChainConfig) -> Vec<Change<'_>> {
     let section = |(key, engine)| {
-        Some(Change { first_block: 0, key, engine: Some(engine), values: field(config, key)? })
+        Some(Change {
+            first_block: 0,
+            is_timed: false,
+            key,
+            engine: Some(engine),
+            values: field(config, key)?,
+        })
     };
     let first = BFT_ENGINES.into_iter().find_map(section).filter(|_| config.clique.is_none());
     if first.as_ref().is_some_and(|first| first.engine == Some(SignerEngine::Qbft)) {
@@ -105,7 +124,8 @@ fn engine_changes(config: &ChainConfig) -> Vec<Change<'_>> {
     });
     let first_block = qbft_start(config).unwrap_or(0);
     let engine = Some(SignerEngine::Qbft);
-    let qbft = values.map(|values| Change { first_block, key: "qbft", engine, values });
+    let qbft =
+        values.map(|values| Change { first_block, is_timed: false, key: "qbft", engine, values });
     first.into_iter().chain(qbft).collect()
 }
 
@@ -139,6 +159,8 @@ impl SignerRules {
         Self {
             first_block,
             engine,
+            is_timed: false,
+            round_timeout_ms: None,
             reward: 0,
             beneficiary: None,
             block_time_ms: (engine != SignerEngine::Clique).then_some(BFT_BLOCK_TIME_MS),
@@ -155,6 +177,8 @@ impl SignerRules {
             .filter(|time| (1..=BLOCK_TIME_MS_MAX).contains(time))
             .or_else(|| seconds(["period", "blockperiodseconds"]))
             .or(self.block_time_ms);
+        let timeout = member(values, "requesttimeoutseconds").and_then(number);
+        self.round_timeout_ms = timeout.map(milliseconds).or(self.round_timeout_ms);
         let skips_empty = member(values, "createemptyblocks") == Some(&Value::Bool(false));
         self.empty_block_time_ms = seconds(["emptyblockperiodseconds", "xemptyblockperiodseconds"])
             .or_else(|| skips_empty.then_some(BLOCK_TIME_MS_MAX))

@@ -187,6 +187,23 @@ fn only_evenly_spaced_blocks_with_an_empty_one_are_regular() {
         (&[0, 5], true, None),
     ] {
         let blocks: Vec<_> = timestamps.iter().map(|timestamp| (*timestamp, is_empty)).collect();
-        assert_eq!(regular_interval_ms(&blocks), expected, "{timestamps:?}");
+        assert_eq!(timing::regular_interval_ms(&blocks), expected, "{timestamps:?}");
+    }
+}
+
+#[test]
+fn a_standstill_outlasts_every_recent_and_configured_pause() {
+    for (idle_ms, round_timeout_ms, timestamps, expected) in [
+        (5000, 0, &[0, 5, 10, 15][..], Some(15_000)),
+        (0, 0, &[0, 5, 10, 15], Some(15_000)),
+        (1000, 0, &[0, 1, 21, 22], Some(31_000)),
+        (1000, 9000, &[0, 1, 2, 3], Some(16_000)),
+        (600_000, 1000, &[0, 1, 2, 3], Some(1_800_000)),
+        (1000, 0, &[0, u64::MAX], Some(u64::MAX)),
+        (0, 1000, &[0, 1, 21, 22], None),
+    ] {
+        let blocks: Vec<_> = timestamps.iter().map(|timestamp| (*timestamp, true)).collect();
+        let configured = ConfiguredPauses { idle_ms, round_timeout_ms };
+        assert_eq!(standstill_ms(configured, &blocks), expected, "{configured:?} {timestamps:?}");
     }
 }

@@ -74,9 +74,31 @@ impl LagTimer {
     }
 }
 
+/// The pauses that a chain's configuration allows, in milliseconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ConfiguredPauses {
+    /// The time between blocks without transactions; 0 if it is unknown, or there are no such blocks.
+    pub idle_ms: u64,
+    /// The delay that one absent proposer adds.
+    pub round_timeout_ms: u64,
+}
+
+/// Returns the milliseconds for which a head must not move to show that its chain has stopped: three block times, and more than one
+/// and a half times the longest recent or configured pause. Returns `None` if a running chain may pause for any time. Each recent
+/// block is its timestamp and whether it is empty, oldest first.
+pub fn standstill_ms(configured: ConfiguredPauses, blocks: &[(u64, bool)]) -> Option<u64> {
+    let block_time_ms =
+        Some(configured.idle_ms).filter(|ms| *ms > 0).max(regular_interval_ms(blocks))?;
+    let gaps = blocks.windows(2).map(|pair| pair[1].0.saturating_sub(pair[0].0));
+    let recent_ms = gaps.max().unwrap_or(0).saturating_mul(1000);
+    let pause_ms = recent_ms.max(block_time_ms.saturating_add(configured.round_timeout_ms));
+    // Timestamps are whole seconds, so a pause may have been a second longer.
+    Some(block_time_ms.saturating_mul(3).max(pause_ms.saturating_add(pause_ms / 2 + 1000)))
+}
+
 /// Returns the longest interval between consecutive blocks in milliseconds, if the chain makes blocks regularly even without
 /// transactions. Each block is its timestamp and whether it is empty, oldest first.
-pub fn regular_interval_ms(blocks: &[(u64, bool)]) -> Option<u64> {
+pub(super) fn regular_interval_ms(blocks: &[(u64, bool)]) -> Option<u64> {
     let gaps = || blocks.windows(2).map(|pair| pair[1].0.saturating_sub(pair[0].0));
     let (shortest, longest) = (gaps().min()?, gaps().max()?);
     let is_regular = blocks.len() >= REGULAR_BLOCK_COUNT_MIN

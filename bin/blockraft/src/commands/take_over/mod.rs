@@ -13,7 +13,12 @@ use std::process::ExitCode;
 pub(crate) fn run(args: &TakeOverArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let report = match stopped::run(args)? {
         Some(report) => report,
-        None => runtime()?.block_on(operator::take_over(&args.datadir, args.at))?,
+        None => {
+            output::progress(
+                "checking that the old chain has stopped; this can take up to three minutes",
+            );
+            runtime()?.block_on(operator::take_over(&args.datadir, args.at))?
+        }
     };
     match format {
         OutputFormat::Json => output::print_json(&report),
@@ -23,12 +28,13 @@ pub(crate) fn run(args: &TakeOverArgs, format: OutputFormat) -> anyhow::Result<E
 }
 
 fn text(report: &TakeOverReport) -> String {
-    let TakeOverReport { number, hash, copied_transactions, warnings } = report;
+    let TakeOverReport { number, hash, copied_transactions, warnings, not_carried } = report;
     let mut lines = vec![format!("Took over after block {number} ({hash}).")];
     if *copied_transactions > 0 {
         lines.push(format!("Copied {copied_transactions} transactions from the upstream's pool."));
     }
     lines.extend(warnings.iter().map(|warning| format!("Warning: {warning}.")));
+    lines.extend(not_carried.iter().map(|setting| format!("Not carried over: {setting}.")));
     lines.push(format!(
         "The cluster builds block {} and all later ones. Once that block exists, there is no way back to the old chain.",
         number + 1

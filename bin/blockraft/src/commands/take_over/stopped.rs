@@ -6,7 +6,7 @@ use crate::{
     system::output::{self, shell_word},
 };
 use anyhow::Context;
-use blockraft_node::{maintenance, operator::TakeOverReport};
+use blockraft_node::{maintenance, operator::TakeOverReport, settings_not_kept};
 use blockraft_primitives::node_number;
 use blockraft_storage::{StorageError, Store};
 
@@ -26,5 +26,11 @@ pub(super) fn run(args: &TakeOverArgs) -> anyhow::Result<Option<TakeOverReport>>
         cluster_flag(&args.datadir)?,
     ));
     let (number, hash) = (last.number, last.hash);
-    Ok(Some(TakeOverReport { number, hash, copied_transactions: 0, warnings: Vec::new() }))
+    Ok(Some(TakeOverReport {
+        number,
+        hash,
+        copied_transactions: 0,
+        warnings: Vec::new(),
+        not_carried: settings_not_kept(&store),
+    }))
 }

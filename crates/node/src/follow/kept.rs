@@ -1,0 +1,68 @@
+//! The settings that a take-over keeps and those that it does not, for a running cluster and for a stopped directory.
+
+use blockraft_primitives::SettingsChange;
+use blockraft_replica::Origin;
+use blockraft_storage::Store;
+
+/// Returns the change that continues the head's gas limit and block periods, where own blocks would otherwise return to those of
+/// block 0. A value that the operator has chosen stays.
+pub(crate) fn kept_settings(store: &Store) -> Option<SettingsChange> {
+    let (settings, head) = (store.settings(), store.head());
+    let signers = settings.spec().signers().filter(|signers| signers.of(&head).is_some());
+    if signers.is_none() && Origin::is_marked(&head) {
+        // The settings of a BlockRaFT upstream were adopted.
+        return None;
+    }
+    let next = head.number + 1;
+    let (set, options) = (settings.set_at(next), settings.at(next));
+    let mut kept = SettingsChange::default();
+    if set.gas_limit.or(store.genesis().options.gas_limit).is_none() {
+        kept.gas_limit = Some(head.gas_limit).filter(|limit| Some(*limit) != options.gas_limit);
+    }
+    if let Some(signers) = signers {
+        let (first, last) = (signers.at(0), signers.at_time(next, head.timestamp));
+        // An option that differs from the first period was written into `config.blockraft`.
+        let period = |set: Option<u64>, option: u64, first: Option<u64>, last: Option<u64>| {
+            last.filter(|last| {
+                *last != option && set.is_none() && first.is_none_or(|first| first == option)
+            })
+        };
+        kept.block_time_ms = period(
+            set.block_time_ms,
+            options.block_time_ms,
+            first.block_time_ms,
+            last.block_time_ms,
+        );
+        kept.empty_block_time_ms = period(
+            set.empty_block_time_ms,
+            options.empty_block_time_ms,
+            first.empty_block_time_ms,
+            last.empty_block_time_ms,
+        );
+    }
+    (kept != SettingsChange::default()).then_some(SettingsChange { from_block: Some(next), ..kept })
+}
+
+/// Describes the old chain's settings that a take-over at the head does not carry.
+pub fn settings_not_kept(store: &Store) -> Vec<String> {
+    let (settings, head) = (store.settings(), store.head());
+    let mut lost = vec![
+        "the old nodes' allowlists, if they had any; this cluster's own apply (`blockraft settings show`)".to_owned(),
+    ];
+    if let Some(signers) = settings.spec().signers().filter(|signers| signers.of(&head).is_some()) {
+        let rules = signers.at_time(head.number, head.timestamp);
+        let recipient = settings.at(head.number + 1).fee_recipient;
+        if rules.beneficiary != Some(recipient) {
+            lost.push(format!(
+                "the recipient of priority fees, which is now {recipient} (`--fee-recipient`)"
+            ));
+        }
+        if rules.reward > 0 {
+            lost.push(format!("the block reward of {} wei", rules.reward));
+        }
+        if signers.changes_after(&head) {
+            lost.push("the transitions of the genesis file that have not begun".to_owned());
+        }
+    }
+    lost
+}

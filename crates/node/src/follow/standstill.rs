@@ -1,0 +1,161 @@
+//! Gathers the evidence that the old chain has stopped, which a take-over needs unless the operator names the last block.
+
+use super::service::FollowService;
+use crate::clock;
+use alloy_eips::{BlockNumHash, BlockNumberOrTag};
+use alloy_primitives::B256;
+use blockraft_protocol::{ConfiguredPauses, LocalChain, is_on_chain, standstill_ms};
+use blockraft_replica::Origin;
+use futures::future::join_all;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The shortest time for which the upstream's head must not move.
+const STILL_TIME_MIN: Duration = Duration::from_secs(1);
+/// The longest standstill that is waited for. A chain with longer pauses needs `--at`.
+const STILL_TIME_MAX: Duration = Duration::from_secs(180);
+/// The longest standstill that is waited for when the operator has named the last block.
+const NAMED_STILL_TIME_MAX: Duration = Duration::from_secs(25);
+/// The interval between checks of the upstream's head.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The number of recent blocks that show the chain's pauses.
+const SAMPLE_BLOCK_COUNT: u64 = 64;
+
+/// The checks of one take-over.
+pub(super) struct Checks {
+    /// The hash of `--at`.
+    pub(super) at: Option<B256>,
+    /// The local head when the take-over began to rely on it.
+    pub(super) head: BlockNumHash,
+    pub(super) warnings: Vec<String>,
+}
+
+impl Checks {
+    pub(super) fn warn(&mut self, warning: String) {
+        if !self.warnings.contains(&warning) {
+            self.warnings.push(warning);
+        }
+    }
+
+    /// Records a gap in the checks, which the operator must accept with `--at`.
+    pub(super) fn require_at(&mut self, gap: String) -> Result<(), String> {
+        if self.at.is_none() {
+            let BlockNumHash { number, hash } = self.head;
+            return Err(format!(
+                "{gap}. If the old chain has stopped at block {number}, take over regardless with --at {hash}"
+            ));
+        }
+        self.warn(gap);
+        Ok(())
+    }
+}
+
+impl FollowService {
+    /// Waits until the head of every URL has been the local one for longer than the running chain would pause.
+    pub(super) async fn wait_for_standstill(&self, checks: &mut Checks) -> Result<(), String> {
+        // The last block may still be on its way.
+        if self.check_heads(checks).await.is_err() {
+            sleep(STILL_TIME_MIN).await;
+            checks.head = self.chain.head();
+            self.check_heads(checks).await?;
+        }
+        let BlockNumHash { number, hash } = checks.head;
+        if let Some(at) = checks.at.filter(|at| *at != hash) {
+            return Err(format!("the head is block {number} ({hash}), not {at}"));
+        }
+        let needed = standstill_ms(self.configured_pauses(), &self.recent_blocks())
+            .map(Duration::from_millis);
+        let still = match needed.filter(|needed| *needed <= STILL_TIME_MAX) {
+            Some(needed) if checks.at.is_some() => needed.min(NAMED_STILL_TIME_MAX),
+            Some(needed) => needed,
+            None => STILL_TIME_MIN,
+        };
+        tracing::info!(
+            number,
+            seconds = still.as_secs(),
+            "checking that the old chain has stopped"
+        );
+        let until = Instant::now() + still;
+        while Instant::now() < until {
+            sleep(CHECK_INTERVAL).await;
+            self.check_heads(checks).await?;
+        }
+        match needed {
+            Some(needed) if needed <= still => Ok(()),
+            Some(needed) => checks.require_at(format!(
+                "the old chain has long pauses, so only {} s without a block would show that it has stopped",
+                needed.as_secs()
+            )),
+            None => checks.require_at(
+                "the old chain makes no regular empty blocks, so its head does not show that it has stopped".to_owned(),
+            ),
+        }
+    }
+
+    /// Checks that the head of every URL and of the forwarder is the local one.
+    pub(super) async fn check_heads(&self, checks: &mut Checks) -> Result<(), String> {
+        let sources: Vec<_> = self.sources.all().collect();
+        let heads = join_all(sources.iter().map(|it| it.header(BlockNumberOrTag::Latest))).await;
+        if heads.iter().all(Result::is_err) {
+            return checks
+                .require_at("no upstream answers, so it may have later blocks".to_owned());
+        }
+        let (own, mut gaps) = (checks.head, Vec::new());
+        for (source, head) in sources.into_iter().zip(heads) {
+            let host = source.host();
+            match head.map(|head| head.id()) {
+                Ok(head) if head == own => {}
+                Ok(head) if head.number < own.number && is_on_chain(head, &*self.chain) => {
+                    gaps.push(format!(
+                        "{host} is behind, so it does not show that the old chain has stopped"
+                    ));
+                }
+                Ok(BlockNumHash { number, hash }) => {
+                    return Err(format!(
+                        "the head of {host} is block {number} ({hash}), not block {} ({}): stop the old chain's block makers, and \
+                         wait until this cluster and all URLs have its last block",
+                        own.number, own.hash
+                    ));
+                }
+                Err(_) => gaps.push(format!("the head of {host} was not checked")),
+            }
+        }
+        gaps.into_iter().try_for_each(|gap| checks.require_at(gap))
+    }
+
+    /// Returns the timestamp of each recent block, and whether the block is empty.
+    fn recent_blocks(&self) -> Vec<(u64, bool)> {
+        let (store, head) = (&self.chain.store, self.chain.store.head_number());
+        let first = store.genesis().header.number.max(head.saturating_sub(SAMPLE_BLOCK_COUNT));
+        let headers = (first + 1..=head).filter_map(|number| store.header(number).ok()?);
+        headers.map(|header| (header.timestamp, header.gas_used == 0)).collect()
+    }
+
+    /// Returns the pauses that the old chain's configuration allows before its next block.
+    fn configured_pauses(&self) -> ConfiguredPauses {
+        let (store, mut pauses) = (&self.chain.store, ConfiguredPauses::default());
+        let (settings, head, genesis) = (store.settings(), store.head(), store.genesis());
+        let next = head.number + 1;
+        if let Some(signers) = settings.spec().signers().filter(|it| it.of(&head).is_some()) {
+            // Clients differ in when a transition begins, so the slowest reading counts.
+            let by_time =
+                [head.timestamp, clock::unix_seconds()].map(|at| signers.at_time(next, at));
+            for rules in by_time.iter().chain([signers.at(next)]) {
+                // Only the options have the periods of Besu's Clique.
+                let period_ms = rules.block_time_ms.unwrap_or(genesis.options.block_time_ms);
+                let empty_ms =
+                    rules.empty_block_time_ms.unwrap_or(genesis.options.empty_block_time_ms);
+                if period_ms == 0 {
+                    return ConfiguredPauses::default();
+                }
+                pauses.idle_ms = pauses.idle_ms.max(period_ms).max(empty_ms);
+                pauses.round_timeout_ms =
+                    pauses.round_timeout_ms.max(signers.round_timeout_ms(rules));
+            }
+        } else if Origin::is_marked(&head) {
+            let options = settings.at(next);
+            pauses.idle_ms = options.block_time_ms.max(options.empty_block_time_ms);
+        }
+        pauses
+    }
+}
