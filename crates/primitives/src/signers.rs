@@ -89,6 +89,11 @@ impl Signers {
         })
     }
 
+    /// Returns whether the genesis is GoQuorum's.
+    pub fn is_quorum(&self) -> bool {
+        self.is_quorum
+    }
+
     /// Returns whether a transition begins after this block.
     pub fn changes_after(&self, head: &Header) -> bool {
         self.at_time(head.number + 1, head.timestamp).first_block < self.at(u64::MAX).first_block

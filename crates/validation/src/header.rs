@@ -17,6 +17,8 @@ pub struct HeaderRules {
     pub equal_timestamps: bool,
     /// Whether the base fee is fixed at zero.
     pub gasless: bool,
+    /// The genesis file's `baseFeePerGas`. In Besu it is also the base fee of a later London's first block.
+    pub genesis_base_fee: Option<u128>,
 }
 
 const EXTRA_DATA_LEN_MAX: usize = 32;
@@ -36,7 +38,10 @@ pub fn check_header(
     let is_merged = spec.requires_merge(parent, header);
     let signers = spec.signers().filter(|_| !is_merged).map(|signers| signers.at(header.number));
     let equal_timestamps = match signers {
-        Some(signers) => signers.allows_equal_timestamps(),
+        Some(by_height) => {
+            let by_time = spec.signers().map(|it| it.at_time(header.number, header.timestamp));
+            by_time.iter().chain([by_height]).any(SignerRules::allows_equal_timestamps)
+        }
         // Without Paris, only a cluster makes blocks with the rules of the merge.
         None => {
             rules.equal_timestamps || (is_merged && !spec.is_paris_active_at_block(header.number))
@@ -116,10 +121,14 @@ fn check_gas(spec: &ChainSpec, parent: &Header, header: &Header) -> Result<(), C
     if header.gas_used > got {
         return Err(ConsensusError::GasUsed { got: header.gas_used, limit: got });
     }
+    // GoQuorum's engines do not bound the change, and its miner raises a low limit in one step.
+    if spec.signers().is_some_and(|signers| signers.is_quorum() && signers.of(header).is_some()) {
+        return Ok(());
+    }
     let london = spec.is_london_active_at_block(header.number);
     let from = if london && !spec.is_london_active_at_block(parent.number) {
         let elasticity = BaseFeeParams::ethereum().elasticity_multiplier as u64;
-        parent.gas_limit.saturating_mul(elasticity)
+        parent.gas_limit.saturating_mul(elasticity).min(GAS_LIMIT_MAX)
     } else {
         parent.gas_limit
     };
@@ -144,7 +153,15 @@ fn check_base_fee(
     } else {
         parent.next_block_base_fee(BaseFeeParams::ethereum())
     };
-    if header.base_fee_per_gas != expected {
+    // Besu's `zeroBaseFee` turns the check off, because it may be added to a chain that has had base fees.
+    let is_valid_in_besu = |fee: u64| {
+        let is_first = !spec.is_london_active_at_block(parent.number);
+        expected.is_some()
+            && spec.signer_rules(header).is_some()
+            && (rules.gasless || (is_first && rules.genesis_base_fee == Some(fee.into())))
+    };
+    if header.base_fee_per_gas != expected && !header.base_fee_per_gas.is_some_and(is_valid_in_besu)
+    {
         return Err(ConsensusError::BaseFee { got: header.base_fee_per_gas, expected });
     }
     Ok(())

@@ -143,7 +143,9 @@ fn next_gas_limit(spec: &ChainSpec, parent: &Header, attributes: &BlockAttribute
     }
     let london = spec.is_london_active_at_block(parent.number + 1);
     let from = if london && parent.base_fee_per_gas.is_none() {
-        parent.gas_limit.saturating_mul(BaseFeeParams::ethereum().elasticity_multiplier as u64)
+        let elasticity = BaseFeeParams::ethereum().elasticity_multiplier as u64;
+        // A valid gas limit is below 2^63.
+        parent.gas_limit.saturating_mul(elasticity).min(i64::MAX as u64)
     } else {
         parent.gas_limit
     };

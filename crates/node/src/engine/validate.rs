@@ -50,7 +50,7 @@ pub(super) enum Verdict {
 impl PayloadRules {
     pub(super) fn new(builder: &BlockBuilder) -> Self {
         let genesis = builder.chain.store.genesis();
-        let headers = HeaderRules { equal_timestamps: false, gasless: genesis.options.gasless };
+        let headers = HeaderRules { gasless: genesis.options.gasless, ..HeaderRules::default() };
         let system_contracts = !genesis.genesis.config.extra_fields.contains_key("blockraft");
         Self { spec: builder.payload_spec(), headers, system_contracts }
     }
@@ -64,7 +64,11 @@ impl PayloadRules {
         let has_key = store.genesis().genesis.config.extra_fields.contains_key("blockraft");
         let is_clusters = Origin::is_marked(header) || (has_key && !has_signers);
         let gasless = store.settings().at(header.number).gasless;
-        let headers = HeaderRules { equal_timestamps: is_clusters, gasless };
+        let headers = HeaderRules {
+            equal_timestamps: is_clusters,
+            gasless,
+            genesis_base_fee: store.genesis().genesis.base_fee_per_gas,
+        };
         Self { spec, headers, system_contracts: !is_clusters && !has_signers }
     }
 

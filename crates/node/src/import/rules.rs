@@ -60,7 +60,11 @@ impl ChainRules {
             spec: Arc::new(spec),
             terminal,
             merged: Arc::default(),
-            headers: HeaderRules { equal_timestamps: cluster, gasless: genesis.options.gasless },
+            headers: HeaderRules {
+                equal_timestamps: cluster,
+                gasless: genesis.options.gasless,
+                genesis_base_fee: genesis.genesis.base_fee_per_gas,
+            },
             system_contracts: !cluster && !is_taken_over && genesis.spec.signers().is_none(),
             settings,
         })
@@ -73,6 +77,7 @@ impl ChainRules {
         HeaderRules {
             equal_timestamps: self.headers.equal_timestamps || is_own,
             gasless: settings.at(number).gasless,
+            ..self.headers
         }
     }
 

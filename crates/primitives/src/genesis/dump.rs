@@ -4,7 +4,7 @@ use super::{Allocation, ClusterGenesis, ClusterOptions, GenesisError, file};
 use crate::text::text_reader;
 use alloy_consensus::Header;
 use alloy_genesis::{Genesis, GenesisAccount};
-use alloy_primitives::{Address, B256, Bytes, U256};
+use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use serde::{
     Deserialize, Deserializer,
     de::{Error as _, MapAccess, Visitor},
@@ -21,6 +21,8 @@ use std::{
 #[serde(default)]
 struct Item {
     address: Option<Address>,
+    /// The hash of the address.
+    key: Option<String>,
     balance: Option<Number>,
     nonce: Option<Number>,
     code: Option<Bytes>,
@@ -97,8 +99,11 @@ fn read(dump: &mut dyn Read) -> Result<Allocation, GenesisError> {
 
 impl Item {
     fn add_to(self, accounts: &mut Allocation) -> Result<(), &'static str> {
+        // Before 1.12, geth omits the zero address although it has the preimage.
+        let is_zero = || self.key.as_deref().and_then(file::word) == Some(keccak256(Address::ZERO));
         let address = self
             .address
+            .or_else(|| is_zero().then_some(Address::ZERO))
             .ok_or("an account has no address: geth knows addresses only with --cache.preimages")?;
         let nonce = self.nonce.map(|Number(nonce)| nonce.try_into()).transpose();
         let account = GenesisAccount {
@@ -207,6 +212,18 @@ mod tests {
             chain.write_json(&mut stored).unwrap();
             assert_eq!(ClusterGenesis::from_file(&stored[..]).unwrap().hash(), chain.hash());
         }
+    }
+
+    #[test]
+    fn the_zero_address_is_recognised_by_its_key() {
+        let root = |name: String| {
+            read(&mut format!("{{{FIELDS},{name}}}").as_bytes()).unwrap().state_root()
+        };
+        let key = keccak256(Address::ZERO);
+        assert_eq!(
+            root(format!(r#""key":"{key}""#)),
+            root(format!(r#""address":"{}""#, Address::ZERO))
+        );
     }
 
     #[test]

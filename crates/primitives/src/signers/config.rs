@@ -206,7 +206,7 @@ impl SignerRules {
         let mode = member(values, "beneficiaryMode").and_then(Value::as_str);
         match mode.map(str::to_ascii_lowercase).as_deref() {
             None | Some("fixed") => {}
-            Some("validator") => self.beneficiary = None,
+            Some("validator" | "validators") => self.beneficiary = None,
             Some(_) => return Err("has a `beneficiaryMode` other than `fixed` or `validator`"),
         }
         match member(values, "pertxgaslimit") {
