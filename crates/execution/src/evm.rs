@@ -3,6 +3,7 @@
 pub(crate) mod access_list;
 pub(crate) mod balances;
 pub(crate) mod codes;
+pub(crate) mod coinbase;
 pub(crate) mod collision;
 pub(crate) mod constantinople;
 mod crypto;

@@ -38,12 +38,13 @@ pub use block::{
 pub use evm::{
     access_list::AccessListBuilder,
     codes::CodeCache,
+    coinbase::with_coinbase,
     database::{DatabaseError, StateDatabase},
     env::{BlockAttributes, evm_env, next_header},
     error::{ExecutionError, HeaderMismatch},
     input::{BlockInput, BuildInput, ExecutionOptions},
     plain::{PlainBlock, PlainState},
-    system::{after_transactions, before_transactions, request_contracts},
+    system::{PostBlockRules, after_transactions, before_transactions, request_contracts},
     watchdog::{Deadline, Watchdog},
 };
 pub use parallel::worker::{execute_prefix, execute_share};

@@ -50,11 +50,18 @@ pub struct FollowOptions {
     pub forwarder: Option<Arc<Upstream>>,
     /// The time by which the head may be behind the upstream's while this member is ready.
     pub lag_max: Duration,
+    /// The transitions that the given genesis file adds to the directory's.
+    pub transitions: Vec<blockraft_primitives::Transition>,
 }
 
 impl Default for FollowOptions {
     fn default() -> Self {
-        Self { upstreams: Vec::new(), forwarder: None, lag_max: Duration::from_secs(30) }
+        Self {
+            upstreams: Vec::new(),
+            forwarder: None,
+            transitions: Vec::new(),
+            lag_max: Duration::from_secs(30),
+        }
     }
 }
 

@@ -22,6 +22,17 @@ pub enum NodeError {
         "a chain that follows another one, or has taken it over, can have neither a consensus client (--authrpc.*) nor a fork's base"
     )]
     TwoSources,
+    /// The genesis file has a new transition that cannot be added to the stored chain.
+    #[error(
+        "the genesis file adds an entry for block {block} to `config.transitions`, but only a follower takes new transitions, and \
+         only those that begin after its head, block {head}: start with the earlier file, or without --genesis"
+    )]
+    Transition {
+        /// The transition's `block`.
+        block: u64,
+        /// The height of the head.
+        head: u64,
+    },
     /// A directory that was imported with another cluster's take-over cannot become a replica.
     #[error(
         "this directory was imported from a chain that another cluster took over after block {number}, and can follow it only from \

@@ -1,8 +1,8 @@
 //! Derives the rules in force at a block from a genesis file's `config`.
 
 use crate::{
-    BlobLimits, ChainRules, ClusterOptions, GenesisError, SettingsChange, SignerEngine,
-    SignerRules, Signers,
+    BlobLimits, ChainRules, ClusterOptions, Deviation, ForeignRules, GenesisError, SettingsChange,
+    SignerEngine, SignerRules, Signers,
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::{eip1559::BaseFeeParams, eip7840::BlobParams, eip7892::BlobScheduleBlobParams};
@@ -89,6 +89,7 @@ pub struct ChainSpec {
     first_block: u64,
     /// The rules of foreign blocks, on a chain that began under Clique, IBFT or QBFT.
     signers: Option<Signers>,
+    foreign: ForeignRules,
     /// The height of the last foreign block, if a take-over is recorded.
     taken_over_at: Option<u64>,
 }
@@ -113,6 +114,7 @@ impl ChainSpec {
             contract_installs: Vec::new(),
             first_block: 0,
             signers,
+            foreign: ForeignRules::default(),
             taken_over_at,
         })
     }
@@ -122,19 +124,36 @@ impl ChainSpec {
         Self { taken_over_at, ..self.clone() }
     }
 
+    /// Returns these rules with the recorded variants and transitions of foreign blocks.
+    pub(crate) fn with_foreign(self, foreign: ForeignRules) -> Self {
+        Self { signers: Signers::read_with(&self.config, &foreign.transitions), foreign, ..self }
+    }
+
+    pub(crate) fn foreign(&self) -> &ForeignRules {
+        &self.foreign
+    }
+
     /// Returns the rules of foreign blocks, if the chain began under Clique, IBFT or QBFT.
     pub fn signers(&self) -> Option<&Signers> {
         self.signers.as_ref()
     }
 
     /// Returns the rules of a header that signers made, or `None` for any other header.
-    pub fn signer_rules(&self, header: &Header) -> Option<&SignerRules> {
-        self.signers.as_ref()?.of(header)
+    pub fn signer_rules(&self, header: &Header) -> Option<SignerRules> {
+        let signers = self.signers.as_ref()?;
+        let mut rules = *signers.of(header)?;
+        if self.deviates(header, Deviation::TimedTransitions) {
+            rules = signers.at_time(header.number, header.timestamp);
+        }
+        if rules.engine == SignerEngine::Ibft1 && self.deviates(header, Deviation::NoIbftReward) {
+            rules.reward = 0;
+        }
+        Some(rules)
     }
 
     /// Returns the engine of a header that signers made, or `None` for any other header.
     pub fn foreign_engine(&self, header: &Header) -> Option<SignerEngine> {
-        self.signer_rules(header).map(|rules| rules.engine)
+        Some(self.signers.as_ref()?.of(header)?.engine)
     }
 
     /// Returns a block's hash. Under IBFT and QBFT it is not the hash of the header's bytes.
@@ -150,7 +169,15 @@ impl ChainSpec {
         Sealed::new_unchecked(header, hash)
     }
 
-    /// Returns the account that `COINBASE` names in a block, and that receives its priority fees.
+    /// Returns the account that `COINBASE` names in a block, if that need not be its fee recipient.
+    pub fn separate_coinbase(&self, header: &Header) -> Option<Address> {
+        let engine = self
+            .foreign_engine(header)
+            .filter(|_| self.deviates(header, Deviation::ProposerCoinbase))?;
+        engine.proposer(header).ok()
+    }
+
+    /// Returns the account that receives a block's priority fees.
     pub fn fee_recipient(&self, header: &Header) -> Address {
         // Validation refuses a header whose signer cannot be recovered.
         let foreign = self.signer_rules(header).and_then(|rules| rules.fee_recipient(header).ok());

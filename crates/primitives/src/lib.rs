@@ -76,7 +76,9 @@ pub use settings::{
     BlobLimits, Settings, SettingsChange, SettingsContent, SettingsEntry, SettingsError,
     SettingsRecord,
 };
-pub use signers::{SealError, SignerEngine, SignerRules, Signers};
+pub use signers::{
+    Deviation, ForeignRules, SealError, SignerEngine, SignerRules, Signers, Transition, Variant,
+};
 pub use source::{BlockSource, ForeignBlock, SourceChange};
 pub use state::{
     DiffIndex, DiffLayer, LayeredState, MemoryState, StateError, StateReader, complete_accounts,

@@ -8,8 +8,8 @@
 
 use crate::{
     AllowlistChange, AllowlistError, Allowlists, BlockSource, ChainSpec, ClusterGenesis,
-    ClusterOptions, ClusterVersion, GenesisError, HardforkUpgrade, SourceChange, chain_spec,
-    limits,
+    ClusterOptions, ClusterVersion, ForeignRules, GenesisError, HardforkUpgrade, SourceChange,
+    chain_spec, limits,
 };
 use alloy_consensus::Header;
 use alloy_primitives::Address;
@@ -125,6 +125,9 @@ pub struct SettingsRecord {
     /// The height of the last block that a followed BlockRaFT chain has taken over. Later blocks have the rules of the merge.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopted_take_over: Option<u64>,
+    /// The variants and added transitions of a signers' chain.
+    #[serde(default, skip_serializing_if = "ForeignRules::is_empty")]
+    pub foreign: ForeignRules,
     /// The agreed allowlists. Neither `genesis` nor `changes` repeats them.
     #[serde(default, skip_serializing_if = "Allowlists::is_open")]
     pub allowlists: Allowlists,
@@ -345,7 +348,9 @@ impl Settings {
             None => own,
         };
         let chain_id = record.changes.iter().rev().find_map(|change| change.chain_id);
-        let spec = spec.with_chain_id(chain_id.unwrap_or(spec.chain_id));
+        let spec = spec
+            .with_chain_id(chain_id.unwrap_or(spec.chain_id))
+            .with_foreign(record.foreign.clone());
         let spec = Arc::new(spec.with_rules(&base).with_settings(&base, &record.changes));
         Ok(Self { record, base, genesis_spec, spec })
     }
@@ -547,6 +552,11 @@ impl Settings {
         match &entry.content {
             SettingsContent::Genesis(options) => record.set_genesis(options.clone()),
             SettingsContent::Version(version) => record.version = record.version.max(*version),
+            SettingsContent::Source(SourceChange::Transitions(added))
+                if !added.iter().all(|transition| transition.is_after(&self.spec, head)) =>
+            {
+                return Err(SettingsError::Outdated);
+            }
             SettingsContent::Source(change) => change.apply(&mut record, head)?,
             SettingsContent::Change(change) => {
                 let next = head.number + 1;

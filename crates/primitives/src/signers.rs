@@ -1,13 +1,17 @@
 //! Signers' chains: chains that began under Clique, IBFT or QBFT.
 //!
 //! Such a chain has *foreign* blocks, which its signers made, followed by the cluster's *own* blocks. A header shows which kind it
-//! is, so its hash, fee recipient and reward follow from the header and the genesis alone.
+//! is, so its hash follows from the header and the genesis alone. Its execution also depends on the recorded [`ForeignRules`].
 
 mod config;
 mod seal;
+mod transitions;
+mod variant;
 
 pub(crate) use config::{ENGINE_KEYS, clique_block_times};
 pub use seal::SealError;
+pub use transitions::Transition;
+pub use variant::{Deviation, ForeignRules, Variant};
 
 use alloy_consensus::Header;
 use alloy_primitives::Address;
@@ -119,7 +123,7 @@ impl SignerRules {
         self.block_time_ms.is_none_or(|time| time < 1000)
     }
 
-    /// Returns the account that `COINBASE` names, and that receives the priority fees and the reward.
+    /// Returns the account that receives the priority fees and the reward.
     pub fn fee_recipient(&self, header: &Header) -> Result<Address, SealError> {
         let proposer = self.engine.proposer(header)?;
         Ok(self.beneficiary.unwrap_or(proposer))

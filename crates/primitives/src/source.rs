@@ -1,6 +1,8 @@
 //! The replicated record of where a chain's blocks come from: the cluster itself, or another chain that it follows.
 
-use crate::{ClusterOptions, Settings, SettingsChange, SettingsError, SettingsRecord};
+use crate::{
+    ClusterOptions, Settings, SettingsChange, SettingsError, SettingsRecord, Transition, Variant,
+};
 use alloy_consensus::Header;
 use alloy_primitives::B256;
 use serde::{Deserialize, Serialize};
@@ -45,6 +47,10 @@ pub enum SourceChange {
     },
     /// Ends following. It has no effect unless this block is the head.
     TakeOver(ForeignBlock),
+    /// Sets the variant with which foreign blocks are executed from this height on.
+    Variant(u64, Variant),
+    /// Adds transitions to those of the genesis. It has no effect if one of them has begun.
+    Transitions(Vec<Transition>),
 }
 
 impl BlockSource {
@@ -89,11 +95,20 @@ impl SourceChange {
                 return Err(SettingsError::TakenOver { number: last.number });
             }
             (Self::Follow, _) => record.source = BlockSource::Following,
-            (Self::Adopt { .. }, BlockSource::Unrecorded) => return Err(SettingsError::Outdated),
+            (
+                Self::Adopt { .. } | Self::Variant(..) | Self::Transitions(_),
+                BlockSource::Unrecorded,
+            ) => return Err(SettingsError::Outdated),
             (Self::Adopt { genesis, changes, taken_over_at }, BlockSource::Following) => {
                 record.genesis = genesis.as_deref().cloned().or_else(|| record.genesis.take());
                 record.changes.clone_from(changes);
                 record.adopted_take_over = *taken_over_at;
+            }
+            (Self::Variant(first_block, variant), BlockSource::Following) => {
+                record.foreign.set_variant(*first_block, variant.clone());
+            }
+            (Self::Transitions(added), BlockSource::Following) => {
+                record.foreign.transitions.extend_from_slice(added);
             }
             (Self::TakeOver(last), _) if last.number != head.number => {
                 return Err(SettingsError::OtherHead);

@@ -197,12 +197,14 @@ fn check_fields(spec: &ChainSpec, header: &Header) -> Result<(), ConsensusError>
     // Some releases of Besu leave the withdrawals out of a signers' block.
     let omits_withdrawals =
         header.withdrawals_root.is_none() && spec.signer_rules(header).is_some();
+    // Before 26.1 Besu omits the beacon root, and its encoding of the header ends there.
+    let is_short = header.parent_beacon_block_root.is_none() && spec.signer_rules(header).is_some();
     let fields = [
         ("withdrawalsRoot", header.withdrawals_root.is_some(), shanghai && !omits_withdrawals),
         ("blobGasUsed", header.blob_gas_used.is_some(), cancun),
         ("excessBlobGas", header.excess_blob_gas.is_some(), cancun),
-        ("parentBeaconBlockRoot", header.parent_beacon_block_root.is_some(), cancun),
-        ("requestsHash", header.requests_hash.is_some(), prague),
+        ("parentBeaconBlockRoot", header.parent_beacon_block_root.is_some(), cancun && !is_short),
+        ("requestsHash", header.requests_hash.is_some(), prague && !is_short),
         ("blockAccessListHash", header.block_access_list_hash.is_some(), amsterdam),
         ("slotNumber", header.slot_number.is_some(), amsterdam),
     ];

@@ -12,7 +12,7 @@ use crate::{
 use alloy_genesis::ChainConfig;
 use alloy_primitives::{B256, keccak256};
 use anyhow::Context;
-use blockraft_primitives::{ClusterGenesis, KeyEffect, KeyFinding, NodeId};
+use blockraft_primitives::{ClusterGenesis, KeyEffect, KeyFinding, NodeId, Transition};
 use blockraft_storage::{Identity, StorageError, has_chain};
 use std::{
     fs::{self, File},
@@ -154,6 +154,24 @@ pub(crate) fn prepare_from(
         }
         Err(error) => Err(error),
     }
+}
+
+/// Accepts the failure of [`prepare_from`] if the file only adds transitions to the directory's genesis, and returns those. The
+/// directory keeps its genesis, and the node proposes them through the log.
+pub(crate) fn accept_added_transitions(
+    datadir: &Path,
+    file: &Path,
+    (node_id, cluster_name): (NodeId, &str),
+    error: anyhow::Error,
+) -> anyhow::Result<Vec<Transition>> {
+    let given = fs::File::open(file).ok().and_then(|file| ClusterGenesis::from_file(file).ok());
+    let (Some(given), Ok(Some(there))) = (given, blockraft_storage::read_genesis(datadir)) else {
+        return Err(error);
+    };
+    let added = there.transitions_added_by(&given).ok_or(error)?;
+    check_keys(&given)?;
+    prepare(datadir, &there, node_id, cluster_name)?;
+    Ok(added)
 }
 
 /// Accepts the failure of [`prepare_from`] for a node that was given no cluster name, if only the recorded name is wrong. The

@@ -216,7 +216,7 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
     let datadir = args.datadir.take().context("a node needs a data directory: --datadir")?;
     let rpc_addr = args.rpc_addr();
     let is_development = args.development.unwrap_or(false);
-    let follow = args.follow.options(rpc_addr)?;
+    let mut follow = args.follow.options(rpc_addr)?;
     anyhow::ensure!(
         !(is_development && args.follow.is_on()),
         "a node with --follow checks blocks by its genesis alone and has no test methods: leave --development out"
@@ -238,7 +238,12 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             }
             prepared => prepared.map(drop),
         };
-        genesis_stamp::prepare_once(&datadir, genesis, (node_id, &name), prepare)?;
+        if let Err(error) =
+            genesis_stamp::prepare_once(&datadir, genesis, (node_id, &name), prepare)
+        {
+            follow.transitions =
+                init::accept_added_transitions(&datadir, genesis, (node_id, &name), error)?;
+        }
     }
     if is_development {
         node_development::apply_defaults(&mut args, &datadir)?;

@@ -3,8 +3,11 @@
 use super::runner::BlockOutput;
 use crate::{
     evm::{
-        access_list::AccessListBuilder, error::ExecutionError, input::BlockInput,
-        system::deposit_requests, system_calls::calls_after,
+        access_list::AccessListBuilder,
+        error::ExecutionError,
+        input::BlockInput,
+        system::{PostBlockRules, deposit_requests},
+        system_calls::calls_after,
     },
     parallel::{progress::Progress, receipts::ReceiptChunk},
     rules::may_have_deposits,
@@ -96,7 +99,7 @@ impl BlockReceipts {
         let roots = is_given.then(|| take(&mut hashed).root_and_bloom(transactions, &receipts));
         let has_none = roots.is_some_and(|(_, bloom)| !may_have_deposits(spec, &bloom));
         let searched = if has_none { &[][..] } else { &receipts };
-        let deposits = deposit_requests(spec, header.timestamp, searched);
+        let deposits = deposit_requests(spec, PostBlockRules::of(spec, header), searched);
         Self { receipts, hashed, roots, deposits }
     }
 }

@@ -13,7 +13,7 @@ use crate::{
         input::{ExecutionOptions, PARALLEL_FORKS},
         instructions::new_evm,
         refusal::Refusal,
-        system::{after_transactions, before_transactions},
+        system::{PostBlockRules, after_transactions, before_transactions},
         transfer::{TRANSFER_GAS, TransferRules},
         watchdog::{Watch, Watchdog},
     },
@@ -42,8 +42,7 @@ use std::{
 pub(crate) struct Runner<'a> {
     evm: BlockEvm<RunnerDatabase<'a>>,
     spec: &'a ChainSpec,
-    /// The block's [`ChainSpec::fixed_reward`].
-    reward: Option<u128>,
+    post_block: PostBlockRules,
     shortcuts: Option<Shortcuts>,
     progress: Progress,
 }
@@ -163,8 +162,8 @@ impl<'a> Runner<'a> {
         let shortcuts = is_fast.then(|| Shortcuts::new(&env));
         let receipts = Vec::with_capacity(tx_count);
         let progress = Progress { receipts, gas: BlockGas::new(&env), blob_gas_used: 0 };
-        let reward = spec.fixed_reward(header);
-        Self { evm: new_evm(database, env).into_inner(), spec, reward, shortcuts, progress }
+        let post_block = PostBlockRules::of(spec, header);
+        Self { evm: new_evm(database, env).into_inner(), spec, post_block, shortcuts, progress }
     }
 
     fn database(&mut self) -> &mut RunnerDatabase<'a> {
@@ -236,7 +235,7 @@ impl<'a> Runner<'a> {
         self.database().begin_step(receipts.len() as u64 + 1);
         let mut evm = EthEvm::new(self.evm, false);
         let result =
-            after_transactions(self.spec, &mut evm, self.reward, receipts, ommers, withdrawals);
+            after_transactions(self.spec, &mut evm, self.post_block, receipts, ommers, withdrawals);
         self.evm = evm.into_inner();
         let requests = self.check(result)?;
         Ok((self, requests))

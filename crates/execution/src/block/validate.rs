@@ -69,7 +69,10 @@ impl Commitments {
             }
         } else if header.blob_gas_used != self.blob_gas_used {
             HeaderMismatch::BlobGasUsed { got: header.blob_gas_used, expected: self.blob_gas_used }
-        } else if header.requests_hash != self.requests_hash {
+        } else if header.requests_hash != self.requests_hash
+            // A foreign header without a beacon root ends before this field.
+            && (header.requests_hash.is_some() || header.parent_beacon_block_root.is_some())
+        {
             HeaderMismatch::RequestsHash { got: header.requests_hash, expected: self.requests_hash }
         } else if header.block_access_list_hash != self.access_list_hash {
             let (got, expected) = (header.block_access_list_hash, self.access_list_hash);

@@ -8,7 +8,7 @@
 //! Such accounts are from before EIP-161 (a constructor that stored something and returned no code), or
 //! from a genesis file.
 
-use super::constantinople;
+use super::{coinbase::with_coinbase, constantinople};
 use alloy_evm::{Database, EthEvm, EvmEnv, eth::EthEvmBuilder, precompiles::PrecompilesMap};
 use alloy_primitives::{Address, B256, KECCAK256_EMPTY};
 use blockraft_primitives::Account;
@@ -53,7 +53,7 @@ pub(crate) fn new_evm<DB: Database>(
     if net_metering {
         table[usize::from(opcode::SSTORE)] = Instruction::new(constantinople::sstore);
     }
-    EthEvm::new(evm, false)
+    with_coinbase(EthEvm::new(evm, false), false)
 }
 
 /// EXTCODEHASH that returns zero only for empty accounts, and the empty code hash for the sentinel.

@@ -1,6 +1,6 @@
 //! Environments of blocks and transactions, and the header of the next block.
 
-use super::{constantinople, crypto};
+use super::{coinbase, constantinople, crypto};
 use alloy_consensus::{Header, Sealed, Transaction as _, TxEnvelope, Typed2718};
 use alloy_eips::{
     eip1559::{BaseFeeParams, INITIAL_BASE_FEE, calculate_block_gas_limit},
@@ -10,7 +10,7 @@ use alloy_eips::{
 use alloy_evm::{EvmEnv, ToTxEnv};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, U256};
-use blockraft_primitives::{ChainSpec, Transaction};
+use blockraft_primitives::{ChainSpec, Deviation, Transaction};
 use revm::{context::TxEnv, primitives::hardfork::SpecId};
 
 /// The header fields that a block's proposer chooses. The rest follow from the parent and the transactions.
@@ -55,6 +55,13 @@ pub fn evm_env(spec: &ChainSpec, header: &Header) -> EvmEnv {
     }
     if env.cfg_env.spec >= SpecId::MERGE {
         env.block_env.prevrandao = Some(header.mix_hash);
+    } else if let Some(address) = spec.separate_coinbase(header) {
+        env.block_env.prevrandao = Some(coinbase::encode(address));
+    }
+    if spec.deviates(header, Deviation::ZeroBlobFee)
+        && let Some(blob) = &mut env.block_env.blob_excess_gas_and_price
+    {
+        blob.blob_gasprice = 0;
     }
     if constantinople::is_in_force(spec, header.number) {
         constantinople::set_prices(&mut env.cfg_env);

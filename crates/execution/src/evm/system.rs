@@ -25,7 +25,7 @@ use alloy_evm::{
 };
 use alloy_hardforks::{EthereumHardfork, EthereumHardforks};
 use alloy_primitives::{Address, Bytes, map::AddressMap};
-use blockraft_primitives::{ChainSpec, Receipt};
+use blockraft_primitives::{ChainSpec, Deviation, Receipt};
 use revm::{
     DatabaseCommit,
     context::BlockEnv,
@@ -36,6 +36,24 @@ use revm::{
 
 /// Execution gas of a system call (EIP-7002, EIP-7251, EIP-8282).
 const SYSTEM_CALL_GAS_MAX: u64 = 30_000_000;
+
+/// The rules of the part after a block's transactions that follow from its header.
+#[derive(Clone, Copy, Debug)]
+pub struct PostBlockRules {
+    /// The block's [`ChainSpec::fixed_reward`].
+    reward: Option<u128>,
+    /// Whether the block has requests (EIP-7685).
+    has_requests: bool,
+}
+
+impl PostBlockRules {
+    /// Returns the rules of the block with this header.
+    pub fn of(spec: &ChainSpec, header: &Header) -> Self {
+        let has_requests = spec.is_prague_active_at_timestamp(header.timestamp)
+            && !spec.deviates(header, Deviation::NoSystemCalls);
+        Self { reward: spec.fixed_reward(header), has_requests }
+    }
+}
 
 /// Runs the part before the transactions: the balance changes of the DAO fork, the system contracts
 /// that an operator has scheduled for installation, and the calls of EIP-2935 and EIP-4788. Errors
@@ -53,20 +71,27 @@ where
         move_dao_balances(evm.db_mut())
             .map_err(|_| BlockValidationError::IncrementBalanceFailed)?;
     }
-    if spec.installs_contracts_at(header.number) {
+    if spec.installs_contracts_at(header.number) && spec.foreign_engine(header).is_none() {
         install_contracts(evm.db_mut())
             .map_err(|error| BlockExecutionError::msg(error.to_string()))?;
+    }
+    if spec.deviates(header, Deviation::NoSystemCalls) {
+        return Ok(());
+    }
+    if header.parent_beacon_block_root.is_none()
+        && spec.deviates(header, Deviation::OptionalBeaconRoot)
+    {
+        return SystemCaller::new(spec).apply_blockhashes_contract_call(header.parent_hash, evm);
     }
     SystemCaller::new(spec).apply_pre_execution_changes(header, evm)
 }
 
 /// Runs the part after the transactions: requests (EIP-6110, EIP-7002, EIP-7251, EIP-8282), then rewards and
-/// withdrawals. Errors when the state cannot be read, a deposit's log is malformed, or a request contract fails. `reward` is the
-/// block's [`ChainSpec::fixed_reward`].
+/// withdrawals. Errors when the state cannot be read, a deposit's log is malformed, or a request contract fails.
 pub fn after_transactions<E>(
     spec: &ChainSpec,
     evm: &mut E,
-    reward: Option<u128>,
+    rules: PostBlockRules,
     receipts: &[Receipt],
     ommers: &[Header],
     withdrawals: &[Withdrawal],
@@ -74,19 +99,19 @@ pub fn after_transactions<E>(
 where
     E: Evm<DB: Database + DatabaseCommit, BlockEnv = BlockEnv>,
 {
-    let mut requests = deposit_requests(spec, evm.block().timestamp.saturating_to(), receipts)?;
-    requests.extend(after_deposits(spec, evm, reward, ommers, withdrawals)?);
+    let mut requests = deposit_requests(spec, rules, receipts)?;
+    requests.extend(after_deposits(spec, evm, rules, ommers, withdrawals)?);
     Ok(requests)
 }
 
 /// The deposit requests, which follow from the receipts (EIP-6110).
 pub(crate) fn deposit_requests(
     spec: &ChainSpec,
-    timestamp: u64,
+    rules: PostBlockRules,
     receipts: &[Receipt],
 ) -> Result<Requests, BlockExecutionError> {
     let mut requests = Requests::default();
-    if spec.is_prague_active_at_timestamp(timestamp) {
+    if rules.has_requests {
         requests.push_request_with_type(eip6110::DEPOSIT_REQUEST_TYPE, deposits(spec, receipts)?);
     }
     Ok(requests)
@@ -96,7 +121,7 @@ pub(crate) fn deposit_requests(
 pub(crate) fn after_deposits<E>(
     spec: &ChainSpec,
     evm: &mut E,
-    reward: Option<u128>,
+    PostBlockRules { reward, has_requests }: PostBlockRules,
     ommers: &[Header],
     withdrawals: &[Withdrawal],
 ) -> Result<Requests, BlockExecutionError>
@@ -105,7 +130,7 @@ where
 {
     let mut requests = Requests::default();
     let timestamp = evm.block().timestamp.saturating_to();
-    if spec.is_prague_active_at_timestamp(timestamp) {
+    if has_requests {
         let withdrawals = call_for_requests(evm, WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS)
             .map_err(|message| BlockValidationError::WithdrawalRequestsContractCall { message })?;
         let consolidations = call_for_requests(evm, CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS)
@@ -115,7 +140,7 @@ where
         requests.push_request_with_type(WITHDRAWAL_REQUEST_TYPE, withdrawals);
         requests.push_request_with_type(CONSOLIDATION_REQUEST_TYPE, consolidations);
     }
-    if spec.is_amsterdam_active_at_timestamp(timestamp) {
+    if has_requests && spec.is_amsterdam_active_at_timestamp(timestamp) {
         let deposits =
             call_for_requests(evm, BUILDER_DEPOSIT_CONTRACT_ADDRESS).map_err(|message| {
                 BlockValidationError::BuilderDepositRequestsContractCall { message }

@@ -6,7 +6,7 @@ use super::{
     input::BlockInput,
     instructions::new_evm,
     source::StateSource,
-    system::{after_deposits, before_transactions},
+    system::{PostBlockRules, after_deposits, before_transactions},
     tx_database::TxDatabase,
     watchdog::Watch,
 };
@@ -36,9 +36,9 @@ pub(crate) fn calls_after<S: StateSource>(
     access_list: &mut Option<AccessListBuilder>,
 ) -> Result<Requests, ExecutionError> {
     let BlockInput { spec, header, ommers, withdrawals, .. } = *input;
-    let reward = spec.fixed_reward(header);
+    let rules = PostBlockRules::of(spec, header);
     system_calls(state, env, access_list, |evm| {
-        after_deposits(spec, evm, reward, ommers, withdrawals)
+        after_deposits(spec, evm, rules, ommers, withdrawals)
     })
 }
 

@@ -34,6 +34,12 @@ impl Chain {
             SettingsContent::Source(SourceChange::TakeOver(last)) => {
                 tracing::info!(number = last.number, hash = %last.hash, "took over the chain");
             }
+            SettingsContent::Source(SourceChange::Variant(first_block, variant)) => {
+                tracing::info!(first_block, ?variant, "foreign blocks have another client variant");
+            }
+            SettingsContent::Source(SourceChange::Transitions(added)) => {
+                tracing::info!(count = added.len(), "added transitions of the genesis file");
+            }
             SettingsContent::Version(version) => tracing::info!(?version, "cluster version raised"),
         }
     }

@@ -21,6 +21,8 @@ use std::{
 const SETTINGS: &str = "settings";
 /// The feature of following another chain and of taking one over.
 const FOLLOW: &str = "follow";
+/// The feature of recording variants and transitions of foreign blocks.
+const FOREIGN_RULES: &str = "foreign rules";
 
 /// A set of features.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,7 +33,8 @@ impl Capabilities {
     pub(crate) fn own() -> &'static Self {
         static OWN: LazyLock<Capabilities> = LazyLock::new(|| {
             let keys = names::<SettingsChange>().iter().chain(names::<ClusterOptions>()).copied();
-            let keys = keys.chain(fork_keys()).chain([SETTINGS, FOLLOW]).map(str::to_owned);
+            let keys =
+                keys.chain(fork_keys()).chain([SETTINGS, FOLLOW, FOREIGN_RULES]).map(str::to_owned);
             let versions = names::<ClusterVersion>().iter().map(version_name);
             Capabilities(keys.chain(versions).collect())
         });
@@ -50,6 +53,9 @@ impl Capabilities {
             SettingsContent::Version(version) => needed.extend(version_feature(*version)),
             SettingsContent::Source(change) => {
                 needed.insert(FOLLOW.to_owned());
+                if matches!(change, SourceChange::Variant(..) | SourceChange::Transitions(_)) {
+                    needed.insert(FOREIGN_RULES.to_owned());
+                }
                 if let SourceChange::Adopt { genesis, changes, .. } = change {
                     needed.extend(genesis.iter().flat_map(keys));
                     needed.extend(changes.iter().flat_map(keys));
@@ -69,6 +75,7 @@ impl Capabilities {
         needed.extend(scheduled(record.changes.iter().flat_map(|change| &change.forks)));
         needed.extend(version_feature(record.version));
         needed.extend((!record.source.is_unrecorded()).then(|| FOLLOW.to_owned()));
+        needed.extend((!record.foreign.is_empty()).then(|| FOREIGN_RULES.to_owned()));
         Self(needed).with(&record.allowlists)
     }
 
@@ -221,6 +228,22 @@ mod tests {
         for needed in [raise, Capabilities::needed_by(&record)] {
             assert_eq!(previous.lacks(&needed).as_deref(), Some("cluster version V3"));
             assert_eq!(Capabilities::own().lacks(&needed), None);
+        }
+    }
+
+    #[test]
+    fn foreign_rules_need_more_than_following() {
+        let needed = |change| Capabilities::needed_for(&SettingsContent::Source(change));
+        let mut record = SettingsRecord::default();
+        record.foreign.set_variant(1, BTreeSet::new());
+        for foreign in [
+            needed(SourceChange::Variant(1, BTreeSet::new())),
+            needed(SourceChange::Transitions(Vec::new())),
+            Capabilities::needed_by(&record),
+        ] {
+            let missing = needed(SourceChange::Follow).implied().lacks(&foreign);
+            assert_eq!(missing.as_deref(), Some(FOREIGN_RULES));
+            assert_eq!(Capabilities::own().lacks(&foreign), None);
         }
     }
 

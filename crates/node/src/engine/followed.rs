@@ -4,16 +4,18 @@
 //! upstream can serve a block again, and a change of the settings can make an invalid block valid.
 
 use super::{
-    Engine,
+    BranchState, Engine,
     branch::tip_header,
     validate::{self, PayloadRules, Verdict},
 };
-use crate::{error::NodeError, import::ImportError};
+use crate::{error::NodeError, import::ImportError, sharing::senders::recover_block};
 use alloy_consensus::{Block, TxEnvelope};
 use alloy_eips::eip7928::BlockAccessList;
 use alloy_primitives::B256;
-use blockraft_primitives::Transaction;
+use blockraft_execution::execute_block;
+use blockraft_primitives::{Transaction, Variant};
 use blockraft_protocol::Branch;
+use std::sync::Arc;
 
 /// A block that was fetched from the upstream.
 #[derive(Debug)]
@@ -26,14 +28,22 @@ pub(crate) struct FollowedBlock {
     pub(crate) transactions: Option<Vec<Transaction>>,
 }
 
+/// The reason why a block was not appended.
+#[derive(Debug)]
+pub(crate) enum Obstacle {
+    /// The block breaks this rule.
+    Invalid(Box<ImportError>),
+    /// The block is valid only under this variant, which the log must record first.
+    OtherVariant(Variant),
+}
+
 impl Engine {
-    /// Executes a block on the end of `branch`, and appends it if it is valid. Blocks while it does. Returns the rule that an
-    /// invalid block breaks.
+    /// Executes a block on the end of `branch`, and appends it if it is valid. Blocks while it does.
     pub(crate) fn extend(
         &self,
         branch: &mut Branch,
         FollowedBlock { hash, block, access_list, transactions }: &FollowedBlock,
-    ) -> Result<Option<Box<ImportError>>, NodeError> {
+    ) -> Result<Option<Obstacle>, NodeError> {
         let parent = tip_header(&self.chain, branch)?;
         let rules = PayloadRules::of_followed(&self.builder, &block.header);
         let given = (*hash, block, access_list.as_ref());
@@ -51,9 +61,44 @@ impl Engine {
             }
             Verdict::Invalid(error) => {
                 self.chain.trie.abandon(*hash)?;
+                if error.is_of_execution()
+                    && let Some(variant) = self.find_variant(&rules, branch, *hash, block)?
+                {
+                    return Ok(Some(Obstacle::OtherVariant(variant)));
+                }
                 self.chain.bad_blocks.insert(block.clone());
-                Ok(Some(error))
+                Ok(Some(Obstacle::Invalid(error)))
             }
         }
+    }
+
+    /// Returns another variant under which a foreign block has its header's state root. Other members do not know the variant, so
+    /// the block is executed here alone.
+    fn find_variant(
+        &self,
+        rules: &PayloadRules,
+        branch: &Branch,
+        hash: B256,
+        Block { header, body }: &Block<TxEnvelope>,
+    ) -> Result<Option<Variant>, NodeError> {
+        let listed: Vec<_> = body.transactions.iter().enumerate().collect();
+        let recovered = recover_block(&rules.spec, header.number, &listed);
+        let transactions: Vec<_> = recovered.into_iter().flatten().collect();
+        let withdrawals = body.withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
+        let state = BranchState::new(&self.chain, branch)?;
+        for variant in rules.spec.other_variants(header) {
+            let spec = rules.spec.with_variant(header.number, variant.clone());
+            if let Ok(executed) =
+                execute_block(&spec, &state, header, &transactions, &[], withdrawals)
+            {
+                let root =
+                    self.chain.trie.root_after(branch, &Arc::new(executed.diff), |_| hash)?;
+                self.chain.trie.abandon(hash)?;
+                if root == header.state_root {
+                    return Ok(Some(variant));
+                }
+            }
+        }
+        Ok(None)
     }
 }

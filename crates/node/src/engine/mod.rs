@@ -14,7 +14,7 @@ mod recovery;
 mod terminal;
 mod validate;
 
-pub(crate) use followed::FollowedBlock;
+pub(crate) use followed::{FollowedBlock, Obstacle};
 
 use self::{
     branch::{BranchState, tip_header},

@@ -48,7 +48,9 @@ pub(super) fn json_to_rlp(mut json: Value, ommers: &[Value]) -> Result<Bytes, Un
     let transactions: Option<Vec<_>> = listed.into_iter().map(transaction).collect();
     let ommers: Result<Vec<_>, _> = ommers.iter().map(Header::deserialize).collect();
     let withdrawals = Option::<Withdrawals>::deserialize(&json["withdrawals"]);
-    let header = Header::deserialize(&json).map_err(|_| unreadable("header"))?;
+    let mut header = Header::deserialize(&json).map_err(|_| unreadable("header"))?;
+    // The encoding of a header ends at its first absent field.
+    header.requests_hash = header.parent_beacon_block_root.and(header.requests_hash);
     let withdrawals = withdrawals.map_err(|_| unreadable("withdrawals"))?;
     let body = BlockBody {
         transactions: transactions.ok_or_else(|| unreadable("transactions"))?,

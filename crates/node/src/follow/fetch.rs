@@ -8,7 +8,7 @@ use crate::{engine::FollowedBlock, sharing::senders::recover_block};
 use alloy_eips::BlockNumHash;
 use alloy_primitives::{B256, Bytes, U64, keccak256};
 use blockraft_fork::{Call, ForkError, Retry};
-use blockraft_primitives::{ChainSpec, limits::FOLLOW_BATCH_BYTES};
+use blockraft_primitives::{ChainSpec, Variant, limits::FOLLOW_BATCH_BYTES};
 use blockraft_protocol::FinalityTags;
 use blockraft_replica::Origin;
 use serde::Deserialize;
@@ -30,6 +30,8 @@ pub(super) enum Shortfall {
     Unavailable(ForkError),
     /// The next block is invalid whatever the state.
     Invalid(BlockNumHash, String),
+    /// The next block, which has this height, needs another variant.
+    OtherVariant(u64, Variant),
 }
 
 impl From<ForkError> for Shortfall {

@@ -6,7 +6,7 @@ use super::{
     source::{RETRY_AFTER_MAX, Source},
 };
 use crate::{
-    engine::{Engine, FollowedBlock},
+    engine::{Engine, FollowedBlock, Obstacle},
     error::NodeError,
 };
 use alloy_eips::BlockNumHash;
@@ -103,6 +103,12 @@ impl<'a> Importer<'a> {
             Some(Shortfall::Invalid(block, rule)) => {
                 Ok(FollowOutcome::Invalid { block, rule: with_cause(source, rule).await })
             }
+            Some(Shortfall::OtherVariant(number, variant)) => {
+                let recorded = service.record(SourceChange::Variant(number, variant)).await;
+                recorded.map_err(ImportFailure::Local)?;
+                // The next order imports the block.
+                Ok(FollowOutcome::Failed { retry_after_ms: 0 })
+            }
             _ if moves => Ok(FollowOutcome::Imported),
             Some(Shortfall::Unavailable(error)) => Err(match error {
                 ForkError::Missing { .. } => ImportFailure::NoBlock(error),
@@ -170,10 +176,16 @@ impl<'a> Importer<'a> {
     ) -> Result<(Branch, Option<Shortfall>), NodeError> {
         let mut branch = Branch { ancestor: (parent.number, parent.hash), payloads: Vec::new() };
         for fetched in blocks.iter().take_while(|_| !self.spawner.stop.is_cancelled()) {
-            if let Some(rule) = self.engine.extend(&mut branch, fetched)? {
+            if let Some(obstacle) = self.engine.extend(&mut branch, fetched)? {
                 let block =
                     BlockNumHash { number: fetched.block.header.number, hash: fetched.hash };
-                return Ok((branch, Some(Shortfall::Invalid(block, rule.to_string()))));
+                let shortfall = match obstacle {
+                    Obstacle::Invalid(rule) => Shortfall::Invalid(block, rule.to_string()),
+                    Obstacle::OtherVariant(variant) => {
+                        Shortfall::OtherVariant(block.number, variant)
+                    }
+                };
+                return Ok((branch, Some(shortfall)));
             }
         }
         Ok((branch, None))
@@ -229,6 +241,25 @@ impl FollowService {
             return Ok(());
         }
         let change = SourceChange::Adopt { genesis: genesis.map(Box::new), changes, taken_over_at };
+        self.record(change).await
+    }
+
+    /// Writes the transitions of this member's genesis file that the log lacks and the chain has not reached.
+    pub(super) async fn add_transitions(&self) -> Result<(), String> {
+        let (settings, head) = (self.chain.store.settings(), self.chain.store.head());
+        let mut added = self.sources.transitions.clone();
+        added.retain(|it| {
+            it.is_after(settings.spec(), &head)
+                && !settings.record().foreign.transitions.contains(it)
+        });
+        match added.is_empty() {
+            true => Ok(()),
+            false => self.record(SourceChange::Transitions(added)).await,
+        }
+    }
+
+    /// Writes a change to the log if every member can apply it.
+    async fn record(&self, change: SourceChange) -> Result<(), String> {
         self.settings.check_source_change(&change).await?;
         self.settings.change_source(change).await
     }

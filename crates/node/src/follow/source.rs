@@ -7,7 +7,7 @@ use alloy_eips::{BlockNumHash, BlockNumberOrTag};
 use alloy_primitives::{B256, Bytes, U64, U256};
 use blockraft_api::BadBlocks;
 use blockraft_fork::{Anchor, ForkError, Upstream};
-use blockraft_primitives::Tick;
+use blockraft_primitives::{Tick, Transition};
 use blockraft_protocol::{FINALITY_DEPTH, FinalityTag, FinalityTags, PollTimer};
 use blockraft_replica::Origin;
 use blockraft_storage::Store;
@@ -106,6 +106,8 @@ pub(crate) struct Sources {
     pub(super) blocks: Vec<Arc<Source>>,
     /// The URL of `--rpc.forwarder`.
     pub(super) forwarder: Option<Arc<Source>>,
+    /// The transitions that this member's genesis file adds to the stored one.
+    pub(super) transitions: Vec<Transition>,
     /// Signals a change of a source's head or tags.
     pub(super) changed: Arc<Notify>,
 }
@@ -114,10 +116,24 @@ impl Sources {
     /// Connects to the upstream, unless the chain was taken over.
     ///
     /// # Errors
-    /// A URL responds and has another chain.
+    /// A URL responds and has another chain, or the genesis file adds a transition that cannot apply.
     pub(crate) async fn open(options: &FollowOptions, chain: &Chain) -> Result<Self, NodeError> {
         let store = &chain.store;
-        let mut sources = Self { blocks: Vec::new(), forwarder: None, changed: Arc::default() };
+        let (settings, head, transitions) =
+            (store.settings(), store.head(), options.transitions.clone());
+        let is_following = settings.expects_foreign_blocks(!options.upstreams.is_empty());
+        let mut added =
+            transitions.iter().filter(|it| !settings.record().foreign.transitions.contains(it));
+        if let Some(refused) =
+            added.find(|it| !is_following || !it.is_after(settings.spec(), &head))
+        {
+            return Err(NodeError::Transition {
+                block: refused.block().unwrap_or(0),
+                head: head.number,
+            });
+        }
+        let mut sources =
+            Self { blocks: Vec::new(), transitions, forwarder: None, changed: Arc::default() };
         if let Some(number) = store.settings().taken_over_at() {
             if !options.upstreams.is_empty() {
                 warn_of_unused_flag(number);

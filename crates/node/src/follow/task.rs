@@ -22,6 +22,8 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(250);
 const MODE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time that a new leader waits for a URL to respond before it replaces the last leader's status.
 const FIRST_STATUS_WAIT: Duration = Duration::from_secs(2);
+/// The pause before a leader proposes new transitions again.
+const TRANSITIONS_RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// The number of consecutive failures of a source after which they are reported.
 const REPORTED_FAILURE_COUNT: u32 = 5;
 
@@ -103,7 +105,14 @@ impl FollowTask {
             starting_block: chain.store.head_number(),
             error: None,
         };
+        let mut transitions_due = Some(Duration::ZERO);
         while chain.store.settings().is_following() {
+            if transitions_due.is_some_and(|due| due <= term.clock.elapsed()) {
+                transitions_due = self.service.add_transitions().await.err().map(|reason| {
+                    tracing::warn!("the genesis file's new transitions do not apply yet: {reason}");
+                    term.clock.elapsed() + TRANSITIONS_RETRY_PAUSE
+                });
+            }
             let mut has_reported =
                 sources.blocks.is_empty() || term.clock.elapsed() > FIRST_STATUS_WAIT;
             for (index, source) in sources.blocks.iter().enumerate() {

@@ -4,6 +4,8 @@
 //! they form a better branch, the chain is reorganised: it unwinds to the fork point using the
 //! stored history and applies the branch. The unwound blocks become side blocks.
 
+mod variants;
+
 use super::{
     ImportError, ImportStages,
     branches::{Branch, SideBlock, SideBlocks},
@@ -18,7 +20,6 @@ use crate::chain::{
     trie::{self, TrieMaintenance, values_at},
 };
 use alloy_consensus::{Header, Sealed};
-use alloy_eips::eip4895::Withdrawals;
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::{
@@ -189,7 +190,7 @@ impl StoredChain {
         }
         let (gas_used, transactions) = (block.header.gas_used, block.block.body.transactions.len());
         if block.header.parent_hash == self.head.header.hash() {
-            self.extend(block, next)?;
+            self.extend_under_any_variant(block, next)?;
         } else {
             self.branch_off(block)?;
         }
@@ -200,17 +201,17 @@ impl StoredChain {
     /// Imports a child of the head. If `next` is its child, that is executed while this block is hashed.
     fn extend(
         &mut self,
-        mut block: PreparedBlock,
+        block: &mut PreparedBlock,
         next: Option<&mut PreparedBlock>,
     ) -> Result<(), ImportError> {
         let mut trie = self.take_trie()?;
         let (rules, workers, ancestor) = (&self.rules, self.workers, self.head.header.number);
         let base = self.store.view(ancestor)?;
         let verified = block.executed.take().unwrap_or_else(|| {
-            execute(rules, &self.head, &mut block, (&base, Some(&mut trie)), workers)
+            execute(rules, &self.head, block, (&base, Some(&mut trie)), workers)
         })?;
         self.stages.execute += verified.took;
-        let tip = self.tip_of(&self.head, &verified, &block)?;
+        let tip = self.tip_of(&self.head, &verified, block)?;
         let block = committed(verified, block);
         let mut hash = || check_state(rules, &tip.header, &block.diff, &mut trie);
         let execute_child = |child: &mut PreparedBlock| {
@@ -249,7 +250,7 @@ impl StoredChain {
         self.stages.hash +=
             check_state(&self.rules, &verified.header, &verified.executed.diff, &mut trie)?;
         let tip = self.tip_of(&parent_tip, &verified, &block)?;
-        let side = SideBlock::new(tip, committed(verified, block));
+        let side = SideBlock::new(tip, committed(verified, &block));
         if self.rules.prefers(&side.tip, &self.head) {
             return self.switch(branch, side, trie);
         }
@@ -392,16 +393,16 @@ impl StoredChain {
     }
 }
 
-fn committed(verified: VerifiedBlock, block: PreparedBlock) -> CommittedBlock {
+fn committed(verified: VerifiedBlock, block: &PreparedBlock) -> CommittedBlock {
     let VerifiedBlock { header, transactions, executed, .. } = verified;
     let access_list = executed.access_list;
-    let body = block.block.body;
+    let body = &block.block.body;
     let block = SealedBlock {
         header,
         transactions,
         receipts: executed.receipts,
-        ommers: body.ommers,
-        withdrawals: body.withdrawals.map(|list| Withdrawals::new(list.into_inner())),
+        ommers: body.ommers.clone(),
+        withdrawals: body.withdrawals.clone(),
     };
     CommittedBlock { block: Arc::new(block), diff: Arc::new(executed.diff), access_list }
 }

@@ -56,6 +56,12 @@ impl PreparedBlock {
         })
     }
 
+    /// Restores the parts that an execution consumes, so that the block can be executed again.
+    pub(super) fn reset(&mut self, spec: &ChainSpec) {
+        (self.body, self.executed) = (check_body(spec, &self.block), None);
+        self.recover(spec);
+    }
+
     /// Recovers the senders.
     pub(super) fn recover(&mut self, spec: &ChainSpec) {
         let transactions: Vec<_> = self.block.body.transactions.iter().enumerate().collect();

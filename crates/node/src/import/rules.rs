@@ -45,7 +45,10 @@ impl ChainRules {
         settings: Option<Arc<Settings>>,
     ) -> Result<Self, ImportError> {
         let settings = settings.filter(|settings| {
-            !settings.record().changes.is_empty() || settings.taken_over_at().is_some()
+            let record = settings.record();
+            !record.changes.is_empty()
+                || !record.foreign.is_empty()
+                || record.first_take_over().is_some()
         });
         let spec = settings.as_ref().map_or(&genesis.spec, |settings| &**settings.spec());
         let terminal = genesis.spec.terminal_total_difficulty();
@@ -54,7 +57,7 @@ impl ChainRules {
             None => spec.clone(),
         };
         let is_taken_over =
-            settings.as_ref().is_some_and(|settings| settings.taken_over_at().is_some());
+            settings.as_ref().is_some_and(|settings| settings.record().first_take_over().is_some());
         let cluster = genesis.genesis.config.extra_fields.contains_key("blockraft");
         Ok(Self {
             spec: Arc::new(spec),
@@ -73,7 +76,7 @@ impl ChainRules {
     /// Returns the header rules of the block at this height.
     pub(super) fn headers_at(&self, number: u64) -> HeaderRules {
         let Some(settings) = &self.settings else { return self.headers };
-        let is_own = settings.taken_over_at().is_some_and(|last| number > last);
+        let is_own = settings.record().first_take_over().is_some_and(|last| number > last);
         HeaderRules {
             equal_timestamps: self.headers.equal_timestamps || is_own,
             gasless: settings.at(number).gasless,

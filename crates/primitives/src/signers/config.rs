@@ -1,6 +1,6 @@
 //! Reads the engine sections and `transitions` of geth's, Besu's and GoQuorum's genesis files, in any letter case.
 
-use super::{SignerEngine, SignerRules, Signers};
+use super::{SignerEngine, SignerRules, Signers, Transition, transitions::TRANSITIONS_KEY};
 use crate::genesis::values::{field, is_true, member, number, wide_number};
 use alloy_genesis::ChainConfig;
 use alloy_primitives::Address;
@@ -38,6 +38,12 @@ impl Signers {
     /// Reads the rules of a chain config. Returns `None` if it names no engine of signers. A value that cannot be obeyed is left
     /// out and recorded, because a data directory of an earlier release may have one.
     pub(crate) fn read(config: &ChainConfig) -> Option<Self> {
+        Self::read_with(config, &[])
+    }
+
+    /// Reads the rules of a chain config together with transitions that were added later.
+    pub(crate) fn read_with(config: &ChainConfig, added: &[Transition]) -> Option<Self> {
+        let transitions = [&Transition::all(config), added].concat();
         let clique = config.clique.map(|clique| SignerRules {
             block_time_ms: clique.period.map(milliseconds),
             ..SignerRules::new(0, SignerEngine::Clique)
@@ -49,10 +55,10 @@ impl Signers {
         // GoQuorum does not require `isQuorum`, and no other client has the other two forms.
         let is_quorum = field(config, "isQuorum").is_some_and(is_true)
             || field(config, "istanbul").is_some()
-            || field(config, "transitions").is_some_and(Value::is_array);
+            || transitions.iter().any(|transition| transition.engine.is_empty());
         let mut signers = Self { stages: Vec::from_iter(clique), is_quorum, refused: Vec::new() };
         let last_start = changes.last().map_or(0, |change| change.first_block);
-        changes.extend(signers.transitions(config, last_start));
+        changes.extend(signers.transitions(config, &transitions, last_start));
         changes.sort_by_key(|change| change.first_block);
         for Change { first_block, is_timed, key, engine, values } in changes {
             let before =
@@ -68,30 +74,27 @@ impl Signers {
         Some(signers)
     }
 
-    /// Returns the entries of `transitions`: a list in GoQuorum, and a list for each engine in Besu. The last engine begins at
-    /// `last_start`.
-    fn transitions<'a>(&mut self, config: &'a ChainConfig, last_start: u64) -> Vec<Change<'a>> {
-        const KEY: &str = "transitions";
-        let Some(transitions) = field(config, KEY) else { return Vec::new() };
-        let is_named = |key: &&str| field(config, key).is_some() || *key == "clique";
-        let of_engines = ENGINE_KEYS.into_iter().filter(is_named);
-        let lists = of_engines.filter_map(|key| Some((key, member(transitions, key)?)));
-        let mut changes = Vec::new();
-        for (engine_key, list) in lists.chain([("", transitions)]) {
-            for values in list.as_array().into_iter().flatten() {
-                let Some(block) = member(values, "block").and_then(number) else {
-                    self.refused.push((KEY.to_owned(), "has an entry without a `block`"));
-                    continue;
-                };
-                let first_block = match engine_key {
-                    "" => block,
-                    "qbft" => block.max(last_start),
-                    _ if last_start > 0 && block >= last_start => continue,
-                    _ => block,
-                };
-                let is_timed = is_timestamp(config, engine_key, first_block);
-                changes.push(Change { first_block, is_timed, key: KEY, engine: None, values });
-            }
+    /// Returns the changes that transitions make. The last engine begins at `last_start`.
+    fn transitions<'a>(
+        &mut self,
+        config: &ChainConfig,
+        transitions: &'a [Transition],
+        last_start: u64,
+    ) -> Vec<Change<'a>> {
+        let (key, mut changes) = (TRANSITIONS_KEY, Vec::new());
+        for transition @ Transition { engine, values } in transitions {
+            let Some(block) = transition.block() else {
+                self.refused.push((key.to_owned(), "has an entry without a `block`"));
+                continue;
+            };
+            let first_block = match engine.as_str() {
+                "" => block,
+                "qbft" => block.max(last_start),
+                _ if last_start > 0 && block >= last_start => continue,
+                _ => block,
+            };
+            let is_timed = is_timestamp(config, engine, first_block);
+            changes.push(Change { first_block, is_timed, key, engine: None, values });
         }
         changes
     }

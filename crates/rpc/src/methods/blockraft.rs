@@ -103,9 +103,10 @@ impl BlockraftApiServer for Blockraft {
     }
 
     fn settings(&self) -> Result<SettingsRecord, ErrorObjectOwned> {
-        // The allowlists are not public.
+        // The allowlists are not public. A follower finds the rules of foreign blocks itself.
         Ok(SettingsRecord {
             allowlists: Default::default(),
+            foreign: Default::default(),
             ..self.0.store.settings().record().clone()
         })
     }

@@ -274,15 +274,15 @@ pub(super) struct Reads {
 /// Executes a block and returns its reads. A result that differs from the header is for the replay to report.
 fn record(spec: &ChainSpec, block: &BlockBody, state: impl StateReader) -> anyhow::Result<Reads> {
     let recorder = Recorder::new(state);
-    match execute_block(
-        spec,
-        &recorder,
-        &block.header,
-        &block.transactions,
-        &[],
-        &block.withdrawals,
-    ) {
-        Err(ExecutionError::State(error)) => bail!("{error}"),
+    let execute = |spec: &ChainSpec| {
+        execute_block(spec, &recorder, &block.header, &block.transactions, &[], &block.withdrawals)
+    };
+    // The replay chooses among the client variants of a signers' block, so it needs the reads of all.
+    let variants = spec.other_variants(&block.header).into_iter();
+    let valid_count =
+        variants.filter_map(|variant| execute(&spec.with_variant(0, variant)).ok()).count();
+    match execute(spec) {
+        Err(ExecutionError::State(error)) if valid_count == 0 => bail!("{error}"),
         _ => Ok(recorder.into_reads()),
     }
 }

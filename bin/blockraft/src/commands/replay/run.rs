@@ -81,13 +81,15 @@ impl Set {
     }
 
     fn rounds(&self, block: &PreparedBlock, report: &mut BlockReport) -> Result<(), Stop> {
-        let (header, serial) = self.first_repetition(block)?;
+        let variant = self.other_variant(block);
+        let spec = variant.as_ref().unwrap_or(&self.spec);
+        let (header, serial) = Self::first_repetition(spec, block)?;
         if let Some(witness) = &block.witness {
             check_state_root(witness, &header, &serial)?;
             report.state_root_checked = true;
         }
         let (input, plain_state) =
-            (input(&self.spec, block, &header), PlainState::new(block.state.known()));
+            (input(spec, block, &header), PlainState::new(block.state.known()));
         let (upload_seconds, upload) = measure_seconds(|| {
             self.cluster
                 .as_ref()
@@ -151,10 +153,27 @@ impl Set {
         }
     }
 
+    /// Returns the rules under which a signers' block matches its header, if they are not those of the default client variant.
+    fn other_variant(&self, block: &PreparedBlock) -> Option<ChainSpec> {
+        let matches_header = |spec: &ChainSpec| {
+            Self::first_repetition(spec, block).is_ok_and(|(header, serial)| {
+                block
+                    .witness
+                    .as_ref()
+                    .is_none_or(|it| check_state_root(it, &header, &serial).is_ok())
+            })
+        };
+        let variants = self.spec.other_variants(&block.header);
+        if variants.is_empty() || matches_header(&self.spec) {
+            return None;
+        }
+        variants.into_iter().map(|variant| self.spec.with_variant(0, variant)).find(matches_header)
+    }
+
     /// Returns the reference executor's result and the header that it was checked against. If the pre-state lacks the request
     /// contracts, the requests hash cannot be verified and is taken from execution.
     fn first_repetition(
-        &self,
+        spec: &ChainSpec,
         block: &PreparedBlock,
     ) -> Result<(Header, ExecutedBlock), Difference> {
         let mut header = block.header.clone();
@@ -162,7 +181,7 @@ impl Set {
             [WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS, CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS];
         let has_requests = requests.iter().all(|address| block.state.has_code(address));
         loop {
-            match serial_run(&input(&self.spec, block, &header), block) {
+            match serial_run(&input(spec, block, &header), block) {
                 Ok(serial) => return Ok((header, serial)),
                 Err(ExecutionError::Header {
                     mismatch: HeaderMismatch::RequestsHash { expected, .. },

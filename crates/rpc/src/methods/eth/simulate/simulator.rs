@@ -33,7 +33,7 @@ use alloy_rpc_types_eth::{
     simulate::{SimCallResult, SimulateError, SimulatedBlock},
 };
 use blockraft_execution::{
-    AccessListBuilder, GasUsed, after_transactions, before_transactions, evm_env,
+    AccessListBuilder, GasUsed, PostBlockRules, after_transactions, before_transactions, evm_env,
 };
 use blockraft_primitives::{Receipt, SealedBlock, Transaction};
 use blockraft_validation::receipts_root_and_bloom;
@@ -182,8 +182,8 @@ impl<'a> Simulator<'a> {
         let state = ran.recorder(&mut self.simulation.state);
         let mut evm = EthEvmFactory::default().create_evm(state, env);
         let spec = self.api.spec();
-        let reward = spec.fixed_reward(header);
-        let requests = after_transactions(&spec, &mut evm, reward, &receipts, &[], withdrawals);
+        let rules = PostBlockRules::of(&spec, header);
+        let requests = after_transactions(&spec, &mut evm, rules, &receipts, &[], withdrawals);
         drop(evm);
         ran.receipts = receipts;
         requests.map_err(RpcError::server)

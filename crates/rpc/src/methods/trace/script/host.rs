@@ -59,7 +59,8 @@ fn trace(ctx: &Ctx<'_>, node: &Node, job: &Job) -> Result<String, String> {
     let mut inspector = ScriptInspector::new(ctx, node.clone(), job).map_err(describe)?;
     let env = EvmEnv { cfg_env: job.rules.clone(), block_env: job.block.clone() };
     let state = CacheDB::new(node.clone());
-    let mut evm = EthEvmFactory::default().create_evm_with_inspector(state, env, &mut inspector);
+    let evm = EthEvmFactory::default().create_evm_with_inspector(state, env, &mut inspector);
+    let mut evm = blockraft_execution::with_coinbase(evm, true);
     // The node has already validated the overrides.
     let _ = replace_precompiles(evm.precompiles_mut(), &job.overridden);
     let executed = evm.transact_raw(job.tx.clone()).map_err(|error| error.to_string())?;

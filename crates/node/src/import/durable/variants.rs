@@ -1,0 +1,55 @@
+//! Finds and stores the client variant under which an imported block is valid.
+
+use super::{ChainRules, ImportError, PreparedBlock, StoredChain};
+use blockraft_primitives::{AppliedStep, ForeignRules, Settings, SettingsRecord};
+use std::sync::Arc;
+
+impl StoredChain {
+    /// Imports a child of the head, under another variant if the current one gives another result. If none fits, the error is that
+    /// of the current variant.
+    pub(super) fn extend_under_any_variant(
+        &mut self,
+        mut block: PreparedBlock,
+        mut next: Option<&mut PreparedBlock>,
+    ) -> Result<(), ImportError> {
+        let Err(error) = self.extend(&mut block, next.as_deref_mut()) else { return Ok(()) };
+        let variants = self.rules.spec().other_variants(&block.header);
+        if variants.is_empty() || !error.is_of_execution() {
+            return Err(error);
+        }
+        // The next block may have been executed on the rejected state.
+        if let Some(next) = next {
+            next.reset(self.rules.spec());
+        }
+        let before = self.store.settings().record().foreign.clone();
+        for variant in variants {
+            let mut foreign = before.clone();
+            foreign.set_variant(block.header.number, variant);
+            // The record is written first, so that no crash leaves the block without it.
+            self.store_foreign_rules(foreign)?;
+            block.reset(self.rules.spec());
+            match self.extend(&mut block, None) {
+                Err(error) if error.is_of_execution() => {}
+                result => return result,
+            }
+        }
+        self.store_foreign_rules(before)?;
+        Err(error)
+    }
+
+    fn store_foreign_rules(&mut self, foreign: ForeignRules) -> Result<(), ImportError> {
+        if let Some(pending) = &mut self.pending_settings {
+            pending.foreign = foreign.clone();
+        }
+        let record = SettingsRecord { foreign, ..self.store.settings().record().clone() };
+        let genesis = self.store.genesis();
+        let settings =
+            Settings::new(&genesis, self.pending_settings.as_ref().unwrap_or(&record).clone())?;
+        self.rules = ChainRules::with_settings(&genesis, Some(Arc::new(settings)))?;
+        // The log does not have this record, so new members must pull the state.
+        self.store.set_unlogged()?;
+        let settings = Some(Arc::new(record));
+        self.store.apply(AppliedStep { settings, ..AppliedStep::blank(self.store.applied()) });
+        Ok(())
+    }
+}

@@ -1,0 +1,74 @@
+//! The entries of a genesis file's `transitions`, to which the operators of Besu and GoQuorum add while their chain runs.
+
+use super::{ENGINE_KEYS, config::is_timestamp};
+use crate::{
+    ChainSpec, ClusterGenesis,
+    genesis::values::{field, member, number},
+};
+use alloy_consensus::Header;
+use alloy_genesis::ChainConfig;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// The key of `config` that holds the transitions.
+pub(super) const TRANSITIONS_KEY: &str = "transitions";
+
+/// An entry of `transitions`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Transition {
+    /// The key of the engine under which Besu lists the entry; empty in GoQuorum's single list.
+    pub engine: String,
+    /// The entry as the file has it.
+    pub values: Value,
+}
+
+impl Transition {
+    /// Returns the entries of a config.
+    pub(super) fn all(config: &ChainConfig) -> Vec<Self> {
+        let Some(transitions) = field(config, TRANSITIONS_KEY) else { return Vec::new() };
+        let is_named = |key: &&str| field(config, key).is_some() || *key == "clique";
+        let of_engines = ENGINE_KEYS.into_iter().filter(is_named);
+        let lists = of_engines.filter_map(|key| Some((key, member(transitions, key)?)));
+        let entries = lists.chain([("", transitions)]).flat_map(|(engine, list)| {
+            let entry =
+                move |values: &Value| Self { engine: engine.to_owned(), values: values.clone() };
+            list.as_array().into_iter().flatten().map(entry)
+        });
+        entries.collect()
+    }
+
+    /// Returns the height or the timestamp at which the transition begins.
+    pub fn block(&self) -> Option<u64> {
+        number(member(&self.values, "block")?)
+    }
+
+    /// Returns whether the transition affects only blocks after `head`, under every variant.
+    pub fn is_after(&self, spec: &ChainSpec, head: &Header) -> bool {
+        self.block().is_some_and(|block| {
+            block > head.number
+                && (block > head.timestamp || !is_timestamp(spec.config(), &self.engine, block))
+        })
+    }
+}
+
+impl ClusterGenesis {
+    /// Returns the transitions that `newer` adds to this genesis, or `None` if it adds none or changes other rules of the chain.
+    pub fn transitions_added_by(&self, newer: &Self) -> Option<Vec<Transition>> {
+        let other_rules = |genesis: &Self| {
+            let mut config = genesis.genesis.config.clone();
+            config
+                .extra_fields
+                .retain(|key, _| key != "blockraft" && !key.eq_ignore_ascii_case(TRANSITIONS_KEY));
+            (config, genesis.hash())
+        };
+        let [own, mut added] = [self, newer].map(|it| Transition::all(&it.genesis.config));
+        let is_extension = self.has_signers_rules
+            && other_rules(self) == other_rules(newer)
+            && own.iter().all(|transition| added.contains(transition));
+        added.retain(|transition| !own.contains(transition));
+        // The stored genesis alone decides a block's engine, and so its hash.
+        let keeps_engine = added.iter().all(|it| member(&it.values, "algorithm").is_none());
+        (is_extension && keeps_engine && !added.is_empty()).then_some(added)
+    }
+}
