@@ -138,7 +138,7 @@ fn parse_file(bytes: &[u8]) -> anyhow::Result<Allowlist> {
     if let [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] | [b'P', b'K', 3, 4, ..] = bytes {
         bail!("the file is compressed, or a spreadsheet: save it as plain text");
     }
-    let text = decode_text(bytes)?;
+    let text = decode_text(bytes)?.replace("\r\n", "\n").replace('\r', "\n");
     let lines = || text.lines().map(|line| line.split('#').next().unwrap_or_default());
     if lines().any(|line| line.contains('=')) {
         return Ok(Allowlist::new(parse_besu(&text)?)?);
@@ -179,6 +179,7 @@ mod tests {
         let expected = Allowlist::new([A, B].map(|text| text.parse().unwrap())).unwrap();
         for text in [
             format!("{A}\n{B}"),
+            format!("# team\r{A} # Ann\r{B}\r"),
             format!(
                 "\u{feff}# team = ours\r\n  {} # Ann\r\n\r\n{}\r\n{A}\r\n",
                 &A[2..],

@@ -2,7 +2,10 @@
 
 use crate::{
     cli::{GenesisArgs, Hardfork},
-    commands::init::{DEV_GENESIS, set_hardfork},
+    commands::{
+        init::{DEV_GENESIS, set_hardfork},
+        settings::warn_of_allowlists,
+    },
     system::output::{self, OutputFormat},
 };
 use anyhow::{Context, ensure};
@@ -65,7 +68,9 @@ fn build(args: &GenesisArgs) -> anyhow::Result<ClusterGenesis> {
     genesis.config.chain_id = args.chain_id;
     genesis.gas_limit = args.gas_limit.unwrap_or(GAS_LIMIT_DEFAULT);
     set_hardfork(&mut genesis.config, args.hardfork.unwrap_or(Hardfork::Osaka));
-    let Allowlists { senders, deployers } = args.allowlists.lists()?;
+    let lists = args.allowlists.lists()?;
+    warn_of_allowlists(&lists);
+    let Allowlists { senders, deployers } = lists;
     let options = ClusterOptions {
         senders,
         deployers,

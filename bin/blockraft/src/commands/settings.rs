@@ -9,7 +9,7 @@ use blockraft_node::{
     operator,
     settings::{ClusterSettings, Command, Release},
 };
-use blockraft_primitives::{Allowlist, BlobLimits, SettingsChange};
+use blockraft_primitives::{Allowlist, Allowlists, BlobLimits, SettingsChange};
 use std::{fmt::Write as _, process::ExitCode};
 use x509_parser::time::ASN1Time;
 
@@ -18,12 +18,37 @@ pub(crate) fn run(command: SettingsCommand, format: OutputFormat) -> anyhow::Res
         SettingsCommand::Show { node } => (Command::Show, node.datadir),
         SettingsCommand::Set(args) => (Command::Set(Box::new(args.change()?)), args.node.datadir),
     };
-    let settings = runtime()?.block_on(operator::settings(&datadir, command))?;
+    let settings = runtime()?.block_on(operator::settings(&datadir, command.clone()))?;
+    if let Command::Set(change) = command {
+        let Allowlists { senders, deployers } = settings.allowlists.clone();
+        warn_of_allowlists(&Allowlists {
+            senders: change.senders.and(senders),
+            deployers: change.deployers.and(deployers),
+        });
+    }
     match format {
         OutputFormat::Json => output::print_json(&settings),
         OutputFormat::Text => output::print(text(&settings).trim_end()),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Warns of new lists that lock every account out, and of the factories that a list of deployers does not cover.
+pub(super) fn warn_of_allowlists(Allowlists { senders, deployers }: &Allowlists) {
+    for (name, list, action) in [("senders", senders, "send"), ("deployers", deployers, "deploy")] {
+        if list.as_ref().is_some_and(Allowlist::is_empty) {
+            output::progress(&format!(
+                "warning: the list of {name} is empty, so no account may {action}; `--{name} any` allows all"
+            ));
+        }
+    }
+    if deployers.is_some() {
+        output::progress(
+            "warning: the list of deployers does not cover factories. `blockraft genesis` installs Multicall3 and the CREATE2 \
+             deployer, through which every sender can deploy any code: restrict --senders too, or begin the chain without \
+             0x4e59b44847b379578588920ca78fbf26c0b4956c in `alloc`",
+        );
+    }
 }
 
 fn text(settings: &ClusterSettings) -> String {
@@ -95,6 +120,12 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
         let BlobLimits { target, max, base_fee_update_fraction } = blobs;
         let value = format!("{target} of {max}, fraction {base_fee_update_fraction}");
         writeln!(out, "  {:<20}  {value:<42}  set", format!("blobs of {fork}"))?;
+    }
+    if settings.awaits_take_over {
+        writeln!(
+            out,
+            "Blocks come from another chain: gas limit, block times, minimum fee and fee recipient apply after a take-over"
+        )?;
     }
     for change in &settings.waiting {
         let from = change.from_block.unwrap_or_default();

@@ -16,6 +16,7 @@ mod peer_table;
 pub(crate) mod probe;
 pub(crate) mod reconcile;
 mod retirement;
+mod setting_modes;
 pub mod settings;
 pub(crate) mod split_brain;
 pub(crate) mod status;

@@ -7,6 +7,7 @@ use super::{
     membership::COMMIT_TIMEOUT,
     monitor::{PeerMonitor, ProbeError},
     probe::Probe,
+    setting_modes::BlockMaker,
 };
 use crate::{
     chain::{Chain, ChainMode, missing_contracts},
@@ -67,6 +68,9 @@ pub struct ClusterSettings {
     /// The accounts that may send and deploy. The member that is asked adds them; the leader's response has none.
     #[serde(default)]
     pub allowlists: Allowlists,
+    /// Whether the chain is followed or imported, so that the settings of block building apply only after a take-over.
+    #[serde(default)]
+    pub awaits_take_over: bool,
     /// Where forks begin, by their keys of a genesis file.
     pub forks: BTreeMap<String, u64>,
     /// Which of these values operators have set. The others are the genesis file's, and a member's own flags count more.
@@ -280,6 +284,9 @@ impl SettingsService {
         if self.peers.read_barrier(Instant::now() + BARRIER_TIMEOUT).await.is_err() {
             return Reply::NotLeader;
         }
+        if let Some(reason) = self.block_maker().refusal(request) {
+            return Reply::Refused(reason.to_owned());
+        }
         if let Err(reason) = self.check_free_gas(request).await {
             return Reply::Refused(reason);
         }
@@ -292,6 +299,11 @@ impl SettingsService {
                     .to_owned(),
             ),
         }
+    }
+
+    fn block_maker(&self) -> BlockMaker {
+        let is_halted = self.monitor.follow_status().is_some_and(|it| it.invalid_block.is_some());
+        BlockMaker::of(&self.chain.store, self.monitor.mode, is_halted)
     }
 
     /// Validates a request against the current settings and proposes it. It tries again if another entry changes them first.
@@ -453,6 +465,10 @@ impl SettingsService {
             code_size_limit: options.code_size_limit,
             free_gas: options.gasless,
             allowlists: Allowlists::default(),
+            awaits_take_over: !matches!(
+                self.block_maker(),
+                BlockMaker::Own | BlockMaker::ConsensusClient
+            ),
             forks: settings.forks(),
             set: settings.set_at(next_block),
             waiting: settings.record().changes.iter().filter(waits).cloned().collect(),

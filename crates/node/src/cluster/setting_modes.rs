@@ -1,0 +1,121 @@
+//! The settings that a chain refuses because of the source of its blocks: they would have no effect, or make those blocks invalid.
+
+use crate::chain::ChainMode;
+use blockraft_primitives::SettingsChange;
+use blockraft_replica::Origin;
+use blockraft_storage::Store;
+
+/// The maker of a chain's next blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum BlockMaker {
+    /// This cluster.
+    Own,
+    /// A consensus client.
+    ConsensusClient,
+    /// The signers of a followed or imported chain.
+    Signers,
+    /// A followed BlockRaFT cluster, whose settings replace the local ones.
+    Cluster,
+    /// A followed BlockRaFT cluster whose next block is invalid here. Release 0.2.0 does not serve its settings, so the operator
+    /// must repeat them.
+    ClusterWithOtherRules,
+    /// Any other followed or imported network.
+    Network,
+}
+
+impl BlockMaker {
+    /// Returns the maker for a node that started in `mode`. `is_halted` says that following has stopped before an invalid block.
+    pub(super) fn of(store: &Store, mode: ChainMode, is_halted: bool) -> Self {
+        let (settings, head) = (store.settings(), store.head());
+        let is_following = settings.expects_foreign_blocks(mode == ChainMode::Follower);
+        let is_clusters =
+            Origin::is_marked(&head) && settings.spec().foreign_engine(&head).is_none();
+        match mode {
+            ChainMode::ConsensusClient => Self::ConsensusClient,
+            _ if !is_following && mode != ChainMode::ReadOnly => Self::Own,
+            _ if is_clusters && is_halted => Self::ClusterWithOtherRules,
+            _ if is_clusters => Self::Cluster,
+            _ if settings.spec().signers().is_some() => Self::Signers,
+            _ => Self::Network,
+        }
+    }
+
+    /// Returns the reason why a change is refused, if it is.
+    pub(super) fn refusal(self, change: &SettingsChange) -> Option<&'static str> {
+        // No field is skipped with `..`, so that a new setting must be classified here.
+        let SettingsChange {
+            from_block: _,
+            senders: _,
+            deployers: _,
+            gas_limit,
+            block_time_ms,
+            empty_block_time_ms,
+            min_priority_fee,
+            fee_recipient,
+            code_size_limit,
+            install_contracts,
+            chain_id,
+            forks,
+            blob_schedule,
+            hardfork,
+            free_gas,
+        } = change;
+        let sets_attributes =
+            block_time_ms.or(*empty_block_time_ms).is_some() || fee_recipient.is_some();
+        let sets_building = sets_attributes || gas_limit.or(*min_priority_fee).is_some();
+        let is_upgrade = *install_contracts || hardfork.is_some() || chain_id.is_some();
+        let sets_rules = is_upgrade
+            || code_size_limit.is_some()
+            || free_gas.is_some()
+            || !forks.is_empty()
+            || !blob_schedule.is_empty();
+        const ADOPTED: &str = "this cluster follows another chain, whose settings replace its own: change them there, or run `blockraft take-over` first";
+        const FOREIGN: &str = "this cluster follows another chain or has imported it, and the change would make that chain's blocks \
+             invalid: run `blockraft take-over` first";
+        match self {
+            Self::Own => None,
+            Self::ConsensusClient => sets_attributes.then_some(
+                "the consensus client chooses this chain's block times and fee recipient: configure them there",
+            ),
+            Self::Cluster => (sets_building || sets_rules).then_some(ADOPTED),
+            Self::ClusterWithOtherRules => (sets_building || hardfork.is_some()).then_some(ADOPTED),
+            Self::Signers => is_upgrade.then_some(FOREIGN),
+            Self::Network => (is_upgrade || *free_gas == Some(true)).then_some(FOREIGN),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{BlockMaker::*, *};
+    use alloy_primitives::Address;
+    use blockraft_primitives::AllowlistChange;
+    use serde_json::json;
+
+    #[test]
+    fn every_setting_is_accepted_or_refused_in_every_mode() {
+        let makers = [Own, ConsensusClient, Signers, Network, Cluster, ClusterWithOtherRules];
+        let blobs = json!({ "target": 1, "max": 2, "baseFeeUpdateFraction": 3 });
+        // One character for each maker: `+` is accepted, `-` is refused.
+        for (change, expected) in [
+            (json!({ "gasLimit": 1 }), "++++--"),
+            (json!({ "minPriorityFee": 1 }), "++++--"),
+            (json!({ "blockTimeMs": 1 }), "+-++--"),
+            (json!({ "emptyBlockTimeMs": 1 }), "+-++--"),
+            (json!({ "feeRecipient": Address::ZERO }), "+-++--"),
+            (json!({ "codeSizeLimit": 1 }), "++++-+"),
+            (json!({ "forks": { "osakaTime": 1 } }), "++++-+"),
+            (json!({ "blobSchedule": { "bpo1": blobs } }), "++++-+"),
+            (json!({ "freeGas": true }), "+++--+"),
+            (json!({ "installContracts": true }), "++---+"),
+            (json!({ "chainId": 1 }), "++---+"),
+            (json!({ "hardfork": { "key": "osakaTime", "time": 0 } }), "++----"),
+            (json!({ "senders": AllowlistChange::Any }), "++++++"),
+            (json!({ "deployers": AllowlistChange::Any }), "++++++"),
+        ] {
+            let change: SettingsChange = serde_json::from_value(change).unwrap();
+            let got = makers.map(|maker| if maker.refusal(&change).is_none() { '+' } else { '-' });
+            assert_eq!(String::from_iter(got), expected, "{change:?}");
+        }
+    }
+}
