@@ -10,7 +10,7 @@ use crate::{
     },
 };
 use anyhow::Context;
-use blockraft_node::import::{export_chain, export_range};
+use blockraft_node::import::{ExportSummary, export_chain, export_range};
 use blockraft_storage::{PendingFile, StoreOptions};
 use std::{
     fs::File,
@@ -43,7 +43,7 @@ pub(crate) fn run(args: ExportArgs, format: OutputFormat) -> anyhow::Result<Exit
     let mut out = BufWriter::with_capacity(BUFFER_BYTES, file);
     let mut progress = Progress::start("exported", Some(count));
     let mut done = 0;
-    let bytes = export_chain(&store, blocks, &mut out, &mut || {
+    let ExportSummary { bytes, not_carried } = export_chain(&store, blocks, &mut out, &mut || {
         done += 1;
         progress.show(done, 0);
     })
@@ -51,6 +51,13 @@ pub(crate) fn run(args: ExportArgs, format: OutputFormat) -> anyhow::Result<Exit
     drop(out);
     pending.map(PendingFile::publish).transpose().with_context(cannot)?;
     progress.finish();
+    if !not_carried.is_empty() {
+        output::progress(&format!(
+            "warning: the file does not carry these settings: {}. Put them into the genesis file of the import, or use \
+             `blockraft snapshot save`, which keeps all",
+            not_carried.join(", ")
+        ));
+    }
     let text = format!("exported {count} blocks from {from} to {to} {bytes} bytes");
     match format {
         _ if to_stdout => output::progress(&text),
@@ -60,6 +67,7 @@ pub(crate) fn run(args: ExportArgs, format: OutputFormat) -> anyhow::Result<Exit
             "from": from,
             "to": to,
             "bytes": bytes,
+            "notCarried": not_carried,
             "file": args.out,
         })),
     }

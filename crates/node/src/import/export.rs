@@ -35,6 +35,15 @@ pub enum ExportError {
     Write(#[from] std::io::Error),
 }
 
+/// The result of an export.
+#[derive(Debug)]
+pub struct ExportSummary {
+    /// The size of the file.
+    pub bytes: u64,
+    /// The settings that an import of the file does not restore.
+    pub not_carried: Vec<String>,
+}
+
 /// Validates and returns the range of blocks to export. The end defaults to the head.
 ///
 /// # Errors
@@ -59,17 +68,15 @@ pub fn export_range(
     Ok(from..=to)
 }
 
-/// Writes the blocks in order, holding one in memory at a time and calling `report` for each. Returns the bytes written.
+/// Writes the blocks in order, holding one in memory at a time and calling `report` for each.
 /// The settings come first if the blocks cannot be validated without them.
 pub fn export_chain(
     store: &Store,
     blocks: RangeInclusive<u64>,
     out: &mut impl Write,
     report: &mut dyn FnMut(),
-) -> Result<u64, ExportError> {
-    let last = store.header(*blocks.end()).map_err(ImportError::from)?;
-    let record =
-        last.and_then(|last| settings::encode(&store.settings(), &last)).unwrap_or_default();
+) -> Result<ExportSummary, ExportError> {
+    let record = settings::encode(store, &blocks)?.unwrap_or_default();
     out.write_all(&record)?;
     let mut bytes = record.len() as u64;
     for number in blocks {
@@ -81,5 +88,5 @@ pub fn export_chain(
         report();
     }
     out.flush()?;
-    Ok(bytes)
+    Ok(ExportSummary { bytes, not_carried: settings::not_carried(store, !record.is_empty()) })
 }

@@ -23,7 +23,7 @@ mod write_behind;
 pub use alone::execute_alone;
 pub use durable::StoredChain;
 pub use error::{FailedBlock, ImportError, ImportFailure};
-pub use export::{ExportError, export_chain, export_range};
+pub use export::{ExportError, ExportSummary, export_chain, export_range};
 pub use memory::MemoryChain;
 pub use run::{ImportProgress, ImportStages, ImportSummary, import_chain};
 pub use shares::Workers;

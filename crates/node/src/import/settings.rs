@@ -1,32 +1,124 @@
 //! The settings record of a chain file.
 //!
-//! A chain that a cluster has taken over gets its later forks from settings, and no genesis file can describe those. Its export
+//! A chain whose rules were changed by settings cannot be validated with its genesis file alone. Its export
 //! therefore begins with one RLP list that is no block: a tag, and the settings as JSON.
 
-use super::{ImportError, SourceError};
-use alloy_consensus::Header;
+use super::{ImportError, SourceError, rules::ChainRules};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::Bytes;
-use blockraft_primitives::{BlockSource, Settings, SettingsChange, SettingsRecord};
+use blockraft_execution::execute_block;
+use blockraft_primitives::{
+    BlockSource, ChainSpec, SealedBlock, Settings, SettingsChange, SettingsRecord, StateError,
+};
 use blockraft_storage::Store;
+use blockraft_validation::check_header;
+use std::ops::RangeInclusive;
 
 /// The first item of the record. That of a block is a list.
 const TAG: &[u8] = b"blockraft settings";
+/// The number of checked blocks between two lines of progress.
+const PROGRESS_BLOCK_COUNT: u64 = 10_000;
 
-/// Returns the record that an export up to `last` needs, or `None` if the genesis file describes its blocks.
-pub(super) fn encode(settings: &Settings, last: &Header) -> Option<Vec<u8>> {
-    let (SettingsRecord { changes, source, .. }, spec) = (settings.record(), settings.spec());
-    let is_changed = changes.iter().any(decides_validity);
-    let is_needed = match settings.taken_over_at() {
-        Some(height) => last.number > height && (is_changed || spec.signers().is_none()),
-        None => is_changed && spec.is_merged(last) && !spec.is_paris_active_at_block(last.number),
+/// Returns the record that an export of these blocks needs, or `None` if the genesis file describes them.
+pub(super) fn encode(
+    store: &Store,
+    blocks: &RangeInclusive<u64>,
+) -> Result<Option<Vec<u8>>, ImportError> {
+    let (settings, end) = (store.settings(), *blocks.end());
+    let last = store.header(end)?.ok_or(StateError::UnknownBlock(end))?;
+    let (own, spec) = (settings.record(), settings.spec());
+    let is_changed = own.changes.iter().any(decides_validity);
+    let lacks_paris = spec.is_merged(&last) && !spec.is_paris_active_at_block(end);
+    // Without signers or Paris, only this height shows where the rules of the merge begin.
+    let adopted_take_over =
+        own.adopted_take_over.filter(|_| lacks_paris && spec.signers().is_none());
+    let is_moved = match settings.taken_over_at() {
+        Some(height) => end > height && (is_changed || spec.signers().is_none()),
+        None => is_changed && lacks_paris,
     };
-    is_needed.then(|| {
-        let source = if settings.is_following() { BlockSource::Unrecorded } else { *source };
-        let record = SettingsRecord { changes: changes.clone(), source, ..Default::default() };
+    let is_needed = is_moved || adopted_take_over.is_some() || breaks_genesis_rules(store, blocks)?;
+    Ok(is_needed.then(|| {
+        let source = if settings.is_following() { BlockSource::Unrecorded } else { own.source };
+        let record = SettingsRecord {
+            changes: own.changes.clone(),
+            source,
+            adopted_take_over,
+            ..Default::default()
+        };
         let json = serde_json::to_vec(&record).expect("settings are plain data");
         alloy_rlp::encode(vec![Bytes::from_static(TAG), json.into()])
-    })
+    }))
+}
+
+/// Returns whether one of the blocks is valid only because of a setting. Other clients cannot read the record, so a setting that
+/// no block has relied on does not count. A block whose parent state was pruned is judged by its header.
+fn breaks_genesis_rules(store: &Store, blocks: &RangeInclusive<u64>) -> Result<bool, ImportError> {
+    let (settings, genesis) = (store.settings(), store.genesis());
+    let Some(change) = settings.record().changes.iter().find(|it| decides_validity(it)) else {
+        return Ok(false);
+    };
+    let foreign = settings.record().foreign.clone();
+    let unchanged = Settings::new(&genesis, SettingsRecord { foreign, ..Default::default() })?;
+    let (spec, headers) = (unchanged.spec(), ChainRules::new(&genesis)?.headers_at(0));
+    let first = change.from_block.unwrap_or(0).max(*blocks.start()).max(genesis.header.number + 1);
+    for number in first..=*blocks.end() {
+        if (number - first).is_multiple_of(PROGRESS_BLOCK_COUNT) {
+            tracing::info!(number, "checking whether the blocks need the cluster's settings");
+        }
+        let header = store.header(number)?.ok_or(StateError::UnknownBlock(number))?;
+        if store
+            .header(number - 1)?
+            .is_some_and(|parent| check_header(spec, headers, &parent, &header).is_err())
+        {
+            return Ok(true);
+        }
+        let differs = match number > store.oldest_state() {
+            true => {
+                executes_differently(store, number, [spec, settings.spec()].map(|spec| &**spec))?
+            }
+            false => settings.spec().installs_contracts_at(number),
+        };
+        if differs {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns whether a stored block has different results under two specifications.
+fn executes_differently(
+    store: &Store,
+    number: u64,
+    specs: [&ChainSpec; 2],
+) -> Result<bool, ImportError> {
+    let block = store.block(number)?.ok_or(StateError::UnknownBlock(number))?;
+    let SealedBlock { header, transactions, ommers, withdrawals, .. } = &*block;
+    let withdrawals = withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
+    let state = store.view(number - 1)?;
+    let [first, second] = specs.map(|spec| {
+        execute_block(spec, &state, header, transactions, ommers, withdrawals)
+            .ok()
+            .map(|it| it.diff)
+    });
+    Ok(first != second)
+}
+
+/// Returns the keys of the settings that an import of the export does not restore.
+pub(super) fn not_carried(store: &Store, has_record: bool) -> Vec<String> {
+    let (settings, genesis) = (store.settings(), store.genesis());
+    let (lists, mut keys) = (settings.effective_allowlists(), Vec::new());
+    if !has_record {
+        let set = SettingsChange { from_block: None, ..settings.set_at(u64::MAX) };
+        let set = serde_json::to_value(set).expect("settings are plain data");
+        keys.extend(set.as_object().into_iter().flat_map(|set| set.keys().cloned()));
+    }
+    let others = [
+        ("senders allowlist", lists.senders != genesis.options.senders),
+        ("deployers allowlist", lists.deployers != genesis.options.deployers),
+        ("added transitions", !settings.record().foreign.transitions.is_empty()),
+    ];
+    keys.extend(others.into_iter().filter(|(_, differs)| *differs).map(|(key, _)| key.to_owned()));
+    keys
 }
 
 /// Returns whether a change affects which blocks are valid, and not only which ones the leader builds.
@@ -71,5 +163,7 @@ pub(super) fn merge(store: &Store, file: SettingsRecord) -> Result<Settings, Imp
     if !has_same_source || !own.changes.iter().all(|change| changes.contains(change)) {
         return Err(ImportError::OtherSettings);
     }
-    Ok(Settings::new(&store.genesis(), SettingsRecord { changes, source: file.source, ..own })?)
+    let adopted_take_over = own.adopted_take_over.or(file.adopted_take_over);
+    let record = SettingsRecord { changes, source: file.source, adopted_take_over, ..own };
+    Ok(Settings::new(&store.genesis(), record)?)
 }
