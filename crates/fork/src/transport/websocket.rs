@@ -11,19 +11,22 @@ use http::HeaderMap;
 use jsonrpsee::{
     core::{
         ClientError,
-        client::{ClientT, Subscription, SubscriptionClientT},
+        client::{ClientT, ReceivedMessage, Subscription, SubscriptionClientT, TransportReceiverT},
         traits::ToRpcParams,
     },
-    ws_client::{WsClient, WsClientBuilder},
+    ws_client::{CustomCertStore, WsClient, WsClientBuilder},
 };
-use serde_json::value::RawValue;
-use std::{sync::Arc, time::Duration};
+use jsonrpsee_client_transport::ws::WsTransportClientBuilder;
+use serde_json::{Value, value::RawValue};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::Mutex;
 use url::Url;
 
 pub(crate) struct WebSocket {
     url: Url,
-    builder: WsClientBuilder,
+    headers: HeaderMap,
+    tls: CustomCertStore,
+    timeout: Duration,
     client: Mutex<Option<Arc<WsClient>>>,
 }
 
@@ -35,15 +38,7 @@ impl ToRpcParams for &Call {
 
 impl WebSocket {
     pub(crate) fn new(url: Url, headers: HeaderMap, timeout: Duration) -> Self {
-        // jsonrpsee would send the headers to any host that a redirect names. Its count includes the first connection.
-        let connections = if headers.is_empty() { 1 + REDIRECT_COUNT_MAX } else { 1 };
-        let builder = WsClientBuilder::default()
-            .set_headers(headers)
-            .with_custom_cert_store(tls_config(&url))
-            .max_response_size(UPSTREAM_RESPONSE_BYTES_MAX as u32)
-            .max_redirections(connections)
-            .request_timeout(timeout);
-        Self { url, builder, client: Mutex::default() }
+        Self { tls: tls_config(&url), url, headers, timeout, client: Mutex::default() }
     }
 
     /// Makes one call, and returns the server's result or error.
@@ -84,7 +79,42 @@ impl WebSocket {
         if let Some(client) = current.clone().filter(|client| client.is_connected()) {
             return Ok(client);
         }
-        let client = self.builder.clone().build(self.url.as_str()).await;
-        Ok(current.insert(Arc::new(client.map_err(|error| TransportError::of(&error))?)).clone())
+        // jsonrpsee would send the headers to any host that a redirect names. Its count includes the first connection.
+        let connections = if self.headers.is_empty() { 1 + REDIRECT_COUNT_MAX } else { 1 };
+        let transport = WsTransportClientBuilder::default()
+            .set_headers(self.headers.clone())
+            .with_custom_cert_store(self.tls.clone())
+            .max_response_size(UPSTREAM_RESPONSE_BYTES_MAX as u32)
+            .max_redirections(connections)
+            .build(self.url.clone());
+        let (sender, receiver) = transport.await.map_err(|error| TransportError::of(&error))?;
+        let builder = WsClientBuilder::default().request_timeout(self.timeout);
+        let client = builder.build_with_transport(sender, LenientReceiver(receiver));
+        Ok(current.insert(Arc::new(client)).clone())
     }
+}
+
+/// Removes non-standard fields from errors, such as ganache's `stack`. jsonrpsee closes the connection when it meets one.
+struct LenientReceiver<R>(R);
+
+impl<R: TransportReceiverT + Send> TransportReceiverT for LenientReceiver<R> {
+    type Error = R::Error;
+
+    async fn receive(&mut self) -> Result<ReceivedMessage, R::Error> {
+        let message = self.0.receive().await?;
+        let standard = match &message {
+            ReceivedMessage::Text(text) => with_standard_error(text.as_bytes()),
+            ReceivedMessage::Bytes(bytes) => with_standard_error(bytes),
+            ReceivedMessage::Pong => None,
+        };
+        Ok(standard.map_or(message, ReceivedMessage::Text))
+    }
+}
+
+/// Returns a response with only the standard fields of its error, or `None` if it has no error.
+fn with_standard_error(response: &[u8]) -> Option<String> {
+    let fields: BTreeMap<&str, &RawValue> = serde_json::from_slice(response).ok()?;
+    let mut error: Value = serde_json::from_str(fields.get("error")?.get()).ok()?;
+    error.as_object_mut()?.retain(|key, _| ["code", "message", "data"].contains(&key.as_str()));
+    Some(format!(r#"{{"jsonrpc":"2.0","id":{},"error":{error}}}"#, fields.get("id")?))
 }
