@@ -43,9 +43,9 @@ impl Consensus {
         let identity = *chain.store.identity();
         // Raft replaces the backup's membership as soon as it runs.
         let stored = chain.store.applied();
-        // Blocks of an import.
-        let has_unlogged_state =
-            stored.position.is_none() && chain.store.head() != chain.store.genesis().header;
+        // Blocks of an import, or settings that were written to a stopped directory.
+        let has_unlogged_state = chain.store.is_unlogged()
+            || (stored.position.is_none() && chain.store.head() != chain.store.genesis().header);
         let members = members_at(&stored)?;
         let is_restored = !members.is_empty() && !members.contains_key(&identity.node_id);
         let restored =

@@ -1,15 +1,27 @@
 //! Changes of the cluster's membership.
 
 use super::RaftNode;
-use crate::{Member, MembershipChangeError, types::TypeConfig};
+use crate::{
+    Member, MembershipChangeError,
+    runtime::{Instant, sleep},
+    types::TypeConfig,
+};
 use blockraft_primitives::NodeId;
 use openraft::{
     ChangeMembers,
     errors::{ChangeMembershipError, ClientWriteError, RaftError as OpenraftError},
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 type Change = ChangeMembers<NodeId, Member>;
+
+/// The time that the addition of a learner waits for a cluster that has just been founded, or for an earlier change.
+const ADD_WAIT: Duration = Duration::from_secs(4);
+/// The pause before the addition of a learner is tried again.
+const ADD_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 impl RaftNode {
     /// Adds a learner and removes the learners in `instead_of`. Does not wait until it has caught up: see
@@ -21,7 +33,22 @@ impl RaftNode {
         instead_of: BTreeSet<NodeId>,
     ) -> Result<(), MembershipChangeError> {
         let add = Change::AddNodes(BTreeMap::from([(id, member)]));
-        self.change(Change::Batch(vec![Change::RemoveNodes(instead_of), add])).await
+        let (change, started) =
+            (Change::Batch(vec![Change::RemoveNodes(instead_of), add]), Instant::now());
+        if self.config.has_unlogged_state {
+            // Until the log has lost its first entry, a learner would replay it on the wrong state instead of pulling the state.
+            let wait = self.raft.wait(Some(ADD_WAIT));
+            let cut = wait.metrics(|now| now.purged.is_some(), "the first cut").await;
+            cut.map_err(|_| MembershipChangeError::InProgress)?;
+        }
+        loop {
+            match self.change(change.clone()).await {
+                Err(MembershipChangeError::InProgress) if started.elapsed() < ADD_WAIT => {
+                    sleep(ADD_RETRY_PAUSE).await
+                }
+                result => return result,
+            }
+        }
     }
 
     /// Makes a learner a voter, in the place of the voters of `instead_of`. Call it when the learner has caught up, or
