@@ -16,7 +16,9 @@ import traceback
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+import migration
 import rlp
+import safety
 from eth_utils import keccak
 from harness import (
     COUNTER,
@@ -432,12 +434,12 @@ def catch_up(test):
 
 
 def main(binary, tools, *names):
-    failed = []
-    for name in names or [name for name in globals() if name.startswith("test_")]:
+    failed, known = [], globals() | vars(safety) | vars(migration)
+    for name in names or [name for name in known if name.startswith("test_")]:
         began = time.monotonic()
         with tempfile.TemporaryDirectory(prefix="blockraft-follow-") as folder, ExitStack() as stack:
             try:
-                globals()[name](Test(binary, tools, folder, stack))
+                known[name](Test(binary, tools, folder, stack))
             except Exception:  # noqa: BLE001 - one failed test must not hide the others
                 failed.append(name)
                 traceback.print_exc()

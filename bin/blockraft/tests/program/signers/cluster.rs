@@ -20,20 +20,43 @@ use std::{
     time::Duration,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A running `blockraft node`, which is killed when dropped.
-struct Member {
+pub(super) struct Member {
     child: Child,
     datadir: PathBuf,
     /// The member as `--members` names it.
     name: String,
-    client: HttpClient,
+    pub(super) url: String,
+    pub(super) client: HttpClient,
 }
 
 impl Member {
     /// Starts member `id`. Without a genesis file it founds a cluster on its directory; with one it waits to be added.
     fn start(id: u64, datadir: &Path, genesis: Option<&str>) -> Self {
+        Self::start_with(id, datadir, genesis, &[])
+    }
+
+    /// Starts the only member of a cluster with further flags.
+    pub(super) fn alone(datadir: &Path, flags: &[&str]) -> Self {
+        Self::start_with(1, datadir, None, &[&["--node-id", "1"], flags].concat())
+    }
+
+    /// Imports a chain, and serves it for reading.
+    pub(super) async fn serving(chain: &Chain, datadir: &Path) -> Self {
+        chain.import(datadir).unwrap();
+        let member = Self::alone(datadir, &[]);
+        member.reach(chain).await;
+        member
+    }
+
+    /// Waits until the member has a chain's last block.
+    pub(super) async fn reach(&self, chain: &Chain) {
+        self.get("eth_getBlockByHash", json!([chain.head_hash(), false])).await;
+    }
+
+    fn start_with(id: u64, datadir: &Path, genesis: Option<&str>, flags: &[&str]) -> Self {
         let port = free_ports(2);
         let [rpc, raft] = [port, port + 1].map(|port| format!("127.0.0.1:{port}"));
         let name = format!("{id}={raft}/{rpc}");
@@ -42,17 +65,19 @@ impl Member {
             Some(genesis) => node.args(["--node-id", &id.to_string(), "--genesis", genesis]),
             None => node.args(["--members", &name]),
         };
-        let child = node.arg("--datadir").arg(datadir).stderr(Stdio::null()).spawn().unwrap();
-        Self { child, datadir: datadir.to_owned(), name, client: client(&format!("http://{rpc}")) }
+        let child =
+            node.args(flags).arg("--datadir").arg(datadir).stderr(Stdio::null()).spawn().unwrap();
+        let url = format!("http://{rpc}");
+        Self { child, datadir: datadir.to_owned(), name, client: client(&url), url }
     }
 
     /// Repeats a command until it succeeds.
-    async fn run(&self, args: &[&str]) -> Value {
+    pub(super) async fn run(&self, args: &[&str]) -> Value {
         eventually(&args.join(" "), PATIENCE, async || command(&self.datadir, args).ok()).await
     }
 
     /// Repeats a call until it has a result other than `null`.
-    async fn get(&self, method: &str, params: Value) -> Value {
+    pub(super) async fn get(&self, method: &str, params: Value) -> Value {
         let params = params.as_array().unwrap();
         let ask = async || {
             call(&self.client, method, params.clone()).await.ok().filter(|result| !result.is_null())
@@ -69,7 +94,7 @@ impl Member {
         new
     }
 
-    fn stop(mut self) {
+    pub(super) fn stop(mut self) {
         signal(self.child.id(), "TERM");
         assert!(wait(&mut self.child, PATIENCE).success());
     }

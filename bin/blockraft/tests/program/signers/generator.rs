@@ -6,6 +6,7 @@ use alloy_consensus::{
     Block, BlockBody, Header, Receipt, ReceiptEnvelope, SignableTransaction, TxEnvelope, TxLegacy,
     proofs::{calculate_receipt_root, calculate_transaction_root},
 };
+use alloy_eips::{eip2935::HISTORY_STORAGE_ADDRESS, eip7685::EMPTY_REQUESTS_HASH};
 use alloy_genesis::GenesisAccount;
 use alloy_primitives::{Address, B256, Bytes, Log, TxKind, U256, hex, keccak256};
 use alloy_signer::SignerSync;
@@ -43,7 +44,10 @@ pub(super) struct Chain {
     pub(super) beneficiary: Option<Address>,
     /// Seconds between the last block and the next.
     pub(super) period: u64,
-    head: Header,
+    /// Whether `COINBASE` is the proposer even with a beneficiary.
+    pub(super) has_proposer_coinbase: bool,
+    /// The last header, whose other fields the next one repeats.
+    pub(super) head: Header,
 }
 
 impl Chain {
@@ -67,7 +71,39 @@ impl Chain {
             "extraData": head.extra_data, "baseFeePerGas": BASE_FEE,
         });
         let (blocks, hashes) = (Vec::new(), vec![head.hash_slow()]);
-        Self { genesis, blocks, hashes, accounts, reward: 0, beneficiary: None, period: 1, head }
+        Self {
+            genesis,
+            blocks,
+            hashes,
+            accounts,
+            reward: 0,
+            beneficiary: None,
+            period: 1,
+            has_proposer_coinbase: false,
+            head,
+        }
+    }
+
+    /// Moves block 0 to Prague, with a contract at the address of EIP-2935 that stores the block's number in slot 0.
+    pub(super) fn on_prague(mut self) -> Self {
+        let history = GenesisAccount::default().with_code(Some(hex!("435f55").into()));
+        self.accounts.insert(HISTORY_STORAGE_ADDRESS, history);
+        self.head = Header {
+            state_root: alloy_trie::root::state_root_unhashed(self.accounts.clone()),
+            // `DIFFICULTY` returns this field from the merge on.
+            mix_hash: B256::with_last_byte(1),
+            withdrawals_root: Some(alloy_trie::EMPTY_ROOT_HASH),
+            blob_gas_used: Some(0),
+            excess_blob_gas: Some(0),
+            parent_beacon_block_root: Some(B256::ZERO),
+            requests_hash: Some(EMPTY_REQUESTS_HASH),
+            ..self.head
+        };
+        self.genesis["config"]["pragueTime"] = 0.into();
+        self.genesis["alloc"] = json!(self.accounts);
+        self.genesis["mixHash"] = json!(self.head.mix_hash);
+        self.hashes = vec![self.head.hash_slow()];
+        self
     }
 
     /// Appends blocks of an engine. Each Clique block has a vote, and the round of each BFT block is its number modulo 2.
@@ -85,7 +121,7 @@ impl Chain {
         let is_clique = engine == SignerEngine::Clique;
         let difficulty = U256::from(if is_clique { 1 + number % 2 } else { 1 });
         let transactions = vec![recorder_call(chain_id, number - 1)];
-        self.execute(self.beneficiary.unwrap_or_else(|| signer.address()), difficulty, parent_hash);
+        self.execute(signer.address(), difficulty, parent_hash);
         let logs = vec![Log::new_unchecked(RECORDER, Vec::new(), Bytes::new())];
         let receipt = Receipt { status: true.into(), cumulative_gas_used: CALL_GAS, logs };
         let receipt = receipt.with_bloom();
@@ -107,17 +143,23 @@ impl Chain {
         };
         self.hashes.push(seal(engine, &mut header, &signer));
         self.head = header.clone();
-        self.blocks.push(Block::new(header, BlockBody { transactions, ..BlockBody::default() }));
+        let withdrawals = header.withdrawals_root.map(|_| Default::default());
+        self.blocks.push(Block::new(
+            header,
+            BlockBody { transactions, withdrawals, ..BlockBody::default() },
+        ));
     }
 
     /// Applies the next block's call, fees and reward to the accounts.
-    fn execute(&mut self, coinbase: Address, difficulty: U256, parent_hash: B256) {
+    fn execute(&mut self, proposer: Address, difficulty: U256, parent_hash: B256) {
+        let recipient = self.beneficiary.unwrap_or(proposer);
+        let coinbase = if self.has_proposer_coinbase { proposer } else { recipient };
         let number = self.head.number + 1;
         let user = self.accounts.get_mut(&key(1).address()).unwrap();
         user.nonce = Some(number);
         user.balance -= U256::from(CALL_GAS * GAS_PRICE);
-        let income = CALL_GAS * (GAS_PRICE - BASE_FEE) + self.reward;
-        self.accounts.entry(coinbase).or_default().balance += U256::from(income);
+        let income = CALL_GAS * (GAS_PRICE - self.head.base_fee_per_gas.unwrap()) + self.reward;
+        self.accounts.entry(recipient).or_default().balance += U256::from(income);
         let slots = [(0, coinbase.into_word()), (0x100, difficulty.into()), (0x200, parent_hash)];
         let slots = slots.map(|(offset, value)| (B256::from(U256::from(number + offset)), value));
         self.accounts.get_mut(&RECORDER).unwrap().storage.get_or_insert_default().extend(slots);

@@ -1,7 +1,9 @@
 //! Chains that began under Clique, IBFT or QBFT: their genesis files, their import, and the take-over.
 
+mod clients;
 mod cluster;
 mod follow;
 mod generator;
 mod genesis;
 mod import;
+mod take_over;

@@ -1,0 +1,113 @@
+//! The rules in which Besu, its versions and GoQuorum differ.
+
+use super::{
+    cluster::Member,
+    generator::{Chain, RECORDER, command},
+};
+use alloy_eips::eip2935::HISTORY_STORAGE_ADDRESS;
+use alloy_primitives::{Address, B256};
+use blockraft_primitives::SignerEngine::{Ibft1, Qbft};
+use serde_json::json;
+
+/// Returns a chain whose validators were upgraded from a Besu that calls EIP-2935 and omits the beacon root to one that does
+/// neither. It then passes a transition by time, and makes gas free.
+fn besu() -> Chain {
+    let transitions = json!({ "qbft": [{ "block": 1_700_000_003, "blockreward": "5" }] });
+    let mut chain =
+        Chain::new(json!({ "qbft": {}, "zeroBaseFee": true, "transitions": transitions }))
+            .on_prague();
+    let omitted = (chain.head.parent_beacon_block_root.take(), chain.head.requests_hash.take());
+    chain.accounts.get_mut(&HISTORY_STORAGE_ADDRESS).unwrap().storage =
+        Some([(B256::ZERO, B256::with_last_byte(1))].into());
+    chain = chain.extend(Qbft, 1);
+    (chain.head.parent_beacon_block_root, chain.head.requests_hash) = omitted;
+    chain = chain.extend(Qbft, 1);
+    (chain.reward, chain.head.base_fee_per_gas) = (5, Some(0));
+    chain.extend(Qbft, 2)
+}
+
+/// Returns a chain whose gas limit jumps, and which has a beneficiary for two blocks.
+fn goquorum() -> Chain {
+    let treasury = Address::repeat_byte(0x77);
+    let transitions = json!([{ "block": 2, "miningBeneficiary": treasury }, { "block": 4, "beneficiaryMode": "validators" }]);
+    let mut chain = Chain::new(json!({ "qbft": {}, "transitions": transitions }));
+    (chain.head.gas_limit, chain.has_proposer_coinbase) = (700_000_000, true);
+    for beneficiary in [None, Some(treasury), Some(treasury), None] {
+        chain.beneficiary = beneficiary;
+        chain = chain.extend(Qbft, 1);
+    }
+    chain
+}
+
+#[tokio::test]
+async fn each_clients_blocks_are_imported_followed_and_traced() {
+    let unpaid = json!({ "istanbul": {}, "transitions": [{ "block": 1, "blockReward": "5" }] });
+    for chain in [besu(), goquorum(), Chain::new(unpaid).extend(Ibft1, 2)] {
+        let dir = tempfile::tempdir().unwrap();
+        let imported = Member::serving(&chain, &dir.path().join("imported")).await;
+        let datadir = dir.path().join("follower");
+        let follower = Member::alone(
+            &datadir,
+            &["--genesis", &chain.write_genesis(&datadir), "--follow", &imported.url],
+        );
+        follower.reach(&chain).await;
+        let slots = chain.accounts[&RECORDER].storage.as_ref().unwrap();
+        for member in [&imported, &follower] {
+            for block in &chain.blocks {
+                let tracer =
+                    json!({ "tracer": "prestateTracer", "tracerConfig": { "diffMode": true } });
+                let trace = member
+                    .get(
+                        "debug_traceTransaction",
+                        json!([block.body.transactions[0].tx_hash(), tracer]),
+                    )
+                    .await;
+                let slot = B256::with_last_byte(block.header.number as u8);
+                assert_eq!(
+                    trace["post"][format!("{RECORDER:#x}")]["storage"][slot.to_string()],
+                    json!(slots[&slot])
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn a_block_that_no_client_makes_is_refused_and_leaves_the_rules_unchanged() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut overpaid = besu();
+    overpaid.reward += 1;
+    let [mut jump, mut free] = [(); 2].map(|()| Chain::new(json!({ "qbft": {} })));
+    (jump.head.gas_limit, free.head.base_fee_per_gas) = (700_000_000, Some(0));
+    for (chain, cause) in [(overpaid, "state root"), (jump, "gas limit"), (free, "base fee")] {
+        let error = chain.extend(Qbft, 1).import(&dir.path().join(&cause[..3])).unwrap_err();
+        assert!(error.contains(cause), "{error}");
+    }
+    assert_eq!(besu().extend(Qbft, 1).import(&dir.path().join("sta")).unwrap()["imported"], 1);
+}
+
+#[tokio::test]
+async fn a_follower_takes_only_future_transitions_and_keeps_them_in_its_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let (datadir, mut chain) =
+        (dir.path().join("data"), Chain::new(json!({ "qbft": {} })).extend(Qbft, 2));
+    chain.import(&datadir).unwrap();
+    chain.genesis["config"]["transitions"] =
+        json!({ "qbft": [{ "block": 3, "blockreward": "5" }] });
+    chain.reward = 5;
+    let mut chain = chain.extend(Qbft, 1);
+    let upstream = Member::serving(&chain, &dir.path().join("upstream")).await;
+    let genesis = chain.write_genesis(&datadir);
+    let flags = ["--genesis", &genesis, "--follow", &upstream.url];
+    for flags in [&flags[..], &flags, &[]] {
+        let follower = Member::alone(&datadir, flags);
+        follower.reach(&chain).await;
+        assert_eq!(follower.get("trace_block", json!(["0x3"])).await[1]["action"]["value"], "0x5");
+        follower.stop();
+    }
+    chain.genesis["config"]["transitions"]["qbft"][0]["block"] = 2.into();
+    chain.write_genesis(&datadir);
+    let error = command(&datadir, &[&["node", "--rpc-addr", "127.0.0.1:0"], &flags[..]].concat())
+        .unwrap_err();
+    assert!(error.contains("only those that begin after its head"), "{error}");
+}

@@ -1,0 +1,109 @@
+//! The settings that a take-over keeps, and the copies of a chain that was taken over.
+
+use super::{
+    cluster::{Member, PATIENCE, send},
+    generator::{Chain, command, recorder_call},
+};
+use crate::{
+    cluster::harness::{CHAIN_ID, eventually},
+    import::files::exported,
+};
+use blockraft_primitives::SignerEngine::{Clique, Qbft};
+use serde_json::json;
+
+#[tokio::test]
+async fn live_and_offline_take_overs_keep_the_same_settings() {
+    let transitions = json!({ "qbft": [{ "block": 2, "blockperiodseconds": 3, "emptyblockperiodseconds": 900 }] });
+    let chain = Chain::new(json!({ "qbft": {}, "transitions": transitions })).extend(Qbft, 3);
+    let dir = tempfile::tempdir().unwrap();
+    let upstream = Member::serving(&chain, &dir.path().join("upstream")).await;
+    for is_live in [true, false] {
+        let datadir = dir.path().join(is_live.to_string());
+        let follower = Member::alone(
+            &datadir,
+            &["--genesis", &chain.write_genesis(&datadir), "--follow", &upstream.url],
+        );
+        follower.reach(&chain).await;
+        follower.run(&["settings", "set", "--min-priority-fee", "9"]).await;
+        let refusal = command(&datadir, &["settings", "set", "--install-contracts"]).unwrap_err();
+        assert!(refusal.contains("take-over"), "{refusal}");
+        let running = match is_live {
+            true => Some(follower),
+            false => {
+                follower.stop();
+                None
+            }
+        };
+        let (at, refusal) =
+            (chain.head_hash().to_string(), command(&datadir, &["take-over"]).unwrap_err());
+        assert!(refusal.contains(&format!("--at {at}")), "{refusal}");
+        let report = command(&datadir, &["take-over", "--at", &at]).unwrap();
+        assert!(report["notCarried"].to_string().contains("allowlists"), "{report}");
+        let member = running.unwrap_or_else(|| Member::alone(&datadir, &[]));
+        let shown = member.run(&["settings", "show"]).await;
+        let kept = ["gasLimit", "blockTimeMs", "emptyBlockTimeMs", "minPriorityFee"]
+            .map(|key| &shown[key]);
+        assert_eq!(json!(kept), json!([chain.head.gas_limit, 3000, 900_000, 9]));
+    }
+}
+
+#[tokio::test]
+async fn an_imported_take_over_holds_only_after_a_block_was_built_without_following() {
+    let dir = tempfile::tempdir().unwrap();
+    let [origin, replica, successor] =
+        ["origin", "replica", "successor"].map(|name| dir.path().join(name));
+    let chain = Chain::new(json!({ "clique": { "period": 0 } })).extend(Clique, 2);
+    chain.import(&origin).unwrap();
+    command(&origin, &["take-over"]).unwrap();
+    let cluster = Member::alone(&origin, &[]);
+    cluster.run(&["settings", "set", "--hardfork", "osaka"]).await;
+    send(&cluster.client, &recorder_call(CHAIN_ID, 2)).await;
+    cluster.stop();
+    for copy in [&replica, &successor] {
+        chain.import_bytes(&exported(&origin), copy).unwrap();
+    }
+    let cluster = Member::alone(&origin, &[]);
+    let follow = ["--follow", &cluster.url];
+    let receipt = send(&Member::alone(&replica, &follow).client, &recorder_call(CHAIN_ID, 3)).await;
+    assert_eq!(
+        cluster.get("eth_getTransactionReceipt", json!([receipt["transactionHash"]])).await,
+        receipt
+    );
+
+    let idle = Member::alone(&successor, &[]);
+    idle.run(&["settings", "set", "--min-priority-fee", "1"]).await;
+    idle.stop();
+    let refusal =
+        command(&successor, &["node", "--rpc-addr", "127.0.0.1:0", "--follow", &cluster.url])
+            .unwrap_err();
+    assert!(refusal.contains("another cluster took over"), "{refusal}");
+    for (nonce, flags) in [(3, &[][..]), (4, &follow)] {
+        let member = Member::alone(&successor, flags);
+        send(&member.client, &recorder_call(CHAIN_ID, nonce)).await;
+        member.stop();
+    }
+    assert_eq!(cluster.get("eth_blockNumber", json!([])).await, receipt["blockNumber"]);
+}
+
+#[tokio::test]
+async fn only_imported_blocks_that_are_not_final_are_replaced() {
+    for (key, engine) in [("qbft", Qbft), ("clique", Clique)] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut other = Chain::new(json!({ key: {} })).extend(engine, 1);
+        let (datadir, own) = (dir.path().join("data"), other.clone().extend(engine, 2));
+        other.period = 2;
+        let other = other.extend(engine, 3);
+        own.import(&datadir).unwrap();
+        let upstream = Member::serving(&other, &dir.path().join("upstream")).await;
+        let follower = Member::alone(&datadir, &["--follow", &upstream.url]);
+        if engine == Qbft {
+            let fault = async || {
+                follower.get("blockraft_status", json!([])).await["follow"]["fault"]
+                    .as_str()
+                    .map(str::to_owned)
+            };
+            assert!(eventually("the halt", PATIENCE, fault).await.contains("finalized block"));
+        }
+        follower.reach(if engine == Qbft { &own } else { &other }).await;
+    }
+}
