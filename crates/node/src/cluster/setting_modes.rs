@@ -74,6 +74,9 @@ impl BlockMaker {
              invalid: run `blockraft take-over` first";
         match self {
             Self::Own => None,
+            Self::ConsensusClient if is_upgrade || code_size_limit.is_some() || free_gas.is_some() => Some(
+                "a consensus client's payloads have Ethereum's rules: only `--fork` and `--blobs` change them",
+            ),
             Self::ConsensusClient => sets_attributes.then_some(
                 "the consensus client chooses this chain's block times and fee recipient: configure them there",
             ),
@@ -103,13 +106,13 @@ mod tests {
             (json!({ "blockTimeMs": 1 }), "+-++--"),
             (json!({ "emptyBlockTimeMs": 1 }), "+-++--"),
             (json!({ "feeRecipient": Address::ZERO }), "+-++--"),
-            (json!({ "codeSizeLimit": 1 }), "++++-+"),
+            (json!({ "codeSizeLimit": 1 }), "+-++-+"),
             (json!({ "forks": { "osakaTime": 1 } }), "++++-+"),
             (json!({ "blobSchedule": { "bpo1": blobs } }), "++++-+"),
-            (json!({ "freeGas": true }), "+++--+"),
-            (json!({ "installContracts": true }), "++---+"),
-            (json!({ "chainId": 1 }), "++---+"),
-            (json!({ "hardfork": { "key": "osakaTime", "time": 0 } }), "++----"),
+            (json!({ "freeGas": true }), "+-+--+"),
+            (json!({ "installContracts": true }), "+----+"),
+            (json!({ "chainId": 1 }), "+----+"),
+            (json!({ "hardfork": { "key": "osakaTime", "time": 0 } }), "+-----"),
             (json!({ "senders": AllowlistChange::Any }), "++++++"),
             (json!({ "deployers": AllowlistChange::Any }), "++++++"),
         ] {
