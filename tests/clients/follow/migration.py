@@ -22,9 +22,10 @@ USER, SIGNER = SIGNERS[:2]
 
 
 def install(test):
-    """Installs the pinned client beside the other packages, and returns its folder."""
+    """Installs the pinned client in the user's cache, and returns its folder."""
     pins = hashlib.sha256((HERE / "package-lock.json").read_bytes()).hexdigest()[:16]
-    folder = Path(test.tools).parents[2] / f"ethereumjs-{pins}"
+    # The client finds its own files by the first `client` in their path, so it cannot be below `clients`.
+    folder = Path(test.tools).parents[3] / f"ethereumjs-{pins}"
     folder.mkdir(exist_ok=True)
     for name in ("package.json", "package-lock.json", "without-peers.mjs"):
         shutil.copy(HERE / name, folder)
@@ -49,7 +50,8 @@ def start_signer(test):
     key, port, folder = test.folder / "signer.key", free_ports(1), install(test)
     key.write_text(bytes(SIGNER.key).hex())
     command = ["node", "--import", folder / "without-peers.mjs", folder / "node_modules/@ethereumjs/client/dist/esm/bin/cli.js"]
-    command += ["--gethGenesis", test.genesis, "--dataDir", test.folder / "signer", "--logFile=false", "--mine", "--unlock", key]
+    command += ["--gethGenesis", test.genesis, "--dataDir", test.folder / "signer", "--mine", "--unlock", key]
+    command += ["--logFile", test.folder / "signer.txt", "--logRotate=false"]
     command += ["--isSingleNode", "--discDns=false", "--discV4=false", "--rpc", "--rpcAddr", "127.0.0.1", "--rpcPort", port]
     return Process(test, port, command).serving()
 

@@ -59,23 +59,25 @@ fn breaks_genesis_rules(store: &Store, blocks: &RangeInclusive<u64>) -> Result<b
     };
     let foreign = settings.record().foreign.clone();
     let unchanged = Settings::new(&genesis, SettingsRecord { foreign, ..Default::default() })?;
-    let (spec, headers) = (unchanged.spec(), ChainRules::new(&genesis)?.headers_at(0));
+    let rules =
+        [ChainRules::new(&genesis)?, ChainRules::with_settings(&genesis, Some(settings.clone()))?];
+    let specs = [&**unchanged.spec(), &**settings.spec()];
     let first = change.from_block.unwrap_or(0).max(*blocks.start()).max(genesis.header.number + 1);
     for number in first..=*blocks.end() {
         if (number - first).is_multiple_of(PROGRESS_BLOCK_COUNT) {
             tracing::info!(number, "checking whether the blocks need the cluster's settings");
         }
         let header = store.header(number)?.ok_or(StateError::UnknownBlock(number))?;
-        if store
-            .header(number - 1)?
-            .is_some_and(|parent| check_header(spec, headers, &parent, &header).is_err())
-        {
-            return Ok(true);
+        if let Some(parent) = store.header(number - 1)? {
+            let is_valid = |at: usize| {
+                check_header(specs[at], rules[at].headers_at(number), &parent, &header).is_ok()
+            };
+            if is_valid(0) != is_valid(1) {
+                return Ok(true);
+            }
         }
         let differs = match number > store.oldest_state() {
-            true => {
-                executes_differently(store, number, [spec, settings.spec()].map(|spec| &**spec))?
-            }
+            true => executes_differently(store, number, specs)?,
             false => settings.spec().installs_contracts_at(number),
         };
         if differs {

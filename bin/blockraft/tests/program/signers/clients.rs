@@ -6,7 +6,12 @@ use super::{
 };
 use alloy_eips::eip2935::HISTORY_STORAGE_ADDRESS;
 use alloy_primitives::{Address, B256};
-use blockraft_primitives::SignerEngine::{Ibft1, Qbft};
+use blockraft_execution::{BlockAttributes, next_header};
+use blockraft_primitives::{
+    ClusterGenesis,
+    SignerEngine::{Ibft1, Qbft},
+};
+use blockraft_validation::{HeaderRules, check_header};
 use serde_json::json;
 
 /// Returns a chain whose validators were upgraded from a Besu that calls EIP-2935 and omits the beacon root to one that does
@@ -110,4 +115,20 @@ async fn a_follower_takes_only_future_transitions_and_keeps_them_in_its_log() {
     let error = command(&datadir, &[&["node", "--rpc-addr", "127.0.0.1:0"], &flags[..]].concat())
         .unwrap_err();
     assert!(error.contains("only those that begin after its head"), "{error}");
+}
+
+#[test]
+fn the_first_own_block_of_london_is_valid_at_any_gas_limit() {
+    for gas_limit in [30_000_000, 1 << 62, i64::MAX as u64] {
+        let config = json!({ "chainId": 7, "qbft": {}, "berlinBlock": 0, "londonBlock": 1, "terminalTotalDifficulty": 0 });
+        let file = json!({ "config": config, "gasLimit": gas_limit }).to_string();
+        let ClusterGenesis { spec, header: parent, .. } =
+            ClusterGenesis::from_file(file.as_bytes()).unwrap();
+        let header = next_header(
+            &spec,
+            &parent,
+            &BlockAttributes { timestamp: 1, gas_limit, ..Default::default() },
+        );
+        check_header(&spec, HeaderRules::default(), &parent, &header).unwrap();
+    }
 }
