@@ -16,7 +16,7 @@ pub(crate) fn state_root(
     let SealedBlock { header, transactions, ommers, withdrawals, .. } = block;
     let withdrawals = withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
     let preimages = witness.state.iter().chain(&witness.codes);
-    let state = WitnessState::new(preimages, &witness.headers, header.parent_hash).unwrap();
+    let state = WitnessState::new(spec, preimages, &witness.headers, header.parent_hash).unwrap();
     let executed = execute_block(spec, &state, header, transactions, ommers, withdrawals).unwrap();
     state.root_after(&executed.diff).unwrap()
 }

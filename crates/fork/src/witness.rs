@@ -8,7 +8,7 @@ use alloy_trie::{
     EMPTY_ROOT_HASH, HashBuilder, Nibbles, TrieAccount,
     nodes::{RlpNode, TrieNode},
 };
-use blockraft_primitives::{Account, AccountChange, StateDiff, StateError, StateReader};
+use blockraft_primitives::{Account, AccountChange, ChainSpec, StateDiff, StateError, StateReader};
 use std::collections::BTreeMap;
 
 /// Nibbles of a hashed key.
@@ -43,14 +43,15 @@ fn decode<T: Decodable>(rlp: &[u8]) -> Result<T, StateError> {
 impl WitnessState {
     /// Reads a witness of the block after `parent_hash`: its trie nodes and codes, and its headers in any order.
     pub fn new<'a>(
+        spec: &ChainSpec,
         preimages: impl Iterator<Item = &'a Bytes>,
         headers: &[Bytes],
         parent_hash: B256,
     ) -> Result<Self, StateError> {
-        let headers: B256Map<&Bytes> = headers.iter().map(|rlp| (keccak256(rlp), rlp)).collect();
+        let by_hash = |rlp: &Bytes| decode(rlp).map(|header| (spec.hash_header(&header), header));
+        let headers: B256Map<Header> = headers.iter().map(by_hash).collect::<Result<_, _>>()?;
         let (mut root, mut block_hashes, mut hash) = (None, BTreeMap::new(), parent_hash);
-        while let Some(rlp) = headers.get(&hash) {
-            let header: Header = decode(rlp)?;
+        while let Some(header) = headers.get(&hash) {
             root.get_or_insert(header.state_root);
             block_hashes.insert(header.number, hash);
             hash = header.parent_hash;

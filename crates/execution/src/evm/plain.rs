@@ -1,7 +1,7 @@
 //! The benchmark baseline: serial revm over its own in-memory database. It makes no system calls,
 //! pays no rewards and checks no header.
 
-use super::error::ExecutionError;
+use super::{coinbase::with_coinbase, error::ExecutionError};
 use alloy_consensus::Eip658Value;
 use alloy_evm::{EvmEnv, ToTxEnv, eth::EthEvmBuilder};
 use alloy_primitives::{Address, KECCAK256_EMPTY, U256};
@@ -96,7 +96,8 @@ impl PlainState {
         transactions: &[Transaction],
         mut note: impl FnMut(&EvmState),
     ) -> Result<Vec<Receipt>, ExecutionError> {
-        let mut evm = EthEvmBuilder::new(&mut self.0, env.clone()).build().into_inner();
+        let mut evm =
+            with_coinbase(EthEvmBuilder::new(&mut self.0, env.clone()).build(), false).into_inner();
         let mut receipts = Vec::with_capacity(transactions.len());
         let mut cumulative_gas_used = 0;
         for (index, tx) in transactions.iter().enumerate() {

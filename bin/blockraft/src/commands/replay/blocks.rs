@@ -79,13 +79,17 @@ pub(super) struct Witness {
 }
 
 impl Witness {
-    pub(super) fn state(&self, parent_hash: B256) -> anyhow::Result<WitnessState> {
+    pub(super) fn state(
+        &self,
+        spec: &ChainSpec,
+        parent_hash: B256,
+    ) -> anyhow::Result<WitnessState> {
         let rlp = |header: &Value| match header {
             Value::String(_) => Bytes::deserialize(header),
             _ => Header::deserialize(header).map(|header| alloy_rlp::encode(header).into()),
         };
         let headers: Vec<Bytes> = self.headers.iter().map(rlp).collect::<Result<_, _>>()?;
-        Ok(WitnessState::new(self.state.iter().chain(&self.codes), &headers, parent_hash)?)
+        Ok(WitnessState::new(spec, self.state.iter().chain(&self.codes), &headers, parent_hash)?)
     }
 }
 
@@ -157,8 +161,8 @@ impl Library {
         // Ommers are not in the pack, and their rewards would be in the root.
         let has_witness =
             folder.join(WITNESS).exists() && header.ommers_hash == EMPTY_OMMER_ROOT_HASH;
-        let witness =
-            has_witness.then(|| read::<Witness>(&folder.join(WITNESS))?.state(header.parent_hash));
+        let witness = has_witness
+            .then(|| read::<Witness>(&folder.join(WITNESS))?.state(spec, header.parent_hash));
         Ok(PreparedBlock {
             header,
             transactions,

@@ -212,7 +212,8 @@ impl Fetcher {
             ReplaySource::Witness => {
                 let witness: Witness =
                     self.upstream.request("debug_executionWitness", json!([number])).await?;
-                let (state, block) = (witness.state(block.header.parent_hash)?, block.clone());
+                let (state, block) =
+                    (witness.state(&spec, block.header.parent_hash)?, block.clone());
                 return Ok((
                     spawn_blocking(move || record(&spec, &block, state)).await??,
                     Some(witness),

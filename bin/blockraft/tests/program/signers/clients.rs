@@ -4,6 +4,7 @@ use super::{
     cluster::Member,
     generator::{Chain, RECORDER, command},
 };
+use crate::cluster::harness::blockraft;
 use alloy_eips::eip2935::HISTORY_STORAGE_ADDRESS;
 use alloy_primitives::{Address, B256};
 use blockraft_execution::{BlockAttributes, next_header};
@@ -45,7 +46,7 @@ fn goquorum() -> Chain {
 }
 
 #[tokio::test]
-async fn each_clients_blocks_are_imported_followed_and_traced() {
+async fn each_clients_blocks_are_imported_followed_traced_and_replayed() {
     let unpaid = json!({ "istanbul": {}, "transitions": [{ "block": 1, "blockReward": "5" }] });
     for chain in [besu(), goquorum(), Chain::new(unpaid).extend(Ibft1, 2)] {
         let dir = tempfile::tempdir().unwrap();
@@ -56,6 +57,23 @@ async fn each_clients_blocks_are_imported_followed_and_traced() {
             &["--genesis", &chain.write_genesis(&datadir), "--follow", &imported.url],
         );
         follower.reach(&chain).await;
+        let last = chain.blocks.len().to_string();
+        let mut replay = blockraft(&[
+            "replay",
+            "--source",
+            "witness",
+            "--rpc-url",
+            &imported.url,
+            "--from",
+            "1",
+            "--to",
+            &last,
+        ]);
+        replay
+            .args(["--genesis", &chain.write_genesis(&datadir), "--pack"])
+            .arg(dir.path().join("pack"));
+        let output = replay.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
         let slots = chain.accounts[&RECORDER].storage.as_ref().unwrap();
         for member in [&imported, &follower] {
             for block in &chain.blocks {
