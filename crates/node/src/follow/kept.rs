@@ -16,7 +16,7 @@ pub(crate) fn kept_settings(store: &Store) -> Option<SettingsChange> {
     let next = head.number + 1;
     let (set, options) = (settings.set_at(next), settings.at(next));
     let mut kept = SettingsChange::default();
-    if set.gas_limit.or(store.genesis().options.gas_limit).is_none() {
+    if set.gas_limit.is_none() && store.genesis().options.gas_limit.is_none() {
         kept.gas_limit = Some(head.gas_limit).filter(|limit| Some(*limit) != options.gas_limit);
     }
     if let Some(signers) = signers {
