@@ -14,11 +14,13 @@ pub enum ClusterVersion {
     V2,
     /// A batch and its block may share a log entry.
     V3,
+    /// Transactions without blobs may fill the nonce gap before a blob transaction.
+    V4,
 }
 
 impl ClusterVersion {
     /// The newest version that this program has.
-    pub const LATEST: Self = Self::V3;
+    pub const LATEST: Self = Self::V4;
 
     /// Returns whether this is the first version, which is omitted when serialized.
     pub(crate) fn is_first(&self) -> bool {

@@ -264,13 +264,17 @@ impl SettingsService {
     }
 
     /// Returns the changes to the versions that the cluster lacks and would use, oldest first. Version 3 serves only instant blocks,
-    /// so other chains stay at a version that the previous release has.
+    /// so other chains skip it.
     fn wanted_versions(&self) -> Vec<SettingsContent> {
         let settings = self.chain.store.settings();
         let has_instant_blocks = self.chain.timing().is_instant()
             && self.monitor.mode != ChainMode::ConsensusClient
             && !settings.expects_foreign_blocks(self.monitor.has_upstream);
-        let wanted = [Some(ClusterVersion::V2), has_instant_blocks.then_some(ClusterVersion::V3)];
+        let wanted = [
+            Some(ClusterVersion::V2),
+            has_instant_blocks.then_some(ClusterVersion::V3),
+            Some(ClusterVersion::V4),
+        ];
         let missing = wanted.into_iter().flatten().filter(|version| *version > settings.version());
         missing.map(SettingsContent::Version).collect()
     }

@@ -272,7 +272,7 @@ fn check_against_pooled(
 ) -> Result<(), PoolError> {
     let (cost, queued) = (cost_of(tx), sender.executable_cost);
     let blobs = tx.is_eip4844();
-    if sender.slots.front().is_some_and(|slot| slot.transaction.is_eip4844() != blobs) {
+    if is_reserved(tx, sender, rules.version) {
         return Err(PoolError::AddressReserved);
     }
     let old = sender.slot(tx.nonce());
@@ -308,6 +308,21 @@ fn check_against_pooled(
         true => Ok(()),
         false => Err(PoolError::ReplacementUnderpriced),
     }
+}
+
+/// Returns whether pooled transactions of the other kind, with or without blobs, exclude `tx`.
+///
+/// From version 4 on, blob transactions reserve only the nonces from their first one on. A queue therefore holds transactions
+/// without blobs first, and then those with blobs.
+fn is_reserved(tx: &Transaction, sender: &Sender, version: ClusterVersion) -> bool {
+    let neighbour = if version < ClusterVersion::V4 {
+        sender.slots.front()
+    } else if tx.is_eip4844() {
+        sender.slots_from(tx.nonce()).next().or(sender.slots.back())
+    } else {
+        sender.slots.range(..sender.position(tx.nonce().saturating_add(1))).next_back()
+    };
+    neighbour.is_some_and(|slot| slot.transaction.is_eip4844() != tx.is_eip4844())
 }
 
 /// Returns whether `tx` pays enough to replace `old`.

@@ -10,7 +10,7 @@ use blockraft_api::{
     BlockraftApiServer, ClusterReport, Disagreement, NodeStatus, Quantity, TxStatus, TxTimeline,
     async_trait,
 };
-use blockraft_primitives::SettingsRecord;
+use blockraft_primitives::{ClusterVersion, SettingsRecord};
 use futures::{FutureExt, future::ready};
 use jsonrpsee::{
     MethodCallback, MethodResponse, Methods,
@@ -103,11 +103,15 @@ impl BlockraftApiServer for Blockraft {
     }
 
     fn settings(&self) -> Result<SettingsRecord, ErrorObjectOwned> {
+        let record = self.0.store.settings().record().clone();
+        // Followers of 0.3.0 cannot parse a later version, and no follower uses it.
+        let version = record.version.min(ClusterVersion::V3);
         // The allowlists are not public. A follower finds the rules of foreign blocks itself.
         Ok(SettingsRecord {
             allowlists: Default::default(),
             foreign: Default::default(),
-            ..self.0.store.settings().record().clone()
+            version,
+            ..record
         })
     }
 

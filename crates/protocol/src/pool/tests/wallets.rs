@@ -49,6 +49,31 @@ fn with_authority() -> (Fixture, Address) {
 }
 
 #[test]
+fn transfers_fill_the_gap_before_a_blob_from_version_4_on() {
+    let batch = [
+        (blob(0, 2, 10, 1), true),
+        (transfer(0, 1, 10), true),
+        (blob(0, 0, 10, 1), false),
+        (transfer(0, 0, 10), true),
+        (transfer(0, 1, 20), true),
+        (blob(0, 1, 90, 9), false),
+        (transfer(0, 2, 90), false),
+        (transfer(0, 3, 10), false),
+        (blob(0, 3, 10, 1), true),
+    ];
+    let mut fixture = Fixture::new(&[(0, RICH)]);
+    for (tx, is_accepted) in &batch {
+        let refusal = (!is_accepted).then_some(PoolError::AddressReserved);
+        assert_eq!(fixture.admit_one(tx).err(), refusal, "{tx:?}");
+    }
+    assert_eq!(fixture.candidate_ids(0, 10), [2, 3, 0, 4]);
+
+    let mut older = Fixture { version: ClusterVersion::V3, ..Fixture::new(&[(0, RICH)]) };
+    older.admit_one(&batch[0].0).unwrap();
+    assert_eq!(older.admit_one(&batch[1].0), Err(PoolError::AddressReserved));
+}
+
+#[test]
 fn nonces_come_in_any_order() {
     let mut fixture = Fixture::new(&[(0, u64::MAX), (1, RICH)]);
     let most = limits::POOL_TX_PER_SENDER_MAX as u64;
