@@ -2,6 +2,7 @@
 
 use alloy_primitives::{Address, B256};
 use anyhow::{Context, ensure};
+use blockraft_primitives::text_reader;
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
@@ -64,13 +65,17 @@ impl Workload {
         Ok(workload)
     }
 
-    /// Reads a file.
+    /// Reads a file in UTF-8 or UTF-16, and skips its blank lines.
     pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
-        let file = File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
+        let cannot_open = || format!("cannot open {}", path.display());
+        let text = File::open(path).and_then(text_reader).with_context(cannot_open)?;
         let mut lines = Vec::new();
-        for (index, line) in BufReader::new(file).lines().enumerate() {
+        for (index, line) in BufReader::new(text).lines().enumerate() {
             let place = || format!("{}:{}", path.display(), index + 1);
-            lines.push(serde_json::from_str(&line.with_context(place)?).with_context(place)?);
+            let line = line.with_context(place)?;
+            if !line.trim().is_empty() {
+                lines.push(serde_json::from_str(&line).with_context(place)?);
+            }
         }
         Self::new(lines).with_context(|| path.display().to_string())
     }
@@ -122,6 +127,20 @@ mod tests {
             (vec![tx(1, 0, None), tx(1, 1, setup)], false),
         ] {
             assert_eq!(Workload::new(lines.clone()).is_ok(), accepted, "{lines:?}");
+        }
+    }
+
+    #[test]
+    fn blank_lines_and_encodings_do_not_change_a_workload() {
+        let lines = vec![tx(1, 0, None), tx(1, 1, None)];
+        let [first, second] = [0, 1].map(|at| serde_json::to_string(&lines[at]).unwrap());
+        let text = format!("\u{feff}{first}\r\n \t\r\n{second}\n\n");
+        let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let (file, expected) =
+            (tempfile::NamedTempFile::new().unwrap(), Workload::new(lines).unwrap());
+        for bytes in [text.into_bytes(), utf16] {
+            std::fs::write(file.path(), bytes).unwrap();
+            assert_eq!(Workload::read(file.path()).unwrap(), expected);
         }
     }
 

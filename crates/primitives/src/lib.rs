@@ -84,6 +84,6 @@ pub use state::{
     DiffIndex, DiffLayer, LayeredState, MemoryState, StateError, StateReader, complete_accounts,
 };
 pub use step::AppliedStep;
-pub use text::{TextError, decode_text, printable};
+pub use text::{TextError, decode_text, printable, text_reader};
 pub use transaction::{body_memory_bytes, log_memory_bytes, with_raw_hash};
 pub use version::ClusterVersion;

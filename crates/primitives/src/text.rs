@@ -55,7 +55,7 @@ pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
 
 /// Returns a reader of the text that [`decode_text`] would produce. UTF-8 is streamed, so the file
 /// may be larger than memory. Decoding errors are I/O errors that wrap a [`TextError`].
-pub(crate) fn text_reader<'a>(mut bytes: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+pub fn text_reader<'a>(mut bytes: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut start = Vec::new();
     bytes.by_ref().take(3).read_to_end(&mut start)?;
     if start.iter().any(|byte| matches!(byte, 0 | 0xfe | 0xff)) {
