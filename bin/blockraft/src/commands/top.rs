@@ -172,7 +172,9 @@ fn picture(watched: &WatchState, (width, height): (u16, u16)) -> anyhow::Result<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use blockraft_api::{ElectionReport, MemberReport, NodeReport, StageReport};
+    use blockraft_api::{
+        BuildReport, ElectionReport, MemberReport, NodeReport, PartReport, StageReport,
+    };
 
     fn watched(silent: &[u64], leader: Option<u64>) -> WatchState {
         let member = |id: u64| {
@@ -230,6 +232,17 @@ mod tests {
         ] {
             assert!(text.contains(part), "{part}:\n{text}");
         }
+    }
+
+    #[test]
+    fn elections_and_all_shares_fit_into_80_columns() {
+        let mut watched = watched(&[], Some(2));
+        let part = |node_id| PartReport { node_id, transaction_count: 1234, ..Default::default() };
+        let build = BuildReport { parts: (1..=5).map(part).collect(), ..Default::default() };
+        watched.blocks.last_mut().unwrap().build = Some(build);
+        let text = picture(&watched, (80, 24)).unwrap();
+        assert!(text.contains("node 1 → node 2, term 2: 803 ms without blocks"), "{text}");
+        assert!((1..=5).all(|id| text.contains(&format!("{id}:1234"))), "{text}");
     }
 
     #[test]

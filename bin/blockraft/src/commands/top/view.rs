@@ -40,12 +40,12 @@ pub(super) fn draw(frame: &mut Frame<'_>, watched: &WatchState) {
     ]);
     let [head, list, timeline, rest] = areas.areas(frame.area());
     let [stages, blocks] =
-        Layout::horizontal([Constraint::Length(44), Constraint::Min(0)]).areas(rest);
+        Layout::horizontal([Constraint::Length(29), Constraint::Min(0)]).areas(rest);
     frame.render_widget(heading(watched), head);
     frame.render_widget(member_table(&watched.report), list);
     draw_timeline(frame, watched, timeline);
     frame.render_widget(stage_table(&watched.report), stages);
-    frame.render_widget(events(watched, blocks.height), blocks);
+    frame.render_widget(events(watched, blocks), blocks);
 }
 
 /// Returns a one-sentence summary of the cluster's health, and whether it reports a problem.
@@ -164,7 +164,7 @@ fn member_table(report: &ClusterReport) -> Table<'static> {
     };
     let titles = ["", "", "block", "behind", "heard", "CPU time", "memory", "waiting", "helped"];
     let titles = titles.map(|title| align_right(title.to_owned()));
-    Table::new(report.members.iter().map(row), [10, 10, 9, 7, 8, 10, 8, 8, 8])
+    Table::new(report.members.iter().map(row), [9, 9, 9, 7, 8, 9, 8, 7, 6])
         .header(Row::new(titles).dim())
 }
 
@@ -206,11 +206,11 @@ fn stage_table(report: &ClusterReport) -> Table<'static> {
         ])
     };
     let titles = ["stage", "median", "99 %"].map(|title| align_right(title.to_owned()));
-    Table::new(STAGES.iter().map(row), [12, 11, 11]).header(Row::new(titles).dim())
+    Table::new(STAGES.iter().map(row), [10, 7, 7]).header(Row::new(titles).dim())
 }
 
 /// Changes of the leader, then the latest blocks.
-fn events(watched: &WatchState, height: u16) -> Paragraph<'static> {
+fn events(watched: &WatchState, area: Rect) -> Paragraph<'static> {
     let mut lines = Vec::new();
     for election in watched.report.elections.iter().rev().take(3) {
         let Some(from) = election.from else { continue };
@@ -218,21 +218,23 @@ fn events(watched: &WatchState, height: u16) -> Paragraph<'static> {
             Some(gap) => format!("{} without blocks", span(gap * 1000)),
             None => "no block since".to_owned(),
         };
-        let change = format!(": node {from} → node {}, term {}", election.to, election.term);
-        lines.push(Line::from(vec![gap.bold(), change.into()]));
+        let change = format!("node {from} → node {}, term {}: ", election.to, election.term);
+        lines.push(Line::from(vec![change.into(), gap.bold()]));
     }
     if !lines.is_empty() {
         lines.push(Line::default());
     }
-    let room = usize::from(height).saturating_sub(lines.len());
-    lines.extend(watched.blocks.iter().rev().take(room).map(block_line));
+    let room = usize::from(area.height).saturating_sub(lines.len());
+    let blocks = watched.blocks.iter().rev().flat_map(|block| block_lines(block, area.width));
+    lines.extend(blocks.take(room));
     Paragraph::new(lines)
 }
 
-fn block_line(block: &BlockReport) -> Line<'static> {
+/// Describes a block and the members' shares of it. Shares that exceed `width` continue on further lines.
+fn block_lines(block: &BlockReport, width: u16) -> Vec<Line<'static>> {
     let gas = 100 * block.gas_used / block.gas_limit.max(1);
     let count = block.transaction_count;
-    let mut spans = vec![format!("{:>9}  {count:>5} txs  {gas:>3} % gas  ", block.number).into()];
+    let mut spans = vec![format!("{:>8} {count:>5} txs {gas:>3} % gas ", block.number).into()];
     let parts = block.build.iter().flat_map(|build| &build.parts);
     for part in parts {
         let text = format!("{}:{} ", part.node_id, part.transaction_count);
@@ -241,7 +243,15 @@ fn block_line(block: &BlockReport) -> Line<'static> {
     if let (1, Some(builder)) = (spans.len(), block.builder_id) {
         spans.push(Span::styled(format!("node {builder}"), colour(Some(builder))));
     }
-    Line::from(spans)
+    let indent = Span::raw(" ".repeat(spans[0].width()));
+    let mut lines = vec![Line::from(spans.remove(0))];
+    for span in spans {
+        match lines.last_mut().filter(|line| line.width() + span.width() <= usize::from(width)) {
+            Some(line) => line.push_span(span),
+            None => lines.push(Line::from(vec![indent.clone(), span])),
+        }
+    }
+    lines
 }
 
 fn align_right(text: String) -> Cell<'static> {
