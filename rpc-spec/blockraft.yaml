@@ -750,3 +750,11 @@ schemas:
 properties:
   Block:
     slotNumber: {title: EIP-7843 slot number, $ref: '#/components/schemas/uint'}
+
+# Optional parameters that methods of the specification also take, as in geth.
+parameters:
+  eth_call: &overrides
+    - {name: State overrides, required: false, schema: {$ref: '#/components/schemas/StateOverrides'}}
+    - {name: Block overrides, required: false, schema: {$ref: '#/components/schemas/BlockOverrides'}}
+  eth_createAccessList: *overrides
+  eth_estimateGas: *overrides

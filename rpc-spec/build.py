@@ -55,6 +55,9 @@ def main(checkout):
     schemas.update(own["schemas"])
     for name, properties in own["properties"].items():
         schemas[name]["properties"].update(properties)
+    for name, added in own["parameters"].items():
+        names = {param["name"] for param in added}
+        upstream[name]["params"] = [param for param in upstream[name]["params"] if param["name"] not in names] + added
 
     methods = own["methods"] + [upstream[name] for name in own["served"]]
     for method in methods:
