@@ -156,6 +156,7 @@ run_examples() {
         && "${run[@]}" "$python" web3_transfer.py && BLOCKS=3 "${run[@]}" node listen.mjs \
         && (cd forge && "${run[@]}" forge test && "${run[@]}" forge create src/Counter.sol:Counter --broadcast \
             --rpc-url "${RPC_URLS%% *}" --private-key "$PRIVATE_KEY") \
+        && (cd forge-script && "${run[@]}" forge script script/Increment.s.sol --broadcast --rpc-url "${RPC_URLS%% *}") \
         && (cd hardhat && "${run[@]}" node "$hardhat" --config offline.config.js test --network blockraft) \
         && "${run[@]}" "$python" failover.py "$binary" "$(free_ports 3)"
 }
@@ -194,6 +195,9 @@ if wants foundry || wants viem || wants ethers || wants web3py || wants examples
         find_browser
         PIDS="$(told devnet "' '.join(str(n['pid']) for n in it['nodes'])")"
         export PIDS
+        launch keyed dev --port "$(free_ports 1)" --datadir "$work/keyed" --test-key the-wallet-test-key
+        run_step page 5 env KEYED_URL="$(told keyed "it['nodes'][0]['rpc']")" TEST_KEY=the-wallet-test-key node wallet.mjs
+        stop "$launched" || failed+=("stopping dev")
         run_step page 5 node page.mjs
     fi
     [ ${#failed[@]} -eq 0 ] || tail -n 40 "$work/devnet.log" "$work"/devnet/*/node.log >&2 || true

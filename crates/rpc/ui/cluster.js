@@ -1,6 +1,6 @@
 // The cluster as it is at one moment: a sentence, figures, the map of its members, the partitions, the stages, and the member list.
 
-import { brief, colour, fill, h, number, partitionName, put, s, span } from "./dom.js";
+import { brief, colour, fill, h, number, partitionName, plural, put, s, span } from "./dom.js";
 
 /** Log entries that a member lacks in ordinary work. */
 const LAG_NEAR = 64;
@@ -13,7 +13,7 @@ const STAGES = [
   ["root", "State root", "Hashing what the block changed"],
   ["propose", "Propose", "Writing the block's log entry"],
   ["replicate", "Replicate", "Until a majority holds the block"],
-  ["apply", "Apply", "Until readers see it"],
+  ["apply", "Apply", "Until readers see it. Blocks are durable in the Raft log, and move to the database in batches"],
 ];
 
 /**
@@ -222,6 +222,7 @@ export class Partitions {
 
 const LOG_FROM = 1; // 10 µs
 const LOG_TO = 7; // 10 s
+const AXIS_TICKS = [[1e1, "10 µs"], [1e3, "1 ms"], [1e5, "0.1 s"], [1e7, "10 s"]];
 const place = (us) => (100 * (Math.min(LOG_TO, Math.max(LOG_FROM, Math.log10(Math.max(us, 1)))) - LOG_FROM)) / (LOG_TO - LOG_FROM);
 
 /** How long each stage takes, on one logarithmic scale, and what waits before it. */
@@ -235,7 +236,9 @@ export class Stages {
       const row = h("li", { title: hint }, h("span", {}, name), h("span", { class: "track" }, range, middle), p50, p99, queue);
       return { key, row, range, middle, p50, p99, queue };
     });
-    fill(list, this.#rows.map(({ row }) => row));
+    const ticks = AXIS_TICKS.map(([us, label]) => h("span", { style: { left: `${place(us)}%` } }, label));
+    const axis = h("li", { class: "axis" }, h("span"), h("span", { class: "ticks" }, ticks), ["median", "99 %", "queue"].map((title) => h("span", { class: "n" }, title)));
+    fill(list, axis, this.#rows.map(({ row }) => row));
   }
 
   update(frame) {
@@ -250,7 +253,7 @@ export class Stages {
       pool: [leader?.poolPending ?? 0, "waiting"],
       execute: [sum((node) => node.queues.units), "queued"],
       replicate: [leader?.queues.proposedBlocks ?? 0, "on the way"],
-      apply: [leader?.queues.unwrittenBlocks ?? 0, "not on disk"],
+      apply: [leader?.queues.unwrittenBlocks ?? 0, "in the log"],
     };
     for (const row of this.#rows) {
       const found = stage(row.key);
@@ -295,7 +298,7 @@ export class Members {
       put(cells[2], node ? this.#load(member.id, frame.at, node.cpuMs) : "–");
       put(cells[3], node ? `${number(node.memoryBytes / 2 ** 20)} MB` : "–");
       put(cells[4], helped.map(([count, unit]) => `${brief(count)} ${unit}`).join(", ") || "–");
-      cells[4].title = node ? `${number(node.helped.transactions)} transactions run, ${number(node.helped.senders)} senders recovered` : "";
+      cells[4].title = node ? `${plural(node.helped.transactions, "transaction")} run, ${plural(node.helped.senders, "sender")} recovered` : "";
     }
   }
 

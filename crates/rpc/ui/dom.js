@@ -40,6 +40,9 @@ export function put(element, value) {
 const whole = new Intl.NumberFormat("en-US", { maximumFractionDigits: 0 });
 export const number = (value) => whole.format(value);
 
+/** Formats a count with its noun: "1 event", "2 events". */
+export const plural = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
+
 /** Three digits at most: 4.1, 38, 1,204, 12.3k. */
 export function brief(value) {
   if (value >= 1e9) return `${(value / 1e9).toFixed(1)}G`;
@@ -85,9 +88,12 @@ export function units(value, decimals) {
   return `${negative ? "-" : ""}${before.replace(/\B(?=(\d{3})+$)/g, ",")}${fraction ? `.${fraction}` : ""}`;
 }
 
+/** Formats a gas price or another small amount, in wei below 0.001 gwei. */
+export const price = (wei) => (wei < 1_000_000n ? `${units(wei, 0)} wei` : `${units(wei, 9)} gwei`);
+
 export function ether(wei) {
   if (wei === 0n) return "0 ETH";
-  return wei < 1_000_000_000_000n ? `${units(wei, 9)} gwei` : `${units(wei, 18)} ETH`;
+  return wei < 1_000_000_000_000n ? price(wei) : `${units(wei, 18)} ETH`;
 }
 
 /** The colour of a member; sixteen are told apart. */

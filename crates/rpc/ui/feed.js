@@ -140,10 +140,15 @@ export class Feed {
   #id = 0;
 
   /** A JSON-RPC call. */
-  async call(method, ...params) {
+  call(method, ...params) {
+    return this.send(method, params);
+  }
+
+  /** Makes a JSON-RPC call, with the test key if one is given. */
+  async send(method, params, key) {
     const response = await fetch(this.base, {
       method: "POST",
-      headers: { "content-type": "application/json" },
+      headers: { "content-type": "application/json", ...(key && { authorization: `Bearer ${key}` }) },
       body: JSON.stringify({ jsonrpc: "2.0", id: ++this.#id, method, params }),
     });
     const answer = await response.json();

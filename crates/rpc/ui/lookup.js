@@ -1,7 +1,7 @@
 // Looks up blocks, transactions, accounts and members, through the methods that any client has.
 
 import { decodeCall, decodeLog, plain, reason } from "./abi.js";
-import { age, clock, colour, ether, fill, h, number, partitionName, short, span, units } from "./dom.js";
+import { age, clock, colour, ether, fill, h, number, partitionName, plural, price, short, span } from "./dom.js";
 
 const TX_SHOWN = 100;
 const CALLS_SHOWN = 400;
@@ -10,7 +10,7 @@ const ZERO = "0x0000000000000000000000000000000000000000";
 const int = (hex) => Number(BigInt(hex ?? 0));
 const link = (kind, value, words) => h("a", { href: `#/${kind}/${value}`, class: "mono" }, words ?? value);
 const account = (address) => (address ? link("account", address, address) : "–");
-const gwei = (wei) => `${units(BigInt(wei ?? 0), 9)} gwei`;
+const gasPrice = (wei) => price(BigInt(wei ?? 0));
 const facts = (rows) => h("dl", { class: "facts" }, rows.filter(Boolean).map(([name, ...value]) => [h("dt", {}, name), h("dd", {}, value)]));
 const missing = (what) => [h("p", {}, `There is no ${what} on this chain.`)];
 
@@ -98,7 +98,7 @@ export class Lookup {
         ["Parent", at > 0 ? link("block", at - 1, block.parentHash) : "none"],
         ["State root", h("span", { class: "mono" }, block.stateRoot)],
         ["Gas", `${number(int(block.gasUsed))} of ${number(int(block.gasLimit))}`],
-        block.baseFeePerGas && ["Base fee", gwei(block.baseFeePerGas)],
+        block.baseFeePerGas && ["Base fee", gasPrice(block.baseFeePerGas)],
         ["Fees to", account(block.miner)],
         seen?.builderId && ["Built by", link("node", seen.builderId, `node ${seen.builderId}`)],
         ["Next", at < (this.history.blocks.at(-1)?.number ?? 0) ? link("block", at + 1, `block ${number(at + 1)}`) : "not yet"],
@@ -107,7 +107,7 @@ export class Lookup {
         ["picked", seen.build.cutUs], ["executed", seen.build.executeUs], ["state root", seen.build.rootUs],
         ["proposed", seen.build.proposeUs], ["held by a majority", seen.build.replicateUs],
       ], seen.builderId), parts(seen)],
-      h("h2", {}, block.transactions.length ? `${number(block.transactions.length)} transactions` : "No transactions"), table, more,
+      h("h2", {}, block.transactions.length ? plural(block.transactions.length, "transaction") : "No transactions"), table, more,
     ]];
   }
 
@@ -140,16 +140,16 @@ export class Lookup {
         ["From", account(tx.from)],
         ["To", tx.to ? account(tx.to) : receipt?.contractAddress ? ["new contract ", account(receipt.contractAddress)] : "new contract"],
         ["Value", ether(BigInt(tx.value))],
-        receipt && ["Fee", `${ether(fee)}, ${number(int(receipt.gasUsed))} gas at ${gwei(receipt.effectiveGasPrice)}`],
+        receipt && ["Fee", `${ether(fee)}, ${number(int(receipt.gasUsed))} gas at ${gasPrice(receipt.effectiveGasPrice)}`],
         ["Nonce", number(int(tx.nonce))],
         decoded && ["Call", call(decoded)],
       ]),
       timelines?.length > 0 && [h("h2", {}, "Its path"), path(timelines, this.frame()?.members.length), way(timelines)],
       trace && [h("h2", {}, "Calls"), calls(trace)],
-      receipt?.logs.length > 0 && [h("h2", {}, `${number(receipt.logs.length)} events`), h("ol", { class: "calls" },
+      receipt?.logs.length > 0 && [h("h2", {}, plural(receipt.logs.length, "event")), h("ol", { class: "calls" },
         receipt.logs.slice(0, CALLS_SHOWN).map((log) => h("li", {}, h("div", {}, link("account", log.address, short(log.address)), " ",
           call(decodeLog(log), h("span", { class: "mono" }, log.topics[0]?.slice(0, 10) ?? "", " ", short(log.data, 24)))))))],
-      tx.input.length > 2 && [h("h2", {}, `Input, ${number(tx.input.length / 2 - 1)} bytes`), h("div", { class: "well mono" }, tx.input.slice(0, 20_000))],
+      tx.input.length > 2 && [h("h2", {}, `Input, ${plural(tx.input.length / 2 - 1, "byte")}`), h("div", { class: "well mono" }, tx.input.slice(0, 20_000))],
     ]];
   }
 
@@ -167,7 +167,7 @@ export class Lookup {
         ["Address", h("span", { class: "mono" }, address)],
         ["Balance", ether(BigInt(balance))],
         ["Nonce", number(int(nonce))],
-        delegate ? ["Runs the code of", account(delegate)] : code.length > 2 && ["Code", `${number(code.length / 2 - 1)} bytes`],
+        delegate ? ["Runs the code of", account(delegate)] : code.length > 2 && ["Code", plural(code.length / 2 - 1, "byte")],
         creator && creator.creator !== ZERO && ["Created by", account(creator.creator), " in ", link("tx", creator.hash, short(creator.hash))],
       ]),
       h("h2", {}, found?.txs.length ? "Latest transactions" : "No transactions found"),
@@ -189,7 +189,7 @@ export class Lookup {
         node && ["Log", `applied ${number(node.appliedIndex)}, committed ${number(node.committedIndex)}, last ${number(node.lastLogIndex)}`],
         member.roundTripUs && ["Answers in", span(member.roundTripUs)],
         node && ["Pool", `${number(node.poolPending)} ready, ${number(node.poolQueued)} wait for an earlier nonce`],
-        node && ["For others", `${number(node.helped.transactions)} transactions run, ${number(node.helped.senders)} senders recovered`],
+        node && ["For others", `${plural(node.helped.transactions, "transaction")} run, ${plural(node.helped.senders, "sender")} recovered`],
         node?.fault && ["Fault", h("span", { class: "failed" }, node.fault)],
       ]),
       node?.stages.length > 0 && [h("h2", {}, "Stages here, median"), waterfall(node.stages.map((one) => [one.stage, one.p50Us]), member.id)],

@@ -5,6 +5,7 @@ import { clock, fill, h, put, span } from "./dom.js";
 import { Feed, History } from "./feed.js";
 import { Lookup, blockRow, meaning } from "./lookup.js";
 import { Timeline } from "./timeline.js";
+import { WalletBar } from "./wallet.js";
 
 const $ = (id) => document.getElementById(id);
 const BLOCKS_SHOWN = 12;
@@ -28,10 +29,12 @@ const feed = new Feed(
   },
   (connected) => {
     $("link").className = connected ? "" : "lost";
-    if (!connected) put($("link"), "looking for a member…");
+    if (connected) wallet.detect();
+    else put($("link"), "looking for a member…");
     draw();
   },
 );
+const wallet = new WalletBar($("wallet"), (method, params, key) => feed.send(method, params, key));
 const lookup = new Lookup($("details"), feed, past, () => past.frameAt(moment()));
 
 let shown = "";
@@ -149,7 +152,7 @@ $("query").addEventListener("input", () => $("query").setCustomValidity(""));
 
 addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey || event.target.matches("input, button, a") && event.key === " ") return;
-  if (event.target.matches("input[type=search]")) return;
+  if (event.target.matches("input:not([type=range])")) return;
   const keys = { "/": () => $("query").focus(), " ": pause, l: () => goTo(Infinity, false), t: changeTheme };
   const act = keys[event.key.toLowerCase()];
   if (!act || $("details").open) return;

@@ -1,7 +1,7 @@
 // The last minute as a picture: a bar for each block at the time when it came, in the colours of the members that ran it. When the
 // leader changes there is a gap, and its length stands in it.
 
-import { span } from "./dom.js";
+import { plural, span } from "./dom.js";
 
 const WINDOW = 60_000;
 /** The picture glides on by itself for so long, ms; it is drawn anew much sooner. */
@@ -156,7 +156,7 @@ export class Timeline {
   #label(pen, block, width) {
     if (!block) return;
     const x = this.#x(block.at);
-    const words = `${block.number.toLocaleString("en-US")}: ${block.transactionCount} transactions`;
+    const words = `${block.number.toLocaleString("en-US")}: ${plural(block.transactionCount, "transaction")}`;
     const room = pen.measureText(words).width + 16;
     const left = Math.min(Math.max(0, x - room / 2), width - room);
     pen.fillStyle = this.#colours.ink;

@@ -1,6 +1,6 @@
 //! The live page of the cluster: its files, which are part of the program, and the events that it follows.
 //!
-//! The page is read-only. It fetches its data through the RPC methods that are available to any client.
+//! The page has no privileges: it calls the same RPC methods as any client.
 
 use crate::{
     context::api::Api,
@@ -57,7 +57,7 @@ macro_rules! files {
     };
 }
 
-static FILES: [File; 10] = files! {
+static FILES: [File; 11] = files! {
     "/" "index.html" "text/html; charset=utf-8",
     "/ui/style.css" "style.css" "text/css; charset=utf-8",
     "/ui/main.js" "main.js" "text/javascript; charset=utf-8",
@@ -68,6 +68,7 @@ static FILES: [File; 10] = files! {
     "/ui/lookup.js" "lookup.js" "text/javascript; charset=utf-8",
     "/ui/names.js" "names.js" "text/javascript; charset=utf-8",
     "/ui/timeline.js" "timeline.js" "text/javascript; charset=utf-8",
+    "/ui/wallet.js" "wallet.js" "text/javascript; charset=utf-8",
 };
 
 impl File {
