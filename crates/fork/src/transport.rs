@@ -8,9 +8,11 @@ pub(crate) use self::http::{Http, Reply};
 pub(crate) use ipc::exchange as exchange_over_ipc;
 pub(crate) use websocket::WebSocket;
 
-use std::error::Error;
+use std::{
+    error::Error,
+    sync::{Arc, LazyLock},
+};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
-use url::Url;
 
 const REDIRECT_COUNT_MAX: usize = 10;
 
@@ -32,10 +34,13 @@ impl TransportError {
 }
 
 /// Trusts the built-in authorities, for containers without certificate files, and the system's, which add private ones.
-fn tls_config(url: &Url) -> ClientConfig {
-    let mut roots = RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
-    if matches!(url.scheme(), "https" | "wss") {
+///
+/// An unencrypted URL needs them too, because it may redirect to an encrypted one or be reached through an HTTPS proxy.
+fn tls_config() -> ClientConfig {
+    static ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
+        let mut roots = RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    }
-    ClientConfig::builder().with_root_certificates(roots).with_no_client_auth()
+        Arc::new(roots)
+    });
+    ClientConfig::builder().with_root_certificates(Arc::clone(&ROOTS)).with_no_client_auth()
 }

@@ -133,6 +133,23 @@ fn files_that_root_makes_belong_to_the_directorys_owner() {
 }
 
 #[test]
+fn a_fork_trusts_a_private_authority_after_a_redirect_from_http() {
+    use crate::fork::providers::{failed_fork, serve};
+    let dir = tempfile::tempdir().unwrap();
+    write_genesis(dir.path(), |_| {});
+    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    fs::write(dir.path().join("tls.pem"), made.cert.pem()).unwrap();
+    fs::write(dir.path().join("tls.key"), made.signing_key.serialize_pem()).unwrap();
+    let (_node, port) =
+        Node::start(dir.path(), "--datadir data --http.tls-cert tls.pem --http.tls-key tls.key");
+    let (redirect, _requests) = serve(format!("308 X\r\nLocation: https://localhost:{port}"));
+    for (file, expected) in [("tls.pem", "beyond the head"), ("absent.pem", "UnknownIssuer")] {
+        let output = failed_fork(&redirect, ("SSL_CERT_FILE", dir.path().join(file).as_os_str()));
+        assert!(output.contains(expected), "{output}");
+    }
+}
+
+#[test]
 fn status_and_top_reach_a_node_with_a_certificate() {
     let dir = tempfile::tempdir().unwrap();
     write_genesis(dir.path(), |_| {});

@@ -327,6 +327,14 @@ fn engines_stay_at_home() {
     none("an engine is reached through its home crate's public API", complaints);
 }
 
+/// revm's portable verifier gives the same results several times more slowly, so no other test notices a change.
+#[test]
+fn p256_signatures_are_verified_by_aws_lc() {
+    let manifest: toml::Table = read("Cargo.toml").parse().unwrap();
+    let features = manifest["workspace"]["dependencies"]["revm"]["features"].as_array().unwrap();
+    assert!(features.contains(&"p256-aws-lc-rs".into()));
+}
+
 #[test]
 fn every_crate_takes_the_workspace_lints() {
     let lacking = manifests().into_iter().filter(|(_, (_, manifest))| {

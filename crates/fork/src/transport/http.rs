@@ -34,7 +34,7 @@ impl Http {
     ) -> Result<Self, TransportError> {
         // reqwest's own redirects would send custom headers to other hosts, and the URL's key in `Referer`.
         let builder = Client::builder()
-            .use_preconfigured_tls(tls_config(&url))
+            .use_preconfigured_tls(tls_config())
             .user_agent(USER_AGENT)
             .redirect(Policy::none());
         let client = if uses_proxy { builder } else { builder.no_proxy() }.build();

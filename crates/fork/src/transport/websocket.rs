@@ -38,7 +38,7 @@ impl ToRpcParams for &Call {
 
 impl WebSocket {
     pub(crate) fn new(url: Url, headers: HeaderMap, timeout: Duration) -> Self {
-        Self { tls: tls_config(&url), url, headers, timeout, client: Mutex::default() }
+        Self { tls: tls_config(), url, headers, timeout, client: Mutex::default() }
     }
 
     /// Makes one call, and returns the server's result or error.

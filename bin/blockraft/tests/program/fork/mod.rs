@@ -8,6 +8,6 @@ mod failures;
 mod harness;
 mod key;
 mod next_fork;
-mod providers;
+pub(crate) mod providers;
 mod replay;
 mod requests;

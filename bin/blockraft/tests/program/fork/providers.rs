@@ -4,18 +4,25 @@ use super::harness::{ALICE, BOB, KEY, Node, STORE, Upstream, until};
 use crate::cluster::harness::blockraft;
 use serde_json::{Value, json};
 use std::{
+    ffi::OsStr,
     io::{BufRead, BufReader, Read, Write},
-    net::TcpListener,
+    net::{TcpListener, TcpStream},
     sync::mpsc,
     thread,
 };
 
 /// Starts a server that gives every request this status line and headers. Returns its address and the heads of its requests.
-fn serve(response: String) -> (String, mpsc::Receiver<String>) {
+pub(crate) fn serve(response: String) -> (String, mpsc::Receiver<String>) {
+    serve_after(|_| (), response)
+}
+
+/// Like [`serve`], with a handshake at the start of each connection.
+fn serve_after(handshake: fn(&TcpStream), response: String) -> (String, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (address, (heads, received)) = (listener.local_addr().unwrap(), mpsc::channel());
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
+            handshake(&stream);
             let mut reader = BufReader::new(&stream);
             let lines = reader.by_ref().lines().map_while(Result::ok);
             let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
@@ -68,6 +75,46 @@ fn keys_follow_no_redirect_to_another_host_and_are_in_no_log() {
 
     start("http", &[("http_proxy", format!("http://{proxy}"))]);
     assert!(at_proxy.try_recv().unwrap().starts_with(&format!("POST http://{first}/")));
+}
+
+#[test]
+fn requests_go_through_the_socks_proxy_of_the_environment() {
+    let (upstream, at_upstream) = serve("401 X".to_owned());
+    let (proxy, at_proxy) = serve_after(accept_socks, "402 X".to_owned());
+    for scheme in ["socks5", "socks5h"] {
+        let output = failed_fork(&upstream, ("all_proxy", format!("{scheme}://{proxy}").as_ref()));
+        assert!(output.contains("HTTP 402"), "{output}");
+        assert!(at_proxy.try_recv().unwrap().starts_with("POST / "));
+    }
+    assert!(at_upstream.try_recv().is_err());
+}
+
+/// Accepts a SOCKS5 handshake without authentication.
+fn accept_socks(stream: &TcpStream) {
+    let read = |len: u8| {
+        let (mut stream, mut bytes) = (stream, vec![0; len.into()]);
+        stream.read_exact(&mut bytes).unwrap();
+        bytes
+    };
+    let mut writer = stream;
+    read(read(2)[1]);
+    writer.write_all(&[5, 0]).unwrap();
+    let host_len = if read(4)[3] == 3 { read(1)[0] } else { 4 };
+    read(host_len + 2);
+    writer.write_all(&[5, 0, 0, 1, 0, 0, 0, 0, 0, 0]).unwrap();
+}
+
+/// Forks a block that does not exist, with one environment variable, and returns the error output.
+pub(crate) fn failed_fork(address: &str, (name, value): (&str, &OsStr)) -> String {
+    let (folder, port) = (tempfile::tempdir().unwrap(), crate::cluster::harness::free_ports(1));
+    let line =
+        format!("anvil --port {port} --retries 0 --fork-block-number 987654 -f http://{address}");
+    let mut command = blockraft(&line.split(' ').collect::<Vec<_>>());
+    for variable in ["http_proxy", "https_proxy", "all_proxy", "no_proxy"] {
+        command.env_remove(variable).env_remove(variable.to_uppercase());
+    }
+    command.env("HOME", folder.path()).env(name, value);
+    String::from_utf8(command.output().unwrap().stderr).unwrap()
 }
 
 #[test]
