@@ -178,6 +178,8 @@ pub struct RpcOptions {
     pub certificate: Option<CertificateSource>,
     /// The program that hosts tracers in JavaScript; without it there are none.
     pub script_host: Option<PathBuf>,
+    /// The time limit of a `debug_trace*` request. The default depends on the kind of chain.
+    pub trace_timeout: Option<Duration>,
     /// How long `/readyz` reports that the node is stopping, before it stops.
     pub drain: Drain,
     /// See [`blockraft_rpc::RpcConfig::runtime`].
@@ -200,6 +202,7 @@ impl RpcOptions {
             admin_key: None,
             certificate: None,
             script_host: None,
+            trace_timeout: None,
             drain: Drain::For(Duration::ZERO),
             runtime: None,
         }

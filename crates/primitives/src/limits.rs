@@ -334,8 +334,12 @@ pub const RPC_SIMULATED_CALL_COUNT_MAX: usize = 10_000;
 pub const RPC_TRACE_STEP_COUNT_MAX: u64 = 200_000;
 /// Memory and input that the traces of one response may copy, bytes. Refuses.
 pub const RPC_TRACE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Processor time of all JavaScript tracers of one response, seconds. Refuses.
-pub const SCRIPT_SECONDS_MAX: u64 = RPC_EVM_TIMEOUT_MS / 1000;
+/// Distance beyond the end of the EVM's memory that a tracer may read, bytes (geth: the same). Refuses.
+pub const RPC_TRACE_PADDING_BYTES_MAX: usize = 1024 * 1024;
+/// Time that a `debug_trace*` request may run without `--rpc.trace-timeout`, milliseconds. Refuses.
+pub const RPC_TRACE_TIMEOUT_MS: u64 = 30_000;
+/// Time that a `debug_trace*` request may run on a development chain without `--rpc.trace-timeout`, milliseconds. Refuses.
+pub const RPC_DEVELOPMENT_TRACE_TIMEOUT_MS: u64 = 300_000;
 /// Memory of a tracer in JavaScript, bytes. Refuses.
 pub const SCRIPT_MEMORY_BYTES_MAX: u64 = 512 * 1024 * 1024;
 /// Calls that one `trace_filter` of several blocks may return. Refuses.

@@ -64,6 +64,8 @@ pub struct RpcConfig {
     /// A program that runs [`host_scripts`](crate::host_scripts) when its first argument is `host-scripts`. JavaScript tracers
     /// are not available without it.
     pub script_host: Option<PathBuf>,
+    /// The time limit of a `debug_trace*` request. The default depends on the kind of chain.
+    pub trace_timeout: Option<Duration>,
     /// Receives a line for each transaction and block, see [`RunningRpc::tell_activity`](crate::RunningRpc::tell_activity).
     pub activity: Option<mpsc::Sender<String>>,
     /// Clients of the public port wait until [`RunningRpc::admit_clients`](crate::RunningRpc::admit_clients).
@@ -102,6 +104,7 @@ impl RpcConfig {
             test_key: None,
             admin: None,
             script_host: None,
+            trace_timeout: None,
             activity: None,
             holds_clients: false,
             engine: None,

@@ -264,7 +264,7 @@ pub(crate) fn revert_text(output: &[u8]) -> String {
 }
 
 /// The text in `Error(string)`, or geth's name of a `Panic(uint256)` code.
-fn revert_reason(output: &[u8]) -> Option<String> {
+pub(crate) fn revert_reason(output: &[u8]) -> Option<String> {
     const ERROR_STRING: [u8; 4] = [0x08, 0xc3, 0x79, 0xa0];
     const PANIC: [u8; 4] = [0x4e, 0x48, 0x7b, 0x71];
     let (selector, arguments) = output.split_first_chunk::<4>()?;

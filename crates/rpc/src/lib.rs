@@ -24,7 +24,7 @@ pub use context::{admin_key::AdminKey, guests::TestKey};
 pub use dispatch::MemberCalls;
 pub use methods::{
     development::{state_files::SavedStates, state_index::IndexedState},
-    trace::host_scripts,
+    trace::{SCRIPT_SECONDS_VARIABLE, host_scripts},
 };
 pub use pages::drain::Drain;
 pub use transport::{

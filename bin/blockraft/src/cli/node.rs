@@ -101,6 +101,9 @@ pub(crate) struct NodeArgs {
     /// Maximum transaction fee in ether; 1 when absent, 0 for no limit.
     #[arg(long = "rpc.txfeecap", env = "BLOCKRAFT_RPC_TXFEECAP", value_name = "ETHER")]
     pub(crate) rpc_txfeecap: Option<String>,
+    /// Time limit of a `debug_trace*` request, whatever its `timeout`; 30 when absent, or 300 on a development chain.
+    #[arg(long = "rpc.trace-timeout", env = "BLOCKRAFT_RPC_TRACE_TIMEOUT", value_name = "SECONDS")]
+    pub(crate) rpc_trace_timeout: Option<NonZeroU64>,
     /// Accept legacy transactions without replay protection (EIP-155).
     #[arg(
         long = "rpc.allow-unprotected-txs",
@@ -257,6 +260,7 @@ impl NodeArgs {
             http_tls_key: self.http_tls_key.or(file.http_tls_key),
             ui: self.ui.or(file.ui),
             rpc_txfeecap: self.rpc_txfeecap.or(file.rpc_txfeecap),
+            rpc_trace_timeout: self.rpc_trace_timeout.or(file.rpc_trace_timeout),
             rpc_allow_unprotected_txs: self
                 .rpc_allow_unprotected_txs
                 .or(file.rpc_allow_unprotected_txs),

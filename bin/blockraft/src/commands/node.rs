@@ -318,6 +318,9 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             admin_key: args.key.parse_admin_key()?,
             certificate: https::certificate(args.http_tls_cert, args.http_tls_key)?,
             script_host: script_host::program(),
+            trace_timeout: args
+                .rpc_trace_timeout
+                .map(|seconds| std::time::Duration::from_secs(seconds.get())),
             drain: args.drain.map_or(Drain::Noticed, Drain::For),
             runtime: None,
         },

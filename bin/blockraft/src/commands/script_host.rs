@@ -1,6 +1,7 @@
 //! `blockraft host-scripts`: the process in which a node has tracers in JavaScript run.
 
-use blockraft_primitives::limits::{SCRIPT_MEMORY_BYTES_MAX, SCRIPT_SECONDS_MAX};
+use blockraft_primitives::limits::{RPC_TRACE_TIMEOUT_MS, SCRIPT_MEMORY_BYTES_MAX};
+use blockraft_rpc::SCRIPT_SECONDS_VARIABLE;
 use nix::sys::resource::{Resource, setrlimit};
 use std::{io, path::PathBuf, process::ExitCode};
 
@@ -16,7 +17,8 @@ pub(crate) fn program() -> Option<PathBuf> {
 /// Sets the resource limits of this process, then runs the scripts that arrive on standard input.
 pub(crate) fn run() -> anyhow::Result<ExitCode> {
     let limit = |resource, most| setrlimit(resource, most, most);
-    limit(Resource::RLIMIT_CPU, SCRIPT_SECONDS_MAX)?;
+    let seconds = std::env::var(SCRIPT_SECONDS_VARIABLE).ok().and_then(|text| text.parse().ok());
+    limit(Resource::RLIMIT_CPU, seconds.unwrap_or(RPC_TRACE_TIMEOUT_MS / 1000))?;
     limit(Resource::RLIMIT_CORE, 0)?;
     // macOS refuses a limit below what the process has mapped. Processor time alone bounds a script there.
     let memory = limit(Resource::RLIMIT_DATA, SCRIPT_MEMORY_BYTES_MAX);

@@ -53,6 +53,7 @@ pub(super) async fn start(
             .map(|key| AdminConfig { key, allowlists: Arc::new(tasks.settings.clone()) }),
         builds_test_blocks: config.development.is_some(),
         script_host: config.rpc.script_host.clone(),
+        trace_timeout: config.rpc.trace_timeout,
         activity: development.activity.clone(),
         holds_clients: config.development.is_some(),
         metrics: Some(Arc::new(move || telemetry::page(&metrics, &store))),

@@ -10,7 +10,7 @@ use blockraft_api::{ClusterStatus, DevelopmentBackend, RpcContext};
 use blockraft_primitives::{ChainSpec, ClusterOptions, Finality, limits::SUBMISSION_QUEUE_LEN_MAX};
 use parking_lot::Mutex;
 use serde_json::{Value, value::RawValue};
-use std::{collections::BTreeMap, ops::Deref, path::PathBuf, sync::Arc};
+use std::{collections::BTreeMap, ops::Deref, path::PathBuf, sync::Arc, time::Duration};
 use tokio::{
     runtime::Handle,
     sync::{Semaphore, mpsc, watch},
@@ -32,6 +32,8 @@ pub(crate) struct Api {
     pub(crate) client_version: String,
     /// The program that hosts tracers in JavaScript.
     pub(crate) script_host: Option<PathBuf>,
+    /// The time limit of a `debug_trace*` request. The default depends on the kind of chain.
+    pub(crate) trace_timeout: Option<Duration>,
     /// The terminal of a development node.
     pub(crate) activity: Option<mpsc::Sender<String>>,
     /// Cache of the suggested tip, by the number of the head.
@@ -69,6 +71,7 @@ impl Api {
             wallet: Wallet::new(config.signers.clone()),
             client_version: config.client_version.clone(),
             script_host: config.script_host.clone(),
+            trace_timeout: config.trace_timeout,
             activity: config.activity.clone(),
             tip_at: Mutex::new(None),
             upstream_fees: Mutex::default(),

@@ -60,6 +60,26 @@ struct JobControl {
     runtime: Handle,
     /// The job's permit to run; `None` while it waits for its next time slice.
     thread: Mutex<Option<OwnedSemaphorePermit>>,
+    clock: Mutex<JobClock>,
+}
+
+/// The running time of a job, counted in time slices.
+#[derive(Debug, Default)]
+struct JobClock {
+    ran: Duration,
+    /// The running time at which the job fails, and its error, if the job has replaced its default limit.
+    deadline: Option<(Duration, RpcError)>,
+}
+
+impl JobClock {
+    /// Counts a time slice, and fails if the job's time is over.
+    fn tick(&mut self, default_ms: u64, default_error: fn() -> RpcError) -> RpcResult<()> {
+        self.ran += TIME_SLICE;
+        if self.deadline.is_none() && self.ran >= Duration::from_millis(default_ms) {
+            return Err(default_error());
+        }
+        self.deadline.take_if(|(at, _)| self.ran >= *at).map_or(Ok(()), |(_, error)| Err(error))
+    }
 }
 
 /// The job may continue.
@@ -72,6 +92,23 @@ const STOP: u8 = 2;
 impl CancelToken {
     /// The token of work that runs on the caller's thread, which nothing interrupts.
     pub(crate) const NEVER: Self = Self(None);
+
+    /// Returns how long the job has run, without the time that it has waited for a thread.
+    pub(crate) fn running_time(&self) -> Duration {
+        self.0.as_ref().map_or(Duration::ZERO, |job| job.clock.lock().ran)
+    }
+
+    /// Returns a running time that is at least `time` ahead, even if the current time slice is nearly over.
+    pub(crate) fn deadline_after(&self, time: Duration) -> Duration {
+        (self.running_time() + TIME_SLICE).saturating_add(time)
+    }
+
+    /// Replaces the job's time limit: it fails with `error` when its running time reaches `deadline`.
+    pub(crate) fn set_deadline(&self, deadline: Duration, error: RpcError) {
+        if let Some(job) = &self.0 {
+            job.clock.lock().deadline = Some((deadline, error));
+        }
+    }
 
     /// Returns whether the work must stop. If other jobs wait, it first yields its thread and blocks until its next time slice.
     pub(crate) fn is_set(&self) -> bool {
@@ -235,6 +272,7 @@ impl Workers {
             threads: threads.clone(),
             runtime: self.runtime.clone(),
             thread: Mutex::new(Some(thread.ok_or_else(shutdown_error)?)),
+            clock: Mutex::default(),
         });
         let _guard = CancelGuard(job.clone());
         let current = job.clone();
@@ -243,7 +281,7 @@ impl Workers {
             let _free = ThreadGuard(&job);
             work(&CancelToken(Some(job.clone())))
         });
-        let (mut ran, mut waited) = (Duration::ZERO, Duration::ZERO);
+        let mut waited = Duration::ZERO;
         loop {
             tokio::select! {
                 ended = &mut task => return ended.unwrap_or_else(|error| Err(join_error(error))),
@@ -256,10 +294,7 @@ impl Workers {
                 }
                 continue;
             }
-            ran += TIME_SLICE;
-            if ran >= Duration::from_millis(running_ms) {
-                return Err(timeout_error());
-            }
+            current.clock.lock().tick(running_ms, timeout_error)?;
             if threads.waiting_count.load(Relaxed) > 0 {
                 current.signal.store(YIELD, Relaxed);
             }
@@ -393,6 +428,16 @@ mod tests {
         let error = broken.expect_err("panicked");
         assert_eq!(error.parts(), (INTERNAL, "method handler crashed"));
         assert_eq!(workers.short_reads.available_permits(), 1);
+    }
+
+    #[test]
+    fn a_deadline_replaces_the_default_limit() {
+        for slices in [1, 9] {
+            let deadline = Some((TIME_SLICE * slices, RpcError::server("late")));
+            let mut clock = JobClock { deadline, ..JobClock::default() };
+            let error = (0..99).find_map(|_| clock.tick(100, timeout_error).err()).unwrap();
+            assert_eq!((clock.ran, error.parts().1), (TIME_SLICE * slices, "late"));
+        }
     }
 
     #[tokio::test]

@@ -1,15 +1,20 @@
 //! Re-executes transactions on their original state with a tracer: geth-style ([`geth`]) or OpenEthereum-style ([`parity`]).
 
 mod blocks;
+mod erc7562;
 mod frames;
 mod geth;
+mod hooks;
+mod instruction;
+mod live_state;
 mod parity;
 mod prestate;
 mod ranges;
 mod script;
 mod struct_logs;
+mod timeout;
 
-pub use script::host_scripts;
+pub use script::{SCRIPT_SECONDS_VARIABLE, host_scripts};
 
 pub(crate) use parity::{call as trace_call, calls_of_block, calls_of_transaction, rewards};
 
@@ -38,7 +43,6 @@ use revm::{
     interpreter::{InstructionResult, Interpreter},
 };
 use revm_inspectors::tracing::{TraceLimitBehavior, TraceLimits, TracingInspector};
-use script::Scripts;
 
 pub(crate) fn register(module: &mut Module) {
     blocks::register(module);
@@ -75,7 +79,6 @@ struct TraceBudget {
     text: usize,
     /// Bytes of copied memory and input.
     bytes: usize,
-    scripts: Scripts,
 }
 
 impl Default for TraceBudget {
@@ -85,17 +88,11 @@ impl Default for TraceBudget {
             // Reserve the remainder for the enclosing JSON.
             text: RPC_RESPONSE_BYTES_MAX as usize / 16 * 15,
             bytes: RPC_TRACE_BYTES_MAX,
-            scripts: Scripts::default(),
         }
     }
 }
 
 impl TraceBudget {
-    /// Creates a budget that allows tracers in JavaScript.
-    fn with_scripts(api: &Api) -> Self {
-        Self { scripts: Scripts::new(api.script_host.clone()), ..Self::default() }
-    }
-
     /// Returns the limits for the next tracer, which halts execution when the remaining budget is exhausted.
     fn limits(&self) -> TraceLimits {
         TraceLimits::default()

@@ -1,8 +1,9 @@
 //! `flatCallTracer`, `erc7562Tracer` and `muxTracer` answer as geth's do.
 
-use crate::fixture::{NOBODY, Node, STORE, call, node};
-use alloy_primitives::{Address, hex};
+use crate::fixture::{NOBODY, Node, STORE, call, node, node_with};
+use alloy_primitives::{Address, B256, hex};
 use serde_json::{Value, json};
+use std::time::Duration;
 
 /// Returns the trace of a call to `code`, which is placed at [`NOBODY`] with a balance of one wei.
 async fn trace_code(node: &Node, code: &str, tracer: &str, config: Value) -> Value {
@@ -76,14 +77,70 @@ async fn tracers_answer_together_as_they_do_alone() {
 }
 
 #[tokio::test]
-async fn erc7562_refuses_a_run_whose_stacks_would_fill_the_memory() {
+async fn erc7562_frames_follow_geths_rules() {
     let node = node().await;
-    // A thousand words on the stack, then an endless loop.
-    let code = format!("0x{}5b6103e856", "5f".repeat(1000));
-    let overrides = json!({NOBODY.to_string(): {"code": code}});
+    let [zero, one] = [0, 1].map(|byte| B256::with_last_byte(byte).to_string());
+    let target = Address::with_last_byte(0xdd);
+    // Runs `outer`, and then `inner` in a call with 2,000 gas.
+    let nested = |outer: &str, inner: &str| {
+        format!("3660{:02x}57{outer}5f5f60015f5f306107d0f1005b{inner}", 16 + outer.len() / 2)
+    };
+    for (code, path, expected) in [
+        ("5f5f5f5f60dd5afa".to_owned(), "/usedOpcodes", json!({"0x0": 1, "0xfa": 1})),
+        ("5a5a50".to_owned(), "/usedOpcodes/0x5a", json!(2)),
+        ("60dd3b15".to_owned(), "/extCodeAccessInfo", json!([])),
+        ("60dd3b5060dd3f15".to_owned(), "/extCodeAccessInfo", json!([target, target])),
+        ("619c405b6001900380600357".to_owned(), "/usedOpcodes/0x57", json!(40_000)),
+        ("60015f555f54".to_owned(), "/accessedSlots/reads", json!({})),
+        ("5f5c5f5c".to_owned(), "/accessedSlots/transientReads", json!({&zero: 2})),
+        ("60ddff".to_owned(), "/calls/0/type", json!("SELFDESTRUCT")),
+        (nested("60015f55", "5f545f54"), "/calls/0/accessedSlots/reads", json!({&zero: [one]})),
+        (nested("60025f20", "60015f2060025f20"), "/keccak", json!(["0x00", "0x0000"])),
+        (nested("", "61ffff51"), "/calls/0/outOfGas", json!(true)),
+        (nested("", "5f5f55"), "/calls/0/outOfGas", json!(true)),
+        (nested("", "fe"), "/calls/0/outOfGas", json!(false)),
+        (nested("", "fe"), "/calls/0/gasUsed", json!("0x7d0")),
+        (nested("5f5fa0", "5f5fa0"), "/calls/0/logs/0/index", json!("0x1")),
+        (nested("", "5f5fa0fe"), "/calls/0/logs", Value::Null),
+    ] {
+        let frame =
+            trace_code(&node, &format!("0x{code}"), "erc7562Tracer", json!({"withLog": true}))
+                .await;
+        assert_eq!(frame.pointer(path).unwrap_or(&Value::Null), &expected, "{code}: {frame}");
+    }
+    let frame =
+        trace_code(&node, "0x5f", "erc7562Tracer", json!({"ignoredOpcodes": ["0x0"]})).await;
+    assert_eq!(frame["usedOpcodes"], json!({"0x5f": 1}));
+}
+
+#[tokio::test]
+async fn erc7562_refuses_a_run_whose_inputs_would_fill_the_memory() {
+    let node = node().await;
+    // An endless loop of calls with a megabyte of input.
+    let overrides = json!({NOBODY.to_string(): {"code": "0x5b5f5f621000005f60dd5afa505f56"}});
     let options = json!({"tracer": "erc7562Tracer", "stateOverrides": overrides});
-    let answer =
+    let response =
         node.client.call("debug_traceCall", json!([{"to": NOBODY}, "latest", options])).await;
-    let text = "the run has too many steps: choose a tracer that does not keep them all";
-    assert_eq!(answer["error"]["message"], text);
+    assert_eq!(response["error"]["message"], "the trace records more than 64 MiB");
+}
+
+#[tokio::test]
+async fn a_trace_ends_at_its_timeout_or_at_the_operators_maximum() {
+    // The endless loops of these calls would take minutes.
+    let overrides = json!({NOBODY.to_string(): {"code": "0x5b5f56"}});
+    let bundles = json!([{"transactions": vec![json!({"to": NOBODY}); 200]}]);
+    for (maximum_ms, timeout, expected) in [
+        (60_000, "0s", "execution timeout"),
+        (50, "1h", "execution timeout: this node allows 50ms for a request (--rpc.trace-timeout)"),
+        (60_000, "5", r#"time: invalid duration "5": write a timeout as "10s" or "1m30s""#),
+    ] {
+        let node =
+            node_with(|config| config.trace_timeout = Some(Duration::from_millis(maximum_ms)))
+                .await;
+        let options =
+            json!({"tracer": "erc7562Tracer", "stateOverrides": overrides, "timeout": timeout});
+        let response =
+            node.client.call("debug_traceCallMany", json!([bundles, null, options])).await;
+        assert_eq!(response["error"]["message"], expected);
+    }
 }

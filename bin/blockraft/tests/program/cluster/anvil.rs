@@ -120,6 +120,34 @@ async fn tracers_in_javascript_run_within_limits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_failing_script_affects_only_its_own_transaction() {
+    let node = Anvil::start(&["--no-mining"]);
+    let from = node.ask("eth_accounts", json!([])).await[0].clone();
+    for _ in 0..3 {
+        node.ask("eth_sendTransaction", json!([{ "from": from, "to": STRANGER }])).await;
+    }
+    node.ask("evm_mine", json!([])).await;
+    let trace = async |body: &str, timeout: &str| {
+        let tracer = format!("{{ fault() {{}}, result(ctx) {{ {body} }} }}");
+        node.try_ask(
+            "debug_traceBlockByNumber",
+            json!(["latest", { "tracer": tracer, "timeout": timeout }]),
+        )
+        .await
+    };
+    let traces =
+        trace("while (ctx.txIndex == 0); if (ctx.txIndex == 1) throw 'no'; return 7", "4s")
+            .await
+            .unwrap();
+    assert_eq!(traces[0]["error"], "execution timeout");
+    assert_eq!(traces[1]["error"], "no    in server-side tracer function 'result'");
+    assert_eq!(traces[2]["result"], 7);
+    let error = trace("return 'a'.repeat(27e6)", "1m").await.unwrap_err().to_string();
+    assert!(error.contains("response too large"), "{error}");
+    node.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_saved_state_is_where_the_next_one_begins() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("state.json");

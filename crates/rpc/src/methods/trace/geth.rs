@@ -1,10 +1,8 @@
 //! `debug_trace…`: one of geth's tracers watches.
 
 use super::{
-    TraceBudget, env_of,
-    frames::{self, Erc7562Record},
-    prestate, state_before_block, state_before_transaction, state_inside_block,
-    struct_logs::StructLogs,
+    TraceBudget, env_of, erc7562, frames, prestate, script::Scripts, state_before_block,
+    state_before_transaction, state_inside_block, struct_logs::StructLogs, timeout::Timeouts,
     watch,
 };
 use crate::{
@@ -22,16 +20,13 @@ use alloy_rpc_types_trace::geth::{
     FlatCallConfig, GethDebugBuiltInTracerType as BuiltIn, GethDebugTracerType,
     GethDebugTracingCallOptions, GethDebugTracingOptions, GethTrace,
 };
-use blockraft_primitives::{SealedBlock, limits::RPC_TRACE_BYTES_MAX};
+use blockraft_primitives::SealedBlock;
 use revm::{
-    DatabaseCommit, Inspector,
+    DatabaseCommit,
     context::{TxEnv, result::ResultAndState},
     inspector::NoOpInspector,
-    interpreter::{InstructionResult, Interpreter},
 };
-use revm_inspectors::tracing::{
-    DebugInspector, TracingInspector, TransactionContext, types::CallTraceStep,
-};
+use revm_inspectors::tracing::{DebugInspector, TracingInspector, TransactionContext};
 use serde::Serialize;
 use serde_json::value::RawValue;
 use std::{collections::BTreeMap, sync::Arc};
@@ -55,7 +50,29 @@ type Trace = Box<RawValue>;
 #[serde(rename_all = "camelCase")]
 pub(super) struct NamedTrace {
     tx_hash: B256,
-    result: Trace,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    result: Option<Trace>,
+    /// The failure of a script. As in geth, it does not affect the block's other transactions.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+}
+
+/// The resources that the traces of one request share.
+struct Session {
+    budget: TraceBudget,
+    scripts: Scripts,
+    timeouts: Timeouts,
+}
+
+impl Session {
+    fn start(
+        api: &Api,
+        options: &GethDebugTracingOptions,
+        cancel: &CancelToken,
+    ) -> RpcResult<Self> {
+        let timeouts = Timeouts::start(api, options, cancel)?;
+        Ok(Self { budget: TraceBudget::default(), scripts: Scripts::new(api), timeouts })
+    }
 }
 
 fn trace_transaction(
@@ -66,10 +83,11 @@ fn trace_transaction(
     let located = api.locate(&hash)?;
     let (block, index) = located.ok_or_else(|| RpcError::server("transaction not found"))?;
     let options = options.unwrap_or_default();
+    let mut session = Session::start(api, &options, cancel)?;
     let mut simulation = state_before_transaction(api, &block, index, cancel)?;
     let position = TxPosition::new(&block, index, block.first_log_index(index));
     let tx = env_of(&block.transactions[index]);
-    Ok(trace(&mut simulation, tx, position, options, &mut TraceBudget::with_scripts(api))?.0)
+    trace(&mut simulation, tx, position, options, &mut session)?.0.map_err(RpcError::server)
 }
 
 fn trace_block(
@@ -88,17 +106,18 @@ pub(super) fn trace_transactions(
     options: GethDebugTracingOptions,
     cancel: &CancelToken,
 ) -> RpcResult<Vec<NamedTrace>> {
+    let mut session = Session::start(api, &options, cancel)?;
     let mut simulation = state_before_block(api, block, cancel)?;
-    let (mut traces, mut room) =
-        (Vec::with_capacity(block.transactions.len()), TraceBudget::with_scripts(api));
+    let mut traces = Vec::with_capacity(block.transactions.len());
     let mut log_count = 0;
     for (index, tx) in block.transactions.iter().enumerate() {
         let position = TxPosition::new(block, index, log_count);
         let (result, ran) =
-            trace(&mut simulation, env_of(tx), position, options.clone(), &mut room)?;
+            trace(&mut simulation, env_of(tx), position, options.clone(), &mut session)?;
         log_count += ran.result.logs().len();
         simulation.state.commit(ran.state);
-        traces.push(NamedTrace { result, tx_hash: *tx.tx_hash() });
+        let error = result.as_ref().err().cloned();
+        traces.push(NamedTrace { result: result.ok(), error, tx_hash: *tx.tx_hash() });
     }
     Ok(traces)
 }
@@ -114,6 +133,7 @@ fn trace_call(
 ) -> RpcResult<Trace> {
     let options = options.unwrap_or_default();
     let overrides = (options.state_overrides, options.block_overrides);
+    let mut session = Session::start(api, &options.tracing_options, cancel)?;
     let block = block.unwrap_or_default();
     let mut simulation = match options.tx_index {
         Some(index) => state_inside_block(api, block, index as usize, overrides, cancel)?,
@@ -121,14 +141,9 @@ fn trace_call(
     };
     let tx = simulation.transaction(request)?;
     let options = options.tracing_options;
-    Ok(trace(
-        &mut simulation,
-        tx,
-        TxPosition::default(),
-        options,
-        &mut TraceBudget::with_scripts(api),
-    )?
-    .0)
+    trace(&mut simulation, tx, TxPosition::default(), options, &mut session)?
+        .0
+        .map_err(RpcError::server)
 }
 
 /// Traces calls in sequence, each on the state left by the previous ones. Returns one list of traces for each bundle.
@@ -143,12 +158,12 @@ fn trace_call_many(
 ) -> RpcResult<Vec<Vec<Trace>>> {
     let options = options.unwrap_or_default();
     let overrides = (options.state_overrides, options.block_overrides);
-    let mut room = TraceBudget::with_scripts(api);
+    let mut session = Session::start(api, &options.tracing_options, cancel)?;
     Bundles::prepare(api, bundles, context, overrides, cancel)?.run(|simulation, tx| {
         let options = options.tracing_options.clone();
-        let (trace, ran) = trace(simulation, tx, TxPosition::default(), options, &mut room)?;
+        let (trace, ran) = trace(simulation, tx, TxPosition::default(), options, &mut session)?;
         simulation.state.commit(ran.state);
-        Ok(trace)
+        trace.map_err(RpcError::server)
     })
 }
 
@@ -171,8 +186,38 @@ impl TxPosition {
     }
 }
 
-/// Runs a transaction with the requested tracer, and returns the trace and the execution result.
+/// Runs a transaction with the requested tracer. Returns the trace or the failure of its script, and the execution result.
 fn trace(
+    simulation: &mut Simulation<'_>,
+    tx: TxEnv,
+    position: TxPosition,
+    options: GethDebugTracingOptions,
+    session: &mut Session,
+) -> RpcResult<(Result<Trace, String>, ResultAndState)> {
+    let Session { budget, scripts, timeouts } = &mut *session;
+    let (trace, ran) = match &options.tracer {
+        Some(GethDebugTracerType::BuiltInTracer(BuiltIn::MuxTracer)) => {
+            trace_with_each(simulation, tx, position, options, session)?
+        }
+        Some(GethDebugTracerType::JsTracer(code)) if !code.is_empty() => {
+            // A JavaScript tracer is an object literal, so text without a brace is an unknown tracer name.
+            if !code.contains('{') {
+                return Err(RpcError::invalid_params(format!("unknown tracer: {code}")));
+            }
+            let (_, ran) =
+                timeouts.limit_transaction(|| watch(simulation, &tx, NoOpInspector, None))?;
+            let script = (&**code, &options.tracer_config.0);
+            let result = scripts.trace(simulation, &tx, position.context, script, timeouts)?;
+            return Ok((result, ran));
+        }
+        _ => timeouts
+            .limit_transaction(|| trace_natively(simulation, tx, position, options, budget))?,
+    };
+    Ok((Ok(trace), ran))
+}
+
+/// Runs a transaction with a single tracer that is not a script.
+fn trace_natively(
     simulation: &mut Simulation<'_>,
     tx: TxEnv,
     position: TxPosition,
@@ -180,18 +225,8 @@ fn trace(
     room: &mut TraceBudget,
 ) -> RpcResult<(Trace, ResultAndState)> {
     match &options.tracer {
-        Some(GethDebugTracerType::BuiltInTracer(BuiltIn::MuxTracer)) => {
-            trace_with_each(simulation, tx, position, options, room)
-        }
-        Some(GethDebugTracerType::JsTracer(code)) if !code.is_empty() => {
-            // A JavaScript tracer is an object literal, so text without a brace is an unknown tracer name.
-            if !code.contains('{') {
-                return Err(RpcError::invalid_params(format!("unknown tracer: {code}")));
-            }
-            let (_, ran) = watch(simulation, &tx, NoOpInspector, None)?;
-            let script = (&**code, &options.tracer_config.0);
-            let result = room.scripts.trace(simulation, &tx, position.context, script)?;
-            Ok((raw_json(&result)?, ran))
+        Some(GethDebugTracerType::BuiltInTracer(BuiltIn::Erc7562Tracer)) => {
+            erc7562::trace(simulation, &tx, position.first_log, options.tracer_config, room)
         }
         Some(tracer) if !tracer.as_str().is_empty() => {
             let (trace, ran) = trace_built_in(simulation, &tx, position, options, room)?;
@@ -219,7 +254,7 @@ fn trace_with_each(
     tx: TxEnv,
     position: TxPosition,
     options: GethDebugTracingOptions,
-    room: &mut TraceBudget,
+    session: &mut Session,
 ) -> RpcResult<(Trace, ResultAndState)> {
     let tracers = options.tracer_config.into_mux_config().map_err(RpcError::invalid_params)?;
     let (mut traces, mut last_run) = (BTreeMap::new(), None);
@@ -227,8 +262,8 @@ fn trace_with_each(
         let name = tracer.as_str().to_owned();
         let (tracer, tracer_config) = (Some(tracer), config.unwrap_or_default());
         let options = GethDebugTracingOptions { tracer, tracer_config, ..Default::default() };
-        let (trace, ran) = trace(simulation, tx.clone(), position, options, room)?;
-        traces.insert(name, trace);
+        let (trace, ran) = trace(simulation, tx.clone(), position, options, session)?;
+        traces.insert(name, trace.map_err(RpcError::server)?);
         last_run = Some(ran);
     }
     let ran = match last_run {
@@ -253,13 +288,7 @@ fn trace_built_in(
         // The library would hide other calls than geth does.
         recorder.config_mut().exclude_precompile_calls = false;
     }
-    let keeps_stacks = matches!(tracer, DebugInspector::Erc7562Tracer(..));
-    let limit = StackLimit { bytes_left: keeps_stacks.then_some(RPC_TRACE_BYTES_MAX) };
-    let ((mut tracer, limit), ran) = watch(simulation, tx, (tracer, limit), None)?;
-    if limit.bytes_left == Some(0) {
-        let text = "the run has too many steps: choose a tracer that does not keep them all";
-        return Err(RpcError::server(text));
-    }
+    let (mut tracer, ran) = watch(simulation, tx, tracer, None)?;
     if let Some(recorder) = recorder(&mut tracer) {
         room.note(recorder);
     }
@@ -290,31 +319,9 @@ fn trace_built_in(
             frames::use_geth_errors(&mut calls, nodes);
             GethTrace::FlatCallTracer(calls)
         }
-        GethTrace::Erc7562Tracer(mut frame) => {
-            let record = Erc7562Record { nodes, state, changed: &ran.state, first_log };
-            record.complete(&mut frame, 0, &mut Vec::new())?;
-            GethTrace::Erc7562Tracer(frame)
-        }
         trace => trace,
     };
     Ok((trace, ran))
-}
-
-/// An inspector that halts execution when the steps' stack copies use too much memory. The library's limit does not count them.
-struct StackLimit {
-    /// `None` for a tracer that keeps no steps.
-    bytes_left: Option<usize>,
-}
-
-impl<CTX> Inspector<CTX> for StackLimit {
-    fn step(&mut self, interpreter: &mut Interpreter, _: &mut CTX) {
-        let Some(left) = &mut self.bytes_left else { return };
-        let stack = interpreter.stack.data().as_slice();
-        *left = left.saturating_sub(size_of::<CallTraceStep>() + size_of_val(stack));
-        if *left == 0 {
-            interpreter.halt(InstructionResult::OutOfGas);
-        }
-    }
 }
 
 /// Returns the inspector that copies memory and input, if the tracer has one.
@@ -322,8 +329,7 @@ fn recorder(tracer: &mut DebugInspector) -> Option<&mut TracingInspector> {
     match tracer {
         DebugInspector::CallTracer(recorder, _)
         | DebugInspector::PreStateTracer(recorder, _)
-        | DebugInspector::FlatCallTracer(recorder)
-        | DebugInspector::Erc7562Tracer(recorder, _) => Some(recorder),
+        | DebugInspector::FlatCallTracer(recorder) => Some(recorder),
         _ => None,
     }
 }

@@ -168,12 +168,12 @@ fn name(address: Address) -> String {
     hex::encode_prefixed(address)
 }
 
-pub(super) fn info(state: &CallState, address: Address) -> RpcResult<AccountInfo> {
+fn info(state: &CallState, address: Address) -> RpcResult<AccountInfo> {
     let info = state.basic_ref(address).map_err(RpcError::server)?;
     Ok(info.unwrap_or_default())
 }
 
-pub(super) fn code_of(state: &CallState, info: &AccountInfo) -> RpcResult<Bytes> {
+fn code_of(state: &CallState, info: &AccountInfo) -> RpcResult<Bytes> {
     if let Some(code) = &info.code {
         return Ok(code.original_bytes());
     }

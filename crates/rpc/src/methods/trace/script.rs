@@ -3,28 +3,28 @@
 
 mod bindings;
 mod host;
-mod inspector;
 #[cfg(test)]
 mod tests;
+mod tracer;
 mod view;
 
 pub use host::host_scripts;
 
+use super::timeout::{EXECUTION_TIMEOUT, Timeouts};
 use crate::{
+    context::api::Api,
     error::{RpcError, RpcResult},
     methods::eth::evm::Simulation,
 };
 use alloy_primitives::{Address, B256, U256};
-use blockraft_primitives::limits::{
-    RPC_RESPONSE_BYTES_MAX, SCRIPT_MEMORY_BYTES_MAX, SCRIPT_SECONDS_MAX,
-};
+use blockraft_primitives::limits::{RPC_RESPONSE_BYTES_MAX, SCRIPT_MEMORY_BYTES_MAX};
 use revm::{
     DatabaseRef,
     context::{BlockEnv, CfgEnv, TxEnv},
 };
 use revm_inspectors::tracing::TransactionContext;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use serde_json::Value;
+use serde_json::{Value, value::RawValue};
 use std::{
     io::{BufRead, BufReader, BufWriter, ErrorKind, Read, Write},
     os::{
@@ -36,6 +36,8 @@ use std::{
     time::Duration,
 };
 
+/// The environment variable that gives a script host its limit of processor time, in seconds.
+pub const SCRIPT_SECONDS_VARIABLE: &str = "BLOCKRAFT_SCRIPT_SECONDS";
 /// The command of the program that hosts scripts.
 const COMMAND: &str = "host-scripts";
 /// Signals that end a process whose time is over: `SIGKILL` and `SIGXCPU`.
@@ -70,8 +72,8 @@ enum Message {
     Code(B256),
     /// Asks for a block's hash.
     BlockHash(u64),
-    /// The script's result.
-    Result(Value),
+    /// The script's result. It stays text, because it may be nested more deeply than the parser allows.
+    Result(Box<RawValue>),
     /// The reason why there is no result.
     Failure(String),
 }
@@ -79,17 +81,24 @@ enum Message {
 /// Balance, nonce and code hash; `None` where there is no account.
 type AccountAnswer = Option<(U256, u64, B256)>;
 
+/// The result of a script, or the reason why it has none.
+type ScriptResult = Result<Box<RawValue>, String>;
+
 /// Runs the scripts of one response, in a host that starts with the first of them.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Scripts {
     /// The program that hosts scripts; without it there are none.
     program: Option<PathBuf>,
     host: Option<ScriptHost>,
+    /// The total size of the results so far, and its limit.
+    bytes: usize,
+    bytes_max: usize,
 }
 
 impl Scripts {
-    pub(super) fn new(program: Option<PathBuf>) -> Self {
-        Self { program, host: None }
+    pub(super) fn new(api: &Api) -> Self {
+        let bytes_max = api.rules.response_bytes_max as usize;
+        Self { program: api.script_host.clone(), host: None, bytes: 0, bytes_max }
     }
 
     /// Runs a transaction under a script and returns the script's result. Nothing is written.
@@ -99,7 +108,8 @@ impl Scripts {
         tx: &TxEnv,
         place: TransactionContext,
         script: (&str, &Value),
-    ) -> RpcResult<Value> {
+        timeouts: &Timeouts,
+    ) -> RpcResult<ScriptResult> {
         let host = match &mut self.host {
             Some(host) => host,
             none => {
@@ -107,10 +117,19 @@ impl Scripts {
                 let program = program.ok_or_else(|| {
                     RpcError::invalid_params("this node runs no tracers in JavaScript")
                 })?;
-                none.insert(ScriptHost::start(program)?)
+                none.insert(ScriptHost::start(program, timeouts.request)?)
             }
         };
-        host.trace(simulation, tx, place, script)
+        let result = host.trace(simulation, tx, place, script, &timeouts.start_timer())?;
+        if result.as_ref().is_err_and(|text| text == EXECUTION_TIMEOUT) {
+            // The script is still running, so the next transaction needs a new host.
+            self.host = None;
+        }
+        self.bytes += result.as_ref().map_or_else(String::len, |json| json.get().len());
+        if self.bytes > self.bytes_max {
+            return Err(RpcError::response_too_large(self.bytes_max));
+        }
+        Ok(result)
     }
 }
 
@@ -124,7 +143,7 @@ struct ScriptHost {
 }
 
 impl ScriptHost {
-    fn start(program: &Path) -> RpcResult<Self> {
+    fn start(program: &Path, time_max: Duration) -> RpcResult<Self> {
         let start_error =
             |error: std::io::Error| RpcError::server(format!("cannot run a tracer: {error}"));
         let (output, host_output) = UnixStream::pair().map_err(start_error)?;
@@ -133,6 +152,7 @@ impl ScriptHost {
             .arg(COMMAND)
             // The allocator would take a gigabyte of addresses to begin with.
             .env("MIMALLOC_ARENA_RESERVE", "0")
+            .env(SCRIPT_SECONDS_VARIABLE, time_max.as_secs().saturating_add(1).to_string())
             .stdin(Stdio::piped())
             .stdout(OwnedFd::from(host_output))
             .stderr(Stdio::null())
@@ -148,7 +168,8 @@ impl ScriptHost {
         tx: &TxEnv,
         place: TransactionContext,
         (code, settings): (&str, &Value),
-    ) -> RpcResult<Value> {
+        is_expired: &dyn Fn() -> bool,
+    ) -> RpcResult<ScriptResult> {
         self.send(&Job {
             code: code.to_owned(),
             settings: settings.clone(),
@@ -162,7 +183,7 @@ impl ScriptHost {
         })?;
         let state = &simulation.state;
         loop {
-            match self.receive(simulation)? {
+            match self.receive(simulation, is_expired)? {
                 Message::Account(address) => {
                     let info = state.basic_ref(address).map_err(RpcError::server)?;
                     let answer: AccountAnswer =
@@ -179,8 +200,8 @@ impl ScriptHost {
                 Message::BlockHash(number) => {
                     self.send(&state.block_hash_ref(number).map_err(RpcError::server)?)?;
                 }
-                Message::Result(result) => return Ok(result),
-                Message::Failure(text) => return Err(RpcError::server(text)),
+                Message::Result(result) => return Ok(Ok(result)),
+                Message::Failure(text) => return Ok(Err(text)),
             }
         }
     }
@@ -189,13 +210,23 @@ impl ScriptHost {
         write_line(&mut self.input, message).map_err(|_| self.exit_error())
     }
 
-    fn receive(&mut self, simulation: &Simulation<'_>) -> RpcResult<Message> {
+    fn receive(
+        &mut self,
+        simulation: &Simulation<'_>,
+        is_expired: &dyn Fn() -> bool,
+    ) -> RpcResult<Message> {
         let mut output = self.output.by_ref().take(RPC_RESPONSE_BYTES_MAX.into());
         let mut line = Vec::new();
         loop {
             simulation.check_time()?;
+            if is_expired() {
+                return Ok(Message::Failure(EXECUTION_TIMEOUT.to_owned()));
+            }
             match output.read_until(b'\n', &mut line) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                _ if output.limit() == 0 => {
+                    return Err(RpcError::response_too_large(RPC_RESPONSE_BYTES_MAX as usize));
+                }
                 _ => return serde_json::from_slice(&line).map_err(|_| self.exit_error()),
             }
         }
@@ -207,9 +238,7 @@ impl ScriptHost {
         let _ = self.process.kill();
         let signal = self.process.wait().ok().and_then(|status| status.signal());
         RpcError::server(match signal {
-            Some(signal) if TIME_SIGNALS.contains(&signal) => {
-                format!("execution timeout: a tracer has {SCRIPT_SECONDS_MAX}s")
-            }
+            Some(signal) if TIME_SIGNALS.contains(&signal) => EXECUTION_TIMEOUT.to_owned(),
             _ => memory_error_text(),
         })
     }

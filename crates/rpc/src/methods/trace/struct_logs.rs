@@ -1,6 +1,7 @@
 //! geth's struct logger, which records every execution step. Steps are serialized immediately, so that a long trace needs no more
 //! memory than its response.
 
+use super::instruction::error_text;
 use alloy_primitives::{Address, B256, Bytes, U256, hex, map::AddressMap};
 use alloy_rpc_types_trace::geth::{GethDefaultTracingOptions, StructLog};
 use revm::{
@@ -191,34 +192,4 @@ impl<CTX> Inspector<CTX> for StructLogs {
     fn create_end(&mut self, _: &mut CTX, _: &CreateInputs, _: &mut CreateOutcome) {
         self.depth -= 1;
     }
-}
-
-/// Returns geth's error message (`core/vm/errors.go`) for a step that halts its call.
-fn error_text(result: InstructionResult, op: &str) -> String {
-    use InstructionResult as Of;
-    match result {
-        Of::CallTooDeep => "max call depth exceeded",
-        Of::OutOfFunds => "insufficient balance for transfer",
-        Of::OutOfGas
-        | Of::MemoryOOG
-        | Of::MemoryLimitOOG
-        | Of::PrecompileOOG
-        | Of::InvalidOperandOOG
-        | Of::ReentrancySentryOOG => "out of gas",
-        Of::OpcodeNotFound | Of::NotActivated | Of::InvalidFEOpcode => {
-            return format!("invalid opcode: {op}");
-        }
-        Of::CallNotAllowedInsideStatic | Of::StateChangeDuringStaticCall => "write protection",
-        Of::InvalidJump => "invalid jump destination",
-        Of::StackUnderflow => "stack underflow",
-        Of::StackOverflow => "stack limit reached 1024 (1023)",
-        Of::OutOfOffset => "return data out of bounds",
-        Of::CreateCollision => "contract address collision",
-        Of::NonceOverflow => "nonce uint64 overflow",
-        Of::CreateContractSizeLimit => "max code size exceeded",
-        Of::CreateContractStartingWithEF => "invalid code: must not begin with 0xef",
-        Of::CreateInitCodeSizeLimit => "max initcode size exceeded",
-        other => return format!("{other:?}"),
-    }
-    .to_owned()
 }

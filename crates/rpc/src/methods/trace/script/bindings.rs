@@ -1,10 +1,14 @@
 //! The JavaScript objects of geth's tracer API, which read a shared [`View`].
 
-use super::view::View;
-use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256};
+use super::{
+    host::{Node, PipeError},
+    view::View,
+};
+use crate::methods::trace::{instruction::opcode_name, live_state::LiveState};
+use alloy_primitives::{Address, B256, Bytes, U256};
 use revm::{
-    Database,
-    bytecode::opcode::{OpCode, PUSH0, PUSH32},
+    bytecode::opcode::{PUSH0, PUSH32},
+    database::CacheDB,
     state::AccountInfo,
 };
 use rquickjs::{
@@ -50,7 +54,7 @@ struct Call<'a, 'js> {
 
 const LOG: &[(&str, Method)] = &[
     ("getPC", |call| call.read(|view| view.step.pc.into())),
-    ("getError", |call| call.read(|view| view.step.error.map(|error| format!("{error:?}")).into())),
+    ("getError", |call| call.read(|view| view.step.error.clone().into())),
     ("getGas", |call| call.read(|view| Output::Number(view.step.gas))),
     ("getCost", |call| call.read(|view| Output::Number(view.step.cost))),
     ("getDepth", |call| call.read(|view| view.step.depth.into())),
@@ -59,7 +63,7 @@ const LOG: &[(&str, Method)] = &[
 
 const OP: &[(&str, Method)] = &[
     ("toNumber", |call| call.read(|view| Output::Number(view.step.op.into()))),
-    ("toString", |call| call.read(|view| Output::Text(opcode_name(view.step.op)))),
+    ("toString", |call| call.read(|view| Output::Text(opcode_name(view.step.op).into()))),
     ("isPush", |call| call.read(|view| Output::Bool((PUSH0..=PUSH32).contains(&view.step.op)))),
 ];
 
@@ -67,7 +71,11 @@ const MEMORY: &[(&str, Method)] = &[
     ("slice", |call| call.memory(call.memory_index(0, "start")?, call.memory_index(1, "end")?)),
     ("getUint", |call| {
         let offset = call.memory_index(0, "offset")?;
-        call.memory(offset, offset.saturating_add(32))
+        let available = call.view.borrow().step.memory.len();
+        if offset.saturating_add(32) > available {
+            return Err(call.error(format!("tracer accessed out of bound memory: available {available}, offset {offset}, size 32")));
+        }
+        call.memory(offset, offset + 32)
     }),
     ("length", |call| call.read(|view| view.step.memory.len().into())),
 ];
@@ -87,7 +95,9 @@ const CONTRACT: &[(&str, Method)] = &[
 const FRAME: &[(&str, Method)] = &[
     ("getFrom", |call| call.read(|view| Output::bytes(view.frame.from))),
     ("getTo", |call| call.read(|view| Output::bytes(view.frame.to))),
-    ("getValue", |call| call.read(|view| Output::BigInt(view.frame.value))),
+    ("getValue", |call| {
+        call.read(|view| view.frame.value.map_or(Output::Undefined, Output::BigInt))
+    }),
     ("getInput", |call| call.read(|view| Output::bytes(&view.frame.input))),
     ("getGas", |call| call.read(|view| Output::Number(view.frame.gas))),
     ("getType", |call| call.read(|view| Output::Text(view.frame.kind.to_owned()))),
@@ -104,12 +114,11 @@ const NATIVE: &[(&str, Method)] = &[
     ("exists", |call| Ok(Output::Bool(call.account()?.is_some()))),
     ("getBalance", |call| Ok(Output::BigInt(call.account()?.unwrap_or_default().balance))),
     ("getNonce", |call| Ok(Output::Number(call.account()?.unwrap_or_default().nonce))),
-    ("getCode", |call| call.code().map(Output::bytes)),
-    ("getState", |call| {
-        let (address, slot) = (call.parse(0)?, call.parse::<B256>(1)?);
-        let value = call.state()?.database.storage(address, slot.into());
-        Ok(Output::bytes(B256::from(value.map_err(|error| call.error(error))?)))
+    ("getCode", |call| {
+        let address = call.parse(0)?;
+        call.state(|state| state.code(address)).map(Output::bytes)
     }),
+    ("getState", |call| call.storage().map(|value| Output::bytes(B256::from(value)))),
     ("isPrecompiled", |call| {
         let address: Address = call.parse(0)?;
         call.read(|view| Output::Bool(view.precompiles.contains(&address)))
@@ -201,44 +210,59 @@ impl Call<'_, '_> {
     }
 
     fn memory(&self, start: usize, end: usize) -> Result<Output> {
+        if start == end {
+            return Ok(Output::Bytes(Vec::new()));
+        }
+        if start > end {
+            return Err(self
+                .error(format!("tracer accessed out of bound memory: offset {start}, end {end}")));
+        }
         let memory = &self.view.borrow().step.memory;
         memory.read(start..end).map(Output::Bytes).ok_or_else(|| {
-            let (available, size) = (memory.len(), end.saturating_sub(start));
             self.error(format!(
-                "tracer accessed out of bound memory: available {available}, offset {start}, size {size}"
+                "reached limit for padding memory slice: {}",
+                end.saturating_sub(memory.len())
             ))
         })
     }
 
-    /// Borrows the view for a read of the state, which only a callback that receives `db` may do.
-    fn state(&self) -> Result<std::cell::RefMut<'_, View>> {
-        let view = self.view.borrow_mut();
-        if view.accounts.is_none() {
-            return Err(self.error("tracer accessed db outside of a callback"));
-        }
-        Ok(view)
+    /// Reads the current state, which only a callback may do.
+    fn state<T>(
+        &self,
+        read: impl FnOnce(&mut LiveState<'_, CacheDB<Node>>) -> std::result::Result<T, PipeError>,
+    ) -> Result<T> {
+        let value = {
+            let View { accounts, database, .. } = &mut *self.view.borrow_mut();
+            accounts.as_ref().map(|loaded| read(&mut LiveState { loaded, database }))
+        };
+        value
+            .ok_or_else(|| self.error("tracer accessed db outside of a callback"))?
+            .map_err(|error| self.error(error))
     }
 
-    /// Returns the current values of the account that the first argument names.
+    /// Returns the account that the first argument names, as it was before the current instruction.
     fn account(&self) -> Result<Option<AccountInfo>> {
         let address: Address = self.parse(0)?;
-        let mut view = self.state()?;
-        if let Some(account) = view.accounts.as_ref().and_then(|accounts| accounts.get(&address)) {
-            return Ok(Some(account.info.clone()));
-        }
-        view.database.basic(address).map_err(|error| self.error(error))
+        let overwritten = self
+            .view
+            .borrow()
+            .step
+            .overwritten_accounts
+            .iter()
+            .find(|(key, _)| *key == address)
+            .cloned();
+        overwritten.map_or_else(|| self.state(|state| state.account(address)), |(_, info)| Ok(info))
     }
 
-    /// Returns the code of the account that the first argument names.
-    fn code(&self) -> Result<Bytes> {
-        let Some(account) = self.account()?.filter(|info| info.code_hash != KECCAK256_EMPTY) else {
-            return Ok(Bytes::new());
-        };
-        let code = match account.code {
-            Some(code) => Ok(code),
-            None => self.state()?.database.code_by_hash(account.code_hash),
-        };
-        code.map(|code| code.original_bytes()).map_err(|error| self.error(error))
+    /// Returns the slot that the arguments name, as it was before the current instruction.
+    fn storage(&self) -> Result<U256> {
+        let (address, slot): (Address, U256) = (self.parse(0)?, self.parse::<B256>(1)?.into());
+        let overwritten =
+            self.view.borrow().step.overwritten_slot.filter(|(key, _)| *key == (address, slot));
+        overwritten.map_or_else(
+            || self.state(|state| state.storage(address, slot)),
+            |(_, value)| Ok(value),
+        )
     }
 
     /// Converts an argument to a number as `Number()` does.
@@ -253,6 +277,8 @@ impl Call<'_, '_> {
     fn memory_index(&self, position: usize, name: &str) -> Result<usize> {
         match self.number(position)? {
             index if index >= 0.0 => Ok(index as usize),
+            // goja converts `NaN` and `undefined` to zero.
+            index if index.is_nan() => Ok(0),
             index => Err(self.error(format!("invalid memory {name}: {index}"))),
         }
     }
@@ -267,9 +293,4 @@ impl Call<'_, '_> {
     fn error(&self, message: impl Display) -> Error {
         Exception::throw_type(self.ctx, &message.to_string())
     }
-}
-
-fn opcode_name(op: u8) -> String {
-    OpCode::new(op)
-        .map_or_else(|| format!("opcode {op:x} not defined"), |op| op.as_str().to_owned())
 }

@@ -49,7 +49,7 @@
         if (!(Number.isInteger(base) && base >= 2 && base <= 36)) throw new RangeError(`invalid radix: ${radix}`);
         const text = String(value);
         const digits = Array.from(text.replace(/^-/, ""), (digit) => parseInt(digit, base));
-        if (digits.length === 0 || digits.some(Number.isNaN)) throw new Error(`invalid integer: ${text}`);
+        if (digits.some(Number.isNaN)) throw new Error(`invalid integer: ${text}`);
         const magnitude = digits.reduce((sum, digit) => sum * BigInt(base) + BigInt(digit), 0n);
         return text.startsWith("-") ? -magnitude : magnitude;
     };

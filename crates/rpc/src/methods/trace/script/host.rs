@@ -1,10 +1,9 @@
 //! The process that scripts run in.
 
 use super::{
-    AccountAnswer, Job, Message, inspector::ScriptInspector, memory_error_text, read_line,
-    write_line,
+    AccountAnswer, Job, Message, memory_error_text, read_line, tracer::ScriptTracer, write_line,
 };
-use crate::methods::eth::evm::replace_precompiles;
+use crate::methods::{eth::evm::replace_precompiles, trace::hooks::HookInspector};
 use alloy_evm::{Evm, EvmEnv, EvmFactory, eth::EthEvmFactory};
 use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_primitives::limits::SCRIPT_MEMORY_BYTES_MAX;
@@ -16,16 +15,17 @@ use revm::{
 };
 use rquickjs::{Coerced, Context, Ctx, Runtime};
 use serde::{Serialize, de::DeserializeOwned};
-use serde_json::Value;
+use serde_json::value::RawValue;
 use std::{
     cell::RefCell,
     fmt,
     io::{BufRead, Write},
+    os::unix::process::parent_id,
     rc::Rc,
 };
 
 /// The stack that a script may use. A deeper recursion throws a `RangeError`.
-const STACK_BYTES_MAX: usize = 1024 * 1024;
+const STACK_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The start of the exception that QuickJS throws when an allocation fails.
 const OUT_OF_MEMORY: &str = "InternalError: out of memory";
 
@@ -44,19 +44,23 @@ pub fn host_scripts(input: Box<dyn BufRead>, output: Box<dyn Write>) {
 }
 
 /// Runs a job in a new JavaScript runtime, so that no transaction sees the variables of another.
-fn run(node: &Node, job: &Job) -> Result<Value, String> {
+fn run(node: &Node, job: &Job) -> Result<Box<RawValue>, String> {
     let runtime = Runtime::new().map_err(|error| error.to_string())?;
     runtime.set_max_stack_size(STACK_BYTES_MAX);
     runtime.set_memory_limit(SCRIPT_MEMORY_BYTES_MAX.try_into().unwrap_or(usize::MAX));
+    // A node that is killed cannot stop its host.
+    let parent = parent_id();
+    runtime.set_interrupt_handler(Some(Box::new(move || parent_id() != parent)));
     let context = Context::full(&runtime).map_err(|error| error.to_string())?;
     let json = context.with(|ctx| trace(&ctx, node, job))?;
-    serde_json::from_str(&json).map_err(|error| format!("invalid tracer result: {error}"))
+    RawValue::from_string(json).map_err(|error| format!("invalid tracer result: {error}"))
 }
 
 /// Executes the job's transaction under its script and returns the result as JSON text.
 fn trace(ctx: &Ctx<'_>, node: &Node, job: &Job) -> Result<String, String> {
     let describe = |error| describe_error(ctx, &error);
-    let mut inspector = ScriptInspector::new(ctx, node.clone(), job).map_err(describe)?;
+    let mut inspector =
+        HookInspector::new(ScriptTracer::new(ctx, node.clone(), job).map_err(describe)?);
     let env = EvmEnv { cfg_env: job.rules.clone(), block_env: job.block.clone() };
     let state = CacheDB::new(node.clone());
     let evm = EthEvmFactory::default().create_evm_with_inspector(state, env, &mut inspector);
@@ -65,7 +69,7 @@ fn trace(ctx: &Ctx<'_>, node: &Node, job: &Job) -> Result<String, String> {
     let _ = replace_precompiles(evm.precompiles_mut(), &job.overridden);
     let executed = evm.transact_raw(job.tx.clone()).map_err(|error| error.to_string())?;
     drop(evm);
-    inspector.finish(job, executed).map_err(describe)
+    inspector.tracer.finish(job, executed).map_err(describe)
 }
 
 /// Returns the client's message for an error of the engine, and clears the pending exception.

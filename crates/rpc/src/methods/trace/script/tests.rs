@@ -9,10 +9,14 @@ const OUTER: Address = address!("0x00000000000000000000000000000000000000bb");
 const INNER: Address = address!("0x00000000000000000000000000000000000000cc");
 
 /// Runs `script` on a call of `OUTER` with 5 wei. Each of the three accounts has 1,000 wei and the nonce 3, and every slot holds 7.
-#[allow(clippy::disallowed_methods, reason = "the thread stands for the child process")]
 fn trace(script: &str, outer: &[u8], inner: &[u8]) -> Result<Value, String> {
+    trace_raw(script, outer, inner).map(|json| serde_json::from_str(json.get()).unwrap())
+}
+
+fn trace_raw(script: &str, outer: &[u8], inner: &[u8]) -> ScriptResult {
     let (mut stream, host) = UnixStream::pair().unwrap();
-    let thread = std::thread::spawn(move || {
+    // The thread has the stack of a main thread.
+    let thread = std::thread::Builder::new().stack_size(8 << 20).spawn(move || {
         host_scripts(Box::new(BufReader::new(host.try_clone().unwrap())), Box::new(host));
     });
     let job = Job {
@@ -58,7 +62,7 @@ fn trace(script: &str, outer: &[u8], inner: &[u8]) -> Result<Value, String> {
         write_line(&mut stream, &response).unwrap();
     };
     drop((stream, input));
-    thread.join().unwrap();
+    thread.unwrap().join().unwrap();
     result
 }
 
@@ -87,7 +91,8 @@ fn a_step_has_its_cost_and_the_stack_before_it() {
         [2, "NOT", 0x19, false, 178_965, 3, 1, ["1"]],
         [3, "PUSH0", 0x5f, true, 178_962, 2, 1, [large]],
         [4, "DUP1", 0x80, false, 178_960, 3, 1, ["0", large]],
-        "Revert",
+        [5, "REVERT", 0xfd, false, 178_957, 0, 1, ["0", "0", large]],
+        "execution reverted",
     ]);
     assert_eq!(steps, Ok(expected));
 }
@@ -134,12 +139,101 @@ fn inner_frames_are_entered_and_exited() {
     let expected = json!([
         ["CALL", OUTER, INNER, "1", "0x00"],
         reverted,
-        ["DELEGATECALL", OUTER, INNER, "0", "0x"],
+        ["DELEGATECALL", OUTER, INNER, "5", "0x"],
         reverted,
         ["CREATE", OUTER, OUTER.create(3), "0", "0x"],
         [0, "0x", null],
     ]);
     assert_eq!(trace(script, &outer, &hex!("60015ffd")), Ok(expected));
+}
+
+#[test]
+fn failing_instructions_have_geths_callbacks_costs_and_errors() {
+    let script = "{ faults: 0, result() { return this.all }, enter() {}, fault() { this.faults++ }, \
+        step(log) { this.last = [log.getCost(), log.getError()] }, \
+        exit(frame) { this.all = [...this.last, this.faults, frame.getError(), frame.getGasUsed()] } }";
+    let (call, static_call) = ("f1", "fa");
+    for (kind, gas, code, cost, error, is_fault) in [
+        (call, 2, "6001", 3, "out of gas", false),
+        (call, 4000, "60015f55", 5000, "out of gas", false),
+        (call, 4500, "5f5460015f55", 2900, "out of gas", false),
+        (call, 2300, "60015f55", 0, "out of gas: not enough gas for reentrancy sentry", false),
+        (call, 200, "5f54", 2100, "out of gas", false),
+        (call, 200, "60dd31", 2600, "out of gas", false),
+        (call, 200, "617fe051", 3 + 3 * 1024 + 2048, "out of gas", false),
+        (call, 200, "6180005f20", 30 + 9 * 1024 + 2048, "out of gas", false),
+        (call, 400, "5f60205fa1", 750 + 256 + 3, "out of gas", false),
+        (call, 200, "5f5f5ff0", 32_000, "out of gas", false),
+        (call, 200, "5f5f5f5f60dd5afa", 100, "out of gas: out of gas", false),
+        (call, 200, "5f1951", 3, "gas uint64 overflow", false),
+        (call, 200, "5f01", 3, "stack underflow (1 <=> 2)", false),
+        (call, 60_000, "5b5f5f56", 2, "stack limit reached 1024 (1023)", false),
+        (static_call, 9000, "5f5f55", 0, "out of gas: write protection", false),
+        (static_call, 9000, "5f5fa0", 375, "write protection", true),
+        (call, 200, "fe", 0, "invalid opcode: INVALID", true),
+        (call, 200, "0c", 0, "invalid opcode: opcode 0xc not defined", true),
+        (call, 200, "5f56", 8, "invalid jump destination", true),
+        (call, 200, "60015f5f3e", 9, "return data out of bounds", true),
+    ] {
+        let outer = hex::decode(format!("5f5f5f5f5f60cc61{gas:04x}{kind}")).unwrap();
+        let expected = json!([cost, (!is_fault).then_some(error), u8::from(is_fault), error, gas]);
+        assert_eq!(trace(script, &outer, &hex::decode(code).unwrap()), Ok(expected), "{code}");
+    }
+}
+
+#[test]
+fn fault_is_called_without_step() {
+    let script = "{ fault(log) { this.error = log.getError() }, result(ctx) { return [this.error, ctx.error] } }";
+    let error = "invalid opcode: INVALID";
+    assert_eq!(trace(script, &[0xfe], &[]), Ok(json!([error, error])));
+}
+
+#[test]
+fn steps_have_geths_values() {
+    let slices =
+        "...[[31, 34], [64, 65], [1e9, 1e9]].map(range => toHex(log.memory.slice(...range)))";
+    for (outer, inner, ops, expression, expected) in [
+        ("60095f52", "", "STOP", slices, json!(["0x090000", "0x00", "0x"])),
+        ("60015f55 60025f55", "", "SSTORE|STOP", "db.getState('bb', '0')[31]", json!([7, 1, 2])),
+        ("60ddff", "", "SELF", "db.getBalance('bb'), db.exists('dd')", json!(["1005", false])),
+        ("60dd31", "", "STOP", "db.exists('dd')", json!([false])),
+        // The inner frame restores the slot that the outer one has cleared.
+        (
+            "5f5f55 5f5f5f5f60cc5af4",
+            "60075f55",
+            "SSTORE|STOP",
+            "log.getRefund()",
+            json!([4800, 2800, 2800, 2800]),
+        ),
+        // Empty init code has no steps, and init code is not input.
+        ("5f5f5ff0", "", "CREATE|STOP", "log.getCost()", json!([32_000, 0])),
+        ("60015f5ff0", "", "STOP", "toHex(log.contract.getInput())", json!(["0x", "0x0102"])),
+        ("5f5f5f5f60cc5af4", "00", "STOP", "log.contract.getValue()", json!(["5", "5"])),
+    ] {
+        let script = collect(&format!("/{ops}/.test(log.op.toString())"), expression);
+        let [outer, inner] = [outer, inner].map(|code| hex::decode(code.replace(' ', "")).unwrap());
+        assert_eq!(trace(&script, &outer, &inner), Ok(expected), "{expression}");
+    }
+}
+
+#[test]
+fn self_destructs_are_frames_and_static_calls_have_no_value() {
+    let script = "{ all: [], fault() {}, exit() {}, result() { return this.all }, \
+        enter(f) { this.all.push([f.getType(), toHex(f.getFrom()), toHex(f.getTo()), f.getValue()]) } }";
+    for (code, expected) in [
+        ("60ccff", json!([["SELFDESTRUCT", OUTER, INNER, "1005"]])),
+        ("30ff", json!([["SELFDESTRUCT", OUTER, OUTER, "1005"]])),
+        ("5f5f5f5f60cc5afa", json!([["STATICCALL", OUTER, INNER, null]])),
+    ] {
+        assert_eq!(trace(script, &hex::decode(code).unwrap(), &[]), Ok(expected));
+    }
+}
+
+#[test]
+fn a_result_may_be_as_deep_as_the_call_stack() {
+    let script = "{ fault() {}, tree(n) { return { calls: n ? [this.tree(n - 1)] : [] } }, result() { return this.tree(1024) } }";
+    let expected = r#"{"calls":["#.repeat(1025) + &"]}".repeat(1025);
+    assert_eq!(trace_raw(script, &[], &[]).unwrap().get(), expected);
 }
 
 #[test]
@@ -209,7 +303,8 @@ fn the_error_of_a_failing_script_names_the_cause() {
             "stack: size 0, index 0    in server-side tracer function 'step'",
         ),
         (step("log.stack.peek(-1)"), "stack: size 0, index -1"),
-        (step("log.memory.slice(0, 1)"), "memory: available 0, offset 0, size 1"),
+        (step("log.memory.getUint(0)"), "memory: available 0, offset 0, size 32"),
+        (step("log.memory.slice(0, 2 ** 21)"), "reached limit for padding memory slice: 2097152"),
         (step("log.memory.slice(1, 0)"), "out of bound memory"),
         (step("log.memory.getUint(2n ** 200n)"), "out of bound memory"),
         (step("log.memory.slice(-1, 0)"), "invalid memory start: -1"),

@@ -1,14 +1,20 @@
 //! The data of an execution that a script can read.
 //!
-//! The functions that a script calls outlive any borrow of the EVM, so they share an owned [`View`] with the inspector.
+//! The functions that a script calls outlive any borrow of the EVM, so they share an owned [`View`] with the tracer.
 
 use super::host::Node;
+use crate::methods::trace::{
+    hooks::{Frame, FrameResult},
+    instruction::Instruction,
+    live_state::{LiveState, copy_padded},
+};
 use alloy_primitives::{Address, Bytes, U256, map::AddressSet};
 use revm::{
+    Database,
     bytecode::opcode,
     database::CacheDB,
-    interpreter::{InstructionResult, Interpreter, SharedMemory, interpreter_types::Jumps},
-    state::EvmState,
+    interpreter::{Interpreter, SharedMemory, interpreter_types::Jumps},
+    state::{AccountInfo, EvmState},
 };
 use std::ops::Range;
 
@@ -20,14 +26,14 @@ pub(super) struct View {
     pub(super) frame: Frame,
     /// The argument of `exit`.
     pub(super) frame_result: FrameResult,
-    /// The accounts that the transaction has loaded. It is set only during a callback that receives `db`.
+    /// The accounts that the transaction has loaded. It is set only during a callback.
     pub(super) accounts: Option<EvmState>,
     /// The state before the transaction.
     pub(super) database: CacheDB<Node>,
     pub(super) precompiles: AddressSet,
 }
 
-/// One instruction, with the stack and memory as they were before it ran.
+/// One instruction, with the stack, memory and state as they were before it ran.
 #[derive(Default)]
 pub(super) struct Step {
     pub(super) pc: usize,
@@ -36,32 +42,17 @@ pub(super) struct Step {
     pub(super) cost: u64,
     pub(super) refund: u64,
     pub(super) depth: usize,
-    pub(super) error: Option<InstructionResult>,
+    pub(super) error: Option<String>,
     pub(super) stack: Vec<U256>,
     pub(super) memory: Memory,
     pub(super) caller: Address,
     pub(super) address: Address,
     pub(super) value: U256,
     pub(super) input: Bytes,
-}
-
-/// A call or a creation.
-#[derive(Clone, Default)]
-pub(super) struct Frame {
-    pub(super) kind: &'static str,
-    pub(super) from: Address,
-    pub(super) to: Address,
-    pub(super) value: U256,
-    pub(super) input: Bytes,
-    pub(super) gas: u64,
-}
-
-/// The outcome of a [`Frame`].
-#[derive(Default)]
-pub(super) struct FrameResult {
-    pub(super) gas_used: u64,
-    pub(super) output: Bytes,
-    pub(super) error: Option<String>,
+    /// The address and slot that an `SSTORE` writes, and the previous value.
+    pub(super) overwritten_slot: Option<((Address, U256), U256)>,
+    /// The contract and the beneficiary as they were before a `SELFDESTRUCT`.
+    pub(super) overwritten_accounts: Vec<(Address, Option<AccountInfo>)>,
 }
 
 /// The memory before an instruction, read after it: the interpreter's buffer, and a copy of the bytes that were overwritten.
@@ -87,19 +78,41 @@ impl View {
 }
 
 impl Step {
-    /// Records the values that the next instruction may change.
-    pub(super) fn capture(&mut self, interpreter: &Interpreter) {
+    /// Records the position of the next instruction.
+    pub(super) fn locate(&mut self, interpreter: &Interpreter) {
         self.pc = interpreter.bytecode.pc();
         self.op = interpreter.bytecode.opcode();
         self.gas = interpreter.gas.remaining();
-        self.refund = interpreter.gas.refunded().cast_unsigned();
-        self.stack.clone_from(interpreter.stack.data());
-        self.memory.capture(&interpreter.memory, self.written_range());
+        self.caller = interpreter.input.caller_address;
+        self.address = interpreter.input.target_address;
     }
 
-    /// Drops the stack and the memory, which are valid only during the step's callback.
+    /// Records the values that the next instruction may change. A read fails only if the node is gone, and then no result is sent.
+    pub(super) fn capture<DB: Database>(
+        &mut self,
+        interpreter: &Interpreter,
+        instruction: &Instruction,
+        mut state: LiveState<'_, DB>,
+    ) {
+        self.stack.clone_from(interpreter.stack.data());
+        self.memory.capture(&interpreter.memory, self.written_range());
+        if self.op == opcode::SSTORE {
+            let slot = instruction.operands[0];
+            self.overwritten_slot =
+                state.storage(self.address, slot).ok().map(|value| ((self.address, slot), value));
+        } else if self.op == opcode::SELFDESTRUCT {
+            for address in [self.address, instruction.address(0)] {
+                self.overwritten_accounts
+                    .extend(state.account(address).ok().map(|info| (address, info)));
+            }
+        }
+    }
+
+    /// Drops the captured values, which are valid only during the step's callback.
     pub(super) fn release(&mut self) {
         self.stack.clear();
+        self.overwritten_slot = None;
+        self.overwritten_accounts.clear();
         self.memory.buffer = None;
         self.memory.len = 0;
     }
@@ -130,10 +143,10 @@ impl Memory {
         self.len
     }
 
-    /// Returns the bytes of `range`, or `None` if it is out of bounds.
+    /// Returns the bytes of `range`, padded with zeros, or `None` if it ends too far beyond the memory.
     pub(super) fn read(&self, range: Range<usize>) -> Option<Vec<u8>> {
-        let memory = self.buffer.as_ref()?.context_memory();
-        let mut bytes = memory.get(..self.len)?.get(range.clone())?.to_vec();
+        let Some(buffer) = &self.buffer else { return copy_padded(&[], range) };
+        let mut bytes = copy_padded(buffer.context_memory().get(..self.len)?, range.clone())?;
         let offset = self.overwritten_offset;
         for index in range.start.max(offset)..range.end.min(offset + self.overwritten.len()) {
             bytes[index - range.start] = self.overwritten[index - offset];

@@ -1,0 +1,308 @@
+//! `erc7562Tracer`: the opcodes, slots and contracts that each frame uses, from which ERC-4337 bundlers check the validation rules of
+//! ERC-7562. It keeps counters and no steps.
+
+use super::{
+    TraceBudget,
+    hooks::{Frame, FrameResult, HookInspector, Hooks},
+    instruction::Instruction,
+    live_state::{LiveState, copy_padded},
+    watch,
+};
+use crate::{
+    error::{RpcError, RpcResult, revert_reason},
+    methods::{eth::evm::Simulation, module::raw_json},
+};
+use alloy_evm::eth::EthEvmContext;
+use alloy_primitives::{Address, B256, Bytes, Log, U8, U64, U256};
+use alloy_rpc_types_trace::geth::{CallLogFrame, GethDebugTracerConfig, erc7562::ContractSize};
+use blockraft_primitives::limits::RPC_TRACE_BYTES_MAX;
+use revm::{
+    Database,
+    bytecode::opcode as op,
+    context::{TxEnv, result::ResultAndState},
+    interpreter::{InstructionResult, Interpreter},
+};
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
+
+/// The opcodes that are not counted by default, besides `PUSH`, `DUP` and `SWAP`.
+const IGNORED_OPCODES: [u8; 16] = {
+    use op::*;
+    [POP, ADD, SUB, MUL, DIV, EQ, LT, GT, SLT, SGT, SHL, SHR, AND, OR, NOT, ISZERO]
+};
+
+/// Runs a transaction under the tracer. `first_log` is the number of logs that precede it in its block.
+pub(super) fn trace(
+    simulation: &mut Simulation<'_>,
+    tx: &TxEnv,
+    first_log: u64,
+    config: GethDebugTracerConfig,
+    budget: &mut TraceBudget,
+) -> RpcResult<(Box<RawValue>, ResultAndState)> {
+    let config: Option<Config> = config.from_value().map_err(RpcError::invalid_params)?;
+    let (config, bytes_left) = (config.unwrap_or_default(), budget.bytes);
+    let tracer = Tracer { config, bytes_left, next_log: first_log, ..Tracer::default() };
+    let (HookInspector { mut tracer, .. }, ran) =
+        watch(simulation, tx, HookInspector::new(tracer), None)?;
+    if let Some(error) = tracer.error {
+        return Err(error);
+    }
+    let mut root = tracer
+        .root
+        .take()
+        .ok_or_else(|| RpcError::server("incorrect number of top-level calls"))?;
+    (root.gas, root.gas_used) = (U64::from(tx.gas_limit), U64::from(ran.result.tx_gas_used()));
+    root.keccak = tracer.preimages;
+    root.clear_reverted_logs(false);
+    budget.bytes = tracer.bytes_left;
+    Ok((raw_json(&root)?, ran))
+}
+
+/// The `tracerConfig`. geth's `stackTopItemsSize` has no effect on the result.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Config {
+    ignored_opcodes: Option<BTreeSet<U8>>,
+    with_log: Option<bool>,
+}
+
+#[derive(Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct CallFrame {
+    #[serde(rename = "type")]
+    kind: &'static str,
+    from: Address,
+    gas: U64,
+    gas_used: U64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    to: Option<Address>,
+    input: Bytes,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    output: Option<Bytes>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    revert_reason: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    logs: Vec<CallLogFrame>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<U256>,
+    accessed_slots: AccessedSlots,
+    ext_code_access_info: Vec<Address>,
+    used_opcodes: BTreeMap<U8, u64>,
+    contract_size: BTreeMap<Address, ContractSize>,
+    /// As in geth, this is never set in the top frame.
+    out_of_gas: bool,
+    /// The Keccak preimages of the whole transaction. Only the top frame has them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    keccak: BTreeSet<Bytes>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    calls: Vec<Self>,
+    /// The index of the next log when the frame began.
+    #[serde(skip)]
+    first_log: u64,
+}
+
+#[derive(Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct AccessedSlots {
+    /// The value at the first read, unless the frame has written the slot before.
+    reads: BTreeMap<B256, [B256; 1]>,
+    writes: BTreeMap<B256, u64>,
+    transient_reads: BTreeMap<B256, u64>,
+    transient_writes: BTreeMap<B256, u64>,
+}
+
+#[derive(Default)]
+struct Tracer {
+    config: Config,
+    /// The active frames, outermost first.
+    frames: Vec<CallFrame>,
+    /// The top frame, once it has ended.
+    root: Option<CallFrame>,
+    /// The previous opcode and its first operand.
+    previous: (u8, U256),
+    preimages: BTreeSet<Bytes>,
+    next_log: u64,
+    bytes_left: usize,
+    /// The error that halts execution and fails the request.
+    error: Option<RpcError>,
+}
+
+impl Config {
+    fn ignores(&self, opcode: u8) -> bool {
+        match &self.ignored_opcodes {
+            Some(ignored) => ignored.contains(&U8::from(opcode)),
+            None => (op::PUSH0..=op::SWAP16).contains(&opcode) || IGNORED_OPCODES.contains(&opcode),
+        }
+    }
+}
+
+impl CallFrame {
+    /// Records the slot or the contract that an instruction of `contract` accesses.
+    fn record_access<DB: Database>(
+        &mut self,
+        mut state: LiveState<'_, DB>,
+        contract: Address,
+        instruction: &Instruction,
+    ) -> Result<(), DB::Error> {
+        let (slots, key) = (&mut self.accessed_slots, instruction.operands[0]);
+        match instruction.op {
+            op::SLOAD if !slots.writes.contains_key(&B256::from(key)) => {
+                if let Entry::Vacant(entry) = slots.reads.entry(key.into()) {
+                    entry.insert([state.storage(contract, key)?.into()]);
+                }
+            }
+            op::SSTORE => *slots.writes.entry(key.into()).or_default() += 1,
+            op::TLOAD => *slots.transient_reads.entry(key.into()).or_default() += 1,
+            op::TSTORE => *slots.transient_writes.entry(key.into()).or_default() += 1,
+            opcode if instruction.is_call() || reads_code(opcode) => {
+                let target = instruction.address(instruction.is_call().into());
+                if let Entry::Vacant(entry) = self.contract_size.entry(target) {
+                    entry.insert(ContractSize {
+                        contract_size: state.code(target)?.len() as u64,
+                        opcode,
+                    });
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Returns the number of entries in the frame's counters and lists of accesses.
+    fn entry_count(&self) -> usize {
+        let AccessedSlots { reads, writes, transient_reads, transient_writes } =
+            &self.accessed_slots;
+        let slots = reads.len() + writes.len() + transient_reads.len() + transient_writes.len();
+        slots + self.ext_code_access_info.len() + self.used_opcodes.len() + self.contract_size.len()
+    }
+
+    fn clear_reverted_logs(&mut self, has_parent_failed: bool) {
+        let has_failed = has_parent_failed || self.error.is_some();
+        if has_failed {
+            self.logs.clear();
+        }
+        self.calls.iter_mut().for_each(|call| call.clear_reverted_logs(has_failed));
+    }
+}
+
+impl Tracer {
+    /// Deducts recorded bytes from the response's budget.
+    fn charge(&mut self, bytes: usize) {
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+        if self.bytes_left == 0 {
+            let text = format!("the trace records more than {} MiB", RPC_TRACE_BYTES_MAX >> 20);
+            self.error = Some(RpcError::server(text));
+        }
+    }
+}
+
+impl<DB: Database> Hooks<DB> for Tracer {
+    fn enter(&mut self, _: &mut EthEvmContext<DB>, frame: Frame) {
+        let Frame { kind, from, to, value, input, gas } = frame;
+        self.charge(size_of::<CallFrame>() + input.len());
+        let (to, gas, first_log) = (Some(to), U64::from(gas), self.next_log);
+        self.frames.push(CallFrame {
+            kind,
+            from,
+            to,
+            value,
+            input,
+            gas,
+            first_log,
+            ..CallFrame::default()
+        });
+    }
+
+    fn exit(
+        &mut self,
+        _: &mut EthEvmContext<DB>,
+        FrameResult { gas_used, output, error }: FrameResult,
+    ) {
+        let Some(mut frame) = self.frames.pop() else { return };
+        self.charge(output.len());
+        if let Some(error) = &error {
+            self.next_log = frame.first_log;
+            frame.out_of_gas = !self.frames.is_empty() && error.contains("out of gas");
+            frame.revert_reason = revert_reason(&output).filter(|reason| !reason.is_empty());
+            frame.to = frame.to.filter(|_| !frame.kind.starts_with("CREATE"));
+        }
+        frame.output = (!output.is_empty()).then_some(output);
+        (frame.gas_used, frame.error) = (U64::from(gas_used), error);
+        match self.frames.last_mut() {
+            Some(parent) => parent.calls.push(frame),
+            None => self.root = Some(frame),
+        }
+    }
+
+    fn before_step(
+        &mut self,
+        context: &mut EthEvmContext<DB>,
+        interpreter: &mut Interpreter,
+        instruction: &Instruction,
+    ) {
+        let (Some(frame), None) = (self.frames.last_mut(), &self.error) else {
+            // All parent frames halt in the same way.
+            return interpreter.halt(InstructionResult::OutOfGas);
+        };
+        let (opcode, entry_count) = (instruction.op, frame.entry_count());
+        let (previous, operand) =
+            std::mem::replace(&mut self.previous, (opcode, instruction.operands[0]));
+        match (previous, opcode) {
+            // Rule OP-051 allows a check for the existence of code.
+            (op::EXTCODESIZE, op::ISZERO) | (_, op::RETURN | op::REVERT) => {}
+            // Rule OP-012 allows `GAS` directly before a call.
+            (op::GAS, _) if !instruction.is_call() => {
+                *frame.used_opcodes.entry(U8::from(op::GAS)).or_default() += 1
+            }
+            _ if reads_code(previous) => {
+                frame.ext_code_access_info.push(Address::from_word(operand.into()))
+            }
+            _ => {}
+        }
+        if opcode != op::GAS && !self.config.ignores(opcode) {
+            *frame.used_opcodes.entry(U8::from(opcode)).or_default() += 1;
+        }
+        let contract = interpreter.input.target_address;
+        self.error = frame
+            .record_access(LiveState::of(context), contract, instruction)
+            .err()
+            .map(RpcError::server);
+        let mut bytes = (frame.entry_count() - entry_count) * size_of::<[B256; 2]>();
+        if opcode == op::KECCAK256 {
+            let [offset, len] =
+                [0, 1].map(|depth: usize| instruction.operands[depth].saturating_to::<usize>());
+            let preimage = copy_padded(
+                &interpreter.memory.context_memory(),
+                offset..offset.saturating_add(len),
+            );
+            if preimage.is_some_and(|preimage| self.preimages.insert(preimage.into())) {
+                bytes += size_of::<Bytes>() + len;
+            }
+        }
+        self.charge(bytes);
+    }
+
+    fn log(&mut self, log: Log) {
+        let (Some(frame), Some(true)) = (self.frames.last_mut(), self.config.with_log) else {
+            return;
+        };
+        let (topics, data) = log.data.split();
+        let bytes = size_of::<CallLogFrame>() + size_of_val(topics.as_slice()) + data.len();
+        frame.logs.push(CallLogFrame {
+            address: Some(log.address),
+            topics: Some(topics),
+            data: Some(data),
+            position: Some(frame.calls.len() as u64),
+            index: Some(self.next_log),
+        });
+        self.next_log += 1;
+        self.charge(bytes);
+    }
+}
+
+fn reads_code(opcode: u8) -> bool {
+    matches!(opcode, op::EXTCODESIZE | op::EXTCODECOPY | op::EXTCODEHASH)
+}

@@ -1,0 +1,202 @@
+//! The error and the cost of a failing instruction, as geth reports them.
+//!
+//! geth checks the stack and charges all gas before it executes an instruction. revm interleaves these steps and does not keep a
+//! cost that it could not charge, so this module repeats the checks of `core/vm/interpreter.go` in their order.
+
+use alloy_primitives::{Address, U256};
+use revm::{
+    bytecode::opcode::{self as op, OpCode},
+    context_interface::cfg::gas_params::GasParams,
+    interpreter::{
+        InstructionResult, Interpreter, STACK_LIMIT, instructions::gas_table_spec,
+        interpreter_types::Jumps,
+    },
+    primitives::hardfork::SpecId,
+};
+use std::borrow::Cow;
+
+/// The largest memory whose cost geth computes.
+const MEMORY_BYTES_MAX: u64 = 0x1F_FFFF_FFE0;
+
+/// An instruction, with the values that it starts from.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Instruction {
+    pub(super) op: u8,
+    pub(super) gas: u64,
+    /// The top of the stack, padded with zeros. `CALL` has the most operands.
+    pub(super) operands: [U256; 7],
+    stack_len: usize,
+    memory_len: usize,
+}
+
+/// The failure of an instruction.
+pub(super) struct Failure {
+    pub(super) error: String,
+    pub(super) cost: u64,
+    /// Whether the instruction passed its checks and failed during execution. geth then calls `fault` after a step without an error.
+    pub(super) is_fault: bool,
+}
+
+impl Instruction {
+    /// Returns the instruction that the interpreter executes next.
+    pub(super) fn next(interpreter: &Interpreter) -> Self {
+        let stack = interpreter.stack.data();
+        let mut operands = [U256::ZERO; 7];
+        for (operand, item) in operands.iter_mut().zip(stack.iter().rev()) {
+            *operand = *item;
+        }
+        Self {
+            op: interpreter.bytecode.opcode(),
+            gas: interpreter.gas.remaining(),
+            operands,
+            stack_len: stack.len(),
+            memory_len: interpreter.memory.len(),
+        }
+    }
+
+    /// Returns an operand as an address.
+    pub(super) fn address(&self, depth: usize) -> Address {
+        Address::from_word(self.operands[depth].into())
+    }
+
+    pub(super) fn is_call(&self) -> bool {
+        matches!(self.op, op::CALL | op::CALLCODE | op::DELEGATECALL | op::STATICCALL)
+    }
+
+    /// Describes the failure that revm has reported as `result`. The cost of `SSTORE`, `EXTCODECOPY` and `SELFDESTRUCT` depends on
+    /// the state, and is a lower bound.
+    pub(super) fn failure(
+        &self,
+        result: InstructionResult,
+        spec: SpecId,
+        prices: &GasParams,
+    ) -> Failure {
+        use InstructionResult as Of;
+        let error = error_text(result, &opcode_name(self.op));
+        if matches!(result, Of::OpcodeNotFound | Of::NotActivated | Of::InvalidFEOpcode) {
+            return Failure { error, cost: 0, is_fault: true };
+        }
+        let constant = match self.op {
+            op::CREATE | op::CREATE2 => prices.create_cost(),
+            _ => gas_table_spec(spec)[usize::from(self.op)].into(),
+        };
+        let rejected =
+            |error: &str| Failure { error: error.to_owned(), cost: constant, is_fault: false };
+        let (len, required) = (self.stack_len, OpCode::new(self.op).map_or(0, |op| op.inputs()));
+        let memory_end = self.memory_end();
+        match result {
+            _ if len < required.into() => {
+                rejected(&format!("stack underflow ({len} <=> {required})"))
+            }
+            Of::StackOverflow => {
+                rejected(&format!("stack limit reached {len} ({})", STACK_LIMIT - 1))
+            }
+            _ if constant > self.gas => rejected("out of gas"),
+            _ if memory_end > u64::MAX - 31 => rejected("gas uint64 overflow"),
+            // geth wraps the errors of its gas functions, which also make the following checks.
+            _ if memory_end > MEMORY_BYTES_MAX => rejected("out of gas: gas uint64 overflow"),
+            Of::ReentrancySentryOOG => rejected("out of gas: not enough gas for reentrancy sentry"),
+            Of::StateChangeDuringStaticCall
+                if !matches!(self.op, op::LOG0..=op::LOG4 | op::TSTORE) =>
+            {
+                rejected("out of gas: write protection")
+            }
+            _ if self.is_call() || result == Of::CreateInitCodeSizeLimit => {
+                rejected(&format!("out of gas: {error}"))
+            }
+            _ => {
+                let cost = constant.saturating_add(self.dynamic_cost(spec, prices));
+                if cost > self.gas || error == "out of gas" {
+                    Failure { cost: cost.max(self.gas.saturating_add(1)), ..rejected("out of gas") }
+                } else {
+                    Failure { error, cost, is_fault: true }
+                }
+            }
+        }
+    }
+
+    /// Returns the end of the memory that the instruction accesses. Saturates on overflow.
+    fn memory_end(&self) -> u64 {
+        let operand = |depth: usize| self.operands[depth].saturating_to::<u64>();
+        let end = |offset, len| {
+            if operand(len) == 0 { 0 } else { operand(offset).saturating_add(operand(len)) }
+        };
+        match self.op {
+            op::MLOAD | op::MSTORE => operand(0).saturating_add(32),
+            op::MSTORE8 => operand(0).saturating_add(1),
+            op::KECCAK256 | op::RETURN | op::REVERT | op::LOG0..=op::LOG4 => end(0, 1),
+            op::CALLDATACOPY | op::CODECOPY | op::RETURNDATACOPY => end(0, 2),
+            op::MCOPY => end(0, 2).max(end(1, 2)),
+            op::EXTCODECOPY => end(1, 3),
+            op::CREATE | op::CREATE2 => end(1, 2),
+            op::CALL | op::CALLCODE => end(3, 4).max(end(5, 6)),
+            op::DELEGATECALL | op::STATICCALL => end(2, 3).max(end(4, 5)),
+            _ => 0,
+        }
+    }
+
+    /// Returns the cost beyond the constant one, for an instruction that failed although it could pay the constant one.
+    fn dynamic_cost(&self, spec: SpecId, prices: &GasParams) -> u64 {
+        let len = |depth: usize| self.operands[depth].saturating_to::<usize>();
+        let init_code = || if spec >= SpecId::SHANGHAI { prices.initcode_cost(len(2)) } else { 0 };
+        let own = match self.op {
+            op::EXP => prices.exp_cost(self.operands[1]),
+            op::KECCAK256 => prices.keccak256_cost(len(1)),
+            op::CALLDATACOPY | op::CODECOPY | op::RETURNDATACOPY | op::MCOPY => {
+                prices.copy_cost(len(2))
+            }
+            op::EXTCODECOPY => prices.extcodecopy(len(3)),
+            op::LOG0..=op::LOG4 => prices.log_cost(self.op - op::LOG0, len(1) as u64),
+            op::CREATE => init_code(),
+            op::CREATE2 => init_code() + prices.keccak256_cost(len(2)),
+            // A warm access has no further cost, so these can only have failed on a cold one.
+            op::SLOAD => prices.cold_storage_additional_cost(),
+            op::BALANCE | op::EXTCODESIZE | op::EXTCODEHASH => {
+                prices.cold_account_additional_cost()
+            }
+            _ => 0,
+        };
+        let memory = |bytes: usize| prices.memory_cost(bytes.div_ceil(32));
+        own.saturating_add(
+            memory(self.memory_end() as usize).saturating_sub(memory(self.memory_len)),
+        )
+    }
+}
+
+/// Returns geth's name of an opcode.
+pub(super) fn opcode_name(op: u8) -> Cow<'static, str> {
+    OpCode::new(op)
+        .map_or_else(|| format!("opcode {op:#x} not defined").into(), |op| op.as_str().into())
+}
+
+/// Returns geth's error message (`core/vm/errors.go`) for a failed frame, whose last opcode is `op`.
+pub(super) fn error_text(result: InstructionResult, op: &str) -> String {
+    use InstructionResult as Of;
+    match result {
+        Of::Revert => "execution reverted",
+        Of::PrecompileError => "precompiled failed",
+        Of::CallTooDeep => "max call depth exceeded",
+        Of::OutOfFunds => "insufficient balance for transfer",
+        Of::OutOfGas
+        | Of::MemoryOOG
+        | Of::MemoryLimitOOG
+        | Of::PrecompileOOG
+        | Of::InvalidOperandOOG
+        | Of::ReentrancySentryOOG => "out of gas",
+        Of::OpcodeNotFound | Of::NotActivated | Of::InvalidFEOpcode => {
+            return format!("invalid opcode: {op}");
+        }
+        Of::CallNotAllowedInsideStatic | Of::StateChangeDuringStaticCall => "write protection",
+        Of::InvalidJump => "invalid jump destination",
+        Of::StackUnderflow => "stack underflow",
+        Of::StackOverflow => "stack limit reached 1024 (1023)",
+        Of::OutOfOffset => "return data out of bounds",
+        Of::CreateCollision => "contract address collision",
+        Of::NonceOverflow => "nonce uint64 overflow",
+        Of::CreateContractSizeLimit => "max code size exceeded",
+        Of::CreateContractStartingWithEF => "invalid code: must not begin with 0xef",
+        Of::CreateInitCodeSizeLimit => "max initcode size exceeded",
+        other => return format!("{other:?}"),
+    }
+    .to_owned()
+}

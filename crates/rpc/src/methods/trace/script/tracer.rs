@@ -1,0 +1,284 @@
+//! The tracer that calls a script's `step`, `fault`, `enter`, `exit` and `result`.
+
+use super::{
+    Job,
+    bindings::{Bindings, Output},
+    host::Node,
+    view::View,
+};
+use crate::methods::trace::{
+    hooks::{Frame, FrameResult, Hooks},
+    instruction::{Failure, Instruction},
+    live_state::LiveState,
+};
+use alloy_evm::eth::EthEvmContext;
+use alloy_primitives::Address;
+use revm::{
+    Database,
+    context::{
+        JournalEntry, JournalTr, Transaction,
+        result::{ExecutionResult, ResultAndState},
+    },
+    context_interface::context::SStoreResult,
+    interpreter::{FrameInput, Interpreter, InterpreterAction, interpreter_types::LoopControl},
+    primitives::hardfork::SpecId,
+    state::{Account, AccountStatus},
+};
+use rquickjs::{Ctx, Function, Object, Result, Value, context::EvalOptions};
+use std::{cell::RefCell, mem, rc::Rc};
+
+/// The JavaScript that wraps every script and catches its exceptions.
+const GUARD: &str = include_str!("guard.js");
+
+/// A function of the script that is called during execution.
+#[derive(Clone, Copy)]
+enum Callback {
+    Step,
+    Fault,
+    Enter,
+    Exit,
+}
+
+/// Runs a script on one transaction.
+pub(super) struct ScriptTracer<'js> {
+    ctx: Ctx<'js>,
+    view: Rc<RefCell<View>>,
+    bindings: Bindings<'js>,
+    step: Option<Function<'js>>,
+    fault: Function<'js>,
+    enter: Option<Function<'js>>,
+    exit: Option<Function<'js>>,
+    result: Function<'js>,
+    /// The active frames, outermost first, each with the refund counter at its start.
+    frames: Vec<(Frame, u64)>,
+    /// The recipient or the created address of the top frame, and its error, once it has ended.
+    outcome: Option<(Address, Option<String>)>,
+    /// The length of the journal before the current instruction.
+    journal_len: usize,
+    /// An error that the guard could not catch, such as an allocation failure. No callback runs after it.
+    failure: Option<rquickjs::Error>,
+}
+
+impl<'js> ScriptTracer<'js> {
+    /// Evaluates the job's script and calls its `setup`.
+    pub(super) fn new(ctx: &Ctx<'js>, node: Node, job: &Job) -> Result<Self> {
+        let view = Rc::new(RefCell::new(View::new(node)));
+        let bindings = Bindings::new(ctx, &view)?;
+        // Tracers that are written for geth assign to undeclared variables.
+        let mut options = EvalOptions::default();
+        options.strict = false;
+        // The script's last line may be a comment.
+        let tracer: Object<'js> =
+            ctx.eval_with_options(format!("{GUARD}({}\n)", job.code), options)?;
+        let optional = |name: &str| tracer.get::<_, Option<Function<'js>>>(name);
+        let required = |name: &str| {
+            optional(name)?.ok_or_else(|| {
+                let message = format!("trace object must expose a function {name}()");
+                rquickjs::String::from_str(ctx.clone(), &message)
+                    .map_or_else(|error| error, |message| ctx.throw(message.into_value()))
+            })
+        };
+        let (result, fault) = (required("result")?, required("fault")?);
+        if let Some(setup) = optional("setup")? {
+            setup.call::<_, ()>((ctx.json_parse(job.settings.to_string())?,))?;
+        }
+        Ok(Self {
+            ctx: ctx.clone(),
+            view,
+            bindings,
+            step: optional("step")?,
+            fault,
+            enter: optional("enter")?,
+            exit: optional("exit")?,
+            result,
+            frames: Vec::new(),
+            outcome: None,
+            journal_len: 0,
+            failure: None,
+        })
+    }
+
+    /// Calls the script's `result` and returns the JSON text of its value.
+    pub(super) fn finish(self, job: &Job, mut executed: ResultAndState) -> Result<String> {
+        if let Some(error) = self.failure {
+            return Err(error);
+        }
+        let context = Object::new(self.ctx.clone())?;
+        for (name, value) in transaction_context(job, &executed.result, self.outcome) {
+            context.set(name, value)?;
+        }
+        for account in executed.state.values_mut().filter(|account| account.is_selfdestructed()) {
+            *account = Account::default();
+            account.status = AccountStatus::LoadedAsNotExisting;
+        }
+        self.view.borrow_mut().accounts = Some(executed.state);
+        // The guard returns the value in an array, or the text of an exception.
+        let outcome: Value<'js> = self.result.call((context, self.bindings.db))?;
+        let Some(array) = outcome.as_array() else {
+            return Err(self.ctx.throw(outcome));
+        };
+        let json = self.ctx.json_stringify(array.get::<Value<'js>>(0)?)?;
+        json.map_or_else(|| Ok("null".to_owned()), |json| json.to_string())
+    }
+
+    /// Calls a function of the script, if it has that function. The loaded accounts move into the view for the call.
+    fn call<DB: Database>(&mut self, context: &mut EthEvmContext<DB>, callback: Callback) {
+        let Bindings { log, db, frame, frame_result } = &self.bindings;
+        let (function, first, second) = match callback {
+            Callback::Step => (self.step.as_ref(), log, Some(db)),
+            Callback::Fault => (Some(&self.fault), log, Some(db)),
+            Callback::Enter => (self.enter.as_ref(), frame, None),
+            Callback::Exit => (self.exit.as_ref(), frame_result, None),
+        };
+        let (Some(function), None) = (function, &self.failure) else { return };
+        let loaded = &mut context.journaled_state.inner.state;
+        self.view.borrow_mut().accounts = Some(mem::take(loaded));
+        self.failure = function.call::<_, ()>((first.clone(), second.cloned())).err();
+        *loaded = self.view.borrow_mut().accounts.take().unwrap_or_default();
+    }
+
+    /// Returns the cost of the instruction that has just run.
+    fn cost<DB: Database>(
+        &self,
+        context: &EthEvmContext<DB>,
+        interpreter: &mut Interpreter,
+        failure: Option<&Failure>,
+    ) -> u64 {
+        let gas = self.view.borrow().step.gas;
+        let spent = gas.saturating_sub(interpreter.gas.remaining());
+        match (failure, interpreter.bytecode.action().as_ref()) {
+            (Some(failure), _) if failure.cost > gas => {
+                failure.cost.max(self.sstore_cost(context).unwrap_or(0))
+            }
+            (Some(failure), _) => failure.cost,
+            // geth counts the gas that is passed to a call, but not the gas that is passed to a creation.
+            (None, Some(InterpreterAction::NewFrame(FrameInput::Create(inputs)))) => {
+                spent.saturating_sub(inputs.gas_limit())
+            }
+            (None, _) => spent,
+        }
+    }
+
+    /// Returns the cost of the current instruction if it is an `SSTORE`.
+    fn sstore_cost<DB: Database>(&self, context: &EthEvmContext<DB>) -> Option<u64> {
+        let view = self.view.borrow();
+        let (journal, prices) = (&context.journaled_state.inner, &context.cfg.gas_params);
+        let ((address, slot), present_value) = view.step.overwritten_slot?;
+        let original_value = journal.state.get(&address)?.storage.get(&slot)?.original_value;
+        let values = SStoreResult { original_value, present_value, new_value: view.step.peek(1)? };
+        let is_cold = journal.journal[self.journal_len..]
+            .iter()
+            .any(|entry| matches!(entry, JournalEntry::StorageWarmed { .. }));
+        let is_istanbul = context.cfg.spec >= SpecId::ISTANBUL;
+        Some(prices.sstore_static_gas() + prices.sstore_dynamic_gas(is_istanbul, &values, is_cold))
+    }
+}
+
+impl<DB: Database> Hooks<DB> for ScriptTracer<'_> {
+    fn enter(&mut self, context: &mut EthEvmContext<DB>, frame: Frame) {
+        if self.frames.is_empty() {
+            let precompiles = context.journaled_state.precompile_addresses();
+            self.view.borrow_mut().precompiles.clone_from(precompiles);
+        } else {
+            self.view.borrow_mut().frame = frame.clone();
+            self.call(context, Callback::Enter);
+        }
+        self.frames.push((frame, self.view.borrow().step.refund));
+    }
+
+    fn exit(&mut self, context: &mut EthEvmContext<DB>, result: FrameResult) {
+        let frame = self.frames.pop();
+        if self.frames.is_empty() {
+            self.outcome = frame.map(|(frame, _)| (frame.to, result.error));
+        } else {
+            self.view.borrow_mut().frame_result = result;
+            self.call(context, Callback::Exit);
+        }
+    }
+
+    fn before_step(
+        &mut self,
+        context: &mut EthEvmContext<DB>,
+        interpreter: &mut Interpreter,
+        instruction: &Instruction,
+    ) {
+        let step = &mut self.view.borrow_mut().step;
+        step.locate(interpreter);
+        if self.step.is_some() {
+            self.journal_len = context.journaled_state.inner.journal.len();
+            step.capture(interpreter, instruction, LiveState::of(context));
+        }
+    }
+
+    // The script is called after the instruction, because its cost is not known before.
+    fn after_step(
+        &mut self,
+        context: &mut EthEvmContext<DB>,
+        interpreter: &mut Interpreter,
+        failure: Option<&Failure>,
+    ) {
+        let Some((frame, refund)) = self.frames.last() else { return };
+        if self.step.is_none() && failure.is_none() {
+            return;
+        }
+        let cost = self.cost(context, interpreter, failure);
+        {
+            let step = &mut self.view.borrow_mut().step;
+            step.cost = cost;
+            // revm counts refunds by frame, and geth by transaction.
+            step.refund = refund.saturating_add_signed(interpreter.gas.refunded());
+            step.depth = self.frames.len();
+            step.error =
+                failure.filter(|failure| !failure.is_fault).map(|failure| failure.error.clone());
+            step.value = frame.value.unwrap_or_default();
+            step.input = if frame.kind.starts_with("CREATE") {
+                Default::default()
+            } else {
+                frame.input.clone()
+            };
+        }
+        self.call(context, Callback::Step);
+        if let Some(failure) = failure.filter(|failure| failure.is_fault) {
+            self.view.borrow_mut().step.error = Some(failure.error.clone());
+            self.call(context, Callback::Fault);
+        }
+        self.view.borrow_mut().step.release();
+    }
+}
+
+/// Returns the properties of `ctx`, the first argument of `result`.
+fn transaction_context(
+    job: &Job,
+    result: &ExecutionResult,
+    outcome: Option<(Address, Option<String>)>,
+) -> Vec<(&'static str, Output)> {
+    let Job { tx, block, .. } = job;
+    let (to, error) = match outcome {
+        Some((to, error)) => (Some(to), error),
+        // The transaction ran out of gas before its first frame.
+        None => (tx.kind.to().copied(), Some("out of gas".to_owned())),
+    };
+    // geth reports the effective tip under this name.
+    let gas_price =
+        tx.effective_gas_price(block.basefee.into()).saturating_sub(block.basefee.into());
+    let mut properties = vec![
+        ("type", Output::Text(if tx.kind.is_create() { "CREATE" } else { "CALL" }.to_owned())),
+        ("from", Output::bytes(tx.caller)),
+        ("to", to.map_or(Output::Null, Output::bytes)),
+        ("input", Output::bytes(&tx.data)),
+        ("gas", Output::Number(tx.gas_limit)),
+        ("gasUsed", Output::Number(result.tx_gas_used())),
+        ("gasPrice", Output::Number(gas_price.try_into().unwrap_or(u64::MAX))),
+        ("intrinsicGas", Output::Number(0)),
+        ("value", Output::BigInt(tx.value)),
+        ("block", Output::Number(block.number.saturating_to())),
+        ("coinbase", Output::bytes(block.beneficiary)),
+        ("output", Output::bytes(result.output().cloned().unwrap_or_default())),
+        ("time", Output::Text(block.timestamp.to_string())),
+    ];
+    properties.extend(job.block_hash.map(|hash| ("blockHash", Output::bytes(hash))));
+    properties.extend(job.tx_index.map(|index| ("txIndex", index.into())));
+    properties.extend(job.tx_hash.map(|hash| ("txHash", Output::bytes(hash))));
+    properties.extend(error.map(|error| ("error", Output::Text(error))));
+    properties
+}

@@ -1,0 +1,127 @@
+//! The time limits of `debug_trace*`: the client's `timeout` for each transaction, within the operator's maximum for the request.
+
+use crate::{
+    context::{api::Api, workers::CancelToken},
+    error::{RpcError, RpcResult},
+};
+use alloy_rpc_types_trace::geth::{GethDebugTracerType, GethDebugTracingOptions};
+use blockraft_primitives::limits::{
+    RPC_DEVELOPMENT_TRACE_TIMEOUT_MS, RPC_EVM_TIMEOUT_MS, RPC_READ_TIMEOUT_MS, RPC_TRACE_TIMEOUT_MS,
+};
+use std::time::Duration;
+
+/// geth's error for a transaction whose trace exceeds `timeout`.
+pub(super) const EXECUTION_TIMEOUT: &str = "execution timeout";
+
+/// The time limits of one request. Waiting for a worker thread does not count.
+#[derive(Clone, Debug)]
+pub(super) struct Timeouts {
+    cancel: CancelToken,
+    transaction: Duration,
+    pub(super) request: Duration,
+}
+
+impl Timeouts {
+    /// Replaces the time limit of a call with that of a trace request.
+    pub(super) fn start(
+        api: &Api,
+        options: &GethDebugTracingOptions,
+        cancel: &CancelToken,
+    ) -> RpcResult<Self> {
+        let is_script = matches!(options.tracer, Some(GethDebugTracerType::JsTracer(_)));
+        let transaction = match &options.timeout {
+            Some(text) => parse_duration(text).ok_or_else(|| {
+                RpcError::server(format!(
+                    "time: invalid duration {text:?}: write a timeout as \"10s\" or \"1m30s\""
+                ))
+            })?,
+            None if api.rules.calls.may_run_long && !is_script => {
+                Duration::from_millis(RPC_READ_TIMEOUT_MS)
+            }
+            None => Duration::from_millis(RPC_EVM_TIMEOUT_MS),
+        };
+        let default_ms = if api.has_test_methods() {
+            RPC_DEVELOPMENT_TRACE_TIMEOUT_MS
+        } else {
+            RPC_TRACE_TIMEOUT_MS
+        };
+        let request = api.trace_timeout.unwrap_or_else(|| Duration::from_millis(default_ms));
+        let timeouts = Self { cancel: cancel.clone(), transaction, request };
+        timeouts.limit_request();
+        Ok(timeouts)
+    }
+
+    /// Runs the trace of one transaction. The request fails if the trace exceeds `timeout`.
+    pub(super) fn limit_transaction<T>(&self, trace: impl FnOnce() -> T) -> T {
+        let deadline = self.cancel.deadline_after(self.transaction);
+        if deadline < self.request {
+            self.cancel.set_deadline(deadline, RpcError::server(EXECUTION_TIMEOUT));
+        }
+        let traced = trace();
+        self.limit_request();
+        traced
+    }
+
+    /// Starts the `timeout` of one transaction, and returns a function that reports whether it has expired.
+    pub(super) fn start_timer(&self) -> impl Fn() -> bool {
+        let deadline = self.cancel.deadline_after(self.transaction);
+        move || self.cancel.running_time() >= deadline
+    }
+
+    fn limit_request(&self) {
+        let text = format!(
+            "{EXECUTION_TIMEOUT}: this node allows {:?} for a request (--rpc.trace-timeout)",
+            self.request
+        );
+        self.cancel.set_deadline(self.request, RpcError::server(text));
+    }
+}
+
+/// Parses a duration in the syntax of Go's `time.ParseDuration`, except for negative ones.
+fn parse_duration(text: &str) -> Option<Duration> {
+    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
+    let (mut rest, mut seconds) = (text.strip_prefix('+').unwrap_or(text), 0.0);
+    if rest == "0" {
+        return Some(Duration::ZERO);
+    }
+    loop {
+        let (number, tail) = rest.split_at(rest.find(|c| !is_numeric(c))?);
+        let (unit, tail) = tail.split_at(tail.find(is_numeric).unwrap_or(tail.len()));
+        let unit_seconds = match unit {
+            "ns" => 1e-9,
+            "us" | "\u{b5}s" | "\u{3bc}s" => 1e-6,
+            "ms" => 1e-3,
+            "s" => 1.0,
+            "m" => 60.0,
+            "h" => 3600.0,
+            _ => return None,
+        };
+        seconds += number.parse::<f64>().ok()? * unit_seconds;
+        if tail.is_empty() {
+            return Duration::try_from_secs_f64(seconds).ok();
+        }
+        rest = tail;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_have_the_syntax_of_go() {
+        for (text, micros) in [
+            ("0", 0),
+            ("300ms", 300_000),
+            ("+1m30s", 90_000_000),
+            (".5h", 1_800_000_000),
+            ("2µs1000ns", 3),
+        ] {
+            assert_eq!(parse_duration(text), Some(Duration::from_micros(micros)), "{text}");
+        }
+        for text in ["", "5", "s", "-1s", "1 s", "1d", "1s2", "1.2.3s", "99999999999999999999999h"]
+        {
+            assert_eq!(parse_duration(text), None, "{text}");
+        }
+    }
+}
