@@ -117,9 +117,10 @@ pub(crate) fn run_transactions<'s>(
         if !committer.is_chain() {
             break;
         }
-        let Committer { transactions, progress, remote_kept, .. } = &*committer;
+        let Committer { transactions, progress, remote_kept, writes, .. } = &*committer;
         let is_early = progress.index < transactions.len() / CHAIN_EARLY_PART;
-        if is_early && remote_kept.is_empty() && call_one_account(&transactions[progress.index..]) {
+        let may_restart = is_early && remote_kept.is_empty() && writes.is_none();
+        if may_restart && call_one_account(&transactions[progress.index..]) {
             return Ok(false);
         }
         committer.commit(state, MissingOutcome::RunBelow(committer.progress.index + chain_len));
@@ -185,10 +186,12 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
         (indices, workers): (Vec<usize>, usize),
         tasks: TaskQueue,
     ) -> Self {
-        let Committer { transactions, env, .. } = *committer;
+        let Committer { transactions, env, planned_threads, .. } = *committer;
         let sampled = indices.iter().step_by(SAMPLED_EVERY).map(|index| &transactions[*index]);
         // Overestimate slightly: exceeding the capacity by one entry would reallocate the whole list.
         let account_count = account_count(sampled) * SAMPLED_EVERY * 9 / 8 / workers;
+        let assigner = Assigner::new(transactions, indices, workers)
+            .with_plan(planned_threads, env.block_env.beneficiary);
         Self {
             parent,
             transactions,
@@ -196,7 +199,7 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
             watchdog: committer.watchdog.clone(),
             written,
             account_count,
-            assigner: Mutex::new(Assigner::new(transactions, indices, workers)),
+            assigner: Mutex::new(assigner),
             finished: Mutex::default(),
             tasks: Mutex::new(tasks),
             commit: Mutex::new(Commit { committer, state }),

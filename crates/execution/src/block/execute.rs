@@ -19,6 +19,7 @@ use crate::{
     state::{commit_state::CommitState, selection::Selection},
 };
 use alloy_consensus::{Transaction as _, TxEnvelope};
+use alloy_primitives::{Address, U256};
 use blockraft_primitives::{StateReader, Transaction};
 use revm::primitives::hardfork::SpecId;
 
@@ -35,13 +36,23 @@ pub struct BlockResult<B> {
     pub executed_again: usize,
     /// Stale transactions that a worker executed again, instead of the committer.
     pub retried_by_workers: usize,
+    /// The [written locations](crate::Outcome::writes) of the successful transactions, each with the transaction's index, in block
+    /// order. Empty unless [requested](ExecutionOptions::record_writes), and for a block that can only run serially.
+    pub writes: Vec<(usize, Address, Option<U256>)>,
 }
 
 impl<B> BlockResult<B> {
     fn new(block: B, counts: Counts) -> Self {
-        let Counts { kept_indices, executed_again, retried_by_workers } = counts;
+        let Counts { kept_indices, executed_again, retried_by_workers, writes } = counts;
         let remote_outcomes_kept = kept_indices.len();
-        Self { block, remote_outcomes_kept, kept_indices, executed_again, retried_by_workers }
+        Self {
+            block,
+            remote_outcomes_kept,
+            kept_indices,
+            executed_again,
+            retried_by_workers,
+            writes,
+        }
     }
 }
 
@@ -118,6 +129,7 @@ struct Counts {
     kept_indices: Vec<usize>,
     executed_again: usize,
     retried_by_workers: usize,
+    writes: Vec<(usize, Address, Option<U256>)>,
 }
 
 /// Runs a block with workers and a committer. Returns `None` if the block has to run serially, or runs as fast that way.
@@ -149,14 +161,17 @@ fn run(
     calls_before(input, &env, &state, &mut access_list)?;
     let mut committer =
         Committer::new(transactions, &env, watchdog, selection, remote_outcomes, access_list);
+    committer.writes = options.record_writes.then(Vec::new);
+    committer.planned_threads = &options.planned_threads;
     committer.add(early_outcomes.into_iter().map(|(index, it)| (index, Some(it))).collect());
     let is_run = run_transactions(&parent, &mut committer, &mut state, threads)?;
     if !is_run || state.needs_serial() {
         return Ok(None);
     }
+    let writes = committer.writes.take().unwrap_or_default();
     let Committer { executed_again, retried_by_workers, .. } = committer;
     let Committer { mut progress, access_list, remote_kept: kept_indices, .. } = committer;
-    let counts = Counts { kept_indices, executed_again, retried_by_workers };
+    let counts = Counts { kept_indices, executed_again, retried_by_workers, writes };
     if let Some(failure) = progress.failure {
         return Err(failure);
     }
@@ -173,7 +188,8 @@ const CALLS_EVERY: usize = 8;
 
 /// Whether one thread without a committer is at least as fast.
 fn is_faster_serially(transactions: &[Transaction], options: &ExecutionOptions) -> bool {
-    if !options.remote_outcomes.is_empty() || !options.early_outcomes.is_empty() {
+    let has_outcomes = !options.remote_outcomes.is_empty() || !options.early_outcomes.is_empty();
+    if has_outcomes || options.record_writes || !options.planned_threads.is_empty() {
         return false;
     }
     worker_count(transactions.len(), options.threads) < 2

@@ -54,6 +54,10 @@ pub struct ExecutionOptions {
     pub remote_outcomes: Vec<(usize, Outcome)>,
     /// Outcomes of [`execute_prefix`](crate::execute_prefix). They take precedence over remote ones.
     pub early_outcomes: Vec<(usize, Outcome)>,
+    /// The thread that should run each transaction. The engine chooses one for a transaction without an entry.
+    pub planned_threads: Vec<Option<usize>>,
+    /// Whether to collect [`BlockResult::writes`](crate::BlockResult::writes).
+    pub record_writes: bool,
     /// Aborts transactions that run for too long.
     pub watchdog: Option<Watchdog>,
     /// Stops adding transactions to a block being built.

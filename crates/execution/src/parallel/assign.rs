@@ -55,6 +55,8 @@ pub(crate) fn take_long(transactions: &[Transaction], indices: &mut Vec<usize>) 
 /// Assigns transactions to workers, roughly in block order, so that likely conflicts stay on one worker. Transactions share a
 /// worker if they have the same sender, if one pays the other's sender, or if they involve the same token holder. So do swaps of
 /// the same token pair, and calls to one contract without address arguments, unless that worker's queue is long.
+///
+/// These rules need no preparation. A [plan](Self::with_plan), which sees the whole block, takes precedence over them.
 #[derive(Debug)]
 pub(crate) struct Assigner<'a> {
     transactions: &'a [Transaction],
@@ -70,6 +72,8 @@ pub(crate) struct Assigner<'a> {
     queues: Vec<VecDeque<(usize, bool)>>,
     /// See [`Self::add_hot_contracts`].
     hot_contracts: AddressSet,
+    planned_workers: &'a [Option<usize>],
+    fee_recipient: Option<Address>,
 }
 
 impl<'a> Assigner<'a> {
@@ -87,7 +91,15 @@ impl<'a> Assigner<'a> {
             hints: HashMap::default(),
             queues: vec![VecDeque::new(); workers],
             hot_contracts: AddressSet::default(),
+            planned_workers: &[],
+            fee_recipient: None,
         }
+    }
+
+    /// Sets the planned worker of each transaction, and leaves the fee recipient's transactions to the committer: every tip changes
+    /// the balance that they read.
+    pub(crate) fn with_plan(self, workers: &'a [Option<usize>], fee_recipient: Address) -> Self {
+        Self { planned_workers: workers, fee_recipient: Some(fee_recipient), ..self }
     }
 
     /// Marks contracts whose calls mostly conflict with each other. Workers run no further calls to
@@ -102,7 +114,7 @@ impl<'a> Assigner<'a> {
     }
 
     /// Appends the worker's next transactions to `batch`, which stays empty if none remain. Calls
-    /// to hot contracts go to `hot`, for the committer to run.
+    /// to hot contracts and the fee recipient's transactions go to `hot`, for the committer to run.
     pub(crate) fn take(&mut self, worker: usize, batch: &mut Vec<usize>, hot: &mut Vec<usize>) {
         // Use small batches at the start, when conflicts are still unknown, and at the end, when other workers would be idle.
         let from_an_end = self.next.min(self.indices.len() - self.next);
@@ -124,7 +136,7 @@ impl<'a> Assigner<'a> {
                 }
                 break;
             };
-            if self.is_hot(index) {
+            if self.is_hot(index) || self.fee_recipient == Some(self.transactions[index].signer()) {
                 hot.push(index);
                 self.next += 1;
                 continue;
@@ -132,7 +144,10 @@ impl<'a> Assigner<'a> {
             if let Some(later) = self.indices.get(self.next + PREFETCHED) {
                 prefetch_index(self.transactions[*later].input(), 0);
             }
-            let (owner, is_tied) = self.owner(&self.transactions[index], worker);
+            let (owner, is_tied) = match self.planned_workers.get(index) {
+                Some(Some(planned)) => (planned % self.queues.len(), true),
+                _ => self.owner(&self.transactions[index], worker),
+            };
             self.queues[owner].push_back((index, is_tied));
             self.next += 1;
         }

@@ -22,7 +22,7 @@ use crate::{
 };
 use alloy_consensus::Transaction as _;
 use alloy_evm::EvmEnv;
-use alloy_primitives::{Address, map::AddressMap};
+use alloy_primitives::{Address, U256, map::AddressMap};
 use blockraft_primitives::Transaction;
 use prefetch_index::prefetch_index;
 use std::{iter::repeat_with, mem::take, slice};
@@ -59,6 +59,10 @@ pub(crate) struct Committer<'a> {
     pub(crate) executed_again: usize,
     /// Transactions that a worker ran again, and whose new outcome was committed.
     pub(crate) retried_by_workers: usize,
+    /// See [`ExecutionOptions::planned_threads`](crate::ExecutionOptions::planned_threads).
+    pub(crate) planned_threads: &'a [Option<usize>],
+    /// See [`BlockResult::writes`](crate::BlockResult::writes); `None` unless they are recorded.
+    pub(crate) writes: Option<Vec<(usize, Address, Option<U256>)>>,
     round: Round,
     /// The index before which no further search for stale transactions starts.
     lookahead_from: usize,
@@ -134,6 +138,8 @@ impl<'a> Committer<'a> {
             remote_kept: Vec::with_capacity(remote_count),
             executed_again: 0,
             retried_by_workers: 0,
+            planned_threads: &[],
+            writes: None,
             round: Round::default(),
             lookahead_from: 0,
             lookahead_backoff: 0,
@@ -328,6 +334,9 @@ impl<'a> Committer<'a> {
             if !fits || !state.commit(&outcome.rwset)? {
                 return Ok(());
             }
+            if let Some(writes) = &mut self.writes {
+                record_writes(writes, index, outcome);
+            }
             let outcome = outcomes[index].take().expect("it was there above");
             let Outcome { result, rwset, codes } = outcome;
             state.add_codes(codes);
@@ -359,14 +368,29 @@ impl<'a> Committer<'a> {
         let (state, blob_gas) = (executor.state(), output.reservation.blob_gas);
         state.apply(&output.writes)?;
         let tx = &self.transactions[self.progress.index];
-        let Some(list) = &mut self.access_list else {
+        if self.access_list.is_none() && self.writes.is_none() {
             let result = output.result.take().expect("it was not refused");
             self.progress.include(tx, blob_gas, result);
             return Ok(());
-        };
-        let Outcome { result, rwset, .. } = output.pack(packer).expect("it was not refused");
-        self.progress.include(tx, blob_gas, result);
-        list_accesses(list, self.progress.tx_count, &rwset, self.env, state)
+        }
+        let outcome = output.pack(packer).expect("it was not refused");
+        if let Some(writes) = &mut self.writes {
+            record_writes(writes, self.progress.index, &outcome);
+        }
+        self.progress.include(tx, blob_gas, outcome.result);
+        let Some(list) = &mut self.access_list else { return Ok(()) };
+        list_accesses(list, self.progress.tx_count, &outcome.rwset, self.env, state)
+    }
+}
+
+/// Appends the written locations of a committed transaction, if it succeeded.
+fn record_writes(
+    writes: &mut Vec<(usize, Address, Option<U256>)>,
+    index: usize,
+    outcome: &Outcome,
+) {
+    if outcome.result.success {
+        writes.extend(outcome.writes().map(|(address, slot)| (index, address, slot)));
     }
 }
 

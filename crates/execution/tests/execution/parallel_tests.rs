@@ -154,7 +154,24 @@ pub(crate) fn check(
     }
     let retried = check_complete(rng, input, parent, &expected);
     check_early(rng, input, parent, &expected);
+    check_planned(input, parent, &expected);
     (again, retried)
+}
+
+/// Compares execution with the oracle under an arbitrary, incomplete plan for the threads, and while writes are recorded.
+fn check_planned(input: &BlockInput<'_>, parent: &MemoryState, expected: &ExecutedBlock) {
+    let thread = |index: usize| (index % 5).checked_sub(1);
+    for threads in [1, 3] {
+        let planned_threads = (0..input.transactions.len() * 3 / 4).map(thread).collect();
+        let options = ExecutionOptions {
+            planned_threads,
+            record_writes: true,
+            ..ExecutionOptions::threads(threads)
+        };
+        let result = execute(input, parent, options).unwrap();
+        assert_eq!(result.block, *expected, "planned for {threads} threads");
+        assert!(result.writes.is_sorted_by_key(|(index, ..)| *index));
+    }
 }
 
 /// Compares execution with the oracle when the first transactions ran in advance, alone and together with remote outcomes.
@@ -415,6 +432,34 @@ fn only_stale_transactions_run_again() {
         assert_eq!(result.block.receipts, block.receipts, "{threads} threads");
         assert_eq!(result.block.diff, block.diff, "{threads} threads");
         assert_eq!((result.remote_outcomes_kept, result.executed_again), (81, 9));
+    }
+}
+
+#[test]
+fn planned_conflicts_and_the_fee_recipients_transactions_run_once() {
+    let mut chain = Chain::new(osaka());
+    deploy(&mut chain);
+    let parent = chain.state.clone();
+    let [shared, own] = [COUNTER, COUNTER + 1].map(|place| CONTRACTS[place].0);
+    let transaction = |n: u64| match n % 3 {
+        0 => from(user(n + 2), call(0, shared, 0)),
+        1 => from(user(n + 2), call(0, own, 0)),
+        _ => from(user(1), call(n / 3, own, 0)),
+    };
+    let candidates: Vec<_> = (0..90).map(transaction).collect();
+    let mut block = chain.build(&candidates);
+    block.header.beneficiary = user(1);
+    for threads in [1, 2, 4] {
+        let planned_threads = (0..90).map(|index| Some(index % 3)).collect();
+        let options = ExecutionOptions {
+            planned_threads,
+            record_writes: true,
+            ..ExecutionOptions::threads(threads)
+        };
+        let result = execute(&chain.input(&block), &parent, options).unwrap();
+        assert_eq!(result.executed_again, 0, "{threads} threads");
+        let counter = result.writes.iter().filter(|it| (it.1, it.2) == (shared, Some(U256::ZERO)));
+        assert!(counter.map(|(index, ..)| *index).eq((0..90).step_by(3)), "{threads} threads");
     }
 }
 
