@@ -88,10 +88,12 @@ methods:
   - name: blockraft_txTimeline
     summary: When a transaction passed the stages of its way, as this node saw it, or null.
     description: >-
-      Of transactions in the last 256 blocks. Stages that another node saw are null: `received` is known to the
+      Of transactions in the last 256 non-empty blocks. Stages that another node saw are null: `received` is known to the
       node that the client spoke to, `begun` to `proposed` to the one that built the block (`builderId`). Likewise the gateway
       reports `recoveredBy`, the admitting leader `admittedBy`, and the builder `executorId` and `localReason`. `partition` and
-      `shard` are those of the sender.
+      `shard` are those of the sender. The builder also reports the transaction's group of predicted conflicts (`groupSize`,
+      `anchorPartition`), how many transactions of the block other members ran (`blockRemoteCount`), and how many of those outcomes
+      it kept (`blockKeptCount`).
     params:
       - {name: Transaction hash, required: true, schema: {$ref: '#/components/schemas/hash32'}}
     result: {name: Timeline, schema: {$ref: '#/components/schemas/TxTimelineOrNull'}}
@@ -582,6 +584,10 @@ schemas:
           localReason: {type: string}
           partition: {type: integer}
           shard: {type: integer}
+          groupSize: {type: integer}
+          anchorPartition: {type: integer}
+          blockRemoteCount: {type: integer}
+          blockKeptCount: {type: integer}
           recoveredBy: {type: integer}
           admittedBy: {type: integer}
           admitLogIndex: {type: integer}

@@ -434,7 +434,7 @@ pub(super) fn mix(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     let largest = shares.iter().map(Vec::len).max().unwrap_or_default();
     let outcomes = bench.outcomes(&shares)?;
     let (_, _, again) = speed_up(&bench, 1, 2, &outcomes)?;
-    let what = format!("run more than once, 30 % hot mix, {EXECUTORS} executors by anchor");
+    let what = format!("run more than once, 30 % hot mix, {EXECUTORS} executors by callee");
     let spread = Spread::of([again as f64 * 100.0 / count]);
     let detail = format!("the largest share is {largest}");
     report.add(what, (spread, " %"), detail, at_most(5.0, 2.0));

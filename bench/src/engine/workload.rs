@@ -80,14 +80,14 @@ impl Workload {
     }
 
     /// Assigns each transaction to an executor: by the first byte of the hashed address of the called contract, or
-    /// else of the sender.
+    /// else of the sender. This ignores conflicts on purpose, to measure the commit of stale outcomes.
     pub(super) fn shares(&self, executors: usize) -> Vec<Vec<usize>> {
         let mut shares = vec![Vec::new(); executors];
         for (index, tx) in self.transactions.iter().enumerate() {
             let called =
                 tx.to().filter(|to| self.state.accounts.get(to).is_some_and(Account::has_code));
-            let anchor = keccak256(called.unwrap_or_else(|| tx.signer()));
-            shares[usize::from(anchor[0]) * executors / 256].push(index);
+            let hash = keccak256(called.unwrap_or_else(|| tx.signer()));
+            shares[usize::from(hash[0]) * executors / 256].push(index);
         }
         shares
     }

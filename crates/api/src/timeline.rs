@@ -43,7 +43,7 @@ pub enum LocalReason {
     NoGain,
     /// The builder was no longer the leader.
     Deposed,
-    /// The builder owns the sender's partition.
+    /// The builder owns the partition of the group's anchor.
     OwnPartition,
     /// The block was split by predicted conflicts, and the transaction was in the builder's share.
     OwnShare,
@@ -55,6 +55,8 @@ pub enum LocalReason {
     Unplanned,
     /// Only the builder had the block's inputs: a fork's base values, overrides of test methods, or a parent outside the chain.
     LocalState,
+    /// The sender is the block's fee recipient, whose balance depends on all earlier transactions.
+    FeeRecipient,
     /// A reason of a later release.
     #[serde(other)]
     Unknown,
@@ -88,6 +90,7 @@ impl fmt::Display for LocalReason {
             Self::RunAgain => "run again, because the first outcome was stale",
             Self::Unplanned => "added to the block after dispatch",
             Self::LocalState => "other members did not have the block's state",
+            Self::FeeRecipient => "the sender is the fee recipient",
             Self::Unknown => "for a reason that this release does not know",
         })
     }
@@ -121,6 +124,18 @@ pub struct TxTimeline {
     /// The MDBX shard that stores that partition, from 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<u64>,
+    /// Number of transactions in its group of predicted conflicts. Only the builder reports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group_size: Option<u64>,
+    /// The partition whose owner was assigned the group. Only the builder reports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub anchor_partition: Option<u8>,
+    /// Number of the block's transactions that other members ran. Only the builder reports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub block_remote_count: Option<u64>,
+    /// Number of other members' outcomes that entered the block. Only the builder reports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub block_kept_count: Option<u64>,
     /// The node that recovered the sender. Only the gateway reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovered_by: Option<NodeId>,

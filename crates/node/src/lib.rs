@@ -32,7 +32,8 @@ mod sharing;
 
 pub use admin::{backup, operator};
 pub use blockraft_protocol::{
-    Distribution, PartitionId, PartitionMap, RecoveryPolicy, SubmissionRules,
+    BlockFeedback, Distribution, PartitionId, PartitionMap, PlanMode, PlanOptions, Planner,
+    RecoveryPolicy, SubmissionRules, Worker,
 };
 pub use blockraft_raft::{Member, Security, TlsOptions};
 pub use blockraft_rpc::{
@@ -49,3 +50,4 @@ pub use config::{
 pub use error::NodeError;
 pub use follow::settings_not_kept;
 pub use launch::Node;
+pub use sharing::distributor::gas_used_of;

@@ -68,7 +68,7 @@ pub const BLOCK_LOG_BYTES_MAX: usize = 512 * 1024 * 1024;
 pub const PIPELINE_BLOCK_COUNT_MAX: usize = 2;
 /// Proposed entries that a leader keeps decoded until it applies them: more than it has in flight.
 pub const OWN_ENTRY_COUNT_MAX: usize = 8;
-/// Blocks whose stage times are kept (`blockraft_txTimeline`).
+/// Blocks with transactions whose stage times are kept (`blockraft_txTimeline`), and blocks in a cluster report.
 pub const TIMELINE_BLOCK_COUNT_MAX: usize = 256;
 /// Included transactions whose stage times are kept; pending ones have the same limit.
 pub const TIMELINE_TX_COUNT_MAX: usize = 200_000;
@@ -119,8 +119,10 @@ pub const EVIDENCE_FILE_COUNT_MAX: usize = 16;
 pub const RETIRED_GENERATION_COUNT_MAX: usize = 3;
 /// Disagreements between executors that are kept.
 pub const UNIT_EVIDENCE_COUNT_MAX: usize = 8;
-/// Kinds of transactions (callee and selector) whose costs and writes are remembered.
+/// Kinds of transactions (callee and selector) whose costs are remembered.
 pub const PREDICTED_KIND_COUNT_MAX: usize = 4_096;
+/// Memory in which the planner remembers the locations that calls write.
+pub const HINT_TABLE_BYTES_MAX: usize = 16 << 20;
 
 // Gateway.
 

@@ -35,7 +35,7 @@ use self::{
 };
 use crate::{
     partition::PartitionMap,
-    plan::{Distribution, LocalReason, Planner, Worker},
+    plan::{Distribution, LocalReason, Planner, TxGroup, Worker},
     units::{Fence, Unit, UnitAnswer, UnitId, UnitRefusal, UnitRefusalReply},
 };
 use alloy_primitives::{B256, Bytes};
@@ -221,8 +221,8 @@ pub(crate) struct JobTarget {
 #[derive(Debug)]
 pub struct JobTracker {
     planner: Planner,
-    /// Number of blocks that were planned.
-    planned_count: u64,
+    /// The group of each transaction in the latest block; empty if that was not placed.
+    groups: Vec<Option<TxGroup>>,
     /// Threads that each member runs a block on.
     threads: usize,
     node: NodeId,
@@ -256,7 +256,7 @@ impl JobTracker {
         let patience = if is_by_partition { Patience::Owners } else { Patience::Adaptive };
         Self {
             planner: Planner::default(),
-            planned_count: 0,
+            groups: Vec::new(),
             threads,
             node,
             cluster,

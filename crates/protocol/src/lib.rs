@@ -50,7 +50,7 @@ pub use intrinsic::{
 };
 pub use jobs::{
     Evidence, JobCommand, JobCounters, JobEvent, JobId, JobTracker, Micros,
-    execution::{BlockFeedback, BlockSource, BlockWork, PoolBlock},
+    execution::{BlockSource, BlockWork, PoolBlock},
 };
 pub use leader::{
     AdmitId, BlockTiming, BuildId, ClockReading, Command, Event, Head, Leader, ProposalFailure,
@@ -61,8 +61,8 @@ pub use partition::{PARTITION_COUNT, PartitionId, PartitionMap};
 pub use payload_store::PayloadStore;
 pub use payloads::{Branch, Candidate, HeadGoal, HeadPlan, InvalidPayload, Payloads, plan_head};
 pub use plan::{
-    CallKind, Distribution, LocalReason, Plan, Planner, Predictor, Share, Worker, WriteLocation,
-    WriteSet, main_account,
+    BlockFeedback, Distribution, LocalPlan, LocalReason, Plan, PlanMode, PlanOptions, Planner,
+    Share, TxGroup, Worker, Write,
 };
 pub use pool::{
     AdmissionTimes, AdmitResult, Departure, IncludeError, IncludeResult, PendingNonces, Pool,

@@ -6,15 +6,9 @@
 
 use alloy_primitives::{Address, keccak256};
 use blockraft_primitives::{NodeId, node_number};
-use std::collections::BTreeMap;
 
 /// Partitions of the accounts.
 pub const PARTITION_COUNT: usize = 256;
-
-/// Load of the busiest member above which partitions move, percent of the mean.
-const IMBALANCE_PERCENT_MAX: u64 = 125;
-/// Target for the busiest member's load after partitions have moved, percent of the mean.
-const BALANCED_PERCENT: u64 = 105;
 
 /// All accounts whose hashed address begins with this byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -78,49 +72,6 @@ impl PartitionMap {
         let owned = self.owners.iter().enumerate().filter(|(_, owner)| **owner == node);
         owned.map(|(partition, _)| PartitionId(partition as u8)).collect()
     }
-
-    /// The next map, if this one is out of balance under `costs` (one for each partition, in any unit) or names a
-    /// former member. Partitions move only if they must, because their owners have their state in memory.
-    pub fn rebalance(&self, costs: &[u64], members: &[NodeId]) -> Option<Self> {
-        let members = sort_members(members);
-        if members.is_empty() {
-            return None;
-        }
-        // Give idle partitions a small cost, or a new member would never be assigned any.
-        let idle = costs.iter().sum::<u64>() / PARTITION_COUNT as u64 / 16 + 1;
-        let cost = |partition: usize| costs.get(partition).copied().unwrap_or_default() + idle;
-        let mut owners = self.owners.clone();
-        let mut loads: BTreeMap<NodeId, u64> = members.iter().map(|node| (*node, 0)).collect();
-        for (partition, owner) in owners.iter().enumerate() {
-            if let Some(load) = loads.get_mut(owner) {
-                *load += cost(partition);
-            }
-        }
-        for (partition, owner) in owners.iter_mut().enumerate() {
-            if !loads.contains_key(owner) {
-                *owner = least_loaded_member(&loads);
-                *loads.entry(*owner).or_default() += cost(partition);
-            }
-        }
-        let mean = loads.values().sum::<u64>() / members.len() as u64;
-        let mut percent = IMBALANCE_PERCENT_MAX;
-        for _ in 0..PARTITION_COUNT {
-            let (from, to) = (most_loaded_member(&loads), least_loaded_member(&loads));
-            if loads[&from] * 100 <= mean * percent {
-                break;
-            }
-            percent = BALANCED_PERCENT;
-            let gap = loads[&from] - loads[&to];
-            let movable = (0..PARTITION_COUNT)
-                .filter(|partition| owners[*partition] == from && cost(*partition) * 2 <= gap)
-                .max_by_key(|partition| (cost(*partition), std::cmp::Reverse(*partition)));
-            let Some(partition) = movable else { break };
-            owners[partition] = to;
-            *loads.entry(from).or_default() -= cost(partition);
-            *loads.entry(to).or_default() += cost(partition);
-        }
-        (owners != self.owners).then_some(Self { epoch: self.epoch + 1, owners })
-    }
 }
 
 /// Sorts by the numbers that operators see, so that node 1 owns the first range.
@@ -131,21 +82,9 @@ fn sort_members(members: &[NodeId]) -> Vec<NodeId> {
     members
 }
 
-/// The member with the least load; of equal ones the lowest id.
-fn least_loaded_member(loads: &BTreeMap<NodeId, u64>) -> NodeId {
-    let least = loads.iter().min_by_key(|(node, load)| (**load, **node));
-    *least.expect("there are members").0
-}
-
-fn most_loaded_member(loads: &BTreeMap<NodeId, u64>) -> NodeId {
-    let most = loads.iter().max_by_key(|(node, load)| (**load, std::cmp::Reverse(**node)));
-    *most.expect("there are members").0
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::*;
 
     fn counts(map: &PartitionMap, members: &[NodeId]) -> Vec<usize> {
         members.iter().map(|node| map.partitions_of(*node).len()).collect()
@@ -176,65 +115,5 @@ mod tests {
         assert_eq!(without.reassign(&members, &[1, 3]), without);
         let back = without.reassign(&members, &members);
         assert_eq!((back.epoch(), back.owners()), (3, even.owners()));
-    }
-
-    #[test]
-    fn a_balanced_map_stays() {
-        let map = PartitionMap::split_evenly(&[1, 2, 3]);
-        assert_eq!(map.rebalance(&[10; 256], &[1, 2, 3]), None);
-    }
-
-    #[test]
-    fn partitions_of_who_left_move_and_the_others_stay() {
-        let map = PartitionMap::split_evenly(&[1, 2, 3]);
-        let next = map.rebalance(&[10; 256], &[1, 3]).unwrap();
-        assert_eq!(next.epoch(), 2);
-        assert_eq!(counts(&next, &[1, 2, 3]), [128, 0, 128]);
-        let kept = map.partitions_of(1);
-        assert!(kept.iter().all(|partition| next.owner(*partition) == 1));
-    }
-
-    #[test]
-    fn who_joins_is_given_work() {
-        let next = PartitionMap::split_evenly(&[1, 2]).rebalance(&[10; 256], &[1, 2, 3]).unwrap();
-        assert!(counts(&next, &[3])[0] > 50, "{:?}", counts(&next, &[1, 2, 3]));
-    }
-
-    #[test]
-    fn one_hot_partition_keeps_its_owner_and_the_rest_goes_elsewhere() {
-        let mut costs = [10; 256];
-        costs[0] = 10_000;
-        let next = PartitionMap::split_evenly(&[1, 2]).rebalance(&costs, &[1, 2]).unwrap();
-        assert_eq!(next.owner(PartitionId(0)), 1);
-        assert!(counts(&next, &[1])[0] < 30, "{:?}", counts(&next, &[1, 2]));
-    }
-
-    proptest! {
-        #[test]
-        fn rebalancing_is_deterministic_never_raises_the_peak_and_settles(
-            costs in prop::collection::vec(0..10_000u64, PARTITION_COUNT),
-            members in prop::collection::btree_set(1..9u64, 1..6),
-        ) {
-            let members: Vec<NodeId> = members.into_iter().collect();
-            let mut map = PartitionMap::split_evenly(&members);
-            let peak = |map: &PartitionMap| {
-                let of = |node: &NodeId| -> u64 {
-                    map.partitions_of(*node).iter().map(|p| costs[usize::from(p.0)]).sum()
-                };
-                members.iter().map(of).max().unwrap()
-            };
-            let first = peak(&map);
-            let idle = costs.iter().sum::<u64>() / 256 / 16 + 1;
-            for _ in 0..3 {
-                let next = map.rebalance(&costs, &members);
-                prop_assert_eq!(&next, &map.rebalance(&costs, &members));
-                let Some(next) = next else { break };
-                prop_assert_eq!(next.epoch(), map.epoch() + 1);
-                map = next;
-            }
-            prop_assert!(peak(&map) <= first + idle * 256);
-            let last = map.rebalance(&costs, &members);
-            prop_assert!(last.is_none_or(|last| peak(&last) <= peak(&map) + idle * 256));
-        }
     }
 }

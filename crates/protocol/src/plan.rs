@@ -1,39 +1,42 @@
-//! Plans a block's execution: which member runs which transactions, and whether distributing them is worthwhile.
+//! Plans a block's execution: which member or thread runs which transactions, and whether distributing them is worthwhile.
 //!
-//! A wrong prediction costs time, never correctness, because every outcome is validated in block order. [`Predictor`] predicts
-//! a transaction's cost and writes from earlier ones of its kind. [`Planner::plan`] keeps likely conflicts together, assigns the
-//! groups largest first, and compares the result with running the block alone.
+//! The planner predicts each transaction's cost and writes, groups the transactions that will probably
+//! conflict, and places each group on the owner of one of its senders' partitions. A wrong prediction costs time, never
+//! correctness, because every outcome is validated in block order.
 //!
-//! [`Planner::plan_by_partition`] predicts no gain: it gives each transaction to the owner of its sender's partition.
-//!
-//! **Terms**: a transaction's *main account* is the contract that it calls, or its sender if it calls none; its *kind* is callee
-//! and selector; a *worker* is a member that may get work, this node included.
+//! **Terms**: a call's *kind* is its callee and selector; a *worker* is a member that may get work, this node included; a group's
+//! *anchor* is the sender whose partition determines the group's worker.
 
+mod costs;
+mod group;
+mod hints;
+mod lists;
 mod place;
-mod predict;
+mod writes;
 
-pub use predict::{CallKind, Predictor, WriteLocation, WriteSet};
-
-use crate::partition::{PARTITION_COUNT, PartitionId, PartitionMap};
-use alloy_consensus::Transaction as _;
-use alloy_primitives::Address;
+use crate::partition::{PartitionId, PartitionMap};
+use alloy_primitives::{Address, U256, map::AddressMap};
 use blockraft_primitives::{NodeId, Transaction};
-use place::{Item, PIECE_NS_MIN, Piece, Placement, place, stale_cost};
-use std::collections::BTreeMap;
+use costs::{Cost, CostModel};
+use place::{Placement, Placer};
+use writes::WriteModel;
 
 /// Minimum predicted work for distributing a block, in nanoseconds.
 const WORK_NS_MIN: u64 = 1_000_000;
-/// Leader's work for a transaction that another member ran: to decode and validate its outcome.
-const REMOTE_OUTCOME_NS: u64 = 1_500;
+/// Minimum cost of a call that is worth planning, in nanoseconds.
+const CALL_NS_MIN: u64 = 20_000;
+/// Leader's work for a transaction that another member ran: to receive, decode and validate its outcome.
+const REMOTE_OUTCOME_NS: u64 = 4_000;
 /// Leader's work for each transaction besides running it (admission, log, trie); other members cannot take it over.
 const LEADER_NS: u64 = 6_000;
-/// Minimum time saving for distributing a block, in percent.
+/// If a block must be distributed, the leader's other work counts as at most 1 / `LEADER_PART` of the block's.
+const LEADER_PART: u64 = 32;
+/// Minimum time saving for distributing a block or cutting a group, in percent.
 const GAIN_PERCENT_MIN: u64 = 10;
-/// How much later than the least loaded worker the owner of a main account may finish and still get the work, percent of an
-/// equal share.
-const OWNER_SLACK_PERCENT: u64 = 25;
-/// Decay of a partition's recorded cost: each block removes 1 / `COST_MEMORY` of it.
-const COST_MEMORY: u64 = 16;
+/// Minimum number of transactions for each thread of a local plan. The engine starts no thread for fewer.
+const TXS_PER_THREAD_MIN: usize = 16;
+/// Local execution time that must pass for each transaction whose writes were recorded, which bounds the overhead of learning.
+const RECORDING_INTERVAL_NS: u64 = 100_000;
 
 /// A member that may get work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +47,13 @@ pub struct Worker {
     pub slowness_permille: u64,
     /// Fixed cost of giving it work: the round trip, nanoseconds.
     pub overhead_ns: u64,
+}
+
+impl Worker {
+    /// Returns a worker that is as fast as this node and has no round trip.
+    pub const fn equal(node: NodeId) -> Self {
+        Self { node, slowness_permille: 1000, overhead_ns: 0 }
+    }
 }
 
 /// A part of a block that one thread runs.
@@ -65,7 +75,7 @@ pub enum Distribution {
     /// If that is predicted to save time.
     #[default]
     Auto,
-    /// Whenever another member is available. Transactions of the pool go to the owners of their senders' partitions.
+    /// Whenever another member is available. Each group of pool transactions goes to the owner of its anchor's partition.
     Always,
 }
 
@@ -93,7 +103,7 @@ pub enum LocalReason {
     NoGain,
     /// This node does not lead in the term that the block is built in.
     Deposed,
-    /// This node owns the partitions of all transactions.
+    /// This node owns the anchors of all groups.
     OwnPartition,
 }
 
@@ -115,149 +125,220 @@ impl LocalReason {
     }
 }
 
-/// The decision on a block.
+/// The rule by which a block is distributed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PlanMode {
+    /// Every group goes to the owner of one of its senders' partitions.
+    Binding,
+    /// A group goes to another worker if its owners are much busier.
+    Balanced,
+    /// As [`Self::Balanced`], but only if distributing the block is predicted to save time.
+    IfFaster,
+}
+
+/// The members that can execute a block.
+#[derive(Clone, Copy, Debug)]
+pub struct PlanOptions<'a> {
+    /// The owners of the partitions.
+    pub map: &'a PartitionMap,
+    /// The available members, beginning with this node.
+    pub workers: &'a [Worker],
+    /// Number of threads on each member.
+    pub threads: usize,
+    /// The rule for distributing the block.
+    pub mode: PlanMode,
+}
+
+/// The distribution of a block across members. The fee recipient's transactions are in no share and no group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Plan {
-    /// This node runs it alone.
-    Local(LocalReason),
-    /// The workers run it: some non-empty shares for each, in the order of the workers.
-    Shares(Vec<Share>),
+pub struct Plan {
+    /// Non-empty shares, in the order of the workers.
+    pub shares: Vec<Share>,
+    /// The group of each transaction.
+    pub groups: Vec<Option<TxGroup>>,
 }
 
-/// The main account of a transaction: the called contract, else the sender.
-pub fn main_account(tx: &Transaction) -> Address {
-    match tx.to() {
-        Some(to) if !tx.input().is_empty() => to,
-        Some(_) | None => tx.signer(),
-    }
+/// The group that a transaction was planned in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TxGroup {
+    /// Number of transactions in the group.
+    pub size: u32,
+    /// The anchor's partition; `None` if the group was moved away from its owners.
+    pub anchor: Option<PartitionId>,
 }
 
-/// Plans blocks and updates its cost model with the results.
-#[derive(Clone, Debug)]
+/// Instructions for this node's execution engine.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LocalPlan {
+    /// The thread of each transaction. The engine chooses one for a transaction without an entry.
+    pub threads: Vec<Option<usize>>,
+    /// Whether the planner needs [`BlockFeedback::writes`].
+    pub record_writes: bool,
+}
+
+/// A transaction's index in its block, and a location that it wrote: a storage slot, or `None` for the account itself.
+pub type Write = (usize, Address, Option<U256>);
+
+/// The measurements of an executed block. Transactions are identified by their indices.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct BlockFeedback {
+    /// The gas used by some or all transactions.
+    pub gas_used: Vec<(usize, u64)>,
+    /// The writes of the successful transactions in block order, if they were recorded.
+    pub writes: Vec<Write>,
+    /// The shares that this node ran, and how long each took one thread, in nanoseconds.
+    pub own: Vec<(Vec<usize>, u64)>,
+    /// The transactions that ran in shares, and whether each outcome was kept. Empty for a local block.
+    pub outcomes: Vec<(usize, bool)>,
+}
+
+/// Plans blocks and learns from their execution.
+#[derive(Clone, Debug, Default)]
 pub struct Planner {
-    predictor: Predictor,
-    /// Recent run time by partition, nanoseconds.
-    partition_costs: Vec<u64>,
-}
-
-impl Default for Planner {
-    fn default() -> Self {
-        Self { predictor: Predictor::default(), partition_costs: vec![0; PARTITION_COUNT] }
-    }
+    costs: CostModel,
+    writes: WriteModel,
+    /// Local execution time that remains until writes are recorded again.
+    recording_pause_ns: u64,
 }
 
 impl Planner {
-    /// Plans a block. `workers` begins with this node; each of them runs a block on `threads` threads.
+    /// Distributes a block across members, or returns the reason to run it locally.
     pub fn plan(
         &self,
         transactions: &[Transaction],
-        map: &PartitionMap,
-        workers: &[Worker],
-        (distribution, threads): (Distribution, usize),
-    ) -> Plan {
-        if workers.len() < 2 {
-            return Plan::Local(LocalReason::Alone);
+        fee_recipient: Address,
+        options: PlanOptions<'_>,
+    ) -> Result<Plan, LocalReason> {
+        let (mode, threads) = (options.mode, options.threads.max(1) as u64);
+        if options.workers.len() < 2 {
+            return Err(LocalReason::Alone);
         }
         if transactions.is_empty() {
-            return Plan::Local(LocalReason::Light);
+            return Err(LocalReason::Light);
         }
-        let threads = threads.max(1) as u64;
-        let items = self.items(transactions, map);
-        if distribution == Distribution::Always {
-            let without_overhead =
-                workers.iter().map(|worker| Worker { overhead_ns: 0, ..*worker });
-            let placement = place(&items, &without_overhead.collect::<Vec<_>>(), threads, 0);
-            return shares(placement, workers);
+        let costs: Vec<Cost> = transactions.iter().map(|tx| self.costs.predict(tx)).collect();
+        let estimate = Estimate::new(&costs, threads);
+        let (mut workers, mut reserved_ns) = (options.workers.to_vec(), estimate.leader_ns);
+        if mode == PlanMode::IfFaster {
+            estimate.check_potential()?;
+        } else {
+            workers.iter_mut().for_each(|worker| worker.overhead_ns = 0);
+            reserved_ns = reserved_ns.min(estimate.work_ns / threads / LEADER_PART);
         }
-        let estimate = Estimate::new(&items, threads);
-        if estimate.work_ns < WORK_NS_MIN {
-            return Plan::Local(LocalReason::Light);
-        }
-        if !estimate.is_gain(estimate.alone_ns - estimate.saved_ns_max) {
-            return Plan::Local(LocalReason::NoGain);
-        }
-        let placement = place(&items, workers, threads, estimate.leader_ns);
-        if !estimate.is_gain(shared_ns(&items, &placement)) {
-            return Plan::Local(LocalReason::NoGain);
-        }
-        shares(placement, workers)
+        let costs_ns = costs.iter().map(|cost| cost.run_ns).collect();
+        let conflicts = self.writes.conflicts(transactions, costs_ns, fee_recipient);
+        let (owners, is_binding) = (&owners(transactions, options), mode == PlanMode::Binding);
+        let placer = Placer { workers: &workers, threads, reserved_ns, owners, is_binding };
+        let placement = placer.place(&conflicts);
+        let is_useful = match mode {
+            PlanMode::IfFaster => estimate.is_improved_by(&placement, workers[0].node),
+            PlanMode::Binding | PlanMode::Balanced => !placement.plan.shares.is_empty(),
+        };
+        if is_useful { Ok(placement.plan) } else { Err(LocalReason::NoGain) }
     }
 
-    /// Gives each transaction to the owner of its sender's partition, which keeps a sender's nonces together. An owner gets at
-    /// most `slots` shares, so it can begin all of them at once and no share waits for another member to take it.
-    pub fn plan_by_partition(
+    /// Plans a block that this node runs alone on `threads` threads. `distribution` is the policy that applies to later blocks.
+    pub(crate) fn plan_local(
+        &mut self,
+        transactions: &[Transaction],
+        fee_recipient: Address,
+        (distribution, threads): (Distribution, usize),
+    ) -> LocalPlan {
+        let threads = threads.min(transactions.len() / TXS_PER_THREAD_MIN);
+        let mut plan = LocalPlan::default();
+        if distribution == Distribution::Off && threads < 2 {
+            return plan;
+        }
+        plan.record_writes = distribution == Distribution::Always
+            && transactions.iter().any(|tx| hints::callee(tx).is_some());
+        let (count, work_ns) = (transactions.len() as u64, self.costs.heavy_work_ns(transactions));
+        if work_ns < WORK_NS_MIN {
+            return plan;
+        }
+        // The engine's dynamic assignment is better for light calls, and for diverse ones whose costs are uncertain.
+        let is_planned =
+            threads > 1 && work_ns >= count * CALL_NS_MIN && costs::has_few_kinds(transactions);
+        if is_planned {
+            plan.threads = self.assign_threads(transactions, fee_recipient, threads);
+        }
+        self.recording_pause_ns = self.recording_pause_ns.saturating_sub(work_ns);
+        if self.recording_pause_ns == 0 && (is_planned || distribution == Distribution::Auto) {
+            (plan.record_writes, self.recording_pause_ns) = (true, count * RECORDING_INTERVAL_NS);
+        }
+        plan
+    }
+
+    /// Returns the threads of a divisible block's groups. Independent transactions get none, so that idle threads can take them.
+    fn assign_threads(
         &self,
         transactions: &[Transaction],
-        map: &PartitionMap,
-        slots: usize,
-    ) -> Vec<Share> {
-        let mut by_owner: BTreeMap<NodeId, Vec<(usize, PartitionId, u64)>> = BTreeMap::new();
-        for (index, tx) in transactions.iter().enumerate() {
-            let partition = PartitionId::of(tx.signer());
-            let owned = by_owner.entry(map.owner(partition)).or_default();
-            owned.push((index, partition, self.cost_ns(tx)));
+        fee_recipient: Address,
+        threads: usize,
+    ) -> Vec<Option<usize>> {
+        let costs_ns: Vec<u64> = transactions.iter().map(|tx| self.cost_ns(tx)).collect();
+        let work_ns = costs_ns.iter().sum();
+        let workers = &Vec::from_iter((0..threads as u64).map(Worker::equal));
+        let placer = Placer { workers, threads: 1, reserved_ns: 0, owners: &[], is_binding: true };
+        let Placement { plan, finish_ns, stale_ns, .. } =
+            placer.place(&self.writes.conflicts(transactions, costs_ns, fee_recipient));
+        if !is_gain(finish_ns + stale_ns, work_ns) {
+            return Vec::new();
         }
-        let split = |(node, owned): (NodeId, Vec<(usize, PartitionId, u64)>)| {
-            let total_ns: u64 = owned.iter().map(|(_, _, cost_ns)| cost_ns).sum();
-            let count = (total_ns / PIECE_NS_MIN).clamp(1, slots.max(1) as u64) as usize;
-            let mut shares = vec![Share { node, indices: Vec::new(), cost_ns: 0 }; count];
-            for (index, partition, cost_ns) in owned {
-                let share = &mut shares[usize::from(partition.0) % count];
-                share.indices.push(index);
-                share.cost_ns += cost_ns;
+        let mut assigned = vec![None; transactions.len()];
+        for Share { node, indices, .. } in plan.shares {
+            for index in indices {
+                let is_grouped = plan.groups[index].is_some_and(|group| group.size > 1);
+                assigned[index] = is_grouped.then_some(node as usize);
             }
-            shares
-        };
-        by_owner.into_iter().flat_map(split).filter(|share| !share.indices.is_empty()).collect()
-    }
-
-    fn items(&self, transactions: &[Transaction], map: &PartitionMap) -> Vec<Item> {
-        let item = |tx: &Transaction| Item {
-            cost_ns: self.predictor.cost_ns(tx),
-            is_plain_transfer: self.predictor.is_plain_transfer(tx),
-            writes: self.predictor.predicted_writes(tx),
-            owner: map.owner(PartitionId::of(main_account(tx))),
-        };
-        transactions.iter().map(item).collect()
-    }
-
-    /// Predicted cost of a transaction, nanoseconds.
-    pub fn cost_ns(&self, tx: &Transaction) -> u64 {
-        self.predictor.cost_ns(tx)
-    }
-
-    /// Records a transaction's gas use and writes; `writes` is `None` if they were not sampled.
-    pub fn learn(&mut self, tx: &Transaction, gas_used: u64, writes: Option<&WriteSet>) {
-        self.predictor.learn(tx, gas_used, writes);
-    }
-
-    /// Records that one thread of this node took `actual_ns` for these transactions.
-    pub fn calibrate<'a>(
-        &mut self,
-        transactions: impl Iterator<Item = &'a Transaction> + Clone,
-        actual_ns: u64,
-    ) {
-        self.predictor.calibrate(transactions, actual_ns);
-    }
-
-    /// Adds a block's cost to the partitions of its main accounts.
-    pub fn record_partitions(&mut self, transactions: &[Transaction]) {
-        for cost in &mut self.partition_costs {
-            *cost -= *cost / COST_MEMORY;
         }
-        for tx in transactions {
-            let partition = usize::from(PartitionId::of(main_account(tx)).0);
-            self.partition_costs[partition] += self.predictor.cost_ns(tx);
-        }
+        assigned
     }
 
-    /// Recent run time by partition, nanoseconds.
-    pub fn partition_costs(&self) -> &[u64] {
-        &self.partition_costs
+    /// Returns the predicted cost of a transaction, in nanoseconds.
+    pub(crate) fn cost_ns(&self, tx: &Transaction) -> u64 {
+        self.costs.predict(tx).run_ns
+    }
+
+    /// Updates the predictions with an executed block.
+    pub fn learn(&mut self, transactions: &[Transaction], feedback: &BlockFeedback) {
+        let BlockFeedback { gas_used, writes, own, outcomes } = feedback;
+        // This precedes the creation of new kinds' profiles: a first block says nothing about the quality of learned predictions.
+        let ran =
+            outcomes.iter().filter_map(|(index, kept)| Some((transactions.get(*index)?, *kept)));
+        self.costs.record_outcomes(ran);
+        if outcomes.is_empty() && !writes.is_empty() {
+            self.costs.decay_stale_rates(transactions);
+        }
+        for (index, gas_used) in gas_used {
+            let Some(tx) = transactions.get(*index) else { continue };
+            self.costs.record_gas(tx, *gas_used);
+        }
+        for (indices, ns) in own {
+            self.costs.calibrate(indices.iter().filter_map(|index| transactions.get(*index)), *ns);
+        }
+        self.writes.learn(transactions, writes);
     }
 }
 
-/// Predicted times of a block, nanoseconds.
+/// Returns [`Placer::owners`].
+fn owners(
+    transactions: &[Transaction],
+    PlanOptions { map, workers, .. }: PlanOptions<'_>,
+) -> Vec<Option<(PartitionId, usize)>> {
+    let find = |sender: &Address| {
+        let partition = PartitionId::of(*sender);
+        Some((partition, workers.iter().position(|worker| worker.node == map.owner(partition))?))
+    };
+    let mut known = AddressMap::with_capacity_and_hasher(transactions.len(), Default::default());
+    transactions.iter().map(|tx| *known.entry(tx.signer()).or_insert_with_key(find)).collect()
+}
+
+/// Returns whether `duration_ns` is sufficiently shorter than `baseline_ns`.
+const fn is_gain(duration_ns: u64, baseline_ns: u64) -> bool {
+    duration_ns <= baseline_ns / 100 * (100 - GAIN_PERCENT_MIN)
+}
+
+/// Predicted times of a block, in nanoseconds.
 struct Estimate {
     /// One thread's time to run everything.
     work_ns: u64,
@@ -265,44 +346,44 @@ struct Estimate {
     leader_ns: u64,
     /// The leader's time if it runs the block alone.
     alone_ns: u64,
-    /// The leader's gain if other members ran everything, at no cost but its own work on their outcomes.
+    /// The leader's gain if other members ran all heavy calls, at no cost but its own work on their outcomes.
     saved_ns_max: u64,
+    /// The re-execution that recent distributed blocks suggest.
+    stale_ns: u64,
 }
 
 impl Estimate {
-    fn new(items: &[Item], threads: u64) -> Self {
-        let work_ns: u64 = items.iter().map(|item| item.cost_ns).sum();
-        let leader_ns = items.len() as u64 * LEADER_NS;
-        let calls = items.iter().filter(|item| !item.is_plain_transfer);
-        let saved = calls.map(|i| (i.cost_ns / threads).saturating_sub(REMOTE_OUTCOME_NS));
+    fn new(costs: &[Cost], threads: u64) -> Self {
+        let work_ns: u64 = costs.iter().map(|cost| cost.run_ns).sum();
+        let leader_ns = costs.len() as u64 * LEADER_NS;
+        let heavy = costs.iter().filter(|cost| cost.is_heavy);
+        let saved = heavy.map(|cost| (cost.run_ns / threads).saturating_sub(REMOTE_OUTCOME_NS));
+        let stale_ns = costs.iter().map(|cost| cost.stale_ns).sum();
         let alone_ns = work_ns / threads + leader_ns;
-        Self { work_ns, leader_ns, alone_ns, saved_ns_max: saved.sum() }
+        Self { work_ns, leader_ns, alone_ns, saved_ns_max: saved.sum(), stale_ns }
     }
 
-    /// Whether a duration saves enough time.
-    const fn is_gain(&self, duration_ns: u64) -> bool {
-        duration_ns * 100 <= self.alone_ns * (100 - GAIN_PERCENT_MIN)
+    /// Rejects a block that no placement could make faster, before its conflicts are predicted.
+    const fn check_potential(&self) -> Result<(), LocalReason> {
+        if self.work_ns < WORK_NS_MIN {
+            Err(LocalReason::Light)
+        } else if is_gain(self.alone_ns - self.saved_ns_max, self.alone_ns) {
+            Ok(())
+        } else {
+            Err(LocalReason::NoGain)
+        }
     }
-}
 
-/// Returns the predicted duration of a block under this placement.
-fn shared_ns(items: &[Item], placement: &Placement) -> u64 {
-    let Placement { pieces, finish_ns, leader_ns } = placement;
-    // One thread runs a piece, however many threads there are.
-    let longest_ns = pieces.iter().map(|piece| piece.cost_ns).max().unwrap_or_default();
-    let remote = pieces.iter().filter(|piece| piece.worker > 0);
-    let remote_count = remote.map(|piece| piece.members.len()).sum::<usize>() as u64;
-    let validation_ns = remote_count * REMOTE_OUTCOME_NS;
-    let leader_ns = leader_ns + validation_ns + stale_cost(items, pieces);
-    leader_ns.max(*finish_ns).max(longest_ns)
-}
-
-fn shares(placement: Placement, workers: &[Worker]) -> Plan {
-    let share = |Piece { worker, cost_ns, members: indices }| {
-        let node = workers[worker].node;
-        Share { node, indices, cost_ns }
-    };
-    Plan::Shares(placement.pieces.into_iter().map(share).collect())
+    /// Returns whether a placement is sufficiently faster than running the block on `leader` alone.
+    fn is_improved_by(&self, placement: &Placement, leader: NodeId) -> bool {
+        let Placement { plan: Plan { shares, .. }, finish_ns, own_finish_ns, stale_ns } = placement;
+        let remote = shares.iter().filter(|share| share.node != leader);
+        let remote_count: u64 = remote.map(|share| share.indices.len() as u64).sum();
+        let parallel_ns = (own_finish_ns + remote_count * REMOTE_OUTCOME_NS).max(*finish_ns);
+        let unplaced_ns = self.work_ns - shares.iter().map(|share| share.cost_ns).sum::<u64>();
+        let serial_ns = unplaced_ns + self.stale_ns.max(*stale_ns);
+        shares.len() > 1 && is_gain(parallel_ns + serial_ns, self.alone_ns)
+    }
 }
 
 #[cfg(test)]

@@ -207,6 +207,7 @@ const LOCAL_REASONS = new Map([
   ["ownPartition", "it owns the partition"],
   ["ownShare", "its own share of the block"],
   ["late", "the assigned member did not respond in time"],
+  ["feeRecipient", "the sender is the fee recipient"],
   ["runAgain", "run again, because the first outcome was stale"],
   ["unplanned", "added to the block after dispatch"],
   ["localState", "other members did not have the block's state"],
@@ -229,6 +230,7 @@ function path(timelines, memberCount) {
   const member = (id) => [h("i", { class: "dot", style: { "--c": colour(id) } }), link("node", id, `node ${id}`)];
   const [gateway] = timelines.filter((one) => one.stages.received !== null).sort((a, b) => a.startUnixMicros - b.startUnixMicros);
   const [partition, executor, reason] = ["partition", "executorId", "localReason"].map(known);
+  const [groupSize, anchor, ran, kept] = ["groupSize", "anchorPartition", "blockRemoteCount", "blockKeptCount"].map(known);
   const checked = `checked by ${timelines.length}${memberCount ? ` of ${memberCount}` : ""}`;
   return facts([
     gateway && ["Gateway", member(gateway.nodeId)],
@@ -236,7 +238,9 @@ function path(timelines, memberCount) {
     known("admittedBy") && ["Nonce checked by", member(known("admittedBy")), " (leader)"],
     known("admitLogIndex") && ["Admitted in", `log entry ${number(known("admitLogIndex"))}`],
     partition !== undefined && ["Partition", `0x${partitionName(partition)}, shard ${known("shard")}`],
+    groupSize > 1 && ["Group", `${number(groupSize)} transactions`, anchor !== undefined && ` at partition 0x${partitionName(anchor)}`],
     executor && ["Executed by", member(executor), reason && ` (${executor === known("builderId") ? "leader: " : ""}${localReason(reason)})`],
+    ran > 1 && ["Outcomes kept", `${number(kept)} of ${number(ran)} from followers in this block (${Math.floor(100 * kept / ran)} %)`],
     known("stateRoot") && ["State root", h("span", { class: "mono" }, short(known("stateRoot"))), ` in log entry ${number(known("blockLogIndex"))}, ${checked}`],
   ]);
 }

@@ -181,7 +181,7 @@ pub(crate) enum DistributionArg {
     /// If it is predicted to save time.
     #[default]
     Auto,
-    /// Every block. Each transaction is executed by the owner of its sender's partition.
+    /// Every block. Conflicting transactions are grouped, and each group is executed by the owner of one of its senders' partitions.
     Always,
 }
 

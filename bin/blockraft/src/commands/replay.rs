@@ -124,6 +124,7 @@ fn set_of(args: &ReplayArgs, config: ChainConfig) -> anyhow::Result<Set> {
         threads,
         repeats: args.repeats as usize,
         codes: CodeCache::default(),
+        planner: Default::default(),
     })
 }
 

@@ -37,6 +37,10 @@ struct TxPath {
     admit_log_index: Option<u64>,
     partition: Option<u8>,
     shard: Option<u64>,
+    group_size: Option<u64>,
+    anchor_partition: Option<u8>,
+    block_remote_count: Option<u64>,
+    block_kept_count: Option<u64>,
     builder_id: Option<NodeId>,
     executor_id: Option<NodeId>,
     local_reason: Option<LocalReason>,
@@ -119,6 +123,10 @@ impl TxPath {
             admit_log_index: first(|timeline| timeline.admit_log_index),
             partition: timelines.iter().find_map(|timeline| timeline.partition),
             shard: first(|timeline| timeline.shard),
+            group_size: first(|timeline| timeline.group_size),
+            anchor_partition: timelines.iter().find_map(|timeline| timeline.anchor_partition),
+            block_remote_count: first(|timeline| timeline.block_remote_count),
+            block_kept_count: first(|timeline| timeline.block_kept_count),
             builder_id: first(|timeline| timeline.builder_id),
             executor_id: executed.and_then(|timeline| timeline.executor_id),
             local_reason: executed.and_then(|timeline| timeline.local_reason),
@@ -132,10 +140,11 @@ impl TxPath {
     fn text(&self) -> String {
         let state = match self.status {
             TxStatus::Included { block_number } if self.checked_by.is_empty() => format!(
-                "is in block {block_number}\nIts path is no longer known: members keep those of the last {TIMELINE_BLOCK_COUNT_MAX} blocks, until they restart."
+                "is in block {block_number}\nIts path is no longer known: members keep those of the last {TIMELINE_BLOCK_COUNT_MAX} blocks with transactions, until they restart."
             ),
             TxStatus::Included { block_number } => {
-                format!("is in block {block_number}\n{}\n{}", self.admission(), self.execution())
+                let block = join([Some(format!("is in block {block_number}")), self.kept_share()]);
+                format!("{block}\n{}\n{}", self.admission(), self.execution())
             }
             TxStatus::Pending => "is in the pool and waits for a block".to_owned(),
             TxStatus::Queued { reason } => format!("is in the pool and cannot run yet: {reason:?}"),
@@ -144,6 +153,21 @@ impl TxPath {
             TxStatus::Unknown => "is not known".to_owned(),
         };
         format!("{} {state}", self.transaction_hash)
+    }
+
+    /// Describes the block's remote outcomes, if there were several.
+    fn kept_share(&self) -> Option<String> {
+        let (kept, ran) = self.block_kept_count.zip(self.block_remote_count)?;
+        (ran > 1).then(|| {
+            let percent = kept.saturating_mul(100) / ran;
+            format!("{kept} of {ran} outcomes from followers kept ({percent} %)")
+        })
+    }
+
+    fn group(&self) -> Option<String> {
+        let size = self.group_size.filter(|size| *size > 1)?;
+        let anchor = self.anchor_partition.map(|anchor| format!(" at partition {anchor:#04x}"));
+        Some(format!("in a group of {size}{}", anchor.unwrap_or_default()))
     }
 
     fn admission(&self) -> String {
@@ -170,6 +194,7 @@ impl TxPath {
         let place = self.partition.zip(self.shard);
         join([
             place.map(|(partition, shard)| format!("partition {partition:#04x}, shard {shard}")),
+            self.group(),
             Some(executor),
             Some(root.unwrap_or_else(|| format!("root {checked}"))),
         ])
@@ -218,6 +243,18 @@ mod tests {
             "partition 0xe9, shard 3 · executed by node 3 · root 0x5c…5c in log entry 43, checked by 3 of 3",
         ];
         assert_eq!(lines(&timelines()), expected);
+    }
+
+    #[test]
+    fn the_group_and_the_kept_share_are_shown() {
+        let mut all = timelines();
+        (all[0].group_size, all[0].anchor_partition) = (Some(40), Some(0x31));
+        (all[0].block_kept_count, all[0].block_remote_count) = (Some(310), Some(312));
+        let text = TxPath::new(B256::ZERO, TxStatus::Unknown, &all, 3).text();
+        assert!(text.contains("block 7 · 310 of 312 outcomes from followers kept (99 %)\n"));
+        assert!(text.contains("shard 3 · in a group of 40 at partition 0x31 · executed by node 3"));
+        all[0].group_size = Some(1);
+        assert_eq!(lines(&all), lines(&timelines()));
     }
 
     #[test]

@@ -86,6 +86,8 @@ fn real_blocks_give_their_headers_results_on_three_members() {
     const BYZANTIUM: u64 = 4_370_000;
     let Some(pack) = unpack(&["pevm"]) else { return };
     let result = on_three_members(&[], &[&pack.path().join("pevm/complete")]);
+    let total = |field: &str| result["total"][field].as_u64().unwrap();
+    assert!(10 * total("executedAgain") < total("transactions"), "{}", result["total"]);
     for block in result["blocks"].as_array().unwrap() {
         let fields = block["asInHeader"].as_array().unwrap();
         assert!(

@@ -1,6 +1,11 @@
 //! Builds and executes blocks: those that a leader makes from the pool, and payloads of a consensus client.
 
-use super::{Chain, gas_ratio::GasRatio, prefetch::Prefetched, replay::StagedBlock};
+use super::{
+    Chain,
+    gas_ratio::GasRatio,
+    prefetch::Prefetched,
+    replay::{DeferredFeedback, StagedBlock},
+};
 use crate::{
     clock::Stopwatch,
     error::NodeError,
@@ -16,10 +21,10 @@ use blockraft_execution::{
     execute, execute_share, next_header,
 };
 use blockraft_primitives::{
-    ChainSpec, DropReason, Receipt, StateReader, Transaction,
+    ChainSpec, DropReason, StateReader, Transaction,
     limits::{ENGINE_BUILD_RUN_MS_MAX, TX_RUN_SECONDS_MAX},
 };
-use blockraft_protocol::{BlockSource, BlockWork, PoolBlock};
+use blockraft_protocol::{BlockFeedback, BlockSource, BlockWork, LocalPlan, PoolBlock};
 use blockraft_replica::{
     BlockLimits, BlockPlan, BuildOrder, Cut, LocalOptions, Proposal, state_after,
 };
@@ -56,6 +61,7 @@ pub(crate) struct BlockBuilder {
     pub(crate) watchdog: Watchdog,
     /// The block of another chain that is being replayed.
     pub(super) staged: Mutex<Option<Arc<StagedBlock>>>,
+    pub(super) replay_feedback: Mutex<Option<DeferredFeedback>>,
     /// Set once the node can reach other members.
     distributor: OnceLock<Distributor>,
 }
@@ -122,6 +128,7 @@ impl BlockBuilder {
             limits: BlockLimits::default(),
             watchdog: Watchdog::new(TX_RUN_SECONDS_MAX),
             staged: Mutex::default(),
+            replay_feedback: Mutex::default(),
             distributor: OnceLock::new(),
         }
     }
@@ -292,17 +299,21 @@ impl BlockBuilder {
         let source = |_: usize| BlockSource::Payload(Arc::new(header.clone()));
         let source = shared_if(access == ParentAccess::Everywhere, &source);
         let (remote_outcomes, samples, dispatch) = self.run_remotely(&input, source, state);
-        let (threads, early_count) = (self.threads(), early_outcomes.len());
-        let options =
-            ExecutionOptions { threads, remote_outcomes, early_outcomes, ..self.code_options() };
+        let early_count = early_outcomes.len();
+        let planned = self.planned_options(&input, &dispatch);
+        let options = ExecutionOptions { remote_outcomes, early_outcomes, ..planned };
         let running = Stopwatch::start();
         let result = self.on_workers(transactions, || execute(&input, state, options))?;
         let (kept, included) = (result.kept_indices, (0..transactions.len()).collect());
-        self.record_run(header, Dispatch { kept, included, ..dispatch }, result.executed_again);
-        let gas_used: Vec<_> = gas_used_of(&result.block.receipts).enumerate().collect();
+        let dispatch = Dispatch { kept, included, ..dispatch };
         // The cost model needs the time of the whole block, so that of the early transactions is extrapolated.
         let each_ns = running.elapsed_ns() / (transactions.len() - early_count).max(1) as u64;
-        self.learn(transactions, &gas_used, samples, each_ns * transactions.len() as u64);
+        let (receipts, took_ns) = (&result.block.receipts, each_ns * transactions.len() as u64);
+        self.learn(
+            transactions,
+            &samples.into_feedback(&dispatch, receipts, result.writes, took_ns),
+        );
+        self.record_run(header, dispatch, result.executed_again);
         Ok(result.block)
     }
 
@@ -323,27 +334,23 @@ impl BlockBuilder {
             BlockInput { spec, header, transactions: shared, ommers: &[], withdrawals: &[] };
         let (remote_outcomes, samples, dispatch) = self.run_remotely(&block, source, state);
         let watchdog = Some(self.watchdog.clone());
-        let threads = self.threads();
+        let planned = self.planned_options(&block, &dispatch);
         // The time begins here, so that outcomes which other members have computed are not thrown away.
         let running = Stopwatch::start();
         let deadline = time_max.map(|time| Deadline::new(move || running.elapsed() >= time));
-        let options = ExecutionOptions {
-            threads,
-            remote_outcomes,
-            watchdog,
-            deadline,
-            ..self.code_options()
-        };
+        let options = ExecutionOptions { remote_outcomes, watchdog, deadline, ..planned };
         let result = self.on_workers(transactions, || build(input, state, options))?;
         if dispatch.local_reason.is_none() {
             running.record_stage("commit");
         }
-        let BlockResult { block, kept_indices: kept, executed_again, .. } = result;
-        let included = block.included.clone();
-        self.record_run(header, Dispatch { kept, included, ..dispatch }, executed_again);
-        let gas_used = gas_used_of(&block.receipts);
-        let gas_used: Vec<_> = block.included.iter().copied().zip(gas_used).collect();
-        self.learn(transactions, &gas_used, samples, running.elapsed_ns());
+        let BlockResult { block, kept_indices: kept, executed_again, writes, .. } = result;
+        let took_ns = running.elapsed_ns();
+        let dispatch = Dispatch { kept, included: block.included.clone(), ..dispatch };
+        self.learn(
+            transactions,
+            &samples.into_feedback(&dispatch, &block.receipts, writes, took_ns),
+        );
+        self.record_run(header, dispatch, executed_again);
         let gas_limits =
             block.transactions.iter().map(|tx| tx.gas_limit()).fold(0, u64::saturating_add);
         self.gas_ratio.record(gas_limits, block.gas_used);
@@ -399,15 +406,27 @@ impl BlockBuilder {
         metrics::counter!("blockraft_execution_seeds_kept_total").increment(0);
     }
 
-    fn learn(
-        &self,
-        transactions: &[Transaction],
-        gas_used: &[(usize, u64)],
-        samples: CostSamples,
-        took_ns: u64,
-    ) {
+    fn learn(&self, transactions: &[Transaction], feedback: &BlockFeedback) {
         if let Some(distributor) = self.distributor.get() {
-            distributor.learn(transactions, gas_used, samples, took_ns);
+            distributor.learn(transactions, feedback);
+            distributor.publish_metrics();
+        }
+    }
+
+    /// Returns the options for running or committing a block on this node's threads, with the planner's instructions.
+    fn planned_options(&self, input: &BlockInput<'_>, dispatch: &Dispatch) -> ExecutionOptions {
+        let plan = match (self.distributor.get(), dispatch.local_reason) {
+            (_, None) => LocalPlan { record_writes: true, ..LocalPlan::default() },
+            (Some(distributor), _) => {
+                distributor.plan_local(input.transactions, input.header.beneficiary)
+            }
+            (None, _) => LocalPlan::default(),
+        };
+        ExecutionOptions {
+            threads: self.threads(),
+            planned_threads: plan.threads,
+            record_writes: plan.record_writes,
+            ..self.code_options()
         }
     }
 
@@ -415,12 +434,6 @@ impl BlockBuilder {
     pub(crate) fn code_options(&self) -> ExecutionOptions {
         ExecutionOptions { code_cache: Some(self.codes.clone()), ..ExecutionOptions::default() }
     }
-}
-
-/// The gas that each transaction of a block used.
-pub(super) fn gas_used_of(receipts: &[Receipt]) -> impl Iterator<Item = u64> {
-    let before = std::iter::once(0).chain(receipts.iter().map(|r| r.cumulative_gas_used));
-    receipts.iter().zip(before).map(|(receipt, before)| receipt.cumulative_gas_used - before)
 }
 
 /// Counts the transactions that leave the pool unexecuted, and logs those that the executor cannot run.

@@ -1,6 +1,6 @@
 //! Replays a block of another chain, independently of this chain, on an in-memory copy of the state that it reads.
 
-use super::{BlockBuilder, build::gas_used_of};
+use super::BlockBuilder;
 use crate::{clock::Stopwatch, observe::dispatch::Dispatch, sharing::distributor::Distributor};
 use alloy_consensus::Header;
 use alloy_eips::eip4895::Withdrawal;
@@ -11,7 +11,7 @@ use blockraft_primitives::{
     ChainSpec, ClusterGenesis, MemoryState, NodeId, Settings, SettingsRecord, Transaction,
     decode_transactions,
 };
-use blockraft_protocol::{BlockSource, BlockWork};
+use blockraft_protocol::{BlockFeedback, BlockSource, BlockWork};
 use blockraft_validation::receipts_root_and_bloom;
 use std::{error::Error, sync::Arc};
 
@@ -30,6 +30,15 @@ pub(crate) struct StagedBlock {
     header: Arc<Header>,
     transactions: Vec<Transaction>,
     withdrawals: Vec<Withdrawal>,
+}
+
+/// The measurements of the last replayed block. The planner gets them only when another block follows, so that repetitions are not
+/// planned with knowledge of their own results.
+#[derive(Debug)]
+pub(super) struct DeferredFeedback {
+    hash: B256,
+    transactions: Vec<Transaction>,
+    feedback: BlockFeedback,
 }
 
 impl StagedBlock {
@@ -81,24 +90,35 @@ impl BlockBuilder {
             source: BlockSource::Payload(header.clone()),
             transactions: transactions.clone(),
         };
+        if let Some(last) = self.replay_feedback.lock().take_if(|last| last.hash != hash) {
+            distributor.learn(&last.transactions, &last.feedback);
+        }
         let dispatch = Stopwatch::start();
         let run_own =
             |indices: &[usize]| execute_share(&input, state, indices, self.code_options());
-        let (outcomes, Dispatch { mut parts, .. }) = distributor.run(work, &self.workers, run_own);
+        let (outcomes, record) = distributor.run(work, &self.workers, run_own);
         let (remote_outcomes, samples) = self.workers.install(|| outcomes.decode());
         let (dispatch, outcome_count) = (dispatch.elapsed(), remote_outcomes.len());
 
         let commit = Stopwatch::start();
-        let options =
-            ExecutionOptions { threads: self.threads(), remote_outcomes, ..self.code_options() };
+        let options = ExecutionOptions {
+            threads: self.threads(),
+            remote_outcomes,
+            record_writes: true,
+            ..self.code_options()
+        };
         let result = self
             .workers
             .install(|| execute(&input, state, options))
             .map_err(|error| error.to_string())?;
         let (commit, executed) = (commit.elapsed(), result.block);
 
-        let gas_used: Vec<_> = gas_used_of(&executed.receipts).enumerate().collect();
-        distributor.update_model(transactions, &gas_used, samples, commit.as_nanos() as u64);
+        let (kept, included) = (result.kept_indices, (0..transactions.len()).collect());
+        let (record, took_ns) = (Dispatch { kept, included, ..record }, commit.as_nanos() as u64);
+        let feedback = samples.into_feedback(&record, &executed.receipts, result.writes, took_ns);
+        *self.replay_feedback.lock() =
+            Some(DeferredFeedback { hash, transactions: transactions.clone(), feedback });
+        let mut parts = record.parts;
         let mut is_left = vec![true; transactions.len()];
         parts.iter().flat_map(|(_, indices)| indices).for_each(|index| is_left[*index] = false);
         parts.push((own_id, (0..transactions.len()).filter(|index| is_left[*index]).collect()));

@@ -3,13 +3,14 @@
 //! Each executor sees only the parent state and its own share. Its outcomes go through the wire encoding and
 //! are committed like those of another member. The result is the same for any number of executors.
 
+use alloy_consensus::Transaction as _;
 use alloy_eips::eip7928::BlockAccessList;
 use blockraft_execution::{
     BlockInput, ExecutedBlock, ExecutionError, ExecutionOptions, Outcome, decode_outcomes,
     encode_outcomes, execute as execute_parallel, execute_block, execute_listed, execute_share,
 };
 use blockraft_primitives::StateReader;
-use blockraft_protocol::{PARTITION_COUNT, PartitionId, main_account};
+use blockraft_protocol::{PARTITION_COUNT, PartitionId};
 use rayon::prelude::*;
 
 /// The executors of a block.
@@ -44,7 +45,8 @@ pub(super) fn execute(
     Ok(execute_parallel(input, state, options)?.block)
 }
 
-/// The executors' outcomes for their shares.
+/// The executors' outcomes for their shares. The placement deliberately ignores conflicts, so that the public suites exercise
+/// stale outcomes.
 fn remote_outcomes(
     input: &BlockInput<'_>,
     state: &dyn StateReader,
@@ -55,7 +57,8 @@ fn remote_outcomes(
     }
     let mut shares = vec![Vec::new(); executors];
     for (index, tx) in input.transactions.iter().enumerate() {
-        let PartitionId(partition) = PartitionId::of(main_account(tx));
+        let callee = tx.to().filter(|_| !tx.input().is_empty());
+        let PartitionId(partition) = PartitionId::of(callee.unwrap_or_else(|| tx.signer()));
         shares[usize::from(partition) * executors / PARTITION_COUNT].push(index);
     }
     let outcomes = shares.par_iter().filter(|share| !share.is_empty()).map(|share| {

@@ -2,14 +2,14 @@
 
 use blockraft_api::{LocalReason, PartReport, PartitionMapReport};
 use blockraft_primitives::{NodeId, node_number};
-use blockraft_protocol::{PartitionId, PartitionMap};
+use blockraft_protocol::{PartitionMap, TxGroup};
 use std::collections::BTreeMap;
 
 /// The partition map that a block was planned with.
 #[derive(Clone, Debug)]
 pub(crate) struct PlannedMap {
     pub(crate) map: PartitionMap,
-    /// Whether each transaction was dispatched to the owner of its sender's partition.
+    /// Whether each group was dispatched to the owner of its anchor's partition.
     pub(crate) is_binding: bool,
 }
 
@@ -32,8 +32,8 @@ pub(crate) struct Dispatch {
     /// Why no transaction went to another member; `None` if some did.
     pub(crate) local_reason: Option<LocalReason>,
     pub(crate) map: Option<PlannedMap>,
-    /// Number of candidates that the plan covered.
-    pub(crate) planned_count: usize,
+    /// The group of each candidate that the plan covered; `None` for the fee recipient's transactions.
+    pub(crate) groups: Vec<Option<TxGroup>>,
     /// The members that ran shares, each with the ascending indices of one share.
     pub(crate) parts: Vec<(NodeId, Vec<usize>)>,
     /// Ascending indices of the outcomes that went into the block.
@@ -50,21 +50,22 @@ impl Dispatch {
 
     /// Returns the member whose execution of the block's transaction at `position` counted, and the reason if that is the
     /// builder.
-    pub(super) fn executor_of(
-        &self,
-        position: usize,
-        partition: PartitionId,
-    ) -> Option<(NodeId, Option<LocalReason>)> {
+    pub(super) fn executor_of(&self, position: usize) -> Option<(NodeId, Option<LocalReason>)> {
         let index = *self.included.get(position)?;
+        if self.groups.get(index) == Some(&None) {
+            return Some((self.builder, Some(LocalReason::FeeRecipient)));
+        }
         if self.local_reason.is_some() {
             return Some((self.builder, self.local_reason));
         }
         let part = self.parts.iter().find(|(_, indices)| indices.binary_search(&index).is_ok());
         let binding = self.map.as_ref().filter(|planned| planned.is_binding);
-        let is_owner = binding.map(|planned| planned.map.owner(partition) == self.builder);
+        let anchor = self.group_of(position).and_then(|group| group.anchor);
+        let is_owner =
+            binding.zip(anchor).map(|(planned, anchor)| planned.map.owner(anchor) == self.builder);
         let is_kept = self.kept.binary_search(&index).is_ok();
         let reason = match (part, is_owner) {
-            _ if index >= self.planned_count => LocalReason::Unplanned,
+            _ if index >= self.groups.len() => LocalReason::Unplanned,
             (Some((member, _)), _) if *member != self.builder && is_kept => {
                 return Some((*member, None));
             }
@@ -74,6 +75,19 @@ impl Dispatch {
             (None, None) | (_, Some(false)) => LocalReason::Late,
         };
         Some((self.builder, Some(reason)))
+    }
+
+    /// Returns the group of the block's transaction at `position`.
+    pub(super) fn group_of(&self, position: usize) -> Option<TxGroup> {
+        *self.groups.get(*self.included.get(position)?)?
+    }
+
+    /// Returns the number of transactions that other members ran and how many of those outcomes were kept, if they ran any.
+    pub(super) fn remote_counts(&self) -> Option<(u64, u64)> {
+        let remote = self.report().into_iter().filter(|it| it.node_id != node_number(self.builder));
+        remote
+            .map(|part| (part.transaction_count, part.kept_count.unwrap_or_default()))
+            .reduce(|a, b| (a.0 + b.0, a.1 + b.1))
     }
 
     /// Returns how many transactions each member ran and how many of its outcomes were kept, by member number.
@@ -113,18 +127,19 @@ impl Dispatch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use LocalReason::{Late, Light, OwnPartition, OwnShare, RunAgain, Unplanned};
+    use LocalReason::{FeeRecipient, Late, Light, OwnPartition, OwnShare, RunAgain, Unplanned};
+    use blockraft_protocol::PartitionId;
 
     const OWN: PartitionId = PartitionId(0);
     const OTHER: PartitionId = PartitionId(255);
 
     /// Candidate 1 was left out of the block, so later positions differ from their indices.
-    fn shared(is_binding: bool) -> Dispatch {
+    fn shared(is_binding: bool, anchor: PartitionId) -> Dispatch {
         Dispatch {
             builder: 1,
             local_reason: None,
             map: Some(PlannedMap { map: PartitionMap::split_evenly(&[1, 2]), is_binding }),
-            planned_count: 6,
+            groups: vec![Some(TxGroup { size: 2, anchor: Some(anchor) }); 6],
             parts: vec![(1, vec![0]), (2, vec![1, 2, 3]), (1, vec![4]), (3, Vec::new())],
             kept: vec![0, 2, 4],
             included: vec![0, 2, 3, 4, 5, 6],
@@ -144,11 +159,13 @@ mod tests {
             (false, 3, OTHER, Some((1, Some(OwnShare)))),
             (false, 4, OWN, Some((1, Some(Late)))),
         ];
-        for (is_binding, position, partition, expected) in rows {
-            assert_eq!(shared(is_binding).executor_of(position, partition), expected, "{position}");
+        for (is_binding, position, anchor, expected) in rows {
+            assert_eq!(shared(is_binding, anchor).executor_of(position), expected, "{position}");
         }
         let local = Dispatch { included: vec![0], ..Dispatch::local(1, Light) };
-        assert_eq!(local.executor_of(0, OTHER), Some((1, Some(Light))));
+        assert_eq!(local.executor_of(0), Some((1, Some(Light))));
+        let payout = Dispatch { groups: vec![None; 6], ..shared(true, OTHER) };
+        assert_eq!(payout.executor_of(4), Some((1, Some(FeeRecipient))));
     }
 
     #[test]
@@ -158,7 +175,8 @@ mod tests {
             transaction_count,
             kept_count: Some(kept),
         };
-        assert_eq!(shared(true).report(), [part(1, 2, 2), part(2, 3, 1)]);
+        assert_eq!(shared(true, OWN).remote_counts(), Some((3, 1)));
+        assert_eq!(shared(true, OWN).report(), [part(1, 2, 2), part(2, 3, 1)]);
         let local = |reason| Dispatch { included: vec![0, 1], ..Dispatch::local(1, reason) };
         assert_eq!(local(OwnPartition).report(), [part(1, 2, 2)]);
         assert_eq!(local(Light).report(), []);

@@ -276,10 +276,7 @@ impl Timelines {
             elections.find_gap(&blocks);
         }
         drop(elections);
-        let mut count: usize = blocks.iter().map(|block| block.arrivals.len()).sum();
-        while blocks.len() > TIMELINE_BLOCK_COUNT_MAX || count > TIMELINE_TX_COUNT_MAX {
-            count -= blocks.pop_front().map_or(0, |block| block.arrivals.len());
-        }
+        evict(&mut blocks);
     }
 
     fn take_dispatch(&self, parent: B256) -> Option<Dispatch> {
@@ -325,8 +322,11 @@ impl Timelines {
             committed: after(times.committed),
             applied: after(times.applied),
         };
-        let executed = times.dispatch.as_ref().and_then(|d| d.executor_of(index, partition));
-        let (executor, local_reason) = executed.unzip();
+        let dispatch = times.dispatch.as_ref();
+        let (executor, local_reason) = dispatch.and_then(|it| it.executor_of(index)).unzip();
+        let group = dispatch.and_then(|it| it.group_of(index));
+        let (block_remote_count, block_kept_count) =
+            dispatch.and_then(Dispatch::remote_counts).unzip();
         Some(TxTimeline {
             block_number: times.number,
             block_hash: times.hash,
@@ -336,6 +336,10 @@ impl Timelines {
             executor_id: executor.map(node_number),
             local_reason: local_reason.flatten(),
             partition: Some(partition.0),
+            group_size: group.map(|group| group.size.into()),
+            anchor_partition: group.and_then(|group| group.anchor).map(|anchor| anchor.0),
+            block_remote_count,
+            block_kept_count,
             recovered_by: stages.received.map(|_| node_number(arrival.recovered_by)),
             admitted_by: arrival.is_admitted_here.then_some(node_id),
             admit_log_index: stages.admitted.map(|_| arrival.log_index),
@@ -344,6 +348,22 @@ impl Timelines {
             stages,
             ..TxTimeline::default()
         })
+    }
+}
+
+/// Enforces the limits after a block was added. Empty blocks are kept only while reports show them, and displace no others.
+fn evict(blocks: &mut VecDeque<BlockTimes>) {
+    if let Some(unreported) = blocks.len().checked_sub(TIMELINE_BLOCK_COUNT_MAX + 1)
+        && blocks[unreported].arrivals.is_empty()
+    {
+        blocks.remove(unreported);
+    }
+    let sizes = blocks.iter().map(|block| block.arrivals.len()).filter(|size| *size > 0);
+    let (mut block_count, mut tx_count) = (sizes.clone().count(), sizes.sum::<usize>());
+    while block_count > TIMELINE_BLOCK_COUNT_MAX || tx_count > TIMELINE_TX_COUNT_MAX {
+        let size = blocks.pop_front().map_or(0, |block| block.arrivals.len());
+        block_count -= usize::from(size > 0);
+        tx_count -= size;
     }
 }
 
@@ -462,6 +482,19 @@ mod tests {
         assert_eq!(found, StageTimes { committed: Some(0), applied, ..StageTimes::default() });
         assert_eq!(find(&timelines, &foreign.hash(), 1), None);
         assert_eq!(find(&timelines, &B256::ZERO, 0), None);
+    }
+
+    #[test]
+    fn empty_blocks_do_not_evict_paths() {
+        let timelines = Timelines::new();
+        let (first, limit) =
+            (block(0, None, vec![transaction(0)]), TIMELINE_BLOCK_COUNT_MAX as u64);
+        apply(&timelines, &first);
+        (1..=3 * limit).for_each(|number| apply(&timelines, &block(number, None, Vec::new())));
+        assert!(find(&timelines, &first.hash(), 0).is_some());
+        assert_eq!(timelines.blocks.lock().len(), TIMELINE_BLOCK_COUNT_MAX + 1);
+        let reported = timelines.blocks_after(0).into_iter().map(|block| block.number);
+        assert!(reported.eq(2 * limit + 1..=3 * limit));
     }
 
     #[test]

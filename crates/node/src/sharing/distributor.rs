@@ -6,12 +6,13 @@ use crate::{
     peers::Peers,
     sharing::{job_runner::JobRunner, watcher::ClusterWatcher},
 };
+use alloy_primitives::Address;
 use blockraft_api::{Disagreement, DisagreementAnswer, LocalReason};
 use blockraft_execution::{ExecutionError, Outcome, decode_outcomes};
-use blockraft_primitives::{NodeId, Transaction};
+use blockraft_primitives::{NodeId, Receipt, Transaction};
 use blockraft_protocol::{
-    BlockFeedback, BlockWork, Distribution, Evidence, JobEvent, JobId, JobTracker, PartitionMap,
-    WriteLocation, WriteSet,
+    BlockFeedback, BlockWork, Distribution, Evidence, JobEvent, JobId, JobTracker, LocalPlan,
+    PartitionMap, Write,
 };
 use blockraft_raft::Spawner;
 use bytes::Bytes;
@@ -19,10 +20,8 @@ use rayon::{
     ThreadPool,
     iter::{IntoParallelIterator, ParallelIterator},
 };
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
-/// Approximate number of a block's outcomes whose writes the cost model gets.
-const WRITES_SAMPLE: usize = 64;
 /// Approximate number of a block's transactions whose gas the cost model gets.
 const GAS_SAMPLE: usize = 256;
 
@@ -49,16 +48,42 @@ struct OwnShare {
 pub(crate) struct CostSamples {
     /// This node's shares, and how long each took one thread, nanoseconds.
     own: Vec<(Vec<usize>, u64)>,
-    writes: BTreeMap<usize, WriteSet>,
+}
+
+impl CostSamples {
+    /// Returns the planner's feedback on an executed block. `alone_ns` is its duration, which is used if it was not distributed.
+    pub(crate) fn into_feedback(
+        self,
+        dispatch: &Dispatch,
+        receipts: &[Receipt],
+        writes: Vec<Write>,
+        alone_ns: u64,
+    ) -> BlockFeedback {
+        let Dispatch { included, parts, kept, .. } = dispatch;
+        let own = if self.own.is_empty() { vec![(included.clone(), alone_ns)] } else { self.own };
+        let step = (receipts.len() / GAS_SAMPLE).max(1);
+        let gas_used = included.iter().copied().zip(gas_used_of(receipts)).step_by(step).collect();
+        let ran = parts.iter().flat_map(|(_, indices)| indices);
+        let outcomes = ran
+            .filter(|index| included.binary_search(index).is_ok())
+            .map(|index| (*index, kept.binary_search(index).is_ok()))
+            .collect();
+        BlockFeedback { gas_used, writes, own, outcomes }
+    }
+}
+
+/// Returns the gas that each transaction of a block used.
+pub fn gas_used_of(receipts: &[Receipt]) -> impl Iterator<Item = u64> {
+    let before = std::iter::once(0).chain(receipts.iter().map(|r| r.cumulative_gas_used));
+    receipts.iter().zip(before).map(|(receipt, before)| receipt.cumulative_gas_used - before)
 }
 
 impl RemoteOutcomes {
     /// Decodes the outcomes, by index in the block, on the rayon pool of the caller.
     pub(crate) fn decode(self) -> (Vec<(usize, Outcome)>, CostSamples) {
-        let Self { remote, own, mut samples } = self;
+        let Self { remote, own, samples } = self;
         let mut outcomes = decode(remote);
         outcomes.extend(own);
-        samples.writes = sample_writes(&outcomes);
         (outcomes, samples)
     }
 }
@@ -113,12 +138,12 @@ impl Distributor {
         }
         let planning = Stopwatch::start();
         let work = work();
-        let planned_count = work.transactions.len();
-        let mut dispatch = Dispatch { builder, planned_count, ..Dispatch::default() };
+        let mut dispatch = Dispatch { builder, ..Dispatch::default() };
         let job = self.0.begin(|tracker, now| {
             let is_binding = tracker.is_by_partition(&work);
             let commands = tracker.begin(now, work);
             dispatch.map = tracker.map().map(|map| PlannedMap { map: map.clone(), is_binding });
+            dispatch.groups = tracker.groups().to_vec();
             commands
         });
         planning.record_stage("plan");
@@ -172,40 +197,23 @@ impl Distributor {
         done
     }
 
-    /// Calls [`Self::update_model`] with a block of the chain, and publishes the metrics.
-    pub(crate) fn learn(
+    /// Plans a block that this node runs alone.
+    pub(crate) fn plan_local(
         &self,
         transactions: &[Transaction],
-        gas_used: &[(usize, u64)],
-        samples: CostSamples,
-        alone_ns: u64,
-    ) {
-        self.update_model(transactions, gas_used, samples, alone_ns);
-        self.0.with_tracker(|tracker| publish_metrics(tracker));
+        fee_recipient: Address,
+    ) -> LocalPlan {
+        self.0.with_tracker(|tracker| tracker.plan_local(transactions, fee_recipient))
     }
 
-    /// Updates the cost model with a block that was built. `gas_used` is by index in the block; a block that this node ran alone
-    /// took `alone_ns`.
-    pub(crate) fn update_model(
-        &self,
-        transactions: &[Transaction],
-        gas_used: &[(usize, u64)],
-        samples: CostSamples,
-        alone_ns: u64,
-    ) {
-        let CostSamples { mut own, writes } = samples;
-        let shared = !own.is_empty();
-        if !shared {
-            own.push(((0..transactions.len()).collect(), alone_ns));
-        }
-        let step = (gas_used.len() / GAS_SAMPLE).max(1);
-        let sampled = gas_used
-            .iter()
-            .enumerate()
-            .filter(|(n, (index, _))| n.is_multiple_of(step) || writes.contains_key(index));
-        let gas_used = sampled.map(|(_, used)| *used).collect();
-        let feedback = BlockFeedback { gas_used, writes, own, shared };
-        self.0.with_tracker(|tracker| tracker.learn(transactions, &feedback));
+    /// Updates the planner with an executed block.
+    pub(crate) fn learn(&self, transactions: &[Transaction], feedback: &BlockFeedback) {
+        self.0.with_tracker(|tracker| tracker.learn(transactions, feedback));
+    }
+
+    /// Publishes the counters of units and decisions.
+    pub(crate) fn publish_metrics(&self) {
+        self.0.with_tracker(|tracker| publish_metrics(tracker));
     }
 
     /// Returns the disagreements between members, oldest first.
@@ -240,19 +248,6 @@ fn decode(shares: Vec<(Vec<usize>, Bytes)>) -> Vec<(usize, Outcome)> {
             .filter_map(move |(place, outcome)| Some((*indices.get(place)?, outcome)))
     });
     decoded.collect()
-}
-
-fn sample_writes(outcomes: &[(usize, Outcome)]) -> BTreeMap<usize, WriteSet> {
-    let step = (outcomes.len() / WRITES_SAMPLE).max(1);
-    outcomes.iter().step_by(step).map(|(index, outcome)| (*index, write_set(outcome))).collect()
-}
-
-fn write_set(outcome: &Outcome) -> WriteSet {
-    let location = |(address, slot): (_, Option<_>)| match slot {
-        None => WriteLocation::Account(address),
-        Some(slot) => WriteLocation::Slot(address, slot),
-    };
-    WriteSet { locations: outcome.writes().map(location).collect() }
 }
 
 fn disagreement(evidence: &Evidence) -> Disagreement {

@@ -7,16 +7,17 @@
 use super::{JobCommand, JobTarget, JobTracker, Micros, workers::Patience};
 use crate::{
     partition::PartitionMap,
-    plan::{Distribution, LocalReason, Plan, WriteSet},
+    plan::{
+        BlockFeedback, Distribution, LocalPlan, LocalReason, PlanMode, PlanOptions, Share, TxGroup,
+        Worker,
+    },
     units::{PayloadWork, PoolWork, UnitWork},
 };
 use alloy_consensus::Header;
 use alloy_primitives::{Address, B256};
 use blockraft_primitives::{AdmissionId, NodeId, Transaction};
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
-/// Number of blocks between checks of the partition map's balance.
-const REBALANCE_INTERVAL: u64 = 32;
 /// Predicted cost of a probe on this node, nanoseconds.
 const PROBE_NS: u64 = 2_000_000;
 /// Most transactions in a probe.
@@ -62,6 +63,13 @@ pub struct PoolBlock {
 }
 
 impl BlockWork {
+    fn fee_recipient(&self) -> Address {
+        match &self.source {
+            BlockSource::Pool(block) => block.fee_recipient,
+            BlockSource::Payload(header) => header.beneficiary,
+        }
+    }
+
     /// The term that the block belongs to; `None` for a payload.
     fn term(&self) -> Option<u64> {
         match &self.source {
@@ -69,19 +77,6 @@ impl BlockWork {
             BlockSource::Payload(_) => None,
         }
     }
-}
-
-/// The measurements of a block, for the cost model.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct BlockFeedback {
-    /// Gas used, by index in the block, of some or all transactions.
-    pub gas_used: Vec<(usize, u64)>,
-    /// Locations written, by index in the block, where they are known.
-    pub writes: BTreeMap<usize, WriteSet>,
-    /// The shares that this node ran, and how long each took one thread, nanoseconds.
-    pub own: Vec<(Vec<usize>, u64)>,
-    /// Whether other members ran a part of the block.
-    pub shared: bool,
 }
 
 /// A block that members are executing. Height and parent are in its fence.
@@ -129,18 +124,14 @@ impl JobTracker {
         let mut out = Vec::new();
         self.close(&mut out);
         let is_by_partition = self.is_by_partition(&work);
-        let plan = match is_by_partition {
-            true => self.plan_by_partition(&work),
-            false => self.plan(&work),
-        };
         let target = JobTarget {
             term: work.term().unwrap_or_default(),
             height: work.height,
             parent: work.parent,
         };
-        let shares = match plan {
-            Plan::Shares(shares) => shares,
-            Plan::Local(reason) => {
+        let shares = match self.plan(&work) {
+            Ok(shares) => shares,
+            Err(reason) => {
                 let may_probe = match reason {
                     LocalReason::NoGain | LocalReason::Alone | LocalReason::OwnPartition => true,
                     // The map follows the members on an idle chain, too.
@@ -170,26 +161,29 @@ impl JobTracker {
         out
     }
 
-    /// Returns whether each transaction of a block goes to the owner of its sender's partition. Payloads are placed by predicted
-    /// conflicts under every distribution.
+    /// Returns whether every group of a block goes to the owner of its anchor's partition. For payloads, owners are only preferred.
     pub fn is_by_partition(&self, work: &BlockWork) -> bool {
         self.distribution == Distribution::Always && work.term().is_some()
     }
 
-    /// Updates the cost model with a block that was built.
+    /// Returns the group of each transaction in the block that was begun last; empty if that block was not placed.
+    pub fn groups(&self) -> &[Option<TxGroup>] {
+        &self.groups
+    }
+
+    /// Plans a block that this node runs alone.
+    pub fn plan_local(
+        &mut self,
+        transactions: &[Transaction],
+        fee_recipient: Address,
+    ) -> LocalPlan {
+        let distribution = self.local_reason().map_or(self.distribution, |_| Distribution::Off);
+        self.planner.plan_local(transactions, fee_recipient, (distribution, self.threads))
+    }
+
+    /// Updates the planner with an executed block.
     pub fn learn(&mut self, transactions: &[Transaction], feedback: &BlockFeedback) {
-        let planner = &mut self.planner;
-        for (index, gas_used) in &feedback.gas_used {
-            let Some(tx) = transactions.get(*index) else { continue };
-            planner.learn(tx, *gas_used, feedback.writes.get(index));
-        }
-        for (indices, ns) in &feedback.own {
-            let own = indices.iter().filter_map(|index| transactions.get(*index));
-            planner.calibrate(own, *ns);
-        }
-        if feedback.shared {
-            planner.record_partitions(transactions);
-        }
+        self.planner.learn(transactions, feedback);
     }
 
     /// The reason why no block at all would be shared out, if there is one; it is then counted as the decision on a block.
@@ -230,54 +224,34 @@ impl JobTracker {
         (count_max == 0 || !taken.is_empty()).then_some(sample)
     }
 
-    /// Updates the partition map and assigns the transactions by it. A member that has failed, or has an outstanding unit of an
-    /// earlier block, owns no partitions.
-    fn plan_by_partition(&mut self, work: &BlockWork) -> Plan {
-        let ready: Vec<NodeId> = match self.available_workers(work.term(), work.height) {
-            Ok(workers) => {
-                let nodes = workers.iter().map(|worker| worker.node);
-                nodes.filter(|node| !self.workers.has_units(*node, None)).collect()
-            }
-            Err(LocalReason::Alone) => vec![self.node],
-            Err(reason) => return Plan::Local(reason),
+    /// Updates the partition map and plans a block with it. Under a binding map, a member that has failed, or has an outstanding
+    /// unit of an earlier block, owns no partitions.
+    fn plan(&mut self, work: &BlockWork) -> Result<Vec<Share>, LocalReason> {
+        self.groups.clear();
+        let is_binding = self.is_by_partition(work);
+        let mut workers = match self.available_workers(work.term(), work.height) {
+            Err(LocalReason::Alone) if is_binding => vec![Worker::equal(self.node)],
+            workers => workers?,
         };
+        let mut owners = self.members.clone();
+        if is_binding {
+            workers.retain(|worker| !self.workers.has_units(worker.node, None));
+            owners.retain(|node| workers.iter().any(|worker| worker.node == *node));
+        }
         let map = self.map.take().unwrap_or_else(|| PartitionMap::split_evenly(&self.members));
-        let map = self.map.insert(map.reassign(&self.members, &ready));
-        if ready.len() < 2 {
-            return Plan::Local(LocalReason::Alone);
-        }
-        match self.planner.plan_by_partition(&work.transactions, map, self.slots) {
-            shares if shares.is_empty() => Plan::Local(LocalReason::Light),
-            shares if shares.iter().all(|share| share.node == self.node) => {
-                Plan::Local(LocalReason::OwnPartition)
-            }
-            shares => Plan::Shares(shares),
-        }
-    }
-
-    fn plan(&mut self, work: &BlockWork) -> Plan {
-        let workers = match self.available_workers(work.term(), work.height) {
-            Ok(workers) => workers,
-            Err(reason) => return Plan::Local(reason),
+        let map = self.map.insert(map.reassign(&self.members, &owners));
+        let mode = match self.distribution {
+            _ if is_binding => PlanMode::Binding,
+            Distribution::Always => PlanMode::Balanced,
+            Distribution::Auto | Distribution::Off => PlanMode::IfFaster,
         };
-        self.planned_count += 1;
-        let members = &self.members;
-        let map = match self.map.take() {
-            None => PartitionMap::split_evenly(members),
-            Some(map) if self.planned_count.is_multiple_of(REBALANCE_INTERVAL) => {
-                map.rebalance(self.planner.partition_costs(), members).unwrap_or(map)
-            }
-            Some(map) => map,
-        };
-        let options = (self.distribution, self.threads);
-        let plan = self.planner.plan(&work.transactions, &map, &workers, options);
-        self.map = Some(map);
-        match plan {
-            Plan::Shares(shares) if shares.iter().all(|share| share.node == self.node) => {
-                Plan::Local(LocalReason::NoGain)
-            }
-            plan => plan,
+        let options = PlanOptions { map, workers: &workers, threads: self.threads, mode };
+        let plan = self.planner.plan(&work.transactions, work.fee_recipient(), options)?;
+        self.groups = plan.groups;
+        if plan.shares.iter().all(|share| share.node == self.node) {
+            return Err(if is_binding { LocalReason::OwnPartition } else { LocalReason::NoGain });
         }
+        Ok(plan.shares)
     }
 }
 

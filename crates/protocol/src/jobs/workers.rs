@@ -90,8 +90,7 @@ impl WorkerTable {
 
     /// The members that may get work now, this node (`own`) first.
     pub(super) fn available_workers(&mut self, own: NodeId, members: &[NodeId]) -> Vec<Worker> {
-        let mut workers =
-            vec![Worker { node: own, slowness_permille: EQUAL_PERMILLE, overhead_ns: 0 }];
+        let mut workers = vec![Worker::equal(own)];
         for node in members.iter().filter(|node| **node != own) {
             let record = self.records.entry(*node).or_default();
             if self.patience != Patience::Adaptive {

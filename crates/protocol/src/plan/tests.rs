@@ -1,182 +1,168 @@
+mod workloads;
+
 use super::*;
 use crate::testing::{sender, unsigned_transaction};
-use alloy_consensus::TxEip1559;
-use alloy_primitives::{B256, Bytes, TxKind, U256, address};
+use alloy_consensus::{TxEip1559, transaction::Recovered};
+use alloy_primitives::{B256, TxKind, keccak256};
+use std::sync::Arc;
 
-const POOL: Address = address!("5fbdb2315678afecb367f032d93f642f64180aa3");
+pub(super) const CONTRACT: Address = Address::repeat_byte(0xc0);
+const FEE_RECIPIENT: u64 = 999_999;
+/// Gas of a call that is predicted to take 100 microseconds.
+const HEAVY_GAS: u64 = 400_000;
 
-fn workers(count: u64, overhead_ns: u64) -> Vec<Worker> {
-    let worker = |node| Worker {
-        node,
-        slowness_permille: 1000,
-        overhead_ns: if node == 1 { 0 } else { overhead_ns },
-    };
-    (1..=count).map(worker).collect()
+fn holder(id: u64) -> Address {
+    Address::from_word(keccak256(id.to_be_bytes()))
 }
 
-fn call(from: u64, to: Address, argument: u64) -> Transaction {
-    let mut input = vec![7; 4];
-    input.extend_from_slice(B256::from(U256::from(argument)).as_slice());
-    unsigned_transaction(
-        from,
-        TxEip1559 {
-            gas_limit: 150_000,
-            to: TxKind::Call(to),
-            input: Bytes::from(input),
-            ..TxEip1559::default()
-        },
-    )
+pub(super) fn number(value: u64) -> B256 {
+    U256::from(value).into()
+}
+
+fn sent_by(from: u64, tx: TxEip1559) -> Transaction {
+    let envelope = unsigned_transaction(from, tx).inner().clone();
+    Arc::new(Recovered::new_unchecked(envelope, holder(from)))
+}
+
+fn call_of(selector: u8, from: u64, words: &[B256]) -> Transaction {
+    let input = [selector; 4].into_iter().chain(words.iter().flat_map(|word| word.0)).collect();
+    let to = TxKind::Call(CONTRACT);
+    sent_by(from, TxEip1559 { gas_limit: HEAVY_GAS, to, input, ..TxEip1559::default() })
+}
+
+pub(super) fn call(from: u64, words: &[B256]) -> Transaction {
+    call_of(7, from, words)
 }
 
 fn calls(count: u64) -> Vec<Transaction> {
-    (0..count).map(|from| call(from, POOL, from)).collect()
+    (0..count).map(|from| call(from, &[number(from)])).collect()
 }
 
-fn transfers(count: u64) -> Vec<Transaction> {
-    let transfer = |from| {
-        let to = TxKind::Call(Address::repeat_byte(from as u8));
-        unsigned_transaction(from, TxEip1559 { to, gas_limit: 21_000, ..TxEip1559::default() })
-    };
-    (0..count).map(transfer).collect()
+fn payment(from: u64, to: Address) -> Transaction {
+    let (to, value) = (TxKind::Call(to), U256::from(1));
+    sent_by(from, TxEip1559 { to, value, gas_limit: 21_000, ..TxEip1559::default() })
 }
 
-/// A planner that knows calls of the pool to take 100 microseconds and to write one slot by argument,
-/// or one slot for all.
-fn trained_planner(hot: bool) -> Planner {
-    let mut planner = Planner::default();
-    let tx = call(1, POOL, 1);
-    let mut bytes = [0; 64];
-    bytes[31] = 1;
-    let slot = if hot { U256::from(3) } else { alloy_primitives::keccak256(bytes).into() };
-    let writes = WriteSet {
-        locations: vec![WriteLocation::Account(sender(1)), WriteLocation::Slot(POOL, slot)],
-    };
-    planner.learn(&tx, 400_000, Some(&writes));
+fn payments(count: u64) -> Vec<Transaction> {
+    (0..count).map(|from| payment(from, sender(from))).collect()
+}
+
+fn workers(count: u64, overhead_ns: u64) -> Vec<Worker> {
+    let others = (2..=count).map(|node| Worker { overhead_ns, ..Worker::equal(node) });
+    std::iter::once(Worker::equal(1)).chain(others).collect()
+}
+
+/// Returns a planner that has measured one transaction.
+fn measured(tx: Transaction, gas: u64, run_ns: u64) -> Planner {
+    let (mut planner, gas_used, own) =
+        (Planner::default(), vec![(0, gas)], vec![(vec![0], run_ns)]);
+    planner.learn(&[tx], &BlockFeedback { gas_used, own, ..BlockFeedback::default() });
     planner
 }
 
-fn plan(planner: &Planner, transactions: &[Transaction], workers: &[Worker]) -> Plan {
-    let members: Vec<NodeId> = (1..=workers.len().max(1) as u64).collect();
-    planner.plan(
-        transactions,
-        &PartitionMap::split_evenly(&members),
-        workers,
-        (Distribution::Auto, 1),
-    )
+fn heavy_planner() -> Planner {
+    measured(call(0, &[]), HEAVY_GAS, 100_000)
+}
+
+fn map_of(workers: &[Worker]) -> PartitionMap {
+    PartitionMap::split_evenly(&Vec::from_iter(workers.iter().map(|worker| worker.node)))
+}
+
+fn plan(
+    planner: &Planner,
+    transactions: &[Transaction],
+    workers: &[Worker],
+    (mode, threads): (PlanMode, usize),
+) -> Result<Plan, LocalReason> {
+    let options = PlanOptions { map: &map_of(workers), workers, threads, mode };
+    planner.plan(transactions, holder(FEE_RECIPIENT), options)
+}
+
+fn count_on(plan: &Plan, node: NodeId) -> usize {
+    plan.shares.iter().filter(|share| share.node == node).map(|share| share.indices.len()).sum()
 }
 
 #[test]
-fn heavy_independent_calls_are_shared_out_evenly() {
-    let planner = trained_planner(false);
-    let transactions = calls(300);
-    let Plan::Shares(shares) = plan(&planner, &transactions, &workers(3, 500_000)) else {
-        panic!("not shared")
-    };
-    assert_eq!(shares.len(), 3);
-    let mut all: Vec<usize> = shares.iter().flat_map(|share| share.indices.clone()).collect();
-    assert!(shares.iter().all(|share| share.indices.is_sorted()));
-    all.sort_unstable();
-    assert_eq!(all, (0..300).collect::<Vec<_>>());
-    for share in &shares {
-        assert!((80..=120).contains(&share.indices.len()), "{:?}", share.indices.len());
-    }
-}
-
-#[test]
-fn calls_that_write_one_slot_stay_together() {
-    let planner = trained_planner(true);
-    match plan(&planner, &calls(300), &workers(3, 500_000)) {
-        Plan::Local(LocalReason::NoGain) => {}
-        Plan::Shares(shares) => assert_eq!(shares.len(), 1),
-        other => panic!("{other:?}"),
-    }
+fn independent_calls_are_divided_by_the_speed_of_the_workers() {
+    let mut workers = workers(3, 500_000);
+    let even = plan(&heavy_planner(), &calls(300), &workers, (PlanMode::IfFaster, 1)).unwrap();
+    assert!((1..=3).all(|node| (80..=120).contains(&count_on(&even, node))));
+    assert!(even.groups.iter().flatten().filter(|group| group.anchor.is_some()).count() > 250);
+    workers[2].slowness_permille = 8_000;
+    let uneven = plan(&heavy_planner(), &calls(300), &workers, (PlanMode::IfFaster, 1)).unwrap();
+    assert!((10..25).contains(&count_on(&uneven, 3)));
 }
 
 #[test]
 fn a_block_that_would_not_gain_stays_with_the_leader() {
-    let planner = trained_planner(false);
+    let light_planner = measured(call(0, &[]), 35_000, 8_000);
     let rows = [
-        (calls(300), workers(1, 0), LocalReason::Alone),
-        (calls(5), workers(3, 0), LocalReason::Light),
-        (calls(300), workers(3, 60_000_000), LocalReason::NoGain),
-        (transfers(2_000), workers(3, 500_000), LocalReason::NoGain),
+        (heavy_planner(), calls(300), workers(1, 0), 1, LocalReason::Alone),
+        (heavy_planner(), calls(5), workers(3, 0), 1, LocalReason::Light),
+        (heavy_planner(), calls(300), workers(3, 60_000_000), 1, LocalReason::NoGain),
+        (heavy_planner(), calls(300), workers(3, 500_000), 32, LocalReason::NoGain),
+        (light_planner, calls(2_000), workers(3, 0), 1, LocalReason::NoGain),
     ];
-    for (transactions, workers, reason) in rows {
-        assert_eq!(plan(&planner, &transactions, &workers), Plan::Local(reason));
+    for (planner, block, workers, threads, reason) in rows {
+        assert_eq!(plan(&planner, &block, &workers, (PlanMode::IfFaster, threads)), Err(reason));
     }
 }
 
 #[test]
 fn plain_transfers_stay_with_a_leader_however_slow_it_is() {
-    let transactions = transfers(2_000);
-    let plan_after = |gas_used, each_ns: u64| {
-        let mut planner = Planner::default();
-        planner.learn(&transactions[0], gas_used, None);
-        planner.calibrate(transactions.iter(), transactions.len() as u64 * each_ns);
-        plan(&planner, &transactions, &workers(3, 500_000))
+    let block = payments(2_000);
+    let plan_after = |gas, run_ns| {
+        let planner = measured(block[0].clone(), gas, run_ns);
+        plan(&planner, &block, &workers(3, 500_000), (PlanMode::IfFaster, 1))
     };
-    for each_ns in [1_500, 15_000, 150_000] {
-        assert_eq!(plan_after(21_000, each_ns), Plan::Local(LocalReason::NoGain), "{each_ns} ns");
+    for run_ns in [1_500, 15_000, 150_000] {
+        assert_eq!(plan_after(21_000, run_ns), Err(LocalReason::NoGain), "{run_ns} ns");
     }
-    assert!(matches!(plan_after(400_000, 150_000), Plan::Shares(_)), "these receivers run code");
+    assert!(plan_after(HEAVY_GAS, 150_000).is_ok(), "these receivers run code");
 }
 
 #[test]
-fn threads_of_the_leader_are_not_left_idle_for_one_of_each_member() {
-    let planner = trained_planner(false);
-    let (map, workers) = (PartitionMap::split_evenly(&[1, 2, 3]), workers(3, 500_000));
-    let plan = |threads| planner.plan(&calls(300), &map, &workers, (Distribution::Auto, threads));
-    assert!(matches!(plan(1), Plan::Shares(_)));
-    assert_eq!(plan(16), Plan::Local(LocalReason::NoGain));
+fn a_balanced_plan_ignores_round_trips() {
+    let workers = workers(3, 60_000_000);
+    let plan = plan(&Planner::default(), &payments(6), &workers, (PlanMode::Balanced, 1)).unwrap();
+    assert_eq!([1, 2, 3].map(|node| count_on(&plan, node)), [2, 2, 2]);
 }
 
 #[test]
-fn on_demand_everything_is_shared_out() {
-    let members = [1, 2, 3];
-    let (map, workers) = (PartitionMap::split_evenly(&members), workers(3, 60_000_000));
-    let planner = Planner::default();
-    let always = |transactions: &[Transaction], workers: &[Worker]| {
-        planner.plan(transactions, &map, workers, (Distribution::Always, 1))
-    };
-    let transfers = transfers(6);
-    let Plan::Shares(shares) = always(&transfers, &workers) else { panic!("not shared") };
-    assert_eq!(shares.iter().map(|share| share.indices.len()).collect::<Vec<_>>(), [2, 2, 2]);
-    assert_eq!(always(&transfers, &workers[..1]), Plan::Local(LocalReason::Alone));
-    assert_eq!(always(&[], &workers), Plan::Local(LocalReason::Light));
-}
-
-#[test]
-fn planning_is_deterministic() {
-    let planner = trained_planner(false);
-    let transactions: Vec<Transaction> =
-        (0..400).map(|i| call(i % 37, POOL, i * 7919 % 101)).collect();
-    let first = plan(&planner, &transactions, &workers(4, 1_000));
-    for _ in 0..3 {
-        assert_eq!(plan(&planner, &transactions, &workers(4, 1_000)), first);
+fn a_worker_gets_a_share_per_thread_and_a_queue_unless_the_plan_is_binding() {
+    let rows = [
+        (PlanMode::Binding, 30, 4, 1),
+        (PlanMode::Binding, 3_000, 4, 4),
+        (PlanMode::Balanced, 300, 2, 2),
+        (PlanMode::Balanced, 3_000, 1, 8),
+    ];
+    for (mode, count, threads, expected) in rows {
+        let plan = plan(&heavy_planner(), &calls(count), &workers(3, 0), (mode, threads)).unwrap();
+        assert_eq!(plan.shares.len(), 3 * expected, "{mode:?}, {count} calls");
     }
 }
 
 #[test]
-fn the_main_account_is_the_called_contract_or_the_sender() {
-    assert_eq!(main_account(&call(3, POOL, 0)), POOL);
-    let to = TxKind::Call(POOL);
-    assert_eq!(
-        main_account(&unsigned_transaction(3, TxEip1559 { to, ..Default::default() })),
-        sender(3)
-    );
-    let to = TxKind::Create;
-    assert_eq!(
-        main_account(&unsigned_transaction(3, TxEip1559 { to, ..Default::default() })),
-        sender(3)
-    );
+fn payments_join_recipients_that_send_and_the_fee_recipient_is_left_out() {
+    let pairs =
+        [(1, 2), (2, 9), (3, 9), (FEE_RECIPIENT, 3), (4, FEE_RECIPIENT), (5, FEE_RECIPIENT)];
+    let block = pairs.map(|(from, to)| payment(from, holder(to)));
+    let plan = plan(&Planner::default(), &block, &workers(2, 0), (PlanMode::Binding, 1)).unwrap();
+    let sizes = Vec::from_iter(plan.groups.iter().map(|group| group.map_or(0, |it| it.size)));
+    assert_eq!(sizes, [2, 2, 1, 0, 1, 1]);
+    assert!(plan.shares.iter().all(|share| !share.indices.contains(&3)));
 }
 
 #[test]
-fn partition_costs_are_recorded_and_decay() {
-    let mut planner = trained_planner(false);
-    planner.record_partitions(&calls(10));
-    let at = usize::from(PartitionId::of(POOL).0);
-    assert_eq!(planner.partition_costs()[at], 10 * planner.cost_ns(&call(1, POOL, 1)));
-    (0..200).for_each(|_| planner.record_partitions(&[]));
-    assert!(planner.partition_costs()[at] <= COST_MEMORY);
+fn light_and_diverse_local_blocks_are_left_to_the_engine() {
+    let diverse = (0..200).map(|from| call_of(from as u8, from % 20, &[])).collect();
+    let rows = [
+        (Planner::default(), payments(2_000), (Distribution::Auto, 2)),
+        (measured(call(0, &[]), 35_000, 8_000), calls(2_000), (Distribution::Auto, 2)),
+        (heavy_planner(), diverse, (Distribution::Off, 2)),
+        (heavy_planner(), calls(300), (Distribution::Off, 1)),
+    ];
+    for (mut planner, block, options) in rows {
+        assert_eq!(planner.plan_local(&block, Address::ZERO, options), LocalPlan::default());
+    }
 }

@@ -5,7 +5,7 @@ use super::{
     cluster::Cluster,
     report::{BlockReport, Difference, Share, Stages, Times},
 };
-use alloy_consensus::{Header, Transaction as _};
+use alloy_consensus::Header;
 use alloy_eips::{
     eip7002::WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS, eip7251::CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS,
 };
@@ -17,11 +17,17 @@ use blockraft_execution::{
     execute_share,
 };
 use blockraft_fork::WitnessState;
+use blockraft_node::{
+    BlockFeedback, PartitionMap, PlanMode, PlanOptions, Planner, Worker, gas_used_of,
+};
 use blockraft_primitives::{ChainSpec, Receipt, Transaction};
 use blockraft_validation::receipts_root_and_bloom;
 use nix::time::{ClockId, clock_gettime};
 use rayon::prelude::*;
-use std::path::Path;
+use std::{
+    path::Path,
+    sync::{Mutex, MutexGuard},
+};
 
 /// Header fields that execution gives.
 const EXECUTED_FIELDS: usize = 5;
@@ -38,6 +44,8 @@ pub(super) struct Set {
     pub(super) repeats: usize,
     /// Bytecode cache that is kept across blocks, as in a node.
     pub(super) codes: CodeCache,
+    /// The planner of the simulated executors.
+    pub(super) planner: Mutex<Planner>,
 }
 
 /// One run of a block by the engine.
@@ -126,6 +134,13 @@ impl Set {
                         .map_err(|error| self.engine_difference(&input, block, &serial, error))?;
                     differs(&block.transactions, &serial, &run.result.block).map_or(Ok(()), Err)?;
                     report.shares = run.shares;
+                    // No repetition is planned with knowledge of the block's own results.
+                    if round == self.repeats {
+                        let gas_used = gas_used_of(&serial.receipts).enumerate().collect();
+                        let writes = run.result.writes;
+                        let feedback = BlockFeedback { gas_used, writes, ..Default::default() };
+                        self.planner().learn(&block.transactions, &feedback);
+                    }
                     (
                         run.seconds,
                         run.remote_outcomes - run.result.remote_outcomes_kept,
@@ -197,13 +212,14 @@ impl Set {
     fn engine(&self, input: &BlockInput<'_>, block: &PreparedBlock) -> Result<Run, ExecutionError> {
         let (mut shares, mut answers, mut slowest) = (Vec::new(), Vec::new(), 0.0_f64);
         if self.executors > 1 {
-            for (executor, share) in self.shares(block).iter().enumerate() {
+            let (plan_seconds, planned) = measure_seconds(|| self.plan(input));
+            for (executor, share) in planned.iter().enumerate() {
                 let (seconds, answer) = measure_seconds(|| {
                     let outcomes = execute_share(input, &block.state, share, self.options());
                     outcomes.map(|outcomes| encode_outcomes(&outcomes))
                 });
                 answers.push(answer?);
-                slowest = slowest.max(seconds);
+                slowest = slowest.max(plan_seconds + seconds);
                 shares.push(Share {
                     executor,
                     transactions: share.len(),
@@ -211,14 +227,17 @@ impl Set {
                     ..Share::default()
                 });
             }
+            // The leader runs the remaining transactions while it commits.
+            shares[0].transactions += input.transactions.len() - planned.iter().flatten().count();
         }
         let (seconds, result) = measure_seconds(|| {
             // As on a leader, the responses are decoded on all threads.
             let decode = |bytes: &Vec<u8>| decode_outcomes(bytes).expect("they were encoded above");
             let remote_outcomes: Vec<_> = answers.par_iter().flat_map_iter(decode).collect();
             let count = remote_outcomes.len();
-            let threads = self.threads;
-            let options = ExecutionOptions { threads, remote_outcomes, ..self.options() };
+            let (threads, record_writes) = (self.threads, self.executors > 1);
+            let options =
+                ExecutionOptions { threads, remote_outcomes, record_writes, ..self.options() };
             execute(input, &block.state, options).map(|result| (count, result))
         });
         let (remote_outcomes, result) = result?;
@@ -236,16 +255,23 @@ impl Set {
         ExecutionOptions { code_cache: Some(self.codes.clone()), ..ExecutionOptions::default() }
     }
 
-    /// Which executor runs which transaction: the owner of its anchor, which is the called contract, or
-    /// else the sender. Executors own ranges of the 256 partitions.
-    fn shares(&self, block: &PreparedBlock) -> Vec<Vec<usize>> {
-        let mut shares = vec![Vec::new(); self.executors];
-        for (index, tx) in block.transactions.iter().enumerate() {
-            let called = tx.to().filter(|to| block.state.has_code(to));
-            let partition = keccak256(called.unwrap_or_else(|| tx.signer()))[0];
-            shares[usize::from(partition) * self.executors / 256].push(index);
+    fn planner(&self) -> MutexGuard<'_, Planner> {
+        self.planner.lock().expect("a panic ends the replay")
+    }
+
+    /// Returns the transactions of each executor, as a cluster would plan the block.
+    fn plan(&self, input: &BlockInput<'_>) -> Vec<Vec<usize>> {
+        let nodes = Vec::from_iter(0..self.executors as u64);
+        let workers = &Vec::from_iter(nodes.iter().copied().map(Worker::equal));
+        let map = &PartitionMap::split_evenly(&nodes);
+        let options = PlanOptions { map, workers, threads: 1, mode: PlanMode::Balanced };
+        let plan = self.planner().plan(input.transactions, input.header.beneficiary, options);
+        let mut planned = vec![Vec::new(); self.executors];
+        for share in plan.into_iter().flat_map(|plan| plan.shares) {
+            planned[share.node as usize].extend(share.indices);
         }
-        shares
+        planned.iter_mut().for_each(|indices| indices.sort_unstable());
+        planned
     }
 
     /// The first difference between the engine's receipts and the oracle's, if only the engine refuses the header.

@@ -9,7 +9,7 @@ use crate::cluster::{
 };
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope};
 use alloy_eips::eip2718::Encodable2718;
-use alloy_primitives::{Address, B256, Bytes, TxKind, U256, hex};
+use alloy_primitives::{Address, B256, Bytes, TxKind, U256, hex, keccak256};
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
 use jsonrpsee::{core::ClientError, http_client::HttpClient};
@@ -29,8 +29,9 @@ const SENDERS: usize = 16;
 /// `balances[caller] -= arg1; balances[arg0] += arg1`, with the balances in the mapping of slot 0.
 const TOKEN: &str =
     "33600052600060205260406000208054602435900390556004356000526040600020805460243501905500";
-/// Hashes for a while, then `slot[0] += arg0` and a log. All calls conflict.
-const POOL: &str = "60ff5b6020600020600052600190038060025750600054600435016000556020600 0a000";
+/// Hashes for a while, then `slot[arg0 % 2] += 1` and a log. Arguments never repeat, so the planner cannot predict the conflicts.
+const POOL: &str =
+    "60ff5b6020600020600052600190038060025750 600435600116 8054600101 9055 60206000a000";
 /// Hashes for a while, then `slot[caller] += 1`. No calls conflict.
 pub(crate) const LOOP: &str = "60ff5b6020600020600052600190038060025750335460010133 5500";
 
@@ -240,7 +241,7 @@ impl Sender {
             1 => (other, Bytes::new(), 1_000_000),
             2 => (token, tokens(hub), 0),
             3 | 4 => (token, tokens(other), 0),
-            5 | 6 => (pool, call_data(&[B256::with_last_byte(self.nonce as u8)]), 0),
+            5 | 6 => (pool, call_data(&[keccak256(format!("{} {}", self.index, self.nonce))]), 0),
             _ => (own, call_data(&[]), 0),
         };
         sign(&self.key, self.nonce, TxKind::Call(to), data, value)

@@ -5,7 +5,7 @@ use crate::observe::dispatch::{Dispatch, PlannedMap};
 use alloy_primitives::B256;
 use blockraft_api::{BlockReport, BuildReport, ElectionReport, PartitionMapReport, StageReport};
 use blockraft_primitives::{
-    limits::{ELECTION_COUNT_MAX, REPORT_SAMPLE_COUNT_MAX},
+    limits::{ELECTION_COUNT_MAX, REPORT_SAMPLE_COUNT_MAX, TIMELINE_BLOCK_COUNT_MAX},
     node_number,
 };
 use blockraft_raft::LeaderChange;
@@ -95,6 +95,8 @@ impl Timelines {
         self.watched_until.store(self.now() + WATCH_US, Ordering::Relaxed);
         let blocks = self.blocks.lock();
         let first = blocks.partition_point(|block| block.sequence <= sequence);
+        // Older blocks are not consecutive, because the empty ones among them are evicted.
+        let first = first.max(blocks.len().saturating_sub(TIMELINE_BLOCK_COUNT_MAX));
         let report = |block: &BlockTimes| BlockReport {
             sequence: block.sequence,
             number: block.number,

@@ -8,7 +8,7 @@ use JobCommand::{Alarm, Close, Discard, Keep, RunAlone, RunOwn, Send, Wake};
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{Bytes, TxKind};
 use blockraft_primitives::limits;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 const CLUSTER: B256 = B256::repeat_byte(1);
 

@@ -73,15 +73,13 @@ fn by_map(tracker: &JobTracker, count: u64) -> BTreeMap<usize, NodeId> {
 }
 
 #[test]
-fn every_transaction_goes_to_the_owner_of_its_senders_partition() {
+fn an_independent_transaction_goes_to_the_owner_of_its_senders_partition() {
     for threads in [1, 4] {
         let mut tracker = leader(threads);
         for (second, count) in (0..).zip([1, 2, 3, 20, 3_000].repeat(10)) {
             let (executors, _) =
                 run_block(&mut tracker, Micros(second * SECOND_US), count, healthy);
             assert_eq!(executors, by_map(&tracker, count), "{threads} threads, {count} calls");
-            let blocks = work(4, 9, count).transactions;
-            tracker.learn(&blocks, &BlockFeedback { shared: true, ..BlockFeedback::default() });
         }
         assert_eq!(tracker.map(), Some(&PartitionMap::split_evenly(&[1, 2, 3])));
     }

@@ -8,7 +8,7 @@ use crate::{
 };
 use alloy_primitives::Bytes;
 use proptest::prelude::*;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 const OTHERS: [NodeId; 3] = [2, 3, 4];
 

@@ -1,0 +1,129 @@
+//! Groups transactions that are predicted to conflict.
+
+use super::lists::Lists;
+use alloy_primitives::map::HashMap;
+use std::cmp::Reverse;
+
+/// The predicted conflicts of a block: two transactions conflict if they have a key in common.
+#[derive(Debug)]
+pub(super) struct Conflicts {
+    /// The keys of each transaction, numbered from zero. The first one stands for the sender's account.
+    keys: Lists,
+    /// The total cost of the transactions that have each key.
+    key_costs_ns: Vec<u64>,
+    costs_ns: Vec<u64>,
+}
+
+/// Transactions that one thread runs.
+#[derive(Debug, Default)]
+pub(super) struct Group {
+    pub(super) cost_ns: u64,
+    /// Ascending indices in the block.
+    pub(super) indices: Vec<usize>,
+}
+
+impl Conflicts {
+    /// Takes the key fingerprints and the cost of each transaction.
+    pub(super) fn new(fingerprints: &Lists, costs_ns: Vec<u64>) -> Self {
+        let mut numbers: HashMap<u32, u32> =
+            HashMap::with_capacity_and_hasher(costs_ns.len(), Default::default());
+        let (mut keys, mut key_costs_ns) = (Lists::default(), Vec::new());
+        for (own, cost_ns) in fingerprints.iter().zip(&costs_ns) {
+            keys.push(own.iter().map(|fingerprint| {
+                let key = *numbers.entry(*fingerprint).or_insert_with(|| {
+                    key_costs_ns.push(0);
+                    key_costs_ns.len() as u32 - 1
+                });
+                key_costs_ns[key as usize] += cost_ns;
+                key
+            }));
+        }
+        Self { keys, key_costs_ns, costs_ns }
+    }
+
+    /// Groups the transactions that have keys, and returns the most expensive group first.
+    ///
+    /// A key joins groups only up to a cost of `bound_ns`, which cuts chains of single conflicts. A sender's transactions always stay
+    /// together, and so do those of a key that alone exceeds the bound.
+    pub(super) fn groups(&self, bound_ns: u64) -> Vec<Group> {
+        let len = self.costs_ns.len();
+        let mut sets =
+            DisjointSets { parents: (0..len).collect(), costs_ns: self.costs_ns.clone() };
+        let mut last_sent = vec![None; self.key_costs_ns.len()];
+        let mut last_used = last_sent.clone();
+        for (index, keys) in self.keys.iter().enumerate() {
+            let previous = keys.first().and_then(|key| last_sent[*key as usize].replace(index));
+            sets.join(previous.unwrap_or(index), index, u64::MAX);
+            for key in keys.iter().map(|key| *key as usize) {
+                let Some(previous) = last_used[key].replace(index) else { continue };
+                let is_contended = self.key_costs_ns[key] > bound_ns;
+                sets.join(previous, index, if is_contended { u64::MAX } else { bound_ns });
+            }
+        }
+        let (mut groups, mut positions) = (Vec::new(), vec![None; len]);
+        for (index, _) in self.keys.iter().enumerate().filter(|(_, keys)| !keys.is_empty()) {
+            let root = sets.root(index);
+            let position = *positions[root].get_or_insert_with(|| {
+                groups.push(Group { cost_ns: sets.costs_ns[root], indices: Vec::new() });
+                groups.len() - 1
+            });
+            groups[position].indices.push(index);
+        }
+        groups.sort_by_key(|group| Reverse(group.cost_ns));
+        groups
+    }
+
+    /// Returns the cost of the transactions whose outcomes will be stale if these shares run on private states. Once two shares
+    /// have written a location, neither has its true value for the rest of the block.
+    pub(super) fn stale_ns<'a>(&self, shares: impl Iterator<Item = &'a [usize]>) -> u64 {
+        const SEVERAL: usize = usize::MAX;
+        let mut share_of = vec![0; self.costs_ns.len()];
+        for (share, indices) in shares.enumerate() {
+            indices.iter().for_each(|index| share_of[*index] = share);
+        }
+        let mut writers = vec![None; self.key_costs_ns.len()];
+        let mut stale_ns = 0;
+        for ((keys, share), cost_ns) in self.keys.iter().zip(share_of).zip(&self.costs_ns) {
+            let mut is_stale = false;
+            for key in keys {
+                let writer = writers[*key as usize].get_or_insert(share);
+                if *writer != share {
+                    (*writer, is_stale) = (SEVERAL, true);
+                }
+            }
+            stale_ns += u64::from(is_stale) * cost_ns;
+        }
+        stale_ns
+    }
+
+    /// Returns the number of transactions.
+    pub(super) const fn tx_count(&self) -> usize {
+        self.costs_ns.len()
+    }
+}
+
+/// A union-find structure over transactions, with the cost of each set at its root.
+struct DisjointSets {
+    parents: Vec<usize>,
+    costs_ns: Vec<u64>,
+}
+
+impl DisjointSets {
+    fn root(&mut self, mut index: usize) -> usize {
+        while self.parents[index] != index {
+            self.parents[index] = self.parents[self.parents[index]];
+            index = self.parents[index];
+        }
+        index
+    }
+
+    /// Joins two sets unless together they cost more than `bound_ns`. The lower index becomes the root.
+    fn join(&mut self, a: usize, b: usize, bound_ns: u64) {
+        let (a, b) = (self.root(a), self.root(b));
+        if a != b && self.costs_ns[a] + self.costs_ns[b] <= bound_ns {
+            let (low, high) = (a.min(b), a.max(b));
+            self.parents[high] = low;
+            self.costs_ns[low] += self.costs_ns[high];
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Extracts hints: the features of a call that may determine which locations it writes.
+//!
+//! A call's hints are its kind alone, and its kind combined with each of: the sender, an argument word, and an unordered pair of
+//! adjacent address arguments. Positions are ignored, so a token holder is the same hint as payer and as payee.
+//!
+//! Hints and locations are identified by fingerprints. A collision only makes a prediction less accurate.
+
+use super::{costs::TRANSFER_GAS, lists::Lists};
+use alloy_consensus::Transaction as _;
+use alloy_primitives::{Address, U256, map::HashMap};
+use blockraft_primitives::Transaction;
+
+/// Number of leading argument words that are hints.
+const ARGUMENT_COUNT_MAX: usize = 12;
+
+/// The part of a call that a hint combines with the call's kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Feature {
+    /// Nothing, in a call without address arguments.
+    Callee,
+    /// The sender, an address argument or a pair of them, with its fingerprint.
+    Address(u32),
+    /// A feature that implies no conflict until one has been observed, such as an amount.
+    Other,
+}
+
+/// A hint that occurs in a block.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Hint {
+    pub(super) id: u64,
+    pub(super) feature: Feature,
+    /// A conflict key for the callee's storage that belongs to the feature. All selectors of the callee share it.
+    pub(super) key: u32,
+    /// Number of calls that have the hint.
+    pub(super) call_count: u32,
+}
+
+/// The hints of a sequence of transactions.
+#[derive(Debug, Default)]
+pub(super) struct BlockHints {
+    /// The distinct hints, in order of first occurrence.
+    pub(super) distinct: Vec<Hint>,
+    /// The positions in `distinct` of each transaction's hints.
+    pub(super) by_transaction: Lists,
+}
+
+impl BlockHints {
+    pub(super) fn new<'a>(transactions: impl Iterator<Item = &'a Transaction>) -> Self {
+        let Self { mut distinct, mut by_transaction } = Self::default();
+        let mut positions: HashMap<u64, u32> = HashMap::default();
+        let mut own = Vec::new();
+        for tx in transactions {
+            visit_hints(tx, |hint| {
+                let position = *positions.entry(hint.id).or_insert_with(|| {
+                    distinct.push(hint);
+                    distinct.len() as u32 - 1
+                });
+                if !own.contains(&position) {
+                    own.push(position);
+                    distinct[position as usize].call_count += 1;
+                }
+            });
+            by_transaction.push(own.drain(..));
+        }
+        Self { distinct, by_transaction }
+    }
+}
+
+/// Returns the recipient of a transaction that may run the recipient's code.
+pub(super) fn callee(tx: &Transaction) -> Option<Address> {
+    tx.to().filter(|_| !tx.input().is_empty() || tx.gas_limit() > TRANSFER_GAS)
+}
+
+/// Visits the hints of a transaction, beginning with the most general one.
+fn visit_hints(tx: &Transaction, mut visit: impl FnMut(Hint)) {
+    let Some(callee) = callee(tx).map(hash_address) else { return };
+    let (selector, arguments) = tx.input().split_at(tx.input().len().min(4));
+    let kind = mix(callee, selector.iter().fold(1, |all, byte| (all << 8) | u64::from(*byte)));
+    let mut add = |value: u64, feature: Feature| {
+        // Most transactions without input are plain transfers, which do not conflict at their recipient.
+        let feature = if selector.is_empty() { Feature::Other } else { feature };
+        visit(Hint {
+            id: mix(kind, value),
+            feature,
+            key: mix(callee, value) as u32,
+            call_count: 0,
+        });
+    };
+    let words = arguments.as_chunks::<32>().0.iter().take(ARGUMENT_COUNT_MAX);
+    add(0, if words.clone().any(is_address) { Feature::Other } else { Feature::Callee });
+    let mut previous = None;
+    for word in words {
+        let value = hash_word(word);
+        let address = is_address(word).then_some(value);
+        add(value, address.map_or(Feature::Other, |_| Feature::Address(value as u32)));
+        if let Some((first, second)) = std::mem::replace(&mut previous, address).zip(address) {
+            let pair = first.wrapping_add(second);
+            add(pair, Feature::Address(pair as u32));
+        }
+    }
+    let sender = hash_address(tx.signer());
+    add(sender, Feature::Address(sender as u32));
+}
+
+/// Returns whether a word looks like an address. A number has the same form, but is rarely this large.
+fn is_address(word: &[u8; 32]) -> bool {
+    word[..12] == [0; 12] && word[12..16] != [0; 4]
+}
+
+/// Returns the fingerprint of a storage slot, or of the account itself.
+pub(super) fn fingerprint(address: Address, slot: Option<U256>) -> u32 {
+    let account = hash_address(address);
+    slot.map_or(account, |slot| slot.into_limbs().into_iter().fold(account, mix)) as u32
+}
+
+fn hash_address(address: Address) -> u64 {
+    hash_word(&address.into_word().0)
+}
+
+fn hash_word(word: &[u8; 32]) -> u64 {
+    word.as_chunks().0.iter().copied().map(u64::from_be_bytes).fold(1, mix)
+}
+
+/// Combines two values with a folded multiplication. It has no random seed, so that plans are reproducible.
+const fn mix(state: u64, value: u64) -> u64 {
+    let product = (state.rotate_left(23) ^ value) as u128 * 0x9e37_79b9_7f4a_7c15;
+    (product >> 64) as u64 ^ product as u64
+}

@@ -1,0 +1,23 @@
+//! A sequence of short lists in one allocation.
+
+/// One list of values per transaction.
+#[derive(Debug, Default)]
+pub(super) struct Lists {
+    values: Vec<u32>,
+    /// The end of each list in `values`.
+    ends: Vec<usize>,
+}
+
+impl Lists {
+    /// Appends a list.
+    pub(super) fn push(&mut self, list: impl IntoIterator<Item = u32>) {
+        self.values.extend(list);
+        self.ends.push(self.values.len());
+    }
+
+    /// Returns the lists in order.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &[u32]> {
+        let mut start = 0;
+        self.ends.iter().map(move |end| &self.values[std::mem::replace(&mut start, *end)..*end])
+    }
+}

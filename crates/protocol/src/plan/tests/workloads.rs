@@ -1,0 +1,208 @@
+//! Runs the planner on generated workloads, against a model of optimistic execution.
+
+use super::*;
+use std::collections::BTreeMap;
+
+const CALL_COUNT: usize = 480;
+const SENDER_COUNT: u64 = 96;
+const GROUP_COUNT: u64 = 12;
+
+/// The random choices for one call.
+struct Draw {
+    from: u64,
+    /// The sender's group, which changes with every block.
+    group: u64,
+    /// Another member of that group.
+    peer: u64,
+    random: u64,
+}
+
+/// Generates a call with the slots that it reads and writes.
+type Workload = fn(Draw) -> (Transaction, Vec<u64>);
+
+fn address(id: u64) -> B256 {
+    holder(id).into_word()
+}
+
+const TOKEN: Workload = |d| (call(d.from, &[address(d.peer), number(1)]), vec![d.from, d.peer]);
+const VOTING: Workload = |d| {
+    let selector = u8::from(d.random.is_multiple_of(12));
+    (call_of(selector, d.from, &[address(d.peer)]), vec![d.from, d.peer])
+};
+const ROUTER: Workload = |d| {
+    let words = [number(d.random), address(500), address(501 + d.group), address(d.from)];
+    (call(d.from, &words), vec![d.from, 1_000 + d.group])
+};
+const MARKETS: Workload = |d| (call(d.from, &[number(d.group), number(d.random)]), vec![d.group]);
+const TEAMS: Workload = |d| (call(d.from, &[]), vec![d.from % GROUP_COUNT]);
+const LONG_WRITE_SETS: Workload = |d| {
+    let fresh = (1..30).map(|offset| d.random ^ offset);
+    (call(d.from, &[number(d.group)]), fresh.chain([d.group]).collect())
+};
+const SOME_WITHOUT_EFFECT: Workload = |d| match d.random % 8 {
+    0 => (call(d.from, &[address(d.peer), number(0)]), Vec::new()),
+    _ => TOKEN(d),
+};
+const SPARSE: Workload =
+    |d| TOKEN(Draw { from: d.random % 480, peer: (d.random >> 32) % 480, ..d });
+const COUNTER: Workload = |d| (call(d.from, &[]), vec![0]);
+const OPAQUE: Workload = |d| (call(d.from, &[number(d.random)]), vec![d.group]);
+
+fn random(seed: [u64; 3]) -> u64 {
+    U256::from_be_bytes(keccak256(seed.map(u64::to_be_bytes).as_flattened()).0).as_limbs()[0]
+}
+
+fn generate(workload: Workload, height: u64) -> (Vec<Transaction>, Vec<Vec<u64>>) {
+    let mut senders = Vec::from_iter(0..SENDER_COUNT);
+    senders.sort_by_cached_key(|sender| random([height, *sender, 0]));
+    let draw = |index| {
+        let [seat, step, random] = [1, 2, 3].map(|field| random([height, index, field]));
+        let (seat, step) = (seat % SENDER_COUNT, 1 + step % (SENDER_COUNT / GROUP_COUNT - 1));
+        let peer = senders[((seat + step * GROUP_COUNT) % SENDER_COUNT) as usize];
+        Draw { from: senders[seat as usize], group: seat % GROUP_COUNT, peer, random }
+    };
+    (0..CALL_COUNT as u64).map(draw).map(workload).unzip()
+}
+
+/// Returns whether each call reads the same counters in its share as in block order.
+fn validate(slots: &[Vec<u64>], share_of: &[Option<usize>]) -> Vec<bool> {
+    let (mut committed, mut private) = (BTreeMap::new(), BTreeMap::new());
+    let mut is_kept = vec![true; slots.len()];
+    for (index, (slots, share)) in slots.iter().zip(share_of).enumerate() {
+        for slot in slots {
+            let expected = committed.entry(slot).or_insert(0);
+            let read = private.entry((share.ok_or(index), slot)).or_insert(0);
+            is_kept[index] &= read == expected;
+            *read += 1;
+            *expected += 1;
+        }
+    }
+    is_kept
+}
+
+/// Checks the invariants of a plan, and returns the share of each transaction.
+fn check(plan: &Plan, block: &[Transaction], map: &PartitionMap) -> Vec<Option<usize>> {
+    let (mut share_of, mut by_sender) = (vec![None; block.len()], BTreeMap::new());
+    for (number, Share { node, indices, .. }) in plan.shares.iter().enumerate() {
+        assert!(indices.is_sorted() && !indices.is_empty());
+        let partitions =
+            Vec::from_iter(indices.iter().map(|i| PartitionId::of(block[*i].signer())));
+        for index in indices {
+            assert_eq!(share_of[*index].replace(number), None);
+            assert_eq!(*by_sender.entry(block[*index].signer()).or_insert(number), number);
+            let anchor = plan.groups[*index].unwrap().anchor;
+            assert!(anchor.is_none_or(|it| map.owner(it) == *node && partitions.contains(&it)));
+        }
+    }
+    assert!(!share_of.contains(&None));
+    share_of
+}
+
+/// A chain of blocks with one planner.
+struct Chain {
+    planner: Planner,
+    workers: Vec<Worker>,
+    options: (Distribution, usize),
+    height: u64,
+}
+
+impl Chain {
+    fn new(members: u64, distribution: Distribution, threads: usize) -> Self {
+        let (workers, options) = (workers(members, 500_000), (distribution, threads));
+        Self { planner: Planner::default(), workers, options, height: 0 }
+    }
+
+    /// Runs blocks. Returns the stale calls, and those of the busiest member or thread plus the stale ones, both in percent.
+    fn run(&mut self, workload: Workload, blocks: usize) -> (usize, usize) {
+        let counts = (0..blocks).map(|_| self.run_block(workload));
+        let (stale, busiest) = counts.fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1));
+        let percent = |count: usize| (100 * count).div_ceil(blocks * CALL_COUNT);
+        (percent(stale), percent(busiest + stale))
+    }
+
+    fn run_block(&mut self, workload: Workload) -> (usize, usize) {
+        self.height += 1;
+        let (block, slots) = generate(workload, self.height);
+        let is_binding = self.options.0 == Distribution::Always;
+        let mode =
+            (if is_binding { PlanMode::Binding } else { PlanMode::IfFaster }, self.options.1);
+        let planned = plan(&self.planner, &block, &self.workers, mode);
+        assert_eq!(planned, plan(&self.planner, &block, &self.workers, mode));
+        let gas_used = (0..CALL_COUNT).map(|index| (index, HEAVY_GAS)).collect();
+        let mut feedback = BlockFeedback { gas_used, ..BlockFeedback::default() };
+        for (index, (tx, slots)) in block.iter().zip(&slots).enumerate() {
+            feedback.writes.push((index, tx.signer(), None));
+            feedback.writes.extend(slots.iter().map(|it| (index, CONTRACT, Some(U256::from(*it)))));
+        }
+        let (is_kept, busiest) = if let Ok(plan) = planned {
+            assert!(!is_binding || plan.groups.iter().flatten().all(|it| it.anchor.is_some()));
+            let is_kept = validate(&slots, &check(&plan, &block, &map_of(&self.workers)));
+            feedback.outcomes = is_kept.iter().copied().enumerate().collect();
+            (is_kept, self.workers.iter().map(|worker| count_on(&plan, worker.node)).max())
+        } else {
+            let mut local = self.planner.plan_local(&block, Address::ZERO, self.options);
+            if !local.record_writes {
+                feedback.writes.clear();
+            }
+            local.threads.resize(CALL_COUNT, Some(0));
+            let count = |thread| local.threads.iter().filter(|it| **it == Some(thread)).count();
+            (validate(&slots, &local.threads), (0..self.options.1).map(count).max())
+        };
+        self.planner.learn(&block, &feedback);
+        (is_kept.iter().filter(|is_kept| !**is_kept).count(), busiest.unwrap())
+    }
+}
+
+#[test]
+fn disjoint_groups_are_divided_and_their_outcomes_are_kept() {
+    let workloads = [TOKEN, VOTING, ROUTER, MARKETS, TEAMS, LONG_WRITE_SETS, SOME_WITHOUT_EFFECT];
+    let rows = [
+        (3, Distribution::Always, 2, 42),
+        (7, Distribution::Always, 1, 25),
+        (3, Distribution::Auto, 1, 42),
+        (1, Distribution::Off, 2, 55),
+    ];
+    for (number, workload) in workloads.into_iter().enumerate() {
+        for row @ (members, distribution, threads, path_max) in rows {
+            let mut chain = Chain::new(members, distribution, threads);
+            chain.run(workload, 3);
+            let (stale, path) = chain.run(workload, 6);
+            assert!(stale <= 1 && path <= path_max, "{number}, {row:?}: {stale} %, {path} %");
+        }
+    }
+}
+
+#[test]
+fn address_arguments_group_calls_before_anything_is_learned() {
+    for workload in [TOKEN, VOTING, ROUTER] {
+        let (stale, path) = Chain::new(3, Distribution::Always, 1).run(workload, 1);
+        assert!(stale == 0 && path <= 42, "{stale} %, {path} %");
+    }
+}
+
+#[test]
+fn a_sparse_group_is_cut_and_a_dense_one_is_not() {
+    let (_, path) = Chain::new(3, Distribution::Always, 1).run(SPARSE, 4);
+    assert!(path <= 70, "{path} %");
+    let mut chain = Chain::new(3, Distribution::Always, 1);
+    chain.run(COUNTER, 1);
+    assert_eq!(chain.run(COUNTER, 4), (0, 100));
+}
+
+#[test]
+fn auto_learns_from_local_blocks_that_calls_no_longer_conflict() {
+    let mut chain = Chain::new(3, Distribution::Auto, 1);
+    chain.run(COUNTER, 2);
+    assert_eq!(chain.run(COUNTER, 2), (0, 100));
+    chain.run(MARKETS, 2);
+    assert!(matches!(chain.run(MARKETS, 2), (0, ..=42)));
+}
+
+#[test]
+fn auto_stops_sharing_while_predictions_fail_and_resumes_afterwards() {
+    let mut chain = Chain::new(3, Distribution::Auto, 1);
+    let (_, path) = chain.run(OPAQUE, 64);
+    assert!(path <= 105, "{path} %");
+    chain.run(MARKETS, 24);
+    assert!(matches!(chain.run(MARKETS, 2), (0, ..=42)));
+}

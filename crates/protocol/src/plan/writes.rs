@@ -1,0 +1,261 @@
+//! Predicts the locations that calls will write.
+//!
+//! Each [hint](super::hints) predicts the intersection of the write sets of its recent calls. A holder thus predicts its balance, a
+//! token pair its pool, and a token that is traded in many pools nothing.
+
+use super::{
+    Write,
+    group::Conflicts,
+    hints::{BlockHints, Feature, Hint, callee, fingerprint},
+    lists::Lists,
+};
+use alloy_consensus::Transaction as _;
+use alloy_primitives::{
+    Address,
+    map::{HashMap, HashSet},
+};
+use blockraft_primitives::{Transaction, limits::HINT_TABLE_BYTES_MAX};
+use std::cmp::Reverse;
+
+/// Number of calls after which an intersection is trusted.
+const TRUSTED_CALL_COUNT: u32 = 3;
+/// Number of calls after which a new intersection begins, so that a prediction can gain locations again.
+const WINDOW_CALL_COUNT: u32 = 32;
+/// Maximum number of locations that one hint predicts.
+const LOCATION_COUNT_MAX: usize = 8;
+/// Maximum number of hints in each of the two generations. A hash table allocates less than 2.5 times the size of its entries.
+const GENERATION_LEN_MAX: usize = HINT_TABLE_BYTES_MAX / 5 / size_of::<(u64, Record)>();
+
+/// The learned writes of recently seen hints. When the young generation is full, it replaces the old one.
+#[derive(Clone, Debug, Default)]
+pub(super) struct WriteModel {
+    young: HashMap<u64, Record>,
+    old: HashMap<u64, Record>,
+}
+
+/// The observations of one hint.
+#[derive(Clone, Copy, Debug, Default)]
+struct Record {
+    prediction: Prediction,
+    /// The intersection of the write sets in the current window.
+    common: Option<Locations>,
+    /// Number of calls in the current window.
+    call_count: u32,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+enum Prediction {
+    /// Too few calls have been observed.
+    #[default]
+    Unknown,
+    /// The calls write no common location.
+    Independent,
+    /// The calls write common locations. Those that a more frequent hint predicts are omitted.
+    Writes(Locations),
+}
+
+/// A small set of location fingerprints.
+#[derive(Clone, Copy, Debug, Default)]
+struct Locations {
+    values: [u32; LOCATION_COUNT_MAX],
+    len: u8,
+}
+
+impl WriteModel {
+    /// Predicts the conflicts among a block's transactions, which have these costs.
+    ///
+    /// The fee recipient's transactions get no keys and thus join no group. Every tip changes the balance that they read, so only
+    /// the committer can run them.
+    pub(super) fn conflicts(
+        &self,
+        transactions: &[Transaction],
+        costs_ns: Vec<u64>,
+        fee_recipient: Address,
+    ) -> Conflicts {
+        let hints = BlockHints::new(transactions.iter());
+        let senders: HashSet<u32> =
+            transactions.iter().map(|tx| fingerprint(tx.signer(), None)).collect();
+        let hint_keys = self.keys_by_hint(&hints, &costs_ns, &senders);
+        let hint_keys: Vec<&[u32]> = hint_keys.iter().collect();
+        let mut keys = Lists::default();
+        for (tx, own) in transactions.iter().zip(hints.by_transaction.iter()) {
+            if tx.signer() == fee_recipient {
+                keys.push([]);
+                continue;
+            }
+            // Credits commute, so a payment conflicts only with the transactions that its recipient sends.
+            let paid = tx.to().filter(|to| !tx.value().is_zero() && *to != fee_recipient);
+            let paid = paid.map(|to| fingerprint(to, None)).filter(|to| senders.contains(to));
+            let hinted = own.iter().flat_map(|hint| hint_keys[*hint as usize]).copied();
+            keys.push(std::iter::once(fingerprint(tx.signer(), None)).chain(paid).chain(hinted));
+        }
+        Conflicts::new(&keys, costs_ns)
+    }
+
+    /// Returns the conflict keys of each distinct hint.
+    fn keys_by_hint(&self, hints: &BlockHints, costs_ns: &[u64], senders: &HashSet<u32>) -> Lists {
+        let total_ns: u64 = costs_ns.iter().sum();
+        let mut work_ns = vec![0; hints.distinct.len()];
+        for (own, cost_ns) in hints.by_transaction.iter().zip(costs_ns) {
+            own.iter().for_each(|hint| work_ns[*hint as usize] += cost_ns);
+        }
+        let mut keys = Lists::default();
+        for (hint, work_ns) in hints.distinct.iter().zip(work_ns) {
+            let prediction = self.record(hint).prediction;
+            // An unverified assumption must not serialize most of the block.
+            let is_minor = work_ns <= total_ns / 2;
+            let has_key = match (prediction, hint.feature) {
+                (Prediction::Unknown, Feature::Callee) => is_minor,
+                (Prediction::Unknown, Feature::Address(it)) => is_minor || senders.contains(&it),
+                // The key links these calls to the callee's other kinds, which may still be unknown.
+                (Prediction::Writes(_), Feature::Address(_)) => true,
+                _ => false,
+            };
+            let locations = match &prediction {
+                Prediction::Writes(locations) => locations.as_slice(),
+                Prediction::Unknown | Prediction::Independent => &[],
+            };
+            keys.push(locations.iter().copied().chain(has_key.then_some(hint.key)));
+        }
+        keys
+    }
+
+    /// Learns from the writes of a block's successful transactions.
+    pub(super) fn learn(&mut self, transactions: &[Transaction], writes: &[Write]) {
+        let (calls, write_sets) = write_sets(transactions, writes);
+        let hints = BlockHints::new(calls.into_iter());
+        let mut records: Vec<_> = hints.distinct.iter().map(|hint| self.record(hint)).collect();
+        for (own, written) in hints.by_transaction.iter().zip(write_sets.iter()) {
+            for hint in own {
+                records[*hint as usize].observe(hints.distinct[*hint as usize].feature, written);
+            }
+        }
+        records.iter_mut().for_each(Record::finish_block);
+        attribute_locations(&hints, &mut records);
+        for (hint, record) in hints.distinct.iter().zip(records) {
+            if self.young.len() >= GENERATION_LEN_MAX {
+                std::mem::swap(&mut self.young, &mut self.old);
+                self.young.clear();
+            }
+            self.young.insert(hint.id, record);
+        }
+    }
+
+    fn record(&self, hint: &Hint) -> Record {
+        self.young.get(&hint.id).or_else(|| self.old.get(&hint.id)).copied().unwrap_or_default()
+    }
+}
+
+/// Returns the calls among the writers, and the locations that each wrote besides its sender's account.
+fn write_sets<'a>(
+    transactions: &'a [Transaction],
+    writes: &[Write],
+) -> (Vec<&'a Transaction>, Lists) {
+    let (mut calls, mut sets) = (Vec::new(), Lists::default());
+    for own in writes.chunk_by(|a, b| a.0 == b.0) {
+        let Some(tx) = transactions.get(own[0].0).filter(|tx| callee(tx).is_some()) else {
+            continue;
+        };
+        let others =
+            own.iter().filter(|(_, address, slot)| slot.is_some() || *address != tx.signer());
+        sets.push(others.map(|(_, address, slot)| fingerprint(*address, *slot)));
+        calls.push(tx);
+    }
+    // An intersection begins with the first few locations of a set, which must include the contended ones.
+    let has_long_set = sets.iter().any(|set| set.len() > LOCATION_COUNT_MAX);
+    (calls, if has_long_set { sort_by_frequency(&sets) } else { sets })
+}
+
+/// Sorts each set so that the locations with the most writers come first.
+fn sort_by_frequency(sets: &Lists) -> Lists {
+    let mut counts: HashMap<u32, u32> = HashMap::default();
+    sets.iter().flatten().for_each(|location| *counts.entry(*location).or_default() += 1);
+    let (mut sorted, mut ranked) = (Lists::default(), Vec::new());
+    for set in sets.iter() {
+        ranked.extend(set.iter().map(|location| (Reverse(counts[location]), *location)));
+        ranked.sort_unstable();
+        sorted.push(ranked.drain(..).map(|(_, location)| location));
+    }
+    sorted
+}
+
+/// Leaves each location to the most frequent of a call's hints that predicts it. Otherwise a trader would predict its last pool,
+/// and would join that pool's group to the group of its next one.
+fn attribute_locations(hints: &BlockHints, records: &mut [Record]) {
+    let (mut ranked, mut taken) = (Vec::new(), Vec::new());
+    for own in hints.by_transaction.iter() {
+        ranked.extend(own.iter().map(|hint| *hint as usize));
+        ranked.sort_by_key(|hint| Reverse(hints.distinct[*hint].call_count));
+        taken.clear();
+        for hint in ranked.drain(..) {
+            let Prediction::Writes(locations) = &mut records[hint].prediction else { continue };
+            locations.retain(|location| !taken.contains(location));
+            if hints.distinct[hint].call_count >= TRUSTED_CALL_COUNT {
+                taken.extend_from_slice(locations.as_slice());
+            }
+        }
+    }
+}
+
+impl Record {
+    fn observe(&mut self, feature: Feature, written: &[u32]) {
+        self.call_count += 1;
+        match &mut self.common {
+            // A call without effect, such as a transfer of zero tokens, does not make a holder's other calls independent.
+            _ if written.is_empty() && matches!(feature, Feature::Address(_)) => {}
+            Some(common) => common.retain(|location| written.contains(location)),
+            None => self.common = Some(Locations::new(written.iter())),
+        }
+    }
+
+    fn finish_block(&mut self) {
+        if self.call_count >= TRUSTED_CALL_COUNT {
+            let common = self.common.filter(|common| common.len > 0);
+            self.prediction = common.map_or(Prediction::Independent, Prediction::Writes);
+        }
+        if self.call_count >= WINDOW_CALL_COUNT {
+            (self.common, self.call_count) = (None, 0);
+        }
+    }
+}
+
+impl Locations {
+    /// Creates a set of the first [`LOCATION_COUNT_MAX`] locations.
+    fn new<'a>(locations: impl Iterator<Item = &'a u32>) -> Self {
+        let mut set = Self::default();
+        for (value, location) in set.values.iter_mut().zip(locations) {
+            *value = *location;
+            set.len += 1;
+        }
+        set
+    }
+
+    fn as_slice(&self) -> &[u32] {
+        &self.values[..usize::from(self.len)]
+    }
+
+    fn retain(&mut self, keep: impl Fn(&u32) -> bool) {
+        *self = Self::new(self.as_slice().iter().filter(|location| keep(location)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::tests::{CONTRACT, call, number};
+
+    #[test]
+    fn the_table_stays_within_its_limit_and_keeps_hints_that_are_in_use() {
+        let mut model = WriteModel::default();
+        let regular = [call(1, &[])];
+        for round in 0..3 * GENERATION_LEN_MAX as u64 / 12 {
+            let words: Vec<_> = (0..12).map(|offset| number(12 * round + offset)).collect();
+            model.learn(&[call(1, &words)], &[(0, CONTRACT, None)]);
+        }
+        let buckets = (model.young.capacity() + model.old.capacity()) * 8 / 7;
+        assert!(buckets * (size_of::<(u64, Record)>() + 1) <= HINT_TABLE_BYTES_MAX);
+        assert_eq!(model.old.len(), GENERATION_LEN_MAX);
+        let kind = BlockHints::new(regular.iter()).distinct[0];
+        assert!(matches!(model.record(&kind).prediction, Prediction::Writes(_)));
+    }
+}
