@@ -454,3 +454,19 @@ fn report_dropped(Proposal { block, content, .. }: &Proposal) {
         metrics::counter!("blockraft_block_dropped_txs_total", "reason" => label).increment(1);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_header_with_withdrawals_needs_a_base_fee() {
+        let root = Some(alloy_consensus::EMPTY_ROOT_HASH);
+        for (base_fee_per_gas, withdrawals_root, is_valid) in
+            [(None, None, true), (Some(7), root, true), (None, root, false)]
+        {
+            let header = Header { base_fee_per_gas, withdrawals_root, ..Header::default() };
+            assert_eq!(check_decodable(&header).is_ok(), is_valid, "{header:?}");
+        }
+    }
+}

@@ -111,7 +111,7 @@ fn an_old_log_without_entries_keeps_its_marks() {
 
 #[test]
 fn other_formats_are_refused() {
-    for version in [2, 5] {
+    for version in [2, 6] {
         let dir = TempDir::new().unwrap();
         write_old_log(dir.path(), version, &[]);
         let error = open_in(dir.path()).unwrap_err().to_string();

@@ -120,7 +120,8 @@ impl Store {
         let loses_head = is_final
             && (first_block..=next.head_number()).contains(&head.number)
             && next.database().hash(head.number)? != Some(head.hash());
-        if !loses_head && (stored.is_empty() || !(loses_blocks || loses_states)) {
+        let loses_history = !stored.is_empty() && (loses_blocks || loses_states);
+        if !(loses_head || loses_history) {
             return Ok(None);
         }
         let folder = self.dir().retired_folder();
