@@ -214,6 +214,9 @@ impl<'a> Mistakes<'a> {
             self.report.lost_without_evidence +=
                 u64::from(found.is_null() && !saved.contains(hash));
         }
+        // A member that keeps too many retired generations would not rejoin in a later round.
+        let retired = ahead.iter().map(|id| self.injector.datadir(*id).join("retired"));
+        retired.filter(|folder| folder.exists()).try_for_each(fs::remove_dir_all)?;
         self.report.acked_before_older += acked.len() as u64;
         self.report.older_directories += 1;
         Ok(())
