@@ -376,7 +376,9 @@ pub const RPC_SYNC_TIMEOUT_MAX_MS: u64 = 30_000;
 pub const UI_WATCHER_COUNT_MAX: usize = 64;
 /// How long a request waits for the state that it asks for (`x-blockraft-min-block`), milliseconds. Refuses.
 pub const RPC_BLOCK_WAIT_MS: u64 = 5_000;
-/// Filters on one node; the least recently polled goes first. Evicts.
+/// How long the cluster address retries a request that no member serves, milliseconds. Refuses.
+pub const FORWARDER_RETRY_MS: u64 = 10_000;
+/// Filters that one node owns; the least recently polled goes first. Evicts.
 pub const RPC_FILTER_COUNT_MAX: usize = 1000;
 /// Logs that a filter keeps, to report them as removed after a reorganisation, bytes; the oldest blocks go first. Evicts.
 pub const RPC_FILTER_REPORTED_BYTES_MAX: usize = 32 * 1024 * 1024;

@@ -1,6 +1,7 @@
 //! Ethereum JSON-RPC over HTTP and WebSocket, on one port.
 //!
 //! **Public API**: [`RpcServer::start`] starts the servers for the node that is given as an [`RpcContext`](blockraft_api::RpcContext).
+//! [`forward`] serves one address in front of several such nodes.
 //!
 //! **Invariants**: nothing here decides. Reads come from committed blocks and the replicated pool; writes go to the node's
 //! gateway as a [`Submission`](blockraft_api::Submission) and wait for its verdict. The EVM, and all but the shortest reads, run
@@ -29,5 +30,5 @@ pub use methods::{
 pub use pages::drain::Drain;
 pub use transport::{
     Certificate, CertificateError, CertificateSource, JwtSecret, JwtSecretError, RpcServer,
-    RpcServerError, RunningRpc,
+    RpcServerError, RunningRpc, forward,
 };

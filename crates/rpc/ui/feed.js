@@ -126,13 +126,13 @@ export class Feed {
     if (performance.now() - this.#heard > SILENCE_MAX) this.#next();
   }
 
-  /** Tries the members in turn, this page's own node first and the one that fell silent last. */
+  /** Tries the members in turn, after this page's own address, which may be a cluster address that has failed over. */
   #next() {
     if (this.connected) this.#change(false);
     this.#source?.close();
     this.#source = null;
     this.#heard = performance.now();
-    const all = [this.#home, ...this.#others].filter((base) => base !== this.base).concat(this.base);
+    const all = [...new Set([this.#home, ...this.#others, this.base])];
     const base = all[this.#turn++ % all.length];
     setTimeout(() => this.#source ?? this.#open(base), 150);
   }

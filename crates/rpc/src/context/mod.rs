@@ -8,6 +8,7 @@ pub(crate) mod convert;
 pub(crate) mod fork;
 pub(crate) mod guests;
 pub(crate) mod pending;
+pub(crate) mod retry;
 pub(crate) mod rules;
 pub(crate) mod search;
 pub(crate) mod senders;

@@ -1,7 +1,7 @@
 //! In-process calls from other members and from the program that runs the node.
 
 use super::Dispatcher;
-use crate::methods::filters::FORWARDED_METHODS;
+use crate::methods::filters::{ClusterFilters, FORWARDED_METHODS};
 use futures::future::BoxFuture;
 use jsonrpsee::{
     core::middleware::RpcServiceT,
@@ -15,7 +15,7 @@ use std::{
 
 /// A handle to the public port's methods that does not keep the server alive.
 #[derive(Clone)]
-pub struct MemberCalls(Weak<Dispatcher>);
+pub struct MemberCalls(Weak<Dispatcher>, Weak<ClusterFilters>);
 
 impl fmt::Debug for MemberCalls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -24,15 +24,17 @@ impl fmt::Debug for MemberCalls {
 }
 
 impl MemberCalls {
-    pub(crate) fn new(dispatcher: &Arc<Dispatcher>) -> Self {
-        Self(Arc::downgrade(dispatcher))
+    pub(crate) fn new(dispatcher: &Arc<Dispatcher>, filters: &Arc<ClusterFilters>) -> Self {
+        Self(Arc::downgrade(dispatcher), Arc::downgrade(filters))
     }
 
-    /// Returns the response to a request that another member forwarded; `None` if members do not forward its method.
+    /// Returns the response to another member's call or message about a filter; `None` for any other request.
     pub fn answer<'a>(&'a self, request: &'a str) -> BoxFuture<'a, Option<String>> {
         // Boxed here and below, so that the crates of callers do not compile the dispatcher again.
         Box::pin(async move {
-            let call: Request<'_> = serde_json::from_str(request).ok()?;
+            let Ok(call) = serde_json::from_str::<Request<'_>>(request) else {
+                return self.1.upgrade()?.respond(request).await;
+            };
             if !FORWARDED_METHODS.contains(&call.method_name()) {
                 return None;
             }

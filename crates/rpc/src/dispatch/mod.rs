@@ -15,6 +15,7 @@ mod metrics;
 mod parse;
 mod pool_reads;
 mod read_permits;
+pub(crate) mod repeatable;
 mod service;
 
 pub use members::MemberCalls;

@@ -24,15 +24,16 @@ pub(crate) mod witness;
 
 use crate::RpcConfig;
 use crate::context::api::Api;
-use filters::Filters;
+use filters::ClusterFilters;
 use module::Module;
 use std::sync::Arc;
 
 /// The test methods that need no key, because wallets and indexers use them to find the fork block.
-const PUBLIC_TEST_METHODS: [&str; 3] = ["anvil_nodeInfo", "anvil_metadata", "hardhat_metadata"];
+pub(crate) const PUBLIC_TEST_METHODS: [&str; 3] =
+    ["anvil_nodeInfo", "anvil_metadata", "hardhat_metadata"];
 
 /// Returns every method but those of the Engine API and of `perm_`, which have their own keys.
-pub(crate) fn register(api: Arc<Api>, filters: &Arc<Filters>, config: &RpcConfig) -> Module {
+pub(crate) fn register(api: Arc<Api>, filters: &Arc<ClusterFilters>, config: &RpcConfig) -> Module {
     let has_test_methods = api.has_test_methods();
     let has_keys = !api.wallet.addresses().is_empty() || has_test_methods;
     // A development chain that is read-only or follows a consensus client has no other test methods.
@@ -54,7 +55,7 @@ pub(crate) fn register(api: Arc<Api>, filters: &Arc<Filters>, config: &RpcConfig
 }
 
 /// Adds the methods that need no test key.
-fn register_public(module: &mut Module, filters: &Arc<Filters>) {
+fn register_public(module: &mut Module, filters: &Arc<ClusterFilters>) {
     wallet::register_filling(module);
     admin::register(module);
     bad_blocks::register(module);

@@ -3,6 +3,7 @@
 mod auth;
 mod body;
 mod filter;
+mod forwarder;
 mod frames;
 mod freshness;
 mod hosts;
@@ -13,6 +14,7 @@ mod stream;
 mod tls;
 mod websocket;
 
+pub use forwarder::forward;
 pub use jwt::{JwtSecret, JwtSecretError};
 pub use tls::{Certificate, CertificateError, CertificateSource};
 
@@ -25,7 +27,7 @@ use crate::{
         anvil::{self, Blobs},
         development::state_files::SavedStates,
         engine,
-        filters::Filters,
+        filters::ClusterFilters,
         module::Module,
     },
     pages::{
@@ -94,7 +96,8 @@ impl RpcServer {
         let tls = config.certificate.clone().map(Tls::new).transpose()?.map(Arc::new);
         let rules = anvil::rules(&context.store);
         let api = Arc::new(Api::new(&config, context, rules));
-        let (filters, probes) = (Arc::new(Filters::default()), Arc::new(Probes::default()));
+        let (filters, probes) =
+            (Arc::new(ClusterFilters::new(api.clone())), Arc::new(Probes::default()));
         let mut module = methods::register(api.clone(), &filters, &config);
         let recorders = anvil::install(&mut module);
         if let Some(admin) = &config.admin {
@@ -117,6 +120,7 @@ impl RpcServer {
             blobs: recorders.as_ref().map(|(blobs, _)| blobs.clone()),
             tls,
             module: module.served(),
+            filters: filters.clone(),
             request_bytes_max: api.rules.request_bytes_max,
             response_bytes_max: api.rules.response_bytes_max,
             connection_count_max: config.connection_count_max,
@@ -126,7 +130,7 @@ impl RpcServer {
             holds_clients: config.holds_clients,
         });
         let public = public.await?;
-        public.tasks.spawn(public.stop.close_after(filters.keep_swept()));
+        public.tasks.spawn(public.stop.close_after(filters.clone().maintain()));
         if let Some((blobs, wall_time)) = recorders {
             public.tasks.spawn(public.stop.close_after(wall_time.keep_current(api.clone())));
             public.tasks.spawn(public.stop.close_after(blobs.keep_current()));
@@ -153,6 +157,7 @@ impl RpcServer {
             blobs: None,
             tls: None,
             module,
+            filters,
             request_bytes_max: limits::ENGINE_REQUEST_BYTES_MAX,
             response_bytes_max: limits::ENGINE_RESPONSE_BYTES_MAX,
             connection_count_max: limits::ENGINE_CONNECTION_COUNT_MAX,
@@ -176,6 +181,7 @@ struct PortConfig {
     blobs: Option<Arc<Blobs>>,
     tls: Option<Arc<Tls>>,
     module: Module,
+    filters: Arc<ClusterFilters>,
     request_bytes_max: u32,
     response_bytes_max: u32,
     connection_count_max: usize,
@@ -213,7 +219,7 @@ impl PortServer {
             config.response_bytes_max as usize,
             config.timeouts.batch,
         ));
-        let for_members = MemberCalls::new(&dispatcher);
+        let for_members = MemberCalls::new(&dispatcher, &config.filters);
         let request_bytes_max = config.request_bytes_max as usize;
         let port = Arc::new(Port {
             filter: config.filter,

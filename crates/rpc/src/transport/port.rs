@@ -16,6 +16,7 @@ use crate::{
         admin_key::{AdminKey, run_as_admin},
         connections::{Connection, ConnectionPermit, Connections, LONG_BYTES},
         guests::Guests,
+        retry::{RETRY, run_as_retry},
         session::Message,
     },
     dispatch::{Dispatcher, error_response},
@@ -48,13 +49,13 @@ use tower::{Layer, ServiceExt};
 use tower_http::cors::CorsLayer;
 
 /// Content type of JSON-RPC.
-const JSON: &str = "application/json; charset=utf-8";
+pub(super) const JSON: &str = "application/json; charset=utf-8";
 /// Smaller responses are sent uncompressed: compression would take longer than it saves.
 const GZIP_BYTES_MIN: usize = 8 * 1024;
 /// Pause after a connection that could not be accepted: the process may have too many files open.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
+pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 /// The response to a new client while every connection is busy.
-const ALL_BUSY: &[u8] =
+pub(super) const ALL_BUSY: &[u8] =
     b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
 
 /// A port with its rules, methods and connections.
@@ -297,6 +298,7 @@ async fn answer_calls(
         let text = "the content type of JSON-RPC is application/json\n";
         return page(StatusCode::UNSUPPORTED_MEDIA_TYPE, "text/plain", text);
     }
+    let is_retry = request.headers().contains_key(RETRY);
     let compresses = port.compresses && accepts_gzip(request.headers());
     let text =
         match RequestText::read(request, request_bytes_max, port.timeouts.request_body, connection)
@@ -310,7 +312,9 @@ async fn answer_calls(
         return failure(StatusCode::BAD_REQUEST, RpcError::new(PARSE_ERROR, "parse error"));
     }
     let _busy = connection.begin_call();
-    let response = port.respond(&text.bytes, connection, None).await.unwrap_or_default();
+    let calls = || port.respond(&text.bytes, connection, None);
+    let response = if is_retry { Box::pin(run_as_retry(calls())).await } else { calls().await };
+    let response = response.unwrap_or_default();
     drop(text);
     if response.len() < GZIP_BYTES_MIN {
         return page(StatusCode::OK, JSON, response);
@@ -384,7 +388,7 @@ fn is_json(request: &HttpRequest) -> bool {
 }
 
 /// The response to a request that was not read to its end.
-fn body_error_response(reason: &BodyError, bytes_max: usize) -> HttpResponse {
+pub(super) fn body_error_response(reason: &BodyError, bytes_max: usize) -> HttpResponse {
     match reason {
         BodyError::TooLong => {
             failure(StatusCode::PAYLOAD_TOO_LARGE, RpcError::request_too_big(bytes_max))
@@ -398,11 +402,11 @@ fn body_error_response(reason: &BodyError, bytes_max: usize) -> HttpResponse {
     }
 }
 
-fn no_room() -> HttpResponse {
+pub(super) fn no_room() -> HttpResponse {
     let text = "too much waits for slow clients: try again";
     failure(StatusCode::SERVICE_UNAVAILABLE, RpcError::new(UNAVAILABLE, text))
 }
 
-fn failure(status: StatusCode, error: RpcError) -> HttpResponse {
+pub(super) fn failure(status: StatusCode, error: RpcError) -> HttpResponse {
     page(status, JSON, error_response(error))
 }

@@ -51,6 +51,16 @@ impl<'de> Deserialize<'de> for LogFilter {
     }
 }
 
+impl serde::Serialize for LogFilter {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut value = serde_json::to_value(&self.filter).map_err(serde::ser::Error::custom)?;
+        let mut topics = value["topics"].as_array().cloned().unwrap_or_default();
+        topics.resize(self.topic_count, Value::Null);
+        value["topics"] = topics.into();
+        value.serialize(serializer)
+    }
+}
+
 impl LogFilter {
     /// Returns the filter if it is within the limits and its range is in order.
     pub(crate) fn checked(self) -> RpcResult<Self> {

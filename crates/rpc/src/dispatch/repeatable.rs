@@ -1,0 +1,84 @@
+//! Decides which requests the forwarder may send twice. It uses the members' parser, so both see the same methods.
+
+use super::{
+    ids::into_text,
+    parse::{Parsed, parse},
+    reject,
+};
+use crate::{
+    error::{RpcError, UNAVAILABLE},
+    methods::{PUBLIC_TEST_METHODS, net::OPENRPC},
+};
+use jsonrpsee::{MethodResponse, core::middleware::BatchEntry};
+use serde::Deserialize;
+use std::{collections::BTreeSet, sync::LazyLock};
+
+/// The methods of a node without test methods. They read, or submit a signed transaction.
+static PUBLIC_METHODS: LazyLock<BTreeSet<&str>> = LazyLock::new(|| {
+    #[derive(Deserialize)]
+    struct Specification<'a> {
+        #[serde(borrow)]
+        methods: Vec<Method<'a>>,
+    }
+    #[derive(Deserialize)]
+    struct Method<'a> {
+        name: &'a str,
+    }
+    let spec: Specification<'_> =
+        serde_json::from_str(OPENRPC).expect("the built-in specification is valid");
+    spec.methods.iter().map(|method| method.name).chain(PUBLIC_TEST_METHODS).collect()
+});
+
+/// Returns whether executing a request twice changes the chain no more than executing it once.
+pub(crate) fn is_repeatable(text: &[u8]) -> bool {
+    parse(text, None).entries().iter().flatten().all(|entry| {
+        let method = entry.method_name();
+        PUBLIC_METHODS.contains(method)
+            || method.starts_with("eth_sign")
+            || method == "personal_sign"
+    })
+}
+
+/// Returns the response in which every call of a request fails with this message.
+pub(crate) fn fail_calls(text: &[u8], message: &str) -> String {
+    let fail = |entry| match entry {
+        Ok(BatchEntry::Call(call)) => {
+            Some(into_text(MethodResponse::error(call.id, RpcError::new(UNAVAILABLE, message))))
+        }
+        Ok(BatchEntry::Notification(_)) => None,
+        Err(invalid) => Some(into_text(reject(invalid))),
+    };
+    let responses: Vec<_> = match parse(text, None) {
+        Parsed::Single(entry) => return fail(entry).unwrap_or_default(),
+        Parsed::Batch(entries) => entries.into_iter().filter_map(fail).collect(),
+        Parsed::BatchTooLarge(invalid) => vec![into_text(reject(invalid))],
+    };
+    if responses.is_empty() { String::new() } else { format!("[{}]", responses.join(",")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_call_with_an_effect_makes_a_request_unrepeatable() {
+        for (method, expected) in [
+            ("eth_call", true),
+            ("eth_sendRawTransactionSync", true),
+            ("eth_getFilterChanges", true),
+            ("eth_sendTransaction", false),
+            (r"eth_\u0073endTransaction", false),
+            ("evm_mine", false),
+            ("debug_setHead", false),
+            ("perm_addAccountsToAllowlist", false),
+            ("eth_futureMethod", false),
+        ] {
+            let call = format!(r#"{{"jsonrpc":"2.0","id":1,"method":"{method}"}}"#);
+            let notification = call.replace(r#""id":1,"#, "");
+            let batch = format!(r#"[{{"jsonrpc":"2.0","id":2,"method":"eth_chainId"}},7,{call}]"#);
+            for text in [call, notification, batch] {
+                assert_eq!(is_repeatable(text.as_bytes()), expected, "{text}");
+            }
+        }
+    }
+}

@@ -1,0 +1,398 @@
+//! Filters across members (decision 0030).
+//!
+//! One member owns a filter, and the others relay calls to it. The owner publishes a [`Record`] with the position before its last
+//! poll, whose response may never reach the client. A member that cannot reach the owner continues the filter from that record.
+
+use super::{
+    FilterMethod, Filters, Kind, not_found,
+    records::{Checkpoint, Process, Record, Records},
+};
+use crate::{
+    context::api::Api,
+    error::{RpcError, RpcResult},
+    methods::module::raw_json,
+};
+use alloy_primitives::{B64, U128};
+use futures::future::{join, join_all};
+use jsonrpsee::types::ErrorObjectOwned;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::{json, value::RawValue};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep, timeout};
+
+/// A member that does not respond to a short message within this time is treated as failed. A mistake repeats one poll's events.
+const PEER_TIMEOUT: Duration = Duration::from_millis(600);
+/// How long a call waits for the other members to store a record.
+const PUBLISH_TIMEOUT: Duration = Duration::from_millis(250);
+/// Pause between two pings of an owner that is executing a call.
+const PING_INTERVAL: Duration = Duration::from_millis(50);
+/// Minimum time between two publications of a filter without events.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// Time between two sweeps in a cluster, which also detect stalls.
+const CLUSTER_TICK: Duration = Duration::from_millis(250);
+/// Time between two sweeps on a single node.
+const SINGLE_TICK: Duration = Duration::from_secs(1);
+/// A balancer may give up on a process that has not run for this long.
+const STALL_MIN: Duration = Duration::from_millis(1250);
+/// Time after a stall in which the requests that queued up during it arrive.
+const STALL_BACKLOG: Duration = Duration::from_millis(500);
+/// Changes of owner that one call follows.
+const ATTEMPT_COUNT_MAX: usize = 4;
+
+/// A message between members. Members of 0.3.0 and earlier refuse it.
+#[derive(Serialize, Deserialize)]
+enum Message {
+    /// Returns the [`Process`].
+    Ping,
+    /// Stores a record. Returns the receiver's record if that is newer.
+    Store(Record),
+    /// Returns a filter's record, if there is one.
+    Find(U128),
+    /// Returns a page of records.
+    List {
+        from: U128,
+    },
+    Remove(U128),
+    /// Returns a [`CallOutcome`].
+    Call(Call),
+}
+
+/// A client's call about one filter.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Call {
+    id: U128,
+    method: FilterMethod,
+    /// The process that has the client's connection.
+    gateway: Process,
+    is_retry: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+enum CallOutcome<E> {
+    Served(Result<Box<RawValue>, E>),
+    /// This process does not have the filter.
+    NotOwner(Process),
+}
+
+/// The filters of this member, and the records of all members' filters.
+pub(crate) struct ClusterFilters {
+    api: Arc<Api>,
+    run: B64,
+    local: Arc<Filters>,
+    records: Mutex<Records>,
+    stalls: Mutex<StallDetector>,
+}
+
+impl ClusterFilters {
+    pub(crate) fn new(api: Arc<Api>) -> Self {
+        let stalls = Mutex::new(StallDetector { ticked_at: Instant::now(), resumed_at: None });
+        Self { api, run: B64::random(), local: Arc::default(), records: Mutex::default(), stalls }
+    }
+
+    /// Removes idle filters, and fetches each other member's records once, for as long as it is polled.
+    pub(crate) async fn maintain(self: Arc<Self>) {
+        let sweep = async {
+            loop {
+                sleep(if self.peers().is_empty() { SINGLE_TICK } else { CLUSTER_TICK }).await;
+                let now = Instant::now();
+                self.stalls.lock().tick(now);
+                self.local.sweep(now);
+                self.records.lock().sweep(now, REFRESH_INTERVAL);
+            }
+        };
+        let fetch = async {
+            let (mut fetched, mut pause) = (BTreeSet::new(), PING_INTERVAL);
+            loop {
+                for peer in self.peers() {
+                    if !fetched.contains(&peer) && self.fetch_records(peer).await.is_some() {
+                        fetched.insert(peer);
+                    }
+                }
+                sleep(pause).await;
+                pause = (pause * 5 / 4).min(REFRESH_INTERVAL);
+            }
+        };
+        let ((), ()) = join(sweep, fetch).await;
+    }
+
+    /// Returns the response to another member's message; `None` if the text is not one.
+    pub(crate) async fn respond(&self, text: &str) -> Option<String> {
+        use serde_json::to_string;
+        let response = match serde_json::from_str(text).ok()? {
+            Message::Ping => to_string(&self.process()),
+            Message::Store(record) => {
+                let id = record.id;
+                to_string(&if self.store(record) { None } else { self.record(id) })
+            }
+            Message::Find(id) => to_string(&self.record(id)),
+            Message::List { from } => {
+                let page = self.records.lock().page(from);
+                to_string(&page)
+            }
+            Message::Remove(id) => {
+                self.remove(id);
+                to_string(&None::<Record>)
+            }
+            Message::Call(call) => to_string(&match self.serve(call).await {
+                Some(result) => CallOutcome::<ErrorObjectOwned>::Served(result.map_err(Into::into)),
+                None => CallOutcome::NotOwner(self.process()),
+            }),
+        };
+        response.ok()
+    }
+
+    /// Installs a filter that this member owns.
+    pub(super) async fn install(self: Arc<Self>, kind: Kind) -> RpcResult<U128> {
+        let criteria = match &kind {
+            Kind::Logs(criteria) => Some(criteria.clone()),
+            Kind::Blocks => None,
+            Kind::Pending { .. } => return Ok(self.local.install(&self.api, kind)?.0),
+        };
+        let (id, checkpoint) = self.local.install(&self.api, kind)?;
+        let owner = self.process();
+        self.publish(Record { id, criteria, owner, epoch: 0, sequence: 0, checkpoint, age_ms: 0 })
+            .await;
+        Ok(id)
+    }
+
+    /// Executes a client's call at the filter's owner, and takes the filter over if the owner has failed.
+    pub(super) async fn call(
+        self: Arc<Self>,
+        id: U128,
+        method: FilterMethod,
+    ) -> RpcResult<Box<RawValue>> {
+        let own = self.process();
+        let call = Call { id, method, gateway: own, is_retry: crate::context::retry::is_retry() };
+        for _ in 0..ATTEMPT_COUNT_MAX {
+            if self.may_be_abandoned(method) {
+                return raw_json(&[(); 0]);
+            }
+            if let Some(result) = self.serve(call).await {
+                return result;
+            }
+            if self.record(id).is_none() {
+                self.broadcast(&Message::Find(id), None, PEER_TIMEOUT).await;
+            }
+            let Some(Record { owner, epoch, .. }) = self.record(id) else {
+                return self.call_creator(call).await;
+            };
+            let responder = match owner.member == own.member {
+                true => Some(own),
+                false => match self.relay(owner.member, call).await {
+                    Some(CallOutcome::Served(result)) => return result,
+                    Some(CallOutcome::NotOwner(process)) => Some(process),
+                    None => None,
+                },
+            };
+            let failed = responder.is_none().then_some(owner.member);
+            self.broadcast(&Message::Find(id), failed, PEER_TIMEOUT).await;
+            let Some(record) = self.record(id).filter(|it| (it.owner, it.epoch) == (owner, epoch))
+            else {
+                continue;
+            };
+            if responder != Some(owner) {
+                self.take_over(record).await?;
+            } else if !self.local.has(id) {
+                // The owner is running, and has evicted or uninstalled the filter.
+                break;
+            }
+        }
+        method.without_filter()
+    }
+
+    /// Returns whether a call is a poll that may have waited out a stall of this process. Its balancer has then retried it
+    /// elsewhere, and events in this response would be lost.
+    fn may_be_abandoned(&self, method: FilterMethod) -> bool {
+        method == FilterMethod::Changes
+            && self.stalls.lock().has_backlog(Instant::now())
+            && !self.peers().is_empty()
+    }
+
+    /// Executes a call here; `None` unless this member owns the filter.
+    async fn serve(&self, call: Call) -> Option<RpcResult<Box<RawValue>>> {
+        let Call { id, method, gateway, .. } = call;
+        let last_gateway = self.local.last_gateway(id)?;
+        if method == FilterMethod::Uninstall {
+            self.remove(id);
+            self.broadcast(&Message::Remove(id), None, PUBLISH_TIMEOUT).await;
+            return Some(raw_json(&true));
+        }
+        let is_poll = method == FilterMethod::Changes;
+        let repeats = match last_gateway.filter(|last| ![gateway, self.process()].contains(last)) {
+            Some(last) if is_poll && !call.is_retry => self.ping(last.member).await != Some(last),
+            _ => call.is_retry,
+        };
+        let (api, local) = (self.api.clone(), self.local.clone());
+        let read = self.api.workers.long_read(move |cancel| match is_poll {
+            true => local.changes(&api, id, gateway, repeats, cancel),
+            false => local.logs(&api, id, cancel),
+        });
+        let result = read.await;
+        if let Ok((_, checkpoint)) = &result {
+            let has_events = last_gateway.or_else(|| self.local.last_gateway(id)?).is_some();
+            self.refresh(id, *checkpoint, has_events).await;
+        }
+        // The publication may have revealed a newer owner.
+        self.local.has(id).then(|| result.map(|(response, _)| response))
+    }
+
+    /// Publishes a filter's checkpoint if one of its last two polls had events, or if its record is old.
+    async fn refresh(&self, id: U128, checkpoint: Checkpoint, has_events: bool) {
+        if let Some(record) = self.record(id).filter(|record| record.owner == self.process())
+            && (has_events || Duration::from_millis(record.age_ms) >= REFRESH_INTERVAL)
+        {
+            self.publish(Record { sequence: record.sequence + 1, checkpoint, age_ms: 0, ..record })
+                .await;
+        }
+    }
+
+    async fn take_over(&self, record: Record) -> RpcResult<()> {
+        let unwind_count = self.records.lock().unwind_count(record.id).ok_or_else(not_found)?;
+        let (api, local, adopted) = (self.api.clone(), self.local.clone(), record.clone());
+        self.api
+            .workers
+            .long_read(move |cancel| local.adopt(&api, adopted, unwind_count, cancel))
+            .await?;
+        let (id, failed, owner) = (record.id, record.owner.member, self.process());
+        let record = Record { owner, epoch: record.epoch + 1, age_ms: 0, ..record };
+        if self.store(record.clone()) {
+            self.broadcast(&Message::Store(record), Some(failed), PUBLISH_TIMEOUT).await;
+        } else if self.record(id).is_none_or(|newer| newer.owner != owner) {
+            self.local.uninstall(id);
+        }
+        Ok(())
+    }
+
+    /// Sends a call to the owner; `None` if it is dead or hangs. A call may take long, so pings detect the hang.
+    async fn relay(&self, owner: u64, call: Call) -> Option<CallOutcome<RpcError>> {
+        let hangs = async {
+            sleep(PING_INTERVAL).await;
+            while self.ping(owner).await.is_some() {
+                sleep(PING_INTERVAL).await;
+            }
+        };
+        let message = Message::Call(call);
+        tokio::select! {
+            biased;
+            outcome = self.ask(owner, &message) => outcome,
+            () = hangs => None,
+        }
+    }
+
+    /// Sends a call to the member that the id names. Filters of pending transactions, and those of earlier releases, have no record.
+    async fn call_creator(&self, Call { id, method, .. }: Call) -> RpcResult<Box<RawValue>> {
+        #[derive(Deserialize)]
+        struct Response {
+            result: Option<Box<RawValue>>,
+            error: Option<RpcError>,
+        }
+        let member = (id & U128::from(u16::MAX)).to::<u64>();
+        if !self.peers().contains(&member) {
+            return method.without_filter();
+        }
+        let request = json!({ "jsonrpc": "2.0", "id": 1, "method": method.name(), "params": [id] });
+        match self.ask(member, &request).await {
+            Some(Response { result: Some(result), .. }) => Ok(result),
+            Some(Response { error: Some(error), .. }) => Err(error),
+            _ => method.without_filter(),
+        }
+    }
+
+    async fn publish(&self, record: Record) {
+        self.store(record.clone());
+        self.broadcast(&Message::Store(record), None, PUBLISH_TIMEOUT).await;
+    }
+
+    /// Sends a message to the other members, and stores the records that they return within `time`.
+    async fn broadcast(&self, message: &Message, except: Option<u64>, time: Duration) {
+        let mut responses = Vec::new();
+        for peer in self.peers() {
+            if Some(peer) != except {
+                responses.push(timeout(time, self.ask::<Option<Record>>(peer, message)));
+            }
+        }
+        for response in join_all(responses).await {
+            if let Ok(Some(Some(record))) = response {
+                self.store(record);
+            }
+        }
+    }
+
+    async fn fetch_records(&self, peer: u64) -> Option<()> {
+        let mut next = Some(U128::ZERO);
+        while let Some(from) = next {
+            let page: Vec<Record> =
+                timeout(PEER_TIMEOUT, self.ask(peer, &Message::List { from })).await.ok()??;
+            next = page.last().and_then(|record| record.id.checked_add(U128::ONE));
+            for record in page {
+                self.store(record);
+            }
+        }
+        Some(())
+    }
+
+    async fn ping(&self, member: u64) -> Option<Process> {
+        timeout(PEER_TIMEOUT, self.ask(member, &Message::Ping)).await.ok()?
+    }
+
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        member: u64,
+        message: &(impl Serialize + Sync),
+    ) -> Option<T> {
+        let request = serde_json::to_string(message).ok()?;
+        serde_json::from_str(&self.api.backend.forward(member, request).await?).ok()
+    }
+
+    /// Stores a record, and returns whether it is the newest. This member gives up a filter that has another owner.
+    fn store(&self, record: Record) -> bool {
+        let (id, owner) = (record.id, record.owner);
+        let (own, mut records) = (self.process(), self.records.lock());
+        let was_own = records.get(id).is_some_and(|known| known.owner == own);
+        let is_newest = records.insert(&self.api, record);
+        if is_newest && was_own && owner != own {
+            self.local.uninstall(id);
+        }
+        is_newest
+    }
+
+    fn remove(&self, id: U128) {
+        self.local.uninstall(id);
+        self.records.lock().remove(id);
+    }
+
+    fn record(&self, id: U128) -> Option<Record> {
+        self.records.lock().get(id)
+    }
+
+    fn process(&self) -> Process {
+        Process { member: self.api.cluster.borrow().node_id, run: self.run }
+    }
+
+    fn peers(&self) -> BTreeSet<u64> {
+        let cluster = self.api.cluster.borrow();
+        cluster.members.iter().map(|member| member.id).filter(|id| *id != cluster.node_id).collect()
+    }
+}
+
+/// Detects that this process was paused, from the gaps between regular ticks.
+struct StallDetector {
+    ticked_at: Instant,
+    resumed_at: Option<Instant>,
+}
+
+impl StallDetector {
+    fn tick(&mut self, now: Instant) {
+        if now - self.ticked_at >= STALL_MIN {
+            self.resumed_at = Some(now);
+        }
+        self.ticked_at = now;
+    }
+
+    /// Returns whether a request that is handled now may have arrived during a stall.
+    fn has_backlog(&self, now: Instant) -> bool {
+        now - self.ticked_at >= STALL_MIN
+            || self.resumed_at.is_some_and(|at| now - at < STALL_BACKLOG)
+    }
+}

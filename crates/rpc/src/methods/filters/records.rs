@@ -1,0 +1,125 @@
+//! The records from which any member can continue a log or block filter. They are kept in memory, outside the Raft log.
+
+use crate::{context::api::Api, methods::eth::logs::LogFilter};
+use alloy_primitives::{B64, B256, U128};
+use blockraft_primitives::limits::{RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_MS};
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+/// Records in one response to a member that has started.
+const PAGE_LEN: usize = 16;
+
+/// One run of a member. A restart loses the member's filters, and the responses that it was relaying.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Process {
+    pub(super) member: u64,
+    pub(super) run: B64,
+}
+
+/// A position in the chain below which the client has received all events.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Checkpoint {
+    /// The lowest block that the filter has covered.
+    pub(super) first_block: u64,
+    pub(super) next_block: u64,
+    /// The hash of the block before `next_block`.
+    pub(super) parent: Option<B256>,
+}
+
+/// A filter as its owner publishes it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub(super) id: U128,
+    /// `None` for a block filter.
+    pub(super) criteria: Option<Arc<LogFilter>>,
+    pub(super) owner: Process,
+    /// The number of changes of owner.
+    pub(super) epoch: u64,
+    /// The number of publications.
+    pub(super) sequence: u64,
+    pub(super) checkpoint: Checkpoint,
+    /// The age of the publication when this record was sent.
+    pub(super) age_ms: u64,
+}
+
+impl Record {
+    fn version(&self) -> (u64, Process, u64) {
+        (self.epoch, self.owner, self.sequence)
+    }
+}
+
+/// The newest known record of each filter in the cluster.
+#[derive(Debug, Default)]
+pub(super) struct Records(BTreeMap<U128, StoredRecord>);
+
+#[derive(Debug)]
+struct StoredRecord {
+    record: Record,
+    received_at: Instant,
+    /// The store's count of unwinds when a checkpoint was last seen on this member's chain.
+    unwind_count: usize,
+}
+
+impl StoredRecord {
+    fn age(&self, now: Instant) -> Duration {
+        now - self.received_at + Duration::from_millis(self.record.age_ms)
+    }
+
+    fn current(&self) -> Record {
+        Record { age_ms: self.age(Instant::now()).as_millis() as u64, ..self.record.clone() }
+    }
+}
+
+impl Records {
+    pub(super) fn get(&self, id: U128) -> Option<Record> {
+        self.0.get(&id).map(StoredRecord::current)
+    }
+
+    /// Returns the count of unwinds after which a filter's checkpoint may have been replaced.
+    pub(super) fn unwind_count(&self, id: U128) -> Option<usize> {
+        self.0.get(&id).map(|stored| stored.unwind_count)
+    }
+
+    /// Returns the first records whose id is at least `from`.
+    pub(super) fn page(&self, from: U128) -> Vec<Record> {
+        self.0.range(from..).take(PAGE_LEN).map(|(_, stored)| stored.current()).collect()
+    }
+
+    /// Stores a record if it is the newest of its filter, and returns whether it is.
+    pub(super) fn insert(&mut self, api: &Api, record: Record) -> bool {
+        let known = self.0.get(&record.id);
+        if known.is_some_and(|known| known.record.version() >= record.version()) {
+            return false;
+        }
+        let (now, current_count) = (Instant::now(), api.store.unwind_count());
+        let Checkpoint { next_block, parent, .. } = record.checkpoint;
+        let unwind_count = known
+            .map(|known| known.unwind_count)
+            .filter(|count| *count == current_count || parent_hash(api, next_block) != parent)
+            .unwrap_or(current_count);
+        self.0.insert(record.id, StoredRecord { record, received_at: now, unwind_count });
+        if self.0.len() > RPC_FILTER_COUNT_MAX * api.cluster.borrow().members.len().max(1)
+            && let Some((_, id)) = self.0.iter().map(|(id, stored)| (stored.age(now), *id)).max()
+        {
+            self.remove(id);
+        }
+        true
+    }
+
+    pub(super) fn remove(&mut self, id: U128) {
+        self.0.remove(&id);
+    }
+
+    /// Removes the records of idle filters. A record may be older than its filter's last poll by `slack`.
+    pub(super) fn sweep(&mut self, now: Instant, slack: Duration) {
+        self.0.retain(|_, stored| {
+            stored.age(now) < Duration::from_millis(RPC_FILTER_IDLE_MS) + slack
+        });
+    }
+}
+
+/// Returns the hash of the block before `number`, if this member has it.
+pub(super) fn parent_hash(api: &Api, number: u64) -> Option<B256> {
+    Some(api.store.header(number.checked_sub(1)?).ok()??.hash())
+}

@@ -1,0 +1,203 @@
+//! The forwarder's connections to the members, and their probes.
+
+use super::routing::{Health, Routing};
+use crate::transport::freshness::CONSISTENCY;
+use bytes::Bytes;
+use http::{
+    HeaderMap, Request, Response, StatusCode,
+    header::{CONNECTION, CONTENT_TYPE, HOST},
+    request::Builder,
+};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::{body::Incoming, client::conn::http1};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use serde_json::Value;
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    net::TcpStream,
+    sync::{Notify, watch},
+    time::{Instant, sleep, timeout},
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+/// Pause between two probes of a member.
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// A member that does not respond to a probe within this time hangs.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Maximum size of the response to one of the forwarder's own requests.
+const PROBE_BYTES_MAX: usize = 64 * 1024;
+/// Unused connections that are kept for each member.
+const IDLE_LINK_COUNT_MAX: usize = 256;
+/// The call that carries a read barrier. Its result is ignored.
+const BARRIER_CALL: &str = r#"{"jsonrpc":"2.0","id":0,"method":"web3_clientVersion"}"#;
+
+/// The members behind a forwarder.
+pub(super) struct Members {
+    members: Vec<Member>,
+    pub(super) routing: watch::Sender<Routing>,
+    pub(super) tasks: TaskTracker,
+}
+
+struct Member {
+    address: String,
+    idle: Mutex<Vec<Link>>,
+    /// Notified after a failed request, to probe at once.
+    suspected: Notify,
+}
+
+/// A connection to a member.
+pub(super) struct Link {
+    sender: http1::SendRequest<Full<Bytes>>,
+    /// The routing's epoch at this connection's last read barrier. A new connection has none, because the member may have restarted.
+    synced_epoch: Option<u64>,
+}
+
+impl Members {
+    /// Probes the members until `stopped` is cancelled.
+    pub(super) fn start(addresses: Vec<String>, stopped: &CancellationToken) -> Arc<Self> {
+        let member = |address| Member { address, idle: Mutex::default(), suspected: Notify::new() };
+        let this = Arc::new(Self {
+            routing: watch::Sender::new(Routing::new(addresses.len(), Instant::now())),
+            members: addresses.into_iter().map(member).collect(),
+            tasks: TaskTracker::new(),
+        });
+        for member in 0..this.members.len() {
+            let probes = this.clone().keep_probing(member);
+            this.tasks.spawn(stopped.clone().run_until_cancelled_owned(probes));
+        }
+        this
+    }
+
+    /// Completes when the routing meets a condition.
+    pub(super) async fn until(&self, condition: impl FnMut(&Routing) -> bool + Send) {
+        // The sender outlives this call.
+        let _ = self.routing.subscribe().wait_for(condition).await;
+    }
+
+    /// Returns an unused connection to a member, or opens one.
+    pub(super) async fn link(&self, member: usize) -> Option<Link> {
+        let idle = std::iter::from_fn(|| self.members[member].idle.lock().pop())
+            .find(|link| !link.sender.is_closed());
+        if idle.is_some() { idle } else { self.connect(member).await }
+    }
+
+    /// Keeps a connection whose response has been read.
+    pub(super) fn release(&self, member: usize, link: Link) {
+        let mut idle = self.members[member].idle.lock();
+        if idle.len() < IDLE_LINK_COUNT_MAX {
+            idle.push(link);
+        }
+    }
+
+    /// Discards a member's unused connections after a failure, and has it probed.
+    pub(super) fn suspect(&self, member: usize) {
+        self.members[member].idle.lock().clear();
+        self.members[member].suspected.notify_one();
+    }
+
+    /// Returns a connection on which a member has all writes that clients have seen acknowledged. Without a leader, the member's
+    /// state is served as it is.
+    pub(super) async fn synced_link(&self, member: usize) -> Option<Link> {
+        let epoch = Some(self.routing.borrow().epoch);
+        let mut link = self.link(member).await?;
+        if link.synced_epoch == epoch || self.routing.borrow().is_leaderless {
+            return Some(link);
+        }
+        let barrier = Request::post("/")
+            .header(CONTENT_TYPE, "application/json")
+            .header(CONSISTENCY, "linearizable");
+        let response = tokio::select! {
+            response = link.fetch(barrier, BARRIER_CALL) => response?,
+            () = self.until(|routing| routing.is_leaderless) => return None,
+        };
+        link.synced_epoch = epoch;
+        is_serving(&response).then_some(link)
+    }
+
+    async fn connect(&self, member: usize) -> Option<Link> {
+        let socket = TcpStream::connect(&self.members[member].address).await.ok()?;
+        socket.set_nodelay(true).ok()?;
+        let (sender, connection) = http1::handshake(TokioIo::new(socket)).await.ok()?;
+        self.tasks.spawn(connection.with_upgrades());
+        Some(Link { sender, synced_epoch: None })
+    }
+
+    async fn keep_probing(self: Arc<Self>, member: usize) {
+        let mut kept = None;
+        loop {
+            let probed = timeout(PROBE_TIMEOUT, self.probe(member, kept.take())).await;
+            let (health, link) = probed.ok().flatten().unzip();
+            kept = link;
+            self.routing.send_if_modified(|routing| {
+                let before = routing.current;
+                let changed =
+                    routing.record(member, health.unwrap_or(Health::Down), Instant::now());
+                if routing.current != before {
+                    let [from, to] = [before, routing.current].map(|it| &self.members[it].address);
+                    tracing::info!(%from, %to, reason = ?routing.health[before], "changed member");
+                }
+                changed
+            });
+            tokio::select! {
+                () = sleep(PROBE_INTERVAL) => {}
+                () = self.members[member].suspected.notified() => {}
+            }
+        }
+    }
+
+    async fn probe(&self, member: usize, kept: Option<Link>) -> Option<(Health, Link)> {
+        if let Some(mut link) = kept
+            && let Some(health) = link.health().await
+        {
+            return Some((health, link));
+        }
+        let mut link = self.connect(member).await?;
+        Some((link.health().await?, link))
+    }
+}
+
+impl Link {
+    /// Sends a request; `None` if the connection fails.
+    pub(super) async fn send(
+        &mut self,
+        request: Request<Full<Bytes>>,
+    ) -> Option<Response<Incoming>> {
+        self.sender.ready().await.ok()?;
+        self.sender.send_request(request).await.ok()
+    }
+
+    /// Returns whether the member responds on this connection and is not stopping.
+    pub(super) async fn is_alive(&mut self) -> bool {
+        self.fetch(Request::get("/livez"), "").await.as_ref().is_some_and(is_serving)
+    }
+
+    async fn health(&mut self) -> Option<Health> {
+        let response = self.fetch(Request::get("/readyz"), "").await?;
+        Some(if response.status() == StatusCode::OK {
+            Health::Ready
+        } else if is_closing(response.headers()) {
+            Health::Stopping
+        } else {
+            let report: Value = serde_json::from_slice(response.body()).ok()?;
+            Health::Unready { block: report["block"].as_u64()? }
+        })
+    }
+
+    /// Sends one of the forwarder's own requests, and reads its response.
+    async fn fetch(&mut self, request: Builder, body: &'static str) -> Option<Response<Bytes>> {
+        let request = request.header(HOST, "localhost").body(body.into()).ok()?;
+        let (head, body) = self.send(request).await?.into_parts();
+        let body = Limited::new(body, PROBE_BYTES_MAX).collect().await.ok()?;
+        Some(Response::from_parts(head, body.to_bytes()))
+    }
+}
+
+/// Returns whether a response is the last of its connection. A stopping member marks all its responses in this way.
+pub(super) fn is_closing(headers: &HeaderMap) -> bool {
+    headers.get(CONNECTION).is_some_and(|value| value == "close")
+}
+
+fn is_serving(response: &Response<Bytes>) -> bool {
+    response.status() == StatusCode::OK && !is_closing(response.headers())
+}

@@ -1,0 +1,80 @@
+//! The cluster address of `devnet` and Compose: an HTTP proxy that stays with one member, and changes when that member fails
+//! (decision 0030).
+//!
+//! Requests keep their path and headers, so the member checks host, origin and keys. The forwarder buffers requests and responses
+//! in order to retry, within the limits of a member's port.
+
+mod members;
+mod relay;
+mod routing;
+
+use super::{
+    port::{ACCEPT_PAUSE, ALL_BUSY},
+    stream::{Socket, Stream},
+};
+use crate::{
+    config::Timeouts,
+    context::connections::{ConnectionPermit, Connections},
+};
+use blockraft_primitives::limits::RPC_CONNECTION_COUNT_MAX;
+use futures::{FutureExt, future::BoxFuture};
+use hyper::{server::conn::http1, service::service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use members::Members;
+use relay::Relay;
+use std::{convert::Infallible, sync::Arc};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_util::sync::CancellationToken;
+
+/// Forwards the clients of `listener` to the members at `addresses` (`host:port`), until the future is dropped.
+///
+/// # Panics
+///
+/// If `addresses` is empty.
+pub fn forward(listener: TcpListener, addresses: Vec<String>) -> BoxFuture<'static, Infallible> {
+    assert!(!addresses.is_empty(), "a forwarder needs a member");
+    Box::pin(async move {
+        let stopped = CancellationToken::new();
+        let _stop = stopped.drop_guard_ref();
+        let members = Members::start(addresses, &stopped);
+        let connections = Connections::new(RPC_CONNECTION_COUNT_MAX, stopped.clone());
+        loop {
+            match listener.accept().await {
+                Ok((socket, _)) => match connections.open() {
+                    Some(permit) => {
+                        let cut = permit.0.cut.clone();
+                        let client = serve(members.clone(), socket, permit);
+                        members.tasks.spawn(cut.run_until_cancelled_owned(client));
+                    }
+                    None => drop(socket.try_write(ALL_BUSY)),
+                },
+                Err(error) => {
+                    tracing::debug!(%error, "a connection was not accepted");
+                    connections.make_room();
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                }
+            }
+        }
+    })
+}
+
+/// Serves the requests of one client, and then its WebSocket if it opens one.
+async fn serve(members: Arc<Members>, socket: TcpStream, permit: ConnectionPermit) {
+    if socket.set_nodelay(true).is_err() {
+        return;
+    }
+    let timeouts = Timeouts::default();
+    let stream = Stream::new(Socket::Left(socket), permit.0.clone(), timeouts.stall);
+    let relay = &Relay::new(members, permit.0.clone());
+    let service =
+        service_fn(move |request| relay.respond(request).map(Ok::<_, Infallible>).boxed());
+    let http = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(timeouts.idle)
+        .half_close(true)
+        .serve_connection(TokioIo::new(stream), service)
+        .with_upgrades();
+    if http.await.is_ok() {
+        relay.run_tunnel().await;
+    }
+}

@@ -1,0 +1,235 @@
+//! Relays the requests of one client, and retries them where that is safe.
+
+use super::{
+    members::{Link, Members, is_closing},
+    routing::{Health, Routing},
+};
+use crate::{
+    config::Timeouts,
+    context::{
+        connections::{Connection, LONG_BYTES},
+        retry::RETRY,
+    },
+    dispatch::repeatable::{fail_calls, is_repeatable},
+    error::{RpcError, UNAVAILABLE},
+    pages::response::{HttpResponse, ResponseBody, page, with_close},
+    transport::{
+        body::{HttpRequest, RequestText},
+        port::{JSON, body_error_response, failure, no_room},
+    },
+};
+use blockraft_primitives::limits::{FORWARDER_RETRY_MS, RPC_REQUEST_BYTES_MAX};
+use bytes::Bytes;
+use futures::{StreamExt, future::ready};
+use http::{
+    HeaderValue, Method, Request, Response, StatusCode,
+    header::{CONNECTION, CONTENT_LENGTH, EXPECT, TE, TRANSFER_ENCODING, UPGRADE},
+};
+use http_body_util::{BodyExt, Full};
+use hyper::{
+    body::{Body, Incoming},
+    upgrade::OnUpgrade,
+};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use soketto::handshake::http::is_upgrade_request;
+use std::{
+    mem::take,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+use tokio::time::{Instant, timeout};
+
+/// Pause before another attempt at the same member.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// The forwarder's side of a client's connection.
+pub(super) struct Relay {
+    members: Arc<Members>,
+    client: Arc<Connection>,
+    /// The member that accepted a WebSocket handshake, and its pending upgrade.
+    tunnel: Mutex<Option<(usize, OnUpgrade)>>,
+}
+
+/// Why an attempt has no response.
+enum AttemptError {
+    NotSent,
+    /// The member may have executed the request.
+    OutcomeUnknown,
+}
+
+impl Relay {
+    pub(super) fn new(members: Arc<Members>, client: Arc<Connection>) -> Self {
+        Self { members, client, tunnel: Mutex::default() }
+    }
+
+    /// Reads a request, and returns a member's response.
+    pub(super) async fn respond(&self, mut request: HttpRequest) -> HttpResponse {
+        self.client.record_request();
+        let head = head_for_member(&request);
+        if is_upgrade_request(&request) {
+            *self.client.upgrade.lock() = Some(hyper::upgrade::on(&mut request));
+        }
+        let (bytes_max, time) = (RPC_REQUEST_BYTES_MAX as usize, Timeouts::default().request_body);
+        // `text` keeps the body's memory reservation until the response.
+        let mut text = match RequestText::read(request, bytes_max, time, &self.client).await {
+            Ok(text) => text,
+            Err(reason) => {
+                self.client.has_unread_body.store(true, Relaxed);
+                return with_close(body_error_response(&reason, bytes_max));
+            }
+        };
+        let _busy = self.client.begin_call();
+        self.deliver(head.map(|()| take(&mut text.bytes).into())).await
+    }
+
+    /// Copies the bytes of an accepted WebSocket in both directions, until one side closes or the member changes.
+    pub(super) async fn run_tunnel(&self) {
+        let upgrades = (self.client.upgrade.lock().take(), self.tunnel.lock().take());
+        let (Some(client), Some((member, server))) = upgrades else { return };
+        let (Ok(client), Ok(server)) = (client.await, server.await) else { return };
+        // Frames are not parsed, so any WebSocket may be a subscriber, which is evicted last.
+        self.client.set_has_subscriptions(true);
+        let (mut client, mut server) = (TokioIo::new(client), TokioIo::new(server));
+        tokio::select! {
+            _ = tokio::io::copy_bidirectional(&mut client, &mut server) => {}
+            () = self.members.until(|routing| routing.current != member) => {}
+        }
+    }
+
+    async fn deliver(&self, mut request: Request<Bytes>) -> HttpResponse {
+        let is_call = request.method() == Method::POST;
+        let may_repeat = !is_call || is_repeatable(request.body());
+        let mut failing_since = None;
+        loop {
+            let member = self.members.routing.borrow().current;
+            let error = match self.attempt(member, &request, may_repeat).await {
+                Ok(response) => return response,
+                Err(error) => error,
+            };
+            self.members.suspect(member);
+            match error {
+                AttemptError::NotSent => {}
+                AttemptError::OutcomeUnknown if may_repeat => {
+                    request.headers_mut().insert(RETRY, HeaderValue::from_static("1"));
+                }
+                AttemptError::OutcomeUnknown => return outcome_unknown(request.body()),
+            }
+            let waited = failing_since.get_or_insert_with(Instant::now).elapsed();
+            let are_all_down =
+                self.members.routing.borrow().health.iter().all(|it| *it == Health::Down);
+            // Health checks and pages do not wait for a restart.
+            if waited > Duration::from_millis(FORWARDER_RETRY_MS) || (are_all_down && !is_call) {
+                let error = RpcError::new(UNAVAILABLE, "no member of the cluster is available");
+                return failure(StatusCode::SERVICE_UNAVAILABLE, error);
+            }
+            let changed = self.members.until(|routing| routing.current != member);
+            let _elapsed = timeout(RETRY_PAUSE, changed).await;
+        }
+    }
+
+    async fn attempt(
+        &self,
+        member: usize,
+        request: &Request<Bytes>,
+        may_repeat: bool,
+    ) -> Result<HttpResponse, AttemptError> {
+        let link = async {
+            let mut link = match request.method() == Method::POST || is_upgrade_request(request) {
+                true => self.members.synced_link(member).await?,
+                false => self.members.link(member).await?,
+            };
+            // A request that has only one attempt is not spent on a member that failed after its last probe.
+            (may_repeat || link.is_alive().await).then_some(link)
+        };
+        let mut link = tokio::select! {
+            biased;
+            link = link => link.ok_or(AttemptError::NotSent)?,
+            () = self.members.until(|routing| routing.current != member) => return Err(AttemptError::NotSent),
+        };
+        let exchange = async {
+            let response = link.send(request.clone().map(Full::new)).await?;
+            // A stopping member fails the calls that wait for its cluster.
+            let is_stopping =
+                is_closing(response.headers()) && !response.status().is_client_error();
+            if is_stopping && may_repeat && request.method() == Method::POST {
+                return None;
+            }
+            self.receive(member, link, response).await
+        };
+        let is_abandoned = |routing: &Routing| {
+            routing.current != member && (may_repeat || routing.health[member] == Health::Down)
+        };
+        let response = tokio::select! {
+            biased;
+            response = exchange => response,
+            () = self.members.until(is_abandoned) => None,
+        };
+        if self.members.routing.borrow().current != member {
+            // The former member may have committed a write after the current member's last barrier.
+            self.members.routing.send_modify(|routing| routing.epoch += 1);
+        }
+        response.ok_or(AttemptError::OutcomeUnknown)
+    }
+
+    /// Returns a member's response for the client; `None` if its body breaks off.
+    async fn receive(
+        &self,
+        member: usize,
+        link: Link,
+        mut response: Response<Incoming>,
+    ) -> Option<HttpResponse> {
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            *self.tunnel.lock() = Some((member, hyper::upgrade::on(&mut response)));
+            return Some(response.map(|_| ResponseBody::default()));
+        }
+        let (mut head, body) = response.into_parts();
+        let is_reusable = !is_closing(&head.headers);
+        head.headers.remove(CONNECTION);
+        head.headers.remove(TRANSFER_ENCODING);
+        let Some(length) = body.size_hint().exact() else {
+            // Only the live page's event stream has no length.
+            let members = self.members.clone();
+            let changed = async move { members.until(|routing| routing.current != member).await };
+            let events = body.into_data_stream().scan(link, |_, event| ready(event.ok()));
+            return Some(Response::from_parts(
+                head,
+                ResponseBody::events(events.take_until(changed)),
+            ));
+        };
+        let body = if length < LONG_BYTES as u64 {
+            ResponseBody::short(body.collect().await.ok()?.to_bytes())
+        } else {
+            let Some(held) = self.client.hold_answer(length as usize).await else {
+                return Some(no_room());
+            };
+            ResponseBody::long(body.collect().await.ok()?.to_bytes(), held)
+        };
+        if is_reusable {
+            self.members.release(member, link);
+        }
+        Some(Response::from_parts(head, body))
+    }
+}
+
+/// Returns a request's head without the headers that describe the client's connection.
+fn head_for_member(request: &HttpRequest) -> Request<()> {
+    let mut head = Request::new(());
+    *head.method_mut() = request.method().clone();
+    *head.uri_mut() = request.uri().clone();
+    *head.headers_mut() = request.headers().clone();
+    for name in [CONTENT_LENGTH, EXPECT, TE, TRANSFER_ENCODING] {
+        head.headers_mut().remove(name);
+    }
+    if !is_upgrade_request(request) {
+        head.headers_mut().remove(CONNECTION);
+        head.headers_mut().remove(UPGRADE);
+    }
+    head
+}
+
+/// Fails each call of a request that must not run twice. The status is 200, because clients repeat a request after 502 or 503.
+fn outcome_unknown(text: &[u8]) -> HttpResponse {
+    let message = "the member failed before it responded, and the outcome is unknown: check the chain before repeating the request";
+    page(StatusCode::OK, JSON, fail_calls(text, message))
+}
