@@ -1,6 +1,6 @@
-# A devnet of three members: `docker compose up --build`, then RPC and the live page on 127.0.0.1:8545 to 8547. Containers of the
-# same network use http://node1:8545. The chain is stored in the named volumes. docs/operate/containers.md has the variables,
-# backups and recovery.
+# A devnet of three members: `docker compose up --build`, then RPC and the live page on 127.0.0.1:8544, which survives the failure
+# of any member. Containers of the same network use http://rpc:8544. The members themselves are on 127.0.0.1:8545 to 8547. The chain
+# is stored in the named volumes. docs/operate/containers.md has the variables, backups and recovery.
 #
 # TEST_METHODS=false     a chain without test methods and unlocked accounts
 # GENESIS=FILE           another file of genesis/
@@ -9,7 +9,7 @@
 # --profile monitoring   Prometheus on 127.0.0.1:9090 with the alert rules, Grafana on 127.0.0.1:3000 with a dashboard
 # --profile load         transfers, token transfers and swaps at a steady rate
 # --profile chaos        kills a member every half minute and starts it again
-# --profile fork         three members on 127.0.0.1:9545 to 9547 that fork the chain at FORK_URL; TEST_KEY guards their test methods
+# --profile fork         three members behind 127.0.0.1:9544 that fork the chain at FORK_URL; TEST_KEY guards their test methods
 
 # --version names the commit if BLOCKRAFT_COMMIT is set.
 x-build: &build
@@ -49,6 +49,12 @@ services:
     command: [cluster, cert, --dir, /data, --node-id, "1,2,3", --days, "3650", --missing]
     network_mode: none
     volumes: ["certificates:/data"]
+
+  # The cluster address.
+  rpc:
+    <<: *node
+    command: [forward, "node1:8545", "node2:8545", "node3:8545"]
+    ports: ["127.0.0.1:8544:8544"]
 
   node1:
     <<: *node
@@ -123,7 +129,7 @@ services:
     profiles: [explorer]
     image: otterscan/otterscan:v2.11.0
     environment:
-      ERIGON_URL: http://127.0.0.1:8545
+      ERIGON_URL: http://127.0.0.1:8544
     ports: ["127.0.0.1:5100:80"]
 
   load:
@@ -142,7 +148,7 @@ services:
       BLOCKRAFT_FORK_BLOCK_NUMBER: ${FORK_BLOCK_NUMBER:-}
       BLOCKRAFT_CHAIN_ID: ${FORK_CHAIN_ID:-}
       BLOCKRAFT_TEST_KEY: ${TEST_KEY:-}
-    ports: ["127.0.0.1:9545-9547:8545-8547"]
+    ports: ["127.0.0.1:9544-9547:8544-8547"]
     volumes: ["fork:/data"]
 
   chaos:

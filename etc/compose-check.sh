@@ -69,7 +69,7 @@ if [ -z "${DOCKER_HOST:-}" ]; then
     docker info >/dev/null 2>&1 || { daemon_says="$(tail -n 3 "$work/dockerd.log")"; skip "dockerd does not start here: $daemon_says"; }
 fi
 
-# Asks a node; prints the result as JSON.
+# Asks a node, or as node 0 the cluster address; prints the result as JSON.
 call() { # node, method, parameters
     "${inside[@]}" python3 - "$((8544 + $1))" "$2" "$3" <<'PY'
 import json, sys, urllib.request
@@ -197,6 +197,18 @@ dev_is_healthy() { [ "$(engine inspect -f '{{.State.Health.Status}}' "$project-d
 until_true "dev healthy" 60 dev_is_healthy
 call 6 eth_chainId '[]' >/dev/null || fail "dev is healthy, but its published port is closed"
 engine rm -f -v "$project-dev" >/dev/null
+
+echo "compose-check: the cluster address and a filter survive node1"
+filter="$(call 1 eth_newBlockFilter '[]')"
+first=$(($(height 1) + 1))
+until_true "a block for the filter" 20 reaches 0 $first
+quietly "compose kill" compose kill node1
+arrived 0 || fail "the cluster address does not serve without node1"
+block_hash="$(call 0 eth_getBlockByNumber "[\"$(printf '0x%x' $first)\", false]" | python3 -c 'import json,sys; print(json.load(sys.stdin)["hash"])')"
+filter_reports() { call 0 eth_getFilterChanges "[$filter]" | grep "$block_hash" >/dev/null; }
+until_true "the filter of node1" 10 filter_reports
+until_true "a healthy cluster address" 20 compose exec -T rpc /blockraft health
+start_all
 
 echo "compose-check: the leader is killed"
 old="$(leader 1)"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# A transfer sent to one member and read from another.
+# A transfer. If RPC_URLS names several members, it is sent to one and read from another.
 set -euo pipefail
-read -r -a urls <<<"${RPC_URLS:-http://127.0.0.1:8545 http://127.0.0.1:8546 http://127.0.0.1:8547}"
+read -r -a urls <<<"${RPC_URLS:-http://127.0.0.1:8544}"
 one="${urls[0]}" other="${urls[-1]}"
 # The first development account. Everybody has this key.
 key="${PRIVATE_KEY:-0xac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80}"

@@ -1,7 +1,7 @@
 // Twenty transfers sent one after the other, without waiting for each to be in a block.
 import { JsonRpcProvider, NonceManager, Wallet } from "ethers";
 
-const [url] = (process.env.RPC_URLS ?? "http://127.0.0.1:8545").split(" ");
+const [url] = (process.env.RPC_URLS ?? "http://127.0.0.1:8544").split(" ");
 // The first development account. Everybody has this key.
 const key = process.env.PRIVATE_KEY ?? "0xac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80";
 

@@ -1,4 +1,4 @@
-"""Kills the leader of a cluster and measures what a client of another member notices.
+"""Kills the leader of a cluster and measures what a client of the cluster address notices.
 
     python failover.py PATH-TO-BLOCKRAFT [FIRST-PORT]
 
@@ -50,15 +50,13 @@ try:
             break
     cluster = json.loads(text)
     leader = next(node for node in cluster["nodes"] if node["id"] == cluster["leader"])
-    other = next(node for node in cluster["nodes"] if node["id"] != cluster["leader"])
-    height = lambda: int(call(other, "eth_blockNumber"), 16)
 
     os.kill(leader["pid"], signal.SIGKILL)
     killed = time.monotonic()
-    print(f"node {leader['id']} led and is killed; the transaction goes to node {other['id']}")
-    transaction = call(other, "eth_sendRawTransaction", SIGNED)
+    print(f"node {leader['id']} led and is killed; the transaction goes to {cluster['rpc']}")
+    transaction = call(cluster, "eth_sendRawTransaction", SIGNED)
     print(f"accepted after {1000 * (time.monotonic() - killed):.0f} ms")
-    wait_for("a receipt", lambda: call(other, "eth_getTransactionReceipt", transaction))
+    wait_for("a receipt", lambda: call(cluster, "eth_getTransactionReceipt", transaction))
     print(f"in a block after {1000 * (time.monotonic() - killed):.0f} ms")
 
     again = subprocess.Popen([PROGRAM, "node", "--config", f"{leader['datadir']}/node.toml"], stderr=subprocess.DEVNULL)

@@ -2,7 +2,7 @@
 // BLOCKS=N ends after N blocks.
 import WebSocket from "ws";
 
-const urls = (process.env.RPC_URLS ?? "http://127.0.0.1:8545 http://127.0.0.1:8546 http://127.0.0.1:8547").split(" ");
+const urls = (process.env.RPC_URLS ?? "http://127.0.0.1:8544").split(" ");
 const last = Number(process.env.BLOCKS ?? Infinity);
 const SILENCE_MS = 10_000; // a machine that lost its power does not close connections
 let next; // the first block that is not printed yet

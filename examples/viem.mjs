@@ -1,8 +1,8 @@
-// A client that knows all members: if one dies, requests go to the next.
+// A transfer through the cluster address. If RPC_URLS names several members instead, requests go to the next when one dies.
 import { createPublicClient, createWalletClient, defineChain, fallback, formatEther, http, parseEther } from "viem";
 import { privateKeyToAccount } from "viem/accounts";
 
-const urls = (process.env.RPC_URLS ?? "http://127.0.0.1:8545 http://127.0.0.1:8546 http://127.0.0.1:8547").split(" ");
+const urls = (process.env.RPC_URLS ?? "http://127.0.0.1:8544").split(" ");
 // The first development account. Everybody has this key.
 const key = process.env.PRIVATE_KEY ?? "0xac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80";
 

@@ -4,7 +4,7 @@ import os
 
 from web3 import HTTPProvider, Web3
 
-URL = os.environ.get("RPC_URLS", "http://127.0.0.1:8545").split()[0]
+URL = os.environ.get("RPC_URLS", "http://127.0.0.1:8544").split()[0]
 # The first development account. Everybody has this key.
 KEY = os.environ.get("PRIVATE_KEY", "0xac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80")
 

@@ -1,6 +1,6 @@
 require("@nomicfoundation/hardhat-ethers");
 
-const [url] = (process.env.RPC_URLS ?? "http://127.0.0.1:8545").split(" ");
+const [url] = (process.env.RPC_URLS ?? "http://127.0.0.1:8544").split(" ");
 
 module.exports = {
   solidity: "0.8.30",

@@ -1,7 +1,7 @@
 //! The accounts that development chains fund.
 
 use alloy_genesis::Genesis;
-use alloy_primitives::{Address, B256, U256, utils::parse_ether};
+use alloy_primitives::{Address, B256, U256, address, utils::parse_ether};
 use alloy_signer_local::{MnemonicBuilder, PrivateKeySigner, coins_bip39::English};
 use anyhow::Context;
 use blockraft_primitives::Allocation;
@@ -10,6 +10,9 @@ use serde::Serialize;
 
 /// The phrase that every Ethereum development tool knows.
 pub(crate) const DEV_MNEMONIC: &str = "test test test test test test test test test test test junk";
+
+/// The number of its accounts that the files in `genesis/` fund.
+pub(crate) const DEV_ACCOUNT_COUNT: u32 = 20;
 
 /// An address and its key. Development only: the keys are printed.
 #[derive(Clone, Debug, Serialize)]
@@ -22,10 +25,22 @@ pub(crate) struct DevAccount {
 }
 
 impl DevAccount {
+    pub(crate) fn from_key(private_key: B256) -> anyhow::Result<Self> {
+        let address = PrivateKeySigner::from_signing_key(signing_key(private_key)?).address();
+        Ok(Self { address, private_key, balance: U256::ZERO })
+    }
+
     /// Returns the account's signer, which signs with k256.
     pub(crate) fn signer(&self) -> anyhow::Result<PrivateKeySigner> {
         signing_key(self.private_key).map(PrivateKeySigner::from_signing_key)
     }
+}
+
+/// Returns whether derived accounts are those of [`DEV_MNEMONIC`].
+pub(crate) fn are_public(accounts: &[DevAccount]) -> bool {
+    accounts.first().is_some_and(|first| {
+        first.address == address!("0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266")
+    })
 }
 
 /// Parses a private key for k256.

@@ -37,6 +37,7 @@ fn main() -> ExitCode {
         Command::Dev(args) => development::dev::run(*args, cli.output),
         Command::Anvil(args) => development::anvil::run(*args, cli.output),
         Command::Devnet(args) => development::devnet::run(*args, cli.output),
+        Command::Forward(args) => commands::forward::run(args),
         Command::Node(args) => commands::node::run(*args, development::fork::options_of_stored),
         Command::Genesis(args) => {
             commands::genesis::run(&args, development::fork::for_genesis_file, cli.output)

@@ -79,6 +79,7 @@ pub(crate) struct ReplayArgs {
     pub(crate) generate: Option<u32>,
     /// Fetch the blocks, and what they read, from this node: a URL, an IPC path or a name of foundry.toml. May be repeated.
     #[arg(long, value_name = "URL", requires = "from", conflicts_with = "dirs")]
+    #[arg(short, visible_alias = "rpc")]
     pub(crate) rpc_url: Vec<String>,
     /// A header for every request to that node; may be repeated.
     #[arg(long, alias = "fork-header", value_name = "NAME: VALUE", requires = "rpc_url")]

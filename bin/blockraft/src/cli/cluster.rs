@@ -1,10 +1,14 @@
 //! Arguments of the commands for operators: status, members, snapshots, recovery.
 
 use super::{DEFAULT_CLUSTER_NAME, MemberArg, parse_member};
+use crate::system::datadir::running_member;
 use anyhow::{Context, bail};
 use blockraft_node::{Security, TlsOptions};
 use blockraft_primitives::NodeId;
-use clap::{Args, Subcommand};
+use clap::{
+    Args, Subcommand,
+    builder::{PathBufValueParser, TypedValueParser},
+};
 use std::{net::SocketAddr, path::PathBuf};
 
 /// `blockraft status`
@@ -12,6 +16,7 @@ use std::{net::SocketAddr, path::PathBuf};
 pub(crate) struct StatusArgs {
     /// RPC address of any node.
     #[arg(long, env = "BLOCKRAFT_RPC", default_value = "http://127.0.0.1:8545")]
+    #[arg(short, visible_alias = "rpc-url")]
     pub(crate) rpc: String,
     /// PEM file with the authority of the node's HTTPS certificate. When absent, the system's authorities; on loopback, any.
     #[arg(long, env = "BLOCKRAFT_CACERT", value_name = "FILE")]
@@ -168,8 +173,9 @@ fn parse_new_member(text: &str) -> Result<MemberArg, String> {
 /// The node that carries out an operator's command.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct RunningNodeArgs {
-    /// Data directory of any running member, on this machine. The default is the packaged service's.
-    #[arg(long, env = "BLOCKRAFT_DATADIR", default_value = "/var/lib/blockraft")]
+    /// Data directory of any running member on this machine, or of a devnet. The default is the packaged service's.
+    #[arg(long, env = "BLOCKRAFT_DATADIR", default_value = super::SERVICE_DATADIR)]
+    #[arg(value_parser = PathBufValueParser::new().map(running_member))]
     pub(crate) datadir: PathBuf,
 }
 

@@ -4,6 +4,7 @@ use super::{
     AuthRpcArgs, BlockTimeMs, FollowArgs, ForkArgs, Hardfork, History, TestKeyArg,
     node::DistributionArg, parse_history, parse_seconds, parse_wei, transactions::rate_parser,
 };
+use crate::system::datadir::DEVNET_NODE_COUNT_MAX;
 use alloy_primitives::U256;
 use clap::{Args, builder::BoolishValueParser};
 use std::{net::IpAddr, path::PathBuf};
@@ -23,14 +24,15 @@ pub(crate) struct ChainArgs {
     /// Ether of each account; 10000 when absent. A genesis file has its own.
     #[arg(long, env = "BLOCKRAFT_BALANCE", conflicts_with = "genesis", value_parser = parse_wei)]
     pub(crate) balance: Option<U256>,
-    /// Funded accounts to derive and print.
-    #[arg(long, env = "BLOCKRAFT_ACCOUNTS", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=1000))]
-    pub(crate) accounts: u32,
-    /// BIP-39 phrase that the accounts are derived from.
-    #[arg(long, env = "BLOCKRAFT_MNEMONIC", default_value = crate::accounts::DEV_MNEMONIC)]
-    pub(crate) mnemonic: String,
+    /// Funded accounts to derive and print; when absent, the directory's, or 20.
+    #[arg(short, long, env = "BLOCKRAFT_ACCOUNTS", value_parser = clap::value_parser!(u32).range(1..=1000))]
+    pub(crate) accounts: Option<u32>,
+    /// BIP-39 phrase that the accounts are derived from; a new chain funds no others. When absent, the directory's accounts, or
+    /// those of the public test phrase.
+    #[arg(short, long, env = "BLOCKRAFT_MNEMONIC")]
+    pub(crate) mnemonic: Option<String>,
     /// Seconds between blocks, fractions allowed; 0 cuts a block as soon as there is a transaction.
-    #[arg(long, env = "BLOCKRAFT_BLOCK_TIME", value_parser = parse_seconds)]
+    #[arg(short, long, env = "BLOCKRAFT_BLOCK_TIME", value_parser = parse_seconds)]
     pub(crate) block_time: Option<BlockTimeMs>,
     /// Gas of a block; the genesis file's when absent.
     #[arg(long, env = "BLOCKRAFT_GAS_LIMIT", value_parser = clap::value_parser!(u64).range(21_000..))]
@@ -53,7 +55,7 @@ pub(crate) struct DevArgs {
     #[arg(long, env = "BLOCKRAFT_HOST", default_value = "127.0.0.1")]
     pub(crate) host: IpAddr,
     /// RPC port (HTTP and WebSocket).
-    #[arg(long, env = "BLOCKRAFT_PORT", default_value_t = 8545)]
+    #[arg(short, long, env = "BLOCKRAFT_PORT", default_value_t = 8545)]
     pub(crate) port: u16,
     /// Print no lines for transactions and blocks.
     #[arg(long, env = "BLOCKRAFT_SILENT", value_parser = BoolishValueParser::new())]
@@ -75,15 +77,19 @@ pub(crate) struct DevArgs {
 /// `blockraft devnet`
 #[derive(Debug, Args)]
 pub(crate) struct DevnetArgs {
-    /// Nodes to run.
-    #[arg(long, env = "BLOCKRAFT_NODES", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=16))]
-    pub(crate) nodes: u16,
+    /// Nodes to run; when absent, as many as the directory has, or 3.
+    #[arg(long, env = "BLOCKRAFT_NODES", value_parser = clap::value_parser!(u16).range(1..=i64::from(DEVNET_NODE_COUNT_MAX)))]
+    pub(crate) nodes: Option<u16>,
     /// Address for the RPC ports; 0.0.0.0 lets other machines and containers use the chain.
     #[arg(long, env = "BLOCKRAFT_HOST", default_value = "127.0.0.1")]
     pub(crate) host: IpAddr,
-    /// RPC port of the first node; node i serves port + i.
-    #[arg(long, env = "BLOCKRAFT_PORT", default_value_t = 8545)]
-    pub(crate) port: u16,
+    /// Port of the cluster address, which survives the failure of any node. When absent, 8544 if it is free and `--port` is not
+    /// given; otherwise a free port, which the directory remembers.
+    #[arg(long, env = "BLOCKRAFT_CLUSTER_PORT")]
+    pub(crate) cluster_port: Option<u16>,
+    /// RPC port of node 1; further nodes use the following ports. 8545 when absent; 0 selects free ports.
+    #[arg(short, long, env = "BLOCKRAFT_PORT")]
+    pub(crate) port: Option<u16>,
     /// Port of the first node for other nodes; the RPC port + 100 when absent.
     #[arg(long, env = "BLOCKRAFT_RAFT_PORT")]
     pub(crate) raft_port: Option<u16>,
@@ -111,4 +117,41 @@ pub(crate) struct DevnetArgs {
     pub(crate) follow: FollowArgs,
     #[command(flatten)]
     pub(crate) fork: ForkArgs,
+}
+
+impl DevnetArgs {
+    /// The number of nodes of a new devnet without `--nodes`.
+    pub(crate) const NODE_COUNT_DEFAULT: u16 = 3;
+
+    /// Returns the RPC port of node 1.
+    pub(crate) fn first_port(&self) -> u16 {
+        self.port.unwrap_or(8545)
+    }
+}
+
+/// The usual port of a cluster address.
+pub(crate) const CLUSTER_PORT_DEFAULT: u16 = 8544;
+
+/// `blockraft forward`
+#[derive(Debug, Args)]
+pub(crate) struct ForwardArgs {
+    /// RPC addresses of all members, which must serve plain HTTP.
+    #[arg(value_name = "HOST:PORT", required = true, value_delimiter = ',', value_parser = parse_member_address)]
+    pub(crate) members: Vec<String>,
+    /// Address to listen on; 0.0.0.0 lets other machines and containers use the chain.
+    #[arg(long, env = "BLOCKRAFT_HOST", default_value = "127.0.0.1")]
+    pub(crate) host: IpAddr,
+    /// Port of the cluster address (HTTP, WebSocket and the live page).
+    #[arg(short = 'p', long, visible_alias = "port", env = "BLOCKRAFT_CLUSTER_PORT", default_value_t = CLUSTER_PORT_DEFAULT)]
+    pub(crate) cluster_port: u16,
+}
+
+fn parse_member_address(text: &str) -> Result<String, &'static str> {
+    let address = text.trim().trim_start_matches("http://").trim_end_matches('/');
+    let is_valid = address.rsplit_once(':').is_some_and(|(host, port)| {
+        !host.is_empty() && !host.contains(['/', '@']) && port.parse::<u16>().is_ok()
+    });
+    is_valid
+        .then(|| address.to_owned())
+        .ok_or("expected a host and a port without TLS, such as node1:8545")
 }

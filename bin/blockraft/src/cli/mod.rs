@@ -12,6 +12,7 @@ mod documented;
 mod follow;
 mod fork;
 mod genesis;
+mod help;
 mod node;
 mod orchestration;
 mod settings;
@@ -27,7 +28,7 @@ pub(crate) use cluster::{
     SnapshotCommand, SnapshotRestoreArgs, StatusArgs,
 };
 pub(crate) use db::{DbArgs, DbCommand, DbRepairArgs, DbRetiredArgs, RetiredCommand};
-pub(crate) use development::{ChainArgs, DevArgs, DevnetArgs};
+pub(crate) use development::{CLUSTER_PORT_DEFAULT, ChainArgs, DevArgs, DevnetArgs, ForwardArgs};
 pub(crate) use follow::FollowArgs;
 pub(crate) use fork::{
     ForkArgs, TestKeyArg, UpstreamArgs, check_not_own, connect as connect_upstream,
@@ -70,6 +71,8 @@ pub(crate) enum Command {
     Anvil(Box<AnvilArgs>),
     /// Run a cluster of real processes on this machine.
     Devnet(Box<DevnetArgs>),
+    /// Serve one address for the members of a development cluster, as `devnet` does. Production clusters use a load balancer.
+    Forward(ForwardArgs),
     /// Run one member of a cluster.
     Node(Box<NodeArgs>),
     /// Write the genesis file of a new chain.
@@ -133,7 +136,8 @@ pub(crate) fn parse_command_line(mut arguments: Vec<OsString>) -> Result<ArgMatc
     if is_alias && arguments.get(1).is_none_or(|first| first != "host-scripts") {
         arguments.splice(..1, ["blockraft", "anvil"].map(OsString::from));
     }
-    variables::without_stray_variables(Cli::command()).try_get_matches_from(arguments)
+    variables::without_stray_variables(help::with_layout(Cli::command()))
+        .try_get_matches_from(arguments)
 }
 
 pub(crate) fn parse_wei(ether: &str) -> Result<U256, String> {
@@ -235,6 +239,9 @@ pub(crate) struct InitArgs {
     pub(crate) cluster_name: String,
 }
 
+/// The data directory of the packaged service.
+pub(crate) const SERVICE_DATADIR: &str = "/var/lib/blockraft";
+
 /// The default cluster name.
 pub(crate) const DEFAULT_CLUSTER_NAME: &str = "blockraft";
 
@@ -246,7 +253,7 @@ pub(crate) struct AuthRpcArgs {
     #[arg(long = "authrpc.addr", id = "authrpc.addr", env = "BLOCKRAFT_AUTHRPC_ADDR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) addr: Option<IpAddr>,
-    /// Port for the Engine API; 8551 when absent. Node i of a devnet serves port + i.
+    /// Port for the Engine API; 8551 when absent. A devnet's further nodes use the following ports.
     #[arg(long = "authrpc.port", id = "authrpc.port", env = "BLOCKRAFT_AUTHRPC_PORT")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) port: Option<u16>,

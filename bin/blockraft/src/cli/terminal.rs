@@ -9,6 +9,7 @@ use std::path::PathBuf;
 pub(crate) struct TopArgs {
     /// RPC address of any node. If it stops answering, another member is asked.
     #[arg(long, env = "BLOCKRAFT_RPC", default_value = "http://127.0.0.1:8545")]
+    #[arg(short, visible_alias = "rpc-url")]
     pub(crate) rpc: String,
     /// PEM file with the authority of the node's HTTPS certificate. When absent, the system's authorities; on loopback, any.
     #[arg(long, env = "BLOCKRAFT_CACERT", value_name = "FILE")]

@@ -12,6 +12,7 @@ pub(crate) struct TxArgs {
     pub(crate) target: TxTarget,
     /// RPC address of any node.
     #[arg(long, env = "BLOCKRAFT_RPC", default_value = "http://127.0.0.1:8545")]
+    #[arg(short, visible_alias = "rpc-url")]
     pub(crate) rpc: String,
     /// PEM file with the authority of the node's HTTPS certificate. When absent, the system's authorities; on loopback, any.
     #[arg(long, env = "BLOCKRAFT_CACERT", value_name = "FILE")]
@@ -46,6 +47,7 @@ pub(crate) struct LoadArgs {
         default_value = "http://127.0.0.1:8545",
         value_delimiter = ','
     )]
+    #[arg(short, visible_alias = "rpc-url")]
     pub(crate) rpc: Vec<String>,
     /// Stop after the transactions of this many seconds; when absent, at Ctrl-C.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]

@@ -62,7 +62,7 @@ fn local_addresses() -> anyhow::Result<Vec<SocketAddr>> {
 }
 
 /// Returns the command lines of the processes that run this executable, by process id. Empty without `/proc`.
-fn command_lines() -> Vec<Vec<OsString>> {
+pub(super) fn command_lines() -> Vec<Vec<OsString>> {
     let own = std::env::current_exe().ok();
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let mut ids: Vec<u32> =
@@ -83,11 +83,13 @@ fn rpc_addresses(command_line: Vec<OsString>) -> anyhow::Result<Vec<SocketAddr>>
     let listening = match cli.map(|cli| cli.command) {
         Ok(Command::Node(args)) => vec![config_file::merged(*args)?.rpc_addr()],
         Ok(Command::Dev(args)) => vec![(args.host, args.port).into()],
+        Ok(Command::Forward(args)) => vec![(args.host, args.cluster_port).into()],
         Ok(Command::Anvil(args)) => {
             args.host.iter().map(|host| (*host, args.port).into()).collect()
         }
         Ok(Command::Devnet(args)) => {
-            let ports = (args.port..=u16::MAX).take(args.nodes.into());
+            let count = args.nodes.unwrap_or(cli::DevnetArgs::NODE_COUNT_DEFAULT);
+            let ports = (args.first_port()..=u16::MAX).take(count.into());
             ports.map(|port| (args.host, port).into()).collect()
         }
         _ => Vec::new(),

@@ -218,6 +218,10 @@ pub(crate) fn development_genesis(
             let mut genesis = ClusterGenesis::from_json(DEV_GENESIS)
                 .context("the built-in genesis")?
                 .to_genesis();
+            if args.mnemonic.is_some() && !crate::accounts::are_public(accounts) {
+                // The built-in accounts without code are the public test accounts.
+                genesis.alloc.retain(|_, account| account.code.is_some());
+            }
             crate::accounts::fund(&mut genesis, accounts, args.balance);
             genesis
         }
@@ -261,23 +265,6 @@ pub(crate) fn check_kind(datadir: &Path, is_devnet: bool) -> anyhow::Result<()> 
         "{datadir} was made by `blockraft {command}`: go on with `blockraft {command} --datadir {datadir}`"
     );
     Ok(())
-}
-
-/// The genesis of the chain in a data directory; `wanted` if the directory is new or the arguments name a genesis file. Removes the
-/// accounts that the chain has not funded.
-pub(crate) fn existing_genesis(
-    datadir: &Path,
-    args: &ChainArgs,
-    wanted: ClusterGenesis,
-    accounts: &mut Vec<DevAccount>,
-) -> anyhow::Result<ClusterGenesis> {
-    let there = blockraft_storage::read_genesis(datadir)?;
-    let Some(there) = there.filter(|there| args.genesis.is_none() && there.hash() != wanted.hash())
-    else {
-        return Ok(wanted);
-    };
-    accounts.retain(|account| there.accounts.get(account.address).is_some());
-    Ok(there)
 }
 
 /// A warning of contracts that blocks of this chain will call and that its block 0 does not have.

@@ -1,22 +1,25 @@
 //! `blockraft member`: the members of a running cluster, and changes of the membership.
 
 use crate::{
-    cli::{MemberCommand, RunningNodeArgs},
+    cli::{MemberCommand, RunningNodeArgs, SERVICE_DATADIR},
     commands::{
         init::{cluster_flag, listening},
         node::runtime,
         status::write_members,
     },
-    system::output::{self, OutputFormat},
+    system::{
+        datadir::running_member,
+        output::{self, OutputFormat},
+    },
 };
 use anyhow::Context;
 use blockraft_api::ClusterStatus;
 use blockraft_node::{membership::Command, operator::change_members};
-use std::{path::Path, process::ExitCode};
+use std::{collections::BTreeSet, path::Path, process::ExitCode};
 
 pub(crate) fn run(command: MemberCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let (command, RunningNodeArgs { datadir }) = match command {
-        MemberCommand::List { node } => (Command::List, node),
+        MemberCommand::List { node } => (Command::List, or_local_devnet(node)),
         MemberCommand::Add { member, node } => {
             let (id, raft_addr, rpc_addr) = (member.id, member.raft_addr, member.rpc_addr);
             (Command::Add { id, raft_addr, rpc_addr }, node)
@@ -38,6 +41,23 @@ pub(crate) fn run(command: MemberCommand, format: OutputFormat) -> anyhow::Resul
         OutputFormat::Text => output::print(&text(&command, &cluster, &datadir)?),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Selects the only devnet that runs on this machine, if no directory is named and the packaged service is not installed.
+fn or_local_devnet(node: RunningNodeArgs) -> RunningNodeArgs {
+    if node.datadir != Path::new(SERVICE_DATADIR) || node.datadir.exists() {
+        return node;
+    }
+    let lines = super::health::command_lines();
+    let members = lines.iter().filter(|line| {
+        line.get(1..4).is_some_and(|words| words == ["node", "--exit-with-parent", "--config"])
+    });
+    let roots: BTreeSet<_> =
+        members.filter_map(|line| Path::new(line.last()?).ancestors().nth(2)).collect();
+    match roots.first() {
+        Some(root) if roots.len() == 1 => RunningNodeArgs { datadir: running_member(root.into()) },
+        _ => node,
+    }
 }
 
 /// Formats the member list and the suggested next step.

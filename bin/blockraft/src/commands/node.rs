@@ -29,7 +29,8 @@ pub(crate) fn run(
     args: NodeArgs,
     continue_fork: impl AsyncFnOnce(&ClusterGenesis, Arc<Upstream>) -> anyhow::Result<ForkOptions>,
 ) -> anyhow::Result<ExitCode> {
-    let args = config_file::merged(args)?;
+    let mut args = config_file::merged(args)?;
+    super::last_run::unlock_devnet_accounts(&mut args)?;
     // `main` has seen the flag alone, not the file.
     let _owner = args.datadir.as_deref().and_then(OwnerGuard::of);
     start_logging(args.log_json.unwrap_or(false));

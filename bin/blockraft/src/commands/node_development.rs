@@ -1,14 +1,11 @@
 //! `blockraft node --development`: a separately started member, as in Compose, that serves the same methods as a `devnet` member.
 
 use crate::{
-    accounts::{self, DERIVATION_PATH, DEV_MNEMONIC, DevAccount},
+    accounts::{self, DERIVATION_PATH, DEV_ACCOUNT_COUNT, DEV_MNEMONIC, DevAccount},
     cli::{History, NodeArgs},
 };
 use blockraft_primitives::{ClusterGenesis, ClusterOptions};
 use std::path::Path;
-
-/// Number of unlocked accounts: those that the files in `genesis/` fund.
-const ACCOUNT_COUNT: u32 = 20;
 
 /// Returns the genesis as that of a development chain. Block 0 and the cluster id do not change.
 pub(super) fn genesis(given: ClusterGenesis) -> anyhow::Result<ClusterGenesis> {
@@ -29,7 +26,7 @@ pub(super) fn apply_defaults(args: &mut NodeArgs, datadir: &Path) -> anyhow::Res
         return Ok(());
     }
     if args.devnet_keys.is_none() {
-        let accounts = accounts::derive(DEV_MNEMONIC, DERIVATION_PATH, ACCOUNT_COUNT)?;
+        let accounts = accounts::derive(DEV_MNEMONIC, DERIVATION_PATH, DEV_ACCOUNT_COUNT)?;
         args.devnet_keys = Some(accounts.iter().map(DevAccount::signer).collect::<Result<_, _>>()?);
     }
     args.history = Some(History::within(args.history, args.blocks, History::Full)?);

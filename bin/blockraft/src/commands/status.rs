@@ -42,7 +42,7 @@ async fn report(args: &StatusArgs, format: OutputFormat) -> anyhow::Result<bool>
         true => node.readiness().await?,
         false => timeout(RESPONSE_TIMEOUT, node.detect_tls()).await.map(|()| None)?,
     };
-    let status = match (request(&node).await, &readiness) {
+    let mut status = match (request(&node).await, &readiness) {
         (Ok(status), _) => status,
         (Err(error), None) => return Err(error),
         // `--http.api` may leave the method out.
@@ -60,6 +60,10 @@ async fn report(args: &StatusArgs, format: OutputFormat) -> anyhow::Result<bool>
             return Ok(readiness.ready);
         }
     };
+    // A health check does not wait for other members.
+    if !args.ready {
+        add_liveness(&node, &mut status.cluster).await;
+    }
     match format {
         OutputFormat::Json => output::print_json(&status),
         OutputFormat::Text => output::print(&table(&status)),
@@ -69,6 +73,20 @@ async fn report(args: &StatusArgs, format: OutputFormat) -> anyhow::Result<bool>
         None if args.ready => status.cluster.unready_reasons().is_empty(),
         None => status.cluster.leader.is_some(),
     })
+}
+
+/// Marks the members that the node cannot reach. Only a leader's status says so by itself.
+async fn add_liveness(node: &Endpoint, cluster: &mut ClusterStatus) {
+    if cluster.members.iter().all(|member| member.answers.is_some() || member.id == cluster.node_id)
+    {
+        return;
+    }
+    let Ok(client) = node.client(RESPONSE_TIMEOUT) else { return };
+    let Ok(report) = client.cluster_report(None).await else { return };
+    for member in &mut cluster.members {
+        let reported = report.members.iter().find(|reported| reported.id == member.id);
+        member.answers = member.answers.or_else(|| reported.map(|it| it.node.is_some()));
+    }
 }
 
 /// Returns the status of the node at a plain HTTP address.
@@ -100,6 +118,9 @@ fn write_table(out: &mut String, status: &NodeStatus) -> std::fmt::Result {
         printable(&status.client_version)
     )?;
     writeln!(out, "Leader     {leader}, term {}", cluster.term)?;
+    for reason in cluster.unready_reasons() {
+        writeln!(out, "Not ready  {}", styled(&printable(&reason), alarm))?;
+    }
     writeln!(out, "Block      {}  {}", status.block_number, status.block_hash)?;
     writeln!(
         out,
@@ -120,6 +141,12 @@ fn write_table(out: &mut String, status: &NodeStatus) -> std::fmt::Result {
         writeln!(out, "Retired    {names} (see `blockraft db retired`)")?;
     }
     writeln!(out, "Pool       {} pending, {} queued\n", status.pool_pending, status.pool_queued)?;
+    if cluster.members.is_empty() {
+        return write!(
+            out,
+            "This node is in no cluster yet: it waits until all founders of --members run, or for `blockraft member add`."
+        );
+    }
     write_members(out, cluster)?;
     if cluster.role != blockraft_api::Role::Leader
         && let Some(leader) = cluster.members.iter().find(|m| Some(m.id) == cluster.leader)

@@ -13,7 +13,8 @@ use crate::{
     commands::node::{runtime, standalone_runtime, start_quiet_logging},
     development::{
         activity, banner,
-        dev::{DevNode, fresh_datadir},
+        dev::DevNode,
+        directory::fresh_datadir,
         fork::{self, Fork},
     },
     system::{

@@ -1,7 +1,7 @@
 //! The banner of `dev` and `devnet`: accounts, addresses, and commands that work when pasted.
 
 use crate::{
-    accounts::{DEV_MNEMONIC, DevAccount},
+    accounts::{DEV_MNEMONIC, DevAccount, are_public},
     cli::AuthRpcArgs,
     commands::engine_api,
 };
@@ -22,6 +22,7 @@ pub(crate) struct Banner {
     /// The newest fork of block 0.
     pub(crate) hardfork: String,
     pub(crate) accounts: Vec<DevAccount>,
+    /// Empty if the accounts come from the keys that the directory has recorded.
     pub(crate) mnemonic: String,
     pub(crate) block_time_ms: u64,
     pub(crate) nodes: Vec<RunningNode>,
@@ -36,6 +37,8 @@ pub(crate) struct Banner {
 /// The banner of a devnet, which also says where transactions are executed.
 #[derive(Debug, Serialize)]
 pub(crate) struct ClusterBanner {
+    /// The URL of the cluster address.
+    pub(crate) rpc: String,
     #[serde(flatten)]
     pub(crate) banner: Banner,
     #[serde(serialize_with = "serialize_distribution")]
@@ -147,6 +150,13 @@ fn write_banner(
         crate::version::VERSION,
         banner.nodes.len()
     )?;
+    if let Some(cluster) = cluster {
+        writeln!(
+            out,
+            "Cluster address  {}  (HTTP, WebSocket, live page; fails over between the nodes)\n",
+            cluster.rpc
+        )?;
+    }
     if !banner.accounts.is_empty() {
         let given = |account: &DevAccount| match account.balance {
             balance if balance.is_zero() => "nothing from the genesis".to_owned(),
@@ -155,7 +165,11 @@ fn write_banner(
         let first = given(&banner.accounts[0]);
         let alike = banner.accounts.iter().all(|account| given(account) == first);
         let each = if alike { format!("{first} each; ") } else { String::new() };
-        writeln!(out, "Accounts ({each}development keys, known to everybody)")?;
+        let keys = match are_public(&banner.accounts) {
+            true => "development keys, known to everybody",
+            false => "the keys of --mnemonic, keep them secret",
+        };
+        writeln!(out, "Accounts ({each}{keys})")?;
         for (index, account) in banner.accounts.iter().enumerate() {
             let balance = if alike { String::new() } else { format!("  {}", given(account)) };
             let DevAccount { address, private_key, .. } = account;
@@ -205,13 +219,9 @@ fn write_banner(
         writeln!(out, "\nEngine API  {}", urls.collect::<Vec<_>>().join("  "))?;
         writeln!(out, "JWT secret  {}", engine.jwt_secret.display())?;
     }
-    if let Some(first) = banner.nodes.first() {
-        writeln!(
-            out,
-            "\nWatch it in a browser at {0}, or with: blockraft top --rpc {0}",
-            first.rpc
-        )?;
-    }
+    let Some(first) = banner.nodes.first() else { return Ok(()) };
+    let url = cluster.map_or(&first.rpc, |cluster| &cluster.rpc);
+    writeln!(out, "\nWatch it in a browser at {url}, or with: blockraft top --rpc {url}")?;
     let map = cluster.and_then(|cluster| cluster.partition_map().ok());
     let is_followers = |account: &&DevAccount| {
         let partition = PartitionId::of(account.address);
@@ -221,26 +231,20 @@ fn write_banner(
     let from = funded.clone().find(is_followers).or_else(|| funded.next());
     let to =
         banner.accounts.iter().find(|account| Some(account.address) != from.map(|a| a.address));
-    let (Some(first), Some(from), Some(to)) = (banner.nodes.first(), from, to) else {
-        return Ok(());
-    };
-    let when = if engine.is_some() { ", while a consensus client runs" } else { "" };
-    writeln!(out, "\nTry it{when}:")?;
-    writeln!(
-        out,
-        "  cast send --rpc-url {} --private-key {} {} --value 1ether",
-        first.rpc, from.private_key, to.address
-    )?;
-    if cluster.is_some() {
-        writeln!(out, "  blockraft tx {} --rpc {}", from.address, first.rpc)?;
+    if let (Some(from), Some(to)) = (from, to) {
+        let when = if engine.is_some() { ", while a consensus client runs" } else { "" };
+        writeln!(out, "\nTry it{when}:")?;
+        writeln!(
+            out,
+            "  cast send --rpc-url {url} --private-key {} {} --value 1ether",
+            from.private_key, to.address
+        )?;
+        if cluster.is_some() {
+            writeln!(out, "  blockraft tx {} --rpc {url}", from.address)?;
+        }
+        writeln!(out, "  cast balance --rpc-url {url} {} --ether", to.address)?;
+        writeln!(out, "  blockraft status --rpc {url}")?;
     }
-    writeln!(
-        out,
-        "  cast balance --rpc-url {} {} --ether",
-        banner.nodes[banner.nodes.len() - 1].rpc,
-        to.address
-    )?;
-    writeln!(out, "  blockraft status --rpc {}", first.rpc)?;
     write!(out, "\nCtrl-C stops {}.", if banner.nodes.len() == 1 { "it" } else { "all of them" })
 }
 
@@ -311,7 +315,7 @@ mod tests {
             read_only: false,
             fork: None,
         };
-        ClusterBanner { banner, distribution, shards: 4, follows: Vec::new() }
+        ClusterBanner { rpc: String::new(), banner, distribution, shards: 4, follows: Vec::new() }
     }
 
     #[test]
@@ -338,7 +342,7 @@ mod tests {
 
     #[test]
     fn accounts_have_what_the_genesis_gives_them() {
-        let keys = "development keys, known to everybody";
+        let keys = "the keys of --mnemonic, keep them secret";
         let expected = format!("Accounts (10,000 ETH each; {keys})\n  ( 0)\n  ( 1)");
         assert_eq!(accounts(&["10000", "10000"]), expected);
         let expected = format!("Accounts (nothing from the genesis each; {keys})\n  ( 0)");

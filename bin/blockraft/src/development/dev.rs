@@ -2,7 +2,7 @@
 
 use crate::{
     accounts::{self, DevAccount},
-    cli::{DEFAULT_CLUSTER_NAME, DevArgs, History},
+    cli::{DevArgs, History},
     commands::{
         engine_api, init,
         node::{runtime, serve_started, standalone_runtime, start_logging, warn_of_replays},
@@ -11,7 +11,9 @@ use crate::{
     development::{
         activity,
         banner::{self, Banner, EngineEndpoint, RunningNode},
+        directory::RunDirectory,
         fork::LastingFork,
+        reopen::{self, OpenedChain},
     },
     system::{
         memory,
@@ -32,7 +34,7 @@ use blockraft_primitives::ClusterGenesis;
 use blockraft_rpc::{AdminKey, TestKey};
 use std::{
     net::{IpAddr, SocketAddr},
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::ExitCode,
     sync::Arc,
 };
@@ -44,14 +46,17 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
     memory::use_small_pages();
     let rpc_addr = SocketAddr::new(args.host, args.port);
     ports::check_free(rpc_addr, "--port")?;
-    let datadir = datadir_or_fresh(args.chain.datadir.clone(), "dev")?;
+    let directory = &RunDirectory::new(args.chain.datadir.clone(), "dev")?;
+    let datadir = directory.path.clone();
+    let checks_block_time =
+        args.chain.block_time.is_some() && blockraft_storage::has_chain(&datadir);
     init::check_kind(&datadir, false)?;
-    let (mnemonic, count) = (&args.chain.mnemonic, args.chain.accounts);
-    let mut accounts = accounts::derive(mnemonic, accounts::DERIVATION_PATH, count)?;
     let block_time_ms = args.chain.block_time.map_or(0, |t| t.0);
     let (rpc_runtime, runtime) = (runtime()?, standalone_runtime()?);
-    let plain = init::development_genesis(&args.chain, &accounts, Some(block_time_ms))?;
-    let genesis = init::existing_genesis(&datadir, &args.chain, plain, &mut accounts)?;
+    let OpenedChain { genesis, mut accounts, mnemonic, run } =
+        reopen::open((&datadir, &datadir), &args.chain, &args.key, |accounts| {
+            init::development_genesis(&args.chain, accounts, Some(block_time_ms))
+        })?;
     let chain = LastingFork::of_development(
         (&args.fork, &args.chain),
         genesis,
@@ -87,12 +92,21 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
         let (running, raft_addr) = node.start().await?;
         // A script may stop the node as soon as it has a response or the banner.
         let stop = signals::stop_requested(false);
+        directory.keep();
+        run.write(&node.datadir);
+        if checks_block_time
+            && let Ok(report) =
+                running.calls().call("blockraft_clusterReport", serde_json::json!([])).await
+            && let Some(effective_ms) = report["blockTimeMs"].as_u64()
+        {
+            reopen::check_block_time(block_time_ms, effective_ms);
+        }
         running.admit_clients();
         let banner = Banner {
             chain_id: node.genesis.spec.chain_id,
             hardfork: banner::hardfork(&node.genesis),
             accounts: node.accounts,
-            mnemonic: args.chain.mnemonic,
+            mnemonic,
             block_time_ms,
             nodes: vec![RunningNode {
                 id: 1,
@@ -148,7 +162,7 @@ impl DevNode {
     /// Starts the node and waits until it accepts transactions. Also returns its address for other nodes. Clients are held until
     /// the caller admits them, because scripts start as soon as the port responds.
     pub(crate) async fn start(&self) -> anyhow::Result<(Node, SocketAddr)> {
-        init::prepare(&self.datadir, &self.genesis, 1, DEFAULT_CLUSTER_NAME)?;
+        reopen::prepare(&self.datadir, &self.genesis, 1)?;
         warn_of_replays(&self.genesis, self.rpc_addr);
         let engine_addr = self.engine_api.as_ref().map_or(self.rpc_addr, |engine| engine.listen);
         let raft_addr = ports::any_free(&[self.rpc_addr.port(), engine_addr.port()])?;
@@ -218,30 +232,4 @@ impl DevNode {
 /// The names that requests may have. Containers call each other by names that the node cannot know.
 pub(super) fn virtual_hosts(host: IpAddr) -> Vec<String> {
     if host.is_loopback() { Vec::new() } else { vec!["*".to_owned()] }
-}
-
-/// Returns the requested directory, or creates one in the system's temporary folder.
-pub(crate) fn datadir_or_fresh(asked: Option<PathBuf>, kind: &str) -> anyhow::Result<PathBuf> {
-    asked.map_or_else(|| fresh_datadir(&std::env::temp_dir(), kind), Ok)
-}
-
-/// A new directory whose name says which process made it, see [`crate::development::anvil`].
-pub(crate) fn fresh_datadir(folder: &Path, kind: &str) -> anyhow::Result<PathBuf> {
-    for _ in 0..1000 {
-        // Containers that share the folder may all have process id 1.
-        let suffix = alloy_primitives::B64::random();
-        let name = format!("blockraft-{kind}-{}-{suffix:x}", std::process::id());
-        let datadir = folder.join(name);
-        match std::fs::create_dir(&datadir) {
-            Ok(()) => return Ok(datadir),
-            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
-            Err(error) => {
-                return Err(error).context(format!(
-                    "cannot create a temporary data directory in {}; set TMPDIR to a writable directory, or mount a tmpfs there",
-                    folder.display()
-                ));
-            }
-        }
-    }
-    anyhow::bail!("no free name for a data directory in {}", folder.display())
 }

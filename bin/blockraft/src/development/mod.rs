@@ -5,4 +5,6 @@ pub(crate) mod anvil;
 pub(crate) mod banner;
 pub(crate) mod dev;
 pub(crate) mod devnet;
+mod directory;
 pub(crate) mod fork;
+mod reopen;

@@ -50,11 +50,13 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    /// Parses an address. `authority` is a PEM file with the certificates to trust. Without it, any certificate is accepted on
-    /// loopback: a node's certificate has its public name, and no other machine can answer there.
+    /// Parses an address, whose scheme defaults to HTTP. `authority` is a PEM file with the certificates to trust. Without it, any
+    /// certificate is accepted on loopback: a node's certificate has its public name, and no other machine can answer there.
     pub(crate) fn new(url: &str, authority: Option<&Path>) -> anyhow::Result<Self> {
         let wrong = || format!("{url} is not an HTTP address, as http://127.0.0.1:8545 is");
-        let request = HttpRequest::get(url).body(()).with_context(wrong)?;
+        let scheme = if url.contains("://") { "" } else { "http://" };
+        let request =
+            HttpRequest::get(format!("{scheme}{}", url.trim())).body(()).with_context(wrong)?;
         let uri = request.uri();
         let is_tls = uri.scheme_str() == Some("https");
         let host = uri.host().filter(|_| is_tls || uri.scheme_str() == Some("http"));

@@ -83,6 +83,11 @@ pub(crate) fn progress(text: &str) {
     let _unheard = writeln!(io::stderr(), "{text}");
 }
 
+/// Prints a warning to standard error.
+pub(crate) fn warning(text: &str) {
+    progress(&format!("warning: {text}"));
+}
+
 /// Prints why a command failed.
 pub(crate) fn error(error: &anyhow::Error, format: OutputFormat) {
     let text = with_remedy(reasons(error));

@@ -2,8 +2,9 @@
 
 use std::{
     io::{self, Read},
+    path::PathBuf,
     sync::{
-        Once,
+        Once, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -16,6 +17,13 @@ use tokio::{
 static IS_STARTING: AtomicBool = AtomicBool::new(false);
 /// Holds a signal that arrived outside a start until [`stop_requested`] takes it.
 static SIGNALLED: Notify = Notify::const_new();
+/// The temporary directory that this start has created.
+static TEMPORARY_DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
+
+/// Registers the process's temporary directory, which is removed if a signal ends the start.
+pub(crate) fn remove_if_start_is_interrupted(path: PathBuf) {
+    TEMPORARY_DIRECTORY.get_or_init(|| path);
+}
 
 /// Makes SIGINT and SIGTERM end the process at once, with exit code 0, until the next call of [`stop_requested`].
 ///
@@ -45,6 +53,14 @@ fn spawn_watch() -> io::Result<()> {
                 _ = terminate.recv() => {}
             }
             if IS_STARTING.load(Ordering::SeqCst) {
+                if let Some(path) = TEMPORARY_DIRECTORY.get()
+                    && std::fs::remove_dir_all(path).is_err()
+                {
+                    super::output::progress(&format!(
+                        "the temporary directory {} stays",
+                        path.display()
+                    ));
+                }
                 std::process::exit(0);
             }
             SIGNALLED.notify_one();

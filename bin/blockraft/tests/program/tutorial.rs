@@ -27,7 +27,7 @@ fn the_tutorial_works_as_written() {
         .current_dir(dir.path())
         .env_clear()
         .env("PATH", format!("{folder}:{}", std::env::var("PATH").unwrap_or_default()))
-        .env("PORT", free_ports(10).to_string())
+        .env("PORT", (free_ports(11) + 1).to_string())
         .stdin(Stdio::null())
         .stdout(transcript.try_clone().unwrap())
         .stderr(transcript)

@@ -59,7 +59,7 @@ pub(super) enum Request {
 pub enum AskError {
     /// No node listens there.
     #[error(
-        "no node of this user runs on {datadir} ({source}): name a running member's directory with --datadir, as its owner or root"
+        "no node of this user runs on {datadir}: name a running member's directory with --datadir, as its owner or root"
     )]
     NoNode {
         /// The data directory.
@@ -121,6 +121,12 @@ pub async fn settings(
 pub async fn take_over(datadir: &Path, at: Option<B256>) -> Result<TakeOverReport, AskError> {
     let reply: Result<TakeOverReport, String> = ask(datadir, &Request::TakeOver(at)).await?;
     reply.map_err(AskError::Refused)
+}
+
+/// Returns whether a node accepts commands on `datadir`.
+pub fn is_running(datadir: &Path) -> bool {
+    SocketPath::new(datadir)
+        .is_ok_and(|socket| std::os::unix::net::UnixStream::connect(&socket.path).is_ok())
 }
 
 async fn ask<T: DeserializeOwned>(datadir: &Path, request: &Request) -> Result<T, AskError> {

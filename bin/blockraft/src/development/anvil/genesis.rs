@@ -37,7 +37,7 @@ pub(super) async fn build_on(
     saved_timestamp: Option<u64>,
     fork: Option<&Fork>,
 ) -> anyhow::Result<ClusterGenesis> {
-    let mut built_in = built_in(args)?;
+    let mut built_in = built_in()?;
     // Remove the built-in funded accounts, which belong to `dev`.
     built_in.alloc.retain(|_, account| account.code.is_some() && fork.is_none());
     if args.disable_default_create2_deployer {
@@ -88,12 +88,8 @@ pub(super) async fn build_on(
 }
 
 /// The genesis of `dev` with anvil's chain id and gas limit.
-fn built_in(args: &AnvilArgs) -> anyhow::Result<Genesis> {
-    let chain = ChainArgs {
-        chain_id: Some(CHAIN_ID),
-        mnemonic: args.mnemonic.clone(),
-        ..ChainArgs::default()
-    };
+fn built_in() -> anyhow::Result<Genesis> {
+    let chain = ChainArgs { chain_id: Some(CHAIN_ID), ..ChainArgs::default() };
     let genesis = init::development_genesis(&chain, &[], None)?.to_genesis();
     Ok(Genesis { gas_limit: GAS_LIMIT, ..genesis })
 }

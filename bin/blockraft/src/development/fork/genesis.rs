@@ -5,7 +5,7 @@ use super::{
     rules::{ARB_SYS, ARB_SYS_CODE, Family},
 };
 use crate::{
-    accounts::{self, DEV_MNEMONIC, DevAccount},
+    accounts::{self, DevAccount},
     commands::init::DEV_GENESIS,
 };
 use alloy_eips::{
@@ -90,10 +90,7 @@ impl Fork {
         let contracts = SYSTEM_CONTRACTS.into_iter().filter(|(fork, _)| *fork <= newest);
         let accounts = alloc.keys().copied().map(Key::Account);
         self.base.fetch(accounts.chain(keys_of_every_block(newest)).collect::<Vec<_>>()).await?;
-        let has_public_keys = signers.first().map(|account| account.address)
-            == accounts::derive(DEV_MNEMONIC, accounts::DERIVATION_PATH, 1)?
-                .first()
-                .map(|account| account.address);
+        let has_public_keys = accounts::are_public(signers);
         for (address, local) in alloc.iter_mut() {
             let Some(account) = self.base.account(*address)? else { continue };
             local.nonce.get_or_insert(account.nonce);

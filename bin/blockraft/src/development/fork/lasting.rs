@@ -58,7 +58,10 @@ impl LastingFork {
             if !has_url {
                 return Ok(Self { genesis, options: ForkOptions::default() });
             }
-            ensure!(is_new, "{place} holds a chain that is no fork: give the fork a new --datadir");
+            ensure!(
+                is_new,
+                "{place} holds a chain that is no fork: give the fork a new --datadir, or leave --fork-url out"
+            );
             return Self::begin(args, Some(own), &Recipe::of_flags(chain, genesis, accounts)).await;
         };
         let holder = if is_new { "the genesis".to_owned() } else { place.to_string() };
@@ -75,8 +78,20 @@ impl LastingFork {
                 named == number
                     || genesis.options.fork.as_ref().and_then(|forked| forked.first_number)
                         == Some(named),
-                "{holder} holds a fork at block {number}, not {named}: leave the block out, or give a new --datadir"
+                "{holder} holds a fork at block {number}, not {named}: leave the block out (--fork-block-number), or give a new --datadir"
             );
+        }
+        for (flag, is_ignored) in [
+            ("--fork-block-number", matches!(block, Some(OriginBlock::BelowHead(_)))),
+            ("--fork-transaction-hash", args.fork_transaction_hash.is_some()),
+            ("--fork-chain-id", args.fork_chain_id.is_some_and(|id| id != chain_id)),
+            ("--fork-cache", args.fork_cache.is_some()),
+        ] {
+            if is_ignored {
+                output::warning(&format!(
+                    "{flag} is ignored: {holder} holds a fork of chain {chain_id} at block {number}"
+                ));
+            }
         }
         Ok(Self { options: options_of_stored(&genesis, upstream).await?, genesis })
     }

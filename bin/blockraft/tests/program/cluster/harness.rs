@@ -31,6 +31,8 @@ pub(crate) struct Devnet {
     pub(crate) nodes: Vec<Node>,
     pub(crate) keys: Vec<PrivateKeySigner>,
     pub(crate) leader: u64,
+    /// The cluster address; `None` for releases without one.
+    pub(crate) cluster_url: Option<String>,
 }
 
 /// One node of it. A node that the test restarted is the test's own child.
@@ -144,6 +146,7 @@ impl Devnet {
             nodes: nodes.collect(),
             keys: keys.map(|a| text(&a["privateKey"]).parse().expect("a key")).collect(),
             leader: banner["leader"].as_u64().expect("a leader"),
+            cluster_url: banner.get("rpc").map(text),
             parent,
         }
     }

@@ -1,6 +1,7 @@
 //! A cluster of real processes: killed, restarted, fed with rubbish, and checked.
 #![expect(clippy::disallowed_methods, reason = "tests of real processes read clocks")]
 
+mod address;
 mod allowlists;
 mod anvil;
 mod bad_input;
@@ -20,6 +21,7 @@ mod membership;
 mod recovery;
 mod replay;
 mod retired;
+mod second_run;
 mod settings;
 mod slots;
 mod snapshot;

@@ -1,0 +1,33 @@
+//! `blockraft forward`: the cluster address of members that run separately, as in Compose.
+
+use crate::{
+    cli::ForwardArgs,
+    commands::node::{standalone_runtime, start_logging},
+    system::{ports::reachable, signals},
+};
+use anyhow::{Context, ensure};
+use std::{net::SocketAddr, process::ExitCode};
+use tokio::net::TcpListener;
+
+pub(crate) fn run(args: ForwardArgs) -> anyhow::Result<ExitCode> {
+    start_logging(false);
+    let address = SocketAddr::new(args.host, args.cluster_port);
+    let own = [reachable(address).to_string(), format!("localhost:{}", address.port())];
+    ensure!(
+        !args.members.iter().any(|member| own.contains(member)),
+        "{address} is also named as a member; choose another port with --cluster-port"
+    );
+    standalone_runtime()?.block_on(async {
+        let stop = signals::stop_requested(false);
+        let listener = TcpListener::bind(address).await;
+        let listener = listener.with_context(|| {
+            format!("{address} is not free; choose another with --cluster-port")
+        })?;
+        tracing::info!(address = %listener.local_addr()?, members = ?args.members, "forwarding");
+        tokio::select! {
+            stop = stop => stop?,
+            never = blockraft_rpc::forward(listener, args.members) => match never {},
+        }
+        Ok(ExitCode::SUCCESS)
+    })
+}

@@ -1,0 +1,96 @@
+//! The file in which `dev` and `devnet` record the settings of a directory that its genesis does not hold.
+
+use crate::{
+    accounts::{self, DevAccount},
+    cli::NodeArgs,
+    system::{output, text_file},
+};
+use alloy_primitives::B256;
+use serde::{Deserialize, Serialize};
+use std::{io, io::Write, path::Path};
+
+const FILE: &str = "last-run.json";
+
+/// The recorded settings. A directory starts without them, so a file that cannot be read or written causes only a warning.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct LastRun {
+    /// The private keys of the chain's accounts. The phrase is never stored.
+    pub(crate) keys: Vec<B256>,
+    /// The number of those accounts that the run unlocked.
+    pub(crate) unlocked_count: usize,
+    pub(crate) had_test_key: bool,
+    /// The number of a devnet's nodes.
+    pub(crate) node_count: Option<u16>,
+    /// The port of a devnet's cluster address, unless it was the default.
+    pub(crate) cluster_port: Option<u16>,
+}
+
+impl LastRun {
+    pub(crate) fn read(root: &Path) -> Self {
+        let path = root.join(FILE);
+        let read = text_file::read(&path).and_then(|text| Ok(serde_json::from_str(&text)?));
+        read.unwrap_or_else(|error| {
+            if path.exists() {
+                output::warning(&format!("{} is ignored: {error}", path.display()));
+            }
+            Self::default()
+        })
+    }
+
+    /// Replaces the file atomically. Only its owner can read it.
+    pub(crate) fn write(&self, root: &Path) {
+        let path = root.join(FILE);
+        let write = || -> io::Result<()> {
+            let text = serde_json::to_vec_pretty(self)?;
+            if std::fs::read(&path).is_ok_and(|stored| stored == text) {
+                return Ok(());
+            }
+            let mut file = tempfile::NamedTempFile::new_in(root)?;
+            file.write_all(&text)?;
+            file.as_file().sync_data()?;
+            Ok(file.persist(&path).map(drop)?)
+        };
+        if let Err(error) = write() {
+            output::warning(&format!(
+                "cannot write {}: {error}; repeat this run's flags at the next start",
+                path.display()
+            ));
+        }
+    }
+
+    /// Returns the recorded accounts. Private ones that a test key guarded are withheld from a run without one.
+    pub(crate) fn accounts(&self, has_test_key: bool) -> Vec<DevAccount> {
+        let accounts: Vec<_> =
+            self.keys.iter().filter_map(|key| DevAccount::from_key(*key).ok()).collect();
+        if self.had_test_key
+            && !has_test_key
+            && !accounts.is_empty()
+            && !accounts::are_public(&accounts)
+        {
+            output::warning(
+                "the accounts of this chain's --mnemonic stay locked without --test-key",
+            );
+            return Vec::new();
+        }
+        accounts
+    }
+}
+
+/// Unlocks the accounts of a devnet on a member that is started with its `node.toml`.
+pub(super) fn unlock_devnet_accounts(args: &mut NodeArgs) -> anyhow::Result<()> {
+    let Some((config, id)) = args.config.as_ref().zip(args.node_id) else { return Ok(()) };
+    let config = std::path::absolute(config)?;
+    // A following node has no pool to take the nonces of its own transactions from.
+    if args.devnet_keys.is_none()
+        && !args.follow.is_on()
+        && config.ends_with(format!("node-{id}/node.toml"))
+        && let Some(root) = config.ancestors().nth(2).filter(|root| root.join(FILE).exists())
+    {
+        let run = LastRun::read(root);
+        let accounts = run.accounts(args.key.test_key.is_some());
+        let signers = accounts.iter().take(run.unlocked_count).map(DevAccount::signer);
+        args.devnet_keys = Some(signers.collect::<Result<_, _>>()?);
+    }
+    Ok(())
+}

@@ -1,0 +1,61 @@
+//! The ports of a devnet's nodes, and of its cluster address.
+
+use crate::{
+    cli::{CLUSTER_PORT_DEFAULT, DevnetArgs},
+    system::ports,
+};
+use anyhow::{Context, ensure};
+use std::net::{SocketAddr, TcpListener};
+
+/// Returns the RPC port and the Raft port of each node. A first port of 0 selects free ones.
+pub(super) fn node_ports(args: &DevnetArgs, count: u16) -> anyhow::Result<Vec<(u16, u16)>> {
+    let raft_port = match (args.raft_port, args.first_port()) {
+        (Some(port), _) | (None, port @ 0) => port,
+        (None, port) => port.checked_add(100).context("--port is too high; name a --raft-port")?,
+    };
+    let mut chosen = Vec::new();
+    let mut choose = |first, offset| {
+        let address =
+            if first == 0 { ports::any_free(&chosen) } else { ports::loopback(first, offset) };
+        address.map(|address| address.port()).inspect(|port| chosen.push(*port))
+    };
+    (0..count)
+        .map(|offset| Ok((choose(args.first_port(), offset)?, choose(raft_port, offset)?)))
+        .collect()
+}
+
+/// Binds the cluster address to a port outside `reserved`, and updates the `recorded` port unless it is the default.
+pub(super) fn bind_cluster_address(
+    args: &DevnetArgs,
+    reserved: &[u16],
+    recorded: &mut Option<u16>,
+) -> anyhow::Result<TcpListener> {
+    let bind = |port: u16| {
+        let address = SocketAddr::new(args.host, port);
+        ensure!(!reserved.contains(&port), "it belongs to a node");
+        // These fail if the address is that of an upstream, which may be down at the moment.
+        args.follow.options(address)?;
+        if args.fork.upstream.has_url() {
+            args.fork.connect(Some(address))?;
+        }
+        Ok(TcpListener::bind(address)?)
+    };
+    if args.cluster_port.is_none()
+        && args.port.is_none()
+        && let Ok(listener) = bind(CLUSTER_PORT_DEFAULT)
+    {
+        return Ok(listener);
+    }
+    let listener = match args.cluster_port {
+        Some(port @ 1..) => bind(port).with_context(|| {
+            format!("port {port} is not free; choose another with --cluster-port")
+        })?,
+        _ => match recorded.and_then(|port| bind(port).ok()) {
+            Some(listener) => listener,
+            None => bind(ports::any_free(reserved)?.port())
+                .with_context(|| format!("cannot listen on --host {}", args.host))?,
+        },
+    };
+    *recorded = Some(listener.local_addr()?.port());
+    Ok(listener)
+}

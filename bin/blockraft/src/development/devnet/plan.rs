@@ -1,0 +1,277 @@
+//! The plan of a devnet, from its flags and its directory, and the files of its nodes.
+
+use super::addresses;
+use crate::{
+    accounts,
+    cli::{AuthRpcArgs, ChainArgs, DevnetArgs, History, MemberArg},
+    commands::{
+        certificates::MemberFiles, engine_api, init, last_run::LastRun, load, node::warn_of_replays,
+    },
+    development::{
+        dev::virtual_hosts,
+        fork::LastingFork,
+        reopen::{self, OpenedChain},
+    },
+    system::{
+        datadir::devnet_nodes,
+        ports::{self, reachable},
+    },
+};
+use anyhow::Context;
+use blockraft_node::Distribution;
+use blockraft_primitives::{ClusterGenesis, ClusterOptions, NodeId};
+use serde::Serialize;
+use std::{
+    fs,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+};
+
+/// Milliseconds between blocks when neither flag nor genesis file says: quick, yet visibly a chain.
+const BLOCK_TIME_DEFAULT_MS: u64 = 250;
+
+/// The genesis, accounts and nodes of a devnet.
+pub(super) struct Plan {
+    pub(super) root: PathBuf,
+    pub(super) genesis: ClusterGenesis,
+    pub(super) accounts: Vec<accounts::DevAccount>,
+    pub(super) mnemonic: String,
+    pub(super) nodes: Vec<PlannedNode>,
+    /// The nodes' `--block-time`. After a take-over, the followed chain's applies without one.
+    pub(super) block_time_ms: Option<u64>,
+    /// Whether `--block-time` is given for an existing chain, whose settings may override it.
+    pub(super) checks_block_time: bool,
+    pub(super) run: LastRun,
+    /// The hosts of `--follow`.
+    pub(super) follows: Vec<String>,
+    pub(super) history: History,
+    pub(super) blocks: Option<History>,
+    pub(super) distribution: Distribution,
+    pub(super) client_name: Option<String>,
+    /// The banner's line about the forked chain.
+    pub(super) fork: Option<String>,
+    /// Settings that hold keys, and so stay out of the nodes' files.
+    pub(super) variables: Vec<(&'static str, String)>,
+    pub(super) test_key: Option<String>,
+    /// Transactions a second of `--load`.
+    pub(super) load: Option<u32>,
+    pub(super) exit_with_parent: bool,
+}
+
+pub(super) struct PlannedNode {
+    pub(super) id: NodeId,
+    pub(super) datadir: PathBuf,
+    pub(super) raft_addr: SocketAddr,
+    pub(super) rpc_addr: SocketAddr,
+    pub(super) authrpc: AuthRpcArgs,
+}
+
+impl PlannedNode {
+    pub(super) fn url(&self) -> String {
+        format!("http://{}", reachable(self.rpc_addr))
+    }
+}
+
+impl Plan {
+    pub(super) async fn new(args: &DevnetArgs, root: PathBuf) -> anyhow::Result<Self> {
+        init::check_kind(&root, true)?;
+        anyhow::ensure!(
+            !args.follow.is_on()
+                || (args.load.is_none() && !args.fork.upstream.has_url() && !args.authrpc.is_on()),
+            "--follow takes all blocks from the upstream: leave --load, --fork-url and --authrpc.* out"
+        );
+        let existing: Vec<_> = devnet_nodes(&root).collect();
+        let first = existing.first().map_or_else(|| root.join("node-1"), |(_, path)| path.clone());
+        let OpenedChain { genesis, mut accounts, mnemonic, mut run } =
+            reopen::open((&root, &first), &args.chain, &args.key, |accounts| {
+                new_genesis(args, accounts)
+            })?;
+        let configured = existing.iter().rfind(|(_, datadir)| config_path(datadir).exists());
+        let initial = configured.map(|(id, _)| *id).or(args.nodes);
+        let known = run
+            .node_count
+            .filter(|count| *count > 0)
+            .or(initial)
+            .unwrap_or(DevnetArgs::NODE_COUNT_DEFAULT);
+        run.node_count = Some(known);
+        let own = SocketAddr::new(args.host, args.first_port());
+        let chain = LastingFork::of_development(
+            (&args.fork, &args.chain),
+            genesis,
+            &accounts,
+            (&first, own),
+        )
+        .await?;
+        let (fork, genesis) = (chain.summary(), chain.genesis);
+        warn_of_replays(&genesis, own);
+        let test_key = args.key.parse()?.and_then(|_| args.key.test_key.clone());
+        let mut variables = args.fork.upstream.variables();
+        variables.extend(args.key.test_key.clone().map(|key| ("BLOCKRAFT_TEST_KEY", key)));
+        args.key.parse_admin_key()?;
+        variables.extend(args.key.admin_key.clone().map(|key| ("BLOCKRAFT_ADMIN_KEY", key)));
+        let keys: Vec<_> = accounts.iter().map(|account| account.private_key.to_string()).collect();
+        // A following node has no pool to take the nonces of its own transactions from.
+        let signs = !args.follow.is_on() && !keys.is_empty();
+        variables.extend(signs.then(|| ("BLOCKRAFT_DEVNET_KEYS", keys.join(","))));
+        variables.extend(args.follow.variables());
+        let follows = args.follow.options(own)?.upstreams.iter().map(|it| it.host()).collect();
+        accounts::read_balances(&genesis.accounts, &mut accounts);
+        let authrpc = engine_api::shared(&args.authrpc, &root)?;
+        let nodes = (0..)
+            .zip(addresses::node_ports(args, args.nodes.unwrap_or(known))?)
+            .map(|(offset, (rpc_port, raft_port)): (u16, _)| {
+                let id = NodeId::from(offset) + 1;
+                Ok(PlannedNode {
+                    id,
+                    datadir: root.join(format!("node-{id}")),
+                    raft_addr: ports::loopback(raft_port, 0)?,
+                    rpc_addr: SocketAddr::new(args.host, rpc_port),
+                    authrpc: engine_api::of_node(&authrpc, offset)?,
+                })
+            })
+            .collect::<anyhow::Result<_>>()?;
+        let block_time_ms = args.chain.block_time.map(|time| time.0);
+        let block_time_ms = block_time_ms
+            .or_else(|| (!args.follow.is_on()).then_some(genesis.options.block_time_ms));
+        let builds_blocks = !args.authrpc.is_on() && !args.follow.is_on();
+        // A round trip to the owners is hidden by the wait for the next block.
+        let has_block_time = builds_blocks && block_time_ms > Some(0);
+        let default = if has_block_time { Distribution::Always } else { Distribution::Auto };
+        Ok(Self {
+            block_time_ms,
+            checks_block_time: builds_blocks
+                && args.chain.block_time.is_some()
+                && !existing.is_empty(),
+            run,
+            follows,
+            root,
+            genesis,
+            accounts,
+            mnemonic,
+            nodes,
+            history: History::within(args.chain.history, args.chain.blocks, History::Full)?,
+            blocks: args.chain.blocks,
+            distribution: args.distribution.map_or(default, Distribution::from),
+            client_name: args.client_name.clone(),
+            fork,
+            variables,
+            test_key,
+            load: args.load,
+            exit_with_parent: args.exit_with_parent,
+        })
+    }
+}
+
+/// Returns the genesis that the flags describe.
+fn new_genesis(
+    args: &DevnetArgs,
+    accounts: &[accounts::DevAccount],
+) -> anyhow::Result<ClusterGenesis> {
+    let default = args.chain.genesis.is_none().then_some(BLOCK_TIME_DEFAULT_MS);
+    let block_time_ms = args.chain.block_time.map(|time| time.0).or(default);
+    // The faucet's key is public. Without it, the load funds its senders by a test method.
+    let faucet = (args.load.is_some() && accounts::are_public(accounts)).then(load::faucet);
+    let funded: Vec<_> = accounts.iter().cloned().chain(faucet).collect();
+    match args.follow.is_on() {
+        true => followed_genesis(args, &funded, block_time_ms),
+        false => init::development_genesis(&args.chain, &funded, block_time_ms),
+    }
+}
+
+/// Returns the genesis of a devnet with `--follow`: the named file as it is, or that of `dev` without the development mode.
+fn followed_genesis(
+    args: &DevnetArgs,
+    funded: &[accounts::DevAccount],
+    block_time_ms: Option<u64>,
+) -> anyhow::Result<ClusterGenesis> {
+    let ChainArgs { genesis: file, hardfork, chain_id, gas_limit, .. } = &args.chain;
+    if let Some(file) = file {
+        anyhow::ensure!(
+            hardfork.is_none() && chain_id.is_none() && gas_limit.is_none(),
+            "--follow uses the genesis file as it is: leave --hardfork, --chain-id and --gas-limit out"
+        );
+        return init::read_genesis(file);
+    }
+    let development = init::development_genesis(&args.chain, funded, block_time_ms)?;
+    let mut genesis = development.to_genesis();
+    let options = ClusterOptions { development: false, ..development.options };
+    genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
+    Ok(ClusterGenesis::new(genesis)?)
+}
+
+/// A node's `node.toml`: what an operator would write by hand.
+#[derive(Serialize)]
+#[serde(rename_all = "kebab-case")]
+struct ConfigFile<'a> {
+    datadir: &'a Path,
+    node_id: NodeId,
+    raft_addr: SocketAddr,
+    raft_tls_ca: &'a Path,
+    raft_tls_cert: &'a Path,
+    raft_tls_key: &'a Path,
+    /// A node that is added by hand needs no certificate.
+    raft_tls_optional: bool,
+    rpc_addr: SocketAddr,
+    /// Seconds. The data directory may have been made with another one.
+    block_time: Option<f64>,
+    history: History,
+    blocks: Option<History>,
+    distribution: &'a str,
+    members: Vec<MemberArg>,
+    client_name: Option<&'a str>,
+    /// Any page may ask a development chain.
+    http_corsdomain: [&'a str; 1],
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    http_vhosts: Vec<String>,
+    /// The live page.
+    ui: bool,
+    /// Presigned deployments are taken.
+    rpc_allow_unprotected_txs: bool,
+    /// 0, no cap: a transaction may ask for the gas of a whole block.
+    rpc_txfeecap: u8,
+    /// Nothing is to notice that a node of a devnet stops.
+    drain: u8,
+    authrpc: &'a AuthRpcArgs,
+}
+
+pub(super) fn write_config(
+    node: &PlannedNode,
+    files: &MemberFiles,
+    plan: &Plan,
+) -> anyhow::Result<()> {
+    let member = |n: &PlannedNode| MemberArg {
+        id: n.id,
+        raft_addr: n.raft_addr.to_string(),
+        rpc_addr: reachable(n.rpc_addr).to_string(),
+    };
+    let config = ConfigFile {
+        datadir: &node.datadir,
+        node_id: node.id,
+        raft_addr: node.raft_addr,
+        raft_tls_ca: &files.ca,
+        raft_tls_cert: &files.cert,
+        raft_tls_key: &files.key,
+        raft_tls_optional: true,
+        rpc_addr: node.rpc_addr,
+        block_time: plan.block_time_ms.map(|ms| ms as f64 / 1000.0),
+        history: plan.history,
+        blocks: plan.blocks,
+        distribution: plan.distribution.name(),
+        client_name: plan.client_name.as_deref(),
+        members: plan.nodes.iter().map(member).collect(),
+        http_corsdomain: ["*"],
+        http_vhosts: virtual_hosts(node.rpc_addr.ip()),
+        ui: true,
+        rpc_allow_unprotected_txs: true,
+        rpc_txfeecap: 0,
+        drain: 0,
+        authrpc: &node.authrpc,
+    };
+    let path = config_path(&node.datadir);
+    let text = toml::to_string(&config).context("a node's configuration")?;
+    fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))
+}
+
+pub(super) fn config_path(datadir: &Path) -> PathBuf {
+    datadir.join("node.toml")
+}

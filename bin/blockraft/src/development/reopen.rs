@@ -1,0 +1,205 @@
+//! How the flags of `dev` and `devnet` apply to a data directory.
+//!
+//! The directory alone is enough to start. It keeps its genesis and its accounts, and a flag that differs from them is named in a
+//! warning or refused with a remedy. All other flags apply to the run that gives them.
+
+use crate::{
+    accounts::{self, DEV_ACCOUNT_COUNT, DEV_MNEMONIC, DevAccount},
+    cli::{ChainArgs, TestKeyArg},
+    commands::{init, last_run::LastRun},
+    system::output,
+};
+use alloy_primitives::utils::format_ether;
+use blockraft_primitives::{ClusterGenesis, NodeId};
+use blockraft_storage::StorageError;
+use std::path::Path;
+
+/// The chain that a run serves.
+pub(super) struct OpenedChain {
+    pub(super) genesis: ClusterGenesis,
+    /// The accounts to unlock.
+    pub(super) accounts: Vec<DevAccount>,
+    /// Their phrase; empty if only their keys are known.
+    pub(super) mnemonic: String,
+    /// The settings to record once the directory is prepared.
+    pub(super) run: LastRun,
+}
+
+/// Returns the chain in `datadir`, or a new one with the genesis that `create` makes for its accounts. `root` is `--datadir`, which
+/// for a devnet is the parent of `datadir`.
+pub(super) fn open(
+    (root, datadir): (&Path, &Path),
+    args: &ChainArgs,
+    key: &TestKeyArg,
+    create: impl FnOnce(&[DevAccount]) -> anyhow::Result<ClusterGenesis>,
+) -> anyhow::Result<OpenedChain> {
+    let stored = blockraft_storage::read_genesis(datadir)?;
+    let mut run = if stored.is_some() { LastRun::read(root) } else { LastRun::default() };
+    let has_test_key = key.test_key.is_some();
+    if run.had_test_key && !has_test_key {
+        output::warning(
+            "an earlier run had --test-key: without it, test methods are open to every client",
+        );
+    }
+    let mut accounts = requested_accounts(args, &run, has_test_key)?;
+    let genesis = match stored {
+        None => create(&accounts)?,
+        Some(stored) => {
+            if args.genesis.is_none() {
+                drop_foreign_accounts(args, &stored, &run, &mut accounts);
+            }
+            for conflict in conflicts(args, &stored, &accounts) {
+                output::warning(&conflict);
+            }
+            match args.genesis {
+                Some(_) => compare_file(create(&accounts)?, stored),
+                None => stored,
+            }
+        }
+    };
+    let keys: Vec<_> = accounts.iter().map(|account| account.private_key).collect();
+    // Keys that stay locked keep their guard.
+    run.had_test_key = has_test_key || (run.had_test_key && keys.is_empty());
+    run.unlocked_count = keys.len();
+    if !run.keys.starts_with(&keys) {
+        run.keys = keys;
+    }
+    let public = accounts::are_public(&accounts).then_some(DEV_MNEMONIC);
+    let mnemonic = args.mnemonic.as_deref().or(public).unwrap_or_default().to_owned();
+    Ok(OpenedChain { genesis, accounts, mnemonic, run })
+}
+
+/// Prepares a node's directory. A refusal names remedies that `dev` and `devnet` have.
+pub(super) fn prepare(datadir: &Path, genesis: &ClusterGenesis, id: NodeId) -> anyhow::Result<()> {
+    init::prepare(datadir, genesis, id, &init::cluster_name(datadir)).map_err(|error| match error.downcast_ref() {
+        Some(StorageError::AnotherGenesis { .. } | StorageError::AnotherCluster { .. }) => anyhow::anyhow!(
+            "{}\nit holds another chain: leave --genesis out to continue that chain, or give a new --datadir",
+            error.to_string().trim_end()
+        ),
+        _ => error,
+    })
+}
+
+/// Warns if a replicated setting overrides `--block-time`.
+pub(super) fn check_block_time(given_ms: u64, effective_ms: u64) {
+    if given_ms != effective_ms {
+        output::warning(&format!(
+            "--block-time is ignored: the chain's settings have {effective_ms} ms; change them with `blockraft settings set --block-time`"
+        ));
+    }
+}
+
+/// Returns the accounts that the flags name, or else the recorded ones.
+fn requested_accounts(
+    args: &ChainArgs,
+    run: &LastRun,
+    has_test_key: bool,
+) -> anyhow::Result<Vec<DevAccount>> {
+    let recorded_count = Some(run.keys.len() as u32).filter(|count| *count > 0);
+    let count = args.accounts.or(recorded_count).unwrap_or(DEV_ACCOUNT_COUNT);
+    if args.mnemonic.is_none() && recorded_count.is_some() {
+        let mut recorded = run.accounts(has_test_key);
+        if !accounts::are_public(&recorded) {
+            if count as usize > run.keys.len() {
+                output::warning(&format!(
+                    "--accounts {count} is ignored: the chain has {} accounts",
+                    run.keys.len()
+                ));
+            }
+            recorded.truncate(count as usize);
+            return Ok(recorded);
+        }
+    }
+    accounts::derive(
+        args.mnemonic.as_deref().unwrap_or(DEV_MNEMONIC),
+        accounts::DERIVATION_PATH,
+        count,
+    )
+}
+
+/// Removes the accounts that the chain neither funded nor unlocked before.
+fn drop_foreign_accounts(
+    args: &ChainArgs,
+    stored: &ClusterGenesis,
+    run: &LastRun,
+    accounts: &mut Vec<DevAccount>,
+) {
+    let count = accounts.len();
+    accounts.retain(|it| {
+        run.keys.contains(&it.private_key) || stored.accounts.get(it.address).is_some()
+    });
+    let flags = match (&args.mnemonic, args.accounts) {
+        (Some(_), Some(_)) => "--mnemonic and --accounts",
+        (Some(_), None) => "--mnemonic",
+        (None, Some(_)) => "--accounts",
+        (None, None) => return,
+    };
+    if accounts.len() < count {
+        output::warning(&format!(
+            "{flags}: the existing chain has {} of these {count} accounts, and the others are left out; give a new --datadir to fund them",
+            accounts.len()
+        ));
+    }
+}
+
+/// Returns a warning for each flag that differs from the stored genesis.
+fn conflicts(args: &ChainArgs, stored: &ClusterGenesis, accounts: &[DevAccount]) -> Vec<String> {
+    // There is no `..`, so that a new flag must be considered here.
+    let ChainArgs {
+        hardfork,
+        chain_id,
+        balance,
+        gas_limit,
+        genesis: _,
+        accounts: _,
+        mnemonic: _,
+        block_time: _,
+        datadir: _,
+        history: _,
+        blocks: _,
+    } = args;
+    let fork = format!("{:?}", stored.spec.fork_of(&stored.header));
+    let first = accounts.first().and_then(|account| stored.accounts.get(account.address));
+    let funds = first.map(|account| account.balance).unwrap_or_default();
+    let ether = |wei| format_ether(wei).trim_end_matches('0').trim_end_matches('.').to_owned();
+    let number = |number: u64| number.to_string();
+    let rows = [
+        ("--chain-id", chain_id.map(number), number(stored.spec.chain_id), ""),
+        (
+            "--hardfork",
+            hardfork.map(|it| format!("{it:?}")),
+            fork,
+            ", or schedule a later fork with `blockraft settings set --hardfork`",
+        ),
+        (
+            "--gas-limit",
+            gas_limit.map(number),
+            number(stored.header.gas_limit),
+            ", or run `blockraft settings set --gas-limit`",
+        ),
+        ("--balance", balance.map(ether), ether(funds), ", or call anvil_setBalance"),
+    ];
+    let warnings = rows.into_iter().filter_map(|(flag, given, kept, remedy)| {
+        let given = given.filter(|given| *given != kept)?;
+        Some(format!("{flag} {given} is ignored: the existing chain began with {kept}; give a new --datadir{remedy}"))
+    });
+    warnings.collect()
+}
+
+/// Warns about the parts of `--genesis` that an existing chain ignores, and returns the genesis for [`prepare`], which refuses
+/// that of another chain.
+fn compare_file(given: ClusterGenesis, stored: ClusterGenesis) -> ClusterGenesis {
+    let is_same = init::identifying_hashes(&given) == init::identifying_hashes(&stored);
+    if stored.options.fork.is_some() && !is_same {
+        output::warning("--genesis is not applied again: the existing fork keeps its genesis");
+        return stored;
+    }
+    if is_same {
+        let differences = stored.differences(&given).into_iter().map(|it| it.to_string());
+        // The block time applies to each run.
+        for difference in differences.filter(|text| !text.contains("blockTimeMs")) {
+            output::warning(&format!("--genesis differs: the existing chain keeps {difference}"));
+        }
+    }
+    given
+}

@@ -1,0 +1,237 @@
+//! The cluster address, and filters whose member fails.
+
+use super::harness::{
+    Devnet, blockraft, call, client, client_with, eventually, quantity, receipt, run, signal,
+    transfer,
+};
+use alloy_primitives::Address;
+use jsonrpsee::{
+    core::client::ClientT, http_client::HttpClient, rpc_params, ws_client::WsClientBuilder,
+};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+    time::timeout,
+};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+const ALICE: &str = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266";
+
+async fn ask(client: &HttpClient, method: &str, params: Value) -> Value {
+    let params = params.as_array().unwrap().clone();
+    call(client, method, params).await.unwrap_or_else(|error| panic!("{method}: {error}"))
+}
+
+/// Sends a transaction that emits one log, and returns its hash.
+async fn emit(client: &HttpClient) -> Value {
+    ask(client, "eth_sendTransaction", json!([{ "from": ALICE, "data": "0x5f5fa0" }])).await
+}
+
+/// Polls a log filter until it reports the transaction `last`, and returns all reported logs.
+async fn poll_until(client: &HttpClient, filter: &Value, last: &Value) -> Vec<Value> {
+    let mut logs = Vec::new();
+    eventually("the filter reports a log", PATIENCE, async || {
+        logs.extend(
+            ask(client, "eth_getFilterChanges", json!([filter])).await.as_array().unwrap().clone(),
+        );
+        logs.iter().any(|log| log["transactionHash"] == *last).then_some(())
+    })
+    .await;
+    logs
+}
+
+/// Sends a raw request, and returns the response's status and its whole text.
+async fn exchange(url: &str, request: &str) -> Option<(u16, String)> {
+    let mut socket = TcpStream::connect(url.trim_start_matches("http://")).await.ok()?;
+    socket.write_all(request.as_bytes()).await.ok()?;
+    let mut response = String::new();
+    socket.read_to_string(&mut response).await.ok()?;
+    Some((response.split(' ').nth(1)?.parse().ok()?, response))
+}
+
+async fn ready(url: &str) {
+    let probe =
+        async || exchange(url, "GET /readyz HTTP/1.0\r\n\r\n").await.filter(|it| it.0 == 200);
+    eventually("a ready member", PATIENCE, probe).await;
+}
+
+async fn serving_member(client: &HttpClient) -> u64 {
+    ask(client, "blockraft_status", json!([])).await["nodeId"].as_u64().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_address_survives_a_crash_a_hang_and_the_loss_of_the_majority() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
+    let url = net.cluster_url.clone().unwrap();
+    let cluster = client_with(&url, PATIENCE);
+    for fault in ["KILL", "STOP"] {
+        let socket = WsClientBuilder::default().build(url.replace("http", "ws")).await.unwrap();
+        let status: Value = socket.request("blockraft_status", rpc_params![]).await.unwrap();
+        let failed = net.node(status["nodeId"].as_u64().unwrap());
+        let head = ask(&cluster, "eth_blockNumber", json!([])).await;
+        let snapshot = ask(&cluster, "evm_snapshot", json!([])).await;
+        emit(&cluster).await;
+        ask(&cluster, "evm_revert", json!([snapshot])).await;
+        signal(failed.pid, fault);
+        assert_eq!(ask(&cluster, "eth_blockNumber", json!([])).await, head, "{fault}");
+        timeout(PATIENCE, socket.on_disconnect()).await.unwrap();
+        emit(&cluster).await;
+        match fault {
+            "KILL" => failed.restart(),
+            _ => signal(failed.pid, "CONT"),
+        }
+        ready(&failed.url).await;
+        assert_eq!(ask(&failed.client(), "eth_accounts", json!([])).await[0], ALICE);
+    }
+    run(dir.path(), &["member", "list"]).unwrap();
+    for _ in 0..2 {
+        let failed = net.node(serving_member(&cluster).await);
+        failed.kill();
+        eventually("another member", PATIENCE, async || {
+            (serving_member(&cluster).await != failed.id).then_some(())
+        })
+        .await;
+    }
+    assert_eq!(ask(&cluster, "eth_blockNumber", json!([])).await, "0x2");
+    eventually("status shows two dead members", PATIENCE, async || {
+        let status =
+            blockraft(&["status", "--rpc-url", url.trim_start_matches("http://")]).output();
+        (String::from_utf8_lossy(&status.unwrap().stdout).matches("no answer").count() == 2)
+            .then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_filter_repeats_a_poll_whose_gateway_or_owner_has_failed() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
+    let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
+    let at = |id: u64| &clients[id as usize - 1];
+    let logs = ask(at(1), "eth_newFilter", json!([{}])).await;
+    let blocks = ask(at(1), "eth_newBlockFilter", json!([])).await;
+    let snapshot = ask(at(1), "evm_snapshot", json!([])).await;
+    let mut reported = Vec::new();
+    // Member 2 only relays. Members 1 and 3 own the filter when they fail.
+    for (failed, next) in [(2, 3), (1, 3), (3, 2)] {
+        let hash = emit(at(failed)).await;
+        let log = poll_until(at(failed), &logs, &hash).await.pop().unwrap();
+        net.node(failed).kill();
+        net.node(failed).restart();
+        ready(&net.node(failed).url).await;
+        let repeated = poll_until(at(next), &logs, &hash).await;
+        assert_eq!(repeated.last(), Some(&log), "member {failed}");
+        assert_eq!(ask(at(next), "eth_getFilterChanges", json!([logs])).await, json!([]));
+        reported.push(log);
+    }
+    // No member has run since this filter was made, and it was never polled.
+    let hashes = eventually("the block filter reports", PATIENCE, async || {
+        Some(ask(at(3), "eth_getFilterChanges", json!([blocks])).await)
+            .filter(|it| *it != json!([]))
+    });
+    assert_eq!(
+        hashes.await,
+        reported.iter().map(|log| log["blockHash"].clone()).collect::<Value>()
+    );
+
+    ask(at(2), "evm_revert", json!([snapshot])).await;
+    reported.reverse();
+    reported.iter_mut().for_each(|log| log["removed"] = true.into());
+    assert_eq!(poll_until(at(2), &logs, &reported[0]["transactionHash"]).await, reported);
+    assert_eq!(ask(at(1), "eth_uninstallFilter", json!([logs])).await, true);
+    for client in &clients {
+        let error = call(client, "eth_getFilterLogs", vec![logs.clone()]).await.unwrap_err();
+        assert!(error.to_string().contains("filter not found"), "{error}");
+    }
+}
+
+/// Relays one connection, and closes it instead of passing on the response to the method in `lose`.
+async fn lossy_relay(
+    mut client: TcpStream,
+    member: String,
+    lose: Arc<Mutex<Option<&str>>>,
+) -> Option<()> {
+    let mut member = TcpStream::connect(member).await.ok()?;
+    let (mut request, mut response, mut is_lost) = (vec![0; 65_536], vec![0; 65_536], false);
+    loop {
+        tokio::select! {
+            read = client.read(&mut request) => {
+                let bytes = &request[..read.ok().filter(|count| *count > 0)?];
+                is_lost |= lose.lock().take_if(|it| String::from_utf8_lossy(bytes).contains(*it)).is_some();
+                member.write_all(bytes).await.ok()?;
+            }
+            read = member.read(&mut response) => {
+                client.write_all(&response[..read.ok().filter(|count| *count > 0 && !is_lost)?]).await.ok()?;
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_response_is_retried_unless_the_request_would_run_twice() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start_many(1, dir.path(), &["--block-time", "0"], &[]);
+    let (member, lose) = (net.nodes[0].url.replace("http://", ""), Arc::new(Mutex::new(None)));
+    let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (relay, front, shared) = (bind().await, bind().await, lose.clone());
+    let cluster = client(&format!("http://{}", front.local_addr().unwrap()));
+    tokio::spawn(blockraft_rpc::forward(front, vec![relay.local_addr().unwrap().to_string()]));
+    tokio::spawn(async move {
+        while let Ok((socket, _)) = relay.accept().await {
+            tokio::spawn(lossy_relay(socket, member.clone(), shared.clone()));
+        }
+    });
+    let lose_response = async |method: &'static str, params| {
+        *lose.lock() = Some(method);
+        let result = call(&cluster, method, params).await;
+        assert_eq!(*lose.lock(), None);
+        result
+    };
+    let filter = ask(&cluster, "eth_newBlockFilter", json!([])).await;
+    let (hash, raw) = transfer(&net.keys[0], 0, Address::ZERO);
+    assert_eq!(
+        lose_response("eth_sendRawTransaction", vec![raw.into()]).await.unwrap(),
+        json!(hash)
+    );
+    let block = receipt(&cluster, hash).await["blockHash"].clone();
+    assert_eq!(lose_response("eth_getFilterChanges", vec![filter]).await.unwrap(), json!([block]));
+    let payment = vec![json!({ "from": ALICE, "to": ALICE })];
+    for (method, params, head) in [("evm_mine", vec![], 2), ("eth_sendTransaction", payment, 3)] {
+        let error = lose_response(method, params).await.unwrap_err();
+        assert!(error.to_string().contains("the outcome is unknown"), "{error}");
+        assert_eq!(quantity(&lose_response("eth_blockNumber", vec![]).await.unwrap()), head);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_address_has_the_checks_of_a_member() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start_many(1, dir.path(), &["--test-key", "the-test-key"], &[]);
+    let post = |path: &str, header: &str, length: Option<usize>| {
+        let body = r#"{"jsonrpc":"2.0","id":1,"method":"evm_mine"}"#;
+        let length = length.unwrap_or(body.len());
+        format!(
+            "POST /{path} HTTP/1.0\r\n{header}content-type: application/json\r\ncontent-length: {length}\r\n\r\n{body}"
+        )
+    };
+    for (request, status, text) in [
+        (post("", "", None), 200, "test key"),
+        (post("the-test-key", "", None), 200, "\"result\""),
+        // The previous client's key does not stay with a shared connection.
+        (post("", "", None), 200, "test key"),
+        (post("", "authorization: Bearer the-test-key\r\n", None), 200, "\"result\""),
+        (post("", "host: page.example.org\r\n", None), 403, "invalid host"),
+        (post("", "origin: http://page.example.org\r\n", None), 200, "allow-origin: *"),
+        (post("", "", Some(6 << 20)), 413, "\"error\""),
+        ("GET / HTTP/1.0\r\naccept: text/html\r\n\r\n".to_owned(), 200, "<html"),
+    ] {
+        for url in [&net.nodes[0].url, net.cluster_url.as_ref().unwrap()] {
+            let (got, response) = exchange(url, &request).await.unwrap();
+            assert!(got == status && response.contains(text), "{url}: {request}\n{response}");
+        }
+    }
+}

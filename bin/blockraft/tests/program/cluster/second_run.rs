@@ -1,0 +1,233 @@
+//! The flags of `dev` and `devnet` on an existing directory: each is obeyed, named in a warning, or refused with a remedy.
+
+use super::harness::{blockraft, call, client, free_ports, signal};
+use serde_json::{Value, json};
+use std::{
+    fs::{self, File},
+    path::Path,
+    process::{Child, Stdio},
+};
+
+const PHRASE: &str =
+    "abandon abandon abandon abandon abandon abandon abandon abandon abandon abandon abandon about";
+const ALICE: &str = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266";
+
+/// A started command, which is stopped on drop.
+struct Run {
+    child: Child,
+    /// Null if the start was refused.
+    banner: Value,
+    messages: String,
+}
+
+impl Run {
+    /// Runs a command line in `folder`, which is also its temporary folder, on free ports.
+    fn start(folder: &Path, line: &str) -> Self {
+        let words =
+            line.split_whitespace().map(|word| if word == "PHRASE" { PHRASE } else { word });
+        let (mut command, log) = (blockraft(&words.collect::<Vec<_>>()), folder.join("log"));
+        command
+            .args(["-o", "json"])
+            .current_dir(folder)
+            .env("TMPDIR", folder)
+            .env("BLOCKRAFT_PORT", "0");
+        let mut child =
+            command.stdout(Stdio::piped()).stderr(File::create(&log).unwrap()).spawn().unwrap();
+        let documents = serde_json::Deserializer::from_reader(child.stdout.as_mut().unwrap());
+        let banner = documents.into_iter().next().map_or(Value::Null, Result::unwrap);
+        Self { child, banner, messages: fs::read_to_string(log).unwrap() }
+    }
+
+    fn url(&self) -> &str {
+        self.banner["nodes"][0]["rpc"].as_str().unwrap_or_else(|| panic!("{}", self.messages))
+    }
+
+    /// Returns the text of a call's result or error.
+    async fn ask(&self, method: &str, params: Vec<Value>) -> String {
+        let result = call(&client(self.url()), method, params).await;
+        result.map_or_else(|error| error.to_string(), |result| result.to_string())
+    }
+}
+
+impl Drop for Run {
+    fn drop(&mut self) {
+        if !self.banner.is_null() {
+            signal(self.child.id(), "INT");
+        }
+        self.child.wait().unwrap();
+    }
+}
+
+/// The evidence that a flag was not silently ignored.
+enum Effect {
+    /// The banner has this text.
+    Banner(&'static str),
+    /// The banner has the flag's value.
+    Value,
+    /// The response to this method has this text.
+    Call(&'static str, &'static str),
+    /// With the value as the key, this method runs and reports this error.
+    KeyedError(&'static str, &'static str),
+    Warning,
+    /// The start is refused with this remedy.
+    Refusal(&'static str),
+}
+
+/// Flags that configure only the process, its upstream client or its pruning. The directory has no value that they could contradict.
+const PROCESS_FLAGS: &str = "--datadir --output --help --version --silent --history --blocks --load --authrpc.vhosts \
+    --fork-header --timeout --retries --fork-retry-backoff --compute-units-per-second --no-rate-limit --fork-state-by-number \
+    --fork-offline --no-storage-caching --follow-header --follow-lag --rpc.forwarder";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_flag_is_silently_ignored() {
+    use Effect::*;
+    let outer = tempfile::tempdir().unwrap();
+    let upstream = Run::start(outer.path(), "dev");
+    let fork = format!("--fork-url {}", upstream.url());
+    for (command, first) in [("dev", ""), ("devnet", "--nodes 1")] {
+        let (folder, port) = (tempfile::tempdir().unwrap(), free_ports(4));
+        let start = |flags: &str| Run::start(folder.path(), &format!("{command} {flags}"));
+        let help = String::from_utf8(blockraft(&[command, "-h"]).output().unwrap().stdout).unwrap();
+        let lines = help.lines().filter(|line| line.trim_start().starts_with('-'));
+        let flags = lines.filter_map(|line| line.split(' ').find(|word| word.starts_with("--")));
+        let offered: Vec<_> = flags.collect();
+        let mut tested: Vec<_> = PROCESS_FLAGS.split(' ').map(str::to_owned).collect();
+        fs::write(
+            folder.path().join("other.json"),
+            include_str!("../../../../../genesis/dev.json"),
+        )
+        .unwrap();
+        start(&format!("--datadir plain --chain-id 77 {first}")).url();
+        start(&format!("--datadir fork {fork} {first}")).url();
+        let row = |flag: &str, effect| (flag.to_owned(), effect);
+        let forked = format!("fork {fork}");
+        for (base, mut rows) in [
+            ("plain", vec![row("--genesis other.json", Refusal("new --datadir"))]),
+            ("plain", vec![row(&fork, Refusal("new --datadir"))]),
+            ("plain", vec![row("--nodes 2", Refusal("new --datadir"))]),
+            ("plain", vec![row(&fork.replace("fork-url", "follow"), Refusal("the genesis file"))]),
+            ("plain", vec![row("--mnemonic PHRASE", Warning)]),
+            (
+                "plain",
+                vec![
+                    row("--chain-id 5", Warning),
+                    row("--hardfork cancun", Warning),
+                    row("--gas-limit 7000000", Warning),
+                    row("--balance 3", Warning),
+                    row("--accounts 21", Warning),
+                    row("--host 127.0.0.2", Value),
+                    row(&format!("--port {port}"), Value),
+                    row(&format!("--raft-port {}", port + 1), Value),
+                    row(&format!("--cluster-port {}", port + 2), Value),
+                    row("--distribution off", Banner(r#""distribution":"off""#)),
+                    row("--block-time 2", Call("blockraft_clusterReport", r#""blockTimeMs":2000"#)),
+                    row("--client-name other", Call("web3_clientVersion", "other")),
+                    row("--test-key the-test-key", Call("evm_mine", "test key")),
+                ],
+            ),
+            (
+                "plain",
+                vec![
+                    row(
+                        "--admin-key the-admin-key-of-this-test",
+                        KeyedError("perm_getAccountsAllowlist", "enabled"),
+                    ),
+                    row("--authrpc.addr 127.0.0.3", Value),
+                    row(&format!("--authrpc.port {}", port + 3), Value),
+                    row("--authrpc.jwtsecret shared-secret", Value),
+                ],
+            ),
+            (&forked, vec![row("--fork-block-number 9", Refusal("new --datadir"))]),
+            (
+                &forked,
+                vec![
+                    row("--fork-block-number -1", Warning),
+                    row("--fork-chain-id 9", Warning),
+                    row("--fork-cache cache", Warning),
+                ],
+            ),
+            (&forked, vec![row(&format!("--fork-transaction-hash 0x{:064}", 1), Warning)]),
+        ] {
+            rows.retain(|(flag, _)| offered.contains(&flag.split(' ').next().unwrap()));
+            if rows.is_empty() {
+                continue;
+            }
+            let flags: Vec<_> = rows.iter().map(|(flag, _)| flag.as_str()).collect();
+            let run = start(&format!("--datadir {base} {}", flags.join(" ")));
+            for (flag, effect) in &rows {
+                let (name, value) = flag.split_once(' ').unwrap();
+                let holds = match effect {
+                    Banner(text) => run.banner.to_string().contains(text),
+                    Value => run.banner.to_string().contains(value),
+                    Call(method, text) => run.ask(method, vec![]).await.contains(text),
+                    KeyedError(method, text) => {
+                        call(&client(&format!("{}/{value}", run.url())), method, vec![])
+                            .await
+                            .is_err_and(|error| error.to_string().contains(text))
+                    }
+                    Warning => {
+                        !run.banner.is_null() && run.messages.contains(&format!("warning: {name}"))
+                    }
+                    Refusal(remedy) => {
+                        run.banner.is_null()
+                            && [name, *remedy].iter().all(|it| run.messages.contains(it))
+                    }
+                };
+                assert!(holds, "{command} {flag}: {}", run.messages);
+                tested.push(name.to_owned());
+            }
+        }
+        let untested: Vec<_> =
+            offered.iter().filter(|flag| !tested.iter().any(|it| it == *flag)).collect();
+        assert!(untested.is_empty() && offered.len() > 30, "{command}: {untested:?}");
+        assert_eq!(start("--datadir plain").ask("eth_chainId", vec![]).await, r#""0x4d""#);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_directory_alone_restores_the_chain_its_accounts_and_its_address() {
+    for (command, more) in [("dev", ""), ("devnet", "--nodes 2")] {
+        let (folder, port) = (tempfile::tempdir().unwrap(), free_ports(4));
+        let raft =
+            if command == "dev" { String::new() } else { format!("--raft-port {}", port + 2) };
+        let start = |flags: &str| {
+            Run::start(folder.path(), &format!("{command} --datadir d -p {port} {raft} {flags}"))
+        };
+        let flags = format!(
+            "--mnemonic PHRASE --accounts 3 --balance 5 --chain-id 9 --hardfork cancun --gas-limit 9000000 {more}"
+        );
+        let first = start(&flags).banner.clone();
+        if command == "devnet" {
+            let minority = start("--nodes 1");
+            assert!(minority.banner.is_null() && minority.messages.contains("leave --nodes out"));
+        }
+        for flags in ["", &flags] {
+            let run = start(flags);
+            assert_eq!(
+                run.ask("eth_getBalance", vec![json!(ALICE), json!("latest")]).await,
+                r#""0x0""#
+            );
+            assert!(!run.messages.contains("warning"), "{}", run.messages);
+            for key in ["accounts", "chainId", "hardfork", "rpc"] {
+                assert_eq!(run.banner[key], first[key], "{command}: {key}");
+            }
+        }
+        for (flags, count) in [("--test-key the-test-key", 3), ("", 0), ("", 0), ("-m PHRASE", 3)] {
+            assert_eq!(start(flags).banner["accounts"].as_array().unwrap().len(), count, "{flags}");
+        }
+    }
+}
+
+#[test]
+fn a_temporary_directory_is_removed_or_named() {
+    for command in ["dev", "devnet --nodes 1"] {
+        let folder = tempfile::tempdir().unwrap();
+        let left =
+            || fs::read_dir(&folder).unwrap().map(|it| it.unwrap().path()).find(|it| it.is_dir());
+        drop(Run::start(folder.path(), &format!("{command} --genesis missing.json")));
+        assert_eq!(left(), None);
+        drop(Run::start(folder.path(), command));
+        let log = fs::read_to_string(folder.path().join("log")).unwrap();
+        assert!(log.trim_end().ends_with(left().unwrap().to_str().unwrap()), "{log}");
+    }
+}
