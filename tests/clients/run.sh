@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Real clients against a real cluster: cast and forge, viem, ethers, web3.py, the examples, the live page in a browser, and web3.py's
 # published provider suite; and `blockraft anvil` beside anvil.
-# Usage: run.sh PATH-TO-BLOCKRAFT [STEP..] with STEP of foundry viem ethers web3py examples page suite anvil providers follow.
+# Usage: run.sh PATH-TO-BLOCKRAFT [STEP..] with STEP of foundry viem ethers web3py examples page failover suite anvil providers follow.
 #
 # Packages are pinned by package-lock.json and requirements.txt and kept in the user's cache. Where they
 # cannot be had the test says so and succeeds, except with CI=true, where that is a failure.
@@ -16,7 +16,7 @@ root="$(cd "$here/../.." && pwd)"
 binary="$(realpath -m -- "${1:?usage: run.sh PATH-TO-BLOCKRAFT [STEP..]}")"
 shift
 steps=("$@")
-[ ${#steps[@]} -gt 0 ] || steps=(foundry viem ethers web3py examples page suite anvil providers follow)
+[ ${#steps[@]} -gt 0 ] || steps=(foundry viem ethers web3py examples page failover suite anvil providers follow)
 work="$(mktemp -d "${TMPDIR:-/tmp}/blockraft-clients-XXXXXX")"
 started=()
 failed=()
@@ -202,6 +202,22 @@ if wants foundry || wants viem || wants ethers || wants web3py || wants examples
     fi
     [ ${#failed[@]} -eq 0 ] || tail -n 40 "$work/devnet.log" "$work"/devnet/*/node.log >&2 || true
     stop "$devnet" || { echo "clients: devnet did not stop cleanly" >&2; failed+=("stopping the devnet"); }
+fi
+
+if wants failover; then
+    PATH="$PATH:/usr/sbin"
+    if find_browser && [ -n "${CHROMIUM:-}" ] && command -v haproxy >/dev/null; then
+        port="$(free_ports 4)"
+        rm -f "$work/devnet.json"
+        launch devnet devnet --port "$port" --block-time 0 --datadir "$work/failover"
+        forge=("$packages"/node_modules/@foundry-rs/forge-*/bin)
+        run_step failover 0 env PATH="${forge[0]}:$PATH" FOUNDRY_OFFLINE=true FOUNDRY_SOLC="$work/tests/solc" \
+            node failover.mjs "$binary" "$work/devnet.json" "$root/etc/balancers/haproxy.cfg" $((port + 3))
+        stop "$launched" || failed+=("stopping the devnet")
+    else
+        [ "${CI:-}" != true ] || failed+=("failover: no chromium or haproxy")
+        skipped "the failover test with real clients needs chromium and haproxy"
+    fi
 fi
 
 # A part of web3.py's suite on a chain of its own: its log tests want a fresh one.
