@@ -6,6 +6,7 @@
 )]
 
 mod accounts;
+mod address;
 mod age;
 mod agreement;
 mod catch_up;
@@ -69,6 +70,8 @@ enum Command {
     Load(load::LoadArgs),
     /// Kill the leader of a cluster under load, round after round, and check everything.
     Failover(failover::FailoverArgs),
+    /// Measure the latency that the cluster address adds, and the wait of a request when its member dies or hangs.
+    Address(address::AddressArgs),
     /// Disturb a cluster under load in every way at hand, and check that it kept its promises.
     Chaos(chaos::ChaosArgs),
     /// Measure how much an archive replica receives after it has missed blocks.
@@ -109,6 +112,7 @@ fn main() -> ExitCode {
         Command::Send(args) => block_on(send::run(args, cli.output)),
         Command::Load(args) => block_on(load::run(args, cli.output)),
         Command::Failover(args) => block_on(failover::run(args, cli.output)),
+        Command::Address(args) => block_on(address::run(args, cli.output)),
         Command::Chaos(args) => block_on(chaos::run(args, cli.output)),
         Command::CatchUp(args) => block_on(catch_up::run(args, cli.output)),
         Command::Floors(args) => floors::run(args, cli.output).map(|()| true),

@@ -1,0 +1,168 @@
+//! `blockraft-bench address`: the latency that the cluster address adds, and the wait of a request when its member fails.
+
+use crate::{
+    cluster::{Cluster, ClusterPlan},
+    http::Endpoint,
+    output::Format,
+    process::{Process, blockraft_binary, ensure_free, scratch_dir},
+    rpc::Client,
+    scenario::{SETTLED_WITHIN, Scenario, ScenarioReport},
+    stats::median,
+};
+use alloy_primitives::Address;
+use anyhow::Context;
+use clap::{Args, value_parser};
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Instant,
+};
+
+/// The limits of a passing run, in milliseconds.
+const ADDED_MS_MAX: f64 = 0.3;
+const KILLED_MS_MAX: f64 = 1000.0;
+const PAUSED_MS_MAX: f64 = 3000.0;
+
+/// Options of the measurement.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct AddressArgs {
+    /// Rounds, each with one SIGKILL and one SIGSTOP of the member behind the address.
+    #[arg(long, default_value_t = 6, value_parser = value_parser!(u32).range(1..))]
+    rounds: u32,
+    /// Reads through the address, which alternate with as many at its member.
+    #[arg(long, default_value_t = 5000, value_parser = value_parser!(u32).range(1..))]
+    reads: u32,
+    /// The `blockraft` program; the one beside this program when absent.
+    #[arg(long)]
+    bin: Option<PathBuf>,
+    /// Port of the address. The members' RPC ports follow it, and their Raft ports begin 101 above.
+    #[arg(long, default_value_t = 21544, value_parser = value_parser!(u16).range(1..65_000))]
+    port: u16,
+}
+
+#[derive(Debug, Default, Serialize)]
+struct Report {
+    /// Median latencies of a read.
+    direct_ms: f64,
+    forwarded_ms: f64,
+    /// The longest wait of a request after each fault.
+    killed_ms: Vec<f64>,
+    paused_ms: Vec<f64>,
+}
+
+impl ScenarioReport for Report {
+    fn is_passed(&self) -> bool {
+        self.forwarded_ms - self.direct_ms <= ADDED_MS_MAX
+            && self.killed_ms.iter().all(|ms| *ms <= KILLED_MS_MAX)
+            && self.paused_ms.iter().all(|ms| *ms <= PAUSED_MS_MAX)
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (direct, added) = (self.direct_ms, self.forwarded_ms - self.direct_ms);
+        writeln!(
+            f,
+            "median read: {direct:.3} ms at the member, {added:+.3} ms through the address (limit {ADDED_MS_MAX})"
+        )?;
+        writeln!(
+            f,
+            "longest wait after each SIGKILL: {:.0?} ms (limit {KILLED_MS_MAX})",
+            self.killed_ms
+        )?;
+        write!(
+            f,
+            "longest wait after each SIGSTOP: {:.0?} ms (limit {PAUSED_MS_MAX})",
+            self.paused_ms
+        )
+    }
+}
+
+/// Runs the command. Returns false if a figure exceeds its limit.
+pub(crate) async fn run(args: &AddressArgs, format: Format) -> anyhow::Result<bool> {
+    let scenario =
+        Scenario { dir: scratch_dir("address")?, is_temporary: true, report: None, format };
+    scenario.run(measure(args, &scenario.dir, format)).await
+}
+
+async fn measure(args: &AddressArgs, dir: &Path, format: Format) -> anyhow::Result<Report> {
+    ensure_free(args.port)?;
+    let (binary, genesis) = (blockraft_binary(args.bin.as_deref())?, dir.join("genesis.json"));
+    std::fs::write(&genesis, include_str!("../../genesis/devnet-3.json"))?;
+    let mut cluster = Cluster::start(&ClusterPlan {
+        binary: &binary,
+        genesis: &genesis,
+        dir,
+        count: 3,
+        port: args.port + 1,
+        raft_proxy: None,
+        env: Vec::new(),
+        settings: "",
+        join: Vec::new(),
+    })
+    .await?;
+    let mut command = Command::new(&binary);
+    command.args(["forward", "--cluster-port", &args.port.to_string()]);
+    command.args((1..=3).map(|id| format!("127.0.0.1:{}", args.port + id)));
+    let mut forwarder = Process::start(&mut command, &dir.join("forwarder.log"))?;
+    forwarder.wait_until_it_answers(&Endpoint::local(args.port), "eth_chainId").await?;
+    let mut client = Client::new(Endpoint::local(args.port));
+    let mut member = Client::new(Endpoint::local(args.port + serving(&mut client).await? as u16));
+
+    let (mut direct, mut forwarded) = (Vec::new(), Vec::new());
+    let balance = json!([Address::ZERO, "latest"]);
+    for _ in 0..args.reads {
+        direct.push(time_ms(&mut member, "eth_getBalance", &balance).await?);
+        forwarded.push(time_ms(&mut client, "eth_getBalance", &balance).await?);
+    }
+    let mut report =
+        Report { direct_ms: median(direct), forwarded_ms: median(forwarded), ..Report::default() };
+    for _ in 0..args.rounds {
+        for (signal, waits) in [("KILL", &mut report.killed_ms), ("STOP", &mut report.paused_ms)] {
+            waits.push(fail_member(&mut cluster, &mut client, signal, format).await?);
+        }
+    }
+    forwarder.terminate()?;
+    cluster.terminate()?;
+    Ok(report)
+}
+
+/// Signals the serving member, and returns the longest wait of the next requests. These poll a filter of that member, which takes
+/// the most steps: a change of member, a read barrier and a change of the filter's owner.
+async fn fail_member(
+    cluster: &mut Cluster,
+    client: &mut Client,
+    signal: &str,
+    format: Format,
+) -> anyhow::Result<f64> {
+    let (leader, _) = cluster.wait_for_leader(SETTLED_WITHIN).await?;
+    let filter = json!([client.call::<Value>("eth_newBlockFilter", json!([])).await?]);
+    let failed = serving(client).await?;
+    cluster.signal_member(failed, signal)?;
+    let mut longest_ms = 0.0_f64;
+    for _ in 0..5 {
+        longest_ms = longest_ms.max(time_ms(client, "eth_getFilterChanges", &filter).await?);
+    }
+    format.note(format_args!(
+        "SIG{signal} to node {failed} while node {leader} led: {longest_ms:.0} ms"
+    ));
+    cluster.kill_member(failed)?;
+    let height = cluster.highest_head().await;
+    cluster.start_member(failed)?;
+    cluster.wait_for_member(failed, height + 1, SETTLED_WITHIN).await?;
+    Ok(longest_ms)
+}
+
+async fn serving(client: &mut Client) -> anyhow::Result<u64> {
+    let status: Value = client.call("blockraft_status", json!([])).await?;
+    status["nodeId"].as_u64().context("the status has no node id")
+}
+
+async fn time_ms(client: &mut Client, method: &str, params: &Value) -> anyhow::Result<f64> {
+    let start = Instant::now();
+    client.call::<Value>(method, params.clone()).await?;
+    Ok(start.elapsed().as_secs_f64() * 1e3)
+}
