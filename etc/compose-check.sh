@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# docker-compose.yml against a real engine: an upgrade from the previous release's volumes, a devnet with forge and test methods,
+# docker-compose.yml against a real engine: upgrades from the volumes of earlier releases, a devnet with forge and test methods,
 # a failover, a restart, a fork, a streamed backup that is restored into new volumes, and a recovery.
 #
 # Usage: compose-check.sh [BLOCKRAFT]; by default target/release/blockraft (CARGO_TARGET_DIR is honoured). The image is built around
@@ -9,7 +9,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 binary="${1:-${CARGO_TARGET_DIR:-target}/release/blockraft}"
-previous_commit=aead74f
+releases="${XDG_CACHE_HOME:-$HOME/.cache}/blockraft/releases"
 compose_file=docker-compose.yml
 work="$(mktemp -d "${TMPDIR:-/tmp}/blockraft-compose-XXXXXX")"
 namespace="blockraft-$$"
@@ -116,27 +116,37 @@ add_others() {
     for node in 1 2 3; do until_true "the transfer on node$node" 10 arrived $node; done
 }
 
-mkdir "$work/previous"
-if [ -z "${BLOCKRAFT_PREVIOUS:-}" ]; then
-    skipped "the upgrade from $previous_commit: set BLOCKRAFT_PREVIOUS to its program"
-elif ! git archive $previous_commit Dockerfile docker-compose.yml etc/image.sh genesis 2>/dev/null | tar -x -C "$work/previous"; then
-    skipped "the upgrade from $previous_commit: this checkout lacks that commit"
-else
-    echo "compose-check: volumes of the previous release keep their chain and its rules"
-    quietly "the previous image" "$work/previous/etc/image.sh" "$BLOCKRAFT_PREVIOUS" blockraft:local
-    compose_file="$work/previous/docker-compose.yml" start_all
-    call 2 eth_sendRawTransaction "[\"$signed\"]" >/dev/null || fail "the previous release refused a transfer"
-    until_true "the transfer on the previous release" 10 arrived 2
+check_upgrade() { # commit, program, command that checks the rules of one node
+    local sources="$work/$1"
+    mkdir "$sources"
+    if [ ! -x "$2" ]; then
+        skipped "the upgrade from $1 needs its program: run tests/compat/build-release.sh $1"
+        return
+    elif ! git archive "$1" Dockerfile docker-compose.yml etc/image.sh genesis 2>/dev/null | tar -x -C "$sources"; then
+        skipped "the upgrade from $1: this checkout lacks that commit"
+        return
+    fi
+    echo "compose-check: volumes of release $1 keep their chain and its rules"
+    quietly "the image of $1" "$sources/etc/image.sh" "$2" blockraft:local
+    compose_file="$sources/docker-compose.yml" start_all
+    call 2 eth_sendRawTransaction "[\"$signed\"]" >/dev/null || fail "release $1 refused a transfer"
+    until_true "the transfer on release $1" 10 arrived 2
     quietly "the image" etc/image.sh "$binary" blockraft:local
     start_all
     for node in 1 2 3; do
         until_true "the transfer on node$node after the upgrade" 10 arrived $node
-        ! call $node evm_snapshot '[]' 2>/dev/null || fail "node$node has gained test methods"
-        [ "$(call $node eth_accounts '[]')" = '[]' ] || fail "node$node has gained unlocked accounts"
-        compose logs "node$node" 2>&1 | grep "keeps its rules" >/dev/null || fail "node$node does not say that it keeps its rules"
+        "$3" $node
     done
     quietly "compose down" compose down --volumes
-fi
+}
+has_no_test_methods() {
+    ! call "$1" evm_snapshot '[]' 2>/dev/null || fail "node$1 has gained test methods"
+    [ "$(call "$1" eth_accounts '[]')" = '[]' ] || fail "node$1 has gained unlocked accounts"
+    compose logs "node$1" 2>&1 | grep "keeps its rules" >/dev/null || fail "node$1 does not say that it keeps its rules"
+}
+has_test_methods() { call "$1" evm_snapshot '[]' >/dev/null || fail "node$1 has lost its test methods"; }
+check_upgrade aead74f "$releases/blockraft-aead74f" has_no_test_methods
+check_upgrade dfeb786 "${BLOCKRAFT_PREVIOUS:-$releases/blockraft-dfeb786}" has_test_methods
 
 echo "compose-check: three nodes start"
 quietly "the image" etc/image.sh "$binary" blockraft:local
