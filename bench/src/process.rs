@@ -142,7 +142,8 @@ pub(crate) fn child_processes(pid: u32) -> anyhow::Result<Vec<u32>> {
     Ok(children)
 }
 
-/// Returns the path of the `blockraft` program: `told` if given, otherwise the one next to this program.
+/// Returns the path of the `blockraft` program: `told` if given, otherwise the one next to this program. An unoptimised
+/// program is refused, unless `BLOCKRAFT_ALLOW_UNOPTIMISED` is set.
 pub(crate) fn blockraft_binary(told: Option<&Path>) -> anyhow::Result<PathBuf> {
     let path = match told {
         Some(path) => path.to_owned(),
@@ -153,7 +154,20 @@ pub(crate) fn blockraft_binary(told: Option<&Path>) -> anyhow::Result<PathBuf> {
         "there is no {}: build it (`cargo build --release`) or name it with --bin",
         path.display()
     );
+    ensure!(
+        std::env::var_os("BLOCKRAFT_ALLOW_UNOPTIMISED").is_some()
+            || !program_version(&path)?.ends_with("(unoptimised)"),
+        "{} is not optimised: build it with `cargo build --release`, or set BLOCKRAFT_ALLOW_UNOPTIMISED=1 if times do not matter",
+        path.display()
+    );
     Ok(path)
+}
+
+/// Returns the output of a program's `--version`.
+pub(crate) fn program_version(program: &Path) -> anyhow::Result<String> {
+    let output = Command::new(program).arg("--version").output();
+    let output = output.with_context(|| format!("cannot run {}", program.display()))?;
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 /// A new folder for data and logs, beneath the system's temporary folder.

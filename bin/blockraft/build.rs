@@ -19,6 +19,10 @@ fn main() {
     if !commit.is_empty() {
         version += &format!(" ({commit})");
     }
+    // `blockraft-bench` refuses to measure a program with this suffix.
+    if env::var("OPT_LEVEL").is_ok_and(|level| level == "0") {
+        version += " (unoptimised)";
+    }
     println!("cargo::rustc-env=BLOCKRAFT_COMMIT={commit}");
     println!("cargo::rustc-env=BLOCKRAFT_VERSION={version}");
 }

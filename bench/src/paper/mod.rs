@@ -23,7 +23,7 @@ use crate::{
     },
     http::Endpoint,
     output::Format,
-    process::blockraft_binary,
+    process::{blockraft_binary, program_version},
     report::machine,
     scenario::cgroup::{Groups, PERIOD_US},
 };
@@ -35,7 +35,7 @@ use hosts::Hosts;
 use page::{Data, Docs};
 use serde::Serialize;
 use session::{Lab, Shape};
-use std::{collections::BTreeSet, fmt, fs, path::PathBuf, process::Command, time::Instant};
+use std::{collections::BTreeSet, fmt, fs, path::PathBuf, time::Instant};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Transactions of a block in the default run.
@@ -139,7 +139,7 @@ struct Written {
 pub(crate) async fn run(args: &PaperArgs, format: Format) -> anyhow::Result<()> {
     let start = Instant::now();
     let mut plan = Plan::new(args)?;
-    let version = plan.version()?;
+    let version = program_version(&plan.binary)?;
     let docs = args.docs.as_deref().map(Docs::open).transpose()?;
     let hosts = match &args.hosts[..] {
         [] => None,
@@ -283,13 +283,6 @@ impl Plan {
              start the chain with a higher gas limit, or lower --transactions"
         );
         Ok(())
-    }
-
-    /// Returns the version and commit of the node program.
-    fn version(&self) -> anyhow::Result<String> {
-        let output = Command::new(&self.binary).arg("--version").output();
-        let output = output.with_context(|| format!("cannot run {}", self.binary.display()))?;
-        Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 
     /// Returns the percent of a core that the members of the largest cluster and this process can all use at once. A member has one
