@@ -1,7 +1,8 @@
 //! Why a node does not start, or stops.
 
 use alloy_primitives::B256;
-use blockraft_primitives::{AdmissionId, NodeId, StateError};
+use blockraft_cluster::UsageMark;
+use blockraft_primitives::{NodeId, StateError};
 use blockraft_replica::ReplicaError;
 use blockraft_trie::TrieError;
 use std::{net::SocketAddr, path::PathBuf};
@@ -90,8 +91,8 @@ pub enum NodeError {
     /// The machine belongs to another cluster than the one that this node has founded.
     #[error("the node has founded a chain apart from its cluster")]
     FoundedApart {
-        /// The next admission id of that chain for as long as no client has used it.
-        unused_at: AdmissionId,
+        /// The mark up to which no client has used that chain.
+        unused_at: UsageMark,
     },
     /// A majority has continued with different blocks, for example after a member's disk was restored from an older image.
     #[error(

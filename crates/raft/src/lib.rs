@@ -50,24 +50,23 @@ mod transport;
 mod types;
 
 pub use application::{Application, ApplicationError, AppliedEntry, Output, Payload};
+pub use blockraft_cluster::{Member, MemberStatus, StateRelation};
 pub use codec::{application_entry, application_part};
 pub use config::RaftConfig;
 pub use error::{BarrierError, MembershipChangeError, ProposeError, RaftError, TransferError};
 pub use identity::{has_lost_entries, needs_new_id, skip_lost_entries};
 pub use log::LogDevice;
 pub use node::{Proposal, RaftNode};
-pub use quarantine::StateRelation;
 pub use state_transfer::{
     TransferStatus,
     receiver::{PulledState, StateTransfer, pull},
 };
-pub use status::{LeaderChange, MemberStatus, RaftStatus, Role, Stall};
+pub use status::{LeaderChange, RaftStatus, Role, Stall};
 pub use survivor::{Survivor, go_alone, members_at, members_ever, survey};
 pub use transport::{
     Guard, Handler, HandlerError, PROTOCOL_VERSION, Plane, Rejection, Resolver, Security, Spawner,
     TlsOptions, Transport, TransportConfig, TransportError,
 };
-pub use types::Member;
 
 #[cfg(test)]
 mod tests;

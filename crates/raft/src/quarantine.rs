@@ -1,11 +1,4 @@
-//! Quarantine of a member whose history contradicts its leader's.
-//!
-//! A leader that was elected from rolled-back disks can lack committed entries. openraft assumes that this never happens, and would
-//! append the leader's entries after the contradicting ones. A member that finds such a contradiction cannot tell which side is
-//! right. It acknowledges nothing, grants no vote and does not campaign, but still learns which member leads.
-//!
-//! The quarantine is stored with the log. It ends when a majority of the voters confirms this member's history ([`review`]), or
-//! when the log is replaced.
+//! Runs the [quarantine](blockraft_cluster::Quarantine) on openraft's log and messages. [`review`] stores it and polls the voters.
 
 mod review;
 
@@ -16,46 +9,16 @@ use crate::{
     log::LogCache,
     types::{LogId, Vote},
 };
+use blockraft_cluster::{
+    Admission, EntryId, LeaderId, LogMatch, LogView, Quarantine as State, StateRelation,
+};
 use blockraft_primitives::{NodeId, node_number};
-use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, sync::Arc};
+use parking_lot::{Mutex, MutexGuard};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 use tokio::sync::Notify;
-
-/// Another member's application state in relation to this member's.
-///
-/// Rolled-back disks can reuse a term, so equal log ids do not prove equal entries. Only the application can tell.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StateRelation {
-    /// One state continues the other.
-    Same,
-    /// The states come from different entries.
-    Differs,
-    /// The member responds, but the states cannot be compared at present.
-    Unknown,
-}
-
-/// The treatment of a leader's message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Admission {
-    /// Raft handles the message.
-    Follow,
-    /// Raft sees only the leader's vote, and the message is refused.
-    Observe,
-    /// The message is refused unseen, so that the leader's lease expires. A majority has confirmed this member against it.
-    Ignore,
-}
-
-/// A log in relation to another member's committed entries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum LogMatch {
-    /// The log holds them, or ends before them without a contradiction.
-    Agrees,
-    /// The log has other entries.
-    Contradicts,
-    /// The log does not reach back to them.
-    Purged,
-}
 
 /// The quarantine state of this member.
 #[derive(Debug)]
@@ -68,107 +31,62 @@ pub(crate) struct Quarantine {
     entered: Notify,
 }
 
-#[derive(Debug, Default)]
-struct State {
-    is_active: bool,
-    /// The vote of the last leader that contradicted this member.
-    rival: Option<Vote>,
-    /// See [`crate::RaftStatus::outvoted_by`].
-    outvoted_by: Option<NodeId>,
-    /// The application's latest comparisons. Silent members are absent.
-    relations: BTreeMap<NodeId, StateRelation>,
-}
-
 impl Quarantine {
     pub(crate) fn new(
         log: Arc<Mutex<LogCache>>,
         applied_at_start: Option<LogId>,
         is_active: bool,
     ) -> Self {
-        let state = Mutex::new(State { is_active, ..State::default() });
+        let state = Mutex::new(State::new(is_active));
         Self { log, applied_at_start, state, entered: Notify::new() }
     }
 
     pub(crate) fn is_active(&self) -> bool {
-        self.state.lock().is_active
+        self.state.lock().is_active()
     }
 
-    pub(crate) fn outvoted_by(&self) -> Option<NodeId> {
-        self.state.lock().outvoted_by
+    pub(crate) fn contradicted_by(&self) -> BTreeSet<NodeId> {
+        self.state.lock().contradicted_by().clone()
     }
 
     pub(crate) fn set_relations(&self, relations: BTreeMap<NodeId, StateRelation>) {
-        self.state.lock().relations = relations;
+        self.state.lock().set_relations(relations);
     }
 
     /// Checks the message of a leader whose log holds `ids`, and enters the quarantine if it contradicts this member.
-    pub(crate) fn admit(&self, vote: &Vote, mut ids: impl Iterator<Item = LogId>) -> Admission {
-        let (term, leader) = (vote.leader_id.term, vote.leader_id.voted_for);
-        let (is_deposed, contradiction) = {
-            let log = self.log.lock();
-            let committed = self.committed(&log);
-            let voted = log.vote.map(|own| own.leader_id.term);
-            let own_term = voted.max(committed.map(|id| **id.committed_leader_id()));
-            let found = committed.and_then(|at| ids.find(|id| contradicts(&log, at, *id)));
-            (Some(term) < own_term, found)
-        };
+    pub(crate) fn admit(&self, vote: &Vote, ids: impl Iterator<Item = LogId>) -> Admission {
+        let leader = LeaderId { term: vote.leader_id.term, node: vote.leader_id.voted_for };
         let mut state = self.state.lock();
-        // A deposed leader may lack committed entries, and Raft rejects it by its vote.
-        if !is_deposed {
-            if !state.is_active && state.rival == Some(*vote) {
-                return Admission::Ignore;
-            }
-            let differs = state.relations.get(&leader) == Some(&StateRelation::Differs);
-            if (differs || contradiction.is_some()) && state.rival != Some(*vote) {
-                tracing::error!(
-                    term,
-                    index = contradiction.map(|id| id.index),
-                    "TWO CHAINS: node {} leads, and contradicts what this member has committed: this member neither \
-                     acknowledges nor votes until a majority has decided",
-                    node_number(leader)
-                );
-                (state.is_active, state.rival) = (true, Some(*vote));
-                self.entered.notify_one();
-            }
+        let rival = state.rival();
+        let admission = state.admit(&self.log(), leader, ids.map(entry_id));
+        if state.rival() != rival {
+            tracing::error!(
+                term = leader.term,
+                "TWO CHAINS: node {} leads, and contradicts what this member has committed: this member neither \
+                 acknowledges nor votes until a majority has decided",
+                node_number(leader.node)
+            );
+            self.entered.notify_one();
         }
-        if state.is_active { Admission::Observe } else { Admission::Follow }
+        admission
     }
 
-    /// Whether this member may vote for `candidate`.
+    /// Returns whether this member may vote for `candidate`.
     pub(crate) fn may_vote_for(&self, candidate: NodeId) -> bool {
-        let state = self.state.lock();
-        !state.is_active && state.relations.get(&candidate) != Some(&StateRelation::Differs)
+        self.state.lock().may_vote_for(candidate)
     }
 
-    /// Compares another member's [`Self::fingerprint`] with this log.
-    pub(crate) fn compare(&self, fingerprint: &[LogId]) -> LogMatch {
-        let log = self.log.lock();
-        let differs = |id: &LogId| match log.last().filter(|last| last.index < id.index) {
-            Some(last) => last > *id,
-            None => log.id_at(id.index).is_some_and(|own| own != *id),
-        };
-        let is_purged = |id: &LogId| log.purged().is_some_and(|purged| id.index < purged.index);
-        if fingerprint.iter().any(differs) {
-            LogMatch::Contradicts
-        } else if fingerprint.last().is_some_and(is_purged) {
-            LogMatch::Purged
-        } else {
-            LogMatch::Agrees
-        }
+    /// Compares another member's fingerprint with this log.
+    pub(crate) fn compare(&self, fingerprint: &[EntryId]) -> LogMatch {
+        self.log().compare(fingerprint)
     }
 
-    /// Returns the last committed id, preceded by the ids on both sides of the start of its term. A reused term seldom starts at
-    /// the same index.
-    fn fingerprint(&self) -> Vec<LogId> {
-        let log = self.log.lock();
-        let Some(committed) = self.committed(&log) else { return Vec::new() };
-        let start = log.term_start(committed.index);
-        let before = start.and_then(|start| log.id_at(start.index.checked_sub(1)?));
-        before.into_iter().chain(start).chain([committed]).collect()
+    fn fingerprint(&self) -> Vec<EntryId> {
+        self.log().fingerprint()
     }
 
-    fn committed(&self, log: &LogCache) -> Option<LogId> {
-        log.committed.max(log.purged()).max(self.applied_at_start)
+    fn log(&self) -> LockedLog<'_> {
+        LockedLog { cache: self.log.lock(), applied_at_start: self.applied_at_start }
     }
 }
 
@@ -177,13 +95,39 @@ pub(crate) fn refusal() -> HandlerError {
     HandlerError("its committed entries contradict a leader's log".to_owned())
 }
 
-/// Whether a log that holds `id` cannot also hold this log's entries up to `committed`.
-fn contradicts(log: &LogCache, committed: LogId, id: LogId) -> bool {
-    // Ids are ordered by term first, and ascend within a log.
-    match id.index <= committed.index {
-        true => id > committed || log.id_at(id.index).is_some_and(|own| own != id),
-        false => id < committed,
+struct LockedLog<'a> {
+    cache: MutexGuard<'a, LogCache>,
+    applied_at_start: Option<LogId>,
+}
+
+impl LogView for LockedLog<'_> {
+    fn voted_term(&self) -> Option<u64> {
+        self.cache.vote.map(|vote| vote.leader_id.term)
     }
+
+    fn purged(&self) -> Option<EntryId> {
+        self.cache.purged().map(entry_id)
+    }
+
+    fn committed(&self) -> Option<EntryId> {
+        self.cache.committed.max(self.cache.purged()).max(self.applied_at_start).map(entry_id)
+    }
+
+    fn last(&self) -> Option<EntryId> {
+        self.cache.last().max(self.cache.purged()).map(entry_id)
+    }
+
+    fn id_at(&self, index: u64) -> Option<EntryId> {
+        self.cache.id_at(index).map(entry_id)
+    }
+
+    fn term_start(&self, index: u64) -> Option<EntryId> {
+        self.cache.term_start(index).map(entry_id)
+    }
+}
+
+fn entry_id(id: LogId) -> EntryId {
+    EntryId { term: **id.committed_leader_id(), index: id.index }
 }
 
 #[cfg(test)]
@@ -248,12 +192,15 @@ mod tests {
     #[test]
     fn a_log_confirms_only_entries_that_it_holds_or_may_continue_with() {
         let member = member();
+        let id = |term, index| EntryId { term, index };
         let own = member.fingerprint();
         assert_eq!(own, [id(2, 4), id(4, 5), id(4, 6)]);
         assert_eq!(member.compare(&own), LogMatch::Agrees);
         assert_eq!(member.compare(&[id(2, 3), id(4, 4), id(4, 6)]), LogMatch::Contradicts);
         assert_eq!(member.compare(&[id(2, 9)]), LogMatch::Contradicts);
         assert_eq!(member.compare(&[id(4, 9)]), LogMatch::Agrees);
+        assert_eq!(member.compare(&[id(4, 6), id(5, 7)]), LogMatch::Agrees, "7 is uncommitted");
+        assert_eq!(member.compare(&[id(4, 5), id(5, 6)]), LogMatch::Contradicts);
         // These bytes travel between members.
         assert_eq!(hex::encode(encode(&own)), "03020404050406");
         let responses = [LogMatch::Agrees, LogMatch::Contradicts, LogMatch::Purged];

@@ -1,9 +1,13 @@
 //! The Raft status that a member publishes.
 
-use crate::{Member, TransferStatus, types::TypeConfig};
+use crate::{TransferStatus, types::TypeConfig};
+use blockraft_cluster::{MemberStatus, MembershipView};
 use blockraft_primitives::NodeId;
 use openraft::{Instant, RaftMetrics, ServerState};
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 /// Silence after which contact counts as lost. It exceeds the delay of an election or a slow disk.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -43,8 +47,8 @@ pub struct RaftStatus {
     /// Whether a leader has contradicted this node's committed entries, and no majority has confirmed them since. The node then
     /// neither acknowledges entries nor votes.
     pub is_quarantined: bool,
-    /// A leader that, with a majority of the voters, contradicts the committed entries of this quarantined node.
-    pub outvoted_by: Option<NodeId>,
+    /// The voters that contradicted this node in the last review of its quarantine.
+    pub contradicted_by: BTreeSet<NodeId>,
     /// Why Raft stopped, if it did.
     pub stopped: Option<String>,
 }
@@ -93,25 +97,16 @@ pub struct LeaderChange {
     pub silence: Duration,
 }
 
-/// One member, as this node sees it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberStatus {
-    /// The member's id.
-    pub id: NodeId,
-    /// The member's addresses.
-    pub member: Member,
-    /// Whether it votes.
-    pub voter: bool,
-    /// The last entry known to be durable on it. Only the leader knows.
-    pub matched_index: Option<u64>,
-    /// Whether it has answered of late. Only the leader knows.
-    pub answers: Option<bool>,
-}
-
 impl RaftStatus {
     /// Whether this node leads.
     pub fn is_leader(&self) -> bool {
         self.role == Role::Leader
+    }
+
+    /// Returns the part of the status on which decisions about the membership are based.
+    pub fn view(&self) -> MembershipView<'_> {
+        let Self { id, term, leader, last_log_index, is_changing, ref members, .. } = *self;
+        MembershipView { id, term, leader, last_log_index, is_changing, members }
     }
 
     /// The status from openraft's metrics and the time since a leader's last message.
@@ -161,7 +156,7 @@ impl RaftStatus {
             leader_change: None,
             stall: None,
             is_quarantined: false,
-            outvoted_by: None,
+            contradicted_by: BTreeSet::new(),
             stopped: metrics.running_state.as_ref().err().map(ToString::to_string),
         }
     }

@@ -1,5 +1,6 @@
 //! The types openraft is instantiated with.
 
+use blockraft_cluster::Member;
 use blockraft_primitives::{LogPosition, NodeId};
 use bytes::Bytes;
 use openraft::vote::leader_id_std;
@@ -28,15 +29,6 @@ pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId,
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, NodeId, Member>;
 pub(crate) type Snapshot =
     openraft::Snapshot<CommittedLeaderId, NodeId, Member, crate::state_machine::SnapshotData>;
-
-/// The addresses of a member, for other members and clients. Part of the replicated membership.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
-    /// `host:port` of the node-to-node listener.
-    pub raft_addr: String,
-    /// `host:port` of the JSON-RPC listener, for forwarding and for people.
-    pub rpc_addr: String,
-}
 
 /// The bytes of one application entry: opaque here, encoded once by the proposer.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ use std::{
 };
 
 /// Low to high: a crate may depend on those before it.
-const ORDER: [&str; 17] = [
+const ORDER: [&str; 18] = [
     "blockraft-keccak",
     "blockraft-recovery",
     "blockraft-primitives",
@@ -17,6 +17,7 @@ const ORDER: [&str; 17] = [
     "blockraft-execution",
     "blockraft-protocol",
     "blockraft-replica",
+    "blockraft-cluster",
     "blockraft-fork",
     "blockraft-storage",
     "blockraft-raft",
@@ -51,7 +52,7 @@ const HOMES: [(&str, &[&str]); 6] = [
 ];
 
 /// Crates that decide and do not act.
-const PURE: [&str; 9] = [
+const PURE: [&str; 10] = [
     "keccak",
     "recovery",
     "primitives",
@@ -60,6 +61,7 @@ const PURE: [&str; 9] = [
     "execution",
     "protocol",
     "replica",
+    "cluster",
     "sim",
 ];
 

@@ -19,6 +19,7 @@ impl Chain {
     /// Applies an entry without content: a leader's first, or a membership change.
     pub(crate) fn apply_blank(&self, applied: AppliedPosition) {
         self.store.apply(AppliedStep::blank(applied));
+        self.record_point();
     }
 
     /// Applies an application entry. An error is fatal: a node that cannot apply a committed entry must stop.
@@ -33,6 +34,7 @@ impl Chain {
         self.record_pool();
         match &result {
             Ok(result) => {
+                self.record_point();
                 result.rejection().into_iter().for_each(|it| self.log_rejection(index, it))
             }
             Err(error) => self.divergence.check(error, Some(FailedEntry { index, bytes })),

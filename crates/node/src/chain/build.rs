@@ -220,6 +220,7 @@ impl BlockBuilder {
         stages.executed = timelines.now();
         let mut lease = trie.lease(&order.unapplied, order.parent)?;
         let root = lease.update(&built.diff)?;
+        let root = super::wrong_root::inject(&self.chain.store, built.header.number, root);
         stages.rooted = timelines.now();
         let proposal = plan.seal(built, root);
         stages.encoded = timelines.now();

@@ -18,6 +18,7 @@ use crate::{
 };
 use alloy_primitives::{Address, B256, U256};
 use blockraft_api::{BadBlocks, HeadChange, TxTimeline};
+use blockraft_cluster::Journal;
 use blockraft_fork::Base;
 use blockraft_primitives::{AccountProof, Finality, NodeId, StateDiff, StateError, Transaction};
 use blockraft_protocol::{BlockTiming, PartitionId, PayloadStore, Pool, PrecheckedBatch};
@@ -59,6 +60,8 @@ pub(crate) struct Chain {
     pub(crate) timelines: Timelines,
     /// Entries that this node proposed as leader and has not applied yet.
     pub(crate) own_entries: OwnEntries,
+    /// The heads after the most recent entries. No other lock is acquired while this one is held.
+    pub(crate) journal: Mutex<Journal>,
     pub(crate) trie: HeadTrie,
     pub(crate) divergence: Divergence,
     pub(crate) read_ahead: ReadAhead,
@@ -90,6 +93,7 @@ pub(crate) fn open(
         bad_blocks: Arc::default(),
         timelines: Timelines::new(),
         own_entries: OwnEntries::default(),
+        journal: Mutex::default(),
         trie,
         divergence: Divergence::new(store.clone()),
         read_ahead: ReadAhead::default(),
@@ -216,6 +220,7 @@ mod contracts;
 mod divergence;
 mod fork;
 mod gas_ratio;
+mod journal;
 mod listed;
 mod mode;
 mod payload;
@@ -229,3 +234,4 @@ pub(crate) mod tests;
 mod units;
 mod view;
 mod witness;
+mod wrong_root;

@@ -4,11 +4,12 @@
 use crate::{
     cluster::{
         faults::{Fault, Faults},
-        introduction::{Introducer, Introduction},
+        introduction::Introducer,
     },
     error::NodeError,
 };
 use alloy_primitives::B256;
+use blockraft_cluster::{Founder, FoundingStep, Introduction, Introductions};
 use blockraft_primitives::{NodeId, node_number, raft_id};
 use blockraft_raft::{
     Member, MembershipChangeError, RaftNode, Transport, has_lost_entries, members_at, members_ever,
@@ -121,21 +122,11 @@ pub(crate) struct FoundingTask {
     pub(crate) is_standalone: bool,
 }
 
-/// The next step of a node without a log.
-#[derive(Debug, PartialEq, Eq)]
-enum Plan {
-    /// Found the cluster of these members.
-    Found(BTreeSet<NodeId>),
-    /// Announce this node to the member at this address.
-    Join(String),
-    /// Try again later. The text says why.
-    Wait(String),
-}
-
 impl FoundingTask {
     /// Runs until the node has a log.
     pub(crate) async fn run(self) {
         let began = Instant::now();
+        let founder = Founder { may_found: self.is_founder, mutant: None };
         let mut told = String::new();
         while self.raft.status().borrow().last_log_index.is_none() {
             let own = self.introducer.own();
@@ -146,21 +137,20 @@ impl FoundingTask {
             });
             let answers = futures::future::join_all(answers).await.into_iter().collect();
             let is_heard = self.is_dialled(&answers) || !self.has_listened(&own, began);
-            let plan = match (
-                plan(&own, &answers, self.is_founder, is_heard),
-                self.introducer.refusal(),
-            ) {
-                (Plan::Found(_) | Plan::Wait(_), Some(refusal)) => Plan::Wait(refusal),
+            let plan = match (founder.plan(&own, &answers, is_heard), self.introducer.refusal()) {
+                (FoundingStep::Found(_) | FoundingStep::Wait(_), Some(refusal)) => {
+                    FoundingStep::Wait(refusal)
+                }
                 (plan, _) => plan,
             };
             let reason = match plan {
-                Plan::Found(ids) => match self.found(&ids).await {
+                FoundingStep::Found(ids) => match self.found(&ids).await {
                     Ok(()) => {
                         return tracing::info!(members = ?own.founders, "the cluster is founded");
                     }
                     Err(error) => error.to_string(),
                 },
-                Plan::Join(address) => match self.introducer.ask(&address).await {
+                FoundingStep::Join(address) => match self.introducer.ask(&address).await {
                     Ok(leader) => {
                         let advice = not_added(&own, &leader);
                         self.faults.set(Fault::NotMember, advice.clone());
@@ -170,7 +160,7 @@ impl FoundingTask {
                     }
                     Err(error) => format!("the cluster's leader does not answer: {error}"),
                 },
-                Plan::Wait(reason) => reason,
+                FoundingStep::Wait(reason) => reason,
             };
             if told != reason {
                 tracing::info!("no log yet: {reason}");
@@ -187,7 +177,7 @@ impl FoundingTask {
     }
 
     /// Whether a node with a log has dialled this one of late.
-    fn is_dialled(&self, answers: &Answers) -> bool {
+    fn is_dialled(&self, answers: &Introductions) -> bool {
         let founders: BTreeSet<NodeId> = answers.values().flatten().map(|other| other.id).collect();
         let has_log = |id| !founders.contains(&id) && !self.introducer.is_newcomer(id);
         self.transport.silence_of_callers(has_log).is_some_and(|silence| silence < LISTENING)
@@ -213,123 +203,4 @@ fn not_added(own: &Introduction, leader: &Introduction) -> Option<String> {
             node_number(leader.id)
         )
     })
-}
-
-/// The answers of the other first members, by number.
-type Answers = BTreeMap<u64, Result<Introduction, String>>;
-
-/// Decides the next bootstrap step. `is_heard` means that an existing cluster may still count this node as a member.
-fn plan(own: &Introduction, answers: &Answers, is_founder: bool, is_heard: bool) -> Plan {
-    let number = node_number(own.id);
-    if let Some(member) = answers.values().flatten().find(|other| !other.members.is_empty()) {
-        let leader = member.leader.unwrap_or(member.id);
-        return match member.members.get(&leader) {
-            Some(address) => Plan::Join(address.clone()),
-            None => Plan::Wait(format!("node {} has one, and no leader", node_number(member.id))),
-        };
-    }
-    if !is_founder || !own.founders.contains(&number) {
-        return Plan::Wait("this node waits until a cluster takes it in".to_owned());
-    }
-    for (expected, answer) in answers {
-        match answer {
-            Err(reason) => {
-                return Plan::Wait(format!(
-                    "a cluster is founded when all members of --members are there, node {expected} is not: {reason}"
-                ));
-            }
-            Ok(other) if node_number(other.id) != *expected => {
-                let got = node_number(other.id);
-                return Plan::Wait(format!(
-                    "--members names node {expected}, at its address answers node {got}"
-                ));
-            }
-            Ok(other) if other.founders != own.founders => {
-                return Plan::Wait(format!(
-                    "--members names the nodes {:?} here and {:?} at node {expected}: make them equal",
-                    own.founders, other.founders
-                ));
-            }
-            Ok(_) => {}
-        }
-    }
-    if is_heard {
-        return Plan::Wait("this node listens for a cluster that it belonged to".to_owned());
-    }
-    match own.founders.first() {
-        Some(first) if *first != number => Plan::Wait(format!("node {first} founds the cluster")),
-        _ => {
-            Plan::Found(answers.values().flatten().map(|other| other.id).chain([own.id]).collect())
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use blockraft_primitives::raft_id;
-
-    fn id(number: u64) -> NodeId {
-        raft_id(number, 5).unwrap()
-    }
-
-    /// A node without a log that was started with `--members` of these numbers.
-    fn newcomer(number: u64, founders: &[u64]) -> Introduction {
-        let founders = founders.iter().copied().collect();
-        Introduction { id: id(number), founders, ..Introduction::default() }
-    }
-
-    fn wait(reason: &str) -> Plan {
-        Plan::Wait(reason.to_owned())
-    }
-
-    #[test]
-    fn the_first_of_all_first_members_founds_the_cluster() {
-        let all = [1, 2, 3].map(|number| newcomer(number, &[1, 2, 3]));
-        let plan_of = |number: usize| {
-            let others = all.iter().filter(|other| other.id != all[number - 1].id);
-            let answers = others.map(|other| (node_number(other.id), Ok(other.clone()))).collect();
-            plan(&all[number - 1], &answers, true, false)
-        };
-        assert_eq!(plan_of(1), Plan::Found([1, 2, 3].map(id).into()));
-        assert_eq!(plan_of(2), wait("node 1 founds the cluster"));
-        assert_eq!(plan_of(3), wait("node 1 founds the cluster"));
-    }
-
-    #[test]
-    fn nothing_is_founded_where_a_log_may_be() {
-        let own = newcomer(1, &[1, 2, 3]);
-        let second = Ok(newcomer(2, &[1, 2, 3]));
-        let check = |third, expected| {
-            let answers = BTreeMap::from([(2, second.clone()), (3, third)]);
-            assert_eq!(plan(&own, &answers, true, false), expected);
-        };
-        check(
-            Err("connection refused".to_owned()),
-            wait(
-                "a cluster is founded when all members of --members are there, node 3 is not: connection refused",
-            ),
-        );
-        let members = BTreeMap::from([(2, "old:2".to_owned()), (3, "c:1".to_owned())]);
-        let with_log = Introduction { id: 3, members, ..newcomer(3, &[3]) };
-        check(Ok(with_log.clone()), Plan::Join("c:1".to_owned()));
-        check(Ok(Introduction { leader: Some(2), ..with_log }), Plan::Join("old:2".to_owned()));
-        check(
-            Ok(newcomer(3, &[3])),
-            wait("--members names the nodes {1, 2, 3} here and {3} at node 3: make them equal"),
-        );
-        check(
-            Ok(newcomer(1, &[1, 2, 3])),
-            wait("--members names node 3, at its address answers node 1"),
-        );
-    }
-
-    #[test]
-    fn a_cluster_of_one_is_founded_when_nothing_else_is_heard() {
-        let own = newcomer(1, &[1]);
-        let alone = |is_founder, is_heard| plan(&own, &BTreeMap::new(), is_founder, is_heard);
-        assert_eq!(alone(true, false), Plan::Found([id(1)].into()));
-        assert_eq!(alone(true, true), wait("this node listens for a cluster that it belonged to"));
-        assert_eq!(alone(false, false), wait("this node waits until a cluster takes it in"));
-    }
 }

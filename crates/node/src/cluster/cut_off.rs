@@ -3,8 +3,9 @@
 
 use super::{
     faults::{Fault, Faults},
-    introduction::{Introducer, Introduction},
+    introduction::Introducer,
 };
+use blockraft_cluster::Introduction;
 use blockraft_primitives::node_number;
 use blockraft_raft::RaftStatus;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};

@@ -5,7 +5,6 @@
 
 use super::{
     capabilities::Capabilities,
-    comparison::ChainPoint,
     faults::{Fault, Faults},
     monitor::PeerMonitor,
     probe::{Condition, Details, Probe, ProbeResponse},
@@ -169,10 +168,10 @@ impl Fitness {
     pub(crate) fn respond(&self, request: &[u8], cluster: &ClusterStatus) -> Bytes {
         let probe: Probe = wire::from_json(request).unwrap_or_default();
         let store = &self.chain.store;
-        let point = ChainPoint::of(store);
-        let last_log_index =
-            self.monitor.raft.borrow().last_log_index.unwrap_or(0).max(point.index);
-        let is_confirmed = self.monitor.table().history.is_confirmed;
+        let point = self.monitor.point();
+        let raft = self.monitor.raft.borrow().clone();
+        let last_log_index = raft.last_log_index.unwrap_or(0).max(point.index);
+        let is_confirmed = self.monitor.table().comparison.is_confirmed(&raft.view());
         let follow = self.monitor.follow_status().filter(|_| store.settings().is_following());
         let details = Details {
             capabilities: Capabilities::own().clone(),
@@ -182,7 +181,9 @@ impl Fitness {
             leads: Some(cluster.at(Instant::now(), point.number).leader == Some(cluster.node_id)),
             has_upstream: self.monitor.has_upstream,
             follow,
-            block_hash: probe.block.and_then(|number| Some(store.header(number).ok()??.hash())),
+            block_hash: probe.block.and_then(|number| self.monitor.block_hash(number)),
+            point_at: probe.index.and_then(|index| self.chain.journal.lock().at(index)),
+            can_unwind: Some(self.monitor.can_unwind()),
         };
         let is_fit = self.impediment.borrow().is_none();
         let unix_ms = BlockClock::wall_clock_ms();

@@ -3,53 +3,13 @@
 
 use super::{monitor::PeerMonitor, probe::Probe};
 use crate::peers::{Kind, Malformed, PeerRequest, Peers, wire};
+use blockraft_cluster::{Introduction, Usage};
 use blockraft_primitives::{NodeId, limits::VISITOR_COUNT_MAX, node_number};
 use blockraft_raft::{HandlerError, Member};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use tokio::sync::watch;
-
-/// A node, as it introduces itself. Sent and answered as JSON; later releases may add fields.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct Introduction {
-    /// The node's Raft id.
-    pub(crate) id: NodeId,
-    /// The node's advertised addresses, if known.
-    pub(crate) address: Option<Member>,
-    /// Numbers of the members that it would found a cluster with.
-    pub(crate) founders: BTreeSet<u64>,
-    /// The members of its cluster by their addresses for other nodes; none without a log.
-    pub(crate) members: BTreeMap<NodeId, String>,
-    /// The leader that it knows of.
-    pub(crate) leader: Option<NodeId>,
-    /// Decides which of two sole members keeps its chain.
-    #[serde(default, skip_serializing_if = "Usage::is_default")]
-    pub(crate) usage: Usage,
-}
-
-/// How far a sole member has served clients. The default, which releases before 0.2.0 imply, takes precedence over all others.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub(crate) struct Usage {
-    /// Whether it currently acknowledges no writes.
-    pub(crate) is_held: bool,
-    /// No client has used its chain since it was founded or restored.
-    pub(crate) is_unused: bool,
-}
-
-impl Usage {
-    fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
-}
 
 impl PeerRequest for Introduction {
     const KIND: Kind = Kind::Introduction;
@@ -65,30 +25,6 @@ impl PeerRequest for Introduction {
 
     fn decode_response(bytes: Bytes) -> Result<Self, Malformed> {
         wire::from_json(&bytes)
-    }
-}
-
-impl Introduction {
-    /// Whether the node is the only member of its cluster.
-    pub(crate) fn is_alone(&self) -> bool {
-        self.members.keys().eq([&self.id])
-    }
-
-    /// Whether this node has founded a cluster alone although the other's cluster has its machine at this address.
-    fn is_apart_from(&self, other: &Self) -> bool {
-        let is_this_machine = |(id, address): (&NodeId, &String)| {
-            let mut own = self
-                .address
-                .iter()
-                .map(|member| &member.raft_addr)
-                .chain(self.members.get(&self.id));
-            *id != self.id
-                && node_number(*id) == node_number(self.id)
-                && own.any(|own| own == address)
-        };
-        self.is_alone()
-            && !other.members.contains_key(&self.id)
-            && other.members.iter().any(is_this_machine)
     }
 }
 
@@ -229,27 +165,6 @@ impl Introducer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use blockraft_primitives::raft_id;
-
-    #[test]
-    fn a_chain_is_apart_when_a_cluster_of_others_knows_its_machine() {
-        let of = |id: NodeId, members: &[NodeId]| {
-            let address_of = |id: &NodeId| format!("host{}:1", node_number(*id));
-            let address = Some(Member { raft_addr: address_of(&id), rpc_addr: String::new() });
-            let members = members.iter().map(|id| (*id, address_of(id))).collect();
-            Introduction { id, address, members, ..Introduction::default() }
-        };
-        let new = raft_id(1, 5).unwrap();
-        let check = |own: &[NodeId], others: &[NodeId], expected| {
-            assert_eq!(of(new, own).is_apart_from(&of(2, others)), expected, "{own:?} {others:?}");
-        };
-        check(&[new], &[1, 2, 3], true);
-        check(&[new], &[2, 3], false);
-        check(&[new, 2, 3], &[1, 2, 3], false);
-        check(&[new], &[1, new, 2], false);
-        check(&[], &[1, 2, 3], false);
-        check(&[new], &[], false);
-    }
 
     #[test]
     fn bytes_on_the_wire_are_frozen() {

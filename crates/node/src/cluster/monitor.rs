@@ -4,14 +4,14 @@
 
 use super::{
     capabilities::Capabilities,
-    comparison::{ChainPoint, PeerChain},
+    comparison::chain_faults,
     faults::{Fault, Faults},
     peer_table::{PeerTable, Program},
     probe::{Condition, Details, Probe, ProbeResponse},
     status::{ANSWER_VALID, Answer, Position},
 };
 use crate::{
-    chain::ChainMode,
+    chain::{Chain, ChainMode},
     compat::previous,
     peers::{PeerError, Peers},
 };
@@ -19,7 +19,6 @@ use blockraft_api::FollowStatus;
 use blockraft_primitives::NodeId;
 use blockraft_protocol::ClockSample;
 use blockraft_raft::RaftStatus;
-use blockraft_storage::Store;
 use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use std::{sync::Arc, time::Duration};
@@ -38,7 +37,7 @@ const LEADER_INTERVAL_SYNCING: Duration = Duration::from_millis(50);
 /// The owner of the table of peers.
 #[derive(Debug)]
 pub(crate) struct PeerMonitor {
-    store: Store,
+    pub(super) chain: Arc<Chain>,
     pub(super) mode: ChainMode,
     /// Whether this member has a URL to follow.
     pub(crate) has_upstream: bool,
@@ -66,7 +65,7 @@ pub(super) enum ProbeError {
 
 impl PeerMonitor {
     pub(crate) fn new(
-        store: Store,
+        chain: Arc<Chain>,
         (mode, has_upstream): (ChainMode, bool),
         peers: Peers,
         faults: Faults,
@@ -74,7 +73,7 @@ impl PeerMonitor {
         let (raft, rounds) = (peers.raft.status(), watch::Sender::new(Instant::now()));
         let (table, leader_polls, outvoted_by) = Default::default();
         let monitor = Self {
-            store,
+            chain,
             mode,
             has_upstream,
             peers,
@@ -145,26 +144,19 @@ impl PeerMonitor {
     /// Probes a member, compares its chain with this member's, and records its clock and fitness. A new leader waits for a majority's
     /// clocks, and therefore also for the comparison with their chains.
     pub(super) async fn poll(&self, peer: NodeId) {
-        // A member in quarantine never reaches the others' heads, so it asks for their hash at its own.
-        let asks = self.raft.borrow().is_quarantined && !self.can_unwind();
-        let probe = Probe { block: asks.then(|| self.store.head_number()), ..Probe::default() };
-        let (asked_at, applied) = (Instant::now(), self.table().history.earlier);
-        let Ok((condition, details)) = self.probe(peer, probe).await else {
+        let (asked_at, query) = (Instant::now(), self.query());
+        let Ok((condition, details)) = self.probe(peer, Probe::at(&query.point)).await else {
             return self.update(|table| {
-                table.row(peer).chain = None;
+                table.comparison.forget(peer);
                 table.clocks.forget(peer);
             });
         };
         let Condition { unix_ms, is_fit, .. } = condition;
         let sample =
             ClockSample { unix_ms, is_fit, sent_at: asked_at, received_at: Instant::now() };
-        let own_block = probe.block.and_then(|number| self.store.header(number).ok()?);
-        let own_block = own_block.map(|header| (header.number, header.hash()));
-        let committed = (self.raft.borrow().leader == Some(peer)).then_some(applied);
         self.update(|table| {
             let confirmed_at = (details.leads == Some(true)).then_some(asked_at);
-            let chain = self.observe(table, peer, details.point, confirmed_at);
-            chain.observe_details(&details, own_block, committed);
+            self.observe(table, peer, query, details.report(), confirmed_at);
             table.clocks.record(peer, sample);
         });
     }
@@ -177,14 +169,15 @@ impl PeerMonitor {
             let started = Instant::now();
             let members = others(&self.raft.borrow());
             join_all(members.into_iter().map(|member| self.poll(member))).await;
-            self.update(|table| {
+            let inquiry = self.update(|table| {
                 let raft = self.raft.borrow().clone();
                 table.prune(&raft, Instant::now());
-                if let Some(leader) = table.end_round(&raft, ChainPoint::of(&self.store)) {
-                    self.outvoted_by.send_replace(Some(leader));
-                }
+                table.comparison.end_round(&raft.view(), &raft.contradicted_by, self.point())
             });
             self.rounds.send_replace(started);
+            if let Some(inquiry) = inquiry {
+                self.inquire(inquiry).await;
+            }
         }
     }
 
@@ -205,7 +198,7 @@ impl PeerMonitor {
         let mut raft = self.raft.clone();
         loop {
             let leader = raft.borrow().leader;
-            self.table().sync.follow(leader, Position::of(&self.store));
+            self.table().sync.follow(leader, Position::of(&self.chain.store));
             let replaced = async { raft.wait_for(|now| now.leader != leader).await.is_ok() };
             tokio::select! {
                 () = self.keep_polling(leader) => {}
@@ -230,71 +223,47 @@ impl PeerMonitor {
     /// Records the leader's position, provided that a majority confirms its leadership.
     async fn poll_leader(&self, leader: NodeId, asked_at: Instant) -> Option<()> {
         if leader == self.peers.own_id() {
-            timeout(ANSWER_VALID, self.peers.raft.barrier()).await.ok()?.ok()?;
-            let position = Position::of(&self.store);
+            let stored = self.chain.stored_point();
+            let committed = timeout(ANSWER_VALID, self.peers.raft.barrier()).await.ok()?.ok()?;
+            let last_index = self.raft.borrow().last_log_index.unwrap_or(0).max(committed);
+            self.chain.journal.lock().settle(stored, last_index);
+            let position = Position::of(&self.chain.store);
             self.table().sync.add_answer(Answer { leader, asked_at, position }, position);
             return Some(());
         }
-        let probe = Probe { is_for_readiness: true, ..Probe::default() };
+        let query = self.query();
+        let probe = Probe { is_for_readiness: true, ..Probe::at(&query.point) };
         let (_, details) = self.probe(leader, probe).await.ok()?;
-        let point = match details.leads {
-            // Exact points are compared only once a round: two polls in quick succession may both fall within one unwind.
-            Some(leads) => leads.then_some(ChainPoint { exact: None, ..details.point })?,
-            None => ChainPoint::from(&previous::leader_status(&self.peers, leader).await?),
+        let leads = match details.leads {
+            Some(leads) => leads,
+            None => previous::confirms_leadership(&self.peers, leader).await,
         };
-        self.update(|table| {
-            table.follow = details.follow;
-            self.observe(table, leader, point, Some(asked_at));
-        });
-        Some(())
-    }
-
-    /// Compares a peer's head with this chain. `confirmed_at` is the time of the probe if the peer has responded as the leader.
-    fn observe<'a>(
-        &self,
-        table: &'a mut PeerTable,
-        peer: NodeId,
-        point: ChainPoint,
-        confirmed_at: Option<Instant>,
-    ) -> &'a mut PeerChain {
-        // The table's lock orders the readings of this member's chain, and readiness uses the same reading as the comparison.
-        let (can_unwind, now) = (self.can_unwind(), ChainPoint::of(&self.store));
-        if let Some(asked_at) = confirmed_at {
-            let answer = Answer { leader: peer, asked_at, position: point.into() };
-            table.sync.add_answer(answer, now.into());
-        }
-        let hash_at = |number| match number == now.number {
-            true => Some(now.hash),
-            false => Some(self.store.header(number).ok()??.hash()),
-        };
-        let own = (now, self.store.unwind_count());
-        table.compare(peer, point, own, (!can_unwind).then_some(&hash_at))
-    }
-
-    fn can_unwind(&self) -> bool {
-        !self.mode.builds_blocks()
-            || self.store.settings().is_following()
-            || self.store.settings().is_for_development()
-            || self.store.unwind_count() > 0
+        leads.then(|| {
+            self.update(|table| {
+                self.observe(table, leader, query, details.report(), Some(asked_at));
+                table.follow = details.follow;
+            })
+        })
     }
 
     /// Changes the table, and publishes the exclusions and faults that follow from it before the lock is released.
-    fn update(&self, change: impl FnOnce(&mut PeerTable)) {
+    fn update<T>(&self, change: impl FnOnce(&mut PeerTable) -> T) -> T {
         let mut table = self.table();
-        change(&mut table);
+        let result = change(&mut table);
         self.publish_exclusions(&mut table);
-        self.peers.raft.set_state_relations(table.state_relations());
-        let faults = table.chain_faults(&self.raft.borrow());
+        self.peers.raft.set_state_relations(table.comparison.state_relations());
+        let faults = chain_faults(&table.comparison, &self.raft.borrow());
         for (fault, text) in faults {
             if self.faults.set(fault, text.clone()) && fault == Fault::LeadersChain {
                 tracing::error!("TWO CHAINS: {}", text.unwrap_or_default());
             }
         }
+        result
     }
 
     /// Compares every member's features, including this one's, with those that the log requires.
     fn publish_exclusions(&self, table: &mut PeerTable) {
-        let settings = self.store.settings();
+        let settings = self.chain.store.settings();
         // Before the first settings entry, the allowlists of this member's genesis file are required as well.
         if table.needed.0 != settings.record().index || settings.record().index == 0 {
             let needed = Capabilities::needed_by(settings.record());

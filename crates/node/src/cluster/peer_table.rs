@@ -3,13 +3,10 @@
 //! The table is plain data, which [`super::monitor`] fills. The exclusion of members and the inputs of fitness are functions of it
 //! here, the comparison of chains in [`super::comparison`], and readiness in [`super::status`].
 
-use super::{
-    capabilities::Capabilities,
-    comparison::{ChainHistory, PeerChain},
-    status::SyncState,
-};
+use super::{capabilities::Capabilities, status::SyncState};
 use crate::compat::unsupported;
 use blockraft_api::FollowStatus;
+use blockraft_cluster::Comparison;
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_protocol::ClockProbes;
 use blockraft_raft::RaftStatus;
@@ -29,7 +26,7 @@ pub(crate) struct PeerTable {
     pub(super) needed: (u64, Capabilities),
     /// The last result of [`Self::exclusions`]. Every incoming request is checked against it.
     pub(super) excluded: BTreeMap<NodeId, String>,
-    pub(super) history: ChainHistory,
+    pub(super) comparison: Comparison,
     pub(super) sync: SyncState,
     /// The state of following, as this member has it as the leader, or as its leader last reported it.
     pub(super) follow: Option<FollowStatus>,
@@ -44,8 +41,6 @@ pub(super) struct Row {
     pub(super) probed_at: Option<Instant>,
     /// Whether it had a URL to follow at that probe.
     pub(super) has_upstream: bool,
-    /// The comparison of its chain with this member's; `None` while it is silent.
-    pub(super) chain: Option<PeerChain>,
 }
 
 /// The program that a peer runs.
@@ -69,7 +64,6 @@ impl PeerTable {
             if raft.members.iter().any(|member| member.id == *id) {
                 return true;
             }
-            row.chain = None;
             self.clocks.forget(*id);
             row.probed_at.is_some_and(|at| now - at < NON_MEMBER_LIFETIME)
         });

@@ -3,10 +3,11 @@
 //! The response is a [`Condition`] in postcard, followed by [`Details`] in JSON. Only releases before the upgrade
 //! window omit the details.
 
-use super::{capabilities::Capabilities, comparison::ChainPoint};
+use super::capabilities::Capabilities;
 use crate::peers::{Kind, Malformed, PeerRequest, wire};
 use alloy_primitives::B256;
 use blockraft_api::FollowStatus;
+use blockraft_cluster::{ChainPoint, ChainReport};
 use blockraft_primitives::limits::PEER_ANSWER_WAIT_MS;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -18,9 +19,19 @@ use std::time::Duration;
 pub(crate) struct Probe {
     /// Also asks for the hash of the block at this height.
     pub(crate) block: Option<u64>,
+    /// Also asks for the member's point at this log index.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) index: Option<u64>,
     /// Whether the sender's readiness depends on the response. It then waits twice as long.
     #[serde(skip)]
     pub(crate) is_for_readiness: bool,
+}
+
+impl Probe {
+    /// Creates a probe that asks for the member's chain at the height and the index of `point`.
+    pub(super) fn at(point: &ChainPoint) -> Self {
+        Self { block: Some(point.number), index: Some(point.index), is_for_readiness: false }
+    }
 }
 
 /// The first part of the response.
@@ -48,6 +59,12 @@ pub(crate) struct Details {
     pub(crate) is_confirmed: bool,
     /// The hash that [`Probe::block`] asked for, if the member has that block.
     pub(crate) block_hash: Option<B256>,
+    /// The point that [`Probe::index`] asked for, if the member's journal has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) point_at: Option<ChainPoint>,
+    /// Whether the member's chain can unwind blocks. Releases up to 0.3.0, which keep no journal, omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) can_unwind: Option<bool>,
     /// Whether the member leads, and a majority has recently confirmed that. Release 0.2.0 (aead74f) omits it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) leads: Option<bool>,
@@ -57,6 +74,23 @@ pub(crate) struct Details {
     /// The state of following, as the member knows it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) follow: Option<FollowStatus>,
+}
+
+impl Details {
+    /// Returns the fields that the comparison of chains evaluates.
+    pub(super) fn report(&self) -> ChainReport {
+        ChainReport {
+            point: self.point,
+            point_at: self.point_at,
+            block_hash: self.block_hash,
+            last_log_index: self.last_log_index,
+            // Any member of release 0.2.0 may be the leader.
+            leads: self.leads.unwrap_or(self.is_confirmed),
+            is_confirmed: self.is_confirmed,
+            can_unwind: self.can_unwind == Some(true),
+            has_journal: self.can_unwind.is_some(),
+        }
+    }
 }
 
 /// The response to a [`Probe`].
@@ -102,7 +136,7 @@ mod tests {
         wire::golden(
             Kind::Fitness,
             "request",
-            &Probe { block: Some(7), is_for_readiness: true }.encode(),
+            &Probe { block: Some(7), index: None, is_for_readiness: true }.encode(),
         );
         let condition = Condition { unix_ms: 1_800_000_000_000, is_fit: true, entry_version: 4 };
         let unsupported = ProbeResponse { condition, details: None };
@@ -113,6 +147,8 @@ mod tests {
             last_log_index: 10,
             is_confirmed: true,
             block_hash: None,
+            point_at: None,
+            can_unwind: None,
             leads: None,
             has_upstream: false,
             follow: None,

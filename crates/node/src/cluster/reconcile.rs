@@ -1,11 +1,9 @@
 //! Automatic membership reconciliation on the leader. It completes interrupted changes, readmits machines that have lost their log,
 //! promotes them in place of their former ids, and records changed addresses.
 
-use crate::cluster::{
-    introduction::{Introducer, Introduction},
-    membership::COMMIT_TIMEOUT,
-};
-use blockraft_primitives::{NodeId, limits::PROMOTED_LAG_ENTRY_COUNT_MAX, node_number};
+use crate::cluster::{introduction::Introducer, membership::COMMIT_TIMEOUT};
+use blockraft_cluster::{DueChange, Verdict, classify, due_change, is_missing};
+use blockraft_primitives::{NodeId, node_number};
 use blockraft_raft::{MemberStatus, MembershipChangeError, RaftNode, RaftStatus, Transport};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,27 +24,6 @@ pub(crate) struct MembershipTask {
     settled: BTreeSet<NodeId>,
     /// The last refusal that was logged for each node, by its number.
     told: BTreeMap<u64, String>,
-}
-
-/// A membership change that can be decided without contacting other machines.
-#[derive(Debug, PartialEq, Eq)]
-enum DueChange {
-    /// The second step of a change.
-    Completion,
-    /// A machine that lost its log has caught up: its new id replaces its old ids as a voter.
-    Return { id: NodeId, instead_of: BTreeSet<NodeId> },
-}
-
-/// The decision about a node that answers at a member's address but is not that member.
-#[derive(Debug, PartialEq, Eq)]
-enum Verdict {
-    /// The node is a known machine that has lost its log: add it as a learner in place of these
-    /// learners.
-    TakeIn { instead_of: BTreeSet<NodeId> },
-    /// The node is already a member.
-    Known,
-    /// The node is refused, for this reason.
-    Refuse(String),
 }
 
 impl MembershipTask {
@@ -72,7 +49,7 @@ impl MembershipTask {
     }
 
     async fn check_members(&mut self, status: &RaftStatus) -> Result<(), MembershipChangeError> {
-        match due_change(status) {
+        match due_change(&status.view()) {
             Some(DueChange::Completion) => {
                 tracing::info!("a change of the membership was cut off: it is completed");
                 return committed(self.raft.complete_change()).await;
@@ -127,7 +104,7 @@ impl MembershipTask {
         let found = futures::future::join_all(found).await;
         for ((number, place), found) in places.into_iter().zip(found) {
             let Ok(found) = found else { continue };
-            match classify(status, number, &found) {
+            match classify(&status.view(), number, &found) {
                 Verdict::Known => {}
                 Verdict::Refuse(reason) => {
                     if self.told.insert(number, reason.clone()).as_ref() != Some(&reason) {
@@ -153,124 +130,4 @@ async fn committed(
     change: impl Future<Output = Result<(), MembershipChangeError>>,
 ) -> Result<(), MembershipChangeError> {
     timeout(COMMIT_TIMEOUT, change).await.unwrap_or(Err(MembershipChangeError::Unknown))
-}
-
-/// Returns whether a member has not responded recently or has never acknowledged an entry.
-fn is_missing(member: &MemberStatus) -> bool {
-    member.answers == Some(false) || member.matched_index.is_none()
-}
-
-fn due_change(status: &RaftStatus) -> Option<DueChange> {
-    if status.is_changing {
-        return Some(DueChange::Completion);
-    }
-    let learners = status.members.iter().filter(|member| !member.voter);
-    learners.filter(|learner| has_caught_up(status, learner)).find_map(|learner| {
-        let of_machine =
-            |m: &&MemberStatus| m.voter && node_number(m.id) == node_number(learner.id);
-        let before: Vec<_> = status.members.iter().filter(of_machine).collect();
-        let are_gone = !before.is_empty() && before.iter().all(|m| m.answers == Some(false));
-        let instead_of = before.iter().map(|m| m.id).collect();
-        are_gone.then_some(DueChange::Return { id: learner.id, instead_of })
-    })
-}
-
-/// Returns whether a learner is close enough to the leader that commits would not wait for it as a voter.
-fn has_caught_up(status: &RaftStatus, learner: &MemberStatus) -> bool {
-    let last = status.last_log_index.unwrap_or(0);
-    learner.answers == Some(true)
-        && learner
-            .matched_index
-            .is_some_and(|at| last.saturating_sub(at) <= PROMOTED_LAG_ENTRY_COUNT_MAX)
-}
-
-/// Decides how to treat the node `found` at the address of the member with this number.
-fn classify(status: &RaftStatus, number: u64, found: &Introduction) -> Verdict {
-    let ids: BTreeSet<NodeId> = status.members.iter().map(|member| member.id).collect();
-    if ids.contains(&found.id) {
-        return Verdict::Known;
-    }
-    let got = node_number(found.id);
-    if got != number {
-        return Verdict::Refuse(format!("node {got} answers at the address of node {number}"));
-    }
-    if !found.members.is_empty() && found.members.keys().all(|id| !ids.contains(id)) {
-        return Verdict::Refuse(format!(
-            "node {number} has a chain of its own, founded apart from this cluster: stop it, save and then remove its data directory, and it joins when it starts again"
-        ));
-    }
-    let learners = status.members.iter().filter(|m| !m.voter && node_number(m.id) == number);
-    Verdict::TakeIn { instead_of: learners.map(|member| member.id).collect() }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use blockraft_primitives::raft_id;
-    use blockraft_raft::{Member, Role};
-
-    fn made(number: u64, random: u64) -> NodeId {
-        raft_id(number, random).unwrap()
-    }
-
-    fn member(id: NodeId, voter: bool, matched: Option<u64>, answers: bool) -> MemberStatus {
-        let member = Member { raft_addr: format!("r{id}:1"), rpc_addr: format!("r{id}:2") };
-        MemberStatus { id, member, voter, matched_index: matched, answers: Some(answers) }
-    }
-
-    /// Node 1 leads; node 3 has lost its log and is there again under a new id.
-    fn cluster(returned: MemberStatus) -> RaftStatus {
-        let members = vec![
-            member(1, true, Some(1000), true),
-            member(2, true, Some(999), true),
-            member(3, true, None, false),
-            returned,
-        ];
-        let last_log_index = Some(1000);
-        RaftStatus { id: 1, role: Role::Leader, last_log_index, members, ..RaftStatus::default() }
-    }
-
-    #[test]
-    fn a_machine_votes_again_when_it_has_the_log_and_its_old_id_is_silent() {
-        let new = made(3, 7);
-        let returns = Some(DueChange::Return { id: new, instead_of: BTreeSet::from([3]) });
-        assert_eq!(due_change(&cluster(member(new, false, Some(990), true))), returns);
-        assert_eq!(due_change(&cluster(member(new, false, Some(90), true))), None, "it lags");
-        assert_eq!(
-            due_change(&cluster(member(new, false, Some(990), false))),
-            None,
-            "it is silent"
-        );
-        let mut twins = cluster(member(new, false, Some(990), true));
-        twins.members[2].answers = Some(true);
-        assert_eq!(due_change(&twins), None, "two machines have one number");
-        let added = cluster(member(made(4, 7), false, Some(990), true));
-        assert_eq!(due_change(&added), None, "an operator lets new members vote");
-    }
-
-    #[test]
-    fn a_change_that_was_cut_off_comes_first() {
-        let returned = member(made(3, 7), false, Some(990), true);
-        let status = RaftStatus { is_changing: true, ..cluster(returned) };
-        assert_eq!(due_change(&status), Some(DueChange::Completion));
-    }
-
-    #[test]
-    fn only_the_machine_of_a_member_is_taken_in() {
-        let before = made(3, 7);
-        let status = cluster(member(before, false, None, false));
-        let check = |id, members: &[NodeId], expected| {
-            let members = members.iter().map(|id| (*id, String::new())).collect();
-            let found = Introduction { id, members, ..Introduction::default() };
-            assert_eq!(classify(&status, 3, &found), expected);
-        };
-        let take_in = || Verdict::TakeIn { instead_of: BTreeSet::from([before]) };
-        check(made(3, 8), &[], take_in());
-        check(made(3, 8), &[1, 3], take_in());
-        check(3, &[1, 2, 3], Verdict::Known);
-        let other = "node 4 answers at the address of node 3";
-        check(made(4, 8), &[], Verdict::Refuse(other.to_owned()));
-        let apart = "node 3 has a chain of its own, founded apart from this cluster: stop it, save and then remove its data directory, and it joins when it starts again";
-        check(made(3, 8), &[made(3, 8)], Verdict::Refuse(apart.to_owned()));
-    }
 }

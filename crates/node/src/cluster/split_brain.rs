@@ -6,13 +6,14 @@
 
 use super::{
     faults::{Fault, Faults},
-    introduction::{Introducer, Introduction, Usage},
+    introduction::Introducer,
 };
 use crate::error::NodeError;
-use blockraft_primitives::{AdmissionId, node_number};
+use blockraft_cluster::{Introduction, SearchOutcome, SoleMember, Usage, UsageMark};
+use blockraft_raft::RaftStatus;
 use blockraft_replica::Origin;
 use blockraft_storage::Store;
-use std::{cmp::Reverse, collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{sync::watch, time::sleep};
 
 /// First pause between two rounds of questions. It doubles while no other cluster is found.
@@ -25,27 +26,17 @@ pub(crate) struct SplitWatcher {
     pub(crate) introducer: Arc<Introducer>,
     /// The addresses of the other members in `--members`, and of those that a restored backup names.
     pub(crate) addresses: BTreeSet<String>,
-    /// The next admission id of a chain that no client has used; `None` if the chain is never given up.
-    pub(crate) unused_at: Option<AdmissionId>,
+    pub(crate) raft: watch::Receiver<RaftStatus>,
+    /// The mark up to which no client has used the chain; `None` if the chain is never given up.
+    pub(crate) unused_at: Option<UsageMark>,
     /// A node of another cluster that has introduced itself, and whose cluster has this machine.
     pub(crate) heard_of: watch::Receiver<Option<Introduction>>,
     pub(crate) faults: Faults,
 }
 
-/// The response of a sole member to a node of another cluster, in rising order of urgency.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Decision {
-    /// The other node must yield.
-    Prevail,
-    /// The other cluster has no leader, so it can neither be joined nor ignored.
-    Wait,
-    /// This node must yield.
-    Yield,
-}
-
 impl SplitWatcher {
     /// Holds clients back if there are addresses to ask. Call it before the tasks that serve them start.
-    pub(crate) fn hold_clients(&self) {
+    pub(crate) fn hold_clients(&mut self) {
         if !self.addresses.is_empty() && self.introducer.own().is_alone() {
             let text =
                 "this node is the only member, and first asks the other addresses that it knows";
@@ -56,24 +47,27 @@ impl SplitWatcher {
 
     /// Completes with the error that makes the node join the other cluster.
     pub(crate) async fn run(mut self) -> NodeError {
-        let (mut pause, mut has_prevailed) = (PAUSE_MIN, false);
+        let (mut pause, mut member) = (PAUSE_MIN, SoleMember::default());
         let rival = loop {
-            let found = self.search().await;
-            let waits_for = found.filter(|(decision, _)| *decision == Decision::Wait);
-            self.faults.set(Fault::SecondCluster, waits_for.map(|(_, rival)| leaderless(rival)));
-            match found {
-                Some((Decision::Yield, rival)) => break rival,
-                Some((Decision::Wait, _)) => {}
-                // The other node may be about to serve, after a round in which it could not reach this one.
-                Some((Decision::Prevail, _)) if !has_prevailed => has_prevailed = true,
-                Some((Decision::Prevail, _)) | None => {
+            self.publish_usage();
+            let others = self.search().await;
+            match member.end_search(&self.introducer.own(), &others) {
+                SearchOutcome::Yield { rival } => break rival,
+                SearchOutcome::Wait { rival } => {
+                    self.faults.set(Fault::SecondCluster, Some(leaderless(rival)));
+                }
+                SearchOutcome::Repeat => {
+                    self.faults.set(Fault::SecondCluster, None);
+                }
+                SearchOutcome::Serve => {
+                    self.faults.set(Fault::SecondCluster, None);
                     self.faults.set(Fault::Searching, None);
                     self.publish_usage();
                     pause = (2 * pause).min(PAUSE_MAX);
                 }
             }
             tokio::select! {
-                () = sleep(pause), if !self.addresses.is_empty() => {}
+                () = sleep(pause), if !self.addresses.is_empty() || self.unused_at.is_some() => {}
                 Ok(()) = self.heard_of.changed() => {}
                 else => std::future::pending().await,
             }
@@ -81,28 +75,31 @@ impl SplitWatcher {
         self.yield_to(rival).await
     }
 
-    /// The most urgent decision about the nodes of other clusters, with the number of the node that causes it.
-    async fn search(&self) -> Option<(Decision, u64)> {
-        self.publish_usage();
+    /// Returns the nodes that respond at the known addresses or have introduced themselves, while this node is alone.
+    async fn search(&self) -> Vec<Introduction> {
         if !self.introducer.own().is_alone() {
-            return None;
+            return Vec::new();
         }
         let asked = self.addresses.iter().map(|address| self.introducer.ask(address));
         let responses = futures::future::join_all(asked).await;
         let visitor = self.heard_of.borrow().clone();
-        let own = self.introducer.own();
-        let others = responses.into_iter().flatten().chain(visitor);
-        others.filter_map(|other| Some((decide(&own, &other)?, node_number(other.id)))).max()
+        responses.into_iter().flatten().chain(visitor).collect()
     }
 
-    async fn yield_to(self, rival: u64) -> NodeError {
+    async fn yield_to(mut self, rival: u64) -> NodeError {
         let found = format!(
             "this node was restored or lost its log, and has a chain apart from its cluster, which node {rival} belongs to"
         );
         // From now on this chain takes no transaction.
         self.faults.set(Fault::SecondCluster, Some(found.clone()));
         self.publish_usage();
-        match self.unused_at.filter(|_| self.is_unused()) {
+        // After a crash, acknowledged transactions may be only in the log.
+        let last = self.raft.borrow().last_log_index;
+        if self.raft.wait_for(|status| status.applied_index >= last).await.is_err() {
+            self.unused_at = None;
+        }
+        self.publish_usage();
+        match self.unused_at {
             Some(unused_at) => {
                 super::retirement::wait_until_possible(&self.store, &self.faults, &found).await;
                 tracing::warn!("{found}: no client has used that chain, so it is given up");
@@ -117,28 +114,26 @@ impl SplitWatcher {
         }
     }
 
-    fn is_unused(&self) -> bool {
-        self.unused_at == Some(self.store.applied().next_admission)
-    }
-
-    fn publish_usage(&self) {
+    fn publish_usage(&mut self) {
+        self.unused_at = self.unused_at.and_then(|mark| advance_usage(mark, &self.store));
         let is_held = self.faults.has(Fault::Searching) || self.faults.has(Fault::SecondCluster);
-        self.introducer.set_usage(Usage { is_held, is_unused: self.is_unused() });
+        self.introducer.set_usage(Usage { is_held, is_unused: self.unused_at.is_some() });
     }
 }
 
-/// Decides which of two clusters yields. Returns `None` if the other node is not in a second cluster.
-fn decide(own: &Introduction, other: &Introduction) -> Option<Decision> {
-    if other.members.is_empty() || other.members.contains_key(&own.id) || !own.is_alone() {
-        return None;
+/// Returns the current usage mark of a chain.
+pub(crate) fn usage_mark(store: &Store) -> UsageMark {
+    UsageMark {
+        height: store.head_number(),
+        next_admission: store.applied().next_admission,
+        command_index: store.development().index,
     }
-    if other.members.len() > 1 {
-        return Some(if other.leader.is_some() { Decision::Yield } else { Decision::Wait });
-    }
-    let rank = |node: &Introduction| {
-        (!node.usage.is_held, !node.usage.is_unused, Reverse((node_number(node.id), node.id)))
-    };
-    Some(if rank(own) > rank(other) { Decision::Prevail } else { Decision::Yield })
+}
+
+/// Returns the current mark if no client has used the chain since `mark`.
+pub(crate) fn advance_usage(mark: UsageMark, store: &Store) -> Option<UsageMark> {
+    let is_empty = |number| matches!(store.header(number), Ok(Some(header)) if header.transaction_root_is_empty());
+    mark.advance(usage_mark(store), is_empty, None)
 }
 
 fn leaderless(rival: u64) -> String {
@@ -152,40 +147,4 @@ fn leaderless(rival: u64) -> String {
 pub(crate) fn is_own_chain(store: &Store) -> bool {
     let first = store.header(1).unwrap_or_else(|_| Some(store.head()));
     first.is_none_or(|first| Origin::is_marked(&first))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn node(id: u64, members: &[u64], is_held: bool, is_unused: bool) -> Introduction {
-        let members = members.iter().map(|id| (*id, String::new())).collect();
-        let usage = Usage { is_held, is_unused };
-        Introduction { id, members, leader: Some(id), usage, ..Introduction::default() }
-    }
-
-    #[test]
-    fn of_two_sole_members_exactly_one_yields() {
-        let usages = [(false, false), (false, true), (true, false), (true, true)];
-        for (first, second) in usages.into_iter().flat_map(|a| usages.map(|b| (a, b))) {
-            let (a, b) = (node(1, &[1], first.0, first.1), node(2, &[2], second.0, second.1));
-            // A node that serves goes before one that is held, then a used chain, then the lower number.
-            let expected = match first <= second {
-                true => (Some(Decision::Prevail), Some(Decision::Yield)),
-                false => (Some(Decision::Yield), Some(Decision::Prevail)),
-            };
-            assert_eq!((decide(&a, &b), decide(&b, &a)), expected, "{first:?} {second:?}");
-        }
-    }
-
-    #[test]
-    fn a_sole_member_yields_to_a_living_cluster() {
-        let own = node(1, &[1], false, false);
-        let living = node(2, &[2, 3], false, true);
-        assert_eq!(decide(&own, &living), Some(Decision::Yield));
-        assert_eq!(decide(&own, &Introduction { leader: None, ..living }), Some(Decision::Wait));
-        assert_eq!(decide(&own, &node(2, &[], false, true)), None, "a node without a log");
-        assert_eq!(decide(&own, &node(2, &[1, 2], false, true)), None, "a removed member");
-        assert_eq!(decide(&own, &own), None, "its own address");
-    }
 }

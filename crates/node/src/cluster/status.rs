@@ -5,9 +5,10 @@
 //! leader ([`super::monitor`]). A response is valid for three seconds; the first one after a longer gap sets the position that the member must reach to
 //! be in sync again.
 
-use super::{comparison::ChainPoint, faults::Faults, monitor::PeerMonitor, peer_table::PeerTable};
+use super::{faults::Faults, monitor::PeerMonitor, peer_table::PeerTable};
 use crate::chain::Chain;
 use blockraft_api::{ClusterStatus, FollowStatus, MemberStatus, Role, SyncRange};
+use blockraft_cluster::ChainPoint;
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_raft::RaftStatus;
 use blockraft_replica::Origin;

@@ -21,12 +21,10 @@ pub(crate) const FEATURES: &str = "settings,fromBlock,gasLimit,blockTimeMs,empty
     londonBlock,arrowGlacierBlock,grayGlacierBlock,shanghaiTime,cancunTime,pragueTime,osakaTime,bpo1Time,bpo2Time,bpo3Time,\
     bpo4Time,bpo5Time,amsterdamTime,cluster version V2";
 
-/// Returns the status of `leader`, if it responds and a majority has confirmed its leadership.
-pub(crate) async fn leader_status(peers: &Peers, leader: NodeId) -> Option<NodeStatus> {
-    match peers.ask(leader, &Request::Status).await.ok()? {
-        Response::Status(status) if status.leader == Some(node_number(leader)) => Some(status),
-        _ => None,
-    }
+/// Returns whether `leader` responds that a majority has confirmed its leadership.
+pub(crate) async fn confirms_leadership(peers: &Peers, leader: NodeId) -> bool {
+    let response = peers.ask(leader, &Request::Status).await;
+    matches!(response, Ok(Response::Status(status)) if status.leader == Some(node_number(leader)))
 }
 
 /// Responds to [`Request::Status`].

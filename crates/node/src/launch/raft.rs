@@ -5,11 +5,12 @@ use crate::{
     chain::{
         Chain, application::ChainApplication, donor::DonorService, gap::Gap, persister::Persistence,
     },
-    cluster::{gate::ProgramGate, monitor::PeerMonitor},
+    cluster::{gate::ProgramGate, monitor::PeerMonitor, split_brain::usage_mark},
     error::NodeError,
     peers::Peers,
 };
-use blockraft_primitives::{AdmissionId, NodeId, limits::LOG_BYTES_MAX};
+use blockraft_cluster::UsageMark;
+use blockraft_primitives::{NodeId, limits::LOG_BYTES_MAX};
 use blockraft_raft::{
     Handler, Member, RaftConfig, RaftNode, Spawner, Transport, TransportConfig, members_at,
 };
@@ -20,7 +21,7 @@ use tokio::{net::TcpListener, sync::watch};
 pub(super) struct Restored {
     /// The members of the cluster that the backup was taken in.
     pub(super) members: BTreeMap<NodeId, Member>,
-    pub(super) next_admission: AdmissionId,
+    pub(super) usage: UsageMark,
 }
 
 /// Raft and the transport below it.
@@ -48,8 +49,7 @@ impl Consensus {
             || (stored.position.is_none() && chain.store.head() != chain.store.genesis().header);
         let members = members_at(&stored)?;
         let is_restored = !members.is_empty() && !members.contains_key(&identity.node_id);
-        let restored =
-            is_restored.then_some(Restored { members, next_admission: stored.next_admission });
+        let restored = is_restored.then(|| Restored { members, usage: usage_mark(&chain.store) });
         let (applied, progress) =
             watch::channel(chain.store.applied().position.map_or(0, |position| position.index));
         let application = Arc::new(ChainApplication {

@@ -43,8 +43,9 @@ use crate::{
     sharing::{distributor::Distributor, senders::Recovery, watcher::ClusterWatcher},
 };
 use blockraft_api::{ClusterStatus, Submission};
+use blockraft_cluster::UsageMark;
 use blockraft_execution::Watchdog;
-use blockraft_primitives::{AdmissionId, limits::SUBMISSION_QUEUE_LEN_MAX, node_number};
+use blockraft_primitives::{limits::SUBMISSION_QUEUE_LEN_MAX, node_number};
 use blockraft_raft::{Member, RaftNode, Spawner};
 use blockraft_rpc::MemberCalls;
 use std::{
@@ -105,7 +106,7 @@ impl Tasks {
         let faults = Faults::default();
         let source = (mode, sources.has_url());
         let monitor =
-            Arc::new(PeerMonitor::new(chain.store.clone(), source, peers.clone(), faults.clone()));
+            Arc::new(PeerMonitor::new(chain.clone(), source, peers.clone(), faults.clone()));
         spawner.spawn_critical("peer monitor", monitor.clone().run());
         let launcher =
             Launcher { config, builder, chain, peers: &peers, spawner, mode, faults, monitor };
@@ -214,10 +215,14 @@ impl Launcher<'_> {
         // A backup can be restored again, but an imported chain or a consensus client's chain may be the only copy.
         let is_replaceable = is_own_chain(&self.chain.store);
         let unused_at = match restored {
-            Some(restored) => Some(restored.next_admission),
-            None => is_replaceable.then(AdmissionId::default),
+            Some(restored) => Some(restored.usage),
+            None => is_replaceable.then(|| UsageMark {
+                height: self.chain.store.genesis().header.number,
+                ..UsageMark::default()
+            }),
         };
-        let split = SplitWatcher {
+        let mut split = SplitWatcher {
+            raft: raft.status(),
             store: self.chain.store.clone(),
             introducer: introducer.clone(),
             addresses: self.other_addresses(restored),

@@ -1,21 +1,21 @@
 //! Resets a data directory whose chain is being abandoned.
 
 use super::heal::{on_worker, retry_while_locked};
-use crate::NodeError;
-use blockraft_primitives::AdmissionId;
+use crate::{NodeError, cluster::split_brain::advance_usage};
+use blockraft_cluster::UsageMark;
 use blockraft_storage::Store;
 use std::path::Path;
 
 /// Retires a directory's chain, so that its node rejoins the cluster as if it had lost its disk. If `unused_at` is given and
-/// differs from the next admission id, a client has used the chain, and it is left unchanged.
+/// a client has used the chain since that mark, it is left unchanged.
 pub async fn reset_to_genesis(
     datadir: &Path,
-    unused_at: Option<AdmissionId>,
+    unused_at: Option<UsageMark>,
 ) -> Result<(), NodeError> {
     let datadir = datadir.to_owned();
     on_worker(move || {
         let store = retry_while_locked(|| Store::open(&datadir))?;
-        if unused_at.is_some_and(|unused| store.applied().next_admission != unused) {
+        if unused_at.is_some_and(|mark| advance_usage(mark, &store).is_none()) {
             return Ok(());
         }
         let reason = match unused_at {

@@ -8,12 +8,13 @@ use super::{
 use crate::{
     Application, Handler, HandlerError, Plane, Spawner, StateTransfer,
     codec::{decode, encode},
-    quarantine::{Admission, Quarantine, refusal},
+    quarantine::{Quarantine, refusal},
     runtime,
     state_machine::StateMachine,
     state_transfer::{offer::Offer, retention::Holds},
-    types::{LogId, SnapshotMeta, TypeConfig, Vote},
+    types::{SnapshotMeta, TypeConfig, Vote},
 };
+use blockraft_cluster::{Admission, EntryId};
 use blockraft_primitives::NodeId;
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
@@ -45,7 +46,7 @@ impl Handler for RaftHandler {
                 ready(Ok(self.probes.respond(self.quarantine.is_active()))).boxed()
             }
             Plane::Control if kind == COMPARE => {
-                let ids = decode::<Vec<LogId>>(&payload);
+                let ids = decode::<Vec<EntryId>>(&payload);
                 ready(answer(ids.map(|ids| self.quarantine.compare(&ids)))).boxed()
             }
             Plane::Control | Plane::Replication => {

@@ -86,7 +86,7 @@ pub(super) fn spawn(
             let excluded = transport.excluded().into_iter();
             now.transfers.extend(excluded.map(|id| (id, TransferStatus::NeedsUpgrade)));
             now.is_quarantined = quarantine.is_active();
-            now.outvoted_by = quarantine.outvoted_by();
+            now.contradicted_by = quarantine.contradicted_by();
             learn_addresses(&transport, &now);
             sender.send_if_modified(|before| {
                 let changed = *before != now;

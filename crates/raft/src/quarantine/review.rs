@@ -1,12 +1,13 @@
 //! The task that stores the quarantine, and asks the voters whether it may end.
 
-use super::{LogMatch, Quarantine, StateRelation};
+use super::Quarantine;
 use crate::{
     LogDevice, Plane, RaftStatus, Spawner, Transport, TransportError,
     codec::{decode, encode},
     network::COMPARE,
     runtime::{self, Instant, sleep},
 };
+use blockraft_cluster::LogMatch;
 use blockraft_primitives::NodeId;
 use bytes::Bytes;
 use futures::future::join_all;
@@ -34,9 +35,9 @@ impl Review {
     pub(crate) async fn run(self) {
         let (mut stored, mut retry_at) = (self.log.is_quarantined(), Instant::now());
         loop {
-            let (is_active, has_rival) = {
+            let (is_active, needs_review) = {
                 let state = self.quarantine.state.lock();
-                (state.is_active, state.rival.is_some())
+                (state.is_active(), state.needs_review())
             };
             if is_active != stored && Instant::now() >= retry_at {
                 match self.store(is_active).await {
@@ -44,7 +45,7 @@ impl Review {
                     false => retry_at = Instant::now() + STORE_RETRY_PAUSE,
                 }
             }
-            if is_active || has_rival || stored {
+            if needs_review || stored {
                 self.decide(self.ask_voters().await);
                 sleep(PAUSE).await;
             } else {
@@ -86,42 +87,16 @@ impl Review {
     fn decide(&self, responses: BTreeMap<NodeId, LogMatch>) {
         let status = self.status.borrow().clone();
         let mut state = self.quarantine.state.lock();
-        let verdict = |(id, log)| Some((id, confirms(log, *state.relations.get(&id)?)));
-        let mut verdicts: BTreeMap<_, _> = responses.into_iter().filter_map(verdict).collect();
-        verdicts.insert(status.id, true);
-        let says = |id: NodeId, verdict: bool| verdicts.get(&id) == Some(&verdict);
-        let voters = || status.members.iter().filter(|member| member.voter);
-        let majority_says = |verdict| {
-            2 * voters().filter(|voter| says(voter.id, verdict)).count() > voters().count()
-        };
-        if state.is_active && majority_says(true) {
-            tracing::info!(
+        let was_active = state.is_active();
+        state.review(&status.view(), &responses);
+        match (was_active, state.is_active()) {
+            (true, false) => tracing::info!(
                 "a majority confirms this member's log: it acknowledges and votes again"
-            );
-            state.is_active = false;
-        } else if !state.is_active && state.rival.is_some() && majority_says(false) {
-            // A voter that was far behind confirms any history, and may have continued with the rival's since.
-            tracing::error!(
+            ),
+            (false, true) => tracing::error!(
                 "TWO CHAINS: a majority has withdrawn its confirmation of this member's log: it neither acknowledges nor votes"
-            );
-            state.is_active = true;
+            ),
+            _ => {}
         }
-        state.rival.take_if(|rival| {
-            rival.leader_id.term < status.term || says(rival.leader_id.voted_for, true)
-        });
-        // Raft cannot follow a second leader of the same term, so the rival need not be the leader that it knows.
-        let mut leaders =
-            status.leader.into_iter().chain(state.rival.map(|rival| rival.leader_id.voted_for));
-        let is_outvoted = state.is_active && majority_says(false);
-        state.outvoted_by = leaders.find(|leader| is_outvoted && says(*leader, false));
-    }
-}
-
-/// Whether a voter confirms this member's history.
-fn confirms(log: LogMatch, state: StateRelation) -> bool {
-    match log {
-        LogMatch::Agrees => state != StateRelation::Differs,
-        LogMatch::Purged => state == StateRelation::Same,
-        LogMatch::Contradicts => false,
     }
 }

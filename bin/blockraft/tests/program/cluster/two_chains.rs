@@ -367,3 +367,59 @@ async fn an_outvoted_member_with_three_retired_generations_waits_for_a_removal()
     let newest = run(&node.datadir, &["db", "retired", "list"]).unwrap()["retired"][2].take();
     assert_eq!((&newest["name"], &newest["blockHash"]), (&json!("chain-4"), &head));
 }
+
+/// `BLOCKRAFT_WRONG_ROOT_RUNS=30` repeats the scenario.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_with_a_wrong_root_rejoins_and_its_followers_keep_their_data() {
+    let runs = std::env::var("BLOCKRAFT_WRONG_ROOT_RUNS").map_or(1, |runs| runs.parse().unwrap());
+    for run in 0..runs {
+        let (_dir, mut net) = start("0");
+        let (first, _) = pay(&mut net, 1, 0).await;
+        net.node(1).set("BLOCKRAFT_INJECT_WRONG_ROOT", "2".to_owned());
+        net.node(1).replace().await;
+        until_ready(net.node(1)).await;
+        lead(&mut net, 1).await;
+        let identities = |net: &Devnet| -> Vec<_> {
+            net.nodes.iter().map(|node| fs::read(node.datadir.join("identity")).ok()).collect()
+        };
+        let before = identities(&net);
+
+        // Each run places the block at another moment of the members' rounds of probes.
+        tokio::time::sleep(Duration::from_millis(run * 137 % 1000)).await;
+        let (second, raw) = transfer(&net.keys[1], 0, Address::repeat_byte(1));
+        call(&net.node(1).client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+        let has_new_log = async || (identities(&net)[0] != before[0]).then_some(());
+        eventually("the faulty leader abandons its chain", PATIENCE, has_new_log).await;
+        until_ready(net.node(1)).await;
+
+        let (third, _) = pay(&mut net, 2, 2).await;
+        let clients: Vec<_> = net.nodes.iter().map(Node::client).collect();
+        for client in &clients {
+            for hash in [first, second, third] {
+                receipt(client, hash).await;
+            }
+        }
+        assert_same_chain(&clients).await;
+        assert_eq!(identities(&net)[1..], before[1..], "run {run}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_chain_with_an_instant_block_stays_when_its_former_cluster_returns() {
+    let (dir, mut net) = start_led_by_first().await;
+    let backup = dir.path().join("backup");
+    run(&net.node(1).datadir, &["snapshot", "save", backup.to_str().unwrap()]).unwrap();
+    for node in &mut net.nodes {
+        kill(node).await;
+    }
+    restore(net.node(1), &backup);
+    net.node(1).restart();
+    until_ready(net.node(1)).await;
+    let (hash, _) = pay(&mut net, 1, 1).await;
+
+    net.node(2).restart();
+    net.node(3).restart();
+    // The advice follows the colon once the node has decided to keep its chain.
+    until_fault(net.node(1), "belongs to: ").await;
+    receipt(&net.node(1).client(), hash).await;
+}

@@ -84,7 +84,9 @@ pub(super) async fn rolled_back_disk(mutant: Option<Mutant>) {
     for host in [stray, imaged, behind] {
         cluster.restart(host, rng::millis(0..=3000));
     }
-    cluster.until("the stray is outvoted", || status(&cluster, stray).outvoted_by.is_some()).await;
+    cluster
+        .until("the stray is outvoted", || status(&cluster, stray).contradicted_by.len() == 2)
+        .await;
     cluster.wipe(stray, Duration::ZERO);
     history::forget_stray();
     cluster.settle().await;

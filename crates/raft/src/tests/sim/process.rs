@@ -1,5 +1,5 @@
-//! The process of a simulated machine: a [`RaftNode`], its clients, and the membership reconciliation that the `node` crate
-//! performs.
+//! The process of a simulated machine: a [`RaftNode`], its clients, the node's replacement policy, and an operator that
+//! adds and removes machines.
 
 use super::{
     Host, Mutant,
@@ -17,6 +17,7 @@ use crate::{
     tests::harness::{CLUSTER, Echo},
     types::{LogId, log_id},
 };
+use blockraft_cluster::{DueChange, Introduction, Verdict, classify, due_change, has_caught_up};
 use blockraft_primitives::{AppliedPosition, NodeId, node_number, raft_id};
 use blockraft_storage::Identity;
 use bytes::Bytes;
@@ -138,26 +139,27 @@ async fn approach(
     status: &RaftStatus,
     roster: BTreeSet<NodeId>,
 ) -> Result<(), MembershipChangeError> {
-    if status.is_changing {
-        return raft.complete_change().await;
+    let view = status.view();
+    match due_change(&view) {
+        Some(DueChange::Completion) => return raft.complete_change().await,
+        Some(DueChange::Return { id, instead_of }) => return raft.promote(id, instead_of).await,
+        None => {}
     }
-    let surplus = || status.members.iter().filter(|member| !roster.contains(&member.id));
     for id in roster.iter().copied() {
-        let host = node_number(id);
-        let former = |voter| {
-            surplus()
-                .filter(|m| m.voter == voter && node_number(m.id) == host)
-                .map(|m| m.id)
-                .collect()
-        };
-        match status.members.iter().find(|member| member.id == id) {
-            None => return raft.add_learner(id, member(host), former(false)).await,
-            Some(known) if known.voter => {}
-            Some(known) if known.matched_index.is_none() => return Ok(()),
-            Some(_) => return raft.promote(id, former(true)).await,
+        let (host, found) = (node_number(id), Introduction { id, ..Introduction::default() });
+        if let Verdict::TakeIn { instead_of } = classify(&view, host, &found) {
+            return raft.add_learner(id, member(host), instead_of).await;
+        }
+        if let Some(learner) = status.members.iter().find(|it| it.id == id && !it.voter) {
+            // The operator promotes only new machines.
+            let is_new = view.voters().all(|voter| node_number(voter) != host);
+            return match is_new && has_caught_up(&view, learner) {
+                true => raft.promote(id, BTreeSet::new()).await,
+                false => Ok(()),
+            };
         }
     }
-    match surplus().next() {
+    match status.members.iter().find(|member| !roster.contains(&member.id)) {
         Some(member) => raft.remove(BTreeSet::from([member.id])).await,
         None => Ok(()),
     }

@@ -1,0 +1,278 @@
+//! Compares this member's chain with those of the others.
+//!
+//! Raft keeps chains equal only if no disk loses data and no leader applies a wrong block. Members therefore probe each other
+//! continuously. Each relation follows from the peer's latest response alone, and is dropped when the peer is silent.
+//!
+//! - A member whose chain is not its leader's is not ready, and enters [quarantine](crate::Quarantine).
+//! - While any voter has another chain, a member leads only if a majority is compatible with its own.
+//! - If a leader contradicts a member in two consecutive rounds, an [`Inquiry`] decides whether the member abandons its chain.
+
+use crate::{ChainPoint, Inquiry, Journal, MembershipView, Mutant};
+use alloy_primitives::B256;
+use blockraft_primitives::NodeId;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The number of rounds after which a leader that still leads is known to have a majority without this member.
+const OUTLASTING_ROUND_COUNT: u32 = 8;
+
+/// Another member's application state in relation to this member's.
+///
+/// Rolled-back disks can reuse a term, so equal log ids do not prove equal entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StateRelation {
+    /// One state continues the other.
+    Same,
+    /// The states come from different entries.
+    Differs,
+    /// The member responds, but the states cannot be compared at present.
+    Unknown,
+}
+
+/// The context of a probe, which is needed to evaluate its response.
+#[derive(Clone, Copy, Debug)]
+pub struct Query {
+    /// This member's point. The probe asks for the peer's point at its index, and for the peer's block at its height.
+    pub point: ChainPoint,
+    /// A point that is at least a round old, so that the published status of every voter that acknowledged it includes it.
+    committed: ChainPoint,
+    sequence: u64,
+}
+
+/// A member's response to a probe.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ChainReport {
+    /// The member's current point.
+    pub point: ChainPoint,
+    /// Its point at the requested index, if its journal has one.
+    pub point_at: Option<ChainPoint>,
+    /// The hash of its block at the requested height, if it has one.
+    pub block_hash: Option<B256>,
+    /// The last index of its log.
+    pub last_log_index: u64,
+    /// Whether it leads, and a majority has recently acknowledged that.
+    pub leads: bool,
+    /// Its own result of [`Comparison::is_confirmed`], which is no evidence.
+    pub is_confirmed: bool,
+    /// Whether its chain can unwind blocks.
+    pub can_unwind: bool,
+    /// Whether it keeps a journal. Releases up to 0.3.0 do not, and report the heads of half-applied entries as exact.
+    pub has_journal: bool,
+}
+
+/// This member's chain when a response arrives.
+#[derive(Debug)]
+pub struct LocalChain<'a> {
+    /// The recent points.
+    pub journal: &'a mut Journal,
+    /// The point that the store is at.
+    pub stored: ChainPoint,
+    /// The hash of the local block at the height of the peer's head, if there is one.
+    pub hash_at_peer_head: Option<B256>,
+    /// Whether the chain can unwind blocks.
+    pub can_unwind: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Relation {
+    Unknown,
+    /// One chain continues the other. Their equality is verified up to this log index.
+    Same {
+        index: u64,
+    },
+    /// The chains differ at this height or below.
+    Differs {
+        number: u64,
+    },
+}
+
+/// The latest response of a peer.
+#[derive(Debug)]
+struct Observation {
+    query: Query,
+    report: ChainReport,
+    relation: Relation,
+}
+
+/// The relations of the responding members' chains to this member's.
+#[derive(Debug, Default)]
+pub struct Comparison {
+    peers: BTreeMap<NodeId, Observation>,
+    query_count: u64,
+    /// This member's points at the end of the last two rounds, the older one first.
+    round_ends: [ChainPoint; 2],
+    /// The points of the leaders that contradicted this member in the last round, each with its number of such rounds in a row.
+    rivals: BTreeMap<NodeId, (ChainPoint, u32)>,
+    /// A leader that differed at this member's index, but is followed by voters that do not contradict this member. A revert has
+    /// removed the difference since, or those voters have skipped it by a transfer. Only catching up can show which.
+    tolerated: Option<NodeId>,
+    mutant: Option<Mutant>,
+}
+
+impl Comparison {
+    /// Creates a comparison with a planted bug.
+    pub fn with_mutant(mutant: Option<Mutant>) -> Self {
+        Self { mutant, ..Self::default() }
+    }
+
+    /// Begins a probe while this member is at `point`.
+    pub fn query(&mut self, point: ChainPoint) -> Query {
+        self.query_count += 1;
+        Query { point, committed: self.round_ends[0], sequence: self.query_count }
+    }
+
+    /// Evaluates a response, unless the response to a later probe has overtaken it.
+    pub fn observe(
+        &mut self,
+        view: &MembershipView<'_>,
+        peer: NodeId,
+        query: Query,
+        report: ChainReport,
+        own: LocalChain<'_>,
+    ) {
+        if self.peers.get(&peer).is_some_and(|last| last.query.sequence > query.sequence) {
+            return;
+        }
+        // A state transfer may have brought entries of a later term than the known leader's.
+        let is_current = own.stored.exact.is_none_or(|(term, _)| term <= view.term);
+        let leads = report.leads && view.leader == Some(peer) && is_current;
+        if leads && own.stored.index == query.point.index && own.stored.hash == query.point.hash {
+            own.journal.settle(own.stored, report.last_log_index);
+        }
+        // A leader's log holds every committed entry.
+        let relation = match leads && report.last_log_index < query.committed.index {
+            true => Relation::Differs { number: query.committed.number },
+            false => relate(&query.point, &report, own),
+        };
+        self.peers.insert(peer, Observation { query, report, relation });
+    }
+
+    /// Drops the relation of a peer that has not responded.
+    pub fn forget(&mut self, peer: NodeId) {
+        self.peers.remove(&peer);
+    }
+
+    /// Concludes a round in which all members were probed, while this member is at `now`. `contradicted_by` is the result of
+    /// [`Quarantine::contradicted_by`](crate::Quarantine::contradicted_by). Returns the inquiry to carry out, if one is due.
+    pub fn end_round(
+        &mut self,
+        view: &MembershipView<'_>,
+        contradicted_by: &BTreeSet<NodeId>,
+        now: ChainPoint,
+    ) -> Option<Inquiry> {
+        self.peers.retain(|id, _| view.members.iter().any(|member| member.id == *id));
+        self.round_ends = [self.round_ends[1], now];
+        let differing = self.peers.keys().filter(|id| self.difference(**id).is_some());
+        let contradicting: BTreeSet<_> = differing.chain(contradicted_by).copied().collect();
+        // A member in quarantine misses changes of the membership. Any peer then stands in for a leader that it cannot probe.
+        let is_leader_unknown =
+            view.leader.is_some_and(|id| view.members.iter().all(|it| it.id != id));
+        let rivals = self.peers.iter().filter(|(id, peer)| {
+            (peer.report.leads || is_leader_unknown) && contradicting.contains(*id)
+        });
+        let rounds = |id| self.rivals.get(id).map_or(1, |(_, rounds)| rounds.saturating_add(1));
+        let rivals: BTreeMap<_, _> =
+            rivals.map(|(id, peer)| (*id, (peer.report.point, rounds(id)))).collect();
+        let earlier = std::mem::replace(&mut self.rivals, rivals);
+        self.tolerated = None;
+        let (leader, (point, rounds)) =
+            earlier.into_iter().find(|(id, _)| self.rivals.contains_key(id))?;
+
+        // A voter that has not reached the leader's point is merely behind, and counts for neither side.
+        let caught_up = view.voters().filter(|id| {
+            self.peers.get(id).is_some_and(|peer| peer.report.point.index >= point.index)
+        });
+        let (witnesses, others): (BTreeSet<_>, BTreeSet<_>) = caught_up.partition(|id| {
+            let Observation { query, report, .. } = &self.peers[id];
+            contradicting.contains(id) || report.last_log_index < query.committed.index
+        });
+        let is_undecided = !others.is_empty() && !view.is_majority(|id| witnesses.contains(&id));
+        if is_undecided && rounds >= OUTLASTING_ROUND_COUNT && point.index > now.index {
+            self.tolerated = self.peers[&leader].report.leads.then_some(leader);
+        }
+        Some(Inquiry { leader, point, witnesses, mutant: self.mutant })
+    }
+
+    /// Returns the relations on which the quarantine and Raft's votes are based.
+    pub fn state_relations(&self) -> BTreeMap<NodeId, StateRelation> {
+        let state = |id, relation| match relation {
+            _ if self.tolerated == Some(id) => StateRelation::Same,
+            Relation::Same { .. } => StateRelation::Same,
+            Relation::Differs { .. } => StateRelation::Differs,
+            Relation::Unknown => StateRelation::Unknown,
+        };
+        self.peers.iter().map(|(id, peer)| (*id, state(*id, peer.relation))).collect()
+    }
+
+    /// Returns whether a majority of the voters has recently had this member's chain. Releases up to 0.3.0 act on it.
+    pub fn is_confirmed(&self, view: &MembershipView<'_>) -> bool {
+        if self.mutant == Some(Mutant::LeaderOpinionTrusted) {
+            let is_lower = |peer: &Observation| peer.report.point.number <= peer.query.point.number;
+            return view
+                .is_majority(|id| id == view.id || self.peers.get(&id).is_some_and(is_lower));
+        }
+        self.has_majority(view, self.round_ends[0].index)
+    }
+
+    /// Returns the leader and the height at which its chain differs, if it does.
+    pub fn differing_leader(&self, view: &MembershipView<'_>) -> Option<(NodeId, u64)> {
+        view.leader.and_then(|leader| Some((leader, self.difference(leader)?)))
+    }
+
+    /// Returns a voter with another chain and the height at which it differs, unless a majority has this member's chain.
+    pub fn contested_by(&self, view: &MembershipView<'_>) -> Option<(NodeId, u64)> {
+        let differing = view.voters().find_map(|voter| Some((voter, self.difference(voter)?)));
+        differing.filter(|_| !self.has_majority(view, 0))
+    }
+
+    fn difference(&self, peer: NodeId) -> Option<u64> {
+        let Relation::Differs { number } = self.peers.get(&peer)?.relation else { return None };
+        Some(number)
+    }
+
+    /// Returns whether a majority of the voters has had this member's chain at log index `from` or later.
+    fn has_majority(&self, view: &MembershipView<'_>, from: u64) -> bool {
+        view.is_majority(|id| {
+            let relation = self.peers.get(&id).map(|peer| peer.relation);
+            id == view.id || matches!(relation, Some(Relation::Same { index }) if index >= from)
+        })
+    }
+}
+
+/// Relates a peer's chain to this member's, which was at `asked` when it sent the probe.
+fn relate(asked: &ChainPoint, report: &ChainReport, own: LocalChain<'_>) -> Relation {
+    let (now, theirs) = (own.journal.current(own.stored, own.can_unwind), report.point);
+    if theirs.index == 0 || asked.index == 0 {
+        return Relation::Unknown;
+    }
+    let only_grows = !own.can_unwind && !report.can_unwind;
+    let differs = Relation::Differs { number: theirs.number.min(now.number) };
+
+    // Two exact points of one index decide on every kind of chain.
+    let is_exact = theirs.exact.is_some() && (report.has_journal || only_grows);
+    let at_their_index = own.journal.at(theirs.index).map(|own| (own, theirs, is_exact));
+    let at_own_index = report.point_at.map(|theirs| (*asked, theirs, asked.exact.is_some()));
+    for (own, theirs, are_exact) in at_their_index.into_iter().chain(at_own_index) {
+        if own.matches(&theirs) {
+            return Relation::Same { index: own.index };
+        } else if are_exact {
+            return differs;
+        }
+    }
+
+    // Otherwise the member with the higher index must have the other's head, unless an entry may have unwound it.
+    let (head, hash_ahead, height_ahead) = match theirs.index < asked.index {
+        true => (theirs, own.hash_at_peer_head, now.number),
+        false => (*asked, report.block_hash, theirs.number),
+    };
+    let is_missing = hash_ahead.is_some() || height_ahead < head.number;
+    if hash_ahead == Some(head.hash) {
+        Relation::Same { index: 0 }
+    } else if only_grows && is_missing {
+        differs
+    } else {
+        Relation::Unknown
+    }
+}
+
+#[cfg(test)]
+mod tests;

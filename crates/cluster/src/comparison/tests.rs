@@ -1,0 +1,189 @@
+//! Relations between two chains, and the evidence that condemns one.
+
+use super::*;
+use crate::{Member, MemberStatus};
+use StateRelation::{Differs, Same, Unknown};
+
+/// A member of a chain on which every entry is a block. All chains share the first five blocks.
+#[derive(Clone, Copy, Debug)]
+struct Replica {
+    /// The name of the chain. Chain `r` has refused every block after the fifth.
+    chain: u8,
+    index: u64,
+    /// The first index of the journal.
+    since: u64,
+}
+
+fn running(chain: u8, index: u64) -> Replica {
+    Replica { chain, index, since: 1 }
+}
+
+fn restarted(chain: u8, index: u64) -> Replica {
+    Replica { chain, index, since: index + 1 }
+}
+
+impl Replica {
+    fn point(self, index: u64) -> ChainPoint {
+        let number = if self.chain == b'r' { index.min(5) } else { index };
+        let mut hash = B256::with_last_byte(number as u8);
+        hash[0] = if number > 5 { self.chain } else { 0 };
+        ChainPoint { index, number, hash, exact: Some((1, 0)) }
+    }
+
+    fn hash(self, number: u64) -> Option<B256> {
+        (number <= self.point(self.index).number).then(|| self.point(number).hash)
+    }
+
+    fn journal(self) -> Journal {
+        let mut journal = Journal::default();
+        (self.since..=self.index).for_each(|index| journal.record(self.point(index)));
+        journal
+    }
+
+    fn report(self, asked: &ChainPoint, can_unwind: bool) -> ChainReport {
+        let mut journal = self.journal();
+        ChainReport {
+            point: journal.current(self.point(self.index), can_unwind),
+            point_at: journal.at(asked.index),
+            block_hash: self.hash(asked.number),
+            last_log_index: self.index,
+            leads: false,
+            is_confirmed: true,
+            can_unwind,
+            has_journal: true,
+        }
+    }
+
+    fn probe(
+        self,
+        comparison: &mut Comparison,
+        peer: NodeId,
+        can_unwind: bool,
+        respond: impl Fn(&ChainPoint) -> ChainReport,
+    ) {
+        let (journal, stored) = (&mut self.journal(), self.point(self.index));
+        let query = comparison.query(journal.current(stored, can_unwind));
+        let report = respond(&query.point);
+        let hash_at_peer_head = self.hash(report.point.number);
+        let own = LocalChain { journal, stored, hash_at_peer_head, can_unwind };
+        comparison.observe(&view(&[]), peer, query, report, own);
+    }
+}
+
+/// Returns the view of member 1, whose leader is member 2.
+fn view(members: &[MemberStatus]) -> MembershipView<'_> {
+    MembershipView { id: 1, term: 1, leader: Some(2), members, ..MembershipView::default() }
+}
+
+fn voters() -> [MemberStatus; 3] {
+    [1, 2, 3].map(|id| MemberStatus {
+        id,
+        member: Member::default(),
+        voter: true,
+        matched_index: None,
+        answers: None,
+    })
+}
+
+fn without_journal(report: ChainReport) -> ChainReport {
+    ChainReport { has_journal: false, point_at: None, can_unwind: false, ..report }
+}
+
+#[test]
+fn chains_are_compared_at_any_lag_and_in_both_directions() {
+    for (claim, first, second, expected) in [
+        ("equal", running(b'a', 9), running(b'a', 9), [Same, Same]),
+        ("lagging", running(b'a', 9), running(b'a', 6), [Same, Same]),
+        ("behind the fork", running(b'a', 9), running(b'b', 5), [Same, Same]),
+        ("another block", running(b'a', 9), running(b'b', 6), [Differs, Differs]),
+        ("a refused block", running(b'a', 9), running(b'r', 6), [Differs, Differs]),
+        ("lagging, restarted", restarted(b'a', 9), restarted(b'a', 6), [Same, Same]),
+        ("possibly reverted", restarted(b'a', 9), running(b'b', 6), [Differs, Unknown]),
+        ("possibly unwound", restarted(b'r', 9), running(b'a', 6), [Differs, Unknown]),
+        ("possibly half applied", restarted(b'b', 9), running(b'a', 9), [Differs, Unknown]),
+    ] {
+        for (own, other) in [(first, second), (second, first)] {
+            let found = [false, true].map(|can_unwind| {
+                let mut comparison = Comparison::default();
+                own.probe(&mut comparison, 3, can_unwind, |at| other.report(at, can_unwind));
+                comparison.state_relations()[&3]
+            });
+            assert_eq!(found, expected, "{claim}: {own:?}");
+        }
+    }
+}
+
+#[test]
+fn the_point_of_an_earlier_release_may_be_half_applied() {
+    for (can_unwind, expected) in [(false, Differs), (true, Unknown)] {
+        let mut comparison = Comparison::default();
+        let respond = |at: &_| without_journal(running(b'r', 9).report(at, can_unwind));
+        running(b'a', 9).probe(&mut comparison, 3, can_unwind, respond);
+        assert_eq!(comparison.state_relations()[&3], expected);
+    }
+}
+
+#[test]
+fn an_overtaken_response_is_ignored() {
+    let (own, mut comparison) = (running(b'a', 9), Comparison::default());
+    let (journal, stored) = (&mut own.journal(), own.point(9));
+    let old = comparison.query(stored);
+    own.probe(&mut comparison, 3, false, |at| own.report(at, false));
+    let chain = LocalChain { journal, stored, hash_at_peer_head: None, can_unwind: false };
+    comparison.observe(&view(&[]), 3, old, running(b'b', 9).report(&stored, false), chain);
+    assert_eq!(comparison.state_relations()[&3], Same);
+}
+
+#[test]
+fn only_a_majority_with_one_other_chain_condemns_a_member() {
+    let members = voters();
+    for (claim, own, leader, third, expected) in [
+        ("both have another chain", b'a', (b'b', 9), Some((b'b', 9)), true),
+        ("both refused its block", b'a', (b'r', 9), Some((b'r', 9)), true),
+        ("both lost committed entries", b'a', (b'a', 7), Some((b'a', 7)), true),
+        ("only the leader lost entries", b'a', (b'a', 7), Some((b'a', 9)), false),
+        ("two refused the leader's block", b'r', (b'a', 9), Some((b'r', 9)), false),
+        ("the third is behind", b'r', (b'a', 9), Some((b'a', 5)), false),
+        ("the third is silent", b'r', (b'a', 9), None, false),
+        ("three chains", b'a', (b'b', 9), Some((b'c', 9)), false),
+        ("three chains, one a prefix", b'a', (b'r', 9), Some((b'c', 9)), false),
+    ] {
+        for release in [std::convert::identity, without_journal] {
+            let (own, mut comparison) = (running(own, 9), Comparison::default());
+            let peers: Vec<_> = (2..).zip(std::iter::once(leader).chain(third)).collect();
+            let respond = |(id, (chain, index)), at: &_| {
+                release(ChainReport { leads: id == 2, ..running(chain, index).report(at, false) })
+            };
+            let rounds = [(); 4].map(|()| {
+                for peer in &peers {
+                    own.probe(&mut comparison, peer.0, false, |at| respond(*peer, at));
+                }
+                let inquiry = comparison.end_round(&view(&members), &BTreeSet::new(), own.point(9));
+                inquiry.is_some_and(|inquiry| {
+                    let reports = peers.iter().map(|peer| (peer.0, respond(*peer, &inquiry.point)));
+                    inquiry.condemns(&view(&members), &reports.collect())
+                })
+            });
+            assert_eq!((rounds[0], rounds[3]), (false, expected), "{claim}");
+        }
+    }
+}
+
+#[test]
+fn a_member_catches_up_with_a_lasting_leader_whose_followers_do_not_contradict_it() {
+    let (own, leader, members) = (running(b'r', 7), running(b'a', 9), voters());
+    for (third, expected) in [(restarted(b'a', 9), Same), (running(b'a', 9), Differs)] {
+        let mut comparison = Comparison::default();
+        for _ in 0..=OUTLASTING_ROUND_COUNT {
+            own.probe(&mut comparison, 2, false, |at| ChainReport {
+                leads: true,
+                ..leader.report(at, false)
+            });
+            own.probe(&mut comparison, 3, false, |at| third.report(at, false));
+            assert_eq!(comparison.state_relations()[&2], Differs);
+            comparison.end_round(&view(&members), &BTreeSet::new(), own.point(7));
+        }
+        assert_eq!(comparison.state_relations()[&2], expected);
+        assert!(comparison.differing_leader(&view(&members)).is_some(), "it is not ready");
+    }
+}

@@ -1,0 +1,167 @@
+//! A node without a log. It founds a cluster with the other initial members once all respond and none has a log; otherwise it waits
+//! until a cluster adds it.
+
+use crate::{Introduction, Mutant};
+use blockraft_primitives::{NodeId, node_number};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The next step of a node without a log.
+#[derive(Debug, PartialEq, Eq)]
+pub enum FoundingStep {
+    /// Found the cluster of these members.
+    Found(BTreeSet<NodeId>),
+    /// Announce this node to the member at this address.
+    Join(String),
+    /// Try again later. The text says why.
+    Wait(String),
+}
+
+/// The responses of the other initial members, by node number. An error is the text for the operator.
+pub type Introductions = BTreeMap<u64, Result<Introduction, String>>;
+
+/// The founding policy of a node.
+#[derive(Clone, Copy, Debug)]
+pub struct Founder {
+    /// Whether the node may found a cluster. One that has abandoned a chain only joins.
+    pub may_found: bool,
+    /// The bug that a simulator has planted.
+    pub mutant: Option<Mutant>,
+}
+
+impl Founder {
+    /// Decides the next bootstrap step. `is_heard` means that an existing cluster may still count this node as a member.
+    pub fn plan(self, own: &Introduction, answers: &Introductions, is_heard: bool) -> FoundingStep {
+        let number = node_number(own.id);
+        if let Some(member) = answers.values().flatten().find(|other| !other.members.is_empty()) {
+            let leader = member.leader.unwrap_or(member.id);
+            return match member.members.get(&leader) {
+                Some(address) => FoundingStep::Join(address.clone()),
+                None => FoundingStep::Wait(format!(
+                    "node {} has one, and no leader",
+                    node_number(member.id)
+                )),
+            };
+        }
+        if !self.may_found || !own.founders.contains(&number) {
+            return FoundingStep::Wait("this node waits until a cluster takes it in".to_owned());
+        }
+        for (expected, answer) in answers {
+            match answer {
+                Err(_) if self.mutant == Some(Mutant::SilentFoundersIgnored) => {}
+                Err(reason) => {
+                    return FoundingStep::Wait(format!(
+                        "a cluster is founded when all members of --members are there, node {expected} is not: {reason}"
+                    ));
+                }
+                Ok(other) if node_number(other.id) != *expected => {
+                    let got = node_number(other.id);
+                    return FoundingStep::Wait(format!(
+                        "--members names node {expected}, at its address answers node {got}"
+                    ));
+                }
+                Ok(other) if other.founders != own.founders => {
+                    return FoundingStep::Wait(format!(
+                        "--members names the nodes {:?} here and {:?} at node {expected}: make them equal",
+                        own.founders, other.founders
+                    ));
+                }
+                Ok(_) => {}
+            }
+        }
+        if is_heard {
+            return FoundingStep::Wait(
+                "this node listens for a cluster that it belonged to".to_owned(),
+            );
+        }
+        match own.founders.first() {
+            Some(first) if *first != number => {
+                FoundingStep::Wait(format!("node {first} founds the cluster"))
+            }
+            _ => FoundingStep::Found(
+                answers.values().flatten().map(|other| other.id).chain([own.id]).collect(),
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use blockraft_primitives::raft_id;
+
+    fn id(number: u64) -> NodeId {
+        raft_id(number, 5).unwrap()
+    }
+
+    /// A node without a log that was started with `--members` of these numbers.
+    fn newcomer(number: u64, founders: &[u64]) -> Introduction {
+        let founders = founders.iter().copied().collect();
+        Introduction { id: id(number), founders, ..Introduction::default() }
+    }
+
+    fn plan(
+        own: &Introduction,
+        others: &Introductions,
+        may_found: bool,
+        is_heard: bool,
+    ) -> FoundingStep {
+        Founder { may_found, mutant: None }.plan(own, others, is_heard)
+    }
+
+    fn wait(reason: &str) -> FoundingStep {
+        FoundingStep::Wait(reason.to_owned())
+    }
+
+    #[test]
+    fn the_first_of_all_first_members_founds_the_cluster() {
+        let all = [1, 2, 3].map(|number| newcomer(number, &[1, 2, 3]));
+        let plan_of = |number: usize| {
+            let others = all.iter().filter(|other| other.id != all[number - 1].id);
+            let answers = others.map(|other| (node_number(other.id), Ok(other.clone()))).collect();
+            plan(&all[number - 1], &answers, true, false)
+        };
+        assert_eq!(plan_of(1), FoundingStep::Found([1, 2, 3].map(id).into()));
+        assert_eq!(plan_of(2), wait("node 1 founds the cluster"));
+        assert_eq!(plan_of(3), wait("node 1 founds the cluster"));
+    }
+
+    #[test]
+    fn nothing_is_founded_where_a_log_may_be() {
+        let own = newcomer(1, &[1, 2, 3]);
+        let second = Ok(newcomer(2, &[1, 2, 3]));
+        let check = |third, expected| {
+            let answers = BTreeMap::from([(2, second.clone()), (3, third)]);
+            assert_eq!(plan(&own, &answers, true, false), expected);
+        };
+        check(
+            Err("connection refused".to_owned()),
+            wait(
+                "a cluster is founded when all members of --members are there, node 3 is not: connection refused",
+            ),
+        );
+        let members = BTreeMap::from([(2, "old:2".to_owned()), (3, "c:1".to_owned())]);
+        let with_log = Introduction { id: 3, members, ..newcomer(3, &[3]) };
+        check(Ok(with_log.clone()), FoundingStep::Join("c:1".to_owned()));
+        check(
+            Ok(Introduction { leader: Some(2), ..with_log }),
+            FoundingStep::Join("old:2".to_owned()),
+        );
+        check(
+            Ok(newcomer(3, &[3])),
+            wait("--members names the nodes {1, 2, 3} here and {3} at node 3: make them equal"),
+        );
+        check(
+            Ok(newcomer(1, &[1, 2, 3])),
+            wait("--members names node 3, at its address answers node 1"),
+        );
+    }
+
+    #[test]
+    fn a_cluster_of_one_is_founded_when_nothing_else_is_heard() {
+        let own = newcomer(1, &[1]);
+        let alone = |is_founder, is_heard| plan(&own, &BTreeMap::new(), is_founder, is_heard);
+        assert_eq!(alone(true, false), FoundingStep::Found([id(1)].into()));
+        assert_eq!(alone(true, true), wait("this node listens for a cluster that it belonged to"));
+        assert_eq!(alone(false, false), wait("this node waits until a cluster takes it in"));
+    }
+}

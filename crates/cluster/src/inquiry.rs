@@ -1,0 +1,40 @@
+//! The only decision that makes a member of a cluster abandon its chain.
+
+use crate::{ChainPoint, ChainReport, MembershipView, Mutant};
+use blockraft_primitives::NodeId;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A probe of the members that contradict this one, which asks each whether it holds the chain of their leader.
+#[derive(Clone, Debug)]
+pub struct Inquiry {
+    /// The leader whose chain differs from this member's.
+    pub leader: NodeId,
+    /// The point to ask for. The leader had it a round ago, so its followers have had time to reach it.
+    pub point: ChainPoint,
+    /// The members to ask.
+    pub witnesses: BTreeSet<NodeId>,
+    pub(crate) mutant: Option<Mutant>,
+}
+
+impl Inquiry {
+    /// Returns whether the responses show that a majority of the voters holds the leader's chain.
+    pub fn condemns(
+        &self,
+        view: &MembershipView<'_>,
+        reports: &BTreeMap<NodeId, ChainReport>,
+    ) -> bool {
+        if self.mutant == Some(Mutant::LeaderOpinionTrusted) {
+            return reports.get(&self.leader).is_some_and(|report| report.is_confirmed);
+        }
+        view.is_majority(|id| {
+            self.witnesses.contains(&id) && reports.get(&id).is_some_and(|it| self.is_held_by(it))
+        })
+    }
+
+    fn is_held_by(&self, report: &ChainReport) -> bool {
+        match !report.has_journal && report.point.index > self.point.index {
+            true => report.block_hash == Some(self.point.hash),
+            false => report.point_at.unwrap_or(report.point).matches(&self.point),
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! The heads that a member had after its most recent log entries.
+//!
+//! The head after an entry depends only on the log, so two points of one index are comparable even on a chain that unwinds blocks.
+
+use crate::Mutant;
+use alloy_primitives::B256;
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+
+/// The number of points kept. It covers several rounds of probes at the highest rate of entries.
+const POINT_COUNT_MAX: usize = 1 << 15;
+
+/// A member's head, and the log index at which it had that head.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChainPoint {
+    /// The index of the last applied entry.
+    pub index: u64,
+    /// The height of the head.
+    pub number: u64,
+    /// The hash of the head.
+    pub hash: B256,
+    /// The term of the entry and the next admission id after it. Absent if the head may belong to another index.
+    pub exact: Option<(u64, u64)>,
+}
+
+impl ChainPoint {
+    /// Returns whether the points are equal in all fields that both have.
+    pub(crate) fn matches(&self, other: &Self) -> bool {
+        (self.index, self.hash) == (other.index, other.hash)
+            && self.exact.zip(other.exact).is_none_or(|(own, other)| own == other)
+    }
+}
+
+/// The exact points of consecutive log indexes. It is kept in memory, and is empty after a start.
+#[derive(Debug, Default)]
+pub struct Journal {
+    points: VecDeque<ChainPoint>,
+    mutant: Option<Mutant>,
+}
+
+impl Journal {
+    /// Creates an empty journal with a planted bug.
+    pub fn with_mutant(mutant: Option<Mutant>) -> Self {
+        Self { points: VecDeque::new(), mutant }
+    }
+
+    /// Records the point after the last step of an entry.
+    pub fn record(&mut self, point: ChainPoint) {
+        self.discard_before_gap(&point);
+        if self.points.back().is_none_or(|last| last.index < point.index) {
+            if self.points.len() == POINT_COUNT_MAX {
+                self.points.pop_front();
+            }
+            self.points.push_back(point);
+        }
+    }
+
+    /// Returns the point to report for a store that is at `stored`.
+    ///
+    /// On a chain that can unwind, an entry may move the head several times before its index is stored. A point that was found at
+    /// the start or installed by a transfer is therefore not exact there.
+    pub fn current(&mut self, stored: ChainPoint, can_unwind: bool) -> ChainPoint {
+        self.discard_before_gap(&stored);
+        if !can_unwind || self.mutant == Some(Mutant::HalfAppliedIsExact) {
+            self.record(stored);
+        }
+        self.at(stored.index).unwrap_or(ChainPoint { exact: None, ..stored })
+    }
+
+    /// Accepts `stored` as exact if a confirmed leader's log ends at its index, because no later entry can be half applied then.
+    pub fn settle(&mut self, stored: ChainPoint, leader_last_index: u64) {
+        if stored.index == leader_last_index {
+            self.record(stored);
+        }
+    }
+
+    /// Returns the point at a log index, if it is recorded.
+    pub fn at(&self, index: u64) -> Option<ChainPoint> {
+        let offset = index.checked_sub(self.points.front()?.index)?;
+        self.points.get(usize::try_from(offset).ok()?).copied()
+    }
+
+    /// Forgets all points if a state transfer has skipped entries, because it may have replaced the chain.
+    fn discard_before_gap(&mut self, next: &ChainPoint) {
+        let Some(last) = self.points.back().copied() else { return };
+        if self.mutant == Some(Mutant::TransferKeepsHead) && last.hash == next.hash {
+            let skipped = last.index + 1..next.index;
+            self.points.extend(skipped.map(|index| ChainPoint { index, ..last }));
+        } else if last.index + 1 < next.index {
+            self.points.clear();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn point(index: u64, number: u64) -> ChainPoint {
+        ChainPoint { index, number, hash: B256::with_last_byte(number as u8), exact: Some((1, 0)) }
+    }
+
+    #[test]
+    fn a_half_applied_entry_is_never_reported_as_exact() {
+        let mut journal = Journal::default();
+        journal.settle(point(7, 2), 8);
+        assert_eq!(journal.current(point(7, 2), true).exact, None, "after a start");
+        journal.record(point(8, 3));
+        assert_eq!(journal.current(point(8, 1), true), point(8, 3), "within entry 9");
+    }
+
+    #[test]
+    fn entries_that_a_transfer_skipped_have_no_points() {
+        let mut journal = Journal::default();
+        journal.record(point(7, 2));
+        journal.settle(point(20, 2), 20);
+        assert_eq!([7, 15, 20].map(|index| journal.at(index)), [None, None, Some(point(20, 2))]);
+    }
+
+    #[test]
+    fn the_oldest_points_are_evicted() {
+        let mut journal = Journal::default();
+        (0..=POINT_COUNT_MAX as u64).for_each(|index| journal.record(point(index, 0)));
+        assert_eq!([0, 1].map(|index| journal.at(index)), [None, Some(point(1, 0))]);
+    }
+}

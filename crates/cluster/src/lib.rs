@@ -1,0 +1,36 @@
+//! The decisions about a member's place in its cluster, as pure state machines. The node and the simulators both run them.
+//!
+//! **Public API**: a [`Founder`] decides whether a node without a log founds a cluster or joins one, and a [`SoleMember`] whether a
+//! cluster of one yields to another cluster. [`due_change`] and [`classify`] replace members that have lost their log. A
+//! [`Comparison`] relates the other members' chains to the local [`Journal`], a [`Quarantine`] keeps a contradicted member out of
+//! Raft, and an [`Inquiry`] decides whether that member abandons its chain.
+//!
+//! **Invariants**: a member of a cluster abandons its chain only if a majority of the voters, each asked directly, holds one and the
+//! same other chain. A sole member abandons only a chain that no client has used. A lagging member, a half-applied entry and a state
+//! transfer are never reported as a difference.
+//!
+//! **Terms**: a *point* is a member's head at a log index. It is *exact* if no step of the next entry has been applied.
+
+mod comparison;
+mod founding;
+mod inquiry;
+mod introduction;
+mod journal;
+mod membership;
+mod mutant;
+mod quarantine;
+mod replacement;
+mod sole_member;
+mod usage;
+
+pub use comparison::{ChainReport, Comparison, LocalChain, Query, StateRelation};
+pub use founding::{Founder, FoundingStep, Introductions};
+pub use inquiry::Inquiry;
+pub use introduction::{Introduction, Usage};
+pub use journal::{ChainPoint, Journal};
+pub use membership::{Member, MemberStatus, MembershipView};
+pub use mutant::Mutant;
+pub use quarantine::{Admission, EntryId, LeaderId, LogMatch, LogView, Quarantine};
+pub use replacement::{DueChange, Verdict, classify, due_change, has_caught_up, is_missing};
+pub use sole_member::{SearchOutcome, SoleMember};
+pub use usage::UsageMark;

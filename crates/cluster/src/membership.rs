@@ -1,0 +1,62 @@
+//! The membership of a cluster, as one member sees it.
+
+use blockraft_primitives::{NodeId, node_number};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// The addresses of a member, for other members and clients. Part of the replicated membership.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// `host:port` of the node-to-node listener.
+    pub raft_addr: String,
+    /// `host:port` of the JSON-RPC listener, for forwarding and for people.
+    pub rpc_addr: String,
+}
+
+/// One member, as this node sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberStatus {
+    /// The member's id.
+    pub id: NodeId,
+    /// The member's addresses.
+    pub member: Member,
+    /// Whether it votes.
+    pub voter: bool,
+    /// The last entry known to be durable on it. Only the leader knows.
+    pub matched_index: Option<u64>,
+    /// Whether it has responded recently. Only the leader knows.
+    pub answers: Option<bool>,
+}
+
+/// A member's view of its Raft group.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MembershipView<'a> {
+    /// This member's id.
+    pub id: NodeId,
+    /// The current term.
+    pub term: u64,
+    /// The leader, as far as this member knows.
+    pub leader: Option<NodeId>,
+    /// The last index of this member's log.
+    pub last_log_index: Option<u64>,
+    /// Whether the group is in joint consensus.
+    pub is_changing: bool,
+    /// All members, ordered by id.
+    pub members: &'a [MemberStatus],
+}
+
+impl MembershipView<'_> {
+    /// Returns the ids of the voters.
+    pub fn voters(&self) -> impl Iterator<Item = NodeId> {
+        self.members.iter().filter(|member| member.voter).map(|member| member.id)
+    }
+
+    /// Returns whether `counts` holds for a majority of the voters. While a machine's new id replaces its old one, both are voters
+    /// and count as one.
+    pub(crate) fn is_majority(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+        let all: BTreeSet<_> = self.voters().map(node_number).collect();
+        let counted: BTreeSet<_> =
+            self.voters().filter(|id| counts(*id)).map(node_number).collect();
+        2 * counted.len() > all.len()
+    }
+}

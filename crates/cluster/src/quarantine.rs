@@ -1,0 +1,222 @@
+//! Quarantine of a member whose history contradicts its leader's.
+//!
+//! A leader that was elected from rolled-back disks can lack committed entries. Raft assumes that this never happens, and would
+//! append the leader's entries after the contradicting ones. A member that finds such a contradiction cannot tell which side is
+//! right. It acknowledges nothing, grants no vote and does not campaign, but still learns which member leads.
+//!
+//! The quarantine ends when a majority of the voters is compatible with this member's history, or when the log is replaced.
+
+use crate::{MembershipView, StateRelation};
+use blockraft_primitives::NodeId;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The number of reviews for which an unconfirmed member waits for further voters, before it completes a majority.
+const NEEDED_REVIEW_COUNT: u32 = 40;
+
+/// The id of a log entry. Ids are ordered by term first, and ascend within a log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct EntryId {
+    /// The term of the leader that wrote the entry.
+    pub term: u64,
+    /// The entry's index.
+    pub index: u64,
+}
+
+/// A leader in one of its terms.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaderId {
+    /// The term.
+    pub term: u64,
+    /// The leader's Raft id.
+    pub node: NodeId,
+}
+
+/// The treatment of a leader's message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Admission {
+    /// Raft handles the message.
+    Follow,
+    /// Raft sees only the leader's vote, and the message is refused.
+    Observe,
+    /// The message is refused unseen, so that the leader's lease expires. A majority has confirmed this member against it.
+    Ignore,
+}
+
+/// A log in relation to another member's committed entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LogMatch {
+    /// The log holds them, or may still receive them.
+    Agrees,
+    /// The log has other entries.
+    Contradicts,
+    /// The log does not reach back to them.
+    Purged,
+}
+
+/// Read access to the ids of a member's log.
+pub trait LogView {
+    /// Returns the term of the member's vote.
+    fn voted_term(&self) -> Option<u64>;
+    /// Returns the last entry that was dropped from the start of the log.
+    fn purged(&self) -> Option<EntryId>;
+    /// Returns the last entry that is known to be committed.
+    fn committed(&self) -> Option<EntryId>;
+    /// Returns the last entry.
+    fn last(&self) -> Option<EntryId>;
+    /// Returns the id at an index, from the purged entry to the last one.
+    fn id_at(&self, index: u64) -> Option<EntryId>;
+    /// Returns the first known entry of the term of the entry at `index`, if that entry is in the log.
+    fn term_start(&self, index: u64) -> Option<EntryId>;
+
+    /// Returns the last committed id, preceded by the ids on both sides of the start of its term. A reused term seldom starts at
+    /// the same index.
+    fn fingerprint(&self) -> Vec<EntryId> {
+        let Some(committed) = self.committed() else { return Vec::new() };
+        let start = self.term_start(committed.index);
+        let before = start.and_then(|start| self.id_at(start.index.checked_sub(1)?));
+        before.into_iter().chain(start).chain([committed]).collect()
+    }
+
+    /// Compares another member's [`Self::fingerprint`] with this log.
+    fn compare(&self, fingerprint: &[EntryId]) -> LogMatch {
+        let (Some(theirs), Some(last)) = (fingerprint.last(), self.last()) else {
+            return LogMatch::Agrees;
+        };
+        // A member that is merely behind may hold uncommitted entries of a deposed leader, which Raft will overwrite.
+        let end = if last.term < theirs.term { self.committed() } else { Some(last) };
+        if end.is_some_and(|end| fingerprint.iter().any(|id| contradicts(self, end, *id))) {
+            LogMatch::Contradicts
+        } else if self.purged().is_some_and(|purged| theirs.index < purged.index) {
+            LogMatch::Purged
+        } else {
+            LogMatch::Agrees
+        }
+    }
+}
+
+/// The quarantine state of a member. The caller stores [`Self::is_active`] with the log.
+#[derive(Debug, Default)]
+pub struct Quarantine {
+    is_active: bool,
+    rival: Option<LeaderId>,
+    contradicted_by: BTreeSet<NodeId>,
+    /// The voters whose logs contradicted this member in the last review. Electing one would only renew the quarantine.
+    other_logs: BTreeSet<NodeId>,
+    /// The number of consecutive reviews in which no voter refuted this member, and the others were no majority without it.
+    needed_count: u32,
+    /// The latest comparisons of chains. Silent members are absent.
+    relations: BTreeMap<NodeId, StateRelation>,
+}
+
+impl Quarantine {
+    /// Creates the state of a member that starts, from the stored flag.
+    pub fn new(is_active: bool) -> Self {
+        Self { is_active, ..Self::default() }
+    }
+
+    /// Returns whether the member is in quarantine.
+    pub fn is_active(&self) -> bool {
+        self.is_active
+    }
+
+    /// Returns the last leader that contradicted this member, until it is deposed or agrees again.
+    pub fn rival(&self) -> Option<LeaderId> {
+        self.rival
+    }
+
+    /// Returns whether [`Self::review`] must be called periodically.
+    pub fn needs_review(&self) -> bool {
+        self.is_active || self.rival.is_some() || !self.other_logs.is_empty()
+    }
+
+    /// Returns the voters that contradicted this member in the last review. It is empty without a quarantine or a rival.
+    pub fn contradicted_by(&self) -> &BTreeSet<NodeId> {
+        &self.contradicted_by
+    }
+
+    /// Replaces the relations of the other members' chains.
+    pub fn set_relations(&mut self, relations: BTreeMap<NodeId, StateRelation>) {
+        self.relations = relations;
+    }
+
+    /// Checks the message of a leader whose log holds `ids`, and enters the quarantine if it contradicts this member.
+    pub fn admit(
+        &mut self,
+        log: &impl LogView,
+        leader: LeaderId,
+        mut ids: impl Iterator<Item = EntryId>,
+    ) -> Admission {
+        let committed = log.committed();
+        // A deposed leader may lack committed entries, and Raft rejects it by its term.
+        if Some(leader.term) >= log.voted_term().max(committed.map(|id| id.term)) {
+            if !self.is_active && self.rival == Some(leader) {
+                return Admission::Ignore;
+            }
+            if self.differs(leader.node)
+                || committed.is_some_and(|end| ids.any(|id| contradicts(log, end, id)))
+            {
+                (self.is_active, self.rival) = (true, Some(leader));
+            }
+        }
+        if self.is_active { Admission::Observe } else { Admission::Follow }
+    }
+
+    /// Returns whether this member may vote for `candidate`.
+    pub fn may_vote_for(&self, candidate: NodeId) -> bool {
+        !self.is_active && !self.differs(candidate) && !self.other_logs.contains(&candidate)
+    }
+
+    /// Ends or resumes the quarantine, given the other voters' responses to this member's fingerprint.
+    pub fn review(&mut self, view: &MembershipView<'_>, responses: &BTreeMap<NodeId, LogMatch>) {
+        let verdict = |id| match id == view.id {
+            true => Some(true),
+            false => Some(confirms(*responses.get(&id)?, *self.relations.get(&id)?)),
+        };
+        let other_logs =
+            view.voters().filter(|id| responses.get(id) == Some(&LogMatch::Contradicts));
+        self.other_logs = other_logs.collect();
+        // Voters that can neither confirm nor refute this member must not keep it out of a majority that needs it.
+        let is_needed = self.rival.is_none()
+            && self.other_logs.is_empty()
+            && !view.voters().any(|id| self.differs(id))
+            && view.is_majority(|id| verdict(id).is_some())
+            && !view
+                .is_majority(|id| responses.contains_key(&id) || self.relations.contains_key(&id));
+        self.needed_count = if is_needed && self.is_active { self.needed_count + 1 } else { 0 };
+        if self.needed_count >= NEEDED_REVIEW_COUNT
+            || view.is_majority(|id| verdict(id) == Some(true))
+        {
+            self.is_active = false;
+        } else if self.rival.is_some() && view.is_majority(|id| verdict(id) == Some(false)) {
+            // A voter that was far behind confirms any history, and may have continued with the rival's since.
+            self.is_active = true;
+        }
+        self.rival.take_if(|rival| rival.term < view.term || verdict(rival.node) == Some(true));
+        let is_disputed = self.is_active || self.rival.is_some();
+        let against = view.voters().filter(|id| is_disputed && verdict(*id) == Some(false));
+        self.contradicted_by = against.collect();
+    }
+
+    fn differs(&self, peer: NodeId) -> bool {
+        self.relations.get(&peer) == Some(&StateRelation::Differs)
+    }
+}
+
+/// Returns whether a voter is compatible with this member's history.
+fn confirms(log: LogMatch, state: StateRelation) -> bool {
+    match log {
+        LogMatch::Agrees => state != StateRelation::Differs,
+        // A state transfer would replace this member's chain, so the voter must have its head.
+        LogMatch::Purged => state == StateRelation::Same,
+        LogMatch::Contradicts => false,
+    }
+}
+
+/// Returns whether a log that holds `id` cannot also hold the entries of `log` up to `end`.
+fn contradicts(log: &(impl LogView + ?Sized), end: EntryId, id: EntryId) -> bool {
+    match id.index <= end.index {
+        true => id > end || log.id_at(id.index).is_some_and(|own| own != id),
+        false => id < end,
+    }
+}

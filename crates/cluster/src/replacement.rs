@@ -1,0 +1,159 @@
+//! The leader's policy for replacing a member whose machine has lost its log and returns under a new Raft id.
+
+use crate::{Introduction, MemberStatus, MembershipView};
+use blockraft_primitives::{NodeId, limits::PROMOTED_LAG_ENTRY_COUNT_MAX, node_number};
+use std::collections::BTreeSet;
+
+/// A membership change that can be decided without contacting other machines.
+#[derive(Debug, PartialEq, Eq)]
+pub enum DueChange {
+    /// The second step of a change.
+    Completion,
+    /// A machine that lost its log has caught up: its new id replaces its old ids as a voter.
+    Return {
+        /// The learner to promote.
+        id: NodeId,
+        /// The voters to remove.
+        instead_of: BTreeSet<NodeId>,
+    },
+}
+
+/// The decision about a node that answers at a member's address but is not that member.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// The node is a known machine that has lost its log: add it as a learner.
+    TakeIn {
+        /// The learners to remove.
+        instead_of: BTreeSet<NodeId>,
+    },
+    /// The node is already a member.
+    Known,
+    /// The node is refused, for this reason.
+    Refuse(String),
+}
+
+/// Returns whether a member has not responded recently or has never acknowledged an entry.
+pub fn is_missing(member: &MemberStatus) -> bool {
+    member.answers == Some(false) || member.matched_index.is_none()
+}
+
+/// Returns the change that the leader proposes next, if any.
+pub fn due_change(view: &MembershipView<'_>) -> Option<DueChange> {
+    if view.is_changing {
+        return Some(DueChange::Completion);
+    }
+    let learners = view.members.iter().filter(|member| !member.voter);
+    learners.filter(|learner| has_caught_up(view, learner)).find_map(|learner| {
+        let of_machine =
+            |m: &&MemberStatus| m.voter && node_number(m.id) == node_number(learner.id);
+        let before: Vec<_> = view.members.iter().filter(of_machine).collect();
+        let are_gone = !before.is_empty() && before.iter().all(|m| m.answers == Some(false));
+        let instead_of = before.iter().map(|m| m.id).collect();
+        are_gone.then_some(DueChange::Return { id: learner.id, instead_of })
+    })
+}
+
+/// Returns whether a learner is close enough to the leader that commits would not wait for it as a voter.
+pub fn has_caught_up(view: &MembershipView<'_>, learner: &MemberStatus) -> bool {
+    let last = view.last_log_index.unwrap_or(0);
+    learner.answers == Some(true)
+        && learner
+            .matched_index
+            .is_some_and(|at| last.saturating_sub(at) <= PROMOTED_LAG_ENTRY_COUNT_MAX)
+}
+
+/// Decides how to treat the node `found` at the address of the member with this number.
+pub fn classify(view: &MembershipView<'_>, number: u64, found: &Introduction) -> Verdict {
+    let ids: BTreeSet<NodeId> = view.members.iter().map(|member| member.id).collect();
+    if ids.contains(&found.id) {
+        return Verdict::Known;
+    }
+    let got = node_number(found.id);
+    if got != number {
+        return Verdict::Refuse(format!("node {got} answers at the address of node {number}"));
+    }
+    if !found.members.is_empty() && found.members.keys().all(|id| !ids.contains(id)) {
+        return Verdict::Refuse(format!(
+            "node {number} has a chain of its own, founded apart from this cluster: stop it, save and then remove its data directory, and it joins when it starts again"
+        ));
+    }
+    let learners = view.members.iter().filter(|m| !m.voter && node_number(m.id) == number);
+    Verdict::TakeIn { instead_of: learners.map(|member| member.id).collect() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Member;
+    use blockraft_primitives::raft_id;
+
+    fn made(number: u64, random: u64) -> NodeId {
+        raft_id(number, random).unwrap()
+    }
+
+    fn member(id: NodeId, voter: bool, matched: Option<u64>, answers: bool) -> MemberStatus {
+        let member = Member { raft_addr: format!("r{id}:1"), rpc_addr: format!("r{id}:2") };
+        MemberStatus { id, member, voter, matched_index: matched, answers: Some(answers) }
+    }
+
+    /// Node 1 leads; node 3 has lost its log and is there again under a new id.
+    fn cluster(returned: MemberStatus) -> [MemberStatus; 4] {
+        [
+            member(1, true, Some(1000), true),
+            member(2, true, Some(999), true),
+            member(3, true, None, false),
+            returned,
+        ]
+    }
+
+    fn view(members: &[MemberStatus]) -> MembershipView<'_> {
+        MembershipView { id: 1, last_log_index: Some(1000), members, ..MembershipView::default() }
+    }
+
+    #[test]
+    fn a_machine_votes_again_when_it_has_the_log_and_its_old_id_is_silent() {
+        let due_change = |members: &[MemberStatus]| due_change(&view(members));
+        let new = made(3, 7);
+        let returns = Some(DueChange::Return { id: new, instead_of: BTreeSet::from([3]) });
+        assert_eq!(due_change(&cluster(member(new, false, Some(990), true))), returns);
+        assert_eq!(due_change(&cluster(member(new, false, Some(90), true))), None, "it lags");
+        assert_eq!(
+            due_change(&cluster(member(new, false, Some(990), false))),
+            None,
+            "it is silent"
+        );
+        let mut twins = cluster(member(new, false, Some(990), true));
+        twins[2].answers = Some(true);
+        assert_eq!(due_change(&twins), None, "two machines have one number");
+        let added = cluster(member(made(4, 7), false, Some(990), true));
+        assert_eq!(due_change(&added), None, "an operator lets new members vote");
+    }
+
+    #[test]
+    fn a_change_that_was_cut_off_comes_first() {
+        let returned = member(made(3, 7), false, Some(990), true);
+        let members = cluster(returned);
+        let status = MembershipView { is_changing: true, ..view(&members) };
+        assert_eq!(due_change(&status), Some(DueChange::Completion));
+    }
+
+    #[test]
+    fn only_the_machine_of_a_member_is_taken_in() {
+        let before = made(3, 7);
+        let known = cluster(member(before, false, None, false));
+        let status = view(&known);
+        let check = |id, members: &[NodeId], expected| {
+            let members = members.iter().map(|id| (*id, String::new())).collect();
+            let found = Introduction { id, members, ..Introduction::default() };
+            assert_eq!(classify(&status, 3, &found), expected);
+        };
+        let take_in = || Verdict::TakeIn { instead_of: BTreeSet::from([before]) };
+        check(made(3, 8), &[], take_in());
+        check(made(3, 8), &[1, 3], take_in());
+        check(3, &[1, 2, 3], Verdict::Known);
+        let other = "node 4 answers at the address of node 3";
+        check(made(4, 8), &[], Verdict::Refuse(other.to_owned()));
+        let apart = "node 3 has a chain of its own, founded apart from this cluster: stop it, save and then remove its data directory, and it joins when it starts again";
+        check(made(3, 8), &[made(3, 8)], Verdict::Refuse(apart.to_owned()));
+    }
+}

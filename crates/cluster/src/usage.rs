@@ -1,0 +1,58 @@
+//! Decides whether a client has used a chain since it was founded or restored.
+
+use crate::Mutant;
+use blockraft_primitives::AdmissionId;
+
+/// The number of blocks that one check reads. A chain with more unchecked blocks counts as used.
+const CHECKED_BLOCK_COUNT_MAX: u64 = 20_000;
+
+/// The counters of a chain that clients advance.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct UsageMark {
+    /// The next admission id.
+    pub next_admission: AdmissionId,
+    /// The log index of the last command of a test method.
+    pub command_index: u64,
+    /// The height of the head.
+    pub height: u64,
+}
+
+impl UsageMark {
+    /// Returns `now` if no client has used the chain between this mark and `now`.
+    ///
+    /// The transactions of an instant block take no admission ids, so the blocks are checked too. `is_empty` returns whether the
+    /// block at a height is known to have no transactions.
+    pub fn advance(
+        self,
+        now: Self,
+        is_empty: impl Fn(u64) -> bool,
+        mutant: Option<Mutant>,
+    ) -> Option<Self> {
+        let is_unused = Self { height: now.height, ..self } == now
+            && now.height.checked_sub(self.height)? <= CHECKED_BLOCK_COUNT_MAX
+            && (mutant == Some(Mutant::InstantBlocksUnused)
+                || (self.height + 1..=now.height).all(is_empty));
+        is_unused.then_some(now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_empty_blocks_leave_a_chain_unused() {
+        let mark = UsageMark { next_admission: AdmissionId(4), command_index: 2, height: 10 };
+        for (claim, now, is_unused) in [
+            ("unchanged", mark, true),
+            ("empty blocks", UsageMark { height: 14, ..mark }, true),
+            ("an instant block", UsageMark { height: 20, ..mark }, false),
+            ("an admission", UsageMark { next_admission: AdmissionId(5), ..mark }, false),
+            ("a test method", UsageMark { command_index: 30, ..mark }, false),
+            ("an unwind", UsageMark { height: 9, ..mark }, false),
+        ] {
+            let advanced = mark.advance(now, |height| ![10, 15].contains(&height), None);
+            assert_eq!(advanced, is_unused.then_some(now), "{claim}");
+        }
+    }
+}

@@ -1,0 +1,29 @@
+//! Keeps the journal of recent heads, by which members compare their chains.
+
+use super::Chain;
+use blockraft_cluster::ChainPoint;
+
+impl Chain {
+    /// Returns the point that the store is at, which may lie within an entry.
+    pub(crate) fn stored_point(&self) -> ChainPoint {
+        loop {
+            let (applied, head) = (self.store.applied(), self.store.shared_head());
+            if self.store.applied_index() == applied.position.map(|position| position.index) {
+                let position = applied.position.unwrap_or_default();
+                let exact = Some((position.term, applied.next_admission.0));
+                return ChainPoint {
+                    index: position.index,
+                    number: head.number,
+                    hash: head.hash(),
+                    exact,
+                };
+            }
+        }
+    }
+
+    /// Records the point after an entry that has just been applied.
+    pub(super) fn record_point(&self) {
+        let point = self.stored_point();
+        self.journal.lock().record(point);
+    }
+}

@@ -1,0 +1,20 @@
+//! Fault injection: a leader that computes a wrong state root, as with faulty memory.
+//!
+//! It works only on a development chain, where test methods can rewrite the state anyway.
+
+use alloy_primitives::B256;
+use blockraft_storage::Store;
+use std::sync::LazyLock;
+
+/// The height of the block that gets a wrong root.
+static HEIGHT: LazyLock<Option<u64>> =
+    LazyLock::new(|| std::env::var("BLOCKRAFT_INJECT_WRONG_ROOT").ok()?.parse().ok());
+
+/// Returns the root with which the block at `number` is sealed.
+pub(super) fn inject(store: &Store, number: u64, root: B256) -> B256 {
+    if *HEIGHT != Some(number) || !store.settings().is_for_development() {
+        return root;
+    }
+    tracing::warn!(number, "BLOCKRAFT_INJECT_WRONG_ROOT is set: the block gets a wrong state root");
+    !root
+}
