@@ -44,7 +44,7 @@ sim seeds="50" first="0":
 
 # The bugs that are planted in both simulators, and the seeds that find them.
 mutants:
-    cargo test --release --workspace --test sim mutants -- --nocapture
+    cargo test --release --workspace --test sim planted_bug -- --nocapture
     cargo test --release --workspace --lib sim::mutants -- --nocapture
 
 # The load generator: `just bench send --help`.

@@ -27,4 +27,8 @@ pub enum Mutant {
     EvictionNotStored,
     /// The transactions of an account that is removed from an allowlist stay in the pool.
     DeniedStayPooled,
+    /// A leader refuses transactions without confirming that it still leads.
+    RefusalUnconfirmed,
+    /// A leader's job tracker waits for late units of work without a deadline.
+    LateUnitsAwaited,
 }

@@ -143,6 +143,12 @@ impl PendingVerdicts {
         self.batch.refused_count() + self.proposed.iter().filter(|v| v.is_err()).count()
     }
 
+    /// Returns whether a majority must confirm the leader before the verdicts are sent. A refusal writes no log entry, and a paused
+    /// or partitioned leader may have a stale log.
+    pub fn needs_confirmation(&self, chain: &impl ChainView) -> bool {
+        self.refused_count() > 0 && chain.mutant() != Some(Mutant::RefusalUnconfirmed)
+    }
+
     /// Returns one verdict for each transaction of the batch.
     pub fn merge(self, chain: &impl ChainView) -> Vec<Result<(), PoolError>> {
         self.batch.verdicts(self.proposed, |hash| is_known(chain, hash))

@@ -47,7 +47,7 @@ pub(crate) struct Chain {
     pub(crate) config: ChainConfig,
     pub(crate) disk: Disk,
     /// The writes that `ledger` has and `disk` lacks.
-    backlog: VecDeque<Write>,
+    pub(crate) backlog: VecDeque<Write>,
     pub(crate) ledger: Ledger,
     settings: Arc<Settings>,
     /// The safe and finalized blocks of a followed chain. A crash loses them.
@@ -55,6 +55,8 @@ pub(crate) struct Chain {
     /// The cell stands for the node's lock: a use that would deadlock there panics here.
     pool: RefCell<Pool>,
     trie: StateTrie,
+    /// A block that this member has built, and whose root it therefore does not verify.
+    pub(crate) own_block: Option<B256>,
 }
 
 impl Chain {
@@ -67,7 +69,8 @@ impl Chain {
         trie.check_root(ledger.head().state_root)?;
         let settings = Settings::new(&config.genesis, SettingsRecord::clone(&ledger.settings))?;
         let (settings, finality) = (settings.into(), Finality::default());
-        let chain = Self { config, disk, backlog, ledger, settings, finality, pool, trie };
+        let chain =
+            Self { config, disk, backlog, ledger, settings, finality, pool, trie, own_block: None };
         let pool = restore_pool(&chain, records)?.with_capacity(chain.config.pool_capacity);
         Ok(Self { pool: pool.into(), ..chain })
     }
@@ -127,11 +130,16 @@ impl Chain {
             Step::Append(append) => {
                 self.trie.update(append.diff());
                 let root = self.trie.root();
-                if root == append.header().state_root {
+                if root == append.header().state_root || self.own_block == Some(append.hash()) {
                     return Ok(append.apply(self, &mut self.pool.borrow_mut()));
                 }
                 self.trie = self.ledger.trie();
                 self.run(append.rejection(self, root)?.ok_or("a payload has a wrong root")?.into())
+            }
+            Step::Restore(restore) => {
+                let mut trie = self.trie.clone();
+                trie.update(restore.diff());
+                self.run(Step::Append(Box::new(restore.with_root(trie.root()))))
             }
             step => Err(format!("no simulated client causes {step:?}").into()),
         }
@@ -150,15 +158,21 @@ impl Chain {
         Ok(())
     }
 
+    /// Selects the candidates of a block.
+    pub(crate) fn plan<'a>(&self, order: &'a BuildOrder) -> Result<BlockPlan<'a>, Failure> {
+        let mut plan = BlockPlan::new(self, order, Cut::WHOLE)?;
+        plan.select_batch(self, order, Cut::WHOLE)?;
+        plan.exclude(|tx| tx.input().starts_with(&POISON), Some(DropReason::Poison));
+        Ok(plan)
+    }
+
     /// Builds a block with the serial executor.
     pub(crate) fn build(
         &self,
         order: &BuildOrder,
         corruption: Option<Corruption>,
     ) -> Result<Proposal, Failure> {
-        let mut plan = BlockPlan::new(self, order, Cut::WHOLE)?;
-        plan.select_batch(self, order, Cut::WHOLE)?;
-        plan.exclude(|tx| tx.input().starts_with(&POISON), Some(DropReason::Poison));
+        let plan = self.plan(order)?;
         let state = state_after(self.ledger.state.clone(), plan.unapplied);
         let BuildInput { spec, parent, attributes, candidates } = plan.input();
         let mut built = build_block(spec, &state, parent, attributes, candidates)?;
@@ -230,3 +244,6 @@ impl ChainView for Chain {
         self.config.mutant
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -17,6 +17,7 @@ mod one_leader_per_term;
 mod only_valid_blocks;
 mod pools_equal;
 mod progress;
+mod refusals_are_current;
 mod serial_equivalence;
 mod settings_hold;
 mod time_holds;
@@ -29,6 +30,12 @@ pub(crate) enum Fact<'a> {
     Elected {
         node: NodeId,
         term: u64,
+        at: u64,
+    },
+    /// A leader sent verdicts that refuse a transaction.
+    RefusalSent {
+        term: u64,
+        decided_at: u64,
     },
     /// A client was told that its transaction is accepted.
     Acked {
@@ -151,6 +158,7 @@ impl Invariants {
             Box::new(serial_equivalence::SerialEquivalence),
             Box::new(settings_hold::SettingsHold::default()),
             Box::new(allowlists_hold::AllowlistsHold),
+            Box::new(refusals_are_current::RefusalsAreCurrent::default()),
             Box::new(time_holds::TimeHolds),
             Box::new(log_is_held::LogIsHeld::default()),
             Box::new(progress::Progress::default()),

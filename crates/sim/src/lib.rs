@@ -2,19 +2,22 @@
 //!
 //! **Public API**: [`run`] runs one seed and returns the outcome. Every member runs the product's `replica` crate, with the real
 //! pool, executor, trie and encodings. This crate supplies what surrounds it: Raft, disks, the network, clocks and clients.
-//! [`run_following`] runs a cluster that follows another chain.
+//! [`run_following`] runs a cluster that follows another chain, and [`run_recovery`] one that recovers from a mistake.
 //!
 //! A run has two phases, as in TigerBeetle's simulator: first faults are injected (crashes with an unsynced tail lost, restarts,
 //! disks lost, partitions in both or one direction, loss, duplication and reordering, pauses, clocks that jump by seconds or a
 //! month, proposals without a known outcome, corrupted blocks, in every third seed a small pool, in every fourth reverts, and in
 //! every fifth accounts that are denied), then the faults stop, and the cluster must settle. In two seeds of seven, clients wait
-//! for inclusion before they send more, so that instant blocks share log entries with their transactions.
+//! for inclusion before they send more, so that instant blocks share log entries with their transactions. In three seeds of
+//! eleven, leaders distribute execution.
 //!
 //! **Invariants**: see `src/invariants/`, which has one file per property. A seed always gives the same trace, bit for bit.
 //! [`Mutant`]s are bugs planted in the `replica` crate: a simulator that does not find them would not find real ones.
 
 mod chain;
 mod clocks;
+mod confirmation;
+mod entries;
 mod faults;
 mod follow;
 mod gateway;
@@ -26,7 +29,9 @@ mod observer;
 mod operator;
 mod producer;
 mod raft;
+mod recovery;
 mod rng;
+mod sharing;
 mod store;
 mod trace;
 mod transfer;
@@ -35,6 +40,7 @@ mod world;
 
 pub use blockraft_replica::Mutant;
 pub use follow::{FollowSummary, run_following, run_upstream_reset};
+pub use recovery::{Mistake, RecoveryOutcome, RecoverySummary, run_recovery};
 use world::World;
 
 /// The options of a run.
@@ -67,6 +73,8 @@ pub struct Summary {
     pub refused: usize,
     /// Blocks that were built from a batch before its admission.
     pub instant: InstantCounts,
+    /// Outcomes of transactions that followers executed for a leader.
+    pub remote_outcomes: u64,
     /// The last Raft term.
     pub terms: u64,
     /// Disks that were lost.

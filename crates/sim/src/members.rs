@@ -1,10 +1,11 @@
-//! The membership of a simulated cluster, and the changes that its leader makes, as in `node/src/cluster/reconcile.rs`.
+//! The membership of a simulated cluster, and the changes that its leader makes.
 
+use blockraft_cluster::{
+    DueChange, Introduction, MembershipView, Verdict, classify, due_change, has_caught_up,
+    is_missing,
+};
 use blockraft_primitives::{NodeId, node_number};
-use std::collections::{BTreeMap, BTreeSet};
-
-/// Log entries that a learner may lack when it becomes a voter.
-const LAG_MAX: u64 = 20;
+use std::collections::BTreeSet;
 
 /// The members as of one log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -13,17 +14,6 @@ pub(crate) struct Members {
     pub(crate) voters: Vec<BTreeSet<NodeId>>,
     /// Members that receive the log but do not vote.
     pub(crate) learners: BTreeSet<NodeId>,
-}
-
-/// A leader's view of the other members.
-#[derive(Debug)]
-pub(crate) struct LeaderView<'a> {
-    pub(crate) last_index: u64,
-    pub(crate) matched: &'a BTreeMap<NodeId, u64>,
-    /// Ids that have answered recently.
-    pub(crate) present: BTreeSet<NodeId>,
-    /// Nodes without a log.
-    pub(crate) newcomers: &'a BTreeSet<NodeId>,
 }
 
 impl Members {
@@ -51,31 +41,40 @@ impl Members {
         !self.voters.is_empty() && self.voters.iter().all(holds)
     }
 
-    /// Returns the next membership change towards a cluster in which every machine has exactly one vote.
-    pub(crate) fn next(&self, view: &LeaderView<'_>) -> Option<Self> {
-        let (target, learners) = (self.voters.last()?, &self.learners);
-        if self.voters.len() > 1 {
-            return Some(Self { voters: vec![target.clone()], learners: learners.clone() });
-        }
-        let before = |ids: &BTreeSet<NodeId>, id: NodeId| -> BTreeSet<NodeId> {
-            let same = |other: &&NodeId| **other != id && node_number(**other) == node_number(id);
-            ids.iter().filter(same).copied().collect()
+    /// Returns the next membership. The node's policy replaces members, and an operator adds the machines that are not members yet.
+    /// `newcomers` are the responding nodes without a log.
+    pub(crate) fn next(
+        &self,
+        view: &MembershipView<'_>,
+        mut newcomers: impl Iterator<Item = NodeId>,
+    ) -> Option<Self> {
+        let target = self.voters.last()?;
+        let ids_of =
+            |id| view.members.iter().filter(move |it| node_number(it.id) == node_number(id));
+        let by_operator = || {
+            let mut learners =
+                view.members.iter().filter(|it| !it.voter && ids_of(it.id).count() == 1);
+            let id = learners.find(|learner| has_caught_up(view, learner))?.id;
+            Some(DueChange::Return { id, instead_of: BTreeSet::new() })
         };
-        let are_gone = |id| before(target, id).is_disjoint(&view.present);
-        let has_log = |id| view.matched.get(&id).is_some_and(|at| at + LAG_MAX >= view.last_index);
-        let is_ready = |id| view.present.contains(&id) && has_log(id) && are_gone(id);
-        if let Some(id) = learners.iter().copied().find(|id| is_ready(*id)) {
-            let mut voters = target - &before(target, id);
-            voters.insert(id);
-            let learners = learners - &BTreeSet::from([id]);
-            return Some(Self { voters: vec![target.clone(), voters], learners });
+        match due_change(view).or_else(by_operator) {
+            Some(DueChange::Completion) => {
+                Some(Self { voters: vec![target.clone()], ..self.clone() })
+            }
+            Some(DueChange::Return { id, instead_of }) => {
+                let promoted = BTreeSet::from([id]);
+                let voters = vec![target.clone(), &(target - &instead_of) | &promoted];
+                Some(Self { voters, learners: &self.learners - &promoted })
+            }
+            None => newcomers.find_map(|id| {
+                let found = Introduction { id, ..Introduction::default() };
+                let Verdict::TakeIn { instead_of } = classify(view, node_number(id), &found) else {
+                    return None;
+                };
+                let learners = &(&self.learners - &instead_of) | &BTreeSet::from([id]);
+                let is_wanted = ids_of(id).next().is_none() || ids_of(id).any(is_missing);
+                is_wanted.then(|| Self { learners, ..self.clone() })
+            }),
         }
-        let known = self.all();
-        let is_new =
-            |id: &&NodeId| !known.contains(id) && view.present.contains(id) && are_gone(**id);
-        let id = *view.newcomers.iter().find(is_new)?;
-        let mut learners = learners - &before(learners, id);
-        learners.insert(id);
-        Some(Self { voters: self.voters.clone(), learners })
     }
 }

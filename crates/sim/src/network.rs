@@ -33,6 +33,11 @@ impl Network {
         (0..copies).map(|_| rng.within(self.delay_ms.clone())).collect()
     }
 
+    /// Returns whether neither direction between two machines is cut.
+    pub(crate) fn connects(&self, a: NodeId, b: NodeId) -> bool {
+        !self.cut.contains(&(a, b)) && !self.cut.contains(&(b, a))
+    }
+
     pub(crate) fn cut(&mut self, from: NodeId, to: NodeId) {
         self.cut.insert((from, to));
     }

@@ -3,6 +3,7 @@
 use crate::{
     chain::{Chain, ChainConfig, Failure},
     clocks::Clock,
+    confirmation::Confirmations,
     gateway::{Answer, Gateway},
     invariants::Fact,
     members::Members,
@@ -10,12 +11,13 @@ use crate::{
     producer::{EPOCH_MS, Submitter},
     raft::{Message, Output, Raft},
     rng::Rng,
+    sharing::{PARENT_WAIT_MS, Sharing},
     store::Disk,
     transfer::{Transfer, TransferMessage},
 };
 use alloy_primitives::Bytes;
 use blockraft_primitives::{LogPosition, NodeId, Tick, node_number};
-use blockraft_protocol::{BuildId, ClockReading, ProposalFailure};
+use blockraft_protocol::{BuildId, ClockReading, Distribution, JobEvent, ProposalFailure, Unit};
 use blockraft_replica::{
     BuildOrder, ChainView, EntryResult, Input, LocalOptions, Producer, ProposalId,
 };
@@ -45,6 +47,12 @@ pub(crate) enum NodeEvent {
     Barrier {
         term: u64,
     },
+    Job(JobEvent),
+    /// A unit of work checks again whether its parent is applied.
+    Unit {
+        unit: Box<Unit>,
+        until: u64,
+    },
     CompareClocks,
     JudgeClock {
         round: u64,
@@ -56,6 +64,9 @@ pub(crate) enum NodeEvent {
     },
     Offer {
         batch: u64,
+    },
+    ConfirmationTimeout {
+        id: u64,
     },
     AttemptTimeout {
         attempt: u64,
@@ -70,6 +81,8 @@ pub(crate) enum Packet {
         message: Message,
     },
     Transfer(TransferMessage),
+    Unit(Box<Unit>),
+    UnitResult(Box<JobEvent>),
     /// `Request::Submit`, encoded.
     Submit {
         attempt: u64,
@@ -79,6 +92,13 @@ pub(crate) enum Packet {
     Answer {
         attempt: u64,
         response: Bytes,
+    },
+    AskTerm {
+        id: u64,
+    },
+    Term {
+        id: u64,
+        term: u64,
     },
     AskClock {
         round: u64,
@@ -130,6 +150,8 @@ pub(crate) struct Node {
     /// The term and the settings index at the last proposed change of settings.
     pub(crate) settings_proposed: Option<(u64, u64)>,
     pub(crate) gateway: Gateway,
+    pub(crate) sharing: Sharing,
+    pub(crate) confirmations: Confirmations,
     pub(crate) transfer: Transfer,
     pub(crate) running: bool,
     /// Counts starts of the process. Events that an earlier process scheduled are ignored.
@@ -151,6 +173,7 @@ impl Node {
         founded: Option<Members>,
         log_kept: u64,
         config: ChainConfig,
+        distribution: Distribution,
     ) -> Result<Self, Failure> {
         let disk = Disk::new(&config.genesis);
         let chain = Chain::open(config, disk)?;
@@ -163,6 +186,8 @@ impl Node {
             wake_at: None,
             settings_proposed: None,
             gateway: Gateway::default(),
+            sharing: Sharing::new(id, distribution, chain.mutant()),
+            confirmations: Confirmations::default(),
             transfer: Transfer::default(),
             chain,
             running: false,
@@ -197,11 +222,13 @@ impl Node {
         self.chain = Chain::open(self.chain.config.clone(), self.chain.disk.clone())?;
         self.raft.restart(self.chain.ledger.position(), ctx.now, ctx.rng);
         self.gateway = self.gateway.restart();
+        self.sharing = Sharing::new(self.id, self.sharing.distribution, self.chain.mutant());
         self.running = true;
         self.started_at = ctx.now;
         self.clock = Clock::new(self.clock.wall_ms);
         (self.sync_due, self.apply_due) = (false, false);
         self.proposals.clear();
+        self.confirmations.waiting.clear();
         (self.barrier, self.wake_at) = (None, None);
         let (now, proposer) = (self.time(ctx.now), node_number(self.id));
         self.producer = Producer::new(&self.chain, now, proposer, LocalOptions::default(), true);
@@ -235,10 +262,12 @@ impl Node {
             }
             NodeEvent::Store => self.store(ctx),
             NodeEvent::RoleChanged => {
+                self.update_tracker(ctx);
                 let term = self.raft.is_leader().then(|| self.raft.term());
                 self.step(Input::Role { term, leader: self.raft.leader() }, ctx);
             }
             NodeEvent::Progress => {
+                self.update_tracker(ctx);
                 self.step(Input::Applied, ctx);
                 self.change_settings(ctx);
                 self.change_allowlists(ctx);
@@ -252,6 +281,8 @@ impl Node {
             NodeEvent::Build { .. } if ctx.quiet => {}
             NodeEvent::Build { build, order } => self.build(build, &order, ctx),
             NodeEvent::Barrier { term } => self.begin_barrier(term, ctx),
+            NodeEvent::Job(event) => self.on_job_event(event, ctx),
+            NodeEvent::Unit { unit, until } => self.on_unit(unit, until, ctx),
             NodeEvent::CompareClocks => self.compare_again(ctx),
             NodeEvent::JudgeClock { round } => self.on_probe_timeout(round, ctx),
             NodeEvent::Wake(at) => {
@@ -264,6 +295,7 @@ impl Node {
                     report_outcome(proposed, None, ctx);
                 }
             }
+            NodeEvent::ConfirmationTimeout { id } => self.on_confirmation_timeout(id, ctx),
             NodeEvent::Offer { batch } => self.offer(batch, ctx),
             NodeEvent::AttemptTimeout { attempt } => self.on_attempt_timeout(attempt, ctx),
         }
@@ -280,7 +312,7 @@ impl Node {
         match packet {
             Packet::Raft { term, message } => {
                 let offer = match message {
-                    Message::Offer { index } if term >= self.raft.term() => Some(index),
+                    Message::Offer { index, .. } if term >= self.raft.term() => Some(index),
                     _ => None,
                 };
                 self.raft.receive(from, term, message, ctx.now, ctx.rng);
@@ -289,11 +321,18 @@ impl Node {
                 }
                 self.fail_lost_proposals(ctx);
             }
+            Packet::Unit(unit) => self.on_unit(unit, ctx.now + PARENT_WAIT_MS, ctx),
+            Packet::UnitResult(event) => self.on_job_event(*event, ctx),
             Packet::Transfer(message) => self.on_transfer(from, message, ctx),
             Packet::Submit { attempt, request } => {
                 self.on_peer_submission(from, attempt, &request, ctx)
             }
             Packet::Answer { attempt, response } => self.on_answer(attempt, &response, ctx),
+            Packet::AskTerm { id } => {
+                let packet = Packet::Term { id, term: self.raft.term() };
+                ctx.out.push(Effect::Send { to: from, packet });
+            }
+            Packet::Term { id, term } => self.on_term(from, (id, term), ctx),
             Packet::AskClock { round } => self.send_clock(from, round, ctx),
             Packet::Clock { round, unix_ms, is_fit } => {
                 self.on_clock(from, (round, unix_ms, is_fit), ctx);
@@ -342,7 +381,7 @@ impl Node {
                         ctx.observer
                             .trace
                             .line(ctx.now, self.id, || format!("leads in term {term}"));
-                        ctx.observer.observe(&Fact::Elected { node: self.id, term });
+                        ctx.observer.observe(&Fact::Elected { node: self.id, term, at: ctx.now });
                     }
                     self.check_barrier(ctx);
                     ctx.schedule(0..=3, NodeEvent::RoleChanged);

@@ -20,6 +20,8 @@ pub(crate) struct Observer {
     pub(crate) trace: Trace,
     /// Number of blocks built on a parent that was not applied yet.
     pub(crate) pipelined: u64,
+    /// Outcomes of transactions that followers executed for a leader.
+    pub(crate) remote_outcomes: u64,
     /// The log indexes at which each block was applied.
     pub(crate) applied_at: BTreeSet<(B256, u64)>,
     /// The hashes of the blocks that were built from a batch.
@@ -55,6 +57,7 @@ impl Observer {
             invariants: Invariants::new(),
             trace: Trace::new(whole_trace),
             pipelined: 0,
+            remote_outcomes: 0,
             applied_at: BTreeSet::new(),
             built_from_batch: BTreeSet::new(),
             instant: InstantCounts::default(),

@@ -75,9 +75,7 @@ impl Node {
             }
             // The simulated trie holds only applied blocks.
             Action::Abandon(_) => {}
-            Action::Respond(submitter, verdicts) => {
-                self.respond(submitter, Ok(verdicts.merge(&self.chain)), ctx);
-            }
+            Action::Respond(submitter, verdicts) => self.send_verdicts(submitter, verdicts, ctx),
             Action::Refuse(submitter, refusal) => self.respond(submitter, Err(refusal), ctx),
             Action::Wake(at) => {
                 self.wake_at = Some(at);
@@ -91,7 +89,12 @@ impl Node {
         }
     }
 
-    fn respond(&mut self, submitter: Submitter, verdicts: Verdicts, ctx: &mut Context<'_>) {
+    pub(crate) fn respond(
+        &mut self,
+        submitter: Submitter,
+        verdicts: Verdicts,
+        ctx: &mut Context<'_>,
+    ) {
         match submitter {
             Submitter::Own { attempt } => self.finish(attempt, verdicts, ctx),
             Submitter::Peer { node, attempt } => {
@@ -102,8 +105,8 @@ impl Node {
         }
     }
 
-    pub(crate) fn build(&self, build: BuildId, order: &BuildOrder, ctx: &mut Context<'_>) {
-        let corruption = self.draw_corruption(ctx);
+    pub(crate) fn build(&mut self, build: BuildId, order: &BuildOrder, ctx: &mut Context<'_>) {
+        let corruption = self.draw_corruption(order, ctx);
         let proposal = self.chain.build(order, corruption);
         if let (Ok(proposal), Some(_)) = (&proposal, &order.batch) {
             ctx.observer.built_from_batch.insert(proposal.block.header.hash());
@@ -121,19 +124,28 @@ impl Node {
                 ctx.observer.observe(&Fact::BuildFailed { term: build.term, epoch, height });
             }
         }
+        let mut proposal = proposal.ok();
+        if let Some(serial) = proposal.take_if(|_| corruption.is_none()) {
+            let Some(alone) = self.share(build, order, serial, ctx) else { return };
+            proposal = Some(alone);
+        }
         // The pool changes while a slow block is executed.
         let longest_ms = if ctx.faulty && ctx.rng.chance(50) { 600 } else { 10 };
-        ctx.schedule(0..=longest_ms, NodeEvent::Producer(Input::Built(build, proposal.ok())));
+        ctx.schedule(0..=longest_ms, NodeEvent::Producer(Input::Built(build, proposal)));
     }
 
     /// Occasionally returns a corruption of the next block that every member can detect.
-    fn draw_corruption(&self, ctx: &mut Context<'_>) -> Option<Corruption> {
+    fn draw_corruption(&self, order: &BuildOrder, ctx: &mut Context<'_>) -> Option<Corruption> {
         let settings = self.chain.settings();
         let checks_headers =
             settings.version() >= ClusterVersion::V2 && !settings.is_for_development();
-        (ctx.faulty && ctx.rng.chance(70)).then(|| match checks_headers && ctx.rng.chance(500) {
-            true => Corruption::GasLimit,
-            false => Corruption::StateRoot,
+        // Instant blocks are rarer, so they are corrupted more often.
+        let permille = if order.batch.is_some() { 120 } else { 70 };
+        (ctx.faulty && ctx.rng.chance(permille)).then(|| {
+            match checks_headers && ctx.rng.chance(500) {
+                true => Corruption::GasLimit,
+                false => Corruption::StateRoot,
+            }
         })
     }
 }

@@ -4,10 +4,9 @@
 //!
 //! It replaces openraft and is not itself under test. The invariants `one_leader_per_term` and `pools_equal` check its safety.
 
-use crate::{
-    members::{LeaderView, Members},
-    rng::Rng,
-};
+mod inspect;
+
+use crate::{members::Members, rng::Rng};
 use alloy_primitives::Bytes;
 use blockraft_primitives::{NodeId, node_number, raft_id};
 use std::{
@@ -54,6 +53,7 @@ pub(crate) enum Message {
     /// The leader's log is compacted up to `index`, so the follower must pull the state.
     Offer {
         index: u64,
+        term: u64,
     },
     /// Transfers leadership to the receiver.
     TakeOver,
@@ -61,7 +61,7 @@ pub(crate) enum Message {
     Introduction,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum Output {
     Send {
         to: NodeId,
@@ -83,7 +83,7 @@ enum Role {
     Leader,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Raft {
     id: NodeId,
     /// Logs that this machine has lost; part of its next id.
@@ -259,7 +259,7 @@ impl Raft {
         self.base = (index, term);
     }
 
-    fn reset_election(&mut self, now: u64, rng: &mut Rng) {
+    pub(crate) fn reset_election(&mut self, now: u64, rng: &mut Rng) {
         self.election_at = now + rng.within(ELECTION_MS);
     }
 
@@ -311,11 +311,10 @@ impl Raft {
         if !is_settled {
             return;
         }
-        let heard = self.heard_at.iter().filter(|(_, at)| now - **at < SILENCE_MS);
-        let present = heard.map(|(id, _)| *id).chain([self.id]).collect();
-        let (last_index, matched, newcomers) = (self.last_index(), &self.matched, &self.newcomers);
-        let view = LeaderView { last_index, matched, present, newcomers };
-        if let Some(next) = self.members().next(&view) {
+        let members = self.statuses(now);
+        let newcomers = self.newcomers.iter().copied().filter(|id| self.is_present(*id, now));
+        let next = self.members().next(&self.view(&members), newcomers);
+        if let Some(next) = next {
             self.log(Bytes::new(), Some(Rc::new(next)));
         }
     }
@@ -375,7 +374,7 @@ impl Raft {
         let end = self.last_index();
         let prev_index = *self.next.entry(peer).or_insert(end) - 1;
         let Some(prev_term) = self.term_at(prev_index) else {
-            return self.send(peer, Message::Offer { index: self.base.0 });
+            return self.send(peer, Message::Offer { index: self.base.0, term: self.base.1 });
         };
         let skip = (prev_index - self.base.0) as usize;
         let entries = self.entries.iter().skip(skip).take(APPEND_ENTRY_COUNT_MAX).cloned();

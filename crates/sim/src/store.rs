@@ -2,6 +2,7 @@
 
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256};
+use blockraft_cluster::ChainPoint;
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, AdmissionId, AppliedPosition, AppliedStep, ClusterGenesis,
     Development, MemoryState, PoolChange, SealedBlock, SettingsRecord, SlotChange, StateDiff,
@@ -33,6 +34,8 @@ pub(crate) struct Ledger {
     pub(crate) development: Arc<Development>,
     /// The number of blocks ever appended, including those that were unwound.
     pub(crate) appended_count: u64,
+    /// The point after each entry, from the first one on.
+    pub(crate) points: Vec<ChainPoint>,
 }
 
 impl Ledger {
@@ -52,12 +55,20 @@ impl Ledger {
             settings: Arc::default(),
             development: Arc::default(),
             appended_count: 0,
+            points: Vec::new(),
         }
     }
 
     /// Returns the index and the term of the last applied entry.
     pub(crate) fn position(&self) -> (u64, u64) {
         self.applied.position.map_or((0, 0), |position| (position.index, position.term))
+    }
+
+    /// Returns the current point, which may lie within an entry.
+    pub(crate) fn point(&self) -> ChainPoint {
+        let ((index, term), head) = (self.position(), self.head());
+        let exact = Some((term, self.applied.next_admission.0));
+        ChainPoint { index, number: head.number, hash: head.hash(), exact }
     }
 
     pub(crate) fn head(&self) -> &Sealed<Header> {
@@ -94,7 +105,11 @@ impl Ledger {
             self.diffs.push(committed.diff.clone());
             self.appended_count += 1;
         }
-        self.applied = step.applied.clone();
+        if std::mem::replace(&mut self.applied, step.applied.clone()).position
+            != self.applied.position
+        {
+            self.points.push(self.point());
+        }
         self.settings = step.settings.as_ref().unwrap_or(&self.settings).clone();
         self.development = step.development.as_ref().unwrap_or(&self.development).clone();
     }

@@ -4,12 +4,17 @@
 //! Transactions use impersonated signatures, as on a development chain, because signing and
 //! recovery would take half of a run's time.
 
-use crate::{chain::POISON, rng::Rng};
+use crate::{
+    chain::{Chain, Failure, POISON},
+    rng::Rng,
+};
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope};
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{Address, B256, Bytes, TxKind, U256, address, hex};
-use blockraft_primitives::{Allowlist, ClusterGenesis, impersonated_signature};
-use std::collections::BTreeMap;
+use blockraft_primitives::{Allowlist, ClusterGenesis, Transaction, impersonated_signature};
+use blockraft_protocol::decode;
+use blockraft_replica::admission_rules;
+use std::{collections::BTreeMap, sync::Arc};
 
 const COUNTER: Address = address!("00000000000000000000000000000000c0c0c0c0");
 const REVERTER: Address = address!("00000000000000000000000000000000deaddead");
@@ -45,6 +50,30 @@ pub(crate) fn genesis(
         put(address, serde_json::json!({ "nonce": "0x1", "balance": "0x0", "code": code }));
     }
     ClusterGenesis::from_json(&json.to_string()).expect("the genesis is valid")
+}
+
+/// Returns a genesis with one account and no system contracts, on which blocks are cheap.
+pub(crate) fn small_genesis(development: bool) -> Arc<ClusterGenesis> {
+    let json = serde_json::json!({
+        "config": {
+            "chainId": 1337, "homesteadBlock": 0, "eip150Block": 0, "eip155Block": 0, "eip158Block": 0,
+            "byzantiumBlock": 0, "constantinopleBlock": 0, "petersburgBlock": 0, "istanbulBlock": 0,
+            "berlinBlock": 0, "londonBlock": 0, "terminalTotalDifficulty": 0, "shanghaiTime": 0,
+            "blockraft": { "blockTimeMs": 0, "shards": 1, "development": development },
+        },
+        "gasLimit": "0x1c9c380",
+        "difficulty": "0x0",
+        "alloc": { sender_address(1).to_string(): { "balance": "0x21e19e0c9bab2400000" } },
+    });
+    ClusterGenesis::from_json(&json.to_string()).expect("the genesis is valid").into()
+}
+
+/// Returns a random transaction of the first sender, with the nonce that the chain expects.
+pub(crate) fn next_transaction(chain: &Chain, rng: &mut Rng) -> Result<Transaction, Failure> {
+    let nonce = chain.ledger.state.accounts[&sender_address(1)].nonce;
+    let mut rules = admission_rules(chain);
+    rules.chain.any_sender = true;
+    Ok(decode(&Workload::new(1).sign(rng, 0, (nonce, 20), false).raw, &rules)?)
 }
 
 /// Returns a member's own genesis: the same chain with different settings.

@@ -17,7 +17,7 @@ use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{
     ClusterGenesis, NodeId, limits::POOL_TX_COUNT_MAX, node_number, raft_id,
 };
-use blockraft_protocol::PoolError;
+use blockraft_protocol::{Distribution, PoolError};
 use blockraft_replica::{ChainView, SubmitFailure, is_known};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -121,11 +121,13 @@ impl World {
         // Some clusters start with one member and add the others later.
         let founders = if rng.chance(400) { 1 } else { machines };
         let log_kept = [15, 2000][rng.index(2)];
+        let distributes = options.mutant.map_or(seed % 11 < 3, |it| it == Mutant::LateUnitsAwaited);
+        let distribution = if distributes { Distribution::Always } else { Distribution::Off };
         let node = |machine| {
             let founded = (machine == 0).then(|| Members::founders((0..founders).map(id)));
             let genesis = Arc::new(genesis_of(&genesis, machine));
             let config = ChainConfig { genesis, pool_capacity, mutant: options.mutant };
-            Node::new(id(machine), founded, log_kept, config)
+            Node::new(id(machine), founded, log_kept, config, distribution)
         };
         let nodes = (0..machines).map(node).collect::<Result<_, _>>();
         let network = Network::new(&mut rng);
@@ -544,6 +546,7 @@ impl World {
             refused: self.observer.refused_at.len(),
             instant: self.observer.instant,
             terms: self.nodes.iter().map(|node| node.raft.term()).max().unwrap_or_default(),
+            remote_outcomes: self.observer.remote_outcomes,
             wipes: self.wipes,
             wrong_clocks: self.wrong_clocks,
             virtual_ms: self.now,

@@ -262,12 +262,12 @@ impl ProducerTask {
         self.outcomes.push(outcome.boxed());
     }
 
-    /// Sends verdicts. A refusal writes no log entry, so it is sent only after a majority confirms this leader: a paused or
-    /// partitioned leader may have a stale log.
+    /// Sends verdicts, after a majority has confirmed this leader if they need that.
     fn respond(&self, client: Client, verdicts: PendingVerdicts) {
         let refused = verdicts.refused_count();
+        let needs_confirmation = verdicts.needs_confirmation(&*self.chain);
         let verdicts = blocking_if(refused > INLINE_TX_COUNT_MAX, || verdicts.merge(&*self.chain));
-        if refused == 0 {
+        if !needs_confirmation {
             let _ = client.send(Ok(verdicts));
             return;
         }

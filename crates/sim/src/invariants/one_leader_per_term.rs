@@ -15,7 +15,7 @@ impl Invariant for OneLeaderPerTerm {
     }
 
     fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
-        let Fact::Elected { node, term } = *fact else { return Ok(()) };
+        let Fact::Elected { node, term, .. } = *fact else { return Ok(()) };
         let first = *self.leaders.entry(term).or_insert(node);
         if first == node { Ok(()) } else { Err(format!("nodes {first} and {node} lead in {term}")) }
     }

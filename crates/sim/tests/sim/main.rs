@@ -4,4 +4,5 @@
 
 mod follow;
 mod mutants;
+mod recovery;
 mod seeds;

@@ -19,6 +19,8 @@ fn every_planted_bug_is_found() {
         (Mutant::HeadersUnchecked, &["only_valid_blocks"]),
         (Mutant::EvictionNotStored, &["pools_equal"]),
         (Mutant::DeniedStayPooled, &["allowlists_hold"]),
+        (Mutant::RefusalUnconfirmed, &["refusals_are_current"]),
+        (Mutant::LateUnitsAwaited, &["progress"]),
     ];
     eprintln!("| mutant | first seed | invariant |\n|---|---|---|");
     for (mutant, expected) in rows {

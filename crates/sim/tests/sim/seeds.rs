@@ -31,7 +31,7 @@ fn every_invariant_holds_for_every_seed() {
     let count = number("BLOCKRAFT_SIM_SEEDS").unwrap_or(FIXED_COUNT);
     let (mut blocks, mut pipelined, mut transactions, mut terms) = (0, 0, 0, 0);
     let (mut wipes, mut wrong_clocks, mut unwound, mut repeated) = (0, 0, 0, 0);
-    let (mut evicted, mut refused, mut denied) = (0, 0, 0);
+    let (mut evicted, mut refused, mut denied, mut remote) = (0, 0, 0, 0);
     let (mut first_failure, mut instant) = (None, InstantCounts::default());
     for seed in first..first + count {
         let outcome = run(seed, &Options::default());
@@ -42,6 +42,7 @@ fn every_invariant_holds_for_every_seed() {
         blocks += outcome.summary.blocks;
         pipelined += outcome.summary.pipelined;
         transactions += outcome.summary.transactions;
+        remote += outcome.summary.remote_outcomes;
         terms += outcome.summary.terms;
         unwound += outcome.summary.unwound;
         repeated += outcome.summary.repeated;
@@ -59,7 +60,7 @@ fn every_invariant_holds_for_every_seed() {
         "{count} seeds: {blocks} blocks, {pipelined} begun on one that was not applied, \
          {transactions} transactions, {terms} terms, {wipes} disks lost, {wrong_clocks} clocks wrong, \
          {unwound} blocks unwound, {repeated} repeated, {refused} refused, {evicted} transactions evicted, {denied} denied, \
-         {instant:?}"
+         {remote} executed by followers, {instant:?}"
     );
     if let Some((seed, outcome)) = first_failure {
         check(seed, &outcome);
@@ -68,6 +69,7 @@ fn every_invariant_holds_for_every_seed() {
     assert!(pipelined > count && wipes > count / 4 && wrong_clocks > count / 8);
     assert!(unwound > count / 2 && repeated as u64 > count / 10);
     assert!(evicted > count && refused > count / 4 && denied > count / 2);
+    assert!(remote > 2 * count);
     assert!(instant.added > count && instant.failed > count / 2);
     assert!(instant.rejected > count / 25 && instant.overdue > count / 10);
     assert!(blocks > 10 * count && transactions as u64 > 50 * count && terms > 3 * count);

@@ -1,0 +1,160 @@
+//! One scenario for each `Step` of the `replica` crate, on the simulated storage.
+
+use super::*;
+use crate::{
+    rng::Rng,
+    workload::{next_transaction, small_genesis},
+};
+use blockraft_primitives::{
+    AdmissionId, AdmitBatch, DevelopmentCommand, NamedPayload, NewHeadEntry, PayloadBuild,
+    PayloadRequest, SettingsContent, SettingsEntry, Transaction,
+};
+use blockraft_replica::Origin;
+
+const ORIGIN: Origin = Origin { term: 1, proposer: 1 };
+
+/// Returns a development chain with one instant block, and that block's transaction.
+fn chain() -> (Chain, Transaction) {
+    let genesis = small_genesis(true);
+    let (disk, content) = (Disk::new(&genesis), SettingsContent::Genesis(genesis.agreed_options()));
+    let mut chain =
+        Chain::open(ChainConfig { genesis, pool_capacity: 32, mutant: None }, disk).unwrap();
+    apply(&mut chain, |_| LogEntry::Settings(Box::new(SettingsEntry { after: 0, content })));
+    let tx = transaction(&chain);
+    apply(&mut chain, |chain| chain.block_entry(ORIGIN, Some(vec![tx.clone()]), None).unwrap());
+    (chain, tx)
+}
+
+fn transaction(chain: &Chain) -> Transaction {
+    next_transaction(chain, &mut Rng::new(1)).unwrap()
+}
+
+fn next_position(chain: &Chain) -> LogPosition {
+    LogPosition { term: 1, leader: 1, index: chain.index() + 1 }
+}
+
+/// Applies an entry as a follower, and returns its number of stored steps. Checks that a crash before any of them changes nothing.
+fn apply(chain: &mut Chain, entry: impl FnOnce(&mut Chain) -> LogEntry) -> usize {
+    let (position, bytes) = (next_position(chain), entry(chain).encode());
+    chain.own_block = None;
+    chain.apply(position, &bytes).unwrap();
+    let count = chain.backlog_len();
+    for stored in 0..count {
+        let mut restarted = Chain::open(chain.config.clone(), chain.disk.clone()).unwrap();
+        restarted.apply(position, &bytes).unwrap();
+        let state = |chain: &Chain| (chain.ledger.point(), chain.pool().status());
+        assert_eq!(state(&restarted), state(chain), "after {stored} steps");
+        chain.persist(1);
+    }
+    count
+}
+
+/// Returns the first `N` steps of an entry, without carrying them out.
+fn steps<const N: usize>(chain: &Chain, entry: LogEntry) -> [Step; N] {
+    let mut transition = Transition::new(chain, next_position(chain), entry).unwrap();
+    std::array::from_fn(|_| transition.next_step(chain).unwrap())
+}
+
+/// Returns the height, the number of pending transactions and the next admission id.
+fn summary(chain: &Chain) -> (u64, usize, AdmissionId) {
+    (chain.head().number, chain.pool().status().0, chain.applied().next_admission)
+}
+
+#[test]
+fn an_update_admits_a_transaction_and_an_append_includes_it() {
+    let (mut chain, _) = chain();
+    assert_eq!(summary(&chain), (1, 0, AdmissionId(0)), "an instant block takes no admission id");
+    apply(&mut chain, |chain| {
+        LogEntry::Admit(AdmitBatch { transactions: vec![transaction(chain)] })
+    });
+    assert_eq!(summary(&chain), (1, 1, AdmissionId(1)));
+    apply(&mut chain, |chain| chain.block_entry(ORIGIN, None, None).unwrap());
+    assert_eq!(summary(&chain), (2, 0, AdmissionId(1)));
+}
+
+#[test]
+fn an_instant_block_with_a_wrong_root_only_admits_its_batch() {
+    let (mut chain, _) = chain();
+    let batch = Some(vec![transaction(&chain)]);
+    apply(&mut chain, |chain| {
+        chain.block_entry(ORIGIN, batch, Some(Corruption::StateRoot)).unwrap()
+    });
+    assert_eq!(summary(&chain), (1, 1, AdmissionId(1)));
+}
+
+#[test]
+fn a_saved_state_is_restored_block_by_block() {
+    let (mut chain, _) = chain();
+    assert_eq!(apply(&mut chain, |chain| chain.load_entry(3)), 4);
+    assert_eq!(summary(&chain), (4, 0, AdmissionId(0)));
+}
+
+#[test]
+fn a_rollback_unwinds_and_drops_the_transactions() {
+    let (mut chain, _) = chain();
+    apply(&mut chain, |chain| chain.command_entry(DevelopmentCommand::Rollback { depth: 1 }));
+    assert_eq!(summary(&chain), (0, 0, AdmissionId(0)));
+}
+
+#[test]
+fn a_reorganisation_sets_finality_and_returns_the_transactions_to_the_pool() {
+    let (mut chain, tx) = chain();
+    let finality = Finality { safe: chain.genesis().hash(), finalized: chain.genesis().hash() };
+    let entry = NewHeadEntry { finality, ..chain.reorganisation().unwrap() };
+    let head = entry.payloads[0].header.hash_slow();
+    assert_eq!(apply(&mut chain, |_| LogEntry::NewHead(Box::new(entry))), 2);
+    assert_eq!((chain.head().hash(), chain.finality), (head, finality));
+    assert!(chain.pool().by_hash(tx.tx_hash()).is_some());
+}
+
+#[test]
+fn a_build_request_is_kept_even_if_its_new_head_is_rejected() {
+    let (mut chain, _) = chain();
+    let request = PayloadRequest {
+        timestamp: 9,
+        prev_randao: B256::ZERO,
+        fee_recipient: Default::default(),
+        withdrawals: None,
+        parent_beacon_block_root: None,
+        slot_number: None,
+        target_gas_limit: None,
+    };
+    let build = PayloadBuild { parent: B256::ZERO, request };
+    let entry = NewHeadEntry {
+        from: B256::ZERO,
+        build: Some(build.clone()),
+        ..chain.reorganisation().unwrap()
+    };
+    let [first, last] = steps(&chain, LogEntry::NewHead(Box::new(entry)));
+    assert!(matches!(first, Step::Build(kept) if *kept == build));
+    assert!(chain.run(last).unwrap().result.unwrap().rejection().is_some());
+}
+
+#[test]
+fn a_payload_is_kept_before_its_entry_counts_as_applied() {
+    let (chain, _) = chain();
+    let (hash, parent) = (B256::repeat_byte(1), chain.head().hash());
+    let payload =
+        NamedPayload { hash, parent, number: 2, block: Default::default(), access_list: None };
+    let found = steps(&chain, LogEntry::NamedPayload(Box::new(payload)));
+    assert!(matches!(found, [Step::Payload(kept), Step::Update(_)] if kept.hash == hash));
+}
+
+#[test]
+fn base_values_are_stored_before_their_entry_counts_as_applied() {
+    let found = steps(&chain().0, LogEntry::BaseValues(Vec::new()));
+    assert!(matches!(found, [Step::BaseValues(_), Step::Update(_)]));
+}
+
+#[test]
+fn a_restart_replaces_the_genesis_and_the_settings_unless_it_is_malformed() {
+    let (mut chain, _) = chain();
+    let json = include_str!("../../../../genesis/dev.json");
+    let restart =
+        |json: &str| steps(&chain, chain.command_entry(DevelopmentCommand::Restart(json.into())));
+    assert!(matches!(restart("{"), [Step::Update(_)]));
+    let [Step::Restart(restart)] = restart(json) else { panic!("the genesis is valid") };
+    assert_eq!(restart.genesis.hash(), ClusterGenesis::from_json(json).unwrap().hash());
+    let settings = chain.run(restart.update.into()).unwrap().step.settings.unwrap();
+    assert_eq!(settings.index, chain.index() + 1);
+}

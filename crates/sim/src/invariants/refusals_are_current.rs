@@ -1,0 +1,34 @@
+//! No transaction is refused by a leader that had already been replaced, and whose pool and state may therefore be stale.
+
+use super::{Fact, Invariant};
+use std::collections::BTreeMap;
+
+#[derive(Debug, Default)]
+pub(super) struct RefusalsAreCurrent {
+    /// The time of each term's election.
+    elected_at: BTreeMap<u64, u64>,
+}
+
+impl Invariant for RefusalsAreCurrent {
+    fn name(&self) -> &'static str {
+        "refusals_are_current"
+    }
+
+    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
+        match fact {
+            Fact::Elected { term, at, .. } => {
+                self.elected_at.entry(*term).or_insert(*at);
+            }
+            Fact::RefusalSent { term, decided_at } => {
+                let mut later = self.elected_at.range(term + 1..);
+                if let Some((later, _)) = later.find(|(_, at)| *at < decided_at) {
+                    return Err(format!(
+                        "the leader of term {term} refused a transaction in term {later}"
+                    ));
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}

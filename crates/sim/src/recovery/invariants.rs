@@ -1,0 +1,89 @@
+//! The invariants of a recovery run. They read every machine's whole history, which no member can.
+//! `docs/internals/simulators.md` lists them.
+
+use super::{Mistake, machine::Machine, rounds::Decision, world::World};
+use blockraft_cluster::StateRelation;
+
+/// The name of an invariant, and how it was violated.
+pub(super) type Violation = (&'static str, String);
+
+impl World {
+    pub(super) fn check_decision(
+        &self,
+        machine: &Machine,
+        decision: &Decision,
+    ) -> Result<(), Violation> {
+        let ledger = &machine.chain.ledger;
+        let (invariant, holds) = match decision {
+            Decision::Found(ids) => {
+                let is_first = self.machines.iter().all(|it| it.raft.last_index() == 0);
+                ("one_cluster", is_first && ids.len() == self.machines.len())
+            }
+            Decision::Yield => {
+                let restored = machine.restored_at.unwrap_or_default();
+                let admitted = restored.exact.unwrap_or_default().1;
+                let is_unused = ledger.heights.values().all(|height| *height <= restored.number)
+                    && ledger.applied.next_admission.0 == admitted;
+                ("used_chain_is_kept", is_unused)
+            }
+            Decision::Abandon => {
+                let agrees = |other: &Machine| match self.env.summary.mistake {
+                    Some(Mistake::Rollback) => {
+                        other.chain.ledger.points.starts_with(&ledger.points)
+                    }
+                    _ => self.is_intact(machine) && self.is_intact(other),
+                };
+                ("majority_keeps_its_chain", !self.is_majority(agrees))
+            }
+        };
+        holds.then_some(()).ok_or_else(|| (invariant, format!("{decision:?} by {}", machine.raft)))
+    }
+
+    pub(super) fn check_alarms(&self, machine: &Machine) -> Result<(), Violation> {
+        let relations = machine.process.comparison.state_relations();
+        let is_alarmed = machine.process.quarantine.is_active()
+            || relations.values().any(|it| *it == StateRelation::Differs);
+        let has_cause =
+            matches!(self.env.summary.mistake, Some(Mistake::Rollback | Mistake::WrongRoot));
+        match is_alarmed && !has_cause {
+            true => Err(("no_false_alarm", format!("{} finds {relations:?}", machine.raft))),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns whether a machine belongs to the original cluster, and has never applied the block with the wrong root.
+    pub(super) fn is_intact(&self, machine: &Machine) -> bool {
+        let will_apply =
+            self.env.wrong_block.is_some() && machine.chain.own_block == self.env.wrong_block;
+        machine.restored_at.is_none()
+            && !will_apply
+            && !self.env.is_tainted(&machine.chain.ledger.points)
+    }
+
+    /// Returns whether the histories of a majority of the machines are prefixes of one of them.
+    pub(super) fn has_agreeing_majority(&self) -> bool {
+        self.machines.iter().any(|longest| {
+            self.is_majority(|other| {
+                longest.chain.ledger.points.starts_with(&other.chain.ledger.points)
+            })
+        })
+    }
+
+    /// Returns whether all machines vote and are at a leader's point, except one that keeps a restored chain.
+    pub(super) fn has_converged(&self) -> bool {
+        let keeps_chain = |it: &Machine| it.process.is_yielding && it.process.unused_at.is_none();
+        let members = || self.machines.iter().filter(|machine| !keeps_chain(machine));
+        members().find(|machine| machine.leads(self.env.now)).is_some_and(|leader| {
+            members().all(|machine| {
+                machine.is_running()
+                    && !machine.process.quarantine.needs_review()
+                    && leader.raft.members().voters.iter().all(|ids| ids.contains(&machine.id()))
+                    && machine.chain.ledger.point() == leader.chain.ledger.point()
+            })
+        })
+    }
+
+    fn is_majority(&self, counts: impl Fn(&Machine) -> bool) -> bool {
+        2 * self.machines.iter().filter(|machine| counts(machine)).count() > self.machines.len()
+    }
+}

@@ -1,0 +1,80 @@
+//! Injects the faults of a run, and its mistake.
+
+use super::{Mistake, invariants::Violation, world::World};
+use crate::faults::{Fault, cut};
+
+impl World {
+    /// Injects a fault that Raft tolerates.
+    pub(super) fn inject_fault(&mut self) {
+        let env = &mut self.env;
+        let mut nodes: Vec<u64> = (0..env.machine_count).collect();
+        env.rng.shuffle(&mut nodes);
+        let fault = match env.rng.below(10) {
+            kind @ 0..=2 => {
+                for node in if kind == 0 { &nodes[..] } else { &nodes[..1] } {
+                    let machine = &mut self.machines[*node as usize];
+                    if machine.is_running() {
+                        machine.crash(env.rng.within(100..=900), env);
+                    }
+                }
+                return;
+            }
+            3..=5 => Fault::Partition { nodes: nodes[..nodes.len() / 2].to_vec() },
+            6 => Fault::OneWay { node: nodes[0], outbound: env.rng.chance(500) },
+            7 => Fault::Loss { permille: env.rng.within(20..=300) },
+            _ => Fault::Heal,
+        };
+        env.note(9, format!("{fault:?}"));
+        env.network.heal();
+        cut(&mut env.network, &fault, env.machine_count);
+    }
+
+    pub(super) fn make_mistake(&mut self, mistake: Mistake) -> Result<(), Violation> {
+        let mut order: Vec<usize> = (0..self.machines.len()).collect();
+        self.env.rng.shuffle(&mut order);
+        match mistake {
+            Mistake::WrongRoot => {
+                self.env.corrupts_next_block = true;
+                return Ok(());
+            }
+            Mistake::Wipe => self.machines[order[0]].wipe(&mut self.env),
+            Mistake::Restore => self.restore(&order),
+            Mistake::Rollback => self.roll_back(&order)?,
+        }
+        self.env.note(order[0] as u64, format!("{mistake:?}"));
+        self.env.summary.mistake = Some(mistake);
+        Ok(())
+    }
+
+    /// Restores the second machine's backup on the first. In most runs the others are down for a while.
+    fn restore(&mut self, order: &[usize]) {
+        let env = &mut self.env;
+        let source = &self.machines[order[1]].chain;
+        let mut backup = source.disk.clone();
+        source.backlog.iter().for_each(|write| backup.write(write));
+        if env.rng.chance(700) {
+            self.machines.iter_mut().for_each(|it| it.crash(env.rng.within(500..=2000), env));
+        }
+        let machine = &mut self.machines[order[0]];
+        machine.wipe(env);
+        machine.raft.restore(backup.ledger.position());
+        (machine.restored_at, machine.chain.disk) = (Some(backup.ledger.point()), backup);
+    }
+
+    /// Lets a bare majority commit entries. Its first machine then loses them, and starts together with those that were down.
+    fn roll_back(&mut self, order: &[usize]) -> Result<(), Violation> {
+        let (holders, absent) = order.split_at(order.len() / 2 + 1);
+        let imaged = &self.machines[order[0]];
+        let image = (imaged.raft.clone(), imaged.chain.disk.clone());
+        let length_ms = self.env.rng.within(300..=1500);
+        absent.iter().for_each(|at| self.machines[*at].crash(length_ms + 200, &mut self.env));
+        self.run_for(length_ms)?;
+        for at in holders {
+            self.machines[*at].crash(self.env.rng.within(200..=2500), &mut self.env);
+        }
+        let imaged = &mut self.machines[order[0]];
+        imaged.crash(200, &mut self.env);
+        (imaged.raft, imaged.chain.disk) = image;
+        Ok(())
+    }
+}

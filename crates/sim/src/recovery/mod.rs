@@ -1,0 +1,67 @@
+//! A cluster that is founded, and then recovers from one [`Mistake`] among crashes and partitions.
+//!
+//! Members run the `cluster` crate on the simulated Raft and on the `replica` crate. A mistake may lose acknowledged transactions,
+//! so these runs have invariants of their own (`invariants.rs`).
+
+mod clients;
+mod invariants;
+mod machine;
+mod mistakes;
+mod rounds;
+mod world;
+
+use blockraft_cluster::Mutant;
+
+/// An event that Raft's guarantees do not cover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Mistake {
+    /// A member loses its disk.
+    Wipe,
+    /// A leader applies its own block, which has a wrong state root.
+    WrongRoot,
+    /// A disk returns to an older image, so that a majority lacks committed entries.
+    Rollback,
+    /// A backup is restored on a member, under the cluster's name.
+    Restore,
+}
+
+/// Counts of events in a run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RecoverySummary {
+    /// The mistake that was made.
+    pub mistake: Option<Mistake>,
+    /// Chains that an inquiry condemned.
+    pub condemned: u64,
+    /// Unused chains that a sole member yielded.
+    pub yielded: u64,
+    /// Used chains that a sole member kept.
+    pub kept: u64,
+    /// Starts and transfers that found a half-applied entry.
+    pub half_applied: u64,
+    /// Installed state transfers.
+    pub transfers: u64,
+    /// Whether a bare majority had to elect a leader and commit an entry.
+    pub ran_bare_majority: bool,
+    /// Whether no majority had one chain at the end, so that the members wait for an operator.
+    pub is_undecidable: bool,
+}
+
+/// The result of a seed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecoveryOutcome {
+    /// The invariant that was violated, and how.
+    pub violation: Option<(&'static str, String)>,
+    /// The trace.
+    pub trace: Vec<String>,
+    /// Counts of events.
+    pub summary: RecoverySummary,
+}
+
+/// Runs one seed, optionally with a planted bug.
+pub fn run_recovery(seed: u64, mutant: Option<Mutant>) -> RecoveryOutcome {
+    let mut world = world::World::new(seed, mutant);
+    let violation = world.run().err();
+    world.trace_machines();
+    let world::Environment { trace, summary, .. } = world.env;
+    RecoveryOutcome { violation, trace: trace.lines.into(), summary }
+}

@@ -1,0 +1,225 @@
+//! A machine's rounds of requests, whose responses feed the state machines of the `cluster` crate. They stand for the node's
+//! founding task, split watcher, peer monitor and quarantine review.
+
+use super::{
+    machine::{Machine, Packet},
+    world::Environment,
+};
+use alloy_primitives::B256;
+use blockraft_cluster::{
+    ChainPoint, ChainReport, EntryId, Founder, FoundingStep, Inquiry, Introduction, LocalChain,
+    LogMatch, LogView, Query, SearchOutcome, Usage, UsageMark,
+};
+use blockraft_primitives::{NodeId, node_number};
+use blockraft_replica::ChainView;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The length of a round. A later response is dropped.
+const ROUND_MS: u64 = 160;
+
+#[derive(Clone, Debug)]
+pub(super) enum Request {
+    Introduce,
+    Probe(Query),
+    Compare(Vec<EntryId>),
+    Inquire(ChainPoint),
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Response {
+    Introduction(Introduction),
+    Probe(Query, ChainReport),
+    Compare(LogMatch),
+    Inquiry(ChainReport),
+}
+
+/// The responses of the current round.
+#[derive(Debug, Default)]
+pub(super) struct Round {
+    /// The end of the round, which also identifies it.
+    pub(super) ends_at: u64,
+    introductions: BTreeMap<u64, Introduction>,
+    silent: BTreeSet<NodeId>,
+    logs: BTreeMap<NodeId, LogMatch>,
+    inquiry: Option<Inquiry>,
+    witnesses: BTreeMap<NodeId, ChainReport>,
+}
+
+/// A decision that creates or abandons a chain. The world checks it before it is carried out.
+#[derive(Debug)]
+pub(super) enum Decision {
+    Found(BTreeSet<NodeId>),
+    Yield,
+    Abandon,
+}
+
+impl Machine {
+    pub(super) fn begin_round(&mut self, inquiry: Option<Inquiry>, env: &mut Environment) {
+        let (id, round, point) = (self.id(), env.now + ROUND_MS, self.point(env));
+        let peers = &self.raft.members().all() - &BTreeSet::from([id]);
+        let mut requests = Vec::new();
+        if peers.is_empty() {
+            requests.extend((0..env.machine_count).map(|number| (number, Request::Introduce)));
+        }
+        for peer in &peers {
+            requests.push((*peer, Request::Probe(self.process.comparison.query(point))));
+            if self.process.quarantine.needs_review() {
+                requests.push((*peer, Request::Compare(self.raft.fingerprint())));
+            }
+        }
+        if let Some(inquiry) = &inquiry {
+            requests
+                .extend(inquiry.witnesses.iter().map(|id| (*id, Request::Inquire(inquiry.point))));
+        }
+        for (to, request) in requests {
+            env.send(id, to, Packet::Request { round, request: Box::new(request) });
+        }
+        self.process.round = Round { ends_at: round, silent: peers, inquiry, ..Round::default() };
+    }
+
+    pub(super) fn respond(&mut self, request: Request, env: &Environment) -> Response {
+        match request {
+            Request::Introduce => Response::Introduction(self.introduction(env)),
+            Request::Probe(query) => Response::Probe(query, self.report(&query.point, env)),
+            Request::Compare(fingerprint) => Response::Compare(self.raft.compare(&fingerprint)),
+            Request::Inquire(point) => Response::Inquiry(self.report(&point, env)),
+        }
+    }
+
+    pub(super) fn on_response(
+        &mut self,
+        from: NodeId,
+        round: u64,
+        response: Response,
+        env: &Environment,
+    ) {
+        let current = &mut self.process.round;
+        match response {
+            _ if round != current.ends_at => {}
+            Response::Introduction(other) => {
+                current.introductions.extend([(node_number(from), other)])
+            }
+            Response::Compare(log) => current.logs.extend([(from, log)]),
+            Response::Inquiry(report) => current.witnesses.extend([(from, report)]),
+            Response::Probe(query, report) => {
+                current.silent.remove(&from);
+                let own = LocalChain {
+                    stored: self.chain.ledger.point(),
+                    hash_at_peer_head: self.block_hash(report.point.number),
+                    can_unwind: env.can_unwind,
+                    journal: &mut self.process.journal,
+                };
+                let members = self.raft.statuses(env.now);
+                self.process.comparison.observe(
+                    &self.raft.view(&members),
+                    from,
+                    query,
+                    report,
+                    own,
+                );
+                self.process.quarantine.set_relations(self.process.comparison.state_relations());
+            }
+        }
+    }
+
+    /// Evaluates the round, and begins the next one.
+    pub(super) fn end_round(&mut self, env: &mut Environment) -> Option<Decision> {
+        let (round, members) =
+            (std::mem::take(&mut self.process.round), self.raft.statuses(env.now));
+        let (view, point) = (self.raft.view(&members), self.point(env));
+        let (comparison, quarantine) = (&mut self.process.comparison, &mut self.process.quarantine);
+        round.silent.iter().for_each(|peer| comparison.forget(*peer));
+        quarantine.set_relations(comparison.state_relations());
+        let was_active = quarantine.is_active();
+        if quarantine.needs_review() {
+            quarantine.review(&view, &round.logs);
+        }
+        if quarantine.is_active() != was_active {
+            env.note(view.id, format!("reviews its quarantine: {quarantine:?}"));
+        }
+        let inquiry = comparison.end_round(&view, quarantine.contradicted_by(), point);
+        let decision = match members.len() {
+            0 => self.plan_founding(round.introductions, env),
+            1 => self.end_search(round.introductions, env),
+            _ => round
+                .inquiry
+                .filter(|it| it.condemns(&view, &round.witnesses))
+                .map(|_| Decision::Abandon),
+        };
+        self.begin_round(inquiry, env);
+        decision
+    }
+
+    fn plan_founding(
+        &self,
+        mut found: BTreeMap<u64, Introduction>,
+        env: &Environment,
+    ) -> Option<Decision> {
+        let others = (0..env.machine_count).filter(|number| *number != node_number(self.id()));
+        let others = others.map(|number| (number, found.remove(&number).ok_or_else(String::new)));
+        let founder = Founder { may_found: true, mutant: env.mutant };
+        match founder.plan(&self.introduction(env), &others.collect(), false) {
+            FoundingStep::Found(ids) => Some(Decision::Found(ids)),
+            // The simulated Raft announces a node without a log to the leader.
+            FoundingStep::Join(_) | FoundingStep::Wait(_) => None,
+        }
+    }
+
+    fn end_search(
+        &mut self,
+        found: BTreeMap<u64, Introduction>,
+        env: &Environment,
+    ) -> Option<Decision> {
+        let is_empty =
+            |number: u64| self.chain.ledger.blocks[number as usize - 1].transactions.is_empty();
+        let advance = |mark: UsageMark| mark.advance(self.usage_mark(), is_empty, env.mutant);
+        self.process.unused_at = self.process.unused_at.and_then(advance);
+        let (own, others) = (self.introduction(env), found.into_values().collect::<Vec<_>>());
+        let process = &mut self.process;
+        match process.sole_member.end_search(&own, &others) {
+            SearchOutcome::Serve => process.is_held = process.is_yielding,
+            SearchOutcome::Repeat => {}
+            SearchOutcome::Wait { .. } => process.is_held = true,
+            SearchOutcome::Yield { .. } => (process.is_held, process.is_yielding) = (true, true),
+        }
+        let is_applied = self.chain.index() == self.raft.last_index();
+        (process.is_yielding && is_applied && process.unused_at.is_some())
+            .then_some(Decision::Yield)
+    }
+
+    fn introduction(&self, env: &Environment) -> Introduction {
+        Introduction {
+            id: self.id(),
+            address: None,
+            founders: (0..env.machine_count).collect(),
+            members: self.raft.members().all().into_iter().map(|id| (id, String::new())).collect(),
+            leader: self.raft.leader(),
+            usage: Usage {
+                is_held: self.process.is_held,
+                is_unused: self.process.unused_at.is_some(),
+            },
+        }
+    }
+
+    fn report(&mut self, asked: &ChainPoint, env: &Environment) -> ChainReport {
+        let members = self.raft.statuses(env.now);
+        ChainReport {
+            point: self.point(env),
+            point_at: self.process.journal.at(asked.index),
+            block_hash: self.block_hash(asked.number),
+            last_log_index: self.raft.last_index(),
+            leads: self.leads(env.now),
+            is_confirmed: self.process.comparison.is_confirmed(&self.raft.view(&members)),
+            can_unwind: env.can_unwind,
+            has_journal: true,
+        }
+    }
+
+    fn point(&mut self, env: &Environment) -> ChainPoint {
+        self.process.journal.current(self.chain.ledger.point(), env.can_unwind)
+    }
+
+    fn block_hash(&self, number: u64) -> Option<B256> {
+        Some(self.chain.header(number).ok()??.hash())
+    }
+}

@@ -1,0 +1,279 @@
+//! The phases of a recovery run, its clock and its network.
+
+use super::{
+    Mistake, RecoverySummary,
+    invariants::Violation,
+    machine::{Machine, Packet},
+    rounds::Decision,
+};
+use crate::{
+    chain::ChainConfig, members::Members, network::Network, raft::Raft, rng::Rng, store::Disk,
+    trace::Trace, workload::small_genesis,
+};
+use alloy_primitives::B256;
+use blockraft_cluster::{ChainPoint, LogView, Mutant};
+use blockraft_primitives::{NodeId, limits::POOL_TX_COUNT_MAX, node_number};
+use std::collections::BTreeMap;
+
+/// The interval at which every machine is advanced.
+const TICK_MS: u64 = 20;
+/// The time that each goal of a quiet phase may take.
+const PATIENCE_MS: u64 = 20_000;
+
+/// Everything around the machines.
+#[derive(Debug)]
+pub(super) struct Environment {
+    pub(super) now: u64,
+    pub(super) rng: Rng,
+    pub(super) network: Network,
+    pub(super) machine_count: u64,
+    /// The number of entries that a log retains before the persisted position.
+    pub(super) log_kept: u64,
+    pub(super) can_unwind: bool,
+    /// Whether some transactions are admitted. Otherwise all are in instant blocks.
+    pub(super) uses_pool: bool,
+    /// The height to which clients revert.
+    pub(super) reverts_to: u64,
+    pub(super) mutant: Option<Mutant>,
+    pub(super) is_faulty: bool,
+    pub(super) corrupts_next_block: bool,
+    /// The hash of the block with a wrong root.
+    pub(super) wrong_block: Option<B256>,
+    pub(super) trace: Trace,
+    pub(super) summary: RecoverySummary,
+    /// Packets with sender and receiver, by their time of arrival.
+    packets: BTreeMap<u64, Vec<(NodeId, NodeId, Packet)>>,
+}
+
+impl Environment {
+    /// Sends a packet to a Raft id, or to a machine by its number.
+    pub(super) fn send(&mut self, from: NodeId, to: NodeId, packet: Packet) {
+        let (source, target) = (node_number(from), node_number(to));
+        if source != target && target < self.machine_count {
+            for delay in self.network.send(source, target, &mut self.rng) {
+                self.packets.entry(self.now + delay).or_default().push((from, to, packet.clone()));
+            }
+        }
+    }
+
+    pub(super) fn note(&mut self, node: NodeId, text: String) {
+        self.trace.line(self.now, node, || text);
+    }
+
+    /// Returns whether a history includes the block with a wrong root.
+    pub(super) fn is_tainted(&self, history: &[ChainPoint]) -> bool {
+        self.wrong_block.is_some_and(|hash| history.iter().any(|point| point.hash == hash))
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct World {
+    pub(super) env: Environment,
+    pub(super) machines: Vec<Machine>,
+    mistake: Option<Mistake>,
+    /// The probability per tick that a leader proposes an entry, in thousandths.
+    load: u64,
+}
+
+impl World {
+    pub(super) fn new(seed: u64, mutant: Option<Mutant>) -> Self {
+        let mut rng = Rng::new(seed);
+        let mistakes = [Mistake::Wipe, Mistake::WrongRoot, Mistake::Rollback, Mistake::Restore];
+        let mistake = mistakes.get((seed % 5) as usize).copied();
+        // Runs without a mistake combine what most resembles a second chain: reverts and transfers.
+        let (machine_count, can_unwind) =
+            ([3, 3, 5][rng.index(3)], mistake.is_none() || rng.chance(500));
+        let genesis = small_genesis(can_unwind);
+        let disk = Disk::new(&genesis);
+        let config = ChainConfig { genesis, pool_capacity: POOL_TX_COUNT_MAX, mutant: None };
+        let machine = |number| Machine::new(number, config.clone(), disk.clone(), rng.below(400));
+        let machines = (0..machine_count).map(machine).collect();
+        let env = Environment {
+            now: 0,
+            network: Network::new(&mut rng),
+            machine_count,
+            log_kept: if mistake.is_none() || rng.chance(500) { 1 } else { 2000 },
+            can_unwind,
+            uses_pool: rng.chance(500),
+            reverts_to: [0, 0, 8][rng.index(3)],
+            mutant,
+            is_faulty: false,
+            corrupts_next_block: false,
+            wrong_block: None,
+            trace: Trace::new(true),
+            summary: RecoverySummary::default(),
+            packets: BTreeMap::new(),
+            rng,
+        };
+        Self { env, machines, mistake, load: 0 }
+    }
+
+    pub(super) fn run(&mut self) -> Result<(), Violation> {
+        self.run_until("members_converge", Self::has_converged)?;
+        (self.env.is_faulty, self.load) = (true, 300);
+        self.run_for(if self.mistake.is_some() { 1000 } else { 4000 })?;
+        if let Some(mistake) = self.mistake {
+            self.make_mistake(mistake)?;
+        }
+        let length_ms = self.env.rng.within(200..=3000);
+        self.run_for(length_ms)?;
+
+        self.env.note(9, "faults stop".to_owned());
+        (self.env.is_faulty, self.env.corrupts_next_block) = (false, false);
+        // Half of the clusters must recover without new entries.
+        self.load = [0, 50][self.env.rng.index(2)];
+        // A head with a wrong root cannot be transferred, so a majority that has adopted it needs a further block.
+        if self.machines.iter().filter(|it| !self.is_intact(it)).count() > 1 {
+            self.load = 50;
+        }
+        self.env.network.heal();
+        self.run_bare_majority()?;
+        for machine in &mut self.machines {
+            machine.starts_at = machine.starts_at.map(|_| 0);
+        }
+        let converged = self.run_until("members_converge", Self::has_converged);
+        self.env.summary.kept =
+            self.machines.iter().filter(|it| it.process.is_yielding).count() as u64;
+        self.env.summary.is_undecidable =
+            matches!(converged, Err(("members_converge", _))) && !self.has_agreeing_majority();
+        if self.env.summary.is_undecidable { Ok(()) } else { converged }
+    }
+
+    /// Stops all machines but a bare majority of intact voters, if there is one, and waits until that has elected a leader.
+    fn run_bare_majority(&mut self) -> Result<(), Violation> {
+        let mut chosen: Vec<_> = self.machines.iter().filter(|it| self.is_intact(it)).collect();
+        self.env.rng.shuffle(&mut chosen);
+        chosen.truncate(self.machines.len() / 2 + 1);
+        let ids: Vec<_> = chosen.iter().map(|machine| machine.id()).collect();
+        let is_quorum = |it: &&Machine| it.raft.members().is_quorum(|id| ids.contains(&id));
+        if self.mistake == Some(Mistake::Rollback)
+            || ids.is_empty()
+            || !chosen.iter().all(is_quorum)
+        {
+            return Ok(());
+        }
+        for machine in &mut self.machines {
+            if !ids.contains(&machine.id()) {
+                machine.crash(2 * PATIENCE_MS, &mut self.env);
+            } else if machine.raft.is_leader() {
+                machine.crash(100, &mut self.env);
+            }
+        }
+        self.env.packets.clear();
+        self.env.summary.ran_bare_majority = true;
+        self.run_until("majority_elects_a_leader", |world| {
+            world.machines.iter().any(|it| it.leads(world.env.now))
+        })
+    }
+
+    pub(super) fn run_for(&mut self, length_ms: u64) -> Result<(), Violation> {
+        (0..length_ms / TICK_MS).try_for_each(|_| self.tick())
+    }
+
+    fn run_until(
+        &mut self,
+        invariant: &'static str,
+        is_reached: fn(&Self) -> bool,
+    ) -> Result<(), Violation> {
+        for _ in 0..PATIENCE_MS / TICK_MS {
+            self.tick()?;
+            if is_reached(self) {
+                return Ok(());
+            }
+        }
+        Err((invariant, format!("not reached in {PATIENCE_MS} ms")))
+    }
+
+    fn tick(&mut self) -> Result<(), Violation> {
+        let end = self.env.now + TICK_MS;
+        while let Some(due) = self.env.packets.first_entry().filter(|due| *due.key() <= end) {
+            let (now, packets) = due.remove_entry();
+            self.env.now = now;
+            for (from, to, packet) in packets {
+                let machine = &mut self.machines[node_number(to) as usize];
+                if machine.is_running() && (to == machine.id() || to == node_number(to)) {
+                    machine.receive(from, packet, &mut self.env);
+                    machine.flush(&mut self.env);
+                }
+            }
+        }
+        self.env.now = end;
+        if self.env.is_faulty && self.env.rng.chance(35) {
+            self.inject_fault();
+        }
+        (0..self.machines.len()).try_for_each(|at| self.tick_machine(at))
+    }
+
+    fn tick_machine(&mut self, at: usize) -> Result<(), Violation> {
+        let candidate = &self.machines[at];
+        let waits = candidate.raft.is_election_due(self.env.now) && !self.wins_pre_vote(candidate);
+        let (machine, env) = (&mut self.machines[at], &mut self.env);
+        if waits {
+            machine.raft.reset_election(env.now, &mut env.rng);
+        }
+        if let Some(starts_at) = machine.starts_at {
+            if starts_at <= env.now {
+                machine.start(env);
+            }
+            return Ok(());
+        }
+        machine.tick(env).map_err(|error| ("applies", error.to_string()))?;
+        if env.rng.chance(self.load) {
+            machine.serve(env).map_err(|error| ("builds", error.to_string()))?;
+        }
+        machine.flush(env);
+        if env.now < machine.process.round.ends_at {
+            return Ok(());
+        }
+        let decision = machine.end_round(env);
+        self.check_alarms(&self.machines[at])?;
+        decision.map_or(Ok(()), |decision| self.carry_out(at, decision))
+    }
+
+    fn carry_out(&mut self, at: usize, decision: Decision) -> Result<(), Violation> {
+        self.check_decision(&self.machines[at], &decision)?;
+        let (machine, env) = (&mut self.machines[at], &mut self.env);
+        env.note(machine.id(), format!("decides {decision:?}"));
+        match decision {
+            Decision::Found(ids) => {
+                machine.raft = Raft::new(machine.id(), Some(Members::founders(ids)))
+            }
+            Decision::Yield => {
+                env.summary.yielded += 1;
+                machine.wipe(env);
+            }
+            Decision::Abandon => {
+                env.summary.condemned += 1;
+                machine.wipe(env);
+            }
+        }
+        Ok(())
+    }
+
+    /// Stands for openraft's pre-vote, without which a member that gets no votes would depose every leader.
+    fn wins_pre_vote(&self, candidate: &Machine) -> bool {
+        let grants = |id| {
+            let voter = &self.machines[node_number(id) as usize];
+            voter.id() == id
+                && voter.is_running()
+                && self.env.network.connects(node_number(id), node_number(candidate.id()))
+                && voter.process.quarantine.may_vote_for(candidate.id())
+                && voter.raft.last() <= candidate.raft.last()
+        };
+        grants(candidate.id()) && candidate.raft.members().is_quorum(grants)
+    }
+
+    /// Adds every machine's final state to the trace.
+    pub(super) fn trace_machines(&mut self) {
+        for Machine { raft, chain, process, starts_at, .. } in &self.machines {
+            let (point, base, quarantine) =
+                (chain.ledger.point(), raft.base_index(), &process.quarantine);
+            self.env.note(
+                raft.id(),
+                format!(
+                    "ends as {raft}, purged {base}, {point:?}, {quarantine:?}, start {starts_at:?}"
+                ),
+            );
+        }
+    }
+}

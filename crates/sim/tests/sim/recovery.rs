@@ -1,0 +1,84 @@
+//! Seeds of a cluster that recovers from a mistake, and the bugs planted in the `cluster` crate. The variables of `seeds.rs` apply.
+
+use crate::seeds::number;
+use blockraft_cluster::Mutant;
+use blockraft_sim::{Mistake, RecoverySummary, run_recovery};
+
+#[test]
+fn every_invariant_holds_after_every_mistake() {
+    if let Some(seed) = number("BLOCKRAFT_SIM_SEED") {
+        let outcome = run_recovery(seed, None);
+        eprintln!("{}\n{:?}", outcome.trace.join("\n"), outcome.summary);
+        return assert_eq!(outcome.violation, None);
+    }
+    let first = number("BLOCKRAFT_SIM_FIRST").unwrap_or(0);
+    let count = number("BLOCKRAFT_SIM_SEEDS").unwrap_or(200);
+    let (mut summaries, mut failed) = (Vec::new(), Vec::new());
+    for seed in first..first + count {
+        let outcome = run_recovery(seed, None);
+        if let Some((invariant, problem)) = outcome.violation {
+            eprintln!("seed {seed} violates {invariant}: {problem}");
+            failed.push(seed);
+        }
+        summaries.push(outcome.summary);
+    }
+    let sum = |of: fn(&RecoverySummary) -> u64| summaries.iter().map(of).sum::<u64>();
+    let events = [
+        (
+            "wrong roots condemned",
+            sum(|it| it.condemned * u64::from(it.mistake == Some(Mistake::WrongRoot))),
+        ),
+        (
+            "rolled-back chains condemned",
+            sum(|it| it.condemned * u64::from(it.mistake == Some(Mistake::Rollback))),
+        ),
+        ("chains yielded", sum(|it| it.yielded)),
+        ("chains kept", sum(|it| it.kept)),
+        ("half-applied entries", sum(|it| it.half_applied)),
+        ("transfers", sum(|it| it.transfers)),
+        ("bare majorities", sum(|it| it.ran_bare_majority.into())),
+    ];
+    let undecidable = sum(|it| it.is_undecidable.into());
+    eprintln!("{count} seeds: {events:?}, {undecidable} without a majority for any chain");
+    assert!(failed.is_empty(), "replay these with BLOCKRAFT_SIM_SEED: {failed:?}");
+    // Check that the runs actually exercised the decisions.
+    assert!(events.iter().all(|(_, total)| *total >= count / 50) && undecidable <= count / 100);
+}
+
+#[test]
+fn every_planted_bug_is_found() {
+    // A seed modulo 5 selects the mistake.
+    for (mutant, first, expected) in [
+        (Mutant::InstantBlocksUnused, 3, "used_chain_is_kept"),
+        (Mutant::LeaderOpinionTrusted, 1, "majority_keeps_its_chain"),
+        (Mutant::HalfAppliedIsExact, 4, "no_false_alarm"),
+        (Mutant::TransferKeepsHead, 4, "no_false_alarm"),
+        (Mutant::SilentFoundersIgnored, 0, "one_cluster"),
+    ] {
+        let finds = |seed: &u64| {
+            run_recovery(*seed, Some(mutant)).violation.is_some_and(|it| it.0 == expected)
+        };
+        let seed = (first..2000)
+            .step_by(5)
+            .find(finds)
+            .unwrap_or_else(|| panic!("{mutant:?} is not found"));
+        eprintln!("| {mutant:?} | {seed} | {expected} |");
+        assert_eq!(run_recovery(seed, None).violation, None, "seed {seed} fails without the bug");
+    }
+}
+
+#[test]
+fn rare_recoveries_complete() {
+    for (seed, scenario) in [
+        (3322, "a member with another log keeps winning elections"),
+        (4186, "the only other voter can neither confirm nor refute a quarantined member"),
+        (7122, "the leader has joined after the quarantine began"),
+    ] {
+        assert_eq!(run_recovery(seed, None).violation, None, "{scenario}");
+    }
+}
+
+#[test]
+fn one_seed_is_one_run() {
+    (0..5).for_each(|seed| assert_eq!(run_recovery(seed, None), run_recovery(seed, None)));
+}
