@@ -40,6 +40,8 @@ pub(crate) struct Features {
     pub(crate) has_reverts: bool,
     /// Whether the cluster follows another chain during the faults, and then takes it over.
     pub(crate) follows: bool,
+    /// Whether the block time is 0.
+    pub(crate) has_instant_blocks: bool,
 }
 
 impl Retention {
@@ -66,6 +68,7 @@ impl Features {
             replicas: [Retention::ARCHIVE].into_iter().chain(short).collect(),
             has_reverts,
             follows: false,
+            has_instant_blocks: false,
         }
     }
 
@@ -108,10 +111,11 @@ impl fmt::Display for Features {
         };
         let reverts = if self.has_reverts { "with" } else { "without" };
         let (voters, replicas) = (list(&self.voters), list(&self.replicas));
+        let instant = if self.has_instant_blocks { "; instant blocks" } else { "" };
         let follows = if self.follows { "; follows another chain" } else { "" };
         write!(
             f,
-            "--blocks/--history of voters {voters}, of replicas {replicas}; {reverts} reverts{follows}"
+            "--blocks/--history of voters {voters}, of replicas {replicas}; {reverts} reverts{instant}{follows}"
         )
     }
 }

@@ -4,7 +4,10 @@
 //!
 //! Acknowledged transactions may be lost here, and are counted. Two ready members never have two hashes at one height.
 
-use super::{injector::Injector, report::PANIC};
+use super::{
+    injector::Injector,
+    report::{ABANDONED, PANIC},
+};
 use crate::{
     accounts::dev_accounts,
     cluster,
@@ -64,6 +67,8 @@ pub(crate) struct MistakeReport {
     pub(crate) lost_without_evidence: u64,
     /// Panics of members with a flipped bit or an earlier release, which may end that way.
     pub(crate) excused_panics: usize,
+    /// Chains that were abandoned by members with a flipped bit, an earlier release, or blocks that the majority had lost.
+    pub(crate) rightly_abandoned: usize,
     /// Comparisons of two or more ready members.
     pub(crate) ready_comparisons: u64,
     /// Comparisons in which ready members had two hashes at one height.
@@ -196,8 +201,10 @@ impl<'a> Mistakes<'a> {
             .chain(&absent)
             .try_for_each(|id| self.injector.cluster.start_member(*id))?;
         self.watch().await?;
+        let abandoned = self.count_in_logs(ahead, ABANDONED)?;
         ahead.iter().try_for_each(|id| self.injector.cluster.start_member(*id))?;
         self.settle().await?;
+        self.report.rightly_abandoned += self.count_in_logs(ahead, ABANDONED)? - abandoned;
         let mut evidence = String::new();
         for id in ahead {
             let files = fs::read_dir(self.injector.datadir(*id).join("evidence")).into_iter();
@@ -260,15 +267,14 @@ impl<'a> Mistakes<'a> {
 
     /// Observes the cluster while a member runs that may exit. Returns whether it has exited.
     async fn watch_beside(&mut self, id: u64) -> anyhow::Result<bool> {
-        let log = self.injector.dir.join(format!("node{id}.log"));
-        let panics =
-            || anyhow::Ok(String::from_utf8_lossy(&fs::read(&log)?).matches(PANIC).count());
-        let before = panics()?;
+        let before = self.count_in_logs(&[id], PANIC)?;
+        let abandoned = self.count_in_logs(&[id], ABANDONED)?;
         let mut process = self.injector.cluster.start_unsupervised(id)?;
         self.watch().await?;
         let has_ended = process.ensure_running().is_err();
         drop(process);
-        self.report.excused_panics += panics()? - before;
+        self.report.excused_panics += self.count_in_logs(&[id], PANIC)? - before;
+        self.report.rightly_abandoned += self.count_in_logs(&[id], ABANDONED)? - abandoned;
         Ok(has_ended)
     }
 
@@ -363,6 +369,12 @@ impl<'a> Mistakes<'a> {
         let mut client =
             Client::new(self.injector.cluster.endpoints().swap_remove(id as usize - 1));
         tokio::time::timeout(CALL_TIMEOUT, client.call(method, params)).await?
+    }
+
+    /// Counts the occurrences of a text in these members' logs.
+    fn count_in_logs(&self, ids: &[u64], text: &str) -> anyhow::Result<usize> {
+        let logs = ids.iter().map(|id| fs::read(self.injector.dir.join(format!("node{id}.log"))));
+        logs.map(|log| Ok(String::from_utf8_lossy(&log?).matches(text).count())).sum()
     }
 
     fn image(&self, id: u64) -> PathBuf {

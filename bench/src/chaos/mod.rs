@@ -42,12 +42,13 @@ use history::Readers;
 use injector::Injector;
 use plan::Plan;
 use proxies::Proxies;
-use report::{Chaos, EndReport, FaultReport, PANIC};
+use report::{ABANDONED, Chaos, EndReport, FaultReport, PANIC};
 use serde_json::{Value, json};
 use std::{
     path::PathBuf,
     time::{Duration, Instant},
 };
+use tokio::task::JoinSet;
 use upstream::Upstream;
 
 /// Distance from the members' Raft ports to the ports of their proxies.
@@ -56,6 +57,8 @@ const PROXY_PORT_OFFSET: u16 = 100;
 const LOGGER_GAS: u64 = 100_000;
 /// How long a step waits for the acknowledgement of that call.
 const LOGGER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause between two such calls at one member, on a chain without a block time.
+const LOGGER_PAUSE: Duration = Duration::from_millis(250);
 
 /// Disturbs a cluster under load in every way at hand, and checks that it kept its promises.
 #[derive(Args, Clone, Debug)]
@@ -82,6 +85,9 @@ pub(crate) struct ChaosArgs {
     /// member that goes back to that program.
     #[arg(long, default_value_t = 1)]
     mistakes: u64,
+    /// Runs with block time 0 instead of 100 ms. The cluster then follows no other chain.
+    #[arg(long)]
+    instant_blocks: bool,
     /// Additional line for every member's `node.toml`; may be repeated.
     #[arg(long)]
     setting: Vec<String>,
@@ -103,10 +109,11 @@ pub(crate) async fn run(args: &ChaosArgs, format: Format) -> anyhow::Result<bool
 async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos> {
     let seed = args.seed.unwrap_or_else(rand::random);
     scenario.format.note(format_args!("--seed {seed}"));
-    let features = Features::draw(seed, args.nodes);
-    // An earlier release cannot follow.
     let features =
-        if args.upgrade_from.is_none() { features.with_following(seed) } else { features };
+        Features { has_instant_blocks: args.instant_blocks, ..Features::draw(seed, args.nodes) };
+    // An earlier release cannot follow.
+    let may_follow = args.upgrade_from.is_none() && !args.instant_blocks;
+    let features = if may_follow { features.with_following(seed) } else { features };
     scenario.format.note(format_args!("{features}"));
     let (mut injector, upstream) = start(args, scenario, features.clone()).await?;
     let omissions = [
@@ -161,7 +168,10 @@ async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos>
     comparison.compare(&[&nodes[..], &[(endpoint, Retention::ARCHIVE)]].concat(), height).await?;
     drop(restored);
 
+    let callers = endpoints.iter().filter(|_| args.instant_blocks);
+    let callers: JoinSet<()> = callers.cloned().map(keep_emitting_logs).collect();
     let mistakes = mistakes::run(&mut injector, seed, args.mistakes, scenario.format).await?;
+    drop(callers);
     let cluster = &mut injector.cluster;
     if args.mistakes > 0 {
         comparison.compare(&nodes, reach_one_height(cluster).await?).await?;
@@ -175,6 +185,7 @@ async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos>
         majority_ready_ms: majority_ready.as_secs_f64() * 1e3,
         archive_has_block_one: block_one.is_ok_and(|block| !block.is_null()),
         panics: cluster.count_in_logs(PANIC)? - mistakes.excused_panics,
+        healthy_abandoned: cluster.count_in_logs(ABANDONED)? - mistakes.rightly_abandoned,
         transfers: cluster.count_in_logs("snapshot installed")?,
     };
     let backups = injector.backups.report;
@@ -209,6 +220,15 @@ async fn emit_log(endpoint: Endpoint) -> anyhow::Result<B256> {
     let nonce: U64 = client.call("eth_getTransactionCount", account).await?;
     let tx = generate::call(caller, CHAIN_ID, nonce.to(), (LOGGER, Bytes::new(), LOGGER_GAS));
     client.call("eth_sendRawTransaction", json!([tx.raw])).await
+}
+
+/// Keeps a chain without a block time growing.
+async fn keep_emitting_logs(endpoint: Endpoint) {
+    loop {
+        // The member may be down.
+        let _ = tokio::time::timeout(LOGGER_TIMEOUT, emit_log(endpoint.clone())).await;
+        tokio::time::sleep(LOGGER_PAUSE).await;
+    }
 }
 
 /// Starts the cluster behind its proxies, with disks and clocks of its own where this machine allows.
@@ -253,6 +273,7 @@ async fn start(
         let retention = if is_old { Vec::new() } else { retentions[id as usize - 1].env() };
         [env(id), log.clone(), retention].concat()
     };
+    let block_time = if features.has_instant_blocks { "0" } else { "0.1" };
     let plan = ClusterPlan {
         binary: first_binary,
         genesis: &genesis,
@@ -261,7 +282,7 @@ async fn start(
         port: args.port,
         raft_proxy: Some(raft + PROXY_PORT_OFFSET),
         env: ids().map(env).collect(),
-        settings: &format!("block-time = 0.1\n{follow}{}\n", args.setting.join("\n")),
+        settings: &format!("block-time = {block_time}\n{follow}{}\n", args.setting.join("\n")),
         join: Vec::new(),
     };
     let mut cluster = Cluster::start(&plan).await?;

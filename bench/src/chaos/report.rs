@@ -11,6 +11,8 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 
 /// The text by which a panic shows in a member's log.
 pub(crate) const PANIC: &str = "panicked at";
+/// The text that a member logs when a majority has condemned its chain.
+pub(crate) const ABANDONED: &str = "this node's chain is not the cluster's";
 /// The time after the last fault in which a majority of the voters must be ready.
 const MAJORITY_READY_WITHIN: Duration = Duration::from_secs(15);
 
@@ -51,6 +53,8 @@ pub(crate) struct EndReport {
     pub(crate) archive_has_block_one: bool,
     /// Panics of members that run this release on an undamaged directory.
     pub(crate) panics: usize,
+    /// Chains that were abandoned although they were undamaged and agreed with a majority.
+    pub(crate) healthy_abandoned: usize,
     /// State transfers that members completed.
     pub(crate) transfers: usize,
 }
@@ -80,7 +84,7 @@ impl FaultReport {
 
 impl Chaos {
     /// Returns one row per guarantee: its description, the observed result, and whether it holds.
-    fn rows(&self) -> [(&'static str, String, bool); 15] {
+    fn rows(&self) -> [(&'static str, String, bool); 16] {
         let LoadReport { sent, acked, known, rejected, lost, failed, duplicated, height, .. } =
             self.load;
         let ReadReport { reads, reads_went_back, heights_with_two_hashes, time_ahead_s } =
@@ -153,6 +157,14 @@ impl Chaos {
                 "transactions that an older directory loses are in the evidence",
                 format!("{lost_without_evidence} of {lost_to_older} are not"),
                 lost_without_evidence == 0,
+            ),
+            (
+                "no healthy member abandons its chain",
+                format!(
+                    "{} healthy, {} others",
+                    self.end.healthy_abandoned, self.mistakes.rightly_abandoned
+                ),
+                self.end.healthy_abandoned == 0,
             ),
             ("no member panics", format!("{panics} panics"), panics == 0),
         ]
