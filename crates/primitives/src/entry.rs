@@ -377,6 +377,16 @@ pub fn decode_receipts(mut bytes: &[u8]) -> Result<Vec<Receipt>, EntryError> {
     Ok(wire.into_iter().map(Receipt::try_from).collect::<Result<_, _>>()?)
 }
 
+/// Decodes one item of the list that [`encode_transactions`] writes.
+pub fn decode_stored_transaction(item: &[u8]) -> Result<Transaction, EntryError> {
+    decode_transaction(alloy_rlp::decode_exact(item)?)
+}
+
+/// Decodes one item of the list that [`encode_receipts`] writes.
+pub fn decode_stored_receipt(item: &[u8]) -> Result<Receipt, EntryError> {
+    Ok(alloy_rlp::decode_exact::<WireReceipt>(item)?.try_into()?)
+}
+
 fn frame(tag: Tag, payload: &impl Encodable) -> Bytes {
     let mut out = Vec::with_capacity(2 + payload.length());
     out.extend(tag);

@@ -52,9 +52,9 @@ pub use development::{
 pub use diff::{AccountChange, AccountDiff, SlotChange, StateDiff};
 pub use entry::{
     AdmitBatch, BlockEntry, DropReason, DroppedTransaction, ENTRY_VERSION, EntryError,
-    FIRST_VERSION, InstantBlockEntry, LogEntry, decode_diff, decode_receipts, decode_transactions,
-    encode_diff, encode_receipts, encode_transactions, is_admit, is_development, is_named_payload,
-    is_new_head,
+    FIRST_VERSION, InstantBlockEntry, LogEntry, decode_diff, decode_receipts,
+    decode_stored_receipt, decode_stored_transaction, decode_transactions, encode_diff,
+    encode_receipts, encode_transactions, is_admit, is_development, is_named_payload, is_new_head,
 };
 pub use fork::{BaseValue, FORK_MARKS, ForkedBlock, ForkedState, localize};
 pub use genesis::{

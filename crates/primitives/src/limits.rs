@@ -169,10 +169,12 @@ pub const ACCESS_LIST_BLOCK_COUNT: u64 = 14_299 * 32;
 pub const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
 /// Blocks in one segment.
 pub const SEGMENT_BLOCK_COUNT_MAX: u64 = 8_192;
-/// Entries in the cache of decoded blocks, and in that of decompressed frames of segments.
-pub const BLOCK_CACHE_COUNT_MAX: usize = 64;
-/// Memory of the cache of decoded blocks, and of that of frames, bytes.
+/// Segment files that are kept open. Evicts.
+pub const OPEN_SEGMENT_COUNT_MAX: usize = 16;
+/// Memory of each cache of stored blocks (decoded blocks, frames of segments, and slices of other blocks), bytes. Evicts.
 pub const BLOCK_CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Memory of each cache of the block index (pages, outlines of large blocks, and keys of unwritten blocks), bytes. Evicts.
+pub const INDEX_CACHE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Memory of the last persisted blocks, which stay decoded for clients, bytes.
 pub const RECENT_BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Damaged blocks that a store remembers until they are healed; the scrub finds the others again.
@@ -366,7 +368,11 @@ pub const RPC_BAD_BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub const RPC_PROOF_KEY_COUNT_MAX: usize = 1024;
 /// Changed keys that a proof of an older block unwinds in the head's trie. With more, it builds separate subtries. Continues.
 pub const RPC_PROOF_REWIND_KEY_COUNT_MAX: usize = 1_000;
-/// Analysed contract code that is kept between blocks, bytes. Evicts.
+/// Memory of each cache of `eth_feeHistory` (the tips of blocks, and their percentiles), bytes. Evicts.
+pub const RPC_FEE_CACHE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Memory of the states inside blocks from which traces resume, bytes. Evicts.
+pub const RPC_REPLAY_CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Analysed contract code that is kept between blocks, and separately between calls, bytes. Evicts.
 pub const CODE_CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Default wait of `eth_sendRawTransactionSync` (EIP-7966), milliseconds. Refuses.
 pub const RPC_SYNC_TIMEOUT_DEFAULT_MS: u64 = 2_000;

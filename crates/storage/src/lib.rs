@@ -31,6 +31,8 @@ mod store;
 mod tables;
 mod types;
 
+pub use chain::cache::Cache;
+pub use chain::excerpt::{BlockExcerpt, IncludedTransaction, LogMatcher, Selector};
 pub use chain::maintenance::Sealing;
 pub use chain::record::BlockRecord;
 pub use chain::repair::{BlockScrub, BlockSource};

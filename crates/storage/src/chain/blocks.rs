@@ -5,12 +5,14 @@
 use super::{
     cache::Cache,
     catalog::{self, Extent, HEAD},
+    excerpt::Selector,
     index::{Index, IndexRun},
     keys::{self, Key},
     maintenance::MaintenanceState,
     record::{self, BlockRecord, Part, Values},
     run::Posting,
     segment::SegmentReader,
+    slices::SlicedBlock,
 };
 use crate::{
     StorageError, TransactionLocation,
@@ -23,8 +25,8 @@ use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{
     CommittedBlock, SealedBlock,
     limits::{
-        ACCESS_LIST_BLOCK_COUNT, BLOCK_CACHE_BYTES_MAX, BLOCK_CACHE_COUNT_MAX,
-        DAMAGED_BLOCK_COUNT_MAX,
+        ACCESS_LIST_BLOCK_COUNT, BLOCK_CACHE_BYTES_MAX, DAMAGED_BLOCK_COUNT_MAX,
+        INDEX_CACHE_BYTES_MAX,
     },
 };
 use parking_lot::Mutex;
@@ -59,8 +61,12 @@ pub(crate) struct Blocks {
     pub(super) unwinds: AtomicU64,
     /// Whether the other members were asked for the missing older blocks, and none has them.
     pub(crate) are_older_unavailable: AtomicBool,
-    /// Cache of decoded blocks, keyed by unwind count and block number. It helps because a lookup by hash reads its block twice.
+    /// Cache of decoded blocks, keyed by unwind count and block number.
     decoded: Cache<(u64, u64), SealedBlock>,
+    /// Cache of the slices of blocks that are stored whole, keyed by unwind count and block number.
+    pub(super) sliced: Cache<(u64, u64), SlicedBlock>,
+    /// Cache of the index keys of blocks that are not on disk yet, keyed by hash and by whether they are only those of logs.
+    pub(super) queued_keys: Cache<(B256, bool), Vec<Key>>,
 }
 
 /// The storage location of a block.
@@ -83,12 +89,14 @@ impl Blocks {
         let blocks = Self {
             env,
             segments: SegmentReader::new(&folder),
-            index: Index::default(),
+            index: Index::new(),
             maintenance: Mutex::new(MaintenanceState::new(extent.next_file)),
             damaged: Mutex::default(),
             are_older_unavailable: AtomicBool::new(false),
             unwinds: AtomicU64::new(0),
-            decoded: Cache::new(BLOCK_CACHE_COUNT_MAX, BLOCK_CACHE_BYTES_MAX),
+            decoded: Cache::new(BLOCK_CACHE_BYTES_MAX),
+            sliced: Cache::new(BLOCK_CACHE_BYTES_MAX),
+            queued_keys: Cache::new(INDEX_CACHE_BYTES_MAX),
         };
         // A damaged list of runs is an empty one: the index is made again.
         let runs = catalog::runs(&blocks.env.read()?)?.unwrap_or_default();
@@ -136,8 +144,9 @@ impl Blocks {
         self.read(number, |tx, place| {
             let values = self.values(tx, &self.segments, place, number)?;
             let bytes: usize = values.iter().map(|value| value.len()).sum();
-            let (block, _) = record::decode(number, &values)?;
-            Ok(self.decoded.insert(key, block, DECODED_FACTOR * bytes))
+            let block = Arc::new(record::decode(number, &values)?.0);
+            self.decoded.insert(key, block.clone(), DECODED_FACTOR * bytes);
+            Ok(block)
         })
     }
 
@@ -193,11 +202,24 @@ impl Blocks {
         hash: &B256,
     ) -> Result<Option<TransactionLocation>, StorageError> {
         let check = |number| {
-            let Some(block) = unless_pruned(self.block(number))? else { return Ok(None) };
-            let index = block.transactions.iter().position(|tx| tx.tx_hash() == hash);
+            let excerpt = unless_pruned(self.excerpt(number, Selector::Hash(hash)))?;
+            let index = excerpt.and_then(|excerpt| Some(excerpt.transactions.first()?.index));
             Ok::<_, StorageError>(index.map(|index| TransactionLocation { block: number, index }))
         };
         self.index.lookup(keys::transaction(hash), check)
+    }
+
+    /// Returns the name and the estimated bytes of each cache.
+    pub(crate) fn cache_sizes(&self) -> Vec<(&'static str, usize)> {
+        vec![
+            ("decoded_blocks", self.decoded.bytes()),
+            ("sliced_blocks", self.sliced.bytes()),
+            ("segment_frames", self.segments.frames.bytes()),
+            ("segment_outlines", self.segments.outlines.bytes()),
+            ("index_pages", self.index.pages.bytes()),
+            ("unsealed_index", self.index.memory_bytes()),
+            ("unwritten_index", self.queued_keys.bytes()),
+        ]
     }
 
     /// Writes blocks that follow the last one.
@@ -304,6 +326,9 @@ impl Blocks {
         place: Place,
         number: u64,
     ) -> Result<Values, StorageError> {
+        if let Place::Segment(id, bytes) = place {
+            return segments.check(id, bytes).and_then(|()| segments.values(id, number));
+        }
         let [header, body, receipts] =
             Part::STORED.map(|part| self.value(tx, segments, place, number, part));
         Ok([header?, body?, receipts?])

@@ -1,50 +1,111 @@
-//! A cache of a few dozen values that evicts the least recently used one.
+//! A concurrent cache that is bounded in bytes.
 
-use parking_lot::Mutex;
-use std::{collections::VecDeque, sync::Arc};
+use quick_cache::{OptionsBuilder, Weighter};
+use std::{fmt, hash::Hash, sync::Arc};
 
-/// A cache that is bounded by the number and by the bytes of its values.
-#[derive(Debug)]
-pub(super) struct Cache<K, V> {
-    /// Key, value and bytes; the most recently used first.
-    entries: Mutex<VecDeque<(K, Arc<V>, usize)>>,
-    count_max: usize,
-    bytes_max: usize,
+/// The share of a cache that is reserved for values which were used more than once.
+const HOT_SHARE: f64 = 0.75;
+/// The memory of an entry apart from its value: key, links and allocation headers.
+const ENTRY_BYTES: usize = 192;
+/// The expected number of entries. It only sizes the list of recently evicted keys.
+const ENTRY_COUNT_EXPECTED: usize = 1024;
+
+/// A cache that is bounded by the estimated memory of its values. It may exceed the limit by one oversized value, so that
+/// repeated reads of a huge block stay cheap.
+pub struct Cache<K, V> {
+    entries: quick_cache::sync::Cache<K, (Arc<V>, usize), CappedBytes>,
 }
 
-impl<K: PartialEq, V> Cache<K, V> {
-    pub(super) fn new(count_max: usize, bytes_max: usize) -> Self {
-        Self { entries: Mutex::default(), count_max, bytes_max }
+/// Weighs an entry by its bytes, up to the most that the cache admits.
+#[derive(Clone)]
+struct CappedBytes(u64);
+
+impl<K, V> Weighter<K, (V, usize)> for CappedBytes {
+    fn weight(&self, _: &K, (_, bytes): &(V, usize)) -> u64 {
+        self.0.min(*bytes as u64)
+    }
+}
+
+impl<K: Clone + Eq + Hash, V> Cache<K, V> {
+    /// Creates a cache of at most `bytes_max`.
+    pub fn new(bytes_max: usize) -> Self {
+        // Each shard has its own limit, which large values would exceed.
+        let options = OptionsBuilder::new()
+            .shards(1)
+            .estimated_items_capacity(ENTRY_COUNT_EXPECTED)
+            .weight_capacity(bytes_max as u64)
+            .hot_allocation(HOT_SHARE)
+            .build()
+            .expect("all required options are set");
+        let weighter = CappedBytes((bytes_max as f64 * HOT_SHARE) as u64);
+        let (hasher, lifecycle) = Default::default();
+        Self {
+            entries: quick_cache::sync::Cache::with_options(options, weighter, hasher, lifecycle),
+        }
     }
 
-    pub(super) fn get(&self, key: &K) -> Option<Arc<V>> {
-        let mut entries = self.entries.lock();
-        let position = entries.iter().position(|entry| entry.0 == *key)?;
-        let entry = entries.remove(position)?;
-        let value = entry.1.clone();
-        entries.push_front(entry);
-        Some(value)
+    /// Creates a cache of at most `count_max` values, which are inserted with zero bytes.
+    pub(super) fn with_count(count_max: usize) -> Self {
+        Self::new(count_max * ENTRY_BYTES)
     }
 
-    /// Adds a value. It stays until the next one comes, even if it alone exceeds the limit.
-    pub(super) fn insert(&self, key: K, value: V, bytes: usize) -> Arc<V> {
+    /// Returns a cached value.
+    pub fn get(&self, key: &K) -> Option<Arc<V>> {
+        self.entries.get(key).map(|(value, _)| value)
+    }
+
+    /// Adds or replaces a value whose memory is about `bytes`.
+    pub fn insert(&self, key: K, value: Arc<V>, bytes: usize) {
+        self.entries.insert(key, (value, bytes + ENTRY_BYTES));
+    }
+
+    /// Returns a cached value, or else caches the one that `load` returns with its bytes. Concurrent callers do not wait for each
+    /// other, so a cancelled or descheduled reader delays no other.
+    pub fn get_or_load<E>(
+        &self,
+        key: K,
+        load: impl FnOnce() -> Result<(V, usize), E>,
+    ) -> Result<Arc<V>, E> {
+        if let Some(value) = self.get(&key) {
+            return Ok(value);
+        }
+        let (value, bytes) = load()?;
         let value = Arc::new(value);
-        let mut entries = self.entries.lock();
-        let mut total = bytes;
-        let fit = entries.iter().take(self.count_max - 1).take_while(|entry| {
-            total += entry.2;
-            total <= self.bytes_max
-        });
-        let kept = fit.count();
-        let evicted = entries.split_off(kept);
-        entries.push_front((key, value.clone(), bytes));
-        // Freeing a block takes long enough to do it outside the lock.
-        drop(entries);
-        drop(evicted);
-        value
+        self.insert(key, value.clone(), bytes);
+        Ok(value)
+    }
+
+    /// Returns the estimated memory of all entries, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.entries.iter().map(|(_, (_, bytes))| bytes).sum()
     }
 
     pub(super) fn clear(&self) {
-        self.entries.lock().clear();
+        self.entries.clear();
+    }
+}
+
+impl<K, V> fmt::Debug for Cache<K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Cache").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_is_bounded_and_the_newest_value_is_kept() {
+        let cache = Cache::new(100_000);
+        for key in 0..1000_usize {
+            cache.insert(key, Arc::new(key), key * 7919 % 30_000);
+            assert_eq!(cache.get(&key).as_deref(), Some(&key));
+            assert!(cache.bytes() <= 100_000);
+        }
+        for key in 1000..1010 {
+            cache.insert(key, Arc::new(key), 1_000_000);
+            assert!((1_000_000..1_100_000).contains(&cache.bytes()), "one oversized value stays");
+        }
     }
 }

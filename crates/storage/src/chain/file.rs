@@ -76,10 +76,10 @@ pub(super) struct FileReader {
 }
 
 impl FileReader {
-    /// Opens a file and reads its trailer.
+    /// Opens a file and reads its trailer, which may have any of `formats`.
     pub(super) fn open<T: DeserializeOwned>(
         path: PathBuf,
-        format: &[u8],
+        formats: &[&[u8]],
     ) -> Result<(Self, T), StorageError> {
         let file = File::open(&path).map_err(|error| StorageError::io(&path, error))?;
         let len = file.metadata().map_err(|error| StorageError::io(&path, error))?.len();
@@ -89,7 +89,8 @@ impl FileReader {
         let length = reader.read(end, LENGTH_BYTES as usize)?;
         let length = length.iter().fold(0, |length, byte| length << 8 | u64::from(*byte));
         let start = end.checked_sub(length).ok_or_else(damaged)?;
-        let trailer = checksum::decode(format, &reader.read(start, length as usize)?);
+        let trailer = reader.read(start, length as usize)?;
+        let trailer = formats.iter().find_map(|format| checksum::decode(format, &trailer));
         let trailer = trailer.ok_or_else(damaged)?;
         Ok((reader, trailer))
     }

@@ -4,12 +4,14 @@
 //! and rebuilt from their rows at startup. The index therefore causes no random page writes.
 
 use super::{
+    cache::Cache,
     catalog::{Extent, Listed},
     keys::{self, Key, UNINDEXED},
     run::{Posting, Run},
 };
 use crate::{Order, StorageError};
 use alloy_primitives::B256;
+use blockraft_primitives::limits::INDEX_CACHE_BYTES_MAX;
 use parking_lot::RwLock;
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -101,9 +103,11 @@ enum Source {
 type Spans = Arc<[(Range<u64>, Source)]>;
 
 /// The index of one chain.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Index {
     state: RwLock<State>,
+    /// Cache of decoded pages, keyed by run and page. Scrubs and merges bypass it.
+    pub(super) pages: Cache<(u64, u64), Vec<Posting>>,
 }
 
 #[derive(Debug, Default)]
@@ -114,6 +118,15 @@ struct State {
 }
 
 impl Index {
+    pub(super) fn new() -> Self {
+        Self { state: RwLock::default(), pages: Cache::new(INDEX_CACHE_BYTES_MAX) }
+    }
+
+    /// Returns the estimated memory of the postings of unsealed blocks, in bytes. Their tree is about two thirds full.
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.state.read().memory.len() * size_of::<Posting>() * 3 / 2
+    }
+
     /// Makes a new list of runs visible.
     pub(super) fn publish(&self, extent: Extent, runs: Vec<IndexRun>) {
         let (mut spans, mut next) = (Vec::new(), extent.first);
@@ -175,7 +188,7 @@ impl Index {
         let (spans, memory) = self.view(key, &(0..u64::MAX), Order::Descending);
         let mut failure = None;
         for (blocks, source) in spans.iter().rev() {
-            let found = source.find(key, blocks, Order::Descending, &memory);
+            let found = self.find_in(source, key, blocks, Order::Descending, &memory);
             for number in found.map_err(|error| failure = Some(error)).unwrap_or_default() {
                 match check(number) {
                     Ok(None) => {}
@@ -222,7 +235,7 @@ impl Index {
         for (span, source) in order.take(spans.iter(), usize::MAX) {
             let part = span.start.max(blocks.start)..span.end.min(blocks.end);
             if !part.is_empty() {
-                let found = source.find(key, &part, order, &memory)?;
+                let found = self.find_in(source, key, &part, order, &memory)?;
                 if !found.is_empty() {
                     return Ok(found);
                 }
@@ -239,20 +252,27 @@ impl Index {
         let postings = state.memory.range((key, start)..(key, blocks.end));
         (state.spans.clone(), order.take(postings.map(|(_, block)| *block), BATCH_BLOCKS))
     }
-}
 
-impl Source {
-    fn find(
+    fn find_in(
         &self,
+        source: &Source,
         key: Key,
         blocks: &Range<u64>,
         order: Order,
         memory: &[u64],
     ) -> Result<Vec<u64>, StorageError> {
-        match self {
-            Self::Run(run) => run.read(|run| run.find(key, blocks, order)),
-            Self::Missing => Err(StorageError::IndexIncomplete),
-            Self::Memory => Ok(memory.to_vec()),
+        match source {
+            Source::Run(file) => file.read(|run| {
+                run.find_with(key, blocks, order, &|page| {
+                    self.pages.get_or_load((file.listed.id, page), || {
+                        let postings = run.page(page)?;
+                        let bytes = size_of_val(&postings[..]);
+                        Ok((postings, bytes))
+                    })
+                })
+            }),
+            Source::Missing => Err(StorageError::IndexIncomplete),
+            Source::Memory => Ok(memory.to_vec()),
         }
     }
 }

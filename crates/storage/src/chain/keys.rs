@@ -54,14 +54,21 @@ pub(super) fn of_block(block: &SealedBlock, touched: &[Key]) -> Vec<Key> {
 /// Returns the keys of a block's logs, sorted.
 pub(super) fn of_logs_in(block: &SealedBlock) -> Vec<Key> {
     let mut keys = Vec::new();
-    let any_log = fingerprint(ANY_LOG, &[]);
     for log in block.receipts.iter().flat_map(|receipt| &receipt.logs) {
-        keys.extend([any_log, fingerprint(LOG_ADDRESS, log.address.as_slice())]);
-        keys.extend((0..).zip(log.topics()).map(|(at, topic)| fingerprint(at, topic.as_slice())));
+        keys.extend(of_log(log.address, log.topics().iter().copied()));
     }
     keys.sort_unstable();
     keys.dedup();
     keys
+}
+
+/// Returns the keys of one log.
+pub(super) fn of_log(
+    address: Address,
+    topics: impl Iterator<Item = B256>,
+) -> impl Iterator<Item = Key> {
+    let topics = (0..).zip(topics).map(|(at, topic)| fingerprint(at, topic.as_slice()));
+    topics.chain([fingerprint(ANY_LOG, &[]), fingerprint(LOG_ADDRESS, address.as_slice())])
 }
 
 /// Returns the keys of the accounts that a block's code may have reached: those that changed and that no transaction

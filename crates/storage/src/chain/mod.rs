@@ -6,11 +6,13 @@
 mod base_values;
 pub(crate) mod blocks;
 pub(crate) mod body;
-mod cache;
+pub(crate) mod cache;
 pub(crate) mod catalog;
 mod checksum;
+pub(crate) mod excerpt;
 mod file;
 mod index;
+mod items;
 mod keys;
 mod link;
 pub(crate) mod maintenance;
@@ -21,6 +23,7 @@ pub(crate) mod repair;
 mod run;
 pub(crate) mod search;
 mod segment;
+mod slices;
 
 use crate::{
     BlockRecord, StorageError, StoreOptions,

@@ -25,7 +25,7 @@ impl RecentBlocks {
             let location = TransactionLocation { block: number, index };
             self.transactions.insert(*tx.tx_hash(), location);
         }
-        let bytes = body_memory_bytes(&block.transactions, &block.receipts).max(BLOCK_BYTES_MIN);
+        let bytes = body_memory_bytes(&block.transactions, &block.receipts);
         self.blocks.insert(number, (block, bytes));
     }
 
@@ -33,7 +33,7 @@ impl RecentBlocks {
     pub(crate) fn shrink(&mut self, persisted: u64) {
         let mut total = 0;
         let excess = self.blocks.range(..=persisted).rev().find(|(_, (_, bytes))| {
-            total += bytes;
+            total += BLOCK_BYTES_MIN.max(*bytes);
             total > RECENT_BLOCK_BYTES_MAX
         });
         let Some((&last_evicted, _)) = excess else { return };
@@ -59,6 +59,11 @@ impl RecentBlocks {
 
     pub(crate) fn block(&self, number: u64) -> Option<&Arc<SealedBlock>> {
         self.blocks.get(&number).map(|(block, _)| block)
+    }
+
+    /// Returns the estimated memory of the blocks, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.blocks.values().map(|(_, bytes)| bytes + size_of::<SealedBlock>()).sum()
     }
 
     pub(crate) fn number_of(&self, hash: &B256) -> Option<u64> {

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{Order, StorageError};
 use serde::{Deserialize, Serialize};
-use std::{ops::Range, path::PathBuf};
+use std::{ops::Range, path::PathBuf, sync::Arc};
 
 const PAGE_BYTES: usize = 4096;
 const COUNT_BYTES: usize = 2;
@@ -30,6 +30,9 @@ const FORMAT: &[u8] = b"run 1";
 
 /// A key and a block that has it.
 pub(super) type Posting = (Key, u64);
+
+/// Returns the postings of a page, by its number.
+type PageReader<'a> = dyn Fn(u64) -> Result<Arc<Vec<Posting>>, StorageError> + 'a;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Trailer {
@@ -119,7 +122,7 @@ pub(super) struct Run {
 
 impl Run {
     pub(super) fn open(path: PathBuf) -> Result<Self, StorageError> {
-        let (file, trailer) = FileReader::open(path, FORMAT)?;
+        let (file, trailer) = FileReader::open(path, &[FORMAT])?;
         Ok(Self { file, trailer })
     }
 
@@ -167,17 +170,28 @@ impl Run {
         blocks: &Range<u64>,
         order: Order,
     ) -> Result<Vec<u64>, StorageError> {
+        self.find_with(key, blocks, order, &|page| self.page(page).map(Arc::new))
+    }
+
+    /// Like [`Self::find`], but gets pages from `read_page`.
+    pub(super) fn find_with(
+        &self,
+        key: Key,
+        blocks: &Range<u64>,
+        order: Order,
+        read_page: &PageReader<'_>,
+    ) -> Result<Vec<u64>, StorageError> {
         let wanted = (key, blocks.start)..(key, blocks.end);
         let postings = match order {
-            Order::Descending => match self.last_leaf_before(wanted.end)? {
-                Some(leaf) => self.page(leaf)?,
-                None => Vec::new(),
+            Order::Descending => match self.last_leaf_before(wanted.end, read_page)? {
+                Some(leaf) => read_page(leaf)?,
+                None => Arc::default(),
             },
             Order::Ascending => {
-                let leaf = self.last_leaf_before(wanted.start)?.unwrap_or(0);
-                let mut postings = Vec::new();
+                let leaf = self.last_leaf_before(wanted.start, read_page)?.unwrap_or(0);
+                let mut postings = Arc::<Vec<Posting>>::default();
                 for leaf in leaf..self.leaves().min(leaf + 2) {
-                    postings = self.page(leaf)?;
+                    postings = read_page(leaf)?;
                     if postings.last() >= Some(&wanted.start) {
                         break;
                     }
@@ -185,8 +199,9 @@ impl Run {
                 postings
             }
         };
-        let found = postings.into_iter().filter(|posting| wanted.contains(posting));
-        Ok(order.take(found.map(|(_, block)| block), usize::MAX))
+        let found = &postings[postings.partition_point(|posting| *posting < wanted.start)..];
+        let found = &found[..found.partition_point(|posting| *posting < wanted.end)];
+        Ok(order.take(found.iter().map(|(_, block)| *block), usize::MAX))
     }
 
     /// Reads a page.
@@ -215,12 +230,16 @@ impl Run {
     }
 
     /// Returns the last leaf whose first posting is below `target`.
-    fn last_leaf_before(&self, target: Posting) -> Result<Option<u64>, StorageError> {
+    fn last_leaf_before(
+        &self,
+        target: Posting,
+        read_page: &PageReader<'_>,
+    ) -> Result<Option<u64>, StorageError> {
         let last_before = |fences: &[Posting]| {
             fences.partition_point(|fence| *fence < target).checked_sub(1).map(|at| at as u64)
         };
         let Some(page) = last_before(&self.trailer.top) else { return Ok(None) };
-        let within = last_before(&self.page(self.leaves() + page)?);
+        let within = last_before(&read_page(self.leaves() + page)?);
         Ok(within.map(|within| page * FENCES_PER_PAGE as u64 + within))
     }
 }

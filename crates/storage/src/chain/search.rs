@@ -8,7 +8,7 @@ use super::{
 use crate::{LogQuery, StorageError};
 use alloy_primitives::Address;
 use blockraft_primitives::CommittedBlock;
-use std::{collections::VecDeque, ops::Range, sync::Arc};
+use std::{collections::VecDeque, convert::Infallible, ops::Range, sync::Arc};
 
 /// The direction of a search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,10 +81,18 @@ impl BlockSearch {
                 Order::Ascending => self.queued.pop_front()?,
                 Order::Descending => self.queued.pop_back()?,
             };
-            let keys = match self.is_for_logs {
-                true => keys::of_logs_in(&block),
-                false => keys::of_block(&block, &keys::touched(&block, &diff)),
-            };
+            if block.transactions.is_empty() {
+                continue;
+            }
+            let Ok(keys) =
+                self.blocks.queued_keys.get_or_load((block.hash(), self.is_for_logs), || {
+                    let keys = match self.is_for_logs {
+                        true => keys::of_logs_in(&block),
+                        false => keys::of_block(&block, &keys::touched(&block, &diff)),
+                    };
+                    let bytes = keys.capacity() * size_of::<Key>();
+                    Ok::<_, Infallible>((keys, bytes))
+                });
             let has_one = |of: &Vec<Key>| of.iter().any(|key| keys.binary_search(key).is_ok());
             if self.constraints.iter().all(has_one) {
                 return Some(block.number());

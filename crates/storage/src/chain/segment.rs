@@ -6,28 +6,41 @@
 //! length of the table (4)
 //! ```
 //! Headers, bodies and receipts lie in frames of their own: they compress better so, and a header costs no body.
+//!
+//! In format 2, a large block has an empty body and empty receipts in those frames. It has one frame for each of its slices instead
+//! (`slices.rs`), and one for its outline, which lists them. A segment without a large block is written in format 1.
 
 use super::{
     cache::Cache,
     checksum,
     file::{FileReader, FileWriter},
     record::{Part, Values},
+    slices::{Outline, SLICE_BYTES, SlicedBlock},
 };
 use crate::StorageError;
 use alloy_primitives::Bytes;
-use blockraft_primitives::limits::{BLOCK_CACHE_BYTES_MAX, BLOCK_CACHE_COUNT_MAX};
+use blockraft_primitives::limits::{
+    BLOCK_CACHE_BYTES_MAX, INDEX_CACHE_BYTES_MAX, OPEN_SEGMENT_COUNT_MAX,
+};
 use serde::{Deserialize, Serialize};
 use std::{
     mem,
     path::{Path, PathBuf},
     sync::Arc,
 };
+use zstd::bulk::{Compressor, Decompressor};
 
 /// Target frame size in bytes. A frame is closed after the first value that reaches it.
 const FRAME_BYTES: usize = 64 * 1024;
 const COMPRESSION_LEVEL: i32 = 3;
-/// Names the format in the checksum of the table.
-const FORMAT: &[u8] = b"segment 1";
+/// The names of the formats, which the checksum of the table includes.
+const FORMAT_1: &[u8] = b"segment 1";
+const FORMAT_2: &[u8] = b"segment 2";
+/// The size of body and receipts from which a block is stored in slices, in bytes.
+const SLICED_BYTES_MIN: usize = 2 * SLICE_BYTES;
+/// The kinds of frames that follow those of [`Part::STORED`].
+const OUTLINE: u8 = 3;
+const SLICE: u8 = 4;
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Frame {
@@ -38,10 +51,20 @@ struct Frame {
     plain_bytes: usize,
 }
 
+/// The content of an outline's frame, as postcard.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct StoredOutline {
+    pub(super) outline: Outline,
+    /// The compression dictionary of the slices.
+    dictionary: Bytes,
+    /// One frame for each slice.
+    frames: Vec<Frame>,
+}
+
 /// Writes a segment, block by block.
 pub(super) struct SegmentWriter {
     file: FileWriter,
-    compressor: zstd::bulk::Compressor<'static>,
+    compressor: Compressor<'static>,
     frames: Vec<Frame>,
     /// For each part, the first block and the content of its unfinished frame.
     open: [(u64, Vec<u8>); 3],
@@ -49,14 +72,23 @@ pub(super) struct SegmentWriter {
 
 impl SegmentWriter {
     pub(super) fn create(path: PathBuf) -> Result<Self, StorageError> {
-        let compressor = zstd::bulk::Compressor::new(COMPRESSION_LEVEL)
-            .map_err(|error| StorageError::io(&path, error))?;
+        let compressor =
+            Compressor::new(COMPRESSION_LEVEL).map_err(|error| StorageError::io(&path, error))?;
         let file = FileWriter::create(path)?;
         Ok(Self { file, compressor, frames: Vec::new(), open: Default::default() })
     }
 
     /// Adds the block that follows the last one.
     pub(super) fn push(&mut self, number: u64, values: &Values) -> Result<(), StorageError> {
+        let [header, body, receipts] = values;
+        let mut values: [&[u8]; 3] = [header, body, receipts];
+        // A damaged block cannot be divided, and is stored as it is.
+        if body.len() + receipts.len() >= SLICED_BYTES_MIN
+            && let Ok(block) = SlicedBlock::new(number, body, receipts)
+        {
+            self.write_slices(number, block)?;
+            values[1..].fill(&[]);
+        }
         for (part, value) in values.iter().enumerate() {
             let (first_block, content) = &mut self.open[part];
             if content.is_empty() {
@@ -76,7 +108,8 @@ impl SegmentWriter {
     pub(super) fn finish(mut self) -> Result<u64, StorageError> {
         (0..self.open.len()).try_for_each(|part| self.end_frame(part))?;
         self.frames.sort_by_key(|frame| frame.part);
-        self.file.finish(FORMAT, &self.frames)
+        let has_slices = self.frames.last().is_some_and(|frame| frame.part == OUTLINE);
+        self.file.finish(if has_slices { FORMAT_2 } else { FORMAT_1 }, &self.frames)
     }
 
     fn end_frame(&mut self, part: usize) -> Result<(), StorageError> {
@@ -84,20 +117,46 @@ impl SegmentWriter {
         if content.is_empty() {
             return Ok(());
         }
-        let compressed = self.compressor.compress(&content);
-        let compressed = compressed.map_err(|error| StorageError::io(self.file.path(), error))?;
-        let offset = self.file.len();
-        let stored = checksum::append(&offset.to_be_bytes(), compressed);
-        let (stored_bytes, plain_bytes) = (stored.len(), content.len());
-        self.frames.push(Frame {
-            part: part as u8,
-            first_block,
-            offset,
-            stored_bytes,
-            plain_bytes,
-        });
-        self.file.write(&stored)
+        self.frames.push(write_frame(
+            &mut self.file,
+            &mut self.compressor,
+            (part as u8, first_block),
+            &content,
+        )?);
+        Ok(())
     }
+
+    fn write_slices(&mut self, number: u64, block: SlicedBlock) -> Result<(), StorageError> {
+        let dictionary = block.dictionary();
+        let mut compressor = Compressor::with_dictionary(COMPRESSION_LEVEL, &dictionary)
+            .map_err(|error| StorageError::io(self.file.path(), error))?;
+        let write =
+            |slice: &Bytes| write_frame(&mut self.file, &mut compressor, (SLICE, number), slice);
+        let frames = block.slices.iter().map(write).collect::<Result<_, _>>()?;
+        let stored = StoredOutline { outline: block.outline, dictionary, frames };
+        let content = postcard::to_stdvec(&stored).expect("numbers and bytes always serialise");
+        self.frames.push(write_frame(
+            &mut self.file,
+            &mut self.compressor,
+            (OUTLINE, number),
+            &content,
+        )?);
+        Ok(())
+    }
+}
+
+fn write_frame(
+    file: &mut FileWriter,
+    compressor: &mut Compressor<'_>,
+    (part, first_block): (u8, u64),
+    content: &[u8],
+) -> Result<Frame, StorageError> {
+    let compressed =
+        compressor.compress(content).map_err(|error| StorageError::io(file.path(), error))?;
+    let offset = file.len();
+    let stored = checksum::append(&offset.to_be_bytes(), compressed);
+    file.write(&stored)?;
+    Ok(Frame { part, first_block, offset, stored_bytes: stored.len(), plain_bytes: content.len() })
 }
 
 #[derive(Debug)]
@@ -113,15 +172,18 @@ pub(super) struct SegmentReader {
     folder: PathBuf,
     files: Cache<u64, Segment>,
     /// Cache of frames, keyed by file and offset.
-    frames: Cache<(u64, u64), Bytes>,
+    pub(super) frames: Cache<(u64, u64), Bytes>,
+    /// Cache of outlines, keyed by file and block.
+    pub(super) outlines: Cache<(u64, u64), StoredOutline>,
 }
 
 impl SegmentReader {
     pub(super) fn new(folder: &Path) -> Self {
         Self {
             folder: folder.to_owned(),
-            files: Cache::new(BLOCK_CACHE_COUNT_MAX / 4, usize::MAX),
-            frames: Cache::new(BLOCK_CACHE_COUNT_MAX, BLOCK_CACHE_BYTES_MAX),
+            files: Cache::with_count(OPEN_SEGMENT_COUNT_MAX),
+            frames: Cache::new(BLOCK_CACHE_BYTES_MAX),
+            outlines: Cache::new(INDEX_CACHE_BYTES_MAX),
         }
     }
 
@@ -138,18 +200,46 @@ impl SegmentReader {
         self.files.clear();
     }
 
-    /// Returns a part of a block, with its checksum.
+    /// Returns all parts of a block, with their checksums.
+    pub(super) fn values(&self, id: u64, number: u64) -> Result<Values, StorageError> {
+        // The empty values of a sliced block are read too, so that a scrub covers every frame.
+        let [header, body, receipts] = Part::STORED.map(|part| self.value(id, number, part));
+        let mut values = [header?, body?, receipts?];
+        if let Some(stored) = self.outline(id, number)? {
+            [values[1], values[2]] = self.open(id)?.join(&stored)?;
+        }
+        Ok(values)
+    }
+
+    /// Returns the outline of a block that is stored in slices.
+    pub(super) fn outline(
+        &self,
+        id: u64,
+        number: u64,
+    ) -> Result<Option<Arc<StoredOutline>>, StorageError> {
+        let segment = self.open(id)?;
+        let frame = segment.frame(OUTLINE, number).filter(|frame| frame.first_block == number);
+        let Some(frame) = frame else { return Ok(None) };
+        let load = || segment.read_outline(frame).map(|stored| (stored, frame.plain_bytes));
+        self.outlines.get_or_load((id, number), load).map(Some)
+    }
+
+    /// Returns one of the slices that an outline lists.
+    pub(super) fn slice(
+        &self,
+        id: u64,
+        stored: &StoredOutline,
+        at: usize,
+    ) -> Result<Bytes, StorageError> {
+        self.content(id, &stored.frames[at], &stored.dictionary)
+    }
+
+    /// Returns a part of a block, with its checksum. Body and receipts are empty if the block has an outline.
     pub(super) fn value(&self, id: u64, number: u64, part: Part) -> Result<Bytes, StorageError> {
         let segment = self.open(id)?;
         let missing = || segment.file.corrupt(format!("it does not hold block {number}"));
-        let target = (part as u8, number);
-        let after = segment.frames.partition_point(|f| (f.part, f.first_block) <= target);
-        let frame = segment.frames[..after].last().filter(|frame| frame.part == target.0);
-        let frame = frame.ok_or_else(missing)?;
-        let content = match self.frames.get(&(id, frame.offset)) {
-            Some(content) => content,
-            None => self.frames.insert((id, frame.offset), segment.read(frame)?, frame.plain_bytes),
-        };
+        let frame = segment.frame(part as u8, number).ok_or_else(missing)?;
+        let content = self.content(id, frame, &[])?;
         let mut rest = &content[..];
         let mut values = std::iter::from_fn(|| {
             let (length, after) = rest.split_first_chunk()?;
@@ -166,47 +256,65 @@ impl SegmentReader {
         self.open(id)?.file.check_size(bytes).inspect_err(|_| self.close_files())
     }
 
-    /// Reads every frame of a file, bypassing the caches.
+    /// Reads every frame of a file, bypassing the caches, and checks that slices restore their blocks.
     pub(super) fn verify(&self, id: u64) -> Result<(), StorageError> {
-        let (file, frames) = FileReader::open(self.path(id), FORMAT)?;
-        let segment = Segment { file, frames };
-        segment.frames.iter().try_for_each(|frame| segment.read(frame).map(drop))
+        let segment = Segment::open(self.path(id))?;
+        for frame in &segment.frames {
+            if frame.part == OUTLINE {
+                let [body, receipts] = segment.join(&segment.read_outline(frame)?)?;
+                Part::Body.verify(frame.first_block, &body)?;
+                Part::Receipts.verify(frame.first_block, &receipts)?;
+            } else {
+                segment.read(frame, &[])?;
+            }
+        }
+        Ok(())
+    }
+
+    fn content(&self, id: u64, frame: &Frame, dictionary: &[u8]) -> Result<Bytes, StorageError> {
+        let load =
+            || self.open(id)?.read(frame, dictionary).map(|content| (content, frame.plain_bytes));
+        self.frames.get_or_load((id, frame.offset), load).map(Arc::unwrap_or_clone)
     }
 
     fn open(&self, id: u64) -> Result<Arc<Segment>, StorageError> {
-        if let Some(segment) = self.files.get(&id) {
-            return Ok(segment);
-        }
-        let (file, frames) = FileReader::open(self.path(id), FORMAT)?;
-        Ok(self.files.insert(id, Segment { file, frames }, 0))
+        self.files.get_or_load(id, || Ok((Segment::open(self.path(id))?, 0)))
     }
 }
 
 impl Segment {
-    fn read(&self, frame: &Frame) -> Result<Bytes, StorageError> {
+    fn open(path: PathBuf) -> Result<Self, StorageError> {
+        let (file, frames) = FileReader::open(path, &[FORMAT_1, FORMAT_2])?;
+        Ok(Self { file, frames })
+    }
+
+    /// Returns the last frame of a part that begins at or before a block.
+    fn frame(&self, part: u8, number: u64) -> Option<&Frame> {
+        let after = self.frames.partition_point(|f| (f.part, f.first_block) <= (part, number));
+        self.frames[..after].last().filter(|frame| frame.part == part)
+    }
+
+    fn read(&self, frame: &Frame, dictionary: &[u8]) -> Result<Bytes, StorageError> {
         let stored = self.file.read_checked(frame.offset, frame.stored_bytes)?;
-        let content = zstd::bulk::decompress(&stored, frame.plain_bytes);
+        let content = Decompressor::with_dictionary(dictionary)
+            .and_then(|mut decompressor| decompressor.decompress(&stored, frame.plain_bytes));
         content.map(Bytes::from).map_err(|error| self.file.corrupt(error.to_string()))
+    }
+
+    fn read_outline(&self, frame: &Frame) -> Result<StoredOutline, StorageError> {
+        let stored = postcard::from_bytes::<StoredOutline>(&self.read(frame, &[])?).ok();
+        let stored = stored.filter(|stored| stored.frames.len() == stored.outline.slices.len());
+        stored.ok_or_else(|| {
+            self.file.corrupt(format!("the outline of block {} is malformed", frame.first_block))
+        })
+    }
+
+    /// Restores the body and the receipts of a block from its slices.
+    fn join(&self, stored: &StoredOutline) -> Result<[Bytes; 2], StorageError> {
+        let slices = stored.frames.iter().map(|frame| self.read(frame, &stored.dictionary));
+        Ok(stored.outline.join(&slices.collect::<Result<Vec<_>, _>>()?))
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The compressor's output may change with its version, so the format is frozen by a file that must stay readable.
-    #[test]
-    fn bytes_of_a_segment_are_frozen() {
-        let file = concat!(
-            "28b52ffd200a51000000000006686561646572ca3842c728b52ffd200841000000000004626f6479",
-            "f066b70428b52ffd200c610000000000087265636569707473f552a0ed03000700170a0107171508",
-            "02072c190cd9fa5fe800000014",
-        );
-        let dir = tempfile::tempdir().unwrap();
-        let reader = SegmentReader::new(dir.path());
-        std::fs::write(reader.path(1), alloy_primitives::hex::decode(file).unwrap()).unwrap();
-        let values = Part::STORED.map(|part| reader.value(1, 7, part).unwrap().to_vec());
-        assert_eq!(values, ["header", "body", "receipts"].map(str::as_bytes));
-        assert!(reader.value(1, 8, Part::Body).is_err());
-    }
-}
+mod tests;

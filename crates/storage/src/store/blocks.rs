@@ -6,11 +6,17 @@ use super::{
     transfer::{Part, backup::Backup},
 };
 use crate::{
-    BlockRecord, BlockScrub, BlockSearch, BlockSource, Damage, LogQuery, Maintenance, Order,
-    Sealing, StorageError, chain::search::Wanted,
+    BlockExcerpt, BlockRecord, BlockScrub, BlockSearch, BlockSource, Damage, LogQuery, Maintenance,
+    Order, Sealing, Selector, StorageError, chain::search::Wanted,
 };
-use alloy_primitives::Address;
-use std::{collections::BTreeMap, ops::Range, path::Path, sync::atomic::Ordering};
+use alloy_primitives::{Address, B256};
+use blockraft_primitives::SealedBlock;
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    path::Path,
+    sync::{Arc, atomic::Ordering},
+};
 
 /// Number of ancestor blocks whose hashes the EVM can read.
 const BLOCK_HASH_WINDOW: u64 = 256;
@@ -30,6 +36,54 @@ impl Store {
     /// How many of the last blocks are kept; `u64::MAX` for all.
     pub fn blocks_kept(&self) -> u64 {
         self.database().options.blocks_kept
+    }
+
+    /// Returns the header and the selected transactions of a block; `None` above the head. For a sealed block, the cost follows
+    /// the selection and not the size of the block.
+    ///
+    /// # Errors
+    /// [`StorageError::BlockPruned`] below [`Self::first_block`].
+    pub fn excerpt(
+        &self,
+        number: u64,
+        selector: Selector<'_>,
+    ) -> Result<Option<BlockExcerpt>, StorageError> {
+        let database = self.database();
+        database.check_retained(number)?;
+        let recent = database.recent.read().block(number).cloned();
+        match recent {
+            Some(block) => Ok(Some(BlockExcerpt::of(&block, selector))),
+            None => database.chain.blocks.excerpt(number, selector),
+        }
+    }
+
+    /// Returns the block and the index of a transaction if that block is in memory. It never reads the disk.
+    pub fn recent_transaction(&self, hash: &B256) -> Option<(Arc<SealedBlock>, usize)> {
+        let database = self.database();
+        let recent = database.recent.read();
+        let location = recent.transaction(hash)?;
+        Some((recent.block(location.block)?.clone(), location.index))
+    }
+
+    /// Returns whether the steps that are not on disk hold nothing but empty blocks, and at least one.
+    pub fn has_idle_backlog(&self) -> bool {
+        let database = self.database();
+        let live = database.live.read();
+        !live.queue.is_empty()
+            && live.queue.iter().all(|step| {
+                step.block.as_ref().is_some_and(|it| it.block.transactions.is_empty())
+                    && step.pool.is_empty()
+                    && step.settings.is_none()
+                    && step.development.is_none()
+            })
+    }
+
+    /// Returns the name and the estimated bytes of each cache of blocks and of their index.
+    pub fn cache_sizes(&self) -> Vec<(&'static str, usize)> {
+        let database = self.database();
+        let mut sizes = database.chain.blocks.cache_sizes();
+        sizes.push(("recent_blocks", database.recent.read().bytes()));
+        sizes
     }
 
     /// Searches for the blocks with logs that match `query`, in ascending order. The result may include blocks in which different

@@ -1,10 +1,11 @@
 //! Blocks in segments against a model: sealing, unwinding, pruning, damage and crashes.
 
-use crate::common::{Chain, addresses, options, passes_in_own_process};
+use crate::common::{Chain, addresses, options, passes_in_own_process, topics};
 use alloy_consensus::Transaction as _;
+use blockraft_primitives::SealedBlock;
 use blockraft_storage::{
-    AppliedStep, BlockRecord, BlockScrub, Damage, LogQuery, Order, Sealing, StorageError, Store,
-    StoreOptions, compact,
+    AppliedStep, BlockRecord, BlockScrub, Damage, IncludedTransaction, LogMatcher, LogQuery, Order,
+    Sealing, Selector, StorageError, Store, StoreOptions, compact,
 };
 use rand::Rng;
 use std::{
@@ -70,6 +71,7 @@ fn heal(store: &Store, peer: &Store) {
 /// Every block from `first` on reads as in the model, and searches find all of an account's blocks, in order.
 fn check(chain: &Chain, store: &Store, first: u64) {
     (first..=chain.head()).for_each(|number| chain.check_block(store, number));
+    chain.blocks[first as usize..].iter().for_each(|block| check_excerpts(store, block).unwrap());
     assert_eq!(store.block(chain.head() + 1).unwrap(), None);
     for address in addresses().into_iter().step_by(6) {
         let search = |order| -> Vec<u64> {
@@ -87,10 +89,45 @@ fn check(chain: &Chain, store: &Store, first: u64) {
     }
 }
 
+/// Excerpts of a block hold what a scan of the model's block selects.
+fn check_excerpts(store: &Store, block: &SealedBlock) -> Result<(), StorageError> {
+    let check = |selector: Selector<'_>, is_selected: &dyn Fn(&usize) -> bool| {
+        let indices = (0..block.transactions.len()).filter(is_selected);
+        let expected: Vec<_> = indices
+            .map(|at| IncludedTransaction::of(block, at, block.first_log_index(at)))
+            .collect();
+        let excerpt = store.excerpt(block.number(), selector)?.unwrap();
+        assert_eq!(excerpt.transaction_count, block.transactions.len());
+        assert_eq!(
+            (&excerpt.header, excerpt.transactions),
+            (&block.header, expected),
+            "{selector:?}"
+        );
+        Ok::<_, StorageError>(())
+    };
+    check(Selector::Nothing, &|_| false)?;
+    for index in 0..=block.transactions.len() {
+        check(Selector::Index(index), &|at| *at == index)?;
+    }
+    for (position, topic) in topics().into_iter().enumerate().take(4) {
+        let mut query =
+            LogQuery { addresses: addresses()[..position * 7].to_vec(), ..LogQuery::default() };
+        query.topics[position].push(topic);
+        check(Selector::Logs(&LogMatcher::new(query.clone())), &|at| {
+            block.receipts[*at].logs.iter().any(|log| {
+                log.topics().get(position) == Some(&topic)
+                    && (position == 0 || query.addresses.contains(&log.address))
+            })
+        })?;
+    }
+    Ok(())
+}
+
 /// Every read gives the model's value or an error.
 fn check_nothing_wrong_is_served(chain: &Chain, store: &Store) {
     for block in &chain.blocks {
         let number = block.number();
+        let _may_fail = check_excerpts(store, block);
         assert!(store.block(number).ok().is_none_or(|got| got.as_ref() == Some(block)));
         assert!(store.header(number).ok().is_none_or(|got| got.as_ref() == Some(&block.header)));
         assert!(store.number_of(&block.hash()).ok().is_none_or(|got| got == Some(number)));
@@ -103,7 +140,7 @@ fn check_nothing_wrong_is_served(chain: &Chain, store: &Store) {
 
 #[test]
 fn sealing_unwinding_and_restarts_in_any_order_keep_the_chain() {
-    let mut chain = Chain::new(1, 1);
+    let mut chain = Chain::new(1, 1).with_large_blocks();
     let (dir, mut store) = open(&chain, options(u64::MAX));
     for _ in 0..80 {
         match chain.rng.random_range(0..8) {
@@ -142,7 +179,11 @@ fn sealing_unwinding_and_restarts_in_any_order_keep_the_chain() {
 
 #[test]
 fn a_flipped_bit_in_any_file_is_found_never_served_and_healed() {
-    let mut chain = Chain::new(2, 1);
+    check_flipped_bits(Chain::new(2, 1));
+    check_flipped_bits(Chain::new(2, 1).with_large_blocks());
+}
+
+fn check_flipped_bits(mut chain: Chain) {
     let (_peer_dir, peer) = open(&chain, options(8));
     fill(&peer, &mut chain, &[20]);
     let (dir, store) = open(&chain, options(8));
@@ -290,7 +331,7 @@ fn a_crash_around_the_listing_of_files_loses_and_leaks_nothing() {
         return;
     }
     for point in ["blocks-files-written", "blocks-files-listed"] {
-        let mut chain = Chain::new(6, 1);
+        let mut chain = Chain::new(6, 1).with_large_blocks();
         let (dir, mut store) = open(&chain, options(8));
         fill(&store, &mut chain, &[3, 6, 9, 12]);
         // First in the sealing of the fourth segment, then in the merge of the four runs.
@@ -307,6 +348,21 @@ fn a_crash_around_the_listing_of_files_loses_and_leaks_nothing() {
         assert_eq!((files(dir.path(), "blocks").len(), files(dir.path(), "index").len()), (4, 1));
         check(&chain, &store, 0);
     }
+}
+
+#[test]
+fn reading_a_sealed_transaction_decompresses_one_slice_and_decodes_no_block() {
+    let mut chain = Chain::new(11, 1).with_large_blocks();
+    let (dir, store) = open(&chain, options(8));
+    fill(&store, &mut chain, &[4, 5]);
+    drop(store);
+    let store = Store::open_with(dir.path(), options(8)).unwrap();
+    let cached = || store.cache_sizes().iter().map(|(_, bytes)| bytes).sum::<usize>();
+    let before = cached();
+    let found = store.transaction(chain.blocks[3].transactions[20].tx_hash()).unwrap();
+    assert_eq!(found.map(|at| (at.block, at.index)), Some((3, 20)));
+    assert!((60_000..100_000).contains(&(cached() - before)), "{:?}", store.cache_sizes());
+    assert!(store.block_records(3..4, 0).unwrap()[0].size_bytes() > 200_000);
 }
 
 #[test]

@@ -144,6 +144,20 @@ fn a_backup_carries_everything_to_another_directory() {
 }
 
 #[test]
+fn a_backup_carries_blocks_from_segments_of_both_formats() {
+    let mut chain = Chain::new(24, 1).with_large_blocks();
+    let (dir, store) = store_with(&mut chain, 2);
+    for _ in 0..2 {
+        store.persist().unwrap();
+        while store.maintain_blocks(blockraft_storage::Sealing::All).unwrap() {}
+        grow(&mut chain, &store, 3);
+    }
+    let (_copy_dir, copy) = empty_store(&chain);
+    restore(&copy, &save(&store, &dir)).unwrap();
+    (0..=5).for_each(|number| chain.check_block(&copy, number));
+}
+
+#[test]
 fn a_download_goes_on_after_restarts_with_any_donor_while_the_chain_grows() {
     let mut chain = Chain::new(21, 4);
     let (_first_dir, first) = store_with(&mut chain, 40);

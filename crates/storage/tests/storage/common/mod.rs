@@ -60,6 +60,7 @@ pub fn genesis(shards: u8) -> ClusterGenesis {
 pub struct Chain {
     pub genesis: ClusterGenesis,
     pub rng: SmallRng,
+    has_large_blocks: bool,
     /// State after each block, from block 0.
     pub states: Vec<MemoryState>,
     /// From block 1.
@@ -86,6 +87,7 @@ impl Chain {
             withdrawals: None,
         };
         Self {
+            has_large_blocks: false,
             genesis,
             rng: SmallRng::seed_from_u64(seed),
             states: vec![state],
@@ -95,6 +97,11 @@ impl Chain {
             pools: vec![Vec::new()],
             next_admission: 0,
         }
+    }
+
+    /// Makes every seventh block large enough to be sealed in slices.
+    pub fn with_large_blocks(self) -> Self {
+        Self { has_large_blocks: true, ..self }
     }
 
     pub fn init(&self, datadir: &Path) {
@@ -113,9 +120,16 @@ impl Chain {
 
     pub fn extend_with(&mut self, diff: StateDiff) -> AppliedStep {
         let number = self.head() + 1;
+        let is_large = self.has_large_blocks && number % 7 == 3;
+        let count = self.rng.random_range(0..4) + if is_large { 40 } else { 0 };
         let transactions: Vec<Transaction> =
-            (0..self.rng.random_range(0..4)).map(|_| self.random_transaction()).collect();
-        let receipts: Vec<Receipt> = transactions.iter().map(|_| self.random_receipt()).collect();
+            (0..count).map(|_| self.random_transaction()).collect();
+        let mut receipts: Vec<Receipt> =
+            transactions.iter().map(|_| self.random_receipt()).collect();
+        receipts.sort_by_key(|receipt| receipt.cumulative_gas_used);
+        for log in receipts.iter_mut().flat_map(|it| &mut it.logs).filter(|_| is_large) {
+            log.data.data = vec![7; 8000].into();
+        }
         let ommer =
             |difficulty: u8| Header { difficulty: U256::from(difficulty), ..Header::default() };
         let ommers: Vec<Header> = (0..self.rng.random_range(0..3)).map(ommer).collect();

@@ -1,0 +1,227 @@
+//! Reads selected transactions of a block with their receipts, and decodes no others.
+
+use super::{
+    blocks::{Blocks, Place},
+    items::{Items, ReceiptItem, parse_log},
+    keys,
+    record::{self, Part},
+    slices::{Outline, SlicedBlock, Tag, malformed, tag_of_key},
+};
+use crate::{LogQuery, StorageError};
+use alloy_consensus::{Header, Sealed};
+use alloy_primitives::{Address, B256, Bytes};
+use blockraft_primitives::{
+    Receipt, SealedBlock, Transaction, decode_stored_receipt, decode_stored_transaction,
+};
+use std::sync::atomic::Ordering;
+
+/// The header of a block and some of its transactions.
+#[derive(Clone, Debug, PartialEq)]
+pub struct BlockExcerpt {
+    /// The block's header.
+    pub header: Sealed<Header>,
+    /// The number of all transactions of the block.
+    pub transaction_count: usize,
+    /// The selected transactions, in block order.
+    pub transactions: Vec<IncludedTransaction>,
+}
+
+/// A transaction of a block, with its receipt and position.
+#[derive(Clone, Debug, PartialEq)]
+pub struct IncludedTransaction {
+    /// The index of the transaction in its block.
+    pub index: usize,
+    /// The number of logs of earlier transactions in the block.
+    pub first_log_index: usize,
+    /// The gas that this transaction used.
+    pub gas_used: u64,
+    /// The transaction.
+    pub transaction: Transaction,
+    /// The receipt, with all of its logs.
+    pub receipt: Receipt,
+}
+
+/// The transactions that an excerpt holds.
+#[derive(Clone, Copy, Debug)]
+pub enum Selector<'a> {
+    /// No transaction.
+    Nothing,
+    /// The transaction at an index.
+    Index(usize),
+    /// The transaction with a hash.
+    Hash(&'a B256),
+    /// The transactions with a matching log.
+    Logs(&'a LogMatcher),
+}
+
+/// The addresses and topics of a [`LogQuery`], prepared for matching in many blocks.
+#[derive(Debug)]
+pub struct LogMatcher {
+    /// The query, with sorted lists.
+    query: LogQuery,
+    tags: Vec<Vec<Tag>>,
+}
+
+impl LogMatcher {
+    /// Prepares a query. Its block range is ignored.
+    pub fn new(mut query: LogQuery) -> Self {
+        query.addresses.sort_unstable();
+        query.topics.iter_mut().for_each(|topics| topics.sort_unstable());
+        let constraints = keys::of_logs(&query).into_iter();
+        let tags = constraints.map(|keys| keys.into_iter().map(tag_of_key).collect()).collect();
+        Self { query, tags }
+    }
+
+    fn matches(&self, address: Address, mut topics: impl Iterator<Item = B256>) -> bool {
+        fn allows<T: Ord>(list: &[T], value: Option<T>) -> bool {
+            list.is_empty() || value.is_some_and(|value| list.binary_search(&value).is_ok())
+        }
+        allows(&self.query.addresses, Some(address))
+            && self.query.topics.iter().all(|list| allows(list, topics.next()))
+    }
+}
+
+impl IncludedTransaction {
+    /// Copies the transaction at `index` from a decoded block.
+    pub fn of(block: &SealedBlock, index: usize, first_log_index: usize) -> Self {
+        Self {
+            index,
+            first_log_index,
+            gas_used: block.gas_used_by(index),
+            transaction: block.transactions[index].clone(),
+            receipt: block.receipts[index].clone(),
+        }
+    }
+}
+
+impl BlockExcerpt {
+    /// Selects from a decoded block.
+    pub(crate) fn of(block: &SealedBlock, selector: Selector<'_>) -> Self {
+        let (mut transactions, mut log_count) = (Vec::new(), 0);
+        for (index, Receipt { logs, .. }) in block.receipts.iter().enumerate() {
+            let is_selected = match selector {
+                Selector::Nothing => break,
+                Selector::Index(wanted) => index == wanted,
+                Selector::Hash(hash) => block.transactions[index].tx_hash() == hash,
+                Selector::Logs(matcher) => logs
+                    .iter()
+                    .any(|log| matcher.matches(log.address, log.topics().iter().copied())),
+            };
+            if is_selected {
+                transactions.push(IncludedTransaction::of(block, index, log_count));
+            }
+            log_count += logs.len();
+        }
+        Self {
+            header: block.header.clone(),
+            transaction_count: block.transactions.len(),
+            transactions,
+        }
+    }
+}
+
+impl Blocks {
+    /// See [`crate::Store::excerpt`].
+    pub(crate) fn excerpt(
+        &self,
+        number: u64,
+        selector: Selector<'_>,
+    ) -> Result<Option<BlockExcerpt>, StorageError> {
+        let unwinds = self.unwinds.load(Ordering::Acquire);
+        self.read(number, |tx, place| {
+            let value = |part| self.value(tx, &self.segments, place, number, part);
+            let header = record::decode_header(number, &value(Part::Header)?)?;
+            if let Place::Segment(id, _) = place
+                && let Some(stored) = self.segments.outline(id, number)?
+            {
+                select(header, &stored.outline, selector, &|at| {
+                    self.segments.slice(id, &stored, at)
+                })
+            } else {
+                let block = self.sliced.get_or_load((unwinds, number), || {
+                    let (body, receipts) = (value(Part::Body)?, value(Part::Receipts)?);
+                    // The outline adds up to a tenth.
+                    let bytes = (body.len() + receipts.len()) * 11 / 10 + size_of::<SlicedBlock>();
+                    SlicedBlock::new(number, &body, &receipts).map(|block| (block, bytes))
+                })?;
+                select(header, &block.outline, selector, &|at| Ok(block.slices[at].clone()))
+            }
+        })
+    }
+}
+
+/// Decodes the selected transactions of a block, from the slices that its outline points to.
+fn select(
+    header: Sealed<Header>,
+    outline: &Outline,
+    selector: Selector<'_>,
+    read_slice: &dyn Fn(usize) -> Result<Bytes, StorageError>,
+) -> Result<BlockExcerpt, StorageError> {
+    let scan = |at: usize, is_selected: &Predicate<'_>| {
+        scan_slice(outline, at, &read_slice(at)?, is_selected)
+            .ok_or_else(|| malformed(header.number))
+    };
+    let at_index = |wanted| match outline.slice_of(wanted) {
+        Some(at) => scan(at, &|index, _| index == wanted),
+        None => Ok(Vec::new()),
+    };
+    let mut selected = Vec::new();
+    match selector {
+        Selector::Nothing => {}
+        Selector::Index(index) => selected = at_index(index)?,
+        Selector::Hash(hash) => {
+            for index in outline.candidates(hash) {
+                selected.extend(
+                    at_index(index)?.into_iter().filter(|it| it.transaction.tx_hash() == hash),
+                );
+            }
+        }
+        Selector::Logs(matcher) => {
+            for at in
+                (0..outline.slices.len()).filter(|at| outline.slices[*at].may_match(&matcher.tags))
+            {
+                selected.extend(scan(at, &|_, logs| {
+                    logs.filter_map(parse_log)
+                        .any(|(address, topics)| matcher.matches(address, topics))
+                })?);
+            }
+        }
+    }
+    Ok(BlockExcerpt {
+        header,
+        transaction_count: outline.transaction_count(),
+        transactions: selected,
+    })
+}
+
+/// Selects a transaction by its index and its stored logs.
+type Predicate<'a> = dyn Fn(usize, Items<'_>) -> bool + 'a;
+
+/// Decodes the selected transactions of one slice; `None` if it is malformed.
+fn scan_slice(
+    outline: &Outline,
+    at: usize,
+    slice: &[u8],
+    is_selected: &Predicate<'_>,
+) -> Option<Vec<IncludedTransaction>> {
+    let info = &outline.slices[at];
+    let (transactions, receipts) = slice.split_at_checked(info.receipts_offset)?;
+    let (mut first_log_index, mut gas_before) = (info.first_log_index, info.gas_before);
+    let mut selected = Vec::new();
+    for (index, (tx, receipt)) in (info.first_index..).zip(Items(transactions).zip(Items(receipts)))
+    {
+        let ReceiptItem { cumulative_gas_used, logs } = ReceiptItem::parse(receipt)?;
+        if is_selected(index, logs.clone()) {
+            selected.push(IncludedTransaction {
+                index,
+                first_log_index,
+                gas_used: cumulative_gas_used.saturating_sub(gas_before),
+                transaction: decode_stored_transaction(tx).ok()?,
+                receipt: decode_stored_receipt(receipt).ok()?,
+            });
+        }
+        first_log_index += logs.count();
+        gas_before = cumulative_gas_used;
+    }
+    Some(selected)
+}

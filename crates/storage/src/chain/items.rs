@@ -1,0 +1,82 @@
+//! Reads fields of stored transactions and receipts in place, without decoding or allocating.
+
+use alloy_eips::eip2718::EIP4844_TX_TYPE_ID;
+use alloy_primitives::{Address, B256};
+use alloy_rlp::{Decodable, EMPTY_LIST_CODE, Header};
+
+/// The items of an RLP list's payload, each with its header. Iteration stops at malformed bytes, which stay in the field.
+#[derive(Clone, Debug)]
+pub(super) struct Items<'a>(pub(super) &'a [u8]);
+
+impl<'a> Iterator for Items<'a> {
+    type Item = &'a [u8];
+
+    fn next(&mut self) -> Option<&'a [u8]> {
+        let mut rest = self.0;
+        let length = Header::decode(&mut rest).ok()?.payload_length;
+        self.0.split_off(..self.0.len() - rest.len() + length)
+    }
+}
+
+/// Returns the payload of the RLP item at the front of `bytes`.
+pub(super) fn payload(mut bytes: &[u8]) -> Option<&[u8]> {
+    let length = Header::decode(&mut bytes).ok()?.payload_length;
+    bytes.get(..length)
+}
+
+/// A stored transaction.
+pub(super) struct TransactionItem<'a> {
+    pub(super) sender: Address,
+    /// The EIP-2718 encoding.
+    raw: &'a [u8],
+}
+
+impl<'a> TransactionItem<'a> {
+    pub(super) fn parse(item: &'a [u8]) -> Option<Self> {
+        let mut fields = payload(item)?;
+        Some(Self { sender: Address::decode(&mut fields).ok()?, raw: payload(fields)? })
+    }
+
+    /// Appends the bytes that the transaction's hash covers, which exclude a blob sidecar.
+    pub(super) fn write_preimage(&self, out: &mut Vec<u8>) {
+        // Only a transaction with a sidecar begins with a nested list.
+        if let [EIP4844_TX_TYPE_ID, list @ ..] = self.raw
+            && let Some(inner @ [EMPTY_LIST_CODE..=u8::MAX, ..]) =
+                payload(list).and_then(|fields| Items(fields).next())
+        {
+            out.push(EIP4844_TX_TYPE_ID);
+            out.extend_from_slice(inner);
+        } else {
+            out.extend_from_slice(self.raw);
+        }
+    }
+
+    /// Returns the first field that has the length of an address. It is the recipient of any ordinary call.
+    pub(super) fn likely_recipient(&self) -> Option<Address> {
+        // A type byte reads as an item of its own.
+        let fields = payload(Items(self.raw).last()?)?;
+        Items(fields).find_map(|mut field| Address::decode(&mut field).ok())
+    }
+}
+
+/// A stored receipt.
+pub(super) struct ReceiptItem<'a> {
+    pub(super) cumulative_gas_used: u64,
+    pub(super) logs: Items<'a>,
+}
+
+impl<'a> ReceiptItem<'a> {
+    pub(super) fn parse(item: &'a [u8]) -> Option<Self> {
+        let mut fields = Items(payload(item)?);
+        let cumulative_gas_used = u64::decode(&mut fields.nth(1)?).ok()?;
+        Some(Self { cumulative_gas_used, logs: Items(payload(fields.0)?) })
+    }
+}
+
+/// Returns the address and the topics of a stored log.
+pub(super) fn parse_log(item: &[u8]) -> Option<(Address, impl Iterator<Item = B256>)> {
+    let mut fields = payload(item)?;
+    let address = Address::decode(&mut fields).ok()?;
+    let (topics, _) = payload(fields)?.as_chunks::<33>();
+    Some((address, topics.iter().map(|topic| B256::from_slice(&topic[1..]))))
+}

@@ -1,0 +1,138 @@
+//! Tests of both segment formats.
+
+use super::*;
+use crate::chain::{
+    items::{TransactionItem, payload},
+    record,
+};
+use alloy_consensus::{
+    BlobTransactionSidecar, Header, Receipt, Sealable, SignableTransaction, TxEip1559, TxEip4844,
+    TxEip4844Variant, TxEnvelope, transaction::Recovered,
+};
+use alloy_primitives::{Address, B256, Log, Signature, hex, keccak256};
+use blockraft_primitives::{SealedBlock, StateDiff, encode_transactions};
+
+/// Returns block 7 with `count` transactions between `account_count` accounts. Each has a log of `log_bytes`, if that is given.
+fn block(count: u64, account_count: u64, log_bytes: Option<usize>) -> Values {
+    let word = |seed: u64| keccak256(seed.to_be_bytes());
+    let account = |at: u64| Address::from_word(word(at % account_count));
+    let (mut transactions, mut receipts) = (Vec::new(), Vec::new());
+    for at in 0..count {
+        let (from, to) = (account(at), account(at * at / 7));
+        let tx = TxEip1559 { nonce: at / account_count, to: to.into(), ..TxEip1559::default() };
+        let signature = Signature::from_scalars_and_parity(word(!at), word(!at / 2 - at), false);
+        transactions
+            .push(Arc::new(Recovered::new_unchecked(tx.into_signed(signature).into(), from)));
+        let topics = vec![B256::repeat_byte(1), from.into_word(), to.into_word()];
+        let log =
+            log_bytes.map(|bytes| Log::new_unchecked(account(0), topics, vec![0; bytes].into()));
+        receipts.push(Receipt {
+            status: true.into(),
+            cumulative_gas_used: 21_000 * (at + 1),
+            logs: Vec::from_iter(log),
+        });
+    }
+    let header = Header { number: 7, ..Header::default() }.seal_slow();
+    let block =
+        SealedBlock { header, transactions, receipts, ommers: Vec::new(), withdrawals: None };
+    record::encode(&block, &StateDiff::default()).0
+}
+
+fn write(values: &Values) -> Vec<u8> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let mut writer = SegmentWriter::create(file.path().to_owned()).unwrap();
+    writer.push(7, values).unwrap();
+    writer.finish().unwrap();
+    std::fs::read(file.path()).unwrap()
+}
+
+fn open(dir: &Path, file: &[u8]) -> SegmentReader {
+    let reader = SegmentReader::new(dir);
+    std::fs::write(reader.path(1), file).unwrap();
+    reader
+}
+
+/// The compressor's output may change with its version, so the format is frozen by a file that must stay readable.
+#[test]
+fn bytes_of_a_segment_are_frozen() {
+    let file = concat!(
+        "28b52ffd200a51000000000006686561646572ca3842c728b52ffd200841000000000004626f6479",
+        "f066b70428b52ffd200c610000000000087265636569707473f552a0ed03000700170a0107171508",
+        "02072c190cd9fa5fe800000014",
+    );
+    let dir = tempfile::tempdir().unwrap();
+    let reader = SegmentReader::new(dir.path());
+    std::fs::write(reader.path(1), alloy_primitives::hex::decode(file).unwrap()).unwrap();
+    let values = Part::STORED.map(|part| reader.value(1, 7, part).unwrap().to_vec());
+    assert_eq!(values, ["header", "body", "receipts"].map(str::as_bytes));
+    assert!(reader.value(1, 8, Part::Body).is_err());
+}
+
+#[test]
+fn bytes_of_a_segment_with_slices_are_frozen() {
+    let (dir, values) = (tempfile::tempdir().unwrap(), block(3, 2, Some(50_000)));
+    let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/segment-2.hex");
+    let file = std::fs::read_to_string(golden)
+        .unwrap_or_else(|_| panic!("{golden} should hold {}", hex::encode(write(&values))));
+    let reader = open(dir.path(), &hex::decode(file.replace('\n', "")).unwrap());
+    assert_eq!(reader.values(1, 7).unwrap(), values);
+    // The tags and positions are part of the format too.
+    let expected = SlicedBlock::new(7, &values[1], &values[2]).unwrap().outline;
+    assert_eq!(reader.outline(1, 7).unwrap().unwrap().outline, expected);
+}
+
+#[test]
+fn damage_to_any_byte_of_a_sliced_block_is_detected() {
+    let (dir, values) = (tempfile::tempdir().unwrap(), block(3, 2, Some(50_000)));
+    let file = write(&values);
+    for at in 0..file.len() {
+        let mut damaged = file.clone();
+        damaged[at] ^= 1;
+        let reader = open(dir.path(), &damaged);
+        assert!(reader.verify(1).is_err() && reader.values(1, 7).is_err(), "byte {at}");
+    }
+}
+
+#[test]
+fn a_large_block_that_is_damaged_is_stored_unchanged() {
+    let (dir, mut values) = (tempfile::tempdir().unwrap(), block(3, 2, Some(50_000)));
+    values[1] = values[1].slice(1..);
+    assert_eq!(open(dir.path(), &write(&values)).values(1, 7).unwrap(), values);
+}
+
+#[test]
+fn slices_take_at_most_a_tenth_more_space_than_whole_values() {
+    let dir = tempfile::tempdir().unwrap();
+    let ratios = [None, Some(32)].map(|log_bytes| {
+        [10, 1000, 10_000].map(|account_count| {
+            let values = block(5000, account_count, log_bytes);
+            let compress =
+                |value: &Bytes| zstd::bulk::compress(value, COMPRESSION_LEVEL).unwrap().len();
+            let file = write(&values);
+            assert_eq!(open(dir.path(), &file).values(1, 7).unwrap(), values);
+            file.len() as f64 / values.iter().map(compress).sum::<usize>() as f64
+        })
+    });
+    println!("ratios: {ratios:.3?}");
+    assert!(ratios.as_flattened().iter().all(|ratio| *ratio <= 1.1));
+}
+
+#[test]
+fn a_stored_blob_transaction_has_its_hash_with_or_without_a_sidecar() {
+    let with_sidecar = TxEip4844::default().with_sidecar(BlobTransactionSidecar::default().into());
+    for tx in [
+        TxEip4844Variant::TxEip4844(TxEip4844::default()),
+        TxEip4844Variant::TxEip4844WithSidecar(with_sidecar),
+    ] {
+        let tx = TxEnvelope::Eip4844(tx.into_signed(Signature::test_signature()));
+        let list =
+            encode_transactions(&[Arc::new(Recovered::new_unchecked(tx.clone(), Address::ZERO))]);
+        let mut preimage = Vec::new();
+        payload(&list)
+            .and_then(payload)
+            .and_then(TransactionItem::parse)
+            .unwrap()
+            .write_preimage(&mut preimage);
+        assert_eq!(keccak256(preimage), *tx.tx_hash());
+    }
+}

@@ -1,0 +1,186 @@
+//! Divides a stored block into slices, so that one transaction can be read without the others.
+//!
+//! A *slice* holds the stored bytes of consecutive transactions, followed by those of their receipts. The block's *outline* says
+//! which slice to read, by 16-bit *tags* of transaction hashes, log addresses and topics. It also holds the remaining bytes of the
+//! body and the receipts, so both values are restored exactly, with their original checksums.
+
+use super::{
+    items::{Items, ReceiptItem, TransactionItem, parse_log, payload},
+    keys::{self, Key},
+    record::Part,
+};
+use crate::StorageError;
+use alloy_primitives::{Address, B256, Bytes, map::AddressMap};
+use blockraft_keccak::hash_all;
+use serde::{Deserialize, Serialize};
+
+/// Target size of a slice in bytes. A slice ends with the first transaction that reaches it.
+pub(super) const SLICE_BYTES: usize = 64 * 1024;
+/// Transactions that are hashed together. This number stays on the calling thread.
+const HASH_CHUNK_LEN: usize = 256;
+/// The maximum size of a compression dictionary in bytes. Every read of a slice loads it.
+const DICTIONARY_BYTES_MAX: usize = 256 * 1024;
+/// The zero bytes before an address in a 32-byte word.
+const ADDRESS_PADDING: [u8; 12] = [0; 12];
+
+/// A short fingerprint. Readers verify every hit.
+pub(super) type Tag = [u8; 2];
+
+pub(super) fn tag_of_key(key: Key) -> Tag {
+    (key as u16).to_be_bytes()
+}
+
+fn tag_of_hash(hash: &B256) -> Tag {
+    [hash[30], hash[31]]
+}
+
+/// The table of contents of a block's slices.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Outline {
+    pub(super) slices: Vec<SliceInfo>,
+    /// The tag of each transaction's hash, in block order.
+    hash_tags: Bytes,
+    /// The bytes before and after the list items, for the body and for the receipts.
+    margins: [(Bytes, Bytes); 2],
+}
+
+/// The position of a slice in its block.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct SliceInfo {
+    pub(super) first_index: usize,
+    pub(super) first_log_index: usize,
+    /// The gas that the transactions of earlier slices used.
+    pub(super) gas_before: u64,
+    /// The offset in the slice at which its receipts begin.
+    pub(super) receipts_offset: usize,
+    /// The tags of the index keys of its logs, sorted.
+    log_tags: Bytes,
+}
+
+impl SliceInfo {
+    /// Returns whether the slice's logs have one tag of each list.
+    pub(super) fn may_match(&self, constraints: &[Vec<Tag>]) -> bool {
+        let (own, _) = self.log_tags.as_chunks();
+        constraints.iter().all(|tags| tags.iter().any(|tag| own.binary_search(tag).is_ok()))
+    }
+}
+
+impl Outline {
+    /// Returns the indices of the transactions that may have this hash.
+    pub(super) fn candidates(&self, hash: &B256) -> impl Iterator<Item = usize> {
+        let ((tags, _), wanted) = (self.hash_tags.as_chunks(), tag_of_hash(hash));
+        (0..tags.len()).filter(move |index| tags[*index] == wanted)
+    }
+
+    pub(super) fn transaction_count(&self) -> usize {
+        self.hash_tags.len() / size_of::<Tag>()
+    }
+
+    /// Returns the slice that holds the transaction at `index`.
+    pub(super) fn slice_of(&self, index: usize) -> Option<usize> {
+        let after = self.slices.partition_point(|slice| slice.first_index <= index);
+        after.checked_sub(1).filter(|_| index < self.transaction_count())
+    }
+
+    /// Restores the body and the receipts. The caller verifies their checksums.
+    pub(super) fn join(&self, slices: &[Bytes]) -> [Bytes; 2] {
+        [0, 1].map(|part| {
+            let (before, after) = &self.margins[part];
+            let mut pieces = vec![&before[..]];
+            for (info, slice) in self.slices.iter().zip(slices) {
+                let halves = slice.split_at_checked(info.receipts_offset).unwrap_or_default();
+                pieces.push(<[_; 2]>::from(halves)[part]);
+            }
+            pieces.push(&after[..]);
+            pieces.concat().into()
+        })
+    }
+}
+
+/// A block's slices in memory.
+#[derive(Debug)]
+pub(super) struct SlicedBlock {
+    pub(super) outline: Outline,
+    pub(super) slices: Vec<Bytes>,
+}
+
+impl SlicedBlock {
+    /// Verifies and divides the stored body and receipts of a block.
+    pub(super) fn new(number: u64, body: &[u8], receipts: &[u8]) -> Result<Self, StorageError> {
+        Part::Body.verify(number, body)?;
+        Part::Receipts.verify(number, receipts)?;
+        Self::divide(body, receipts).ok_or_else(|| malformed(number))
+    }
+
+    fn divide(body: &[u8], receipts: &[u8]) -> Option<Self> {
+        let lists = [payload(payload(body)?)?, payload(receipts)?];
+        let margins = [margins(body, lists[0]), margins(receipts, lists[1])];
+        let [mut transactions, mut receipts] = lists.map(Items);
+        let (mut infos, mut slices, mut parsed) = (Vec::new(), Vec::new(), Vec::new());
+        let mut next = SliceInfo::default();
+        while !transactions.0.is_empty() || !receipts.0.is_empty() {
+            let (first, start) = (next.clone(), [transactions.0, receipts.0]);
+            let (mut lengths, mut tags) = ([0, 0], Vec::new());
+            loop {
+                let (tx, receipt) = (transactions.next()?, receipts.next()?);
+                lengths = [lengths[0] + tx.len(), lengths[1] + receipt.len()];
+                parsed.push(TransactionItem::parse(tx)?);
+                let receipt = ReceiptItem::parse(receipt)?;
+                for log in receipt.logs {
+                    let (address, topics) = parse_log(log)?;
+                    tags.extend(keys::of_log(address, topics).map(tag_of_key));
+                    next.first_log_index += 1;
+                }
+                (next.first_index, next.gas_before) = (parsed.len(), receipt.cumulative_gas_used);
+                if lengths[0] + lengths[1] >= SLICE_BYTES || transactions.0.is_empty() {
+                    break;
+                }
+            }
+            tags.sort_unstable_by_key(|tag| u16::from_be_bytes(*tag));
+            tags.dedup();
+            let log_tags = Bytes::copy_from_slice(tags.as_flattened());
+            infos.push(SliceInfo { receipts_offset: lengths[0], log_tags, ..first });
+            slices.push([&start[0][..lengths[0]], &start[1][..lengths[1]]].concat().into());
+        }
+        let hash = |chunk| hash_all(chunk, TransactionItem::write_preimage);
+        let hashes = parsed.chunks(HASH_CHUNK_LEN).flat_map(hash);
+        let hash_tags = hashes.flat_map(|hash| tag_of_hash(&hash)).collect();
+        Some(Self { outline: Outline { slices: infos, hash_tags, margins }, slices })
+    }
+
+    /// Returns a compression dictionary of the addresses that occur in several slices. Slices are compressed separately, and
+    /// would otherwise each store them.
+    pub(super) fn dictionary(&self) -> Bytes {
+        // With this prefix, zstd cannot mistake an address for the magic number of a trained dictionary.
+        let mut dictionary = ADDRESS_PADDING.to_vec();
+        // The only slice with each address so far; `None` once the address is in the dictionary.
+        let mut seen = AddressMap::<Option<usize>>::default();
+        for (at, (info, slice)) in self.outline.slices.iter().zip(&self.slices).enumerate() {
+            let (transactions, receipts) = slice.split_at(info.receipts_offset);
+            let transactions = Items(transactions).filter_map(TransactionItem::parse);
+            let parties = transactions.flat_map(|tx| [Some(tx.sender), tx.likely_recipient()]);
+            let logs = Items(receipts).filter_map(ReceiptItem::parse).flat_map(|it| it.logs);
+            let logged = logs.filter_map(parse_log).flat_map(|(address, topics)| {
+                let padded = topics.filter(|topic| topic.starts_with(&ADDRESS_PADDING));
+                padded.map(Address::from_word).chain([address])
+            });
+            for address in parties.flatten().chain(logged) {
+                if seen.entry(address).or_insert(Some(at)).take_if(|first| *first != at).is_some() {
+                    dictionary.extend_from_slice(address.as_slice());
+                }
+            }
+        }
+        dictionary.truncate(DICTIONARY_BYTES_MAX);
+        dictionary.into()
+    }
+}
+
+pub(super) fn malformed(number: u64) -> StorageError {
+    StorageError::corrupt(format!("block {number}"), "its transactions or receipts are malformed")
+}
+
+/// Returns copies of the bytes of `value` before and after `items`, which is a part of it.
+fn margins(value: &[u8], items: &[u8]) -> (Bytes, Bytes) {
+    let (before, rest) = value.split_at(items.as_ptr().addr() - value.as_ptr().addr());
+    (Bytes::copy_from_slice(before), Bytes::copy_from_slice(&rest[items.len()..]))
+}
