@@ -19,12 +19,28 @@ struct Generations {
     young: B256Map<Bytecode>,
     old: B256Map<Bytecode>,
     young_bytes: usize,
+    old_bytes: usize,
 }
 
 /// Upper bound on an entry's memory overhead: a jump table and its share of the two maps.
 const ENTRY_BYTES: usize = 512;
 
 impl CodeCache {
+    /// Returns analysed code by hash, from the cache or else from `reader`.
+    pub fn code(
+        &self,
+        reader: &dyn StateReader,
+        code_hash: B256,
+    ) -> Result<Bytecode, DatabaseError> {
+        code_of(Some(self), reader, code_hash)
+    }
+
+    /// Returns the estimated memory of the cached code, in bytes.
+    pub fn bytes(&self) -> usize {
+        let generations = self.0.read().expect(UNPOISONED);
+        generations.young_bytes + generations.old_bytes
+    }
+
     fn get(&self, code_hash: &B256) -> Option<Bytecode> {
         let code = {
             let generations = self.0.read().expect(UNPOISONED);
@@ -45,7 +61,8 @@ impl CodeCache {
         }
         if generations.young_bytes > CODE_CACHE_BYTES_MAX / 2 {
             let young = std::mem::take(&mut generations.young);
-            *generations = Generations { old: young, ..Generations::default() };
+            let old_bytes = generations.young_bytes;
+            *generations = Generations { old: young, old_bytes, ..Generations::default() };
         }
     }
 }

@@ -2,12 +2,17 @@
 
 use crate::{
     config::RpcConfig,
-    context::{pending::PendingBlock, rules::RpcRules, wallet::Wallet, workers::Workers},
+    context::{
+        caches::Caches, head_event::HeadEvent, pending::Pending, relay::Relay, rules::RpcRules,
+        wallet::Wallet, workers::Workers,
+    },
     error::{RpcError, RpcResult},
 };
 use alloy_primitives::{Address, B256};
-use blockraft_api::{ClusterStatus, DevelopmentBackend, RpcContext};
-use blockraft_primitives::{ChainSpec, ClusterOptions, Finality, limits::SUBMISSION_QUEUE_LEN_MAX};
+use blockraft_api::{ClusterStatus, DevelopmentBackend, HeadChange, RpcContext};
+use blockraft_primitives::{
+    ChainSpec, ClusterOptions, Finality, Transaction, limits::SUBMISSION_QUEUE_LEN_MAX,
+};
 use parking_lot::Mutex;
 use serde_json::{Value, value::RawValue};
 use std::{collections::BTreeMap, ops::Deref, path::PathBuf, sync::Arc, time::Duration};
@@ -16,6 +21,11 @@ use tokio::{
     sync::{Semaphore, mpsc, watch},
     time::Instant,
 };
+
+/// Changes of the head that may wait for one subscriber.
+const HEAD_QUEUE_LEN_MAX: usize = 1024;
+/// Batches of admitted transactions that may wait for one subscriber.
+const ARRIVAL_QUEUE_LEN_MAX: usize = 16 * 1024;
 
 /// The first argument of every method: the node's [`RpcContext`], and the server's own threads, keys and caches.
 pub(crate) struct Api {
@@ -36,14 +46,19 @@ pub(crate) struct Api {
     pub(crate) trace_timeout: Option<Duration>,
     /// The terminal of a development node.
     pub(crate) activity: Option<mpsc::Sender<String>>,
-    /// Cache of the suggested tip, by the number of the head.
-    pub(crate) tip_at: Mutex<Option<(u64, u128)>>,
+    /// Cache of the suggested tip, by the hash of the head.
+    pub(crate) tip_at: Mutex<Option<(B256, u128)>>,
     /// Cache of the upstream's fee suggestions by method, each with the hash of the head.
     pub(crate) upstream_fees: Mutex<BTreeMap<String, (B256, Value)>>,
     /// Cache of the last block that was returned with transaction hashes, by its hash. Wallets poll for the same one.
     pub(crate) block_json: Mutex<Option<(B256, Box<RawValue>)>>,
     /// Cache of the last pending block that was built.
-    pub(crate) pending_cache: Mutex<Option<Arc<PendingBlock>>>,
+    pub(crate) pending_cache: Mutex<Option<Pending>>,
+    pub(crate) caches: Caches,
+    /// The source of subscriptions to blocks and logs.
+    pub(crate) head_relay: Relay<HeadChange, Arc<HeadEvent>>,
+    /// The source of subscriptions to pending transactions.
+    pub(crate) arrival_relay: Relay<Arc<[Transaction]>, Arc<[Transaction]>>,
 }
 
 impl Deref for Api {
@@ -62,6 +77,9 @@ impl Api {
         let mut workers = Workers::new(runtime, reads, calls);
         workers.has_long_calls = rules.calls.may_run_long;
         Self {
+            caches: Caches::new(),
+            head_relay: Relay::new(node.heads.clone(), HeadEvent::new, HEAD_QUEUE_LEN_MAX),
+            arrival_relay: Relay::new(node.pending.clone(), |batch| batch, ARRIVAL_QUEUE_LEN_MAX),
             node,
             rules,
             submission_room: Semaphore::new(SUBMISSION_QUEUE_LEN_MAX),
@@ -78,6 +96,11 @@ impl Api {
             block_json: Mutex::new(None),
             pending_cache: Mutex::new(None),
         }
+    }
+
+    /// Passes the node's events to subscribers, for as long as it is polled.
+    pub(crate) async fn run_relays(self: Arc<Self>) {
+        tokio::join!(self.head_relay.run(), self.arrival_relay.run());
     }
 
     pub(crate) fn spec(&self) -> Arc<ChainSpec> {

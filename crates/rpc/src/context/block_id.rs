@@ -16,7 +16,7 @@ use blockraft_storage::StateView;
 use std::sync::Arc;
 
 /// Gas of blocks that are read and shown in microseconds: it bounds their transactions.
-const SHORT_BLOCK_GAS_MAX: u64 = 256 * 21_000;
+pub(crate) const SHORT_BLOCK_GAS_MAX: u64 = 256 * 21_000;
 
 /// The state at a block, and the block's header.
 pub(crate) struct BlockState {

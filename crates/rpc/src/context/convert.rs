@@ -1,7 +1,7 @@
 //! Converts blocks, transactions and receipts to the JSON that geth returns.
 
 use alloy_consensus::{
-    Header, ReceiptEnvelope, ReceiptWithBloom, Sealable, Sealed, Transaction as _,
+    Header, Receipt, ReceiptEnvelope, ReceiptWithBloom, Sealable, Sealed, Transaction as _,
 };
 use alloy_primitives::{B256, U256};
 use alloy_rpc_types_eth::{
@@ -9,6 +9,7 @@ use alloy_rpc_types_eth::{
     TransactionReceipt,
 };
 use blockraft_primitives::{ChainSpec, SealedBlock, Transaction, without_sidecar};
+use blockraft_storage::IncludedTransaction;
 
 /// A block with its transactions whole or as hashes.
 pub(crate) fn block(block: &SealedBlock, full: bool) -> Block {
@@ -55,13 +56,22 @@ pub(crate) fn hashes(block: &SealedBlock) -> Vec<B256> {
 
 /// A transaction in a block.
 pub(crate) fn transaction(block: &SealedBlock, index: usize) -> RpcTransaction {
+    transaction_in(&block.header, index, &block.transactions[index])
+}
+
+/// The transaction at `index` of the block with this header.
+pub(crate) fn transaction_in(
+    header: &Sealed<Header>,
+    index: usize,
+    tx: &Transaction,
+) -> RpcTransaction {
     RpcTransaction {
-        inner: without_sidecar(&block.transactions[index]).as_ref().clone(),
-        block_hash: Some(block.hash()),
-        block_number: Some(block.number()),
+        inner: without_sidecar(tx).as_ref().clone(),
+        block_hash: Some(header.hash()),
+        block_number: Some(header.number),
         transaction_index: Some(index as u64),
-        effective_gas_price: Some(block.effective_gas_price(index)),
-        block_timestamp: Some(block.header.timestamp),
+        effective_gas_price: Some(tx.effective_gas_price(header.base_fee_per_gas)),
+        block_timestamp: Some(header.timestamp),
     }
 }
 
@@ -84,18 +94,31 @@ pub(crate) fn receipt(
     index: usize,
     first_log: usize,
 ) -> TransactionReceipt {
-    let tx = &block.transactions[index];
+    receipt_in(spec, &block.header, IncludedTransaction::of(block, index, first_log))
+}
+
+/// The receipt of a transaction of the block with this header.
+pub(crate) fn receipt_in(
+    spec: &ChainSpec,
+    header: &Sealed<Header>,
+    included: IncludedTransaction,
+) -> TransactionReceipt {
+    let IncludedTransaction { index, gas_used, .. } = included;
+    let Receipt { status, cumulative_gas_used, .. } = included.receipt;
+    let (tx, logs_bloom) = (included.transaction.clone(), included.receipt.bloom_slow());
+    let receipt =
+        Receipt { status, cumulative_gas_used, logs: logs_in(header, included).collect() };
     let blob_gas_price = tx.blob_gas_used().and_then(|_| {
-        spec.blob_params(block.header.timestamp).and_then(|params| block.header.blob_fee(params))
+        spec.blob_params(header.timestamp).and_then(|params| header.blob_fee(params))
     });
     TransactionReceipt {
-        inner: ReceiptEnvelope::from_typed(tx.tx_type(), rpc_receipt(block, index, first_log)),
+        inner: ReceiptEnvelope::from_typed(tx.tx_type(), ReceiptWithBloom { receipt, logs_bloom }),
         transaction_hash: *tx.tx_hash(),
         transaction_index: Some(index as u64),
-        block_hash: Some(block.hash()),
-        block_number: Some(block.number()),
-        gas_used: block.gas_used_by(index),
-        effective_gas_price: block.effective_gas_price(index),
+        block_hash: Some(header.hash()),
+        block_number: Some(header.number),
+        gas_used,
+        effective_gas_price: tx.effective_gas_price(header.base_fee_per_gas),
         blob_gas_used: tx.blob_gas_used(),
         blob_gas_price,
         from: tx.signer(),
@@ -115,13 +138,14 @@ pub(crate) fn receipts(spec: &ChainSpec, block: &SealedBlock) -> Vec<Transaction
     receipts
 }
 
-/// The logs of a block with their places, in order.
-pub(crate) fn logs(block: &SealedBlock) -> impl Iterator<Item = Log> {
-    let receipts = block.receipts.iter().enumerate();
-    let of_transactions =
-        receipts.flat_map(|(index, receipt)| receipt.logs.iter().map(move |log| (index, log)));
-    let placed = of_transactions.enumerate();
-    placed.map(|(log_index, (index, log))| place(block, index, log_index, log.clone()))
+/// The logs of a transaction of the block with this header, in order.
+pub(crate) fn logs_in(
+    header: &Sealed<Header>,
+    included: IncludedTransaction,
+) -> impl Iterator<Item = Log> {
+    let tx = (included.index, *included.transaction.tx_hash());
+    let logs = (included.first_log_index..).zip(included.receipt.logs);
+    logs.map(move |(log_index, inner)| log(header, tx, log_index, inner))
 }
 
 /// A log with its place: `index` is that of its transaction, `log_index` counts from the block's begin.
@@ -131,34 +155,25 @@ pub(crate) fn place(
     log_index: usize,
     inner: alloy_primitives::Log,
 ) -> Log {
+    log(&block.header, (index, *block.transactions[index].tx_hash()), log_index, inner)
+}
+
+fn log(
+    header: &Sealed<Header>,
+    (index, hash): (usize, B256),
+    log_index: usize,
+    inner: alloy_primitives::Log,
+) -> Log {
     Log {
         inner,
-        block_hash: Some(block.hash()),
-        block_number: Some(block.number()),
-        block_timestamp: Some(block.header.timestamp),
-        transaction_hash: Some(*block.transactions[index].tx_hash()),
+        block_hash: Some(header.hash()),
+        block_number: Some(header.number),
+        block_timestamp: Some(header.timestamp),
+        transaction_hash: Some(hash),
         transaction_index: Some(index as u64),
         log_index: Some(log_index as u64),
         removed: false,
     }
-}
-
-fn rpc_receipt(
-    block: &SealedBlock,
-    index: usize,
-    first_log: usize,
-) -> ReceiptWithBloom<alloy_consensus::Receipt<Log>> {
-    let stored = &block.receipts[index];
-    let logs_bloom = stored.bloom_slow();
-    let place = |(offset, log): (usize, &alloy_primitives::Log)| {
-        place(block, index, first_log + offset, log.clone())
-    };
-    let receipt = alloy_consensus::Receipt {
-        status: stored.status,
-        cumulative_gas_used: stored.cumulative_gas_used,
-        logs: stored.logs.iter().enumerate().map(place).collect(),
-    };
-    ReceiptWithBloom { receipt, logs_bloom }
 }
 
 /// A receipt as a receipt trie holds it.

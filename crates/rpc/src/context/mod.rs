@@ -3,11 +3,15 @@
 pub(crate) mod admin_key;
 pub(crate) mod api;
 pub(crate) mod block_id;
+pub(crate) mod caches;
+pub(crate) mod call_database;
 pub(crate) mod connections;
 pub(crate) mod convert;
 pub(crate) mod fork;
 pub(crate) mod guests;
+pub(crate) mod head_event;
 pub(crate) mod pending;
+pub(crate) mod relay;
 pub(crate) mod retry;
 pub(crate) mod rules;
 pub(crate) mod search;

@@ -1,6 +1,9 @@
 //! The `pending` block, which would be next if it were built now, and the state after it.
 //!
-//! It is built on demand by the leader's rules, and cached until an entry is applied or the clock's second changes.
+//! It is built on demand by the leader's rules, and cached until an entry is applied or the clock's second changes. New
+//! transactions extend its state where that gives the same result as a new build.
+
+mod extension;
 
 use crate::{
     context::api::Api,
@@ -9,7 +12,8 @@ use crate::{
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
 use blockraft_execution::{
-    BlockAttributes, BuildInput, Deadline, ExecutionOptions, RingBuffers, build, next_header,
+    BlockAttributes, BuildInput, BuiltBlock, Deadline, ExecutionOptions, RingBuffers, build,
+    next_header,
 };
 use blockraft_primitives::{
     AdmissionId, DiffIndex, SealedBlock, Transaction,
@@ -18,33 +22,54 @@ use blockraft_primitives::{
 };
 use blockraft_protocol::{PendingNonces, Priority};
 use blockraft_storage::StateView;
+use extension::Extension;
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// The pool's transactions that fit the next block, executed on the head.
 #[derive(Debug)]
-pub(crate) struct PendingBlock {
-    /// The pending block. Its hash is zero, and its state root is the parent's.
-    pub(crate) block: SealedBlock,
-    /// The state after it.
-    pub(crate) view: StateView,
-    /// [`Api::progress`] before it was built.
-    progress: (u64, AdmissionId),
+pub(crate) struct Pending {
+    /// The block as it was built. Its hash is zero, and its state root is the parent's.
+    block: Arc<SealedBlock>,
+    /// [`Api::progress`] before the block was built.
+    block_progress: Progress,
+    /// The state after the block, and after the transactions that have extended it.
+    view: StateView,
+    /// [`Api::progress`] before the state was built or last extended.
+    state_progress: Progress,
+    /// `None` if the state cannot be extended.
+    extension: Option<Extension>,
 }
+
+type Progress = (u64, AdmissionId);
 
 impl Api {
     /// Returns the pending block. It has every transaction that fits of those acknowledged before the call. Blocking.
-    pub(crate) fn pending_block(&self) -> RpcResult<Arc<PendingBlock>> {
+    pub(crate) fn pending_block(&self) -> RpcResult<Arc<SealedBlock>> {
+        Ok(self.current_pending(|pending, progress| pending.block_progress >= progress)?.1)
+    }
+
+    /// Returns the state after the pending block, and a header with the block's environment. Blocking.
+    pub(crate) fn pending_state(&self) -> RpcResult<(StateView, Header)> {
+        let (view, block) = self.current_pending(|pending, progress| {
+            pending.state_progress >= progress || self.extend_pending(pending).is_some()
+        })?;
+        Ok((view, block.header.inner().clone()))
+    }
+
+    /// Returns the cached state and block if `reach` brings them up to the current progress, and otherwise builds them.
+    fn current_pending(
+        &self,
+        reach: impl FnOnce(&mut Pending, Progress) -> bool,
+    ) -> RpcResult<(StateView, Arc<SealedBlock>)> {
         let (progress, timestamp) = (self.progress(), self.next_timestamp(&self.store.head()));
         // Held during a build, so that the requests that wait share the next one.
         let mut cached = self.pending_cache.lock();
-        let is_current = |pending: &&Arc<PendingBlock>| {
-            pending.progress >= progress && pending.block.header.timestamp >= timestamp
-        };
-        if let Some(pending) = cached.as_ref().filter(is_current) {
-            return Ok(pending.clone());
-        }
-        Ok(cached.insert(Arc::new(self.build_pending(None)?)).clone())
+        let current = cached.take().filter(|pending| pending.block.header.timestamp >= timestamp);
+        let current =
+            current.and_then(|mut pending| reach(&mut pending, progress).then_some(pending));
+        let pending = cached.insert(current.map_or_else(|| self.build_pending(None), Ok)?);
+        Ok((pending.view.clone(), pending.block.clone()))
     }
 
     /// Returns the header of the block after `head`, as far as it is known without its transactions.
@@ -56,7 +81,7 @@ impl Api {
     pub(super) fn build_pending(
         &self,
         trial: Option<Arc<blockraft_fork::Trial>>,
-    ) -> RpcResult<PendingBlock> {
+    ) -> RpcResult<Pending> {
         let (spec, progress) = (self.spec(), self.progress());
         // Head, edits and pool change together under the pool's lock.
         let pool = self.pool.read();
@@ -74,6 +99,7 @@ impl Api {
             BLOCK_TX_COUNT_MAX,
             header.gas_limit,
         );
+        let basis = self.pending_basis(&pool);
         drop(pool);
         let candidates: Vec<Transaction> =
             offered.iter().map(|(_, tx)| without_sidecar(tx)).collect();
@@ -84,16 +110,10 @@ impl Api {
             attributes: &attributes,
             candidates: &candidates,
         };
-        let until = Instant::now() + Duration::from_millis(PENDING_RUN_MS_MAX);
-        let deadline = Some(Deadline::new(move || Instant::now() >= until));
-        let options = ExecutionOptions { deadline, ..ExecutionOptions::default() };
-        let built =
-            build(&input, &RingBuffers::new(head_view, self.fork().map(|_| &input)), options);
-        let built = built.map_err(RpcError::internal)?.block;
-        let changes = DiffIndex::over(
-            development.edits_on(parent.number).map(|edits| edits.index.clone()),
-            &built.diff,
-        );
+        let (built, is_late) = self.run_pending(&input, head_view)?;
+        let edits = development.edits_on(parent.number).map(|edits| edits.index.clone());
+        let changes = Arc::new(DiffIndex::over(edits, &built.diff));
+        let extension = Extension::new(basis, &input, &built, is_late, changes.clone());
         let header = Header { state_root: parent.state_root, ..built.header };
         let block = SealedBlock {
             header: Sealed::new_unchecked(header, B256::ZERO),
@@ -102,12 +122,33 @@ impl Api {
             ommers: Vec::new(),
             withdrawals: built.withdrawals,
         };
-        let view = self.store.view_with(parent.number, Some(Arc::new(changes)))?;
-        Ok(PendingBlock { block, view, progress })
+        let view = self.store.view_with(parent.number, Some(changes))?;
+        Ok(Pending {
+            block: Arc::new(block),
+            block_progress: progress,
+            view,
+            state_progress: progress,
+            extension,
+        })
+    }
+
+    /// Executes candidates on a state. Also returns whether the time limit was reached.
+    fn run_pending(
+        &self,
+        input: &BuildInput<'_>,
+        view: StateView,
+    ) -> RpcResult<(BuiltBlock, bool)> {
+        let until = Instant::now() + Duration::from_millis(PENDING_RUN_MS_MAX);
+        let deadline = Some(Deadline::new(move || Instant::now() >= until));
+        let is_fork = self.fork().is_some();
+        let code_cache = (!is_fork).then(|| self.caches.code.clone());
+        let options = ExecutionOptions { deadline, code_cache, ..ExecutionOptions::default() };
+        let built = build(input, &RingBuffers::new(view, is_fork.then_some(input)), options);
+        Ok((built.map_err(RpcError::internal)?.block, Instant::now() >= until))
     }
 
     /// Returns the index of the last applied entry, and the pool's next id, which an `Admit` entry moves a moment earlier.
-    fn progress(&self) -> (u64, AdmissionId) {
+    fn progress(&self) -> Progress {
         let applied = self.store.applied().position.map_or(0, |position| position.index);
         (applied, self.pool.read().next_id())
     }

@@ -27,12 +27,14 @@ const TIME_SLICE: Duration = Duration::from_millis(25);
 /// How often a short read yields and retries before it moves to a worker thread.
 const SHORT_READ_TRIES: usize = 4;
 
-/// Two bounded thread pools, so that long calls cannot starve reads. Jobs within a pool are time-sliced.
+/// Bounded thread pools, so that no kind of work can starve a cheaper one. Jobs within a pool are time-sliced.
 #[derive(Clone, Debug)]
 pub(crate) struct Workers {
-    runtime: Handle,
+    pub(crate) runtime: Handle,
     /// Has one permit less than the runtime has threads, so that reads that wait for the disk cannot occupy all of them.
     short_reads: Arc<Semaphore>,
+    /// Runs the short reads that cannot stay on their thread.
+    lookups: Arc<Threads>,
     reads: Arc<Threads>,
     calls: Arc<Threads>,
     /// Whether calls have the longer time limit of reads, as on a node for tests.
@@ -192,6 +194,7 @@ impl Workers {
         Self {
             runtime,
             short_reads: Arc::new(Semaphore::new(short_read_count)),
+            lookups: Threads::new(read_count),
             reads: Threads::new(read_count),
             calls: Threads::new(call_count),
             has_long_calls: false,
@@ -211,6 +214,20 @@ impl Workers {
             tokio::task::yield_now().await;
         }
         Ok(None)
+    }
+
+    /// Runs a read that [`Self::short_read`] had no thread for. It never waits behind longer reads.
+    pub(crate) async fn lookup<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&CancelToken) -> RpcResult<T> + Send + 'static,
+    ) -> RpcResult<T> {
+        self.run_with_timeout(
+            RPC_READ_TIMEOUT_MS,
+            &self.lookups,
+            Box::new(work),
+            read_timeout_error,
+        )
+        .await
     }
 
     /// Runs a read that is short for any arguments.
@@ -368,6 +385,13 @@ mod tests {
         heard.await.expect("the work ends");
         // And its thread is free again.
         assert!(workers.call(|_| Ok(7)).await.is_ok_and(|answer| answer == 7));
+    }
+
+    #[tokio::test]
+    async fn a_lookup_does_not_wait_for_reads_or_calls() {
+        let workers = Workers::new(Handle::current(), 1, 1);
+        let _busy = (workers.reads.wait().await, workers.calls.wait().await);
+        assert_eq!(workers.lookup(|_| Ok(7)).await.ok(), Some(7));
     }
 
     #[tokio::test]

@@ -12,6 +12,7 @@ use std::{
     fmt,
     sync::{Arc, Weak},
 };
+use tokio_util::task::AbortOnDropHandle;
 
 /// A handle to the public port's methods that does not keep the server alive.
 #[derive(Clone)]
@@ -38,7 +39,12 @@ impl MemberCalls {
             if !FORWARDED_METHODS.contains(&call.method_name()) {
                 return None;
             }
-            self.0.upgrade()?.respond(request.as_bytes(), None, None).await
+            // The caller runs beside Raft's tasks, and a response may hold the logs of many blocks.
+            let (dispatcher, request) = (self.0.upgrade()?, request.to_owned());
+            let runtime = dispatcher.api.workers.runtime.clone();
+            let task = runtime
+                .spawn(async move { dispatcher.respond(request.as_bytes(), None, None).await });
+            AbortOnDropHandle::new(task).await.ok()?
         })
     }
 

@@ -40,7 +40,8 @@ fn reads_pool(api: &Api, entry: &BatchEntry<'_>) -> bool {
     }
 }
 
+/// Consults only memory: searching the stored blocks would cost more than the wait.
 fn is_unknown(api: &Api, hash: &B256) -> bool {
     let is_pooled = api.pool.read().by_hash(hash).is_some();
-    !is_pooled && matches!(api.store.transaction(hash), Ok(None))
+    !is_pooled && api.store.recent_transaction(hash).is_none()
 }

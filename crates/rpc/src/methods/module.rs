@@ -30,9 +30,9 @@ use std::{collections::BTreeSet, sync::Arc};
 pub(crate) enum Run {
     /// On the connection's task. For results that are in memory.
     Inline,
-    /// On the connection's task if a thread is spare, otherwise as [`Self::Read`]. For reads of a few values.
+    /// On the connection's task if a thread is spare, otherwise on a worker for short reads. For reads of a few values.
     ShortRead,
-    /// As [`Self::ShortRead`] if the predicate holds, otherwise as [`Self::Read`].
+    /// As [`Self::ShortRead`] if the predicate holds, otherwise as [`Self::Read`]. The predicate must not read a block's body.
     ShortReadIf(fn(&Api, &Params<'_>) -> bool),
     /// On a read worker. The method runs again if the head was replaced meanwhile.
     Read,
@@ -208,7 +208,7 @@ impl Method {
             let id = responder.id.clone();
             let run = |trial| {
                 let responder = Responder::new(id.clone(), responder.bytes_max);
-                self.clone().call_on_worker(params.clone(), responder, Some(trial))
+                self.clone().call_on_worker(params.clone(), responder, Some(trial), false)
             };
             let response = Box::pin(fork::repeat((&base, Trial::new(&base)), run)).await;
             return response.unwrap_or_else(|error| MethodResponse::error(id, error));
@@ -232,7 +232,7 @@ impl Method {
             }
         }
         let id = responder.id.clone();
-        let response = Box::pin(self.call_on_worker(params, responder, None)).await;
+        let response = Box::pin(self.call_on_worker(params, responder, None, is_short)).await;
         response.unwrap_or_else(|error| MethodResponse::error(id, error))
     }
 
@@ -241,6 +241,7 @@ impl Method {
         params: Params<'static>,
         responder: Responder<'static>,
         trial: Option<Arc<Trial>>,
+        is_short: bool,
     ) -> RpcResult<MethodResponse> {
         let method = self.clone();
         let work = move |cancel: &CancelToken| {
@@ -254,6 +255,7 @@ impl Method {
         };
         match self.run {
             Run::Call => self.api.workers.call(work).await,
+            _ if is_short => self.api.workers.lookup(work).await,
             _ => self.api.workers.long_read(work).await,
         }
     }

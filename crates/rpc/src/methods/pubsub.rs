@@ -5,6 +5,7 @@ use crate::{
     context::{
         api::Api,
         convert,
+        head_event::{AllowedValues, HeadEvent},
         session::{EndReason, Message, Subscriber},
     },
     error::{METHOD_NOT_FOUND, RpcError, RpcResult},
@@ -18,20 +19,15 @@ use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{U128, U256};
 use alloy_rpc_types_eth::Log;
 use blockraft_api::{ClusterStatus, HeadChange};
-use blockraft_primitives::{Transaction, limits::RPC_MISSED_BLOCK_COUNT_MAX};
+use blockraft_primitives::{SealedBlock, Transaction, limits::RPC_MISSED_BLOCK_COUNT_MAX};
 use futures::{FutureExt, future::BoxFuture};
 use jsonrpsee::{MethodCallback, types::Params};
 use serde::Serialize;
 use std::{convert::Infallible, sync::Arc};
-use tokio::sync::{
-    broadcast::{self, error::RecvError},
-    watch,
-};
+use tokio::sync::{mpsc, watch};
 
 /// More than the JSON of a header, or of a log or transaction without its data.
 const PLAIN_BYTES: usize = 2048;
-/// A hash in a JSON array.
-const HASH_BYTES: usize = 69;
 
 pub(crate) fn register(module: &mut Module) {
     add_for_sockets(module, "eth_subscribe", |api, message, params| {
@@ -92,10 +88,18 @@ impl Kind {
 /// Returns the task that serves a subscription. It subscribes immediately, so no event is missed if the task starts later.
 fn follow(api: Arc<Api>, subscriber: Subscriber, kind: Kind) -> BoxFuture<'static, ()> {
     let source = match kind {
-        Kind::NewHeads => Source::Heads(api.heads.subscribe(), None),
-        Kind::Logs(filter) => Source::Heads(api.heads.subscribe(), Some(filter)),
+        Kind::NewHeads => Source::Heads(api.head_relay.subscribe(|_| true), None),
+        Kind::Logs(filter) => {
+            let logs =
+                Arc::new(LogSubscription { allowed: filter.allowed_values(), filter: *filter });
+            let wanted = logs.clone();
+            let events = api.head_relay.subscribe(move |event| {
+                event.candidates(&wanted.allowed).is_none_or(|lists| !lists.is_empty())
+            });
+            Source::Heads(events, Some(logs))
+        }
         Kind::NewPendingTransactions { full } => {
-            Source::Arrivals { arrivals: api.pending.subscribe(), full }
+            Source::Arrivals { arrivals: api.arrival_relay.subscribe(|_| true), full }
         }
         Kind::Syncing => Source::Cluster(api.cluster.clone()),
     };
@@ -124,22 +128,28 @@ fn follow(api: Arc<Api>, subscriber: Subscriber, kind: Kind) -> BoxFuture<'stati
 
 /// The one channel that a subscription reads. A receiver that is not read would keep every message of its channel in memory.
 enum Source {
-    Heads(broadcast::Receiver<HeadChange>, Option<Box<LogFilter>>),
-    Arrivals { arrivals: broadcast::Receiver<Arc<[Transaction]>>, full: bool },
+    Heads(mpsc::Receiver<Arc<HeadEvent>>, Option<Arc<LogSubscription>>),
+    Arrivals { arrivals: mpsc::Receiver<Arc<[Transaction]>>, full: bool },
     Cluster(watch::Receiver<ClusterStatus>),
+}
+
+/// The filter of a subscription to logs.
+struct LogSubscription {
+    filter: LogFilter,
+    allowed: AllowedValues,
 }
 
 /// Notifies of every block, also of those that came with a snapshot: its header, or its logs that match.
 async fn follow_heads(
     api: &Arc<Api>,
     subscriber: &Subscriber,
-    mut heads: broadcast::Receiver<HeadChange>,
-    logs: Option<&LogFilter>,
+    mut heads: mpsc::Receiver<Arc<HeadEvent>>,
+    logs: Option<&LogSubscription>,
 ) -> Result<Infallible, EndReason> {
     loop {
-        let change = next(subscriber, &mut heads).await?;
-        let HeadChange::Jumped { from, to } = change else {
-            notify_head(api, subscriber, logs, &change).await?;
+        let event = next(subscriber, &mut heads).await?;
+        let HeadChange::Jumped { from, to } = event.change else {
+            notify_head(api, subscriber, logs, &event).await?;
             continue;
         };
         if to - from > RPC_MISSED_BLOCK_COUNT_MAX {
@@ -149,7 +159,7 @@ async fn follow_heads(
             let reader = api.clone();
             let read = api.workers.read(move || Ok(reader.store.block(number)?)).await;
             let Ok(Some(block)) = read else { return Err(EndReason::Missed) };
-            notify_head(api, subscriber, logs, &HeadChange::Added(block)).await?;
+            notify_head(api, subscriber, logs, &HeadEvent::new(HeadChange::Added(block))).await?;
         }
     }
 }
@@ -158,30 +168,31 @@ async fn follow_heads(
 async fn notify_head(
     api: &Api,
     subscriber: &Subscriber,
-    logs: Option<&LogFilter>,
-    change: &HeadChange,
+    logs: Option<&LogSubscription>,
+    event: &HeadEvent,
 ) -> Result<(), EndReason> {
-    match (logs, change) {
-        (None, HeadChange::Added(block)) if api.rules.new_heads_are_blocks => {
-            let whole = || {
-                let mut whole = convert::block(block, false);
-                let is_merged = whole.header.difficulty.is_zero();
-                whole.header.total_difficulty = is_merged.then_some(U256::ZERO);
-                text(&whole)
-            };
-            subscriber.notify(PLAIN_BYTES + HASH_BYTES * block.transactions.len(), whole).await
-        }
+    match (logs, &event.change) {
         (None, HeadChange::Added(block)) => {
-            subscriber.notify(PLAIN_BYTES, || text(&convert::header(&block.header))).await
+            let json = event.header_json.get_or_init(|| new_head_json(api, block));
+            subscriber.notify(PLAIN_BYTES + json.len(), || json.clone()).await
         }
-        (Some(filter), HeadChange::Added(block)) => {
-            for log in filter.matching_logs(block) {
-                notify_log(subscriber, &log).await?;
+        (Some(LogSubscription { filter, allowed }), HeadChange::Added(block)) => {
+            let Some(mut positions) = event.candidates(allowed).map(|lists| lists.concat()) else {
+                for log in filter.matching_logs(block) {
+                    notify_log(subscriber, &log).await?;
+                }
+                return Ok(());
+            };
+            positions.sort_unstable();
+            for position in positions {
+                if let Some(log) = filter.matching_log(block, position) {
+                    notify_log(subscriber, &log).await?;
+                }
             }
             Ok(())
         }
         // The last one first.
-        (Some(filter), HeadChange::Removed(blocks)) => {
+        (Some(LogSubscription { filter, .. }), HeadChange::Removed(blocks)) => {
             for block in blocks.iter().rev() {
                 let removed: Vec<Log> = filter.matching_logs(block).collect();
                 for log in removed.into_iter().rev() {
@@ -194,13 +205,23 @@ async fn notify_head(
     }
 }
 
+fn new_head_json(api: &Api, block: &SealedBlock) -> String {
+    if !api.rules.new_heads_are_blocks {
+        return text(&convert::header(&block.header));
+    }
+    let mut whole = convert::block(block, false);
+    let is_merged = whole.header.difficulty.is_zero();
+    whole.header.total_difficulty = is_merged.then_some(U256::ZERO);
+    text(&whole)
+}
+
 async fn notify_log(subscriber: &Subscriber, log: &Log) -> Result<(), EndReason> {
     subscriber.notify(PLAIN_BYTES + 2 * log.inner.data.data.len(), || text(log)).await
 }
 
 async fn follow_arrivals(
     subscriber: &Subscriber,
-    mut arrivals: broadcast::Receiver<Arc<[Transaction]>>,
+    mut arrivals: mpsc::Receiver<Arc<[Transaction]>>,
     full: bool,
 ) -> Result<Infallible, EndReason> {
     loop {
@@ -248,16 +269,13 @@ struct SyncNotification {
 }
 
 /// The next message, unless the client has left or not kept up.
-async fn next<T: Clone>(
+async fn next<T: Send>(
     subscriber: &Subscriber,
-    messages: &mut broadcast::Receiver<T>,
+    messages: &mut mpsc::Receiver<T>,
 ) -> Result<T, EndReason> {
     tokio::select! {
         () = subscriber.wait_for_close() => Err(EndReason::Gone),
-        message = messages.recv() => message.map_err(|error| match error {
-            RecvError::Lagged(_) => EndReason::TooSlow,
-            RecvError::Closed => EndReason::Gone,
-        }),
+        message = messages.recv() => message.ok_or(EndReason::TooSlow),
     }
 }
 

@@ -11,6 +11,7 @@ mod parity;
 mod prestate;
 mod ranges;
 mod script;
+mod senders;
 mod struct_logs;
 mod timeout;
 

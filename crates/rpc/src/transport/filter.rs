@@ -85,6 +85,7 @@ impl HttpFilter {
             }
             "/metrics" => {
                 let render = self.metrics.as_ref()?;
+                self.api.caches.record_sizes();
                 metrics::gauge!("blockraft_ready")
                     .set(u8::from(health::check(&self.api, &self.probes).ready));
                 Some(page(StatusCode::OK, "text/plain; version=0.0.4", render()))

@@ -135,6 +135,7 @@ impl RpcServer {
             public.tasks.spawn(public.stop.close_after(wall_time.keep_current(api.clone())));
             public.tasks.spawn(public.stop.close_after(blobs.keep_current()));
         }
+        public.tasks.spawn(public.stop.close_after(api.clone().run_relays()));
         let Some(config) = config.engine else {
             return Ok(RunningRpc { api, probes, public, engine: None });
         };

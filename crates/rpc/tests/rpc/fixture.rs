@@ -69,7 +69,7 @@ pub(crate) struct Node {
     heads: broadcast::Sender<HeadChange>,
     log_index: Arc<RwLock<u64>>,
     _gateway: JoinSet<()>,
-    _datadir: tempfile::TempDir,
+    datadir: tempfile::TempDir,
 }
 
 /// A node with nothing but the genesis block.
@@ -98,7 +98,8 @@ pub(crate) async fn node_with_history(history_blocks: u64) -> Node {
     start(&genesis.expect("dev genesis"), options, |_| {}).await
 }
 
-async fn start(
+/// Starts a node with these options of its store.
+pub(crate) async fn start(
     genesis: &ClusterGenesis,
     options: StoreOptions,
     configure: impl FnOnce(&mut RpcConfig),
@@ -107,6 +108,14 @@ async fn start(
     let identity = Identity { cluster_id: B256::repeat_byte(1), node_id: 1 };
     init(datadir.path(), genesis, &identity).expect("init");
     let store = Store::open_with(datadir.path(), options).expect("open");
+    serve(store, datadir, configure).await
+}
+
+async fn serve(
+    store: Store,
+    datadir: tempfile::TempDir,
+    configure: impl FnOnce(&mut RpcConfig),
+) -> Node {
     let pool = Arc::new(RwLock::new(Pool::new()));
     let (submissions, submitted) = mpsc::channel(64);
     let (heads, pending) = (broadcast::channel(64).0, broadcast::channel(64).0);
@@ -153,7 +162,7 @@ async fn start(
         heads,
         log_index,
         _gateway: gateway,
-        _datadir: datadir,
+        datadir,
     }
 }
 
@@ -388,6 +397,24 @@ fn next(log_index: &RwLock<u64>) -> u64 {
 }
 
 impl Node {
+    /// Stops the node, and starts it again on its directory with empty caches and an empty pool.
+    pub(crate) async fn restart(self, options: StoreOptions) -> Self {
+        self.store.persist().expect("persists");
+        let Self { datadir, .. } = { self };
+        loop {
+            match Store::open_with(datadir.path(), options) {
+                // The old server's tasks hold the store until they have ended.
+                Err(StorageError::Locked { .. }) => tokio::task::yield_now().await,
+                store => return serve(store.expect("opens"), datadir, |_| {}).await,
+            }
+        }
+    }
+
+    /// Offers a transaction to the pool, without checking its signature.
+    pub(crate) fn admit(&self, tx: Transaction) -> Result<Transaction, SubmitError> {
+        admit_decoded(tx, &self.store, &self.pool, &self.log_index)
+    }
+
     /// Appends a block with these transactions, a second after the last one.
     pub(crate) fn append(&self, transactions: &[Transaction]) -> Arc<SealedBlock> {
         let block = self.append_silently(transactions);

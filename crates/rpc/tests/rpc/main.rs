@@ -11,6 +11,7 @@ mod fixture;
 mod guards;
 mod http;
 mod limits;
+mod model;
 mod pending;
 mod ranges;
 mod recorded;

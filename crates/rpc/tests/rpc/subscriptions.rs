@@ -10,16 +10,16 @@ use jsonrpsee::{
 };
 use serde_json::{Value, json};
 
-async fn connect(node: &Node) -> WsClient {
+pub(crate) async fn connect(node: &Node) -> WsClient {
     let url = format!("ws://{}", node.running.local_addr());
     WsClientBuilder::default().build(url).await.expect("connects")
 }
 
-async fn subscribe(client: &WsClient, params: Vec<Value>) -> Subscription<Value> {
+pub(crate) async fn subscribe(client: &WsClient, params: Vec<Value>) -> Subscription<Value> {
     client.subscribe("eth_subscribe", params, "eth_unsubscribe").await.expect("subscribes")
 }
 
-async fn next(subscription: &mut Subscription<Value>) -> Value {
+pub(crate) async fn next(subscription: &mut Subscription<Value>) -> Value {
     subscription.next().await.expect("a notification").expect("of JSON")
 }
 

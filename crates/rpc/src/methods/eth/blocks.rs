@@ -14,6 +14,7 @@ use alloy_primitives::{B256, Bytes, U64};
 use alloy_rpc_types_eth::{Block, Transaction as RpcTransaction, TransactionReceipt};
 use blockraft_api::Quantity;
 use blockraft_primitives::Transaction;
+use blockraft_storage::Selector;
 use jsonrpsee::types::Params;
 use serde::Serialize;
 use serde_json::{Value, value::RawValue};
@@ -110,9 +111,10 @@ fn get_block_receipts(api: &Api, (id,): (BlockId,)) -> RpcResult<Option<Vec<Tran
 
 fn transaction_count(api: &Api, (id,): (BlockId,)) -> RpcResult<Option<U64>> {
     if id == BlockId::pending() {
-        return Ok(Some(U64::from(api.pending_block()?.block.transactions.len())));
+        return Ok(Some(U64::from(api.pending_block()?.transactions.len())));
     }
-    Ok(api.block(id)?.map(|block| U64::from(block.transactions.len())))
+    let Some(number) = api.known_number(id)? else { return Ok(None) };
+    Ok(api.store.excerpt(number, Selector::Nothing)?.map(|it| U64::from(it.transaction_count)))
 }
 
 fn uncle_count(api: &Api, (id,): (BlockId,)) -> RpcResult<Option<U64>> {
@@ -133,7 +135,7 @@ fn get_uncle(api: &Api, (id, Quantity(index)): (BlockId, Quantity)) -> RpcResult
 
 /// Returns the JSON of the pending block. As in geth, hash, nonce and miner are `null`, unless the rules seal it.
 fn pending_block(api: &Api, full: bool) -> RpcResult<Value> {
-    let block = &api.pending_block()?.block;
+    let block = &api.pending_block()?;
     let base_fee = block.header.base_fee_per_gas;
     let mut value = json(&convert::block(block, false))?;
     if let Some(fields) = value.as_object_mut() {

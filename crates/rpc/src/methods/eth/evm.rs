@@ -3,6 +3,7 @@
 use crate::{
     context::{
         api::Api,
+        call_database::CallDatabase,
         fork::in_trial,
         rules::CallRules,
         workers::{CancelToken, timeout_error},
@@ -23,7 +24,7 @@ use alloy_rpc_types_eth::{
     BlockOverrides, TransactionRequest,
     state::{AccountOverride, StateOverride},
 };
-use blockraft_execution::{StateDatabase, evm_env};
+use blockraft_execution::evm_env;
 use blockraft_storage::StateView;
 use revm::{
     Database, DatabaseCommit, Inspector,
@@ -38,7 +39,7 @@ use revm::{
 };
 
 /// The state that calls run on, with a cache of their reads.
-pub(crate) type CallState = CacheDB<StateDatabase<StateView>>;
+pub(crate) type CallState = CacheDB<CallDatabase>;
 
 /// The parameters of `eth_call` and similar methods: the call, its block, and overrides of the state and of the block.
 pub(crate) type CallParams =
@@ -70,14 +71,8 @@ impl<'a> Simulation<'a> {
         cancel: &'a CancelToken,
     ) -> RpcResult<Self> {
         if id.is_pending() && api.pool.read().status().0 > 0 {
-            let pending = api.pending_block()?;
-            return Self::of_call(
-                api,
-                in_trial(pending.view.clone()),
-                &pending.block.header,
-                overrides,
-                cancel,
-            );
+            let (view, header) = api.pending_state()?;
+            return Self::of_call(api, in_trial(view), &header, overrides, cancel);
         }
         let at = api.state(id)?;
         let header =
@@ -109,7 +104,7 @@ impl<'a> Simulation<'a> {
         cancel: &'a CancelToken,
     ) -> Self {
         let env = evm_env(&api.spec(), header);
-        let state = CallState::new(StateDatabase::new(view, env.cfg_env.spec));
+        let state = CallState::new(CallDatabase::new(api, view, env.cfg_env.spec));
         Self { state, env, overridden: Vec::new(), rules: api.rules.calls, cancel }
     }
 

@@ -1,11 +1,17 @@
 //! Fees: those of the next block, a suggested tip, and those of earlier blocks.
 
 use crate::{
-    context::api::Api,
+    context::{
+        api::Api,
+        workers::{CancelToken, read_timeout_error},
+    },
     error::{RpcError, RpcResult},
-    methods::module::{Module, Run},
+    methods::{
+        module::{Module, Run},
+        params,
+    },
 };
-use alloy_consensus::{Header, Transaction as _};
+use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_eips::BlockNumberOrTag;
 use alloy_primitives::U256;
 use alloy_rpc_types_eth::FeeHistory;
@@ -14,6 +20,8 @@ use blockraft_primitives::{
     SealedBlock,
     limits::{RPC_FEE_HISTORY_BLOCK_COUNT_MAX, RPC_FEE_HISTORY_PERCENTILE_COUNT_MAX},
 };
+use jsonrpsee::types::Params;
+use std::sync::Arc;
 
 /// Blocks that the tip oracle looks back (geth: 20).
 const ORACLE_BLOCK_COUNT: u64 = 20;
@@ -23,17 +31,25 @@ const ORACLE_TIPS_PER_BLOCK: usize = 3;
 const ORACLE_PERCENTILE: usize = 60;
 /// The suggested tip in wei when a higher tip would bring no advantage.
 const TIP_DEFAULT: u128 = 1;
+/// The most blocks of a fee history that counts as a short read.
+const SHORT_HISTORY_BLOCK_COUNT_MAX: u64 = 32;
+
+type HistoryParams = (Quantity, BlockNumberOrTag, Option<Vec<f64>>);
 
 pub(crate) fn register(module: &mut Module) {
-    module.add(Run::Read, "eth_gasPrice", |api, ()| {
+    let if_known = Run::ShortReadIf(|api, _| {
+        let head = api.store.shared_head().hash();
+        api.finality().is_none() || api.tip_at.lock().is_some_and(|(hash, _)| hash == head)
+    });
+    module.add(if_known, "eth_gasPrice", |api, ()| {
         let base_fee = u128::from(api.next_base_fee().unwrap_or(0));
         Ok(U256::from(base_fee + api.suggested_tip()?))
     });
     module
-        .add(Run::Read, "eth_maxPriorityFeePerGas", |api, ()| Ok(U256::from(api.suggested_tip()?)));
+        .add(if_known, "eth_maxPriorityFeePerGas", |api, ()| Ok(U256::from(api.suggested_tip()?)));
     module.add(Run::Inline, "eth_baseFee", |api, ()| Ok(api.next_base_fee().map(U256::from)));
     module.add(Run::Inline, "eth_blobBaseFee", |api, ()| Ok(U256::from(api.blob_base_fee())));
-    module.add(Run::Read, "eth_feeHistory", fee_history);
+    module.add_cancellable(Run::ShortReadIf(is_short_history), "eth_feeHistory", fee_history);
 }
 
 impl Api {
@@ -43,17 +59,17 @@ impl Api {
         if self.is_gasless() {
             return Ok(0);
         }
-        let (head, least) = (self.store.head_number(), self.next_options().min_priority_fee);
+        let (head, least) = (self.store.shared_head(), self.next_options().min_priority_fee);
         if self.finality().is_none() {
             return Ok(TIP_DEFAULT.max(least.into()));
         }
         // Cache the result: wallets request it before every transaction, and scanning large blocks is slow.
-        let known = self.tip_at.lock().filter(|(number, _)| *number == head);
+        let known = self.tip_at.lock().filter(|(hash, _)| *hash == head.hash());
         let tip = match known {
             Some((_, tip)) => tip,
             None => {
-                let tip = self.recent_tip(head)?;
-                *self.tip_at.lock() = Some((head, tip));
+                let tip = self.recent_tip(head.number)?;
+                *self.tip_at.lock() = Some((head.hash(), tip));
                 tip
             }
         };
@@ -103,9 +119,24 @@ fn tip(block: &SealedBlock, index: usize) -> Option<u128> {
     block.transactions[index].effective_tip_per_gas(block.header.base_fee_per_gas.unwrap_or(0))
 }
 
+/// Returns whether a history has few blocks, and needs none of their bodies.
+fn is_short_history(api: &Api, params: &Params<'_>) -> bool {
+    let parsed: RpcResult<HistoryParams> = params::parse(params);
+    let Ok((Quantity(count), newest, percentiles)) = parsed else { return true };
+    let newest = api.number(newest, api.store.head_number());
+    let has_tips = |number| {
+        let header = api.store.header(number).ok().flatten();
+        header.is_some_and(|it| it.gas_used == 0 || api.caches.tips.get(&it.hash()).is_some())
+    };
+    count <= SHORT_HISTORY_BLOCK_COUNT_MAX
+        && (percentiles.is_none_or(|it| it.is_empty())
+            || (0..=newest).rev().take(count as usize).all(has_tips))
+}
+
 fn fee_history(
     api: &Api,
-    (Quantity(block_count), newest, percentiles): (Quantity, BlockNumberOrTag, Option<Vec<f64>>),
+    (Quantity(block_count), newest, percentiles): HistoryParams,
+    cancel: &CancelToken,
 ) -> RpcResult<FeeHistory> {
     let percentiles = percentiles.unwrap_or_default();
     check_percentiles(&percentiles)?;
@@ -124,6 +155,9 @@ fn fee_history(
     let mut history = FeeHistory { oldest_block: oldest, ..Default::default() };
     let mut rewards = Vec::new();
     for number in oldest..=newest {
+        if cancel.is_set() {
+            return Err(read_timeout_error());
+        }
         let header = api.store.header(number)?.ok_or_else(RpcError::header_not_found)?;
         history.base_fee_per_gas.push(header.base_fee_per_gas.unwrap_or(0).into());
         history.gas_used_ratio.push(ratio(header.gas_used, header.gas_limit));
@@ -133,8 +167,7 @@ fn fee_history(
         let blob_gas_max = params.map_or(0, |params| params.max_blob_gas_per_block());
         history.blob_gas_used_ratio.push(ratio(header.blob_gas_used.unwrap_or(0), blob_gas_max));
         if !percentiles.is_empty() {
-            let block = api.store.block(number)?.ok_or_else(RpcError::header_not_found)?;
-            rewards.push(block_rewards(&block, &percentiles));
+            rewards.push(block_rewards(api, &header, &percentiles)?);
         }
         if number == newest {
             let (base_fee, blob_fee) = next_fees(api, &header)?;
@@ -182,23 +215,39 @@ fn next_fees(api: &Api, header: &Header) -> RpcResult<(u128, u128)> {
 }
 
 /// The tip at each percentile of the block's gas, transactions ordered by tip.
-fn block_rewards(block: &SealedBlock, percentiles: &[f64]) -> Vec<u128> {
+fn block_rewards(api: &Api, header: &Sealed<Header>, percentiles: &[f64]) -> RpcResult<Vec<u128>> {
+    if header.gas_used == 0 {
+        return Ok(vec![0; percentiles.len()]);
+    }
+    let key = (header.hash(), percentiles.iter().copied().map(f64::to_bits).collect());
+    let rewards = api.caches.rewards.get_or_load(key, || {
+        let tips = api.caches.tips.get_or_load(header.hash(), || load_tips(api, header))?;
+        let reward = |percentile: &f64| {
+            let threshold = (header.gas_used as f64 * percentile / 100.0) as u64;
+            let reached = tips.get(tips.partition_point(|(_, gas)| *gas < threshold));
+            reached.or_else(|| tips.last()).map_or(0, |(tip, _)| *tip)
+        };
+        Ok((percentiles.iter().map(reward).collect(), percentiles.len() * size_of::<(u64, u128)>()))
+    });
+    rewards.map(Arc::unwrap_or_clone)
+}
+
+/// Returns a block's entry for the cache of tips, and its bytes.
+fn load_tips(api: &Api, header: &Sealed<Header>) -> RpcResult<(Vec<(u128, u64)>, usize)> {
+    let block = api.store.block(header.number)?.filter(|block| block.hash() == header.hash());
+    let block = block.ok_or_else(RpcError::header_not_found)?;
     let mut by_tip: Vec<(u128, u64)> = (0..block.transactions.len())
-        .map(|index| (tip(block, index).unwrap_or(0), block.gas_used_by(index)))
+        .map(|index| (tip(&block, index).unwrap_or(0), block.gas_used_by(index)))
         .collect();
     by_tip.sort_unstable();
-    let mut rewards = Vec::with_capacity(percentiles.len());
-    let mut place = 0;
-    let mut gas = by_tip.first().map_or(0, |(_, gas)| *gas);
-    for percentile in percentiles {
-        let threshold = (block.header.gas_used as f64 * percentile / 100.0) as u64;
-        while gas < threshold && place + 1 < by_tip.len() {
-            place += 1;
-            gas += by_tip[place].1;
-        }
-        rewards.push(by_tip.get(place).map_or(0, |(tip, _)| *tip));
+    let (mut tips, mut gas) = (Vec::new(), 0);
+    for same in by_tip.chunk_by(|a, b| a.0 == b.0) {
+        gas += same.iter().map(|(_, gas)| gas).sum::<u64>();
+        tips.push((same[0].0, gas));
     }
-    rewards
+    tips.shrink_to_fit();
+    let bytes = size_of_val(&tips[..]);
+    Ok((tips, bytes))
 }
 
 fn ratio(used: u64, limit: u64) -> f64 {

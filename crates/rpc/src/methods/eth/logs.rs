@@ -4,6 +4,7 @@ use crate::{
     context::{
         api::Api,
         convert,
+        head_event::{AllowedValues, LogPosition},
         workers::{CancelToken, read_timeout_error},
     },
     error::{RpcError, RpcResult},
@@ -18,7 +19,7 @@ use blockraft_primitives::{
         RPC_RESPONSE_BYTES_MAX,
     },
 };
-use blockraft_storage::LogQuery;
+use blockraft_storage::{BlockExcerpt, LogMatcher, LogQuery, Selector};
 use serde::{Deserialize, Deserializer, de::Error as _};
 use serde_json::Value;
 use std::ops::RangeInclusive;
@@ -89,15 +90,33 @@ impl LogFilter {
         &'a self,
         block: &'a SealedBlock,
     ) -> impl Iterator<Item = Log> + 'a {
-        let Self { filter, topic_count } = self;
-        let possible = filter.matches_bloom(block.header.logs_bloom);
-        let logs = possible.then(|| convert::logs(block)).into_iter().flatten();
-        logs.filter(|log| {
-            let topics = log.inner.topics();
-            topics.len() >= *topic_count
-                && filter.matches_address(log.inner.address)
-                && filter.matches_topics(topics)
-        })
+        let possible = self.filter.matches_bloom(block.header.logs_bloom);
+        let positions = possible.then(|| LogPosition::all(block)).into_iter().flatten();
+        positions.filter_map(|position| self.matching_log(block, position))
+    }
+
+    /// Returns the log at a position, if it matches.
+    pub(crate) fn matching_log(&self, block: &SealedBlock, position: LogPosition) -> Option<Log> {
+        let log = position.log(block);
+        self.matches(log)
+            .then(|| convert::place(block, position.tx_index, position.log_index, log.clone()))
+    }
+
+    /// Returns the addresses and topics that the filter names.
+    pub(crate) fn allowed_values(&self) -> AllowedValues {
+        let LogQuery { addresses, topics: [a, b, c, d], .. } = self.query(0, 0);
+        [addresses.iter().map(Address::into_word).collect(), a, b, c, d]
+    }
+
+    fn matches(&self, log: &alloy_primitives::Log) -> bool {
+        log.topics().len() >= self.topic_count
+            && self.filter.matches_address(log.address)
+            && self.filter.matches_topics(log.topics())
+    }
+
+    fn logs_of(&self, BlockExcerpt { header, transactions, .. }: BlockExcerpt) -> Vec<Log> {
+        let logs = transactions.into_iter().flat_map(|tx| convert::logs_in(&header, tx));
+        logs.filter(|log| self.matches(&log.inner)).collect()
     }
 
     /// The query for the log index, sorted so that equal filters give equal queries.
@@ -118,9 +137,12 @@ impl Api {
     pub(crate) fn logs(&self, filter: &LogFilter, cancel: &CancelToken) -> RpcResult<Vec<Log>> {
         match filter.blocks() {
             FilterBlockOption::AtBlockHash(hash) => {
-                let block = self.block(hash.into())?;
-                let block = block.ok_or_else(|| RpcError::server("unknown block"))?;
-                Ok(filter.matching_logs(&block).collect())
+                let unknown = || RpcError::server("unknown block");
+                let number = self.store.number_of(&hash)?.ok_or_else(unknown)?;
+                let matcher = LogMatcher::new(filter.query(number, number));
+                let excerpt = self.store.excerpt(number, Selector::Logs(&matcher))?;
+                Ok(filter
+                    .logs_of(excerpt.filter(|it| it.header.hash() == hash).ok_or_else(unknown)?))
             }
             FilterBlockOption::Range { from_block, to_block } => {
                 let head = self.store.head_number();
@@ -203,17 +225,15 @@ impl Api {
         to: u64,
         cancel: &CancelToken,
     ) -> RpcResult<impl Iterator<Item = RpcResult<(u64, Vec<Log>)>>> {
-        let numbers = self.store.blocks_with_logs(&filter.query(from, to))?;
+        let query = filter.query(from, to);
+        let (numbers, matcher) = (self.store.blocks_with_logs(&query)?, LogMatcher::new(query));
         Ok(numbers.map(move |number| {
             if cancel.is_set() {
                 return Err(read_timeout_error());
             }
             let number = number?;
-            let block = self.store.block(number)?;
-            Ok((
-                number,
-                block.map_or_else(Vec::new, |block| filter.matching_logs(&block).collect()),
-            ))
+            let excerpt = self.store.excerpt(number, Selector::Logs(&matcher))?;
+            Ok((number, excerpt.map_or_else(Vec::new, |excerpt| filter.logs_of(excerpt))))
         }))
     }
 

@@ -2,7 +2,7 @@
 
 use super::evm::Simulation;
 use crate::{
-    context::{api::Api, workers::CancelToken},
+    context::{api::Api, call_database::BlockWrites, workers::CancelToken},
     error::{RpcError, RpcResult},
 };
 use alloy_eips::BlockId;
@@ -10,8 +10,13 @@ use alloy_evm::{EvmFactory, ToTxEnv, eth::EthEvmFactory};
 use alloy_primitives::U256;
 use alloy_rpc_types_eth::{BlockOverrides, state::StateOverride};
 use blockraft_execution::{before_transactions, evm_env, overwritten_slots};
-use blockraft_primitives::{SealedBlock, Transaction};
-use revm::context::{TxEnv, result::ExecutionResult};
+use blockraft_primitives::{SealedBlock, Transaction, limits::RPC_REPLAY_CACHE_BYTES_MAX};
+use parking_lot::RwLock;
+use revm::{
+    DatabaseCommit,
+    context::{TxEnv, result::ExecutionResult},
+};
+use std::sync::Arc;
 
 /// The state that a block's transactions began with, under the block's own rules.
 pub(crate) fn state_before_block<'a>(
@@ -39,8 +44,49 @@ pub(crate) fn state_before_block<'a>(
     Ok(simulation)
 }
 
-/// The state that one of a block's transactions ran on.
+/// The state that a transaction of a stored block ran on. It resumes from earlier requests, so that tracing a block's
+/// transactions one by one, in any order, replays each only once.
 pub(crate) fn state_before_transaction<'a>(
+    api: &Api,
+    block: &SealedBlock,
+    index: usize,
+    cancel: &'a CancelToken,
+) -> RpcResult<Simulation<'a>> {
+    // A run on a fork may rest on guessed values.
+    if index == 0 || api.fork().is_some() {
+        return replay_from_start(api, block, index, cancel);
+    }
+    let key = (block.hash(), api.store.unwind_count());
+    let mut simulation = state_before_block(api, block, cancel)?;
+    let system_calls = std::mem::take(&mut simulation.state.cache);
+    let cache = &api.caches.replays;
+    let writes =
+        cache.get(&key).unwrap_or_else(|| Arc::new(RwLock::new(BlockWrites::new(&system_calls))));
+    let known = writes.read().count.min(index);
+    simulation.state.db.resume(writes.clone(), known);
+    let replayed = (known..index).try_for_each(|at| {
+        let mut stopper = simulation.stopper();
+        let ran = simulation
+            .run_with(env_of(&block.transactions[at]), &mut stopper)?
+            .map_err(RpcError::server)?;
+        let mut writes = writes.write();
+        // Another request may be replaying the same block.
+        if writes.count == at && writes.bytes < RPC_REPLAY_CACHE_BYTES_MAX / 2 {
+            writes.push(&ran.state);
+        }
+        simulation.state.commit(ran.state);
+        Ok(())
+    });
+    // Progress is kept after a timeout too.
+    if known < index {
+        let bytes = writes.read().bytes;
+        cache.insert(key, writes, bytes);
+    }
+    replayed.map(|()| simulation)
+}
+
+/// Like [`state_before_transaction`], but every change of the block is in the simulation's own cache, where it can be listed.
+fn replay_from_start<'a>(
     api: &Api,
     block: &SealedBlock,
     index: usize,
@@ -67,7 +113,7 @@ pub(crate) fn state_inside_block<'a>(
         let text = format!("transaction index {index} out of range: the block has {count}");
         return Err(RpcError::server(text));
     }
-    let mut simulation = state_before_transaction(api, &found, index, cancel)?;
+    let mut simulation = replay_from_start(api, &found, index, cancel)?;
     simulation.relax_checks();
     simulation.override_block(block);
     simulation.override_state(state.unwrap_or_default())?;

@@ -70,7 +70,7 @@ impl Api {
     fn view(&self, block: Option<BlockId>) -> RpcResult<StateView> {
         match block.unwrap_or_default() {
             id if id.is_pending() && self.pool.read().status().0 > 0 => {
-                Ok(in_trial(self.pending_block()?.view.clone()))
+                Ok(in_trial(self.pending_state()?.0))
             }
             id => Ok(self.state(id)?.view),
         }

@@ -1,24 +1,28 @@
 //! Methods for transactions and receipts. An unknown transaction yields `null`, never an error.
 
 use crate::{
-    context::{api::Api, convert},
+    context::{api::Api, block_id::SHORT_BLOCK_GAS_MAX, convert},
     error::RpcResult,
     methods::{
         module::{Module, Run},
         params::{self},
     },
 };
-use alloy_consensus::Transaction as _;
+use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_eips::{BlockId, eip2718::Encodable2718};
 use alloy_primitives::{Address, B256, Bytes};
 use alloy_rpc_types_eth::{Transaction as RpcTransaction, TransactionReceipt};
 use blockraft_api::Quantity;
 use blockraft_primitives::SealedBlock;
+use blockraft_storage::{IncludedTransaction, Selector};
 use jsonrpsee::types::Params;
 use std::sync::Arc;
 
+/// A transaction of the chain, with the header of its block.
+type Found = (Sealed<Header>, IncludedTransaction);
+
 pub(crate) fn register(module: &mut Module) {
-    let short = Run::ShortReadIf(is_in_short_block);
+    let short = Run::ShortReadIf(is_short);
     module.add(short, "eth_getTransactionByHash", |api, (hash,): (B256,)| {
         api.transaction_by_hash(&hash)
     });
@@ -34,10 +38,12 @@ pub(crate) fn register(module: &mut Module) {
     module.add(Run::Read, names, raw_at);
 }
 
-/// Returns whether the block of the transaction named by the first parameter is cheap to read, or there is no such block.
-fn is_in_short_block(api: &Api, params: &Params<'_>) -> bool {
-    let location = params::first(params).and_then(|hash| Ok(api.store.transaction(&hash)?));
-    location.is_ok_and(|location| location.is_none_or(|at| api.is_short(at.block.into())))
+/// Returns whether the transaction named by the first parameter is pooled, or is a small one of a block in memory.
+fn is_short(api: &Api, params: &Params<'_>) -> bool {
+    params::first(params).is_ok_and(|hash| match api.store.recent_transaction(&hash) {
+        Some((block, index)) => block.gas_used_by(index) <= SHORT_BLOCK_GAS_MAX,
+        None => api.pool.read().by_hash(&hash).is_some(),
+    })
 }
 
 impl Api {
@@ -49,34 +55,52 @@ impl Api {
 
     /// The receipt; `None` for a transaction that no block includes.
     pub(crate) fn receipt(&self, hash: &B256) -> RpcResult<Option<TransactionReceipt>> {
-        let Some((block, index)) = self.locate(hash)? else { return Ok(None) };
-        let first_log = block.first_log_index(index);
-        Ok(Some(convert::receipt(&self.spec(), &block, index, first_log)))
+        Ok(self
+            .find(hash)?
+            .map(|(header, included)| convert::receipt_in(&self.spec(), &header, included)))
+    }
+
+    /// Reads a transaction of the chain without the rest of its block.
+    fn find(&self, hash: &B256) -> RpcResult<Option<Found>> {
+        let Some(location) = self.store.transaction(hash)? else { return Ok(None) };
+        // The block may have been replaced between the two reads.
+        Ok(self
+            .find_at(location.block, location.index)?
+            .filter(|(_, it)| it.transaction.tx_hash() == hash))
+    }
+
+    fn find_at(&self, number: u64, index: usize) -> RpcResult<Option<Found>> {
+        let excerpt = self.store.excerpt(number, Selector::Index(index))?;
+        Ok(excerpt.and_then(|mut excerpt| Some((excerpt.header, excerpt.transactions.pop()?))))
     }
 
     /// Looks up a transaction in the pool and then in the chain. A transaction leaves the pool only after its block is visible, so
     /// this order cannot miss one that is included concurrently.
     fn transaction_by_hash(&self, hash: &B256) -> RpcResult<Option<RpcTransaction>> {
         let pooled = self.pool.read().by_hash(hash).map(|(_, tx)| tx.clone());
-        if let Some((block, index)) = self.locate(hash)? {
-            return Ok(Some(convert::transaction(&block, index)));
-        }
-        Ok(pooled.as_ref().map(convert::pending_transaction))
+        Ok(self
+            .find(hash)?
+            .map(to_json)
+            .or_else(|| pooled.as_ref().map(convert::pending_transaction)))
     }
 }
 
-/// Returns the block and the index, if the block has a transaction there.
-fn at(
-    api: &Api,
-    (block, Quantity(index)): (BlockId, Quantity),
-) -> RpcResult<Option<(Arc<SealedBlock>, usize)>> {
-    let Some(block) = api.block(block)? else { return Ok(None) };
-    let index = usize::try_from(index).ok().filter(|i| *i < block.transactions.len());
-    Ok(index.map(|index| (block, index)))
+/// Returns the transaction at an index of a block, if there is one.
+fn at(api: &Api, (block, Quantity(index)): (BlockId, Quantity)) -> RpcResult<Option<Found>> {
+    let Some(number) = api.known_number(block)? else { return Ok(None) };
+    api.find_at(number, usize::try_from(index).unwrap_or(usize::MAX))
+}
+
+fn to_json((header, included): Found) -> RpcTransaction {
+    convert::transaction_in(&header, included.index, &included.transaction)
+}
+
+fn to_raw((_, included): Found) -> Bytes {
+    included.transaction.encoded_2718().into()
 }
 
 fn by_index(api: &Api, position: (BlockId, Quantity)) -> RpcResult<Option<RpcTransaction>> {
-    Ok(at(api, position)?.map(|(block, index)| convert::transaction(&block, index)))
+    Ok(at(api, position)?.map(to_json))
 }
 
 fn by_sender_and_nonce(
@@ -100,12 +124,9 @@ fn pending_transactions(api: &Api) -> Vec<RpcTransaction> {
 
 fn raw(api: &Api, (hash,): (B256,)) -> RpcResult<Option<Bytes>> {
     let pooled = api.pool.read().by_hash(&hash).map(|(_, tx)| tx.encoded_2718().into());
-    match api.locate(&hash)? {
-        Some((block, index)) => Ok(Some(block.transactions[index].encoded_2718().into())),
-        None => Ok(pooled),
-    }
+    Ok(api.find(&hash)?.map(to_raw).or(pooled))
 }
 
 fn raw_at(api: &Api, position: (BlockId, Quantity)) -> RpcResult<Option<Bytes>> {
-    Ok(at(api, position)?.map(|(block, index)| block.transactions[index].encoded_2718().into()))
+    Ok(at(api, position)?.map(to_raw))
 }

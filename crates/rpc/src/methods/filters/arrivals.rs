@@ -39,12 +39,18 @@ impl Arrivals {
     pub(super) fn trim(&mut self, lowest: Option<u64>) {
         let Some(lowest) = lowest else {
             *self = Self { first: self.first + self.queue.len() as u64, ..Self::default() };
-            return;
+            return self.record_size();
         };
         self.receive();
         while self.first < lowest {
             self.drop_oldest();
         }
+        self.record_size();
+    }
+
+    fn record_size(&self) {
+        metrics::gauge!("blockraft_cache_bytes", "cache" => "pending_filters")
+            .set(self.bytes as f64);
     }
 
     /// Moves newly published transactions into the queue, evicting the oldest ones above the limit.

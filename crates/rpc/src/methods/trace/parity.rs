@@ -1,6 +1,8 @@
 //! `trace_…`: calls one by one, as OpenEthereum had them, and as indexers and explorers read them.
 
-use super::{TraceBudget, env_of, state_before_block, state_before_transaction, watch};
+use super::{
+    TraceBudget, env_of, senders::SenderScan, state_before_block, state_before_transaction, watch,
+};
 use crate::{
     context::{
         api::Api,
@@ -18,7 +20,7 @@ use alloy_evm::block::calc::{base_block_reward, block_reward, ommer_reward};
 use alloy_primitives::{Address, B256, Bytes, U256, map::HashSet};
 use alloy_rpc_types_eth::{BlockOverrides, Index, TransactionRequest, state::StateOverride};
 use alloy_rpc_types_trace::{
-    filter::TraceFilter,
+    filter::{TraceFilter, TraceFilterMode},
     parity::{
         LocalizedTransactionTrace, RewardAction, RewardType, TraceResults,
         TraceResultsWithTransactionHash, TraceType, TransactionTrace,
@@ -110,16 +112,28 @@ fn filter(
     let mut left_out = filter.after.unwrap_or(0) as usize;
     let count = filter.count.map_or(usize::MAX, |count| count as usize);
     let mut found = Vec::new();
-    for number in from..=to {
-        if found.len() == count {
-            break;
+    let needs_sender = !filter.from_address.is_empty()
+        && (filter.to_address.is_empty() || filter.mode == TraceFilterMode::Intersection);
+    let mut scan = (needs_sender && api.fork().is_none())
+        .then(|| SenderScan::new(api, &filter.from_address, cancel));
+    let mut blocks = from..to + 1;
+    while found.len() < count {
+        if let Some(scan) = &mut scan {
+            blocks.start = scan.next_block(blocks.clone());
         }
+        let Some(number) = blocks.next() else { break };
         if cancel.is_set() {
             return Err(timeout_error());
         }
         let Some(block) = api.store.block(number)? else { continue };
-        let calls = calls_of_block(api, &block, cancel)?.into_iter();
-        let mut matching = calls.filter(|call| matcher.matches(&call.trace));
+        let calls = match scan.as_ref().and_then(|scan| scan.transactions(&block)) {
+            // A transaction that is traced alone runs twice.
+            Some(indices) if 2 * indices.len() < block.transactions.len() => {
+                calls_at(api, &block, &indices, cancel)?
+            }
+            _ => calls_of_block(api, &block, cancel)?,
+        };
+        let mut matching = calls.into_iter().filter(|call| matcher.matches(&call.trace));
         left_out -= matching.by_ref().take(left_out).count();
         found.extend(matching.take(count - found.len()));
         if found.len() > RPC_TRACE_FILTER_COUNT_MAX && to > from {
@@ -217,6 +231,23 @@ pub(crate) fn calls_of_block(
     let place = BlockNumHash { number: block.number(), hash: block.hash() };
     let rewards = reward_actions(&api.spec(), block);
     Ok(calls.chain(rewards.map(|reward| reward.into_localized_trace(place))).collect())
+}
+
+/// The calls of the transactions at `indices` of a block.
+fn calls_at(
+    api: &Api,
+    block: &SealedBlock,
+    indices: &[usize],
+    cancel: &CancelToken,
+) -> RpcResult<Vec<LocalizedTransactionTrace>> {
+    let (mut found, mut room) = (Vec::new(), TraceBudget::default());
+    for &index in indices {
+        let mut simulation = state_before_transaction(api, block, index, cancel)?;
+        let (results, _) =
+            trace(&mut simulation, &env_of(&block.transactions[index]), &calls(), &mut room)?;
+        found.extend(locate(results.trace, block, index));
+    }
+    Ok(found)
 }
 
 /// The traces of one of a block's transactions.

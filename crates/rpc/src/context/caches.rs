@@ -1,0 +1,44 @@
+//! The caches of read methods. Their keys include the hash of a block or of code, so no entry is served for another chain.
+
+use super::call_database::BlockWrites;
+use alloy_primitives::B256;
+use blockraft_execution::CodeCache;
+use blockraft_primitives::limits::{RPC_FEE_CACHE_BYTES_MAX, RPC_REPLAY_CACHE_BYTES_MAX};
+use blockraft_storage::Cache;
+use parking_lot::RwLock;
+
+/// The caches of one server.
+pub(crate) struct Caches {
+    /// Analysed code. Blocks have their own cache, so that calls neither evict their code nor hold their lock.
+    pub(crate) code: CodeCache,
+    /// The distinct tips of a block in ascending order, each with the gas used at that tip or less.
+    pub(crate) tips: Cache<B256, Vec<(u128, u64)>>,
+    /// The rewards of a block, by the bits of the percentiles. Far more blocks fit here than in `tips`.
+    pub(crate) rewards: Cache<(B256, Vec<u64>), Vec<u128>>,
+    /// The writes of replayed transactions, by block and unwind count. After a revert, test methods can produce the same block
+    /// from another state.
+    pub(crate) replays: Cache<(B256, usize), RwLock<BlockWrites>>,
+}
+
+impl Caches {
+    pub(super) fn new() -> Self {
+        Self {
+            code: CodeCache::default(),
+            tips: Cache::new(RPC_FEE_CACHE_BYTES_MAX),
+            rewards: Cache::new(RPC_FEE_CACHE_BYTES_MAX),
+            replays: Cache::new(RPC_REPLAY_CACHE_BYTES_MAX),
+        }
+    }
+
+    /// Updates the metric of each cache's size.
+    pub(crate) fn record_sizes(&self) {
+        for (cache, bytes) in [
+            ("call_code", self.code.bytes()),
+            ("fee_tips", self.tips.bytes()),
+            ("fee_rewards", self.rewards.bytes()),
+            ("replayed_states", self.replays.bytes()),
+        ] {
+            metrics::gauge!("blockraft_cache_bytes", "cache" => cache).set(bytes as f64);
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! The database that calls and traces read: the state after a block, and optionally the first transactions of the next one.
+
+use super::api::Api;
+use alloy_primitives::{
+    Address, B256, U256,
+    map::{AddressMap, B256Map, U256Map},
+};
+use blockraft_execution::{CodeCache, DatabaseError, StateDatabase};
+use blockraft_storage::StateView;
+use parking_lot::RwLock;
+use revm::{
+    DatabaseRef,
+    database::{AccountState, Cache},
+    primitives::hardfork::SpecId,
+    state::{AccountInfo, Bytecode, EvmState},
+};
+use std::sync::Arc;
+
+/// A read-only revm database.
+#[derive(Clone, Debug)]
+pub(crate) struct CallDatabase {
+    state: StateDatabase<StateView>,
+    code: Option<CodeCache>,
+    /// The writes of the next block, and the number of its transactions that are visible.
+    replayed: Option<(Arc<RwLock<BlockWrites>>, usize)>,
+}
+
+impl CallDatabase {
+    pub(crate) fn new(api: &Api, view: StateView, fork: SpecId) -> Self {
+        // A forked chain must observe every read, to fetch and log the values that a transaction needs.
+        let code = view.forked_hash().is_none().then(|| api.caches.code.clone());
+        Self { state: StateDatabase::new(view, fork), code, replayed: None }
+    }
+
+    /// Returns the state after the block, without replayed transactions.
+    pub(crate) fn reader(&self) -> &StateView {
+        self.state.reader()
+    }
+
+    /// Makes the first `count` transactions of `writes` visible.
+    pub(crate) fn resume(&mut self, writes: Arc<RwLock<BlockWrites>>, count: usize) {
+        self.replayed = Some((writes, count));
+    }
+
+    fn replayed<T>(&self, read: impl FnOnce(&BlockWrites, usize) -> Option<T>) -> Option<T> {
+        self.replayed.as_ref().and_then(|(writes, count)| read(&writes.read(), *count))
+    }
+}
+
+impl DatabaseRef for CallDatabase {
+    type Error = DatabaseError;
+
+    fn basic_ref(&self, address: Address) -> Result<Option<AccountInfo>, DatabaseError> {
+        let written = self.replayed(|writes, count| {
+            Some(writes.accounts.get(&address)?.info.at(count)?.1.clone())
+        });
+        written.map_or_else(|| self.state.basic_ref(address), Ok)
+    }
+
+    fn code_by_hash_ref(&self, hash: B256) -> Result<Bytecode, DatabaseError> {
+        match (self.replayed(|writes, _| writes.codes.get(&hash).cloned()), &self.code) {
+            (Some(code), _) => Ok(code),
+            (None, Some(cache)) => cache.code(self.reader(), hash),
+            (None, None) => self.state.code_by_hash_ref(hash),
+        }
+    }
+
+    fn storage_ref(&self, address: Address, slot: U256) -> Result<U256, DatabaseError> {
+        let written =
+            self.replayed(|writes, count| writes.accounts.get(&address)?.slot(&slot, count));
+        written.map_or_else(|| self.state.storage_ref(address, slot), Ok)
+    }
+
+    fn block_hash_ref(&self, number: u64) -> Result<B256, DatabaseError> {
+        self.state.block_hash_ref(number)
+    }
+}
+
+/// Every value that the first transactions of a block wrote, which gives the state before any of them.
+#[derive(Debug, Default)]
+pub(crate) struct BlockWrites {
+    /// The number of recorded transactions.
+    pub(crate) count: usize,
+    /// The estimated memory.
+    pub(crate) bytes: usize,
+    accounts: AddressMap<AccountWrites>,
+    codes: B256Map<Bytecode>,
+}
+
+#[derive(Debug, Default)]
+struct AccountWrites {
+    info: Versions<Option<AccountInfo>>,
+    /// The creations and destructions of the account, which clear its storage.
+    wipes: Versions<()>,
+    slots: U256Map<Versions<U256>>,
+}
+
+/// Values in the order of their writes, each with the number of transactions after which it is visible.
+#[derive(Debug, Default)]
+struct Versions<T>(Vec<(usize, T)>);
+
+impl BlockWrites {
+    /// Starts with the state that the system calls before the first transaction have left in `cache`.
+    pub(crate) fn new(cache: &Cache) -> Self {
+        let mut writes = Self::default();
+        for (address, account) in &cache.accounts {
+            let is_wiped = matches!(
+                account.account_state,
+                AccountState::StorageCleared | AccountState::NotExisting
+            );
+            let slots = account.storage.iter().map(|(slot, value)| (*slot, *value));
+            writes.write(*address, account.info().as_ref(), is_wiped, slots);
+        }
+        writes
+    }
+
+    /// Records the changes of the next transaction.
+    pub(crate) fn push(&mut self, changes: &EvmState) {
+        self.count += 1;
+        for (address, account) in changes.iter().filter(|(_, account)| account.is_touched()) {
+            if account.is_selfdestructed() {
+                self.write(*address, None, true, std::iter::empty());
+            } else {
+                let slots =
+                    account.changed_storage_slots().map(|(slot, it)| (*slot, it.present_value()));
+                self.write(*address, Some(&account.info), account.is_created(), slots);
+            }
+        }
+    }
+
+    fn write(
+        &mut self,
+        address: Address,
+        info: Option<&AccountInfo>,
+        is_wiped: bool,
+        slots: impl Iterator<Item = (U256, U256)>,
+    ) {
+        if let Some(AccountInfo { code_hash, code: Some(code), .. }) = info
+            && !code.is_empty()
+            && self.codes.insert(*code_hash, code.clone()).is_none()
+        {
+            self.bytes += code.len();
+        }
+        let account = self.accounts.entry(address).or_insert_with(|| {
+            self.bytes += 2 * size_of::<(Address, AccountWrites)>();
+            AccountWrites::default()
+        });
+        let info = info.map(|info| AccountInfo { code: None, ..info.clone() });
+        if account.info.0.last().is_none_or(|(_, last)| *last != info) {
+            self.bytes += account.info.push(self.count, info);
+        }
+        if is_wiped {
+            self.bytes += account.wipes.push(self.count, ());
+        }
+        let capacity = account.slots.capacity();
+        for (slot, value) in slots {
+            self.bytes += account.slots.entry(slot).or_default().push(self.count, value);
+        }
+        self.bytes += (account.slots.capacity() - capacity) * size_of::<(U256, Versions<U256>)>();
+    }
+}
+
+impl AccountWrites {
+    /// Returns a slot after `count` transactions; `None` if they have not changed it.
+    fn slot(&self, slot: &U256, count: usize) -> Option<U256> {
+        let wiped = self.wipes.at(count).map(|(version, ())| *version);
+        match self.slots.get(slot).and_then(|versions| versions.at(count)) {
+            Some((version, value)) if Some(*version) >= wiped => Some(*value),
+            _ => wiped.map(|_| U256::ZERO),
+        }
+    }
+}
+
+impl<T> Versions<T> {
+    /// Returns the version that is visible after `count` transactions.
+    fn at(&self, count: usize) -> Option<&(usize, T)> {
+        self.0[..self.0.partition_point(|(version, _)| *version <= count)].last()
+    }
+
+    /// Adds a version, and returns the bytes that this has allocated.
+    fn push(&mut self, version: usize, value: T) -> usize {
+        let capacity = self.0.capacity();
+        if capacity == 0 {
+            // Most keys are written once.
+            self.0.reserve_exact(1);
+        }
+        self.0.push((version, value));
+        (self.0.capacity() - capacity) * size_of::<(usize, T)>()
+    }
+}

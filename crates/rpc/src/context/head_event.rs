@@ -1,0 +1,86 @@
+//! A change of the head, with the work that all its subscribers share.
+
+use alloy_primitives::{B256, map::B256Map};
+use blockraft_api::HeadChange;
+use blockraft_primitives::SealedBlock;
+use std::sync::{Arc, OnceLock};
+
+/// The fields of a log that a filter may constrain: its address, and four topics.
+const FIELD_COUNT: usize = 5;
+
+/// The values that a filter allows in each field, with addresses padded to words. An empty list allows all.
+pub(crate) type AllowedValues = [Vec<B256>; FIELD_COUNT];
+
+/// A change of the head. Each derived value is computed when the first subscriber needs it.
+pub(crate) struct HeadEvent {
+    pub(crate) change: HeadChange,
+    /// The `newHeads` notification of an added block.
+    pub(crate) header_json: OnceLock<String>,
+    /// For each field, the logs of an added block by their value there.
+    by_field: [OnceLock<B256Map<Vec<LogPosition>>>; FIELD_COUNT],
+}
+
+/// The position of a log in its block.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LogPosition {
+    pub(crate) log_index: usize,
+    pub(crate) tx_index: usize,
+    /// The index of the log in its receipt.
+    pub(crate) offset: usize,
+}
+
+impl LogPosition {
+    /// Returns the positions of all logs of a block, in order.
+    pub(crate) fn all(block: &SealedBlock) -> impl Iterator<Item = Self> {
+        let receipts = block.receipts.iter().enumerate();
+        let logs = receipts
+            .flat_map(|(tx_index, it)| (0..it.logs.len()).map(move |offset| (tx_index, offset)));
+        logs.enumerate().map(|(log_index, (tx_index, offset))| Self { log_index, tx_index, offset })
+    }
+
+    pub(crate) fn log(self, block: &SealedBlock) -> &alloy_primitives::Log {
+        &block.receipts[self.tx_index].logs[self.offset]
+    }
+}
+
+impl HeadEvent {
+    pub(crate) fn new(change: HeadChange) -> Arc<Self> {
+        Arc::new(Self { change, header_json: OnceLock::new(), by_field: Default::default() })
+    }
+
+    /// Returns lists that together hold every log which may match: those of the most selective field. `None` if no field is
+    /// constrained, or the event is not an added block.
+    pub(crate) fn candidates(&self, allowed: &AllowedValues) -> Option<Vec<&[LogPosition]>> {
+        let HeadChange::Added(block) = &self.change else { return None };
+        let (mut best, mut best_count) = (None, usize::MAX);
+        // Later topics tend to be more selective, which saves indexing the other fields.
+        for (field, values) in allowed.iter().enumerate().rev() {
+            if values.is_empty() || best_count == 0 {
+                continue;
+            }
+            let index = self.by_field[field].get_or_init(|| index_field(block, field));
+            let lists: Vec<_> =
+                values.iter().filter_map(|value| index.get(value)).map(Vec::as_slice).collect();
+            let count = lists.iter().map(|list| list.len()).sum();
+            if count < best_count {
+                (best, best_count) = (Some(lists), count);
+            }
+        }
+        best
+    }
+}
+
+fn index_field(block: &SealedBlock, field: usize) -> B256Map<Vec<LogPosition>> {
+    let mut index = B256Map::<Vec<_>>::default();
+    for position in LogPosition::all(block) {
+        let log = position.log(block);
+        let value = match field.checked_sub(1) {
+            None => Some(log.address.into_word()),
+            Some(topic) => log.topics().get(topic).copied(),
+        };
+        if let Some(value) = value {
+            index.entry(value).or_default().push(position);
+        }
+    }
+    index
+}

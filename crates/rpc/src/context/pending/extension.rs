@@ -1,0 +1,193 @@
+//! Extends the pending state with newly admitted transactions, without executing the earlier ones again.
+//!
+//! The new transactions run as a block of their own, with the same header, on the pending state. That equals a new build if they
+//! would come last in it, if they fit, and if repeating the block's system calls changes nothing. Otherwise the block is rebuilt.
+
+use super::Pending;
+use crate::context::api::Api;
+use alloy_consensus::{Header, Transaction as _};
+use alloy_eips::eip2718::Encodable2718;
+use alloy_evm::block::calc::base_block_reward;
+use alloy_hardforks::EthereumHardforks;
+use blockraft_execution::{BlockAttributes, BuildInput, BuiltBlock, request_contracts};
+use blockraft_primitives::{
+    AdmissionId, ChainSpec, Development, DiffIndex, Settings, Transaction,
+    limits::BLOCK_TX_COUNT_MAX,
+};
+use blockraft_protocol::{Pool, Priority};
+use std::sync::Arc;
+
+/// The most extensions of one build. Each adds a layer that every read searches.
+const LAYER_COUNT_MAX: usize = 128;
+/// The most bytes of transactions in an extended block, safely below the limit of EIP-7934.
+const TX_BYTES_MAX: usize = 7 * 1024 * 1024;
+/// The most gas that the pool assumes for a transaction when it offers candidates.
+const CANDIDATE_GAS: u64 = 21_000;
+
+/// The rules and the pool that a pending state was computed from.
+#[derive(Debug)]
+pub(super) struct Basis {
+    settings: Arc<Settings>,
+    development: Arc<Development>,
+    unwind_count: usize,
+    next_id: AdmissionId,
+    /// The numbers of executable and of queued transactions.
+    counts: (usize, usize),
+}
+
+/// The totals of a pending block that decide whether further transactions can be appended.
+#[derive(Debug)]
+pub(super) struct Extension {
+    basis: Basis,
+    attributes: BlockAttributes,
+    /// The changes on top of the head's state.
+    changes: Arc<DiffIndex>,
+    layer_count: usize,
+    tx_count: usize,
+    tx_bytes: usize,
+    gas_left: u64,
+    /// The lowest priority of any candidate so far.
+    priority_min: u128,
+    /// Whether every candidate so far was included.
+    is_complete: bool,
+    /// Whether the time limit has closed the block.
+    has_timed_out: bool,
+}
+
+impl Basis {
+    /// Returns the fee by which the pool orders a transaction. Equal ones are ordered by age.
+    fn priority(&self, header: &Header, tx: &Transaction) -> u128 {
+        match Priority::of(self.settings.spec(), &self.development.controls) {
+            Priority::Age | Priority::Readiness => 0,
+            Priority::Tip => {
+                tx.effective_tip_per_gas(header.base_fee_per_gas.unwrap_or(0)).unwrap_or(0)
+            }
+            Priority::FeeCap => tx.max_fee_per_gas(),
+        }
+    }
+
+    /// Returns the transactions that were admitted since `earlier`; `None` if anything else has changed.
+    fn arrivals_since(&self, earlier: &Self, pool: &Pool) -> Option<Vec<Transaction>> {
+        let count = self.next_id.0.checked_sub(earlier.next_id.0)? as usize;
+        // A replacement, an eviction or a closed nonce gap gives other counts.
+        let has_only_grown = Arc::ptr_eq(&self.settings, &earlier.settings)
+            && Arc::ptr_eq(&self.development, &earlier.development)
+            && self.unwind_count == earlier.unwind_count
+            && self.counts == (earlier.counts.0 + count, earlier.counts.1);
+        let ids = has_only_grown.then_some(earlier.next_id.0..self.next_id.0)?;
+        ids.map(|id| pool.by_id(AdmissionId(id)).cloned()).collect()
+    }
+}
+
+impl Extension {
+    /// Describes a block that was just built; `None` if it cannot be extended.
+    pub(super) fn new(
+        basis: Basis,
+        input: &BuildInput<'_>,
+        built: &BuiltBlock,
+        is_late: bool,
+        changes: Arc<DiffIndex>,
+    ) -> Option<Self> {
+        let priorities = input.candidates.iter().map(|tx| basis.priority(&built.header, tx));
+        let priority_min = priorities.min().unwrap_or(u128::MAX);
+        let is_complete = built.included.len() == input.candidates.len();
+        is_repeatable(input.spec, built).then(|| Self {
+            basis,
+            attributes: input.attributes.clone(),
+            changes,
+            layer_count: 0,
+            tx_count: built.transactions.len(),
+            tx_bytes: encoded_len(&built.transactions),
+            gas_left: built.header.gas_limit.saturating_sub(built.gas_used),
+            priority_min,
+            is_complete,
+            has_timed_out: is_late && !is_complete,
+        })
+    }
+
+    /// Adds transactions to the totals, and returns whether they certainly fit.
+    fn reserve(&mut self, header: &Header, arrivals: &[Transaction]) -> bool {
+        self.layer_count += 1;
+        self.tx_count += arrivals.len();
+        self.tx_bytes += encoded_len(arrivals);
+        self.is_complete
+            && self.layer_count <= LAYER_COUNT_MAX
+            && self.tx_count <= BLOCK_TX_COUNT_MAX
+            && self.tx_count as u64 * CANDIDATE_GAS <= header.gas_limit
+            && self.tx_bytes <= TX_BYTES_MAX
+            && !arrivals.iter().any(|tx| tx.is_eip4844())
+            && arrivals
+                .iter()
+                .try_fold(self.gas_left, |left, tx| left.checked_sub(tx.gas_limit()))
+                .is_some()
+    }
+}
+
+impl Api {
+    /// Returns the current basis. The caller holds the pool's lock.
+    pub(super) fn pending_basis(&self, pool: &Pool) -> Basis {
+        Basis {
+            settings: self.store.settings(),
+            development: self.store.development(),
+            unwind_count: self.store.unwind_count(),
+            next_id: pool.next_id(),
+            counts: pool.status(),
+        }
+    }
+
+    /// Brings the pending state up to date. Returns `None` if it must be built again, which also reports any error.
+    pub(super) fn extend_pending(&self, pending: &mut Pending) -> Option<()> {
+        let mut extension = pending.extension.take()?;
+        let (spec, progress, header) = (self.spec(), self.progress(), &pending.block.header);
+        let pool = self.pool.read();
+        let parent =
+            Some(self.store.shared_head()).filter(|head| head.hash() == header.parent_hash)?;
+        let basis = self.pending_basis(&pool);
+        let arrivals = basis.arrivals_since(&extension.basis, &pool)?;
+        drop(pool);
+        for tx in &arrivals {
+            extension.priority_min =
+                Some(basis.priority(header, tx)).filter(|it| *it <= extension.priority_min)?;
+        }
+        // From Amsterdam on, `gas_left` is only a lower bound (EIP-8037).
+        let is_full = !spec.is_amsterdam_active_at_timestamp(header.timestamp)
+            && arrivals.iter().all(|tx| tx.gas_limit() > extension.gas_left);
+        if is_full || extension.has_timed_out {
+            extension.is_complete &= arrivals.is_empty();
+        } else {
+            extension.reserve(header, &arrivals).then_some(())?;
+            let input = BuildInput {
+                spec: &spec,
+                parent: &parent,
+                attributes: &extension.attributes,
+                candidates: &arrivals,
+            };
+            let (built, _) = self.run_pending(&input, pending.view.clone()).ok()?;
+            if built.included.len() < arrivals.len() || !is_repeatable(&spec, &built) {
+                return None;
+            }
+            extension.gas_left = extension.gas_left.saturating_sub(built.gas_used);
+            extension.changes = Arc::new(DiffIndex::over(Some(extension.changes), &built.diff));
+            pending.view =
+                self.store.view_with(parent.number, Some(extension.changes.clone())).ok()?;
+        }
+        pending.state_progress = progress;
+        pending.extension = Some(Extension { basis, ..extension });
+        Some(())
+    }
+}
+
+/// Returns whether the steps around a block's transactions can run again without effect: it pays no reward, installs no contract
+/// and dequeues no request.
+fn is_repeatable(spec: &ChainSpec, built: &BuiltBlock) -> bool {
+    let header = &built.header;
+    let reward = spec.fixed_reward(header).or_else(|| base_block_reward(spec, header.number));
+    let queues = request_contracts(spec, header.timestamp);
+    reward.unwrap_or(0) == 0
+        && !spec.installs_contracts_at(header.number)
+        && !built.diff.accounts.iter().any(|account| queues.contains(&account.address))
+}
+
+fn encoded_len(transactions: &[Transaction]) -> usize {
+    transactions.iter().map(|tx| tx.encode_2718_len()).sum()
+}

@@ -1,0 +1,124 @@
+//! Distributes the node's events to subscribers.
+//!
+//! The thread that applies log entries wakes only the relay, however many subscribers there are. The relay then wakes those that an
+//! event concerns.
+
+use parking_lot::Mutex;
+use tokio::sync::{
+    Notify,
+    broadcast::{self, error::TryRecvError},
+    mpsc,
+};
+
+/// Receives events of type `T`, and passes them on as `E`.
+pub(crate) struct Relay<T, E> {
+    source: broadcast::Sender<T>,
+    prepare: fn(T) -> E,
+    /// The number of events that may wait for one subscriber.
+    queue_len_max: usize,
+    /// `None` while there is no subscriber, so that events cost nothing.
+    active: Mutex<Option<Subscribers<T, E>>>,
+    subscribed: Notify,
+}
+
+struct Subscribers<T, E> {
+    events: broadcast::Receiver<T>,
+    sinks: Vec<Sink<E>>,
+}
+
+struct Sink<E> {
+    is_wanted: Box<dyn Fn(&E) -> bool + Send>,
+    queue: mpsc::Sender<E>,
+}
+
+impl<T: Clone + Send, E: Clone + Send> Relay<T, E> {
+    pub(super) fn new(
+        source: broadcast::Sender<T>,
+        prepare: fn(T) -> E,
+        queue_len_max: usize,
+    ) -> Self {
+        Self { source, prepare, queue_len_max, active: Mutex::new(None), subscribed: Notify::new() }
+    }
+
+    /// Returns a queue of the wanted events from now on. It is closed if it overflows, so no event is missed unnoticed.
+    pub(crate) fn subscribe(
+        &self,
+        is_wanted: impl Fn(&E) -> bool + Send + 'static,
+    ) -> mpsc::Receiver<E> {
+        let mut active = self.active.lock();
+        let subscribers = active.get_or_insert_with(|| Subscribers {
+            events: self.source.subscribe(),
+            sinks: Vec::new(),
+        });
+        // Earlier events belong to earlier subscribers only.
+        subscribers.deliver(self.prepare);
+        // Clients may subscribe and leave many times between two events.
+        if subscribers.sinks.len() == subscribers.sinks.capacity() {
+            subscribers.sinks.retain(|sink| !sink.queue.is_closed());
+        }
+        let (queue, events) = mpsc::channel(self.queue_len_max);
+        subscribers.sinks.push(Sink { is_wanted: Box::new(is_wanted), queue });
+        self.subscribed.notify_one();
+        events
+    }
+
+    /// Delivers events for as long as it is polled.
+    pub(crate) async fn run(&self) {
+        loop {
+            self.subscribed.notified().await;
+            // This receiver only wakes the task. Events are read under the lock, which orders them with new subscriptions.
+            let mut wakeups = self.source.subscribe();
+            while self.deliver() {
+                let _ = wakeups.recv().await;
+            }
+        }
+    }
+
+    /// Delivers the events that have arrived. Returns whether any subscriber remains.
+    fn deliver(&self) -> bool {
+        let mut active = self.active.lock();
+        let Some(subscribers) = &mut *active else { return false };
+        subscribers.deliver(self.prepare);
+        active.take_if(|subscribers| subscribers.sinks.is_empty()).is_none()
+    }
+}
+
+impl<T: Clone, E: Clone> Subscribers<T, E> {
+    fn deliver(&mut self, prepare: fn(T) -> E) {
+        for _ in 0..self.events.len() {
+            match self.events.try_recv().map(prepare) {
+                Ok(event) => self.sinks.retain(|Sink { is_wanted, queue }| {
+                    !queue.is_closed()
+                        && (!is_wanted(&event) || queue.try_send(event.clone()).is_ok())
+                }),
+                Err(TryRecvError::Lagged(_) | TryRecvError::Closed) => self.sinks.clear(),
+                Err(TryRecvError::Empty) => break,
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn subscribers_get_the_later_events_that_they_want_until_their_queue_overflows() {
+        let source = broadcast::Sender::new(16);
+        let relay = Relay::new(source.clone(), |event: u8| event, 3);
+        let all = relay.subscribe(|_| true);
+        source.send(0).unwrap();
+        let even = relay.subscribe(|event| event % 2 == 0);
+        for event in 1..6 {
+            assert_eq!(source.send(event).unwrap(), 1, "the source has one receiver");
+        }
+        assert!(relay.deliver());
+        let drain = |mut queue: mpsc::Receiver<u8>| {
+            (std::iter::from_fn(|| queue.try_recv().ok()).collect::<Vec<_>>(), queue.is_closed())
+        };
+        assert_eq!([all, even].map(drain), [(vec![0, 1, 2], true), (vec![2, 4], false)]);
+        source.send(7).unwrap();
+        assert!(!relay.deliver());
+        assert_eq!(source.receiver_count(), 0);
+    }
+}

@@ -1,0 +1,107 @@
+//! Finds the transactions in which given accounts can be the caller, so that `trace_filter` need not trace the others.
+//!
+//! An account without code calls only in its own transactions. It gets code by a delegation (EIP-7702), which raises its nonce; by
+//! a creation, which is impossible once it has a nonce or if it has a key; or by a test method. Nonces therefore prove which blocks
+//! can be skipped. The index of senders only proposes them, and whatever cannot be proved is traced.
+
+use crate::context::{api::Api, workers::CancelToken};
+use alloy_primitives::Address;
+use blockraft_primitives::{Account, SealedBlock, StateReader, impersonated_sender};
+use std::{cell::OnceCell, collections::BTreeMap, ops::Range};
+
+/// A scan of a block range for the calls of some accounts.
+pub(super) struct SenderScan<'a> {
+    api: &'a Api,
+    cancel: &'a CancelToken,
+    /// The accounts, each with whether it is known to have a key.
+    senders: BTreeMap<Address, OnceCell<bool>>,
+    /// The end of the last range that could not be skipped as a whole.
+    unproved_end: u64,
+}
+
+impl<'a> SenderScan<'a> {
+    pub(super) fn new(api: &'a Api, senders: &[Address], cancel: &'a CancelToken) -> Self {
+        let senders = senders.iter().map(|sender| (*sender, OnceCell::new())).collect();
+        Self { api, cancel, senders, unproved_end: 0 }
+    }
+
+    /// Returns the first of `blocks` that may hold a call from one of the accounts, or the end of the range.
+    pub(super) fn next_block(&mut self, blocks: Range<u64>) -> u64 {
+        if blocks.start < self.unproved_end || self.api.is_genesis(blocks.start) {
+            return blocks.start;
+        }
+        let senders = self.senders.keys().take_while(|_| !self.cancel.is_set());
+        let next = senders.fold(blocks.end, |end, sender| {
+            self.first_sent(*sender, blocks.start..end).unwrap_or(end)
+        });
+        if next == blocks.start
+            || self.senders.keys().all(|it| self.only_sends(*it, blocks.start..next, 0))
+        {
+            return next;
+        }
+        self.unproved_end = next;
+        blocks.start
+    }
+
+    /// Returns the indices of the accounts' transactions in a block; `None` if they may be callers in others too.
+    pub(super) fn transactions(&self, block: &SealedBlock) -> Option<Vec<usize>> {
+        let (mut indices, mut counts) = (Vec::new(), BTreeMap::<Address, u64>::new());
+        for (index, tx) in block.transactions.iter().enumerate() {
+            if self.senders.contains_key(tx.signer_ref()) {
+                indices.push(index);
+                *counts.entry(tx.signer()).or_default() += 1;
+            }
+        }
+        let only_sends = |sender: &Address| {
+            self.only_sends(
+                *sender,
+                block.number()..block.number() + 1,
+                counts.get(sender).map_or(0, |it| *it),
+            )
+        };
+        (block.transactions.is_empty() || self.senders.keys().all(only_sends)).then_some(indices)
+    }
+
+    /// Returns whether an account has provably sent no more than `count` transactions in `blocks`, and has run no code there.
+    fn only_sends(&self, sender: Address, blocks: Range<u64>, count: u64) -> bool {
+        let store = &self.api.store;
+        let nonce_without_code = |account: Option<Account>| {
+            Some(account.unwrap_or_default()).filter(|it| !it.has_code()).map(|it| it.nonce)
+        };
+        let nonce_after =
+            |number| nonce_without_code(store.view_with(number, None).ok()?.account(sender).ok()?);
+        let Some(parent) = blocks.start.checked_sub(1).filter(|_| !self.cancel.is_set()) else {
+            return false;
+        };
+        let (Some(before), Some(after)) = (nonce_after(parent), nonce_after(blocks.end - 1)) else {
+            return false;
+        };
+        let development = store.development();
+        let is_edited = |number| {
+            let edited =
+                development.edits_on(number).and_then(|edits| edits.index.account(&sender));
+            edited.is_some_and(|it| {
+                nonce_without_code(it) != Some(before) || nonce_after(number) != Some(before)
+            })
+        };
+        after.checked_sub(before) == Some(count)
+            && !(store.settings().is_development() && (parent..blocks.end - 1).any(is_edited))
+            && (before > 0
+                || *self.senders[&sender].get_or_init(|| self.has_signed(sender, blocks.start)))
+    }
+
+    /// Returns whether the account's first transaction from block `from` on has a real signature.
+    fn has_signed(&self, sender: Address, from: u64) -> bool {
+        let block = self
+            .first_sent(sender, from..u64::MAX)
+            .and_then(|number| self.api.store.block(number).ok()?);
+        block.is_some_and(|block| {
+            let first = block.transactions.iter().find(|tx| tx.signer() == sender);
+            first.is_some_and(|tx| impersonated_sender(tx.signature()).is_none())
+        })
+    }
+
+    fn first_sent(&self, sender: Address, blocks: Range<u64>) -> Option<u64> {
+        self.api.store.blocks_with_sender(sender, blocks).ok()?.next()?.ok()
+    }
+}

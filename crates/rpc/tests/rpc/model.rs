@@ -1,0 +1,389 @@
+//! Compares the cached and indexed methods with plain scans of whole blocks, on a random chain.
+//!
+//! `BLOCKRAFT_READS_SEED` selects another chain.
+
+use crate::{
+    fixture::{BOB, NOBODY, NOW, Node, alice, node, start},
+    subscriptions::{connect, next, subscribe},
+};
+use alloy_consensus::{
+    SignableTransaction, Transaction as _, TxEip1559, TxEip7702, TxEnvelope, transaction::Recovered,
+};
+use alloy_eips::eip7702::Authorization;
+use alloy_primitives::{Address, B256, Signature, TxKind, U64, U128, U256, address, hex};
+use alloy_signer::SignerSync;
+use blockraft_execution::{BlockAttributes, build_block};
+use blockraft_primitives::{ClusterGenesis, DiffIndex, SealedBlock, StateReader, Transaction};
+use blockraft_storage::{Sealing, StoreOptions};
+use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
+use serde_json::{Value, json};
+use std::{collections::BTreeMap, sync::Arc};
+
+/// Mixes the caller into the slot that word 0 names, so the order of calls matters. Then logs the input with the caller and
+/// word 0 as topics, and calls `0xdead`.
+const MIXER: &str = "5f355460030233015f3555365f5f375f3533365fa25f5f5f5f5f61dead5af100";
+const CAROL: Address = address!("0x3C44CdDdB6a900fa2b585dd299e03d12FA4293BC");
+const GWEI: u128 = 1_000_000_000;
+
+/// Generates transactions and queries.
+struct Generator {
+    rng: SmallRng,
+    alice: Address,
+    /// The addresses at which contracts were created, on any branch.
+    contracts: Vec<Address>,
+    nonces: BTreeMap<Address, u64>,
+}
+
+/// A block, with the responses of the methods that convert or replay it as a whole.
+struct Expected {
+    block: Arc<SealedBlock>,
+    transactions: Value,
+    receipts: Value,
+    replays: Value,
+    calls: Value,
+}
+
+impl Generator {
+    fn new(node: &Node) -> Self {
+        let seed =
+            std::env::var("BLOCKRAFT_READS_SEED").map_or(1, |seed| seed.parse().expect("a number"));
+        eprintln!("BLOCKRAFT_READS_SEED={seed}");
+        let (rng, contracts) = (SmallRng::seed_from_u64(seed), vec![node.deploy(0, MIXER)]);
+        Self { rng, alice: alice().address(), contracts, nonces: BTreeMap::new() }
+    }
+
+    fn pick<T: Clone>(&mut self, items: &[T]) -> T {
+        items.choose(&mut self.rng).expect("there are items").clone()
+    }
+
+    fn account(&mut self) -> Address {
+        let recent = &self.contracts[self.contracts.len().saturating_sub(2)..];
+        self.pick(
+            &[&[self.alice, self.alice, BOB, CAROL, NOBODY, self.contracts[0]], recent].concat(),
+        )
+    }
+
+    fn take_nonce(&mut self, node: &Node, sender: Address) -> u64 {
+        let view = node.store.view(node.store.head_number()).expect("the head has a state");
+        let stored = view.account(sender).expect("readable").expect("funded").nonce;
+        let next = self.nonces.entry(sender).or_insert(stored);
+        std::mem::replace(next, *next + 1)
+    }
+
+    fn call(&mut self, nonce: u64, to: Address, input_len: usize) -> TxEip1559 {
+        let mut input = vec![0; input_len];
+        input[31] = self.rng.random_range(0..4);
+        TxEip1559 {
+            chain_id: 1337,
+            nonce,
+            gas_limit: 600_000,
+            max_fee_per_gas: 100 * GWEI,
+            max_priority_fee_per_gas: self.rng.random_range(1..6),
+            to: to.into(),
+            value: U256::from(self.rng.random::<u32>()),
+            input: input.into(),
+            ..TxEip1559::default()
+        }
+    }
+
+    /// Returns a call, a creation, or a change of Alice's delegation.
+    fn transaction(&mut self, node: &Node, input_len: usize) -> Transaction {
+        let sender = self.pick(&[self.alice, CAROL, BOB, BOB, BOB, BOB]);
+        let (nonce, to) = (self.take_nonce(node, sender), self.account());
+        let mut tx = self.call(nonce, to, input_len);
+        match self.rng.random_range(0..8) {
+            0 => {
+                // One sets slot 1 and deploys the mixer; the other destroys itself at once.
+                let init =
+                    self.pick(&[format!("60076001557f{MIXER}5f5260205ff3"), "33ff".to_owned()]);
+                (tx.to, tx.input) = (TxKind::Create, hex::decode(init).expect("hex").into());
+                self.contracts.push(sender.create(nonce));
+            }
+            1 => {
+                let address = self.pick(&[self.contracts[0], Address::ZERO]);
+                let grant = Authorization {
+                    chain_id: U256::ZERO,
+                    address,
+                    nonce: self.take_nonce(node, self.alice),
+                };
+                let signature = alice().sign_hash_sync(&grant.signature_hash()).expect("signs");
+                let TxEip1559 { chain_id, gas_limit, max_fee_per_gas, value, .. } = tx;
+                let authorization_list = vec![grant.into_signed(signature)];
+                let tx = TxEip7702 {
+                    chain_id,
+                    nonce,
+                    gas_limit,
+                    max_fee_per_gas,
+                    to: self.alice,
+                    value,
+                    authorization_list,
+                    ..TxEip7702::default()
+                };
+                return sent_by(sender, tx.into_signed(Signature::test_signature()));
+            }
+            _ => {}
+        }
+        sent_by(sender, tx.into_signed(Signature::test_signature()))
+    }
+
+    /// Appends a block. Some are large enough to be sealed in slices.
+    async fn append(&mut self, node: &Node) -> Expected {
+        self.nonces.clear();
+        let (count, input_len) =
+            self.pick(&[(0, 32), (1, 32), (3, 32), (3, 32), (12, 32), (20, 8000)]);
+        let transactions: Vec<_> = (0..count).map(|_| self.transaction(node, input_len)).collect();
+        Expected::of(node, node.append(&transactions).number()).await
+    }
+
+    fn log_filter(&mut self) -> Value {
+        let addresses: Vec<_> = (0..self.pick(&[0, 0, 1, 3])).map(|_| self.account()).collect();
+        let callers: Vec<_> =
+            (0..self.pick(&[0, 1, 3])).map(|_| self.account().into_word()).collect();
+        let slots = (0..self.pick(&[0, 1, 2])).map(B256::with_last_byte).collect();
+        let topics = [callers, slots, Vec::new()];
+        json!({"address": addresses, "topics": topics[..self.pick(&[0, 1, 2, 2, 2, 3])]})
+    }
+}
+
+fn sent_by(sender: Address, tx: impl Into<TxEnvelope>) -> Transaction {
+    Arc::new(Recovered::new_unchecked(tx.into(), sender))
+}
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().expect("a list")
+}
+
+impl Expected {
+    async fn of(node: &Node, number: u64) -> Self {
+        let (client, id) = (&node.client, U64::from(number));
+        Self {
+            block: node.store.block(number).expect("readable").expect("a block"),
+            transactions:
+                client.result("eth_getBlockByNumber", json!([id, true])).await["transactions"]
+                    .take(),
+            receipts: client.result("eth_getBlockReceipts", json!([id])).await,
+            replays: client
+                .result("trace_replayBlockTransactions", json!([id, ["trace", "stateDiff"]]))
+                .await,
+            calls: client.result("trace_block", json!([id])).await,
+        }
+    }
+
+    fn id(&self) -> U64 {
+        U64::from(self.block.number())
+    }
+
+    fn logs(&self, filter: &Value) -> Vec<Value> {
+        let allows = |list: &Value, value: &Value| {
+            !value.is_null() && (items(list).is_empty() || items(list).contains(value))
+        };
+        let logs = items(&self.receipts).iter().flat_map(|receipt| items(&receipt["logs"]));
+        let matches = |log: &&Value| {
+            let mut topics = items(&filter["topics"]).iter().enumerate();
+            allows(&filter["address"], &log["address"])
+                && topics.all(|(at, list)| allows(list, &log["topics"][at]))
+        };
+        logs.filter(matches).cloned().collect()
+    }
+
+    /// Returns the lowest tip that, with all lower ones, pays for a percentile of the gas.
+    fn reward(&self, percentile: u64) -> U128 {
+        let block = &self.block;
+        let tip = |at: usize| block.transactions[at].max_priority_fee_per_gas().unwrap_or(0);
+        let all = || 0..block.transactions.len();
+        let gas_up_to =
+            |most| all().filter(|at| tip(*at) <= most).map(|at| block.gas_used_by(at)).sum::<u64>();
+        let enough = all()
+            .map(tip)
+            .filter(|tip| gas_up_to(*tip) >= block.header.gas_used * percentile / 100);
+        U128::from(enough.min().unwrap_or(0))
+    }
+}
+
+async fn check_transaction(node: &Node, expected: &Expected, index: usize) {
+    let (client, tx) = (&node.client, &expected.transactions[index]);
+    let position = json!([expected.id(), U64::from(index)]);
+    assert_eq!(client.result("eth_getTransactionByBlockNumberAndIndex", position).await, *tx);
+    let Some(sent) = expected.block.transactions.get(index) else { return };
+    let hash = sent.tx_hash();
+    assert_eq!(client.result("eth_getTransactionByHash", json!([hash])).await, *tx);
+    assert_eq!(
+        client.result("eth_getRawTransactionByHash", json!([hash])).await,
+        crate::fixture::raw(sent)
+    );
+    assert_eq!(
+        client.result("eth_getTransactionReceipt", json!([hash])).await,
+        expected.receipts[index]
+    );
+    let replay =
+        client.call("trace_replayTransaction", json!([hash, ["trace", "stateDiff"]])).await;
+    if expected.block.number() > node.store.oldest_state() {
+        assert_eq!(replay["result"], expected.replays[index]);
+    } else {
+        assert!(replay["error"].is_object(), "the state is pruned");
+    }
+}
+
+async fn check_range(node: &Node, generator: &mut Generator, blocks: &[Expected]) {
+    let (client, first, last) = (&node.client, &blocks[0], &blocks[blocks.len() - 1]);
+    let mut filter = generator.log_filter();
+    let mut by_hash = filter.clone();
+    by_hash["blockHash"] = json!(first.block.hash());
+    assert_eq!(client.result("eth_getLogs", json!([by_hash])).await, json!(first.logs(&filter)));
+    (filter["fromBlock"], filter["toBlock"]) = (json!(first.id()), json!(last.id()));
+    let logs: Value = blocks.iter().flat_map(|it| it.logs(&filter)).collect();
+    assert_eq!(client.result("eth_getLogs", json!([filter])).await, logs);
+
+    let percentiles = [0, generator.pick(&[10, 50, 75]), 100];
+    let history = client
+        .result("eth_feeHistory", json!([U64::from(blocks.len()), last.id(), percentiles]))
+        .await;
+    let rewards: Vec<_> = blocks.iter().map(|it| percentiles.map(|at| it.reward(at))).collect();
+    assert_eq!(history["reward"], json!(rewards));
+
+    if first.block.number() > node.store.oldest_state() {
+        let senders: Vec<_> =
+            (0..generator.pick(&[1, 1, 2])).map(|_| json!(generator.account())).collect();
+        let (after, count) = generator.pick(&[(0, 1000), (0, 1000), (1, 3)]);
+        let is_sent = |call: &&Value| {
+            ["from", "address"].iter().any(|key| senders.contains(&call["action"][key]))
+        };
+        let calls = blocks.iter().flat_map(|it| items(&it.calls)).filter(is_sent);
+        let calls: Value = calls.skip(after).take(count).cloned().collect();
+        let filter = json!({"fromBlock": first.id(), "toBlock": last.id(), "fromAddress": senders, "after": after, "count": count});
+        assert_eq!(client.result("trace_filter", json!([filter])).await, calls, "{filter}");
+    }
+}
+
+#[tokio::test]
+async fn reads_match_whole_blocks_across_sealing_pruning_reverts_and_restarts() {
+    let genesis = ClusterGenesis::from_json(include_str!("../../../../genesis/dev.json")).unwrap();
+    let options = StoreOptions {
+        history_blocks: 10,
+        blocks_kept: 14,
+        is_durable: false,
+        ..StoreOptions::default()
+    };
+    let mut node = start(&genesis, options, |_| {}).await;
+    let mut generator = Generator::new(&node);
+    let mut chain = vec![Expected::of(&node, 1).await];
+    while chain.len() < 50 {
+        chain.push(generator.append(&node).await);
+        if generator.rng.random() {
+            node.store.persist().unwrap();
+        }
+        match generator.rng.random_range(0..6) {
+            0 => node = node.restart(options).await,
+            1 | 2 => while node.store.maintain_blocks(Sealing::All).unwrap() {},
+            3 if node.store.head_number() > node.store.oldest_state() + 3 => {
+                for gone in chain.split_off(chain.len() - 2).iter().rev() {
+                    node.unwind_block();
+                    for tx in &gone.block.transactions {
+                        assert_eq!(
+                            node.client
+                                .result("eth_getTransactionReceipt", json!([tx.tx_hash()]))
+                                .await,
+                            Value::Null
+                        );
+                    }
+                }
+            }
+            _ => {}
+        }
+        let (pruned, kept) =
+            chain.split_at(node.store.first_block().unwrap().saturating_sub(1) as usize);
+        if let Some(pruned) = pruned.last() {
+            node.client
+                .refusal("eth_getTransactionByBlockNumberAndIndex", json!([pruned.id(), "0x0"]))
+                .await;
+        }
+        for from in [generator.rng.random_range(0..kept.len()), kept.len() - 1] {
+            let to = generator.rng.random_range(from..kept.len());
+            check_range(&node, &mut generator, &kept[from..=to]).await;
+            for _ in 0..3 {
+                let index = generator.rng.random_range(0..=kept[from].block.transactions.len());
+                check_transaction(&node, &kept[from], index).await;
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn subscribers_get_the_logs_that_a_scan_finds() {
+    let node = node().await;
+    let (mut generator, client) = (Generator::new(&node), connect(&node).await);
+    let mut subscriptions = Vec::new();
+    for _ in 0..20 {
+        let filter = generator.log_filter();
+        subscriptions.push((subscribe(&client, vec![json!("logs"), filter.clone()]).await, filter));
+        let expected = generator.append(&node).await;
+        for (subscription, filter) in &mut subscriptions {
+            for log in expected.logs(filter) {
+                assert_eq!(next(subscription).await, log, "{filter}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_pending_state_is_that_of_a_new_build_after_any_admissions() {
+    let node = node().await;
+    let mut generator = Generator::new(&node);
+    // Uses all of its gas, so that the block fills up.
+    let burner = node.deploy(1, "fe");
+    let (genesis, head, mixer) = (node.store.genesis(), node.store.head(), generator.contracts[0]);
+    let (senders, gas_limit) = ([generator.alice, BOB, CAROL], genesis.block_gas_limit());
+    let attributes = BlockAttributes {
+        timestamp: NOW,
+        gas_limit,
+        fee_recipient: genesis.options.fee_recipient,
+        ..BlockAttributes::default()
+    };
+    let (state, mut left_out) = (node.store.view(head.number).unwrap(), 0);
+    for round in 0.. {
+        for _ in 0..generator.pick(&[1, 1, 3]) {
+            let sender = generator.pick(&senders);
+            let stored = state.account(sender).unwrap().unwrap().nonce;
+            // Some replace a transaction, and some leave a gap that a later one closes.
+            let nonce = node.pool.read().pending_nonce(sender, stored, 0);
+            let nonce = nonce.saturating_add_signed(generator.pick(&[-1, 1, 0, 0, 0, 0, 0, 0]));
+            let mut tx = generator.call(nonce, mixer, 32);
+            tx.max_fee_per_gas *= tx.max_priority_fee_per_gas;
+            if round > 40 && generator.rng.random() {
+                (tx.to, tx.gas_limit) = (burner.into(), (gas_limit / 9).min(1 << 24));
+            }
+            let _may_be_underpriced =
+                node.admit(sent_by(sender, tx.into_signed(Signature::test_signature())));
+        }
+        let offered = node.pool.read().candidates(0, usize::MAX, gas_limit);
+        let offered: Vec<_> = offered.into_iter().map(|(_, tx)| tx).collect();
+        let built = build_block(&genesis.spec, &state, &head, &attributes, &offered).unwrap();
+        let view =
+            node.store.view_with(head.number, Some(Arc::new(DiffIndex::new(&built.diff)))).unwrap();
+        for address in senders.into_iter().chain([attributes.fee_recipient]) {
+            let balance = view.account(address).unwrap().unwrap_or_default().balance;
+            assert_eq!(
+                node.client.result("eth_getBalance", json!([address, "pending"])).await,
+                json!(balance),
+                "round {round}"
+            );
+        }
+        let value = B256::from(view.storage(mixer, U256::ZERO).unwrap());
+        assert_eq!(
+            node.client.result("eth_getStorageAt", json!([mixer, "0x0", "pending"])).await,
+            json!(value),
+            "round {round}"
+        );
+        if round % 10 == 0 {
+            let count = node
+                .client
+                .result("eth_getBlockTransactionCountByNumber", json!(["pending"]))
+                .await;
+            assert_eq!(count, json!(U64::from(built.transactions.len())));
+        }
+        left_out += built.skipped.len();
+        if left_out > 100 {
+            break;
+        }
+    }
+}
