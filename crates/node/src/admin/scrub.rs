@@ -126,7 +126,15 @@ impl Scrub {
 
     async fn begin(&self) -> Result<Option<Round>, NodeError> {
         let chain = self.chain.clone();
-        let noting = self.spawner.tasks.spawn_blocking(move || Round::begin(&chain)).await;
+        let begin = move || {
+            let round = Round::begin(&chain);
+            // The persister postpones empty blocks for longer than this waits. It also reports a write that fails.
+            if chain.store.has_idle_backlog() {
+                let _ = chain.store.persist_blocks();
+            }
+            round
+        };
+        let noting = self.spawner.tasks.spawn_blocking(begin).await;
         let round = noting.unwrap_or(Err(NodeError::TaskEnded("noting of the roots")))?;
         for _ in 0..RETRIES_MAX {
             if self.chain.store.persisted_head() >= round.block.number {

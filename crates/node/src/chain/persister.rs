@@ -24,6 +24,11 @@ const BATCH_KEY_COUNT_MIN: usize = 50_000;
 /// Rounds without a block after which pool changes are persisted anyway. Until then the next block would usually delete them again,
 /// and the log holds them.
 const ROUNDS_WITHOUT_BLOCK_MAX: u32 = 10;
+/// The longest time for which empty blocks accumulate. The log makes each durable with one page, whereas a write of the database
+/// takes about twenty.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
+/// The number of empty blocks that are written without further delay.
+const IDLE_BLOCK_COUNT_MAX: usize = 32;
 /// How long a full disk is left alone before the next attempt.
 const FULL_DISK_PAUSE: Duration = Duration::from_secs(2);
 
@@ -74,8 +79,29 @@ impl WriteBatching {
     }
 }
 
+/// Postpones writes of empty blocks, twice as long after each one.
+#[derive(Debug, Default)]
+struct IdleBackoff {
+    time: Duration,
+}
+
+impl IdleBackoff {
+    /// Returns whether a backlog of `blocks` may wait. The last write began `elapsed` ago.
+    fn should_wait(&mut self, elapsed: Duration, blocks: usize, is_idle: bool) -> bool {
+        if is_idle && elapsed < self.time && blocks < IDLE_BLOCK_COUNT_MAX {
+            return true;
+        }
+        if is_idle {
+            self.time = (self.time * 2).clamp(INTERVAL, IDLE_TIME_MAX);
+        } else if blocks > 0 {
+            self.time = Duration::ZERO;
+        }
+        false
+    }
+}
+
 impl Persistence {
-    /// Persists every half second (less often under load), or when hurried, until stopped; then once more. A full disk stops
+    /// Persists every half second (less often under load or while idle), or when hurried, until stopped; then once more. A full disk stops
     /// persisting, and with it applying, until there is room.
     pub(crate) fn run(&self, store: &Store, trie_memory_bytes: usize) -> Result<(), NodeError> {
         // Use a dedicated pool, so that disk waits never block threads that execute blocks.
@@ -86,9 +112,15 @@ impl Persistence {
             .map_err(|error| NodeError::Thread(std::io::Error::other(error)))?;
         let (mut rounds, mut began) = (0, Stopwatch::start());
         let mut batching = WriteBatching::new(trie_memory_bytes);
+        let mut idle = IdleBackoff::default();
         loop {
             let State { hurry, stop: stopping } = self.wait(INTERVAL);
-            if !hurry && !stopping && batching.should_wait(began.elapsed(), store.backlog()) {
+            let (elapsed, backlog) = (began.elapsed(), store.backlog());
+            if !hurry
+                && !stopping
+                && (batching.should_wait(elapsed, backlog)
+                    || idle.should_wait(elapsed, backlog.blocks, store.has_idle_backlog()))
+            {
                 continue;
             }
             began = Stopwatch::start();
@@ -180,6 +212,21 @@ mod tests {
             !batching.should_wait(INTERVAL * *round, Backlog { blocks, keys: blocks * keys })
         };
         (1..).find(&mut is_written).unwrap()
+    }
+
+    #[test]
+    fn empty_blocks_are_written_ever_less_often_and_transactions_at_once() {
+        let mut idle = IdleBackoff::default();
+        let mut rounds = |blocks_per_round: f64, is_idle| {
+            let blocks = |round: u32| (f64::from(round) * blocks_per_round).ceil() as usize;
+            (1..100)
+                .find(|round| !idle.should_wait(INTERVAL * *round, blocks(*round), is_idle))
+                .unwrap()
+        };
+        assert_eq!([(); 9].map(|()| rounds(0.5, true)), [1, 1, 2, 4, 8, 16, 32, 60, 60]);
+        assert_eq!(rounds(8.0, true), 4, "the number of blocks is bounded");
+        assert_eq!([rounds(0.0, false), rounds(0.5, true)], [1, 60], "a round without a block");
+        assert_eq!([rounds(0.5, false), rounds(0.5, true)], [1, 1], "a transaction");
     }
 
     #[test]
