@@ -182,8 +182,20 @@ pub struct RpcOptions {
     pub trace_timeout: Option<Duration>,
     /// How long `/readyz` reports that the node is stopping, before it stops.
     pub drain: Drain,
-    /// See [`blockraft_rpc::RpcConfig::runtime`].
-    pub runtime: Option<tokio::runtime::Handle>,
+    /// The runtime that serves clients.
+    pub runtime: RpcRuntime,
+}
+
+/// The runtime that serves a node's clients.
+#[derive(Clone, Debug)]
+pub enum RpcRuntime {
+    /// The node's own runtime.
+    Shared,
+    /// The node's runtime serves the first connections, and this one serves reads and further connections. It suits a standalone
+    /// node, which sends no heartbeats.
+    Overflow(tokio::runtime::Handle),
+    /// This runtime runs the whole server, so that no client can delay Raft's tasks.
+    Dedicated(tokio::runtime::Handle),
 }
 
 impl RpcOptions {
@@ -204,7 +216,7 @@ impl RpcOptions {
             script_host: None,
             trace_timeout: None,
             drain: Drain::For(Duration::ZERO),
-            runtime: None,
+            runtime: RpcRuntime::Shared,
         }
     }
 }

@@ -45,7 +45,7 @@ pub use cluster::membership;
 pub use cluster::settings;
 pub use config::{
     BlocksOptions, DevelopmentOptions, EngineApiConfig, FollowOptions, ForkOptions, NodeConfig,
-    RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, RaftOptions, RpcOptions, StorageOptions,
+    RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, RaftOptions, RpcOptions, RpcRuntime, StorageOptions,
 };
 pub use error::NodeError;
 pub use follow::settings_not_kept;

@@ -16,6 +16,11 @@ pub(crate) fn log_queue(length: usize) {
     metrics::gauge!("blockraft_queue_length", "queue" => "log_writes").set(length as f64);
 }
 
+/// Records the size of the log entries in memory.
+pub(crate) fn log_cache(bytes: usize) {
+    metrics::gauge!("blockraft_cache_bytes", "cache" => "raft_log").set(bytes as f64);
+}
+
 /// Records a frame sent to another member.
 pub(crate) fn sent(bytes: usize) {
     metrics::counter!("blockraft_network_sent_bytes_total").increment(bytes as u64);

@@ -12,7 +12,7 @@ use anyhow::Context;
 use blockraft_fork::Upstream;
 use blockraft_node::{
     BlocksOptions, Drain, ForkOptions, Member, Node, NodeConfig, NodeError, RaftOptions,
-    RpcOptions, StorageOptions, has_no_peers, is_read_only, maintenance,
+    RpcOptions, RpcRuntime, StorageOptions, has_no_peers, is_read_only, maintenance,
 };
 use blockraft_primitives::{ClusterGenesis, node_number};
 use blockraft_storage::StoreOptions;
@@ -38,7 +38,9 @@ pub(crate) fn run(
     let exit_with_parent = args.exit_with_parent;
     let mut config = node_config(args)?;
     warn_of_open_port(&config);
-    let runtime = runtime()?;
+    let (rpc_runtime, runtime) =
+        (start_runtime(Builder::new_multi_thread(), "blockraft-rpc")?, runtime()?);
+    config.rpc.runtime = RpcRuntime::Dedicated(rpc_runtime.handle().clone());
     if let Some(upstream) = config.fork.upstream.clone()
         && let Some(genesis) = blockraft_storage::read_genesis(&config.datadir)?
     {
@@ -154,7 +156,7 @@ const STACK_BYTES: usize = 8 << 20;
 
 /// Starts a runtime with a worker thread for each core.
 pub(crate) fn runtime() -> anyhow::Result<Runtime> {
-    start_runtime(Builder::new_multi_thread())
+    start_runtime(Builder::new_multi_thread(), "blockraft")
 }
 
 /// Starts the runtime of a node that is its whole cluster. It has one worker thread, so that a request passes from task to task
@@ -163,12 +165,12 @@ pub(crate) fn standalone_runtime() -> anyhow::Result<Runtime> {
     // `block_in_place` panics on a current-thread runtime.
     let mut builder = Builder::new_multi_thread();
     builder.worker_threads(1);
-    start_runtime(builder)
+    start_runtime(builder, "blockraft")
 }
 
-fn start_runtime(mut builder: Builder) -> anyhow::Result<Runtime> {
+fn start_runtime(mut builder: Builder, thread_name: &str) -> anyhow::Result<Runtime> {
     files::open_as_many_as_allowed();
-    builder.enable_all().thread_name("blockraft").thread_stack_size(STACK_BYTES);
+    builder.enable_all().thread_name(thread_name).thread_stack_size(STACK_BYTES);
     builder.build().context("cannot start the runtime")
 }
 
@@ -323,7 +325,7 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
                 .rpc_trace_timeout
                 .map(|seconds| std::time::Duration::from_secs(seconds.get())),
             drain: args.drain.map_or(Drain::Noticed, Drain::For),
-            runtime: None,
+            runtime: RpcRuntime::Shared,
         },
         storage: StorageOptions {
             history_blocks: Some(history.blocks()),

@@ -198,7 +198,7 @@ impl DevNode {
                 cors_domains: self.cors_domains.clone(),
                 virtual_hosts: self.virtual_hosts.clone(),
                 script_host: script_host::program(),
-                runtime: Some(self.rpc_runtime.clone()),
+                runtime: blockraft_node::RpcRuntime::Overflow(self.rpc_runtime.clone()),
                 ..RpcOptions::new(rpc_addr, self.client_version.clone())
             },
             storage: StorageOptions {

@@ -54,7 +54,7 @@ pub(crate) struct BlockBuilder {
     /// The threads that make blocks. Senders are recovered on others, so that neither waits for the other's queue.
     pub(super) workers: Arc<ThreadPool>,
     /// Codes that blocks ran.
-    pub(super) codes: CodeCache,
+    pub(crate) codes: CodeCache,
     /// A block that exceeds these limits is built again with fewer transactions.
     pub(super) limits: BlockLimits,
     /// Ends transactions that run for too long while a block is built; the node ticks it every second.

@@ -2,7 +2,7 @@
 
 use super::{backend, tasks::Tasks};
 use crate::{
-    EngineApiConfig, NodeConfig,
+    EngineApiConfig, NodeConfig, RpcRuntime,
     chain::{BlockBuilder, ChainMode},
     clock,
     engine::Engine,
@@ -14,7 +14,7 @@ use blockraft_raft::Spawner;
 use blockraft_rpc::{AdminConfig, EngineConfig, RpcConfig, RpcServer, RunningRpc};
 use metrics_exporter_prometheus::PrometheusHandle;
 use std::sync::Arc;
-use tokio::sync::mpsc;
+use tokio::{runtime::Handle, sync::mpsc};
 
 /// Serves clients from now on.
 pub(super) async fn start(
@@ -32,16 +32,21 @@ pub(super) async fn start(
     let driven = tasks.mode == ChainMode::ConsensusClient;
     let development = config.development.clone().unwrap_or_default();
     spawner.spawn_critical("maintenance of metrics", telemetry::drain_samples(metrics.clone()));
-    let store = chain.store.clone();
+    let (store, codes) = (chain.store.clone(), builder.codes.clone());
     // The server takes members' names from the log, which is empty until the cluster is founded.
     let member_names = config.raft.members.iter().map(|(_, member)| &member.rpc_addr);
+    let (runtime, overflow) = match config.rpc.runtime.clone() {
+        RpcRuntime::Shared => (Handle::current(), None),
+        RpcRuntime::Overflow(overflow) => (Handle::current(), Some(overflow)),
+        RpcRuntime::Dedicated(runtime) => (runtime, None),
+    };
     let rpc_config = RpcConfig {
         cors_origins: config.rpc.cors_domains.clone(),
         hosts: config.rpc.virtual_hosts.iter().chain(member_names).cloned().collect(),
         namespaces: config.rpc.namespaces.clone(),
         certificate: config.rpc.certificate.clone(),
         connection_count_max: connection_count_max(),
-        runtime: config.rpc.runtime.clone(),
+        runtime: overflow,
         client_version: config.rpc.client_version.clone(),
         commit: config.rpc.commit.clone(),
         ui: config.rpc.ui,
@@ -56,26 +61,29 @@ pub(super) async fn start(
         trace_timeout: config.rpc.trace_timeout,
         activity: development.activity.clone(),
         holds_clients: config.development.is_some(),
-        metrics: Some(Arc::new(move || telemetry::page(&metrics, &store))),
+        metrics: Some(Arc::new(move || telemetry::page(&metrics, &store, &codes))),
         finality: driven.then(|| chain.finality.subscribe()),
         engine,
         ..RpcConfig::new(config.rpc.listen)
     };
-    let rpc = RpcServer::start(
+    let start = RpcServer::start(
         rpc_config,
         backend::context(
             builder,
             tasks,
             development.fork_opener.clone().or_else(|| config.fork.opener.clone()),
         ),
-    )
-    .await?;
+    );
+    let rpc = runtime
+        .spawn(start)
+        .await
+        .map_err(|_| NodeError::TaskEnded("start of the RPC server"))??;
     // Nothing else sets it.
     let _ = tasks.calls.set(rpc.member_calls());
     if development.activity.is_some() {
         let stop = spawner.stop.clone();
         let telling = rpc.tell_activity();
-        spawner.tasks.spawn(async move { stop.run_until_cancelled(telling).await });
+        spawner.tasks.spawn_on(async move { stop.run_until_cancelled(telling).await }, &runtime);
     }
     if let Some(address) = rpc.engine_addr() {
         tracing::info!(%address, "the engine API is served");

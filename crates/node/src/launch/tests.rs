@@ -1,10 +1,15 @@
 //! A whole member in this process.
 
 use super::*;
-use crate::{BlocksOptions, Member, RaftOptions, RpcOptions};
+use crate::{BlocksOptions, Member, RaftOptions, RpcOptions, RpcRuntime};
 use blockraft_primitives::ClusterGenesis;
 use blockraft_storage::Identity;
-use std::path::Path;
+use std::{
+    io::{Read, Write},
+    net::TcpStream,
+    path::Path,
+};
+use tokio::runtime::Builder;
 
 fn config(datadir: &Path) -> NodeConfig {
     let listen = || "127.0.0.1:0".parse().unwrap();
@@ -27,13 +32,46 @@ fn config(datadir: &Path) -> NodeConfig {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_member_ends_when_a_task_panics() {
+fn datadir() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     let genesis = include_str!("../../../../genesis/dev.json");
     let identity = Identity { cluster_id: Default::default(), node_id: 1 };
     blockraft_storage::init(dir.path(), &ClusterGenesis::from_json(genesis).unwrap(), &identity)
         .unwrap();
+    dir
+}
+
+#[test]
+fn clients_are_served_without_any_thread_of_the_runtime_that_runs_raft() {
+    let [raft, rpc] = [(); 2]
+        .map(|()| Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap());
+    let dir = datadir();
+    let mut config = config(dir.path());
+    config.rpc.runtime = RpcRuntime::Dedicated(rpc.handle().clone());
+    let node = raft.block_on(Node::start(config)).unwrap();
+    raft.block_on(node.ready()).unwrap();
+    let address = node.rpc_addr();
+    // This client blocks the only worker of Raft's runtime until it has its response.
+    let client = raft.spawn(async move {
+        let body = r#"{"jsonrpc":"2.0","id":1,"method":"eth_getLogs","params":[{}]}"#;
+        let headers = "Host: localhost\r\nConnection: close\r\nContent-Type: application/json";
+        let (mut socket, mut response) = (TcpStream::connect(address)?, String::new());
+        socket.set_read_timeout(Some(std::time::Duration::from_secs(60)))?;
+        write!(
+            socket,
+            "POST / HTTP/1.1\r\n{headers}\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        )?;
+        socket.read_to_string(&mut response).map(|_| response)
+    });
+    let response = raft.block_on(client).unwrap().unwrap();
+    assert!(response.contains(r#""result":[]"#), "{response}");
+    raft.block_on(node.shutdown());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_ends_when_a_task_panics() {
+    let dir = datadir();
     let mut node = Node::start(config(dir.path())).await.unwrap();
     node.ready().await.unwrap();
     let guard = node.spawner.guard("building of a block");

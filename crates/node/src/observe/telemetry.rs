@@ -2,6 +2,7 @@
 
 use super::serial;
 use crate::{clock, error::NodeError};
+use blockraft_execution::CodeCache;
 use blockraft_storage::Store;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use metrics_process::collector::{Metrics, collect};
@@ -29,6 +30,7 @@ blockraft_blocks_healed_total Damaged blocks that were replaced.
 blockraft_blocks_missing Older blocks that this member would keep and does not have.
 blockraft_blocks_scrub_rounds_total Checks of all stored blocks and their index.
 blockraft_build_info 1; the label names the version.
+blockraft_cache_bytes Estimated memory of each cache.
 blockraft_clock_difference_seconds Time by which the clock of the voter that differs most is ahead of this member's.
 blockraft_engine_unwound_blocks_total Blocks that a consensus client unwound.
 blockraft_execution_decisions_total Blocks by the decision whether to distribute their execution, and its reason.
@@ -167,7 +169,10 @@ pub(crate) async fn drain_samples(registry: PrometheusHandle) {
 }
 
 /// All metrics in Prometheus' text format.
-pub(crate) fn page(registry: &PrometheusHandle, store: &Store) -> String {
+pub(crate) fn page(registry: &PrometheusHandle, store: &Store, codes: &CodeCache) -> String {
+    for (cache, bytes) in store.cache_sizes().into_iter().chain([("block_code", codes.bytes())]) {
+        metrics::gauge!("blockraft_cache_bytes", "cache" => cache).set(bytes as f64);
+    }
     let age = clock::unix_seconds().saturating_sub(store.head().timestamp);
     metrics::gauge!("blockraft_block_age_seconds").set(age as f64);
     match store.free_disk_bytes() {

@@ -104,6 +104,7 @@ impl LogCache {
     pub(super) fn set_durable(&mut self, next: u64) {
         self.durable_next = self.durable_next.max(next);
         self.evict();
+        crate::metric::log_cache(self.bytes);
     }
 
     fn evict(&mut self) {

@@ -131,6 +131,8 @@ pub struct Transport {
 }
 
 struct TransportState {
+    /// The runtime of the links. A link carries Raft's messages, even if a task of the RPC server has started it.
+    home: Option<tokio::runtime::Handle>,
     identity: Identity,
     config: TransportConfig,
     spawner: Spawner,
@@ -177,7 +179,8 @@ impl Transport {
     pub fn new(identity: Identity, config: TransportConfig, spawner: Spawner) -> Self {
         config.security.report(identity.node_id);
         let (peers, callers, outages) = (Mutex::default(), Arc::default(), Arc::default());
-        let inner = TransportState { identity, config, spawner, peers, callers, outages };
+        let home = tokio::runtime::Handle::try_current().ok();
+        let inner = TransportState { home, identity, config, spawner, peers, callers, outages };
         Self { inner: Arc::new(inner) }
     }
 
@@ -308,7 +311,8 @@ impl Transport {
 
     /// Returns the queue of the link to `peer`, and starts the link if necessary.
     fn link(&self, peer: NodeId, plane: Plane) -> Result<mpsc::Sender<Request>, TransportError> {
-        let TransportState { identity, config, spawner, peers, callers, outages } = &*self.inner;
+        let TransportState { home, identity, config, spawner, peers, callers, outages } =
+            &*self.inner;
         if spawner.stop.is_cancelled() {
             return Err(TransportError::Stopped);
         }
@@ -338,6 +342,7 @@ impl Transport {
             stop: spawner.stop.clone(),
         };
         let guard = spawner.guard("connection to another node");
+        let _context = home.as_ref().map(tokio::runtime::Handle::enter);
         runtime::spawn(&spawner.tasks, async move {
             let _guard = guard;
             task.run(queue).await;
