@@ -26,6 +26,7 @@ mod output;
 mod paper;
 mod predeploys;
 mod process;
+mod reads;
 mod recovery;
 mod report;
 mod rpc;
@@ -82,6 +83,8 @@ enum Command {
     Scale(scale::ScaleArgs),
     /// Measure the serial time of a transaction, and CPU, latency and cold reads against a baseline and anvil.
     Speed(speed::SpeedArgs),
+    /// Measure the server CPU time of reads, by the size of their blocks, beside a baseline and anvil.
+    Reads(reads::ReadsArgs),
     /// Measure how long blocks take while one member is slow, and while it is stopped.
     Straggler(straggler::StragglerArgs),
     /// Run a cluster under a light load for long, and see whether its processes grow.
@@ -118,6 +121,7 @@ fn main() -> ExitCode {
         Command::Floors(args) => floors::run(args, cli.output).map(|()| true),
         Command::Scale(args) => block_on(scale::run(args, cli.output)),
         Command::Speed(args) => block_on(speed::run(args, cli.output)),
+        Command::Reads(args) => block_on(reads::run(args, cli.output)),
         Command::Straggler(args) => block_on(straggler::run(args, cli.output)),
         Command::Soak(args) => block_on(soak::run(args, cli.output)),
         Command::Age(args) => block_on(age::run(args, cli.output)),

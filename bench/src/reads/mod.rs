@@ -1,0 +1,156 @@
+//! `blockraft-bench reads`: the server's CPU time for each read, by the size of the blocks.
+//!
+//! Every program gets the same token transfers. Requests go one at a time over one connection and rotate through the blocks, so
+//! caches are as warm as their limits allow.
+
+mod node;
+mod report;
+mod rows;
+
+use crate::{
+    generate::{GenArgs, Kind, generate},
+    output::Format,
+    process::{blockraft_binary, scratch_dir},
+    scenario::Scenario,
+    workload::Workload,
+};
+use anyhow::Context;
+use clap::{Args, value_parser};
+use nix::sys::resource::{Resource::RLIMIT_NOFILE, getrlimit, setrlimit};
+use node::Node;
+use report::Report;
+use rows::{RARE, SPAN, UNUSED};
+use serde_json::json;
+use std::path::PathBuf;
+
+/// The name of anvil's column.
+const ANVIL: &str = "anvil";
+/// The largest blocks whose receipts and notifications anvil produces in seconds. Its time for them is quadratic.
+const ANVIL_SIZE_MAX: usize = 500;
+/// The blocks that are mined for each of the three rows of subscribers, and without subscribers.
+const SUBSCRIBED_BLOCK_COUNT: usize = 3;
+
+/// `blockraft-bench reads`
+#[derive(Args, Debug)]
+pub(crate) struct ReadsArgs {
+    /// The `blockraft` program under test; the one beside this program when absent.
+    #[arg(long, value_name = "PROGRAM")]
+    bin: Option<PathBuf>,
+    /// The `blockraft` program to compare with, such as the previous release.
+    #[arg(long, value_name = "PROGRAM")]
+    baseline: Option<PathBuf>,
+    /// The anvil program to compare with (npm package `@foundry-rs/anvil`).
+    #[arg(long, value_name = "PROGRAM")]
+    anvil: Option<PathBuf>,
+    /// Transactions in a block. Each size gets its own chain.
+    #[arg(long, value_delimiter = ',', default_value = "10,500,5000", value_parser = value_parser!(u16).range(3..=10_000))]
+    sizes: Vec<u16>,
+    /// WebSocket connections of the rows of subscribers.
+    #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u16).range(1..=5_000))]
+    subscribers: u16,
+    /// RPC port of the nodes.
+    #[arg(long, default_value_t = 19_700, value_parser = value_parser!(u16).range(1..))]
+    port: u16,
+    /// Also writes the report as JSON to this file.
+    #[arg(long)]
+    report: Option<PathBuf>,
+}
+
+/// Runs the command. A wrong response fails it, but the figures never do.
+pub(crate) async fn run(args: &ReadsArgs, format: Format) -> anyhow::Result<bool> {
+    let tested = blockraft_binary(args.bin.as_deref())?;
+    let (soft, hard) = getrlimit(RLIMIT_NOFILE)?;
+    setrlimit(RLIMIT_NOFILE, soft.max(4 * u64::from(args.subscribers)).min(hard), hard)?;
+    let scenario = Scenario {
+        dir: scratch_dir("reads")?,
+        is_temporary: true,
+        report: args.report.clone(),
+        format,
+    };
+    let programs = [
+        ("tested", Some(&tested)),
+        ("baseline", args.baseline.as_ref()),
+        (ANVIL, args.anvil.as_ref()),
+    ];
+    let measurement = async {
+        let mut report = Report::default();
+        for size in args.sizes.iter().copied().map(usize::from) {
+            let count = (size * (block_count(size) + 4 * SUBSCRIBED_BLOCK_COUNT)) as u64;
+            let workload = generate(&GenArgs { count, accounts: 10, ..GenArgs::of(Kind::Erc20) })?;
+            for (name, path) in programs {
+                let Some(path) = path else { continue };
+                let run = format!("{name}, blocks of {size}");
+                format.note(&run);
+                let mut node = Node::start(
+                    name,
+                    path,
+                    &scenario.dir.join(format!("{name}-{size}")),
+                    args.port,
+                )
+                .await?;
+                let measured =
+                    measure(&mut node, size, args.subscribers, &workload, &mut report).await;
+                node.stop()?;
+                measured.context(run)?;
+            }
+        }
+        Ok(report)
+    };
+    scenario.run(measurement).await
+}
+
+/// Returns the number of blocks that are read, a multiple of [`SPAN`].
+fn block_count(size: usize) -> usize {
+    (3_000 / size).clamp(1, 16) * SPAN
+}
+
+/// Builds the chain on a node, and measures every row.
+async fn measure(
+    node: &mut Node,
+    size: usize,
+    subscribers: u16,
+    workload: &Workload,
+    report: &mut Report,
+) -> anyhow::Result<()> {
+    node.set_up(&workload.setup).await?;
+    let (mut batches, mut blocks) = (workload.measured.chunks(size - 1), Vec::new());
+    for batch in batches.by_ref().take(block_count(size)) {
+        node.fill(batch).await?;
+        blocks.push(node.mine(size).await?);
+    }
+    let (name, is_slow) = (node.name, node.name == ANVIL && size > ANVIL_SIZE_MAX);
+    let (of_state, of_blocks) =
+        (rows::of_state(node, &blocks).await?, rows::of_blocks(node.user, &blocks));
+    node.wait_for_disk().await?;
+    for row in of_state.iter().chain(&of_blocks) {
+        if !(is_slow && row.method == "eth_getBlockReceipts") {
+            report.add(row.label, name, size, node.cost_ms(row).await?);
+        }
+    }
+    if !is_slow {
+        let mut next = || batches.by_ref().take(SUBSCRIBED_BLOCK_COUNT).collect::<Vec<_>>();
+        let alone = node.block_cost_ms(&next(), &[], 0, false).await?;
+        for (kind, params, is_notified) in [
+            ("newHeads", vec![json!("newHeads")], true),
+            ("logs", vec![json!("logs"), json!({"address": RARE})], true),
+            ("other logs", vec![json!("logs"), json!({"address": UNUSED})], false),
+        ] {
+            let cost =
+                node.block_cost_ms(&next(), &params, subscribers, is_notified).await? - alone;
+            report.add(
+                &format!("{subscribers} subscribers of {kind}, a block"),
+                name,
+                size,
+                cost.max(0.0),
+            );
+        }
+    }
+    // anvil keeps all blocks in memory.
+    if name != ANVIL {
+        node.seal().await?;
+        for row in &of_blocks {
+            report.add(row.label, &format!("{name}, sealed"), size, node.cost_ms(row).await?);
+        }
+    }
+    Ok(())
+}

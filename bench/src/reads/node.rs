@@ -1,0 +1,240 @@
+//! A node that mines on demand, and the measurement of its CPU time.
+
+use super::{
+    ANVIL,
+    rows::{MULTICALL, RARE, Row},
+};
+use crate::{
+    cpu::precise_cpu_ms,
+    genesis::CHAIN_ID,
+    http::Endpoint,
+    predeploys::predeploys,
+    process::{Process, child_processes, ensure_free},
+    rpc::{Client, REQUEST_TIMEOUT},
+    stats::median,
+    workload::SignedTx,
+};
+use alloy_primitives::{Address, B256, Bytes, U64};
+use anyhow::{Context, bail, ensure};
+use blockraft_primitives::limits::SEGMENT_BYTES;
+use jsonrpsee::{core::client::SubscriptionClientT, ws_client::WsClientBuilder};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+use tokio::time::{sleep, timeout};
+
+/// The least CPU time of a round of requests, in milliseconds.
+const ROUND_MS: f64 = 15.0;
+/// Background work has ended once a node is idle for this long.
+const IDLE_TIME: Duration = Duration::from_millis(300);
+/// An idle node uses less than this share of a core.
+const IDLE_CORE_SHARE: f64 = 0.04;
+/// The time within which BlockRaFT writes a block with transactions.
+const WRITE_DELAY: Duration = Duration::from_secs(5);
+/// The input of a transaction that fills a segment, in bytes.
+const FILLER_BYTES: usize = 120_000;
+
+/// A mined block.
+#[derive(Deserialize)]
+pub(super) struct Block {
+    pub(super) number: U64,
+    pub(super) transactions: Vec<B256>,
+}
+
+impl Block {
+    /// Returns a transfer at the end of the block. The very last transaction may be the call of [`RARE`].
+    pub(super) fn late_transfer(&self) -> B256 {
+        self.transactions[self.transactions.len() - 2]
+    }
+}
+
+/// `blockraft dev` or anvil.
+pub(super) struct Node {
+    pub(super) name: &'static str,
+    pub(super) client: Client,
+    /// The account that calls [`RARE`], and sends no transfers.
+    pub(super) user: Address,
+    process: Process,
+    /// The process that serves requests. It is a child if the program is a launcher, as npm's `anvil` is.
+    pid: u32,
+    port: u16,
+    datadir: PathBuf,
+}
+
+impl Node {
+    pub(super) async fn start(
+        name: &'static str,
+        program: &Path,
+        datadir: &Path,
+        port: u16,
+    ) -> anyhow::Result<Self> {
+        ensure_free(port)?;
+        let mut command = Command::new(program);
+        match name {
+            ANVIL => command.args(["--order", "fifo", "--prune-history", "16"]),
+            _ => command.args(["dev", "--datadir"]).arg(datadir),
+        };
+        // From Cancun on, loading the KZG setup would count towards the first reads.
+        command.args(["--hardfork", "shanghai", "--accounts", "20", "--gas-limit", "1000000000"]);
+        command.args(["--chain-id", &CHAIN_ID.to_string(), "--port", &port.to_string()]);
+        command.arg("--silent").env_remove("RUST_LOG");
+        let mut process = Process::start(&mut command, &datadir.with_extension("log"))?;
+        let mut client = Client::new(Endpoint::local(port));
+        process.wait_until_it_answers(client.endpoint(), "eth_chainId").await?;
+        let pid = child_processes(process.pid())?.pop().unwrap_or_else(|| process.pid());
+        let user = client
+            .call::<Vec<Address>>("eth_accounts", json!([]))
+            .await?
+            .pop()
+            .context("the node has no accounts")?;
+        Ok(Self { name, client, user, process, pid, port, datadir: datadir.to_owned() })
+    }
+
+    pub(super) fn stop(self) -> anyhow::Result<()> {
+        self.process.terminate()
+    }
+
+    /// Installs the contracts, and mines the workload's setup.
+    pub(super) async fn set_up(&mut self, setup: &[SignedTx]) -> anyhow::Result<()> {
+        let multicall = predeploys().into_iter().find(|(address, _)| *address == MULTICALL);
+        self.call("evm_setAutomine", json!([false])).await?;
+        self.call("anvil_setCode", json!([MULTICALL, multicall.and_then(|(_, it)| it.code)]))
+            .await?;
+        self.call("anvil_setCode", json!([RARE, "0x60bb5f5fa100"])).await?;
+        for tx in setup {
+            self.call("eth_sendRawTransaction", json!([tx.raw])).await?;
+            self.mine(1).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends the transactions of one block: these transfers, and a call of [`RARE`].
+    pub(super) async fn fill(&mut self, transfers: &[SignedTx]) -> anyhow::Result<()> {
+        for batch in transfers.chunks(500) {
+            let params = batch.iter().map(|tx| json!([tx.raw])).collect();
+            self.client.batch::<B256>("eth_sendRawTransaction", params).await?;
+        }
+        let call = json!([{"from": self.user, "to": RARE, "gas": "0x10000"}]);
+        self.call("eth_sendTransaction", call).await.map(drop)
+    }
+
+    /// Mines a block, which must have `count` transactions.
+    pub(super) async fn mine(&mut self, count: usize) -> anyhow::Result<Block> {
+        self.call("evm_mine", json!([])).await?;
+        let block: Block =
+            self.client.call("eth_getBlockByNumber", json!(["latest", false])).await?;
+        let mined = block.transactions.len();
+        ensure!(mined == count, "a block has {mined} of {count} transactions");
+        Ok(block)
+    }
+
+    /// Moves the blocks so far into a segment, and out of the 128 that stay in memory.
+    pub(super) async fn seal(&mut self) -> anyhow::Result<()> {
+        let data = Bytes::from(vec![0; FILLER_BYTES]);
+        let filler = json!([{"from": self.user, "to": self.user, "gas": "0x200000", "data": data}]);
+        for _ in 0..=(SEGMENT_BYTES as usize / FILLER_BYTES).max(128) {
+            self.call("eth_sendTransaction", filler.clone()).await?;
+            self.mine(1).await?;
+        }
+        for _ in 0..10 {
+            self.wait_for_disk().await?;
+            if self.datadir.join("chain/segments").read_dir()?.next().is_some() {
+                return self.settle(IDLE_TIME).await;
+            }
+        }
+        bail!("no segment was sealed in {}", self.datadir.display())
+    }
+
+    pub(super) async fn wait_for_disk(&self) -> anyhow::Result<()> {
+        sleep(WRITE_DELAY).await;
+        self.settle(IDLE_TIME).await
+    }
+
+    /// Returns the CPU time of a row's request, as the median of three rounds.
+    pub(super) async fn cost_ms(&mut self, row: &Row) -> anyhow::Result<f64> {
+        let (mut variants, mut rounds) = (row.variants.iter().cycle(), Vec::new());
+        for _ in 0..3 {
+            let before = self.cpu_ms()?;
+            for (count, params) in (1_u32..).zip(&mut variants) {
+                let result = self.call(row.method, params.clone()).await?;
+                let len = result.as_array().map(Vec::len);
+                ensure!(
+                    !result.is_null() && len == row.len,
+                    "{}: unexpected result {:.200}",
+                    row.label,
+                    result.to_string()
+                );
+                let used = self.cpu_ms()? - before;
+                if used >= ROUND_MS {
+                    rounds.push(used / f64::from(count));
+                    break;
+                }
+            }
+        }
+        Ok(median(rounds))
+    }
+
+    /// Returns the CPU time of mining a block while `count` clients have a subscription. It is the least of one block for each
+    /// batch, because background work falls into some of them.
+    pub(super) async fn block_cost_ms(
+        &mut self,
+        batches: &[&[SignedTx]],
+        params: &[Value],
+        count: u16,
+        is_notified: bool,
+    ) -> anyhow::Result<f64> {
+        let mut subscribers = Vec::new();
+        for _ in 0..count {
+            let client =
+                WsClientBuilder::default().build(format!("ws://127.0.0.1:{}", self.port)).await?;
+            let subscription = client
+                .subscribe::<Value, _>("eth_subscribe", params.to_vec(), "eth_unsubscribe")
+                .await?;
+            subscribers.push((client, subscription));
+        }
+        let mut least = f64::INFINITY;
+        for batch in batches {
+            self.fill(batch).await?;
+            self.settle(IDLE_TIME).await?;
+            let before = self.cpu_ms()?;
+            self.call("evm_mine", json!([])).await?;
+            if is_notified {
+                for (_, subscription) in &mut subscribers {
+                    timeout(REQUEST_TIMEOUT, subscription.next())
+                        .await
+                        .ok()
+                        .flatten()
+                        .context("a subscriber was not notified")??;
+                }
+            }
+            // Subscribers that a block does not concern give no sign of completion.
+            self.settle(IDLE_TIME / 10).await?;
+            least = least.min(self.cpu_ms()? - before);
+        }
+        Ok(least)
+    }
+
+    /// Waits until the node has been idle for a period.
+    async fn settle(&self, period: Duration) -> anyhow::Result<()> {
+        for _ in 0..500 {
+            let before = self.cpu_ms()?;
+            sleep(period).await;
+            if self.cpu_ms()? - before < period.as_secs_f64() * 1e3 * IDLE_CORE_SHARE {
+                return Ok(());
+            }
+        }
+        bail!("the node does not become idle")
+    }
+
+    async fn call(&mut self, method: &str, params: Value) -> anyhow::Result<Value> {
+        self.client.call(method, params).await
+    }
+
+    fn cpu_ms(&self) -> anyhow::Result<f64> {
+        precise_cpu_ms(self.pid).context("the node's CPU time cannot be read")
+    }
+}

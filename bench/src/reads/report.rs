@@ -1,0 +1,79 @@
+//! The table of `blockraft-bench reads`.
+
+use crate::scenario::ScenarioReport;
+use serde::Serialize;
+use std::fmt;
+
+/// All figures, in the order of their measurement.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Report {
+    cells: Vec<Cell>,
+}
+
+#[derive(Debug, Serialize)]
+struct Cell {
+    read: String,
+    column: String,
+    block_size: usize,
+    cpu_ms: f64,
+}
+
+impl Report {
+    pub(super) fn add(&mut self, read: &str, column: &str, block_size: usize, cpu_ms: f64) {
+        self.cells.push(Cell {
+            read: read.to_owned(),
+            column: column.to_owned(),
+            block_size,
+            cpu_ms,
+        });
+    }
+
+    /// Returns the distinct values of a field, in order of appearance.
+    fn distinct<'a, T: PartialEq>(&'a self, field: impl Fn(&'a Cell) -> T) -> Vec<T> {
+        let mut values = Vec::new();
+        for value in self.cells.iter().map(field) {
+            if !values.contains(&value) {
+                values.push(value);
+            }
+        }
+        values
+    }
+}
+
+impl ScenarioReport for Report {
+    fn is_passed(&self) -> bool {
+        !self.cells.is_empty()
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (columns, sizes) =
+            (self.distinct(|it| it.column.as_str()), self.distinct(|it| it.block_size));
+        let named: Vec<_> = sizes.iter().map(usize::to_string).collect();
+        writeln!(
+            f,
+            "Milliseconds of server CPU per request, for blocks of {} transactions.\n",
+            named.join("/")
+        )?;
+        write!(f, "| read | {} |\n|---{}|", columns.join(" | "), "|---".repeat(columns.len()))?;
+        for read in self.distinct(|it| it.read.as_str()) {
+            write!(f, "\n| {read} |")?;
+            for column in &columns {
+                let figure = |size: &usize| {
+                    let cell = self.cells.iter().find(|it| {
+                        it.read == read && it.column == *column && it.block_size == *size
+                    });
+                    match cell.map(|cell| cell.cpu_ms) {
+                        None => "-".to_owned(),
+                        Some(ms) if ms < 1.0 => format!("{ms:.2}"),
+                        Some(ms) if ms < 10.0 => format!("{ms:.1}"),
+                        Some(ms) => format!("{ms:.0}"),
+                    }
+                };
+                write!(f, " {} |", sizes.iter().map(figure).collect::<Vec<_>>().join("/"))?;
+            }
+        }
+        Ok(())
+    }
+}
