@@ -2,6 +2,7 @@
 
 mod dialect;
 mod flags;
+mod reads;
 mod suites;
 
 use crate::cluster::harness::{

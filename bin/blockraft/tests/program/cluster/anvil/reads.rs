@@ -1,0 +1,62 @@
+//! Reads that skip or reuse work stay right after test methods.
+
+use super::{Anvil, STRANGER};
+use serde_json::{Value, json};
+
+/// Multiplies slot 0 by three and adds the value, so the order of calls matters. Then calls `0xdead`.
+const MIXER: &str = "0x5f5460030234015f555f5f5f5f5f61dead5af100";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn trace_filter_finds_the_calls_of_code_that_a_sender_had_for_a_while() {
+    for command in ["dev", "anvil"] {
+        let node = Anvil::start_command(command, &["--hardfork", "shanghai"]);
+        let accounts = node.ask("eth_accounts", json!([])).await;
+        for (code, from) in [("0x", 0), ("0x", 1), (MIXER, 1), ("0x", 1), ("0x", 0)] {
+            node.ask("anvil_setCode", json!([accounts[0], code])).await;
+            node.ask("eth_sendTransaction", json!([{"from": accounts[from], "to": accounts[0]}]))
+                .await;
+        }
+        let filter = json!([{"fromBlock": "0x0", "toBlock": "0x5", "fromAddress": [accounts[0]]}]);
+        let calls = node.ask("trace_filter", filter).await;
+        let blocks: Value =
+            calls.as_array().unwrap().iter().map(|it| it["blockNumber"].clone()).collect();
+        assert_eq!(blocks, json!([1, 3, 5]), "{command}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pending_states_and_traces_follow_edits_reverts_and_the_order_of_fees() {
+    let node = Anvil::start(&["--no-mining", "--hardfork", "shanghai"]);
+    let accounts = node.ask("eth_accounts", json!([])).await;
+    node.ask("anvil_setCode", json!([STRANGER, MIXER])).await;
+    // With a fixed timestamp, the clock does not discard the pending block.
+    node.ask("anvil_setBlockTimestampInterval", json!([1])).await;
+    let slot = async |tag: &str| node.ask("eth_getStorageAt", json!([STRANGER, "0x0", tag])).await;
+    for (gwei, edited_at) in [([9_u64, 9, 8], 0), ([9, 9, 8], 2), ([7, 8, 9], 0), ([9, 7, 8], 1)] {
+        let snapshot = node.ask("evm_snapshot", json!([])).await;
+        let mut pending = Value::Null;
+        for (at, gwei) in gwei.into_iter().enumerate() {
+            if at == edited_at {
+                node.ask(
+                    "anvil_setStorageAt",
+                    json!([STRANGER, "0x0", format!("{:#066x}", at + 1)]),
+                )
+                .await;
+            }
+            let (value, price) = (format!("{at:#x}"), format!("{:#x}", gwei * 1_000_000_000));
+            let tx = json!({"from": accounts[at], "to": STRANGER, "gas": "0x20000", "value": value, "gasPrice": price});
+            node.ask("eth_sendTransaction", json!([tx])).await;
+            pending = slot("pending").await;
+        }
+        node.ask("evm_mine", json!([])).await;
+        assert_eq!(slot("latest").await, pending, "{gwei:?}");
+        let tracer = json!({"tracer": "prestateTracer"});
+        let whole = node.ask("debug_traceBlockByNumber", json!(["latest", tracer])).await;
+        for at in [2, 1] {
+            let trace =
+                node.ask("debug_traceTransaction", json!([whole[at]["txHash"], tracer])).await;
+            assert_eq!(trace, whole[at]["result"]);
+        }
+        node.ask("evm_revert", json!([snapshot])).await;
+    }
+}
