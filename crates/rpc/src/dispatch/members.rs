@@ -33,17 +33,18 @@ impl MemberCalls {
     pub fn answer<'a>(&'a self, request: &'a str) -> BoxFuture<'a, Option<String>> {
         // Boxed here and below, so that the crates of callers do not compile the dispatcher again.
         Box::pin(async move {
-            let Ok(call) = serde_json::from_str::<Request<'_>>(request) else {
-                return self.1.upgrade()?.respond(request).await;
-            };
-            if !FORWARDED_METHODS.contains(&call.method_name()) {
-                return None;
-            }
             // The caller runs beside Raft's tasks, and a response may hold the logs of many blocks.
-            let (dispatcher, request) = (self.0.upgrade()?, request.to_owned());
-            let runtime = dispatcher.api.workers.runtime.clone();
-            let task = runtime
-                .spawn(async move { dispatcher.respond(request.as_bytes(), None, None).await });
+            let (dispatcher, filters) = (self.0.upgrade()?, self.1.upgrade()?);
+            let (runtime, request) = (dispatcher.api.workers.runtime.clone(), request.to_owned());
+            let task = runtime.spawn(async move {
+                let Ok(call) = serde_json::from_str::<Request<'_>>(&request) else {
+                    return filters.respond(&request).await;
+                };
+                if !FORWARDED_METHODS.contains(&call.method_name()) {
+                    return None;
+                }
+                dispatcher.respond(request.as_bytes(), None, None).await
+            });
             AbortOnDropHandle::new(task).await.ok()?
         })
     }
