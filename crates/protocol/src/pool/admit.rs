@@ -318,7 +318,7 @@ fn is_reserved(tx: &Transaction, sender: &Sender, version: ClusterVersion) -> bo
     let neighbour = if version < ClusterVersion::V4 {
         sender.slots.front()
     } else if tx.is_eip4844() {
-        sender.slots_from(tx.nonce()).next().or(sender.slots.back())
+        sender.slots_from(tx.nonce()).next().or_else(|| sender.slots.back())
     } else {
         sender.slots.range(..sender.position(tx.nonce().saturating_add(1))).next_back()
     };
