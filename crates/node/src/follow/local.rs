@@ -8,9 +8,10 @@ use blockraft_primitives::{ChainSpec, SignerEngine};
 use blockraft_protocol::{LocalChain, final_height};
 use blockraft_replica::Origin;
 
-/// Returns whether a block is final at once, as those of a BlockRaFT cluster, of IBFT and of QBFT are.
+/// Returns whether a block is final at once, as those of a BlockRaFT cluster, of IBFT and of QBFT are. A payload that a
+/// cluster has built for a consensus client is not: it has the mark, but no [`Origin`].
 pub(super) fn has_instant_finality(spec: &ChainSpec, header: &Header) -> bool {
-    spec.foreign_engine(header).map_or_else(|| Origin::is_marked(header), SignerEngine::is_final)
+    spec.foreign_engine(header).map_or_else(|| Origin::of(header).is_some(), SignerEngine::is_final)
 }
 
 impl LocalChain for Chain {
@@ -36,5 +37,19 @@ impl LocalChain for Chain {
 
     fn oldest(&self) -> u64 {
         self.store.oldest_state().max(self.store.genesis().header.number)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn own_blocks_are_final_at_once_and_payloads_are_not() {
+        let spec = ChainSpec::new(&Default::default()).unwrap();
+        let is_final =
+            |extra_data| has_instant_finality(&spec, &Header { extra_data, ..Header::default() });
+        assert!(is_final(Origin { term: 1, proposer: 1 }.extra_data()));
+        assert!(!is_final(b"blockraft".as_slice().into()));
     }
 }
