@@ -8,6 +8,13 @@ from contextlib import suppress
 from harness import SIGNERS, Background, Proxy, RpcError, leader_of, sign, until
 
 ALICE, BOB = SIGNERS[:2]
+# Init code that returns 30,000 bytes, which is more than EIP-170 allows.
+LARGE_CONTRACT = "0x6175305ff3"
+
+
+def without(prefix):
+    """Returns a proxy's hook that rejects the methods with this prefix."""
+    return lambda call: {"error": {"code": -32601, "message": "no such method"}} if call["method"].startswith(prefix) else None
 
 
 def stop_blocks(upstream):
@@ -54,6 +61,26 @@ def test_a_take_over_needs_every_url_and_the_forwarder(test):
     assert f"the head of {forwarder.host} is block" in test.run("take-over", "--datadir", node.datadir, succeeds=False)
     forwarder.hook, second.refusal = lambda _call: None, lambda: 403
     assert f"the head of {second.host} was not checked" in test.run("take-over", "--datadir", node.datadir, succeeds=False)
+    second.refusal = first.refusal
+    second.hook = forwarder.hook = without("txpool_")
+    assert f"the pool of {forwarder.host} was not" in test.run("take-over", "--datadir", node.datadir, succeeds=False)
+    forwarder.hook = first.hook
+    assert f"the pool of {second.host} was not" in test.run("take-over", "--datadir", node.datadir)
+
+
+def test_the_operator_repeats_the_settings_that_an_upstream_does_not_serve(test):
+    upstream = test.dev()
+    proxy = Proxy(test, upstream)
+    node = test.follower(proxy.url)
+    upstream.call("evm_mine")
+    node.reach(upstream)
+    change = ["settings", "set", "--code-size-limit", 40_000, "--datadir"]
+    assert "change them there" in test.run(*change, node.datadir, succeeds=False)
+    proxy.hook = without("blockraft_")
+    for member in (node, upstream):
+        test.run(*change, member.datadir)
+    assert node.receipt(node.send(sign(ALICE, 0, to=None, data=LARGE_CONTRACT, gas=16_000_000)))["status"] == "0x1"
+    assert "no upstream serves its settings" in test.run("take-over", "--at", node.block()["hash"], "--datadir", node.datadir)
 
 
 def test_the_leader_is_killed_at_each_step_of_a_take_over(test):
@@ -112,8 +139,7 @@ def test_an_export_has_the_settings_only_if_its_blocks_need_them(test):
     node, file = test.dev(), test.folder / "chain.rlp"
     test.run("settings", "set", "--code-size-limit", 40_000, "--senders", ALICE.address, "--datadir", node.datadir)
     node.receipt(node.send(sign(ALICE, 0)))
-    # The init code returns 30,000 bytes, which is more than EIP-170 allows.
-    node.receipt(node.send(sign(ALICE, 1, to=None, data="0x6175305ff3", gas=16_000_000)))
+    node.receipt(node.send(sign(ALICE, 1, to=None, data=LARGE_CONTRACT, gas=16_000_000)))
     head = node.head()
     node.kill(signal.SIGTERM)
     for last, not_carried in [(head - 1, ["codeSizeLimit", "senders allowlist"]), (head, ["senders allowlist"])]:

@@ -16,16 +16,15 @@ pub(super) enum BlockMaker {
     Signers,
     /// A followed BlockRaFT cluster, whose settings replace the local ones.
     Cluster,
-    /// A followed BlockRaFT cluster whose next block is invalid here. Release 0.2.0 does not serve its settings, so the operator
-    /// must repeat them.
-    ClusterWithOtherRules,
+    /// A followed BlockRaFT cluster that does not serve its settings, such as one of 0.2.0. The operator must repeat them.
+    ClusterWithoutSettings,
     /// Any other followed or imported network.
     Network,
 }
 
 impl BlockMaker {
-    /// Returns the maker for a node that started in `mode`. `is_halted` says that following has stopped before an invalid block.
-    pub(super) fn of(store: &Store, mode: ChainMode, is_halted: bool) -> Self {
+    /// Returns the maker for a node that started in `mode`. A followed cluster is assumed to serve its settings.
+    pub(super) fn of(store: &Store, mode: ChainMode) -> Self {
         let (settings, head) = (store.settings(), store.head());
         let is_following = settings.expects_foreign_blocks(mode == ChainMode::Follower);
         let is_clusters =
@@ -33,18 +32,17 @@ impl BlockMaker {
         match mode {
             ChainMode::ConsensusClient => Self::ConsensusClient,
             _ if !is_following && mode != ChainMode::ReadOnly => Self::Own,
-            _ if is_clusters && is_halted => Self::ClusterWithOtherRules,
             _ if is_clusters => Self::Cluster,
             _ if settings.spec().signers().is_some() => Self::Signers,
             _ => Self::Network,
         }
     }
 
-    /// Returns the reason why a change is refused, if it is.
-    pub(super) fn refusal(self, change: &SettingsChange) -> Option<&'static str> {
+    /// Returns the reason why a change is refused, if it is. `is_halted` says that following has stopped before an invalid block.
+    pub(super) fn refusal(self, change: &SettingsChange, is_halted: bool) -> Option<&'static str> {
         // No field is skipped with `..`, so that a new setting must be classified here.
         let SettingsChange {
-            from_block: _,
+            from_block,
             senders: _,
             deployers: _,
             gas_limit,
@@ -69,21 +67,27 @@ impl BlockMaker {
             || free_gas.is_some()
             || !forks.is_empty()
             || !blob_schedule.is_empty();
+        let frees_gas = *free_gas == Some(true);
+        let changes_execution =
+            *install_contracts || chain_id.is_some() || code_size_limit.is_some() || frees_gas;
         const ADOPTED: &str = "this cluster follows another chain, whose settings replace its own: change them there, or run `blockraft take-over` first";
         const FOREIGN: &str = "this cluster follows another chain or has imported it, and the change would make that chain's blocks \
              invalid: run `blockraft take-over` first";
         match self {
             Self::Own => None,
-            Self::ConsensusClient if is_upgrade || code_size_limit.is_some() || free_gas.is_some() => Some(
-                "a consensus client's payloads have Ethereum's rules: only `--fork` and `--blobs` change them",
+            Self::ConsensusClient if changes_execution => Some(
+                "a consensus client's payloads have Ethereum's rules: only `--fork`, `--hardfork` and `--blobs` change them",
             ),
             Self::ConsensusClient => sets_attributes.then_some(
                 "the consensus client chooses this chain's block times and fee recipient: configure them there",
             ),
             Self::Cluster => (sets_building || sets_rules).then_some(ADOPTED),
-            Self::ClusterWithOtherRules => (sets_building || hardfork.is_some()).then_some(ADOPTED),
+            Self::ClusterWithoutSettings if *install_contracts && from_block.is_none() && !is_halted => Some(
+                "contracts must be installed in the same block as on the followed chain: name it with `--from-block`",
+            ),
+            Self::ClusterWithoutSettings => hardfork.is_some().then_some(FOREIGN),
             Self::Signers => is_upgrade.then_some(FOREIGN),
-            Self::Network => (is_upgrade || *free_gas == Some(true)).then_some(FOREIGN),
+            Self::Network => (is_upgrade || (frees_gas && !is_halted)).then_some(FOREIGN),
         }
     }
 }
@@ -97,27 +101,34 @@ mod tests {
 
     #[test]
     fn every_setting_is_accepted_or_refused_in_every_mode() {
-        let makers = [Own, ConsensusClient, Signers, Network, Cluster, ClusterWithOtherRules];
+        let makers = [Own, ConsensusClient, Signers, Network, Cluster, ClusterWithoutSettings];
         let blobs = json!({ "target": 1, "max": 2, "baseFeeUpdateFraction": 3 });
-        // One character for each maker: `+` is accepted, `-` is refused.
+        // One character for each maker: `+` is accepted, `-` is refused, `h` is accepted only while following is halted.
         for (change, expected) in [
-            (json!({ "gasLimit": 1 }), "++++--"),
-            (json!({ "minPriorityFee": 1 }), "++++--"),
-            (json!({ "blockTimeMs": 1 }), "+-++--"),
-            (json!({ "emptyBlockTimeMs": 1 }), "+-++--"),
-            (json!({ "feeRecipient": Address::ZERO }), "+-++--"),
+            (json!({ "gasLimit": 1 }), "++++-+"),
+            (json!({ "minPriorityFee": 1 }), "++++-+"),
+            (json!({ "blockTimeMs": 1 }), "+-++-+"),
+            (json!({ "emptyBlockTimeMs": 1 }), "+-++-+"),
+            (json!({ "feeRecipient": Address::ZERO }), "+-++-+"),
             (json!({ "codeSizeLimit": 1 }), "+-++-+"),
             (json!({ "forks": { "osakaTime": 1 } }), "++++-+"),
             (json!({ "blobSchedule": { "bpo1": blobs } }), "++++-+"),
-            (json!({ "freeGas": true }), "+-+--+"),
-            (json!({ "installContracts": true }), "+----+"),
+            (json!({ "freeGas": true }), "+-+h-+"),
+            (json!({ "installContracts": true }), "+----h"),
+            (json!({ "installContracts": true, "fromBlock": 9 }), "+----+"),
             (json!({ "chainId": 1 }), "+----+"),
-            (json!({ "hardfork": { "key": "osakaTime", "time": 0 } }), "+-----"),
+            (json!({ "hardfork": { "key": "osakaTime", "time": 0 } }), "++----"),
             (json!({ "senders": AllowlistChange::Any }), "++++++"),
             (json!({ "deployers": AllowlistChange::Any }), "++++++"),
         ] {
             let change: SettingsChange = serde_json::from_value(change).unwrap();
-            let got = makers.map(|maker| if maker.refusal(&change).is_none() { '+' } else { '-' });
+            let got = makers.map(|maker| {
+                match [false, true].map(|is_halted| maker.refusal(&change, is_halted)) {
+                    [None, None] => '+',
+                    [_, None] => 'h',
+                    _ => '-',
+                }
+            });
             assert_eq!(String::from_iter(got), expected, "{change:?}");
         }
     }

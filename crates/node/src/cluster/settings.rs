@@ -18,6 +18,7 @@ use crate::{
 use alloy_consensus::Header;
 use alloy_primitives::Address;
 use blockraft_api::{AllowlistBackend, AllowlistChangeError, async_trait};
+use blockraft_fork::Upstream;
 use blockraft_primitives::{
     AllowlistChange, AllowlistError, Allowlists, ClusterOptions, ClusterVersion, LogEntry, NodeId,
     SettingsChange, SettingsContent, SettingsEntry, SettingsError, SourceChange,
@@ -26,8 +27,9 @@ use blockraft_primitives::{
 use blockraft_raft::{HandlerError, ProposeError};
 use blockraft_replica::EntryResult;
 use bytes::Bytes;
-use futures::FutureExt;
+use futures::{FutureExt, future::join_all};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{
     sync::Mutex,
@@ -154,6 +156,8 @@ impl LeaderRequest for SettingsChange {
 
 /// How long a leader waits for the entries of earlier terms before it validates a change.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time that a change waits to learn whether a followed cluster serves its settings.
+const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
 /// The first delay before a leader checks again whether all members respond.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 /// The longest delay before a leader checks again whether all members respond.
@@ -170,6 +174,8 @@ pub(crate) struct SettingsService {
     /// Whether this node turns its chain into a development chain, as `dev` and `anvil` do. A member's genesis file alone must
     /// not: a replacement member with another file would open the test methods of a running cluster.
     pub(crate) development: bool,
+    /// The URLs of `--follow`.
+    pub(crate) upstreams: Vec<Arc<Upstream>>,
 }
 
 impl SettingsService {
@@ -288,7 +294,7 @@ impl SettingsService {
         if self.peers.read_barrier(Instant::now() + BARRIER_TIMEOUT).await.is_err() {
             return Reply::NotLeader;
         }
-        if let Some(reason) = self.block_maker().refusal(request) {
+        if let Some(reason) = self.refusal(request).await {
             return Reply::Refused(reason.to_owned());
         }
         if let Err(reason) = self.check_free_gas(request).await {
@@ -306,8 +312,34 @@ impl SettingsService {
     }
 
     fn block_maker(&self) -> BlockMaker {
+        BlockMaker::of(&self.chain.store, self.monitor.mode)
+    }
+
+    /// Returns the reason why a change cannot work with the source of this chain's blocks, if there is one.
+    async fn refusal(&self, request: &SettingsChange) -> Option<&'static str> {
         let is_halted = self.monitor.follow_status().is_some_and(|it| it.invalid_block.is_some());
-        BlockMaker::of(&self.chain.store, self.monitor.mode, is_halted)
+        let maker = self.block_maker();
+        let reason = maker.refusal(request, is_halted)?;
+        if maker == BlockMaker::Cluster && self.upstream_lacks_settings().await {
+            return BlockMaker::ClusterWithoutSettings.refusal(request, is_halted);
+        }
+        Some(reason)
+    }
+
+    /// Returns whether a followed URL rejects `blockraft_settings`, and none serves it.
+    async fn upstream_lacks_settings(&self) -> bool {
+        let mut requests = Vec::new();
+        for upstream in &self.upstreams {
+            requests.push(timeout(
+                UPSTREAM_TIMEOUT,
+                upstream.request::<Value>("blockraft_settings", json!([])),
+            ));
+        }
+        let responses: Vec<_> = join_all(requests).await.into_iter().flatten().collect();
+        responses.iter().all(Result::is_err)
+            && responses
+                .iter()
+                .any(|response| matches!(response, Err(error) if error.is_unsupported()))
     }
 
     /// Validates a request against the current settings and proposes it. It tries again if another entry changes them first.
@@ -359,6 +391,11 @@ impl SettingsService {
         if let Some(upgrade) = &mut change.hardfork {
             let now_ms = 1000 * clock::unix_seconds();
             upgrade.time = self.chain.store.development().controls.timestamp(now_ms, head, 0);
+            // Payloads install no contracts, so the record must name only the forks.
+            if self.monitor.mode == ChainMode::ConsensusClient {
+                change.forks.extend(upgrade.activations(self.chain.store.settings().spec(), head));
+                change.hardfork = None;
+            }
         }
         change
     }

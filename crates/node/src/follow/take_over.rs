@@ -19,7 +19,7 @@ use blockraft_replica::{Origin, admission_rules};
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// The result of a take-over.
@@ -117,7 +117,7 @@ impl FollowService {
             return;
         }
         for source in &self.sources.blocks {
-            if source.last_head().is_some_and(|head| head.id() == checks.head)
+            if source.header(checks.head.number.into()).await.is_ok_and(|it| it.id() == checks.head)
                 && let Ok(json) = source.upstream.request("blockraft_settings", json!([])).await
             {
                 if let Err(reason) = self.adopt(json).await {
@@ -126,6 +126,10 @@ impl FollowService {
                 return;
             }
         }
+        checks.warn(
+            "no upstream serves its settings: check this cluster's with `blockraft settings show`"
+                .to_owned(),
+        );
     }
 
     /// Returns the pooled transactions of all URLs.
@@ -139,11 +143,13 @@ impl FollowService {
             return Ok(Vec::new());
         }
         let mut pooled = Vec::new();
+        let forwarder = self.sources.forwarder.as_ref();
         for (source, content) in sources.into_iter().zip(contents) {
             let unread = format!("the pool of {} was not copied", source.host());
             match content {
                 Some(transactions) => pooled.extend(transactions),
-                // Transactions that clients were promised may be in this pool alone.
+                None if forwarder.is_some_and(|it| !Arc::ptr_eq(it, source)) => checks.warn(unread),
+                // This URL takes transactions, so acknowledged ones may be in its pool alone.
                 None => checks.require_at(unread)?,
             }
         }

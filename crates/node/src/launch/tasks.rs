@@ -314,6 +314,7 @@ impl Launcher<'_> {
             peers: self.peers.clone(),
             monitor: self.monitor.clone(),
             changing: Arc::default(),
+            upstreams: self.config.follow.upstreams.clone(),
             development: self.mode == ChainMode::Development && self.config.development.is_some(),
         };
         self.chain.report_settings();
