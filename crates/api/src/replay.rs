@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// A block together with the state that it reads. `blockraft_replayUpload` takes its RLP.
 #[derive(Clone, Debug, RlpEncodable, RlpDecodable)]
+#[rlp(trailing)]
 pub struct ReplayBlock {
     /// A genesis file with the rules of its chain.
     pub genesis: Bytes,
@@ -22,6 +23,8 @@ pub struct ReplayBlock {
     pub state: StateDiff,
     /// Hashes of the blocks before it, the parent's first; zero where it reads none.
     pub block_hashes: Vec<B256>,
+    /// The JSON of the client variant that a signers' block needs, unless it is the default one.
+    pub variant: Option<Bytes>,
 }
 
 /// The result of `blockraft_replayBlock`: one execution of the block.

@@ -45,12 +45,16 @@ impl StagedBlock {
     fn decode(rlp: &[u8]) -> Result<Self, Box<dyn Error>> {
         let block: ReplayBlock = alloy_rlp::decode_exact(rlp)?;
         let genesis = ClusterGenesis::from_file(&block.genesis[..])?;
+        let mut record = SettingsRecord::default();
+        if let Some(variant) = &block.variant {
+            record.foreign.set_variant(0, serde_json::from_slice(variant)?);
+        }
         let mut state = MemoryState::default();
         state.apply(&block.state);
         state.block_hashes.extend((0..block.header.number).rev().zip(block.block_hashes));
         Ok(Self {
             hash: keccak256(rlp),
-            spec: Settings::new(&genesis, SettingsRecord::default())?.spec().clone(),
+            spec: Settings::new(&genesis, record)?.spec().clone(),
             state,
             header: Arc::new(block.header),
             transactions: decode_transactions(&mut &block.transactions[..])?,

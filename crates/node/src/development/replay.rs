@@ -136,6 +136,7 @@ mod tests {
             withdrawals: vec![Default::default()],
             state: Default::default(),
             block_hashes: vec![B256::repeat_byte(1)],
+            variant: None,
         };
         wire::golden(
             Kind::Replay,

@@ -12,7 +12,7 @@ use anyhow::{Context, bail};
 use blockraft_api::{ReplayBlock, ReplayRound};
 use blockraft_fork::{ForkError, Upstream, UpstreamOptions};
 use blockraft_primitives::{
-    AccountChange, AccountDiff, MemoryState, SlotChange, StateDiff, encode_transactions,
+    AccountChange, AccountDiff, MemoryState, SlotChange, StateDiff, Variant, encode_transactions,
 };
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -108,7 +108,12 @@ impl Cluster {
     }
 
     /// Sends a block with its state, and returns the hash that names it.
-    pub(super) fn upload(&self, block: &PreparedBlock, header: &Header) -> anyhow::Result<B256> {
+    pub(super) fn upload(
+        &self,
+        block: &PreparedBlock,
+        header: &Header,
+        variant: Option<&Variant>,
+    ) -> anyhow::Result<B256> {
         let state = block.state.known();
         let earlier = (0..header.number).rev().take(256);
         let rlp = alloy_rlp::encode(ReplayBlock {
@@ -120,6 +125,7 @@ impl Cluster {
             block_hashes: earlier
                 .map(|number| state.block_hashes.get(&number).copied().unwrap_or_default())
                 .collect(),
+            variant: variant.map(serde_json::to_vec).transpose()?.map(Bytes::from),
         });
         for (index, piece) in rlp.chunks(PIECE_BYTES).enumerate() {
             let params = json!([index * PIECE_BYTES, Bytes::copy_from_slice(piece)]);

@@ -20,7 +20,7 @@ use blockraft_fork::WitnessState;
 use blockraft_node::{
     BlockFeedback, PartitionMap, PlanMode, PlanOptions, Planner, Worker, gas_used_of,
 };
-use blockraft_primitives::{ChainSpec, Receipt, Transaction};
+use blockraft_primitives::{ChainSpec, Receipt, Transaction, Variant};
 use blockraft_validation::receipts_root_and_bloom;
 use nix::time::{ClockId, clock_gettime};
 use rayon::prelude::*;
@@ -90,7 +90,8 @@ impl Set {
 
     fn rounds(&self, block: &PreparedBlock, report: &mut BlockReport) -> Result<(), Stop> {
         let variant = self.other_variant(block);
-        let spec = variant.as_ref().unwrap_or(&self.spec);
+        let other_spec = variant.clone().map(|variant| self.spec.with_variant(0, variant));
+        let spec = other_spec.as_ref().unwrap_or(&self.spec);
         let (header, serial) = Self::first_repetition(spec, block)?;
         if let Some(witness) = &block.witness {
             check_state_root(witness, &header, &serial)?;
@@ -101,7 +102,9 @@ impl Set {
         let (upload_seconds, upload) = measure_seconds(|| {
             self.cluster
                 .as_ref()
-                .map(|cluster| cluster.upload(block, &header).map(|hash| (cluster, hash)))
+                .map(|cluster| {
+                    cluster.upload(block, &header, variant.as_ref()).map(|hash| (cluster, hash))
+                })
                 .transpose()
         });
         let upload = upload.map_err(Stop::NoCluster)?;
@@ -168,8 +171,8 @@ impl Set {
         }
     }
 
-    /// Returns the rules under which a signers' block matches its header, if they are not those of the default client variant.
-    fn other_variant(&self, block: &PreparedBlock) -> Option<ChainSpec> {
+    /// Returns the client variant under which a signers' block matches its header, unless it is the default one.
+    fn other_variant(&self, block: &PreparedBlock) -> Option<Variant> {
         let matches_header = |spec: &ChainSpec| {
             Self::first_repetition(spec, block).is_ok_and(|(header, serial)| {
                 block
@@ -182,7 +185,9 @@ impl Set {
         if variants.is_empty() || matches_header(&self.spec) {
             return None;
         }
-        variants.into_iter().map(|variant| self.spec.with_variant(0, variant)).find(matches_header)
+        variants
+            .into_iter()
+            .find(|variant| matches_header(&self.spec.with_variant(0, variant.clone())))
     }
 
     /// Returns the reference executor's result and the header that it was checked against. If the pre-state lacks the request

@@ -72,8 +72,10 @@ async fn each_clients_blocks_are_imported_followed_traced_and_replayed() {
         replay
             .args(["--genesis", &chain.write_genesis(&datadir), "--pack"])
             .arg(dir.path().join("pack"));
-        let output = replay.output().unwrap();
-        assert!(output.status.success(), "{output:?}");
+        for flags in [&[][..], &["--nodes", "2"]] {
+            let output = replay.args(flags).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+        }
         let slots = chain.accounts[&RECORDER].storage.as_ref().unwrap();
         for member in [&imported, &follower] {
             for block in &chain.blocks {
