@@ -1,6 +1,6 @@
 //! The entries of a genesis file's `transitions`, to which the operators of Besu and GoQuorum add while their chain runs.
 
-use super::{ENGINE_KEYS, config::is_timestamp};
+use super::{Deviation, ENGINE_KEYS, config::is_timestamp};
 use crate::{
     ChainSpec, ClusterGenesis,
     genesis::values::{field, member, number},
@@ -12,6 +12,8 @@ use serde_json::Value;
 
 /// The key of `config` that holds the transitions.
 pub(super) const TRANSITIONS_KEY: &str = "transitions";
+/// The lowest `block` that is plausible as a timestamp: a date in 2001.
+const TIMESTAMP_MIN: u64 = 1_000_000_000;
 
 /// An entry of `transitions`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,11 +45,18 @@ impl Transition {
         number(member(&self.values, "block")?)
     }
 
-    /// Returns whether the transition affects only blocks after `head`, under every variant.
+    /// Returns whether the transition affects only blocks after `head`. A low `block` is a height even from Shanghai on, unless
+    /// a stored block was executed with [`Deviation::TimedTransitions`].
     pub fn is_after(&self, spec: &ChainSpec, head: &Header) -> bool {
+        let is_timed_chain = spec
+            .foreign()
+            .variants
+            .values()
+            .any(|variant| variant.contains(&Deviation::TimedTransitions));
         self.block().is_some_and(|block| {
-            block > head.number
-                && (block > head.timestamp || !is_timestamp(spec.config(), &self.engine, block))
+            let is_timed = (is_timed_chain || block >= TIMESTAMP_MIN)
+                && is_timestamp(spec.config(), &self.engine, block);
+            block > head.number && (block > head.timestamp || !is_timed)
         })
     }
 }

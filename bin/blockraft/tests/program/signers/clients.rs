@@ -9,8 +9,9 @@ use alloy_eips::eip2935::HISTORY_STORAGE_ADDRESS;
 use alloy_primitives::{Address, B256};
 use blockraft_execution::{BlockAttributes, next_header};
 use blockraft_primitives::{
-    ClusterGenesis,
+    ClusterGenesis, Deviation,
     SignerEngine::{Ibft1, Qbft},
+    Transition,
 };
 use blockraft_validation::{HeaderRules, check_header};
 use serde_json::json;
@@ -135,6 +136,28 @@ async fn a_follower_takes_only_future_transitions_and_keeps_them_in_its_log() {
     let error = command(&datadir, &[&["node", "--rpc-addr", "127.0.0.1:0"], &flags[..]].concat())
         .unwrap_err();
     assert!(error.contains("only those that begin after its head"), "{error}");
+}
+
+#[test]
+fn a_transition_after_shanghai_may_name_a_future_height_or_time() {
+    let chain = besu();
+    let by_height = ClusterGenesis::from_file(chain.genesis.to_string().as_bytes()).unwrap().spec;
+    let by_time = by_height.with_variant(1, [Deviation::TimedTransitions].into());
+    let (number, time) = (chain.head.number, chain.head.timestamp);
+    for (block, expected) in [
+        (number, [false; 2]),
+        (number + 1, [true, false]),
+        (time, [false; 2]),
+        (time + 1, [true; 2]),
+    ] {
+        let transition =
+            Transition { engine: "qbft".to_owned(), values: json!({ "block": block }) };
+        assert_eq!(
+            [&by_height, &by_time].map(|spec| transition.is_after(spec, &chain.head)),
+            expected,
+            "{block}"
+        );
+    }
 }
 
 #[test]
