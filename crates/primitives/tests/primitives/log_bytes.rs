@@ -5,7 +5,7 @@ use alloy_eips::Encodable2718;
 use alloy_primitives::{Address, B256, Bytes, Log, LogData, Signature, TxKind, U256, keccak256};
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, AdmissionId, AdmitBatch, BlockEntry, DropReason,
-    DroppedTransaction, LogEntry, Receipt, SlotChange, StateDiff, Transaction,
+    DroppedTransaction, LogEntry, Receipt, SettingsRecord, SlotChange, StateDiff, Transaction,
 };
 use std::sync::Arc;
 
@@ -241,6 +241,12 @@ fn settings_of_following_and_private_chains_are_frozen() {
     let (hash, account) = (format!("0x{}", "11".repeat(32)), format!("0x{}", "22".repeat(20)));
     for content in [
         r#"{"source":"follow"}"#.to_owned(),
+        r#"{"source":{"variant":[3,["noSystemCalls","optionalBeaconRoot","timedTransitions"]]}}"#
+            .to_owned(),
+        r#"{"source":{"variant":[3,["zeroBlobFee","proposerCoinbase","noIbftReward"]]}}"#
+            .to_owned(),
+        r#"{"source":{"transitions":[{"engine":"qbft","values":{"block":9,"blockreward":"5"}}]}}"#
+            .to_owned(),
         format!(r#"{{"source":{{"takeOver":{{"number":9,"hash":"{hash}"}}}}}}"#),
         r#"{"change":{"hardfork":{"key":"osakaTime","time":5},"freeGas":true}}"#.to_owned(),
         format!(
@@ -251,4 +257,12 @@ fn settings_of_following_and_private_chains_are_frozen() {
         let entry = LogEntry::decode(bytes.as_bytes()).unwrap();
         assert_eq!(String::from_utf8_lossy(&entry.encode()), bytes);
     }
+}
+
+#[test]
+fn the_record_of_foreign_rules_is_frozen() {
+    let foreign = r#"{"variants":{"3":["noSystemCalls"]},"transitions":[{"engine":"","values":{"block":9}}]}"#;
+    let json = format!(r#"{{"index":7,"changes":[],"foreign":{foreign}}}"#);
+    let record: SettingsRecord = serde_json::from_str(&json).unwrap();
+    assert_eq!(serde_json::to_string(&record).unwrap(), json);
 }

@@ -2,12 +2,13 @@
 
 use super::{
     cluster::{Member, PATIENCE, send},
-    generator::{Chain, command, recorder_call},
+    generator::{Chain, command, key, recorder_call},
 };
 use crate::{
     cluster::harness::{CHAIN_ID, eventually},
     import::files::exported,
 };
+use alloy_primitives::Address;
 use blockraft_primitives::SignerEngine::{Clique, Qbft};
 use serde_json::json;
 
@@ -44,6 +45,45 @@ async fn live_and_offline_take_overs_keep_the_same_settings() {
         let kept = ["gasLimit", "blockTimeMs", "emptyBlockTimeMs", "minPriorityFee"]
             .map(|key| &shown[key]);
         assert_eq!(json!(kept), json!([chain.head.gas_limit, 3000, 900_000, 9]));
+    }
+}
+
+#[tokio::test]
+async fn settings_of_a_follower_survive_both_take_overs() {
+    let transitions = json!({ "qbft": [{ "block": 2, "blockperiodseconds": 3, "emptyblockperiodseconds": 900 }] });
+    let chain = Chain::new(json!({ "qbft": {}, "transitions": transitions })).extend(Qbft, 3);
+    let dir = tempfile::tempdir().unwrap();
+    let upstream = Member::serving(&chain, &dir.path().join("upstream")).await;
+    let (user, recipient) = (key(1).address(), Address::repeat_byte(0x77));
+    let change = format!(
+        "settings set --gas-limit 40000000 --block-time 0.1 --empty-block-time 500 --min-priority-fee 9 --fee-recipient {recipient} \
+         --code-size-limit 40000 --fork shanghai=9000000000 --blobs cancun=1/2/3338477 --senders {user} --deployers none"
+    );
+    for is_live in [true, false] {
+        let datadir = dir.path().join(is_live.to_string());
+        let follower = Member::alone(
+            &datadir,
+            &["--genesis", &chain.write_genesis(&datadir), "--follow", &upstream.url],
+        );
+        follower.reach(&chain).await;
+        let before = follower.run(&change.split(' ').collect::<Vec<_>>()).await;
+        let take_over =
+            || command(&datadir, &["take-over", "--at", &chain.head_hash().to_string()]).unwrap();
+        if is_live {
+            take_over();
+            follower.stop();
+        } else {
+            follower.stop();
+            take_over();
+        }
+        let member = Member::alone(&datadir, &[]);
+        let receipt = send(&member.client, &recorder_call(CHAIN_ID, 3)).await;
+        let block = member.get("eth_getBlockByHash", json!([receipt["blockHash"], false])).await;
+        assert_eq!(block["miner"], json!(recipient));
+        let after = member.run(&["settings", "show"]).await;
+        for name in ["set", "forks", "allowlists"] {
+            assert_eq!(after.get(name), Some(&before[name]), "{name}");
+        }
     }
 }
 
@@ -87,9 +127,9 @@ async fn an_imported_take_over_holds_only_after_a_block_was_built_without_follow
 
 #[tokio::test]
 async fn only_imported_blocks_that_are_not_final_are_replaced() {
-    for (key, engine) in [("qbft", Qbft), ("clique", Clique)] {
+    for (name, engine) in [("qbft", Qbft), ("clique", Clique)] {
         let dir = tempfile::tempdir().unwrap();
-        let mut other = Chain::new(json!({ key: {} })).extend(engine, 1);
+        let mut other = Chain::new(json!({ name: {} })).extend(engine, 1);
         let (datadir, own) = (dir.path().join("data"), other.clone().extend(engine, 2));
         other.period = 2;
         let other = other.extend(engine, 3);
