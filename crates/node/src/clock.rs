@@ -2,7 +2,8 @@
 #![expect(clippy::disallowed_methods, reason = "this is the place where clocks are read")]
 
 use blockraft_primitives::Tick;
-use blockraft_protocol::{ClockReading, Micros};
+use blockraft_protocol::{ClockReading, Micros, RunTime};
+use nix::time::ClockId;
 use std::{
     sync::{
         Arc,
@@ -120,6 +121,17 @@ impl MicroClock {
 /// The wall clock now: seconds since 1970.
 pub(crate) fn unix_seconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
+/// Runs a function and measures its duration and the process's CPU usage.
+pub(crate) fn measure_run<T>(run: impl FnOnce() -> T) -> (T, RunTime) {
+    let cpu_time = || ClockId::CLOCK_PROCESS_CPUTIME_ID.now().ok().map(Duration::from);
+    let (stopwatch, cpu_start) = (Stopwatch::start(), cpu_time());
+    let result = run();
+    let cpu = cpu_time().zip(cpu_start).map(|(end, start)| end.saturating_sub(start));
+    let wall_ns = stopwatch.elapsed_ns();
+    let cpu_permille = cpu.and_then(|cpu| (cpu.as_nanos() as u64 * 1000).checked_div(wall_ns));
+    (result, RunTime { wall_ns, cpu_permille: cpu_permille.unwrap_or(1000) })
 }
 
 /// How long something took.

@@ -62,7 +62,7 @@ pub use payload_store::PayloadStore;
 pub use payloads::{Branch, Candidate, HeadGoal, HeadPlan, InvalidPayload, Payloads, plan_head};
 pub use plan::{
     BlockFeedback, Distribution, LocalPlan, LocalReason, Plan, PlanMode, PlanOptions, Planner,
-    Share, TxGroup, Worker, Write,
+    RunTime, Share, TxGroup, Worker, Write,
 };
 pub use pool::{
     AdmissionTimes, AdmitResult, Departure, IncludeError, IncludeResult, PendingNonces, Pool,

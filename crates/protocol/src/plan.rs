@@ -23,7 +23,7 @@ use writes::WriteModel;
 
 /// Minimum predicted work for distributing a block, in nanoseconds.
 const WORK_NS_MIN: u64 = 1_000_000;
-/// Minimum cost of a call that is worth planning, in nanoseconds.
+/// Minimum CPU time of a call that is worth planning, in nanoseconds.
 const CALL_NS_MIN: u64 = 20_000;
 /// Leader's work for a transaction that another member ran: to receive, decode and validate its outcome.
 const REMOTE_OUTCOME_NS: u64 = 4_000;
@@ -179,6 +179,15 @@ pub struct LocalPlan {
 /// A transaction's index in its block, and a location that it wrote: a storage slot, or `None` for the account itself.
 pub type Write = (usize, Address, Option<U256>);
 
+/// The duration of an execution.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RunTime {
+    /// Elapsed time, in nanoseconds.
+    pub wall_ns: u64,
+    /// The process's CPU time relative to the elapsed time. It is below 1000 under a CPU quota or on a busy machine.
+    pub cpu_permille: u64,
+}
+
 /// The measurements of an executed block. Transactions are identified by their indices.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct BlockFeedback {
@@ -186,8 +195,8 @@ pub struct BlockFeedback {
     pub gas_used: Vec<(usize, u64)>,
     /// The writes of the successful transactions in block order, if they were recorded.
     pub writes: Vec<Write>,
-    /// The shares that this node ran, and how long each took one thread, in nanoseconds.
-    pub own: Vec<(Vec<usize>, u64)>,
+    /// The shares that this node ran, and how long each took one thread.
+    pub own: Vec<(Vec<usize>, RunTime)>,
     /// The transactions that ran in shares, and whether each outcome was kept. Empty for a local block.
     pub outcomes: Vec<(usize, bool)>,
 }
@@ -313,8 +322,9 @@ impl Planner {
             let Some(tx) = transactions.get(*index) else { continue };
             self.costs.record_gas(tx, *gas_used);
         }
-        for (indices, ns) in own {
-            self.costs.calibrate(indices.iter().filter_map(|index| transactions.get(*index)), *ns);
+        for (indices, time) in own {
+            let share = indices.iter().filter_map(|index| transactions.get(*index));
+            self.costs.calibrate(share, *time);
         }
         self.writes.learn(transactions, writes);
     }

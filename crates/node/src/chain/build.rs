@@ -7,7 +7,7 @@ use super::{
     replay::{DeferredFeedback, StagedBlock},
 };
 use crate::{
-    clock::Stopwatch,
+    clock::{Stopwatch, measure_run},
     error::NodeError,
     observe::{dispatch::Dispatch, timeline::BuildStages},
     sharing::distributor::{CostSamples, Distributor},
@@ -24,7 +24,7 @@ use blockraft_primitives::{
     ChainSpec, DropReason, StateReader, Transaction,
     limits::{ENGINE_BUILD_RUN_MS_MAX, TX_RUN_SECONDS_MAX},
 };
-use blockraft_protocol::{BlockFeedback, BlockSource, BlockWork, LocalPlan, PoolBlock};
+use blockraft_protocol::{BlockFeedback, BlockSource, BlockWork, LocalPlan, PoolBlock, RunTime};
 use blockraft_replica::{
     BlockLimits, BlockPlan, BuildOrder, Cut, LocalOptions, Proposal, state_after,
 };
@@ -303,16 +303,16 @@ impl BlockBuilder {
         let early_count = early_outcomes.len();
         let planned = self.planned_options(&input, &dispatch);
         let options = ExecutionOptions { remote_outcomes, early_outcomes, ..planned };
-        let running = Stopwatch::start();
-        let result = self.on_workers(transactions, || execute(&input, state, options))?;
+        let (result, mut time) =
+            self.on_workers(transactions, || execute(&input, state, options))?;
         let (kept, included) = (result.kept_indices, (0..transactions.len()).collect());
         let dispatch = Dispatch { kept, included, ..dispatch };
         // The cost model needs the time of the whole block, so that of the early transactions is extrapolated.
-        let each_ns = running.elapsed_ns() / (transactions.len() - early_count).max(1) as u64;
-        let (receipts, took_ns) = (&result.block.receipts, each_ns * transactions.len() as u64);
+        let each_ns = time.wall_ns / (transactions.len() - early_count).max(1) as u64;
+        time.wall_ns = each_ns * transactions.len() as u64;
         self.learn(
             transactions,
-            &samples.into_feedback(&dispatch, receipts, result.writes, took_ns),
+            &samples.into_feedback(&dispatch, &result.block.receipts, result.writes, time),
         );
         self.record_run(header, dispatch, result.executed_again);
         Ok(result.block)
@@ -340,17 +340,13 @@ impl BlockBuilder {
         let running = Stopwatch::start();
         let deadline = time_max.map(|time| Deadline::new(move || running.elapsed() >= time));
         let options = ExecutionOptions { remote_outcomes, watchdog, deadline, ..planned };
-        let result = self.on_workers(transactions, || build(input, state, options))?;
+        let (result, time) = self.on_workers(transactions, || build(input, state, options))?;
         if dispatch.local_reason.is_none() {
             running.record_stage("commit");
         }
         let BlockResult { block, kept_indices: kept, executed_again, writes, .. } = result;
-        let took_ns = running.elapsed_ns();
         let dispatch = Dispatch { kept, included: block.included.clone(), ..dispatch };
-        self.learn(
-            transactions,
-            &samples.into_feedback(&dispatch, &block.receipts, writes, took_ns),
-        );
+        self.learn(transactions, &samples.into_feedback(&dispatch, &block.receipts, writes, time));
         self.record_run(header, dispatch, executed_again);
         let gas_limits =
             block.transactions.iter().map(|tx| tx.gas_limit()).fold(0, u64::saturating_add);
@@ -365,13 +361,15 @@ impl BlockBuilder {
         Ok(block)
     }
 
-    /// Runs a block on the workers. A single transaction runs on this thread, because waking another takes longer than most.
-    fn on_workers<T: Send>(
+    /// Runs and times a block on the workers. A single transaction runs on this thread, because waking another takes longer than most.
+    pub(super) fn on_workers<T: Send>(
         &self,
         transactions: &[Transaction],
-        run: impl FnOnce() -> T + Send,
-    ) -> T {
-        if transactions.len() < 2 { run() } else { self.workers.install(run) }
+        run: impl FnOnce() -> Result<T, ExecutionError> + Send,
+    ) -> Result<(T, RunTime), ExecutionError> {
+        let run = || measure_run(run);
+        let (result, time) = if transactions.len() < 2 { run() } else { self.workers.install(run) };
+        Ok((result?, time))
     }
 
     /// Runs transactions on this node and other members before the block is built, if that pays. Returns their outcomes by index.

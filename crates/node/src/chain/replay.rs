@@ -111,15 +111,14 @@ impl BlockBuilder {
             record_writes: true,
             ..self.code_options()
         };
-        let result = self
-            .workers
-            .install(|| execute(&input, state, options))
+        let (result, time) = self
+            .on_workers(transactions, || execute(&input, state, options))
             .map_err(|error| error.to_string())?;
         let (commit, executed) = (commit.elapsed(), result.block);
 
         let (kept, included) = (result.kept_indices, (0..transactions.len()).collect());
-        let (record, took_ns) = (Dispatch { kept, included, ..record }, commit.as_nanos() as u64);
-        let feedback = samples.into_feedback(&record, &executed.receipts, result.writes, took_ns);
+        let record = Dispatch { kept, included, ..record };
+        let feedback = samples.into_feedback(&record, &executed.receipts, result.writes, time);
         *self.replay_feedback.lock() =
             Some(DeferredFeedback { hash, transactions: transactions.clone(), feedback });
         let mut parts = record.parts;

@@ -1,7 +1,7 @@
 //! Distributes parts of a block to other members for optimistic execution, while the local threads run this node's own shares.
 
 use crate::{
-    clock::Stopwatch,
+    clock::{Stopwatch, measure_run},
     observe::dispatch::{Dispatch, PlannedMap},
     peers::Peers,
     sharing::{job_runner::JobRunner, watcher::ClusterWatcher},
@@ -12,7 +12,7 @@ use blockraft_execution::{ExecutionError, Outcome, decode_outcomes};
 use blockraft_primitives::{NodeId, Receipt, Transaction};
 use blockraft_protocol::{
     BlockFeedback, BlockWork, Distribution, Evidence, JobEvent, JobId, JobTracker, LocalPlan,
-    PartitionMap, Write,
+    PartitionMap, RunTime, Write,
 };
 use blockraft_raft::Spawner;
 use bytes::Bytes;
@@ -40,27 +40,27 @@ pub(crate) struct RemoteOutcomes {
 struct OwnShare {
     indices: Vec<usize>,
     outcomes: Vec<(usize, Outcome)>,
-    took_ns: u64,
+    time: RunTime,
 }
 
 /// Measurements for the cost model.
 #[derive(Debug, Default)]
 pub(crate) struct CostSamples {
-    /// This node's shares, and how long each took one thread, nanoseconds.
-    own: Vec<(Vec<usize>, u64)>,
+    /// This node's shares, and how long each took one thread.
+    own: Vec<(Vec<usize>, RunTime)>,
 }
 
 impl CostSamples {
-    /// Returns the planner's feedback on an executed block. `alone_ns` is its duration, which is used if it was not distributed.
+    /// Returns the planner's feedback on an executed block. `alone` is its duration, which is used if it was not distributed.
     pub(crate) fn into_feedback(
         self,
         dispatch: &Dispatch,
         receipts: &[Receipt],
         writes: Vec<Write>,
-        alone_ns: u64,
+        alone: RunTime,
     ) -> BlockFeedback {
         let Dispatch { included, parts, kept, .. } = dispatch;
-        let own = if self.own.is_empty() { vec![(included.clone(), alone_ns)] } else { self.own };
+        let own = if self.own.is_empty() { vec![(included.clone(), alone)] } else { self.own };
         let step = (receipts.len() / GAS_SAMPLE).max(1);
         let gas_used = included.iter().copied().zip(gas_used_of(receipts)).step_by(step).collect();
         let ran = parts.iter().flat_map(|(_, indices)| indices);
@@ -155,7 +155,7 @@ impl Distributor {
             let own = workers.broadcast(|_| self.run_shares(job, &run_own));
             for share in own.into_iter().flatten() {
                 outcomes.own.extend(share.outcomes);
-                outcomes.samples.own.push((share.indices, share.took_ns));
+                outcomes.samples.own.push((share.indices, share.time));
             }
         }
         dispatch.parts = self.0.executors(job);
@@ -184,12 +184,10 @@ impl Distributor {
     ) -> Vec<OwnShare> {
         let mut done = Vec::new();
         while let Some((share, indices)) = self.0.next_own(job) {
-            let running = Stopwatch::start();
-            let outcomes = run(&indices);
-            let took_ns = running.elapsed_ns();
-            self.0.report_own_share(job, share, took_ns);
+            let (outcomes, time) = measure_run(|| run(&indices));
+            self.0.report_own_share(job, share, time.wall_ns);
             match outcomes {
-                Ok(outcomes) => done.push(OwnShare { indices, outcomes, took_ns }),
+                Ok(outcomes) => done.push(OwnShare { indices, outcomes, time }),
                 // Building the block will fail in the same way and report it.
                 Err(error) => tracing::warn!(%error, "the leader's own share could not be run"),
             }

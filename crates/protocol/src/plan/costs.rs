@@ -1,6 +1,6 @@
 //! Predicts a transaction's run time, and the risk that its outcome is stale, from earlier transactions of its kind.
 
-use super::CALL_NS_MIN;
+use super::{CALL_NS_MIN, RunTime};
 use alloy_consensus::Transaction as _;
 use alloy_primitives::Address;
 use blockraft_primitives::{Transaction, limits::PREDICTED_KIND_COUNT_MAX};
@@ -22,6 +22,8 @@ const STALE_MEMORY: u64 = 64;
 const CALIBRATED_COUNT: usize = 256;
 /// In the long run, a new measurement has the weight 1 / `SMOOTHING`.
 const SMOOTHING: u64 = 8;
+/// Minimum part of the elapsed time that counts as CPU time. A coarse CPU clock reports zero for a short run.
+const CPU_PERMILLE_MIN: u64 = 50;
 /// Greatest predicted cost of a transaction, nanoseconds.
 const COST_NS_MAX: u64 = 20_000_000_000;
 
@@ -121,6 +123,8 @@ struct CallProfile {
     /// Gas used by the latest call.
     gas: u64,
     cost_ns: RunningMean,
+    /// The cost without the time in which the process was not running.
+    cpu_ns: RunningMean,
     /// The recent rate of stale outcomes in distributed blocks.
     stale_permille: u64,
     /// When the kind was last used, to drop the oldest.
@@ -145,7 +149,9 @@ impl CostModel {
         let measured = profile.filter(|known| known.cost_ns.count > 0);
         let run_ns = measured.map_or_else(|| self.rate.ns_for(gas), |known| known.cost_ns.value);
         let stale_ns = profile.map_or(0, |known| run_ns * known.stale_permille / 1000);
-        let is_heavy = run_ns >= CALL_NS_MIN && (kind != CallKind::Transfer || gas > TRANSFER_GAS);
+        // Throttling slows planning and validation as much as the call, so it does not make a call heavy.
+        let cpu_ns = measured.map_or(run_ns, |known| known.cpu_ns.value);
+        let is_heavy = cpu_ns >= CALL_NS_MIN && (kind != CallKind::Transfer || gas > TRANSFER_GAS);
         Cost { run_ns, stale_ns, is_heavy, gas }
     }
 
@@ -194,11 +200,11 @@ impl CostModel {
         }
     }
 
-    /// Records that one thread of this node took `actual_ns` for these transactions.
+    /// Records that one thread of this node took `time` for these transactions.
     pub(super) fn calibrate<'a>(
         &mut self,
         transactions: impl Iterator<Item = &'a Transaction> + Clone,
-        actual_ns: u64,
+        time: RunTime,
     ) {
         let (mut all_ns, mut calls_ns, mut calls_gas) = (0, 0, 0);
         for tx in transactions.clone() {
@@ -213,7 +219,8 @@ impl CostModel {
         if all_ns == 0 {
             return;
         }
-        let actual_ns = u128::from(actual_ns.min(COST_NS_MAX));
+        let actual_ns = u128::from(time.wall_ns.min(COST_NS_MAX));
+        let cpu_permille = u128::from(time.cpu_permille.clamp(CPU_PERMILLE_MIN, 1000));
         let actual_calls_ns = actual_ns * calls_ns / all_ns;
         // A kind that is rare among many transactions has almost no part in the sum.
         let step = (transactions.clone().count() / CALIBRATED_COUNT).max(1);
@@ -228,7 +235,9 @@ impl CostModel {
                 _ => (u128::from(gas) * actual_calls_ns).checked_div(calls_gas),
             };
             if let Some(profile) = self.profiles.get_mut(&kind) {
-                profile.cost_ns.add(by_prediction.midpoint(by_gas.unwrap_or(by_prediction)));
+                let cost_ns = by_prediction.midpoint(by_gas.unwrap_or(by_prediction));
+                profile.cost_ns.add(cost_ns);
+                profile.cpu_ns.add(cost_ns * cpu_permille / 1000);
             }
         }
         if calls_gas > 0 {
@@ -251,7 +260,10 @@ impl CostModel {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{sender, unsigned_transaction};
+    use crate::{
+        plan::tests::unthrottled,
+        testing::{sender, unsigned_transaction},
+    };
     use alloy_consensus::TxEip1559;
     use alloy_primitives::{Bytes, TxKind, address};
 
@@ -278,10 +290,10 @@ mod tests {
         model.record_gas(&tx, 50_000);
         assert_eq!(model.predict(&tx).run_ns, 50 * NS_PER_KILOGAS);
         // The first measurement fully replaces the estimate based on gas.
-        model.calibrate([&tx, &tx].into_iter(), 2_000_000);
+        model.calibrate([&tx, &tx].into_iter(), unthrottled(2_000_000));
         assert_eq!(model.predict(&tx).run_ns, 1_000_000);
         for _ in 0..100 {
-            model.calibrate([&tx, &tx].into_iter(), 14_000);
+            model.calibrate([&tx, &tx].into_iter(), unthrottled(14_000));
         }
         assert!(
             (6_900..=7_300).contains(&model.predict(&tx).run_ns),
@@ -289,7 +301,7 @@ mod tests {
             model.predict(&tx).run_ns
         );
         let before = model.predict(&tx).run_ns;
-        model.calibrate([&tx].into_iter(), u64::MAX);
+        model.calibrate([&tx].into_iter(), unthrottled(u64::MAX));
         assert!(model.predict(&tx).run_ns < before * 2);
     }
 
@@ -304,13 +316,13 @@ mod tests {
         let value = unsigned_transaction(3, value);
         model.record_gas(&value, 21_000);
         // Plain transfers account for almost none of the measured time and do not affect estimates for calls.
-        model.calibrate([&value].into_iter(), 1_000);
+        model.calibrate([&value].into_iter(), unthrottled(1_000));
         assert_eq!(model.predict(&unknown).run_ns, 80 * NS_PER_KILOGAS);
-        model.calibrate([&known, &value].into_iter(), 4 * 50 * NS_PER_KILOGAS + 4_000);
+        model.calibrate([&known, &value].into_iter(), unthrottled(4 * 50 * NS_PER_KILOGAS + 4_000));
         assert_eq!(model.predict(&unknown).run_ns, 4 * 80 * NS_PER_KILOGAS);
         assert_eq!(model.predict(&known).run_ns, 4 * 50 * NS_PER_KILOGAS);
         // Once it has been run here, that counts.
-        model.calibrate([&unknown].into_iter(), 7_000);
+        model.calibrate([&unknown].into_iter(), unthrottled(7_000));
         assert_eq!(model.predict(&unknown).run_ns, 7_000);
     }
 
@@ -320,10 +332,10 @@ mod tests {
         let mut model = CostModel::default();
         let calls: Vec<Transaction> = (1..4).map(|selector| call(1, selector)).collect();
         calls.iter().for_each(|tx| model.record_gas(tx, 50_000));
-        model.calibrate(calls[..1].iter(), 900_000);
-        model.calibrate(calls[1..].iter(), 200_000);
+        model.calibrate(calls[..1].iter(), unthrottled(900_000));
+        model.calibrate(calls[1..].iter(), unthrottled(200_000));
         assert_eq!(model.predict(&calls[0]).run_ns, 900_000);
-        (0..30).for_each(|_| model.calibrate(calls.iter(), 300_000));
+        (0..30).for_each(|_| model.calibrate(calls.iter(), unthrottled(300_000)));
         let costs: Vec<u64> = calls.iter().map(|tx| model.predict(tx).run_ns).collect();
         assert!(costs.iter().all(|ns| (80_000..160_000).contains(ns)), "{costs:?}");
     }

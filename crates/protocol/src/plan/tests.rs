@@ -52,16 +52,19 @@ fn workers(count: u64, overhead_ns: u64) -> Vec<Worker> {
     std::iter::once(Worker::equal(1)).chain(others).collect()
 }
 
+pub(super) const fn unthrottled(wall_ns: u64) -> RunTime {
+    RunTime { wall_ns, cpu_permille: 1000 }
+}
+
 /// Returns a planner that has measured one transaction.
-fn measured(tx: Transaction, gas: u64, run_ns: u64) -> Planner {
-    let (mut planner, gas_used, own) =
-        (Planner::default(), vec![(0, gas)], vec![(vec![0], run_ns)]);
+fn measured(tx: Transaction, gas: u64, time: RunTime) -> Planner {
+    let (mut planner, gas_used, own) = (Planner::default(), vec![(0, gas)], vec![(vec![0], time)]);
     planner.learn(&[tx], &BlockFeedback { gas_used, own, ..BlockFeedback::default() });
     planner
 }
 
 fn heavy_planner() -> Planner {
-    measured(call(0, &[]), HEAVY_GAS, 100_000)
+    measured(call(0, &[]), HEAVY_GAS, unthrottled(100_000))
 }
 
 fn map_of(workers: &[Worker]) -> PartitionMap {
@@ -95,7 +98,7 @@ fn independent_calls_are_divided_by_the_speed_of_the_workers() {
 
 #[test]
 fn a_block_that_would_not_gain_stays_with_the_leader() {
-    let light_planner = measured(call(0, &[]), 35_000, 8_000);
+    let light_planner = measured(call(0, &[]), 35_000, unthrottled(8_000));
     let rows = [
         (heavy_planner(), calls(300), workers(1, 0), 1, LocalReason::Alone),
         (heavy_planner(), calls(5), workers(3, 0), 1, LocalReason::Light),
@@ -112,13 +115,27 @@ fn a_block_that_would_not_gain_stays_with_the_leader() {
 fn plain_transfers_stay_with_a_leader_however_slow_it_is() {
     let block = payments(2_000);
     let plan_after = |gas, run_ns| {
-        let planner = measured(block[0].clone(), gas, run_ns);
+        let planner = measured(block[0].clone(), gas, unthrottled(run_ns));
         plan(&planner, &block, &workers(3, 500_000), (PlanMode::IfFaster, 1))
     };
     for run_ns in [1_500, 15_000, 150_000] {
         assert_eq!(plan_after(21_000, run_ns), Err(LocalReason::NoGain), "{run_ns} ns");
     }
     assert!(plan_after(HEAVY_GAS, 150_000).is_ok(), "these receivers run code");
+}
+
+#[test]
+fn throttling_does_not_change_which_calls_are_planned() {
+    let block = calls(500);
+    for (cpu_ns, is_heavy) in [(8_000, false), (100_000, true)] {
+        for cpu_permille in [1000, 250, 50] {
+            let time = RunTime { wall_ns: cpu_ns * 1000 / cpu_permille, cpu_permille };
+            let mut planner = measured(call(0, &[]), 35_000, time);
+            let shared = plan(&planner, &block, &workers(3, 500_000), (PlanMode::IfFaster, 1));
+            let local = planner.plan_local(&block, Address::ZERO, (Distribution::Auto, 1));
+            assert_eq!([shared.is_ok(), local.record_writes], [is_heavy; 2], "{time:?}");
+        }
+    }
 }
 
 #[test]
@@ -158,7 +175,7 @@ fn light_and_diverse_local_blocks_are_left_to_the_engine() {
     let diverse = (0..200).map(|from| call_of(from as u8, from % 20, &[])).collect();
     let rows = [
         (Planner::default(), payments(2_000), (Distribution::Auto, 2)),
-        (measured(call(0, &[]), 35_000, 8_000), calls(2_000), (Distribution::Auto, 2)),
+        (measured(call(0, &[]), 35_000, unthrottled(8_000)), calls(2_000), (Distribution::Auto, 2)),
         (heavy_planner(), diverse, (Distribution::Off, 2)),
         (heavy_planner(), calls(300), (Distribution::Off, 1)),
     ];
