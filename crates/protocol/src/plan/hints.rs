@@ -20,7 +20,9 @@ pub(super) enum Feature {
     Callee,
     /// The sender, an address argument or a pair of them, with its fingerprint.
     Address(u32),
-    /// A feature that implies no conflict until one has been observed, such as an amount.
+    /// Any other argument, such as an amount or an identifier, with the id of the parameter in which it first occurs.
+    Number(u64),
+    /// A feature that implies no conflict until one has been observed.
     Other,
 }
 
@@ -89,10 +91,11 @@ fn visit_hints(tx: &Transaction, mut visit: impl FnMut(Hint)) {
     let words = arguments.as_chunks::<32>().0.iter().take(ARGUMENT_COUNT_MAX);
     add(0, if words.clone().any(is_address) { Feature::Other } else { Feature::Callee });
     let mut previous = None;
-    for word in words {
+    for (position, word) in (1..).zip(words) {
         let value = hash_word(word);
         let address = is_address(word).then_some(value);
-        add(value, address.map_or(Feature::Other, |_| Feature::Address(value as u32)));
+        let number = Feature::Number(mix(kind, position));
+        add(value, address.map_or(number, |_| Feature::Address(value as u32)));
         if let Some((first, second)) = std::mem::replace(&mut previous, address).zip(address) {
             let pair = first.wrapping_add(second);
             add(pair, Feature::Address(pair as u32));

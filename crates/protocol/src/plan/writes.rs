@@ -2,11 +2,14 @@
 //!
 //! Each [hint](super::hints) predicts the intersection of the write sets of its recent calls. A holder thus predicts its balance, a
 //! token pair its pool, and a token that is traded in many pools nothing.
+//!
+//! A number that has not been seen yet, such as the id of a new auction, groups its calls if earlier values of its parameter predicted
+//! locations.
 
 use super::{
     Write,
     group::Conflicts,
-    hints::{BlockHints, Feature, Hint, callee, fingerprint},
+    hints::{BlockHints, Feature, callee, fingerprint},
     lists::Lists,
 };
 use alloy_consensus::Transaction as _;
@@ -15,7 +18,7 @@ use alloy_primitives::{
     map::{HashMap, HashSet},
 };
 use blockraft_primitives::{Transaction, limits::HINT_TABLE_BYTES_MAX};
-use std::cmp::Reverse;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 /// Number of calls after which an intersection is trusted.
 const TRUSTED_CALL_COUNT: u32 = 3;
@@ -33,7 +36,7 @@ pub(super) struct WriteModel {
     old: HashMap<u64, Record>,
 }
 
-/// The observations of one hint.
+/// The observations of one hint, or the classification of one parameter.
 #[derive(Clone, Copy, Debug, Default)]
 struct Record {
     prediction: Prediction,
@@ -52,6 +55,8 @@ enum Prediction {
     Independent,
     /// The calls write common locations. Those that a more frequent hint predicts are omitted.
     Writes(Locations),
+    /// Calls with the same value of this parameter write common locations.
+    KeyParameter,
 }
 
 /// A small set of location fingerprints.
@@ -101,19 +106,23 @@ impl WriteModel {
         }
         let mut keys = Lists::default();
         for (hint, work_ns) in hints.distinct.iter().zip(work_ns) {
-            let prediction = self.record(hint).prediction;
+            let prediction = self.record(hint.id).prediction;
             // An unverified assumption must not serialize most of the block.
             let is_minor = work_ns <= total_ns / 2;
             let has_key = match (prediction, hint.feature) {
                 (Prediction::Unknown, Feature::Callee) => is_minor,
                 (Prediction::Unknown, Feature::Address(it)) => is_minor || senders.contains(&it),
+                (Prediction::Unknown, Feature::Number(parameter)) if hint.call_count > 1 => {
+                    is_minor
+                        && matches!(self.record(parameter).prediction, Prediction::KeyParameter)
+                }
                 // The key links these calls to the callee's other kinds, which may still be unknown.
                 (Prediction::Writes(_), Feature::Address(_)) => true,
                 _ => false,
             };
             let locations = match &prediction {
                 Prediction::Writes(locations) => locations.as_slice(),
-                Prediction::Unknown | Prediction::Independent => &[],
+                Prediction::Unknown | Prediction::Independent | Prediction::KeyParameter => &[],
             };
             keys.push(locations.iter().copied().chain(has_key.then_some(hint.key)));
         }
@@ -124,7 +133,7 @@ impl WriteModel {
     pub(super) fn learn(&mut self, transactions: &[Transaction], writes: &[Write]) {
         let (calls, write_sets) = write_sets(transactions, writes);
         let hints = BlockHints::new(calls.into_iter());
-        let mut records: Vec<_> = hints.distinct.iter().map(|hint| self.record(hint)).collect();
+        let mut records: Vec<_> = hints.distinct.iter().map(|hint| self.record(hint.id)).collect();
         for (own, written) in hints.by_transaction.iter().zip(write_sets.iter()) {
             for hint in own {
                 records[*hint as usize].observe(hints.distinct[*hint as usize].feature, written);
@@ -132,17 +141,19 @@ impl WriteModel {
         }
         records.iter_mut().for_each(Record::finish_block);
         attribute_locations(&hints, &mut records);
-        for (hint, record) in hints.distinct.iter().zip(records) {
+        let parameters = classify_parameters(&hints, &records);
+        for (id, record) in hints.distinct.iter().map(|hint| hint.id).zip(records).chain(parameters)
+        {
             if self.young.len() >= GENERATION_LEN_MAX {
                 std::mem::swap(&mut self.young, &mut self.old);
                 self.young.clear();
             }
-            self.young.insert(hint.id, record);
+            self.young.insert(id, record);
         }
     }
 
-    fn record(&self, hint: &Hint) -> Record {
-        self.young.get(&hint.id).or_else(|| self.old.get(&hint.id)).copied().unwrap_or_default()
+    fn record(&self, id: u64) -> Record {
+        self.young.get(&id).or_else(|| self.old.get(&id)).copied().unwrap_or_default()
     }
 }
 
@@ -195,6 +206,24 @@ fn attribute_locations(hints: &BlockHints, records: &mut [Record]) {
             }
         }
     }
+}
+
+/// Returns a record for each parameter whose values recur in a block. It is a key if most of those values predict locations.
+fn classify_parameters(hints: &BlockHints, records: &[Record]) -> Vec<(u64, Record)> {
+    let mut votes: BTreeMap<u64, i64> = BTreeMap::new();
+    for (hint, record) in hints.distinct.iter().zip(records) {
+        if let Feature::Number(parameter) = hint.feature
+            && hint.call_count >= TRUSTED_CALL_COUNT
+        {
+            let is_key = matches!(record.prediction, Prediction::Writes(own) if own.len > 0);
+            *votes.entry(parameter).or_default() += if is_key { 1 } else { -1 };
+        }
+    }
+    let classify = |(parameter, votes): (u64, i64)| {
+        let prediction = if votes > 0 { Prediction::KeyParameter } else { Prediction::Independent };
+        (parameter, Record { prediction, ..Record::default() })
+    };
+    votes.into_iter().map(classify).collect()
 }
 
 impl Record {
@@ -256,6 +285,6 @@ mod tests {
         assert!(buckets * (size_of::<(u64, Record)>() + 1) <= HINT_TABLE_BYTES_MAX);
         assert_eq!(model.old.len(), GENERATION_LEN_MAX);
         let kind = BlockHints::new(regular.iter()).distinct[0];
-        assert!(matches!(model.record(&kind).prediction, Prediction::Writes(_)));
+        assert!(matches!(model.record(kind.id).prediction, Prediction::Writes(_)));
     }
 }

@@ -9,6 +9,7 @@ const GROUP_COUNT: u64 = 12;
 
 /// The random choices for one call.
 struct Draw {
+    height: u64,
     from: u64,
     /// The sender's group, which changes with every block.
     group: u64,
@@ -34,6 +35,11 @@ const ROUTER: Workload = |d| {
     (call(d.from, &words), vec![d.from, 1_000 + d.group])
 };
 const MARKETS: Workload = |d| (call(d.from, &[number(d.group), number(d.random)]), vec![d.group]);
+/// Ids and amounts both recur within a block and change with the next, but only the ids imply conflicts.
+const AUCTIONS: Workload = |d| {
+    let (id, amount) = (100 * d.height + d.group, 100 * d.height + 50 + d.random % 4);
+    (call(d.from, &[number(id), number(amount)]), vec![id])
+};
 const TEAMS: Workload = |d| (call(d.from, &[]), vec![d.from % GROUP_COUNT]);
 const LONG_WRITE_SETS: Workload = |d| {
     let fresh = (1..30).map(|offset| d.random ^ offset);
@@ -59,7 +65,7 @@ fn generate(workload: Workload, height: u64) -> (Vec<Transaction>, Vec<Vec<u64>>
         let [seat, step, random] = [1, 2, 3].map(|field| random([height, index, field]));
         let (seat, step) = (seat % SENDER_COUNT, 1 + step % (SENDER_COUNT / GROUP_COUNT - 1));
         let peer = senders[((seat + step * GROUP_COUNT) % SENDER_COUNT) as usize];
-        Draw { from: senders[seat as usize], group: seat % GROUP_COUNT, peer, random }
+        Draw { height, from: senders[seat as usize], group: seat % GROUP_COUNT, peer, random }
     };
     (0..CALL_COUNT as u64).map(draw).map(workload).unzip()
 }
@@ -155,7 +161,8 @@ impl Chain {
 
 #[test]
 fn disjoint_groups_are_divided_and_their_outcomes_are_kept() {
-    let workloads = [TOKEN, VOTING, ROUTER, MARKETS, TEAMS, LONG_WRITE_SETS, SOME_WITHOUT_EFFECT];
+    let workloads =
+        [TOKEN, VOTING, ROUTER, MARKETS, AUCTIONS, TEAMS, LONG_WRITE_SETS, SOME_WITHOUT_EFFECT];
     let rows = [
         (3, Distribution::Always, 2, 42),
         (7, Distribution::Always, 1, 25),
