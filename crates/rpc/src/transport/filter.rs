@@ -24,6 +24,8 @@ use tokio_util::sync::CancellationToken;
 pub(crate) const BLOCK: HeaderName = HeaderName::from_static("x-blockraft-block");
 pub(crate) const TERM: HeaderName = HeaderName::from_static("x-blockraft-term");
 pub(crate) const ROLE: HeaderName = HeaderName::from_static("x-blockraft-role");
+/// Header of `/readyz`: the maximum size of a request's body in bytes, which the forwarder adopts.
+pub(super) const REQUEST_LIMIT: HeaderName = HeaderName::from_static("x-blockraft-request-limit");
 
 /// The access rules and the pages of one port.
 pub(crate) struct HttpFilter {
@@ -81,7 +83,11 @@ impl HttpFilter {
                     false => StatusCode::SERVICE_UNAVAILABLE,
                 };
                 let body = serde_json::to_string(&health).expect("plain fields serialise");
-                Some(page(status, "application/json", body))
+                let mut response = page(status, "application/json", body);
+                response
+                    .headers_mut()
+                    .insert(REQUEST_LIMIT, self.api.rules.request_bytes_max.into());
+                Some(response)
             }
             "/metrics" => {
                 let render = self.metrics.as_ref()?;

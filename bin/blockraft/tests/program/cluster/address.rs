@@ -5,6 +5,7 @@ use super::harness::{
     transfer,
 };
 use alloy_primitives::Address;
+use blockraft_primitives::limits::{DEVELOPMENT_MESSAGE_BYTES_MAX, RPC_REQUEST_BYTES_MAX};
 use jsonrpsee::{
     core::client::ClientT, http_client::HttpClient, rpc_params, ws_client::WsClientBuilder,
 };
@@ -18,6 +19,7 @@ use tokio::{
 };
 
 const PATIENCE: Duration = Duration::from_secs(60);
+const ORIGIN: &str = "origin: http://page.example.org\r\n";
 const ALICE: &str = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266";
 
 async fn ask(client: &HttpClient, method: &str, params: Value) -> Value {
@@ -50,6 +52,23 @@ async fn exchange(url: &str, request: &str) -> Option<(u16, String)> {
     let mut response = String::new();
     socket.read_to_string(&mut response).await.ok()?;
     Some((response.split(' ').nth(1)?.parse().ok()?, response))
+}
+
+/// Returns a raw request for a method, with its body padded to at least `length` bytes.
+fn post(path: &str, header: &str, method: &str, length: usize) -> String {
+    let mut body = format!(r#"{{"jsonrpc":"2.0","id":1,"method":"{method}"}}"#);
+    body += &" ".repeat(length.saturating_sub(body.len()));
+    format!(
+        "POST /{path} HTTP/1.0\r\n{header}content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    )
+}
+
+/// Returns the head of a browser's request that announces `length` bytes.
+fn announce(length: u32) -> String {
+    format!(
+        "POST / HTTP/1.0\r\n{ORIGIN}content-type: application/json\r\ncontent-length: {length}\r\n\r\n"
+    )
 }
 
 async fn ready(url: &str) {
@@ -178,7 +197,8 @@ async fn a_lost_response_is_retried_unless_the_request_would_run_twice() {
     let (member, lose) = (net.nodes[0].url.replace("http://", ""), Arc::new(Mutex::new(None)));
     let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (relay, front, shared) = (bind().await, bind().await, lose.clone());
-    let cluster = client(&format!("http://{}", front.local_addr().unwrap()));
+    let url = format!("http://{}", front.local_addr().unwrap());
+    let cluster = client(&url);
     tokio::spawn(blockraft_rpc::forward(front, vec![relay.local_addr().unwrap().to_string()]));
     tokio::spawn(async move {
         while let Ok((socket, _)) = relay.accept().await {
@@ -205,33 +225,57 @@ async fn a_lost_response_is_retried_unless_the_request_would_run_twice() {
         assert!(error.to_string().contains("the outcome is unknown"), "{error}");
         assert_eq!(quantity(&lose_response("eth_blockNumber", vec![]).await.unwrap()), head);
     }
+    *lose.lock() = Some("evm_mine");
+    let (_, response) = exchange(&url, &post("", ORIGIN, "evm_mine", 0)).await.unwrap();
+    assert!(response.contains("is unknown") && response.contains("allow-origin: *"), "{response}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_address_has_the_checks_of_a_member() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start_many(1, dir.path(), &["--test-key", "the-test-key"], &[]);
-    let post = |path: &str, header: &str, length: Option<usize>| {
-        let body = r#"{"jsonrpc":"2.0","id":1,"method":"evm_mine"}"#;
-        let length = length.unwrap_or(body.len());
-        format!(
-            "POST /{path} HTTP/1.0\r\n{header}content-type: application/json\r\ncontent-length: {length}\r\n\r\n{body}"
-        )
-    };
+    let mine = |path, header| post(path, header, "evm_mine", 0);
     for (request, status, text) in [
-        (post("", "", None), 200, "test key"),
-        (post("the-test-key", "", None), 200, "\"result\""),
+        (mine("", ""), 200, "test key"),
+        (mine("the-test-key", ""), 200, "\"result\""),
         // The previous client's key does not stay with a shared connection.
-        (post("", "", None), 200, "test key"),
-        (post("", "authorization: Bearer the-test-key\r\n", None), 200, "\"result\""),
-        (post("", "host: page.example.org\r\n", None), 403, "invalid host"),
-        (post("", "origin: http://page.example.org\r\n", None), 200, "allow-origin: *"),
-        (post("", "", Some(6 << 20)), 413, "\"error\""),
+        (mine("", ""), 200, "test key"),
+        (mine("", "authorization: Bearer the-test-key\r\n"), 200, "\"result\""),
+        (mine("", "host: page.example.org\r\n"), 403, "invalid host"),
+        (mine("", ORIGIN), 200, "allow-origin: *"),
+        (announce(RPC_REQUEST_BYTES_MAX + 1), 413, "\"error\""),
+        (announce(RPC_REQUEST_BYTES_MAX + 1), 413, "allow-origin: *"),
+        (post("", "x-blockraft-min-block: 1000000\r\n", "eth_chainId", 0), 503, "not new enough"),
         ("GET / HTTP/1.0\r\naccept: text/html\r\n\r\n".to_owned(), 200, "<html"),
     ] {
         for url in [&net.nodes[0].url, net.cluster_url.as_ref().unwrap()] {
             let (got, response) = exchange(url, &request).await.unwrap();
             assert!(got == status && response.contains(text), "{url}: {request}\n{response}");
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_address_adopts_the_request_limit_of_its_chain() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut genesis: Value =
+        serde_json::from_str(include_str!("../../../../../genesis/dev.json")).unwrap();
+    genesis["config"]["blockraft"]["dialect"] = json!({ "anvil": {} });
+    let file = dir.path().join("anvil.json");
+    std::fs::write(&file, genesis.to_string()).unwrap();
+    let net = Devnet::start_many(
+        1,
+        &dir.path().join("chain"),
+        &["--genesis", file.to_str().unwrap()],
+        &[],
+    );
+    for url in [&net.nodes[0].url, net.cluster_url.as_ref().unwrap()] {
+        eventually("a refusal names the limit", PATIENCE, async || {
+            let (_, refusal) = exchange(url, &announce(DEVELOPMENT_MESSAGE_BYTES_MAX + 1)).await?;
+            refusal.contains(&DEVELOPMENT_MESSAGE_BYTES_MAX.to_string()).then_some(())
+        })
+        .await;
+        let long = post("", "", "eth_chainId", RPC_REQUEST_BYTES_MAX as usize + 1);
+        assert_eq!(exchange(url, &long).await.unwrap().0, 200, "{url}");
     }
 }

@@ -1,7 +1,8 @@
 //! The forwarder's connections to the members, and their probes.
 
 use super::routing::{Health, Routing};
-use crate::transport::freshness::CONSISTENCY;
+use crate::transport::{filter::REQUEST_LIMIT, freshness::CONSISTENCY};
+use blockraft_primitives::limits::RPC_REQUEST_BYTES_MAX;
 use bytes::Bytes;
 use http::{
     HeaderMap, Request, Response, StatusCode,
@@ -13,7 +14,13 @@ use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use serde_json::Value;
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 use tokio::{
     net::TcpStream,
     sync::{Notify, watch},
@@ -35,6 +42,8 @@ const BARRIER_CALL: &str = r#"{"jsonrpc":"2.0","id":0,"method":"web3_clientVersi
 /// The members behind a forwarder.
 pub(super) struct Members {
     members: Vec<Member>,
+    /// The limit that the last probe reported. It depends on the chain, so all members have the same.
+    request_bytes_max: AtomicU32,
     pub(super) routing: watch::Sender<Routing>,
     pub(super) tasks: TaskTracker,
 }
@@ -60,6 +69,7 @@ impl Members {
         let this = Arc::new(Self {
             routing: watch::Sender::new(Routing::new(addresses.len(), Instant::now())),
             members: addresses.into_iter().map(member).collect(),
+            request_bytes_max: AtomicU32::new(RPC_REQUEST_BYTES_MAX),
             tasks: TaskTracker::new(),
         });
         for member in 0..this.members.len() {
@@ -73,6 +83,17 @@ impl Members {
     pub(super) async fn until(&self, condition: impl FnMut(&Routing) -> bool + Send) {
         // The sender outlives this call.
         let _ = self.routing.subscribe().wait_for(condition).await;
+    }
+
+    /// Returns the maximum size of a request's body.
+    pub(super) fn request_bytes_max(&self) -> usize {
+        self.request_bytes_max.load(Relaxed) as usize
+    }
+
+    /// Returns whether a member responds and is not stopping.
+    pub(super) async fn is_alive(&self, member: usize) -> bool {
+        let Some(mut link) = self.connect(member).await else { return false };
+        link.is_alive().await
     }
 
     /// Returns an unused connection to a member, or opens one.
@@ -148,12 +169,28 @@ impl Members {
 
     async fn probe(&self, member: usize, kept: Option<Link>) -> Option<(Health, Link)> {
         if let Some(mut link) = kept
-            && let Some(health) = link.health().await
+            && let Some(health) = self.health(&mut link).await
         {
             return Some((health, link));
         }
         let mut link = self.connect(member).await?;
-        Some((link.health().await?, link))
+        Some((self.health(&mut link).await?, link))
+    }
+
+    async fn health(&self, link: &mut Link) -> Option<Health> {
+        let response = link.fetch(Request::get("/readyz"), "").await?;
+        let limit = response.headers().get(REQUEST_LIMIT);
+        if let Some(limit) = limit.and_then(|limit| limit.to_str().ok()?.parse().ok()) {
+            self.request_bytes_max.store(limit, Relaxed);
+        }
+        Some(if response.status() == StatusCode::OK {
+            Health::Ready
+        } else if is_closing(response.headers()) {
+            Health::Stopping
+        } else {
+            let report: Value = serde_json::from_slice(response.body()).ok()?;
+            Health::Unready { block: report["block"].as_u64()? }
+        })
     }
 }
 
@@ -170,18 +207,6 @@ impl Link {
     /// Returns whether the member responds on this connection and is not stopping.
     pub(super) async fn is_alive(&mut self) -> bool {
         self.fetch(Request::get("/livez"), "").await.as_ref().is_some_and(is_serving)
-    }
-
-    async fn health(&mut self) -> Option<Health> {
-        let response = self.fetch(Request::get("/readyz"), "").await?;
-        Some(if response.status() == StatusCode::OK {
-            Health::Ready
-        } else if is_closing(response.headers()) {
-            Health::Stopping
-        } else {
-            let report: Value = serde_json::from_slice(response.body()).ok()?;
-            Health::Unready { block: report["block"].as_u64()? }
-        })
     }
 
     /// Sends one of the forwarder's own requests, and reads its response.

@@ -18,12 +18,15 @@ use crate::{
         port::{JSON, body_error_response, failure, no_room},
     },
 };
-use blockraft_primitives::limits::{FORWARDER_RETRY_MS, RPC_REQUEST_BYTES_MAX};
+use blockraft_primitives::limits::FORWARDER_RETRY_MS;
 use bytes::Bytes;
 use futures::{StreamExt, future::ready};
 use http::{
     HeaderValue, Method, Request, Response, StatusCode,
-    header::{CONNECTION, CONTENT_LENGTH, EXPECT, TE, TRANSFER_ENCODING, UPGRADE},
+    header::{
+        ACCESS_CONTROL_ALLOW_ORIGIN, CONNECTION, CONTENT_LENGTH, EXPECT, TE, TRANSFER_ENCODING,
+        UPGRADE,
+    },
 };
 use http_body_util::{BodyExt, Full};
 use hyper::{
@@ -70,13 +73,14 @@ impl Relay {
         if is_upgrade_request(&request) {
             *self.client.upgrade.lock() = Some(hyper::upgrade::on(&mut request));
         }
-        let (bytes_max, time) = (RPC_REQUEST_BYTES_MAX as usize, Timeouts::default().request_body);
+        let (bytes_max, time) =
+            (self.members.request_bytes_max(), Timeouts::default().request_body);
         // `text` keeps the body's memory reservation until the response.
         let mut text = match RequestText::read(request, bytes_max, time, &self.client).await {
             Ok(text) => text,
             Err(reason) => {
                 self.client.has_unread_body.store(true, Relaxed);
-                return with_close(body_error_response(&reason, bytes_max));
+                return with_close(for_any_origin(body_error_response(&reason, bytes_max)));
             }
         };
         let _busy = self.client.begin_call();
@@ -121,7 +125,7 @@ impl Relay {
             // Health checks and pages do not wait for a restart.
             if waited > Duration::from_millis(FORWARDER_RETRY_MS) || (are_all_down && !is_call) {
                 let error = RpcError::new(UNAVAILABLE, "no member of the cluster is available");
-                return failure(StatusCode::SERVICE_UNAVAILABLE, error);
+                return for_any_origin(failure(StatusCode::SERVICE_UNAVAILABLE, error));
             }
             let changed = self.members.until(|routing| routing.current != member);
             let _elapsed = timeout(RETRY_PAUSE, changed).await;
@@ -149,10 +153,15 @@ impl Relay {
         };
         let exchange = async {
             let response = link.send(request.clone().map(Full::new)).await?;
-            // A stopping member fails the calls that wait for its cluster.
-            let is_stopping =
+            // A stopping member fails the calls that wait for its cluster. A running one also closes the connection
+            // when it refuses a request without reading its body.
+            let may_be_stopping =
                 is_closing(response.headers()) && !response.status().is_client_error();
-            if is_stopping && may_repeat && request.method() == Method::POST {
+            if may_be_stopping
+                && may_repeat
+                && request.method() == Method::POST
+                && !self.members.is_alive(member).await
+            {
                 return None;
             }
             self.receive(member, link, response).await
@@ -201,7 +210,7 @@ impl Relay {
             ResponseBody::short(body.collect().await.ok()?.to_bytes())
         } else {
             let Some(held) = self.client.hold_answer(length as usize).await else {
-                return Some(no_room());
+                return Some(for_any_origin(no_room()));
             };
             ResponseBody::long(body.collect().await.ok()?.to_bytes(), held)
         };
@@ -231,5 +240,12 @@ fn head_for_member(request: &HttpRequest) -> Request<()> {
 /// Fails each call of a request that must not run twice. The status is 200, because clients repeat a request after 502 or 503.
 fn outcome_unknown(text: &[u8]) -> HttpResponse {
     let message = "the member failed before it responded, and the outcome is unknown: check the chain before repeating the request";
-    page(StatusCode::OK, JSON, fail_calls(text, message))
+    for_any_origin(page(StatusCode::OK, JSON, fail_calls(text, message)))
+}
+
+/// Lets browsers read one of the forwarder's own errors, which contain no chain data. A page would otherwise see a network failure,
+/// after which libraries repeat the request.
+fn for_any_origin(mut response: HttpResponse) -> HttpResponse {
+    response.headers_mut().insert(ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"));
+    response
 }
