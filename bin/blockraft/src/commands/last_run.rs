@@ -29,31 +29,42 @@ pub(crate) struct LastRun {
 impl LastRun {
     pub(crate) fn read(root: &Path) -> Self {
         let path = root.join(FILE);
-        let read = text_file::read(&path).and_then(|text| Ok(serde_json::from_str(&text)?));
-        read.unwrap_or_else(|error| {
+        Self::parse(&path).unwrap_or_else(|error| {
             if path.exists() {
-                output::warning(&format!("{} is ignored: {error}", path.display()));
+                output::warning(&format!("{} is ignored: {error}; repair it, or delete it and repeat the first run's flags", path.display()));
             }
             Self::default()
         })
     }
 
-    /// Replaces the file atomically. Only its owner can read it.
+    fn parse(path: &Path) -> io::Result<Self> {
+        Ok(serde_json::from_str(&text_file::read(path)?)?)
+    }
+
+    /// Replaces the file atomically. Only its owner can read it. An unreadable file is kept, because it may hold the only copy of
+    /// the keys.
     pub(crate) fn write(&self, root: &Path) {
         let path = root.join(FILE);
         let write = || -> io::Result<()> {
-            let text = serde_json::to_vec_pretty(self)?;
-            if std::fs::read(&path).is_ok_and(|stored| stored == text) {
+            let stored = path.exists().then(|| Self::parse(&path)).transpose()?;
+            if stored.as_ref() == Some(self) {
                 return Ok(());
             }
             let mut file = tempfile::NamedTempFile::new_in(root)?;
-            file.write_all(&text)?;
+            file.write_all(&serde_json::to_vec_pretty(self)?)?;
             file.as_file().sync_data()?;
-            Ok(file.persist(&path).map(drop)?)
+            file.persist(&path)?;
+            if stored.is_none_or(|stored| stored.keys != self.keys) && self.has_secret_keys() {
+                output::progress(&format!(
+                    "the private keys of --mnemonic are stored in {}; leave it out of copies that you share",
+                    path.display()
+                ));
+            }
+            Ok(())
         };
         if let Err(error) = write() {
             output::warning(&format!(
-                "cannot write {}: {error}; repeat this run's flags at the next start",
+                "cannot update {}: {error}; repeat this run's flags at the next start",
                 path.display()
             ));
         }
@@ -61,19 +72,22 @@ impl LastRun {
 
     /// Returns the recorded accounts. Private ones that a test key guarded are withheld from a run without one.
     pub(crate) fn accounts(&self, has_test_key: bool) -> Vec<DevAccount> {
-        let accounts: Vec<_> =
-            self.keys.iter().filter_map(|key| DevAccount::from_key(*key).ok()).collect();
-        if self.had_test_key
-            && !has_test_key
-            && !accounts.is_empty()
-            && !accounts::are_public(&accounts)
-        {
+        if self.had_test_key && !has_test_key && self.has_secret_keys() {
             output::warning(
                 "the accounts of this chain's --mnemonic stay locked without --test-key",
             );
             return Vec::new();
         }
-        accounts
+        self.all_accounts().collect()
+    }
+
+    fn all_accounts(&self) -> impl Iterator<Item = DevAccount> {
+        self.keys.iter().filter_map(|key| DevAccount::from_key(*key).ok())
+    }
+
+    /// Returns whether the keys are those of a user's own phrase.
+    fn has_secret_keys(&self) -> bool {
+        self.all_accounts().next().is_some_and(|first| !accounts::are_public(&[first]))
     }
 }
 

@@ -4,6 +4,7 @@ use super::harness::{blockraft, call, client, free_ports, signal};
 use serde_json::{Value, json};
 use std::{
     fs::{self, File},
+    os::unix::fs::PermissionsExt,
     path::Path,
     process::{Child, Stdio},
 };
@@ -230,4 +231,18 @@ fn a_temporary_directory_is_removed_or_named() {
         let log = fs::read_to_string(folder.path().join("log")).unwrap();
         assert!(log.trim_end().ends_with(left().unwrap().to_str().unwrap()), "{log}");
     }
+}
+
+#[test]
+fn stored_keys_are_announced_and_survive_a_damaged_file() {
+    let folder = tempfile::tempdir().unwrap();
+    let start = |flags: &str| Run::start(folder.path(), &format!("dev --datadir d {flags}"));
+    assert!(start("-m PHRASE -a 2").messages.contains("are stored in d/last-run.json"));
+    let path = folder.path().join("d/last-run.json");
+    assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+    let damaged = fs::read_to_string(&path).unwrap().replace('}', ",}");
+    fs::write(&path, &damaged).unwrap();
+    let run = start("");
+    assert!(!run.banner.is_null() && run.messages.contains("trailing comma"), "{}", run.messages);
+    assert_eq!(fs::read_to_string(&path).unwrap(), damaged);
 }
