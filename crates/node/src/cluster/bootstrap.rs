@@ -125,6 +125,22 @@ pub(crate) struct FoundingTask {
 impl FoundingTask {
     /// Runs until the node has a log.
     pub(crate) async fn run(self) {
+        // The fault ends with the first entry, even while a request to another founder hangs.
+        let clear_fault = async {
+            let _ = self.raft.status().wait_for(|status| status.last_log_index.is_some()).await;
+            self.faults.set(Fault::NoLog, None);
+        };
+        tokio::join!(self.found_or_join(), clear_fault);
+    }
+
+    /// Reports the reason for waiting in the node's status, unless that names a refused peer.
+    fn report(&self, reason: &str) {
+        let has_log = self.raft.status().borrow().last_log_index.is_some();
+        let is_reported = !has_log && self.introducer.refusal().is_none();
+        self.faults.set(Fault::NoLog, is_reported.then(|| format!("no log yet: {reason}")));
+    }
+
+    async fn found_or_join(&self) {
         let began = Instant::now();
         let founder = Founder { may_found: self.is_founder, mutant: None };
         let mut told = String::new();
@@ -166,6 +182,7 @@ impl FoundingTask {
                 tracing::info!("no log yet: {reason}");
                 told = reason;
             }
+            self.report(&told);
             sleep(PAUSE).await;
         }
     }

@@ -26,6 +26,8 @@ pub(crate) enum Fault {
     Quarantine,
     /// The search for a second cluster has not finished.
     Searching,
+    /// The node has no log yet: it waits for the other founders, or for a cluster to add it.
+    NoLog,
 }
 
 impl Fault {

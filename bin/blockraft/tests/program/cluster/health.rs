@@ -1,7 +1,7 @@
 //! Tests the health that members report while other members are down, paused or killed.
 
 use crate::cluster::harness::{
-    Devnet, Node, block_number, blockraft, call, eventually, signal, transfer,
+    Devnet, Node, block_number, blockraft, call, eventually, free_ports, signal, transfer,
 };
 use alloy_primitives::Address;
 use jsonrpsee::core::ClientError;
@@ -122,4 +122,24 @@ async fn a_member_tells_of_optional_tls_and_of_a_renewal_without_new_connections
     assert!(renew.arg(dir.path().join("certificates")).output().unwrap().status.success());
     let is_renewed = async || (expiry() < before).then_some(());
     eventually("the metric has the new date", Duration::from_secs(30), is_renewed).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_names_a_missing_founder() {
+    let (dir, port) = (tempfile::tempdir().unwrap(), free_ports(4));
+    let [raft, rpc, other_raft, other_rpc] =
+        [0, 1, 2, 3].map(|offset| format!("127.0.0.1:{}", port + offset));
+    let _node = tokio::process::Command::from(blockraft(&["node", "--node-id", "1", "--datadir"]))
+        .arg(dir.path())
+        .args(["--raft-addr", &raft, "--rpc-addr", &rpc])
+        .args(["--genesis", concat!(env!("CARGO_MANIFEST_DIR"), "/../../genesis/dev.json")])
+        .args(["--members", &format!("1={raft}/{rpc},7={other_raft}/{other_rpc}")])
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    eventually("status names node 7", Duration::from_secs(60), async || {
+        let status = blockraft(&["status", "--rpc", &rpc]).output().unwrap();
+        String::from_utf8_lossy(&status.stdout).contains("node 7").then_some(())
+    })
+    .await;
 }
