@@ -24,7 +24,7 @@ pub(crate) struct FollowArgs {
     /// Seconds by which the head may be behind the upstream's before `/readyz` fails; 30 when absent.
     #[arg(long, value_name = "SECONDS", help_heading = "Follow")]
     #[arg(env = "BLOCKRAFT_FOLLOW_LAG", value_parser = parse_lag)]
-    follow_lag: Option<Duration>,
+    pub(crate) follow_lag: Option<Duration>,
     /// Pass transactions on to this URL instead of those of `--follow`.
     #[arg(long = "rpc.forwarder", value_name = "URL", help_heading = "Follow")]
     #[arg(env = "BLOCKRAFT_RPC_FORWARDER", hide_env_values = true)]

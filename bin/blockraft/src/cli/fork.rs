@@ -141,6 +141,21 @@ impl ForkArgs {
         Ok((upstream, block))
     }
 
+    /// Returns the given flags that are accepted without `--fork-url`, although only a fork uses them.
+    pub(crate) fn tuning_flags(&self) -> impl Iterator<Item = &'static str> {
+        let retry = &self.upstream.retry;
+        let flags = [
+            ("--timeout", retry.timeout.is_some()),
+            ("--retries", retry.retries.is_some()),
+            ("--fork-retry-backoff", retry.fork_retry_backoff.is_some()),
+            ("--compute-units-per-second", retry.compute_units_per_second.is_some()),
+            ("--no-rate-limit", retry.no_rate_limit),
+            ("--no-storage-caching", self.no_storage_caching),
+            ("--fork-cache", self.fork_cache.is_some()),
+        ];
+        flags.into_iter().filter_map(|(flag, is_given)| is_given.then_some(flag))
+    }
+
     /// Names the block that a saved state lies on, unless the flags name one.
     pub(crate) fn continue_at(&mut self, number: u64) -> anyhow::Result<()> {
         anyhow::ensure!(

@@ -14,6 +14,7 @@ use crate::{
     },
     system::{
         datadir::devnet_nodes,
+        output,
         ports::{self, reachable},
     },
 };
@@ -80,6 +81,9 @@ impl Plan {
                 || (args.load.is_none() && !args.fork.upstream.has_url() && !args.authrpc.is_on()),
             "--follow takes all blocks from the upstream: leave --load, --fork-url and --authrpc.* out"
         );
+        if args.follow.follow_lag.is_some() && !args.follow.is_on() {
+            output::warning("--follow-lag is ignored without --follow");
+        }
         let existing: Vec<_> = devnet_nodes(&root).collect();
         let first = existing.first().map_or_else(|| root.join("node-1"), |(_, path)| path.clone());
         let OpenedChain { genesis, mut accounts, mnemonic, mut run } =

@@ -51,6 +51,11 @@ impl LastingFork {
         (datadir, own): (&Path, SocketAddr),
     ) -> anyhow::Result<Self> {
         let (place, has_url) = (datadir.display(), args.upstream.has_url());
+        if !has_url {
+            for flag in args.tuning_flags() {
+                output::warning(&format!("{flag} is ignored without --fork-url"));
+            }
+        }
         let stored = blockraft_storage::read_genesis(datadir)?;
         let is_new = stored.is_none();
         let genesis = stored.filter(|stored| stored.options.fork.is_some()).unwrap_or(plain);

@@ -46,7 +46,7 @@ async fn poll_until(client: &HttpClient, filter: &Value, last: &Value) -> Vec<Va
 }
 
 /// Sends a raw request, and returns the response's status and its whole text.
-async fn exchange(url: &str, request: &str) -> Option<(u16, String)> {
+pub(super) async fn exchange(url: &str, request: &str) -> Option<(u16, String)> {
     let mut socket = TcpStream::connect(url.trim_start_matches("http://")).await.ok()?;
     socket.write_all(request.as_bytes()).await.ok()?;
     let mut response = String::new();
@@ -55,7 +55,7 @@ async fn exchange(url: &str, request: &str) -> Option<(u16, String)> {
 }
 
 /// Returns a raw request for a method, with its body padded to at least `length` bytes.
-fn post(path: &str, header: &str, method: &str, length: usize) -> String {
+pub(super) fn post(path: &str, header: &str, method: &str, length: usize) -> String {
     let mut body = format!(r#"{{"jsonrpc":"2.0","id":1,"method":"{method}"}}"#);
     body += &" ".repeat(length.saturating_sub(body.len()));
     format!(

@@ -1,16 +1,29 @@
 //! The flags of `dev` and `devnet` on an existing directory: each is obeyed, named in a warning, or refused with a remedy.
 
-use super::harness::{blockraft, call, client, free_ports, signal};
+use super::{
+    address::{exchange, post},
+    harness::{blockraft, call, client, eventually, free_ports, signal},
+};
+use blockraft_node::JwtSecret;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::{
     fs::{self, File},
     os::unix::fs::PermissionsExt,
     path::Path,
     process::{Child, Stdio},
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
 };
 
 const PHRASE: &str =
     "abandon abandon abandon abandon abandon abandon abandon abandon abandon abandon abandon about";
+/// An account that a fork must fetch.
+const STRANGER: &str = "0x7777777777777777777777777777777777777777";
 const ALICE: &str = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266";
 
 /// A started command, which is stopped on drop.
@@ -67,24 +80,63 @@ enum Effect {
     Value,
     /// The response to this method has this text.
     Call(&'static str, &'static str),
+    /// After some more blocks, the response to this call has this text.
+    Later(&'static str, Vec<Value>, &'static str),
+    /// A read of an unknown account sends this text to the upstream.
+    Sent(&'static str),
     /// With the value as the key, this method runs and reports this error.
     KeyedError(&'static str, &'static str),
+    /// The Engine API accepts the value as a host name, and refuses another name.
+    EngineHost,
     Warning,
     /// The start is refused with this remedy.
     Refusal(&'static str),
 }
 
-/// Flags that configure only the process, its upstream client or its pruning. The directory has no value that they could contradict.
-const PROCESS_FLAGS: &str = "--datadir --output --help --version --silent --history --blocks --load --authrpc.vhosts \
-    --fork-header --timeout --retries --fork-retry-backoff --compute-units-per-second --no-rate-limit --fork-state-by-number \
-    --fork-offline --no-storage-caching --follow-header --follow-lag --rpc.forwarder";
+/// Flags without a row. Every run has the first two, JSON output implies `--silent`, and the others open no directory.
+const EXEMPT_FLAGS: &str = "--datadir --output --silent --help --version";
+
+/// Returns whether the Engine API on 127.0.0.3 accepts a host name.
+async fn engine_accepts(port: u16, secret: &Path, host: &str) -> bool {
+    let secret = JwtSecret::from_hex(&fs::read_to_string(secret).unwrap()).unwrap();
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
+    let headers = format!("host: {host}\r\nauthorization: Bearer {}\r\n", secret.token(now));
+    let request = post("", &headers, "eth_chainId", 0);
+    exchange(&format!("127.0.0.3:{port}"), &request).await.unwrap().0 == 200
+}
+
+/// Relays connections to a node. Returns the relay's URL, and the text that its clients send.
+async fn record_requests(url: &str) -> (String, Arc<Mutex<String>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (node, sent) = (url.replace("http://", ""), Arc::<Mutex<String>>::default());
+    let result = (format!("http://{}", listener.local_addr().unwrap()), sent.clone());
+    tokio::spawn(async move {
+        while let Ok((socket, _)) = listener.accept().await {
+            let (mut requests, mut to_client) = socket.into_split();
+            let (mut responses, mut to_node) =
+                TcpStream::connect(&node).await.unwrap().into_split();
+            tokio::spawn(async move { tokio::io::copy(&mut responses, &mut to_client).await });
+            let (sent, mut buffer) = (sent.clone(), vec![0; 65_536]);
+            tokio::spawn(async move {
+                while let Ok(count @ 1..) = requests.read(&mut buffer).await {
+                    sent.lock().push_str(&String::from_utf8_lossy(&buffer[..count]));
+                    to_node.write_all(&buffer[..count]).await?;
+                }
+                to_node.shutdown().await
+            });
+        }
+    });
+    result
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_flag_is_silently_ignored() {
     use Effect::*;
     let outer = tempfile::tempdir().unwrap();
     let upstream = Run::start(outer.path(), "dev");
-    let fork = format!("--fork-url {}", upstream.url());
+    let (relay, sent) = record_requests(upstream.url()).await;
+    let fork = format!("--fork-url {relay}");
+    let balance_at = |block: &str| vec![json!(STRANGER), json!(block)];
     for (command, first) in [("dev", ""), ("devnet", "--nodes 1")] {
         let (folder, port) = (tempfile::tempdir().unwrap(), free_ports(4));
         let start = |flags: &str| Run::start(folder.path(), &format!("{command} {flags}"));
@@ -92,7 +144,7 @@ async fn no_flag_is_silently_ignored() {
         let lines = help.lines().filter(|line| line.trim_start().starts_with('-'));
         let flags = lines.filter_map(|line| line.split(' ').find(|word| word.starts_with("--")));
         let offered: Vec<_> = flags.collect();
-        let mut tested: Vec<_> = PROCESS_FLAGS.split(' ').map(str::to_owned).collect();
+        let mut tested: Vec<_> = EXEMPT_FLAGS.split(' ').map(str::to_owned).collect();
         fs::write(
             folder.path().join("other.json"),
             include_str!("../../../../../genesis/dev.json"),
@@ -107,7 +159,55 @@ async fn no_flag_is_silently_ignored() {
             ("plain", vec![row(&fork, Refusal("new --datadir"))]),
             ("plain", vec![row("--nodes 2", Refusal("new --datadir"))]),
             ("plain", vec![row(&fork.replace("fork-url", "follow"), Refusal("the genesis file"))]),
-            ("plain", vec![row("--mnemonic PHRASE", Warning)]),
+            ("plain", vec![row("--follow-header a:b", Refusal("need --follow"))]),
+            ("plain", vec![row(&format!("--rpc.forwarder {relay}"), Refusal("need --follow"))]),
+            ("plain", vec![row("--mnemonic PHRASE", Warning), row("--follow-lag 5", Warning)]),
+            (
+                "plain",
+                vec![
+                    row(
+                        "--history 2",
+                        Later("eth_getBalance", balance_at("0x0"), "historical state"),
+                    ),
+                    row(
+                        "--load 5",
+                        Later("eth_getLogs", vec![json!({ "fromBlock": "0x0" })], "topics"),
+                    ),
+                ],
+            ),
+            (
+                "plain",
+                vec![row(
+                    "--blocks 4",
+                    Later("eth_getBlockReceipts", vec![json!("0x1")], "pruned"),
+                )],
+            ),
+            (
+                "fork",
+                vec![
+                    row("--timeout 9", Warning),
+                    row("--retries 9", Warning),
+                    row("--fork-retry-backoff 9", Warning),
+                    row("--compute-units-per-second 9", Warning),
+                    row("--no-rate-limit", Warning),
+                    row("--no-storage-caching", Warning),
+                    row("--fork-cache cache", Warning),
+                ],
+            ),
+            (
+                &forked,
+                vec![row(
+                    "--fork-offline",
+                    Later("eth_getBalance", balance_at("latest"), "offline"),
+                )],
+            ),
+            (
+                &forked,
+                vec![
+                    row("--fork-header x-run:2", Sent("x-run: 2")),
+                    row("--fork-state-by-number", Sent(r#"7777","0x0"]"#)),
+                ],
+            ),
             (
                 "plain",
                 vec![
@@ -136,6 +236,7 @@ async fn no_flag_is_silently_ignored() {
                     row("--authrpc.addr 127.0.0.3", Value),
                     row(&format!("--authrpc.port {}", port + 3), Value),
                     row("--authrpc.jwtsecret shared-secret", Value),
+                    row("--authrpc.vhosts engine.example.org", EngineHost),
                 ],
             ),
             (&forked, vec![row("--fork-block-number 9", Refusal("new --datadir"))]),
@@ -154,13 +255,33 @@ async fn no_flag_is_silently_ignored() {
                 continue;
             }
             let flags: Vec<_> = rows.iter().map(|(flag, _)| flag.as_str()).collect();
+            sent.lock().clear();
             let run = start(&format!("--datadir {base} {}", flags.join(" ")));
             for (flag, effect) in &rows {
-                let (name, value) = flag.split_once(' ').unwrap();
+                let (name, value) = flag.split_once(' ').unwrap_or((flag.as_str(), ""));
                 let holds = match effect {
                     Banner(text) => run.banner.to_string().contains(text),
                     Value => run.banner.to_string().contains(value),
                     Call(method, text) => run.ask(method, vec![]).await.contains(text),
+                    Later(method, params, text) => {
+                        eventually(flag, Duration::from_secs(60), async || {
+                            let holds = run.ask(method, params.clone()).await.contains(text);
+                            if !holds {
+                                run.ask("evm_mine", vec![]).await;
+                            }
+                            holds.then_some(true)
+                        })
+                        .await
+                    }
+                    Sent(text) => {
+                        run.ask("eth_getBalance", balance_at("latest")).await;
+                        sent.lock().contains(text)
+                    }
+                    EngineHost => {
+                        let secret = folder.path().join("shared-secret");
+                        engine_accepts(port + 3, &secret, value).await
+                            && !engine_accepts(port + 3, &secret, "other.example.org").await
+                    }
                     KeyedError(method, text) => {
                         call(&client(&format!("{}/{value}", run.url())), method, vec![])
                             .await
