@@ -65,6 +65,12 @@ pub enum NodeError {
     /// Raft stopped while the node ran.
     #[error("raft failed: {0}")]
     RaftFailed(std::sync::Arc<blockraft_raft::RaftError>),
+    /// A node was started in a retired generation.
+    #[error(
+        "this directory is a retired generation, in which no node may run: write a backup with `blockraft db retired save`, and \
+         restore that into a new directory"
+    )]
+    RetiredDirectory,
     /// A new header has the fields of a fork without those of an earlier one.
     #[error(
         "block {number} would have an unreadable header, because a fork has begun before one that it builds on: \

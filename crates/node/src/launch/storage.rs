@@ -35,6 +35,9 @@ pub(super) async fn open(
     let mut store = open_store(&config.datadir, options, LOCK_PATIENCE, spawner).await?;
     let config = config.clone();
     let opening = spawner.tasks.spawn_blocking(move || {
+        if store.is_retired() {
+            return Err(NodeError::RetiredDirectory);
+        }
         let got = node_number(store.identity().node_id);
         if let Some(expected) = config.node_id.filter(|expected| *expected != got) {
             return Err(NodeError::WrongNodeId { got, expected });

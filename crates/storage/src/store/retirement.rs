@@ -42,6 +42,11 @@ struct Retirement {
 }
 
 impl Store {
+    /// Returns whether this directory is itself a retired generation.
+    pub fn is_retired(&self) -> bool {
+        self.dir().root().join(DESCRIPTION).exists()
+    }
+
     /// Returns the names of the directory's retired generations, oldest first. An unreadable folder has none.
     pub fn retired_generations(&self) -> Vec<String> {
         let retired = self.dir().retired().into_iter().flatten();

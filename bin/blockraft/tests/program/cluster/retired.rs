@@ -63,3 +63,20 @@ fn a_chain_is_retired_on_its_own_disk_and_needs_room_there() {
     save_and_remove(&datadir);
     assert!(!disk.join("retired-1").exists());
 }
+
+#[test]
+fn a_node_refuses_to_start_in_a_retired_generation() {
+    let dir = tempfile::tempdir().unwrap();
+    let datadir = dir.path().join("data");
+    run(&datadir, &["init", "--genesis", GENESIS]).unwrap();
+    let retired = Store::open(&datadir).unwrap().retire_chain("test").unwrap();
+    let mut node = Command::new("timeout");
+    node.args(["60", env!("CARGO_BIN_EXE_blockraft"), "node", "--datadir"]).arg(retired);
+    let output =
+        node.args(["--raft-addr", "127.0.0.1:0", "--rpc-addr", "127.0.0.1:0"]).output().unwrap();
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("is a retired generation"),
+        "{output:?}"
+    );
+    save_and_remove(&datadir);
+}
