@@ -127,3 +127,25 @@ fn an_interrupted_local_copy_leaves_nothing() {
     assert!(!dir.path().join("generation-1").exists());
     own.check_store(&store, 0);
 }
+
+#[test]
+fn a_final_head_is_saved_unless_the_pulled_chain_is_compatible() {
+    for (common, own_head, is_saved) in
+        [(20, 20, false), (20, 25, true), (20, 35, true), (30, 35, true)]
+    {
+        let (_donor_dir, donor) = store_of(&chain(common, 30, false), options(100));
+        let (_dir, store) = store_of(&chain(common, own_head, true), options(100));
+        let mut source = donor.donor();
+        let plan = store.plan_download(&mut source, 0, Reuse::State).unwrap();
+        let mut download = store.begin_planned_download(plan, &|| Ok(())).unwrap();
+        let mut position = download.pull(&mut source, &mut |_| {}).unwrap();
+        // The donor has applied further entries without blocks.
+        position.applied.position.as_mut().unwrap().index += 1000;
+        let staged = download.finish(&position).unwrap();
+        assert_eq!(
+            store.retire_for(&staged, true).unwrap().is_some(),
+            is_saved,
+            "{common} {own_head}"
+        );
+    }
+}

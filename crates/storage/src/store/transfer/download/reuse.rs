@@ -101,7 +101,7 @@ impl Store {
     }
 
     /// Saves this store as a backup if it keeps all blocks or all states, and `staged` lacks some that it has; or if its
-    /// head `is_final`, and `staged` contradicts it. Returns the file.
+    /// head `is_final`, and `staged` contradicts it or ends below it. Returns the file.
     pub fn retire_for(
         &self,
         staged: &Staged,
@@ -118,8 +118,14 @@ impl Store {
         let loses_states =
             self.history_blocks() == u64::MAX && self.oldest_state() < next.oldest_state();
         let loses_head = is_final
-            && (first_block..=next.head_number()).contains(&head.number)
-            && next.database().hash(head.number)? != Some(head.hash());
+            && match head.number > next.head_number() {
+                // The log may have brought this member beyond the pulled position.
+                true => self.applied_index() <= next.applied_index(),
+                false => {
+                    head.number >= first_block
+                        && next.database().hash(head.number)? != Some(head.hash())
+                }
+            };
         let loses_history = !stored.is_empty() && (loses_blocks || loses_states);
         if !(loses_head || loses_history) {
             return Ok(None);
