@@ -54,16 +54,14 @@ impl PeerMonitor {
         table.comparison.observe(&raft.view(), peer, query, report, own);
     }
 
-    /// Probes the witnesses, and notifies [`super::outvoted`] if their responses condemn this member's chain.
-    pub(super) async fn inquire(&self, inquiry: Inquiry) {
+    /// Probes the witnesses, and returns their leader if their responses condemn this member's chain.
+    pub(super) async fn inquire(&self, inquiry: Inquiry) -> Option<NodeId> {
         let probe = Probe::at(&inquiry.point);
         let witnesses: Vec<_> = inquiry.witnesses.iter().map(|id| self.probe(*id, probe)).collect();
         let responses = join_all(witnesses).await;
         let reports = inquiry.witnesses.iter().zip(responses);
         let reports = reports.filter_map(|(id, response)| Some((*id, response.ok()?.1.report())));
-        if inquiry.condemns(&self.raft.borrow().view(), &reports.collect()) {
-            self.outvoted_by.send_replace(Some(inquiry.leader));
-        }
+        inquiry.condemns(&self.raft.borrow().view(), &reports.collect()).then_some(inquiry.leader)
     }
 
     /// Returns whether a log entry may unwind blocks of this chain.

@@ -50,7 +50,7 @@ pub(crate) struct PeerMonitor {
     pub(super) rounds: watch::Sender<Instant>,
     /// Notified after every poll of the leader, also while there is none.
     pub(super) leader_polls: watch::Sender<()>,
-    /// The leader that has the majority's chain, once this member must give up its own.
+    /// Sent after every round: the leader of the majority, if that round has condemned this member's chain.
     pub(super) outvoted_by: watch::Sender<Option<NodeId>>,
 }
 
@@ -175,9 +175,11 @@ impl PeerMonitor {
                 table.comparison.end_round(&raft.view(), &raft.contradicted_by, self.point())
             });
             self.rounds.send_replace(started);
-            if let Some(inquiry) = inquiry {
-                self.inquire(inquiry).await;
-            }
+            let verdict = match inquiry {
+                Some(inquiry) => self.inquire(inquiry).await,
+                None => None,
+            };
+            self.outvoted_by.send_replace(verdict);
         }
     }
 

@@ -53,16 +53,16 @@ impl OutvotedTask {
     async fn outvoted(&self) -> NodeId {
         let (store, mut outvoted_by) = (&self.chain.store, self.monitor.outvoted_by.subscribe());
         loop {
-            let rival =
-                *outvoted_by.wait_for(Option::is_some).await.expect("the monitor has the sender");
+            outvoted_by.changed().await.expect("the monitor has the sender");
+            let verdict = *outvoted_by.borrow_and_update();
+            let Some(rival) = verdict else {
+                self.faults.set(Fault::Retirement, None);
+                continue;
+            };
             let cause = "a majority has another chain";
-            if !is_own_chain(store)
-                || !retirement::wait_until_possible(store, &self.faults, cause).await
-            {
-                return rival.expect("that was waited for");
+            if !is_own_chain(store) || retirement::is_possible(store, &self.faults, cause).await {
+                return rival;
             }
-            // The evidence is outdated after a wait, so the voters are asked again.
-            self.monitor.outvoted_by.send_replace(None);
         }
     }
 

@@ -7,25 +7,30 @@ use std::time::Duration;
 /// Pause between two checks.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Waits until the chain can be retired, and reports the obstacle meanwhile. Returns whether it had to wait.
-pub(super) async fn wait_until_possible(store: &Store, faults: &Faults, cause: &str) -> bool {
-    loop {
-        let store = store.clone();
-        let obstacle = match tokio::task::spawn_blocking(move || store.check_retirement()).await {
-            Ok(Ok(())) => break,
-            Ok(Err(error)) => error.without_directories().to_string(),
-            Err(error) => error.to_string(),
-        };
-        let text = format!(
-            "{cause}. This member cannot set its chain aside: {obstacle}. It rejoins once there is room: `blockraft db retired` \
-             lists, saves and removes retired generations"
-        );
-        if faults.set(Fault::Retirement, Some(text.clone())) {
-            tracing::error!("{text}");
+/// Returns whether the chain can be retired. Otherwise the obstacle is reported as a fault.
+pub(super) async fn is_possible(store: &Store, faults: &Faults, cause: &str) -> bool {
+    let store = store.clone();
+    let obstacle = match tokio::task::spawn_blocking(move || store.check_retirement()).await {
+        Ok(Ok(())) => {
+            faults.set(Fault::Retirement, None);
+            return true;
         }
+        Ok(Err(error)) => error.without_directories().to_string(),
+        Err(error) => error.to_string(),
+    };
+    let text = format!(
+        "{cause}. This member cannot set its chain aside: {obstacle}. It rejoins once there is room: `blockraft db retired` \
+         lists, saves and removes retired generations"
+    );
+    if faults.set(Fault::Retirement, Some(text.clone())) {
+        tracing::error!("{text}");
+    }
+    false
+}
+
+/// Waits until the chain can be retired.
+pub(super) async fn wait_until_possible(store: &Store, faults: &Faults, cause: &str) {
+    while !is_possible(store, faults, cause).await {
         tokio::time::sleep(PAUSE).await;
     }
-    let has_waited = faults.has(Fault::Retirement);
-    faults.set(Fault::Retirement, None);
-    has_waited
 }

@@ -362,7 +362,13 @@ async fn an_outvoted_member_with_three_retired_generations_waits_for_a_removal()
     let head = status(node).await.unwrap()["blockHash"].take();
     let refusal = run(&node.datadir, &["db", "retired", "remove", "../chain"]).unwrap_err();
     assert!(refusal.contains("no retired generation is named"), "{refusal}");
-    run(&node.datadir, &["db", "retired", "remove", "chain-2"]).unwrap();
+
+    // The verdict lapses with the majority, and is reached again when that returns.
+    kill(net.node(3)).await;
+    until_fault(net.node(1), "start the members that are down").await;
+    run(&net.node(1).datadir, &["db", "retired", "remove", "chain-2"]).unwrap();
+    net.node(3).restart();
+    let node = net.node(1);
     until_ready(node).await;
     let newest = run(&node.datadir, &["db", "retired", "list"]).unwrap()["retired"][2].take();
     assert_eq!((&newest["name"], &newest["blockHash"]), (&json!("chain-4"), &head));
