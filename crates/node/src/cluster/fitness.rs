@@ -6,6 +6,7 @@
 use super::{
     capabilities::Capabilities,
     faults::{Fault, Faults},
+    history::History,
     monitor::PeerMonitor,
     probe::{Condition, Details, Probe, ProbeResponse},
 };
@@ -179,6 +180,7 @@ impl Fitness {
             last_log_index,
             is_confirmed,
             leads: Some(cluster.at(Instant::now(), point.number).leader == Some(cluster.node_id)),
+            history: Some(History::of(store)),
             has_upstream: self.monitor.has_upstream,
             follow,
             block_hash: probe.block.and_then(|number| self.monitor.block_hash(number)),

@@ -8,6 +8,7 @@ pub(crate) mod faults;
 pub(crate) mod fitness;
 mod free_gas;
 pub(crate) mod gate;
+pub(crate) mod history;
 pub(crate) mod introduction;
 pub mod membership;
 pub(crate) mod monitor;

@@ -3,7 +3,7 @@
 //! The response is a [`Condition`] in postcard, followed by [`Details`] in JSON. Only releases before the upgrade
 //! window omit the details.
 
-use super::capabilities::Capabilities;
+use super::{capabilities::Capabilities, history::History};
 use crate::peers::{Kind, Malformed, PeerRequest, wire};
 use alloy_primitives::B256;
 use blockraft_api::FollowStatus;
@@ -68,6 +68,9 @@ pub(crate) struct Details {
     /// Whether the member leads, and a majority has recently confirmed that. Release 0.2.0 (aead74f) omits it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) leads: Option<bool>,
+    /// The states that the member keeps. Releases up to 0.3.0 omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) history: Option<History>,
     /// Whether the member has a URL to follow.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_upstream: bool,
@@ -150,6 +153,7 @@ mod tests {
             point_at: None,
             can_unwind: None,
             leads: None,
+            history: None,
             has_upstream: false,
             follow: None,
         });

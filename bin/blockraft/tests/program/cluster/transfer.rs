@@ -147,3 +147,21 @@ async fn a_revert_that_a_majority_cannot_apply_is_refused() {
     assert!(refusal.to_string().contains("block 0 is too far back"), "{refusal}");
     call(&leader, "anvil_rollback", vec![json!(1)]).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn followers_keep_pruning_while_clients_revert() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["--block-time", "0", "--history", "4"]);
+    let (leader, follower) = (net.node(net.leader).client(), net.node(net.leader % 3 + 1).client());
+    let is_pruned = async || {
+        call(&leader, "anvil_mine", vec![json!(2)]).await.unwrap();
+        let head = block_number(&leader).await;
+        let has_head = async || (block_number(&follower).await == head).then_some(());
+        eventually("the follower has the blocks", PATIENCE, has_head).await;
+        call(&leader, "anvil_rollback", vec![json!(1)]).await.unwrap();
+        call(&follower, "eth_getBalance", vec![json!(RECIPIENT), json!("0x0")]).await.err()
+    };
+    // One slow response suspends pruning for a minute.
+    let error = eventually("the follower prunes", 3 * PATIENCE, is_pruned).await;
+    assert!(error.to_string().contains("historical state"), "{error}");
+}

@@ -1,0 +1,90 @@
+//! Determines how far a majority of the voters can unwind the chain.
+
+use super::probe::Probe;
+use crate::peers::{Peers, pull::fetch};
+use blockraft_primitives::NodeId;
+use blockraft_storage::{
+    Store,
+    transfer::{Part, Request},
+};
+use futures::{StreamExt, stream::FuturesUnordered};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// How long a voter may take to apply the entries that this member has applied.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
+/// Pause between two probes of a voter that is behind.
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(5);
+/// How long a voter may take to send a summary.
+const SUMMARY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The range of blocks whose states a member keeps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct History {
+    /// The number of blocks behind the head that are not pruned.
+    pub(crate) blocks: u64,
+    /// The oldest block with a state.
+    pub(crate) oldest: u64,
+}
+
+impl History {
+    pub(crate) fn of(store: &Store) -> Self {
+        Self { blocks: store.history_blocks(), oldest: store.oldest_state() }
+    }
+
+    /// Returns the oldest block whose state is certain to remain while the chain ends at `head`.
+    pub(crate) fn floor(self, head: u64) -> u64 {
+        self.oldest.max(head.saturating_sub(self.blocks))
+    }
+}
+
+/// Returns the history that enough other voters have to form a majority with this member, or `None` if too few respond. It returns
+/// as soon as that history includes block `wanted`.
+pub(crate) async fn of_majority(store: &Store, peers: &Peers, wanted: u64) -> Option<History> {
+    let (head, index) = (store.head_number(), store.applied_index().unwrap_or(0));
+    let raft = peers.raft.status().borrow().clone();
+    let voters: Vec<_> = raft.view().voters().collect();
+    let needed = voters.len() / 2 + usize::from(!voters.contains(&raft.id));
+    let mut responses = FuturesUnordered::new();
+    for id in voters {
+        if id != raft.id {
+            responses.push(of_voter(peers, id, index));
+        }
+    }
+    let mut longest: Vec<History> = Vec::new();
+    while (longest.len() < needed || longest.last().is_some_and(|it| it.floor(head) > wanted))
+        && let Some(response) = responses.next().await
+    {
+        longest.extend(response);
+        longest.sort_by_key(|it| it.floor(head));
+        longest.truncate(needed);
+    }
+    (longest.len() == needed).then(|| History {
+        blocks: longest.iter().map(|it| it.blocks).min().unwrap_or(u64::MAX),
+        oldest: longest.iter().map(|it| it.floor(head)).max().unwrap_or(0),
+    })
+}
+
+/// Returns a voter's history after the entry at `index`. Before that entry its head may be higher, so it may still prune more.
+async fn of_voter(peers: &Peers, id: NodeId, index: u64) -> Option<History> {
+    let probed = async {
+        loop {
+            let details = peers.ask(id, &Probe::default()).await.ok()?.details?;
+            if details.history.is_none() || details.point.index >= index {
+                return details.history;
+            }
+            sleep(CATCH_UP_PAUSE).await;
+        }
+    };
+    if let Ok(Some(history)) = timeout(CATCH_UP_TIMEOUT, probed).await {
+        return Some(history);
+    }
+    // The voter lags or runs an earlier release. This request suspends its pruning for a minute, so the response stays valid.
+    match timeout(SUMMARY_TIMEOUT, fetch(&peers.transport, id, Request::Summary)).await {
+        Ok(Ok(Part::Summary(summary))) => {
+            Some(History { blocks: u64::MAX, oldest: summary.oldest_state })
+        }
+        _ => None,
+    }
+}
