@@ -207,6 +207,9 @@ impl Engine {
         let stays = (head.number, head.hash());
         let (mut ancestor, mut rest) =
             if moves { (branch.ancestor, &branch.payloads[..]) } else { (stays, &[][..]) };
+        if ancestor.0 < head.number {
+            self.proposer.check_unwind(ancestor.0, deadline).await?;
+        }
         let mut from = head.hash();
         loop {
             // All in one step, unless they are too long for an entry.

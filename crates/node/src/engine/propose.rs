@@ -2,6 +2,7 @@
 
 use crate::{
     chain::Chain,
+    cluster::history,
     peers::{Peers, propose_here},
 };
 use alloy_primitives::{B256, Bytes};
@@ -13,11 +14,13 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use std::{sync::Arc, time::Duration};
 use tokio::{
     task::JoinHandle,
-    time::{Instant, timeout_at},
+    time::{Instant, sleep, timeout_at},
 };
 
 /// How long to wait for the expected head; a later entry may have replaced it.
 const FOLLOW_PATIENCE: Duration = Duration::from_millis(100);
+/// Pause before the voters are asked for their history again.
+const HISTORY_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Proposes entries through the current leader.
 #[derive(Clone)]
@@ -34,6 +37,25 @@ impl Proposer {
     /// Whether the cluster has no other member.
     pub(super) fn is_alone(&self) -> bool {
         self.peers.raft.status().borrow().members.len() == 1
+    }
+
+    /// Fails unless a majority of the voters can unwind to block `to`.
+    pub(super) async fn check_unwind(&self, to: u64, deadline: Instant) -> Result<(), EngineError> {
+        let asked = async {
+            loop {
+                match history::of_majority(&self.chain.store, &self.peers, to).await {
+                    Some(history) => return history.oldest,
+                    None => sleep(HISTORY_RETRY_PAUSE).await,
+                }
+            }
+        };
+        let oldest = timeout_at(deadline, asked).await.map_err(|_| self.unavailable())?;
+        if to < oldest {
+            return Err(EngineError::TooDeepReorg(format!(
+                "block {to} is below the history of a majority of the voters, which begins at {oldest}"
+            )));
+        }
+        Ok(())
     }
 
     /// Proposes an entry, and waits until it is applied here too: the head is `expected` then, unless the entry did not fit the

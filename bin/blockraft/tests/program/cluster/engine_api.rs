@@ -207,3 +207,33 @@ async fn a_payload_is_executed_by_the_members_together_and_without_one_that_was_
     let clients: Vec<HttpClient> = driven.net.nodes.iter().map(|node| node.client()).collect();
     assert_eq!(assert_same_chain(&clients).await, blocks + 1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reorganisation_below_the_history_of_a_majority_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut driven = EngineDevnet::start(dir.path());
+    let id = leader(&driven.net).await;
+    let others = [id % 3 + 1, (id + 1) % 3 + 1];
+    for other in others {
+        let node = driven.net.node(other);
+        node.set("BLOCKRAFT_HISTORY", "256".to_owned());
+        node.replace().await;
+    }
+    let mut blocks = Vec::new();
+    for _ in 0..260 {
+        let built = driven.build(id).await;
+        driven.adopt(id, &built, &[]).await;
+        blocks.push(built);
+    }
+    for other in others {
+        let (client, params) =
+            (driven.net.node(other).client(), vec![json!(Address::ZERO), json!("0x1")]);
+        let is_pruned = async || call(&client, "eth_getBalance", params.clone()).await.err();
+        eventually("the member prunes block 1", Duration::from_secs(60), is_pruned).await;
+    }
+    driven.adopt(id, &blocks[250], &[1, 2, 3]).await;
+    let params = vec![state_of(&blocks[0]["executionPayload"]["blockHash"])];
+    let refusal = call(&driven.engine(id), "engine_forkchoiceUpdatedV3", params).await.unwrap_err();
+    assert!(format!("{refusal:?}").contains("below the history of a majority"), "{refusal:?}");
+    driven.adopt(id, &blocks[10], &[1, 2, 3]).await;
+}
