@@ -95,3 +95,19 @@ fn a_signal_during_the_start_ends_the_process() {
         assert_eq!(wait(&mut child, Duration::from_secs(20)).code(), Some(0), "{command}, {name}");
     }
 }
+
+#[test]
+fn a_genesis_is_checked_after_the_previous_process_has_released_the_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let genesis = concat!(env!("CARGO_MANIFEST_DIR"), "/../../genesis/dev.json");
+    let init = || super::harness::run(dir.path(), &["init", "--genesis", genesis]);
+    init().unwrap();
+    let store = blockraft_storage::Store::open(dir.path()).unwrap();
+    std::thread::scope(|scope| {
+        let again = scope.spawn(init);
+        // A killed process holds its lock until the kernel has removed it.
+        std::thread::sleep(std::time::Duration::from_millis(500));
+        drop(store);
+        again.join().unwrap().unwrap();
+    });
+}
