@@ -9,10 +9,10 @@ use crate::{
     },
 };
 use anyhow::Context;
-use blockraft_node::maintenance::save_retired;
+use blockraft_node::{NodeError, maintenance::save_retired};
 use blockraft_storage::{
-    PendingFile, Retired, RetiredChain, RetiredKind, list_retired, remove_retired,
-    transfer::backup::BackupReader,
+    PendingFile, Retired, RetiredChain, RetiredKind, StorageError, list_retired, remove_retired,
+    transfer::{TransferError, backup::BackupReader},
 };
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -92,7 +92,8 @@ fn save(entry: &Retired, file: &Path) -> anyhow::Result<(Value, String)> {
     let mut progress = copy_progress("saved");
     let (block, bytes, log_error) = match entry.kind {
         RetiredKind::Generation => {
-            let (saved, log_error) = save_retired(&entry.path, file, &mut progress)?;
+            let (saved, log_error) = save_retired(&entry.path, file, &mut progress)
+                .map_err(|error| explain(error, &entry.path))?;
             (saved.block, saved.bytes, log_error.map(|error| error.to_string()))
         }
         RetiredKind::Backup => {
@@ -117,4 +118,18 @@ fn save(entry: &Retired, file: &Path) -> anyhow::Result<(Value, String)> {
         file = shell_word(file),
     );
     Ok((json!({ "file": file, "block": block, "bytes": bytes, "logError": log_error }), text))
+}
+
+/// Replaces the advice for a wrong root, which assumes that other members have the same chain.
+fn explain(error: NodeError, generation: &Path) -> anyhow::Error {
+    match error {
+        NodeError::Transfer(TransferError::Storage(StorageError::BackupRoot { block, .. })) => {
+            anyhow::anyhow!(
+                "its state does not match the root of block {block}, so a backup could not be restored. \
+             `blockraft export --datadir {} --out FILE` saves its blocks",
+                shell_word(generation)
+            )
+        }
+        error => error.into(),
+    }
 }

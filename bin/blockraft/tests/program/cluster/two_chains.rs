@@ -374,6 +374,15 @@ async fn an_outvoted_member_with_three_retired_generations_waits_for_a_removal()
     assert_eq!((&newest["name"], &newest["blockHash"]), (&json!("chain-4"), &head));
 }
 
+/// Checks that a retired chain is refused as a backup, and that the advised export works.
+fn assert_only_exportable(datadir: &Path) {
+    let file = datadir.with_extension("saved");
+    let file = file.to_str().unwrap();
+    let refusal = run(datadir, &["db", "retired", "save", "chain-1", file]).unwrap_err();
+    assert!(refusal.contains("blockraft export"), "{refusal}");
+    run(&datadir.join("retired/chain-1"), &["export", "--to", "2", "--out", file]).unwrap();
+}
+
 /// `BLOCKRAFT_WRONG_ROOT_RUNS=30` repeats the scenario.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_with_a_wrong_root_rejoins_and_its_followers_keep_their_data() {
@@ -407,6 +416,7 @@ async fn a_leader_with_a_wrong_root_rejoins_and_its_followers_keep_their_data() 
         }
         assert_same_chain(&clients).await;
         assert_eq!(identities(&net)[1..], before[1..], "run {run}");
+        assert_only_exportable(&net.node(1).datadir);
     }
 }
 
