@@ -138,10 +138,13 @@ impl Comparison {
         if leads && own.stored.index == query.point.index && own.stored.hash == query.point.hash {
             own.journal.settle(own.stored, report.last_log_index);
         }
+        // No entry is half applied at the end of a log. The reported end may lag briefly, so two responses must agree.
+        let is_idle = report.last_log_index == report.point.index
+            && self.peers.get(&peer).is_some_and(|last| last.report.point == report.point);
         // A leader's log holds every committed entry.
         let relation = match leads && report.last_log_index < query.committed.index {
             true => Relation::Differs { number: query.committed.number },
-            false => relate(&query.point, &report, own),
+            false => relate(&query.point, &report, is_idle, own),
         };
         self.peers.insert(peer, Observation { query, report, relation });
     }
@@ -239,7 +242,12 @@ impl Comparison {
 }
 
 /// Relates a peer's chain to this member's, which was at `asked` when it sent the probe.
-fn relate(asked: &ChainPoint, report: &ChainReport, own: LocalChain<'_>) -> Relation {
+fn relate(
+    asked: &ChainPoint,
+    report: &ChainReport,
+    is_idle: bool,
+    own: LocalChain<'_>,
+) -> Relation {
     let (now, theirs) = (own.journal.current(own.stored, own.can_unwind), report.point);
     if theirs.index == 0 || asked.index == 0 {
         return Relation::Unknown;
@@ -248,7 +256,7 @@ fn relate(asked: &ChainPoint, report: &ChainReport, own: LocalChain<'_>) -> Rela
     let differs = Relation::Differs { number: theirs.number.min(now.number) };
 
     // Two exact points of one index decide on every kind of chain.
-    let is_exact = theirs.exact.is_some() && (report.has_journal || only_grows);
+    let is_exact = theirs.exact.is_some() && (report.has_journal || only_grows || is_idle);
     let at_their_index = own.journal.at(theirs.index).map(|own| (own, theirs, is_exact));
     let at_own_index = report.point_at.map(|theirs| (*asked, theirs, asked.exact.is_some()));
     for (own, theirs, are_exact) in at_their_index.into_iter().chain(at_own_index) {

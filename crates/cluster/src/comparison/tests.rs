@@ -124,6 +124,22 @@ fn the_point_of_an_earlier_release_may_be_half_applied() {
 }
 
 #[test]
+fn an_earlier_release_is_compared_while_it_stays_at_the_end_of_its_log() {
+    for (last_log_index, expected) in [(9, [Unknown, Differs]), (10, [Unknown, Unknown])] {
+        let mut comparison = Comparison::default();
+        let respond = |at: &_| ChainReport {
+            last_log_index,
+            ..without_journal(running(b'b', 9).report(at, true))
+        };
+        let found = [(); 2].map(|()| {
+            running(b'a', 9).probe(&mut comparison, 3, true, respond);
+            comparison.state_relations()[&3]
+        });
+        assert_eq!(found, expected);
+    }
+}
+
+#[test]
 fn an_overtaken_response_is_ignored() {
     let (own, mut comparison) = (running(b'a', 9), Comparison::default());
     let (journal, stored) = (&mut own.journal(), own.point(9));
