@@ -231,10 +231,11 @@ impl Engine {
                 Err(NodeError::State(StateError::Pruned { .. })) => {
                     return Ok(PayloadStatus::from_status(PayloadStatusEnum::Accepted));
                 }
-                // The client of another member has moved the head meanwhile, and may have moved it back.
+                // The client of another member has moved the head since the branch was found, and may have moved it back.
                 Err(_)
                     if self.chain.store.unwind_count() != unwind_count
-                        || self.chain.store.head().hash() != head.hash() =>
+                        || self.chain.store.head().hash() != head.hash()
+                        || self.committed(&branch.ancestor.1)?.is_none() =>
                 {
                     match self.branch(parent)? {
                         Some(now) => branch = now,
