@@ -59,6 +59,6 @@ pub use store::view::StateView;
 pub use store::{Store, has_chain, init, read_genesis, read_identity, read_rules, transfer};
 pub use tables::TableSizes;
 pub use types::{
-    AppliedStep, Backlog, Identity, LogBounds, LogQuery, LogRecord, NamedAccount, NamedSlot,
-    PersistReport, StoreOptions, TransactionLocation,
+    AppliedStep, Backlog, HistoryVersion, Identity, LogBounds, LogQuery, LogRecord, NamedAccount,
+    NamedSlot, PersistReport, StoreOptions, TransactionLocation,
 };

@@ -125,3 +125,10 @@ pub struct NamedAccount {
     /// The account.
     pub account: Account,
 }
+
+/// Identifies a period in which the chain has only grown. See [`crate::Store::history_version`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct HistoryVersion {
+    pub(crate) generation: u64,
+    pub(crate) unwinds: usize,
+}

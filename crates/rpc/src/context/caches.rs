@@ -4,7 +4,7 @@ use super::call_database::BlockWrites;
 use alloy_primitives::B256;
 use blockraft_execution::CodeCache;
 use blockraft_primitives::limits::{RPC_FEE_CACHE_BYTES_MAX, RPC_REPLAY_CACHE_BYTES_MAX};
-use blockraft_storage::Cache;
+use blockraft_storage::{Cache, HistoryVersion};
 use parking_lot::RwLock;
 
 /// The caches of one server.
@@ -15,9 +15,9 @@ pub(crate) struct Caches {
     pub(crate) tips: Cache<B256, Vec<(u128, u64)>>,
     /// The rewards of a block, by the bits of the percentiles. Far more blocks fit here than in `tips`.
     pub(crate) rewards: Cache<(B256, Vec<u64>), Vec<u128>>,
-    /// The writes of replayed transactions, by block and unwind count. After a revert, test methods can produce the same block
-    /// from another state.
-    pub(crate) replays: Cache<(B256, usize), RwLock<BlockWrites>>,
+    /// The writes of replayed transactions, by block. The hash alone is not enough: after a revert or a reset, test methods can
+    /// produce the same block from another state.
+    pub(crate) replays: Cache<(B256, HistoryVersion), RwLock<BlockWrites>>,
 }
 
 impl Caches {

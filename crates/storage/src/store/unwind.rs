@@ -5,7 +5,7 @@
 //! unwinds the shards that are ahead of the chain.
 
 use crate::{
-    AppliedStep, StorageError, Store,
+    AppliedStep, HistoryVersion, StorageError, Store,
     chain::ChainMeta,
     store::{database::Database, persist::net_pool_effects},
 };
@@ -66,6 +66,12 @@ impl Store {
     /// The number of unwinds since the store was opened. An unwind counts from before it changes anything.
     pub fn unwind_count(&self) -> usize {
         self.database().unwinds.count()
+    }
+
+    /// Returns a value that changes whenever stored states may be replaced: by an unwind, a reset or a state transfer.
+    pub fn history_version(&self) -> HistoryVersion {
+        let database = self.database();
+        HistoryVersion { generation: database.generation.number, unwinds: database.unwinds.count() }
     }
 
     /// The lowest block that the chain was unwound to since [`Self::unwind_count`] returned `count`. The blocks above it were

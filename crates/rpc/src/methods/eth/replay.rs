@@ -56,7 +56,7 @@ pub(crate) fn state_before_transaction<'a>(
     if index == 0 || api.fork().is_some() {
         return replay_from_start(api, block, index, cancel);
     }
-    let key = (block.hash(), api.store.unwind_count());
+    let key = (block.hash(), api.store.history_version());
     let mut simulation = state_before_block(api, block, cancel)?;
     let system_calls = std::mem::take(&mut simulation.state.cache);
     let cache = &api.caches.replays;

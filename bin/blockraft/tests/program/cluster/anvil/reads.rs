@@ -60,3 +60,34 @@ async fn pending_states_and_traces_follow_edits_reverts_and_the_order_of_fees() 
         node.ask("evm_revert", json!([snapshot])).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_block_that_is_built_again_after_a_fork_reset_is_traced_on_its_new_state() {
+    // Moves slot 0 to slot 1, so two calls leave no sign of the first value.
+    const SHIFTER: &str = "0x5f546001555f5f5500";
+    let flags = ["--no-mining", "--hardfork", "shanghai", "--timestamp", "1000"];
+    let (upstream, node) = (Anvil::start(&flags), Anvil::start(&flags));
+    upstream.ask("anvil_mine", json!([3])).await;
+    let fork = json!([{"forking": {"jsonRpcUrl": format!("http://127.0.0.1:{}", upstream.port)}}]);
+    let accounts = node.ask("eth_accounts", json!([])).await;
+    let word = |value: u8| format!("{value:#066x}");
+    let mut hashes = Vec::new();
+    for value in [word(7), word(8)] {
+        node.ask("anvil_reset", fork.clone()).await;
+        node.ask("anvil_reset", json!([])).await;
+        node.ask("anvil_setCode", json!([STRANGER, SHIFTER])).await;
+        node.ask("anvil_setStorageAt", json!([STRANGER, "0x0", value])).await;
+        node.ask("evm_setNextBlockTimestamp", json!([2_000_000_000])).await;
+        node.ask("anvil_setNextBlockPrevRandao", json!([word(1)])).await;
+        let tx = json!([{"from": accounts[0], "to": STRANGER, "gas": "0x20000", "gasPrice": "0x200000000"}]);
+        node.ask("eth_sendTransaction", tx.clone()).await;
+        let second = node.ask("eth_sendTransaction", tx).await;
+        node.ask("evm_mine", json!([])).await;
+        let trace =
+            node.ask("debug_traceTransaction", json!([second, {"tracer": "prestateTracer"}])).await;
+        assert_eq!(trace[STRANGER]["storage"][word(1)], value);
+        hashes
+            .push(node.ask("eth_getTransactionReceipt", json!([second])).await["blockHash"].take());
+    }
+    assert_eq!(hashes[0], hashes[1]);
+}
