@@ -128,10 +128,7 @@ impl Scrub {
         let chain = self.chain.clone();
         let begin = move || {
             let round = Round::begin(&chain);
-            // The persister postpones empty blocks for longer than this waits. It also reports a write that fails.
-            if chain.store.has_idle_backlog() {
-                let _ = chain.store.persist_blocks();
-            }
+            chain.store.flush_idle_backlog();
             round
         };
         let noting = self.spawner.tasks.spawn_blocking(begin).await;

@@ -78,6 +78,14 @@ impl Store {
             })
     }
 
+    /// Writes a backlog of empty blocks, which the node would postpone for many seconds. After a failure the blocks stay queued,
+    /// and the next regular write reports the error.
+    pub fn flush_idle_backlog(&self) {
+        if self.has_idle_backlog() {
+            let _ = self.persist_blocks();
+        }
+    }
+
     /// Returns the name and the estimated bytes of each cache of blocks and of their index.
     pub fn cache_sizes(&self) -> Vec<(&'static str, usize)> {
         let database = self.database();

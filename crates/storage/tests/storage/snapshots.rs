@@ -144,6 +144,21 @@ fn a_backup_carries_everything_to_another_directory() {
 }
 
 #[test]
+fn a_donor_offers_the_empty_blocks_whose_write_is_postponed() {
+    let mut chain = Chain::new(25, 1);
+    let (_dir, store) = store_with(&mut chain, 0);
+    let is_idle = (0..100).any(|_| {
+        store.persist().unwrap();
+        store.apply(AppliedStep { pool: Vec::new(), ..chain.extend() });
+        store.has_idle_backlog()
+    });
+    assert!(is_idle);
+    let mut donor = store.donor();
+    assert_eq!(donor.summary().unwrap().head, chain.head());
+    assert_eq!(donor.block_hash(chain.head()).unwrap(), Some(store.head().hash()));
+}
+
+#[test]
 fn a_backup_carries_blocks_from_segments_of_both_formats() {
     let mut chain = Chain::new(24, 1).with_large_blocks();
     let (dir, store) = store_with(&mut chain, 2);

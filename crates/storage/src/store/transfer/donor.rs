@@ -152,6 +152,8 @@ impl Donor {
     }
 
     fn read_summary(&self) -> Result<Summary, StorageError> {
+        // A receiver rejects a donor whose head is below the base of its download.
+        self.store.flush_idle_backlog();
         let mut keys = 0;
         for shard in &self.store.database().shards {
             let tx = shard.env().read()?;
