@@ -98,9 +98,30 @@ impl<T: Clone, E: Clone> Subscribers<T, E> {
     }
 }
 
+/// Returns a subscriber's next event, or `None` once its queue has overflowed. The queued events are not delivered then, because
+/// each slow subscriber would keep a different range of old blocks in memory.
+pub(crate) async fn next_event<E: Send>(queue: &mut mpsc::Receiver<E>) -> Option<E> {
+    let event = queue.recv().await?;
+    (!queue.is_closed()).then_some(event)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn an_overflow_ends_a_subscription_at_its_next_event() {
+        let source = broadcast::Sender::new(16);
+        let relay = Relay::new(source.clone(), |event: u8| event, 3);
+        let mut queue = relay.subscribe(|_| true);
+        for (events, expected) in [(0..3, Some(0)), (3..5, None)] {
+            for event in events {
+                source.send(event).unwrap();
+            }
+            relay.deliver();
+            assert_eq!(next_event(&mut queue).await, expected);
+        }
+    }
 
     #[test]
     fn subscribers_get_the_later_events_that_they_want_until_their_queue_overflows() {

@@ -6,6 +6,7 @@ use crate::{
         api::Api,
         convert,
         head_event::{AllowedValues, HeadEvent},
+        relay::next_event,
         session::{EndReason, Message, Subscriber},
     },
     error::{METHOD_NOT_FOUND, RpcError, RpcResult},
@@ -275,7 +276,7 @@ async fn next<T: Send>(
 ) -> Result<T, EndReason> {
     tokio::select! {
         () = subscriber.wait_for_close() => Err(EndReason::Gone),
-        message = messages.recv() => message.ok_or(EndReason::TooSlow),
+        message = next_event(messages) => message.ok_or(EndReason::TooSlow),
     }
 }
 
