@@ -33,7 +33,7 @@ pub(super) struct Case {
 pub(super) struct Originals(Vec<(PathBuf, PathBuf)>);
 
 impl Case {
-    /// Returns the cases for the last file of each kind. `older` is an earlier copy of `folder`.
+    /// Returns the cases for every segment, and for the last file of each other kind. `older` is an earlier copy of `folder`.
     ///
     /// # Panics
     /// Unless the folder has exactly these kinds of files.
@@ -43,8 +43,12 @@ impl Case {
         assert_eq!(Vec::from_iter(found), kinds, "the matrix must know every kind of file");
         let read = |file: &Path| fs::read(folder.join(file)).unwrap();
         let mut cases = Vec::new();
-        for kind in kinds {
-            let file = files.iter().rfind(|file| kind_of(file) == *kind).unwrap();
+        for file in &files {
+            let kind = &kind_of(file);
+            if !is_segment(file) && files.iter().rfind(|last| kind_of(last) == *kind) != Some(file)
+            {
+                continue;
+            }
             let others = files.iter().filter(|other| *other != file && !read(other).is_empty());
             let nearness =
                 |other: &&PathBuf| (kind_of(other) == *kind, other.parent() == file.parent());
@@ -69,7 +73,7 @@ impl Case {
     }
 
     pub(super) fn name(&self) -> String {
-        format!("{} {:?}", kind_of(&self.file), self.damage)
+        format!("{} {:?} ({})", kind_of(&self.file), self.damage, self.file.display())
     }
 
     /// Damages a copy of the folder, and keeps the originals in the new folder `aside`.
@@ -136,6 +140,10 @@ fn make_unreadable(original: &Path, place: &Path) {
     if File::open(place).is_ok() {
         fs::remove_file(place).and_then(|()| fs::create_dir(place)).unwrap();
     }
+}
+
+pub(super) fn is_segment(file: &Path) -> bool {
+    file.extension().is_some_and(|extension| extension == "blocks")
 }
 
 /// Returns a path with `N` for the numbers and hashes in it.

@@ -1,6 +1,6 @@
 //! An intact data directory with its backups, older copies of both, and the answers that its node gives.
 
-use super::files::copy_tree;
+use super::files::{copy_tree, is_segment, list_files};
 use crate::cluster::harness::{blockraft, call, client, receipt, signal, signed, wait};
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{B256, TxKind, hex};
@@ -21,6 +21,10 @@ const POLL_PAUSE: Duration = Duration::from_millis(20);
 const MEMBER: &str = "1=127.0.0.1:0/127.0.0.1:0";
 /// Code of a contract creation that sets a slot and emits a log.
 const CREATION: [u8; 10] = hex!("600160015560075f5fa1");
+/// The same with a log of 128 KiB, whose block is sealed in slices.
+const LARGE_CREATION: [u8; 13] = hex!("60016001556007620200005fa1");
+/// The nonce of the only large creation. Its block is in the second segment.
+const LARGE_NONCE: u64 = 4;
 /// The size from which a data directory remembers that it has read a genesis file.
 const LARGE_GENESIS_BYTES: usize = 1 << 20;
 
@@ -42,7 +46,7 @@ pub(super) struct Node {
 }
 
 impl Fixture {
-    /// Builds a restored directory with two segments and with blocks that are not sealed.
+    /// Builds a restored directory with a segment of each format, and with blocks that are not sealed.
     pub(super) fn new() -> Self {
         let mut fixture = Self {
             dir: tempfile::tempdir().unwrap(),
@@ -81,6 +85,9 @@ impl Fixture {
                 copy_tree(&fixture.backups(), &fixture.older_backups());
             }
         }
+        let segments = list_files(&data).into_iter().filter(|file| is_segment(file));
+        let formats: Vec<_> = segments.map(|file| segment_format(&data.join(file))).collect();
+        assert_eq!(formats, [Some(1), Some(2)]);
         fixture
     }
 
@@ -183,14 +190,15 @@ impl Fixture {
 
     fn add_blocks(&mut self, node: &Node) {
         for _ in 0..2 {
+            let nonce = self.transactions.len() as u64;
             let creation = TxEip1559 {
                 chain_id: 1337,
-                nonce: self.transactions.len() as u64,
-                gas_limit: 200_000,
+                nonce,
+                gas_limit: 1_500_000,
                 max_fee_per_gas: 100_000_000_000,
                 max_priority_fee_per_gas: 1_000_000_000,
                 to: TxKind::Create,
-                input: CREATION.into(),
+                input: if nonce == LARGE_NONCE { LARGE_CREATION.into() } else { CREATION.into() },
                 ..Default::default()
             };
             let (hash, raw) = signed(&self.key, creation);
@@ -262,6 +270,18 @@ impl Drop for Node {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
+}
+
+/// Returns the format whose name the checksum of a segment's table includes.
+fn segment_format(path: &Path) -> Option<u8> {
+    let content = fs::read(path).unwrap();
+    let (rest, length) = content.split_last_chunk::<4>()?;
+    let trailer = &rest[rest.len() - u32::from_be_bytes(*length) as usize..];
+    let (table, checksum) = trailer.split_last_chunk::<4>()?;
+    (1..=2).find(|format| {
+        let name = crc32c::crc32c(format!("segment {format}").as_bytes());
+        crc32c::crc32c_append(name, table).to_be_bytes() == *checksum
+    })
 }
 
 /// Runs a command whose last argument is `path`. Returns its JSON result, or its full output if it fails.
