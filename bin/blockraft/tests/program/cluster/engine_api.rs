@@ -237,3 +237,34 @@ async fn a_reorganisation_below_the_history_of_a_majority_is_refused() {
     assert!(format!("{refusal:?}").contains("below the history of a majority"), "{refusal:?}");
     driven.adopt(id, &blocks[10], &[1, 2, 3]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_payload_gets_a_status_while_its_parent_is_unwound_and_restored() {
+    /// Hashes until 50,000 gas are left, and then reads a slot.
+    const SLOW: &str = "5b6120005f205061c3505a115f575f5400";
+    let dir = tempfile::tempdir().unwrap();
+    let mut driven = EngineDevnet::start(dir.path());
+    let (client, rival) = (driven.net.node(1).client(), driven.build(1).await);
+    let parent = driven.build(1).await;
+    driven.adopt(1, &parent, &[1, 2, 3]).await;
+    for key in &driven.net.keys {
+        let contract = TxKind::Call(key.address().create(0));
+        for raw in [
+            sign(key, 0, TxKind::Create, deployment(SLOW), 0),
+            sign(key, 1, contract, call_data(&[]), 0),
+        ] {
+            call(&client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+        }
+    }
+    for _ in 0..10 {
+        let (built, engine) = (driven.build(1).await, driven.engine(2));
+        let (payload, requests) = (&built["executionPayload"], &built["executionRequests"]);
+        let params = vec![payload.clone(), json!([]), json!(B256::ZERO), requests.clone()];
+        let reorganise = async {
+            driven.adopt(1, &rival, &[]).await;
+            driven.adopt(1, &parent, &[]).await;
+        };
+        let (status, ()) = tokio::join!(call(&engine, "engine_newPayloadV4", params), reorganise);
+        assert_ne!(status.unwrap()["status"], "INVALID");
+    }
+}
