@@ -64,7 +64,7 @@ try {
   await shows("#sentence", new RegExp(`Node ${status.leader} does not answer\\. The others carry on under node \\d\\.`));
   await shows("#elections li[data-term]", new RegExp(`took over from node ${status.leader}.*no blocks for [\\d.]+ (ms|s)`));
   await shows(`#owners [data-node="${status.leader}"]`, /none/);
-  await shows("#partitions-rule", /each transaction runs on the owner/);
+  await shows("#partitions-rule", /each group runs on the owner/);
   await page.waitForFunction(() => new Set([...document.querySelectorAll("#cells i")].map((cell) => getComputedStyle(cell).backgroundColor)).size === 2);
   await shows("#link", /seen by node \d/);
   const told = await page.textContent("#elections li[data-term]");
