@@ -317,8 +317,11 @@ impl Engine {
         self.payloads.branch(tip, |hash| self.committed(hash))
     }
 
+    /// Returns the height of a block of the chain. An unwind lowers the head before it removes the blocks, so those above the head
+    /// do not count.
     fn committed(&self, hash: &B256) -> Result<Option<u64>, EngineError> {
-        self.chain.store.number_of(hash).map_err(|error| internal(error.into()))
+        let number = self.chain.store.number_of(hash).map_err(|error| internal(error.into()))?;
+        Ok(number.filter(|number| *number <= self.chain.store.head().number))
     }
 }
 
