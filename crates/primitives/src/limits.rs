@@ -267,7 +267,7 @@ pub const FORK_FILTER_COUNT_MAX: usize = 1024;
 pub const FORK_BUILD_WAIT_MS: u64 = 3_000;
 /// Blocks of a followed chain in one move of the head, unless a reorganisation replaces more. Continues.
 pub const FOLLOW_BATCH_BLOCK_COUNT_MAX: u64 = 64;
-/// Changes of the client variant with which a signers' chain was executed. A block that needs one more is refused.
+/// Changes of the client variant with which a signers' chain was executed. Refuses.
 pub const FOREIGN_VARIANT_COUNT_MAX: usize = 1024;
 /// Bytes of a followed chain's blocks after which a batch ends. One batch is fetched while another is executed. Continues.
 pub const FOLLOW_BATCH_BYTES: usize = 1024 * 1024;
