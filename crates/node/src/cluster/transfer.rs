@@ -19,7 +19,14 @@ use blockraft_storage::{
 };
 use futures::future::{join, join_all};
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -47,6 +54,8 @@ pub(crate) struct TransferTask {
     pub(crate) faults: Faults,
     pub(crate) transport: Transport,
     pub(crate) spawner: Spawner,
+    /// Whether this member has been in quarantine since it started. A quarantine can end without a confirmation of its chain.
+    pub(crate) was_quarantined: Arc<AtomicBool>,
 }
 
 /// The state that the attempts of one transfer share.
@@ -102,8 +111,14 @@ impl TransferTask {
     pub(crate) async fn run(self, cluster: watch::Receiver<ClusterStatus>) {
         tokio::select! {
             error = self.receive(cluster) => tracing::error!(%error, "the pulled state cannot be installed"),
-            () = self.release() => {}
+            _ = join(self.release(), self.record_quarantine()) => {}
         }
+    }
+
+    async fn record_quarantine(&self) {
+        let mut raft = self.raft.clone();
+        let is_quarantined = raft.wait_for(|status| status.is_quarantined).await.is_ok();
+        self.was_quarantined.store(is_quarantined, Ordering::Relaxed);
     }
 
     async fn receive(&self, mut cluster: watch::Receiver<ClusterStatus>) -> NodeError {
@@ -296,7 +311,9 @@ impl TransferTask {
         let is_final = blockraft_replica::Origin::is_marked(&self.store().head())
             && !self.store().settings().is_for_development()
             && !self.store().settings().is_following();
-        let retired = self.store().retire_for(&staged, is_final).inspect_err(|error| {
+        // On other chains a different head usually follows from an unwind, but after a quarantine it may be another chain.
+        let keeps_head = is_final || self.was_quarantined.load(Ordering::Relaxed);
+        let retired = self.store().retire_for(&staged, keeps_head).inspect_err(|error| {
             let fault = format!(
                 "the transfer would delete old blocks or states, and they cannot be saved: {error}. To give them up, {}",
                 NodeError::REJOIN_HINT

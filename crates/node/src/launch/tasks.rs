@@ -181,6 +181,7 @@ impl Launcher<'_> {
             faults: self.faults.clone(),
             transport: self.peers.transport.clone(),
             spawner: self.spawner.clone(),
+            was_quarantined: Default::default(),
         };
         self.spawner.spawn_critical("transfer task", task.run(cluster.clone()));
     }
