@@ -15,7 +15,7 @@ use std::path::Path;
 
 /// The format of the data directories that this program reads and writes.
 const DIRECTORY_FORMAT: u32 = 4;
-/// The same format, in a directory with retired data that earlier releases would delete.
+/// The number that marks a directory of format 4 with retired data, which earlier releases would delete.
 const FENCED_FORMAT: u32 = 5;
 
 const VERSION: &[u8] = b"version";

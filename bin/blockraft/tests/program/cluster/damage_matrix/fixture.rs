@@ -21,7 +21,7 @@ const POLL_PAUSE: Duration = Duration::from_millis(20);
 const MEMBER: &str = "1=127.0.0.1:0/127.0.0.1:0";
 /// Code of a contract creation that sets a slot and emits a log.
 const CREATION: [u8; 10] = hex!("600160015560075f5fa1");
-/// The same with a log of 128 KiB, whose block is sealed in slices.
+/// Code that emits a log of 128 KiB, so that its block is sealed in slices.
 const LARGE_CREATION: [u8; 13] = hex!("60016001556007620200005fa1");
 /// The nonce of the only large creation. Its block is in the second segment.
 const LARGE_NONCE: u64 = 4;
