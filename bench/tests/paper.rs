@@ -2,23 +2,19 @@
 
 #![expect(clippy::disallowed_methods, reason = "the proxy of these tests runs on threads")]
 
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
+use blockraft_test_support::{Process, RpcClient, free_ports, signal, until};
 use serde_json::{Value, json};
 use std::{
     fs,
     io::{self, BufRead, BufReader, Read, Write},
     net::{TcpListener, TcpStream},
     path::Path,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
     thread,
-    time::{Duration, Instant},
 };
 use tempfile::TempDir;
 
@@ -32,21 +28,12 @@ struct Run {
     port: u16,
 }
 
-/// A process that is killed when the test ends.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 impl Run {
-    fn new(port: u16) -> Self {
+    fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("tmp")).unwrap();
-        Self { dir, port }
+        // The Raft ports begin 100 above the RPC ports.
+        Self { dir, port: free_ports(200) }
     }
 
     fn command(&self, arguments: &str) -> Command {
@@ -71,7 +58,7 @@ impl Run {
 
 #[test]
 fn a_run_writes_seven_figures_and_leaves_nothing_behind() {
-    let run = Run::new(22_245);
+    let run = Run::new();
     fs::write(run.dir.path().join("paper.md"), include_str!("../../docs/paper.md")).unwrap();
     let arguments =
         "--workloads voting --repeats 1 --members 1,3 --operations 200 --quota 0 --docs .";
@@ -111,29 +98,27 @@ fn a_run_writes_seven_figures_and_leaves_nothing_behind() {
 
 #[test]
 fn an_interrupted_run_leaves_nothing_behind() {
-    let run = Run::new(22_445);
+    let run = Run::new();
     let mut command = run.command("--only conflicts --workloads wallet --repeats 3 --quota 0");
-    let mut bench = Running(command.stderr(Stdio::piped()).spawn().unwrap());
-    let mut lines = BufReader::new(bench.0.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let mut bench = Process::spawn(command.stderr(Stdio::piped()));
+    let mut lines = BufReader::new(bench.stderr.take().unwrap()).lines().map(Result::unwrap);
     assert!(lines.any(|line| line.starts_with("conflicts at 0 %")));
-    kill(Pid::from_raw(bench.0.id() as i32), Signal::SIGINT).unwrap();
+    signal(bench.id(), "INT");
     assert_eq!(lines.last().as_deref(), Some("error: interrupted"));
-    assert_eq!(bench.0.wait().unwrap().code(), Some(1));
+    assert_eq!(bench.wait_for_exit().code(), Some(1));
     run.assert_nothing_is_left();
 }
 
 #[test]
 fn a_corrupted_outcome_fails_the_run_and_names_the_point() {
-    let (run, node_port) = (Run::new(22_645), 22_690);
+    let (run, node_port) = (Run::new(), free_ports(1));
     let mut node = Command::new(Path::new(BENCH).with_file_name("blockraft"));
     node.stdout(Stdio::null()).stderr(Stdio::null());
     node.args(["dev", "--port", &node_port.to_string(), "--datadir"]);
-    let _node = Running(node.arg(run.dir.path().join("node")).spawn().unwrap());
-    let until = Instant::now() + Duration::from_secs(60);
-    while !is_automining(node_port).is_ok_and(|is_on| is_on) {
-        assert!(Instant::now() < until, "the node does not start");
-        thread::sleep(Duration::from_millis(20));
-    }
+    let _node = Process::spawn(node.arg(run.dir.path().join("node")));
+    let client = RpcClient::local(node_port);
+    let is_automining = || client.try_call("anvil_getAutomine", json!([])) == Ok(json!(true));
+    until("the start of the node", || is_automining().then_some(()));
     for (method, field, expected) in [
         ("debug_getRawReceipts", "\"result\":[\"0x", "its receipts differ"),
         ("eth_getProof", "\"accountProof\":[\"0x", "its state root differs"),
@@ -147,16 +132,9 @@ fn a_corrupted_outcome_fails_the_run_and_names_the_point() {
             "error: block-size at 12 transactions (wallet, weight 0), cluster, repetition 1";
         assert!(errors.contains(point) && errors.contains(expected), "{errors}");
         assert!(!run.dir.path().join("paper-report/index.html").exists());
-        assert!(is_automining(node_port).unwrap(), "mining is resumed");
+        assert!(is_automining(), "mining is resumed");
         run.assert_nothing_is_left();
     }
-}
-
-fn is_automining(port: u16) -> io::Result<bool> {
-    let body = r#"{"jsonrpc":"2.0","id":1,"method":"anvil_getAutomine","params":[]}"#;
-    let head = "POST / HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json";
-    let request = format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-    Ok(exchange(port, &request)?.contains("\"result\":true"))
 }
 
 /// Starts a proxy that changes the digit after `field` in the third response to `method`: after the warm-up and the first point.

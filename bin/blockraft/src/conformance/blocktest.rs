@@ -34,7 +34,7 @@ fn check(test: &BlockTest, executors: usize) -> anyhow::Result<()> {
     let workers = Workers { executors, threads: executors };
     let mut chain = MemoryChain::new(&genesis, workers).context("genesis")?;
     for (index, block) in test.blocks.iter().enumerate() {
-        block.check(index, chain.import_with(&block.rlp, block.access_list()))?;
+        check_import(block, index, chain.import_with(&block.rlp, block.access_list()))?;
     }
     let head = chain.head();
     let expected = test.lastblockhash;
@@ -48,24 +48,26 @@ fn check(test: &BlockTest, executors: usize) -> anyhow::Result<()> {
     }
 }
 
-impl TestBlock {
-    /// Checks that the block was accepted or rejected as the test expects.
-    fn check(&self, index: usize, result: Result<B256, ImportError>) -> anyhow::Result<()> {
-        let rule = self.expect_exception.as_ref().or(self.expect_exception_in_all_forks.as_ref());
-        match (result, rule) {
-            (Ok(_), Some(rule)) => bail!("block {index} is taken, expected {rule}"),
-            (Ok(_), None) if self.block_header.is_none() => {
-                bail!("block {index} is taken, expected it to be invalid")
-            }
-            (Ok(_), None) => Ok(()),
-            (Err(error), Some(rule)) if fixtures::is_expected(rule, &error) => Ok(()),
-            (Err(error), Some(rule)) => {
-                let label = fixtures::label(&error);
-                bail!("block {index} is refused with {label} ({error}), expected {rule}")
-            }
-            (Err(_), None) if self.block_header.is_none() => Ok(()),
-            (Err(error), None) => bail!("block {index} is refused: {error}"),
+/// Checks that the block was accepted or rejected as the test expects.
+fn check_import(
+    block: &TestBlock,
+    index: usize,
+    result: Result<B256, ImportError>,
+) -> anyhow::Result<()> {
+    let rule = block.expect_exception.as_ref().or(block.expect_exception_in_all_forks.as_ref());
+    match (result, rule) {
+        (Ok(_), Some(rule)) => bail!("block {index} is taken, expected {rule}"),
+        (Ok(_), None) if block.block_header.is_none() => {
+            bail!("block {index} is taken, expected it to be invalid")
         }
+        (Ok(_), None) => Ok(()),
+        (Err(error), Some(rule)) if fixtures::is_expected(rule, &error) => Ok(()),
+        (Err(error), Some(rule)) => {
+            let label = fixtures::label(&error);
+            bail!("block {index} is refused with {label} ({error}), expected {rule}")
+        }
+        (Err(_), None) if block.block_header.is_none() => Ok(()),
+        (Err(error), None) => bail!("block {index} is refused: {error}"),
     }
 }
 

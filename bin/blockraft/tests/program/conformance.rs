@@ -1,7 +1,7 @@
 //! Runs the public suites through `blockraft statetest` and `blocktest`: every test of each pack except [`SLOW`]. The tests are
 //! skipped with a message if the packs are not on this machine. Expected failures are listed in `docs/conformance.md`.
 
-use crate::packs;
+use blockraft_test_support::packs;
 use std::{collections::BTreeSet, fs, path::Path, process::Command};
 use tempfile::TempDir;
 
@@ -28,8 +28,9 @@ impl Suite {
 
     /// Runs the whole pack and returns the output. Every test must pass or be an expected failure.
     fn check(&self, command: &str, arguments: &[&str], at_least: usize) -> String {
-        let output = Command::new(env!("CARGO_BIN_EXE_blockraft"))
-            .arg(command)
+        // The suites use every core. A lower priority keeps them from starving the clusters of other tests.
+        let output = Command::new("nice")
+            .args([env!("CARGO_BIN_EXE_blockraft"), command])
             .arg(self.folder.path())
             .args(arguments)
             .output()

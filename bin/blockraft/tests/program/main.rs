@@ -9,8 +9,6 @@ mod db;
 mod fork;
 mod import;
 mod operator;
-#[path = "../../../../tests/packs.rs"]
-mod packs;
 mod replay;
 mod signers;
 mod tidy;

@@ -1,13 +1,13 @@
 //! The commands with which an operator begins a chain and looks after it, with the mistakes that operators make.
 
-use crate::cluster::harness::{blockraft, free_ports, signal, wait};
+use crate::cluster::harness::{blockraft, free_ports};
+use blockraft_test_support::{Process, skip, until};
 use serde_json::{Value, json};
 use std::{
     fs,
     os::unix::fs::{MetadataExt, chown},
     path::Path,
-    process::{Child, Stdio},
-    time::{Duration, Instant},
+    process::Stdio,
 };
 
 const RICH: &str = "0x00000000000000000000000000000000000000aa";
@@ -28,43 +28,22 @@ fn write_genesis(folder: &Path, change: impl FnOnce(&mut Value)) {
     fs::write(folder.join("genesis.json"), genesis.to_string()).unwrap();
 }
 
-/// A node that is stopped when the test ends.
-struct Node(Child);
-
-impl Node {
-    /// Starts a cluster of one, and waits until `status --ready` at its plain address succeeds.
-    #[expect(clippy::disallowed_methods, reason = "waiting has an end")]
-    fn start(folder: &Path, flags: &str) -> (Self, u16) {
-        let port = free_ports(2);
-        let (rpc, raft) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 1));
-        let line = format!(
-            "node --genesis genesis.json --node-id 1 --drain 0 --rpc-addr {rpc} --raft-addr {raft} --members 1={raft}/{rpc} {flags}"
-        );
-        let mut command = blockraft(&line.split(' ').collect::<Vec<_>>());
-        let mut node = Self(
-            command
-                .current_dir(folder)
-                .stdout(Stdio::null())
-                .stderr(Stdio::null())
-                .spawn()
-                .unwrap(),
-        );
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while let (false, text) = run(folder, &format!("status --ready --rpc http://{rpc}")) {
-            assert!(Instant::now() < deadline && node.0.try_wait().unwrap().is_none(), "{text}");
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        (node, port)
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        if self.0.try_wait().unwrap().is_none() {
-            signal(self.0.id(), "TERM");
-            wait(&mut self.0, Duration::from_secs(30));
-        }
-    }
+/// Starts a cluster of one, and waits until `status --ready` at its plain address succeeds.
+fn start_node(folder: &Path, flags: &str) -> (Process, u16) {
+    let port = free_ports(2);
+    let (rpc, raft) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 1));
+    let line = format!(
+        "node --genesis genesis.json --node-id 1 --drain 0 --rpc-addr {rpc} --raft-addr {raft} --members 1={raft}/{rpc} {flags}"
+    );
+    let mut command = blockraft(&line.split(' ').collect::<Vec<_>>());
+    command.current_dir(folder).stdout(Stdio::null()).stderr(Stdio::null());
+    let mut node = Process::spawn_graceful(&mut command);
+    until("a ready node", || {
+        let (is_ready, text) = run(folder, &format!("status --ready --rpc http://{rpc}"));
+        assert_eq!(node.exit_status(), None, "{text}");
+        is_ready.then_some(())
+    });
+    (node, port)
 }
 
 #[test]
@@ -116,7 +95,7 @@ fn files_that_root_makes_belong_to_the_directorys_owner() {
     let data = dir.path().join("data");
     fs::create_dir(&data).unwrap();
     if chown(&data, Some(4711), Some(4712)).is_err() {
-        return crate::packs::skip::skip("root, to change the owner of a directory", None);
+        return skip("root, to change the owner of a directory", None);
     }
     write_genesis(dir.path(), |_| {});
     assert!(run(dir.path(), "init --genesis genesis.json --datadir data").0);
@@ -141,7 +120,7 @@ fn a_fork_trusts_a_private_authority_after_a_redirect_from_http() {
     fs::write(dir.path().join("tls.pem"), made.cert.pem()).unwrap();
     fs::write(dir.path().join("tls.key"), made.signing_key.serialize_pem()).unwrap();
     let (_node, port) =
-        Node::start(dir.path(), "--datadir data --http.tls-cert tls.pem --http.tls-key tls.key");
+        start_node(dir.path(), "--datadir data --http.tls-cert tls.pem --http.tls-key tls.key");
     let (redirect, _requests) = serve(format!("308 X\r\nLocation: https://localhost:{port}"));
     for (file, expected) in [("tls.pem", "beyond the head"), ("absent.pem", "UnknownIssuer")] {
         let output = failed_fork(&redirect, ("SSL_CERT_FILE", dir.path().join(file).as_os_str()));
@@ -157,7 +136,7 @@ fn status_and_top_reach_a_node_with_a_certificate() {
     let pem = fs::read_to_string(dir.path().join("node-1.pem")).unwrap();
     fs::write(dir.path().join("node-1.pem"), format!("\u{feff}{pem}")).unwrap();
     let flags = "--datadir data --http.tls-cert node-1.pem --http.tls-key node-1.key --client-name \u{1b}[2Jx";
-    let (_node, port) = Node::start(dir.path(), flags);
+    let (_node, port) = start_node(dir.path(), flags);
     for command in ["status", "top"] {
         let (ok, text) = run(dir.path(), &format!("{command} --rpc https://localhost:{port}"));
         assert!(ok && !text.contains('\u{1b}'), "{text}");
@@ -179,7 +158,7 @@ fn members_are_changed_through_a_directory_of_any_depth() {
         )
         .0
     );
-    let _node = Node::start(dir.path(), &format!("--datadir {datadir}"));
+    let _node = start_node(dir.path(), &format!("--datadir {datadir}"));
     for (member, expected) in [
         ("2=0.0.0.0:1/127.0.0.1:2", "an address to listen on"),
         ("2=::1:1/::1:2", "needs brackets: [::1]:1"),

@@ -1,7 +1,7 @@
 //! Tests `blockraft replay`: real blocks pass with any number of executors and threads, and a failure names its cause. The tests
 //! are skipped with a message if the pack of real blocks is not on this machine.
 
-use crate::packs;
+use blockraft_test_support::packs;
 use serde_json::{Value, json};
 use std::{
     fs,

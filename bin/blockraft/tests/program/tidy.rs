@@ -8,10 +8,11 @@ use std::{
 };
 
 /// Low to high: a crate may depend on those before it.
-const ORDER: [&str; 18] = [
+const ORDER: [&str; 20] = [
     "blockraft-keccak",
     "blockraft-recovery",
     "blockraft-primitives",
+    "blockraft-fixtures",
     "blockraft-trie",
     "blockraft-validation",
     "blockraft-execution",
@@ -27,6 +28,8 @@ const ORDER: [&str; 18] = [
     "blockraft-sim",
     "blockraft",
     "blockraft-bench",
+    // Last, so that it can only be a development dependency.
+    "blockraft-test-support",
 ];
 
 /// Dependencies with few homes, and those homes.
@@ -47,6 +50,7 @@ const HOMES: [(&str, &[&str]); 6] = [
             "blockraft-node",
             "blockraft",
             "blockraft-bench",
+            "blockraft-test-support",
         ],
     ),
 ];
@@ -150,6 +154,23 @@ fn crates_depend_on_lower_ones_only() {
         }
     }
     none("dependencies run one way (ARCHITECTURE.md, code map)", complaints);
+}
+
+#[test]
+fn path_attributes_stay_inside_their_crate() {
+    let (sources, mut complaints) = (files_ending(".rs"), Vec::new());
+    for (folder, _) in manifests().into_values() {
+        for file in sources.iter().filter(|file| Path::new(file).starts_with(&folder)) {
+            for line in read(file).lines().filter(|line| line.trim_start().starts_with("#[")) {
+                let Some((_, rest)) = line.split_once("path = \"") else { continue };
+                let target = root().join(file).with_file_name(rest.split('"').next().unwrap());
+                if !target.canonicalize().is_ok_and(|path| path.starts_with(root().join(&folder))) {
+                    complaints.push(format!("{file}: {line}"));
+                }
+            }
+        }
+    }
+    none("code that the tests of several crates share belongs in crates/test-support", complaints);
 }
 
 /// Folders of the large crates, low to high: a file may import its own folder and those before it. Files beside the folders may
@@ -425,6 +446,7 @@ fn only_storage_opens_files() {
         let bound = file.starts_with("crates/")
             && file.contains("/src/")
             && !file.starts_with("crates/storage/")
+            && !file.starts_with("crates/test-support/")
             && !file.contains("/tests/")
             && !file.ends_with("/tests.rs")
             && !FILE_OPENERS.contains(&file.as_str());

@@ -4,10 +4,11 @@
 
 use crate::{
     chain::state_root,
-    fixtures::{BlockTest, tests_of},
+    fixtures::{decode, spec_of, state_of, tests_of},
     parallel_tests::{self, dealt, with_outcomes},
 };
 use blockraft_execution::{BlockInput, ExecutedBlock, execute, execute_block};
+use blockraft_fixtures::BlockTest;
 use blockraft_primitives::{AccountChange, MemoryState, StateDiff, StateReader};
 use rand::{SeedableRng, rngs::SmallRng};
 use rayon::iter::{ParallelBridge, ParallelIterator};
@@ -18,12 +19,12 @@ type Engine = fn(&BlockInput<'_>, &MemoryState, &ExecutedBlock) -> Result<(), St
 
 /// Runs a test's valid blocks, each on its parent; returns how many there were.
 fn run(test: &BlockTest, engine: Engine) -> Result<usize, String> {
-    let spec = test.spec();
-    let genesis = test.state();
+    let spec = spec_of(test);
+    let genesis = state_of(test);
     let mut states = BTreeMap::from([(test.genesis_block_header.hash, genesis)]);
     let mut count = 0;
     for block in test.blocks.iter().filter(|block| block.expect_exception.is_none()) {
-        let (block, transactions) = block.decode().ok_or("block does not decode")?;
+        let (block, transactions) = decode(block).ok_or("block does not decode")?;
         let header = &block.header;
         let parent = states.get(&header.parent_hash).ok_or("parent unknown")?;
         let withdrawals = block.body.withdrawals.unwrap_or_default();

@@ -1,19 +1,11 @@
 //! The public suites' blockchain tests.
 
-#[path = "../../../../tests/packs.rs"]
-mod packs;
-
-#[expect(dead_code, reason = "only `blockraft blocktest` checks headers and invalid blocks")]
-#[path = "../../../../bin/blockraft/src/conformance/fixtures/model/mod.rs"]
-mod model;
-
-pub(crate) use model::BlockTest;
-
 use alloy_consensus::{Block, TxEnvelope, transaction::SignerRecoverable};
 use alloy_primitives::keccak256;
 use alloy_rlp::Decodable;
+use blockraft_fixtures::{BlockTest, TestBlock, network};
 use blockraft_primitives::{Account, ChainSpec, MemoryState, Transaction};
-use model::TestBlock;
+use blockraft_test_support::packs;
 use serde::de::DeserializeOwned;
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -37,41 +29,37 @@ pub(crate) fn json_of<T: DeserializeOwned + Send + 'static>(
     Some(files.map(|(_, text)| serde_json::from_slice(&text).expect("a file of the suite")))
 }
 
-impl BlockTest {
-    /// The rules of the test's network.
-    pub(crate) fn spec(&self) -> ChainSpec {
-        let config = model::network(&self.network, &self.config).unwrap();
-        ChainSpec::new(&config).expect("the suites' forks are in order")
-    }
-
-    /// The genesis state.
-    pub(crate) fn state(&self) -> MemoryState {
-        let mut state = MemoryState::default();
-        for (address, pre) in &self.pre {
-            let code_hash = keccak256(&pre.code);
-            state.codes.insert(code_hash, pre.code.clone());
-            let account = Account { nonce: pre.nonce.to(), balance: pre.balance, code_hash };
-            state.accounts.insert(*address, account);
-            let slots = pre.storage.iter().filter(|(_, value)| !value.is_zero());
-            if slots.clone().count() > 0 {
-                state.storage.insert(*address, slots.map(|(k, v)| (*k, *v)).collect());
-            }
-        }
-        state.block_hashes.insert(0, self.genesis_block_header.hash);
-        state
-    }
+/// The rules of the test's network.
+pub(crate) fn spec_of(test: &BlockTest) -> ChainSpec {
+    let config = network(&test.network, &test.config).unwrap();
+    ChainSpec::new(&config).expect("the suites' forks are in order")
 }
 
-impl TestBlock {
-    /// The block with its senders; `None` where it is no block at all.
-    pub(crate) fn decode(&self) -> Option<(Block<TxEnvelope>, Vec<Transaction>)> {
-        let block = Block::<TxEnvelope>::decode(&mut self.rlp.as_ref()).ok()?;
-        let transactions = block
-            .body
-            .transactions
-            .iter()
-            .map(|tx| tx.clone().try_into_recovered().ok().map(Arc::new))
-            .collect::<Option<_>>()?;
-        Some((block, transactions))
+/// The genesis state.
+pub(crate) fn state_of(test: &BlockTest) -> MemoryState {
+    let mut state = MemoryState::default();
+    for (address, pre) in &test.pre {
+        let code_hash = keccak256(&pre.code);
+        state.codes.insert(code_hash, pre.code.clone());
+        let account = Account { nonce: pre.nonce.to(), balance: pre.balance, code_hash };
+        state.accounts.insert(*address, account);
+        let slots = pre.storage.iter().filter(|(_, value)| !value.is_zero());
+        if slots.clone().count() > 0 {
+            state.storage.insert(*address, slots.map(|(k, v)| (*k, *v)).collect());
+        }
     }
+    state.block_hashes.insert(0, test.genesis_block_header.hash);
+    state
+}
+
+/// The block with its senders; `None` where it is no block at all.
+pub(crate) fn decode(block: &TestBlock) -> Option<(Block<TxEnvelope>, Vec<Transaction>)> {
+    let block = Block::<TxEnvelope>::decode(&mut block.rlp.as_ref()).ok()?;
+    let transactions = block
+        .body
+        .transactions
+        .iter()
+        .map(|tx| tx.clone().try_into_recovered().ok().map(Arc::new))
+        .collect::<Option<_>>()?;
+    Some((block, transactions))
 }

@@ -4,11 +4,9 @@ use super::*;
 use crate::{BlocksOptions, Member, RaftOptions, RpcOptions, RpcRuntime};
 use blockraft_primitives::ClusterGenesis;
 use blockraft_storage::Identity;
-use std::{
-    io::{Read, Write},
-    net::TcpStream,
-    path::Path,
-};
+use blockraft_test_support::RpcClient;
+use serde_json::json;
+use std::path::Path;
 use tokio::runtime::Builder;
 
 fn config(datadir: &Path) -> NodeConfig {
@@ -50,22 +48,10 @@ fn clients_are_served_without_any_thread_of_the_runtime_that_runs_raft() {
     config.rpc.runtime = RpcRuntime::Dedicated(rpc.handle().clone());
     let node = raft.block_on(Node::start(config)).unwrap();
     raft.block_on(node.ready()).unwrap();
-    let address = node.rpc_addr();
+    let client = RpcClient::local(node.rpc_addr().port());
     // This client blocks the only worker of Raft's runtime until it has its response.
-    let client = raft.spawn(async move {
-        let body = r#"{"jsonrpc":"2.0","id":1,"method":"eth_getLogs","params":[{}]}"#;
-        let headers = "Host: localhost\r\nConnection: close\r\nContent-Type: application/json";
-        let (mut socket, mut response) = (TcpStream::connect(address)?, String::new());
-        socket.set_read_timeout(Some(std::time::Duration::from_secs(60)))?;
-        write!(
-            socket,
-            "POST / HTTP/1.1\r\n{headers}\r\nContent-Length: {}\r\n\r\n{body}",
-            body.len()
-        )?;
-        socket.read_to_string(&mut response).map(|_| response)
-    });
-    let response = raft.block_on(client).unwrap().unwrap();
-    assert!(response.contains(r#""result":[]"#), "{response}");
+    let logs = raft.spawn(async move { client.call("eth_getLogs", json!([{}])) });
+    assert_eq!(raft.block_on(logs).unwrap(), json!([]));
     raft.block_on(node.shutdown());
 }
 

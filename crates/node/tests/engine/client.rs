@@ -5,12 +5,9 @@ use alloy_eips::eip4844::kzg_to_versioned_hash;
 use alloy_primitives::{B256, Bytes};
 use alloy_rpc_types_engine::{ExecutionPayloadV1, ExecutionPayloadV2, ExecutionPayloadV3};
 use blockraft_node::JwtSecret;
+use blockraft_test_support::RpcClient;
 use serde_json::{Value, json};
 use std::{net::SocketAddr, time::SystemTime};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-};
 
 /// The JWT secret shared by all test nodes and their consensus client.
 pub(crate) const SECRET: JwtSecret = JwtSecret::new([0x5e; 32]);
@@ -22,23 +19,11 @@ pub(crate) struct Client(pub(crate) SocketAddr);
 impl Client {
     /// Calls a method and returns the whole JSON-RPC response.
     pub(crate) async fn call(&self, method: &str, params: Value) -> Value {
-        let body = json!({"jsonrpc": "2.0", "id": 1, "method": method, "params": params});
-        let body = body.to_string();
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
-        let request = format!(
-            "POST / HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n\
-             Authorization: Bearer {}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
-            SECRET.token(now),
-            body.len()
-        );
-        let mut stream = TcpStream::connect(self.0).await.unwrap();
-        stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.unwrap();
-        let answer = String::from_utf8(answer).unwrap();
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-        assert!(head.starts_with("HTTP/1.1 200"), "{method}: {answer}");
-        serde_json::from_str(body).unwrap()
+        let client = RpcClient::local(self.0.port()).with_token(&SECRET.token(now));
+        let name = method.to_owned();
+        let response = tokio::task::spawn_blocking(move || client.response(&name, params));
+        response.await.unwrap().unwrap_or_else(|error| panic!("{method}: {error}"))
     }
 
     /// A call's result.

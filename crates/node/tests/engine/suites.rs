@@ -1,9 +1,6 @@
 //! The public suites through the Engine API: a sample of each, the same each time. Loudly skipped where the
 //! packs are not on this machine.
 
-#[path = "../../../../tests/packs.rs"]
-mod packs;
-
 use crate::{
     client::{Client, Payload, valid},
     cluster::follows,
@@ -15,6 +12,7 @@ use alloy_genesis::Genesis;
 use alloy_primitives::{B256, Bytes, U256};
 use alloy_rlp::Decodable;
 use blockraft_primitives::{ClusterGenesis, network};
+use blockraft_test_support::packs;
 use futures::StreamExt as _;
 use serde_json::{Map, Value, json};
 use std::{
@@ -22,6 +20,10 @@ use std::{
     path::PathBuf,
 };
 use tempfile::TempDir;
+
+/// The number of nodes that a test runs at once, so that their elections and disk writes overlap. Three such tests
+/// together stay below the usual limit of 1,024 open files.
+const AT_A_TIME: usize = 6;
 
 /// Unpacks the files of a pack whose name fits, in order of their names.
 pub(crate) fn unpacked(pack: &str, fits: impl Fn(&str) -> bool) -> Option<(TempDir, Vec<PathBuf>)> {
@@ -145,7 +147,6 @@ async fn payloads_of_the_benchmark_suite_are_valid_where_three_nodes_share_them_
 /// Every test of Amsterdam, some at a time: a node for each.
 #[tokio::test(flavor = "multi_thread")]
 async fn payloads_of_amsterdam_are_what_the_suite_says() {
-    const AT_A_TIME: usize = 12;
     let fits = |name: &str| name.contains("/blockchain_tests_engine/");
     let Some((_keep, files)) = sample_json("amsterdam.tar.zst", fits, 1) else { return };
     let tests: Vec<_> = files.into_iter().flat_map(tests_in).collect();
@@ -237,9 +238,17 @@ async fn play(
     Some(true)
 }
 
-/// Plays a test in a cluster of its own; adds up the payloads taken and those refused.
-async fn play_test(name: &str, test: &Value, sums: &mut (usize, usize)) {
-    let Some(genesis) = genesis_of(test) else { return };
+/// Plays tests concurrently, and returns the total numbers of accepted and refused payloads.
+async fn play_tests(tests: impl Iterator<Item = (String, Value)>) -> (usize, usize) {
+    let plays = tests.map(|(name, test)| async move { play_test(&name, &test).await });
+    let counts: Vec<_> = futures::stream::iter(plays).buffer_unordered(AT_A_TIME).collect().await;
+    counts.iter().fold((0, 0), |sums, count| (sums.0 + count.0, sums.1 + count.1))
+}
+
+/// Plays a test on its own node, and returns the numbers of accepted and refused payloads.
+async fn play_test(name: &str, test: &Value) -> (usize, usize) {
+    let mut sums = (0, 0);
+    let Some(genesis) = genesis_of(test) else { return sums };
     let world = World::start(&genesis, 1).await;
     let client = world.client(1);
     let mut complete = true;
@@ -258,22 +267,21 @@ async fn play_test(name: &str, test: &Value, sums: &mut (usize, usize)) {
         check_state(&client, name, test).await;
     }
     world.stop().await;
+    sums
 }
 
 fn tests_in(file: PathBuf) -> BTreeMap<String, Value> {
-    serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap()
+    let Value::Object(tests) = packs::read_json(&file) else {
+        panic!("{} is not an object", file.display())
+    };
+    tests.into_iter().collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn valid_blocks_of_the_block_tests_are_valid_payloads() {
     let fits = |name: &str| name.contains("blockchain_tests/");
     let Some((_keep, files)) = sample_json("eest-blockchain.tar.zst", fits, 10) else { return };
-    let mut sums = (0, 0);
-    for file in files {
-        if let Some((name, test)) = tests_in(file).pop_last() {
-            play_test(&name, &test, &mut sums).await;
-        }
-    }
+    let sums = play_tests(files.into_iter().filter_map(|file| tests_in(file).pop_last())).await;
     assert!(sums.0 >= 100, "{sums:?}");
 }
 
@@ -284,18 +292,16 @@ async fn invalid_blocks_of_the_block_tests_are_invalid_payloads() {
         ["_invalid_", "/validation/", "/stEIP1559/", "_system_contract_", "/stTransactionTest/"];
     let fits = |name: &str| ABOUT.iter().any(|about| name.contains(about));
     let Some((_keep, files)) = sample_json("eest-blockchain.tar.zst", fits, 1) else { return };
-    let mut sums = (0, 0);
-    for file in files {
+    let tests = files.into_iter().flat_map(|file| {
         let is_invalid = |test: &Value| {
             let blocks = test["blocks"].as_array().unwrap();
             blocks.iter().any(|block| block.get("expectException").is_some())
         };
         let tests = tests_in(file);
         // One of the oldest fork in question, one of the newest.
-        let invalid: Vec<_> = tests.iter().filter(|(_, test)| is_invalid(test)).collect();
-        for (name, test) in [invalid.first(), invalid.last()].into_iter().flatten() {
-            play_test(name, test, &mut sums).await;
-        }
-    }
+        let invalid: Vec<_> = tests.into_iter().filter(|(_, test)| is_invalid(test)).collect();
+        [invalid.first().cloned(), invalid.last().cloned()]
+    });
+    let sums = play_tests(tests.flatten()).await;
     assert!(sums.1 >= 40, "{sums:?}");
 }

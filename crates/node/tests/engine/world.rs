@@ -19,12 +19,9 @@ use blockraft_node::{
 };
 use blockraft_primitives::{ClusterGenesis, network};
 use blockraft_storage::{Identity, Store, init};
+use blockraft_test_support::free_ports;
 use serde_json::{Value, json};
-use std::{
-    net::{SocketAddr, TcpListener},
-    path::Path,
-    sync::atomic::{AtomicU16, Ordering},
-};
+use std::path::Path;
 use tempfile::TempDir;
 
 /// Receives transfers.
@@ -142,18 +139,6 @@ pub(crate) fn blob_transfer(nonce: u64) -> (String, B256) {
     (hex::encode_prefixed(envelope.encoded_2718()), blob)
 }
 
-/// Returns a free address whose port is below the ephemeral range, so that a restarted node finds it still free.
-fn free_address() -> SocketAddr {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let first = 10_000 + (std::process::id() % 40) as u16 * 250;
-    loop {
-        let port = first + NEXT.fetch_add(1, Ordering::Relaxed) % 250;
-        if let Ok(listener) = TcpListener::bind(("127.0.0.1", port)) {
-            return listener.local_addr().unwrap();
-        }
-    }
-}
-
 impl World {
     /// Starts a cluster on a new chain and waits for its leader.
     pub(crate) async fn start(genesis: &ClusterGenesis, count: u64) -> Self {
@@ -185,10 +170,10 @@ impl World {
         prepare: impl Fn(&Path),
     ) -> Self {
         let datadirs: Vec<TempDir> = (0..count).map(|_| TempDir::new().unwrap()).collect();
-        let members = (1..=count).map(|id| {
-            let (raft, rpc) = (free_address(), free_address());
-            (id, Member { raft_addr: raft.to_string(), rpc_addr: rpc.to_string() })
-        });
+        // The suites start hundreds of single nodes, which have no peers and so need no reserved ports.
+        let address = || format!("127.0.0.1:{}", if count == 1 { 0 } else { free_ports(1) });
+        let members =
+            (1..=count).map(|id| (id, Member { raft_addr: address(), rpc_addr: address() }));
         let members = members.collect();
         for (id, datadir) in (1..).zip(&datadirs) {
             let identity = Identity { cluster_id: genesis.hash(), node_id: id };
@@ -257,7 +242,7 @@ impl World {
 
     /// A client of a node's public port.
     pub(crate) fn public_client(&self, id: u64) -> Client {
-        Client(self.members[id as usize - 1].1.rpc_addr.parse().unwrap())
+        Client(self.nodes[id as usize - 1].as_ref().unwrap().rpc_addr())
     }
 
     /// The consensus client of a node.

@@ -2,8 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]
 
-#[path = "../../../../tests/packs.rs"]
-mod packs;
 mod public;
 mod scripts;
 mod wire;

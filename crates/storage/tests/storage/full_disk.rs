@@ -1,11 +1,11 @@
 //! Tests on a full file system: no data is lost, reads continue, and writes resume once there is space.
 
 use crate::common::Chain;
-use crate::skip::skip;
 use blockraft_storage::{
     LogRecord, Maintenance, PlainTables, StorageError, Store, StoreOptions,
     transfer::backup::save_to_file,
 };
+use blockraft_test_support::skip;
 use std::{fs, path::Path, process::Command};
 use tempfile::TempDir;
 

@@ -1,10 +1,8 @@
 //! A start deletes no generation before the one that stays is known to be the newest, and generations stay on their volumes.
 
-use crate::{
-    common::{Chain, IDENTITY, options},
-    foreign_files::ForeignFiles,
-};
+use crate::common::{Chain, IDENTITY, options};
 use blockraft_storage::{Maintenance, Staging, Store, transfer::backup::save_to_file};
+use blockraft_test_support::ForeignFiles;
 use std::{
     fs,
     os::unix::fs::symlink,

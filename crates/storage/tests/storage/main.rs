@@ -7,8 +7,6 @@ mod blocks;
 mod common;
 mod crash;
 mod edited_genesis;
-#[path = "../../../../tests/foreign_files.rs"]
-mod foreign_files;
 mod full_disk;
 mod generations;
 mod lock;
@@ -17,8 +15,6 @@ mod retirement;
 mod retry;
 mod reuse;
 mod segments;
-#[path = "../../../../tests/skip.rs"]
-mod skip;
 mod snapshots;
 mod state;
 mod unwind;

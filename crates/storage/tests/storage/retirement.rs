@@ -1,13 +1,11 @@
 //! A retired generation keeps the database and the log through crashes, on any volume, until it is removed.
 
-use crate::{
-    common::{Chain, IDENTITY, options, passes_in_own_process},
-    foreign_files::ForeignFiles,
-};
+use crate::common::{Chain, IDENTITY, options, passes_in_own_process};
 use blockraft_storage::{
     LogRecord, Sealing, Staging, StorageError, Store, list_retired, remove_retired,
     transfer::backup::save_to_file,
 };
+use blockraft_test_support::ForeignFiles;
 use std::{
     fs,
     os::unix::fs::{MetadataExt, symlink},

@@ -4,8 +4,6 @@
 
 mod common;
 mod memory_limit;
-#[path = "../../../../tests/packs.rs"]
-mod packs;
 mod proofs;
 mod random_states;
 mod raw_tries;

@@ -2,8 +2,8 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "helpers of tests may stop a test")]
 
-use crate::packs;
 use alloy_primitives::{B256, Bytes, hex, keccak256};
+use blockraft_test_support::packs;
 use blockraft_trie::{RawTrie, plain_root};
 use serde_json::Value;
 use std::collections::BTreeMap;

@@ -1,13 +1,11 @@
 //! The suites' blocks into a data directory: the same head and the same refusals as in memory.
 
-#[path = "../../../../../tests/packs.rs"]
-mod packs;
-
 use super::{BlockTest, TestBlock, genesis_of};
 use alloy_primitives::B256;
 use blockraft_node::import::{MemoryChain, StoredChain, Workers};
 use blockraft_primitives::{ClusterGenesis, StateReader};
 use blockraft_storage::{Identity, Store};
+use blockraft_test_support::packs;
 use std::{collections::BTreeMap, path::Path};
 
 /// The sample of tests: the interval, and the first one.

@@ -6,6 +6,7 @@ use super::harness::{
 };
 use alloy_primitives::Address;
 use blockraft_primitives::limits::{DEVELOPMENT_MESSAGE_BYTES_MAX, RPC_REQUEST_BYTES_MAX};
+use blockraft_test_support::http_get;
 use jsonrpsee::{
     core::client::ClientT, http_client::HttpClient, rpc_params, ws_client::WsClientBuilder,
 };
@@ -72,8 +73,7 @@ fn announce(length: u32) -> String {
 }
 
 async fn ready(url: &str) {
-    let probe =
-        async || exchange(url, "GET /readyz HTTP/1.0\r\n\r\n").await.filter(|it| it.0 == 200);
+    let probe = async || http_get(&format!("{url}/readyz")).ok().filter(|it| it.0 == 200);
     eventually("a ready member", PATIENCE, probe).await;
 }
 

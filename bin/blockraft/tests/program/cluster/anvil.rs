@@ -5,20 +5,19 @@ mod flags;
 mod reads;
 mod suites;
 
-use crate::cluster::harness::{
-    blockraft, call, client, free_ports, quantity, read_json, run, signal, wait,
-};
+use crate::cluster::harness::{blockraft, call, client, free_ports, quantity, run};
 use alloy_primitives::hex;
+use blockraft_test_support::Process;
 use jsonrpsee::{core::ClientError, http_client::HttpClient};
 use serde_json::{Value, json};
 use std::{
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::Duration,
 };
 
 /// A development node and its client.
 struct Anvil {
-    process: Child,
+    process: Process,
     port: u16,
     client: HttpClient,
     config: Value,
@@ -35,12 +34,9 @@ impl Anvil {
 
     fn spawn(command: &mut Command) -> Self {
         let port = free_ports(1);
-        let mut process = command
-            .args(["-o", "json", "--port", &port.to_string()])
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("the binary starts");
-        let config = read_json(&mut process);
+        command.args(["-o", "json", "--port", &port.to_string()]).stdout(Stdio::piped());
+        let mut process = Process::spawn(command);
+        let config = process.read_json().expect("the node prints its banner");
         Self { process, port, client: client(&format!("http://127.0.0.1:{port}")), config }
     }
 
@@ -61,15 +57,7 @@ impl Anvil {
 
     /// Ctrl-C.
     fn stop(mut self) {
-        signal(self.process.id(), "INT");
-        assert!(wait(&mut self.process, Duration::from_secs(20)).success());
-    }
-}
-
-impl Drop for Anvil {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        assert!(self.process.stop("INT").success());
     }
 }
 
@@ -367,7 +355,7 @@ async fn the_highest_fee_cap_goes_first_unless_the_order_is_fifo() {
 async fn the_first_answer_comes_after_the_flags_are_applied() {
     let port = free_ports(1);
     let flags = ["anvil", "--silent", "--no-mining", "--port", &port.to_string()];
-    let process = blockraft(&flags).spawn().expect("the binary starts");
+    let process = Process::spawn(&mut blockraft(&flags));
     let client = client(&format!("http://127.0.0.1:{port}"));
     let node = Anvil { process, port, client, config: Value::Null };
     let first = async {

@@ -1,12 +1,13 @@
 //! The flags and commands that Compose, the image and the Helm chart use.
 
-use super::harness::{blockraft, call, client, eventually, free_ports, run, signal, wait};
+use super::harness::{blockraft, call, client, eventually, free_ports, run};
+use blockraft_test_support::Process;
 use jsonrpsee::http_client::HttpClient;
 use serde_json::json;
 use std::{
     fs,
     path::PathBuf,
-    process::{Child, Output, Stdio},
+    process::{Output, Stdio},
     time::Duration,
 };
 
@@ -15,9 +16,9 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Three members that are started one by one, as containers are.
 struct Cluster {
+    members: [Option<Process>; 3],
     root: tempfile::TempDir,
     port: u16,
-    members: [Option<Child>; 3],
 }
 
 impl Cluster {
@@ -32,20 +33,19 @@ impl Cluster {
     fn spawn(&mut self, id: u16, is_development: bool) {
         let address = |offset: u16| format!("127.0.0.1:{}", self.port + offset - 1);
         let members = [1, 2, 3].map(|id| format!("{id}={}/{}", address(id + 3), address(id)));
-        let child = blockraft(&["node", "--genesis", GENESIS, "--drain", "0"])
-            .args(["--node-id", &id.to_string(), "--members", &members.join(",")])
-            .args(["--rpc-addr", &address(id), "--raft-addr", &address(id + 3)])
-            .env("BLOCKRAFT_DATADIR", self.datadir(id))
-            .env("BLOCKRAFT_DEVELOPMENT", is_development.to_string())
-            .stderr(Stdio::null())
-            .spawn();
-        self.members[usize::from(id) - 1] = Some(child.unwrap());
+        let process = Process::spawn(
+            blockraft(&["node", "--genesis", GENESIS, "--drain", "0"])
+                .args(["--node-id", &id.to_string(), "--members", &members.join(",")])
+                .args(["--rpc-addr", &address(id), "--raft-addr", &address(id + 3)])
+                .env("BLOCKRAFT_DATADIR", self.datadir(id))
+                .env("BLOCKRAFT_DEVELOPMENT", is_development.to_string())
+                .stderr(Stdio::null()),
+        );
+        self.members[usize::from(id) - 1] = Some(process);
     }
 
     fn stop(&mut self, id: u16) {
-        let mut child = self.members[usize::from(id) - 1].take().unwrap();
-        signal(child.id(), "TERM");
-        wait(&mut child, PATIENCE);
+        self.members[usize::from(id) - 1].take().unwrap().stop("TERM");
     }
 
     async fn healthy(&self) {
@@ -73,15 +73,6 @@ impl Cluster {
 
     fn client(&self, id: u16) -> HttpClient {
         client(&self.url(id))
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for child in self.members.iter_mut().flatten() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use crate::cluster::harness::{Devnet, blockraft, call, eventually, receipt, run, transfer};
 use alloy_primitives::{Address, keccak256};
+use blockraft_test_support::http_get;
 use std::{
     fs,
     io::{Seek, SeekFrom, Write},
@@ -49,7 +50,7 @@ async fn a_leader_whose_state_is_damaged_says_where_and_steps_down() {
         status["leader"].as_u64().filter(|now| *now != leader)
     })
     .await;
-    let ready = readiness(&url).await;
+    let ready = http_get(&format!("{url}/readyz")).unwrap();
     assert!(ready.0 == 503 && ready.1.contains("the state on disk is damaged"), "{ready:?}");
     let log = fs::read_to_string(datadir.join("node.log")).unwrap();
     assert!(log.contains("THE STATE ON DISK IS DAMAGED"), "the alarm is in the log");
@@ -89,19 +90,6 @@ async fn a_member_that_starts_on_a_damaged_state_is_healed_before_it_serves() {
     .await;
     let log = fs::read_to_string(datadir.join("node.log")).unwrap();
     assert!(log.contains("the state is checked and repaired"), "{log}");
-}
-
-/// Status and body of `GET /readyz`.
-async fn readiness(url: &str) -> (u16, String) {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let host = url.trim_start_matches("http://").to_owned();
-    let mut stream = tokio::net::TcpStream::connect(&host).await.unwrap();
-    let request = format!("GET /readyz HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    let status = answer.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap();
-    (status, answer)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,12 +6,10 @@
 
 mod files;
 mod fixture;
-#[path = "../../../../../tests/foreign_files.rs"]
-mod foreign_files;
 
+use blockraft_test_support::ForeignFiles;
 use files::{Case, Damage, copy_tree, link_to_volume, list_files};
 use fixture::{Fixture, Node, command, restore};
-use foreign_files::ForeignFiles;
 use std::{
     path::Path,
     sync::{

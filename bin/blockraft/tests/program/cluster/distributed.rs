@@ -12,10 +12,9 @@ use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{Address, B256, Bytes, TxKind, U256, hex, keccak256};
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
+use blockraft_test_support::http_get;
 use jsonrpsee::{core::ClientError, http_client::HttpClient};
 use std::{
-    io::{Read, Write},
-    net::TcpStream,
     path::PathBuf,
     sync::{
         Arc,
@@ -156,12 +155,7 @@ async fn settled(clients: &[HttpClient]) -> u64 {
 
 /// A counter of `GET /metrics`; 0 where it is not there yet.
 pub(crate) fn metric(url: &str, name: &str) -> u64 {
-    let address = url.trim_start_matches("http://");
-    let mut stream = TcpStream::connect(address).unwrap();
-    write!(stream, "GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")
-        .unwrap();
-    let mut text = String::new();
-    stream.read_to_string(&mut text).unwrap();
+    let (_, text) = http_get(&format!("{url}/metrics")).unwrap();
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.map_or(0, |value| value.trim().parse::<f64>().unwrap() as u64)
 }

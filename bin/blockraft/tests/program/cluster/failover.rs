@@ -33,8 +33,8 @@ async fn killing_the_leader_under_load_loses_nothing() {
         tokio::time::sleep(Duration::from_millis(700)).await;
         let leader = leader(&clients).await;
         let others: Vec<_> = survivors(&net, &clients, leader);
-        net.node(leader).kill();
         let killed = Instant::now();
+        net.node(leader).kill();
         // Blocks of the old leader may still arrive, so the count begins once another member leads.
         let before = eventually("another leader", Duration::from_secs(5), async || {
             let status = call(&others[0], "blockraft_status", vec![]).await.ok()?;

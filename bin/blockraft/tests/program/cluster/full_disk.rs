@@ -49,7 +49,7 @@ async fn a_leader_without_room_hands_over_and_a_cluster_without_room_waits_for_i
     let dir = tempfile::tempdir().unwrap();
     let paths = (1..=3).map(|id| dir.path().join(format!("node-{id}"))).collect();
     let Some(_disks) = Disks::mount(paths) else {
-        return crate::packs::skip::skip("the right to mount a tmpfs", None);
+        return blockraft_test_support::skip("the right to mount a tmpfs", None);
     };
     let mut net = Devnet::start(dir.path(), &[]);
     let first = net.leader;

@@ -5,6 +5,7 @@ use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{Address, B256, TxKind, U256};
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
+use blockraft_test_support::{Process, TIMEOUT, wait_for_pid};
 use jsonrpsee::{
     core::{ClientError, client::ClientT},
     http_client::{HttpClient, HttpClientBuilder},
@@ -12,13 +13,12 @@ use jsonrpsee::{
 };
 use serde_json::Value;
 use std::{
-    io::{BufRead, BufReader},
-    net::TcpStream,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Stdio},
-    sync::atomic::{AtomicU16, Ordering},
-    time::{Duration, Instant},
+    process::{Command, ExitStatus, Stdio},
+    time::Duration,
 };
+
+pub(crate) use blockraft_test_support::{eventually, free_ports, signal};
 
 /// The binary under test.
 pub(crate) const BLOCKRAFT: &str = env!("CARGO_BIN_EXE_blockraft");
@@ -27,8 +27,8 @@ pub(crate) const CHAIN_ID: u64 = 1337;
 
 /// A `blockraft devnet` with its nodes.
 pub(crate) struct Devnet {
-    parent: Child,
     pub(crate) nodes: Vec<Node>,
+    parent: Process,
     pub(crate) keys: Vec<PrivateKeySigner>,
     pub(crate) leader: u64,
     /// The cluster address; `None` for releases without one.
@@ -43,26 +43,7 @@ pub(crate) struct Node {
     pub(crate) datadir: PathBuf,
     pub(crate) pid: u32,
     pub(crate) settings: Vec<(String, String)>,
-    restarted: Option<Child>,
-}
-
-/// Ports of one process, below the kernel's ports for outgoing connections.
-const PORTS: u16 = 400;
-const FIRST_PORT: u16 = 20_000;
-
-/// `count` consecutive free ports that no other test of this process was given.
-pub(crate) fn free_ports(count: u16) -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let start = FIRST_PORT + (std::process::id() % 31) as u16 * PORTS;
-    for _ in 0..PORTS / count {
-        let base = start + NEXT.fetch_add(count, Ordering::Relaxed) % PORTS;
-        // Not by listening there: processes that other tests start right then hold the port for a moment more.
-        let free = |port| TcpStream::connect(("127.0.0.1", port)).is_err();
-        if (base..base + count).all(free) {
-            return base;
-        }
-    }
-    panic!("no {count} consecutive free ports");
+    restarted: Option<Process>,
 }
 
 /// The binary with arguments and no inherited settings.
@@ -120,17 +101,17 @@ impl Devnet {
     ) -> Self {
         let port = free_ports(2 * count);
         let (rpc, raft) = (port.to_string(), (port + count).to_string());
-        let mut parent = isolated(program)
-            .args(["devnet", "-o", "json", "--port", &rpc, "--raft-port", &raft])
-            .args(["--nodes", &count.to_string()])
-            .arg("--datadir")
-            .arg(datadir)
-            .args(extra)
-            .envs(settings.iter().copied())
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("the binary starts");
-        let banner = read_json(&mut parent);
+        let mut parent = Process::spawn_graceful(
+            isolated(program)
+                .args(["devnet", "-o", "json", "--port", &rpc, "--raft-port", &raft])
+                .args(["--nodes", &count.to_string()])
+                .arg("--datadir")
+                .arg(datadir)
+                .args(extra)
+                .envs(settings.iter().copied())
+                .stdout(Stdio::piped()),
+        );
+        let banner = parent.read_json().expect("the devnet prints its banner");
         let text = |value: &Value| value.as_str().expect("a string").to_owned();
         let nodes = banner["nodes"].as_array().expect("nodes").iter().map(|node| Node {
             id: node["id"].as_u64().expect("an id"),
@@ -155,14 +136,14 @@ impl Devnet {
     pub(crate) fn start_stranger(&mut self, id: u64, datadir: PathBuf) -> &Node {
         let port = free_ports(2);
         let [rpc, raft] = [port, port + 1].map(|port| format!("127.0.0.1:{port}"));
-        let child = blockraft(&["node", "--node-id", &id.to_string()])
-            .args(["--rpc-addr", &rpc, "--raft-addr", &raft, "--datadir"])
-            .arg(&datadir)
-            .arg("--genesis")
-            .arg(self.nodes[0].datadir.join("genesis.json"))
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("the binary starts");
+        let child = Process::spawn(
+            blockraft(&["node", "--node-id", &id.to_string()])
+                .args(["--rpc-addr", &rpc, "--raft-addr", &raft, "--datadir"])
+                .arg(&datadir)
+                .arg("--genesis")
+                .arg(self.nodes[0].datadir.join("genesis.json"))
+                .stderr(Stdio::null()),
+        );
         let (pid, url, settings) = (child.id(), format!("http://{rpc}"), Vec::new());
         self.nodes.push(Node { id, url, raft, datadir, pid, settings, restarted: Some(child) });
         self.nodes.last().expect("it was just pushed")
@@ -185,49 +166,27 @@ impl Devnet {
 
     /// Ctrl-C, and what came of it.
     pub(crate) fn interrupt(&mut self) -> ExitStatus {
-        signal(self.parent.id(), "INT");
-        wait(&mut self.parent, Duration::from_secs(20))
-    }
-}
-
-impl Drop for Devnet {
-    fn drop(&mut self) {
-        for node in &mut self.nodes {
-            if let Some(child) = &mut node.restarted {
-                let _ = child.kill();
-                let _ = child.wait();
-            }
-        }
-        if self.parent.try_wait().is_ok_and(|status| status.is_none()) {
-            signal(self.parent.id(), "TERM");
-            let _ = self.parent.wait();
-        }
+        self.parent.stop("INT")
     }
 }
 
 impl Node {
-    /// kill -9.
+    /// Sends SIGKILL, and waits until the node has exited.
     pub(crate) fn kill(&mut self) {
         signal(self.pid, "KILL");
-        if let Some(child) = &mut self.restarted {
-            let _ = child.wait();
+        match &mut self.restarted {
+            Some(process) => drop(process.wait_for_exit()),
+            None => wait_for_pid(self.pid),
         }
     }
 
-    /// Sends SIGTERM, and waits until the node has ended.
+    /// Sends SIGTERM, and waits until the node has exited.
     pub(crate) async fn stop(&mut self) {
-        signal(self.pid, "TERM");
+        let pid = self.pid;
+        signal(pid, "TERM");
         match &mut self.restarted {
-            Some(child) => drop(wait(child, Duration::from_secs(20))),
-            // A child of the devnet: its port closes with it, and its data directory is free.
-            None => {
-                let status = format!("/proc/{}/stat", self.pid);
-                eventually("the node stops", Duration::from_secs(20), async || {
-                    let stat = std::fs::read_to_string(&status).unwrap_or_default();
-                    (stat.is_empty() || stat.contains(") Z ")).then_some(())
-                })
-                .await;
-            }
+            Some(process) => drop(process.wait_for_exit()),
+            None => tokio::task::spawn_blocking(move || wait_for_pid(pid)).await.unwrap(),
         }
     }
 
@@ -236,7 +195,7 @@ impl Node {
         self.stop().await;
         self.restart();
         let client = self.client();
-        eventually("the node is ready again", Duration::from_secs(30), async || {
+        eventually("the node is ready again", TIMEOUT, async || {
             let status = call(&client, "blockraft_status", vec![]).await.ok()?;
             status["leader"].as_u64()
         })
@@ -257,7 +216,7 @@ impl Node {
 
     /// Waits until a node that this test started has ended.
     pub(crate) fn ended(&mut self) -> ExitStatus {
-        wait(self.restarted.as_mut().expect("a node of this test"), Duration::from_secs(20))
+        self.restarted.as_mut().expect("a node of this test").wait_for_exit()
     }
 
     /// Starts the node again, as the devnet tells its user to.
@@ -271,13 +230,13 @@ impl Node {
             .append(true)
             .open(self.datadir.join("node.log"))
             .expect("the node's log");
-        let child = isolated(program)
-            .args(["node", "--config"])
-            .arg(self.datadir.join("node.toml"))
-            .envs(self.settings.iter().map(|(name, value)| (name, value)))
-            .stderr(log)
-            .spawn()
-            .expect("the binary starts");
+        let child = Process::spawn(
+            isolated(program)
+                .args(["node", "--config"])
+                .arg(self.datadir.join("node.toml"))
+                .envs(self.settings.iter().map(|(name, value)| (name, value)))
+                .stderr(log),
+        );
         self.pid = child.id();
         self.restarted = Some(child);
     }
@@ -296,38 +255,6 @@ pub(crate) fn client(url: &str) -> HttpClient {
 /// A client that waits so long for each answer.
 pub(crate) fn client_with(url: &str, timeout: Duration) -> HttpClient {
     HttpClientBuilder::default().request_timeout(timeout).build(url).expect("an HTTP address")
-}
-
-/// Sends a signal to a process that this test started.
-pub(crate) fn signal(pid: u32, name: &str) {
-    let status = Command::new("kill").args([format!("-{name}"), pid.to_string()]).status();
-    assert!(status.expect("kill runs").success(), "kill -{name} {pid}");
-}
-
-/// Waits for a process to end, and fails if it does not.
-pub(crate) fn wait(child: &mut Child, timeout: Duration) -> ExitStatus {
-    let deadline = Instant::now() + timeout;
-    loop {
-        if let Some(status) = child.try_wait().expect("a child of this test") {
-            return status;
-        }
-        assert!(Instant::now() < deadline, "process {} did not end", child.id());
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
-/// The first JSON document on a child's standard output.
-pub(crate) fn read_json(child: &mut Child) -> Value {
-    let mut text = String::new();
-    for line in BufReader::new(child.stdout.take().expect("piped")).lines() {
-        let line = line.expect("text");
-        let end = line == "}";
-        text += &line;
-        if end {
-            return serde_json::from_str(&text).expect("JSON");
-        }
-    }
-    panic!("the devnet ended without a banner: {text}");
 }
 
 /// A signed transfer of one wei.
@@ -365,22 +292,6 @@ pub(crate) async fn call(
     client.request(method, array).await
 }
 
-/// Polls until `probe` yields something, and fails after `timeout`.
-pub(crate) async fn eventually<T>(
-    what: &str,
-    timeout: Duration,
-    mut probe: impl AsyncFnMut() -> Option<T>,
-) -> T {
-    let deadline = Instant::now() + timeout;
-    loop {
-        if let Some(value) = probe().await {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "{what}: not within {timeout:?}");
-        tokio::time::sleep(Duration::from_millis(25)).await;
-    }
-}
-
 /// A block's number from its hexadecimal form.
 pub(crate) fn quantity(value: &Value) -> u64 {
     u64::from_str_radix(value.as_str().expect("a quantity").trim_start_matches("0x"), 16)
@@ -389,7 +300,7 @@ pub(crate) fn quantity(value: &Value) -> u64 {
 
 /// The receipt of a transaction at one node, once it is there.
 pub(crate) async fn receipt(client: &HttpClient, hash: B256) -> Value {
-    eventually(&format!("receipt of {hash}"), Duration::from_secs(20), async || {
+    eventually(&format!("receipt of {hash}"), TIMEOUT, async || {
         call(client, "eth_getTransactionReceipt", vec![hash.to_string().into()])
             .await
             .ok()

@@ -4,13 +4,10 @@ use crate::cluster::harness::{
     Devnet, Node, block_number, blockraft, call, eventually, free_ports, signal, transfer,
 };
 use alloy_primitives::Address;
+use blockraft_test_support::{Process, http_get};
 use jsonrpsee::core::ClientError;
 use serde_json::Value;
-use std::{
-    io::{Read, Write},
-    net::TcpStream,
-    time::Duration,
-};
+use std::time::Duration;
 
 /// Whether a node says that it is ready for clients, and at which block it is; `None` where it does not answer.
 async fn standing(node: &Node) -> Option<(bool, u64)> {
@@ -99,10 +96,7 @@ async fn status_ready_follows_readyz() {
 
 /// A gauge of `GET /metrics`.
 fn gauge(node: &Node, name: &str) -> f64 {
-    let mut stream = TcpStream::connect(node.url.trim_start_matches("http://")).unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
-    let mut text = String::new();
-    stream.read_to_string(&mut text).unwrap();
+    let (_, text) = http_get(&format!("{}/metrics", node.url)).unwrap();
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     value.unwrap().parse().unwrap()
 }
@@ -129,14 +123,13 @@ async fn status_names_a_missing_founder() {
     let (dir, port) = (tempfile::tempdir().unwrap(), free_ports(4));
     let [raft, rpc, other_raft, other_rpc] =
         [0, 1, 2, 3].map(|offset| format!("127.0.0.1:{}", port + offset));
-    let _node = tokio::process::Command::from(blockraft(&["node", "--node-id", "1", "--datadir"]))
-        .arg(dir.path())
-        .args(["--raft-addr", &raft, "--rpc-addr", &rpc])
-        .args(["--genesis", concat!(env!("CARGO_MANIFEST_DIR"), "/../../genesis/dev.json")])
-        .args(["--members", &format!("1={raft}/{rpc},7={other_raft}/{other_rpc}")])
-        .kill_on_drop(true)
-        .spawn()
-        .unwrap();
+    let _node = Process::spawn(
+        blockraft(&["node", "--node-id", "1", "--datadir"])
+            .arg(dir.path())
+            .args(["--raft-addr", &raft, "--rpc-addr", &rpc])
+            .args(["--genesis", concat!(env!("CARGO_MANIFEST_DIR"), "/../../genesis/dev.json")])
+            .args(["--members", &format!("1={raft}/{rpc},7={other_raft}/{other_rpc}")]),
+    );
     eventually("status names node 7", Duration::from_secs(60), async || {
         let status = blockraft(&["status", "--rpc", &rpc]).output().unwrap();
         String::from_utf8_lossy(&status.stdout).contains("node 7").then_some(())

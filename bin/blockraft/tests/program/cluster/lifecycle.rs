@@ -1,10 +1,10 @@
 //! Starting, serving, stopping, and starting again.
 
 use crate::cluster::harness::{
-    Devnet, assert_same_chain, block_number, blockraft, call, eventually, receipt, signal,
-    transfer, wait,
+    Devnet, assert_same_chain, block_number, blockraft, call, eventually, receipt, transfer,
 };
 use alloy_primitives::Address;
+use blockraft_test_support::Process;
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -88,11 +88,10 @@ fn a_signal_during_the_start_ends_the_process() {
         assert!(std::process::Command::new("mkfifo").arg(&genesis).status().unwrap().success());
         let mut start = blockraft(&[command]);
         start.arg("--datadir").arg(dir.path().join("data")).arg("--genesis").arg(&genesis);
-        let mut child = start.env("BLOCKRAFT_NODE_ID", "1").spawn().unwrap();
+        let mut process = Process::spawn(start.env("BLOCKRAFT_NODE_ID", "1"));
         // Opening returns when the process reads its genesis, which never arrives.
         let _pipe = std::fs::File::options().write(true).open(&genesis).unwrap();
-        signal(child.id(), name);
-        assert_eq!(wait(&mut child, Duration::from_secs(20)).code(), Some(0), "{command}, {name}");
+        assert_eq!(process.stop(name).code(), Some(0), "{command}, {name}");
     }
 }
 

@@ -3,8 +3,9 @@
 use blockraft_execution::execute_block;
 use blockraft_primitives::MemoryState;
 use blockraft_storage::{Store, read_genesis};
+use blockraft_test_support::until;
 use blockraft_trie::StateTrie;
-use std::{path::Path, time::Duration};
+use std::path::Path;
 
 /// The chain height and the number of transactions that were replayed.
 #[derive(Debug)]
@@ -44,13 +45,8 @@ pub(crate) fn serially(datadir: &Path) -> ReplayReport {
 
 /// The process that was stopped may hold the directory a little longer.
 fn open(datadir: &Path) -> Store {
-    for _ in 0..200 {
-        match Store::open(datadir) {
-            Err(blockraft_storage::StorageError::Locked { .. }) => {
-                std::thread::sleep(Duration::from_millis(50));
-            }
-            opened => return opened.expect("a store"),
-        }
-    }
-    panic!("{} stays locked", datadir.display());
+    until("the release of the data directory", || match Store::open(datadir) {
+        Err(blockraft_storage::StorageError::Locked { .. }) => None,
+        opened => Some(opened.expect("a store")),
+    })
 }

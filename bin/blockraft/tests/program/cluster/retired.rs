@@ -46,7 +46,7 @@ fn a_chain_is_retired_on_its_own_disk_and_needs_room_there() {
     let datadir = dir.path().join("data");
     let disk = datadir.join("state-00");
     let Some(_disks) = Disks::mount(vec![disk.clone(), datadir.join("log")]) else {
-        return crate::packs::skip::skip("the right to mount", None);
+        return blockraft_test_support::skip("the right to mount", None);
     };
     run(&datadir, &["init", "--genesis", GENESIS]).unwrap();
     let store = Store::open(&datadir).unwrap();

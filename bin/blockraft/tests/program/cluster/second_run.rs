@@ -2,16 +2,17 @@
 
 use super::{
     address::{exchange, post},
-    harness::{blockraft, call, client, eventually, free_ports, signal},
+    harness::{blockraft, call, client, eventually, free_ports},
 };
 use blockraft_node::JwtSecret;
+use blockraft_test_support::Process;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::{
     fs::{self, File},
     os::unix::fs::PermissionsExt,
     path::Path,
-    process::{Child, Stdio},
+    process::Stdio,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -28,7 +29,7 @@ const ALICE: &str = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266";
 
 /// A started command, which is stopped on drop.
 struct Run {
-    child: Child,
+    _process: Process,
     /// Null if the start was refused.
     banner: Value,
     messages: String,
@@ -45,11 +46,10 @@ impl Run {
             .current_dir(folder)
             .env("TMPDIR", folder)
             .env("BLOCKRAFT_PORT", "0");
-        let mut child =
-            command.stdout(Stdio::piped()).stderr(File::create(&log).unwrap()).spawn().unwrap();
-        let documents = serde_json::Deserializer::from_reader(child.stdout.as_mut().unwrap());
-        let banner = documents.into_iter().next().map_or(Value::Null, Result::unwrap);
-        Self { child, banner, messages: fs::read_to_string(log).unwrap() }
+        command.stdout(Stdio::piped()).stderr(File::create(&log).unwrap());
+        let mut process = Process::spawn_graceful(&mut command);
+        let banner = process.read_json().unwrap_or_default();
+        Self { _process: process, banner, messages: fs::read_to_string(log).unwrap() }
     }
 
     fn url(&self) -> &str {
@@ -60,15 +60,6 @@ impl Run {
     async fn ask(&self, method: &str, params: Vec<Value>) -> String {
         let result = call(&client(self.url()), method, params).await;
         result.map_or_else(|error| error.to_string(), |result| result.to_string())
-    }
-}
-
-impl Drop for Run {
-    fn drop(&mut self) {
-        if !self.banner.is_null() {
-            signal(self.child.id(), "INT");
-        }
-        self.child.wait().unwrap();
     }
 }
 

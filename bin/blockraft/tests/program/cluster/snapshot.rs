@@ -1,9 +1,8 @@
 //! Tests `blockraft snapshot`: a chain is restored from a file and continues.
 
-use crate::cluster::harness::{
-    Devnet, blockraft, call, eventually, receipt, run, signal, transfer, wait,
-};
+use crate::cluster::harness::{Devnet, blockraft, call, eventually, receipt, run, transfer};
 use alloy_primitives::Address;
+use blockraft_test_support::Process;
 use std::{
     fs::{self, File},
     io::Write,
@@ -102,14 +101,13 @@ async fn a_signal_leaves_no_unfinished_backup() {
         // A node that accepts the backup and then sends no part.
         let node = UnixListener::bind(datadir.path().join("operator.sock")).unwrap();
         let mut save = blockraft(&["snapshot", "save", "chain.snap", "--datadir"]);
-        let mut save = save.arg(datadir.path()).current_dir(&backups).spawn().unwrap();
+        let mut save = Process::spawn(save.arg(datadir.path()).current_dir(&backups));
         let (mut connection, _) = node.accept().unwrap();
         connection.write_all(&[0]).unwrap();
         let files = || fs::read_dir(&backups).unwrap().count();
         let has_begun = async || (files() == 1).then_some(());
         eventually("the save begins its file", Duration::from_secs(20), has_begun).await;
-        signal(save.id(), name);
-        assert_eq!((wait(&mut save, Duration::from_secs(20)).code(), files()), (Some(130), 0));
+        assert_eq!((save.stop(name).code(), files()), (Some(130), 0));
     }
 }
 

@@ -3,9 +3,9 @@
 use crate::cluster::harness::{
     Devnet, Node, assert_same_chain, block_number, call, eventually, receipt, run, transfer,
 };
-use crate::packs;
 use alloy_primitives::{Address, B256};
 use alloy_signer_local::PrivateKeySigner;
+use blockraft_test_support::packs;
 use jsonrpsee::{core::ClientError, http_client::HttpClient};
 use std::{
     env, fs,
@@ -35,7 +35,7 @@ pub(super) fn release(commit: &str) -> Option<PathBuf> {
         packs::cached(&format!("releases/blockraft-{commit}")).filter(|path| path.is_file());
     if program.is_none() {
         let build = format!("tests/compat/build-release.sh {commit}");
-        packs::skip::skip(&format!("the program of release {commit}"), Some(&build));
+        blockraft_test_support::skip(&format!("the program of release {commit}"), Some(&build));
     }
     program
 }

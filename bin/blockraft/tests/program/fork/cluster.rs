@@ -2,6 +2,7 @@
 
 use super::harness::{ALICE, BOB, Client, KEY, Node, STORE, Upstream, hex, until};
 use crate::cluster::harness::{Devnet, blockraft, free_ports, quantity, run, signal};
+use blockraft_test_support::Process;
 use serde_json::{Value, json};
 use std::{fs, path::Path, process::Stdio, thread};
 
@@ -117,15 +118,9 @@ fn a_failover_a_new_member_and_a_backup_need_no_upstream() {
     )
     .unwrap();
     let mut restored = blockraft(&["node", "--rpc-addr", &rpc, "--raft-addr", &raft, "--datadir"]);
-    let mut restored = restored
-        .arg(&copy)
-        .arg("--exit-with-parent")
-        .stdin(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
+    let restored = Process::spawn(restored.arg(&copy).stderr(Stdio::null()));
     check(&Client::new(port));
-    restored.wait().unwrap();
+    drop(restored);
 
     // The new member has no URL, and asks one that has.
     upstream.proxy.lock().refuse = None;

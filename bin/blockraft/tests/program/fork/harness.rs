@@ -2,6 +2,7 @@
 
 use crate::cluster::harness::{blockraft, free_ports};
 use alloy_primitives::{B256, U256};
+use blockraft_test_support::{Process, RpcClient};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::{
@@ -10,12 +11,12 @@ use std::{
     net::{TcpListener, TcpStream},
     ops::Deref,
     path::PathBuf,
-    process::Child,
     sync::Arc,
     thread,
-    time::{Duration, Instant},
 };
 use tempfile::TempDir;
+
+pub(super) use blockraft_test_support::until;
 
 pub(super) const ALICE: &str = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266";
 pub(super) const BOB: &str = "0x70997970c51812dc3a010c7d01b50e0d17dc79c8";
@@ -31,7 +32,7 @@ const SUM: &str = "600060c85b80548201915060019003806004575060005260206000f3";
 /// A node that is killed when the test ends.
 pub(super) struct Node {
     client: Client,
-    process: Child,
+    process: Process,
     log: PathBuf,
 }
 
@@ -47,9 +48,9 @@ impl Node {
             .current_dir(folder)
             .env("HOME", folder.path())
             .env("TMPDIR", folder.path());
-        let process = command.stdout(out.try_clone().unwrap()).stderr(out).spawn().unwrap();
+        let process = Process::spawn(command.stdout(out.try_clone().unwrap()).stderr(out));
         let mut node = Self { client: Client::new(port), process, log };
-        let ended = until("the node to start or end", || match node.process.try_wait().unwrap() {
+        let ended = until("the node to start or end", || match node.process.exit_status() {
             Some(_) => Some(true),
             None => ["Listening on", "Watch it"]
                 .iter()
@@ -80,44 +81,20 @@ impl Deref for Node {
 #[derive(Clone)]
 pub(super) struct Client {
     pub(super) port: u16,
-    /// Without its first `/`.
-    pub(super) path: &'static str,
-    /// Whole lines.
-    pub(super) headers: String,
+    pub(super) rpc: RpcClient,
+}
+
+impl Deref for Client {
+    type Target = RpcClient;
+
+    fn deref(&self) -> &RpcClient {
+        &self.rpc
+    }
 }
 
 impl Client {
     pub(super) fn new(port: u16) -> Self {
-        Self { port, path: "", headers: String::new() }
-    }
-
-    pub(super) fn post(&self, body: &Value) -> std::io::Result<Value> {
-        let (mut stream, body) = (TcpStream::connect(("127.0.0.1", self.port))?, body.to_string());
-        let head = format!(
-            "POST /{} HTTP/1.0\r\n{}Host: localhost\r\nContent-Type: application/json",
-            self.path, self.headers
-        );
-        stream.write_all(
-            format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes(),
-        )?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response)?;
-        Ok(serde_json::from_str(response.split_once("\r\n\r\n").unwrap_or_default().1)?)
-    }
-
-    pub(super) fn try_call(&self, method: &str, params: Value) -> Result<Value, String> {
-        let response =
-            self.post(&json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": params }));
-        let mut response = response.map_err(|error| error.to_string())?;
-        response.get_mut("result").map(Value::take).ok_or_else(|| response["error"].to_string())
-    }
-
-    #[track_caller]
-    pub(super) fn call(&self, method: &str, params: Value) -> Value {
-        match self.try_call(method, params) {
-            Ok(result) => result,
-            Err(error) => panic!("{method} at port {}: {error}", self.port),
-        }
+        Self { port, rpc: RpcClient::local(port) }
     }
 
     pub(super) fn head(&self) -> u64 {
@@ -167,24 +144,11 @@ impl Drop for Node {
         if thread::panicking() {
             println!("{}", self.output());
         }
-        let _ = self.process.kill();
-        self.process.wait().unwrap();
     }
 }
 
 pub(super) fn hex(number: u64) -> String {
     format!("{number:#x}")
-}
-
-pub(super) fn until<T>(what: &str, mut ready: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
-        if let Some(value) = ready() {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "waited in vain for {what}");
-        thread::sleep(Duration::from_millis(10));
-    }
 }
 
 /// A hook with which the proxy rewrites the upstream's response to a call.
@@ -260,7 +224,7 @@ fn serve(mut stream: &TcpStream, port: u16, behaviour: &Mutex<Behaviour>) -> Opt
     };
     let mut responses = Value::Null;
     if refusal.is_none() {
-        responses = Client::new(port).post(&json!(calls)).ok()?;
+        responses = Client::new(port).post(&json!(calls).to_string()).ok()?;
         if let Some(rewrite) = &behaviour.lock().rewrite {
             calls
                 .iter()

@@ -18,10 +18,9 @@ const ALICES_KEY: &str = "0xac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae78
 async fn without_the_key_a_client_reads_and_sends_what_it_has_signed() {
     let folder = tempfile::tempdir().unwrap();
     let guest = Node::start(&folder, &format!("dev --test-key {TEST_KEY}"));
-    let by_path = Client { path: TEST_KEY, ..guest.clone() };
-    let by_header =
-        Client { headers: format!("Authorization: Bearer {TEST_KEY}\r\n"), ..guest.clone() };
-    let wrong = Client { path: "key-of-the-tea", ..guest.clone() };
+    let by_path = Client { rpc: guest.with_path(TEST_KEY), port: guest.port };
+    let by_header = Client { rpc: guest.with_token(TEST_KEY), port: guest.port };
+    let wrong = Client { rpc: guest.with_path("key-of-the-tea"), port: guest.port };
     let calls = [
         ("anvil_impersonateAccount", json!([BOB])),
         ("eth_sendTransaction", json!([{ "from": BOB, "to": ALICE }])),
@@ -39,7 +38,8 @@ async fn without_the_key_a_client_reads_and_sends_what_it_has_signed() {
         by_header.call(method, params);
     }
     let head = guest.head();
-    guest.post(&json!([{ "jsonrpc": "2.0", "method": "evm_mine" }, { "jsonrpc": "2.0", "id": 1, "method": "evm_mine" }])).unwrap();
+    let batch = json!([{ "jsonrpc": "2.0", "method": "evm_mine" }, { "jsonrpc": "2.0", "id": 1, "method": "evm_mine" }]);
+    guest.post(&batch.to_string()).unwrap();
     assert_eq!(guest.head(), head, "neither in a batch nor as a notification");
     for (path, is_served) in [("", false), (TEST_KEY, true)] {
         let socket = WsClientBuilder::default()
@@ -89,6 +89,6 @@ fn clients_without_the_key_share_a_budget_of_requests() {
     let many = 2 * FORK_GUEST_CALL_COUNT_MAX;
     assert!(read(&guest, many).unwrap_err().contains("used up their requests"));
     read(&guest, 10).unwrap();
-    read(&Client { path: TEST_KEY, ..guest.clone() }, many).unwrap();
+    read(&Client { rpc: guest.with_path(TEST_KEY), port: guest.port }, many).unwrap();
     read(&guest, many).unwrap();
 }

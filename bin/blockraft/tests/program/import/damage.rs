@@ -3,6 +3,7 @@
 use crate::import::files::{
     blocks_of, errors, every_fork, export, exported, import_command, last_line, merged,
 };
+use blockraft_test_support::Process;
 use std::{fs, io::Write, process::Stdio, time::Duration};
 
 #[test]
@@ -112,12 +113,11 @@ fn an_import_that_was_killed_goes_on_to_the_same_end() {
         while stored == before {
             assert!(lifetime < Duration::from_secs(60), "no block after {before} was persisted");
             let mut command = import_command(&chain.genesis(), "-".as_ref(), &datadir);
-            let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+            let mut child = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::null()));
             let mut pipe = child.stdin.take().unwrap();
             pipe.write_all(&blocks[..count].concat()).unwrap();
             std::thread::sleep(lifetime);
-            child.kill().unwrap();
-            child.wait().unwrap();
+            child.stop("KILL");
             lifetime *= 4;
             // The export fails, and prints nothing, if the directory has no block yet.
             let kept = export(&datadir, &[]).stdout;

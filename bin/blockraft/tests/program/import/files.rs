@@ -1,6 +1,6 @@
 //! The public chains, and the command over them.
 
-use crate::packs;
+use blockraft_test_support::packs;
 use std::{
     fs,
     path::{Path, PathBuf},

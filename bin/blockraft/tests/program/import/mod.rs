@@ -1,5 +1,4 @@
 //! Chain files into data directories and out again, as an operator does it.
-#![expect(clippy::disallowed_methods, reason = "tokens of the Engine API have an age")]
 
 mod branches;
 mod chains;

@@ -3,13 +3,15 @@
 
 use crate::import::{
     files::{errors, every_fork},
-    server::{Server, engine_call, free_port},
+    server::Server,
 };
 use blockraft_node::JwtSecret;
+use blockraft_test_support::{RpcClient, free_ports};
 use serde_json::Value;
 use std::{
     fs,
     path::{Path, PathBuf},
+    time::UNIX_EPOCH,
 };
 
 /// The number of cases in the partial pack, and in the one that `tests/suites/fetch.py` downloads.
@@ -106,7 +108,7 @@ fn same_shape(got: &Value, expected: &Value) -> bool {
 /// Runs a case; the error names it and the first difference.
 fn run(server: &Server, case: &Case) -> Result<(), String> {
     for (request, expected) in &case.exchanges {
-        let (mut got, mut expected) = (server.post(request), expected.clone());
+        let (mut got, mut expected) = (server.rpc.post(request).unwrap(), expected.clone());
         strip(&mut got, &mut expected);
         let shaped = case.shape_only && got.get("result").is_some();
         let equal = match shaped && expected.get("result").is_some() {
@@ -145,8 +147,8 @@ fn difference(got: &Value, expected: &Value, at: &str) -> String {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_public_cases_are_answered_to_the_letter() {
+#[test]
+fn the_public_cases_are_answered_to_the_letter() {
     let dir = tempfile::tempdir().unwrap();
     let Some(chain) = every_fork(dir.path()) else { return };
     let datadir = dir.path().join("data");
@@ -154,7 +156,7 @@ async fn the_public_cases_are_answered_to_the_letter() {
     assert!(output.status.success(), "{}", errors(&output));
     let secret_file = dir.path().join("secret");
     fs::write(&secret_file, "73".repeat(32)).unwrap();
-    let port = free_port();
+    let port = free_ports(1);
     let authrpc =
         ["--authrpc.port", &port.to_string(), "--authrpc.jwtsecret", secret_file.to_str().unwrap()];
     let server = Server::dev(&datadir, &authrpc);
@@ -163,7 +165,8 @@ async fn the_public_cases_are_answered_to_the_letter() {
     let update: Value = serde_json::from_str(&text).unwrap();
     let secret = JwtSecret::from_hex(&"73".repeat(32)).unwrap();
     let method = update["method"].as_str().unwrap();
-    let answer = engine_call(port, &secret, method, update["params"].clone()).await;
+    let token = secret.token(UNIX_EPOCH.elapsed().unwrap().as_secs());
+    let answer = RpcClient::local(port).with_token(&token).call(method, update["params"].clone());
     assert_eq!(answer["payloadStatus"]["status"], "VALID");
 
     let cases = cases(&chain.folder);

@@ -1,12 +1,12 @@
 //! Execution witnesses of the public chain that passes through every fork.
 
-#[path = "../../../../../tests/stateless.rs"]
-mod stateless;
-
 use crate::import::{
     files::{errors, every_fork},
     server::Server,
 };
+use blockraft_api::ExecutionWitness;
+use blockraft_execution::execute_block;
+use blockraft_fork::WitnessState;
 use blockraft_storage::Store;
 use serde_json::json;
 
@@ -28,8 +28,15 @@ fn blocks_of_every_fork_are_executed_on_their_witnesses_alone() {
         let witness = server.result("debug_executionWitness", json!([number]));
         let by_hash = server.result("debug_executionWitnessByBlockHash", json!([block.hash()]));
         assert_eq!(by_hash, witness);
-        let witness = serde_json::from_value(witness).unwrap();
-        let root = stateless::state_root(settings.spec(), &block, &witness);
+        let witness: ExecutionWitness = serde_json::from_value(witness).unwrap();
+        let (spec, header) = (settings.spec(), &block.header);
+        let preimages = witness.state.iter().chain(&witness.codes);
+        let state =
+            WitnessState::new(spec, preimages, &witness.headers, header.parent_hash).unwrap();
+        let withdrawals = block.withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
+        let executed =
+            execute_block(spec, &state, header, &block.transactions, &block.ommers, withdrawals);
+        let root = state.root_after(&executed.unwrap().diff).unwrap();
         assert_eq!(root, block.header.state_root, "block {number}");
     }
     for (number, text) in [("0x0", "genesis has no witness"), ("0x1000", "block not found")] {

@@ -2,9 +2,7 @@
 
 use super::generator::{Chain, RECORDER, command, key, recorder_call, sign};
 use crate::{
-    cluster::harness::{
-        CHAIN_ID, blockraft, call, client, eventually, free_ports, receipt, signal, wait,
-    },
+    cluster::harness::{CHAIN_ID, blockraft, call, client, eventually, free_ports, receipt},
     import::files::exported,
 };
 use alloy_consensus::{SignableTransaction, TxEip7702, TxEnvelope, TxLegacy};
@@ -12,11 +10,12 @@ use alloy_eips::{eip2718::Encodable2718, eip7702::Authorization};
 use alloy_primitives::{Address, B256, Bytes, TxKind, U256, hex};
 use alloy_signer::SignerSync;
 use blockraft_primitives::SignerEngine::{Clique, Qbft};
+use blockraft_test_support::Process;
 use jsonrpsee::http_client::HttpClient;
 use serde_json::{Value, json};
 use std::{
     path::{Path, PathBuf},
-    process::{Child, Stdio},
+    process::Stdio,
     time::Duration,
 };
 
@@ -24,7 +23,7 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A running `blockraft node`, which is killed when dropped.
 pub(super) struct Member {
-    child: Child,
+    process: Process,
     datadir: PathBuf,
     /// The member as `--members` names it.
     name: String,
@@ -65,10 +64,10 @@ impl Member {
             Some(genesis) => node.args(["--node-id", &id.to_string(), "--genesis", genesis]),
             None => node.args(["--members", &name]),
         };
-        let child =
-            node.args(flags).arg("--datadir").arg(datadir).stderr(Stdio::null()).spawn().unwrap();
+        node.args(flags).arg("--datadir").arg(datadir);
+        let process = Process::spawn(node.stderr(Stdio::null()));
         let url = format!("http://{rpc}");
-        Self { child, datadir: datadir.to_owned(), name, client: client(&url), url }
+        Self { process, datadir: datadir.to_owned(), name, client: client(&url), url }
     }
 
     /// Repeats a command until it succeeds.
@@ -95,8 +94,7 @@ impl Member {
     }
 
     pub(super) fn stop(mut self) {
-        signal(self.child.id(), "TERM");
-        assert!(wait(&mut self.child, PATIENCE).success());
+        assert!(self.process.stop("TERM").success());
     }
 
     /// Asserts that the member serves the foreign blocks under their hashes, with their receipts, logs and traces.
@@ -120,13 +118,6 @@ impl Member {
 
     async fn slot(&self, slot: u64) -> Value {
         self.get("eth_getStorageAt", json!([RECORDER, U256::from(slot), "latest"])).await
-    }
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

@@ -11,20 +11,30 @@ use crate::{
 use alloy_primitives::Address;
 use blockraft_primitives::SignerEngine::{Clique, Qbft};
 use serde_json::json;
+use std::path::Path;
+
+/// Returns a QBFT chain of three blocks whose block times change at block 2.
+fn chain_with_transition() -> Chain {
+    let transitions = json!({ "qbft": [{ "block": 2, "blockperiodseconds": 3, "emptyblockperiodseconds": 900 }] });
+    Chain::new(json!({ "qbft": {}, "transitions": transitions })).extend(Qbft, 3)
+}
+
+/// Starts a follower on an empty directory, and waits until it has the whole chain.
+async fn follow(upstream: &Member, chain: &Chain, datadir: &Path) -> Member {
+    let genesis = chain.write_genesis(datadir);
+    let follower = Member::alone(datadir, &["--genesis", &genesis, "--follow", &upstream.url]);
+    follower.reach(chain).await;
+    follower
+}
 
 #[tokio::test]
 async fn live_and_offline_take_overs_keep_the_same_settings() {
-    let transitions = json!({ "qbft": [{ "block": 2, "blockperiodseconds": 3, "emptyblockperiodseconds": 900 }] });
-    let chain = Chain::new(json!({ "qbft": {}, "transitions": transitions })).extend(Qbft, 3);
+    let chain = chain_with_transition();
     let dir = tempfile::tempdir().unwrap();
     let upstream = Member::serving(&chain, &dir.path().join("upstream")).await;
     for is_live in [true, false] {
         let datadir = dir.path().join(is_live.to_string());
-        let follower = Member::alone(
-            &datadir,
-            &["--genesis", &chain.write_genesis(&datadir), "--follow", &upstream.url],
-        );
-        follower.reach(&chain).await;
+        let follower = follow(&upstream, &chain, &datadir).await;
         follower.run(&["settings", "set", "--min-priority-fee", "9"]).await;
         let refusal = command(&datadir, &["settings", "set", "--install-contracts"]).unwrap_err();
         assert!(refusal.contains("take-over"), "{refusal}");
@@ -50,8 +60,7 @@ async fn live_and_offline_take_overs_keep_the_same_settings() {
 
 #[tokio::test]
 async fn settings_of_a_follower_survive_both_take_overs() {
-    let transitions = json!({ "qbft": [{ "block": 2, "blockperiodseconds": 3, "emptyblockperiodseconds": 900 }] });
-    let chain = Chain::new(json!({ "qbft": {}, "transitions": transitions })).extend(Qbft, 3);
+    let chain = chain_with_transition();
     let dir = tempfile::tempdir().unwrap();
     let upstream = Member::serving(&chain, &dir.path().join("upstream")).await;
     let (user, recipient) = (key(1).address(), Address::repeat_byte(0x77));
@@ -61,11 +70,7 @@ async fn settings_of_a_follower_survive_both_take_overs() {
     );
     for is_live in [true, false] {
         let datadir = dir.path().join(is_live.to_string());
-        let follower = Member::alone(
-            &datadir,
-            &["--genesis", &chain.write_genesis(&datadir), "--follow", &upstream.url],
-        );
-        follower.reach(&chain).await;
+        let follower = follow(&upstream, &chain, &datadir).await;
         let before = follower.run(&change.split(' ').collect::<Vec<_>>()).await;
         let take_over =
             || command(&datadir, &["take-over", "--at", &chain.head_hash().to_string()]).unwrap();

@@ -1,9 +1,8 @@
 //! Witnesses of random blocks that create and remove accounts and slots.
 
-#[path = "../../../../../tests/stateless.rs"]
-mod stateless;
-
 use super::World;
+use blockraft_execution::execute_block;
+use blockraft_fork::WitnessState;
 use blockraft_trie::WitnessKeys;
 use std::collections::BTreeMap;
 
@@ -22,7 +21,21 @@ fn a_witness_suffices_to_execute_its_block_and_to_compute_the_root() {
             world.apply_block(&proposal.entry);
             let block = chain.store.block(number).unwrap().unwrap();
             let witness = chain.witness(&block, &|| false).unwrap();
-            let root = stateless::state_root(chain.store.settings().spec(), &block, &witness);
+            let settings = chain.store.settings();
+            let (spec, header) = (settings.spec(), &block.header);
+            let preimages = witness.state.iter().chain(&witness.codes);
+            let state =
+                WitnessState::new(spec, preimages, &witness.headers, header.parent_hash).unwrap();
+            let withdrawals = block.withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
+            let executed = execute_block(
+                spec,
+                &state,
+                header,
+                &block.transactions,
+                &block.ommers,
+                withdrawals,
+            );
+            let root = state.root_after(&executed.unwrap().diff).unwrap();
             assert_eq!(root, block.header.state_root, "seed {seed}, block {number}");
 
             let keys = WitnessKeys::new(&BTreeMap::new(), &proposal.content.diff);

@@ -9,7 +9,7 @@ mod raw;
 mod rlp;
 mod transactions;
 
-use crate::packs;
+use blockraft_test_support::packs;
 use serde_json::{Map, Value};
 
 /// The tests by name in those files of `ethereum-tests` whose path contains `folder`; prints a

@@ -3,24 +3,12 @@
 use super::{Anvil, CODE, STRANGER};
 use crate::cluster::harness::quantity;
 use alloy_primitives::{B256, hex, keccak256};
+use blockraft_test_support::{RpcClient, http_get};
 use serde_json::{Value, json};
-use std::{
-    io::{Read, Write},
-    net::TcpStream,
-};
 
-/// Sends one HTTP request, and returns the status and the JSON of the response.
-fn http(node: &Anvil, line: &str, body: &str) -> (u16, Value) {
-    let mut stream = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
-    let head = format!(
-        "{line} HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: {}",
-        body.len()
-    );
-    stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    let (head, body) = response.split_once("\r\n\r\n").unwrap();
-    (head[9..12].parse().unwrap(), serde_json::from_str(body).unwrap())
+/// Posts a request or a batch, and returns the whole response.
+fn post(node: &Anvil, body: &Value) -> Value {
+    RpcClient::local(node.port).post(&body.to_string()).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -39,8 +27,7 @@ async fn a_call_in_a_batch_sees_the_calls_before_it() {
         |(method, params)| json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": params }),
     );
     for command in ["anvil", "dev"] {
-        let (_, responses) =
-            http(&Anvil::start_command(command, &[]), "POST /", &json!(batch).to_string());
+        let responses = post(&Anvil::start_command(command, &[]), &json!(batch));
         let next_fee = |index: usize| &responses[index]["result"]["baseFeePerGas"][1];
         assert_eq!(
             [next_fee(4), next_fee(6), &responses[7]["result"]],
@@ -184,9 +171,13 @@ async fn the_beacon_paths_serve_the_blobs_of_a_block() {
     // The first blob loads the KZG setup, which may outlast the usual client's timeout.
     let send =
         json!({ "jsonrpc": "2.0", "id": 1, "method": "eth_sendTransactionSync", "params": [tx] });
-    let (_, sent) = http(&node, "POST /", &send.to_string());
+    let sent = post(&node, &send);
     assert_eq!(sent["result"]["status"], "0x1", "{sent}");
-    let get = |path: &str| http(&node, &format!("GET /eth/v1/beacon/{path}"), "");
+    let get = |path: &str| {
+        let url = format!("http://127.0.0.1:{}/eth/v1/beacon/{path}", node.port);
+        let (status, body) = http_get(&url).unwrap();
+        (status, serde_json::from_str::<Value>(&body).unwrap())
+    };
     assert_eq!(get("genesis").1["data"]["genesis_time"], "1000");
     assert!(get("blobs/1").1["data"] == json!([blob]) && get("blobs/head") == get("blobs/1"));
     assert_eq!(get(&format!("blobs/1?versioned_hashes={}", B256::ZERO)).1["data"], json!([]));
@@ -216,7 +207,7 @@ async fn a_transaction_is_mined_behind_more_edits_than_a_block_may_have() {
     let node = Anvil::start(&[]);
     let ask = |method: &str, params: Value| {
         let call = json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": params });
-        http(&node, "POST /", &call.to_string()).1
+        post(&node, &call)
     };
     let noise: String = (0..1u32 << 15).map(|n| hex::encode(keccak256(n.to_be_bytes()))).collect();
     for index in 0..=blockraft_primitives::limits::BLOCK_ENTRY_BYTES_MAX >> 20 {

@@ -1,15 +1,15 @@
 //! An intact data directory with its backups, older copies of both, and the answers that its node gives.
 
 use super::files::{copy_tree, is_segment, list_files};
-use crate::cluster::harness::{blockraft, call, client, receipt, signal, signed, wait};
+use crate::cluster::harness::{blockraft, call, client, receipt, signed};
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{B256, TxKind, hex};
 use alloy_signer_local::PrivateKeySigner;
+use blockraft_test_support::Process;
 use serde_json::{Value, json};
 use std::{
     fs::{self, File},
     path::{Path, PathBuf},
-    process::Child,
     time::{Duration, Instant},
 };
 use tempfile::TempDir;
@@ -41,7 +41,7 @@ pub(super) struct Fixture {
 
 /// A running node, which is killed when this is dropped.
 pub(super) struct Node {
-    process: Child,
+    process: Process,
     url: String,
 }
 
@@ -164,11 +164,11 @@ impl Fixture {
         let mut command = blockraft(&["node", "--node-id", "1", "--drain", "0", "--genesis"]);
         command.arg(self.path("given.json")).arg("--datadir").arg(datadir).args(flags);
         command.args(["--rpc-addr", "127.0.0.1:0", "--raft-addr", "127.0.0.1:0"]);
-        let process = command.stderr(File::create(&log).unwrap()).spawn().unwrap();
+        let process = Process::spawn(command.stderr(File::create(&log).unwrap()));
         let (mut node, deadline) =
             (Node { process, url: String::new() }, Instant::now() + PATIENCE);
         while Instant::now() < deadline {
-            let exit = node.process.try_wait().unwrap();
+            let exit = node.process.exit_status();
             let text = fs::read_to_string(&log).unwrap();
             if let Some(exit) = exit {
                 let error = text.rsplit_once("\nerror: ").map_or(&text[..], |(_, error)| error);
@@ -259,16 +259,8 @@ impl Fixture {
 
 impl Node {
     pub(super) fn stop(mut self) -> Result<(), String> {
-        signal(self.process.id(), "TERM");
-        let exit = wait(&mut self.process, PATIENCE);
+        let exit = self.process.stop("TERM");
         if exit.success() { Ok(()) } else { Err(format!("the node stops with {exit}")) }
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 

@@ -4,7 +4,7 @@ use crate::cluster::{
     distributed::{TOKEN, call_data, deployment, metric},
     harness::{
         CHAIN_ID, Devnet, block_number, blockraft, call, client, eventually, free_ports, quantity,
-        receipt, signal, signed, transfer, wait,
+        receipt, signal, signed, transfer,
     },
     replay,
 };
@@ -12,13 +12,14 @@ use alloy_consensus::TxEip1559;
 use alloy_primitives::{Address, B256, Bytes, TxKind, keccak256};
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_api::{BlockraftApiClient, BuildReport, ClusterReport, LocalReason};
+use blockraft_test_support::Process;
 use futures::future::join_all;
 use jsonrpsee::http_client::HttpClient;
 use serde_json::Value;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{BufRead, BufReader, Read},
-    process::{Child, Stdio},
+    process::Stdio,
     time::{Duration, Instant},
 };
 
@@ -26,9 +27,9 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// `slot[caller] += 1`
 const COUNTER: &str = "3354600101335500";
 
-/// A devnet with its banner as text. It stops when its standard input closes.
+/// A devnet with its banner as text.
 struct TextDevnet {
-    process: Child,
+    process: Process,
     banner: String,
 }
 
@@ -39,7 +40,7 @@ impl TextDevnet {
         let mut command = blockraft(&["devnet", "--exit-with-parent", "--port", &rpc]);
         command.args(["--raft-port", &raft, "--datadir"]).arg(datadir);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut process = command.spawn().unwrap();
+        let mut process = Process::spawn_graceful(&mut command);
         let lines = BufReader::new(process.stdout.take().unwrap()).lines().map(Result::unwrap);
         let lines: Vec<_> = lines.take_while(|line| !line.starts_with("Ctrl-C")).collect();
         Self { process, banner: lines.join("\n") }
@@ -49,13 +50,6 @@ impl TextDevnet {
     fn lines_with(&self, text: &str) -> Vec<Vec<&str>> {
         let lines = self.banner.lines().filter(|line| line.contains(text));
         lines.map(|line| line.split_whitespace().collect()).collect()
-    }
-}
-
-impl Drop for TextDevnet {
-    fn drop(&mut self) {
-        // Waiting closes the standard input first.
-        self.process.wait().unwrap();
     }
 }
 
@@ -339,7 +333,7 @@ fn a_devnet_fails_once_all_its_nodes_have_died() {
     for node in net.lines_with("  pid ") {
         signal(node[5].parse().unwrap(), "KILL");
     }
-    assert_eq!(wait(&mut net.process, PATIENCE).code(), Some(1));
+    assert_eq!(net.process.wait_for_exit().code(), Some(1));
     let mut errors = String::new();
     net.process.stderr.take().unwrap().read_to_string(&mut errors).unwrap();
     assert!(errors.contains("error: all nodes have stopped"), "{errors}");

@@ -4,6 +4,7 @@ use crate::{
     cluster::harness::{Devnet, blockraft, free_ports},
     fork::harness::{Client, Node, until},
 };
+use blockraft_test_support::Process;
 use jsonrpsee::{core::client::ClientT, ws_client::WsClientBuilder};
 use serde_json::{Value, json};
 use std::{
@@ -61,8 +62,9 @@ async fn check_every_method(guest: &Client) {
     let params = vec![Value::Null; 7];
     let call = |name| json!({ "jsonrpc": "2.0", "id": 1, "method": name, "params": params });
     let batch: Value = names.iter().map(call).collect();
-    let owner = Client { path: KEY, ..guest.clone() };
-    let [with_key, without] = [&owner, guest].map(|client| client.post(&batch).unwrap());
+    let owner = guest.with_path(KEY);
+    let [with_key, without] =
+        [&owner, &guest.rpc].map(|client| client.post(&batch.to_string()).unwrap());
     let url = format!("ws://127.0.0.1:{}", guest.port);
     let socket = WsClientBuilder::default().build(url).await.unwrap();
     let mut guarded_count = 0;
@@ -73,7 +75,7 @@ async fn check_every_method(guest: &Client) {
         assert!(!with_key[index].to_string().contains("test key"), "{name} with the key");
         let responses = [
             without[index].to_string(),
-            guest.post(&call(name)).unwrap().to_string(),
+            guest.post(&call(name).to_string()).unwrap().to_string(),
             format!("{:?}", socket.request::<Value, _>(name, params.clone()).await),
         ];
         let is_guarded = !public.contains(name.as_str());
@@ -111,12 +113,7 @@ fn an_empty_flag_is_refused_and_an_empty_variable_warns() {
     let mut node = blockraft(&["dev", "--port", &port.to_string()]);
     node.env("BLOCKRAFT_TEST_KEY", "").env("TMPDIR", folder.path());
     let out = File::create(&log).unwrap();
-    let mut node = node.stdout(out.try_clone().unwrap()).stderr(out).spawn().unwrap();
-    let mined = std::panic::catch_unwind(|| {
-        until("an open test method", || Client::new(port).try_call("evm_mine", json!([])).ok())
-    });
-    node.kill().unwrap();
-    node.wait().unwrap();
-    assert!(mined.is_ok());
-    assert!(fs::read_to_string(log).unwrap().contains("open to every client"));
+    let _node = Process::spawn(node.stdout(out.try_clone().unwrap()).stderr(out));
+    until("an open test method", || Client::new(port).try_call("evm_mine", json!([])).ok());
+    until("the warning", || fs::read_to_string(&log).unwrap().find("open to every client"));
 }

@@ -21,11 +21,12 @@ const NAMES: [&str; 10] = [
 const CONTENT: &str = "not written by the node";
 
 /// The canonical paths of the planted files.
-pub(crate) struct ForeignFiles(Vec<PathBuf>);
+#[derive(Debug)]
+pub struct ForeignFiles(Vec<PathBuf>);
 
 impl ForeignFiles {
     /// Plants files and folders in `root` and in every folder below it, also behind links.
-    pub(crate) fn plant(root: &Path) -> Self {
+    pub fn plant(root: &Path) -> Self {
         let (root, mut planted) = (root.canonicalize().unwrap(), Vec::new());
         for entry in fs::read_dir(&root).unwrap().map(Result::unwrap) {
             let is_planted =
@@ -43,7 +44,7 @@ impl ForeignFiles {
     }
 
     /// Fails if a file was deleted, moved or changed.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), String> {
         let lost =
             self.0.iter().find(|path| fs::read_to_string(path).ok().as_deref() != Some(CONTENT));
         lost.map_or(Ok(()), |path| Err(format!("the foreign file {} is lost", path.display())))

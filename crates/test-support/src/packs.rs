@@ -1,11 +1,8 @@
 //! Finds and reads the public test suites, as packs or as upstream checkouts, for the tests of every crate. See
 //! `tests/suites/README.md`.
 
-#![allow(dead_code, reason = "each test program uses some of the functions")]
-
-#[path = "skip.rs"]
-pub(crate) mod skip;
-
+use crate::skip;
+use serde_json::Value;
 use std::{
     env,
     fs::{self, File},
@@ -15,7 +12,7 @@ use std::{
     thread,
 };
 
-const MANIFEST: &str = include_str!("suites/manifest.toml");
+const MANIFEST: &str = include_str!("../../../tests/suites/manifest.toml");
 
 /// Larger files of a checkout are left out, as `fetch.py` leaves them out of a pack.
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -24,16 +21,24 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 const LFS_POINTER: &[u8] = b"version https://git-lfs";
 
 /// The place of a suite on this machine.
-pub(crate) enum Source {
+#[derive(Debug)]
+pub enum Source {
     /// A `.tar.zst` file.
     Pack(PathBuf),
-    /// A checkout of the upstream repository. Its `folders` are read as if they were below `root` in a pack.
-    Checkout { path: PathBuf, root: &'static str, folders: Vec<&'static str> },
+    /// A checkout of the upstream repository.
+    Checkout {
+        /// The location of the checkout.
+        path: PathBuf,
+        /// The top folder of the equivalent pack.
+        root: &'static str,
+        /// The folders that are read, as if they were below `root`.
+        folders: Vec<&'static str>,
+    },
 }
 
 impl Source {
     /// Looks in `folder` for the pack, and then for a checkout that is named as the suite's repository.
-    pub(crate) fn find_in(folder: &Path, pack: &str) -> Option<Self> {
+    pub fn find_in(folder: &Path, pack: &str) -> Option<Self> {
         if folder.join(pack).exists() {
             return Some(Self::Pack(folder.join(pack)));
         }
@@ -45,7 +50,7 @@ impl Source {
     }
 
     /// Calls `visit` with the path in the pack and the content of each regular file.
-    pub(crate) fn visit_files(&self, visit: &mut Visitor<'_>) -> io::Result<()> {
+    pub fn visit_files(&self, visit: &mut Visitor<'_>) -> io::Result<()> {
         match self {
             Self::Pack(path) => visit_pack(path, visit),
             Self::Checkout { path, root, folders } => folders.iter().try_for_each(|name| {
@@ -56,18 +61,14 @@ impl Source {
 }
 
 /// A callback that takes the path and the content of a file.
-pub(crate) type Visitor<'a> = dyn FnMut(String, &mut dyn io::Read) -> io::Result<()> + 'a;
+pub type Visitor<'a> = dyn FnMut(String, &mut dyn io::Read) -> io::Result<()> + 'a;
 
 /// The path of a file within its pack, and its content.
-pub(crate) type PackedFile = (String, Vec<u8>);
+pub type PackedFile = (String, Vec<u8>);
 
 /// Streams the files of a pack whose path is wanted, in the order of the pack. Reports a skip and returns `None` if the pack is
 /// missing.
-#[allow(
-    clippy::disallowed_methods,
-    reason = "a thread decompresses the pack while the test reads it"
-)]
-pub(crate) fn files<F: Fn(&str) -> bool + Send + 'static>(
+pub fn files<F: Fn(&str) -> bool + Send + 'static>(
     pack: &str,
     is_wanted: F,
 ) -> Option<impl Iterator<Item = PackedFile> + Send + use<F>> {
@@ -83,7 +84,7 @@ pub(crate) fn files<F: Fn(&str) -> bool + Send + 'static>(
 
 /// Unpacks the files of a pack whose path is wanted into `target`, and returns their paths there, sorted. Reports a skip and
 /// returns `None` if the pack is missing.
-pub(crate) fn unpack(
+pub fn unpack(
     pack: &str,
     target: &Path,
     mut is_wanted: impl FnMut(&str) -> bool,
@@ -101,6 +102,12 @@ pub(crate) fn unpack(
     unpacked.expect("the pack can be unpacked");
     paths.sort_unstable();
     Some(paths)
+}
+
+/// Parses an unpacked file. This crate is optimised even where the calling test is not, which matters for large suites.
+pub fn read_json(path: &Path) -> Value {
+    serde_json::from_slice(&fs::read(path).expect("the file is readable"))
+        .expect("the file is JSON")
 }
 
 /// Sends the wanted files of a pack, until the receiver is dropped.
@@ -162,13 +169,13 @@ fn find(pack: &str) -> Option<Source> {
     if found.is_none() {
         let is_public = manifest_values(pack, "repository").is_some();
         let requirement = format!("{pack} (see tests/suites/README.md)");
-        skip::skip(&requirement, is_public.then_some("tests/suites/fetch.py"));
+        skip(&requirement, is_public.then_some("tests/suites/fetch.py"));
     }
     found
 }
 
 /// Returns a path in the cache that the scripts in `tests/` fill.
-pub(crate) fn cached(name: &str) -> Option<PathBuf> {
+pub fn cached(name: &str) -> Option<PathBuf> {
     let cache = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     Some(cache.or_else(|| Some(env::home_dir()?.join(".cache")))?.join("blockraft").join(name))
 }

@@ -1,0 +1,26 @@
+//! Shared code of the workspace's tests. `tests/support.py` is its counterpart for Python scripts.
+//!
+//! **Public API:** [`packs`] reads the public suites, [`skip()`] reports a skipped test, [`free_ports`] reserves ports, [`Process`]
+//! guards a child process, [`RpcClient`] and [`http_get`] send requests, [`until`] and [`eventually`] poll, and [`ForeignFiles`]
+//! detects deleted files.
+//!
+//! **Invariants:** this crate is only a development dependency. It depends on no other crate of the workspace, so the tests of a
+//! low crate never wait for a higher one to compile. Functions fail the calling test by panicking.
+
+#![expect(clippy::disallowed_methods, reason = "tests read clocks and spawn threads")]
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]
+
+mod client;
+mod foreign_files;
+pub mod packs;
+mod poll;
+mod ports;
+mod process;
+mod skip;
+
+pub use client::{RpcClient, http_get};
+pub use foreign_files::ForeignFiles;
+pub use poll::{TIMEOUT, eventually, until};
+pub use ports::free_ports;
+pub use process::{Process, signal, wait_for_pid};
+pub use skip::skip;
