@@ -3,13 +3,12 @@
 // Usage: failover.mjs BLOCKRAFT BANNER-JSON HAPROXY-CONFIG FREE-PORT. Environment: CHROMIUM; forge and haproxy are in PATH.
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
-import { once } from "node:events";
 import { readFileSync, writeFileSync } from "node:fs";
-import { createServer } from "node:http";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Contract, JsonRpcProvider, getCreateAddress } from "ethers";
 import { chromium } from "playwright-core";
 import { createPublicClient, http, parseAbi } from "viem";
+import { serveDapp } from "./dapp-server.mjs";
 
 const [binary, banner, config, port] = process.argv.slice(2);
 const { rpc, nodes, accounts: [sender] } = JSON.parse(readFileSync(banner, "utf8"));
@@ -65,19 +64,12 @@ start("haproxy", ["-db", "-n", "200", "-f", "haproxy.cfg"]);
 await ready(`http://127.0.0.1:${port}`);
 const listeners = (await Promise.all([rpc, `http://127.0.0.1:${port}`].map(listen))).flat();
 
-const files = { "/dapp/index.html": "text/html", "/node_modules/ethers/dist/ethers.min.js": "text/javascript" };
-const server = createServer((request, response) => {
-  const [path] = request.url.split("?");
-  if (files[path]) response.writeHead(200, { "content-type": files[path] }).end(readFileSync(`../examples${path}`));
-  else response.writeHead(404).end();
-}).listen(0, "127.0.0.1");
-await once(server, "listening");
 const browser = await chromium.launch({ executablePath: process.env.CHROMIUM, args: ["--disable-gpu", "--disable-background-networking"] });
 const page = await browser.newPage();
 page.setDefaultTimeout(120_000);
 page.on("pageerror", (error) => failures.push(error));
 page.on("requestfailed", (request) => request.url().startsWith(rpc) && failures.push(request.failure()));
-await page.goto(`http://127.0.0.1:${server.address().port}/dapp/index.html?rpc=${rpc}`);
+await page.goto(await serveDapp(rpc));
 await page.waitForSelector("#increment:enabled");
 
 const env = { ...process.env, TRANSACTIONS, PRIVATE_KEY: sender.privateKey };

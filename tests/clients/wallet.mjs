@@ -1,24 +1,14 @@
 // A wallet user's first steps in a real browser: the live page's wallet bar on a chain with a test key, and the example dApp.
 // Environment: KEYED_URL and its TEST_KEY, RPC_URLS, CHROMIUM.
 import assert from "node:assert/strict";
-import { once } from "node:events";
-import { readFileSync } from "node:fs";
-import { createServer } from "node:http";
 import { JsonRpcProvider, parseEther } from "ethers";
 import { chromium } from "playwright-core";
+import { serveDapp } from "./dapp-server.mjs";
 
 const { KEYED_URL, TEST_KEY, RPC_URLS, CHROMIUM } = process.env;
 const [openUrl] = RPC_URLS.split(" ");
 const ACCOUNT = `0x${"42".repeat(20)}`;
 const balanceAt = (url) => new JsonRpcProvider(url).getBalance(ACCOUNT);
-
-const files = { "/dapp/index.html": "text/html", "/node_modules/ethers/dist/ethers.min.js": "text/javascript" };
-const server = createServer((request, response) => {
-  const [path] = request.url.split("?");
-  if (files[path]) response.writeHead(200, { "content-type": files[path] }).end(readFileSync(`../examples${path}`));
-  else response.writeHead(404).end();
-}).listen(0, "127.0.0.1");
-await once(server, "listening");
 
 const flags = ["--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"];
 const browser = await chromium.launch({ executablePath: CHROMIUM, args: flags });
@@ -70,7 +60,7 @@ try {
   assert.deepEqual(texts, ["7 wei", "1.5 gwei", "1 event", "1,200 events"]);
 
   console.log("wallet: the dApp");
-  await page.goto(`http://127.0.0.1:${server.address().port}/dapp/index.html?rpc=${openUrl}`);
+  await page.goto(await serveDapp(openUrl));
   await click("Increment", "Incremented to 1 in block");
   await page.reload();
   await click("Increment", "Incremented to 2 in block");
