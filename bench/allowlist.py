@@ -14,6 +14,9 @@ import sys
 import tempfile
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
+from support import Process
+
 ROUNDS = int(os.environ.get("ROUNDS", "11"))
 COUNT = os.environ.get("COUNT", "50000")
 PORT = os.environ.get("PORT", "21845")
@@ -38,15 +41,11 @@ def measure(programs: Path, genesis: Path, workload: Path) -> tuple[float, float
     with tempfile.TemporaryDirectory() as datadir:
         flags = ["--genesis", str(genesis), "--datadir", datadir, "--port", PORT]
         command = [str(programs / "blockraft"), "dev", "-o", "json", *flags]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as node:
-            try:
-                if node.stdout is None or "}\n" not in node.stdout:
-                    sys.exit(f"the node did not start: {' '.join(command)}")
-                send = ["send", "--file", str(workload), "--batch", "100", "--sample", "100", "--pid", str(node.pid)]
-                send += ["--rpc-url", f"http://127.0.0.1:{PORT}", "-o", "json"]
-                report = json.loads(subprocess.check_output([programs / "blockraft-bench", *send]).splitlines()[-1])
-            finally:
-                node.terminate()
+        with Process(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as node:
+            node.read_banner()
+            send = ["send", "--file", str(workload), "--batch", "100", "--sample", "100", "--pid", str(node.pid)]
+            send += ["--rpc-url", f"http://127.0.0.1:{PORT}", "-o", "json"]
+            report = json.loads(subprocess.check_output([programs / "blockraft-bench", *send]).splitlines()[-1])
     if report["acked"] != report["count"]:
         sys.exit(f"transactions were refused: {report['refusals']}")
     return 1000 * report["cpu"][0]["ms"] / report["count"], report["submittedPerS"]

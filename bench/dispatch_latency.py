@@ -8,14 +8,15 @@ The exit code is 1 if the default's median is more than 10 ms higher.
 """
 
 import argparse
-import http.client
-import json
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from typing import Any
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
+from support import Process, RpcClient
 
 BLOCK_TIME_SECONDS = 0.25
 # Multiples of the golden ratio cover the block interval evenly, so few samples give a stable median.
@@ -23,30 +24,20 @@ SEND_INTERVAL_SECONDS = BLOCK_TIME_SECONDS * (1 + 5**0.5) / 2
 ADDED_MS_MAX = 10
 
 
-def call(connection: http.client.HTTPConnection, method: str, *params: object) -> Any:
-    """Returns the result of a JSON-RPC call."""
-    body = json.dumps({"jsonrpc": "2.0", "id": 1, "method": method, "params": params})
-    connection.request("POST", "/", body, {"content-type": "application/json"})
-    response = json.load(connection.getresponse())
-    if "error" in response:
-        sys.exit(f"{method}: {response['error']['message']}")
-    return response["result"]
-
-
 def median_ms(port: int, count: int) -> float:
     """Returns the median time to a receipt on the devnet at `port`."""
-    members = [http.client.HTTPConnection("127.0.0.1", port + offset, timeout=20) for offset in range(3)]
-    accounts = call(members[0], "eth_accounts")
+    members = [RpcClient(port + offset, keep_alive=True) for offset in range(3)]
+    accounts = members[0].call("eth_accounts")
     fields = {"to": accounts[0], "value": "0x1", "gas": hex(21_000), "maxFeePerGas": hex(10**11), "maxPriorityFeePerGas": "0x1"}
     times = []
     start = time.monotonic()
     for index in range(count):
         nonce, sender = divmod(index, len(accounts))
         member = members[index % len(members)]
-        signed = call(member, "eth_signTransaction", {**fields, "from": accounts[sender], "nonce": hex(nonce)})
+        signed = member.call("eth_signTransaction", {**fields, "from": accounts[sender], "nonce": hex(nonce)})
         time.sleep(max(0, start + (index + 1) * SEND_INTERVAL_SECONDS - time.monotonic()))
         sent = time.monotonic()
-        call(member, "eth_sendRawTransactionSync", signed["raw"])
+        member.call("eth_sendRawTransactionSync", signed["raw"])
         times.append((time.monotonic() - sent) * 1000)
     return statistics.median(times)
 
@@ -54,11 +45,9 @@ def median_ms(port: int, count: int) -> float:
 def measure(program: str, flags: list[str], port: int, count: int) -> float:
     """Starts a devnet with `flags` and returns its median."""
     with tempfile.TemporaryDirectory() as datadir:
-        command = [program, "devnet", "--exit-with-parent", "--port", str(port), "--datadir", datadir, *flags]
-        # Leaving the block closes the standard input, which stops the devnet.
-        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as devnet:
-            if not any(line.startswith("Ctrl-C") for line in devnet.stdout or []):
-                sys.exit("the devnet did not start")
+        command = [program, "devnet", "-o", "json", "--port", str(port), "--datadir", datadir, *flags]
+        with Process(command, stdout=subprocess.PIPE) as devnet:
+            devnet.read_banner()
             return median_ms(port, count)
 
 

@@ -17,16 +17,17 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from http.client import HTTPConnection
 from pathlib import Path
-from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
+from support import Json, Process, RpcClient
 
 WORKLOADS = ("heavy", "hot")
 CALL_COUNT = 8000
 GAS_LIMIT = 150_000_000
-START_SECONDS = 30
 PORT = int(os.environ.get("PORT", "21845"))
 ENGINE_PORT = PORT + 1
+NODE = RpcClient(PORT)
 SECRET = os.urandom(32)
 
 
@@ -38,16 +39,9 @@ def token() -> str:
     return (signed + b"." + signature).decode()
 
 
-def call(port: int, method: str, *params: object) -> Any:
-    """Returns the result of a call."""
-    connection = HTTPConnection("127.0.0.1", port)
-    headers = {"Content-Type": "application/json", "Authorization": f"Bearer {token()}"}
-    connection.request("POST", "/", json.dumps({"jsonrpc": "2.0", "id": 1, "method": method, "params": params}), headers)
-    response = json.load(connection.getresponse())
-    connection.close()
-    if "error" in response:
-        raise RuntimeError(f"{method}: {response['error']}")
-    return response["result"]
+def call_engine(method: str, *params: Json) -> Json:
+    """Returns the result of an Engine API call."""
+    return RpcClient(ENGINE_PORT).call(method, *params, headers={"Authorization": f"Bearer {token()}"})
 
 
 @contextmanager
@@ -56,21 +50,9 @@ def node(programs: Path, *flags: str) -> Iterator[None]:
     with tempfile.TemporaryDirectory() as folder:
         chain = ["--datadir", folder, "--gas-limit", str(GAS_LIMIT), "--port", str(PORT)]
         command = [str(programs / "blockraft"), "dev", "--silent", *chain, *flags]
-        process = subprocess.Popen(command, stdout=subprocess.DEVNULL, env=os.environ | {"RUST_LOG": "error,openraft=off"})
-        try:
-            deadline = time.monotonic() + START_SECONDS
-            while True:
-                try:
-                    call(PORT, "eth_chainId")
-                    break
-                except ConnectionRefusedError:
-                    if process.poll() is not None or time.monotonic() > deadline:
-                        raise
-                    time.sleep(0.01)
+        with Process(command, stdout=subprocess.DEVNULL, env=os.environ | {"RUST_LOG": "error,openraft=off"}) as process:
+            process.wait_until_serving(NODE)
             yield
-        finally:
-            process.terminate()
-            process.wait()
 
 
 def make_blocks(programs: Path, workload: str, file: Path) -> list[tuple[str, int]]:
@@ -83,11 +65,11 @@ def make_blocks(programs: Path, workload: str, file: Path) -> list[tuple[str, in
         target = ["--rpc-url", f"http://127.0.0.1:{PORT}", "--batch", "100"]
         subprocess.run([bench, "send", "--file", str(file), *target], check=True, stdout=subprocess.DEVNULL)
         blocks, calls_left = [], CALL_COUNT
-        for number in range(int(call(PORT, "eth_blockNumber"), 16), 0, -1):
-            block = call(PORT, "eth_getBlockByNumber", hex(number), False)
+        for number in range(int(NODE.call("eth_blockNumber"), 16), 0, -1):
+            block = NODE.call("eth_getBlockByNumber", hex(number), False)
             calls_left -= len(block["transactions"])
             gas = int(block["gasUsed"], 16) if calls_left >= 0 else 0
-            blocks.append((call(PORT, "debug_getRawBlock", hex(number)), gas))
+            blocks.append((NODE.call("debug_getRawBlock", hex(number)), gas))
     return blocks[::-1]
 
 
@@ -97,12 +79,12 @@ def measure(programs: Path, blocks: list[tuple[str, int]], secret: Path) -> floa
     with node(programs, "--authrpc.port", str(ENGINE_PORT), "--authrpc.jwtsecret", str(secret)):
         for rlp, gas in blocks:
             began = time.perf_counter()
-            status = call(ENGINE_PORT, "reth_newPayload", rlp)
+            status = call_engine("reth_newPayload", rlp)
             seconds += time.perf_counter() - began if gas else 0
             if status["status"] != "VALID":
                 raise RuntimeError(f"a block was not taken: {status}")
             heads = dict.fromkeys(["headBlockHash", "safeBlockHash", "finalizedBlockHash"], status["latestValidHash"])
-            call(ENGINE_PORT, "reth_forkchoiceUpdated", heads)
+            call_engine("reth_forkchoiceUpdated", heads)
     return sum(gas for _, gas in blocks) / seconds / 1e6
 
 

@@ -16,6 +16,7 @@ root="$(cd "$here/../.." && pwd)"
 binary="$(realpath -m -- "${1:?usage: run.sh PATH-TO-BLOCKRAFT [STEP..]}")"
 shift
 steps=("$@")
+# bin/blockraft/tests/program/clients.rs names each of these steps, too.
 [ ${#steps[@]} -gt 0 ] || steps=(foundry viem ethers web3py examples page failover suite anvil providers follow)
 work="$(mktemp -d "${TMPDIR:-/tmp}/blockraft-clients-XXXXXX")"
 started=()
@@ -93,24 +94,11 @@ install_packages() {
     flock -u 9
 }
 
-# The first of a run of ports that nobody listens on, RPC and (100 higher) Raft.
-free_ports() { # how many
-    python3 - "$1" <<'PY'
-import random, socket, sys
-count = int(sys.argv[1])
-def free(port):
-    with socket.socket() as probe:
-        try:
-            probe.bind(("127.0.0.1", port))
-            return True
-        except OSError:
-            return False
-while True:
-    base = random.randrange(20_000, 30_000, 200)
-    if all(free(base + i) and free(base + 100 + i) for i in range(count)):
-        print(base)
-        break
-PY
+# Sets `port` to the first of twelve RPC ports; a devnet's Raft ports are 100 higher. The coprocess holds the reservation until
+# this script exits.
+reserve_ports() {
+    coproc PYTHONPATH="$root/tests" python3 -uc 'import support, sys; print(support.free_ports(112)); sys.stdin.read()'
+    read -r port <&"${COPROC[0]}"
 }
 
 # Starts a blockraft command in the background and waits for the JSON that says it is ready.
@@ -158,7 +146,7 @@ run_examples() {
             --rpc-url "${RPC_URLS%% *}" --private-key "$PRIVATE_KEY") \
         && (cd forge-script && "${run[@]}" forge script script/Increment.s.sol --broadcast --rpc-url "${RPC_URLS%% *}") \
         && (cd hardhat && "${run[@]}" node "$hardhat" --config offline.config.js test --network blockraft) \
-        && "${run[@]}" "$python" failover.py "$binary" "$(free_ports 3)"
+        && "${run[@]}" "$python" failover.py "$binary" $((port + 3))
 }
 
 if [ "$(basename -- "$binary")" = --packages ]; then
@@ -175,11 +163,12 @@ ln -s "$packages/node_modules" "$work/tests/node_modules"
 ln -s "$packages/node_modules" "$work/examples/node_modules"
 python="$packages/venv/bin/python"
 export NO_PROXY=127.0.0.1 no_proxy=127.0.0.1 PYTHONDONTWRITEBYTECODE=1 FOUNDRY_DISABLE_NIGHTLY_WARNING=1
+reserve_ports
 
 if wants foundry || wants viem || wants ethers || wants web3py || wants examples || wants page; then
     (cd "$work/tests/contracts" && "$packages"/node_modules/@foundry-rs/forge-*/bin/forge build --offline --use ../solc >"$work/forge.log" 2>&1) \
         || { cat "$work/forge.log" >&2; exit 1; }
-    launch devnet devnet --nodes 3 --port "$(free_ports 3)" --datadir "$work/devnet"
+    launch devnet devnet --nodes 3 --port $((port + 6)) --datadir "$work/devnet"
     devnet=$launched
     RPC_URLS="$(told devnet "' '.join(n['rpc'] for n in it['nodes'])")"
     CHAIN_ID="$(told devnet "int(it['chainId'])")"
@@ -195,7 +184,7 @@ if wants foundry || wants viem || wants ethers || wants web3py || wants examples
         find_browser
         PIDS="$(told devnet "' '.join(str(n['pid']) for n in it['nodes'])")"
         export PIDS
-        launch keyed dev --port "$(free_ports 1)" --datadir "$work/keyed" --test-key the-wallet-test-key
+        launch keyed dev --port $((port + 9)) --datadir "$work/keyed" --test-key the-wallet-test-key
         run_step page 5 env KEYED_URL="$(told keyed "it['nodes'][0]['rpc']")" TEST_KEY=the-wallet-test-key node wallet.mjs
         stop "$launched" || failed+=("stopping dev")
         run_step page 5 node page.mjs
@@ -207,12 +196,11 @@ fi
 if wants failover; then
     PATH="$PATH:/usr/sbin"
     if find_browser && [ -n "${CHROMIUM:-}" ] && command -v haproxy >/dev/null; then
-        port="$(free_ports 4)"
         rm -f "$work/devnet.json"
         launch devnet devnet --port "$port" --block-time 0 --datadir "$work/failover"
         forge=("$packages"/node_modules/@foundry-rs/forge-*/bin)
         run_step failover 0 env PATH="${forge[0]}:$PATH" FOUNDRY_OFFLINE=true FOUNDRY_SOLC="$work/tests/solc" \
-            node failover.mjs "$binary" "$work/devnet.json" "$root/etc/balancers/haproxy.cfg" $((port + 3))
+            node failover.mjs "$binary" "$work/devnet.json" "$root/etc/balancers/haproxy.cfg" $((port + 11))
         stop "$launched" || failed+=("stopping the devnet")
     else
         [ "${CI:-}" != true ] || failed+=("failover: no chromium or haproxy")
@@ -223,7 +211,7 @@ fi
 # A part of web3.py's suite on a chain of its own: its log tests want a fresh one.
 suite_part() { # name, which tests
     local node
-    launch "$1" dev --port "$(free_ports 1)" --genesis "$work/suite-genesis.json" --datadir "$work/$1" --block-time 0
+    launch "$1" dev --port $((port + 10)) --genesis "$work/suite-genesis.json" --datadir "$work/$1" --block-time 0
     node=$launched
     # Failures are expected; which tests passed is compared below.
     (cd "$work/tests/web3py" \

@@ -4,70 +4,45 @@
 import argparse
 import contextlib
 import json
-import random
 import re
-import signal
-import socket
 import subprocess
 import sys
 import tempfile
-import time
-import urllib.request
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+from support import Process, RpcClient, free_ports
+
 HERE = Path(__file__).resolve().parent
-HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 METHOD_NOT_FOUND = {"error": -32601}
 
 
-def call(url, method, params):
+def call(client, method, params):
     """Returns the result of a JSON-RPC call, or the code of its error."""
-    body = json.dumps({"jsonrpc": "2.0", "id": 1, "method": method, "params": params}).encode()
-    with HTTP.open(urllib.request.Request(url, body, {"content-type": "application/json"}), timeout=30) as response:
-        reply = json.load(response)
+    reply = client.outcome(method, params)
     return reply["result"] if "result" in reply else {"error": reply["error"]["code"]}
-
-
-def free_port():
-    """Returns a port with room for the RPC and Raft ports of a devnet above it."""
-    while True:
-        port = random.randrange(10_000, 20_000)
-        with contextlib.ExitStack() as sockets, contextlib.suppress(OSError):
-            for offset in (*range(8), *range(100, 104)):
-                sockets.enter_context(socket.socket()).bind(("127.0.0.1", port + offset))
-            return port
 
 
 @contextlib.contextmanager
 def serving(program, directory, command, before=()):
-    """Runs the commands in `before`, then serves `command` and yields its URL."""
-    port, log_path = free_port(), Path(directory, "output.log")
-    url = f"http://127.0.0.1:{port}"
+    """Runs the commands in `before`, then serves `command` and yields its client."""
+    # A devnet's Raft ports begin 100 above its RPC ports.
+    port, log_path = free_ports(104), Path(directory, "output.log")
+    client = RpcClient(port)
 
     def line(words):
         return [program, *(word.format(dir=directory, port=port, other_port=port + 4) for word in words)]
 
     with log_path.open("ab") as log:
-        streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
+        streams = {"stdout": log, "stderr": log}
         for words in before:
-            subprocess.run(line(words), check=False, **streams)
-        node = subprocess.Popen(line(command), **streams)
-    try:
-        deadline = time.monotonic() + 60
-        while True:
-            with contextlib.suppress(OSError):
-                call(url, "eth_blockNumber", [])
-                break
-            if node.poll() is not None or time.monotonic() > deadline:
+            subprocess.run(line(words), check=False, stdin=subprocess.DEVNULL, **streams)
+        with Process(line(command), **streams) as node:
+            try:
+                node.wait_until_serving(client)
+            except (RuntimeError, TimeoutError):
                 sys.exit(f"{command[0]} did not start:\n{log_path.read_text(errors='replace')[-2000:]}")
-            time.sleep(0.1)
-        yield url
-    finally:
-        node.send_signal(signal.SIGINT)
-        try:
-            node.wait(30)
-        finally:
-            node.kill()
+            yield client
 
 
 def extends(old, new):
@@ -84,9 +59,9 @@ def check_data(program, archive):
     record = json.loads(archive.with_name(archive.name.replace(".tar.zst", ".json")).read_text())
     with tempfile.TemporaryDirectory() as directory:
         subprocess.run(["tar", "--zstd", "--no-same-owner", "-xf", archive, "-C", directory], check=True)
-        with serving(program, directory, record["command"], record.get("before", ())) as url:
+        with serving(program, directory, record["command"], record.get("before", ())) as client:
             for method, params, expected in record["answers"]:
-                got = call(url, method, params)
+                got = call(client, method, params)
                 yield f"{archive.relative_to(HERE)}: {method} {params} was {expected}, is {got}", extends(expected, got)
 
 
@@ -100,10 +75,9 @@ def options(program, command):
 
 def check_interface(program, files):
     """Yields a description and a verdict for each command, option, method and metric of the releases."""
-    with tempfile.TemporaryDirectory() as directory, serving(program, directory, ["dev", "--port", "{port}", "--datadir", "{dir}/data"]) as url:
-        with HTTP.open(f"{url}/metrics", timeout=30) as response:
-            metrics = set(re.findall(r"(?m)^# TYPE (\S+)", response.read().decode()))
-        documented = {method["name"] for method in call(url, "rpc.discover", [])["methods"]}
+    with tempfile.TemporaryDirectory() as directory, serving(program, directory, ["dev", "--port", "{port}", "--datadir", "{dir}/data"]) as client:
+        metrics = set(re.findall(r"(?m)^# TYPE (\S+)", client.request("/metrics")[1]))
+        documented = {method["name"] for method in call(client, "rpc.discover", [])["methods"]}
         for file in files:
             release, surface = file.parent.name, json.loads(file.read_text())
             for command, names in surface["commands"].items():
@@ -112,7 +86,7 @@ def check_interface(program, files):
             yield from ((f"{release}: metric {name} is gone", name in metrics) for name in surface["metrics"])
             for name in surface["methods"]:
                 # The parameters are invalid, so the method has no effect.
-                yield f"{release}: method {name} is gone", name in documented or call(url, name, [[]] * 9) != METHOD_NOT_FOUND
+                yield f"{release}: method {name} is gone", name in documented or call(client, name, [[]] * 9) != METHOD_NOT_FOUND
 
 
 def main():

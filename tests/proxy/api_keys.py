@@ -8,56 +8,21 @@ import json
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
-import time
-import urllib.error
-import urllib.request
 from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+from support import Process, RpcClient, free_ports, rpc_request, until
 
 BALANCERS = Path(__file__).resolve().parents[2] / "etc/balancers"
 WALLET, INDEXER = "replace-with-the-wallet-key", "replace-with-the-indexer-key"
-OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-
-
-def free_ports(count):
-    """Returns the first of `count` consecutive free ports."""
-    for first in range(19000 + os.getpid() % 50 * 10, 20000, count):
-        try:
-            for port in range(first, first + count):
-                socket.create_server(("127.0.0.1", port)).close()
-        except OSError:
-            continue
-        return first
-    raise AssertionError("no free ports")
-
-
-def call(method, *params):
-    return {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
-
-
-def post(url, body, token=None):
-    """Returns the status and the JSON of the response."""
-    headers = {"Content-Type": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
-    data = body if isinstance(body, bytes) else json.dumps(body).encode()
-    try:
-        with OPENER.open(urllib.request.Request(url, data, headers), timeout=40) as response:
-            return response.status, json.load(response)
-    except urllib.error.HTTPError as error:
-        return error.code, json.load(error)
 
 
 def start_devnet(program, work, port):
     flags = ["--port", str(port), "--raft-port", str(port + 4), "--datadir", str(work / "chain")]
-    devnet = subprocess.Popen([program, "devnet", "-o", "json", *flags], stdout=subprocess.PIPE, text=True)
-    banner = ""
-    for line in devnet.stdout:
-        banner += line
-        if line == "}\n":
-            break
-    return devnet, banner
+    return Process([program, "devnet", "-o", "json", *flags], stdout=subprocess.PIPE)
 
 
 def start_nginx(work, port):
@@ -73,31 +38,26 @@ def start_nginx(work, port):
     (work / "nginx.conf").write_text(text)
     shutil.copy(BALANCERS / "api-keys.mjs", work)
     options = f"daemon off; pid {work}/nginx.pid; error_log stderr crit;"
-    return subprocess.Popen([os.environ.get("NGINX_PROGRAM", "/usr/sbin/nginx"), "-e", "stderr", "-c", work / "nginx.conf", "-g", options])
+    return Process([os.environ.get("NGINX_PROGRAM", "/usr/sbin/nginx"), "-e", "stderr", "-c", work / "nginx.conf", "-g", options])
 
 
-def wait_for(nginx, port):
-    deadline = time.monotonic() + 20
-    while True:
-        try:
-            return socket.create_connection(("127.0.0.1", port)).close()
-        except OSError:
-            assert nginx.poll() is None and time.monotonic() < deadline, "nginx does not start"
-            time.sleep(0.05)
+def check(proxy, nodes):
+    def post(path, body, token=None):
+        data = body if isinstance(body, bytes) else json.dumps(body).encode()
+        status, text = proxy.request(path, data, token and {"Authorization": f"Bearer {token}"})
+        return status, json.loads(text)
 
-
-def check(url, nodes):
-    chain_id, trace = call("eth_chainId"), call("debug_traceCall", {"to": "0x" + "11" * 20}, "latest")
-    wallet, indexer = f"{url}/{WALLET}", f"{url}/{INDEXER}"
-    for path in ["", "/wrong-key", "/metrics", f"/{WALLET}/metrics"]:
-        assert post(url + path, chain_id)[0] == 401, path
+    chain_id, trace = rpc_request("eth_chainId"), rpc_request("debug_traceCall", {"to": "0x" + "11" * 20}, "latest")
+    wallet, indexer = f"/{WALLET}", f"/{INDEXER}"
+    for path in ["/", "/wrong-key", "/metrics", f"/{WALLET}/metrics"]:
+        assert post(path, chain_id)[0] == 401, path
     assert post(wallet, chain_id)[1]["result"] == "0x539"
-    assert post(url, chain_id, WALLET)[1]["result"] == "0x539"
+    assert post("/", chain_id, WALLET)[1]["result"] == "0x539"
 
     assert "result" in post(indexer, trace)[1]
-    assert post(wallet, call("eth_sendRawTransaction", "0x"))[1]["error"]["code"] == -32000
-    assert post(wallet, call("eth_call", {"to": "0x" + "11" * 20, "data": "0x" + "00" * 200_000}))[1]["result"] == "0x"
-    for client, body in [(wallet, trace), (wallet, [chain_id, call("evm_mine")]), (indexer, call("eth_sendRawTransaction", "0x"))]:
+    assert post(wallet, rpc_request("eth_sendRawTransaction", "0x"))[1]["error"]["code"] == -32000
+    assert post(wallet, rpc_request("eth_call", {"to": "0x" + "11" * 20, "data": "0x" + "00" * 200_000}))[1]["result"] == "0x"
+    for client, body in [(wallet, trace), (wallet, [chain_id, rpc_request("evm_mine")]), (indexer, rpc_request("eth_sendRawTransaction", "0x"))]:
         assert post(client, body)[0] == 403, body
     # The proxy and the member must not read two different methods from one call.
     for first, last in [('"method":"evm_snapshot"', '"method":"eth_chainId"'), ('"method":"eth_chainId"', '"Method":"evm_snapshot"')]:
@@ -114,20 +74,14 @@ def check(url, nodes):
 
 
 def main():
-    port, started = free_ports(7), []
+    port = free_ports(7)
     with tempfile.TemporaryDirectory() as folder:
-        work = Path(folder)
-        try:
-            devnet, banner = start_devnet(sys.argv[1], work, port)
-            started.append(devnet)
-            started.append(start_nginx(work, port))
-            wait_for(started[-1], port + 3)
-            check(f"http://127.0.0.1:{port + 3}", json.loads(banner)["nodes"])
+        work, proxy = Path(folder), RpcClient(port + 3)
+        with start_devnet(sys.argv[1], work, port) as devnet, start_nginx(work, port):
+            nodes = devnet.read_banner()["nodes"]
+            until("nginx to start", lambda: proxy.request("/"))
+            check(proxy, nodes)
             assert WALLET not in (work / "rpc.log").read_text()
-        finally:
-            for process in started:
-                process.terminate()
-                process.wait()
     print("proxy: keys, methods, rates and failover work")
 
 

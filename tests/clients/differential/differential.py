@@ -15,7 +15,7 @@ from pathlib import Path
 from random import Random
 
 import steps
-from nodes import Json, Node, Subscription, wait_for
+from nodes import Json, Node, Subscription, until
 from steps import ACCOUNTS, CONTRACTS, SIGNERS, TIME_STEP, Call, Step
 
 SEED_COUNT = 30
@@ -80,9 +80,9 @@ class Pair:
         for node in self.nodes:
             stack.callback(node.stop)
         for node in self.nodes:
-            wait_for(node.is_up, "a node does not start")
+            node.wait_until_serving()
         self.anvil, self.ours = self.nodes
-        self.first = quantity(self.anvil.result("eth_blockNumber"))
+        self.first = quantity(self.anvil.call("eth_blockNumber"))
         self.is_fork = "--fork-url" in flags
         self.ignored_in_block_0 = ["blobGasUsed", "excessBlobGas"]
         self.reorganised: dict[str, str] = {}
@@ -91,13 +91,13 @@ class Pair:
 
     def head(self) -> Json:
         """Returns anvil's last block."""
-        return self.anvil.result("eth_getBlockByNumber", "latest", False)
+        return self.anvil.call("eth_getBlockByNumber", "latest", False)
 
     def resolve(self, node: Node, value: Json) -> Json:
         """Replaces what `steps.late` stands for. Numbers come from anvil; names are the node's own."""
         match value:
             case {"$": "nonce", "value": [address, step]}:
-                return hex(max(0, quantity(self.anvil.result("eth_getTransactionCount", address, "pending")) + step))
+                return hex(max(0, quantity(self.anvil.call("eth_getTransactionCount", address, "pending")) + step))
             case {"$": "block", "value": step}:
                 return hex(max(self.first, quantity(self.head()["number"]) + step))
             case {"$": "time", "value": step}:
@@ -124,7 +124,7 @@ class Pair:
         if method == "batch":
             return self.batch(params)
         resolved = [self.resolve(node, params) for node in self.nodes]
-        responses = [node.ask(method, own) for node, own in zip(self.nodes, resolved, strict=True)]
+        responses = [node.outcome(method, own) for node, own in zip(self.nodes, resolved, strict=True)]
         kind = NAMES.get(method)
         if kind and all("result" in response for response in responses):
             for node, response in zip(self.nodes, responses, strict=True):
@@ -133,13 +133,13 @@ class Pair:
                 return None
         if method == "anvil_reorg" and params[1] and all("result" in response for response in responses):
             # The response does not name the transactions, which are unsigned if their sender is impersonated.
-            blocks = [node.result("eth_getBlockByNumber", "latest", False) for node in self.nodes]
+            blocks = [node.call("eth_getBlockByNumber", "latest", False) for node in self.nodes]
             self.reorganised.update(zip(*(block["transactions"] for block in blocks), strict=False))
         if method.endswith("_reset") and kept("snapshots"):
             for node in self.nodes:
                 node.named["snapshot"].clear()
             self.ignored_in_block_0 += ["baseFeePerGas", "gasLimit", "miner"]
-        is_left = method.endswith("_dropTransaction") and self.anvil.result("txpool_status")["queued"] != "0x0"
+        is_left = method.endswith("_dropTransaction") and self.anvil.call("txpool_status")["queued"] != "0x0"
         if is_left and kept("`anvil_dropTransaction`"):
             return None
         is_before_first = self.is_fork or (self.first > 0 and responses[0] == {"result": None})
@@ -157,11 +157,11 @@ class Pair:
     def batch(self, calls: list[Call]) -> None:
         """Compares a batch with the same calls made one by one on anvil, which does not order all calls of a batch."""
         assert kept("calls in one batch")
-        self.compare(json.dumps(calls), "", [self.anvil.ask(*call) for call in calls], self.ours.ask_batch(calls))
+        self.compare(json.dumps(calls), "", [self.anvil.outcome(*call) for call in calls], self.ours.batch_outcomes(calls))
 
     def would_anvil_lose_one(self) -> bool:
         """Returns whether a transaction in the pool fills a block, or offers more than its sender's one before."""
-        for senders in self.anvil.result("txpool_content").values():
+        for senders in self.anvil.call("txpool_content").values():
             for by_nonce in senders.values():
                 txs = [by_nonce[nonce] for nonce in sorted(by_nonce, key=int)]
                 caps = [quantity(tx.get("maxFeePerGas") or tx["gasPrice"]) for tx in txs]
@@ -171,28 +171,28 @@ class Pair:
 
     def has_anvil_left_one(self) -> bool:
         """Returns whether a pending transaction needs more gas than anvil's last block had left."""
-        head, pending = self.head(), self.anvil.result("txpool_content")["pending"]
+        head, pending = self.head(), self.anvil.call("txpool_content")["pending"]
         room = quantity(head["gasLimit"]) - quantity(head["gasUsed"])
         return any(quantity(tx["gas"]) > room for by_nonce in pending.values() for tx in by_nonce.values())
 
     def wait_for_anvil(self) -> None:
         """anvil makes its instant blocks after the response."""
-        if kept("instant blocks") and self.anvil.result("anvil_getAutomine"):
+        if kept("instant blocks") and self.anvil.call("anvil_getAutomine"):
             try:
-                wait_for(lambda: self.anvil.result("txpool_status")["pending"] == "0x0", "anvil makes no block")
+                until("a block from anvil", lambda: self.anvil.call("txpool_status")["pending"] == "0x0", seconds=30, interval=0.002)
             except TimeoutError:
                 if self.has_anvil_left_one() and kept("a transaction that does not fit into an instant block"):
                     raise PartedError from None
                 raise
-            head = self.ours.result("eth_getBlockByNumber", "latest", False)
+            head = self.ours.call("eth_getBlockByNumber", "latest", False)
             if len(head["transactions"]) > 1:
                 self.released.add(quantity(head["number"]))
 
     def has_anvil_added_one(self) -> bool:
         """Returns whether anvil is one block ahead, with an empty block behind an instant one of several transactions."""
-        if not self.released or quantity(self.head()["number"]) != quantity(self.ours.result("eth_blockNumber")) + 1:
+        if not self.released or quantity(self.head()["number"]) != quantity(self.ours.call("eth_blockNumber")) + 1:
             return False
-        counts = [self.anvil.result("eth_getBlockTransactionCountByNumber", hex(number + 1)) for number in self.released]
+        counts = [self.anvil.call("eth_getBlockTransactionCountByNumber", hex(number + 1)) for number in self.released]
         return "0x0" in counts
 
     def align(self) -> None:
@@ -200,13 +200,13 @@ class Pair:
         assert kept("what a revert restores") and kept("removed logs")
         time, base_fee = quantity(self.head()["timestamp"]), self.head()["baseFeePerGas"]
         for node in self.nodes:
-            node.result("evm_setTime", time)
-            node.result("anvil_setNextBlockBaseFeePerGas", base_fee)
-            node.result("anvil_setCoinbase", "0x" + "00" * 20)
-            node.result("evm_setBlockGasLimit", self.head()["gasLimit"])
+            node.call("evm_setTime", time)
+            node.call("anvil_setNextBlockBaseFeePerGas", base_fee)
+            node.call("anvil_setCoinbase", "0x" + "00" * 20)
+            node.call("evm_setBlockGasLimit", self.head()["gasLimit"])
             node.named["filter"].clear()
         for node in self.nodes:
-            node.result("evm_mine")
+            node.call("evm_mine")
 
     def compare(self, place: str, key: str, theirs: Json, ours: Json) -> None:
         """Raises `DifferenceError` unless two values are the same."""
@@ -270,12 +270,12 @@ def start_upstream(command: list[str], stack: ExitStack) -> str:
     """Starts a chain with contracts, transactions and logs for both nodes to fork, and returns its URL."""
     node = Node([*command, "--no-mining", "--hardfork", "prague", "--timestamp", str(steps.START_TIME)])
     stack.callback(node.stop)
-    wait_for(node.is_up, "the upstream does not start")
+    node.wait_until_serving()
     for method, params in steps.SETUP:
-        node.result(method, *params)
+        node.call(method, *params)
     for index, sender in enumerate(SIGNERS):
-        node.result("eth_sendTransaction", {"from": sender, "to": CONTRACTS[0], "data": "0x" + steps.word(index + 1)})
-        node.result("evm_mine")
+        node.call("eth_sendTransaction", {"from": sender, "to": CONTRACTS[0], "data": "0x" + steps.word(index + 1)})
+        node.call("evm_mine")
     return f"http://127.0.0.1:{node.port}"
 
 
@@ -297,7 +297,7 @@ def run(commands: list[list[str]], flags: list[str], sequence: list[Step]) -> st
             crossed = Pair(commands, flags, stack)
             targets = crossed.nodes if pair.is_fork and kept("a fork's saved state") else crossed.nodes[::-1]
             for source, target in zip(pair.nodes, targets, strict=True):
-                target.result("anvil_loadState", source.result("anvil_dumpState"))
+                target.call("anvil_loadState", source.call("anvil_dumpState"))
                 target.named = source.named
             assert kept("saved states")
             crossed.call(("eth_blockNumber", []))

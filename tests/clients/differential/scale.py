@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from nodes import Node, wait_for
+from nodes import Node
 from steps import CONTRACTS, SIGNERS, large_state, numbered, word
 
 PATIENCE_SECONDS = 3600
@@ -25,7 +25,7 @@ def started(command: list[str]) -> Iterator[Node]:
     """Runs a node until the block ends."""
     node = Node(command)
     try:
-        wait_for(node.is_up, "a node does not start", PATIENCE_SECONDS)
+        node.wait_until_serving(PATIENCE_SECONDS)
         yield node
     finally:
         node.process.kill()
@@ -35,7 +35,7 @@ def started(command: list[str]) -> Iterator[Node]:
 def interrupt(node: Node) -> float:
     """Stops a node as Ctrl-C does, and returns its peak memory in MiB."""
     status, peak_kib = Path(f"/proc/{node.process.pid}/status"), 0
-    node.http.close()
+    node.close()
     node.process.send_signal(signal.SIGINT)
     # The entry stays until the process is reaped, and loses its memory lines when the process ends.
     while peaks := [line for line in status.read_text().splitlines() if line.startswith("VmHWM")]:
@@ -54,7 +54,7 @@ def edits(command: list[str], folder: Path, count: int) -> dict[str, float]:
     with started([*command, "--load-state", str(file)]) as node:
         loaded = time.perf_counter()
         for slot in range(count // 10):
-            node.result("anvil_setStorageAt", CONTRACTS[0], hex(slot), "0x" + word(1))
+            node.call("anvil_setStorageAt", CONTRACTS[0], hex(slot), "0x" + word(1))
         return {"loadSeconds": loaded - began, "editSeconds": time.perf_counter() - loaded}
 
 
@@ -66,17 +66,17 @@ def state(command: list[str], folder: Path, count: int) -> dict[str, float]:
         for first in range(0, count, BATCH_SIZE):
             nonces = range(first, min(first + BATCH_SIZE, count))
             fixed = {"from": SIGNERS[0], "value": "0x1", "gas": "0x5208", "gasPrice": hex(10**10)}
-            node.ask_batch([("eth_sendTransaction", [fixed | {"to": numbered(n), "nonce": hex(n)}]) for n in nonces])
-            node.result("evm_mine")
-        while node.result("txpool_status")["pending"] != "0x0":
-            node.result("evm_mine")
+            node.batch_outcomes([("eth_sendTransaction", [fixed | {"to": numbered(n), "nonce": hex(n)}]) for n in nonces])
+            node.call("evm_mine")
+        while node.call("txpool_status")["pending"] != "0x0":
+            node.call("evm_mine")
         began = time.perf_counter()
         figures = {"savePeakMiB": interrupt(node)}
     saved = time.perf_counter()
     figures |= {"saveSeconds": saved - began, "fileMiB": file.stat().st_size / MIB**2}
     with started(command) as node:
         figures["loadSeconds"] = time.perf_counter() - saved
-        if int(node.result("eth_getTransactionCount", SIGNERS[0], "latest"), 16) != count:
+        if int(node.call("eth_getTransactionCount", SIGNERS[0], "latest"), 16) != count:
             raise RuntimeError("transfers are missing after the restart")
         return figures | {"loadPeakMiB": interrupt(node)}
 

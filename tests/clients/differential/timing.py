@@ -7,7 +7,7 @@ import statistics
 import time
 from collections import defaultdict
 
-from nodes import Node, wait_for
+from nodes import Node
 from steps import SIGNERS, STRANGERS
 
 TURN_COUNT = 3
@@ -16,19 +16,19 @@ ROUND_COUNT = 1000
 
 def transaction(node: Node) -> None:
     """a transaction with its receipt"""
-    sent = node.result("eth_sendTransaction", {"from": SIGNERS[0], "to": STRANGERS[0], "gas": "0x5208"})
-    while not node.result("eth_getTransactionReceipt", sent):
+    sent = node.call("eth_sendTransaction", {"from": SIGNERS[0], "to": STRANGERS[0], "gas": "0x5208"})
+    while not node.call("eth_getTransactionReceipt", sent):
         pass
 
 
 def revert(node: Node) -> None:
     """a snapshot and its revert"""
-    node.result("evm_revert", node.result("evm_snapshot"))
+    node.call("evm_revert", node.call("evm_snapshot"))
 
 
 def set_balance(node: Node) -> None:
     """anvil_setBalance"""
-    node.result("anvil_setBalance", STRANGERS[0], hex(time.time_ns()))
+    node.call("anvil_setBalance", STRANGERS[0], hex(time.time_ns()))
 
 
 def main() -> None:
@@ -44,7 +44,7 @@ def main() -> None:
     for command in [[anvil], [blockraft, "anvil"]] * TURN_COUNT:
         node = Node(command)
         try:
-            wait_for(node.is_up, "a node does not start")
+            node.wait_until_serving()
             for action in actions:
                 for _ in range(ROUND_COUNT):
                     began = time.perf_counter()

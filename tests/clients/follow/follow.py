@@ -26,7 +26,7 @@ from harness import (
     KEY,
     SIGNERS,
     Background,
-    Process,
+    Node,
     Proxy,
     RpcError,
     Subscription,
@@ -104,7 +104,7 @@ def chain_file(test):
     folder, imported, port = Path(os.environ["CHAIN_FOLDER"]), test.folder / "imported", free_ports(1)
     test.genesis = folder / "genesis.json"
     test.run("import", "--genesis", test.genesis, "--chain", folder / "chain.rlp", "--datadir", imported)
-    server = Process(test, port, [test.binary, "node", "--datadir", imported, "--rpc-addr", f"127.0.0.1:{port}"]).serving()
+    server = Node(test, port, [test.binary, "node", "--datadir", imported, "--rpc-addr", f"127.0.0.1:{port}"]).serving()
     proxy = Proxy(test, server)
     proxy.hook = without_debug
     for url in (server.url, proxy.url):
@@ -120,7 +120,7 @@ def test_the_leader_is_killed_ten_times(test):
     # A read replica is never the leader, so one subscription spans all elections.
     port, replica_dir = free_ports(2), test.folder / "replica"
     own = ["--node-id", 4, "--datadir", replica_dir, "--rpc-addr", f"127.0.0.1:{port}", "--raft-addr", f"127.0.0.1:{port + 1}"]
-    replica = Process(test, port, [test.binary, "node", "--genesis", test.genesis, *own]).serving()
+    replica = Node(test, port, [test.binary, "node", "--genesis", test.genesis, *own]).serving()
     test.run("member", "add", f"4=127.0.0.1:{port + 1}/127.0.0.1:{port}", "--datadir", leader_of(nodes).datadir)
     until("the replica", replica.is_ready)
     heads = Subscription(test, replica, "newHeads")
@@ -290,12 +290,12 @@ def test_the_upstream_is_away_or_another_chain(test):
         time.sleep(0.1)
     proxy.hook = lambda call: {"result": None} if call["method"] == "debug_getRawBlock" else None
     proxy.refusal = lambda: None
-    until("the lag to fail /readyz", lambda: "--follow-lag" in node.get("/readyz")[1])
+    until("the lag to fail /readyz", lambda: "--follow-lag" in node.request("/readyz")[1])
     until("the advice", lambda: "init --state-dump" in node.follow_status().get("error", ""))
     proxy.hook = lambda _call: None
     node.receipt(node.send(sign(ALICE, 0)))
     until("readiness", node.is_ready)
-    outputs = [node.log.read_text(), node.get("/metrics")[1], test.run("status", "--rpc", node.url)]
+    outputs = [node.log.read_text(), node.request("/metrics")[1], test.run("status", "--rpc", node.url)]
 
     genesis = json.loads(test.genesis.read_text())
     for name, other, values in [

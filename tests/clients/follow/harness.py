@@ -3,15 +3,12 @@
 import gzip
 import json
 import os
-import random
 import signal
-import socket
 import subprocess
+import sys
 import threading
 import time
-import urllib.error
-import urllib.request
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -19,6 +16,9 @@ from eth_account import Account
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 from websockets.sync.server import serve
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+from support import Process, RpcClient, RpcError, free_ports, until
 
 # The part of a proxy's URL that stands for a provider's key.
 KEY = "s3cr3t-0f-the-provider"
@@ -30,31 +30,6 @@ SIGNERS = [Account.from_key((index + 1).to_bytes(32, "big")) for index in range(
 ENVIRONMENT = {"PATH": os.environ.get("PATH", "")}
 
 
-class RpcError(Exception):
-    """A JSON-RPC error; the argument is the error object."""
-
-
-def until(what, probe, seconds=60):
-    """Returns the first true result of `probe`. A node that is not listening yet counts as a false one."""
-    deadline = time.monotonic() + seconds
-    while time.monotonic() < deadline:
-        with suppress(OSError):
-            if result := probe():
-                return result
-        time.sleep(0.02)
-    raise AssertionError(f"timed out waiting for {what}")
-
-
-def free_ports(count):
-    """Returns the first of `count` consecutive ports that nothing listens on, below those of outgoing connections."""
-    while True:
-        base = random.randrange(10_000, 19_000, 10)
-        with ExitStack() as stack, suppress(OSError):
-            for port in range(base, base + count):
-                stack.enter_context(socket.socket()).bind(("127.0.0.1", port))
-            return base
-
-
 def sign(signer, nonce, **fields):
     """Returns a signed call of the counter."""
     fees = {} if "gasPrice" in fields else {"maxFeePerGas": 10**11, "maxPriorityFeePerGas": 10**9}
@@ -62,25 +37,8 @@ def sign(signer, nonce, **fields):
     return "0x" + signer.sign_transaction({k: v for k, v in tx.items() if v is not None}).raw_transaction.hex()
 
 
-class Client:
-    """A client of one node."""
-
-    def __init__(self, port):
-        self.port = port
-        self.url = f"http://127.0.0.1:{port}"
-        self.ws = f"ws://127.0.0.1:{port}"
-
-    def post(self, body, headers=None):
-        headers = {"content-type": "application/json", **(headers or {})}
-        request = urllib.request.Request(self.url, json.dumps(body).encode(), headers)
-        with urllib.request.urlopen(request, timeout=60) as response:
-            return json.load(response)
-
-    def call(self, method, *params, headers=None):
-        response = self.post({"jsonrpc": "2.0", "id": 1, "method": method, "params": params}, headers)
-        if "error" in response:
-            raise RpcError(response["error"])
-        return response["result"]
+class Client(RpcClient):
+    """A client with the queries of these tests."""
 
     def error(self, method, *params):
         """Returns the error of a call that must fail."""
@@ -90,19 +48,11 @@ class Client:
             return error.args[0]
         raise AssertionError(f"{method} succeeded: {result}")
 
-    def get(self, path):
-        """Returns the status and the body of a GET request."""
-        try:
-            with urllib.request.urlopen(self.url + path, timeout=60) as response:
-                return response.status, response.read().decode()
-        except urllib.error.HTTPError as error:
-            return error.code, error.read().decode()
-
     def is_ready(self):
-        return self.get("/readyz")[0] == 200
+        return self.request("/readyz")[0] == 200
 
     def metric(self, name):
-        lines = [line.split() for line in self.get("/metrics")[1].splitlines()]
+        lines = [line.split() for line in self.request("/metrics")[1].splitlines()]
         return next((float(line[1]) for line in lines if line[:1] == [name]), None)
 
     def head(self):
@@ -127,7 +77,7 @@ class Client:
         return int(head["number"], 16)
 
 
-class Process(Client):
+class Node(Client):
     """A node that the test has started."""
 
     def __init__(self, test, port, command):
@@ -144,11 +94,10 @@ class Process(Client):
         words = self.command
         words = [word for before, word in zip(["", *words], words, strict=False) if without not in (before, word)]
         with self.log.open("a") as log:
-            self.process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=ENVIRONMENT)
+            self.process = Process(words, stdout=log, stderr=log, env=ENVIRONMENT)
 
     def kill(self, number=signal.SIGKILL):
-        self.process.send_signal(number)
-        self.process.wait()
+        self.process.stop(number)
 
     def serving(self):
         until(f"{self.url} to serve", lambda: self.call("eth_chainId"))
@@ -283,7 +232,7 @@ class Test:
         port = free_ports(1)
         datadir = self.folder / f"dev-{port}"
         command = [self.binary, "dev", "--silent", "--genesis", self.genesis, "--port", port, "--datadir", datadir]
-        node = Process(self, port, [*command, *flags])
+        node = Node(self, port, [*command, *flags])
         node.datadir = datadir
         return node.serving()
 
@@ -295,7 +244,7 @@ class Test:
         self.genesis.write_text(json.dumps(genesis))
         port = free_ports(1)
         flags = ["--init", self.genesis, "--port", port, "--chain-id", 1337, "--hardfork", "prague", "--silent"]
-        anvil = Process(self, port, [self.tool("anvil"), *flags]).serving()
+        anvil = Node(self, port, [self.tool("anvil"), *flags]).serving()
         anvil.call("evm_mine")
         header, dump, datadir = self.folder / "header.json", self.folder / "dump.jsonl", self.folder / "from-anvil"
         header.write_text(json.dumps(anvil.block(1)))
@@ -310,7 +259,7 @@ class Test:
         port = free_ports(1)
         source = ["--datadir", datadir] if datadir else ["--genesis", self.genesis, "--datadir", self.folder / str(port)]
         follow = [word for url in urls for word in ("--follow", url)]
-        node = Process(self, port, [self.binary, "node", *source, "--rpc-addr", f"127.0.0.1:{port}", *follow, *flags])
+        node = Node(self, port, [self.binary, "node", *source, "--rpc-addr", f"127.0.0.1:{port}", *follow, *flags])
         node.datadir = source[-1]
         return node.serving()
 
@@ -324,7 +273,7 @@ class Test:
             own = ["--node-id", index + 1, "--datadir", datadir, "--members", members, "--drain", 0, "--follow", url]
             addresses = ["--rpc-addr", f"127.0.0.1:{base + index}", "--raft-addr", f"127.0.0.1:{base + 3 + index}"]
             command = [self.binary, "node", "--genesis", self.genesis, *own, *addresses, *flags]
-            nodes.append(Process(self, base + index, command))
+            nodes.append(Node(self, base + index, command))
             nodes[-1].datadir = datadir
         until("the members to follow", lambda: all(node.follow_status() for node in nodes))
         return nodes
@@ -333,7 +282,7 @@ class Test:
         """Starts `blockraft devnet --follow`, and returns clients of its members."""
         base = free_ports(6)
         flags = ["--genesis", self.genesis, "--datadir", self.folder / "devnet", "--port", base, "--raft-port", base + 3]
-        parent = Process(self, base, [self.binary, "devnet", *flags, "--follow", url])
+        parent = Node(self, base, [self.binary, "devnet", *flags, "--follow", url])
         self.stack.callback(parent.kill, signal.SIGTERM)
         nodes = [Client(base + index) for index in range(3)]
         until("the devnet", lambda: all(node.is_ready() for node in nodes))

@@ -10,7 +10,7 @@ import subprocess
 from pathlib import Path
 
 import rlp
-from harness import SIGNERS, Process, free_ports, sign, until
+from harness import SIGNERS, Node, free_ports, sign, until
 
 HERE = Path(__file__).resolve().parent
 FORKS = ("homestead", "eip150", "eip155", "eip158", "byzantium", "constantinople", "petersburg", "istanbul", "berlin", "london")
@@ -53,7 +53,7 @@ def start_signer(test):
     command += ["--gethGenesis", test.genesis, "--dataDir", test.folder / "signer", "--mine", "--unlock", key]
     command += ["--logFile", test.folder / "signer.txt", "--logRotate=false"]
     command += ["--isSingleNode", "--discDns=false", "--discV4=false", "--rpc", "--rpcAddr", "127.0.0.1", "--rpcPort", port]
-    return Process(test, port, command).serving()
+    return Node(test, port, command).serving()
 
 
 def encode(block, sent):
@@ -89,7 +89,7 @@ def test_the_migration_page_runs_as_a_script(test):
     for line in page_commands():
         if line.startswith("node "):
             for number in (2, 3) if nodes else (1,):
-                nodes.append(Process(test, base + number, [test.binary, *on_node(number, line)]).serving())
+                nodes.append(Node(test, base + number, [test.binary, *on_node(number, line)]).serving())
             continue
         test.run(*on_node(1, line))
         if "until they have no lag" in line:

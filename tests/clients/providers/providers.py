@@ -14,7 +14,7 @@ from pathlib import Path
 from random import Random
 
 from mainnet import PACK, Mainnet
-from nodes import Json, Node, wait_for
+from nodes import Json, Node
 from proxy import Faults, Proxy, Usage
 from uniswap import ETHER, SUMMER_SLOT_COUNT, Markets, send
 
@@ -51,9 +51,9 @@ class Forks:
             node = Node([*command, "--fork-url", proxy.url, *FLAGS])
             stack.callback(node.stop)
             with self.tolerating(command is ANVIL):
-                wait_for(node.is_up, "a fork to start")
+                node.wait_until_serving()
             # The gas of a swap depends on whether time has passed since the last one.
-            node.result("anvil_setBlockTimestampInterval", 12)
+            node.call("anvil_setBlockTimestampInterval", 12)
             proxy.take_usage()
             self.sides.append((node, proxy))
 
@@ -85,12 +85,12 @@ class Forks:
 
 def call(request: Json) -> Step:
     """Returns a step that makes a call."""
-    return lambda node: node.result("eth_call", request, "latest")
+    return lambda node: node.call("eth_call", request, "latest")
 
 
 def estimate(request: Json) -> Step:
     """Returns a step whose result is that of a call with the estimated gas. The estimates themselves may differ."""
-    return lambda node: call({**request, "gas": node.result("eth_estimateGas", request, "latest")})(node)
+    return lambda node: call({**request, "gas": node.call("eth_estimateGas", request, "latest")})(node)
 
 
 def transact(request: Json) -> Step:
@@ -122,7 +122,7 @@ def check_mainnet(pack: Path) -> None:
         for index, request in enumerate(mainnet.calls):
             # Some revert without the transactions before them.
             usages.append(
-                forks.compare(f"mainnet call {index}", lambda node, tx=request: node.ask("eth_call", [tx]).get("result"))
+                forks.compare(f"mainnet call {index}", lambda node, tx=request: node.outcome("eth_call", [tx]).get("result"))
             )
     own, anvils = (sum(usage.requests for usage in side) for side in zip(*usages, strict=True))
     keys = sum(len(usage.keys) for _, usage in usages)
@@ -139,8 +139,8 @@ def check_fork_at_transaction(pack: Path, number: int) -> None:
         last = mainnet.block["transactions"][-1]["hash"]
         node = Node([*BLOCKRAFT, "--fork-url", proxy.url, "--no-storage-caching", "--no-rate-limit", "--fork-transaction-hash", last])
         stack.callback(node.stop)
-        wait_for(node.is_up, "a fork to start")
-        block = node.result("eth_getBlockByNumber", hex(number), False)
+        node.wait_until_serving()
+        block = node.call("eth_getBlockByNumber", hex(number), False)
     for key in ("gasUsed", "receiptsRoot", "logsBloom"):
         require(block[key] == mainnet.block[key], f"block {number}: {key} is {block[key]}, not {mainnet.block[key]}")
     print(f"a fork at the last transaction of block {number} has the block's receipts")
@@ -171,13 +171,13 @@ def main() -> None:
     with ExitStack() as stack:
         upstream = Node([*ANVIL, "--hardfork", "cancun"])
         stack.callback(upstream.stop)
-        wait_for(upstream.is_up, "the upstream to start")
+        upstream.wait_until_serving()
         markets = Markets(upstream)
         lock = threading.Lock()
 
         def backend(request: Json) -> Json:
             with lock:
-                return upstream.ask(request["method"], request.get("params") or [])
+                return upstream.outcome(request["method"], request.get("params") or [])
 
         check_cold_requests(backend, markets)
         if pack := os.environ.get("BLOCKRAFT_FIXTURES"):

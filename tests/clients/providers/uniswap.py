@@ -7,7 +7,7 @@ from random import Random
 
 from eth_abi import encode
 from eth_utils import keccak
-from nodes import Json, Node, wait_for
+from nodes import Json, Node, until
 
 HERE = Path(__file__).parent
 PACKAGES = HERE / "../node_modules/@uniswap"
@@ -45,9 +45,9 @@ def compile_trader() -> str:
 
 def send(node: Node, transaction: Json) -> Json:
     """Sends a transaction, and returns its receipt."""
-    sent = node.result("eth_sendTransaction", {"from": SENDER, "gas": hex(12_000_000), **transaction})
-    wait_for(lambda: node.result("eth_getTransactionReceipt", sent) is not None, "a receipt")
-    return node.result("eth_getTransactionReceipt", sent)
+    sent = node.call("eth_sendTransaction", {"from": SENDER, "gas": hex(12_000_000), **transaction})
+    until("a receipt", lambda: node.call("eth_getTransactionReceipt", sent) is not None, seconds=30, interval=0.002)
+    return node.call("eth_getTransactionReceipt", sent)
 
 
 class Markets:
@@ -70,10 +70,10 @@ class Markets:
             for width in (2, 10, 50, 2_000):
                 ticks = (-width * spacing, width * spacing)
                 self.write(self.trader, "provideV3(address,int24,int24,uint128)", pool, *ticks, 100_000 * ETHER)
-        node.result("anvil_setCode", SUMMER, SUMMER_CODE)
+        node.call("anvil_setCode", SUMMER, SUMMER_CODE)
         for slot in range(1, SUMMER_SLOT_COUNT + 1):
-            node.result("anvil_setStorageAt", SUMMER, hex(slot), f"0x{slot:064x}")
-        node.result("evm_mine")
+            node.call("anvil_setStorageAt", SUMMER, hex(slot), f"0x{slot:064x}")
+        node.call("evm_mine")
 
     def deploy(self, code: str) -> str:
         """Returns the address of a new contract."""
@@ -86,7 +86,7 @@ class Markets:
     def create(self, factory: str, signature: str, *arguments: Json) -> str:
         """Calls a factory's function, and returns the address that it has created."""
         transaction = {"to": factory, "data": call_data(signature, *arguments)}
-        created = self.node.result("eth_call", transaction, "latest")
+        created = self.node.call("eth_call", transaction, "latest")
         self.succeed(transaction)
         return "0x" + created[-40:]
 

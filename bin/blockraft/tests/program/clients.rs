@@ -1,15 +1,30 @@
-//! Real clients against a real cluster: see `tests/clients/run.sh`, which this only starts.
+//! Real clients against real nodes. The steps of `tests/clients/run.sh` are divided among tests so that they run concurrently.
 
 use std::{path::Path, process::Command};
 
-#[test]
-fn clients_work_against_any_node() {
+fn run_steps(steps: &[&str]) {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/clients/run.sh");
     // Its output goes straight to the terminal: a skip must be seen without `--nocapture`.
     let status = Command::new("bash")
         .arg(script)
         .arg(env!("CARGO_BIN_EXE_blockraft"))
+        .args(steps)
         .status()
         .expect("bash starts");
     assert!(status.success(), "client tests failed: {status}");
+}
+
+#[test]
+fn clients_work_against_any_node() {
+    run_steps(&["foundry", "viem", "ethers", "web3py", "examples", "page", "failover", "suite"]);
+}
+
+#[test]
+fn responses_match_anvil_on_local_and_forked_chains() {
+    run_steps(&["anvil", "providers"]);
+}
+
+#[test]
+fn followers_replicate_and_take_over_upstream_chains() {
+    run_steps(&["follow"]);
 }
