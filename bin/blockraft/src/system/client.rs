@@ -4,27 +4,26 @@ use super::text_file;
 use anyhow::{Context, ensure};
 use blockraft_primitives::NodeId;
 use jsonrpsee::http_client::{HttpClient, HttpClientBuilder, HttpRequest};
+use reqwest::redirect::Policy;
+use rustls_platform_verifier::ConfigVerifierExt;
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, io, net::IpAddr, path::Path, sync::Arc, time::Duration};
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
     time::timeout,
 };
-use tokio_rustls::{
-    TlsConnector,
-    rustls::{
-        ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
-        client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-        crypto::{self, WebPkiSupportedAlgorithms},
-        pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject},
-    },
+use tokio_rustls::rustls::{
+    ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    crypto::{self, WebPkiSupportedAlgorithms},
+    pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject},
 };
 
 /// Time that a node may take to respond.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes that are read of the response to a probe.
-const PROBE_BYTES_MAX: u64 = 64 * 1024;
+/// The largest response to a probe, in bytes.
+const PROBE_BYTES_MAX: usize = 64 * 1024;
 /// The first byte of a TLS alert, which a TLS port sends in response to plain HTTP.
 const TLS_ALERT: u8 = 0x15;
 
@@ -90,18 +89,20 @@ impl Endpoint {
 
     /// Requests `GET /readyz`, with TLS if the port speaks it. Returns `None` where a proxy refuses the request.
     pub(crate) async fn readiness(&mut self) -> anyhow::Result<Option<Readiness>> {
-        timeout(RESPONSE_TIMEOUT, self.detect_tls()).await?;
-        let response = timeout(RESPONSE_TIMEOUT, self.get("/readyz")).await??;
-        let response = String::from_utf8_lossy(&response);
-        Ok(response.split_once("\r\n\r\n").and_then(|(_, body)| serde_json::from_str(body).ok()))
+        self.is_tls = timeout(RESPONSE_TIMEOUT, self.speaks_tls()).await??;
+        match timeout(RESPONSE_TIMEOUT, self.request_readiness()).await? {
+            // The URL's path may hold a key.
+            Err(error) if error.is_connect() || error.is_builder() => {
+                Err(error.without_url().into())
+            }
+            // A proxy may refuse by closing the connection.
+            response => Ok(response.unwrap_or_default()),
+        }
     }
 
     /// Changes to HTTPS if the port speaks TLS, so that one health check serves nodes with and without a certificate.
     pub(crate) async fn detect_tls(&mut self) {
-        if !self.is_tls {
-            let response = self.get("/livez").await;
-            self.is_tls = response.is_ok_and(|bytes| bytes.first() == Some(&TLS_ALERT));
-        }
+        self.is_tls = self.speaks_tls().await.unwrap_or(false);
     }
 
     /// Returns a JSON-RPC client.
@@ -111,40 +112,50 @@ impl Endpoint {
         if let Some(trust) = self.trust.clone().filter(|_| self.is_tls) {
             builder = builder.with_custom_cert_store(trust);
         }
-        let scheme = if self.is_tls { "https" } else { "http" };
+        let scheme = self.scheme();
         Ok(builder.build(format!("{scheme}://{host}:{port}{path}"))?)
     }
 
-    /// Returns the whole response to a GET request. It is empty where the system's authorities would have to be asked.
-    pub(crate) async fn get(&self, path: &str) -> anyhow::Result<Vec<u8>> {
-        let host = self.host.rsplit('@').next().unwrap_or_default();
+    /// Returns whether the address names HTTPS, or its port responds to plain HTTP with a TLS alert, which HTTP clients hide.
+    async fn speaks_tls(&self) -> io::Result<bool> {
+        if self.is_tls {
+            return Ok(true);
+        }
         let address = self.authority();
-        let prefix = self.path.split('?').next().unwrap_or_default().trim_end_matches('/');
-        // A response in HTTP/1.0 has no chunks, and ends with its connection.
-        let request = format!("GET {prefix}{path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
-        let stream = TcpStream::connect(&address).await?;
-        match (self.is_tls, &self.trust) {
-            (false, _) => exchange(stream, &request).await,
-            (true, None) => Ok(Vec::new()),
-            (true, Some(trust)) => {
-                let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
-                let connector = TlsConnector::from(Arc::new(trust.clone()));
-                exchange(connector.connect(name, stream).await?, &request).await
+        let request =
+            format!("GET {}/livez HTTP/1.0\r\nHost: {address}\r\n\r\n", self.path_prefix());
+        let mut stream = TcpStream::connect(&address).await?;
+        stream.write_all(request.as_bytes()).await?;
+        Ok(stream.read_u8().await.is_ok_and(|byte| byte == TLS_ALERT))
+    }
+
+    /// Requests `/readyz` as the JSON-RPC client would: with the same trust, and without proxies or redirects.
+    async fn request_readiness(&self) -> reqwest::Result<Option<Readiness>> {
+        let trust = self.trust.clone().unwrap_or_else(ClientConfig::with_platform_verifier);
+        let client = reqwest::Client::builder()
+            .use_preconfigured_tls(trust)
+            .no_proxy()
+            .redirect(Policy::none())
+            .build()?;
+        let url = format!("{}://{}{}/readyz", self.scheme(), self.authority(), self.path_prefix());
+        let mut response = client.get(url).send().await?;
+        let mut body = Vec::new();
+        while let Some(chunk) = response.chunk().await? {
+            body.extend_from_slice(&chunk);
+            if body.len() > PROBE_BYTES_MAX {
+                return Ok(None);
             }
         }
+        Ok(serde_json::from_slice(&body).ok())
     }
-}
 
-async fn exchange(
-    mut stream: impl AsyncRead + AsyncWrite + Unpin,
-    request: &str,
-) -> anyhow::Result<Vec<u8>> {
-    stream.write_all(request.as_bytes()).await?;
-    let mut response = Vec::new();
-    match stream.take(PROBE_BYTES_MAX).read_to_end(&mut response).await {
-        Err(error) if response.is_empty() => Err(error.into()),
-        // A reset may follow an alert, and TLS may end without its closing message.
-        _ => Ok(response),
+    fn scheme(&self) -> &'static str {
+        if self.is_tls { "https" } else { "http" }
+    }
+
+    /// Returns the path below which a reverse proxy serves the node's pages.
+    fn path_prefix(&self) -> &str {
+        self.path.split('?').next().unwrap_or_default().trim_end_matches('/')
     }
 }
 
