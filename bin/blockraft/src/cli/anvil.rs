@@ -218,7 +218,11 @@ const OTHERS: &[OtherFlag] = &[
     other("color", Values::One, PLAIN),
     other("json", Values::None, PLAIN),
     other("md", Values::None, PLAIN),
-    other("threads -j jobs", Values::One, Effect::Given),
+    other(
+        "threads -j jobs",
+        Values::One,
+        Effect::Without("the thread count follows the available cores"),
+    ),
     other("max-persisted-states", Values::One, KEPT),
     other("prune-history", Values::Perhaps, KEPT),
     other("preserve-historical-states", Values::None, Effect::Given),
@@ -341,6 +345,9 @@ mod tests {
         assert_eq!(check(&usual), Ok(Vec::new()));
         let note = "--prune-history changes nothing: the chain is on disk, with all of its history";
         assert_eq!(check(&["--prune-history", "--no-mining"]), Ok(vec![note.to_owned()]));
+        for flag in ["--threads", "--jobs", "-j"] {
+            assert!(check(&[flag, "2"]).unwrap()[0].starts_with("--threads "), "{flag}");
+        }
         let refusal = "--celo is not supported: the chain follows Ethereum's rules";
         assert_eq!(check(&["--celo"]), Err(refusal.to_owned()));
         assert!(check(&["--hardfork", "bedrock"]).unwrap_err().contains("latest, frontier"));
