@@ -88,6 +88,17 @@ pub(crate) struct ProducerQueue {
     messages: mpsc::Sender<Message>,
 }
 
+/// The producer's configuration on this member.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ProducerOptions {
+    /// Whether the producer may build blocks. Otherwise it only admits transactions.
+    pub(crate) builds_blocks: bool,
+    /// Whether this member is configured with an upstream.
+    pub(crate) has_upstream: bool,
+    /// When execution is shared with other members.
+    pub(crate) distribution: Distribution,
+}
+
 /// The task's state.
 pub(crate) struct ProducerTask {
     producer: Producer<Client>,
@@ -109,12 +120,12 @@ pub(crate) struct ProducerTask {
 }
 
 impl ProducerTask {
-    /// Creates the task. If blocks come from an external source, it only admits transactions.
+    /// Creates the task.
     pub(crate) fn new(
         builder: Arc<BlockBuilder>,
         raft: RaftNode,
         node_id: NodeId,
-        (builds_blocks, has_upstream, distribution): (bool, bool, Distribution),
+        ProducerOptions { builds_blocks, has_upstream, distribution }: ProducerOptions,
         fitness: Arc<Fitness>,
         spawner: Spawner,
         queue: &ProducerQueue,

@@ -16,7 +16,7 @@ use crate::{
     blocks::{
         executor::{Executor, ExecutorHandle},
         gateway::Gateway,
-        producer::{ProducerHandle, ProducerTask},
+        producer::{ProducerHandle, ProducerOptions, ProducerTask},
         trusted_setup,
     },
     chain::{BlockBuilder, Chain, ChainMode, persister::Persistence, read_only},
@@ -358,11 +358,11 @@ impl Launcher<'_> {
             self.builder.clone(),
             self.peers.raft.clone(),
             self.peers.own_id(),
-            (
-                self.mode.builds_blocks() || self.mode == ChainMode::Follower,
-                self.monitor.has_upstream,
-                self.config.blocks.distribution,
-            ),
+            ProducerOptions {
+                builds_blocks: self.mode.builds_blocks() || self.mode == ChainMode::Follower,
+                has_upstream: self.monitor.has_upstream,
+                distribution: self.config.blocks.distribution,
+            },
             fitness.clone(),
             self.spawner.clone(),
             &queue,

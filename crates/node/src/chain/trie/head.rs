@@ -5,8 +5,6 @@
 //! meanwhile. All other users wait until it is returned. Uncommitted changes are reverted before the trie is used for
 //! anything else.
 
-mod quick;
-
 use super::{
     maintenance::TrieMaintenance,
     open::open,
@@ -445,5 +443,14 @@ impl HeadTrie {
             Some(at) => self.revert_to(&mut slot, at),
             None => Ok(()),
         }
+    }
+
+    /// Returns whether the trie already holds `diff` as the next block, is not in use, and needs no maintenance after it.
+    pub(crate) fn holds_next(&self, diff: &Arc<StateDiff>) -> bool {
+        self.slot.try_lock().is_some_and(|slot| {
+            matches!(slot.content, SlotContent::Trie(_))
+                && slot.ahead.front().is_some_and(|next| Arc::ptr_eq(&next.diff, diff))
+                && !slot.is_maintenance_due(self.store.head_number() + 1)
+        })
     }
 }
