@@ -27,6 +27,7 @@ mod rules;
 mod rwset;
 mod state;
 
+pub use alloy_evm::block::{BlockExecutionError, BlockValidationError};
 pub use block::{
     build::{BuiltBlock, build_block},
     execute::{BlockResult, build, execute, has_enough_calls},
@@ -49,6 +50,7 @@ pub use evm::{
 };
 pub use parallel::worker::{execute_prefix, execute_share};
 pub use reference::{execute_block, execute_block_with_roots, execute_transaction};
+pub use revm::context_interface::result::InvalidTransaction;
 pub use rules::gas::GasUsed;
 pub use rwset::{
     outcome::Outcome,

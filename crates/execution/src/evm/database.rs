@@ -17,13 +17,30 @@ use std::sync::Arc;
 /// first one.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(transparent)]
-pub struct DatabaseError(Arc<StateError>);
+pub struct DatabaseError(Cause);
+
+#[derive(Clone, Debug, thiserror::Error)]
+enum Cause {
+    #[error(transparent)]
+    State(Arc<StateError>),
+    #[error("ran past its time")]
+    Overdue,
+}
+
+impl DatabaseError {
+    /// Aborts a transaction that exceeded its time limit. A database error is the only typed error that an instruction can raise.
+    pub(super) const OVERDUE: Self = Self(Cause::Overdue);
+
+    pub(super) fn is_overdue(&self) -> bool {
+        matches!(self.0, Cause::Overdue)
+    }
+}
 
 impl DBErrorMarker for DatabaseError {}
 
 impl From<StateError> for DatabaseError {
     fn from(error: StateError) -> Self {
-        Self(Arc::new(error))
+        Self(Cause::State(Arc::new(error)))
     }
 }
 

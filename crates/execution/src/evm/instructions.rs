@@ -31,9 +31,6 @@ pub(crate) trait BlockDatabase: Database<Error = DatabaseError> + fmt::Debug {
     fn balances(&mut self) -> Option<&mut BalanceReads>;
 }
 
-/// The EVM error message for a transaction that exceeded its time limit.
-pub(crate) const OVERDUE: &str = "ran past its time";
-
 type Context<'a, DB> = InstructionContext<'a, EthEvmContext<DB>, EthInterpreter>;
 
 /// An EVM with these instructions, and the `ecrecover` of [`signatures`].
@@ -137,7 +134,7 @@ fn check<DB: BlockDatabase>(host: &mut EthEvmContext<DB>) -> InstructionExecResu
 /// Aborts the whole transaction, from any call depth.
 #[cold]
 fn halt_on_timeout<DB: BlockDatabase>(host: &mut EthEvmContext<DB>) -> InstructionResult {
-    host.error = Err(ContextError::Custom(OVERDUE.to_owned()));
+    host.error = Err(ContextError::Db(DatabaseError::OVERDUE));
     InstructionResult::FatalExternalError
 }
 

@@ -1,6 +1,6 @@
 //! Reasons for rejecting a transaction during execution.
 
-use super::{database::DatabaseError, error::ExecutionError, instructions::OVERDUE};
+use super::{database::DatabaseError, error::ExecutionError};
 use alloy_consensus::Transaction as _;
 use alloy_primitives::B256;
 use blockraft_primitives::Transaction;
@@ -27,8 +27,8 @@ impl From<EVMError<DatabaseError>> for Refusal {
     fn from(error: EVMError<DatabaseError>) -> Self {
         match error {
             EVMError::Transaction(error) => Self::Invalid(error),
+            EVMError::Database(error) if error.is_overdue() => Self::Overdue,
             EVMError::Database(error) => Self::State(error),
-            EVMError::Custom(reason) if reason == OVERDUE => Self::Overdue,
             error => Self::Failed(error.to_string()),
         }
     }
@@ -44,7 +44,9 @@ impl Refusal {
             }
             Self::Invalid(error) => ExecutionError::Transaction { index, hash, error },
             Self::Failed(reason) => ExecutionError::Poison { index, hash, reason },
-            Self::Overdue => ExecutionError::Poison { index, hash, reason: OVERDUE.to_owned() },
+            Self::Overdue => {
+                ExecutionError::Poison { index, hash, reason: DatabaseError::OVERDUE.to_string() }
+            }
             Self::Panicked => ExecutionError::Poison { index, hash, reason: "panic".to_owned() },
             Self::State(error) => ExecutionError::State(error),
         }

@@ -131,22 +131,24 @@ where
     let mut requests = Requests::default();
     let timestamp = evm.block().timestamp.saturating_to();
     if has_requests {
-        let withdrawals = call_for_requests(evm, WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS)
-            .map_err(|message| BlockValidationError::WithdrawalRequestsContractCall { message })?;
-        let consolidations = call_for_requests(evm, CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS)
-            .map_err(|message| BlockValidationError::ConsolidationRequestsContractCall {
-                message,
+        let withdrawals =
+            call_for_requests(evm, WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS, |message| {
+                BlockValidationError::WithdrawalRequestsContractCall { message }
+            })?;
+        let consolidations =
+            call_for_requests(evm, CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS, |message| {
+                BlockValidationError::ConsolidationRequestsContractCall { message }
             })?;
         requests.push_request_with_type(WITHDRAWAL_REQUEST_TYPE, withdrawals);
         requests.push_request_with_type(CONSOLIDATION_REQUEST_TYPE, consolidations);
     }
     if has_requests && spec.is_amsterdam_active_at_timestamp(timestamp) {
-        let deposits =
-            call_for_requests(evm, BUILDER_DEPOSIT_CONTRACT_ADDRESS).map_err(|message| {
-                BlockValidationError::BuilderDepositRequestsContractCall { message }
-            })?;
-        let exits = call_for_requests(evm, BUILDER_EXIT_CONTRACT_ADDRESS)
-            .map_err(|message| BlockValidationError::BuilderExitRequestsContractCall { message })?;
+        let deposits = call_for_requests(evm, BUILDER_DEPOSIT_CONTRACT_ADDRESS, |message| {
+            BlockValidationError::BuilderDepositRequestsContractCall { message }
+        })?;
+        let exits = call_for_requests(evm, BUILDER_EXIT_CONTRACT_ADDRESS, |message| {
+            BlockValidationError::BuilderExitRequestsContractCall { message }
+        })?;
         requests.push_request_with_type(BUILDER_DEPOSIT_REQUEST_TYPE, deposits);
         requests.push_request_with_type(BUILDER_EXIT_REQUEST_TYPE, exits);
     }
@@ -223,22 +225,30 @@ fn install_contracts<D: Database + DatabaseCommit>(state: &mut D) -> Result<(), 
 
 /// Calls the request contract of EIP-7002, EIP-7251 or EIP-8282 and returns its requests, which are empty if there is no contract.
 /// The call must not fail. The gas limit is checked here because revm's includes room for a later fork's charges.
-fn call_for_requests<E>(evm: &mut E, contract: Address) -> Result<Bytes, String>
+fn call_for_requests<E>(
+    evm: &mut E,
+    contract: Address,
+    failure: fn(String) -> BlockValidationError,
+) -> Result<Bytes, BlockValidationError>
 where
     E: Evm<DB: Database + DatabaseCommit>,
 {
     let ResultAndState { result, state } = evm
         .transact_system_call(SYSTEM_ADDRESS, contract, Bytes::new())
-        .map_err(|error| format!("execution failed: {error}"))?;
+        .map_err(|error| failure(format!("execution failed: {error}")))?;
     if result.gas().block_regular_gas_used() > SYSTEM_CALL_GAS_MAX {
-        return Err("execution halted: out of gas".to_owned());
+        return Err(failure("execution halted: out of gas".to_owned()));
     }
     match result {
         ExecutionResult::Success { output, .. } => {
             evm.db_mut().commit(state);
             Ok(output.into_data())
         }
-        ExecutionResult::Revert { output, .. } => Err(format!("execution reverted: {output}")),
-        ExecutionResult::Halt { reason, .. } => Err(format!("execution halted: {reason:?}")),
+        ExecutionResult::Revert { output, .. } => {
+            Err(failure(format!("execution reverted: {output}")))
+        }
+        ExecutionResult::Halt { reason, .. } => {
+            Err(failure(format!("execution halted: {reason:?}")))
+        }
     }
 }
