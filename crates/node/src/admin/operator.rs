@@ -223,7 +223,9 @@ impl AdminContext {
             Request::Members(command) => line(&membership::carry_out(&self.peers, &command).await),
             Request::Backup => return self.backups.serve(stream).await,
             Request::Settings(command) => line(&self.settings.carry_out(&command).await),
-            Request::TakeOver(at) => line(&self.follow.take_over(at).await),
+            Request::TakeOver(at) => {
+                line(&self.follow.take_over(at).await.map_err(|error| error.to_string()))
+            }
         };
         stream.write_all(&answer).await
     }

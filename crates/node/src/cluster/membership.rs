@@ -113,7 +113,7 @@ async fn lead(raft: &RaftNode, command: &Command) -> Reply {
         return Reply::NotLeader;
     }
     if let Err(reason) = allow(command, &status) {
-        return Reply::Refused(reason);
+        return Reply::Refused(reason.to_string());
     }
     match timeout(COMMIT_TIMEOUT, change(raft, command, &status)).await {
         Ok(Ok(())) => {
@@ -141,7 +141,8 @@ async fn change(raft: &RaftNode, command: &Command, status: &RaftStatus) -> Resu
         }
         Command::Promote { id } => {
             let (voters, learners): (Vec<_>, _) = with_number(status, *id).partition(|m| m.voter);
-            let learner = newest(learners).ok_or_else(|| Reply::Refused(not_a_member(*id)))?;
+            let learner = newest(learners)
+                .ok_or_else(|| Reply::Refused(Refusal::NotMember(*id).to_string()))?;
             raft.promote(learner.id, voters.iter().map(|member| member.id).collect()).await?;
         }
         // Let the next leader remove this node: removing itself would leave the cluster without a leader until an election.
@@ -183,37 +184,63 @@ fn newest(ids: Vec<&MemberStatus>) -> Option<&MemberStatus> {
     ids.into_iter().max_by_key(|member| (member.answers, member.matched_index))
 }
 
-fn not_a_member(number: u64) -> String {
-    format!("node {number} is not a member")
+/// Why the leader refuses a command.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum Refusal {
+    #[error("node {0} is not a member")]
+    NotMember(u64),
+    #[error("a node id is 1 or more")]
+    ZeroId,
+    #[error("node {0} is a member already")]
+    AlreadyMember(u64),
+    #[error("node {0} votes already")]
+    AlreadyVoter(u64),
+    #[error("node {0} does not answer")]
+    Unresponsive(u64),
+    #[error("nobody but node {0} votes")]
+    LastVoter(u64),
+    #[error("node {0} leads already")]
+    AlreadyLeader(u64),
+    #[error("node {0} does not vote")]
+    NotVoter(u64),
+    #[error("{address} is node {owner}'s address")]
+    AddressInUse { address: String, owner: u64 },
+    #[error("node {id} still lacks {lag} log entries: ask again when it has them")]
+    Lagging { id: u64, lag: u64 },
+    #[error(
+        "of the {count} voters left only {answering} would answer: the cluster could not write"
+    )]
+    NoQuorum { count: usize, answering: usize },
 }
 
 /// Validates a command on the leader. Rejects one that is meaningless or would leave the cluster unable to commit.
-fn allow(command: &Command, status: &RaftStatus) -> Result<(), String> {
+fn allow(command: &Command, status: &RaftStatus) -> Result<(), Refusal> {
     let members = &status.members;
     let member = |number: &u64| {
         let (learners, voters): (Vec<_>, Vec<_>) =
             with_number(status, *number).partition(|member| !member.voter);
-        newest(learners).or_else(|| newest(voters)).ok_or_else(|| not_a_member(*number))
+        newest(learners).or_else(|| newest(voters)).ok_or(Refusal::NotMember(*number))
     };
     match command {
         Command::List | Command::MoveLeader { to: None } => {}
         Command::Add { id, raft_addr, .. } => {
-            refuse_if(*id == 0, || "a node id is 1 or more".to_owned())?;
-            refuse_if(member(id).is_ok(), || format!("node {id} is a member already"))?;
+            refuse_if(*id == 0, Refusal::ZeroId)?;
+            refuse_if(member(id).is_ok(), Refusal::AlreadyMember(*id))?;
             if let Some(other) = members.iter().find(|m| m.member.raft_addr == *raft_addr) {
-                return Err(format!("{raft_addr} is node {}'s address", node_number(other.id)));
+                return Err(Refusal::AddressInUse {
+                    address: raft_addr.clone(),
+                    owner: node_number(other.id),
+                });
             }
         }
         Command::Promote { id } => {
             let member = member(id)?;
-            refuse_if(member.voter, || format!("node {id} votes already"))?;
+            refuse_if(member.voter, Refusal::AlreadyVoter(*id))?;
             // A new leader assumes that all members answer, so this one must have been heard.
             let matched = member.matched_index.filter(|_| member.answers == Some(true));
-            let matched = matched.ok_or_else(|| format!("node {id} does not answer"))?;
+            let matched = matched.ok_or(Refusal::Unresponsive(*id))?;
             let lag = status.last_log_index.unwrap_or(0).saturating_sub(matched);
-            refuse_if(lag > PROMOTED_LAG_ENTRY_COUNT_MAX, || {
-                format!("node {id} still lacks {lag} log entries: ask again when it has them")
-            })?;
+            refuse_if(lag > PROMOTED_LAG_ENTRY_COUNT_MAX, Refusal::Lagging { id: *id, lag })?;
         }
         Command::Remove { id } => {
             member(id)?;
@@ -221,28 +248,26 @@ fn allow(command: &Command, status: &RaftStatus) -> Result<(), String> {
                 let is_left = |m: &&MemberStatus| m.voter && node_number(m.id) != *id;
                 let left: Vec<_> = members.iter().filter(is_left).collect();
                 let answering = left.iter().filter(|m| m.answers == Some(true)).count();
-                refuse_if(left.is_empty(), || format!("nobody but node {id} votes"))?;
-                refuse_if(2 * answering <= left.len(), || {
-                    let count = left.len();
-                    format!(
-                        "of the {count} voters left only {answering} would answer: the cluster could not write"
-                    )
-                })?;
+                refuse_if(left.is_empty(), Refusal::LastVoter(*id))?;
+                refuse_if(
+                    2 * answering <= left.len(),
+                    Refusal::NoQuorum { count: left.len(), answering },
+                )?;
             }
         }
         Command::MoveLeader { to: Some(id) } => {
-            refuse_if(*id == node_number(status.id), || format!("node {id} leads already"))?;
+            refuse_if(*id == node_number(status.id), Refusal::AlreadyLeader(*id))?;
             let voter = with_number(status, *id).find(|member| member.voter);
             let member = voter.map_or_else(|| member(id), Ok)?;
-            refuse_if(!member.voter, || format!("node {id} does not vote"))?;
-            refuse_if(member.answers != Some(true), || format!("node {id} does not answer"))?;
+            refuse_if(!member.voter, Refusal::NotVoter(*id))?;
+            refuse_if(member.answers != Some(true), Refusal::Unresponsive(*id))?;
         }
     }
     Ok(())
 }
 
-fn refuse_if(is_wrong: bool, reason: impl FnOnce() -> String) -> Result<(), String> {
-    if is_wrong { Err(reason()) } else { Ok(()) }
+fn refuse_if(is_wrong: bool, refusal: Refusal) -> Result<(), Refusal> {
+    if is_wrong { Err(refusal) } else { Ok(()) }
 }
 
 impl From<MembershipChangeError> for Reply {
@@ -334,16 +359,16 @@ mod tests {
             (Command::MoveLeader { to: Some(3) }, "node 3 does not answer"),
             (Command::MoveLeader { to: Some(4) }, "node 4 does not vote"),
         ] {
-            assert_eq!(allow(&command, &cluster()), Err(reason.to_owned()));
+            assert_eq!(allow(&command, &cluster()).unwrap_err().to_string(), reason);
         }
         let mut never_started = cluster();
         never_started.members[3].matched_index = None;
         let refused = allow(&Command::Promote { id: 4 }, &never_started);
-        assert_eq!(refused, Err("node 4 does not answer".to_owned()));
+        assert_eq!(refused, Err(Refusal::Unresponsive(4)));
         let mut alone = cluster();
         alone.members.truncate(1);
         let refused = allow(&Command::Remove { id: 1 }, &alone);
-        assert_eq!(refused, Err("nobody but node 1 votes".to_owned()));
+        assert_eq!(refused, Err(Refusal::LastVoter(1)));
     }
 
     #[test]

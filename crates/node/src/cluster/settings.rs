@@ -298,7 +298,7 @@ impl SettingsService {
             return Reply::Refused(reason.to_owned());
         }
         if let Err(reason) = self.check_free_gas(request).await {
-            return Reply::Refused(reason);
+            return Reply::Refused(reason.to_string());
         }
         let members = self.probe_members().await;
         match timeout(COMMIT_TIMEOUT, self.commit(request, &members)).await {
@@ -363,7 +363,7 @@ impl SettingsService {
                 Err(reason) => return Ok(Reply::Refused(reason.to_string())),
             };
             if let Err(reason) = self.check_programs(members, &content) {
-                return Ok(Reply::Refused(reason));
+                return Ok(Reply::Refused(reason.to_string()));
             }
             let after = settings.record().index;
             if self.propose_after(after, content).await? && !needs_genesis {
@@ -401,7 +401,7 @@ impl SettingsService {
     }
 
     /// Refuses an upgrade that introduces a base fee on a chain with free transactions, unless the operator has chosen.
-    async fn check_free_gas(&self, request: &SettingsChange) -> Result<(), String> {
+    async fn check_free_gas(&self, request: &SettingsChange) -> Result<(), WriteError> {
         let (settings, head) = (self.chain.store.settings(), self.chain.store.head());
         let forks = request.hardfork.as_ref().map(|fork| fork.activations(settings.spec(), &head));
         if forks.is_none_or(|forks| !forks.contains_key("londonBlock"))
@@ -413,29 +413,30 @@ impl SettingsService {
         let chain = self.chain.clone();
         match tokio::task::spawn_blocking(move || has_free_transactions(&chain)).await {
             Ok(false) => Ok(()),
-            Ok(true) => Err("this chain has transactions with a gas price of 0, which London's base fee would refuse: add \
-                `--free-gas` to keep gas free, or `--free-gas=false` to introduce the base fee"
-                .to_owned()),
-            Err(error) => Err(error.to_string()),
+            Ok(true) => Err(WriteError::FreeGasUndecided),
+            Err(error) => Err(error.into()),
         }
     }
 
     /// Probes all members, and refuses a change of the source of blocks that one of them may not be able to apply.
-    pub(crate) async fn check_source_change(&self, change: &SourceChange) -> Result<(), String> {
+    pub(crate) async fn check_source_change(
+        &self,
+        change: &SourceChange,
+    ) -> Result<(), WriteError> {
         self.check_programs(&self.probe_members().await, &SettingsContent::Source(change.clone()))
     }
 
     /// Proposes a change of the source of blocks, and waits until it is applied or this member has lost the lead.
-    pub(crate) async fn change_source(&self, change: SourceChange) -> Result<(), String> {
+    pub(crate) async fn change_source(&self, change: SourceChange) -> Result<(), WriteError> {
         self.write(SettingsContent::Source(change)).await
     }
 
     /// Proposes an entry that every member can apply, and waits until it is applied or this member has lost the lead.
-    pub(crate) async fn write(&self, content: SettingsContent) -> Result<(), String> {
+    pub(crate) async fn write(&self, content: SettingsContent) -> Result<(), WriteError> {
         match self.propose(content).await {
             Ok(true) => Ok(()),
-            Ok(false) => Err("the chain or its settings have changed meanwhile".to_owned()),
-            Err(_) => Err("the leader has changed, and the outcome is unknown".to_owned()),
+            Ok(false) => Err(WriteError::Superseded),
+            Err(_) => Err(WriteError::OutcomeUnknown),
         }
     }
 
@@ -446,23 +447,21 @@ impl SettingsService {
         &self,
         members: &[ProbedMember],
         content: &SettingsContent,
-    ) -> Result<(), String> {
+    ) -> Result<(), WriteError> {
         let needed = Capabilities::needed_for(content);
         let required = Capabilities::needed_by(self.chain.store.settings().record());
         for (id, reported) in members {
             let number = node_number(*id);
             match reported {
-                Err(ProbeError::Unsupported) => return Err(unsupported::refusal(*id)),
+                Err(ProbeError::Unsupported) => return Err(WriteError::UnsupportedRelease(*id)),
                 Ok(reported) => {
                     if let Some(missing) = reported.lacks(&needed) {
-                        return Err(old_release_reason(number, &missing));
+                        return Err(WriteError::OldRelease { number, missing });
                     }
                 }
                 Err(ProbeError::Silent) => {
                     if let Some(missing) = required.implied().lacks(&needed) {
-                        return Err(format!(
-                            "node {number} does not answer, and may run a release without {missing}: start or remove it first"
-                        ));
+                        return Err(WriteError::Unresponsive { number, missing });
                     }
                 }
             }
@@ -574,6 +573,32 @@ fn release((id, reported): &ProbedMember, forks: &[String]) -> MemberRelease {
     let is_missing = |key: &&String| reported.as_ref().is_ok_and(|reported| !reported.has(key));
     let missing_forks = forks.iter().filter(is_missing).cloned().collect();
     MemberRelease { id: node_number(*id), release, missing_forks }
+}
+
+/// Why a settings entry was not written.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum WriteError {
+    #[error(
+        "this chain has transactions with a gas price of 0, which London's base fee would refuse: add \
+         `--free-gas` to keep gas free, or `--free-gas=false` to introduce the base fee"
+    )]
+    FreeGasUndecided,
+    #[error("the chain or its settings have changed meanwhile")]
+    Superseded,
+    #[error("the leader has changed, and the outcome is unknown")]
+    OutcomeUnknown,
+    #[error(
+        "node {number} does not answer, and may run a release without {missing}: start or remove it first"
+    )]
+    Unresponsive { number: u64, missing: String },
+    #[error("{}", old_release_reason(*.number, .missing))]
+    OldRelease { number: u64, missing: String },
+    #[error("{}", unsupported::refusal(*.0))]
+    UnsupportedRelease(NodeId),
+    #[error("they need a newer release of this program")]
+    UnknownSettings(#[source] serde_json::Error),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
 }
 
 /// Returns the refusal of an entry that a member's program cannot apply.

@@ -6,6 +6,7 @@ use super::{
     source::{RETRY_AFTER_MAX, Source},
 };
 use crate::{
+    cluster::settings::WriteError,
     engine::{Engine, FollowedBlock, Obstacle},
     error::NodeError,
 };
@@ -35,7 +36,7 @@ pub(super) enum ImportFailure {
     )]
     NoBlock(ForkError),
     #[error("the upstream's settings were not adopted: {0}")]
-    Settings(String),
+    Settings(#[source] WriteError),
     #[error("the head was not moved: {0}")]
     Local(String),
 }
@@ -105,7 +106,7 @@ impl<'a> Importer<'a> {
             }
             Some(Shortfall::OtherVariant(number, variant)) => {
                 let recorded = service.record(SourceChange::Variant(number, variant)).await;
-                recorded.map_err(ImportFailure::Local)?;
+                recorded.map_err(|error| ImportFailure::Local(error.to_string()))?;
                 // The next order imports the block.
                 Ok(FollowOutcome::Failed { retry_after_ms: 0 })
             }
@@ -217,9 +218,9 @@ impl<'a> Importer<'a> {
 
 impl FollowService {
     /// Replaces the settings with those of a BlockRaFT upstream. The rules of development chains stay those of the local genesis.
-    pub(super) async fn adopt(&self, json: Value) -> Result<(), String> {
-        let unreadable = |_| "they need a newer release of this program".to_owned();
-        let theirs: SettingsRecord = serde_json::from_value(json).map_err(unreadable)?;
+    pub(super) async fn adopt(&self, json: Value) -> Result<(), WriteError> {
+        let theirs: SettingsRecord =
+            serde_json::from_value(json).map_err(WriteError::UnknownSettings)?;
         let taken_over_at = theirs.first_take_over();
         let SettingsRecord { genesis, changes, .. } = theirs;
         let settings = self.chain.store.settings();
@@ -245,7 +246,7 @@ impl FollowService {
     }
 
     /// Writes the transitions of this member's genesis file that the log lacks and the chain has not reached.
-    pub(super) async fn add_transitions(&self) -> Result<(), String> {
+    pub(super) async fn add_transitions(&self) -> Result<(), WriteError> {
         let (settings, head) = (self.chain.store.settings(), self.chain.store.head());
         let mut added = self.sources.transitions.clone();
         added.retain(|it| {
@@ -259,7 +260,7 @@ impl FollowService {
     }
 
     /// Writes a change to the log if every member can apply it.
-    async fn record(&self, change: SourceChange) -> Result<(), String> {
+    async fn record(&self, change: SourceChange) -> Result<(), WriteError> {
         self.settings.check_source_change(&change).await?;
         self.settings.change_source(change).await
     }

@@ -8,6 +8,7 @@
 //! begun no take-over. Any later take-over therefore finds the transaction in the upstream's pool or chain (`take_over.rs`).
 
 mod decode;
+mod error;
 mod fetch;
 mod forward;
 mod import;

@@ -1,6 +1,6 @@
 //! Gathers the evidence that the old chain has stopped, which a take-over needs unless the operator names the last block.
 
-use super::service::FollowService;
+use super::{error::TakeOverFailure, service::FollowService};
 use crate::clock;
 use alloy_eips::{BlockNumHash, BlockNumberOrTag};
 use alloy_primitives::B256;
@@ -38,12 +38,10 @@ impl Checks {
     }
 
     /// Records a gap in the checks, which the operator must accept with `--at`.
-    pub(super) fn require_at(&mut self, gap: String) -> Result<(), String> {
+    pub(super) fn require_at(&mut self, gap: String) -> Result<(), TakeOverFailure> {
         if self.at.is_none() {
             let BlockNumHash { number, hash } = self.head;
-            return Err(format!(
-                "{gap}. If the old chain has stopped at block {number}, take over regardless with --at {hash}"
-            ));
+            return Err(TakeOverFailure::Unconfirmed { gap, number, hash });
         }
         self.warn(gap);
         Ok(())
@@ -52,7 +50,10 @@ impl Checks {
 
 impl FollowService {
     /// Waits until the head of every URL has been the local one for longer than the running chain would pause.
-    pub(super) async fn wait_for_standstill(&self, checks: &mut Checks) -> Result<(), String> {
+    pub(super) async fn wait_for_standstill(
+        &self,
+        checks: &mut Checks,
+    ) -> Result<(), TakeOverFailure> {
         // The last block may still be on its way.
         if self.check_heads(checks).await.is_err() {
             sleep(STILL_TIME_MIN).await;
@@ -61,7 +62,7 @@ impl FollowService {
         }
         let BlockNumHash { number, hash } = checks.head;
         if let Some(at) = checks.at.filter(|at| *at != hash) {
-            return Err(format!("the head is block {number} ({hash}), not {at}"));
+            return Err(TakeOverFailure::OtherHead { number, hash, at });
         }
         let needed = standstill_ms(self.configured_pauses(), &self.recent_blocks())
             .map(Duration::from_millis);
@@ -93,7 +94,7 @@ impl FollowService {
     }
 
     /// Checks that the head of every URL and of the forwarder is the local one.
-    pub(super) async fn check_heads(&self, checks: &mut Checks) -> Result<(), String> {
+    pub(super) async fn check_heads(&self, checks: &mut Checks) -> Result<(), TakeOverFailure> {
         let sources: Vec<_> = self.sources.all().collect();
         let heads = join_all(sources.iter().map(|it| it.header(BlockNumberOrTag::Latest))).await;
         if heads.iter().all(Result::is_err) {
@@ -111,11 +112,7 @@ impl FollowService {
                     ));
                 }
                 Ok(BlockNumHash { number, hash }) => {
-                    return Err(format!(
-                        "the head of {host} is block {number} ({hash}), not block {} ({}): stop the old chain's block makers, and \
-                         wait until this cluster and all URLs have its last block",
-                        own.number, own.hash
-                    ));
+                    return Err(TakeOverFailure::UpstreamDiffers { host, number, hash, own });
                 }
                 Err(_) => gaps.push(format!("the head of {host} was not checked")),
             }

@@ -2,6 +2,7 @@
 
 use super::{
     decode,
+    error::TakeOverFailure,
     kept::{kept_settings, settings_not_kept},
     service::{FollowService, READ_TIMEOUT, Reply, Request},
     source::Source,
@@ -48,21 +49,20 @@ struct PoolContent {
 }
 
 impl FollowService {
-    /// Has the leader end following. The error is a text for the operator.
-    pub(crate) async fn take_over(&self, at: Option<B256>) -> Result<TakeOverReport, String> {
+    /// Has the leader end following.
+    pub(crate) async fn take_over(
+        &self,
+        at: Option<B256>,
+    ) -> Result<TakeOverReport, TakeOverFailure> {
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
         match self.at_leader(&Request::TakeOver(at), deadline).await {
             Ok(Reply::TakenOver(result)) => {
                 // The operator's next command should see the change here. It is committed even if this wait fails.
                 let _ = self.peers.read_barrier(Instant::now() + READ_TIMEOUT).await;
-                result
+                result.map_err(TakeOverFailure::Refused)
             }
-            Ok(_) | Err(LeaderError::NoLeader) => {
-                Err("no leader is known: start a majority of the members".to_owned())
-            }
-            Err(error) => {
-                Err(format!("{error}: run the command again to see whether it took effect"))
-            }
+            Ok(_) | Err(LeaderError::NoLeader) => Err(TakeOverFailure::NoLeader),
+            Err(error) => Err(TakeOverFailure::OutcomeUnknown(error)),
         }
     }
 
@@ -70,19 +70,17 @@ impl FollowService {
         if self.peers.raft.barrier().await.is_err() {
             return Reply::NotLeader;
         }
-        Reply::TakenOver(match self.chain.store.settings().record().source {
+        let result = match self.chain.store.settings().record().source {
             BlockSource::Following => self.end_following(at).await,
             BlockSource::TakenOver(ForeignBlock { number, hash }) => {
-                Err(format!("the chain was already taken over after block {number} ({hash})"))
+                Err(TakeOverFailure::AlreadyTakenOver { number, hash })
             }
-            BlockSource::Unrecorded => Err(
-                "this cluster does not follow another chain. To take over an imported chain, stop the node first"
-                    .to_owned(),
-            ),
-        })
+            BlockSource::Unrecorded => Err(TakeOverFailure::NotFollowing),
+        };
+        Reply::TakenOver(result.map_err(|error| error.to_string()))
     }
 
-    async fn end_following(&self, at: Option<B256>) -> Result<TakeOverReport, String> {
+    async fn end_following(&self, at: Option<B256>) -> Result<TakeOverReport, TakeOverFailure> {
         let mut checks = Checks { at, head: self.chain.head(), warnings: Vec::new() };
         self.adopt_last_settings(&mut checks).await;
         // Sends continue during this wait, which may be longer than a client waits.
@@ -100,7 +98,7 @@ impl FollowService {
         let end = SettingsContent::Source(SourceChange::TakeOver(ForeignBlock { number, hash }));
         for content in kept.into_iter().chain([end]) {
             let written = self.settings.write(content).await;
-            written.map_err(|reason| format!("{reason}: run the command again"))?;
+            written.map_err(TakeOverFailure::Write)?;
         }
         Ok(TakeOverReport {
             number,
@@ -133,7 +131,7 @@ impl FollowService {
     }
 
     /// Returns the pooled transactions of all URLs.
-    async fn read_pools(&self, checks: &mut Checks) -> Result<Vec<Value>, String> {
+    async fn read_pools(&self, checks: &mut Checks) -> Result<Vec<Value>, TakeOverFailure> {
         let sources: Vec<_> = self.sources.all().collect();
         let contents = join_all(sources.iter().map(|source| read_pool(source))).await;
         if contents.iter().all(Option::is_none) {
@@ -157,12 +155,16 @@ impl FollowService {
     }
 
     /// Admits the upstream's transactions to the local pool, and returns their number.
-    async fn admit(&self, pooled: Vec<Value>, checks: &mut Checks) -> Result<usize, String> {
+    async fn admit(
+        &self,
+        pooled: Vec<Value>,
+        checks: &mut Checks,
+    ) -> Result<usize, TakeOverFailure> {
         let (transactions, mut refused) = tokio::task::block_in_place(|| self.recover(pooled));
         let mut copied = 0;
         for batch in batches(transactions) {
             let hashes: Vec<B256> = batch.iter().map(|tx| *tx.tx_hash()).collect();
-            let failed = || "the pool could not be copied: run the command again".to_owned();
+            let failed = || TakeOverFailure::PoolNotCopied;
             let verdicts = self.producer.submit(batch).await.ok_or_else(failed)?;
             let verdicts = verdicts.await.map_err(|_| failed())?.map_err(|_| failed())?;
             for (hash, verdict) in hashes.into_iter().zip(verdicts) {

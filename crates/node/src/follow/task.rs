@@ -154,7 +154,7 @@ impl FollowTask {
                 }
                 let checked = settings.check_source_change(&SourceChange::Follow).await;
                 if let Err(reason) = &checked
-                    && reported.replace(reason.clone()).as_ref() != Some(reason)
+                    && reported.replace(reason.to_string()) != reported
                 {
                     tracing::warn!("following cannot begin: {reason}");
                 }
