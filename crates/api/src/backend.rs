@@ -15,6 +15,9 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, fmt, sync::Arc};
 use tokio::sync::{broadcast, mpsc, watch};
 
+/// An error whose type belongs to a higher crate. The RPC server only shows it to the client.
+pub type BackendError = Box<dyn std::error::Error + Send + Sync>;
+
 /// The shared state and channels of a node, and its [`Backend`] for everything that needs the node's own code.
 #[derive(Clone)]
 pub struct RpcContext {
@@ -96,8 +99,8 @@ pub trait Backend: Send + Sync {
     /// Collects the stage times that each member recorded for a transaction.
     async fn all_timelines(&self, transaction: B256) -> Vec<TxTimeline>;
 
-    /// Waits until this node has applied everything that was committed before the call. The error is a text for the client.
-    async fn read_barrier(&self) -> Result<(), String>;
+    /// Waits until this node has applied everything that was committed before the call.
+    async fn read_barrier(&self) -> Result<(), BackendError>;
 
     /// Returns whether this node is a follower with entries in its log that it has not applied.
     fn has_unapplied_entries(&self) -> bool {

@@ -1,6 +1,6 @@
 //! The services that only a development chain has.
 
-use crate::{ReplayRound, async_trait};
+use crate::{BackendError, ReplayRound, async_trait};
 use alloy_primitives::B256;
 use blockraft_fork::{Base, Upstream};
 use blockraft_primitives::{DevelopmentCommand, DevelopmentOutcome};
@@ -38,11 +38,11 @@ pub trait DevelopmentBackend: Send + Sync {
     /// Sets the fork base for the next `Restart` command, which does not carry a URL.
     fn stage_base(&self, base: Option<Base>);
 
-    /// Takes a piece of a [`ReplayBlock`](crate::ReplayBlock)'s RLP. Offset 0 begins a new block. Errors are texts for the client.
-    fn upload_replay(&self, offset: usize, piece: &[u8]) -> Result<(), String>;
+    /// Takes a piece of a [`ReplayBlock`](crate::ReplayBlock)'s RLP. Offset 0 begins a new block.
+    fn upload_replay(&self, offset: usize, piece: &[u8]) -> Result<(), BackendError>;
 
     /// Has the members execute the uploaded block, whose RLP has this hash.
-    async fn replay(&self, hash: B256) -> Result<ReplayRound, String>;
+    async fn replay(&self, hash: B256) -> Result<ReplayRound, BackendError>;
 }
 
 /// The fork that a reset asks for.
@@ -54,7 +54,7 @@ pub struct ForkTarget {
     pub number: Option<u64>,
 }
 
-/// Opens another fork with the program's configured flags. Errors are messages for the client.
+/// Opens another fork with the program's configured flags. The client sees errors with their causes.
 #[async_trait]
 pub trait ForkOpener: fmt::Debug + Send + Sync {
     /// Returns the genesis file and the base of a fork; without a target, those of a chain that is no fork.
@@ -62,14 +62,14 @@ pub trait ForkOpener: fmt::Debug + Send + Sync {
         &self,
         target: Option<ForkTarget>,
         present: Option<Base>,
-    ) -> Result<(String, Option<Base>), String>;
+    ) -> Result<(String, Option<Base>), BackendError>;
 
     /// Returns a client of the upstream at a URL that a request names.
-    fn upstream(&self, url: &str) -> Result<Arc<Upstream>, String>;
+    fn upstream(&self, url: &str) -> Result<Arc<Upstream>, BackendError>;
 }
 
 /// Why a command for a development chain has no result.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 pub enum DevelopmentError {
     /// Nothing was written.
     #[error("no leader")]
@@ -82,4 +82,7 @@ pub enum DevelopmentError {
     /// The command succeeded, but this node has not applied it yet.
     #[error("this node has not applied the command in time")]
     Behind,
+    /// The fork cannot be prepared for the command, which was not proposed.
+    #[error(transparent)]
+    Fork(BackendError),
 }

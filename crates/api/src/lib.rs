@@ -26,7 +26,7 @@ pub use allowlists::{AllowlistBackend, AllowlistChangeError};
 pub use alloy_rpc_types_engine::{
     ForkchoiceState, ForkchoiceUpdated, PayloadId, PayloadStatus, PayloadStatusEnum,
 };
-pub use backend::{Backend, ExecutionWitness, HeadChange, ProofError, RpcContext};
+pub use backend::{Backend, BackendError, ExecutionWitness, HeadChange, ProofError, RpcContext};
 pub use bad_blocks::BadBlocks;
 pub use blockraft::{BlockraftApiClient, BlockraftApiServer};
 pub use development::{DevelopmentBackend, DevelopmentError, ForkOpener, ForkTarget};

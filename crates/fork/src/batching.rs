@@ -144,7 +144,7 @@ impl<'a> Attempt<'a> {
                 self.interruption = Some(error.clone());
                 (self.has_single_failure, self.plan.needs_probe) = (true, true);
             }
-            (Err(alone), Some(Err(in_batch))) if alone.to_string() == in_batch.to_string() => {
+            (Err(alone), Some(Err(in_batch))) if alone.has_same_cause(in_batch) => {
                 // The batch reported this method's true errors, so its other calls need no probe.
                 let (calls, outcomes) = (self.calls, &self.outcomes);
                 self.open.retain(|other| {

@@ -12,7 +12,7 @@ const REVERTED: i32 = 3;
 const REASON_LEN_MAX: usize = 400;
 
 /// A JSON-RPC error of the upstream. It is passed to the fork's clients unchanged.
-#[derive(Clone, Debug, Deserialize, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct RemoteError {
     /// The error's code.
     #[serde(default)]
@@ -92,7 +92,7 @@ impl RemoteError {
 /// A request to the upstream that failed, or a fork that cannot begin.
 ///
 /// Members relay these as JSON, so a member of an earlier release must be able to read every variant.
-#[derive(Clone, Debug, Deserialize, Serialize, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize, thiserror::Error)]
 pub enum ForkError {
     /// The text is not a URL. The error omits it, because it may hold an API key.
     #[error(
@@ -218,6 +218,16 @@ pub enum ForkError {
 }
 
 impl ForkError {
+    /// Returns whether two attempts of a call failed alike. The data of a JSON-RPC error is ignored: it may identify the request.
+    pub(crate) fn has_same_cause(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Remote { host, error }, Self::Remote { host: other_host, error: other }) => {
+                (host, error.code, &error.message) == (other_host, other.code, &other.message)
+            }
+            _ => self == other,
+        }
+    }
+
     /// Returns whether the same request may succeed later.
     pub(crate) fn is_transient(&self) -> bool {
         match self {

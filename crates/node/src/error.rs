@@ -64,7 +64,7 @@ pub enum NodeError {
     Raft(#[from] blockraft_raft::RaftError),
     /// Raft stopped while the node ran.
     #[error("raft failed: {0}")]
-    RaftFailed(std::sync::Arc<blockraft_raft::RaftError>),
+    RaftFailed(#[source] std::sync::Arc<blockraft_raft::RaftError>),
     /// A node was started in a retired generation.
     #[error(
         "this directory is a retired generation, in which no node may run: write a backup with `blockraft db retired save`, and \
@@ -134,7 +134,7 @@ pub enum NodeError {
     Trie(#[from] TrieError),
     /// A thread could not be spawned.
     #[error("cannot start a thread: {0}")]
-    Thread(std::io::Error),
+    Thread(#[source] std::io::Error),
     /// The RPC server.
     #[error(transparent)]
     Rpc(#[from] blockraft_rpc::RpcServerError),
@@ -222,6 +222,20 @@ pub enum NodeError {
     /// The cluster did not come up.
     #[error("no leader was elected within {0} s")]
     NoLeader(u64),
+}
+
+/// Why a command of a development chain failed.
+#[derive(Debug, thiserror::Error)]
+pub enum CommandError {
+    /// The chain accepts no such commands.
+    #[error("this chain is not for development")]
+    NotDevelopment,
+    /// The command has no outcome.
+    #[error(transparent)]
+    NoOutcome(#[from] blockraft_api::DevelopmentError),
+    /// The leader refused the command for this reason.
+    #[error("{0}")]
+    Refused(String),
 }
 
 impl From<ReplicaError> for NodeError {

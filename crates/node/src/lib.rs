@@ -36,9 +36,7 @@ pub use blockraft_protocol::{
     RecoveryPolicy, SubmissionRules, Worker,
 };
 pub use blockraft_raft::{Member, Security, TlsOptions};
-pub use blockraft_rpc::{
-    Certificate, CertificateSource, Drain, JwtSecret, JwtSecretError, MemberCalls,
-};
+pub use blockraft_rpc::{Certificate, CertificateSource, Drain, JwtSecret, JwtSecretError};
 pub use chain::read_only::is_read_only;
 pub use cluster::bootstrap::has_no_peers;
 pub use cluster::membership;
@@ -47,7 +45,7 @@ pub use config::{
     BlocksOptions, DevelopmentOptions, EngineApiConfig, FollowOptions, ForkOptions, NodeConfig,
     RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, RaftOptions, RpcOptions, RpcRuntime, StorageOptions,
 };
-pub use error::NodeError;
+pub use error::{CommandError, NodeError};
 pub use follow::settings_not_kept;
 pub use launch::Node;
 pub use sharing::distributor::gas_used_of;

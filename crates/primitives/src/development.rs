@@ -9,7 +9,7 @@
 mod controls;
 mod edits;
 
-pub use controls::{Control, Controls, NextBlock, RequestedBlocks};
+pub use controls::{Control, ControlError, Controls, NextBlock, RequestedBlocks};
 pub use edits::{StateEdits, keep_empty_accounts};
 
 use crate::{

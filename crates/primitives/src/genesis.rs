@@ -205,7 +205,7 @@ pub enum GenesisError {
     Text(#[from] TextError),
     /// The file cannot be read to its end.
     #[error("cannot read the genesis file: {0}")]
-    Io(io::Error),
+    Io(#[source] io::Error),
     /// A required key is missing.
     #[error("invalid genesis file: `{key}` is missing")]
     Missing {

@@ -45,9 +45,9 @@ pub use block::{
 };
 pub use chain_spec::{ChainSpec, fork_keys, runs_fork};
 pub use development::{
-    AccountEdit, ChainMoment, Control, Controls, Development, DevelopmentCommand, DevelopmentEntry,
-    DevelopmentOutcome, DevelopmentReply, NextBlock, RequestedBlocks, RestoredBlock, StateEdits,
-    changes_of, keep_empty_accounts,
+    AccountEdit, ChainMoment, Control, ControlError, Controls, Development, DevelopmentCommand,
+    DevelopmentEntry, DevelopmentOutcome, DevelopmentReply, NextBlock, RequestedBlocks,
+    RestoredBlock, StateEdits, changes_of, keep_empty_accounts,
 };
 pub use diff::{AccountChange, AccountDiff, SlotChange, StateDiff};
 pub use entry::{

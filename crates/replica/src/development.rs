@@ -119,7 +119,7 @@ impl<C: ChainView> Context<'_, C> {
                 let rules = chain.settings().spec().rules();
                 match before.controls.with(&control, head, now_ms, rules) {
                     Ok(controls) => self.done(before.with_controls(index, controls)).into(),
-                    Err(reason) => self.refuse(reason),
+                    Err(error) => self.refuse(error.to_string()),
                 }
             }
             Command::Mine { blocks, interval } => self.mine(blocks, interval),

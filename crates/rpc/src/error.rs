@@ -1,12 +1,17 @@
 //! JSON-RPC errors with the codes and texts of geth, which client libraries look for.
 
+pub(crate) use crate::error_kind::ErrorKind;
+
 use alloy_primitives::{B256, Bytes, hex};
 use blockraft_api::{ProofError, SubmitError};
 use blockraft_fork::ForkError;
 use blockraft_primitives::StateError;
 use blockraft_protocol::PoolError;
 use blockraft_storage::StorageError;
-use jsonrpsee::types::{ErrorObject, ErrorObjectOwned};
+use jsonrpsee::{
+    MethodResponse,
+    types::{ErrorObject, ErrorObjectOwned, Id},
+};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -70,20 +75,24 @@ pub(crate) const SYNC_TIMEOUT: i32 = 4;
 /// EIP-7966: the transaction cannot be included now; `data` is the hash.
 pub(crate) const SYNC_NOT_READY: i32 = 5;
 
-/// jsonrpsee's error object, with constructors for geth's errors and conversions from those of the node.
+/// A method's error: its cause, and geth's code, text and data for it. `methods/anvil/errors.rs` renders the cause as anvil does.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(crate) struct RpcError(ErrorObjectOwned);
+pub(crate) struct RpcError {
+    object: ErrorObjectOwned,
+    #[serde(skip)]
+    kind: ErrorKind,
+}
 
 impl From<RpcError> for ErrorObject<'_> {
     fn from(error: RpcError) -> Self {
-        error.0
+        error.object
     }
 }
 
 impl RpcError {
     pub(crate) fn new(code: i32, message: impl Into<String>) -> Self {
-        Self(ErrorObject::owned(code, message.into(), None::<()>))
+        Self::from(ErrorObject::owned(code, message.into(), None::<()>))
     }
 
     /// An error without a code of its own.
@@ -131,6 +140,16 @@ impl RpcError {
         Self::server("header not found")
     }
 
+    /// geth's error for an account whose key the node lacks.
+    pub(crate) fn unknown_account() -> Self {
+        Self::server("unknown account").with_kind(ErrorKind::UnknownSigner)
+    }
+
+    /// geth's error for an estimate whose sender cannot afford the value.
+    pub(crate) fn unaffordable_transfer() -> Self {
+        Self::server("insufficient funds for transfer").with_kind(ErrorKind::InsufficientFunds)
+    }
+
     /// anvil's error for a block beyond the head.
     pub(crate) fn block_out_of_range(head: u64, requested: u64) -> Self {
         Self::invalid_params(format!(
@@ -145,25 +164,47 @@ impl RpcError {
 
     /// A call that reverted: code 3, the decoded reason, and the returned bytes.
     pub(crate) fn revert(output: &Bytes) -> Self {
-        Self::new(REVERT, revert_text(output)).with_data(&hex::encode_prefixed(output))
+        Self::new(REVERT, revert_text(output))
+            .with_data(&hex::encode_prefixed(output))
+            .with_kind(ErrorKind::Revert(output.clone()))
     }
 
     /// Code and text, as tests compare them.
     #[cfg(test)]
     pub(crate) fn parts(&self) -> (i32, &str) {
-        (self.0.code(), self.0.message())
+        (self.object.code(), self.object.message())
     }
 
     pub(crate) fn with_data(self, data: &impl Serialize) -> Self {
-        Self(ErrorObject::owned(self.0.code(), self.0.message(), Some(data)))
+        Self {
+            object: ErrorObject::owned(self.object.code(), self.object.message(), Some(data)),
+            ..self
+        }
+    }
+
+    pub(crate) fn with_kind(self, kind: impl Into<ErrorKind>) -> Self {
+        Self { kind: kind.into(), ..self }
+    }
+
+    pub(crate) fn kind(&self) -> &ErrorKind {
+        &self.kind
+    }
+
+    /// Returns geth's response. Its extensions carry the kind, so that an outer layer can render it differently.
+    pub(crate) fn into_response(self, id: Id<'_>) -> MethodResponse {
+        let mut response = MethodResponse::error(id, self.object);
+        response.extensions_mut().insert(self.kind);
+        response
     }
 }
 
 impl fmt::Display for RpcError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.0.message())
+        f.write_str(self.object.message())
     }
 }
+
+impl std::error::Error for RpcError {}
 
 impl From<StateError> for RpcError {
     fn from(error: StateError) -> Self {
@@ -178,7 +219,7 @@ impl From<StateError> for RpcError {
 
 impl From<ErrorObjectOwned> for RpcError {
     fn from(error: ErrorObjectOwned) -> Self {
-        Self(error)
+        Self { object: error, kind: ErrorKind::Other }
     }
 }
 
@@ -187,7 +228,7 @@ impl From<ForkError> for RpcError {
     fn from(error: ForkError) -> Self {
         match error.remote() {
             Some(remote) => {
-                Self(ErrorObject::owned(remote.code, &*remote.message, remote.data.as_ref()))
+                Self::from(ErrorObject::owned(remote.code, &*remote.message, remote.data.as_ref()))
             }
             None => Self::server(format!("the forked chain is needed: {error}")),
         }
@@ -222,13 +263,13 @@ impl From<SubmitError> for RpcError {
             SubmitError::Pool(PoolError::SenderNotAuthorized) => {
                 Self::new(SENDER_NOT_AUTHORIZED, message)
             }
-            SubmitError::Pool(_)
-            | SubmitError::ReadOnly
+            SubmitError::Pool(error) => Self::server(message).with_kind(&error),
+            SubmitError::ReadOnly
             | SubmitError::Upstream(_)
             | SubmitError::NoUpstream
             | SubmitError::NeedsKey => Self::server(message),
             SubmitError::Remote(remote) => {
-                Self(ErrorObject::owned(remote.code, message, remote.data))
+                Self::from(ErrorObject::owned(remote.code, message, remote.data))
             }
             SubmitError::NoLeader { term, last_leader, retry_after_ms } => {
                 Self::new(UNAVAILABLE, message).with_data(&NoLeaderData {

@@ -16,6 +16,7 @@ mod config;
 mod context;
 mod dispatch;
 mod error;
+mod error_kind;
 mod methods;
 mod pages;
 mod transport;

@@ -135,12 +135,12 @@ pub enum StorageError {
         differences: String,
     },
     /// A file of a backup cannot be opened or read.
-    #[error("cannot read backup {}: {reason}. Check its path and its permissions", path.display())]
+    #[error("cannot read backup {}: {source}. Check its path and its permissions", path.display())]
     BackupUnreadable {
         /// The file.
         path: PathBuf,
         /// The operating system's error.
-        reason: String,
+        source: io::Error,
     },
     /// The state in a backup is not the chain's, although its files are as they were written.
     #[error(
@@ -370,8 +370,8 @@ pub(crate) fn damaged(path: &Path, problem: impl fmt::Display) -> StorageError {
 }
 
 /// Returns the error for a file of a backup that cannot be opened or read.
-pub(crate) fn unreadable(path: &Path, error: &io::Error) -> StorageError {
-    StorageError::BackupUnreadable { path: path.to_owned(), reason: error.to_string() }
+pub(crate) fn unreadable(path: &Path, source: io::Error) -> StorageError {
+    StorageError::BackupUnreadable { path: path.to_owned(), source }
 }
 
 /// Attributes malformed content to the file that it came from. Other errors pass unchanged.

@@ -27,8 +27,8 @@ use crate::{
 };
 use alloy_signer_local::coins_bip39::{English, Mnemonic};
 use anyhow::Context;
-use blockraft_node::{MemberCalls, Node};
-use blockraft_primitives::DevelopmentCommand;
+use blockraft_node::Node;
+use blockraft_primitives::{Control, DevelopmentCommand};
 use futures::{StreamExt, stream::FuturesUnordered};
 use rand_08::{SeedableRng, rngs::StdRng};
 use relays::Relay;
@@ -108,15 +108,13 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
     };
     let ended = runtime.block_on(async {
         let (mut running, _) = node.start().await?;
-        let calls = running.calls();
-        begin(&args, &calls, &node).await?;
+        for command in initial_commands(&args, &node) {
+            running.develop(command).await?;
+        }
         if let Some(block) = prefix {
             let time = block.header.timestamp;
-            running
-                .develop(DevelopmentCommand::Restore(vec![block]))
-                .await
-                .map_err(anyhow::Error::msg)?;
-            call(&calls, "evm_setTime", json!([time])).await?;
+            running.develop(DevelopmentCommand::Restore(vec![block])).await?;
+            running.develop(DevelopmentCommand::Set(Control::Time(time))).await?;
         }
         if let Some(state) = state {
             state.load(&running.saved_states(), &mut target).await?;
@@ -161,32 +159,23 @@ fn phrase(args: &AnvilArgs) -> anyhow::Result<String> {
     Ok(mnemonic.to_phrase())
 }
 
-/// Applies the initial state that the flags specify, and makes it the state that a reset returns to.
-async fn begin(args: &AnvilArgs, calls: &MemberCalls, node: &DevNode) -> anyhow::Result<()> {
-    let header = &node.genesis.header;
-    if args.no_mining {
-        call(calls, "evm_setAutomine", json!([false])).await?;
-    }
-    if args.auto_impersonate {
-        call(calls, "anvil_autoImpersonateAccount", json!([true])).await?;
-    }
-    call(calls, "blockraft_orderByTip", json!([args.order == TransactionOrder::Fees])).await?;
+/// Returns the commands that apply the flags, and make the result the state that a reset returns to.
+fn initial_commands(args: &AnvilArgs, node: &DevNode) -> Vec<DevelopmentCommand> {
     let has_own_time = args.timestamp.is_some() || args.init.is_some() || node.base.is_some();
-    if has_own_time {
-        call(calls, "evm_setTime", json!([header.timestamp])).await?;
-    }
-    call(calls, "blockraft_markStart", json!([])).await?;
+    let controls = [
+        args.no_mining.then_some(Control::Automine(false)),
+        args.auto_impersonate.then_some(Control::ImpersonateAll(true)),
+        Some(Control::OrderByTip(args.order == TransactionOrder::Fees)),
+        has_own_time.then(|| Control::Time(node.genesis.header.timestamp)),
+    ];
+    let mut commands: Vec<_> =
+        controls.into_iter().flatten().map(DevelopmentCommand::Set).collect();
+    commands.push(DevelopmentCommand::MarkStart);
     if args.block_time.is_some() {
         // Blocks may have been made already: with the time of the machine, or in the place of saved ones.
-        let same_fork =
-            node.base.as_ref().map(|_| json!({ "forking": { "blockNumber": header.number } }));
-        call(calls, "anvil_reset", json!([same_fork])).await?;
+        commands.push(DevelopmentCommand::ResetChain);
     }
-    Ok(())
-}
-
-async fn call(calls: &MemberCalls, method: &str, params: Value) -> anyhow::Result<Value> {
-    calls.call(method, params).await.map_err(anyhow::Error::msg)
+    commands
 }
 
 async fn start_relays(args: &AnvilArgs, port: SocketAddr) -> anyhow::Result<Vec<Relay>> {

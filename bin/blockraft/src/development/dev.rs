@@ -94,12 +94,8 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
         let stop = signals::stop_requested(false);
         directory.keep();
         run.write(&node.datadir);
-        if checks_block_time
-            && let Ok(report) =
-                running.calls().call("blockraft_clusterReport", serde_json::json!([])).await
-            && let Some(effective_ms) = report["blockTimeMs"].as_u64()
-        {
-            reopen::check_block_time(block_time_ms, effective_ms);
+        if checks_block_time {
+            reopen::check_block_time(block_time_ms, running.block_time_ms());
         }
         running.admit_clients();
         let banner = Banner {

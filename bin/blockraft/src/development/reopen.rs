@@ -195,9 +195,9 @@ fn compare_file(given: ClusterGenesis, stored: ClusterGenesis) -> ClusterGenesis
         return stored;
     }
     if is_same {
-        let differences = stored.differences(&given).into_iter().map(|it| it.to_string());
+        let differences = stored.differences(&given).into_iter();
         // The block time applies to each run.
-        for difference in differences.filter(|text| !text.contains("blockTimeMs")) {
+        for difference in differences.filter(|it| it.key != "config.blockraft.blockTimeMs") {
             output::warning(&format!("--genesis differs: the existing chain keeps {difference}"));
         }
     }

@@ -24,7 +24,8 @@ pub(crate) fn certificate(
 
 fn read(path: &Path) -> io::Result<Vec<u8>> {
     let named = |error: io::Error| {
-        io::Error::new(error.kind(), format!("cannot read {}: {error}", path.display()))
+        let text = format!("cannot read {}: {error}", path.display());
+        io::Error::new(error.kind(), anyhow::Error::new(error).context(text))
     };
     text_file::read(path).map(String::into_bytes).map_err(named)
 }

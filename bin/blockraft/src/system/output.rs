@@ -90,7 +90,7 @@ pub(crate) fn warning(text: &str) {
 
 /// Prints why a command failed.
 pub(crate) fn error(error: &anyhow::Error, format: OutputFormat) {
-    let text = with_remedy(reasons(error));
+    let text = with_remedy(error);
     match format {
         OutputFormat::Text => {
             let lines: Vec<_> = text.lines().map(printable).collect();
@@ -100,9 +100,11 @@ pub(crate) fn error(error: &anyhow::Error, format: OutputFormat) {
     }
 }
 
-/// Appends the remedy for a file that may not be accessed. It matches on the text, because many errors keep only that of their cause.
-fn with_remedy(text: String) -> String {
-    let has = |errno: Errno| text.contains(&io::Error::from(errno).to_string());
+/// Formats an error, and appends the remedy if its cause is a file that may not be accessed.
+fn with_remedy(error: &anyhow::Error) -> String {
+    let text = reasons(error);
+    let code = error.chain().find_map(|cause| cause.downcast_ref::<io::Error>()?.raw_os_error());
+    let has = |errno: Errno| code == Some(errno as i32);
     if has(Errno::EACCES) {
         let (user, group) = (Uid::effective(), Gid::effective());
         format!(
@@ -124,7 +126,7 @@ fn reasons(error: &anyhow::Error) -> String {
     for reason in error.chain().map(ToString::to_string) {
         if text.is_empty() {
             text = reason;
-        } else if !text.ends_with(&reason) {
+        } else if !text.contains(&reason) {
             text = format!("{text}: {reason}");
         }
     }
@@ -145,7 +147,15 @@ mod tests {
 
     #[test]
     fn a_permission_error_names_the_user_and_the_remedy() {
-        let remedy = |errno: Errno| with_remedy(format!("/data: {}", io::Error::from(errno)));
+        let remedy = |errno: Errno| {
+            let source = io::Error::from(errno);
+            let error =
+                blockraft_storage::StorageError::BackupUnreadable { path: "/data".into(), source };
+            with_remedy(&blockraft_node::NodeError::from(error).into())
+        };
+        assert_eq!(remedy(Errno::EACCES).matches("os error").count(), 1);
+        let quoted = anyhow::anyhow!("the upstream responded: {}", io::Error::from(Errno::EACCES));
+        assert_eq!(with_remedy(&quoted), quoted.to_string());
         assert!(remedy(Errno::EACCES).contains(&format!("chown -R {}:", Uid::effective())));
         assert!(remedy(Errno::EROFS).contains("TMPDIR"));
         assert_eq!(remedy(Errno::ENOENT).lines().count(), 1);

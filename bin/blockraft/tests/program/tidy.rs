@@ -490,6 +490,34 @@ fn code_behind_a_test_item_is_checked() {
     assert_eq!(shipped_lines(source), [(1, "a".into()), (4, "b".into()), (9, "c".into())]);
 }
 
+/// The files that may inspect the text of an error, because an earlier release or another program has written it.
+const ERROR_ADAPTERS: [&str; 3] = [
+    "crates/node/src/compat/",
+    "crates/fork/src/error.rs",
+    "crates/fork/src/transport/websocket.rs",
+];
+
+#[test]
+fn only_adapters_inspect_error_texts() {
+    let inspects_text = |line: &str| {
+        let operations =
+            [".contains(", ".starts_with(\"", ".ends_with(", ".strip_prefix(", " == \""];
+        let is_inspected = |text| operations.iter().any(|it| line.contains(&format!("{text}{it}")));
+        ["error", "error.to_string()", "message", "message()"].into_iter().any(is_inspected)
+            || [".to_string() == ", "error.to_string() != "].iter().any(|it| line.contains(it))
+    };
+    assert!(inspects_text("if error.message().contains(part) {"));
+    let mut complaints = Vec::new();
+    for file in files_ending(".rs").iter().filter(|file| file.contains("/src/") && !is_test(file)) {
+        if file.starts_with("bench/") || ERROR_ADAPTERS.iter().any(|home| file.starts_with(home)) {
+            continue;
+        }
+        let lines = shipped_lines(&read(file)).into_iter().filter(|(_, line)| inspects_text(line));
+        complaints.extend(lines.map(|(number, _)| format!("{file}:{number}")));
+    }
+    none("match the variant or kind of an error, not its text", complaints);
+}
+
 #[test]
 fn nothing_is_left_for_later_in_the_code() {
     // Spelled in halves, so that this file does not accuse itself.

@@ -31,6 +31,7 @@ use tokio::sync::{broadcast, watch};
 pub(crate) use build::{BlockBuilder, BlockOptions, ParentAccess};
 pub(crate) use contracts::missing_contracts;
 pub(crate) use mode::ChainMode;
+pub(crate) use replay::ReplayError;
 pub(crate) use trie::HeadTrie;
 
 use divergence::Divergence;

@@ -6,10 +6,10 @@ use alloy_consensus::Header;
 use alloy_eips::eip4895::Withdrawal;
 use alloy_primitives::{B256, keccak256};
 use blockraft_api::{ReplayBlock, ReplayRound};
-use blockraft_execution::{BlockInput, ExecutionOptions, execute, execute_share};
+use blockraft_execution::{BlockInput, ExecutionError, ExecutionOptions, execute, execute_share};
 use blockraft_primitives::{
     ChainSpec, ClusterGenesis, MemoryState, NodeId, Settings, SettingsRecord, Transaction,
-    decode_transactions,
+    decode_transactions, limits::REPLAY_BLOCK_BYTES_MAX,
 };
 use blockraft_protocol::{BlockFeedback, BlockSource, BlockWork};
 use blockraft_validation::receipts_root_and_bloom;
@@ -20,6 +20,27 @@ pub(super) const REPLAY_HEIGHT: u64 = 0;
 
 /// Members, each with the indices of transactions that it ran.
 type Parts = Vec<(NodeId, Vec<usize>)>;
+
+/// Why a block was not replayed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReplayError {
+    #[error(
+        "the upload has {expected} bytes, not {got}: a cluster replays for one client at a time"
+    )]
+    Offset { got: usize, expected: usize },
+    #[error("the block and its state have more than {REPLAY_BLOCK_BYTES_MAX} bytes")]
+    TooLarge,
+    #[error("no upload has the hash {0}: a cluster replays for one client at a time")]
+    UnknownUpload(B256),
+    #[error("the upload is no block: {0}")]
+    Decode(#[source] Box<dyn Error + Send + Sync>),
+    #[error("another client's block came in between")]
+    Replaced,
+    #[error(transparent)]
+    Execution(#[from] ExecutionError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
 
 /// A decoded [`ReplayBlock`].
 #[derive(Debug)]
@@ -42,7 +63,7 @@ pub(super) struct DeferredFeedback {
 }
 
 impl StagedBlock {
-    fn decode(rlp: &[u8]) -> Result<Self, Box<dyn Error>> {
+    fn decode(rlp: &[u8]) -> Result<Self, Box<dyn Error + Send + Sync>> {
         let block: ReplayBlock = alloy_rlp::decode_exact(rlp)?;
         let genesis = ClusterGenesis::from_file(&block.genesis[..])?;
         let mut record = SettingsRecord::default();
@@ -65,9 +86,8 @@ impl StagedBlock {
 
 impl BlockBuilder {
     /// Decodes a block's RLP and stages it, replacing the previous block.
-    pub(crate) fn stage(&self, rlp: &[u8]) -> Result<(), String> {
-        let block =
-            StagedBlock::decode(rlp).map_err(|error| format!("the upload is no block: {error}"))?;
+    pub(crate) fn stage(&self, rlp: &[u8]) -> Result<(), ReplayError> {
+        let block = StagedBlock::decode(rlp).map_err(ReplayError::Decode)?;
         *self.staged.lock() = Some(Arc::new(block));
         Ok(())
     }
@@ -84,8 +104,8 @@ impl BlockBuilder {
         hash: B256,
         distributor: &Distributor,
         own_id: NodeId,
-    ) -> Result<(ReplayRound, Parts), String> {
-        let block = self.staged(hash).ok_or("another client's block came in between")?;
+    ) -> Result<(ReplayRound, Parts), ReplayError> {
+        let block = self.staged(hash).ok_or(ReplayError::Replaced)?;
         let StagedBlock { spec, state, header, transactions, withdrawals, .. } = &*block;
         let input = BlockInput { spec, header, transactions, ommers: &[], withdrawals };
         let work = || BlockWork {
@@ -111,9 +131,7 @@ impl BlockBuilder {
             record_writes: true,
             ..self.code_options()
         };
-        let (result, time) = self
-            .on_workers(transactions, || execute(&input, state, options))
-            .map_err(|error| error.to_string())?;
+        let (result, time) = self.on_workers(transactions, || execute(&input, state, options))?;
         let (commit, executed) = (commit.elapsed(), result.block);
 
         let (kept, included) = (result.kept_indices, (0..transactions.len()).collect());

@@ -43,19 +43,27 @@ pub(crate) fn respond_to_status(store: &Store, cluster: &ClusterStatus) -> Respo
     })
 }
 
+/// A member has not shown that it supports the reset of a fork.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "node {} does not respond, or runs a release that cannot reset a fork to another block: start, upgrade or remove it first",
+    node_number(*.0)
+)]
+pub(crate) struct ForkResetUnsupported(NodeId);
+
 /// Refuses to reset a fork to another block unless every member supports that. A member shows it by serving its genesis, which
 /// release 0.2.0 does not. After the first reset no such member remains, because that release cannot read the new genesis.
-pub(crate) async fn check_fork_reset(store: &Store, peers: &Peers) -> Result<(), String> {
+pub(crate) async fn check_fork_reset(
+    store: &Store,
+    peers: &Peers,
+) -> Result<(), ForkResetUnsupported> {
     if store.was_fork_reset() {
         return Ok(());
     }
     for member in peers.others() {
         let genesis = pull::fetch(&peers.transport, member, transfer::Request::Genesis);
         if !matches!(timeout(RESET_CHECK_TIMEOUT, genesis).await, Ok(Ok(_))) {
-            return Err(format!(
-                "node {} does not respond, or runs a release that cannot reset a fork to another block: start, upgrade or remove it first",
-                node_number(member)
-            ));
+            return Err(ForkResetUnsupported(member));
         }
     }
     Ok(())

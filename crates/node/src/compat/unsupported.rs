@@ -3,9 +3,9 @@
 //! Their handshake is the current one. They are recognised by their response to a probe (850412d refuses it, and 86d84a7 omits
 //! the details), or by a request that no later release sends.
 
-use crate::peers::Kind;
+use crate::peers::{Kind, pull::PullError};
 use blockraft_primitives::{NodeId, node_number};
-use blockraft_raft::Plane;
+use blockraft_raft::{Plane, TransportError};
 
 /// The kinds on the data plane that fetched a snapshot file and asked for the read index.
 const RETIRED_KINDS: [u8; 2] = [1, 52];
@@ -29,6 +29,11 @@ pub(crate) fn refusal(member: NodeId) -> String {
          or stop all members and upgrade them together",
         node_number(member)
     )
+}
+
+/// Returns whether a pull failed because the donor's release serves no parts. Such a release reports this only as text.
+pub(crate) fn serves_no_parts(error: &PullError) -> bool {
+    matches!(error, PullError::Transport(TransportError::Refused { message, .. }) if message.starts_with("unknown"))
 }
 
 #[cfg(test)]

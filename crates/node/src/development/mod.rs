@@ -77,10 +77,9 @@ impl DevelopmentService {
     ) -> Result<DevelopmentOutcome, DevelopmentError> {
         if let Some(base) = self.chain.fork() {
             if matches!(command, DevelopmentCommand::Restart(_))
-                && let Err(reason) =
-                    previous::check_fork_reset(&self.chain.store, &self.peers).await
+                && let Err(error) = previous::check_fork_reset(&self.chain.store, &self.peers).await
             {
-                return Ok(DevelopmentOutcome::Refused(reason));
+                return Err(DevelopmentError::Fork(error.into()));
             }
             // Applying the entry must not depend on the upstream.
             let accounts =
@@ -91,7 +90,7 @@ impl DevelopmentService {
                 base.wait_until_logged().await
             };
             if let Err(error) = logged.await {
-                return Ok(DevelopmentOutcome::Refused(error.to_string()));
+                return Err(DevelopmentError::Fork(error.into()));
             }
         }
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);

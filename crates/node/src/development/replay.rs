@@ -1,7 +1,7 @@
 //! Executes a block of another chain on the members, for `blockraft replay`. The member that was asked shares it out as a payload.
 
 use crate::{
-    chain::BlockBuilder,
+    chain::{BlockBuilder, ReplayError},
     peers::{Kind, Malformed, PeerRequest, Peers},
     sharing::distributor::Distributor,
 };
@@ -55,44 +55,35 @@ impl Replayer {
     }
 
     /// Takes a piece of a block's RLP. Offset 0 begins a new block.
-    pub(crate) fn upload(&self, offset: usize, piece: &[u8]) -> Result<(), String> {
+    pub(crate) fn upload(&self, offset: usize, piece: &[u8]) -> Result<(), ReplayError> {
         let mut upload = self.upload.lock();
         if offset == 0 {
             upload.clear();
         }
         if offset != upload.len() {
-            return Err(format!(
-                "the upload has {} bytes, not {offset}: a cluster replays for one client at a time",
-                upload.len()
-            ));
+            return Err(ReplayError::Offset { got: offset, expected: upload.len() });
         }
         if offset + piece.len() > REPLAY_BLOCK_BYTES_MAX {
-            return Err(format!(
-                "the block and its state have more than {REPLAY_BLOCK_BYTES_MAX} bytes"
-            ));
+            return Err(ReplayError::TooLarge);
         }
         upload.extend_from_slice(piece);
         Ok(())
     }
 
     /// Executes the uploaded block once. The first call brings it to every voter.
-    pub(crate) async fn replay(self: Arc<Self>, hash: B256) -> Result<ReplayRound, String> {
+    pub(crate) async fn replay(self: Arc<Self>, hash: B256) -> Result<ReplayRound, ReplayError> {
         let status = self.peers.raft.status().borrow().clone();
         let voters: Vec<_> =
             status.members.iter().filter(|member| member.voter).map(|member| member.id).collect();
         if self.builder.staged(hash).is_none() {
             let request = StageBlock(take(&mut *self.upload.lock()).into());
             if keccak256(&request.0) != hash {
-                return Err(format!(
-                    "no upload has the hash {hash}: a cluster replays for one client at a time"
-                ));
+                return Err(ReplayError::UnknownUpload(hash));
             }
             let others = voters.iter().filter(|voter| **voter != status.id);
             // A member that lacks the block refuses its units, and the others run them.
             let others = join_all(others.map(|voter| self.peers.ask(*voter, &request)));
-            tokio::join!(respond(self.builder.clone(), request.encode()), others)
-                .0
-                .map_err(|error| error.0)?;
+            tokio::join!(stage(self.builder.clone(), request.encode()), others).0?;
         }
         let run = move || {
             let distributor = self.distributor.lock();
@@ -110,15 +101,18 @@ impl Replayer {
                 .collect();
             Ok(round)
         };
-        spawn_blocking(run).await.map_err(|error| error.to_string())?
+        spawn_blocking(run).await?
     }
 }
 
 /// Keeps a block whose units another member will send.
 pub(crate) async fn respond(builder: Arc<BlockBuilder>, rlp: Bytes) -> Result<Bytes, HandlerError> {
-    let staged = spawn_blocking(move || builder.stage(&rlp)).await;
-    staged.map_err(|error| error.to_string()).flatten().map_err(HandlerError)?;
+    stage(builder, rlp).await.map_err(|error| HandlerError(error.to_string()))?;
     Ok(Bytes::new())
+}
+
+async fn stage(builder: Arc<BlockBuilder>, rlp: Bytes) -> Result<(), ReplayError> {
+    spawn_blocking(move || builder.stage(&rlp)).await?
 }
 
 #[cfg(test)]

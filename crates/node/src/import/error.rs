@@ -97,7 +97,7 @@ pub enum ImportError {
     Trie(#[from] Box<NodeError>),
     /// A thread could not be started.
     #[error("cannot start a thread: {0}")]
-    Thread(std::io::Error),
+    Thread(#[source] std::io::Error),
 }
 
 /// The block and reason that ended an import before the end of its file.

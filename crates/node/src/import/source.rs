@@ -21,7 +21,7 @@ pub struct RawBlock {
 pub enum SourceError {
     /// An I/O error.
     #[error("cannot read: {0}")]
-    Io(io::Error),
+    Io(#[from] io::Error),
     /// The file ends within a block.
     #[error("the file ends within the record that begins at byte {offset}")]
     Truncated {
@@ -61,12 +61,6 @@ pub enum SourceError {
         /// A description of the problem.
         problem: String,
     },
-}
-
-impl From<io::Error> for SourceError {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
-    }
 }
 
 /// Streams the blocks of a chain file without retaining them.

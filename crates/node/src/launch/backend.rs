@@ -11,8 +11,9 @@ use crate::{
 };
 use alloy_primitives::{Address, B256, U256};
 use blockraft_api::{
-    Backend, BadBlocks, ClusterReport, DevelopmentBackend, DevelopmentError, Disagreement,
-    ExecutionWitness, FollowBackend, ForkOpener, ProofError, RpcContext, TxTimeline, async_trait,
+    Backend, BackendError, BadBlocks, ClusterReport, DevelopmentBackend, DevelopmentError,
+    Disagreement, ExecutionWitness, FollowBackend, ForkOpener, ProofError, RpcContext, TxTimeline,
+    async_trait,
 };
 use blockraft_fork::Base;
 use blockraft_primitives::{
@@ -131,11 +132,8 @@ impl Backend for NodeBackend {
         self.reporter.timelines(transaction).await
     }
 
-    async fn read_barrier(&self) -> Result<(), String> {
-        self.peers
-            .read_barrier(Instant::now() + BARRIER_WAIT)
-            .await
-            .map_err(|error| error.to_string())
+    async fn read_barrier(&self) -> Result<(), BackendError> {
+        Ok(self.peers.read_barrier(Instant::now() + BARRIER_WAIT).await?)
     }
 
     fn has_unapplied_entries(&self) -> bool {
@@ -191,12 +189,12 @@ impl DevelopmentBackend for Development {
         *self.chain.next_base.lock() = base;
     }
 
-    fn upload_replay(&self, offset: usize, piece: &[u8]) -> Result<(), String> {
-        self.replayer.upload(offset, piece)
+    fn upload_replay(&self, offset: usize, piece: &[u8]) -> Result<(), BackendError> {
+        Ok(self.replayer.upload(offset, piece)?)
     }
 
-    async fn replay(&self, hash: B256) -> Result<blockraft_api::ReplayRound, String> {
-        self.replayer.clone().replay(hash).await
+    async fn replay(&self, hash: B256) -> Result<blockraft_api::ReplayRound, BackendError> {
+        Ok(self.replayer.clone().replay(hash).await?)
     }
 
     fn timing(&self) -> BlockTiming {

@@ -11,14 +11,14 @@ use crate::{
     NodeConfig,
     chain::{Chain, ChainMode},
     development::DevelopmentService,
-    error::NodeError,
+    error::{CommandError, NodeError},
     follow::Sources,
     observe::telemetry,
 };
 use blockraft_api::ClusterStatus;
 use blockraft_primitives::{DevelopmentCommand, DevelopmentOutcome, NodeId, node_number};
 use blockraft_raft::{RaftNode, Spawner};
-use blockraft_rpc::{Drain, MemberCalls, RunningRpc};
+use blockraft_rpc::{Drain, RunningRpc};
 use blockraft_storage::Store;
 use futures::future::BoxFuture;
 use raft::Consensus;
@@ -141,9 +141,9 @@ impl Node {
         self.rpc.admit_clients();
     }
 
-    /// The methods that clients have.
-    pub fn calls(&self) -> MemberCalls {
-        self.rpc.member_calls()
+    /// Returns the block time that is in effect, in milliseconds.
+    pub fn block_time_ms(&self) -> u64 {
+        self.chain.timing().block_time_ms
     }
 
     /// Returns a handle that saves and loads the state of a development chain.
@@ -151,11 +151,11 @@ impl Node {
         self.rpc.saved_states()
     }
 
-    /// Carries out a command of a development chain. The error is a text for people.
-    pub async fn develop(&self, command: DevelopmentCommand) -> Result<(), String> {
-        let service = self.development.clone().ok_or("this chain is not for development")?;
-        match service.carry_out(command).await.map_err(|error| error.to_string())? {
-            DevelopmentOutcome::Refused(reason) => Err(reason),
+    /// Carries out a command of a development chain.
+    pub async fn develop(&self, command: DevelopmentCommand) -> Result<(), CommandError> {
+        let service = self.development.clone().ok_or(CommandError::NotDevelopment)?;
+        match service.carry_out(command).await? {
+            DevelopmentOutcome::Refused(reason) => Err(CommandError::Refused(reason)),
             _ => Ok(()),
         }
     }

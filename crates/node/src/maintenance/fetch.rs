@@ -5,6 +5,7 @@ use super::{
     rebuild::{repair_with, roll_forward},
 };
 use crate::{
+    compat::unsupported,
     error::NodeError,
     peers::pull::{self, PeerSource},
 };
@@ -48,7 +49,7 @@ pub fn repair_from_peer(
         }
         transport.set_address(id, &peer.address);
         let probe = runtime.block_on(pull::fetch(&transport, id, Request::Summary));
-        if probe.is_err_and(|error| error.is_earlier_release()) {
+        if probe.is_err_and(|error| unsupported::serves_no_parts(&error)) {
             return Err(failed("its release is too old to serve the state: upgrade it".to_owned()));
         }
         let mut source = PeerSource::new(transport.clone(), id, spawner.stop.clone());

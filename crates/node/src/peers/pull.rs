@@ -34,13 +34,6 @@ pub(crate) enum PullError {
     Malformed(String),
 }
 
-impl PullError {
-    /// Whether the member runs a release that serves no parts.
-    pub(crate) fn is_earlier_release(&self) -> bool {
-        matches!(self, Self::Transport(TransportError::Refused { message, .. }) if message.starts_with("unknown"))
-    }
-}
-
 /// The response with the chunk of `part` at `offset`, and whether more follows.
 pub(crate) fn chunk(part: &[u8], offset: u64) -> (Bytes, bool) {
     let rest = part.get(offset as usize..).unwrap_or_default();

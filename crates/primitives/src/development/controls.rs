@@ -124,6 +124,22 @@ impl Default for Controls {
     }
 }
 
+/// Why a [`Control`] is invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ControlError {
+    /// The next block would be older than its parent.
+    #[error("timestamp {timestamp} is lower than previous block's timestamp {last}")]
+    TimestampTooLow {
+        /// The requested timestamp.
+        timestamp: u64,
+        /// The parent's timestamp.
+        last: u64,
+    },
+    /// London is not active.
+    #[error("blocks have no base fee before London")]
+    NoBaseFee,
+}
+
 impl Controls {
     /// Returns the controls after a change on top of block `head`, or the reason why the change is invalid.
     pub fn with(
@@ -132,7 +148,7 @@ impl Controls {
         head: &Header,
         now_ms: u64,
         rules: ChainRules,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ControlError> {
         let mut new = self.clone();
         let last = self.next.parent_timestamp.unwrap_or(head.timestamp);
         match *control {
@@ -151,9 +167,7 @@ impl Controls {
             }
             Control::NextTimestamp(timestamp) => {
                 if timestamp < last {
-                    return Err(format!(
-                        "timestamp {timestamp} is lower than previous block's timestamp {last}"
-                    ));
+                    return Err(ControlError::TimestampTooLow { timestamp, last });
                 }
                 new.next.timestamp = Some(timestamp);
                 new.set_clock(timestamp, now_ms);
@@ -169,7 +183,7 @@ impl Controls {
             }
             Control::NextBaseFee(base_fee) => {
                 if head.base_fee_per_gas.is_none() {
-                    return Err("blocks have no base fee before London".to_owned());
+                    return Err(ControlError::NoBaseFee);
                 }
                 new.next.base_fee = Some(base_fee);
             }
@@ -357,7 +371,7 @@ mod tests {
         let late =
             with(&[]).with(&Control::NextTimestamp(899), &head(900), NOW_MS, ChainRules::default());
         let text = "timestamp 899 is lower than previous block's timestamp 900";
-        assert_eq!(late, Err(text.to_owned()));
+        assert_eq!(late.unwrap_err().to_string(), text);
         // No number is too large.
         with(&[Control::IncreaseTime(u64::MAX), Control::Time(u64::MAX)])
             .with_requested_blocks(u64::MAX, None);

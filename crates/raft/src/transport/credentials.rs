@@ -232,9 +232,19 @@ impl Credentials {
     }
 }
 
+/// An I/O error with the file that it concerns.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {source}", path.display())]
+struct UnreadableFile {
+    path: PathBuf,
+    source: io::Error,
+}
+
 /// Reads a PEM file. Concatenated files may have a byte-order mark before each part.
 fn read_pem(path: &Path) -> io::Result<String> {
-    let bytes = fs::read(path).map_err(|error| unusable(path, &error))?;
+    let bytes = fs::read(path).map_err(|source| {
+        io::Error::new(source.kind(), UnreadableFile { path: path.to_owned(), source })
+    })?;
     let text =
         decode_text(&bytes).map_err(|error| unusable(path, &format!("no PEM file: {error}")))?;
     Ok(text.replace('\u{feff}', ""))

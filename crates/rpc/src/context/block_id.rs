@@ -6,7 +6,7 @@
 
 use crate::{
     context::{api::Api, fork::in_trial},
-    error::{RpcError, RpcResult},
+    error::{ErrorKind, RpcError, RpcResult},
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::{BlockId, BlockNumberOrTag};
@@ -100,7 +100,8 @@ impl Api {
     pub(crate) fn state(&self, id: BlockId) -> RpcResult<BlockState> {
         let Some(header) = self.header(id)? else {
             return Err(match id {
-                BlockId::Hash(_) => RpcError::server("header for hash not found"),
+                BlockId::Hash(_) => RpcError::server("header for hash not found")
+                    .with_kind(ErrorKind::UnknownBlockHash),
                 BlockId::Number(BlockNumberOrTag::Number(number))
                     if self.rules.missing_block_names_head =>
                 {

@@ -26,7 +26,7 @@ impl Wallet {
 
     pub(crate) fn signer(&self, address: Address) -> RpcResult<&PrivateKeySigner> {
         let signer = self.signers.iter().find(|signer| signer.address() == address);
-        signer.ok_or_else(|| RpcError::server("unknown account"))
+        signer.ok_or_else(RpcError::unknown_account)
     }
 
     /// Signs a message with the prefix that keeps it from being a transaction (EIP-191).

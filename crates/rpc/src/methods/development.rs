@@ -16,7 +16,7 @@ pub(super) use node::node_info;
 
 use crate::{
     context::{api::Api, convert},
-    error::{RpcError, RpcResult, UNAVAILABLE},
+    error::{ErrorKind, RpcError, RpcResult, UNAVAILABLE},
     methods::{
         eth::state::parse_slot,
         module::{Module, Names, Run},
@@ -158,7 +158,10 @@ fn register_blocks(module: &mut Module) {
     module.add_async("debug_setHead", |api, (Quantity(number),): (Quantity,)| async move {
         let unwind = async {
             // A follower may lack the last blocks.
-            api.backend.read_barrier().await.map_err(|text| RpcError::new(UNAVAILABLE, text))?;
+            api.backend
+                .read_barrier()
+                .await
+                .map_err(|error| RpcError::new(UNAVAILABLE, error.to_string()))?;
             let depth = api.store.head_number().checked_sub(number);
             let depth =
                 depth.ok_or_else(|| RpcError::server("not allowed to rewind to a future block"))?;
@@ -260,8 +263,13 @@ fn register_pool(module: &mut Module) {
 impl Api {
     /// Has the cluster carry out a command; this node has applied it when this returns.
     pub(super) async fn develop(&self, command: Command) -> RpcResult<Outcome> {
+        // Members exchange refusals as text, so the kind follows from the command: a timestamp is refused for one reason only.
+        let kind = match command {
+            Command::Set(Control::NextTimestamp(time)) => ErrorKind::TimestampTooLow(time),
+            _ => ErrorKind::Other,
+        };
         match self.development()?.carry_out(command).await {
-            Ok(Outcome::Refused(reason)) => Err(RpcError::invalid_params(reason)),
+            Ok(Outcome::Refused(reason)) => Err(RpcError::invalid_params(reason).with_kind(kind)),
             Ok(outcome) => Ok(outcome),
             Err(error) => Err(error.into()),
         }
@@ -366,7 +374,7 @@ pub(super) async fn mine_at_intervals(api: Arc<Api>, params: MineParams) -> RpcR
 
 /// Replaces the timeout of a request for blocks with its cause, if the next block cannot be built.
 async fn explain_standstill(api: Arc<Api>, error: RpcError) -> RpcError {
-    if error.to_string() != DevelopmentError::Behind.to_string() {
+    if *error.kind() != ErrorKind::NotApplied {
         return error;
     }
     match api.workers.clone().read(move || api.pending_block()).await {
@@ -514,7 +522,16 @@ fn outcome_error(outcome: &Outcome) -> RpcError {
 
 impl From<DevelopmentError> for RpcError {
     fn from(error: DevelopmentError) -> Self {
-        Self::new(UNAVAILABLE, error.to_string())
+        let text = error.to_string();
+        match error {
+            DevelopmentError::NoLeader | DevelopmentError::OutcomeUnknown => {
+                Self::new(UNAVAILABLE, text)
+            }
+            DevelopmentError::Behind => {
+                Self::new(UNAVAILABLE, text).with_kind(ErrorKind::NotApplied)
+            }
+            DevelopmentError::Fork(_) => Self::invalid_params(text),
+        }
     }
 }
 

@@ -184,7 +184,7 @@ impl Module {
         let api = self.api.clone();
         let callback = MethodCallback::Async(Arc::new(move |id, params, _, bytes_max, _| {
             handler(api.clone(), &params, Responder::new(id.clone(), bytes_max))
-                .unwrap_or_else(|error| ready(MethodResponse::error(id, error)).boxed())
+                .unwrap_or_else(|error| ready(error.into_response(id)).boxed())
         }));
         self.insert(names, &callback);
     }
@@ -211,7 +211,7 @@ impl Method {
                 self.clone().call_on_worker(params.clone(), responder, Some(trial), false)
             };
             let response = Box::pin(fork::repeat((&base, Trial::new(&base)), run)).await;
-            return response.unwrap_or_else(|error| MethodResponse::error(id, error));
+            return response.unwrap_or_else(|error| error.into_response(id));
         }
         let is_short = match run {
             Run::Inline | Run::ShortRead => true,
@@ -233,7 +233,7 @@ impl Method {
         }
         let id = responder.id.clone();
         let response = Box::pin(self.call_on_worker(params, responder, None, is_short)).await;
-        response.unwrap_or_else(|error| MethodResponse::error(id, error))
+        response.unwrap_or_else(|error| error.into_response(id))
     }
 
     async fn call_on_worker(
@@ -284,7 +284,7 @@ impl<'a> Responder<'a> {
     }
 
     fn error(&self, error: RpcError) -> MethodResponse {
-        MethodResponse::error(self.id.clone(), error)
+        error.into_response(self.id.clone())
     }
 
     /// Replaces jsonrpsee's error for an oversized response with geth's.

@@ -133,6 +133,7 @@ where
     }
     let ran = ran?.map_err(|invalid| {
         RpcError::server(format!("tracing failed: {}", simulation.invalid_text(&invalid, tx)))
+            .with_kind(&invalid)
     })?;
     Ok((tracer, ran))
 }

@@ -3,7 +3,7 @@
 
 use crate::{
     context::{api::Api, workers::CancelToken},
-    error::{RpcError, RpcResult},
+    error::{ErrorKind, RpcError, RpcResult},
     methods::{
         eth::{
             estimate::estimate_gas,
@@ -103,14 +103,14 @@ impl Api {
 /// Rejects a transaction that was already sent. A cluster would return its hash, but replay tests expect an error.
 pub(super) fn refuse_known(api: &Api, hash: &B256) -> RpcResult<()> {
     if api.pool.read().by_hash(hash).is_some() {
-        return Err(RpcError::server("already known"));
+        return Err(RpcError::server("already known").with_kind(ErrorKind::AlreadyKnown));
     }
     let Some((block, index)) = api.locate(hash)? else { return Ok(()) };
     // After `anvil_setNonce` has lowered the sender's nonce, the transaction is valid again.
     let tx = &block.transactions[index];
     let sender = api.store.view(api.store.head_number())?.account(tx.signer())?;
     match tx.nonce() < sender.unwrap_or_default().nonce {
-        true => Err(RpcError::server("nonce too low")),
+        true => Err(RpcError::server("nonce too low").with_kind(ErrorKind::NonceTooLow)),
         false => Ok(()),
     }
 }

@@ -2,11 +2,11 @@
 
 use crate::{
     context::api::Api,
-    error::{RpcError, UNAVAILABLE},
+    error::{RpcError, RpcResult, UNAVAILABLE},
 };
 use blockraft_primitives::limits::RPC_BLOCK_WAIT_MS;
 use http::{HeaderMap, HeaderName, HeaderValue};
-use std::time::Duration;
+use std::{fmt::Display, time::Duration};
 
 /// How recent the state must be for a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -44,10 +44,10 @@ impl Freshness {
     }
 
     /// Waits until this member's state is fresh enough, or returns the reason why it is not.
-    pub(crate) async fn reach(self, api: &Api) -> Result<(), String> {
+    pub(crate) async fn reach(self, api: &Api) -> RpcResult<()> {
         let reached = async {
             if self.linearizable {
-                api.backend.read_barrier().await?;
+                api.backend.read_barrier().await.map_err(stale_state_error)?;
             }
             if let Some(number) = self.min_block {
                 let mut heads = api.heads.subscribe();
@@ -60,7 +60,10 @@ impl Freshness {
         };
         match tokio::time::timeout(Duration::from_millis(RPC_BLOCK_WAIT_MS), reached).await {
             Ok(reached) => reached,
-            Err(_) => Err(format!("this node is still at block {}", api.store.head_number())),
+            Err(_) => Err(stale_state_error(format!(
+                "this node is still at block {}",
+                api.store.head_number()
+            ))),
         }
     }
 }
@@ -73,6 +76,6 @@ fn number(text: &str) -> Option<u64> {
 }
 
 /// Returns the error for a request that demands a newer state than this member has.
-pub(crate) fn stale_state_error(reason: &str) -> RpcError {
+fn stale_state_error(reason: impl Display) -> RpcError {
     RpcError::new(UNAVAILABLE, format!("the state is not new enough: {reason}"))
 }

@@ -4,7 +4,7 @@ use super::{
     auth::TokenCheck,
     body::{BodyError, HttpRequest, RequestText},
     filter::HttpFilter,
-    freshness::{Freshness, stale_state_error},
+    freshness::Freshness,
     placement::{Placed, Placement},
     stream::{Socket, Stream},
     tls::Tls,
@@ -271,8 +271,8 @@ async fn answer_calls(
     };
     if freshness != Freshness::default() {
         let _busy = connection.begin_call();
-        if let Err(reason) = Box::pin(freshness.reach(&port.filter.api)).await {
-            return failure(StatusCode::SERVICE_UNAVAILABLE, stale_state_error(&reason));
+        if let Err(error) = Box::pin(freshness.reach(&port.filter.api)).await {
+            return failure(StatusCode::SERVICE_UNAVAILABLE, error);
         }
     }
     if is_upgrade_request(&request) {

@@ -242,7 +242,7 @@ impl Backend for Stub {
         timeline(hash).into_iter().collect()
     }
 
-    async fn read_barrier(&self) -> Result<(), String> {
+    async fn read_barrier(&self) -> Result<(), blockraft_api::BackendError> {
         Ok(())
     }
 

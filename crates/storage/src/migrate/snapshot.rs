@@ -63,7 +63,7 @@ pub(crate) fn verify(mut input: impl Read, path: &Path) -> Result<ChainMeta, Sto
     let mut buffer = Vec::new();
     let mut fill = |buffer: &mut Vec<u8>| {
         let read = input.by_ref().take(2 * u64::from(HEADER_BYTES_MAX)).read_to_end(buffer);
-        read.map_err(|error| unreadable(path, &error))
+        read.map_err(|error| unreadable(path, error))
     };
     fill(&mut buffer)?;
     let header = buffer.get(MAGIC.len()..).and_then(|rest| {

@@ -7,7 +7,7 @@ use alloy_consensus::{EMPTY_OMMER_ROOT_HASH, Header};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{B256, Bytes};
 use alloy_rpc_types_eth::Block;
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use blockraft_fork::WitnessState;
 use blockraft_primitives::{ChainSpec, Transaction, transactions_root};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -286,10 +286,7 @@ fn files_above(folder: &Path, fits: impl Fn(&str) -> bool) -> anyhow::Result<Vec
 
 /// Reads a JSON file. If it holds a JSON-RPC response, returns the response's result.
 pub(super) fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
-    let text = match text_file::read(path) {
-        Ok(text) => text,
-        Err(error) => bail!("{}: {error}", path.display()),
-    };
+    let text = text_file::read(path).with_context(|| path.display().to_string())?;
     let mut json = text.as_str();
     if let Ok(Envelope { result, error, .. }) = serde_json::from_str(json) {
         let error = || {

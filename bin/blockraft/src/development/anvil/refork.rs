@@ -7,7 +7,7 @@ use crate::{
     development::fork::Fork,
 };
 use anyhow::{Context, ensure};
-use blockraft_api::{ForkOpener, ForkTarget, async_trait};
+use blockraft_api::{BackendError, ForkOpener, ForkTarget, async_trait};
 use blockraft_fork::{Base, EndpointUrl, Upstream};
 use std::{net::SocketAddr, sync::Arc};
 
@@ -65,11 +65,11 @@ impl ForkOpener for Opener {
         &self,
         target: Option<ForkTarget>,
         present: Option<Base>,
-    ) -> Result<(String, Option<Base>), String> {
-        self.chain(target, present).await.map_err(|error| format!("{error:#}"))
+    ) -> Result<(String, Option<Base>), BackendError> {
+        self.chain(target, present).await.map_err(Into::into)
     }
 
-    fn upstream(&self, url: &str) -> Result<Arc<Upstream>, String> {
-        self.connect(url).map_err(|error| format!("{error:#}"))
+    fn upstream(&self, url: &str) -> Result<Arc<Upstream>, BackendError> {
+        self.connect(url).map_err(Into::into)
     }
 }

@@ -9,7 +9,7 @@ use crate::{
 use alloy_eips::eip7702::constants::EIP7702_DELEGATION_DESIGNATOR;
 use alloy_genesis::ChainConfig;
 use anyhow::{Context, ensure};
-use blockraft_api::{ForkOpener, ForkTarget, async_trait};
+use blockraft_api::{BackendError, ForkOpener, ForkTarget, async_trait};
 use blockraft_fork::{Base, OriginBlock, Upstream};
 use blockraft_primitives::{ClusterGenesis, ClusterOptions, ForkedBlock};
 use std::sync::Arc;
@@ -93,13 +93,12 @@ impl ForkOpener for Reset {
         &self,
         target: Option<ForkTarget>,
         present: Option<Base>,
-    ) -> Result<(String, Option<Base>), String> {
-        let (genesis, base) =
-            self.chain(target, present).await.map_err(|error| format!("{error:#}"))?;
+    ) -> Result<(String, Option<Base>), BackendError> {
+        let (genesis, base) = self.chain(target, present).await?;
         Ok((genesis, Some(base)))
     }
 
-    fn upstream(&self, _: &str) -> Result<Arc<Upstream>, String> {
-        Err(KEEPS_UPSTREAM.to_owned())
+    fn upstream(&self, _: &str) -> Result<Arc<Upstream>, BackendError> {
+        Err(KEEPS_UPSTREAM.into())
     }
 }

@@ -56,9 +56,9 @@ fn call_bundle(api: &Api, (bundle,): (Bundle,), cancel: &CancelToken) -> RpcResu
         let tx = decode_transaction(raw)?;
         let env: TxEnv = tx.as_ref().to_tx_env();
         let before = simulation.account(header.beneficiary)?.balance;
-        let result = simulation
-            .commit(env.clone())?
-            .map_err(|invalid| RpcError::server(simulation.invalid_text(&invalid, &env)))?;
+        let result = simulation.commit(env.clone())?.map_err(|invalid| {
+            RpcError::server(simulation.invalid_text(&invalid, &env)).with_kind(&invalid)
+        })?;
         let tip = tx.effective_tip_per_gas(header.base_fee_per_gas.unwrap_or(0)).unwrap_or(0);
         let gas = result.tx_gas_used();
         let received = simulation.account(header.beneficiary)?.balance.saturating_sub(before);

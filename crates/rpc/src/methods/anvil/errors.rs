@@ -1,113 +1,98 @@
-//! anvil's codes and texts for geth's errors. Test suites compare them.
+//! anvil's codes and texts for each kind of error. Test suites compare them.
 
-use crate::error::{INSUFFICIENT_FUNDS, INTERNAL, INVALID_PARAMS, NONCE_TOO_LOW, REVERT, SERVER};
-use alloy_primitives::{Bytes, hex};
+use crate::error::{ErrorKind, INVALID_PARAMS, RESOURCE_NOT_FOUND, REVERT, RpcError, SERVER};
+use alloy_consensus::TxType;
+use alloy_primitives::hex;
 use alloy_sol_types::{Panic, Revert, SolError, SolValue};
-use jsonrpsee::types::{ErrorObject, ErrorObjectOwned};
+use revm::context::result::HaltReason;
 
 /// EIP-1474: the transaction is rejected.
 pub(super) const REJECTED: i32 = -32003;
 
-/// A part of geth's text, and anvil's code and text. The first row that matches counts.
-const ERRORS: &[(&str, i32, &str)] = &[
-    ("insufficient funds", REJECTED, "Insufficient funds for gas * price + value"),
-    ("nonce too low", REJECTED, "nonce too low"),
-    ("nonce too high", REJECTED, "Nonce too high"),
-    ("nonce has max value", REJECTED, "nonce has max value"),
-    ("already known", REJECTED, "transaction already imported"),
-    ("replacement transaction underpriced", REJECTED, "replacement transaction underpriced"),
-    ("less than block base fee", REJECTED, "max fee per gas less than block base fee"),
-    (
-        "higher than max fee per gas",
-        REJECTED,
-        "max priority fee per gas higher than max fee per gas",
-    ),
-    ("invalid chain id for signer", REJECTED, "invalid chain id for signer"),
-    ("err: max initcode size exceeded", REJECTED, "max initcode size exceeded"),
-    ("max initcode size exceeded:", REJECTED, "max initcode size exceeded"),
-    (
-        "intrinsic gas too low: have",
-        SERVER,
-        "intrinsic gas too high -- CallGasCostMoreThanGasLimit",
-    ),
-    ("floor data gas cost: have", SERVER, "intrinsic gas too high -- GasFloorMoreThanGasLimit"),
-    ("intrinsic gas too low", SERVER, "intrinsic gas too low"),
-    (
-        "exceeds block gas limit",
-        SERVER,
-        "intrinsic gas too high -- tx.gas_limit > env.block.gas_limit",
-    ),
-    (
-        "gas limit too high",
-        SERVER,
-        "intrinsic gas too high -- tx.gas_limit > env.cfg.tx_gas_limit_cap",
-    ),
-    (
-        "not yet in Berlin",
-        INVALID_PARAMS,
-        "Access list received but is not supported by the current hardfork.\n\nYou can use it by running anvil with '--hardfork berlin' or later.",
-    ),
-    (
-        "not yet in London",
-        INVALID_PARAMS,
-        "EIP-1559 style fee params (maxFeePerGas or maxPriorityFeePerGas) received but they are not supported by the current hardfork.\n\nYou can use them by running anvil with '--hardfork london' or later.",
-    ),
-    (
-        "not yet in Cancun",
-        INVALID_PARAMS,
-        "EIP-4844 fields received but is not supported by the current hardfork.\n\nYou can use it by running anvil with '--hardfork cancun' or later.",
-    ),
-    (
-        "not yet in Prague",
-        INVALID_PARAMS,
-        "EIP-7702 fields received but is not supported by the current hardfork.\n\nYou can use it by running anvil with '--hardfork prague' or later.",
-    ),
-    ("unknown account", INVALID_PARAMS, "No Signer available"),
-    ("rlp: ", INVALID_PARAMS, "Failed to decode transaction"),
-    ("typed transaction too short", INVALID_PARAMS, "Failed to decode transaction"),
-    ("missing sidecar", INVALID_PARAMS, "Failed to decode transaction"),
-    ("header for hash not found", -32001, "Resource not found"),
-    ("out of gas", INTERNAL, "EVM error OutOfGas"),
-    ("invalid opcode", INTERNAL, "EVM error InvalidFEOpcode"),
-    ("invalid jump destination", INTERNAL, "EVM error InvalidJump"),
-    ("stack underflow", INTERNAL, "EVM error StackUnderflow"),
-    ("stack limit reached", INTERNAL, "EVM error StackOverflow"),
-    ("return data out of bounds", INTERNAL, "EVM error OutOfOffset"),
-    ("contract address collision", INTERNAL, "EVM error CreateCollision"),
-    ("max code size exceeded", INTERNAL, "EVM error CreateContractSizeLimit"),
-    ("must not begin with 0xef", INTERNAL, "EVM error CreateContractStartingWithEF"),
-    ("write protection", INTERNAL, "EVM error StateChangeDuringStaticCall"),
-];
-
-/// Returns anvil's form of an error, or the error itself where anvil has none.
-pub(super) fn translate(error: ErrorObjectOwned) -> ErrorObjectOwned {
-    let plain = |code, text: String| ErrorObject::owned(code, text, None::<()>);
-    let output = error.data().and_then(|data| serde_json::from_str::<Bytes>(data.get()).ok());
-    match (error.code(), output) {
-        (REVERT, Some(output)) => {
-            let reason = revert_reason(&output).map(|reason| format!(": {reason}"));
+/// Returns anvil's error for a cause; `None` where geth's is used.
+pub(super) fn render(kind: &ErrorKind) -> Option<RpcError> {
+    let (code, text) = match kind {
+        ErrorKind::Other | ErrorKind::NotApplied | ErrorKind::InactiveType(TxType::Legacy) => {
+            return None;
+        }
+        ErrorKind::Revert(output) => {
+            let reason = revert_reason(output).map(|reason| format!(": {reason}"));
             let text = format!("execution reverted{}", reason.unwrap_or_default());
-            ErrorObject::owned(REVERT, text, Some(output))
+            return Some(RpcError::new(REVERT, text).with_data(output));
         }
-        // The range is that of the codes which `eth_simulateV1` gives to the same faults.
-        (SERVER | INSUFFICIENT_FUNDS..=NONCE_TOO_LOW, _) => {
-            match ERRORS.iter().find(|(part, ..)| error.message().contains(part)) {
-                Some((_, code, text)) => plain(*code, (*text).to_owned()),
-                None => error,
-            }
+        ErrorKind::Halt(reason) => {
+            return Some(RpcError::internal(format!("EVM error {}", halt_name(reason)?)));
         }
-        (INVALID_PARAMS, _) => {
-            let late = error.message().strip_prefix("timestamp ");
-            match late.and_then(|rest| rest.split_once(" is lower than")) {
-                Some((time, _)) => plain(
-                    INVALID_PARAMS,
-                    format!("Timestamp error: {time} is lower than previous block's timestamp"),
-                ),
-                None => error,
-            }
+        ErrorKind::TimestampTooLow(time) => {
+            let text = format!("Timestamp error: {time} is lower than previous block's timestamp");
+            return Some(RpcError::invalid_params(text));
         }
-        _ => error,
-    }
+        ErrorKind::InsufficientFunds => (REJECTED, "Insufficient funds for gas * price + value"),
+        ErrorKind::NonceTooLow => (REJECTED, "nonce too low"),
+        ErrorKind::NonceTooHigh => (REJECTED, "Nonce too high"),
+        ErrorKind::NonceOverflow => (REJECTED, "nonce has max value"),
+        ErrorKind::AlreadyKnown => (REJECTED, "transaction already imported"),
+        ErrorKind::ReplacementUnderpriced => (REJECTED, "replacement transaction underpriced"),
+        ErrorKind::FeeCapBelowBaseFee => (REJECTED, "max fee per gas less than block base fee"),
+        ErrorKind::TipAboveFeeCap => {
+            (REJECTED, "max priority fee per gas higher than max fee per gas")
+        }
+        ErrorKind::WrongChainId => (REJECTED, "invalid chain id for signer"),
+        ErrorKind::InitCodeTooLarge => (REJECTED, "max initcode size exceeded"),
+        ErrorKind::CallGasBelowIntrinsic => {
+            (SERVER, "intrinsic gas too high -- CallGasCostMoreThanGasLimit")
+        }
+        ErrorKind::CallGasBelowFloor => {
+            (SERVER, "intrinsic gas too high -- GasFloorMoreThanGasLimit")
+        }
+        ErrorKind::TxGasBelowIntrinsic => (SERVER, "intrinsic gas too low"),
+        ErrorKind::GasAboveBlockLimit => {
+            (SERVER, "intrinsic gas too high -- tx.gas_limit > env.block.gas_limit")
+        }
+        ErrorKind::GasAboveTxCap => {
+            (SERVER, "intrinsic gas too high -- tx.gas_limit > env.cfg.tx_gas_limit_cap")
+        }
+        ErrorKind::InactiveType(TxType::Eip2930) => (
+            INVALID_PARAMS,
+            "Access list received but is not supported by the current hardfork.\n\nYou can use it by running anvil with '--hardfork berlin' or later.",
+        ),
+        ErrorKind::InactiveType(TxType::Eip1559) => (
+            INVALID_PARAMS,
+            "EIP-1559 style fee params (maxFeePerGas or maxPriorityFeePerGas) received but they are not supported by the current hardfork.\n\nYou can use them by running anvil with '--hardfork london' or later.",
+        ),
+        ErrorKind::InactiveType(TxType::Eip4844) => (
+            INVALID_PARAMS,
+            "EIP-4844 fields received but is not supported by the current hardfork.\n\nYou can use it by running anvil with '--hardfork cancun' or later.",
+        ),
+        ErrorKind::InactiveType(TxType::Eip7702) => (
+            INVALID_PARAMS,
+            "EIP-7702 fields received but is not supported by the current hardfork.\n\nYou can use it by running anvil with '--hardfork prague' or later.",
+        ),
+        ErrorKind::UnknownSigner => (INVALID_PARAMS, "No Signer available"),
+        ErrorKind::Undecodable => (INVALID_PARAMS, "Failed to decode transaction"),
+        ErrorKind::UnknownBlockHash => (RESOURCE_NOT_FOUND, "Resource not found"),
+    };
+    Some(RpcError::new(code, text))
+}
+
+fn halt_name(reason: &HaltReason) -> Option<&'static str> {
+    Some(match reason {
+        HaltReason::OutOfGas(_) => "OutOfGas",
+        HaltReason::OpcodeNotFound | HaltReason::InvalidFEOpcode | HaltReason::NotActivated => {
+            "InvalidFEOpcode"
+        }
+        HaltReason::InvalidJump => "InvalidJump",
+        HaltReason::StackUnderflow => "StackUnderflow",
+        HaltReason::StackOverflow => "StackOverflow",
+        HaltReason::OutOfOffset => "OutOfOffset",
+        HaltReason::CreateCollision => "CreateCollision",
+        HaltReason::CreateContractSizeLimit => "CreateContractSizeLimit",
+        HaltReason::CreateContractStartingWithEF => "CreateContractStartingWithEF",
+        HaltReason::StateChangeDuringStaticCall | HaltReason::CallNotAllowedInsideStatic => {
+            "StateChangeDuringStaticCall"
+        }
+        _ => return None,
+    })
 }
 
 /// Decodes the output of a revert as anvil does; `None` if there is none.

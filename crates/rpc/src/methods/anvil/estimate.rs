@@ -6,7 +6,7 @@ use crate::{
     error::{RpcError, RpcResult},
     methods::eth::{
         self,
-        evm::{CallParams, Simulation, fee_cap, halt_text},
+        evm::{CallParams, Simulation, fee_cap, halt_error},
     },
 };
 use alloy_eips::BlockId;
@@ -61,10 +61,12 @@ pub(super) fn estimate_gas(api: &Api, params: CallParams, cancel: &CancelToken) 
             | InvalidTransaction::GasFloorMoreThanGasLimit { .. },
         ) => return Err(out_of_gas()),
         Ok(ExecutionResult::Halt { reason, .. }) => {
-            return Err(RpcError::server(halt_text(&reason)));
+            return Err(halt_error(&reason));
         }
         Err(invalid) => {
-            return Err(RpcError::server(simulation.invalid_text(&invalid, &tx)));
+            return Err(
+                RpcError::server(simulation.invalid_text(&invalid, &tx)).with_kind(&invalid)
+            );
         }
     };
     // Most transactions need what they spend, or a little more for the gas that calls hold back (EIP-150).
@@ -100,6 +102,6 @@ fn allowance(simulation: &mut Simulation<'_>, request: &TransactionRequest) -> R
     let price = fee_cap(request);
     let Some(sender) = request.from.filter(|_| !price.is_zero()) else { return Ok(u64::MAX) };
     let left = simulation.account(sender)?.balance.checked_sub(request.value.unwrap_or_default());
-    let left = left.ok_or_else(|| RpcError::server("insufficient funds for transfer"))?;
+    let left = left.ok_or_else(RpcError::unaffordable_transfer)?;
     Ok((left / price).saturating_to())
 }

@@ -1,13 +1,10 @@
 //! Rewrites the responses of the ordinary methods into anvil's.
 
 use super::errors;
-use crate::{context::api::Api, methods::module::Responder};
+use crate::{context::api::Api, error::ErrorKind, methods::module::Responder};
 use alloy_primitives::{B256, U64, U128, map::IndexMap};
 use futures::FutureExt;
-use jsonrpsee::{
-    MethodCallback, MethodResponse,
-    types::{ErrorObjectOwned, Id},
-};
+use jsonrpsee::{MethodCallback, MethodResponse, types::Id};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{
     Map, Value,
@@ -67,21 +64,16 @@ fn translate(
     struct Parts<'a> {
         #[serde(borrow)]
         result: Option<&'a RawValue>,
-        error: Option<ErrorObjectOwned>,
     }
-    if response.is_success() && amend.is_none() {
-        return response;
+    if response.is_error() {
+        let error = response.extensions().get::<ErrorKind>().and_then(errors::render);
+        return error.map_or(response, |error| MethodResponse::error(id, error));
     }
-    match (serde_json::from_str(response.as_json().get()), amend) {
-        (Ok(Parts { error: Some(error), .. }), _) => {
-            MethodResponse::error(id, errors::translate(error))
-        }
-        (Ok(Parts { result: Some(result), .. }), Some(amend)) => match amend(api, result.get()) {
-            Some(amended) => Responder::new(id, bytes_max).respond(Ok(amended)),
-            None => response,
-        },
-        _ => response,
-    }
+    let amended = amend.and_then(|amend| {
+        let parts: Parts<'_> = serde_json::from_str(response.as_json().get()).ok()?;
+        amend(api, parts.result?.get())
+    });
+    amended.map_or(response, |amended| Responder::new(id, bytes_max).respond(Ok(amended)))
 }
 
 /// Returns a field; `None` if it is absent or null.

@@ -102,7 +102,7 @@ fn fill_transaction(
         request.gas = Some(estimate_gas(api, (request.clone(), None, None, None), cancel)?.to());
     }
     let from = request.from.or_else(|| api.accounts().first().copied());
-    let from = from.ok_or_else(|| RpcError::server("unknown account"))?;
+    let from = from.ok_or_else(RpcError::unknown_account)?;
     let request = complete(api, TransactionRequest { from: Some(from), ..request }, cancel)?;
     let tx = request.build_consensus_tx().map_err(|error| RpcError::server(error.error))?;
     let tx = TxEnvelope::new_unhashed(tx, Signature::new(U256::ZERO, U256::ZERO, false));

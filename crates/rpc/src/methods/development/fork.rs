@@ -11,7 +11,7 @@ use blockraft_fork::Base;
 use blockraft_primitives::DevelopmentCommand as Command;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::sync::Arc;
+use std::{error::Error, iter::successors, sync::Arc};
 
 pub(super) fn register(module: &mut Module) {
     module.add_async("anvil_reset", |api, (options,): (Value,)| {
@@ -56,7 +56,10 @@ pub(crate) async fn reset(api: Arc<Api>, options: Value, command: Command) -> Rp
     if stays {
         return api.develop(command).await.map(drop);
     }
-    let (genesis, base) = opener(&api)?.open(target, base).await.map_err(RpcError::server)?;
+    let (genesis, base) = opener(&api)?
+        .open(target, base)
+        .await
+        .map_err(|error| RpcError::server(with_causes(&*error)))?;
     api.development()?.stage_base(base);
     api.develop(Command::Restart(genesis)).await.map(drop)
 }
@@ -66,8 +69,16 @@ pub(crate) async fn set_rpc_url(api: Arc<Api>, (url,): (String,)) -> RpcResult<(
     let base = api.fork().ok_or_else(|| {
         RpcError::invalid_params("this chain is no fork: `anvil_reset` with `forking` makes it one")
     })?;
-    let upstream = opener(&api)?.upstream(&url).map_err(RpcError::invalid_params)?;
+    let upstream = opener(&api)?
+        .upstream(&url)
+        .map_err(|error| RpcError::invalid_params(with_causes(&*error)))?;
     base.set_upstream(upstream).await.map_err(RpcError::server)
+}
+
+/// Formats an error followed by its causes.
+fn with_causes(error: &dyn Error) -> String {
+    let chain = successors(Some(error), |&error| error.source());
+    chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 fn opener(api: &Api) -> RpcResult<Arc<dyn ForkOpener>> {

@@ -11,6 +11,7 @@ use crate::{
     methods::params::Deferred,
 };
 use alloy_primitives::{Address, Bytes, KECCAK256_EMPTY, U256, keccak256};
+use blockraft_api::DevelopmentError;
 use blockraft_primitives::{
     Account, AccountEdit, Control, DevelopmentCommand as Command, RestoredBlock, StateError,
     StateReader,
@@ -163,9 +164,11 @@ impl Loader {
                 }
                 is_clock_moved |=
                     mine_up_to(&api, first.header.number - 1, first.header.timestamp).await?;
-                match api.development()?.carry_out(Command::Restore(blocks)).await? {
-                    Outcome::Refused(reason) => self.abandon_blocks(&reason),
-                    _ => self.kept_count += count,
+                match api.development()?.carry_out(Command::Restore(blocks)).await {
+                    Ok(Outcome::Refused(reason)) => self.abandon_blocks(&reason),
+                    Ok(_) => self.kept_count += count,
+                    Err(DevelopmentError::Fork(error)) => self.abandon_blocks(&error.to_string()),
+                    Err(error) => return Err(error.into()),
                 }
             }
             is_clock_moved |= mine_up_to(&api, height, timestamp).await?;

@@ -30,9 +30,7 @@ impl SavedStates {
 
     /// Loads a state. Returns whether the chain now has all of its history.
     pub fn load(&self, state: IndexedState) -> BoxFuture<'_, io::Result<bool>> {
-        Box::pin(async {
-            load::apply(&self.0, state).await.map_err(|error| io::Error::other(error.to_string()))
-        })
+        Box::pin(async { load::apply(&self.0, state).await.map_err(io::Error::other) })
     }
 }
 

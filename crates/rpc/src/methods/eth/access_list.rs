@@ -6,7 +6,7 @@ use crate::{
     methods::{
         eth::{
             call::invalid_call,
-            evm::{CallParams, DynInspector, Simulation, halt_text},
+            evm::{CallParams, DynInspector, Simulation, halt_error, halt_text},
         },
         module::{Module, Run},
     },
@@ -50,9 +50,7 @@ fn create_access_list(
         if list == tx.access_list || rounds == ROUND_COUNT_MAX {
             return match (&result, api.rules.calls.access_list_needs_success) {
                 (ExecutionResult::Revert { output, .. }, true) => Err(RpcError::revert(output)),
-                (ExecutionResult::Halt { reason, .. }, true) => {
-                    Err(RpcError::server(halt_text(reason)))
-                }
+                (ExecutionResult::Halt { reason, .. }, true) => Err(halt_error(reason)),
                 _ => Ok(answer(list, &result)),
             };
         }

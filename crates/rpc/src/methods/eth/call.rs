@@ -2,10 +2,10 @@
 
 use crate::{
     context::{api::Api, fork, workers::CancelToken},
-    error::{RpcError, RpcResult},
+    error::{ErrorKind, RpcError, RpcResult},
     methods::{
         console::ConsoleLogs,
-        eth::evm::{CallParams, Simulation, halt_text},
+        eth::evm::{CallParams, Simulation, halt_error},
         module::{Module, Run},
     },
 };
@@ -38,7 +38,7 @@ fn call(
     match ran? {
         Ok(ExecutionResult::Success { output, .. }) => Ok(output.into_data()),
         Ok(ExecutionResult::Revert { output, .. }) => Err(RpcError::revert(&output)),
-        Ok(ExecutionResult::Halt { reason, .. }) => Err(RpcError::server(halt_text(&reason))),
+        Ok(ExecutionResult::Halt { reason, .. }) => Err(halt_error(&reason)),
         Err(invalid) => Err(invalid_call(&simulation, &invalid, &tx)),
     }
 }
@@ -50,5 +50,10 @@ pub(crate) fn invalid_call(
     tx: &TxEnv,
 ) -> RpcError {
     let text = simulation.invalid_text(invalid, tx);
-    RpcError::server(format!("err: {text} (supplied gas {})", tx.gas_limit))
+    let kind = match invalid {
+        // Estimates, bundles and traces report this fault in geth's form on every chain.
+        InvalidTransaction::CreateInitCodeSizeLimit => ErrorKind::InitCodeTooLarge,
+        other => other.into(),
+    };
+    RpcError::server(format!("err: {text} (supplied gas {})", tx.gas_limit)).with_kind(kind)
 }

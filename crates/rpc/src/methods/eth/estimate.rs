@@ -4,7 +4,7 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        eth::evm::{CallParams, Simulation, fee_cap, halt_text},
+        eth::evm::{CallParams, Simulation, fee_cap, halt_error},
         module::{Module, Run},
     },
 };
@@ -85,7 +85,7 @@ fn gas_allowance(simulation: &mut Simulation<'_>, request: &TransactionRequest) 
     let balance = simulation.account(sender)?.balance;
     // A sender that transfers its whole balance has nothing left for gas.
     if request.value.is_some_and(|value| value >= balance) {
-        return Err(RpcError::server("insufficient funds for transfer"));
+        return Err(RpcError::unaffordable_transfer());
     }
     let available = balance - request.value.unwrap_or_default();
     Ok((available / fee_cap).saturating_to())
@@ -118,7 +118,7 @@ impl Search<'_> {
             Err(invalid) => {
                 let text = self.simulation.invalid_text(&invalid, &tx);
                 let text = format!("failed with {gas_limit} gas: {text}");
-                Ok(Attempt::Failed(RpcError::server(text)))
+                Ok(Attempt::Failed(RpcError::server(text).with_kind(&invalid)))
             }
         }
     }
@@ -185,8 +185,6 @@ fn attempt(result: &ExecutionResult) -> Attempt {
         }
         ExecutionResult::Revert { output, .. } => Attempt::Failed(RpcError::revert(output)),
         ExecutionResult::Halt { reason: HaltReason::OutOfGas(_), .. } => Attempt::OutOfGas,
-        ExecutionResult::Halt { reason, .. } => {
-            Attempt::Failed(RpcError::server(halt_text(reason)))
-        }
+        ExecutionResult::Halt { reason, .. } => Attempt::Failed(halt_error(reason)),
     }
 }

@@ -8,7 +8,7 @@ use crate::{
         rules::CallRules,
         workers::{CancelToken, timeout_error},
     },
-    error::{RpcError, RpcResult},
+    error::{ErrorKind, RpcError, RpcResult},
 };
 use alloy_consensus::Header;
 use alloy_eips::BlockId;
@@ -186,7 +186,9 @@ impl<'a> Simulation<'a> {
         let (cap, tip) = (request.max_fee_per_gas, request.max_priority_fee_per_gas);
         let short = cap.filter(|fee| (1..base_fee).contains(fee));
         request.max_fee_per_gas = short.map(|_| base_fee).or(cap);
-        let mut tx: TxEnv = request.try_into_tx_env(&self.env).map_err(RpcError::server)?;
+        let mut tx: TxEnv = request
+            .try_into_tx_env(&self.env)
+            .map_err(|error| RpcError::server(&error).with_kind(&error))?;
         tx.gas_price = short.unwrap_or(tx.gas_price);
         if let Some(cap) = cap.filter(|_| self.rules.charges_fee_cap) {
             (tx.gas_price, tx.gas_priority_fee) = (cap, tip);
@@ -327,6 +329,11 @@ impl<CTX> Inspector<CTX> for CancelInspector {
             self.step_count = u8::MAX;
         }
     }
+}
+
+/// Returns the error for a call that halted exceptionally.
+pub(crate) fn halt_error(reason: &HaltReason) -> RpcError {
+    RpcError::server(halt_text(reason)).with_kind(ErrorKind::Halt(reason.clone()))
 }
 
 /// geth's words for a run that used up its gas without reverting (`core/vm/errors.go`).

@@ -225,12 +225,12 @@ impl<DB: Database> Hooks<DB> for Tracer {
         self.charge(output.len());
         if let Some(error) = &error {
             self.next_log = frame.first_log;
-            frame.out_of_gas = !self.frames.is_empty() && error.contains("out of gas");
+            frame.out_of_gas = !self.frames.is_empty() && error.is_out_of_gas;
             frame.revert_reason = revert_reason(&output).filter(|reason| !reason.is_empty());
             frame.to = frame.to.filter(|_| !frame.kind.starts_with("CREATE"));
         }
         frame.output = (!output.is_empty()).then_some(output);
-        (frame.gas_used, frame.error) = (U64::from(gas_used), error);
+        (frame.gas_used, frame.error) = (U64::from(gas_used), error.map(|error| error.message));
         match self.frames.last_mut() {
             Some(parent) => parent.calls.push(frame),
             None => self.root = Some(frame),

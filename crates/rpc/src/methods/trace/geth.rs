@@ -1,8 +1,11 @@
 //! `debug_trace…`: one of geth's tracers watches.
 
 use super::{
-    TraceBudget, env_of, erc7562, frames, prestate, script::Scripts, state_before_block,
-    state_before_transaction, state_inside_block, struct_logs::StructLogs, timeout::Timeouts,
+    TraceBudget, env_of, erc7562, frames, prestate,
+    script::{ScriptError, Scripts},
+    state_before_block, state_before_transaction, state_inside_block,
+    struct_logs::StructLogs,
+    timeout::Timeouts,
     watch,
 };
 use crate::{
@@ -116,7 +119,7 @@ pub(super) fn trace_transactions(
             trace(&mut simulation, env_of(tx), position, options.clone(), &mut session)?;
         log_count += ran.result.logs().len();
         simulation.state.commit(ran.state);
-        let error = result.as_ref().err().cloned();
+        let error = result.as_ref().err().map(ToString::to_string);
         traces.push(NamedTrace { result: result.ok(), error, tx_hash: *tx.tx_hash() });
     }
     Ok(traces)
@@ -193,7 +196,7 @@ fn trace(
     position: TxPosition,
     options: GethDebugTracingOptions,
     session: &mut Session,
-) -> RpcResult<(Result<Trace, String>, ResultAndState)> {
+) -> RpcResult<(Result<Trace, ScriptError>, ResultAndState)> {
     let Session { budget, scripts, timeouts } = &mut *session;
     let (trace, ran) = match &options.tracer {
         Some(GethDebugTracerType::BuiltInTracer(BuiltIn::MuxTracer)) => {

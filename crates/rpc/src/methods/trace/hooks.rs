@@ -1,7 +1,7 @@
 //! Translates revm's inspector events into geth's tracing hooks, for the tracers that are defined by them: scripts and
 //! `erc7562Tracer`.
 
-use super::instruction::{Failure, Instruction, error_text};
+use super::instruction::{Failure, Instruction, error_text, is_out_of_gas};
 use alloy_evm::eth::EthEvmContext;
 use alloy_primitives::{Address, Bytes, Log, U256};
 use revm::{
@@ -54,7 +54,13 @@ pub(super) struct Frame {
 pub(super) struct FrameResult {
     pub(super) gas_used: u64,
     pub(super) output: Bytes,
-    pub(super) error: Option<String>,
+    pub(super) error: Option<FrameError>,
+}
+
+/// The failure of a [`Frame`], as geth reports it.
+pub(super) struct FrameError {
+    pub(super) message: String,
+    pub(super) is_out_of_gas: bool,
 }
 
 /// The inspector that drives a tracer's [`Hooks`].
@@ -64,7 +70,7 @@ pub(super) struct HookInspector<T> {
     /// The balance of the running contract before a `SELFDESTRUCT`.
     balance: U256,
     /// The error of the instruction that has ended the innermost frame.
-    error: Option<String>,
+    error: Option<FrameError>,
     /// Whether the innermost frame has empty init code, for which revm runs a `STOP` and geth runs nothing.
     is_code_empty: bool,
 }
@@ -77,8 +83,12 @@ impl<T> HookInspector<T> {
 
     fn frame_result(&mut self, gas: u64, ended: &InterpreterResult) -> FrameResult {
         let InterpreterResult { result, output, .. } = ended;
-        let error =
-            self.error.take().or_else(|| (!result.is_ok()).then(|| error_text(*result, "")));
+        let error = self.error.take().or_else(|| {
+            (!result.is_ok()).then(|| FrameError {
+                message: error_text(*result, ""),
+                is_out_of_gas: is_out_of_gas(*result),
+            })
+        });
         if result.is_halt() {
             return FrameResult { gas_used: gas, output: Bytes::new(), error };
         }
@@ -114,7 +124,10 @@ impl<DB: Database, T: Hooks<DB>> Inspector<EthEvmContext<DB>> for HookInspector<
             self.instruction.failure(result, context.cfg.spec, &context.cfg.gas_params)
         });
         self.tracer.after_step(context, interpreter, failure.as_ref());
-        self.error = failure.map(|failure| failure.error);
+        self.error = failure.map(|failure| FrameError {
+            message: failure.error,
+            is_out_of_gas: failure.is_out_of_gas,
+        });
         // revm's own event is missing if a contract that survives is its own beneficiary.
         if result == Some(InstructionResult::SelfDestruct) {
             let (from, to) = (interpreter.input.target_address, self.instruction.address(0));
@@ -192,7 +205,8 @@ impl<DB: Database, T: Hooks<DB>> Inspector<EthEvmContext<DB>> for HookInspector<
     ) {
         self.is_code_empty = false;
         if self.error.is_none() && outcome.result.result == InstructionResult::OutOfGas {
-            self.error = Some("contract creation code storage out of gas".to_owned());
+            let message = "contract creation code storage out of gas".to_owned();
+            self.error = Some(FrameError { message, is_out_of_gas: true });
         }
         let result = self.frame_result(inputs.gas_limit(), &outcome.result);
         self.tracer.exit(context, result);

@@ -35,6 +35,8 @@ pub(super) struct Failure {
     pub(super) cost: u64,
     /// Whether the instruction passed its checks and failed during execution. geth then calls `fault` after a step without an error.
     pub(super) is_fault: bool,
+    /// Whether geth reports the failure as a lack of gas.
+    pub(super) is_out_of_gas: bool,
 }
 
 impl Instruction {
@@ -74,14 +76,19 @@ impl Instruction {
         use InstructionResult as Of;
         let error = error_text(result, &opcode_name(self.op));
         if matches!(result, Of::OpcodeNotFound | Of::NotActivated | Of::InvalidFEOpcode) {
-            return Failure { error, cost: 0, is_fault: true };
+            return Failure { error, cost: 0, is_fault: true, is_out_of_gas: false };
         }
         let constant = match self.op {
             op::CREATE | op::CREATE2 => prices.create_cost(),
             _ => gas_table_spec(spec)[usize::from(self.op)].into(),
         };
-        let rejected =
-            |error: &str| Failure { error: error.to_owned(), cost: constant, is_fault: false };
+        let rejected = |error: &str| Failure {
+            error: error.to_owned(),
+            cost: constant,
+            is_fault: false,
+            is_out_of_gas: false,
+        };
+        let out_of_gas = |error: &str| Failure { is_out_of_gas: true, ..rejected(error) };
         let (len, required) = (self.stack_len, OpCode::new(self.op).map_or(0, |op| op.inputs()));
         let memory_end = self.memory_end();
         match result {
@@ -91,25 +98,30 @@ impl Instruction {
             Of::StackOverflow => {
                 rejected(&format!("stack limit reached {len} ({})", STACK_LIMIT - 1))
             }
-            _ if constant > self.gas => rejected("out of gas"),
+            _ if constant > self.gas => out_of_gas("out of gas"),
             _ if memory_end > u64::MAX - 31 => rejected("gas uint64 overflow"),
             // geth wraps the errors of its gas functions, which also make the following checks.
-            _ if memory_end > MEMORY_BYTES_MAX => rejected("out of gas: gas uint64 overflow"),
-            Of::ReentrancySentryOOG => rejected("out of gas: not enough gas for reentrancy sentry"),
+            _ if memory_end > MEMORY_BYTES_MAX => out_of_gas("out of gas: gas uint64 overflow"),
+            Of::ReentrancySentryOOG => {
+                out_of_gas("out of gas: not enough gas for reentrancy sentry")
+            }
             Of::StateChangeDuringStaticCall
                 if !matches!(self.op, op::LOG0..=op::LOG4 | op::TSTORE) =>
             {
-                rejected("out of gas: write protection")
+                out_of_gas("out of gas: write protection")
             }
             _ if self.is_call() || result == Of::CreateInitCodeSizeLimit => {
-                rejected(&format!("out of gas: {error}"))
+                out_of_gas(&format!("out of gas: {error}"))
             }
             _ => {
                 let cost = constant.saturating_add(self.dynamic_cost(spec, prices));
-                if cost > self.gas || error == "out of gas" {
-                    Failure { cost: cost.max(self.gas.saturating_add(1)), ..rejected("out of gas") }
+                if cost > self.gas || is_out_of_gas(result) {
+                    Failure {
+                        cost: cost.max(self.gas.saturating_add(1)),
+                        ..out_of_gas("out of gas")
+                    }
                 } else {
-                    Failure { error, cost, is_fault: true }
+                    Failure { error, cost, is_fault: true, is_out_of_gas: false }
                 }
             }
         }
@@ -169,6 +181,20 @@ pub(super) fn opcode_name(op: u8) -> Cow<'static, str> {
         .map_or_else(|| format!("opcode {op:#x} not defined").into(), |op| op.as_str().into())
 }
 
+/// Returns whether a frame ended for lack of gas.
+pub(super) fn is_out_of_gas(result: InstructionResult) -> bool {
+    use InstructionResult as Of;
+    matches!(
+        result,
+        Of::OutOfGas
+            | Of::MemoryOOG
+            | Of::MemoryLimitOOG
+            | Of::PrecompileOOG
+            | Of::InvalidOperandOOG
+            | Of::ReentrancySentryOOG
+    )
+}
+
 /// Returns geth's error message (`core/vm/errors.go`) for a failed frame, whose last opcode is `op`.
 pub(super) fn error_text(result: InstructionResult, op: &str) -> String {
     use InstructionResult as Of;
@@ -177,12 +203,7 @@ pub(super) fn error_text(result: InstructionResult, op: &str) -> String {
         Of::PrecompileError => "precompiled failed",
         Of::CallTooDeep => "max call depth exceeded",
         Of::OutOfFunds => "insufficient balance for transfer",
-        Of::OutOfGas
-        | Of::MemoryOOG
-        | Of::MemoryLimitOOG
-        | Of::PrecompileOOG
-        | Of::InvalidOperandOOG
-        | Of::ReentrancySentryOOG => "out of gas",
+        _ if is_out_of_gas(result) => "out of gas",
         Of::OpcodeNotFound | Of::NotActivated | Of::InvalidFEOpcode => {
             return format!("invalid opcode: {op}");
         }

@@ -75,14 +75,32 @@ enum Message {
     /// The script's result. It stays text, because it may be nested more deeply than the parser allows.
     Result(Box<RawValue>),
     /// The reason why there is no result.
-    Failure(String),
+    Failure(ScriptError),
+}
+
+/// Why a script has no result.
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+#[serde(untagged)]
+pub(super) enum ScriptError {
+    /// The script exceeded its time limit and is still running.
+    #[error("{EXECUTION_TIMEOUT}")]
+    Timeout,
+    /// The script or its engine failed with this message.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl ScriptError {
+    fn failed(message: impl ToString) -> Self {
+        Self::Failed(message.to_string())
+    }
 }
 
 /// Balance, nonce and code hash; `None` where there is no account.
 type AccountAnswer = Option<(U256, u64, B256)>;
 
 /// The result of a script, or the reason why it has none.
-type ScriptResult = Result<Box<RawValue>, String>;
+type ScriptResult = Result<Box<RawValue>, ScriptError>;
 
 /// Runs the scripts of one response, in a host that starts with the first of them.
 #[derive(Debug)]
@@ -121,11 +139,12 @@ impl Scripts {
             }
         };
         let result = host.trace(simulation, tx, place, script, &timeouts.start_timer())?;
-        if result.as_ref().is_err_and(|text| text == EXECUTION_TIMEOUT) {
+        if matches!(result, Err(ScriptError::Timeout)) {
             // The script is still running, so the next transaction needs a new host.
             self.host = None;
         }
-        self.bytes += result.as_ref().map_or_else(String::len, |json| json.get().len());
+        self.bytes +=
+            result.as_ref().map_or_else(|error| error.to_string().len(), |json| json.get().len());
         if self.bytes > self.bytes_max {
             return Err(RpcError::response_too_large(self.bytes_max));
         }
@@ -201,7 +220,7 @@ impl ScriptHost {
                     self.send(&state.block_hash_ref(number).map_err(RpcError::server)?)?;
                 }
                 Message::Result(result) => return Ok(Ok(result)),
-                Message::Failure(text) => return Ok(Err(text)),
+                Message::Failure(error) => return Ok(Err(error)),
             }
         }
     }
@@ -220,7 +239,7 @@ impl ScriptHost {
         loop {
             simulation.check_time()?;
             if is_expired() {
-                return Ok(Message::Failure(EXECUTION_TIMEOUT.to_owned()));
+                return Ok(Message::Failure(ScriptError::Timeout));
             }
             match output.read_until(b'\n', &mut line) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}

@@ -232,7 +232,7 @@ impl Manifest {
                     false => Ok(None),
                 }
             }
-            Err(error) => Err(unreadable(&path, &error)),
+            Err(error) => Err(unreadable(&path, error)),
         }
     }
 
@@ -260,7 +260,7 @@ impl Manifest {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     format!("it is missing, and {MANIFEST} lists it")
                 }
-                Err(error) => return Err(unreadable(&path, &error)),
+                Err(error) => return Err(unreadable(&path, error)),
             };
             Err(damaged(&path, problem))
         };

@@ -148,7 +148,7 @@ pub(crate) struct PartReader {
 impl PartReader {
     /// Opens a file.
     pub(crate) fn open(path: &Path) -> Result<Format, StorageError> {
-        let file = File::open(path).map_err(|error| unreadable(path, &error))?;
+        let file = File::open(path).map_err(|error| unreadable(path, error))?;
         Self::from_input(Box::new(file), path)
     }
 
@@ -203,7 +203,7 @@ impl PartReader {
     /// Returns the next part; `None` at the end of the file.
     pub(crate) fn next(&mut self) -> Result<Option<Part>, StorageError> {
         while self.next_piece()?.is_some() {}
-        if self.input.fill_buf().map_err(|error| unreadable(&self.path, &error))?.is_empty() {
+        if self.input.fill_buf().map_err(|error| unreadable(&self.path, error))?.is_empty() {
             return Ok(None);
         }
         let frame = self.frame()?;
@@ -240,7 +240,7 @@ impl PartReader {
     fn read(&mut self, length: u64) -> Result<Vec<u8>, StorageError> {
         let mut bytes = Vec::new();
         let read = self.input.by_ref().take(length).read_to_end(&mut bytes);
-        read.map_err(|error| unreadable(&self.path, &error))?;
+        read.map_err(|error| unreadable(&self.path, error))?;
         self.digest.add(&bytes);
         Ok(bytes)
     }

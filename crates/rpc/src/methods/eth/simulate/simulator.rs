@@ -256,7 +256,10 @@ impl<'a> Simulator<'a> {
 
     fn refusal(&self, invalid: &InvalidTransaction, tx: &TxEnv) -> RpcError {
         let text = self.simulation.invalid_text(invalid, tx);
-        RpcError::new(code(invalid), format!("err: {text} (supplied gas {})", tx.gas_limit))
+        let code = code(invalid);
+        let error = RpcError::new(code, format!("err: {text} (supplied gas {})", tx.gas_limit));
+        // Faults without a specific code keep geth's form on every chain.
+        if matches!(code, INVALID_PARAMS | INTERNAL) { error } else { error.with_kind(invalid) }
     }
 
     /// Before EIP-658 a receipt has a state root there.

@@ -106,7 +106,9 @@ const FRAME: &[(&str, Method)] = &[
 const FRAME_RESULT: &[(&str, Method)] = &[
     ("getGasUsed", |call| call.read(|view| Output::Number(view.frame_result.gas_used))),
     ("getOutput", |call| call.read(|view| Output::bytes(&view.frame_result.output))),
-    ("getError", |call| call.read(|view| view.frame_result.error.clone().into())),
+    ("getError", |call| {
+        call.read(|view| view.frame_result.error.as_ref().map(|error| error.message.clone()).into())
+    }),
 ];
 
 /// The functions that [`BUILTINS`] wraps.

@@ -1,7 +1,8 @@
 //! The process that scripts run in.
 
 use super::{
-    AccountAnswer, Job, Message, memory_error_text, read_line, tracer::ScriptTracer, write_line,
+    AccountAnswer, Job, Message, ScriptError, ScriptResult, memory_error_text, read_line,
+    tracer::ScriptTracer, write_line,
 };
 use crate::methods::{eth::evm::replace_precompiles, trace::hooks::HookInspector};
 use alloy_evm::{Evm, EvmEnv, EvmFactory, eth::EthEvmFactory};
@@ -35,7 +36,7 @@ pub fn host_scripts(input: Box<dyn BufRead>, output: Box<dyn Write>) {
     while let Some(job) = node.receive::<Job>() {
         let message = match run(&node, &job) {
             Ok(result) => Message::Result(result),
-            Err(text) => Message::Failure(text),
+            Err(error) => Message::Failure(error),
         };
         if node.send(&message).is_err() {
             return;
@@ -44,21 +45,22 @@ pub fn host_scripts(input: Box<dyn BufRead>, output: Box<dyn Write>) {
 }
 
 /// Runs a job in a new JavaScript runtime, so that no transaction sees the variables of another.
-fn run(node: &Node, job: &Job) -> Result<Box<RawValue>, String> {
-    let runtime = Runtime::new().map_err(|error| error.to_string())?;
+fn run(node: &Node, job: &Job) -> ScriptResult {
+    let runtime = Runtime::new().map_err(ScriptError::failed)?;
     runtime.set_max_stack_size(STACK_BYTES_MAX);
     runtime.set_memory_limit(SCRIPT_MEMORY_BYTES_MAX.try_into().unwrap_or(usize::MAX));
     // A node that is killed cannot stop its host.
     let parent = parent_id();
     runtime.set_interrupt_handler(Some(Box::new(move || parent_id() != parent)));
-    let context = Context::full(&runtime).map_err(|error| error.to_string())?;
+    let context = Context::full(&runtime).map_err(ScriptError::failed)?;
     let json = context.with(|ctx| trace(&ctx, node, job))?;
-    RawValue::from_string(json).map_err(|error| format!("invalid tracer result: {error}"))
+    RawValue::from_string(json)
+        .map_err(|error| ScriptError::Failed(format!("invalid tracer result: {error}")))
 }
 
 /// Executes the job's transaction under its script and returns the result as JSON text.
-fn trace(ctx: &Ctx<'_>, node: &Node, job: &Job) -> Result<String, String> {
-    let describe = |error| describe_error(ctx, &error);
+fn trace(ctx: &Ctx<'_>, node: &Node, job: &Job) -> Result<String, ScriptError> {
+    let describe = |error| ScriptError::Failed(describe_error(ctx, &error));
     let mut inspector =
         HookInspector::new(ScriptTracer::new(ctx, node.clone(), job).map_err(describe)?);
     let env = EvmEnv { cfg_env: job.rules.clone(), block_env: job.block.clone() };
@@ -67,7 +69,7 @@ fn trace(ctx: &Ctx<'_>, node: &Node, job: &Job) -> Result<String, String> {
     let mut evm = blockraft_execution::with_coinbase(evm, true);
     // The node has already validated the overrides.
     let _ = replace_precompiles(evm.precompiles_mut(), &job.overridden);
-    let executed = evm.transact_raw(job.tx.clone()).map_err(|error| error.to_string())?;
+    let executed = evm.transact_raw(job.tx.clone()).map_err(ScriptError::failed)?;
     drop(evm);
     inspector.tracer.finish(job, executed).map_err(describe)
 }

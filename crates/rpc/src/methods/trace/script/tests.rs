@@ -13,7 +13,7 @@ fn trace(script: &str, outer: &[u8], inner: &[u8]) -> Result<Value, String> {
     trace_raw(script, outer, inner).map(|json| serde_json::from_str(json.get()).unwrap())
 }
 
-fn trace_raw(script: &str, outer: &[u8], inner: &[u8]) -> ScriptResult {
+fn trace_raw(script: &str, outer: &[u8], inner: &[u8]) -> Result<Box<RawValue>, String> {
     let (mut stream, host) = UnixStream::pair().unwrap();
     // The thread has the stack of a main thread.
     let thread = std::thread::Builder::new().stack_size(8 << 20).spawn(move || {
@@ -57,7 +57,7 @@ fn trace_raw(script: &str, outer: &[u8], inner: &[u8]) -> ScriptResult {
             Message::Storage(..) => json!(U256::from(7)),
             Message::BlockHash(_) => json!(B256::ZERO),
             Message::Result(result) => break Ok(result),
-            Message::Failure(text) => break Err(text),
+            Message::Failure(error) => break Err(error.to_string()),
         };
         write_line(&mut stream, &response).unwrap();
     };

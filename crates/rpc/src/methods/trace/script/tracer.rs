@@ -189,7 +189,8 @@ impl<DB: Database> Hooks<DB> for ScriptTracer<'_> {
     fn exit(&mut self, context: &mut EthEvmContext<DB>, result: FrameResult) {
         let frame = self.frames.pop();
         if self.frames.is_empty() {
-            self.outcome = frame.map(|(frame, _)| (frame.to, result.error));
+            self.outcome =
+                frame.map(|(frame, _)| (frame.to, result.error.map(|error| error.message)));
         } else {
             self.view.borrow_mut().frame_result = result;
             self.call(context, Callback::Exit);
