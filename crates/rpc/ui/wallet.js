@@ -1,6 +1,8 @@
 // The wallet bar of a development chain: adds the chain to a browser wallet, and funds an address.
 
 const FUNDING_ETHER = 100n;
+/** The code with which a test method refuses a missing or wrong key. `anvil_getAutomine` has no other error with it. */
+const KEY_REFUSED = -32000;
 const METHOD_NOT_FOUND = -32601;
 
 /**
@@ -26,13 +28,21 @@ export class WalletBar {
 
   /** Shows the bar if the node has test methods, and the key's field if they need one. */
   async detect() {
-    /** @type {RpcError | null} */
-    const error = await this.send("anvil_getAutomine", []).then(() => null, (error) => error);
+    const error = await this.#probe();
     if (error?.code === METHOD_NOT_FOUND) this.form.hidden = true;
-    const needsKey = Boolean(error?.message.includes("test key"));
+    const needsKey = error?.code === KEY_REFUSED;
     if (error && !needsKey) return;
     this.form.hidden = false;
     Object.assign(this.#field("key"), { hidden: !needsKey, required: needsKey });
+  }
+
+  /**
+   * Calls a test method that changes nothing, and returns its error.
+   * @param {string} [key]
+   * @returns {Promise<RpcError | null>}
+   */
+  #probe(key) {
+    return this.send("anvil_getAutomine", [], key).then(() => null, (error) => error);
   }
 
   /** @param {string} name */
@@ -65,8 +75,9 @@ export class WalletBar {
     const address = this.#field("address").value.trim();
     if (!/^0x[0-9a-fA-F]{40}$/.test(address)) throw new Error("An address is 0x followed by 40 hexadecimal digits.");
     const wei = `0x${(FUNDING_ETHER * 10n ** 18n).toString(16)}`;
-    await this.send("anvil_addBalance", [address, wei], this.#field("key").value.trim()).catch((error) => {
-      throw error.message.includes("test key") ? new Error("The test key is wrong.") : error;
+    const key = this.#field("key").value.trim();
+    await this.send("anvil_addBalance", [address, wei], key).catch(async (error) => {
+      throw (await this.#probe(key))?.code === KEY_REFUSED ? new Error("The test key is wrong.") : error;
     });
     return `Added ${FUNDING_ETHER} ETH to ${address}.`;
   }
