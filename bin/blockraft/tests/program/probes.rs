@@ -1,0 +1,41 @@
+//! Readiness probes over HTTPS.
+
+// Other systems ignore `SSL_CERT_FILE`.
+#![cfg(target_os = "linux")]
+
+use crate::cluster::harness::blockraft;
+use blockraft_test_support::{Process, free_ports, until};
+use std::{fs, process::Stdio};
+
+#[test]
+fn status_requests_readyz_with_the_system_trust_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let command = |line: &str| {
+        let mut command = blockraft(&line.split(' ').collect::<Vec<_>>());
+        command.current_dir(dir.path());
+        command
+    };
+    let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    fs::write(dir.path().join("cert.pem"), identity.cert.pem()).unwrap();
+    fs::write(dir.path().join("key.pem"), identity.signing_key.serialize_pem()).unwrap();
+    let genesis = command(&format!("genesis --chain-id 4711 --fund 0x{:040}=1", 99)).output();
+    fs::write(dir.path().join("genesis.json"), genesis.unwrap().stdout).unwrap();
+    let port = free_ports(2);
+    let (rpc, raft) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 1));
+    // Without the `blockraft` namespace, only `/readyz` reports readiness.
+    let mut node = command(&format!(
+        "node --genesis genesis.json --datadir data --node-id 1 --rpc-addr {rpc} --raft-addr {raft} --members 1={raft}/{rpc} \
+         --http.api eth --http.tls-cert cert.pem --http.tls-key key.pem"
+    ));
+    let _node = Process::spawn(node.stdout(Stdio::null()).stderr(Stdio::null()));
+    let mut health = command(&format!("health --rpc https://{rpc}"));
+    until("readiness", || health.output().unwrap().status.success().then_some(()));
+
+    for scheme in ["https", "http"] {
+        // Only the lower-case name is exempt from verification.
+        let mut status = command(&format!("status --ready --rpc {scheme}://LOCALHOST:{port}"));
+        assert!(!status.output().unwrap().status.success(), "the certificate is not trusted");
+        let trusted = status.env("SSL_CERT_FILE", "cert.pem").output().unwrap();
+        assert!(trusted.status.success() && trusted.stdout == b"ready\n", "{trusted:?}");
+    }
+}
