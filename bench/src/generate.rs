@@ -147,7 +147,7 @@ pub(crate) struct ConflictArgs {
     groups: Option<usize>,
     /// Wallet and voting: hashes that each call computes; 450 take as long as a swap. 0 when absent.
     #[arg(long, value_parser = clap::value_parser!(u64).range(..=WEIGHT_MAX))]
-    weight: Option<u64>,
+    pub(crate) weight: Option<u64>,
 }
 
 impl GenArgs {
@@ -325,6 +325,7 @@ fn token_calls(args: &GenArgs, senders: &[PrivateKeySigner]) -> Vec<Call> {
 /// The first sender deploys the contracts. Each sender has one of them, and slots of its own there.
 fn mixer_calls(args: &GenArgs, senders: &[PrivateKeySigner]) -> Vec<Call> {
     let deployer = senders[0].address();
+    let hashes = args.conflicts.weight.unwrap_or(HEAVY_HASHES);
     let deploy = |_| Call {
         sender: 0,
         to: TxKind::Create,
@@ -338,7 +339,7 @@ fn mixer_calls(args: &GenArgs, senders: &[PrivateKeySigner]) -> Vec<Call> {
         let sender = index % senders.len() as u64;
         let owner = if args.workload == Kind::Hot { 0 } else { sender };
         let slots = keccak256(owner.to_be_bytes());
-        let input = [U256::from(HEAVY_HASHES).to_be_bytes::<32>(), slots.0].concat();
+        let input = [U256::from(hashes).to_be_bytes::<32>(), slots.0].concat();
         Call {
             sender: sender as usize,
             to: TxKind::Call(deployer.create(args.nonce + owner % MIXER_COUNT)),

@@ -85,6 +85,8 @@ enum Command {
     Speed(speed::SpeedArgs),
     /// Measure the server CPU time of reads, by the size of their blocks, beside a baseline and anvil.
     Reads(reads::ReadsArgs),
+    /// Overload a slow leader with each read method, and check that no election follows.
+    Isolation(reads::isolation::IsolationArgs),
     /// Measure how long blocks take while one member is slow, and while it is stopped.
     Straggler(straggler::StragglerArgs),
     /// Run a cluster under a light load for long, and see whether its processes grow.
@@ -122,6 +124,7 @@ fn main() -> ExitCode {
         Command::Scale(args) => block_on(scale::run(args, cli.output)),
         Command::Speed(args) => block_on(speed::run(args, cli.output)),
         Command::Reads(args) => block_on(reads::run(args, cli.output)),
+        Command::Isolation(args) => block_on(reads::isolation::run(args, cli.output)),
         Command::Straggler(args) => block_on(straggler::run(args, cli.output)),
         Command::Soak(args) => block_on(soak::run(args, cli.output)),
         Command::Age(args) => block_on(age::run(args, cli.output)),

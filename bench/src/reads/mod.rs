@@ -3,6 +3,7 @@
 //! Every program gets the same token transfers. Requests go one at a time over one connection and rotate through the blocks, so
 //! caches are as warm as their limits allow.
 
+pub(crate) mod isolation;
 mod node;
 mod report;
 mod rows;
@@ -75,8 +76,8 @@ pub(crate) async fn run(args: &ReadsArgs, format: Format) -> anyhow::Result<bool
     let measurement = async {
         let mut report = Report::default();
         for size in args.sizes.iter().copied().map(usize::from) {
-            let count = (size * (block_count(size) + 4 * SUBSCRIBED_BLOCK_COUNT)) as u64;
-            let workload = generate(&GenArgs { count, accounts: 10, ..GenArgs::of(Kind::Erc20) })?;
+            let workload =
+                token_transfers(size * (block_count(size) + 4 * SUBSCRIBED_BLOCK_COUNT))?;
             for (name, path) in programs {
                 let Some(path) = path else { continue };
                 let run = format!("{name}, blocks of {size}");
@@ -99,6 +100,10 @@ pub(crate) async fn run(args: &ReadsArgs, format: Format) -> anyhow::Result<bool
     scenario.run(measurement).await
 }
 
+fn token_transfers(count: usize) -> anyhow::Result<Workload> {
+    generate(&GenArgs { count: count as u64, accounts: 10, ..GenArgs::of(Kind::Erc20) })
+}
+
 /// Returns the number of blocks that are read, a multiple of [`SPAN`].
 fn block_count(size: usize) -> usize {
     (3_000 / size).clamp(1, 16) * SPAN
@@ -113,11 +118,8 @@ async fn measure(
     report: &mut Report,
 ) -> anyhow::Result<()> {
     node.set_up(&workload.setup).await?;
-    let (mut batches, mut blocks) = (workload.measured.chunks(size - 1), Vec::new());
-    for batch in batches.by_ref().take(block_count(size)) {
-        node.fill(batch).await?;
-        blocks.push(node.mine(size).await?);
-    }
+    let mut batches = workload.measured.chunks(size - 1);
+    let blocks = node.mine_all(batches.by_ref().take(block_count(size))).await?;
     let (name, is_slow) = (node.name, node.name == ANVIL && size > ANVIL_SIZE_MAX);
     let (of_state, of_blocks) =
         (rows::of_state(node, &blocks).await?, rows::of_blocks(node.user, &blocks));

@@ -5,6 +5,7 @@ use super::{
     rows::{MULTICALL, RARE, Row},
 };
 use crate::{
+    cluster::Status,
     cpu::precise_cpu_ms,
     genesis::CHAIN_ID,
     http::Endpoint,
@@ -52,7 +53,7 @@ impl Block {
     }
 }
 
-/// `blockraft dev` or anvil.
+/// `blockraft dev`, anvil, or the leader of a devnet.
 pub(super) struct Node {
     pub(super) name: &'static str,
     pub(super) client: Client,
@@ -60,7 +61,7 @@ pub(super) struct Node {
     pub(super) user: Address,
     process: Process,
     /// The process that serves requests. It is a child if the program is a launcher, as npm's `anvil` is.
-    pid: u32,
+    pub(super) pid: u32,
     port: u16,
     datadir: PathBuf,
 }
@@ -72,16 +73,61 @@ impl Node {
         datadir: &Path,
         port: u16,
     ) -> anyhow::Result<Self> {
-        ensure_free(port)?;
         let mut command = Command::new(program);
         match name {
             ANVIL => command.args(["--order", "fifo", "--prune-history", "16"]),
             _ => command.args(["dev", "--datadir"]).arg(datadir),
         };
+        command.arg("--silent");
+        Self::launch(name, command, datadir, port).await
+    }
+
+    /// Starts a devnet of three members, and connects to its leader.
+    pub(super) async fn start_devnet(
+        program: &Path,
+        datadir: &Path,
+        port: u16,
+    ) -> anyhow::Result<Self> {
+        let mut command = Command::new(program);
+        command.args(["devnet", "--block-time", "0", "--datadir"]).arg(datadir);
+        let mut node = Self::launch("devnet", command, datadir, port).await?;
+        let election = async {
+            loop {
+                if let Ok(Status { leader: Some(leader), .. }) =
+                    node.client.call("blockraft_status", json!([])).await
+                {
+                    return leader;
+                }
+                sleep(IDLE_TIME).await;
+            }
+        };
+        let leader =
+            timeout(REQUEST_TIMEOUT, election).await.context("the devnet elected no leader")?;
+        node.port += u16::try_from(leader)? - 1;
+        node.client = Client::new(Endpoint::local(node.port));
+        node.datadir.push(format!("node-{leader}"));
+        let is_leader = |pid: &u32| {
+            std::fs::read_to_string(format!("/proc/{pid}/cmdline"))
+                .is_ok_and(|line| line.contains(&*node.datadir.to_string_lossy()))
+        };
+        node.pid = child_processes(node.process.pid())?
+            .into_iter()
+            .find(is_leader)
+            .context("the leader's process was not found")?;
+        Ok(node)
+    }
+
+    async fn launch(
+        name: &'static str,
+        mut command: Command,
+        datadir: &Path,
+        port: u16,
+    ) -> anyhow::Result<Self> {
+        ensure_free(port)?;
         // From Cancun on, loading the KZG setup would count towards the first reads.
         command.args(["--hardfork", "shanghai", "--accounts", "20", "--gas-limit", "1000000000"]);
         command.args(["--chain-id", &CHAIN_ID.to_string(), "--port", &port.to_string()]);
-        command.arg("--silent").env_remove("RUST_LOG");
+        command.env_remove("RUST_LOG");
         let mut process = Process::start(&mut command, &datadir.with_extension("log"))?;
         let mut client = Client::new(Endpoint::local(port));
         process.wait_until_it_answers(client.endpoint(), "eth_chainId").await?;
@@ -112,8 +158,21 @@ impl Node {
         Ok(())
     }
 
+    /// Mines a block for each batch of transfers.
+    pub(super) async fn mine_all(
+        &mut self,
+        batches: impl Iterator<Item = &[SignedTx]>,
+    ) -> anyhow::Result<Vec<Block>> {
+        let mut blocks = Vec::new();
+        for batch in batches {
+            self.fill(batch).await?;
+            blocks.push(self.mine(batch.len() + 1).await?);
+        }
+        Ok(blocks)
+    }
+
     /// Sends the transactions of one block: these transfers, and a call of [`RARE`].
-    pub(super) async fn fill(&mut self, transfers: &[SignedTx]) -> anyhow::Result<()> {
+    async fn fill(&mut self, transfers: &[SignedTx]) -> anyhow::Result<()> {
         for batch in transfers.chunks(500) {
             let params = batch.iter().map(|tx| json!([tx.raw])).collect();
             self.client.batch::<B256>("eth_sendRawTransaction", params).await?;
@@ -154,20 +213,26 @@ impl Node {
         self.settle(IDLE_TIME).await
     }
 
+    /// Sends one request of a row, and checks the shape of its result.
+    pub(super) async fn read(&mut self, row: &Row, params: &Value) -> anyhow::Result<()> {
+        let result = self.call(row.method, params.clone()).await?;
+        let len = result.as_array().map(Vec::len);
+        ensure!(
+            !result.is_null() && len == row.len,
+            "{}: unexpected result {:.200}",
+            row.label,
+            result.to_string()
+        );
+        Ok(())
+    }
+
     /// Returns the CPU time of a row's request, as the median of three rounds.
     pub(super) async fn cost_ms(&mut self, row: &Row) -> anyhow::Result<f64> {
         let (mut variants, mut rounds) = (row.variants.iter().cycle(), Vec::new());
         for _ in 0..3 {
             let before = self.cpu_ms()?;
             for (count, params) in (1_u32..).zip(&mut variants) {
-                let result = self.call(row.method, params.clone()).await?;
-                let len = result.as_array().map(Vec::len);
-                ensure!(
-                    !result.is_null() && len == row.len,
-                    "{}: unexpected result {:.200}",
-                    row.label,
-                    result.to_string()
-                );
+                self.read(row, params).await?;
                 let used = self.cpu_ms()? - before;
                 if used >= ROUND_MS {
                     rounds.push(used / f64::from(count));

@@ -8,8 +8,8 @@ use jsonrpsee::{
     rpc_params,
     ws_client::WsClientBuilder,
 };
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, de::IgnoredAny};
+use serde_json::json;
 use std::{convert::Infallible, time::Duration};
 
 /// Pause between two looks at filters.
@@ -18,6 +18,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const READ_INTERVAL: Duration = Duration::from_millis(100);
 /// Readings after which a client leaves its filters behind and installs new ones, as clients do that crash.
 const POLLS_PER_FILTER: u32 = 60;
+/// Notifications that a subscription buffers. The logs of a large block arrive at once.
+const NOTIFICATION_COUNT_MAX: usize = 100_000;
 /// The account with all the ether, as an example of a balance.
 const ACCOUNT: &str = "0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266";
 
@@ -30,10 +32,13 @@ struct Head {
 /// Follows blocks, logs and pending transactions over WebSocket; no block may be missing.
 pub(super) async fn subscribe(endpoint: Endpoint) -> anyhow::Result<Infallible> {
     let (host, port) = endpoint.address();
-    let client = WsClientBuilder::default().build(format!("ws://{host}:{port}")).await?;
+    let client = WsClientBuilder::default()
+        .max_buffer_capacity_per_subscription(NOTIFICATION_COUNT_MAX)
+        .build(format!("ws://{host}:{port}"))
+        .await?;
     let mut heads: Subscription<Head> =
         client.subscribe("eth_subscribe", rpc_params!["newHeads"], "eth_unsubscribe").await?;
-    let mut logs: Subscription<Value> = client
+    let mut logs: Subscription<IgnoredAny> = client
         .subscribe("eth_subscribe", rpc_params!["logs", json!({})], "eth_unsubscribe")
         .await?;
     let params = rpc_params!["newPendingTransactions"];
@@ -43,15 +48,15 @@ pub(super) async fn subscribe(endpoint: Endpoint) -> anyhow::Result<Infallible> 
     loop {
         tokio::select! {
             head = heads.next() => {
-                let number = head.context("newHeads ended")??.number.to::<u64>();
+                let number = head.context("the subscription to newHeads ended; lower --tps if this program cannot keep up")??.number.to::<u64>();
                 ensure!(
                     last.is_none_or(|last| number == last + 1),
                     "{endpoint} told of block {number} after block {last:?}"
                 );
                 last = Some(number);
             }
-            log = logs.next() => drop(log.context("logs ended")??),
-            hash = arrivals.next() => drop(hash.context("newPendingTransactions ended")??),
+            log = logs.next() => drop(log.context("the subscription to logs ended; lower --tps if this program cannot keep up")??),
+            hash = arrivals.next() => drop(hash.context("the subscription to newPendingTransactions ended; lower --tps if this program cannot keep up")??),
         }
     }
 }
@@ -70,7 +75,7 @@ pub(super) async fn poll_filters(endpoint: Endpoint) -> anyhow::Result<Infallibl
             tokio::time::sleep(POLL_INTERVAL).await;
             let new: Vec<B256> = client.call("eth_getFilterChanges", json!([blocks])).await?;
             seen += new.len() as u64;
-            let _: Vec<Value> = client.call("eth_getFilterChanges", json!([logs])).await?;
+            let _: Vec<IgnoredAny> = client.call("eth_getFilterChanges", json!([logs])).await?;
             let _: Vec<B256> = client.call("eth_getFilterChanges", json!([arrivals])).await?;
         }
         let head: U64 = client.call("eth_blockNumber", json!([])).await?;
@@ -85,12 +90,12 @@ pub(super) async fn poll_filters(endpoint: Endpoint) -> anyhow::Result<Infallibl
 pub(super) async fn read(endpoint: Endpoint) -> anyhow::Result<Infallible> {
     let mut client = Client::new(endpoint);
     loop {
-        let _: Value = client.call("eth_getBlockByNumber", json!(["latest", true])).await?;
-        let _: Value = client.call("eth_getBalance", json!([ACCOUNT, "latest"])).await?;
-        let _: Value = client.call("eth_feeHistory", json!(["0x5", "latest", [50]])).await?;
-        let _: Value = client.call("eth_getBlockReceipts", json!(["latest"])).await?;
+        let _: IgnoredAny = client.call("eth_getBlockByNumber", json!(["latest", true])).await?;
+        let _: IgnoredAny = client.call("eth_getBalance", json!([ACCOUNT, "latest"])).await?;
+        let _: IgnoredAny = client.call("eth_feeHistory", json!(["0x5", "latest", [50]])).await?;
+        let _: IgnoredAny = client.call("eth_getBlockReceipts", json!(["latest"])).await?;
         let call = json!([{ "to": ACCOUNT, "data": "0x" }, "latest"]);
-        let _: Value = client.call("eth_call", call).await?;
+        let _: IgnoredAny = client.call("eth_call", call).await?;
         tokio::time::sleep(READ_INTERVAL).await;
     }
 }

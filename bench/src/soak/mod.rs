@@ -7,14 +7,15 @@ mod report;
 use crate::{
     agreement,
     cluster::{Cluster, ClusterPlan},
-    generate::{GenArgs, Kind, generate},
+    generate::{GenArgs, HEAVY_HASHES, Kind, generate},
     http::Endpoint,
     output::Format,
     process::{blockraft_binary, scratch_dir},
+    scenario::metrics,
     send::{SendOptions, drive},
 };
 use anyhow::{Context, ensure};
-use clap::Args;
+use clap::{Args, value_parser};
 use report::{Sample, Soak};
 use std::{
     path::{Path, PathBuf},
@@ -40,6 +41,12 @@ pub(crate) struct SoakArgs {
     /// Transactions a second.
     #[arg(long, default_value_t = 100.0)]
     tps: f64,
+    /// Transactions in one request.
+    #[arg(long, default_value_t = 1, value_parser = value_parser!(u16).range(1..=1_000))]
+    batch: u16,
+    /// Hashes that each transaction computes. A low weight permits a high rate.
+    #[arg(long, default_value_t = HEAVY_HASHES, value_parser = value_parser!(u64).range(1..=HEAVY_HASHES))]
+    weight: u64,
     /// Members.
     #[arg(long, default_value_t = 3)]
     nodes: u16,
@@ -83,11 +90,14 @@ pub(crate) async fn run(args: &SoakArgs, format: Format) -> anyhow::Result<bool>
 async fn measure(args: &SoakArgs, dir: &Path, format: Format) -> anyhow::Result<Soak> {
     let seconds = args.minutes * 60.0;
     // The transactions only change existing slots, so any growth is not due to the state.
-    let workload = generate(&GenArgs {
+    let mut calls = GenArgs {
         count: (args.tps * seconds).ceil() as u64,
         accounts: 200,
         ..GenArgs::of(Kind::Heavy)
-    })?;
+    };
+    calls.conflicts.weight = Some(args.weight);
+    format.note(format_args!("signing {} transactions", calls.count));
+    let workload = generate(&calls)?;
     let genesis = dir.join("genesis.json");
     std::fs::write(&genesis, include_str!("../../../genesis/stress-10k.json"))?;
     let mut cluster = Cluster::start(&ClusterPlan {
@@ -115,14 +125,14 @@ async fn measure(args: &SoakArgs, dir: &Path, format: Format) -> anyhow::Result<
     }
     let options = SendOptions {
         connections: 8 * endpoints.len(),
-        batch: 1,
+        batch: args.batch.into(),
         tps: Some(args.tps),
         timeout: seconds as u64 + PATIENCE_S,
         sample: Some(2_000),
         poll_ms: 250,
     };
     let sending = drive(workload, &endpoints, &options, &[]);
-    let sampling = sample(&pids, dir, Duration::from_secs_f64(seconds), format);
+    let sampling = sample(&pids, &endpoints, dir, Duration::from_secs_f64(seconds), format);
     let (sent, samples) = tokio::select! {
         both = async { tokio::try_join!(sending, sampling) } => both?,
         Some(ended) = clients.join_next() => {
@@ -147,6 +157,7 @@ async fn check_chain(cluster: &mut Cluster, endpoints: &[Endpoint]) -> anyhow::R
 /// Looks at the processes until the time is up.
 async fn sample(
     pids: &[u32],
+    endpoints: &[Endpoint],
     dir: &Path,
     time: Duration,
     format: Format,
@@ -155,7 +166,12 @@ async fn sample(
     let mut samples = Vec::new();
     for number in 1..=SAMPLE_COUNT {
         tokio::time::sleep_until((start + time * number / SAMPLE_COUNT).into()).await;
-        let sample = Sample::take(start.elapsed(), pids, dir).context("a look at the members")?;
+        let mut members = Vec::new();
+        for (pid, endpoint) in pids.iter().zip(endpoints) {
+            members.push((*pid, metrics::read(endpoint).await?.sum("blockraft_cache_bytes")));
+        }
+        let sample = Sample::take(start.elapsed(), &members, dir)
+            .context("cannot read the members' resource usage")?;
         if number % SAMPLES_PER_LINE == 0 {
             format.note(&sample);
         }

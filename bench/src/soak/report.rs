@@ -17,6 +17,8 @@ const MIB: f64 = (1 << 20) as f64;
 pub(crate) struct ResourceUse {
     /// Anonymous memory, in bytes.
     memory: u64,
+    /// The part of the memory that the member reports as caches, in bytes.
+    caches: u64,
     files: u64,
     threads: u64,
 }
@@ -33,7 +35,7 @@ pub(crate) struct Sample {
 }
 
 impl ResourceUse {
-    fn of(pid: u32) -> anyhow::Result<Self> {
+    fn of(pid: u32, caches: u64) -> anyhow::Result<Self> {
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         let value = |name: &str| -> anyhow::Result<u64> {
             let line = status.lines().find_map(|line| line.strip_prefix(name));
@@ -41,14 +43,17 @@ impl ResourceUse {
             Ok(word.with_context(|| format!("no {name} of process {pid}"))?.parse()?)
         };
         let files = fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64;
-        Ok(Self { memory: value("RssAnon:")? * 1024, files, threads: value("Threads:")? })
+        Ok(Self { memory: value("RssAnon:")? * 1024, caches, files, threads: value("Threads:")? })
     }
 }
 
 impl Sample {
-    pub(super) fn take(time: Duration, pids: &[u32], dir: &Path) -> anyhow::Result<Self> {
-        let members =
-            pids.iter().map(|pid| ResourceUse::of(*pid)).collect::<anyhow::Result<_>>()?;
+    /// `members` has the process id and the cache bytes of each member.
+    pub(super) fn take(time: Duration, members: &[(u32, u64)], dir: &Path) -> anyhow::Result<Self> {
+        let members = members
+            .iter()
+            .map(|(pid, caches)| ResourceUse::of(*pid, *caches))
+            .collect::<anyhow::Result<_>>()?;
         Ok(Self { seconds: time.as_secs_f64(), members, disk: disk_bytes(dir)? })
     }
 }
@@ -72,9 +77,12 @@ impl fmt::Display for Sample {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { seconds, members, disk } = self;
         write!(f, "{:6.1} min  disk {:5.0} MiB", seconds / 60.0, *disk as f64 / MIB)?;
-        for (id, ResourceUse { memory, files, threads }) in (1..).zip(members) {
-            let memory = *memory as f64 / MIB;
-            write!(f, "  node {id}: {memory:4.0} MiB, {files} files, {threads} threads")?;
+        for (id, ResourceUse { memory, caches, files, threads }) in (1..).zip(members) {
+            let (memory, caches) = (*memory as f64 / MIB, *caches as f64 / MIB);
+            write!(
+                f,
+                "  node {id}: {memory:4.0} MiB ({caches:3.0} in caches), {files} files, {threads} threads"
+            )?;
         }
         Ok(())
     }
@@ -184,6 +192,7 @@ mod tests {
     fn samples(memory: impl Fn(u64) -> u64) -> Vec<Sample> {
         let held = |minute| ResourceUse {
             memory: memory(minute) << 20,
+            caches: 0,
             files: 90 + minute % 2,
             threads: 40,
         };
@@ -211,7 +220,7 @@ mod tests {
     fn this_process_and_a_folder_can_be_looked_at() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("file"), vec![1; 10_000]).unwrap();
-        let sample = Sample::take(Duration::ZERO, &[std::process::id()], dir.path()).unwrap();
+        let sample = Sample::take(Duration::ZERO, &[(std::process::id(), 0)], dir.path()).unwrap();
         assert!(sample.disk >= 10_000 && sample.members[0].memory > 0, "{sample}");
     }
 }

@@ -1,0 +1,182 @@
+//! `blockraft-bench isolation`: checks that no read method causes an election.
+//!
+//! The leader of a devnet with the default Raft timeouts gets a share of a core. Many clients then repeat each row of
+//! `blockraft-bench reads`, half of them in batches.
+
+use super::{block_count, node::Node, rows, rows::Row, token_transfers};
+use crate::{
+    cluster::Status,
+    http::{Connection, Endpoint},
+    output::Format,
+    process::{blockraft_binary, scratch_dir},
+    scenario::{Scenario, ScenarioReport, cgroup::Groups},
+    stats::median,
+};
+use anyhow::Context;
+use clap::{Args, value_parser};
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::{
+    convert::Infallible,
+    fmt,
+    path::PathBuf,
+    time::{Duration, Instant},
+};
+use tokio::{task::JoinSet, time::sleep};
+
+/// Calls in a request of the clients that send batches.
+const BATCH_LEN: usize = 20;
+/// The pause between two measurements of a cheap read's latency.
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// `blockraft-bench isolation`
+#[derive(Args, Debug)]
+pub(crate) struct IsolationArgs {
+    /// The `blockraft` program; the one beside this program when absent.
+    #[arg(long, value_name = "PROGRAM")]
+    bin: Option<PathBuf>,
+    /// Transactions in a block.
+    #[arg(long, default_value_t = 5_000, value_parser = value_parser!(u16).range(3..=10_000))]
+    size: u16,
+    /// Clients that repeat a read.
+    #[arg(long, default_value_t = 32, value_parser = value_parser!(u16).range(1..=500))]
+    clients: u16,
+    /// Duration of each row.
+    #[arg(long, default_value_t = 7, value_parser = value_parser!(u16).range(1..))]
+    seconds: u16,
+    /// Percent of a core that the leader has, which needs root; 0 for no limit.
+    #[arg(long, default_value_t = 33)]
+    quota: u16,
+    /// RPC port of the first member; Raft ports begin 100 above.
+    #[arg(long, default_value_t = 19_750, value_parser = value_parser!(u16).range(1..65_000))]
+    port: u16,
+}
+
+/// The results of the rows, up to the first election.
+#[derive(Debug, Default, Serialize)]
+struct Report {
+    rows: Vec<Outcome>,
+}
+
+#[derive(Debug, Serialize)]
+struct Outcome {
+    read: &'static str,
+    elections: u64,
+    /// Median latency of `eth_getBalance` beside the load.
+    balance_ms: f64,
+}
+
+/// Runs the command. Returns false if the term changed.
+pub(crate) async fn run(args: &IsolationArgs, format: Format) -> anyhow::Result<bool> {
+    let program = blockraft_binary(args.bin.as_deref())?;
+    let mut groups = (args.quota > 0).then(Groups::new).transpose()?;
+    let scenario =
+        Scenario { dir: scratch_dir("isolation")?, is_temporary: true, report: None, format };
+    let measurement = async {
+        let mut leader =
+            Node::start_devnet(&program, &scenario.dir.join("devnet"), args.port).await?;
+        let report = measure(&mut leader, groups.as_mut(), args, format).await;
+        leader.stop()?;
+        report
+    };
+    scenario.run(measurement).await
+}
+
+async fn measure(
+    leader: &mut Node,
+    groups: Option<&mut Groups>,
+    args: &IsolationArgs,
+    format: Format,
+) -> anyhow::Result<Report> {
+    let size = usize::from(args.size);
+    // Blocks of the default size then exceed the caches.
+    let count = 4 * block_count(size);
+    format.note(format_args!("mining {count} blocks of {size} token transfers"));
+    let workload = token_transfers(size * count)?;
+    leader.set_up(&workload.setup).await?;
+    let mut batches = workload.measured.chunks(size - 1).take(count);
+    let sealed = leader.mine_all(batches.by_ref().take(count - rows::SPAN)).await?;
+    leader.seal().await?;
+    let recent = leader.mine_all(batches).await?;
+    let mut reads = rows::of_blocks(leader.user, &sealed);
+    reads.extend(rows::of_state(leader, &recent).await?);
+
+    if let Some(groups) = groups {
+        let group = groups.make("leader")?;
+        group.limit(Some(args.quota.into()))?;
+        std::fs::write(group.procs(), leader.pid.to_string())?;
+    }
+    let (first_term, mut report) = (term(leader).await?, Report::default());
+    for row in &reads {
+        format.note(row.label);
+        let balance_ms = load(leader, row, args).await.context(row.label)?;
+        let elections = term(leader).await? - first_term;
+        report.rows.push(Outcome { read: row.label, elections, balance_ms });
+        if elections > 0 {
+            break;
+        }
+    }
+    Ok(report)
+}
+
+/// Returns the term after committing a block, which a deposed leader cannot do in its old term.
+async fn term(node: &mut Node) -> anyhow::Result<u64> {
+    node.mine(0).await?;
+    Ok(node.client.call::<Status>("blockraft_status", json!([])).await?.term)
+}
+
+/// Lets the clients repeat a row, and returns the median latency of a cheap read in milliseconds.
+async fn load(node: &mut Node, row: &Row, args: &IsolationArgs) -> anyhow::Result<f64> {
+    // The clients do not parse responses, because an overloaded node may refuse their requests.
+    node.read(row, &row.variants[0]).await?;
+    let call =
+        |(id, params)| json!({"jsonrpc": "2.0", "id": id, "method": row.method, "params": params});
+    let calls =
+        |first| row.variants.iter().cycle().skip(first).take(BATCH_LEN).enumerate().map(call);
+    let mut clients = JoinSet::new();
+    for client in 0..usize::from(args.clients) {
+        let requests = match client % 2 {
+            0 => calls(client).map(|call| call.to_string()).collect(),
+            _ => vec![Value::from_iter(calls(client)).to_string()],
+        };
+        clients.spawn(repeat(node.client.endpoint().clone(), requests));
+    }
+    let (end, mut latencies) =
+        (Instant::now() + Duration::from_secs(args.seconds.into()), Vec::new());
+    while Instant::now() < end {
+        sleep(PROBE_INTERVAL).await;
+        let start = Instant::now();
+        node.client.call::<Value>("eth_getBalance", json!([node.user, "latest"])).await?;
+        latencies.push(start.elapsed().as_secs_f64() * 1e3);
+        if let Some(ended) = clients.try_join_next() {
+            let Err(error) = ended?;
+            return Err(error);
+        }
+    }
+    clients.shutdown().await;
+    Ok(median(latencies))
+}
+
+async fn repeat(endpoint: Endpoint, requests: Vec<String>) -> anyhow::Result<Infallible> {
+    let mut connection = Connection::open(&endpoint).await?;
+    loop {
+        for request in &requests {
+            connection.post(request.as_bytes()).await?;
+        }
+    }
+}
+
+impl ScenarioReport for Report {
+    fn is_passed(&self) -> bool {
+        self.rows.iter().all(|row| row.elections == 0)
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "| read | elections | median latency of getBalance, ms |\n|---|---|---|")?;
+        self.rows.iter().try_for_each(|Outcome { read, elections, balance_ms }| {
+            write!(f, "\n| {read} | {elections} | {balance_ms:.1} |")
+        })
+    }
+}
