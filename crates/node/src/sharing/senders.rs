@@ -26,9 +26,9 @@ pub(crate) const CHUNK_LEN_MAX: usize = 64;
 /// The least that are worth another thread.
 const CHUNK_LEN_MIN: usize = 16;
 
-/// The most transactions that are decoded on the caller's task. They take a third of a millisecond; on busy cores the way to
-/// another thread and back takes longer.
-const INLINE_COUNT_MAX: usize = CHUNK_LEN_MIN;
+/// The most transactions that are decoded on the caller's task. A batch that cannot fill two chunks gains nothing from
+/// other threads, and takes about half a millisecond.
+const INLINE_COUNT_MAX: usize = 2 * CHUNK_LEN_MIN - 1;
 
 /// The maximum total size of transactions whose senders are recovered inline. A transaction with
 /// blobs exceeds it.
@@ -212,7 +212,7 @@ pub(crate) fn recover_on_this_thread(
 fn on_cores<I: Sync, T: Send>(items: &[I], work: impl Fn(&[I]) -> Vec<T> + Send + Sync) -> Vec<T> {
     let share = items.len().div_ceil(rayon::current_num_threads());
     let len = share.clamp(CHUNK_LEN_MIN, CHUNK_LEN_MAX);
-    if items.len() <= len {
+    if items.len() <= len.max(INLINE_COUNT_MAX) {
         return work(items);
     }
     items.par_chunks(len).flat_map_iter(work).collect()
