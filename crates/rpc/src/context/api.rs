@@ -3,8 +3,13 @@
 use crate::{
     config::RpcConfig,
     context::{
-        caches::Caches, head_event::HeadEvent, pending::Pending, relay::Relay, rules::RpcRules,
-        wallet::Wallet, workers::Workers,
+        caches::Caches,
+        head_event::HeadEvent,
+        pending::Pending,
+        relay::{Relay, WatchRelay},
+        rules::RpcRules,
+        wallet::Wallet,
+        workers::Workers,
     },
     error::{RpcError, RpcResult},
 };
@@ -59,6 +64,8 @@ pub(crate) struct Api {
     pub(crate) head_relay: Relay<HeadChange, Arc<HeadEvent>>,
     /// The source of subscriptions to pending transactions.
     pub(crate) arrival_relay: Relay<Arc<[Transaction]>, Arc<[Transaction]>>,
+    /// The source of subscriptions to the sync status.
+    pub(crate) status_relay: WatchRelay<ClusterStatus>,
 }
 
 impl Deref for Api {
@@ -80,6 +87,7 @@ impl Api {
             caches: Caches::new(),
             head_relay: Relay::new(node.heads.clone(), HeadEvent::new, HEAD_QUEUE_LEN_MAX),
             arrival_relay: Relay::new(node.pending.clone(), |batch| batch, ARRIVAL_QUEUE_LEN_MAX),
+            status_relay: WatchRelay::new(node.cluster.clone()),
             node,
             rules,
             submission_room: Semaphore::new(SUBMISSION_QUEUE_LEN_MAX),
@@ -100,7 +108,7 @@ impl Api {
 
     /// Passes the node's events to subscribers, for as long as it is polled.
     pub(crate) async fn run_relays(self: Arc<Self>) {
-        tokio::join!(self.head_relay.run(), self.arrival_relay.run());
+        tokio::join!(self.head_relay.run(), self.arrival_relay.run(), self.status_relay.run());
     }
 
     pub(crate) fn spec(&self) -> Arc<ChainSpec> {

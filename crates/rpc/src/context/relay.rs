@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::sync::{
     Notify,
     broadcast::{self, error::TryRecvError},
-    mpsc,
+    mpsc, watch,
 };
 
 /// Receives events of type `T`, and passes them on as `E`.
@@ -105,9 +105,57 @@ pub(crate) async fn next_event<E: Send>(queue: &mut mpsc::Receiver<E>) -> Option
     (!queue.is_closed()).then_some(event)
 }
 
+/// Signals the changes of a watched value.
+pub(crate) struct WatchRelay<T> {
+    source: watch::Receiver<T>,
+    changes: watch::Sender<()>,
+    subscribed: Notify,
+}
+
+impl<T: Send + Sync> WatchRelay<T> {
+    pub(super) fn new(source: watch::Receiver<T>) -> Self {
+        Self { source, changes: watch::Sender::new(()), subscribed: Notify::new() }
+    }
+
+    /// Returns a signal of all later changes. It may also report an earlier one.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
+        let changes = self.changes.subscribe();
+        self.subscribed.notify_one();
+        changes
+    }
+
+    /// Passes changes on for as long as it is polled. Without subscribers it does not wait on the source.
+    pub(crate) async fn run(&self) {
+        let mut source = self.source.clone();
+        loop {
+            self.subscribed.notified().await;
+            while source.changed().await.is_ok() && self.changes.send(()).is_ok() {}
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures::FutureExt;
+
+    #[tokio::test]
+    async fn only_the_relay_wakes_subscribers_of_a_watched_value() {
+        let (source, watched) = watch::channel(0);
+        let relay = WatchRelay::new(watched);
+        let mut run = std::pin::pin!(relay.run());
+        // The second round subscribes after the relay has become idle.
+        for value in [1, 2] {
+            let changes = relay.subscribe();
+            source.send_replace(value);
+            assert!(!changes.has_changed().unwrap());
+            assert!(run.as_mut().now_or_never().is_none());
+            assert!(changes.has_changed().unwrap());
+            drop(changes);
+            source.send_replace(0);
+            assert!(run.as_mut().now_or_never().is_none());
+        }
+    }
 
     #[tokio::test]
     async fn an_overflow_ends_a_subscription_at_its_next_event() {

@@ -19,7 +19,7 @@ use crate::{
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{U128, U256};
 use alloy_rpc_types_eth::Log;
-use blockraft_api::{ClusterStatus, HeadChange};
+use blockraft_api::HeadChange;
 use blockraft_primitives::{SealedBlock, Transaction, limits::RPC_MISSED_BLOCK_COUNT_MAX};
 use futures::{FutureExt, future::BoxFuture};
 use jsonrpsee::{MethodCallback, types::Params};
@@ -102,7 +102,7 @@ fn follow(api: Arc<Api>, subscriber: Subscriber, kind: Kind) -> BoxFuture<'stati
         Kind::NewPendingTransactions { full } => {
             Source::Arrivals { arrivals: api.arrival_relay.subscribe(|_| true), full }
         }
-        Kind::Syncing => Source::Cluster(api.cluster.clone()),
+        Kind::Syncing => Source::Cluster(api.status_relay.subscribe()),
     };
     async move {
         let ended = match source {
@@ -131,7 +131,7 @@ fn follow(api: Arc<Api>, subscriber: Subscriber, kind: Kind) -> BoxFuture<'stati
 enum Source {
     Heads(mpsc::Receiver<Arc<HeadEvent>>, Option<Arc<LogSubscription>>),
     Arrivals { arrivals: mpsc::Receiver<Arc<[Transaction]>>, full: bool },
-    Cluster(watch::Receiver<ClusterStatus>),
+    Cluster(watch::Receiver<()>),
 }
 
 /// The filter of a subscription to logs.
@@ -241,7 +241,7 @@ async fn follow_arrivals(
 async fn follow_sync(
     api: &Api,
     subscriber: &Subscriber,
-    mut cluster: watch::Receiver<ClusterStatus>,
+    mut cluster: watch::Receiver<()>,
 ) -> Result<Infallible, EndReason> {
     let mut was_syncing = false;
     loop {

@@ -49,12 +49,12 @@ impl Freshness {
             if self.linearizable {
                 api.backend.read_barrier().await.map_err(stale_state_error)?;
             }
-            if let Some(number) = self.min_block {
-                let mut heads = api.heads.subscribe();
-                while api.store.head_number() < number {
-                    // A lagging receiver also means that the head has changed, so the error is ignored.
-                    let _ = heads.recv().await;
-                }
+            let is_behind =
+                || self.min_block.is_some_and(|number| api.store.head_number() < number);
+            while is_behind() {
+                // A queue that overflows is closed, and replaced here.
+                let mut heads = api.head_relay.subscribe(|_| true);
+                while is_behind() && heads.recv().await.is_some() {}
             }
             Ok(())
         };
