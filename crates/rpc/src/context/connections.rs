@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
@@ -67,6 +67,8 @@ pub(crate) struct Connection {
     has_subscriptions: AtomicBool,
     /// Whether the last request got its response before its body had been read.
     pub(crate) has_unread_body: AtomicBool,
+    /// When the client closed the connection, or its sending side.
+    pub(crate) input_closed_at: OnceLock<Instant>,
     /// Whether the last request had the test key. That of a WebSocket is its handshake.
     pub(crate) has_key: AtomicBool,
     /// Whether the last request, or the handshake of a WebSocket, had the admin key.
@@ -128,6 +130,7 @@ impl Connections {
             has_asked: AtomicBool::new(false),
             has_subscriptions: AtomicBool::new(false),
             has_unread_body: AtomicBool::new(false),
+            input_closed_at: OnceLock::new(),
             has_key: AtomicBool::new(false),
             has_admin_key: AtomicBool::new(false),
             upgrade: Mutex::default(),

@@ -1,5 +1,6 @@
 //! The state that methods read, the threads that they run on, and the clients that they serve.
 
+pub(crate) mod abandonment;
 pub(crate) mod admin_key;
 pub(crate) mod api;
 pub(crate) mod block_id;

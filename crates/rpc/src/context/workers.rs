@@ -201,6 +201,11 @@ impl Workers {
         }
     }
 
+    /// Returns whether a read or a call waits for a thread.
+    pub(crate) fn is_contended(&self) -> bool {
+        [&self.reads, &self.calls].iter().any(|threads| threads.waiting_count.load(Relaxed) > 0)
+    }
+
     /// Runs a read of microseconds on the caller's thread, because moving it to a worker would take longer.
     /// Returns `None` if the read does, or if the threads stay busy with other short reads.
     pub(crate) async fn short_read<T>(

@@ -6,9 +6,10 @@
 use super::params::{self, FromParams};
 use crate::{
     context::{
+        abandonment::abandoned,
         api::Api,
         fork::{self, TrialScope},
-        workers::CancelToken,
+        workers::{CancelToken, read_timeout_error},
     },
     error::{RpcError, RpcResult},
 };
@@ -253,10 +254,18 @@ impl Method {
                 method.api.store.read_stable(call)
             })
         };
-        match self.run {
-            Run::Call => self.api.workers.call(work).await,
-            _ if is_short => self.api.workers.lookup(work).await,
-            _ => self.api.workers.long_read(work).await,
+        let workers = &self.api.workers;
+        let response = async {
+            match self.run {
+                Run::Call => workers.call(work).await,
+                _ if is_short => workers.lookup(work).await,
+                _ => workers.long_read(work).await,
+            }
+        };
+        tokio::select! {
+            biased;
+            () = abandoned(workers) => Err(read_timeout_error()),
+            response = response => response,
         }
     }
 }

@@ -13,6 +13,7 @@ use super::{
 use crate::{
     config::Timeouts,
     context::{
+        abandonment,
         admin_key::{AdminKey, run_as_admin},
         connections::{Connection, ConnectionPermit, Connections, LONG_BYTES},
         guests::Guests,
@@ -185,8 +186,7 @@ impl Port {
         let http = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(self.timeouts.idle)
-            // A client may close its sending side and still read (RFC 9112, 9.6). The price: the call of one that has left runs
-            // to its own time limit.
+            // A client may close its sending side and still read (RFC 9112, 9.6). `abandonment` handles one that has left.
             .half_close(true)
             .serve_connection(
                 TokioIo::new(Stream::new(socket, connection.clone(), self.timeouts.stall)),
@@ -312,7 +312,8 @@ async fn answer_calls(
         return failure(StatusCode::BAD_REQUEST, RpcError::new(PARSE_ERROR, "parse error"));
     }
     let _busy = connection.begin_call();
-    let calls = || port.respond(&text.bytes, connection, None);
+    let calls =
+        || abandonment::run_for(connection.clone(), port.respond(&text.bytes, connection, None));
     let response = if is_retry { Box::pin(run_as_retry(calls())).await } else { calls().await };
     let response = response.unwrap_or_default();
     drop(text);

@@ -2,6 +2,7 @@
 //! a client that is still sending can read the response.
 
 use crate::context::connections::Connection;
+use futures::FutureExt;
 use std::{
     future::Future,
     io,
@@ -11,9 +12,9 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
+    io::{AsyncRead, AsyncWrite, Interest, ReadBuf},
     net::TcpStream,
-    time::Sleep,
+    time::{Instant, Sleep},
 };
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
@@ -48,6 +49,19 @@ impl Stream {
         if self.moved_bytes >= MOVED_BYTES {
             self.moved_bytes = 0;
             self.connection.record_activity();
+        }
+    }
+
+    /// Records the end of the client's input, without reading or a system call.
+    fn detect_closed_input(&self) {
+        let socket = match &self.socket {
+            Either::Left(socket) => socket,
+            Either::Right(tls) => tls.get_ref().0,
+        };
+        if let Some(Ok(ready)) = socket.ready(Interest::READABLE).now_or_never()
+            && ready.is_read_closed()
+        {
+            self.connection.input_closed_at.get_or_init(Instant::now);
         }
     }
 
@@ -109,6 +123,8 @@ impl AsyncWrite for Stream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // hyper does not read while a request is running, but it flushes whenever the request's task wakes.
+        self.detect_closed_input();
         let flushed = Pin::new(&mut self.socket).poll_flush(context);
         self.check_write(context, flushed)
     }

@@ -355,6 +355,20 @@ async fn post_and_close(
 }
 
 #[tokio::test]
+async fn closed_connection_cancels_contended_reads_but_not_writes() {
+    let node = node_with(|config| config.call_worker_count = 1).await;
+    // Each call loops until its gas is spent. Neighbours in a batch compete for the one worker.
+    let spin = json!({"jsonrpc": "2.0", "id": 1, "method": "eth_call", "params": [{"data": "0x5b600056"}]});
+    let tx = transfer(0, 0);
+    let send = json!({"jsonrpc": "2.0", "id": 2, "method": "eth_sendRawTransaction", "params": [raw(&tx)]});
+    let batch = Value::from_iter(std::iter::repeat_n(spin, 900).chain([send]));
+    let (_, body) = post_and_close(&node, "", &batch.to_string()).await;
+    let responses: Vec<Value> = serde_json::from_slice(&body).unwrap();
+    assert_eq!(responses[899]["error"]["message"], "request timed out");
+    assert!(responses[900]["result"].is_string(), "{}", responses[900]);
+}
+
+#[tokio::test]
 async fn a_client_that_closes_its_sending_side_gets_its_response() {
     let node = node().await;
     let call = r#"{"jsonrpc":"2.0","id":7,"method":"eth_call","params":[{"to":"0x1111111111111111111111111111111111111111"}]}"#;

@@ -1,0 +1,47 @@
+//! Cancels the reads of an HTTP client that has left.
+//!
+//! A closed connection looks like one whose client has only finished sending, and still waits for its response (RFC 9112, 9.6). So
+//! a read is cancelled only after a grace period, and only while other reads wait for a thread. Writes are never cancelled.
+
+use super::{connections::Connection, workers::Workers};
+use std::{cell::Cell, sync::Arc, time::Duration};
+
+/// How long the reads of a request continue after the end of its connection's input.
+const GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// Time between two checks of a running or queued read.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+tokio::task_local! {
+    static REQUEST: Request;
+}
+
+struct Request {
+    connection: Arc<Connection>,
+    /// Stays set, so that the remaining reads of a batch do not start when the contention ends.
+    is_cancelled: Cell<bool>,
+}
+
+impl Request {
+    fn is_abandoned(&self, workers: &Workers) -> bool {
+        let closed_at = self.connection.input_closed_at.get();
+        if closed_at.is_some_and(|at| at.elapsed() >= GRACE_PERIOD) && workers.is_contended() {
+            self.is_cancelled.set(true);
+        }
+        self.is_cancelled.get()
+    }
+}
+
+/// Runs the calls of an HTTP request that arrived on `connection`.
+pub(crate) fn run_for<F: Future>(
+    connection: Arc<Connection>,
+    calls: F,
+) -> impl Future<Output = F::Output> {
+    REQUEST.scope(Request { connection, is_cancelled: Cell::new(false) }, calls)
+}
+
+/// Completes when the current request's reads should be cancelled. It never completes outside [`run_for`].
+pub(crate) async fn abandoned(workers: &Workers) {
+    while !REQUEST.try_with(|request| request.is_abandoned(workers)).unwrap_or(false) {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
