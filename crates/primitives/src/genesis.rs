@@ -229,7 +229,7 @@ pub enum GenesisError {
         got: String,
     },
     /// A key of `alloc` is not an address.
-    #[error("invalid genesis file: `alloc` has an account {got}, which is no address")]
+    #[error("invalid genesis file: `alloc` key {got} is not an address")]
     Address {
         /// The key found.
         got: String,
@@ -238,12 +238,14 @@ pub enum GenesisError {
     #[error("invalid state dump: {0}")]
     Dump(serde_json::Error),
     /// `config.blockraft.firstHeader` does not decode.
-    #[error("invalid genesis file: `config.blockraft.firstHeader` is no header: {0}")]
+    #[error(
+        "invalid genesis file: `config.blockraft.firstHeader` is not a valid block header: {0}"
+    )]
     Header(alloy_rlp::Error),
     /// The accounts are not the state after the first block.
     #[error(
-        "the accounts have the state root {got}, and block {number} has {expected}: they must be the whole state after that \
-         block, with every address and slot (geth knows them only with --cache.preimages)"
+        "the accounts have the state root {got}, but block {number} has {expected}: supply the complete state after \
+         that block, with every address and slot (geth records them only with --cache.preimages)"
     )]
     StateRoot {
         /// The first block.

@@ -16,7 +16,7 @@ pub enum TextError {
         line: usize,
     },
     /// The file is malformed UTF-16.
-    #[error("the file begins as UTF-16 and is damaged: save it as UTF-8")]
+    #[error("the file has a UTF-16 byte order mark but is not valid UTF-16: save it as UTF-8")]
     Utf16,
     /// The file is UTF-32, which is not supported.
     #[error("the file is UTF-32: save it as UTF-8")]

@@ -136,31 +136,31 @@ pub struct UnitRefusalReply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum UnitRefusal {
     /// The unit is for another cluster.
-    #[error("cluster id {expected} expected")]
+    #[error("the request is for a different cluster: this member's cluster id is {expected}")]
     Cluster {
         /// The member's own cluster.
         expected: B256,
     },
     /// The sender's term is over.
-    #[error("term {known} has begun")]
+    #[error("the request has a stale term: the current term is {known}")]
     Term {
         /// A later term.
         known: u64,
     },
     /// Another node leads in that term.
-    #[error("node {known} leads in that term")]
+    #[error("the request is not from the leader of its term, node {known}")]
     Leader {
         /// The leader of that term.
         known: NodeId,
     },
     /// The partition map was replaced.
-    #[error("epoch {known} of the partition map is in force")]
+    #[error("the request uses a different partition map: the current epoch is {known}")]
     Epoch {
         /// The newer epoch.
         known: u64,
     },
     /// The parent, or the pool that the block was built from, did not get here in time.
-    #[error("no further than block {height} and log entry {applied}")]
+    #[error("this member is behind: it has reached only block {height} and log entry {applied}")]
     Lagging {
         /// The member's head.
         height: u64,
@@ -168,13 +168,13 @@ pub enum UnitRefusal {
         applied: u64,
     },
     /// A block at that height is applied already.
-    #[error("at block {height} already")]
+    #[error("the request is stale: this member is already at block {height}")]
     Passed {
         /// The member's head.
         height: u64,
     },
     /// The chain has another block in the parent's place.
-    #[error("the block before is {got}")]
+    #[error("parent block mismatch: this member has {got}")]
     Parent {
         /// The hash of the block in the parent's place.
         got: B256,

@@ -61,13 +61,15 @@ impl EntryResult {
 #[derive(Debug, thiserror::Error)]
 pub enum Rejection {
     /// No release can decode the entry.
-    #[error("log entry refused: {0}")]
+    #[error("rejected an unreadable log entry: {0}")]
     Malformed(EntryError),
     /// The block was built before a test method or a change of settings was applied. Its leader builds it again.
-    #[error("block left out: it was made before the settings or a client changed the chain")]
+    #[error(
+        "skipped a stale block: it was built before a settings change or a client command changed the chain"
+    )]
     Stale,
     /// The block's parent is not the head, typically because its leader was deposed.
-    #[error("block left out: it does not build on the head")]
+    #[error("skipped a block that does not build on the current head")]
     NotOnHead,
     /// The block is invalid, which indicates a fault of its leader.
     #[error("block refused: {fault}")]
@@ -78,11 +80,12 @@ pub enum Rejection {
         fault: BlockFault,
     },
     /// A consensus client's entry was made for another head.
-    #[error("payload or forkchoice left out: it does not name the head")]
+    #[error("skipped a payload or forkchoice update because the head has changed")]
     OtherHead,
     /// The entry does not fit the source of the chain's blocks.
     #[error(
-        "entry left out: a followed chain has no own blocks, and a chain that was taken over has no foreign ones"
+        "skipped a log entry from the wrong block source: a followed chain accepts only upstream \
+         blocks, and a chain that was taken over only its own"
     )]
     OtherSource,
     /// The settings are outdated or invalid.
@@ -103,13 +106,13 @@ pub enum BlockFault {
     #[error(transparent)]
     Pool(IncludeError),
     /// The block of an `InstantBlock` entry does not consist of the entry's batch.
-    #[error("its transactions are not those of its batch")]
+    #[error("the block's transactions do not match its batch")]
     OtherTransactions,
     /// The named header field violates the settings or the rules of the fork.
-    #[error("its {0} does not follow the settings and forks in force")]
+    #[error("the block's {0} does not match the active settings and forks")]
     Header(&'static str),
     /// The block's changes do not produce the state root in its header.
-    #[error("its changes give the state root {got}, the header says {expected}")]
+    #[error("the block's state changes give the state root {got}, but its header has {expected}")]
     WrongRoot {
         /// The root after the changes.
         got: B256,

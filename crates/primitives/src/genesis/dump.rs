@@ -91,7 +91,7 @@ fn read(dump: &mut dyn Read) -> Result<Allocation, GenesisError> {
                 .map_err(|problem| GenesisError::Dump(serde_json::Error::custom(problem)))?;
         }
     }
-    let problem = "no account was read: expected the output of `geth dump`, or the lines of reth's `init-state`";
+    let problem = "no accounts found: expected the output of `geth dump`, or the lines of reth's `init-state`";
     has_accounts
         .then_some(all)
         .ok_or_else(|| GenesisError::Dump(serde_json::Error::custom(problem)))
@@ -101,10 +101,9 @@ impl Item {
     fn add_to(self, accounts: &mut Allocation) -> Result<(), &'static str> {
         // Before 1.12, geth omits the zero address although it has the preimage.
         let is_zero = || self.key.as_deref().and_then(file::word) == Some(keccak256(Address::ZERO));
-        let address = self
-            .address
-            .or_else(|| is_zero().then_some(Address::ZERO))
-            .ok_or("an account has no address: geth knows addresses only with --cache.preimages")?;
+        let address = self.address.or_else(|| is_zero().then_some(Address::ZERO)).ok_or(
+            "an account has no address: geth records addresses only with --cache.preimages",
+        )?;
         let nonce = self.nonce.map(|Number(nonce)| nonce.try_into()).transpose();
         let account = GenesisAccount {
             nonce: nonce.map_err(|_| "a nonce has more than 64 bits")?,
@@ -121,7 +120,7 @@ impl Item {
 impl<'de> Deserialize<'de> for Number {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let raw = Box::<RawValue>::deserialize(deserializer)?;
-        let invalid = |_| D::Error::custom(format!("{} is no number", file::shorten(raw.get())));
+        let invalid = |_| D::Error::custom(format!("{} is not a number", file::shorten(raw.get())));
         file::number(&raw, String::new).map(Self).map_err(invalid)
     }
 }
@@ -164,7 +163,7 @@ impl<'de> Visitor<'de> for Slots {
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
         let word = |text: &str| {
             file::word(text).ok_or_else(|| {
-                A::Error::custom(format!("{} is no word of storage", file::shorten(text)))
+                A::Error::custom(format!("{} is not a valid storage word", file::shorten(text)))
             })
         };
         while let Some((slot, value)) = map.next_entry::<String, String>()? {
@@ -233,11 +232,11 @@ mod tests {
             (format!(r#"{{{FIELDS},"key":"0x00"}}"#), "has no address"),
             (
                 format!(r#"{{"balance":"ten","address":"{ONE}"}}"#),
-                r#""ten" is no number at line 1"#,
+                r#""ten" is not a number at line 1"#,
             ),
             (format!("{{}}\n{{{FIELDS}"), "at line 2"),
-            (String::new(), "no account was read"),
-            (format!(r#"{{"{ONE}":{{{FIELDS}}}}}"#), "no account was read"),
+            (String::new(), "no accounts found"),
+            (format!(r#"{{"{ONE}":{{{FIELDS}}}}}"#), "no accounts found"),
         ] {
             let error = begin(dump).unwrap_err().to_string();
             assert!(error.contains(cause), "{error}");

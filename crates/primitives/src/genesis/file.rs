@@ -215,7 +215,7 @@ impl<'de> Visitor<'de> for &mut TopLevel {
                     && allocation != self.allocation
                 {
                     self.refusal = Some(GenesisError::Twice { first, second: key });
-                    return Err(A::Error::custom("two allocations"));
+                    return Err(A::Error::custom("the genesis file has more than one `alloc` key"));
                 }
                 self.allocation = allocation;
             }
@@ -250,7 +250,7 @@ impl<'de> Visitor<'de> for AllocReader<'_> {
         while let Some((address, raw)) = map.next_entry::<String, Box<RawValue>>()? {
             let (address, account) = account(&address, &raw).map_err(|error| {
                 *self.refusal = Some(error);
-                A::Error::custom("an account cannot be read")
+                A::Error::custom("invalid account in `alloc`")
             })?;
             accounts.insert(address, account);
         }

@@ -124,10 +124,11 @@ impl ClusterGenesis {
                     Some(limit) if self.options.code_size_limit == Some(limit) => None,
                     Some(_) => Some((
                         KeyEffect::Ignored,
-                        "has no effect: `config.blockraft.codeSizeLimit` or the fork's limit holds",
+                        "has no effect: `config.blockraft.codeSizeLimit` or the fork's limit applies",
                     )),
                     None => refused(
-                        "is obeyed only as one size from block 0 on; `blockraft settings set --code-size-limit` changes it later",
+                        "is supported only as a single size from block 0 on; `blockraft settings \
+                         set --code-size-limit` changes it later",
                     ),
                 }
             }

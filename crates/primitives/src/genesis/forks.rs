@@ -44,7 +44,7 @@ pub(super) fn complete(genesis: &mut Genesis) -> Vec<String> {
     if !implied.is_empty() {
         implied.reverse();
         notes.push(format!(
-            "forks that the file leaves out begin with the next one that it names: {}",
+            "forks that the genesis file omits activate together with the next scheduled fork: {}",
             implied.join(", ")
         ));
     }

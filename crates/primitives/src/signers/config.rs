@@ -196,11 +196,11 @@ impl SignerRules {
         if let Some(reward) = member(values, "blockreward") {
             let wei = wide_number(reward).and_then(|wei| u128::try_from(wei).ok());
             self.reward = wei.ok_or(
-                "has a `blockreward` that is no amount of wei: write it as a decimal or hexadecimal string, below 2^128",
+                "has a `blockreward` that is not an amount of wei: write it as a decimal or hexadecimal string, below 2^128",
             )?;
         }
         if let Some(beneficiary) = member(values, "miningbeneficiary") {
-            const REASON: &str = "has a `miningbeneficiary` that is no address";
+            const REASON: &str = "has a `miningbeneficiary` that is not an address";
             self.beneficiary = match beneficiary.as_str().ok_or(REASON)?.trim() {
                 "" => None,
                 text => Some(text.parse::<Address>().map_err(|_| REASON)?),

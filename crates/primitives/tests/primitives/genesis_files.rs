@@ -182,7 +182,7 @@ fn what_is_missing_or_wrong_is_named() {
     let invalid = "invalid genesis file:";
     assert_eq!(
         alloc(json!({ "0x12": {} })),
-        format!("{invalid} `alloc` has an account 0x12, which is no address")
+        format!("{invalid} `alloc` key 0x12 is not an address")
     );
     let address = Address::ZERO.to_string();
     let cases = [

@@ -32,7 +32,7 @@ pub enum IncludeError {
         id: AdmissionId,
     },
     /// The block's diff does not advance the nonce of an included transaction.
-    #[error("block {number} includes transaction {id} and leaves its nonce unused")]
+    #[error("block {number} includes transaction {id} but does not advance its sender's nonce")]
     NonceUnused {
         /// Height.
         number: u64,
