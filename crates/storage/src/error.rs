@@ -37,7 +37,8 @@ pub enum StorageError {
         source: signet_libmdbx::MdbxError,
     },
     /// An environment has reached the maximum size that it was opened with. Unwritten data stays queued.
-    #[error("{}: the database is as large as its disk was when the node started: start it again", path.display())]
+    #[error("{}: the database has reached its size limit, which is the size of the disk at \
+         startup: enlarge the disk and restart the node", path.display())]
     MapFull {
         /// The environment.
         path: PathBuf,
@@ -113,7 +114,7 @@ pub enum StorageError {
     /// The directory belongs to a member of another cluster with the same block 0.
     #[error(
         "data directory {} belongs to a cluster with another name, or with other rules in the genesis file's `config`: \
-         give the --cluster-name and genesis that it was made with, or save its contents and empty it to use it for another cluster",
+         use its original --cluster-name and genesis file, or back it up and empty it to use it for another cluster",
         datadir.display()
     )]
     AnotherCluster {
@@ -121,7 +122,7 @@ pub enum StorageError {
         datadir: PathBuf,
     },
     /// A snapshot is of another chain.
-    #[error("snapshot is of the chain with genesis hash {got}, not {expected}")]
+    #[error("snapshot belongs to the chain with genesis hash {got}, not {expected}")]
     AnotherSnapshotGenesis {
         /// Genesis hash in the snapshot.
         got: B256,
@@ -129,7 +130,7 @@ pub enum StorageError {
         expected: B256,
     },
     /// A backup has another chain id or other forks than a given genesis.
-    #[error("the backup is of a chain with other rules: it has {differences}")]
+    #[error("the backup belongs to a chain with other rules: it has {differences}")]
     AnotherBackupRules {
         /// The differing keys, each with the backup's value and the given one.
         differences: String,
@@ -144,8 +145,9 @@ pub enum StorageError {
     },
     /// The state in a backup is not the chain's, although its files are as they were written.
     #[error(
-        "the saved state of block {block} has the root {got}, expected {expected}: the member that it came from is damaged. Run \
-         `blockraft db scrub` there, and save at another member; into a new folder if that fails too"
+        "the saved state of block {block} has the root {got}, expected {expected}: the member that it came from is \
+         damaged. Run `blockraft db scrub` there, and take the backup from another member; if that also fails, use a \
+         new backup folder"
     )]
     BackupRoot {
         /// The block whose state was hashed.
@@ -177,7 +179,8 @@ pub enum StorageError {
     },
     /// Written by another version of this program.
     #[error(
-        "{place} has format version {got}, expected {expected}: use the program that wrote it, or save a copy and make the directory again"
+        "{place} has format version {got}, expected {expected}: use the release that wrote \
+         it, or back up and recreate the directory"
     )]
     Version {
         /// The file or database that was read.
@@ -257,7 +260,7 @@ pub enum StorageError {
         applied: u64,
     },
     /// Entries must be appended without gaps.
-    #[error("log entry {got} does not follow the log, expected {expected}")]
+    #[error("cannot append log entry {got}: the next index must be {expected}")]
     LogGap {
         /// Index of the entry.
         got: u64,
@@ -309,8 +312,9 @@ impl StorageError {
 
     /// Damage that no repair heals, with the operator's next step.
     pub(crate) fn beyond_repair(place: impl Into<String>, problem: impl AsRef<str>) -> Self {
-        let advice = "This is not repaired: put an intact copy of the file back, or save and then empty this member's data directory \
-                      and start it again, and it gets the chain from the others. A node without others is restored from a backup";
+        let advice = "This is not repaired automatically: put an intact copy of the file back, or back up and then empty this \
+             member's data directory and restart it to download the chain from the other members. Restore a single \
+             node from a backup";
         Self::corrupt(place, format!("{}. {advice}", problem.as_ref()))
     }
 

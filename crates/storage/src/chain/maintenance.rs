@@ -269,7 +269,12 @@ impl Blocks {
             (extent.sealed, extent.table) = (end, extent.table.max(end));
         })?;
         self.index.remove(&postings);
-        tracing::debug!(first = start, last = end - 1, bytes = segment.bytes, "sealed blocks");
+        tracing::debug!(
+            first = start,
+            last = end - 1,
+            bytes = segment.bytes,
+            "moved old blocks into a segment file"
+        );
         Ok(end)
     }
 
@@ -315,7 +320,10 @@ impl Blocks {
             return Ok(false);
         }
         for damage in damaged.iter().filter_map(IndexRun::damage) {
-            tracing::warn!(%damage, "a part of the index is damaged and is made again");
+            tracing::warn!(
+                %damage,
+                "rebuilding a damaged part of the block index; check the disk if this recurs"
+            );
         }
         state.abandon_merge();
         self.commit(state, self.env.write()?, intact, &[], |_| {})?;
@@ -446,6 +454,9 @@ fn postings_of(records: &[BlockRecord]) -> Vec<Posting> {
 /// Deletes a file that is not listed. If that fails, the sweep after the next start tries again.
 fn remove(path: &Path) {
     if let Err(error) = datadir::remove_file(path) {
-        tracing::warn!(%error, "could not delete a file that is no longer needed");
+        tracing::warn!(
+            %error,
+            "failed to delete an obsolete block storage file; will retry after the next start"
+        );
     }
 }

@@ -40,7 +40,7 @@ impl DataDir {
         let number = text.map_or(Some(0), |text| text.split_whitespace().next()?.parse().ok());
         let mut failure = StorageError::beyond_repair(
             self.root.join(CURRENT).display().to_string(),
-            "it holds no generation number",
+            "it does not contain a generation number",
         );
         if let Some(generation) = number.map(|number| self.generation(number)) {
             let Some(problem) = absence(&generation.chain_file())? else { return Ok(generation) };

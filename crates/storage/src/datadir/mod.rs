@@ -90,7 +90,10 @@ impl Drop for DirLock {
     /// any copy.
     fn drop(&mut self) {
         if let Err(error) = self.file.unlock() {
-            tracing::warn!(%error, "could not unlock the data directory; closing it will");
+            tracing::warn!(
+                %error,
+                "failed to unlock the data directory; the lock will be released when its file is closed"
+            );
         }
     }
 }

@@ -337,7 +337,10 @@ impl Drop for Inner {
         if writer.has_written
             && let Err(error) = writer.appender.close(&frame)
         {
-            tracing::debug!(%error, "the log was not closed; it opens as after a kill");
+            tracing::debug!(
+                %error,
+                "failed to close the Raft log cleanly; the next start will run crash recovery"
+            );
         }
         if let Some(created) = self.created.as_ref().filter(|_| !writer.has_written)
             && let Err(error) = match created.is_dir() {
@@ -345,7 +348,7 @@ impl Drop for Inner {
                 false => datadir::remove_file(created),
             }
         {
-            tracing::debug!(%error, "an empty log was not removed");
+            tracing::debug!(%error, "failed to remove an empty Raft log");
         }
     }
 }

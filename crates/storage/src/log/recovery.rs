@@ -54,7 +54,10 @@ pub(crate) fn recover(folder: &Folder) -> Result<(Index, Appender), StorageError
     }
     if is_torn {
         let (file, offset) = (reader.path.display(), reader.end.offset);
-        tracing::warn!(%file, offset, "the last write to the log was interrupted, and is cut off");
+        tracing::warn!(
+            %file, offset,
+            "discarding an incomplete write at the end of the Raft log; this is expected after a crash"
+        );
     }
     let appender = Appender::open(folder.clone(), reader.end, is_torn)?;
     folder.remove_below(index.marks.first_file)?;

@@ -106,7 +106,7 @@ fn seal(chain: &Chain, extent: Extent, bytes: u64) -> Result<(), StorageError> {
 
 /// Deletes the `total` rows of the old tables, in transactions of bounded size.
 fn clear(env: &Env, total: u64) -> Result<(), StorageError> {
-    let (mut progress, mut deleted) = (Progress::start("old rows are deleted", total), 0);
+    let (mut progress, mut deleted) = (Progress::start("old rows deleted", total), 0);
     for table in TABLES {
         while env.read()?.cursor(table)?.first()?.is_some() {
             let tx = env.write()?;
@@ -148,7 +148,7 @@ pub(super) fn values(tx: &ReadTx<'_>, number: u64) -> Result<Values, StorageErro
     if intact.contains(&false) {
         tracing::warn!(
             block = number,
-            "a stored block is damaged: `blockraft db repair` replaces it"
+            "found a damaged block during the migration; replace it with `blockraft db repair`"
         );
     }
     Ok(values)

@@ -60,9 +60,9 @@ pub(crate) fn with_migration<T>(
 fn copy_log(tx: &ReadTx<'_>, folder: &Folder) -> Result<(), StorageError> {
     let total = tx.table_size(LOG_ENTRIES)?.entries;
     tracing::info!(
-        "migrating the data directory to format 4, which releases of format 3 do not open"
+        "migrating the data directory to format 4; releases that use format 3 will no longer be able to open it"
     );
-    let mut progress = Progress::start("log entries are copied", total);
+    let mut progress = Progress::start("log entries copied", total);
     let marks = read_marks(tx)?;
     let mut appender =
         Appender::open(folder.clone(), Place { file: FIRST_FILE, offset: 0 }, false)?;
@@ -107,7 +107,8 @@ fn verify_batch(path: &Path, offset: u64, expected: &[u8]) -> Result<(), Storage
         .and_then(|file| file.read_exact_at(&mut written, offset))
         .map_err(|error| StorageError::io(path, error))?;
     if written != expected {
-        let problem = "it does not read back as it was written. Check the disk, and start again";
+        let problem =
+            "the copy differs from the data that was written. Check the disk, and restart the node";
         return Err(StorageError::corrupt(path.display().to_string(), problem));
     }
     Ok(())

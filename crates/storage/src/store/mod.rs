@@ -79,7 +79,10 @@ pub fn init(
     built.write_genesis(genesis)?;
     // The genesis must read back unchanged, or the directory could never be opened.
     if built.read_rules(genesis.header.state_root)?.hash() != genesis.hash() {
-        return Err(StorageError::corrupt("genesis.json", "does not read back as it was given"));
+        return Err(StorageError::corrupt(
+            "genesis.json",
+            "the stored file does not reproduce the genesis hash",
+        ));
     }
     let (log, options) = (dir.log(), StoreOptions::default());
     migrate::log::with_migration(&log, options, || RaftLog::prepare(&log, options))?;

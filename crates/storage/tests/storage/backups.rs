@@ -151,7 +151,7 @@ fn a_member_with_a_wrong_state_saves_nothing() {
     }
     assert!(contents(&folder) == before);
     let stream = BackupReader::from_stream(Cursor::new(stream), Path::new("pipe")).unwrap();
-    assert!(stream.verify(None, &mut |_| {}).unwrap_err().to_string().contains("ends too early"));
+    assert!(stream.verify(None, &mut |_| {}).unwrap_err().to_string().contains("is truncated"));
 }
 
 /// The writer and the verifier of a file run at the same time. The failure of either must end both, wherever it occurs.

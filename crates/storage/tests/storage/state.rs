@@ -201,7 +201,7 @@ fn a_directory_of_another_format_is_refused_in_clear_words() {
     std::fs::write(&path, bytes).unwrap();
     let refused = Store::open_with(dir.path(), options(8)).unwrap_err().to_string();
     assert!(refused.contains("has format version 2, expected 4"), "{refused}");
-    assert!(refused.contains("make the directory again"), "{refused}");
+    assert!(refused.contains("recreate the directory"), "{refused}");
 }
 
 #[test]

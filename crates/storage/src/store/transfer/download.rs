@@ -162,7 +162,10 @@ impl Store {
         // Removal is best effort, because opening the directory removes any leftovers.
         let removed = datadir::remove_file(&cursor);
         if let Err(error) = removed.and_then(|()| old.generation.remove()) {
-            tracing::warn!(%error, "could not remove the replaced database");
+            tracing::warn!(
+                %error,
+                "failed to remove the old database after a state transfer; the next start will remove it"
+            );
         }
         Ok(())
     }

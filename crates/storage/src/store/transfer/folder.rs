@@ -65,7 +65,7 @@ pub fn save_to_folder(
 ) -> Result<Saved, TransferError> {
     let _lock = DirLock::take(folder).map_err(|error| match error {
         StorageError::Locked { .. } => TransferError::Unavailable(
-            "another process is using this folder: try again when it has ended".to_owned(),
+            "another process is using this folder: try again when it has finished".to_owned(),
         ),
         error => error.into(),
     })?;
@@ -166,9 +166,10 @@ impl FileList {
     /// Fails unless a file that was read to its end is the one that the manifest lists.
     pub(super) fn check_digest(&self, index: usize, file: &PartReader) -> Result<(), StorageError> {
         match self.files[index].1 {
-            Some(checksum) if checksum != file.digest().checksum => {
-                Err(damaged(file.path(), format!("it does not have the checksum in {MANIFEST}")))
-            }
+            Some(checksum) if checksum != file.digest().checksum => Err(damaged(
+                file.path(),
+                format!("its checksum does not match the one in {MANIFEST}"),
+            )),
             _ => Ok(()),
         }
     }
@@ -286,7 +287,7 @@ impl Manifest {
                 return Ok(position);
             }
         }
-        Err(damaged(&path, "it holds no log position"))
+        Err(damaged(&path, "the backup does not record a Raft log position"))
     }
 
     /// Fails if the source has applied less of the log than the backup has. The pool and the settings change without a new block.
@@ -412,6 +413,6 @@ fn is_own_file(path: &Path) -> bool {
 fn open_parts(path: &Path) -> Result<PartReader, StorageError> {
     match PartReader::open(path)? {
         Format::Parts(reader) => Ok(reader),
-        Format::Snapshot(_) => Err(damaged(path, "it is not a file of this backup")),
+        Format::Snapshot(_) => Err(damaged(path, "the file does not belong to this backup")),
     }
 }

@@ -233,7 +233,7 @@ impl PartReader {
                 return Ok(bytes);
             }
         }
-        Err(damaged(&self.path, "it ends too early"))
+        Err(damaged(&self.path, "the file is truncated"))
     }
 
     /// Reads up to `length` bytes. The buffer grows with the input, because the length may be damaged.

@@ -146,7 +146,7 @@ impl Backup {
         let genesis = if parses_genesis { file.genesis()? } else { None };
         let mut index = 0;
         let Some(Part::Plan(mut plan)) = next_part(&mut file, &mut index, files.as_ref())? else {
-            return Err(damaged(file.path(), "its first part is missing"));
+            return Err(damaged(file.path(), "the first part of the backup is missing"));
         };
         if let Some(first_block) = files.as_ref().and_then(|files| files.first_block) {
             plan.first_block = first_block;
@@ -233,7 +233,7 @@ impl Store {
         let mut download = self.begin_download(backup.plan)?;
         let position = loop {
             match backup.next()? {
-                None => return Err(damaged(backup.file.path(), "it ends too early")),
+                None => return Err(damaged(backup.file.path(), "the file is truncated")),
                 Some(Part::Position(position)) => break position,
                 Some(part) => download.write(part).map_err(|error| match error {
                     TransferError::Storage(error) => backup.blame(error),
@@ -243,7 +243,7 @@ impl Store {
             progress(download.progress());
         };
         if backup.next()?.is_some() {
-            return Err(damaged(backup.file.path(), "data follows its end"));
+            return Err(damaged(backup.file.path(), "the file has unexpected trailing data"));
         }
         download.finish(&position).map_err(|error| backup.blame(error))
     }

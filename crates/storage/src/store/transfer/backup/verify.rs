@@ -183,7 +183,9 @@ impl<'a> Verifier<'a> {
 
     pub(super) fn add(&mut self, part: &Part) -> Result<(), StorageError> {
         match (part, self.cursor) {
-            _ if self.head.is_some() => Err(StorageError::corrupt("", "data follows its end")),
+            _ if self.head.is_some() => {
+                Err(StorageError::corrupt("", "the file has unexpected trailing data"))
+            }
             (Part::State(range), Some(expected)) if range.from == expected => {
                 self.cursor = range.next;
                 self.hasher.add(&decode_state(range)?)
@@ -197,7 +199,7 @@ impl<'a> Verifier<'a> {
 
     /// Checks the root at the base. Returns the next pass if the backup has diffs.
     pub(super) fn finish(self) -> Result<(Verified, Option<RootPass>), StorageError> {
-        let head = self.head.ok_or_else(|| StorageError::corrupt("", "it ends too early"))?;
+        let head = self.head.ok_or_else(|| StorageError::corrupt("", "the file is truncated"))?;
         let Plan { genesis, first_block, base, .. } = self.plan;
         match self.base_root {
             Some(expected) => check_root(&self.hasher.finish()?, base.0, expected)?,

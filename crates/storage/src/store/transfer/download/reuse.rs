@@ -180,7 +180,9 @@ impl Store {
         if database.chain.hash(number)? != Some(hash)
             || (has_states && number < database.oldest_state())
         {
-            return Err(TransferError::Unavailable("this member's chain has moved".to_owned()));
+            return Err(TransferError::Unavailable(
+                "this member's chain changed during the state transfer".to_owned(),
+            ));
         }
         next.create()?;
         let chain = database.chain.blocks.link_files(&next.chain())?;
