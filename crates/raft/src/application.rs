@@ -84,7 +84,7 @@ impl Output {
 
 /// The state machine failed. Always fatal: the node stops and another one leads.
 #[derive(Debug, thiserror::Error)]
-#[error("state machine failed while it was to {action}")]
+#[error("state machine failed to {action}")]
 pub struct ApplicationError {
     /// The failed action: "apply", "install a snapshot" and the like.
     pub action: &'static str,

@@ -11,7 +11,7 @@ pub enum RaftError {
     #[error("raft configuration is invalid")]
     Config(#[from] openraft::ConfigError),
     /// The log on disk cannot be read or written.
-    #[error("raft log failed")]
+    #[error("cannot read or write the raft log")]
     Log(#[from] StorageError),
     /// The state machine failed.
     #[error(transparent)]
@@ -109,7 +109,7 @@ pub enum MembershipChangeError {
     #[error("leadership was lost, the outcome of the change is unknown")]
     Unknown,
     /// The first membership was written for other nodes than this one.
-    #[error("this node is not among the first members")]
+    #[error("this node is not one of the cluster's initial members")]
     NotAmongMembers,
     /// The node has stopped.
     #[error("raft has stopped")]

@@ -62,8 +62,9 @@ impl Quarantine {
         if state.rival() != rival {
             tracing::error!(
                 term = leader.term,
-                "TWO CHAINS: node {} leads, and contradicts what this member has committed: this member neither \
-                 acknowledges nor votes until a majority has decided",
+                "TWO CHAINS: the log of the leader, node {}, conflicts with entries that this member has committed; \
+                 this member will not vote or acknowledge entries until a majority confirms one of the logs. Make sure \
+                 that all members are running",
                 node_number(leader.node)
             );
             self.entered.notify_one();

@@ -87,7 +87,10 @@ impl StateMachine {
 
 /// Reports an application error as fatal and converts it for openraft.
 fn fail(failure: &Failure, error: ApplicationError) -> io::Error {
-    tracing::error!(%error, source = %error.source, "the state machine failed, raft stops");
+    tracing::error!(
+        %error, source = %error.source,
+        "the Raft state machine failed, so the node is shutting down; fix the reported cause before restarting it"
+    );
     let text = error.to_string();
     failure.report(RaftError::Application(error));
     io::Error::other(text)
@@ -122,9 +125,10 @@ impl Worker {
     fn install(&self, snapshot: SnapshotData) -> io::Result<AppliedPosition> {
         let installed = match snapshot {
             SnapshotData::Pulled(state) => (state.install)().map(|()| state.applied),
-            SnapshotData::Position { .. } => {
-                Err(ApplicationError::new("install a snapshot", "it is a position without state"))
-            }
+            SnapshotData::Position { .. } => Err(ApplicationError::new(
+                "install a snapshot",
+                "the snapshot contains a log position but no state",
+            )),
         };
         installed.map_err(|error| fail(&self.failure, error))
     }
@@ -206,7 +210,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if got != meta.last_log_id {
             let expected = &meta.last_log_id;
             return Err(io::Error::other(format!(
-                "the installed snapshot reaches {got:?}, its sender said {expected:?}"
+                "the installed snapshot ends at {got:?}, but its sender announced {expected:?}"
             )));
         }
         Ok(())

@@ -31,7 +31,7 @@ pub fn survey(log: &dyn LogDevice, applied: &AppliedPosition) -> Result<Survivor
     let mut membership = StoredMembership::default();
     if !applied.membership.is_empty() {
         let read = decode(&applied.membership);
-        membership = read.map_err(|error| corrupt("the membership", &error))?;
+        membership = read.map_err(|error| corrupt("the stored membership", &error))?;
     }
     for found in memberships(log)? {
         if membership.log_id().is_none_or(|known| *found.log_id() > Some(known)) {
@@ -49,7 +49,7 @@ pub fn members_at(applied: &AppliedPosition) -> Result<BTreeMap<NodeId, Member>,
         return Ok(BTreeMap::new());
     }
     let read = decode::<StoredMembership>(&applied.membership);
-    let membership = read.map_err(|error| corrupt("the membership", &error))?;
+    let membership = read.map_err(|error| corrupt("the stored membership", &error))?;
     Ok(membership.membership().nodes().map(|(id, member)| (*id, member.clone())).collect())
 }
 

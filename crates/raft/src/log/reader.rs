@@ -82,7 +82,10 @@ impl LogReader {
             // A batch with a hole in it would corrupt the receiver.
             Some(first) if first.log_id.index != start => Err(io::Error::new(
                 io::ErrorKind::NotFound,
-                format!("log entry {start} is gone, the first is {}", first.log_id.index),
+                format!(
+                    "log entry {start} has been compacted: the first available entry is {}",
+                    first.log_id.index
+                ),
             )),
             _ => Ok(entries),
         }

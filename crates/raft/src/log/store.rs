@@ -273,7 +273,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 && let Ok(Err(error)) =
                     runtime::run_blocking(&tasks, move || device.remove_purged()).await
             {
-                tracing::warn!(%error, "an old file of the raft log stays until the next cut");
+                tracing::warn!(
+                    %error,
+                    "failed to delete an old Raft log file; the next log compaction will retry"
+                );
             }
         });
         Ok(())

@@ -129,14 +129,19 @@ impl Writer {
             match write(&*self.device) {
                 Err(error) if error.is_full() && !self.stop.is_cancelled() => {
                     if !is_told {
-                        tracing::error!(%error, "the raft log waits: make room");
+                        tracing::error!(
+                            %error,
+                            "cannot write the Raft log because the disk is full; writes are paused until you free disk space"
+                        );
                     }
                     is_told = true;
                     thread::sleep(FULL_DISK_PAUSE);
                 }
                 written => {
                     if is_told && written.is_ok() {
-                        tracing::info!("the raft log has room again");
+                        tracing::info!(
+                            "disk space is available again; Raft log writes have resumed"
+                        );
                     }
                     return written;
                 }
@@ -172,7 +177,10 @@ impl Drop for Writer {
 
 /// Ends Raft for a failed write, and returns the error's text.
 pub(super) fn report(failure: &Failure, error: StorageError) -> String {
-    tracing::error!(%error, "the raft log failed, raft stops");
+    tracing::error!(
+        %error,
+        "failed to write the Raft log, so the node is shutting down; check the disk before restarting it"
+    );
     let text = error.to_string();
     failure.report(RaftError::Log(error));
     text

@@ -117,7 +117,7 @@ impl Health {
             let unreached = (unreached_looks >= UNREACHED_LOOKS).then_some(Fault::Unreached);
             let found = stall.map(Fault::Stall).or(unreached);
             if matches!((fault, found), (Some(Fault::Stall(_)), None)) {
-                tracing::info!("this member writes and applies the log again");
+                tracing::info!("log processing has resumed");
             }
             fault_looks = if found == fault { (fault_looks + 1) % REMINDER_LOOKS } else { 0 };
             fault = found;
@@ -130,7 +130,7 @@ impl Health {
                 && let Some(target) = self.find_better_leader(&status, fault).await
             {
                 term_given_up = Some(status.term);
-                tracing::warn!("handing over to node {}: {fault}", node_number(target));
+                tracing::warn!("transferring leadership to node {}: {fault}", node_number(target));
                 // Heartbeats end either way, so if the target does not take over, the others elect by their timers.
                 let _ = timeout(self.node.transfer_timeout(), self.node.hand_over_to(target)).await;
             }

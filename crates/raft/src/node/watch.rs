@@ -128,14 +128,18 @@ impl Leaders {
         };
         self.last = Some(LeaderChange { term: now.term, from: before, to: leader, silence });
         let reason = match before.map(node_number) {
-            None => "the first one since this node started".to_owned(),
+            None => "first leader seen since this node started".to_owned(),
             Some(before) if known.is_some_and(|(_, term)| contact.has_ended(term)) => {
                 format!("node {before} is down")
             }
             Some(before) if silence < self.election_min => format!("node {before} handed over"),
-            Some(before) => format!("node {before} was not heard for {} ms", silence.as_millis()),
+            Some(before) => format!("no message from node {before} for {} ms", silence.as_millis()),
         };
-        tracing::info!("node {} leads since term {}: {reason}", node_number(leader), now.term);
+        tracing::info!(
+            "node {} is the leader for term {}: {reason}",
+            node_number(leader),
+            now.term
+        );
     }
 }
 

@@ -60,7 +60,10 @@ impl Review {
         let write = move || log.set_quarantined(is_active);
         let written = runtime::run_blocking(&self.spawner.tasks, write).await;
         if let Ok(Err(error)) = &written {
-            tracing::warn!(%error, "cannot store the quarantine");
+            tracing::warn!(
+                %error,
+                "failed to persist this member's quarantine status, will retry; check the disk"
+            );
         }
         matches!(written, Ok(Ok(())))
     }
@@ -91,10 +94,11 @@ impl Review {
         state.review(&status.view(), &responses);
         match (was_active, state.is_active()) {
             (true, false) => tracing::info!(
-                "a majority confirms this member's log: it acknowledges and votes again"
+                "a majority has confirmed this member's log; voting and replication have resumed"
             ),
             (false, true) => tracing::error!(
-                "TWO CHAINS: a majority has withdrawn its confirmation of this member's log: it neither acknowledges nor votes"
+                "TWO CHAINS: a majority no longer confirms this member's log, so it has stopped voting and \
+                 acknowledging entries; compare the members with `blockraft status`"
             ),
             _ => {}
         }

@@ -69,7 +69,7 @@ pub(crate) enum OfferError {
     #[error(transparent)]
     Codec(#[from] CodecError),
     /// openraft asks the state machine for the position again.
-    #[error("the offer is replaced by one of another position")]
+    #[error("the snapshot offer is outdated and will be repeated with the current log position")]
     Outdated,
 }
 

@@ -140,7 +140,8 @@ impl Retention {
         if needed.is_some_and(|needed| needed < cut) {
             tracing::warn!(
                 bytes = size,
-                "the log is cut although a member needs it: it takes too much of the disk"
+                "compacting Raft log entries that a lagging member still needs, because the log uses too much \
+                 disk space; that member will need a state transfer"
             );
         }
     }

@@ -363,7 +363,7 @@ async fn failing_state_machine_ends_the_node_and_the_others_go_on() {
     let outcome = node.raft.propose(item(10)).await;
     assert!(matches!(outcome, Err(ProposeError::Unknown | ProposeError::Fatal)), "{outcome:?}");
     let failure = node.raft.failed().await;
-    assert_eq!(failure.to_string(), "state machine failed while it was to apply");
+    assert_eq!(failure.to_string(), "state machine failed to apply");
     let second = leader(&nodes).await;
     assert_ne!(second, first);
     propose_all(&nodes[&second], 11..20).await;

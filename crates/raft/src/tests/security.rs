@@ -186,11 +186,11 @@ async fn a_renewal_that_peers_would_refuse_is_not_taken_up() {
             &|| own(|p| p.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth]),
             "lacks a usage",
         ),
-        (&|| authority.certify("node-2", "node-3", true), "is not one for `node-2`"),
-        (&|| fs::write(&cert, "no certificate").unwrap(), "no certificate in it"),
-        (&|| copy(&foreign, &authority, &["node-2.pem"]), "is not this certificate's"),
+        (&|| authority.certify("node-2", "node-3", true), "was not issued for `node-2`"),
+        (&|| fs::write(&cert, "no certificate").unwrap(), "no certificate found in the file"),
+        (&|| copy(&foreign, &authority, &["node-2.pem"]), "does not match this certificate"),
         (&|| copy(&foreign, &authority, &["node-2.key"]), "is not of this cluster's authority"),
-        (&|| copy(&foreign, &authority, &["ca.pem"]), "are both of another authority"),
+        (&|| copy(&foreign, &authority, &["ca.pem"]), "both belong to another authority"),
     ];
     for (renew, reason) in renewals {
         renew();

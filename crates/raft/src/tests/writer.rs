@@ -103,7 +103,7 @@ async fn failed_write_is_reported_and_ends_the_log() {
     append(&mut store, 1..2).await.await.unwrap_err();
     store.save_vote(&Vote::new_committed(2, 1)).await.unwrap_err();
     let reported = failure.first().expect("the failure is on record");
-    assert_eq!(reported.to_string(), "raft log failed");
+    assert_eq!(reported.to_string(), "cannot read or write the raft log");
     assert_eq!(*log.writes.lock(), ["append [0]", "append [1]"]);
 }
 
@@ -142,7 +142,10 @@ async fn a_flush_in_place_is_done_by_the_caller_and_its_failure_is_not_repeated(
     append(&mut store, 2..3).await.await.unwrap();
     log.broken.store(true, Ordering::Relaxed);
     append(&mut store, 3..4).await.now_or_never().expect("as above").unwrap_err();
-    assert_eq!(failure.first().expect("the failure is on record").to_string(), "raft log failed");
+    assert_eq!(
+        failure.first().expect("the failure is on record").to_string(),
+        "cannot read or write the raft log"
+    );
     assert_eq!(
         *log.writes.lock(),
         ["append [0, 1]", "no room to append [2]", "append [2]", "append [3]"]

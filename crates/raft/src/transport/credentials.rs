@@ -105,8 +105,8 @@ impl Keeper {
             && read.verify(&held.chain, now).is_err()
         {
             return Err(format!(
-                "{ca} and {cert} are both of another authority, which the other members may not know: first put both \
-                 authorities into every member's file, or restart all members"
+                "{ca} and {cert} both belong to another authority, which the other members may not trust: first add \
+                 both authorities to every member's CA file, or restart all members"
             ));
         }
         tracing::info!("a renewed certificate is used for new connections to other members");
@@ -119,7 +119,11 @@ impl Keeper {
         let refusal = self.renew(number, now).err();
         let before = std::mem::replace(&mut self.logged.lock().refusal, refusal.clone());
         if let Some(error) = refusal.filter(|error| Some(error) != before.as_ref()) {
-            tracing::warn!(%error, "the renewed certificate is not used: the old one stays");
+            tracing::warn!(
+                %error,
+                "the renewed certificate is not used because it failed validation; keeping \
+                 the old one until the files are corrected"
+            );
         }
         self.report(number, now);
     }
@@ -136,8 +140,8 @@ impl Keeper {
                 if logged.fault_at.is_none_or(|at| at.abs_diff(now.as_secs()) >= REMINDER_SECONDS) {
                     logged.fault_at = Some(now.as_secs());
                     tracing::error!(
-                        "other members refuse this member's certificate: {cert} {fault}. Make another with `blockraft \
-                         cluster cert --node-id {number}` and replace the files"
+                        "other members refuse this member's certificate: {cert} {fault}. Issue a new one with \
+                         `blockraft cluster cert --node-id {number}` and replace the files"
                     );
                 }
             }
@@ -145,8 +149,8 @@ impl Keeper {
                 logged.days_left = Some(days_left);
                 tracing::warn!(
                     days_left,
-                    "this member's certificate {cert} expires on {expires}: make another with `blockraft cluster cert \
-                     --node-id {number}` and replace the files"
+                    "this member's certificate {cert} expires on {expires}: issue a new one with `blockraft cluster \
+                     cert --node-id {number}` and replace the files"
                 );
             }
             Ok(()) => {}
@@ -163,8 +167,9 @@ impl Credentials {
             roots.add(root.clone()).map_err(|error| unusable(ca, &error))?;
         }
         let private = PrivateKeyDer::from_pem_slice(read_pem(key)?.as_bytes());
-        let private =
-            private.map_err(|error| unusable(key, &format!("no private key in it: {error}")))?;
+        let private = private.map_err(|error| {
+            unusable(key, &format!("no private key found in the file: {error}"))
+        })?;
         let ends = chain.iter().map(|der| Ok(parse_x509_certificate(der)?.1.validity().not_after));
         let ends: Result<Vec<_>, x509_parser::error::X509Error> = ends.collect();
         let expires = ends.map_err(|error| unusable(cert, &error))?.into_iter().min();
@@ -179,9 +184,10 @@ impl Credentials {
         let of_clients = of_clients.build().map_err(|error| unusable(ca, &error))?;
         let of_servers = Arc::new(Authority { roots, provider: provider.clone() });
         let unusable_pair = |error| match error {
-            Error::InconsistentKeys(_) => {
-                unusable(cert, &format!("the key in {} is not this certificate's", key.display()))
-            }
+            Error::InconsistentKeys(_) => unusable(
+                cert,
+                &format!("the key in {} does not match this certificate", key.display()),
+            ),
             error => unusable(key, &error),
         };
         let mut server = ServerConfig::builder_with_provider(provider.clone())
@@ -217,7 +223,7 @@ impl Credentials {
         })?;
         match is_named(&self.chain[0], number) {
             true => Ok(()),
-            false => Err(format!("is not one for `{}`", member_name(number))),
+            false => Err(format!("was not issued for `{}`", member_name(number))),
         }
     }
 
@@ -245,8 +251,8 @@ fn read_pem(path: &Path) -> io::Result<String> {
     let bytes = fs::read(path).map_err(|source| {
         io::Error::new(source.kind(), UnreadableFile { path: path.to_owned(), source })
     })?;
-    let text =
-        decode_text(&bytes).map_err(|error| unusable(path, &format!("no PEM file: {error}")))?;
+    let text = decode_text(&bytes)
+        .map_err(|error| unusable(path, &format!("not a valid PEM file: {error}")))?;
     Ok(text.replace('\u{feff}', ""))
 }
 
@@ -255,7 +261,7 @@ fn certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
         CertificateDer::pem_slice_iter(read_pem(path)?.as_bytes()).collect();
     let read = read.map_err(|error| unusable(path, &error))?;
     if read.is_empty() {
-        return Err(unusable(path, &"no certificate in it"));
+        return Err(unusable(path, &"no certificate found in the file"));
     }
     Ok(read)
 }

@@ -163,7 +163,10 @@ impl Link {
         };
         let lost = std::mem::take(&mut pending.lock().requests);
         if let Err(error) = ended {
-            tracing::debug!(peer = node_number(self.peer), plane = %self.plane, %error, pending = lost.len(), "connection ended");
+            tracing::debug!(
+                peer = node_number(self.peer), plane = %self.plane, %error, pending = lost.len(),
+                "outbound peer connection failed"
+            );
         }
         for waiter in lost.into_values() {
             // The caller may have dropped its receiver.
@@ -243,7 +246,7 @@ impl Link {
             if overdue && now - pending.heard_at > self.config.silence_max {
                 return Err(io::Error::new(
                     io::ErrorKind::TimedOut,
-                    format!("nothing heard for {:?}", now - pending.heard_at),
+                    format!("no data received from the peer for {:?}", now - pending.heard_at),
                 ));
             }
         }

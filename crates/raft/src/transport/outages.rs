@@ -40,7 +40,10 @@ impl Outages {
         };
         if is_due {
             outage.said = Some(now);
-            tracing::warn!(peer = node_number(peer), address, seconds = (now - outage.since).as_secs(), %error, "a member is not reached");
+            tracing::warn!(
+                peer = node_number(peer), address, seconds = (now - outage.since).as_secs(), %error,
+                "a member is unreachable; check that it is running and that its Raft address is accessible"
+            );
         }
     }
 
@@ -51,7 +54,7 @@ impl Outages {
             tracing::info!(
                 peer = node_number(peer),
                 seconds = since.elapsed().as_secs(),
-                "a member is reached again"
+                "a member is reachable again"
             );
         }
     }

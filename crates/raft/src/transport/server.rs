@@ -98,11 +98,11 @@ pub(super) fn spawn(
 ) {
     if config.security.is_on() {
         let renewal = config.security.clone().keep_renewed(identity.node_id, spawner.tasks.clone());
-        spawner.spawn_critical("renewal of the certificate", renewal);
+        spawner.spawn_critical("certificate renewal task", renewal);
     }
     let refusals = Arc::default();
     let server = Server { identity, config, handler, refusals, callers, spawner: spawner.clone() };
-    spawner.spawn_critical("listener for other nodes", server.accept(listener));
+    spawner.spawn_critical("peer listener", server.accept(listener));
 }
 
 #[derive(Clone)]
@@ -124,13 +124,20 @@ impl Server {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     // Out of file descriptors, or a connection that died in the queue.
-                    tracing::warn!(%error, "cannot accept a connection");
+                    tracing::warn!(
+                        %error,
+                        "failed to accept a peer connection; check the open file limit if this persists"
+                    );
                     sleep(Duration::from_millis(50)).await;
                     continue;
                 }
             };
             let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
-                tracing::warn!(%from, limit = self.config.connection_count_max, "too many connections, this one is closed");
+                tracing::warn!(
+                    %from, limit = self.config.connection_count_max,
+                    "closed an incoming peer connection because the connection limit was reached; \
+                     check what is connecting to the Raft port"
+                );
                 continue;
             };
             let server = self.clone();
@@ -150,12 +157,12 @@ impl Server {
             Err(HandshakeError::Rejected(Rejection::SameNode(_))) => return,
             Err(HandshakeError::Rejected(rejection)) => {
                 if self.is_news(from.ip(), &rejection) {
-                    tracing::warn!(%from, %rejection, "connection refused");
+                    tracing::warn!(%from, %rejection, "incoming peer connection refused during the handshake");
                 }
                 return;
             }
             Err(HandshakeError::Io(error)) => {
-                tracing::debug!(%from, %error, "connection ended before its hello");
+                tracing::debug!(%from, %error, "peer connection closed before the handshake finished");
                 return;
             }
         };
@@ -166,11 +173,14 @@ impl Server {
         }
         let peer = node_number(peer);
         match served {
-            Ok(()) => tracing::debug!(peer, %plane, "connection closed"),
+            Ok(()) => tracing::debug!(peer, %plane, "inbound peer connection closed"),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                tracing::warn!(peer, %plane, %from, %error, "malformed frame, connection closed");
+                tracing::warn!(
+                    peer, %plane, %from, %error,
+                    "closed a peer connection after a malformed frame; check that the members run compatible releases"
+                );
             }
-            Err(error) => tracing::debug!(peer, %plane, %error, "connection ended"),
+            Err(error) => tracing::debug!(peer, %plane, %error, "inbound peer connection failed"),
         }
     }
 
