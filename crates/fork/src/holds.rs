@@ -36,7 +36,10 @@ impl Base {
     /// has guessed, is fetched.
     pub fn hold(&self, sender: Address, keys: Vec<Key>, reason: &StateError) {
         let Some(&needed) = keys.first() else { return };
-        tracing::warn!(%sender, %reason, "a transaction waits for the forked chain");
+        tracing::warn!(
+            %sender, %reason,
+            "deferring this sender's transactions until the state they need has been fetched from the forked chain"
+        );
         self.holds().set(sender, Some((needed, reason.to_string())));
         let base = self.clone();
         self.runtime().spawn(async move {

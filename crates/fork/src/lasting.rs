@@ -162,7 +162,8 @@ impl UnloggedValues {
             tracing::error!(
                 conflicts,
                 upstream,
-                "this member's upstream gave other values than the log has: the log's stand"
+                "the upstream returned fork state that conflicts with the Raft log; using the values in the log. Check \
+                 that --fork-url points to the same chain on all members"
             );
         }
     }

@@ -15,8 +15,11 @@ impl FromStr for AdminKey {
     type Err = String;
 
     fn from_str(key: &str) -> Result<Self, String> {
-        let invalid =
-            |_| format!("an admin key has {KEY_LEN_MIN} or more letters, digits, `-` and `_`");
+        let invalid = |_| {
+            format!(
+                "an admin key must have at least {KEY_LEN_MIN} characters, using only letters, digits, `-` and `_`"
+            )
+        };
         key.parse().map(Self).map_err(invalid)
     }
 }

@@ -24,9 +24,9 @@ impl FromStr for TestKey {
             key.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
         match fits_a_url && key.len() >= KEY_LEN_MIN {
             true => Ok(Self(keccak256(key))),
-            false => {
-                Err(format!("a test key has {KEY_LEN_MIN} or more letters, digits, `-` and `_`"))
-            }
+            false => Err(format!(
+                "a test key must have at least {KEY_LEN_MIN} characters, using only letters, digits, `-` and `_`"
+            )),
         }
     }
 }

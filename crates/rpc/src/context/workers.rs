@@ -335,7 +335,7 @@ impl Drop for ThreadGuard<'_> {
 
 fn join_error(error: JoinError) -> RpcError {
     if error.is_panic() {
-        tracing::error!(%error, "a method panicked");
+        tracing::error!(%error, "an RPC method panicked; please report this as a bug");
         return panic_error();
     }
     shutdown_error()

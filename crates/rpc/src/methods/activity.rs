@@ -39,7 +39,7 @@ impl Api {
                 self.workers.call(move |cancel| describe(&reader, &block, cancel)).await;
             match described {
                 Ok(lines) => self.print(lines),
-                Err(error) => tracing::debug!(?error, "a block was not told of"),
+                Err(error) => tracing::debug!(?error, "failed to print the summary of a block"),
             }
         }
     }

@@ -146,7 +146,7 @@ impl Module {
         let namespace = |method: &'static str| method.split(['_', '.']).next().unwrap_or_default();
         let known: BTreeSet<&str> = self.methods.method_names().map(namespace).collect();
         for unknown in self.api.namespaces.iter().filter(|name| !known.contains(name.as_str())) {
-            tracing::warn!(%unknown, ?known, "no methods in this namespace");
+            tracing::warn!(%unknown, ?known, "ignoring an unknown RPC namespace; check --http.api");
         }
         let mut served = Self {
             reads: self.reads.clone(),

@@ -77,7 +77,7 @@ pub enum RpcServerError {
         origin: String,
     },
     /// TLS is enabled, but its files cannot be used.
-    #[error("TLS at the RPC port: {0}")]
+    #[error("cannot set up TLS for the RPC port: {0}")]
     Certificate(#[from] CertificateError),
 }
 

@@ -121,7 +121,7 @@ impl Port {
             match listener.accept().await {
                 Ok((socket, _)) => self.take(socket),
                 Err(error) => {
-                    tracing::debug!(%error, "a connection was not accepted");
+                    tracing::debug!(%error, "failed to accept an RPC connection");
                     self.connections.make_room();
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
@@ -150,7 +150,9 @@ impl Port {
         let placed = socket.set_nodelay(true).and_then(|()| self.placement.place(socket));
         let Placed { socket, runtime, permit } = match placed {
             Ok(placed) => placed,
-            Err(error) => return tracing::debug!(%error, "a client has left already"),
+            Err(error) => {
+                return tracing::debug!(%error, "RPC client disconnected before it was served");
+            }
         };
         if let Some(place) = self.connections.open() {
             let serve = self.clone().serve(socket, place).map(move |()| drop(permit));
@@ -174,7 +176,9 @@ impl Port {
             None => Socket::Left(socket),
             Some(tls) => match tls.accept(socket).await {
                 Ok(socket) => Socket::Right(Box::new(socket)),
-                Err(error) => return tracing::debug!(%error, "a client did not agree on keys"),
+                Err(error) => {
+                    return tracing::debug!(%error, "TLS handshake with an RPC client failed");
+                }
             },
         };
         let port = &*self;
@@ -205,7 +209,7 @@ impl Port {
             }
         };
         if let Err(error) = ended {
-            return tracing::debug!(%error, "a connection ended early");
+            return tracing::debug!(%error, "RPC connection closed with an error");
         }
         let upgrade = connection.upgrade.lock().take();
         if let Some(upgrade) = upgrade

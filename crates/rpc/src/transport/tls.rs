@@ -57,10 +57,10 @@ pub enum CertificateError {
     #[error(transparent)]
     Read(#[from] io::Error),
     /// There is no certificate in the file, or it is damaged.
-    #[error("no certificate in PEM form: {0}")]
+    #[error("cannot read a PEM certificate: {0}")]
     Chain(String),
     /// There is no private key in the file, or it is damaged.
-    #[error("no private key in PEM form: {0}")]
+    #[error("cannot read a PEM private key: {0}")]
     Key(String),
     /// The certificate and the key do not match, or their kind is not supported.
     #[error("certificate and key cannot be used together: {0}")]
@@ -101,12 +101,16 @@ impl Tls {
                 Ok(false) => refused = None,
                 Ok(true) => {
                     refused = None;
-                    tracing::info!("the RPC port has a new certificate");
+                    tracing::info!("reloaded the TLS certificate of the RPC port");
                 }
                 Err(error) => {
                     let reason = error.to_string();
                     if refused.as_ref() != Some(&reason) {
-                        tracing::warn!(%error, "the RPC port keeps its certificate: the new one cannot be used");
+                        tracing::warn!(
+                            %error,
+                            "failed to reload the TLS certificate of the RPC port, so the old one stays in use; \
+                             check --http.tls-cert and --http.tls-key"
+                        );
                     }
                     refused = Some(reason);
                 }
@@ -131,7 +135,7 @@ fn acceptor(certificate: &Certificate) -> Result<TlsAcceptor, CertificateError> 
         .collect::<Result<_, _>>()
         .map_err(|error| CertificateError::Chain(error.to_string()))?;
     if chain.is_empty() {
-        return Err(CertificateError::Chain("the file has none".to_owned()));
+        return Err(CertificateError::Chain("the file contains no certificate".to_owned()));
     }
     let key = PrivateKeyDer::from_pem_slice(&certificate.key)
         .map_err(|error| CertificateError::Key(error.to_string()))?;
@@ -178,8 +182,14 @@ mod tests {
             let source = CertificateSource::new(move || Ok(certificate.clone()));
             Tls::new(source).err().expect("refused").to_string()
         };
-        assert_eq!(refusal(b"", &good.key), "no certificate in PEM form: the file has none");
-        assert_eq!(refusal(&good.key, &good.key), "no certificate in PEM form: the file has none");
-        assert!(refusal(&good.chain, b"").starts_with("no private key in PEM form: "));
+        assert_eq!(
+            refusal(b"", &good.key),
+            "cannot read a PEM certificate: the file contains no certificate"
+        );
+        assert_eq!(
+            refusal(&good.key, &good.key),
+            "cannot read a PEM certificate: the file contains no certificate"
+        );
+        assert!(refusal(&good.chain, b"").starts_with("cannot read a PEM private key: "));
     }
 }

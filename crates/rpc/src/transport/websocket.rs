@@ -90,7 +90,7 @@ pub(crate) async fn serve(port: Arc<Port>, socket: Upgraded, connection: Arc<Con
             Ok(Some(ClientMessage::Close(code))) => break code.map(Vec::from).unwrap_or_default(),
             Ok(None) => return,
             Err(error) => {
-                tracing::debug!(%error, "a WebSocket ends");
+                tracing::debug!(%error, "closing a WebSocket connection after a read error");
                 let Some(code) = error.close_code() else { return };
                 if let FrameError::TooLong(bytes_max) = error {
                     // No client can match this error to its call, but all fail their calls at the close.

@@ -85,7 +85,7 @@ pub(super) async fn apply(api: &Arc<Api>, mut state: IndexedState) -> RpcResult<
     let Loader { state, kept_count, .. } = loader;
     let mut index = state.index;
     if index.has_other_history {
-        tracing::warn!("a part of the state's history cannot be loaded; its accounts are complete");
+        tracing::warn!("skipped unsupported history in the state dump; all accounts were loaded");
     }
     let (reader, accounts) = (api.clone(), take(&mut index.accounts));
     for part in blocking(move || final_edits(&reader, accounts)).await? {
@@ -144,7 +144,7 @@ impl Loader {
         {
             tracing::warn!(
                 height,
-                "the state is loaded without its height: too many blocks are missing"
+                "loaded the state dump without restoring its block number, because too many blocks are missing from it"
             );
         } else {
             while !self.state.index.blocks.is_empty() {
@@ -212,7 +212,7 @@ impl Loader {
     fn abandon_blocks(&mut self, reason: &str) {
         tracing::warn!(
             reason,
-            "the state is loaded with empty blocks in place of its remaining ones"
+            "cannot restore the remaining blocks of the state dump; replacing them with empty blocks"
         );
         self.state.index.blocks.clear();
         self.state.index.has_other_history = true;

@@ -156,7 +156,10 @@ impl Members {
                     routing.record(member, health.unwrap_or(Health::Down), Instant::now());
                 if routing.current != before {
                     let [from, to] = [before, routing.current].map(|it| &self.members[it].address);
-                    tracing::info!(%from, %to, reason = ?routing.health[before], "changed member");
+                    tracing::info!(
+                        %from, %to, reason = ?routing.health[before],
+                        "the cluster address now forwards requests to a different member"
+                    );
                 }
                 changed
             });

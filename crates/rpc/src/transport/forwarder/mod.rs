@@ -49,7 +49,7 @@ pub fn forward(listener: TcpListener, addresses: Vec<String>) -> BoxFuture<'stat
                     None => drop(socket.try_write(ALL_BUSY)),
                 },
                 Err(error) => {
-                    tracing::debug!(%error, "a connection was not accepted");
+                    tracing::debug!(%error, "failed to accept a connection on the cluster address");
                     connections.make_room();
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
