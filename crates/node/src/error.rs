@@ -12,21 +12,22 @@ use std::{net::SocketAddr, path::PathBuf};
 pub enum NodeError {
     /// An upstream was given for a chain that is no fork.
     #[error(
-        "this chain is no fork: leave --fork-url out, or begin a chain with `blockraft genesis --fork-url`"
+        "this chain is not a fork: remove --fork-url, or create a forked chain with `blockraft genesis --fork-url`"
     )]
     NoFork,
     /// A URL of `--follow` serves another chain.
-    #[error("the upstream has another chain: {0}. Check --follow and the genesis file")]
+    #[error("the upstream is on a different chain: {0}. Check --follow and the genesis file")]
     OtherUpstream(String),
     /// A second source of blocks was configured for a chain that follows another one or has taken it over.
     #[error(
-        "a chain that follows another one, or has taken it over, can have neither a consensus client (--authrpc.*) nor a fork's base"
+        "a followed or taken-over chain cannot use a consensus client or be a fork: remove --authrpc.* and --fork-url"
     )]
     TwoSources,
     /// The genesis file has a new transition that cannot be added to the stored chain.
     #[error(
-        "the genesis file adds an entry for block {block} to `config.transitions`, but only a follower takes new transitions, and \
-         only those that begin after its head, block {head}: start with the earlier file, or without --genesis"
+        "the genesis file adds an entry for block {block} to `config.transitions`, but only a follower accepts new \
+         transitions, and only those that begin after its head, block {head}: start with the earlier file, or without \
+         --genesis"
     )]
     Transition {
         /// The transition's `block`.
@@ -45,7 +46,7 @@ pub enum NodeError {
         number: u64,
     },
     /// A test key was given for a chain without test methods.
-    #[error("this chain is not for development, so it has no test methods: leave --test-key out")]
+    #[error("test methods are available only on development chains: remove --test-key")]
     NoTestMethods,
     /// The database.
     #[error(transparent)]
@@ -67,8 +68,8 @@ pub enum NodeError {
     RaftFailed(#[source] std::sync::Arc<blockraft_raft::RaftError>),
     /// A node was started in a retired generation.
     #[error(
-        "this directory is a retired generation, in which no node may run: write a backup with `blockraft db retired save`, and \
-         restore that into a new directory"
+        "a node cannot run on this directory because it holds a retired generation (an abandoned chain): back it up \
+         with `blockraft db retired save`, and restore the backup into a new directory"
     )]
     RetiredDirectory,
     /// A new header has the fields of a fork without those of an earlier one.
@@ -85,8 +86,8 @@ pub enum NodeError {
     Membership(#[from] blockraft_raft::MembershipChangeError),
     /// The configured members belong to a different cluster than the log.
     #[error(
-        "--members names {configured}, and the log in the data directory is of a cluster of {logged}: \
-         --members only founds clusters. To join the other nodes instead, save and then remove the data directory"
+        "--members names {configured}, but the data directory belongs to a cluster of {logged}: --members applies only \
+         to new clusters. To join the listed nodes instead, back up and then remove the data directory"
     )]
     OtherMembers {
         /// The members configured.
@@ -95,7 +96,7 @@ pub enum NodeError {
         logged: String,
     },
     /// The machine belongs to another cluster than the one that this node has founded.
-    #[error("the node has founded a chain apart from its cluster")]
+    #[error("this node bootstrapped a separate chain instead of joining its existing cluster")]
     FoundedApart {
         /// The mark up to which no client has used that chain.
         unused_at: UsageMark,
@@ -127,7 +128,7 @@ pub enum NodeError {
         applied: u64,
     },
     /// The node id is too large: a Raft id also needs bits that distinguish the successive logs of one node.
-    #[error("node id {0} is too great for a new log: choose one below 4294967296")]
+    #[error("node id {0} is too large: choose one below 4294967296")]
     NodeIdTooGreat(u64),
     /// The state trie could not be loaded.
     #[error(transparent)]
@@ -160,7 +161,10 @@ pub enum NodeError {
     #[error("{0}")]
     Diverged(String),
     /// The data directory belongs to another member.
-    #[error("the data directory is node {got}'s, the configuration says node {expected}")]
+    #[error(
+        "the data directory belongs to node {got}, but this node is configured as node \
+         {expected}: check --node-id and --datadir"
+    )]
     WrongNodeId {
         /// Id in the data directory.
         got: NodeId,
@@ -172,7 +176,8 @@ pub enum NodeError {
     Genesis(#[from] blockraft_primitives::GenesisError),
     /// A chain that a consensus client drives keeps the states that it may go back to.
     #[error(
-        "a history of {got} blocks is too little for a chain that a consensus client drives, at least {expected} are needed"
+        "a history of {got} blocks is too short for a chain driven by a consensus \
+         client: set --history to at least {expected}"
     )]
     ShortHistory {
         /// Blocks configured.
@@ -192,10 +197,10 @@ pub enum NodeError {
         source: std::io::Error,
     },
     /// A snapshot is restored into a new directory only.
-    #[error("{0} holds a chain already: name a new directory")]
+    #[error("{0} already contains a chain: specify a new directory")]
     InUse(PathBuf),
     /// A damaged shard cannot be rebuilt from the available data.
-    #[error("cannot rebuild: {0}")]
+    #[error("cannot rebuild the state: {0}")]
     NoSource(String),
     /// A log record cannot be decoded.
     #[error("log entry {index} cannot be read: {source}")]
@@ -206,7 +211,7 @@ pub enum NodeError {
         source: std::io::Error,
     },
     /// A peer did not give its snapshot.
-    #[error("no snapshot from node {peer}: {problem}")]
+    #[error("cannot download a snapshot from node {peer}: {problem}")]
     PeerSnapshot {
         /// The peer.
         peer: NodeId,
@@ -214,7 +219,7 @@ pub enum NodeError {
         problem: String,
     },
     /// The metrics recorder could not be installed.
-    #[error("metrics: {0}")]
+    #[error("cannot set up metrics: {0}")]
     Metrics(String),
     /// An essential thread or task ended unexpectedly.
     #[error("the {0} ended unexpectedly")]

@@ -83,7 +83,9 @@ impl Source for NodeSource {
         match self.exchange(request) {
             Ok((PART, bytes)) => Ok(Part::decode(&bytes, "the node's response")?),
             Ok((_, text)) => Err(TransferError::Unavailable(String::from_utf8_lossy(&text).into())),
-            Err(error) => Err(TransferError::Unavailable(format!("the node has stopped: {error}"))),
+            Err(error) => Err(TransferError::Unavailable(format!(
+                "lost the connection to the node during the backup: {error}"
+            ))),
         }
     }
 }
@@ -133,7 +135,9 @@ impl BackupService {
             });
             let (kind, bytes) = match served.await? {
                 Ok(part) => (PART, part),
-                Err(reason) => (ERROR, format!("{reason}. Save at another member").into_bytes()),
+                Err(reason) => {
+                    (ERROR, format!("{reason}. Take the backup from another member").into_bytes())
+                }
             };
             stream.write_u8(kind).await?;
             stream.write_u64(bytes.len() as u64).await?;
@@ -173,7 +177,7 @@ fn lag(status: &ClusterStatus, head: u64, has_chain: bool) -> Option<String> {
 fn explain(error: TransferError) -> String {
     match error {
         TransferError::Storage(error) => {
-            format!("{error}. `blockraft db scrub` checks this member while it is stopped")
+            format!("{error}. Stop this member and check it with `blockraft db scrub`")
         }
         error => error.to_string(),
     }

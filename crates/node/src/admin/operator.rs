@@ -59,7 +59,8 @@ pub(super) enum Request {
 pub enum AskError {
     /// No node listens there.
     #[error(
-        "no node of this user runs on {datadir}: name a running member's directory with --datadir, as its owner or root"
+        "no node is running on {datadir}, or this user cannot access it: pass a running member's data directory \
+         with --datadir, and run the command as its owner or root"
     )]
     NoNode {
         /// The data directory.
@@ -68,16 +69,20 @@ pub enum AskError {
         source: io::Error,
     },
     /// The connection broke, or the response is malformed.
-    #[error("the node did not answer, look at the cluster before you ask again: {0}")]
+    #[error(
+        "the node did not respond ({0}): check whether the command took effect before retrying"
+    )]
     NoAnswer(#[from] io::Error),
     /// The node closed the connection, as it does on a request that it cannot read.
     #[error(
-        "the node closed the connection: it is stopping, or its release lacks this command. Use the program that it runs, or upgrade it"
+        "the node closed the connection: it is shutting down, or its release does not support this command. \
+         Use the same binary as the node, or upgrade the node"
     )]
     Closed,
     /// Nothing could be done: there is no leader.
     #[error(
-        "no leader is known: start a majority of the members. If that is lost for good, see `blockraft recover --help`"
+        "no leader is known: start a majority of the members. If the majority is \
+         permanently lost, see `blockraft recover --help`"
     )]
     NoLeader,
     /// The node or the cluster refuses.
@@ -179,7 +184,11 @@ pub(crate) async fn serve(datadir: PathBuf, node: AdminContext) {
     let listener = match SocketPath::new(&datadir).and_then(|socket| listen(&socket.path)) {
         Ok(listener) => listener,
         Err(error) => {
-            tracing::warn!(datadir = %datadir.display(), %error, "`blockraft member` cannot reach this node");
+            tracing::warn!(
+                datadir = %datadir.display(), %error,
+                "failed to open the admin socket, so commands such as `blockraft member` cannot reach this node; check \
+                 the permissions of the data directory and restart the node"
+            );
             return;
         }
     };
@@ -201,7 +210,10 @@ pub(crate) async fn serve(datadir: PathBuf, node: AdminContext) {
                 Err(error) => error,
             },
         };
-        tracing::warn!(error = %failed, "an operator has no answer");
+        tracing::warn!(
+            error = %failed,
+            "failed to serve a request on the admin socket; check whether the command took effect before retrying it"
+        );
     }
 }
 

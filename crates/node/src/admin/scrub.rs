@@ -112,7 +112,10 @@ impl Scrub {
                 Ok(None) => {}
                 Ok(Some(damage)) => return self.refuse(damage).await,
                 Err(NodeError::State(StateError::Pruned { .. } | StateError::UnknownBlock(_))) => {
-                    tracing::debug!(partition = next, "scrub: its block is out of reach by now");
+                    tracing::debug!(
+                        partition = next,
+                        "state scrub interrupted: the block being checked was pruned or unwound"
+                    );
                     // Skip a partition whose check alone outlasts the history, so that it does not starve the others.
                     if next == first {
                         next = next.wrapping_add(1);
@@ -132,7 +135,8 @@ impl Scrub {
             round
         };
         let noting = self.spawner.tasks.spawn_blocking(begin).await;
-        let round = noting.unwrap_or(Err(NodeError::TaskEnded("noting of the roots")))?;
+        let round = noting
+            .unwrap_or(Err(NodeError::TaskEnded("scrub task that records partition roots")))?;
         for _ in 0..RETRIES_MAX {
             if self.chain.store.persisted_head() >= round.block.number {
                 return Ok(Some(round));
@@ -153,7 +157,7 @@ impl Scrub {
             };
             let read = self.spawner.tasks.spawn_blocking(reading).await;
             let (damage, took) =
-                read.unwrap_or(Err(NodeError::TaskEnded("reading of a partition")))?;
+                read.unwrap_or(Err(NodeError::TaskEnded("scrub task that reads a partition")))?;
             if damage.is_some() {
                 return Ok(damage);
             }
@@ -162,7 +166,7 @@ impl Scrub {
             sleep(self.throttle.pause.max(took * self.throttle.rest)).await;
         }
         metrics::counter!("blockraft_scrub_rounds_total").increment(1);
-        tracing::debug!(block = round.block.number, "the state on disk is the chain's");
+        tracing::debug!(block = round.block.number, "state scrub finished without finding damage");
         Ok(None)
     }
 
@@ -211,7 +215,11 @@ pub(crate) fn check_partition(
         Err(error) => return Err(error),
     };
     if let Err(error) = chain.trie.distrust(prefix) {
-        tracing::warn!(%error, "the next start may not see the damage");
+        tracing::warn!(
+            %error,
+            "failed to mark the state trie partition as damaged, so a restart may not detect the \
+             damage; stop the node and run `blockraft db repair`"
+        );
     }
     let records = store.damaged_records(prefix);
     let place = format!("shard {}, partition {prefix:#04x}", store.shard_of(prefix));
@@ -227,9 +235,15 @@ fn repair_table(chain: &Chain, partition: u8) {
         Ok(false) => {}
         Ok(true) => {
             metrics::counter!("blockraft_trie_repairs_total").increment(1);
-            tracing::warn!(partition, "the state trie's table was damaged, and has been rebuilt");
+            tracing::warn!(
+                partition,
+                "rebuilt a damaged partition of the on-disk state trie; check the disk if this recurs"
+            );
         }
-        Err(error) => tracing::warn!(%error, partition, "the state trie's table was not checked"),
+        Err(error) => tracing::warn!(
+            %error, partition,
+            "failed to verify a partition of the on-disk state trie; the next scrub round will retry"
+        ),
     }
 }
 

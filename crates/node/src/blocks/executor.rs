@@ -118,7 +118,10 @@ impl Executor {
             Err(refusal) => Err(refusal),
         };
         done.unwrap_or_else(|refusal| {
-            tracing::debug!(%refusal, height = echo.fence.height, "a unit of work is refused");
+            tracing::debug!(
+                %refusal, height = echo.fence.height,
+                "rejected an execution request from the leader"
+            );
             metrics::counter!("blockraft_execution_units_not_run_total", "reason" => refusal.name())
                 .increment(1);
             Response::NotExecuted(UnitRefusalReply { echo, executor, refusal })

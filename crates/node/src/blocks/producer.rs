@@ -214,7 +214,11 @@ impl ProducerTask {
                         Some(Input::Submitted { client, batch, last_index })
                     }
                     Err(error) => {
-                        tracing::error!(%error, "transactions could not be checked against the state");
+                        tracing::error!(
+                            %error,
+                            "rejected a batch of transactions because the state could not be read; if this recurs, \
+                             stop the node and run `blockraft db scrub`"
+                        );
                         let _ = client.send(Err(Refusal::StateRead));
                         None
                     }
@@ -296,18 +300,25 @@ impl ProducerTask {
         let is_under_way = self.handover.as_ref().is_some_and(|task| !task.is_finished());
         let Some(successor) = self.fitness.successor().filter(|_| !is_under_way) else { return };
         let to = node_number(successor);
-        tracing::warn!(term, to, "this node cannot make progress as leader and hands over");
+        tracing::warn!(
+            term,
+            to,
+            "transferring leadership because this node cannot make progress as leader; check it with `blockraft status`"
+        );
         let raft = self.raft.clone();
         self.handover = Some(self.spawner.tasks.spawn(async move {
             if let Err(error) = raft.transfer_leadership(Some(successor)).await {
-                tracing::warn!(%error, "leadership was not handed over");
+                tracing::warn!(
+                    %error,
+                    "failed to transfer leadership; check the other members with `blockraft status`"
+                );
             }
         }));
     }
 
     fn barrier(&self, term: u64) {
         let (raft, fitness) = (self.raft.clone(), self.fitness.clone());
-        let (messages, guard) = (self.messages.clone(), self.spawner.guard("barrier of a term"));
+        let (messages, guard) = (self.messages.clone(), self.spawner.guard("term barrier task"));
         self.spawner.tasks.spawn(async move {
             let _guard = guard;
             // Fails only when the producer has stopped.
@@ -317,13 +328,16 @@ impl ProducerTask {
 
     fn build(&self, build: BuildId, order: BuildOrder) {
         let (builder, messages) = (self.builder.clone(), self.messages.clone());
-        let guard = self.spawner.guard("building of a block");
+        let guard = self.spawner.guard("block building task");
         self.spawner.tasks.spawn_blocking(move || {
             let _guard = guard;
             let built = builder.build(&order).inspect_err(|error| {
                 // After an instant build has failed, the batch is admitted. An ordinary build then reports any lasting error.
                 if order.batch.is_none() && !order.is_superseded(&Tip::of(&*builder.chain)) {
-                    tracing::error!(%error, parent = %order.parent, "block could not be built");
+                    tracing::error!(
+                        %error, parent = %order.parent,
+                        "failed to build a block; if this recurs, check this node with `blockraft status`"
+                    );
                 }
             });
             // Fails only when the producer has stopped.
@@ -332,11 +346,14 @@ impl ProducerTask {
     }
 
     fn abandon(&self, hash: B256) {
-        let (chain, guard) = (self.chain.clone(), self.spawner.guard("discarding of a block"));
+        let (chain, guard) = (self.chain.clone(), self.spawner.guard("block discarding task"));
         self.spawner.tasks.spawn_blocking(move || {
             let _guard = guard;
             if let Err(error) = chain.trie.abandon(hash) {
-                tracing::error!(%error, "the trie could not be reverted to the head");
+                tracing::error!(
+                    %error,
+                    "failed to revert the state trie to the head after discarding a block; restart this node"
+                );
             }
         });
     }

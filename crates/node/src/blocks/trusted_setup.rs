@@ -28,6 +28,9 @@ pub(crate) async fn preload(chain: Arc<Chain>) {
     // Use a detached thread, so that shutdown does not wait for it.
     let thread = thread::Builder::new().name("trusted-setup".to_owned());
     if let Err(error) = thread.spawn(|| _ = load_trusted_setup()) {
-        tracing::warn!(%error, "the trusted setup is left to be loaded by the first blob");
+        tracing::warn!(
+            %error,
+            "failed to preload the KZG trusted setup; it will be loaded when the first blob arrives"
+        );
     }
 }

@@ -108,13 +108,21 @@ impl ChainApplication {
             Err(error) if is_pruned(&error) => {
                 let applied = store.applied();
                 if !members_at(&applied)?.into_keys().eq([store.identity().node_id]) {
-                    tracing::warn!(index, %error, "the chain unwinds below this member's history");
+                    tracing::warn!(
+                        index, %error,
+                        "a log entry unwinds the chain beyond this member's retained history; the state \
+                         will be downloaded from another member"
+                    );
                     self.gap.skip(index);
                     return Ok(Output::default());
                 }
                 // The only member has no donor. A later member could apply the entry, so it must never replay this log.
                 store.set_unlogged()?;
-                tracing::error!(index, %error, "log entry refused: it unwinds below the history");
+                tracing::error!(
+                    index, %error,
+                    "skipped a log entry that unwinds the chain beyond the retained history; \
+                     raise --history to allow deeper unwinds"
+                );
                 self.chain.apply_blank(AppliedPosition { position: Some(position), ..applied });
                 Output::default()
             }

@@ -149,10 +149,14 @@ impl Chain {
         let _hold = (to < from).then(|| self.store.hold_history());
         self.store.view_with(to, None)?;
         if self.store.settings().is_following() {
-            tracing::info!(from, to, "the followed chain has reorganised");
+            tracing::info!(
+                from,
+                to,
+                "unwinding blocks after a reorganisation of the followed chain"
+            );
             metrics::counter!("blockraft_follow_reorgs_total").increment(1);
         } else if !self.store.settings().is_for_development() {
-            tracing::info!(from, to, "the consensus client unwinds blocks");
+            tracing::info!(from, to, "unwinding blocks at the request of the consensus client");
             metrics::counter!("blockraft_engine_unwound_blocks_total").increment(from - to);
         }
         let mut trie = self.trie.lock();
@@ -180,7 +184,11 @@ impl Chain {
                 }
             }
             ChainEvent::Evicted(changes) => {
-                tracing::warn!(changes, "the pool is crowded: transactions are evicted");
+                tracing::warn!(
+                    changes,
+                    "evicting transactions because the transaction pool is nearly full; check for \
+                     senders with nonce gaps or reduce the load"
+                );
             }
             ChainEvent::BlockAdded(block) => drop(self.heads.send(HeadChange::Added(block))),
             ChainEvent::InstantBlockAdded(block) => {

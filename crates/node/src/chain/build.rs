@@ -198,7 +198,7 @@ impl BlockBuilder {
             tracing::warn!(
                 bytes = proposal.entry.len(),
                 ?cut,
-                "the log entry of a block, or its receipts, are too long: it is built again"
+                "the block's log entry or receipts exceed the size limit; rebuilding the block with fewer transactions"
             );
             self.chain.trie.abandon(proposal.block.header.hash())?;
         }
@@ -445,7 +445,7 @@ fn report_dropped(Proposal { block, content, .. }: &Proposal) {
                     hash = %tx.tx_hash(),
                     sender = %tx.signer(),
                     number = block.header.number,
-                    "a transaction that the executor cannot run is quarantined: it leaves the pool"
+                    "removing a transaction from the pool because it made the executor fail; please report this as a bug"
                 );
                 "poison"
             }

@@ -13,8 +13,8 @@ pub(super) fn warn_of_missing(store: &Store) -> Result<(), NodeError> {
     for address in missing_contracts(store)? {
         tracing::warn!(
             %address,
-            "blocks from Amsterdam on call a contract that is not there: other clients take them for invalid; \
-             `blockraft settings set --install-contracts` installs it"
+            "a system contract that the Amsterdam fork requires is missing, so other clients will reject this chain's \
+             Amsterdam blocks; install it with `blockraft settings set --install-contracts`"
         );
     }
     Ok(())

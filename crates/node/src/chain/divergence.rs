@@ -50,7 +50,11 @@ impl Divergence {
         let kept = self.store.keep_evidence(&name, &text);
         let place = kept.map(|path| path.map_or_else(String::new, |p| p.display().to_string()));
         let evidence = place.unwrap_or_else(|error| format!("not kept: {error}"));
-        tracing::error!(%error, head = head.number, evidence, "THIS NODE'S STATE IS WRONG: it stops");
+        tracing::error!(
+            %error, head = head.number, evidence,
+            "THIS NODE'S STATE IS WRONG: it does not match the committed chain, so the node stops serving; keep the \
+             evidence file, and check this machine's disk and memory"
+        );
         metrics::gauge!("blockraft_state_damaged").set(1.0);
         self.found.send_replace(Some(error.to_string()));
     }

@@ -99,7 +99,8 @@ impl DonorService {
                 return Ok(());
             }
             tracing::warn!(
-                "the history is not held for a member that pulls it: the disk is nearly full"
+                "the disk is nearly full, so history is no longer retained for a member's state \
+                 transfer, which may have to restart; free disk space"
             );
         }
         *session = None;
@@ -111,7 +112,11 @@ impl DonorService {
         slot.take_if(|session| !session.donor.is_current());
         let session = slot.get_or_insert_with(|| {
             if let Err(error) = self.store.set_donating(true) {
-                tracing::warn!(%error, "a restart would not hold the history for a member that pulls it");
+                tracing::warn!(
+                    %error,
+                    "failed to record the outgoing state transfer on disk; avoid restarting \
+                     this node until the transfer has finished"
+                );
             }
             Session::begin(&self.store)
         });

@@ -130,7 +130,11 @@ impl Persistence {
                 Ok(persisted) if everything || persisted.blocks > 0 => rounds = 0,
                 Ok(_) => rounds += 1,
                 Err(error) if error.is_full() && !stopping => {
-                    tracing::error!(%error, "cannot persist: make room; applying waits");
+                    tracing::error!(
+                        %error,
+                        "cannot persist the state because the disk is full; log processing \
+                         is paused until you free disk space"
+                    );
                     self.set_full(true);
                     self.wait(FULL_DISK_PAUSE);
                     continue;

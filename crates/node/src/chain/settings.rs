@@ -19,9 +19,12 @@ impl Chain {
                     return;
                 }
                 let change = serde_json::to_string(&change).expect("settings are plain data");
-                tracing::info!(change, "settings changed");
+                tracing::info!(change, "chain settings changed");
                 if let Err(error) = contracts::warn_of_missing(&self.store) {
-                    tracing::warn!(%error, "the contracts that blocks call could not be looked for");
+                    tracing::warn!(
+                        %error,
+                        "failed to check for missing system contracts; check with `blockraft settings show`"
+                    );
                 }
             }
             SettingsContent::Genesis(_) => self.report_settings(),
@@ -32,13 +35,23 @@ impl Chain {
                 tracing::info!("adopted the settings of the followed chain");
             }
             SettingsContent::Source(SourceChange::TakeOver(last)) => {
-                tracing::info!(number = last.number, hash = %last.hash, "took over the chain");
+                tracing::info!(
+                    number = last.number, hash = %last.hash,
+                    "took over the chain; this cluster now builds its blocks"
+                );
             }
             SettingsContent::Source(SourceChange::Variant(first_block, variant)) => {
-                tracing::info!(first_block, ?variant, "foreign blocks have another client variant");
+                tracing::info!(
+                    first_block,
+                    ?variant,
+                    "switched to another client's variant of the consensus rules for followed blocks"
+                );
             }
             SettingsContent::Source(SourceChange::Transitions(added)) => {
-                tracing::info!(count = added.len(), "added transitions of the genesis file");
+                tracing::info!(
+                    count = added.len(),
+                    "added new `config.transitions` entries from the genesis file"
+                );
             }
             SettingsContent::Version(version) => tracing::info!(?version, "cluster version raised"),
         }
@@ -79,7 +92,8 @@ impl Chain {
                 tracing::warn!(
                     source,
                     differences,
-                    "this node's settings differ from the chain's, which apply"
+                    "this node's settings differ from the chain's and are ignored; change the \
+                     chain's settings with `blockraft settings set`"
                 );
             }
         }

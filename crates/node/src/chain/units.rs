@@ -31,7 +31,10 @@ impl BlockBuilder {
     /// Runs the transactions of a unit. Returns the encoded outcomes by index in the unit.
     pub(crate) fn run_unit(&self, unit: &Unit) -> Result<Vec<u8>, UnitRefusal> {
         let failed = |error: &dyn std::fmt::Display| {
-            tracing::error!(%error, height = unit.id.fence.height, "a unit of work could not be run");
+            tracing::error!(
+                %error, height = unit.id.fence.height,
+                "failed to execute this member's share of a block's transactions; the leader will execute or reassign them"
+            );
             UnitRefusal::Failed
         };
         let (fence, store) = (&unit.id.fence, &self.chain.store);

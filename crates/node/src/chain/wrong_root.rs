@@ -15,6 +15,9 @@ pub(super) fn inject(store: &Store, number: u64, root: B256) -> B256 {
     if *HEIGHT != Some(number) || !store.settings().is_for_development() {
         return root;
     }
-    tracing::warn!(number, "BLOCKRAFT_INJECT_WRONG_ROOT is set: the block gets a wrong state root");
+    tracing::warn!(
+        number,
+        "BLOCKRAFT_INJECT_WRONG_ROOT is set: giving this block a wrong state root; unset the variable outside tests"
+    );
     !root
 }

@@ -103,7 +103,7 @@ impl BaseMaintenance {
             Some(upstream) => (upstream, None),
             None => {
                 tracing::info!(
-                    "no --fork-url: this member asks the others for the forked chain's values"
+                    "--fork-url is not set; this member will fetch the forked chain's state through other members"
                 );
                 let (upstream, relayed) = Upstream::relayed();
                 (Arc::new(upstream), Some(relayed))
@@ -133,7 +133,10 @@ async fn preload(base: &Base, keys: Vec<Key>) {
     // A client that asks for the block gets the error.
     let (_, fetched) = tokio::join!(base.call_cached(head, |_| true), base.fetch(keys));
     if let Err(error) = fetched {
-        tracing::warn!(%error, "values that every block of the fork reads cannot be fetched");
+        tracing::warn!(
+            %error,
+            "failed to prefetch the forked chain's state that every block needs; check that --fork-url is reachable"
+        );
     }
 }
 

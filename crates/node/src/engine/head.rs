@@ -127,8 +127,8 @@ impl Engine {
         self.unknown_head = head;
         tracing::warn!(
             %head,
-            "the consensus client names a head that no member has; this cluster gets blocks from its consensus client \
-             alone, so it waits until the client sends that block and those before it (engine_newPayload)"
+            "the consensus client selected a head that no member has; the cluster does not sync from peers, so it is \
+             waiting for the client to send that block and its ancestors with engine_newPayload"
         );
     }
 

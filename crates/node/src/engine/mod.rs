@@ -221,7 +221,10 @@ impl Engine {
                 }
                 Ok((header, Verdict::Invalid(error))) => {
                     let reason = error.to_string();
-                    tracing::warn!(number, %hash, %reason, "invalid payload");
+                    tracing::warn!(
+                        number, %hash, %reason,
+                        "rejected an invalid payload from the consensus client"
+                    );
                     self.chain.bad_blocks.insert(block.clone());
                     // If the parent is a proof-of-work block, the latest valid hash is reported as zero.
                     let latest_valid =
@@ -365,6 +368,6 @@ fn task_ended(error: &JoinError) -> EngineError {
 }
 
 fn internal(error: NodeError) -> EngineError {
-    tracing::error!(%error, "a call of the engine API failed");
+    tracing::error!(%error, "an Engine API request failed with an internal error");
     EngineError::Internal(error.to_string())
 }

@@ -97,7 +97,9 @@ pub(super) struct Source {
 
 /// Tells the operator that `--follow` can be removed, because the chain was taken over after block `number`.
 pub(super) fn warn_of_unused_flag(number: u64) {
-    tracing::warn!("--follow has no effect: the chain was taken over after block {number}");
+    tracing::warn!(
+        "--follow has no effect: the chain was taken over after block {number}; remove the flag"
+    );
 }
 
 /// All URLs of this member.
@@ -223,7 +225,9 @@ impl Source {
             if failures >= FAILURE_COUNT_MAX || !error.is_rate_limit() {
                 let text = describe(&error);
                 if !self.is_down() {
-                    tracing::warn!("the upstream is not available: {text}");
+                    tracing::warn!(
+                        "the upstream is not available: {text}; retrying. Check --follow if this persists"
+                    );
                 }
                 let mut view = self.view.lock();
                 (view.head, view.is_other_chain) = (Some(Err(text)), error.is_other_chain());
@@ -277,7 +281,7 @@ impl Source {
         match view.head.replace(Ok(head.clone())) {
             Some(Ok(before)) => before != head,
             Some(Err(_)) | None => {
-                tracing::info!(host = self.host(), head = %head.number, "the upstream answers");
+                tracing::info!(host = self.host(), head = %head.number, "connected to the upstream");
                 true
             }
         }
@@ -326,7 +330,8 @@ impl Source {
                 && reported.replace(time) != Some(time)
             {
                 tracing::warn!(
-                    "{} has a fork at time {time} that is unknown here: schedule it with `blockraft settings set --fork NAME={time}`",
+                    "{} has a hard fork at time {time} that this cluster has not scheduled: schedule it with \
+                     `blockraft settings set --fork NAME={time}`",
                     self.host()
                 );
             }

@@ -109,7 +109,7 @@ impl FollowTask {
         while chain.store.settings().is_following() {
             if transitions_due.is_some_and(|due| due <= term.clock.elapsed()) {
                 transitions_due = self.service.add_transitions().await.err().map(|reason| {
-                    tracing::warn!("the genesis file's new transitions do not apply yet: {reason}");
+                    tracing::warn!("cannot apply the genesis file's new `config.transitions` yet, will retry: {reason}");
                     term.clock.elapsed() + TRANSITIONS_RETRY_PAUSE
                 });
             }
@@ -156,7 +156,9 @@ impl FollowTask {
                 if let Err(reason) = &checked
                     && reported.replace(reason.to_string()) != reported
                 {
-                    tracing::warn!("following cannot begin: {reason}");
+                    tracing::warn!(
+                        "cannot start following the upstream chain yet, will retry: {reason}"
+                    );
                 }
                 // The check has probed every member. The genesis options come first, because adopted ones replace them.
                 if checked.is_ok()
@@ -177,7 +179,10 @@ impl FollowTask {
         let FollowService { chain, peers, .. } = &*self.service;
         let is_alone = peers.raft.status().borrow().members.len() == 1;
         if is_alone && let Err(error) = tokio::task::block_in_place(|| chain.store.persist()) {
-            tracing::warn!(%error, "the mode is in the log, and not yet in the database");
+            tracing::warn!(
+                %error,
+                "failed to persist the follow mode to the database; it remains recorded in the Raft log"
+            );
         }
     }
 
@@ -199,7 +204,7 @@ impl FollowTask {
             if term.follower.failures(index) >= REPORTED_FAILURE_COUNT
                 && term.error.replace(failure.to_string()).is_none()
             {
-                tracing::warn!("no blocks arrive: {failure}");
+                tracing::warn!("cannot import blocks from the upstream, will retry: {failure}");
             }
             failure.outcome()
         });

@@ -267,7 +267,12 @@ impl StoredChain {
         trie: StateTrie,
     ) -> Result<(), ImportError> {
         let (from, to) = (self.head.header.number, branch.ancestor);
-        tracing::info!(from, back_to = to, to = last.tip.header.number, "a better branch");
+        tracing::info!(
+            from,
+            back_to = to,
+            to = last.tip.header.number,
+            "reorganising the imported chain onto a better branch"
+        );
         self.flush()?;
         let left = self.leave(to)?;
         self.store.unwind(to, AppliedStep::blank(self.store.applied()))?;

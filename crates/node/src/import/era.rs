@@ -58,12 +58,14 @@ impl Era1 {
                 VERSION if self.indexed || !self.begun => {
                     *self = Self { begun: true, ..Self::default() };
                 }
-                _ if !self.begun => return Err(problem("a version record is expected first")),
+                _ if !self.begun => {
+                    return Err(problem("the file does not start with a version record"));
+                }
                 HEADER if !self.accumulated => return self.block(bytes, &record).map(Some),
                 ACCUMULATOR if !self.accumulated => self.check_accumulator(&record)?,
                 INDEX if self.accumulated && !self.indexed => self.check_index(&record)?,
                 VERSION | HEADER | BODY | RECEIPTS | TOTAL_DIFFICULTY | ACCUMULATOR | INDEX => {
-                    return Err(problem("a record out of its order"));
+                    return Err(problem("a record is out of order"));
                 }
                 _ => {}
             }
@@ -76,7 +78,7 @@ impl Era1 {
         header: &Record,
     ) -> Result<RawBlock, SourceError> {
         if self.records.len() == BLOCK_COUNT_MAX {
-            return Err(format_error(header.offset, "more than 8192 blocks"));
+            return Err(format_error(header.offset, "the file contains more than 8192 blocks"));
         }
         let body = expect(bytes, BODY)?;
         let receipts = expect(bytes, RECEIPTS)?;
@@ -84,11 +86,9 @@ impl Era1 {
         let header_rlp = decompress(header)?;
         // Receipts are recomputed by execution, so only their integrity is checked here.
         decompress(&receipts)?;
-        let total: [u8; 32] = difficulty
-            .data
-            .as_slice()
-            .try_into()
-            .map_err(|_| format_error(difficulty.offset, "a total difficulty is 32 bytes"))?;
+        let total: [u8; 32] = difficulty.data.as_slice().try_into().map_err(|_| {
+            format_error(difficulty.offset, "a total difficulty record is not 32 bytes long")
+        })?;
         let leaf = Sha256::new().chain_update(keccak256(&header_rlp)).chain_update(total);
         self.records.push(B256::from_slice(&leaf.finalize()));
         self.offsets.push(header.offset);
@@ -103,7 +103,8 @@ impl Era1 {
         let expected = list_root(&self.records, BLOCK_COUNT_MAX.ilog2());
         if record.data != expected.as_slice() {
             let got = alloy_primitives::hex::encode_prefixed(&record.data);
-            let problem = format!("the accumulator is {got}, of these blocks it is {expected}");
+            let problem =
+                format!("accumulator mismatch: the file has {got}, but its blocks give {expected}");
             return Err(format_error(record.offset, problem));
         }
         self.accumulated = true;
@@ -121,7 +122,7 @@ impl Era1 {
             && words.last() == Some(&(self.offsets.len() as i64))
             && places.eq(words[1..=self.offsets.len()].iter().copied());
         if !whole || !fits {
-            return Err(format_error(record.offset, "the block index does not fit the blocks"));
+            return Err(format_error(record.offset, "the block index does not match the blocks"));
         }
         self.indexed = true;
         Ok(())
@@ -166,7 +167,9 @@ fn decompress(record: &Record) -> Result<Vec<u8>, SourceError> {
     snap::read::FrameDecoder::new(record.data.as_slice())
         .take(IMPORT_BLOCK_BYTES_MAX as u64 + 1)
         .read_to_end(&mut content)
-        .map_err(|error| format_error(record.offset, format!("snappy: {error}")))?;
+        .map_err(|error| {
+            format_error(record.offset, format!("snappy decompression failed: {error}"))
+        })?;
     check_length(record.offset, content.len() as u64)?;
     Ok(content)
 }
@@ -175,7 +178,7 @@ fn decompress(record: &Record) -> Result<Vec<u8>, SourceError> {
 fn join(header: Vec<u8>, mut body: &[u8], offset: u64) -> Result<Vec<u8>, SourceError> {
     let list = alloy_rlp::Header::decode(&mut body).ok();
     if list.is_none_or(|list| !list.list || list.payload_length != body.len()) {
-        return Err(format_error(offset, "a body is not one RLP list"));
+        return Err(format_error(offset, "a block body is not a single RLP list"));
     }
     let payload_length = header.len() + body.len();
     let mut block = Vec::with_capacity(payload_length + 9);

@@ -57,7 +57,8 @@ pub enum ImportError {
     },
     /// The branch forks off further back than the chain can be unwound.
     #[error(
-        "the branch begins at block {ancestor}, the chain is at {head}: it can go back to {oldest}"
+        "cannot reorganise to a branch that forks at block {ancestor}: the chain is at block \
+         {head} and can be unwound only to block {oldest}"
     )]
     TooDeep {
         /// Where the branch begins.
@@ -69,16 +70,20 @@ pub enum ImportError {
     },
     /// The data directory belongs to a cluster, whose blocks come only from its log.
     #[error(
-        "a node of a cluster has run over this data directory: its blocks come from the cluster alone"
+        "this data directory belongs to a cluster member and accepts blocks only from \
+         its cluster: import into a new directory"
     )]
     ClusterChain,
     /// The data directory has the same block 0 but another chain configuration.
     #[error(
-        "the data directory was made from a genesis file with other rules (its `config` differs)"
+        "the data directory was created from a genesis file with other rules (its `config` \
+         differs): use the original file, or a new directory"
     )]
     OtherRules,
     /// The chain file's settings contradict those of the data directory.
-    #[error("the chain file has other settings or another take-over than the data directory")]
+    #[error(
+        "the chain file's settings or take-over block differ from those of the data directory: import into a new directory"
+    )]
     OtherSettings,
     /// The genesis is invalid.
     #[error(transparent)]

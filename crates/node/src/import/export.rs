@@ -9,7 +9,7 @@ use std::{io::Write, ops::RangeInclusive};
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
     /// Blocks that the chain does not have.
-    #[error("blocks {from} to {to} were asked for, the chain has 0 to {head}")]
+    #[error("cannot export blocks {from} to {to}: choose an ascending range within 0 to {head}")]
     Range {
         /// The first block requested.
         from: u64,
@@ -31,7 +31,7 @@ pub enum ExportError {
     #[error(transparent)]
     Chain(#[from] ImportError),
     /// The file cannot be written.
-    #[error("cannot write: {0}")]
+    #[error("cannot write the exported blocks: {0}")]
     Write(#[from] std::io::Error),
 }
 

@@ -65,7 +65,10 @@ fn breaks_genesis_rules(store: &Store, blocks: &RangeInclusive<u64>) -> Result<b
     let first = change.from_block.unwrap_or(0).max(*blocks.start()).max(genesis.header.number + 1);
     for number in first..=*blocks.end() {
         if (number - first).is_multiple_of(PROGRESS_BLOCK_COUNT) {
-            tracing::info!(number, "checking whether the blocks need the cluster's settings");
+            tracing::info!(
+                number,
+                "checking whether the exported blocks depend on the cluster's settings"
+            );
         }
         let header = store.header(number)?.ok_or(StateError::UnknownBlock(number))?;
         if let Some(parent) = store.header(number - 1)? {

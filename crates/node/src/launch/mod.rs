@@ -85,7 +85,10 @@ impl Node {
             &spawner,
         )?;
         if let Some(maintenance) = base_maintenance {
-            spawner.spawn_critical("logging of base values", maintenance.run(tasks.peers.clone()));
+            spawner.spawn_critical(
+                "fork state replication task",
+                maintenance.run(tasks.peers.clone()),
+            );
         }
         if config.raft.is_standalone && config.raft.members.len() == 1 {
             // A single-member cluster waits for its own election and applies the rest of its log, so that the first client
@@ -215,18 +218,23 @@ impl Node {
         // Connections that stay open longer are cut.
         let _ = tokio::time::timeout_at(rpc_deadline, self.rpc.stopped()).await;
         if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(%error, "raft did not stop cleanly");
+            tracing::warn!(%error, "Raft did not shut down cleanly; the next start will recover from the log");
         }
         self.spawner.stop.cancel();
         self.spawner.tasks.close();
         if tokio::time::timeout(TASKS_STOP_TIMEOUT, self.spawner.tasks.wait()).await.is_err() {
-            tracing::warn!("some tasks did not end in time");
+            tracing::warn!(
+                "timed out waiting for background tasks to stop; continuing the shutdown"
+            );
         }
         self.persister.stop().await;
         let chain = self.chain;
         let left = tokio::task::spawn_blocking(move || chain.trie.flush()).await;
         if let Ok(Err(error)) = left {
-            tracing::warn!(%error, "the state trie's table was not written: the next start catches up");
+            tracing::warn!(
+                %error,
+                "failed to flush the state trie during shutdown; the next start will bring it up to date"
+            );
         }
         tracing::info!(node_id = node_number(self.node_id), "node stopped");
     }
@@ -241,8 +249,13 @@ impl Node {
         match tokio::time::timeout(HANDOVER_TIMEOUT, transfer).await {
             Ok(Ok(to)) => tracing::info!(to = node_number(to), "leadership handed over"),
             // The others elect one of them. They may be stopping too.
-            Ok(Err(error)) => tracing::info!(%error, "leadership was not handed over"),
-            Err(_) => tracing::info!("leadership was not handed over in time"),
+            Ok(Err(error)) => tracing::info!(
+                %error,
+                "failed to transfer leadership before shutdown; the remaining members will hold an election"
+            ),
+            Err(_) => tracing::info!(
+                "timed out transferring leadership before shutdown; the remaining members will hold an election"
+            ),
         }
     }
 }

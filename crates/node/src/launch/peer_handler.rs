@@ -102,7 +102,10 @@ impl PeerServices {
 
     async fn protocol(&self, peer: NodeId, payload: Bytes) -> Result<Bytes, HandlerError> {
         let request = Request::decode(&payload).map_err(|error| {
-            tracing::warn!(peer = node_number(peer), %error, "malformed request");
+            tracing::warn!(
+                peer = node_number(peer), %error,
+                "rejected a malformed request from a peer; check that the members run compatible releases"
+            );
             refused(error)
         })?;
         let response = match request {

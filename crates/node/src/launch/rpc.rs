@@ -77,7 +77,7 @@ pub(super) async fn start(
     let rpc = runtime
         .spawn(start)
         .await
-        .map_err(|_| NodeError::TaskEnded("start of the RPC server"))??;
+        .map_err(|_| NodeError::TaskEnded("RPC server startup task"))??;
     // Nothing else sets it.
     let _ = tasks.calls.set(rpc.member_calls());
     if development.activity.is_some() {
@@ -86,7 +86,7 @@ pub(super) async fn start(
         spawner.tasks.spawn_on(async move { stop.run_until_cancelled(telling).await }, &runtime);
     }
     if let Some(address) = rpc.engine_addr() {
-        tracing::info!(%address, "the engine API is served");
+        tracing::info!(%address, "Engine API server started");
     }
     Ok(rpc)
 }

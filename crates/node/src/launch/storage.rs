@@ -21,7 +21,7 @@ const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 /// Pause between two attempts.
 const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-const OPENING_ENDED: NodeError = NodeError::TaskEnded("opening of the database");
+const OPENING_ENDED: NodeError = NodeError::TaskEnded("database opening task");
 
 /// Opens store and chain on a worker thread: rebuilding the trie takes a while.
 pub(super) async fn open(
@@ -53,12 +53,12 @@ pub(super) async fn open(
         crate::follow::settle_inherited_take_over(&config, &store)?;
         if config.blocks.root_sharing {
             tracing::warn!(
-                "--root-sharing has no effect: the leader always computes the state root"
+                "--root-sharing has no effect: the leader always computes the state root; remove the flag"
             );
         }
         if config.storage.trie_checkpoint {
             tracing::warn!(
-                "--trie-checkpoint has no effect: the state trie is always kept on disk"
+                "--trie-checkpoint has no effect: the state trie is always kept on disk; remove the flag"
             );
         }
         let block_options = BlockOptions {
@@ -105,8 +105,8 @@ fn check_source(config: &NodeConfig, store: &Store) -> Result<(), NodeError> {
     if was_driven && !has_upstream && mode.builds_blocks() {
         tracing::warn!(
             head = head.number,
-            "the last block came from a consensus client, and this node now makes its own blocks: to keep the client's chain, \
-             stop it and start it with --authrpc.*"
+            "the last block came from a consensus client, but this node now makes its own blocks: to stay on the \
+             client's chain, restart the node with --authrpc.*"
         );
     }
     Ok(())
@@ -155,7 +155,10 @@ impl Persister {
             .name("persister".to_owned())
             .spawn(move || {
                 if let Err(error) = running.run(&store, trie_memory_bytes) {
-                    tracing::error!(%error, "persisting failed");
+                    tracing::error!(
+                        %error,
+                        "failed to persist the state, so the node is shutting down; check the disk before restarting it"
+                    );
                     // A node that is stopping does not listen any more.
                     let _ = failure.send(error);
                 }

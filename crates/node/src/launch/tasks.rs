@@ -211,7 +211,7 @@ impl Launcher<'_> {
             introducer: introducer.clone(),
             faults: self.faults.clone(),
         };
-        spawn_guarded(self.spawner, "search for the leader", cut_off.run());
+        spawn_guarded(self.spawner, "leader discovery task", cut_off.run());
 
         // A backup can be restored again, but an imported chain or a consensus client's chain may be the only copy.
         let is_replaceable = is_own_chain(&self.chain.store);
@@ -274,7 +274,7 @@ impl Launcher<'_> {
             faults: self.faults.clone(),
         };
         let (failed, failure) = oneshot::channel();
-        spawn_guarded(self.spawner, "watch for other chains", async move {
+        spawn_guarded(self.spawner, "split-brain detection task", async move {
             let error = tokio::select! {
                 error = split.run() => error,
                 error = outvoted.run() => error,
@@ -376,7 +376,7 @@ impl Launcher<'_> {
     fn start_gateway(&self, producer: &ProducerHandle) -> mpsc::Sender<Submission> {
         let (submissions, submitted) = mpsc::channel(SUBMISSION_QUEUE_LEN_MAX);
         if self.mode == ChainMode::ReadOnly {
-            tracing::info!("the chain is not a cluster's: it is served for reading alone");
+            tracing::info!("serving an imported chain in read-only mode");
             self.spawner.spawn_critical("refusal of transactions", read_only::refuse(submitted));
             return submissions;
         }
@@ -394,7 +394,7 @@ impl Launcher<'_> {
             recovery: Arc::new(recovery),
         };
         let preload = trusted_setup::preload(self.chain.clone());
-        spawn_guarded(self.spawner, "loading of the trusted setup", preload);
+        spawn_guarded(self.spawner, "trusted setup loading task", preload);
         self.spawner.spawn_critical("gateway", gateway.run(submitted));
         submissions
     }

@@ -60,12 +60,12 @@ async fn a_member_ends_when_a_task_panics() {
     let dir = datadir();
     let mut node = Node::start(config(dir.path())).await.unwrap();
     node.ready().await.unwrap();
-    let guard = node.spawner.guard("building of a block");
+    let guard = node.spawner.guard("block building task");
     node.spawner.tasks.spawn_blocking(move || {
         let _guard = guard;
         panic!("a test asked for it")
     });
     let failed = node.failed().await;
-    assert_eq!(failed.to_string(), "the building of a block ended unexpectedly");
+    assert_eq!(failed.to_string(), "the block building task ended unexpectedly");
     node.shutdown().await;
 }

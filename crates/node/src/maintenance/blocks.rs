@@ -104,7 +104,10 @@ impl BlockKeeper {
                 Ok(true) => {}
                 Ok(false) => sleep(IDLE_PAUSE).await,
                 Err(error) => {
-                    tracing::warn!(%error, "old blocks could not be sealed into a segment: this is tried again");
+                    tracing::warn!(
+                        %error,
+                        "failed to move old blocks into a segment file, will retry; check the disk if this persists"
+                    );
                     sleep(RETRY_PAUSE).await;
                 }
             }
@@ -115,7 +118,7 @@ impl BlockKeeper {
         loop {
             sleep(ROUND_PAUSE).await;
             if let Err(error) = self.scrub_round().await {
-                tracing::warn!(%error, "the stored blocks could not be checked");
+                tracing::warn!(%error, "failed to verify the stored blocks; the next scrub round will retry");
             }
         }
     }
@@ -126,7 +129,10 @@ impl BlockKeeper {
             let step = self.on_store(move |store| {
                 let (stopwatch, mut damage) = (Stopwatch::start(), Vec::new());
                 let has_more = store.scrub_blocks(&mut at, &mut damage)?;
-                damage.iter().for_each(|damage| tracing::error!(%damage, "the scrub found damage"));
+                damage.iter().for_each(|damage| tracing::error!(
+                    %damage,
+                    "the scrub found damage in the stored blocks; the node will try to repair it. Check the disk"
+                ));
                 Ok((has_more.then_some(at), stopwatch.elapsed()))
             });
             let took;
@@ -151,17 +157,24 @@ impl BlockKeeper {
             match tokio::join!(healing, serve(requests, fetch)).0 {
                 Ok(0) => {}
                 Ok(blocks) => {
-                    tracing::info!(blocks, "damaged blocks were replaced");
+                    tracing::info!(
+                        blocks,
+                        "damaged blocks were replaced with copies from another member"
+                    );
                     metrics::counter!("blockraft_blocks_healed_total").increment(blocks);
                     continue;
                 }
-                Err(error) => tracing::warn!(%error, "damaged blocks could not be replaced"),
+                Err(error) => tracing::warn!(
+                    %error,
+                    "failed to replace damaged blocks with copies from another member; will retry"
+                ),
             }
             let blocks = self.store.damaged_block_count();
             if blocks > 0 {
                 tracing::error!(
                     blocks,
-                    "stored blocks are damaged, and no other member has sent a copy: requests for them fail. `blockraft db scrub` names them"
+                    "stored blocks are damaged and no other member has supplied a copy, so requests for them fail; \
+                     stop the node and run `blockraft db repair` with --peer or --from"
                 );
                 sleep(RETRY_PAUSE).await;
             }
@@ -187,7 +200,10 @@ impl BlockKeeper {
                     continue;
                 }
                 Ok(()) => {}
-                Err(error) => tracing::warn!(%error, "older blocks could not be stored"),
+                Err(error) => tracing::warn!(
+                    %error,
+                    "failed to store historical blocks downloaded from another member; will retry"
+                ),
             }
             failures += 1;
             if failures >= BACKFILL_ATTEMPTS && self.store.awaits_older_blocks() {
@@ -195,7 +211,7 @@ impl BlockKeeper {
                 tracing::warn!(
                     first,
                     last,
-                    "no member sends these blocks: they count as pruned here"
+                    "no member supplied these historical blocks; this node treats them as pruned"
                 );
                 self.store.stop_awaiting_older_blocks();
             }
@@ -229,7 +245,10 @@ impl BlockKeeper {
             match self.peers.ask(peer, &request).await {
                 Ok(records) if !records.is_empty() => return records,
                 Ok(_) => {}
-                Err(error) => tracing::debug!(peer = node_number(peer), %error, "no blocks"),
+                Err(error) => tracing::debug!(
+                    peer = node_number(peer), %error,
+                    "failed to fetch blocks from a peer; check that it is running"
+                ),
             }
         }
         Vec::new()
@@ -241,7 +260,7 @@ impl BlockKeeper {
     ) -> Result<T, NodeError> {
         let store = self.store.clone();
         let done = self.spawner.tasks.spawn_blocking(move || work(&store)).await;
-        Ok(done.map_err(|_| NodeError::TaskEnded("work on the stored blocks"))??)
+        Ok(done.map_err(|_| NodeError::TaskEnded("block maintenance task"))??)
     }
 }
 
@@ -275,7 +294,14 @@ pub async fn repair_blocks(
     let fetch = |blocks| async move {
         let Some((transport, id)) = member else { return Vec::new() };
         let fetched = peers::ask(transport, *id, &FetchBlocks::First(blocks)).await;
-        fetched.inspect_err(|error| tracing::warn!(%error, "no blocks")).unwrap_or_default()
+        fetched
+            .inspect_err(|error| {
+                tracing::warn!(
+                    %error,
+                    "failed to fetch blocks from a peer; check that it is running"
+                )
+            })
+            .unwrap_or_default()
     };
     tokio::join!(repairing, serve(requests, fetch)).0
 }

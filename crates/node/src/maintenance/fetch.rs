@@ -45,7 +45,11 @@ pub fn repair_from_peer(
         let id = runtime.block_on(transport.identify(&peer.address));
         let id = id.map_err(|error| failed(error.to_string()))?;
         if node_number(id) != peer.id {
-            return Err(failed(format!("node {} answers at {}", node_number(id), peer.address)));
+            return Err(failed(format!(
+                "found node {} at {} instead: check the peer's id and address",
+                node_number(id),
+                peer.address
+            )));
         }
         transport.set_address(id, &peer.address);
         let probe = runtime.block_on(pull::fetch(&transport, id, Request::Summary));

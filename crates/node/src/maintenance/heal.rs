@@ -30,7 +30,7 @@ fn heal_blocking(config: &NodeConfig, runtime: &Handle) -> Result<RepairReport, 
     let mut report = scrub(&maintenance, |_| {})?;
     locate(&mut maintenance, &mut report)?;
     for damage in &report.damage {
-        tracing::error!(%damage, "the state on disk is damaged");
+        tracing::error!(%damage, "the state on disk is damaged; attempting an automatic repair");
     }
     let mut problems = match repair(&mut maintenance, &report, None, |_| {}) {
         Ok(repaired) => return Ok(repaired),
@@ -43,7 +43,11 @@ fn heal_blocking(config: &NodeConfig, runtime: &Handle) -> Result<RepairReport, 
     let expected = config.raft.members.iter().map(|(id, member)| (*id, member.raft_addr.clone()));
     let peers: BTreeSet<(u64, String)> = members.chain(expected).collect();
     for (id, address) in peers.into_iter().filter(|(id, _)| *id != own) {
-        tracing::info!(peer = id, address, "pulling the state to heal this member's");
+        tracing::info!(
+            peer = id,
+            address,
+            "downloading the state from a peer to repair this member"
+        );
         let peer = (&SnapshotPeer { id, address }, config.raft.security.clone());
         let mut log = log_progress("pulling the state");
         match repair_from_peer(&mut maintenance, &report, peer, runtime, &mut log, |_| {}) {
@@ -51,8 +55,10 @@ fn heal_blocking(config: &NodeConfig, runtime: &Handle) -> Result<RepairReport, 
             Err(error) => problems.push(format!("from node {id}: {error}")),
         }
     }
-    tracing::info!("no other member serves the state: the stored blocks are executed again");
-    let mut log = log_progress("executing the blocks again");
+    tracing::info!(
+        "no other member can supply the state; rebuilding it by re-executing the stored blocks"
+    );
+    let mut log = log_progress("re-executing the stored blocks");
     repair_by_replay(&mut maintenance, &report, &mut log, |_| {}).map_err(|error| {
         NodeError::NoSource(format!("{}; from the stored blocks: {error}", problems.join("; ")))
     })

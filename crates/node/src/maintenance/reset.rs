@@ -24,7 +24,7 @@ pub async fn reset_to_genesis(
         };
         let path = store.retire_chain(reason)?;
         tracing::warn!(
-            "the abandoned chain is kept in {}: `blockraft db retired` saves or removes it",
+            "the abandoned chain is kept in {}: back it up or remove it with `blockraft db retired`",
             path.display()
         );
         Ok(())

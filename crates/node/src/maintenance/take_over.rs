@@ -34,7 +34,9 @@ pub enum TakeOverError {
     )]
     OwnChain,
     /// A consensus client supplies the blocks.
-    #[error("this chain gets its blocks from a consensus client (`config.blockraft.engine`)")]
+    #[error(
+        "cannot take over a chain that gets its blocks from a consensus client (`config.blockraft.engine`)"
+    )]
     ConsensusClient,
     /// Other members have the chain, too, and would not learn of the change.
     #[error(

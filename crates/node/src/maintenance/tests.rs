@@ -364,5 +364,5 @@ fn a_restore_that_fails_leaves_nothing() {
 
     assert_eq!(restored(&new, &file), Ok(0..=3));
     assert_eq!(Store::open(&new).unwrap().head(), closed.head);
-    assert!(restored(&new, &file).unwrap_err().contains("holds a chain already"));
+    assert!(restored(&new, &file).unwrap_err().contains("already contains a chain"));
 }

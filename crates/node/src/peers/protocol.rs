@@ -122,7 +122,11 @@ impl Peers {
             status.members.iter().map(|member| member.id).find(|id| node_number(*id) == number)?
         };
         let response = self.ask(member, &ClientCall(request)).await;
-        response.inspect_err(|error| tracing::debug!(%error, "a relayed call failed")).ok()
+        response
+            .inspect_err(
+                |error| tracing::debug!(%error, "failed to relay an RPC call to another member"),
+            )
+            .ok()
     }
 }
 

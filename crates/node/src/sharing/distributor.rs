@@ -189,7 +189,10 @@ impl Distributor {
             match outcomes {
                 Ok(outcomes) => done.push(OwnShare { indices, outcomes, time }),
                 // Building the block will fail in the same way and report it.
-                Err(error) => tracing::warn!(%error, "the leader's own share could not be run"),
+                Err(error) => tracing::warn!(
+                    %error,
+                    "failed to execute the leader's share of the block's transactions; the block builder will retry them"
+                ),
             }
         }
         done
@@ -238,7 +241,10 @@ fn publish_metrics(tracker: &JobTracker) {
 fn decode(shares: Vec<(Vec<usize>, Bytes)>) -> Vec<(usize, Outcome)> {
     let decoded = shares.into_par_iter().flat_map_iter(|(indices, bytes)| {
         let outcomes = decode_outcomes(&bytes).unwrap_or_else(|error| {
-            tracing::warn!(%error, "malformed outcomes of a member: the leader executes them");
+            tracing::warn!(
+                %error,
+                "a member returned malformed execution results; the leader will execute those transactions itself"
+            );
             Vec::new()
         });
         outcomes

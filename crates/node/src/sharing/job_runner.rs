@@ -134,7 +134,12 @@ impl JobRunner {
     /// Reports that this node has done a share in `own_ns`.
     pub(crate) fn report_own_share(self: &Arc<Self>, job: JobId, share: u32, own_ns: u64) {
         let took_us = own_ns / 1000;
-        tracing::debug!(job = job.0, share, took_us, "this node has done a share");
+        tracing::debug!(
+            job = job.0,
+            share,
+            took_us,
+            "finished executing the local share of a block"
+        );
         self.event(JobEvent::OwnDone { job, share, took_us });
     }
 
@@ -207,7 +212,7 @@ impl JobRunner {
                 }
                 JobCommand::Wake { at } => state.wake = Some(at),
                 JobCommand::Close { job } => {
-                    tracing::debug!(job = job.0, "a job is closed");
+                    tracing::debug!(job = job.0, "distributed execution job closed");
                     state.wake = None;
                     if let Some(running) = state.job(job) {
                         running.closed = true;
@@ -221,11 +226,17 @@ impl JobRunner {
     fn send(self: &Arc<Self>, to: NodeId, unit: Unit) {
         let id = unit.id;
         let UnitId { fence, job, share, .. } = id;
-        tracing::debug!(to, height = fence.height, job = job.0, share, "a unit of work is sent");
+        tracing::debug!(
+            to,
+            height = fence.height,
+            job = job.0,
+            share,
+            "sent an execution request to a member"
+        );
         let this = self.clone();
         let ask = async move {
             let event = this.ask(to, unit).await.unwrap_or(JobEvent::Lost { to, unit: id });
-            tracing::debug!(to, job = job.0, share, "a unit of work has come back");
+            tracing::debug!(to, job = job.0, share, "execution request to a member finished");
             this.event(event);
         };
         let stop = self.spawner.stop.clone();
@@ -245,12 +256,12 @@ impl JobRunner {
             Ok(_) => {
                 tracing::warn!(
                     peer = node_number(to),
-                    "a member answered a unit of work with another kind of message"
+                    "ignoring an unexpected response to an execution request; check that the members run compatible releases"
                 );
                 None
             }
             Err(error) => {
-                tracing::debug!(%error, "no response to a unit of work");
+                tracing::debug!(%error, "execution request to a member failed");
                 None
             }
         }
@@ -270,6 +281,7 @@ fn report(evidence: &Evidence) {
     let (height, parent) = (evidence.fence.height, evidence.fence.parent);
     tracing::error!(
         one, other, height, %parent, transactions = evidence.transactions.len(), %first, %second,
-        "two members gave different answers to one unit of work: one of them computes or stores wrongly"
+        "two members returned different results for the same transactions, so one has damaged state or faulty \
+         hardware; stop each in turn and check it with `blockraft db scrub`"
     );
 }

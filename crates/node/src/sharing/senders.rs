@@ -40,7 +40,7 @@ static RECOVERER: LazyLock<Recoverer> = LazyLock::new(|| {
     let recoverer = Recoverer::new(B256::random());
     if recoverer.has_failed() {
         tracing::warn!(
-            "this processor recovers wrong senders in vector lanes: they are recovered one by one"
+            "SIMD sender recovery returned wrong results on this processor; falling back to slower scalar recovery"
         );
     }
     recoverer

@@ -241,7 +241,7 @@ impl HeadTrie {
         match &applied {
             Ok(()) => tracing::warn!(
                 number = block.header.number,
-                "the state trie in memory was damaged, and was reloaded from disk"
+                "reloaded the damaged in-memory state trie from disk; check this machine's memory if this recurs"
             ),
             Err(_) => self.reopen(slot)?,
         }

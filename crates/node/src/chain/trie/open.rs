@@ -57,7 +57,8 @@ pub(crate) fn open(
         distrusted = if is_explained { damaged } else { PartitionSet::ALL };
         tracing::warn!(
             partitions = distrusted.len(),
-            "the state trie's table gives a wrong root: partitions are rebuilt from the flat state"
+            "the on-disk state trie does not match the state root; rebuilding its \
+             partitions from the account and storage tables"
         );
     }
 }
