@@ -57,7 +57,7 @@ pub(crate) fn derive(mnemonic: &str, path: &str, count: u32) -> anyhow::Result<V
     let builder = MnemonicBuilder::<English>::default()
         .phrase(mnemonic)
         .derivation_path(format!("{}/0", path.trim_end_matches('/')))
-        .with_context(|| format!("{path} is no derivation path"))?;
+        .with_context(|| format!("{path} is not a valid derivation path"))?;
     let parent = builder.build_parent_key().context("the mnemonic is not a valid BIP-39 phrase")?;
     (0..count)
         .map(|index| {

@@ -156,10 +156,11 @@ fn parse_file(bytes: &[u8]) -> anyhow::Result<Allowlist> {
 fn parse_besu(text: &str) -> anyhow::Result<Vec<Address>> {
     let table = text.parse::<toml::Table>().map_err(|error| {
         let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
-        anyhow!("line {} is not TOML: {}", 1 + before.matches('\n').count(), error.message())
+        anyhow!("line {} is not valid TOML: {}", 1 + before.matches('\n').count(), error.message())
     })?;
     let find = |name: &&str| table.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
-    let (key, list) = BESU_KEYS.iter().find_map(find).context("it has no `accounts-allowlist`")?;
+    let (key, list) =
+        BESU_KEYS.iter().find_map(find).context("the file has no `accounts-allowlist` key")?;
     let parse = |item: &toml::Value| match item.as_str() {
         Some(text) => parse_address(text).map_err(|error| anyhow!("`{key}`: {error}")),
         None => Err(anyhow!("`{key}` has an item that is not an address in quotes")),
@@ -202,9 +203,9 @@ mod tests {
     fn a_refusal_names_the_cause() {
         for (bytes, cause) in [
             (format!("{A}\n0x1234\n").into_bytes(), "line 2: `0x1234` is not an address"),
-            (b"nodes-allowlist=[]".to_vec(), "it has no `accounts-allowlist`"),
+            (b"nodes-allowlist=[]".to_vec(), "the file has no `accounts-allowlist` key"),
             (b"accounts-allowlist=[\"Ann\"]".to_vec(), "`Ann` is not an address"),
-            (b"\naccounts-allowlist=[Ann]".to_vec(), "line 2 is not TOML"),
+            (b"\naccounts-allowlist=[Ann]".to_vec(), "line 2 is not valid TOML"),
             (vec![0x1f, 0x8b, 8, 0], "compressed"),
         ] {
             let error = parse_file(&bytes).unwrap_err().to_string();

@@ -164,18 +164,22 @@ fn parse_fork(name: &str) -> Result<NewestFork, String> {
     let fork = known().find(|fork| fork.name().eq_ignore_ascii_case(&name));
     fork.map(|fork| NewestFork(Some(*fork))).ok_or_else(|| {
         let names: Vec<String> = known().map(|fork| fork.name().to_lowercase()).collect();
-        format!("the newest fork can be latest, {}", names.join(", "))
+        format!("unsupported hard fork: expected one of latest, {}", names.join(", "))
     })
 }
 
 pub(super) fn parse_chain(text: &str) -> Result<u64, String> {
     let chain = text.to_lowercase().parse::<alloy_chains::Chain>();
-    chain.map(|chain| chain.id()).map_err(|_| "neither a number nor a known chain".to_owned())
+    chain
+        .map(|chain| chain.id())
+        .map_err(|_| "expected a chain id or the name of a known chain".to_owned())
 }
 
 fn parse_funding(text: &str) -> Result<(Address, U256), String> {
-    let (address, ether) = text.split_once(':').ok_or("the form is ADDRESS:AMOUNT, in ether")?;
-    let address = address.parse().map_err(|error| format!("{address} is no address: {error}"))?;
+    let (address, ether) =
+        text.split_once(':').ok_or("expected ADDRESS:AMOUNT, with the amount in ether")?;
+    let address =
+        address.parse().map_err(|error| format!("{address} is not a valid address: {error}"))?;
     Ok((address, parse_wei(ether)?))
 }
 
@@ -206,7 +210,7 @@ enum Effect {
 }
 
 const KEPT: Effect = Effect::Without("the chain is on disk, with all of its history");
-const PLAIN: Effect = Effect::Without("lines are plain text");
+const PLAIN: Effect = Effect::Without("log output is always plain text");
 const ETHEREUM: Effect = Effect::Refused("the chain follows Ethereum's rules");
 
 const fn other(names: &'static str, values: Values, effect: Effect) -> OtherFlag {
@@ -231,11 +235,11 @@ const OTHERS: &[OtherFlag] = &[
     other(
         "max-transactions",
         Values::One,
-        Effect::Without("gas limits the transactions of a block"),
+        Effect::Without("only gas limits the number of transactions in a block"),
     ),
     other("steps-tracing tracing", Values::None, Effect::Given),
     other("no-request-size-limit", Values::None, Effect::Given),
-    other("memory-limit", Values::One, Effect::Without("gas limits the memory of a call")),
+    other("memory-limit", Values::One, Effect::Without("only gas limits the memory of a call")),
     other(
         "print-traces enable-trace-printing",
         Values::None,
@@ -246,7 +250,7 @@ const OTHERS: &[OtherFlag] = &[
     other(
         "disable-pool-balance-checks",
         Values::None,
-        Effect::Refused("a sender pays for its transaction"),
+        Effect::Refused("senders always pay for their transactions"),
     ),
     other("celo", Values::None, ETHEREUM),
     other(
@@ -291,7 +295,7 @@ impl OtherFlags {
             match flag.effect {
                 Effect::Given => {}
                 Effect::Without(reason) => {
-                    notes.push(format!("--{} changes nothing: {reason}", flag.name()));
+                    notes.push(format!("--{} has no effect: {reason}", flag.name()));
                 }
                 Effect::Refused(reason) => {
                     anyhow::bail!("--{} is not supported: {reason}", flag.name())
@@ -343,7 +347,7 @@ mod tests {
         let usual =
             ["-vvv", "-p", "0", "-a", "3", "--silent", "--steps-tracing", "--hardfork", "Cancun"];
         assert_eq!(check(&usual), Ok(Vec::new()));
-        let note = "--prune-history changes nothing: the chain is on disk, with all of its history";
+        let note = "--prune-history has no effect: the chain is on disk, with all of its history";
         assert_eq!(check(&["--prune-history", "--no-mining"]), Ok(vec![note.to_owned()]));
         for flag in ["--threads", "--jobs", "-j"] {
             assert!(check(&[flag, "2"]).unwrap()[0].starts_with("--threads "), "{flag}");

@@ -64,7 +64,7 @@ pub(crate) struct FixtureArgs {
 
 fn parse_executors(text: &str) -> Result<usize, String> {
     let executors = text.parse().ok().filter(|executors| (1..=256).contains(executors));
-    executors.ok_or_else(|| "a number from 1 to 256 is needed".to_owned())
+    executors.ok_or_else(|| "expected a number from 1 to 256".to_owned())
 }
 
 /// `blockraft replay`
@@ -131,7 +131,7 @@ fn parse_block(text: &str) -> Result<OriginBlock, String> {
     match text.parse() {
         Ok(number @ 1..) => Ok(OriginBlock::Number(number)),
         _ if text.eq_ignore_ascii_case("latest") => Ok(OriginBlock::BelowHead(0)),
-        _ => Err("a block is a number from 1 on, or `latest`".to_owned()),
+        _ => Err("expected a block number of at least 1, or `latest`".to_owned()),
     }
 }
 
@@ -156,5 +156,5 @@ impl fmt::Display for ReplaySource {
 
 fn parse_threads(text: &str) -> Result<usize, String> {
     let threads = text.parse().ok().filter(|threads| (1..=1024).contains(threads));
-    threads.ok_or_else(|| "threads are 1 to 1024".to_owned())
+    threads.ok_or_else(|| "the thread count must be between 1 and 1024".to_owned())
 }

@@ -105,11 +105,11 @@ impl RaftTlsArgs {
         let (ca, cert, key) = match files {
             (None, None, None) => return Ok(Security::default()),
             (Some(ca), Some(cert), Some(key)) => (ca.clone(), cert.clone(), key.clone()),
-            _ => bail!("--raft-tls-ca, --raft-tls-cert and --raft-tls-key go together"),
+            _ => bail!("--raft-tls-ca, --raft-tls-cert and --raft-tls-key must be given together"),
         };
         let optional = self.raft_tls_optional.unwrap_or(false);
         Security::with_certificates(TlsOptions { ca, cert, key, optional })
-            .context("certificates for connections to other members")
+            .context("cannot load the TLS certificates for connections to other members")
     }
 }
 
@@ -163,7 +163,8 @@ fn parse_new_member(text: &str) -> Result<MemberArg, String> {
         }
         if address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_unspecified()) {
             return Err(format!(
-                "{address} is an address to listen on: give the name or address at which others reach that machine"
+                "{address} is a wildcard listen address: specify the host name or address at \
+                 which other members can reach that machine"
             ));
         }
     }

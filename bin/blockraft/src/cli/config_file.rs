@@ -16,7 +16,7 @@ pub(crate) fn merged(args: NodeArgs) -> anyhow::Result<NodeArgs> {
 
 fn read(path: &Path) -> anyhow::Result<NodeArgs> {
     let read = || parse(&decode_text(&fs::read(path)?)?);
-    read().with_context(|| format!("config file {}", path.display()))
+    read().with_context(|| format!("cannot load config file {}", path.display()))
 }
 
 fn parse(text: &str) -> anyhow::Result<NodeArgs> {
@@ -28,7 +28,7 @@ fn parse(text: &str) -> anyhow::Result<NodeArgs> {
         // The parser's own message quotes the line, which may hold a key.
         let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
         anyhow::anyhow!(
-            "line {} is not TOML: {}",
+            "line {} is not valid TOML: {}",
             1 + before.matches('\n').count(),
             error.message()
         )
@@ -64,10 +64,10 @@ fn flag(command: &Command, key: &str, value: &Value) -> anyhow::Result<Option<St
     let mut named = command.get_arguments().filter_map(|arg| Some((arg, arg.get_long()?)));
     let found = named.find(|(_, long)| dashed(long) == dashed(key));
     let Some((arg, long)) = found.filter(|(_, long)| *long != "config") else {
-        bail!("unknown key `{key}`: `blockraft node --help` lists what there is");
+        bail!("unknown key `{key}`: `blockraft node --help` lists the valid options");
     };
     if matches!(arg.get_action(), ArgAction::SetTrue) {
-        let is_set = value.as_bool().with_context(|| format!("`{key}` is true or false"))?;
+        let is_set = value.as_bool().with_context(|| format!("`{key}` must be true or false"))?;
         return Ok(is_set.then(|| format!("--{long}")));
     }
     let text = match value {
@@ -93,12 +93,15 @@ fn text(key: &str, value: &Value) -> anyhow::Result<String> {
         Value::Table(member) => {
             let parts = ["id", "raft-addr", "rpc-addr"].map(|part| member.get(part));
             let [Some(id), Some(raft), Some(rpc)] = parts else {
-                bail!("`{key}` needs id, raft-addr and rpc-addr of each");
+                bail!("each entry of `{key}` must have id, raft-addr and rpc-addr");
             };
-            ensure!(member.len() == 3, "`{key}` has id, raft-addr and rpc-addr of each, no more");
+            ensure!(
+                member.len() == 3,
+                "entries of `{key}` may contain only id, raft-addr and rpc-addr"
+            );
             format!("{}={}/{}", text(key, id)?, text(key, raft)?, text(key, rpc)?)
         }
-        Value::Array(_) => bail!("`{key}` is a list within a list"),
+        Value::Array(_) => bail!("`{key}` must not contain nested lists"),
     })
 }
 
@@ -202,7 +205,7 @@ mod tests {
     fn a_syntax_error_names_its_line_without_quoting_it() {
         let refused = refusal("node-id = 2\ntest-key = s3cr3t-without-quotes\n");
         assert!(
-            refused.starts_with("line 2 is not TOML") && !refused.contains("s3cr3t"),
+            refused.starts_with("line 2 is not valid TOML") && !refused.contains("s3cr3t"),
             "{refused}"
         );
     }

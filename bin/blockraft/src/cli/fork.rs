@@ -108,7 +108,7 @@ impl TestKeyArg {
     /// Parses the key. clap's own error would repeat it. An empty variable means no key, because Compose passes an unset one so.
     pub(crate) fn parse(&self) -> anyhow::Result<Option<TestKey>> {
         if self.test_key.is_none() && std::env::var_os("BLOCKRAFT_TEST_KEY").is_some() {
-            let warning = "BLOCKRAFT_TEST_KEY holds no key: the test methods of a development chain are open to every client";
+            let warning = "BLOCKRAFT_TEST_KEY is empty: the test methods of a development chain are open to every client";
             match tracing::enabled!(tracing::Level::WARN) {
                 true => tracing::warn!("{warning}"),
                 false => crate::system::output::progress(&format!("warning: {warning}")),
@@ -160,7 +160,7 @@ impl ForkArgs {
     pub(crate) fn continue_at(&mut self, number: u64) -> anyhow::Result<()> {
         anyhow::ensure!(
             self.upstream.has_url(),
-            "the saved state is that of a fork at block {number}: give --fork-url"
+            "the saved state belongs to a fork at block {number}: give --fork-url"
         );
         if self.connect(None)?.1.is_none() && self.fork_transaction_hash.is_none() {
             self.fork_block_number = Some(number.try_into()?);

@@ -39,10 +39,12 @@ pub(crate) struct GenesisArgs {
 }
 
 fn parse_funds(text: &str) -> Result<(Address, U256), String> {
-    let (address, ether) = text.split_once('=').ok_or("ADDRESS=ETHER is needed")?;
+    let (address, ether) = text.split_once('=').ok_or("expected ADDRESS=ETHER")?;
     let parsed = address.trim().parse().map_err(|_| format!("`{address}` is not an address"))?;
     match ether.trim() {
-        negative if negative.starts_with('-') => Err(format!("`{ether}` is negative")),
+        negative if negative.starts_with('-') => {
+            Err(format!("the amount `{ether}` must not be negative"))
+        }
         ether => Ok((parsed, parse_wei(ether)?)),
     }
 }

@@ -141,7 +141,7 @@ pub(crate) fn parse_command_line(mut arguments: Vec<OsString>) -> Result<ArgMatc
 }
 
 pub(crate) fn parse_wei(ether: &str) -> Result<U256, String> {
-    parse_ether(ether).map_err(|_| format!("`{ether}` is not a number of ether"))
+    parse_ether(ether).map_err(|_| format!("`{ether}` is not a valid amount of ether"))
 }
 
 /// Forks that a development chain may have for its newest.
@@ -186,7 +186,7 @@ impl History {
             history.unwrap_or_else(|| std::cmp::min_by_key(default, kept, |h| h.blocks()));
         anyhow::ensure!(
             history.blocks() <= kept.blocks(),
-            "--history is longer than --blocks {}, and a block whose state is kept cannot be dropped: lower --history, or leave it out",
+            "--history is longer than --blocks {}, but blocks must be kept as long as their state: lower or remove --history",
             kept.blocks()
         );
         Ok(history)
@@ -210,7 +210,7 @@ pub(crate) struct BlockTimeMs(pub(crate) u64);
 fn parse_seconds(text: &str) -> Result<BlockTimeMs, String> {
     let seconds: f64 = text.parse().map_err(|_| format!("`{text}` is not a number of seconds"))?;
     if !(0.0..=86_400.0).contains(&seconds) {
-        return Err("a block time lies between 0 and 86400 seconds".to_owned());
+        return Err("the block time must be between 0 and 86400 seconds".to_owned());
     }
     Ok(BlockTimeMs((seconds * 1000.0).round() as u64))
 }

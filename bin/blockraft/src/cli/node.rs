@@ -228,7 +228,8 @@ impl NodeArgs {
     pub(crate) fn submission(&self) -> anyhow::Result<SubmissionRules> {
         let mut rules = SubmissionRules::default();
         if let Some(ether) = &self.rpc_txfeecap {
-            let cap = parse_ether(ether).with_context(|| format!("--rpc.txfeecap {ether}"))?;
+            let cap =
+                parse_ether(ether).with_context(|| format!("invalid --rpc.txfeecap {ether}"))?;
             rules.fee_cap = (!cap.is_zero()).then_some(cap);
         }
         rules.unprotected = self.rpc_allow_unprotected_txs.unwrap_or(false);
@@ -293,6 +294,6 @@ impl NodeArgs {
 
 fn parse_drain(text: &str) -> Result<Duration, String> {
     let seconds = text.parse().ok().filter(|seconds| (0.0..=600.0).contains(seconds));
-    let seconds = seconds.ok_or("a drain takes 0 to 600 seconds")?;
+    let seconds = seconds.ok_or("the drain time must be between 0 and 600 seconds")?;
     Ok(Duration::from_secs_f64(seconds))
 }

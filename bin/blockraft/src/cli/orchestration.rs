@@ -22,5 +22,7 @@ pub(crate) struct CheckUpgradeArgs {
 
 fn parse_member_url(text: &str) -> Result<(NodeId, String), String> {
     let member = text.split_once('=').and_then(|(id, url)| Some((id.parse().ok()?, url.into())));
-    member.ok_or_else(|| "expected a node id and an RPC address, as 1=http://node1:8545".to_owned())
+    member.ok_or_else(|| {
+        "expected a node id and an RPC address, such as 1=http://node1:8545".to_owned()
+    })
 }

@@ -102,26 +102,26 @@ fn parse_hardfork(text: &str) -> Result<HardforkUpgrade, String> {
 
 /// A fork by its name or by its key of a genesis file, and its time or height.
 pub(super) fn parse_fork(text: &str) -> Result<(String, Option<u64>), String> {
-    let (name, when) = text.split_once('=').ok_or("FORK=WHEN is needed, as osaka=1767225600")?;
+    let (name, when) =
+        text.split_once('=').ok_or("expected FORK=WHEN, such as osaka=1767225600")?;
     let is_named = |key: &&str| {
         let fork = key.strip_suffix("Time").or_else(|| key.strip_suffix("Block"));
         key.eq_ignore_ascii_case(name) || fork.is_some_and(|fork| fork.eq_ignore_ascii_case(name))
     };
     let key = fork_keys().find(is_named).ok_or_else(|| {
         let known: Vec<_> = fork_keys().collect();
-        format!("no fork is called `{name}`; there are {}", known.join(", "))
+        format!("unknown fork `{name}`: expected one of {}", known.join(", "))
     })?;
     let at = match when {
         "never" => None,
         number => Some(number.parse().map_err(|_| {
-            let unit =
-                if key.ends_with("Time") { "seconds since 1970" } else { "a block's height" };
+            let unit = if key.ends_with("Time") { "seconds since 1970" } else { "a block number" };
             format!("`{number}` is neither {unit} nor `never`")
         })?),
     };
     if let Some(time) = at.filter(|time| key.ends_with("Time") && *time > TIMESTAMP_SECONDS_MAX) {
         return Err(format!(
-            "{time} looks like milliseconds: give seconds since 1970, as {}",
+            "{time} looks like milliseconds: give seconds since 1970, such as {}",
             time / 1000
         ));
     }
@@ -130,7 +130,7 @@ pub(super) fn parse_fork(text: &str) -> Result<(String, Option<u64>), String> {
 
 /// A fork's name, and its blobs.
 fn parse_blobs(text: &str) -> Result<(String, BlobLimits), String> {
-    let wrong = || "FORK=TARGET/MAX/FRACTION is needed, as bpo1=10/15/8346193".to_owned();
+    let wrong = || "expected FORK=TARGET/MAX/FRACTION, such as bpo1=10/15/8346193".to_owned();
     let (fork, numbers) = text.split_once('=').ok_or_else(wrong)?;
     let numbers: Result<Vec<u64>, _> = numbers.split('/').map(str::parse).collect();
     match numbers.as_deref() {

@@ -30,7 +30,7 @@ pub(crate) enum TxTarget {
 fn parse_target(text: &str) -> Result<TxTarget, &'static str> {
     let text = text.trim().to_ascii_lowercase();
     let target = text.parse().map(TxTarget::Hash).or_else(|_| text.parse().map(TxTarget::Sender));
-    target.map_err(|_| "this is neither a transaction hash nor an address")
+    target.map_err(|_| "expected a transaction hash or an address")
 }
 
 /// `blockraft load`

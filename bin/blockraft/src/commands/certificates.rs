@@ -54,8 +54,9 @@ fn run_ca(args: &CaArgs, format: OutputFormat) -> anyhow::Result<()> {
     match format {
         OutputFormat::Json => output::print_json(&serde_json::json!({ "ca": cert, "key": key })),
         OutputFormat::Text => output::print(&format!(
-            "{} is the authority of cluster {cluster_name}; keep {} where no member runs\n\n\
-             next, a certificate for each member:\n  blockraft cluster cert --dir {} --node-id 1,2,3",
+            "{} is the certificate authority of cluster {cluster_name}; keep {} off the members' machines\n\n\
+             next, issue a certificate for each member:\n  \
+             blockraft cluster cert --dir {} --node-id 1,2,3",
             cert.display(),
             key.display(),
             output::shell_word(dir),
@@ -113,11 +114,12 @@ fn make_authority(dir: &Path, cluster_name: &str, days: u32) -> anyhow::Result<(
     for path in [&cert_path, &key_path] {
         ensure!(
             !path.exists(),
-            "{} is there already: members with certificates of another authority are refused",
+            "{} already exists, and members would reject certificates from a new authority: use \
+             the existing one, or choose another --dir",
             path.display()
         );
     }
-    fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let key = KeyPair::generate()?;
     let mut params = params(cluster_name, &format!("{cluster_name} authority"), days, vec![])?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -135,18 +137,18 @@ fn make_certificates(dir: &Path, ids: &[NodeId], days: u32) -> anyhow::Result<Ve
         let path = dir.join(name);
         let text = text_file::read(&path);
         text.with_context(|| {
-            format!("cannot read {}: `blockraft cluster ca` makes it", path.display())
+            format!("cannot read {}: create it with `blockraft cluster ca`", path.display())
         })
     };
     let (ca, ca_key) = (read(CA_CERT)?, KeyPair::from_pem(&read(CA_KEY)?));
     let ca_key = ca_key.with_context(|| {
-        format!("{CA_KEY} is no key in PKCS#8 form: `openssl pkcs8 -topk8 -nocrypt -in {CA_KEY}` converts others")
+        format!("{CA_KEY} is not a PKCS#8 key: convert it with `openssl pkcs8 -topk8 -nocrypt -in {CA_KEY}`")
     })?;
     let issuer = Issuer::from_ca_cert_pem(&ca, ca_key).context(CA_CERT)?;
     let cluster_name = check_authority(&ca).context(CA_CERT)?;
     let mut made = Vec::new();
     for id in ids {
-        ensure!(*id > 0, "a node id is 1 or more");
+        ensure!(*id > 0, "the node id must be at least 1");
         let (name, files) = (format!("node-{id}"), member_files(dir, *id));
         let mut params = params(&cluster_name, &name, days, vec![name.clone()])?;
         params.use_authority_key_identifier_extension = true;
@@ -195,7 +197,8 @@ fn check_authority(ca: &str) -> anyhow::Result<String> {
     let end = cert.validity().not_after;
     ensure!(
         cert.validity().time_to_expiration().is_some(),
-        "the authority is not valid now (it ends {end}), so members would refuse its certificates: docs/operate/certificates.md says how to replace it"
+        "the certificate authority is not valid now (expiry date: {end}), so members would reject its \
+         certificates: see docs/operate/certificates.md to replace it"
     );
     let name = cert.subject().iter_organization().next().and_then(|name| name.as_str().ok());
     Ok(name.unwrap_or("blockraft").to_owned())

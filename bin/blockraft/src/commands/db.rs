@@ -57,9 +57,8 @@ fn open(args: &DbArgs) -> anyhow::Result<Maintenance> {
 
 fn with_advice(error: StorageError) -> anyhow::Error {
     match error {
-        StorageError::Locked { .. } => {
-            anyhow::Error::new(error).context("stop the node that runs on it first")
-        }
+        StorageError::Locked { .. } => anyhow::Error::new(error)
+            .context("the data directory is locked: stop the node that is using it first"),
         other => other.into(),
     }
 }
@@ -69,7 +68,7 @@ fn compact(args: &DbArgs, format: OutputFormat) -> anyhow::Result<bool> {
     match format {
         OutputFormat::Json => output::print_json(&serde_json::to_value(done)?),
         OutputFormat::Text => output::print(&format!(
-            "chain and state took {} bytes and take {} now",
+            "compacted the chain and state from {} bytes to {} bytes",
             done.bytes_before, done.bytes_after
         )),
     }
@@ -190,7 +189,8 @@ fn repair_blocks(args: &DbRepairArgs) -> anyhow::Result<(Maintenance, Vec<Damage
     output::progress(&format!("{healed} blocks were replaced"));
     if !left.is_empty() && args.peer.is_none() && args.from.is_none() {
         output::progress(
-            "damaged blocks need a copy: name a member with --peer or a backup with --from, or start this member",
+            "repairing damaged blocks requires an intact copy: specify a member with --peer or a backup with \
+             --from, or start this member so that it fetches them",
         );
     }
     Ok((maintenance, found, left))
@@ -199,7 +199,7 @@ fn repair_blocks(args: &DbRepairArgs) -> anyhow::Result<(Maintenance, Vec<Damage
 fn scrub_and_locate(maintenance: &mut Maintenance) -> anyhow::Result<ScrubReport> {
     let mut report = maintenance::scrub(maintenance, progress())?;
     if !report.root_matches() {
-        output::progress("the state root is wrong: rebuilding the shards to see where");
+        output::progress("the state root is wrong: rebuilding the shards to locate the damage");
         maintenance::locate(maintenance, &mut report)?;
     }
     Ok(report)
@@ -223,9 +223,7 @@ fn repair(args: &DbRepairArgs, format: OutputFormat) -> anyhow::Result<bool> {
         None => {
             match maintenance::repair(&mut maintenance, &report, args.from.as_deref(), progress()) {
                 Err(error) if args.from.is_none() => {
-                    output::progress(&format!(
-                        "{error}\nexecuting the stored blocks again instead"
-                    ));
+                    output::progress(&format!("{error}\nre-executing the stored blocks instead"));
                     let mut replayed = copy_progress("executed");
                     maintenance::repair_by_replay(
                         &mut maintenance,
@@ -285,7 +283,7 @@ fn report_lines(report: &ScrubReport) -> String {
     let ScrubReport { block, state_root, expected_state_root, accounts, slots, damage } = report;
     let mut out = format!("block {block}: {accounts} accounts, {slots} slots hashed\n");
     if report.root_matches() {
-        let _ = writeln!(out, "state root {state_root} is the header's");
+        let _ = writeln!(out, "state root {state_root} matches the block header");
     } else {
         let _ = writeln!(out, "state root is {state_root}, the header says {expected_state_root}");
     }

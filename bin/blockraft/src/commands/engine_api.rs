@@ -58,7 +58,9 @@ pub(crate) fn shared(args: &AuthRpcArgs, root: &Path) -> anyhow::Result<AuthRpcA
 /// The settings of the devnet's node at `offset`.
 pub(crate) fn of_node(shared: &AuthRpcArgs, offset: u16) -> anyhow::Result<AuthRpcArgs> {
     let port = shared.port.map(|port| {
-        port.checked_add(offset).context("--authrpc.port is too high for that many nodes")
+        port.checked_add(offset).context(
+            "--authrpc.port is too high to give each node its own port: choose a lower one",
+        )
     });
     Ok(AuthRpcArgs { port: port.transpose()?, ..shared.clone() })
 }
@@ -82,7 +84,7 @@ fn make_secret(path: &Path) -> anyhow::Result<JwtSecret> {
     }
     write_private(path, &secret.to_hex())
         .with_context(|| format!("cannot write the JWT secret {}", path.display()))?;
-    output::progress(&format!("made a JWT secret for the Engine API: {}", path.display()));
+    output::progress(&format!("generated a JWT secret for the Engine API: {}", path.display()));
     Ok(secret)
 }
 

@@ -53,8 +53,8 @@ pub(crate) fn run(args: ExportArgs, format: OutputFormat) -> anyhow::Result<Exit
     progress.finish();
     if !not_carried.is_empty() {
         output::progress(&format!(
-            "warning: the file does not carry these settings: {}. Put them into the genesis file of the import, or use \
-             `blockraft snapshot save`, which keeps all",
+            "warning: the exported file does not include these settings: {}. Add them to the genesis file used for the \
+             import, or use `blockraft snapshot save`, which keeps all settings",
             not_carried.join(", ")
         ));
     }

@@ -15,7 +15,7 @@ pub(crate) fn run(args: ForwardArgs) -> anyhow::Result<ExitCode> {
     let own = [reachable(address).to_string(), format!("localhost:{}", address.port())];
     ensure!(
         !args.members.iter().any(|member| own.contains(member)),
-        "{address} is also named as a member; choose another port with --cluster-port"
+        "{address} is both the cluster address and a member's address; choose another port with --cluster-port"
     );
     standalone_runtime()?.block_on(async {
         let stop = signals::stop_requested(false);

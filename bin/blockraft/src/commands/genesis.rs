@@ -39,7 +39,7 @@ pub(crate) fn run(
             "genesisHash": genesis.hash(),
         })),
         OutputFormat::Text => output::print(&format!(
-            "{} begins chain {} with block {}\n\nnext, try it on this machine:\n  blockraft devnet --genesis {}{}",
+            "{} defines chain {} with genesis block {}\n\nnext, try it on this machine:\n  blockraft devnet --genesis {}{}",
             file.display(),
             genesis.spec.chain_id,
             genesis.hash(),

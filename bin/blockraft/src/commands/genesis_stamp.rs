@@ -27,9 +27,14 @@ pub(crate) fn prepare_once(
         return Ok(());
     }
     prepare()?;
-    if let Err(error) = stamp().context("no genesis").and_then(|stamp| Ok(fs::write(&path, stamp)?))
+    if let Err(error) = stamp()
+        .context("the genesis file is missing or unreadable")
+        .and_then(|stamp| Ok(fs::write(&path, stamp)?))
     {
-        tracing::warn!(%error, "the next start reads the genesis file again");
+        tracing::warn!(
+            %error,
+            "failed to record that the genesis file was checked; the next start will read it again"
+        );
     }
     Ok(())
 }

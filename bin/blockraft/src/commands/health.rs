@@ -39,7 +39,8 @@ async fn require_ready(url: &str) -> anyhow::Result<Readiness> {
     let mut node = Endpoint::unverified(url)?;
     let readiness = node.readiness().await;
     let readiness = readiness.with_context(|| format!("no response from {}", node.authority()))?;
-    let readiness = readiness.with_context(|| format!("{} is not a node", node.authority()))?;
+    let readiness = readiness
+        .with_context(|| format!("{} did not respond like a BlockRaFT node", node.authority()))?;
     anyhow::ensure!(readiness.ready, "not ready: {}", readiness.reasons.join("; "));
     Ok(readiness)
 }
@@ -57,7 +58,7 @@ fn local_addresses() -> anyhow::Result<Vec<SocketAddr>> {
     for command in ["node", "dev"] {
         addresses.extend(rpc_addresses(vec!["blockraft".into(), command.into()])?);
     }
-    anyhow::ensure!(!addresses.is_empty(), "no node was found: name its address with --rpc");
+    anyhow::ensure!(!addresses.is_empty(), "no node was found: specify its address with --rpc");
     Ok(addresses)
 }
 

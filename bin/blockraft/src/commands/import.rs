@@ -107,7 +107,7 @@ fn busy_stages(stages: &ImportStages, took: Duration) -> String {
         format!("{name} {:.0} %", 100.0 * busy.as_secs_f64() / took.as_secs_f64())
     };
     let shares: Vec<String> = named_stages(stages).into_iter().map(share).collect();
-    format!("stages, busy: {} of the time", shares.join(", "))
+    format!("utilisation of the import stages: {}", shares.join(", "))
 }
 
 fn named_stages(stages: &ImportStages) -> [(&'static str, Duration); 5] {

@@ -38,7 +38,7 @@ pub(crate) fn run(args: InitArgs, format: OutputFormat) -> anyhow::Result<ExitCo
         None => prepare_from(&datadir, &file, Ok, node_id, &cluster_name)?,
         Some((dump, header)) => {
             let genesis = super::state_dump::read(read_genesis(&file)?, &dump, &header)?;
-            output::progress("the state root is the header's: writing the state");
+            output::progress("the state root matches the header; writing the state");
             prepare(&datadir, &genesis, node_id, &cluster_name)?;
             genesis
         }
@@ -48,8 +48,8 @@ pub(crate) fn run(args: InitArgs, format: OutputFormat) -> anyhow::Result<ExitCo
     }
     if genesis.has_signers_rules && genesis.genesis.config.shanghai_time.is_none() {
         output::progress(
-            "this chain ends before Shanghai, so the output of current compilers fails on it: \
-             `blockraft settings set --hardfork osaka` brings the running chain to current rules",
+            "this chain does not activate Shanghai, so contracts from current compilers will fail on it: `blockraft \
+             settings set --hardfork osaka` brings the running chain to current rules",
         );
     } else if genesis.genesis.config.london_block.is_none() {
         output::progress(&format!(
@@ -67,8 +67,11 @@ pub(crate) fn run(args: InitArgs, format: OutputFormat) -> anyhow::Result<ExitCo
             "stateRoot": genesis.header.state_root,
         })),
         OutputFormat::Text => output::print(&format!(
-            "initialised {} for node {}\nchain id     {}\ngenesis hash {}\nstate root   {}\n\n\
-             next, with the same --members on every first machine of the cluster (here three, one is enough):\n  \
+            "initialised {} for node {}\n\
+             chain id     {}\n\
+             genesis hash {}\n\
+             state root   {}\n\n\
+             next, with the same --members on every initial member (this example has three; one is enough):\n  \
              blockraft node --datadir {} --raft-addr 0.0.0.0:8645 --rpc-addr 127.0.0.1:8545 \\\n    \
              --members 1=HOST1:8645/HOST1:8545,2=HOST2:8645/HOST2:8545,3=HOST3:8645/HOST3:8545",
             datadir.display(),
@@ -115,8 +118,8 @@ fn check_keys(genesis: &ClusterGenesis) -> anyhow::Result<()> {
         review(genesis).into_iter().filter(|finding| finding.effect == KeyEffect::Refused);
     let Some(finding) = refused.next() else { return Ok(()) };
     anyhow::bail!(
-        "the genesis is refused: {finding}. Change the file; to join a chain that has begun with it, add \
-         \"ignoredKeys\": [{:?}] to `config.blockraft`",
+        "the genesis is refused: {finding}. Correct the file; to join an existing chain that was created from \
+         it, add \"ignoredKeys\": [{:?}] to `config.blockraft`",
         finding.key
     )
 }
@@ -146,11 +149,12 @@ pub(crate) fn prepare_from(
         }
         Err(_) if is_made_from(datadir, file, node_id, cluster_name) => {
             output::progress(&format!(
-                "{} was made by an earlier release, which read {} in another way: it stays as it is",
+                "{} was created by an earlier release, which interpreted {} differently; the existing chain is unchanged",
                 datadir.display(),
                 file.display(),
             ));
-            blockraft_storage::read_genesis(datadir)?.context("no genesis")
+            blockraft_storage::read_genesis(datadir)?
+                .context("the data directory has no genesis file")
         }
         Err(error) => Err(error),
     }
@@ -191,7 +195,7 @@ pub(crate) fn accept_lost_name(
         return Err(error);
     }
     output::progress(&format!(
-        "warning: {} does not have the name of this node's cluster: start once with --cluster-name to record it",
+        "warning: {} does not record the name of this node's cluster: start once with --cluster-name to record it",
         datadir.join(CLUSTER_NAME_FILE).display()
     ));
     Ok(())
@@ -216,7 +220,7 @@ pub(crate) fn development_genesis(
         Some(path) => read_genesis(path)?.to_genesis(),
         None => {
             let mut genesis = ClusterGenesis::from_json(DEV_GENESIS)
-                .context("the built-in genesis")?
+                .context("cannot parse the built-in genesis")?
                 .to_genesis();
             if args.mnemonic.is_some() && !crate::accounts::are_public(accounts) {
                 // The built-in accounts without code are the public test accounts.
@@ -262,7 +266,7 @@ pub(crate) fn check_kind(datadir: &Path, is_devnet: bool) -> anyhow::Result<()> 
     let datadir = datadir.display();
     anyhow::ensure!(
         !other,
-        "{datadir} was made by `blockraft {command}`: go on with `blockraft {command} --datadir {datadir}`"
+        "{datadir} was created by `blockraft {command}`: start it with `blockraft {command} --datadir {datadir}`"
     );
     Ok(())
 }
@@ -278,8 +282,9 @@ fn missing_contracts(genesis: &ClusterGenesis) -> Option<String> {
         .collect::<Vec<_>>();
     (!missing.is_empty()).then(|| {
         format!(
-            "warning: the genesis file has no code at {}, which blocks of its forks call: other clients take \
-             such blocks for invalid. `blockraft settings set --install-contracts` installs them on the running chain",
+            "warning: the genesis file has no code at {}, where its forks require system contracts, so other clients \
+             will reject its blocks. Install them on the running chain with `blockraft settings set \
+             --install-contracts`",
             missing.join(", ")
         )
     })
@@ -339,7 +344,7 @@ fn with_incomplete_forks(datadir: &Path, given: &ClusterGenesis) -> Option<Clust
 fn ensure_no_dangling_link(datadir: &Path) -> anyhow::Result<()> {
     match fs::read_link(datadir) {
         Ok(target) if !datadir.exists() => anyhow::bail!(
-            "{} is a link to {}, which does not exist: mount that disk, or make the folder",
+            "{} is a link to {}, which does not exist: mount that disk, or create the directory",
             datadir.display(),
             target.display()
         ),
@@ -369,13 +374,14 @@ pub(crate) fn identity(
     node_id: NodeId,
     cluster_name: &str,
 ) -> anyhow::Result<Identity> {
-    anyhow::ensure!(node_id > 0, "a node id is 1 or more");
+    anyhow::ensure!(node_id > 0, "the node id must be at least 1");
     Ok(Identity { cluster_id: cluster_id(genesis, cluster_name), node_id })
 }
 
 /// Returns the flag that a node needs beside its genesis file to join the cluster of a data directory.
 pub(crate) fn cluster_flag(datadir: &Path) -> anyhow::Result<String> {
-    let genesis = blockraft_storage::read_genesis(datadir)?.context("no genesis")?;
+    let genesis = blockraft_storage::read_genesis(datadir)?
+        .context("the data directory has no genesis file")?;
     let name = cluster_name(datadir);
     let is_right =
         blockraft_storage::read_identity(datadir)?.cluster_id == cluster_id(&genesis, &name);

@@ -12,7 +12,11 @@ use std::{fs, process::ExitCode};
 pub(crate) fn completions(args: &CompletionsArgs) -> anyhow::Result<ExitCode> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Cli::command(), "blockraft", &mut script);
-    output::print(String::from_utf8(script).context("completions are text")?.trim_end());
+    output::print(
+        String::from_utf8(script)
+            .context("the generated shell completions are not valid UTF-8")?
+            .trim_end(),
+    );
     Ok(ExitCode::SUCCESS)
 }
 
@@ -25,6 +29,8 @@ pub(crate) fn man(args: &ManArgs) -> anyhow::Result<ExitCode> {
     }
     let mut page = Vec::new();
     Man::new(Cli::command()).render(&mut page)?;
-    output::print(String::from_utf8(page).context("manual pages are text")?.trim_end());
+    output::print(
+        String::from_utf8(page).context("the generated manual page is not valid UTF-8")?.trim_end(),
+    );
     Ok(ExitCode::SUCCESS)
 }

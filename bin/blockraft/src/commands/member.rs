@@ -25,7 +25,7 @@ pub(crate) fn run(command: MemberCommand, format: OutputFormat) -> anyhow::Resul
             (Command::Add { id, raft_addr, rpc_addr }, node)
         }
         MemberCommand::Promote { mut ids, node } => {
-            let last = ids.pop().context("no id")?;
+            let last = ids.pop().context("specify at least one node id to promote")?;
             // Raft changes its voters one at a time.
             for id in ids {
                 runtime()?.block_on(change_members(&node.datadir, Command::Promote { id }))?;
@@ -85,7 +85,7 @@ fn text(command: &Command, cluster: &ClusterStatus, datadir: &Path) -> anyhow::R
             );
         }
         Command::Remove { id } => {
-            out += &format!("\n\nnode {id} gets no more blocks: stop it");
+            out += &format!("\n\nnode {id} no longer receives blocks: stop it");
         }
     }
     Ok(out)

@@ -57,13 +57,13 @@ fn warn_of_open_port(config: &NodeConfig) {
     }
     if config.raft.security.is_on() {
         tracing::warn!(
-            "with --raft-tls-optional any machine can connect without a certificate, and ask to join: restart without it \
-             when all members have theirs"
+            "--raft-tls-optional lets any machine connect without a certificate and ask to join: restart \
+             without it once all members have certificates"
         );
     } else {
         tracing::warn!(
-            "connections between members are not encrypted, and any machine can ask to join: `blockraft cluster` makes \
-             certificates"
+            "connections between members are not encrypted, and any machine can ask to join: create certificates with \
+             `blockraft cluster` and set --raft-tls-ca, --raft-tls-cert and --raft-tls-key"
         );
     }
 }
@@ -100,7 +100,8 @@ pub(crate) async fn serve(
                 let before = outvoted_at.replace(Instant::now());
                 if before.is_some_and(|at| at.elapsed() < REJOIN_PAUSE_MIN) {
                     return Err(error.context(
-                        "rejoining has not helped: compare the members' releases and genesis files",
+                        "this node diverged again soon after rejoining its cluster: compare the \
+                         members' releases and genesis files",
                     ));
                 }
                 None
@@ -109,17 +110,22 @@ pub(crate) async fn serve(
         };
         maintenance::reset_to_genesis(&config.datadir, unused_at).await?;
         config.raft.bootstrap = false;
-        tracing::warn!("this node rejoins its cluster with an empty state");
+        tracing::warn!(
+            "this node is rejoining its cluster with an empty state and will download the chain from the other members"
+        );
     };
     if !error.downcast_ref::<NodeError>().is_some_and(NodeError::is_wrong_state) {
         return Err(error);
     }
-    tracing::error!(%error, "the state is checked and repaired before this node serves again");
+    tracing::error!(
+        %error,
+        "the local state is inconsistent; checking and repairing it before this node resumes service"
+    );
     let repaired = tokio::select! {
         stop = signals::stop_requested(exit_with_parent) => { stop?; return Ok(ExitCode::SUCCESS); }
-        repaired = maintenance::heal(&config) => repaired.context("the state cannot be repaired")?,
+        repaired = maintenance::heal(&config) => repaired.context("automatic repair of the state failed (see `blockraft db repair --help`)")?,
     };
-    tracing::warn!(shards = ?repaired.shards, "the state on disk is right: the node starts again");
+    tracing::warn!(shards = ?repaired.shards, "the state on disk has passed verification; restarting the node");
     start_and_serve(config, exit_with_parent).await
 }
 
@@ -171,7 +177,7 @@ pub(crate) fn standalone_runtime() -> anyhow::Result<Runtime> {
 fn start_runtime(mut builder: Builder, thread_name: &str) -> anyhow::Result<Runtime> {
     files::open_as_many_as_allowed();
     builder.enable_all().thread_name(thread_name).thread_stack_size(STACK_BYTES);
-    builder.build().context("cannot start the runtime")
+    builder.build().context("cannot start the async runtime")
 }
 
 /// The default of `RUST_LOG`. openraft logs every unanswered heartbeat, and errors for work that a stop ends; our own
@@ -216,13 +222,14 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
     // Contradicting flags are refused before a directory is made.
     history(&args)?;
     args.submission()?;
-    let datadir = args.datadir.take().context("a node needs a data directory: --datadir")?;
+    let datadir =
+        args.datadir.take().context("no data directory is configured: specify --datadir")?;
     let rpc_addr = args.rpc_addr();
     let is_development = args.development.unwrap_or(false);
     let mut follow = args.follow.options(rpc_addr)?;
     anyhow::ensure!(
         !(is_development && args.follow.is_on()),
-        "a node with --follow checks blocks by its genesis alone and has no test methods: leave --development out"
+        "--development cannot be combined with --follow, because a following node has no test methods: remove --development"
     );
     // A replica needs no peers.
     let is_alone = args.raft_addr.is_none() && args.members.is_none();
@@ -232,7 +239,7 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
         args.node_id = sole_member(&datadir, args.follow.is_on())?;
     }
     if let Some(genesis) = &args.genesis {
-        let node_id = args.node_id.context("a genesis without a node id: --node-id")?;
+        let node_id = args.node_id.context("--genesis requires --node-id")?;
         let name = args.cluster_name.clone().unwrap_or_else(|| init::cluster_name(&datadir));
         let adapt = if is_development { node_development::genesis } else { Ok };
         let prepare = || match init::prepare_from(&datadir, genesis, adapt, node_id, &name) {
@@ -262,7 +269,7 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
         let first = genesis.options.fork.as_ref().and_then(|forked| forked.first_number);
         anyhow::ensure!(
             named.is_none_or(|named| named == number || Some(named) == first),
-            "this chain begins at block {number}: leave the block out of --fork-url"
+            "this chain was forked at block {number}: remove @BLOCK from --fork-url"
         );
     }
     let alone = match is_alone {
@@ -279,10 +286,11 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
         }
         None => (args.raft_addr.map(ports::supported), args.members.unwrap_or_default()),
     };
-    let raft_addr = raft_addr.context("a node needs an address for its peers: --raft-addr")?;
+    let raft_addr = raft_addr
+        .context("no listen address for peer connections is configured: specify --raft-addr")?;
     if members.is_empty() {
         output::progress(
-            "no members configured: this node goes on in its cluster, or waits to be added to one",
+            "no members configured: this node will resume its existing cluster membership, or wait to be added to a cluster",
         );
     }
     for (index, member) in members.iter().enumerate() {

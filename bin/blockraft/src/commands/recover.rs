@@ -17,11 +17,14 @@ pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<Ex
     let is_only_voter = survivor.voters.iter().copied().map(node_number).eq([id]);
     let has_lost_log = maintenance::has_lost_log(&maintenance, &survivor)?;
     if *accept_log_loss {
-        anyhow::ensure!(has_lost_log, "the raft log has lost no entries: start the node");
+        anyhow::ensure!(
+            has_lost_log,
+            "the raft log has lost no entries, so no recovery is needed: start the node"
+        );
         anyhow::ensure!(
             is_only_voter,
-            "node {id} is not the only voter: start it, and it gets the lost entries from the others. If a majority is lost for \
-             good, use --force-new-cluster"
+            "node {id} is not the only voter: start it to fetch the lost entries from the other members. If a \
+             majority is permanently lost, use --force-new-cluster"
         );
         maintenance::accept_log_loss(&maintenance, &survivor)?;
     }
@@ -29,7 +32,8 @@ pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<Ex
         let cluster_id = cluster_id(maintenance.genesis(), name);
         anyhow::ensure!(
             cluster_id != maintenance.identity().cluster_id,
-            "the cluster has the name {name} already: with another one, members that come back cannot go on as the old cluster"
+            "the cluster is already named {name}: choose a different --cluster-name, so that returning members \
+             of the old cluster cannot connect to the new one"
         );
         maintenance::found_cluster(&mut maintenance, &survivor, cluster_id)?;
         record_cluster_name(datadir, name)?;
@@ -62,24 +66,24 @@ fn next(args: &RecoverArgs, is_only_log_lost: bool) -> String {
     let datadir = output::shell_word(&args.datadir);
     match args.cluster_name.as_ref().filter(|_| args.force_new_cluster) {
         Some(name) => format!(
-            "It is the only member of cluster {name} now. Start it without --members and --cluster-name.\n\
-             Then take others in, one by one, and start each with an empty data directory only after it\n\
-             was added: blockraft member add --help"
+            "This node is now the only member of cluster {name}. Start it without --members and --cluster-name.\n\
+             Then add the other members one at a time, and start each with an empty data directory only after\n\
+             adding it: blockraft member add --help"
         ),
         None if args.accept_log_loss => {
-            "It continues from the block on disk: start it. Later transactions are lost.\n\
+            "Start the node to continue from the block on disk. Later transactions are lost.\n\
              Add replicas again, each with an empty data directory: blockraft member add --help"
                 .to_owned()
         }
         None if is_only_log_lost => format!(
-            "Nothing was changed. The raft log has lost entries, and no other voter has them. Put the log back if it still\n\
-             exists. If not, the node continues from the block on disk, without later transactions, after:\n  \
+            "Nothing was changed. The raft log has lost entries, and no other voter has them. Restore the log if it still\n\
+             exists. Otherwise, to continue from the block on disk and lose all later transactions, run:\n  \
              blockraft recover --datadir {datadir} --accept-log-loss"
         ),
         None => format!(
-            "Nothing was changed. If a majority of the members can be started again, do that: nothing is lost then. If not,\n\
-             look at each that is left, and take the one whose last log entry has the greatest term, then the greatest\n\
-             index. It goes on alone, without what only the lost members had, after:\n  \
+            "Nothing was changed. If a majority of the members can be restarted, do that instead: no data will be lost.\n\
+             Otherwise, run this command on each surviving member and choose the one whose last log entry has the highest\n\
+             term, then the highest index. To make it the only member, losing entries that only the lost members had, run:\n  \
              blockraft recover --datadir {datadir} --force-new-cluster --cluster-name NEW-NAME"
         ),
     }

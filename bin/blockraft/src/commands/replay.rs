@@ -51,13 +51,13 @@ const DEFAULT_PACK: &str = "replay-pack";
 
 /// The caveat that is printed with all measurements.
 const WARM: &str =
-    "The state is warm, in memory: these figures do not compare with runs on a full database.";
+    "The state is warm, in memory: these figures are not comparable with runs on a full database.";
 
 pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     if let Some(folder) = args.page.as_deref().and_then(Path::parent) {
         ensure!(
             folder.as_os_str().is_empty() || folder.is_dir(),
-            "--page: there is no folder {}",
+            "--page: directory {} does not exist",
             output::shell_word(folder)
         );
     }
@@ -160,7 +160,7 @@ fn finish(
         let origin = page::Origin::now(set, args.generate.is_some());
         fs::write(file, page::html(&origin, reports, &total))
             .with_context(|| format!("cannot write {}", file.display()))?;
-        output::progress(&format!("the page is in {}", file.display()));
+        output::progress(&format!("wrote the report page to {}", file.display()));
     }
     Ok(failed)
 }
@@ -176,7 +176,10 @@ async fn fetch_pack(
         ..args.retry.options()
     };
     let (upstream, suffix) = connect_upstream(&args.rpc_url, options, None)?;
-    ensure!(suffix.is_none(), "--rpc-url takes no @BLOCK: name the blocks with --from and --to");
+    ensure!(
+        suffix.is_none(),
+        "--rpc-url does not accept @BLOCK: select the blocks with --from and --to"
+    );
     let chain_id = upstream.request::<U64>("eth_chainId", json!([])).await?.to();
     // With several URLs, each must have the chain of the one that has responded.
     let upstream = match args.rpc_url.len() {
@@ -191,7 +194,7 @@ async fn fetch_pack(
     let from = number(args.from.context("--rpc-url needs --from")?).await?;
     let to = number(args.to.unwrap_or(OriginBlock::Number(from))).await?;
     ensure!(from > 0, "{} has no block after its genesis", upstream.host());
-    ensure!(from <= to, "--from {from} lies after --to {to}");
+    ensure!(from <= to, "--from {from} must not be greater than --to {to}");
     let pack = args.pack.as_deref().unwrap_or_else(|| Path::new(DEFAULT_PACK));
     let config = fetch::chain_config((&upstream, chain_id), pack, given, from..=to).await?;
     let config = chain::with_forks(&config, &args.forks)?;
@@ -204,7 +207,7 @@ async fn fetch_pack(
 
 fn print_pack_hint(pack: &Path) {
     output::progress(&format!(
-        "`blockraft replay {}` runs the pack again without a request",
+        "run `blockraft replay {}` to replay the downloaded blocks offline",
         output::shell_word(pack)
     ));
 }

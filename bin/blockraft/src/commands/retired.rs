@@ -29,7 +29,7 @@ struct Row<'a> {
 }
 
 pub(super) fn run(args: DbRetiredArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let datadir = args.datadir.context("name the data directory with --datadir")?;
+    let datadir = args.datadir.context("specify the data directory with --datadir")?;
     let all = list_retired(&datadir)?;
     let find = |name: &str| {
         all.iter().find(|entry| entry.name == name).with_context(|| {
@@ -86,7 +86,7 @@ fn list(all: &[Retired], datadir: &Path) -> (Value, String) {
 fn save(entry: &Retired, file: &Path) -> anyhow::Result<(Value, String)> {
     anyhow::ensure!(
         file != Path::new("-"),
-        "this command does not write to standard output: name a file"
+        "this command does not write to standard output: specify a file"
     );
     interrupt::discard_pending_files_on_signal()?;
     let mut progress = copy_progress("saved");
@@ -112,7 +112,7 @@ fn save(entry: &Retired, file: &Path) -> anyhow::Result<(Value, String)> {
     }
     let text = format!(
         "{file} has the chain up to block {block}, {bytes} bytes were written\n\n\
-         to begin a cluster with it:\n  \
+         to start a new cluster from it:\n  \
          blockraft snapshot restore {file} --datadir NEW-DATADIR \\\n    \
          --cluster-name NEW-NAME --member 1=RAFT-HOST:PORT/RPC-HOST:PORT",
         file = shell_word(file),

@@ -134,10 +134,13 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
     let is_installing = settings.waiting.iter().chain([set]).any(|change| change.install_contracts);
     for address in &settings.missing_contracts {
         let advice = match is_installing {
-            true => "the change's first block installs it",
+            true => "it will be installed in the first block after the change",
             false => "run `blockraft settings set --install-contracts`",
         };
-        writeln!(out, "Blocks of Amsterdam call {address}, which has no code: {advice}")?;
+        writeln!(
+            out,
+            "Amsterdam requires a system contract at {address}, which has no code: {advice}"
+        )?;
     }
     for member in &settings.members {
         let id = member.id;
@@ -147,12 +150,12 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
                 writeln!(out, "Node {id} runs a release before 0.2.0 and is refused: upgrade it")?
             }
             Release::Unknown => {
-                writeln!(out, "Node {id} does not answer: see that it runs this release")?
+                writeln!(out, "Node {id} does not respond: check that it is running this release")?
             }
         }
         if !member.missing_forks.is_empty() {
             let forks = member.missing_forks.join(", ");
-            writeln!(out, "Node {id} cannot run {forks}: update it before that begins")?;
+            writeln!(out, "Node {id} cannot run {forks}: upgrade it before activation")?;
         }
     }
     Ok(())

@@ -51,7 +51,7 @@ fn save(file: &Path, is_incremental: bool, datadir: &Path) -> anyhow::Result<(Va
     let is_folder = is_incremental || (!is_stream && file.is_dir());
     anyhow::ensure!(
         !(is_stream && is_folder),
-        "an incremental backup needs a folder: name one, or leave out --incremental"
+        "an incremental backup needs a folder: specify one, or remove --incremental"
     );
     anyhow::ensure!(
         !(is_stream && io::stdout().is_terminal()),
@@ -76,7 +76,7 @@ fn save(file: &Path, is_incremental: bool, datadir: &Path) -> anyhow::Result<(Va
     let number = node_number(blockraft_storage::read_identity(datadir)?.node_id);
     let text = format!(
         "{} has {}, {bytes} bytes were written\n\n\
-         to begin a cluster with it, on ONE machine, with the addresses at which others reach that machine:\n  \
+         to start a new cluster from it, on ONE machine, with the addresses at which others reach that machine:\n  \
          blockraft snapshot restore {} --datadir NEW-DATADIR \\\n    \
          --cluster-name NEW-NAME --member {number}=RAFT-HOST:PORT/RPC-HOST:PORT",
         name.display(),
@@ -107,16 +107,18 @@ fn verify(file: &Path, genesis: Option<&Path>) -> anyhow::Result<(Value, String)
     let content = describe_blocks(lacks_blocks.then_some(first_block), block);
     let root = match state_root_block {
         Some(checked) if checked == block => {
-            "its checksums and its state root are right".to_owned()
+            "its checksums and its state root are valid".to_owned()
         }
         Some(checked) => format!(
-            "its checksums are right, and the state root of block {checked}; name it as a file to check that of block {block}"
+            "its checksums and the state root of block {checked} are valid; pass it as a file \
+             to verify the state root of block {block}"
         ),
-        None => "its checksums are right; only a restore checks its state root".to_owned(),
+        None => "its checksums are valid; only a restore checks its state root".to_owned(),
     };
     let mut text = format!("{} has {content}\n{root}", name.display());
     if !has_genesis {
-        text += "\nit is of an earlier release and has no genesis: a restore needs --genesis";
+        text +=
+            "\nit was saved by an earlier release and has no genesis: a restore needs --genesis";
     }
     Ok((done, text))
 }
@@ -126,7 +128,7 @@ fn restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
     let (backup, name) = open(&file)?;
     let genesis = choose_genesis(&backup, genesis.as_deref())?.with_context(|| {
         let name = name.display();
-        format!("{name} has no genesis, because an earlier release saved it: name the chain's genesis file with --genesis")
+        format!("{name} has no genesis, because an earlier release saved it: specify the chain's genesis file with --genesis")
     })?;
     let identity = init::identity(&genesis, member.id, &cluster_name)?;
     let MemberArg { raft_addr, rpc_addr, .. } = member;
@@ -148,7 +150,7 @@ fn restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
         "{} has {}\n\n\
          next: blockraft node --datadir {} {addresses}\n\
          with certificates, add: --raft-tls-ca, --raft-tls-cert and --raft-tls-key\n\
-         other machines do not restore, they join: blockraft member add --help",
+         add the other machines as new members instead of restoring on them: blockraft member add --help",
         datadir.display(),
         describe_blocks(lacks_blocks.then_some(first_block), block),
         shell_word(&datadir),

@@ -40,7 +40,8 @@ fn parse_header(spec: &ChainSpec, bytes: &[u8]) -> anyhow::Result<Header> {
     if let Ok(header) = alloy_rlp::decode_exact(bytes) {
         return Ok(header);
     }
-    let text = decode_text(bytes).ok().context("it is neither a header's RLP nor text")?;
+    let text =
+        decode_text(bytes).ok().context("the file is neither an RLP-encoded header nor text")?;
     let mut json = match text.trim() {
         json if json.starts_with(['{', '"']) => serde_json::from_str(json)?,
         digits => Value::from(digits),
@@ -54,7 +55,7 @@ fn parse_header(spec: &ChainSpec, bytes: &[u8]) -> anyhow::Result<Header> {
         let got = spec.hash_header(&header);
         ensure!(
             got == named,
-            "its fields have the hash {got}, not {named}: it is not a header of the chain that the genesis file describes"
+            "the header's fields hash to {got}, not {named}: it is not a header of the chain that the genesis file describes"
         );
     }
     Ok(header)
@@ -102,7 +103,7 @@ mod tests {
             parse_header(&spec, block.to_string().as_bytes())
                 .unwrap_err()
                 .to_string()
-                .contains("have the hash")
+                .contains("fields hash to")
         );
     }
 }

@@ -23,7 +23,7 @@ pub(crate) fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Result<Exit
         Ok(false) => ExitCode::from(EXIT_UNHEALTHY),
         Err(error) => {
             let advice = format!(
-                "no answer from {}: name a running node with --rpc, whose --http.api does not leave out `blockraft`",
+                "no response from {}: use --rpc to specify a running node whose --http.api includes `blockraft`",
                 // Omit the URL's path, which may be a test key.
                 args.rpc
                     .parse::<blockraft_fork::EndpointUrl>()
@@ -144,7 +144,8 @@ fn write_table(out: &mut String, status: &NodeStatus) -> std::fmt::Result {
     if cluster.members.is_empty() {
         return write!(
             out,
-            "This node is in no cluster yet: it waits until all founders of --members run, or for `blockraft member add`."
+            "This node is in no cluster yet: it is waiting for all nodes in --members to \
+             start, or for `blockraft member add`."
         );
     }
     write_members(out, cluster)?;
@@ -153,7 +154,7 @@ fn write_table(out: &mut String, status: &NodeStatus) -> std::fmt::Result {
     {
         write!(
             out,
-            "\nThe leader knows every member's lag: blockraft status --rpc http://{}",
+            "\nTo see every member's lag, query the leader: blockraft status --rpc http://{}",
             printable(&leader.rpc_addr)
         )?;
     }
@@ -180,10 +181,10 @@ pub(crate) fn write_members(out: &mut String, cluster: &ClusterStatus) -> std::f
                 styled(", runs a release that is too old for this cluster: upgrade it", alarm)
             }
             Some(it) if it.waits_for_space => {
-                styled(", has no room for the state: free its disk", alarm)
+                styled(", has too little space for the state: free disk space", alarm)
             }
             Some(it) => format!(
-                ", pulls the state: {}",
+                ", downloading the state: {}",
                 crate::system::progress::percent_and_time(it.percent, it.seconds_left)
             ),
             None => String::new(),

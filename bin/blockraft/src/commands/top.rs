@@ -39,12 +39,15 @@ pub(crate) fn run(args: &TopArgs, format: OutputFormat) -> anyhow::Result<ExitCo
     let runtime = runtime()?;
     let mut watched = WatchState { cacert: args.cacert.clone(), ..WatchState::new(&args.rpc) };
     runtime.block_on(watched.ask()).with_context(|| {
-        format!("no report from {}: name a running node with --rpc", watched.rpc)
+        format!(
+            "cannot get the cluster status from {}: specify a running node with --rpc",
+            watched.rpc
+        )
     })?;
     if format == OutputFormat::Json {
         output::print_json(&watched.report);
     } else if io::stdout().is_terminal() {
-        let mut terminal = ratatui::try_init().context("cannot draw in this terminal")?;
+        let mut terminal = ratatui::try_init().context("cannot initialise the terminal")?;
         let ended = watch(&mut terminal, &mut watched, &runtime);
         ratatui::restore();
         ended?;
@@ -107,7 +110,7 @@ impl WatchState {
     /// Polls the node again. If it does not respond, the next poll goes to another member.
     async fn follow(&mut self) {
         let Err(error) = self.ask().await else { return };
-        self.lost = Some(format!("{} does not answer: {error:#}", self.rpc));
+        self.lost = Some(format!("{} does not respond: {error:#}", self.rpc));
         self.rpc = self.next_address();
         // Each node counts its blocks for itself.
         self.report.blocks.clear();
@@ -136,9 +139,11 @@ fn watch(
 ) -> anyhow::Result<()> {
     let mut asked_at = now();
     loop {
-        terminal.draw(|frame| view::draw(frame, watched)).context("cannot draw")?;
+        terminal
+            .draw(|frame| view::draw(frame, watched))
+            .context("cannot draw the dashboard in the terminal")?;
         let rest = INTERVAL.saturating_sub(asked_at.elapsed());
-        if event::poll(rest).context("cannot read the keyboard")? {
+        if event::poll(rest).context("cannot read keyboard input")? {
             if let Event::Key(key) = event::read()?
                 && key.kind == KeyEventKind::Press
                 && (matches!(key.code, KeyCode::Char('q') | KeyCode::Esc)

@@ -63,7 +63,7 @@ pub(crate) fn run(args: &TxArgs, format: OutputFormat) -> anyhow::Result<ExitCod
 async fn fetch(args: &TxArgs) -> anyhow::Result<TxPath> {
     let no_response = || {
         format!(
-            "no response from {}: name a running node with --rpc, whose --http.api does not leave out `blockraft`",
+            "no response from {}: use --rpc to specify a running node whose --http.api includes `blockraft`",
             args.rpc
         )
     };
@@ -99,7 +99,7 @@ async fn latest_of(client: &HttpClient, sender: Address) -> anyhow::Result<B256>
         None => None,
     };
     hash.with_context(|| {
-        format!("no block has a transaction from {sender}: send one, or name a hash")
+        format!("no block has a transaction from {sender}: send one, or specify a transaction hash")
     })
 }
 
@@ -140,7 +140,9 @@ impl TxPath {
     fn text(&self) -> String {
         let state = match self.status {
             TxStatus::Included { block_number } if self.checked_by.is_empty() => format!(
-                "is in block {block_number}\nIts path is no longer known: members keep those of the last {TIMELINE_BLOCK_COUNT_MAX} blocks with transactions, until they restart."
+                "is in block {block_number}\n\
+                 Its timeline is no longer available: members keep timelines for the last \
+                 {TIMELINE_BLOCK_COUNT_MAX} blocks with transactions, until they restart."
             ),
             TxStatus::Included { block_number } => {
                 let block = join([Some(format!("is in block {block_number}")), self.kept_share()]);
@@ -272,6 +274,6 @@ mod tests {
             TxTimeline { node_id: 2, builder_id: Some(1), ..TxTimeline::default() };
         let expected = ["gateway unknown", "executor unknown · root checked by 1 of 3"];
         assert_eq!(lines(&[earlier_release]), expected);
-        assert!(lines(&[])[0].starts_with("Its path is no longer known"));
+        assert!(lines(&[])[0].starts_with("Its timeline is no longer available"));
     }
 }

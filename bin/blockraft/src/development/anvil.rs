@@ -52,8 +52,10 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         output::progress(&note);
     }
     memory::use_small_pages();
-    let address =
-        SocketAddr::new(*args.host.first().context("--host names no address")?, args.port);
+    let address = SocketAddr::new(
+        *args.host.first().context("--host does not specify an address")?,
+        args.port,
+    );
     ports::check_free(address, "--port")?;
     args.mnemonic = phrase(&args)?;
     let mut target = state_file::target(&args)?;
@@ -152,7 +154,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
 fn phrase(args: &AnvilArgs) -> anyhow::Result<String> {
     let mnemonic = match (args.mnemonic_random, args.mnemonic_seed) {
         (Some(words), _) => Mnemonic::<English>::new_with_count(&mut rand_08::rngs::OsRng, words)
-            .context("a phrase has 12, 15, 18, 21 or 24 words")?,
+            .context("a mnemonic must have 12, 15, 18, 21 or 24 words")?,
         (None, Some(seed)) => Mnemonic::new(&mut StdRng::seed_from_u64(seed)),
         (None, None) => return Ok(args.mnemonic.clone()),
     };
@@ -213,7 +215,7 @@ async fn serve(
     let _ = save_last.send(());
     tokio::select! {
         saved = saver => saved?,
-        again = signals::interrupted_again() => { again?; anyhow::bail!("the state is not saved") }
+        again = signals::interrupted_again() => { again?; anyhow::bail!("interrupted again before the state was saved") }
     }
 }
 

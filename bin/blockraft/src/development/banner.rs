@@ -95,7 +95,10 @@ impl ClusterBanner {
             Some(format!("node {} {verb}{:02x}-{:02x}", node.id, owned.first()?.0, owned.last()?.0))
         };
         let ranges: Vec<_> = self.banner.nodes.iter().enumerate().filter_map(range).collect();
-        format!("by partition: {} (--distribution auto shares only what pays)", ranges.join(", "))
+        format!(
+            "by partition: {} (--distribution auto shares work only when that is faster)",
+            ranges.join(", ")
+        )
     }
 }
 
@@ -166,7 +169,7 @@ fn write_banner(
         let alike = banner.accounts.iter().all(|account| given(account) == first);
         let each = if alike { format!("{first} each; ") } else { String::new() };
         let keys = match are_public(&banner.accounts) {
-            true => "development keys, known to everybody",
+            true => "publicly known development keys",
             false => "the keys of --mnemonic, keep them secret",
         };
         writeln!(out, "Accounts ({each}{keys})")?;
@@ -189,10 +192,8 @@ fn write_banner(
     let follows = cluster.map_or(&[][..], |cluster| &cluster.follows);
     let block_time = match banner.block_time_ms {
         _ if !follows.is_empty() => format!("those of {}", follows.join(", ")),
-        _ if engine.is_some() => {
-            "none by themselves: a consensus client makes them, through the Engine API".to_owned()
-        }
-        _ if banner.read_only => "none: an imported chain, served for reading alone".to_owned(),
+        _ if engine.is_some() => "produced by a consensus client through the Engine API".to_owned(),
+        _ if banner.read_only => "none: this imported chain is read-only".to_owned(),
         0 => "as soon as there is a transaction".to_owned(),
         millis => format!("every {millis} ms"),
     };
@@ -322,7 +323,7 @@ mod tests {
     fn the_partitions_are_named_only_where_the_leader_dispatches_by_them() {
         let mut cluster = devnet(1, Distribution::Always);
         let expected = "\nExecution   by partition: node 1 has 00-55, node 2 56-aa, node 3 ab-ff \
-            (--distribution auto shares only what pays)\nState       4 MDBX shards on every node\n";
+            (--distribution auto shares work only when that is faster)\nState       4 MDBX shards on every node\n";
         assert!(cluster.text().contains(expected), "{}", cluster.text());
         cluster.banner.fork = Some(String::new());
         for other in [cluster, devnet(1, Distribution::Auto), devnet(1, Distribution::Off)] {

@@ -202,7 +202,7 @@ async fn supervise(
     tokio::select! {
         stop = &mut stop => Ok(stop?),
         error = watch_nodes(plan, running) => Err(error),
-        _ = forwarder.join_next() => anyhow::bail!("the cluster address has failed"),
+        _ = forwarder.join_next() => anyhow::bail!("the proxy that serves the cluster address stopped unexpectedly"),
         never = load => never,
     }
 }
@@ -213,8 +213,8 @@ fn reconcile_node_count(plan: &Plan, started: anyhow::Result<NodeId>) -> anyhow:
     let Some(known) = plan.run.node_count.filter(|known| *known != count) else { return started };
     let leader = started.with_context(|| {
         format!(
-            "--nodes {count} differs from the {known} of this devnet; leave --nodes out and change the members with \
-             `blockraft member`, or give a new --datadir"
+            "--nodes {count} differs from the {known} of this devnet; remove --nodes and change the members \
+             with `blockraft member`, or use a new --datadir"
         )
     })?;
     match count < known {
@@ -322,7 +322,7 @@ async fn stop_all(running: Vec<Child>) {
     }
     for mut child in running {
         if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
-            output::progress("a node did not stop in time and is killed");
+            output::progress("killing a node that did not shut down in time");
             // It may have exited in the meantime.
             let _ = child.kill().await;
         }

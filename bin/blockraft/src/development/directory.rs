@@ -37,7 +37,7 @@ impl Drop for RunDirectory {
             && (self.is_kept.load(Relaxed) || std::fs::remove_dir_all(&self.path).is_err())
         {
             output::progress(&format!(
-                "the temporary directory stays; delete it, or continue its chain with: blockraft {} --datadir {}",
+                "the temporary directory was kept; delete it, or continue its chain with: blockraft {} --datadir {}",
                 self.command,
                 output::shell_word(&self.path)
             ));
@@ -63,5 +63,8 @@ pub(crate) fn fresh_datadir(folder: &Path, kind: &str) -> anyhow::Result<PathBuf
             }
         }
     }
-    anyhow::bail!("no free name for a data directory in {}", folder.display())
+    anyhow::bail!(
+        "cannot find an unused name for a temporary data directory in {}: remove old ones, or set TMPDIR",
+        folder.display()
+    )
 }

@@ -73,7 +73,7 @@ pub(super) fn open(
 pub(super) fn prepare(datadir: &Path, genesis: &ClusterGenesis, id: NodeId) -> anyhow::Result<()> {
     init::prepare(datadir, genesis, id, &init::cluster_name(datadir)).map_err(|error| match error.downcast_ref() {
         Some(StorageError::AnotherGenesis { .. } | StorageError::AnotherCluster { .. }) => anyhow::anyhow!(
-            "{}\nit holds another chain: leave --genesis out to continue that chain, or give a new --datadir",
+            "{}\nthe data directory holds another chain: remove --genesis to continue that chain, or use a new --datadir",
             error.to_string().trim_end()
         ),
         _ => error,

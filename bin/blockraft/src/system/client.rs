@@ -52,7 +52,7 @@ impl Endpoint {
     /// Parses an address, whose scheme defaults to HTTP. `authority` is a PEM file with the certificates to trust. Without it, any
     /// certificate is accepted on loopback: a node's certificate has its public name, and no other machine can answer there.
     pub(crate) fn new(url: &str, authority: Option<&Path>) -> anyhow::Result<Self> {
-        let wrong = || format!("{url} is not an HTTP address, as http://127.0.0.1:8545 is");
+        let wrong = || format!("{url} is not an HTTP address such as http://127.0.0.1:8545");
         let scheme = if url.contains("://") { "" } else { "http://" };
         let request =
             HttpRequest::get(format!("{scheme}{}", url.trim())).body(()).with_context(wrong)?;
@@ -164,7 +164,7 @@ fn trust_file(file: &Path) -> anyhow::Result<ClientConfig> {
     for certificate in CertificateDer::pem_slice_iter(text_file::read(file)?.as_bytes()) {
         roots.add(certificate?)?;
     }
-    ensure!(!roots.is_empty(), "no certificate in PEM form");
+    ensure!(!roots.is_empty(), "the file contains no certificate in PEM format");
     Ok(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth())
 }
 

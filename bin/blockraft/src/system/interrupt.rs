@@ -9,7 +9,7 @@ const EXIT_INTERRUPTED: i32 = 130;
 
 /// Makes SIGINT, SIGTERM and SIGHUP delete the unfinished files of this process before it exits.
 pub(crate) fn discard_pending_files_on_signal() -> anyhow::Result<()> {
-    const FAILED: &str = "cannot watch for signals";
+    const FAILED: &str = "cannot install signal handlers";
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context(FAILED)?;
     // The handlers are installed here, before the caller creates a file.

@@ -6,7 +6,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 
 /// The loopback address at `base + offset`.
 pub(crate) fn loopback(base: u16, offset: u16) -> anyhow::Result<SocketAddr> {
-    let port = base.checked_add(offset).context("port numbers end at 65535")?;
+    let port = base
+        .checked_add(offset)
+        .context("the port range extends beyond 65535: choose a lower port")?;
     Ok((Ipv4Addr::LOCALHOST, port).into())
 }
 
@@ -57,7 +59,7 @@ pub(crate) fn reachable(address: SocketAddr) -> SocketAddr {
 pub(crate) fn parse_listen(text: &str) -> Result<SocketAddr, String> {
     let local = text.strip_prefix("localhost:").map(|port| format!("127.0.0.1:{port}"));
     let address = local.as_deref().unwrap_or(text).parse();
-    address.map_err(|_| "an address and a port are needed, as 127.0.0.1:8545".to_owned())
+    address.map_err(|_| "expected an address and a port, such as 127.0.0.1:8545".to_owned())
 }
 
 #[cfg(test)]

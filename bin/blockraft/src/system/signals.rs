@@ -34,7 +34,10 @@ pub(crate) fn exit_during_start() {
     IS_STARTING.store(true, Ordering::SeqCst);
     WATCH.call_once(|| {
         if let Err(error) = spawn_watch() {
-            tracing::warn!(%error, "cannot watch for signals during the start");
+            tracing::warn!(
+                %error,
+                "failed to install signal handlers for startup; interrupting the startup may leave temporary files behind"
+            );
         }
     });
 }
@@ -57,7 +60,7 @@ fn spawn_watch() -> io::Result<()> {
                     && std::fs::remove_dir_all(path).is_err()
                 {
                     super::output::progress(&format!(
-                        "the temporary directory {} stays",
+                        "the temporary directory {} was not removed",
                         path.display()
                     ));
                 }
@@ -135,7 +138,11 @@ async fn parent_gone() {
         // An error means that the thread is gone, and with it the way to know.
         Ok(_) => ended.await.unwrap_or(()),
         Err(error) => {
-            tracing::warn!(%error, "cannot watch for the parent's end");
+            tracing::warn!(
+                %error,
+                "failed to monitor the parent process; this node will keep running after its \
+                 parent exits and must be stopped manually"
+            );
             std::future::pending().await
         }
     }

@@ -160,7 +160,7 @@ fn members_are_changed_through_a_directory_of_any_depth() {
     );
     let _node = start_node(dir.path(), &format!("--datadir {datadir}"));
     for (member, expected) in [
-        ("2=0.0.0.0:1/127.0.0.1:2", "an address to listen on"),
+        ("2=0.0.0.0:1/127.0.0.1:2", "a wildcard listen address"),
         ("2=::1:1/::1:2", "needs brackets: [::1]:1"),
         ("2=127.0.0.1:1/127.0.0.1:2", r"--cluster-name 'it'\''s'"),
     ] {

@@ -36,13 +36,14 @@ fn look_up(name: &str) -> anyhow::Result<String> {
     let file =
         here.ancestors().map(|folder| folder.join("foundry.toml")).find(|file| file.exists());
     let file = file.context(
-        "--fork-url (FORK_URL with Docker Compose) is not set to a URL, and there is no foundry.toml here or above that could name one",
+        "--fork-url (FORK_URL with Docker Compose) is not set to a URL, and no foundry.toml that could define it \
+         as an alias was found in this directory or its parents",
     )?;
     // The parser's message would quote a line, which may hold a key.
     let config = text_file::read(&file)?
         .parse::<toml::Table>()
         .ok()
-        .with_context(|| format!("{} is not TOML", file.display()))?;
+        .with_context(|| format!("{} is not valid TOML", file.display()))?;
     let default_profile = || config.get("profile")?.get("default")?.get("rpc_endpoints")?.get(name);
     let entry = config
         .get("rpc_endpoints")
@@ -52,7 +53,10 @@ fn look_up(name: &str) -> anyhow::Result<String> {
         entry.get("endpoint").or_else(|| entry.get("url")).unwrap_or(entry).as_str()
     });
     let url = url.with_context(|| {
-        format!("--fork-url is no URL, and no name under [rpc_endpoints] of {}", file.display())
+        format!(
+            "--fork-url is neither a URL nor an alias under [rpc_endpoints] in {}",
+            file.display()
+        )
     })?;
     fill_in(url, |variable| env::var(variable).ok())
 }
@@ -64,8 +68,9 @@ fn fill_in(mut text: &str, value_of: impl Fn(&str) -> Option<String>) -> anyhow:
         text.split_once("${").and_then(|(before, rest)| Some((before, rest.split_once('}')?)))
     {
         filled += before;
-        filled += &value_of(name)
-            .with_context(|| format!("the variable {name} of foundry.toml is not set"))?;
+        filled += &value_of(name).with_context(|| {
+            format!("environment variable {name}, which foundry.toml uses, is not set")
+        })?;
         text = after;
     }
     Ok(filled + text)

@@ -106,7 +106,7 @@ impl Members {
                 Err(anyhow!("the response to {method} is malformed: {error}"))
             }
             Err(error) if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) => {
-                Err(anyhow!(error).context("no member responds: name running nodes with --rpc"))
+                Err(anyhow!(error).context("no member responds: specify running nodes with --rpc"))
             }
             Err(_) => {
                 self.clients[self.current].1 = Some(Instant::now());

@@ -69,7 +69,7 @@ impl Session {
             let code: Bytes = members.call("eth_getCode", (contract, "latest")).await?;
             ensure!(
                 !code.is_empty(),
-                "this chain's gas or code size limit is too low for the contracts"
+                "this chain's gas or code size limit is too low for the load generator's contracts"
             );
         }
         members.send(&session.sign_all(approvals)?).await?;
@@ -107,7 +107,7 @@ impl Session {
         let last = accounts::derive(DEV_MNEMONIC, DERIVATION_PATH, 20)?.swap_remove(19);
         self.transfer_from(members, last.private_key).await?.with_context(|| {
             format!(
-                "the load has no ether: name an account with at least {least} ETH by --private-key"
+                "the load generator has no funded account: use --private-key to specify one with at least {least} ETH"
             )
         })
     }
@@ -188,7 +188,7 @@ async fn check_pending(
     (address, nonce): (Address, u64),
 ) -> anyhow::Result<()> {
     let pending = transaction_count(members, address, "pending").await?;
-    ensure!(pending >= nonce, "transactions of the load were reverted or dropped");
+    ensure!(pending >= nonce, "some of the load generator's transactions were reverted or dropped");
     Ok(())
 }
 

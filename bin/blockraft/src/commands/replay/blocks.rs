@@ -105,7 +105,11 @@ pub(super) fn find(dirs: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
         let before = folders.len();
         collect(dir, &mut BTreeSet::new(), &mut folders)
             .with_context(|| dir.display().to_string())?;
-        ensure!(folders.len() > before, "there is no {BLOCK} in {} or below", dir.display());
+        ensure!(
+            folders.len() > before,
+            "no {BLOCK} found in {} or its subdirectories",
+            dir.display()
+        );
     }
     Ok(folders)
 }

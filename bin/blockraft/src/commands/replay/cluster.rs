@@ -132,7 +132,7 @@ impl Cluster {
             match self.request::<()>("blockraft_replayUpload", params) {
                 Err(error) if error.remote().is_some_and(|error| error.code == -32601) => {
                     bail!(
-                        "{} has no test methods: name a member of a development chain, or give --nodes",
+                        "{} has no test methods: specify a member of a development chain, or use --nodes",
                         self.member.host()
                     )
                 }
@@ -161,7 +161,7 @@ fn free_ports() -> anyhow::Result<u16> {
     let mut firsts = firsts.cycle().skip(std::process::id() as usize % count).take(count);
     firsts
         .find(|first| (*first..first + PORT_COUNT).all(is_free))
-        .context("no free ports for a devnet: give --cluster")
+        .context("no free ports for a devnet: use an existing cluster with --cluster")
 }
 
 /// Returns the diff that makes a state of the empty one.

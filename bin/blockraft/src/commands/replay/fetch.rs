@@ -76,11 +76,13 @@ pub(super) async fn chain_config(
 ) -> anyhow::Result<ChainConfig> {
     let file = pack.join(CHAIN);
     let kept = file.exists().then(|| chain::parse(blocks::read(&file)?)).transpose()?;
-    for (config, source) in [(&kept, "the pack: name another with --pack"), (&given, "--genesis")] {
+    for (config, source) in
+        [(&kept, "the pack: choose another directory with --pack"), (&given, "--genesis")]
+    {
         let other = config.as_ref().map_or(chain_id, |config| config.chain_id);
         ensure!(
             other == chain_id,
-            "{} has chain {chain_id}, and chain {other} is that of {source}",
+            "{} serves chain {chain_id}, which differs from chain {other} of {source}",
             upstream.host()
         );
     }
@@ -91,7 +93,7 @@ pub(super) async fn chain_config(
             Ok(config) => chain::parse(config)?,
             Err(error) if error.is_unsupported() => {
                 output::progress(&format!(
-                    "the rules of chain {chain_id} are not known, so Osaka's are used: --genesis names others"
+                    "the rules of chain {chain_id} are not known, so Osaka's are used: override them with --genesis"
                 ));
                 network("Osaka", chain_id)?
             }
@@ -137,7 +139,7 @@ impl Fetcher {
                     .fetch_block(number, &folder)
                     .await
                     .with_context(|| format!("cannot fetch block {number}"))?;
-                output::progress(&format!("fetched block {number} by {source}"));
+                output::progress(&format!("fetched block {number} using {source}"));
             }
             Ok(folder)
         };
@@ -159,7 +161,7 @@ impl Fetcher {
             .await?;
         ensure!(
             served["hash"] == kept["hash"],
-            "block {number} of the pack is not that of {}: name another folder with --pack",
+            "block {number} in the pack differs from the one at {}: choose another directory with --pack",
             self.upstream.host()
         );
         Ok(())
@@ -168,9 +170,10 @@ impl Fetcher {
     async fn fetch_block(&self, number: u64, folder: &Path) -> anyhow::Result<ReplaySource> {
         let json: Value =
             self.upstream.request("eth_getBlockByNumber", json!([U64::from(number), true])).await?;
-        ensure!(!json.is_null(), "{} does not have it", self.upstream.host());
-        let block =
-            Arc::new(BlockBody::new(json.clone()).context("it is not a block of Ethereum's kind")?);
+        ensure!(!json.is_null(), "{} does not have the block", self.upstream.host());
+        let block = Arc::new(
+            BlockBody::new(json.clone()).context("the block is not in Ethereum's format")?,
+        );
         let first = self.skipped.load(Ordering::Relaxed);
         for (index, source) in self.sources.iter().enumerate().skip(first) {
             let (reads, witness) = match self.read_by(*source, &block).await {
@@ -189,7 +192,7 @@ impl Fetcher {
                         );
                     }
                     output::progress(&format!(
-                        "block {number}: no {source}: {}",
+                        "block {number}: cannot use {source}: {}",
                         output::printable(&error.to_string())
                     ));
                     continue;
@@ -253,7 +256,7 @@ impl Fetcher {
         let origin = Origin::resolve(&self.upstream, parent, Some(spec.chain_id)).await?;
         ensure!(
             origin.hash == block.header.parent_hash,
-            "the chain was reorganised meanwhile: run the command again"
+            "the chain was reorganised during the download: run the command again"
         );
         let (base, block) =
             (Base::new(origin, self.upstream.clone(), records, None), block.clone());

@@ -50,7 +50,11 @@ impl<'a> Mix<'a> {
     pub(super) fn new(spec: &'a ChainSpec, pack: Option<&'a Path>) -> anyhow::Result<Self> {
         if let Some(pack) = pack {
             let is_used = fs::read_dir(pack).is_ok_and(|mut entries| entries.next().is_some());
-            ensure!(!is_used, "{} is not empty: name a new folder with --pack", pack.display());
+            ensure!(
+                !is_used,
+                "{} is not empty: choose a new directory with --pack",
+                pack.display()
+            );
             pack::save_config(pack, &config()?)?;
         }
         let genesis = ClusterGenesis::from_json(DEV_GENESIS)?;

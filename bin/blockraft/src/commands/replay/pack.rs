@@ -24,7 +24,7 @@ pub(super) fn unpack(archive: &Path) -> anyhow::Result<TempDir> {
     let (mut bytes, mut start) = (decompressed(File::open(archive)?)?, Vec::new());
     bytes.by_ref().take(TAR_HEADER_BYTES).read_to_end(&mut start).context(DAMAGED)?;
     let is_tar = start.get(257..262) == Some(b"ustar");
-    ensure!(is_tar, "not a folder, and no archive of one (tar, tar.gz or tar.zst)");
+    ensure!(is_tar, "expected a directory or an archive (tar, tar.gz or tar.zst)");
     let mut archive = tar::Archive::new(start.as_slice().chain(bytes));
     let folder = tempfile::Builder::new().prefix("blockraft-pack-").tempdir()?;
     for entry in archive.entries()? {

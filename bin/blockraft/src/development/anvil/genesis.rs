@@ -123,8 +123,10 @@ fn read(path: &Path, built_in: Genesis) -> anyhow::Result<Genesis> {
     let mut file: Object =
         serde_json::from_str(&decode_text(&bytes)?).context("invalid genesis file")?;
     let config = take(&mut file, "config").map(|raw| serde_json::from_str(raw.get()));
-    let mut config: Object =
-        config.transpose().context("invalid genesis file: `config`")?.unwrap_or_default();
+    let mut config: Object = config
+        .transpose()
+        .context("invalid genesis file: cannot parse `config`")?
+        .unwrap_or_default();
     if !has(&config, "osakaTime") {
         let rules: Object = serde_json::from_str(&serde_json::to_string(&built_in.config)?)?;
         let rules = rules.into_iter().filter(|(key, _)| key != "chainId" && key != "blockraft");
@@ -140,7 +142,8 @@ fn read(path: &Path, built_in: Genesis) -> anyhow::Result<Genesis> {
     // Only a development chain may begin above block 0, and the file does not say yet that it is one.
     let number =
         take(&mut file, "number").map(|raw| serde_json::from_str::<Option<U64>>(raw.get()));
-    let number = number.transpose().context("invalid genesis file: `number`")?.flatten();
+    let number =
+        number.transpose().context("invalid genesis file: cannot parse `number`")?.flatten();
     let mut genesis = ClusterGenesis::from_file(&serde_json::to_vec(&file)?[..])?.to_genesis();
     genesis.number = number.map(|number| number.to());
     for (address, account) in built_in.alloc {

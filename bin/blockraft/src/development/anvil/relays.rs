@@ -63,7 +63,7 @@ async fn serve<C, F: Future<Output = anyhow::Result<()>>>(
                 Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
             },
             Some(ended) = connections.next() => if let Err(error) = ended {
-                tracing::debug!(%error, "a relayed connection ended");
+                tracing::debug!(%error, "a relayed RPC connection closed with an error");
             },
         }
     }
@@ -79,13 +79,19 @@ async fn connect(port: SocketAddr) -> io::Result<TcpStream> {
 async fn pass_messages(client: UnixStream, port: SocketAddr) -> anyhow::Result<()> {
     let mut handshake = Client::new(connect(port).await?.compat(), "localhost", "/");
     let response = handshake.handshake().await?;
-    anyhow::ensure!(matches!(response, ServerResponse::Accepted { .. }), "no WebSocket");
+    anyhow::ensure!(
+        matches!(response, ServerResponse::Accepted { .. }),
+        "the node rejected the WebSocket handshake of the IPC relay"
+    );
     let (mut sender, mut receiver) = handshake.into_builder().finish();
     let (mut input, mut output) = client.into_split();
     let requests = async {
         let mut buffer = Vec::new();
         while input.read_buf(&mut buffer).await? > 0 {
-            anyhow::ensure!(buffer.len() <= DEVELOPMENT_MESSAGE_BYTES_MAX as usize, "too long");
+            anyhow::ensure!(
+                buffer.len() <= DEVELOPMENT_MESSAGE_BYTES_MAX as usize,
+                "the IPC request exceeds the message size limit"
+            );
             if !matches!(buffer.trim_ascii_end().last(), Some(b'}' | b']')) {
                 continue;
             }

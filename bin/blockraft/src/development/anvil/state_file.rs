@@ -62,7 +62,7 @@ impl StateFile {
         if let Some(target) = target.as_mut().filter(is_same).filter(|_| !is_whole) {
             target.set_extension("blockraft.json");
             output::progress(&format!(
-                "{} has history that this node cannot keep, so it stays as it is: the state is saved to {}",
+                "{} contains history that this node cannot preserve, so it will not be overwritten: the state is saved to {}",
                 path.display(),
                 target.display()
             ));
@@ -79,7 +79,7 @@ fn index(mut file: File) -> anyhow::Result<IndexedState> {
         file = spool(file)?;
     }
     if first_bytes(&mut file)?.starts_with(&[0x1f, 0x8b]) {
-        file = spool(GzDecoder::new(file)).context("the state cannot be unpacked")?;
+        file = spool(GzDecoder::new(file)).context("cannot decompress the state dump")?;
     }
     let start = first_bytes(&mut file)?;
     if start.iter().any(|byte| matches!(byte, 0 | 0xfe | 0xff)) {

@@ -11,7 +11,9 @@ use std::net::{SocketAddr, TcpListener};
 pub(super) fn node_ports(args: &DevnetArgs, count: u16) -> anyhow::Result<Vec<(u16, u16)>> {
     let raft_port = match (args.raft_port, args.first_port()) {
         (Some(port), _) | (None, port @ 0) => port,
-        (None, port) => port.checked_add(100).context("--port is too high; name a --raft-port")?,
+        (None, port) => port
+            .checked_add(100)
+            .context("--port is too high to derive the Raft ports from it; specify --raft-port")?,
     };
     let mut chosen = Vec::new();
     let mut choose = |first, offset| {
@@ -32,7 +34,7 @@ pub(super) fn bind_cluster_address(
 ) -> anyhow::Result<TcpListener> {
     let bind = |port: u16| {
         let address = SocketAddr::new(args.host, port);
-        ensure!(!reserved.contains(&port), "it belongs to a node");
+        ensure!(!reserved.contains(&port), "the port is reserved for a node of this devnet");
         // These fail if the address is that of an upstream, which may be down at the moment.
         args.follow.options(address)?;
         if args.fork.upstream.has_url() {

@@ -79,7 +79,7 @@ impl Plan {
         anyhow::ensure!(
             !args.follow.is_on()
                 || (args.load.is_none() && !args.fork.upstream.has_url() && !args.authrpc.is_on()),
-            "--follow takes all blocks from the upstream: leave --load, --fork-url and --authrpc.* out"
+            "--follow takes all blocks from the upstream: remove --load, --fork-url and --authrpc.*"
         );
         if args.follow.follow_lag.is_some() && !args.follow.is_on() {
             output::warning("--follow-lag is ignored without --follow");
@@ -192,7 +192,7 @@ fn followed_genesis(
     if let Some(file) = file {
         anyhow::ensure!(
             hardfork.is_none() && chain_id.is_none() && gas_limit.is_none(),
-            "--follow uses the genesis file as it is: leave --hardfork, --chain-id and --gas-limit out"
+            "--follow uses the genesis file unchanged: remove --hardfork, --chain-id and --gas-limit"
         );
         return init::read_genesis(file);
     }
@@ -272,7 +272,7 @@ pub(super) fn write_config(
         authrpc: &node.authrpc,
     };
     let path = config_path(&node.datadir);
-    let text = toml::to_string(&config).context("a node's configuration")?;
+    let text = toml::to_string(&config).context("cannot serialise a node's configuration")?;
     fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))
 }
 

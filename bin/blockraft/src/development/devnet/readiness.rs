@@ -75,7 +75,7 @@ fn agreement(plan: &Plan, statuses: &[ClusterStatus]) -> Result<(NodeId, Vec<Nod
             return Err(format!("node {id}: {reason}"));
         }
         if status.leader != Some(leader) {
-            return Err(format!("node {id} names another leader"));
+            return Err(format!("node {id} reports a different leader"));
         }
     }
     Ok((leader, ids))

@@ -89,7 +89,11 @@ impl Cache {
             let written = (&file).write_all(&records.iter().flat_map(line).collect::<Vec<u8>>());
             if let Err(error) = written {
                 warned.call_once(
-                    || tracing::warn!(path = %path.display(), %error, "base values are not saved"),
+                    || tracing::warn!(
+                        path = %path.display(), %error,
+                        "failed to write the fork cache, so the next run will fetch this state again; check \
+                         the disk, or choose another --fork-cache"
+                    ),
                 );
             }
         };
@@ -143,7 +147,7 @@ fn create_private(folder: &Path) -> io::Result<()> {
     let found = fs::symlink_metadata(folder)?;
     match found.is_dir() && found.uid() == user_id()? && found.mode() & 0o022 == 0 {
         true => Ok(()),
-        false => Err(io::Error::other("other users can write to it")),
+        false => Err(io::Error::other("the cache directory is not private to this user")),
     }
 }
 
@@ -187,7 +191,10 @@ fn read_records(path: &Path) -> io::Result<Vec<Record>> {
     };
     let damaged = lines.iter().filter(|line| line.is_none()).count();
     if damaged > 0 {
-        tracing::warn!(path = %path.display(), damaged, "lines of the fork's cache are damaged and are left out");
+        tracing::warn!(
+            path = %path.display(), damaged,
+            "ignoring damaged lines in the fork cache; their values will be fetched again"
+        );
     }
     Ok(lines.iter().flatten().filter_map(|json| decode(json)).collect())
 }

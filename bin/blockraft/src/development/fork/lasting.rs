@@ -65,7 +65,7 @@ impl LastingFork {
             }
             ensure!(
                 is_new,
-                "{place} holds a chain that is no fork: give the fork a new --datadir, or leave --fork-url out"
+                "{place} holds a chain that is not a fork: use a new --datadir for the fork, or remove --fork-url"
             );
             return Self::begin(args, Some(own), &Recipe::of_flags(chain, genesis, accounts)).await;
         };
@@ -83,7 +83,8 @@ impl LastingFork {
                 named == number
                     || genesis.options.fork.as_ref().and_then(|forked| forked.first_number)
                         == Some(named),
-                "{holder} holds a fork at block {number}, not {named}: leave the block out (--fork-block-number), or give a new --datadir"
+                "{holder} holds a fork at block {number}, not {named}: omit the block number \
+                 (--fork-block-number), or use a new --datadir"
             );
         }
         for (flag, is_ignored) in [
@@ -114,7 +115,7 @@ impl LastingFork {
     ) -> anyhow::Result<Self> {
         ensure!(
             args.fork_transaction_hash.is_none(),
-            "only `blockraft anvil` forks at a transaction: give --fork-block-number"
+            "only `blockraft anvil` can fork at a transaction: use --fork-block-number instead"
         );
         if args.fork_cache.is_some() {
             output::progress(
@@ -185,7 +186,7 @@ pub(crate) async fn options_of_stored(
     if let Some(origin) = Origin::of_genesis(genesis) {
         upstream.pinned(origin.anchor()).check_endpoints().await.with_context(|| {
             format!(
-                "this is a fork of chain {} at block {}: give a --fork-url that has this block, or none",
+                "this is a fork of chain {} at block {}: use a --fork-url that has this block, or omit the flag",
                 origin.chain_id, origin.number
             )
         })?;

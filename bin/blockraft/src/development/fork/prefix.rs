@@ -32,13 +32,14 @@ impl Prefix {
         ensure!(!found.is_null(), "{} does not have transaction {hash}", upstream.host());
         let number =
             U64::deserialize(&found["blockNumber"]).ok().filter(|number| !number.is_zero());
-        let number = number.with_context(|| format!("transaction {hash} is in no block yet"))?;
+        let number = number
+            .with_context(|| format!("transaction {hash} has not been included in a block yet"))?;
         let block: Value = upstream.request("eth_getBlockByNumber", json!([number, true])).await?;
         let all = block["transactions"].as_array().map_or(&[][..], Vec::as_slice);
         let count = 1 + all
             .iter()
             .position(|tx| tx["hash"] == found["hash"])
-            .context("the chain was reorganised meanwhile")?;
+            .context("the upstream chain was reorganised while the transaction's block was being fetched: try again")?;
         let parse = |tx: &Value| {
             let parsed = RpcTransaction::deserialize(tx).with_context(|| {
                 format!("cannot fork at a transaction: {} of its block has type {}, which Ethereum lacks; use --fork-block-number", tx["hash"], tx["type"])
@@ -48,7 +49,7 @@ impl Prefix {
         let transactions = all[..count].iter().map(parse).collect::<anyhow::Result<_>>()?;
         Ok(Self {
             header: Header::deserialize(&block)
-                .context("the transaction's block has no header of Ethereum's kind")?,
+                .context("the header of the transaction's block is not in Ethereum's format")?,
             transactions,
             hardfork: BlockRules::fork_of_header(&block).unwrap_or(EthereumHardfork::Frontier),
         })

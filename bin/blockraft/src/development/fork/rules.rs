@@ -48,7 +48,7 @@ impl Family {
         match self {
             Self::Ethereum | Self::Bnb => None,
             Self::OpStack => Some(
-                "local blocks follow Ethereum's rules: no L1 fee, no deposits, and the L1 block contract stands still",
+                "local blocks follow Ethereum's rules: no L1 fee, no deposits, and the L1 block contract is not updated",
             ),
             Self::Arbitrum => Some(
                 "local blocks follow Ethereum's rules: NUMBER is the L2 number, and of Arbitrum's precompiles only arbBlockNumber() exists",

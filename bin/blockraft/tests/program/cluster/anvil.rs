@@ -255,7 +255,7 @@ async fn dev_refuses_to_go_below_its_history() {
     assert_eq!(node.head().await.0, 91);
     node.stop();
     let error = run(dir.path(), &["devnet", "--port", &free_ports(3).to_string()]).unwrap_err();
-    assert!(error.contains("was made by `blockraft dev`"), "{error}");
+    assert!(error.contains("was created by `blockraft dev`"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -65,7 +65,7 @@ fn malformed_files_are_named_with_their_fault() {
     let text = fails(&mut blockraft(&["node", "--config", file]));
     assert!(text.contains("config file"), "{text}");
     let text = fails(&mut blockraft(&["status", "--rpc", "http://127.0.0.1:1"]));
-    assert!(text.contains("no answer from http://127.0.0.1:1"), "{text}");
+    assert!(text.contains("no response from http://127.0.0.1:1"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -89,7 +89,7 @@ async fn a_member_that_starts_on_a_damaged_state_is_healed_before_it_serves() {
     })
     .await;
     let log = fs::read_to_string(datadir.join("node.log")).unwrap();
-    assert!(log.contains("the state is checked and repaired"), "{log}");
+    assert!(log.contains("checking and repairing it"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

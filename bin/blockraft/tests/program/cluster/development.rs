@@ -176,5 +176,5 @@ async fn a_devnet_has_no_fee_cap_and_goes_back_as_far_as_its_history() {
         assert_eq!(block_number(client).await, Some(height));
     }
     let error = run(dir.path(), &["dev", "--port", &free_ports(1).to_string()]).unwrap_err();
-    assert!(error.contains("was made by `blockraft devnet`"), "{error}");
+    assert!(error.contains("was created by `blockraft devnet`"), "{error}");
 }

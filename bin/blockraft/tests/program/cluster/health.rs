@@ -107,7 +107,7 @@ async fn a_member_tells_of_optional_tls_and_of_a_renewal_without_new_connections
     let net = Devnet::start(dir.path(), &[]);
     let node = &net.nodes[0];
     let log = std::fs::read_to_string(node.datadir.join("node.log")).unwrap();
-    assert!(log.contains("with --raft-tls-optional any machine can connect"), "{log}");
+    assert!(log.contains("--raft-tls-optional lets any machine connect"), "{log}");
     assert_eq!(gauge(node, "blockraft_network_tls"), 0.0);
 
     let expiry = || gauge(node, "blockraft_network_certificate_expiry_timestamp_seconds");

@@ -110,7 +110,7 @@ async fn the_last_member_goes_on_alone_when_it_is_told_to() {
     assert_eq!((&seen["members"], &seen["isAlone"]), (&json!([1, 2, 3]), &json!(false)));
     let found = ["recover", "--force-new-cluster", "--cluster-name"];
     let refused = run(&left, &[&found[..], &["blockraft"]].concat()).unwrap_err();
-    assert!(refused.contains("has the name blockraft already"), "{refused}");
+    assert!(refused.contains("is already named blockraft"), "{refused}");
     run(&left, &[&found[..], &["phoenix"]].concat()).unwrap();
 
     // One that was believed lost comes back, and cannot reach it.
@@ -217,7 +217,7 @@ async fn members_that_the_log_never_had_are_refused() {
     let refused = command.arg("--datadir").arg(&node.datadir).output().unwrap();
     let text = String::from_utf8(refused.stderr).unwrap();
     let expected = format!(
-        "--members names node 1 ({0}), node 2 (127.0.0.1:3), and the log in the data directory is of a cluster of node 1 ({0})",
+        "--members names node 1 ({0}), node 2 (127.0.0.1:3), but the data directory belongs to a cluster of node 1 ({0})",
         node.raft
     );
     assert!(!refused.status.success() && text.contains(&expected), "{text}");

@@ -75,7 +75,7 @@ fn a_node_refuses_to_start_in_a_retired_generation() {
     let output =
         node.args(["--raft-addr", "127.0.0.1:0", "--rpc-addr", "127.0.0.1:0"]).output().unwrap();
     assert!(
-        String::from_utf8_lossy(&output.stderr).contains("is a retired generation"),
+        String::from_utf8_lossy(&output.stderr).contains("holds a retired generation"),
         "{output:?}"
     );
     save_and_remove(&datadir);

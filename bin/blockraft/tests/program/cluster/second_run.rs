@@ -312,7 +312,7 @@ async fn the_directory_alone_restores_the_chain_its_accounts_and_its_address() {
         let first = start(&flags).banner.clone();
         if command == "devnet" {
             let minority = start("--nodes 1");
-            assert!(minority.banner.is_null() && minority.messages.contains("leave --nodes out"));
+            assert!(minority.banner.is_null() && minority.messages.contains("remove --nodes"));
         }
         for flags in ["", &flags] {
             let run = start(flags);

@@ -44,7 +44,7 @@ async fn a_cluster_begins_with_what_another_one_had() {
         restore.iter().map(|word| if *word == file { folder } else { *word }).collect();
     assert_eq!(run(&dir.path().join("other"), &from_folder).unwrap()["block"], 1);
     let again = run(&new, &restore).unwrap_err();
-    assert!(again.contains("holds a chain already"), "{again}");
+    assert!(again.contains("already contains a chain"), "{again}");
 
     let client = net.start_stranger(7, new).client();
     assert_eq!(receipt(&client, first).await["status"], "0x1");

@@ -67,7 +67,7 @@ fn without_the_upstream_a_transaction_waits_and_others_get_their_blocks() {
     );
     assert_eq!(fork.send(json!({ "to": ALICE }))["status"], "0x1");
     assert_eq!(fork.call("eth_getTransactionReceipt", json!([hash])), Value::Null);
-    assert!(fork.output().contains("waits for the forked chain"), "{}", fork.output());
+    assert!(fork.output().contains("deferring this sender's transactions"), "{}", fork.output());
     until("the reason in the pool", || {
         let pool = fork.call("txpool_inspect", json!([])).to_string();
         (pool.contains("; waits: ") && pool.contains("slot 0x1")).then_some(())

@@ -103,8 +103,8 @@ fn a_range_is_exported_and_one_that_is_not_there_is_refused() {
     let file = dir.path().join("out.rlp");
     fs::write(&file, "mine").unwrap();
     for (range, problem) in [
-        (["--from", "7", "--to", "55"], "blocks 7 to 55 were asked for, the chain has 0 to 54"),
-        (["--from", "9", "--to", "8"], "blocks 9 to 8 were asked for, the chain has 0 to 54"),
+        (["--from", "7", "--to", "55"], "blocks 7 to 55: choose an ascending range within 0 to 54"),
+        (["--from", "9", "--to", "8"], "blocks 9 to 8: choose an ascending range within 0 to 54"),
     ] {
         let mut command = crate::import::files::blockraft();
         command.arg("export").arg("--datadir").arg(&datadir).args(range).arg("--out").arg(&file);

@@ -122,5 +122,5 @@ fn a_clusters_chain_is_continued_where_it_was_imported() {
     // From here on its blocks come from its log alone.
     let output = import_command(&genesis, &file, &second).output().unwrap();
     assert_eq!(output.status.code(), Some(1));
-    assert!(errors(&output).contains("a node of a cluster has run"), "{}", errors(&output));
+    assert!(errors(&output).contains("belongs to a cluster member"), "{}", errors(&output));
 }

@@ -164,7 +164,7 @@ async fn a_follower_executes_the_banners_transaction_and_tx_says_so() {
     let refusal = |target: &str| output_of(&["tx", target, "--rpc", send[3]]).unwrap_err();
     assert!(refusal(&B256::ZERO.to_string()).contains("does not know the transaction"));
     assert!(refusal(&Address::ZERO.to_string()).contains("no block has a transaction from"));
-    assert!(refusal("0x12").contains("neither a transaction hash nor an address"));
+    assert!(refusal("0x12").contains("expected a transaction hash or an address"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

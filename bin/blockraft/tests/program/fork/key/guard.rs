@@ -107,7 +107,7 @@ fn an_empty_flag_is_refused_and_an_empty_variable_warns() {
     let folder = tempfile::tempdir().unwrap();
     for command in ["dev", "devnet"] {
         let refusal = Node::try_start(&folder, &format!("{command} --test-key=")).err();
-        assert!(refusal.is_some_and(|text| text.contains("a test key has")), "{command}");
+        assert!(refusal.is_some_and(|text| text.contains("a test key must have")), "{command}");
     }
     let (port, log) = (free_ports(1), folder.path().join("log"));
     let mut node = blockraft(&["dev", "--port", &port.to_string()]);
