@@ -102,7 +102,9 @@ async fn measure(args: &CatchUpArgs, scenario: &Scenario) -> anyhow::Result<Catc
     let endpoint = cluster.endpoints().remove(1);
     let before = read_past(&mut Client::new(endpoint.clone())).await?;
 
-    scenario.format.note(format_args!("the replica misses {} blocks", args.blocks));
+    scenario
+        .format
+        .note(format_args!("producing {} blocks while the replica is stopped", args.blocks));
     cluster.stop_member(replica).await?;
     // A leader keeps its log for a member that it has heard.
     cluster.stop_member(1).await?;
@@ -114,7 +116,7 @@ async fn measure(args: &CatchUpArgs, scenario: &Scenario) -> anyhow::Result<Catc
     mine(&mut cluster, EARLY_BLOCK_COUNT..height).await?;
     let until = Instant::now() + SETTLED_WITHIN;
     while metrics::read(&voter).await?.value("blockraft_raft_cut_index") <= left_at {
-        ensure!(Instant::now() < until, "the voter does not cut its log");
+        ensure!(Instant::now() < until, "the voter did not compact its Raft log in time");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 
@@ -158,7 +160,7 @@ async fn mine(cluster: &mut Cluster, heights: std::ops::Range<u64>) -> anyhow::R
 
 async fn applied_index(client: &mut Client) -> anyhow::Result<u64> {
     let status: Value = client.call("blockraft_status", json!([])).await?;
-    status["appliedIndex"].as_u64().context("the status has no applied index")
+    status["appliedIndex"].as_u64().context("the status response has no applied index")
 }
 
 /// Reads the early blocks, their receipts, and the sender's balance at each.

@@ -181,7 +181,7 @@ impl Cluster {
     /// Starts a member that does not run.
     pub(crate) fn start_member(&mut self, id: u64) -> anyhow::Result<()> {
         let member = self.member(id);
-        ensure!(member.process.is_none(), "node {id} runs already");
+        ensure!(member.process.is_none(), "node {id} is already running");
         let mut command = joining(&member.join, &member.binary);
         command.envs(member.env.iter().cloned());
         command.arg("node").arg("--exit-with-parent").arg("--config").arg(&member.config);
@@ -253,7 +253,7 @@ impl Cluster {
             {
                 return Ok(());
             }
-            ensure!(Instant::now() < until, "node {id} does not vote after {within:?}");
+            ensure!(Instant::now() < until, "node {id} did not become a voter within {within:?}");
             tokio::time::sleep(POLL).await;
         }
     }
@@ -328,7 +328,10 @@ impl Cluster {
             {
                 return Ok((*leader, *term));
             }
-            ensure!(Instant::now() < until, "no common leader within {within:?}: {views:?}");
+            ensure!(
+                Instant::now() < until,
+                "the nodes did not agree on a leader within {within:?}: {views:?}"
+            );
             tokio::time::sleep(POLL).await;
         }
     }
@@ -347,7 +350,7 @@ impl Cluster {
                     return Ok(leader);
                 }
             }
-            ensure!(Instant::now() < until, "no new leader within {within:?}");
+            ensure!(Instant::now() < until, "no new leader was elected within {within:?}");
             tokio::time::sleep(POLL).await;
         }
     }
@@ -360,7 +363,10 @@ impl Cluster {
     ) -> anyhow::Result<()> {
         let until = Instant::now() + within;
         while self.highest_head().await <= height {
-            ensure!(Instant::now() < until, "no block above {height} within {within:?}");
+            ensure!(
+                Instant::now() < until,
+                "no block above {height} was produced within {within:?}"
+            );
             tokio::time::sleep(POLL).await;
         }
         Ok(())
@@ -381,7 +387,7 @@ impl Cluster {
             }
             ensure!(
                 Instant::now() < until,
-                "node {id} is at {head:?}, not at {height}, after {within:?}"
+                "node {id} did not reach block {height} within {within:?}: its head is {head:?}"
             );
             tokio::time::sleep(POLL).await;
         }
@@ -406,7 +412,7 @@ pub(crate) fn init(binary: &Path, genesis: &Path, datadir: &Path, id: u16) -> an
     command.arg("init").arg("--genesis").arg(genesis).arg("--datadir").arg(datadir);
     let output = command.arg("--node-id").arg(id.to_string()).output()?;
     if !output.status.success() {
-        bail!("blockraft init: {}", String::from_utf8_lossy(&output.stderr).trim());
+        bail!("`blockraft init` failed: {}", String::from_utf8_lossy(&output.stderr).trim());
     }
     Ok(())
 }

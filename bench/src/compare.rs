@@ -161,7 +161,7 @@ pub(crate) async fn measure(
     format: Format,
 ) -> anyhow::Result<Comparison> {
     let binary = blockraft_binary(args.bin.as_deref())?;
-    ensure!(args.runs > 0 && !args.nodes.is_empty(), "--runs and --nodes start at 1");
+    ensure!(args.runs > 0 && !args.nodes.is_empty(), "--runs and --nodes must be at least 1");
     let dir = scratch_dir("compare")?;
     let mut comparison = Comparison { files: Vec::new() };
     let usual = [Sending { connections: args.options.connections, batch: args.options.batch }];
@@ -268,7 +268,9 @@ fn hardhat_command(args: &PeerArgs, dir: &Path) -> anyhow::Result<Option<Command
     let program = program.canonicalize().with_context(|| program.display().to_string())?;
     let packages = program.ancestors().find(|folder| folder.ends_with("node_modules"));
     let project = packages.and_then(Path::parent);
-    let project = project.with_context(|| format!("{} is in no project", program.display()))?;
+    let project = project.with_context(|| {
+        format!("{} is not inside the node_modules directory of a project", program.display())
+    })?;
     let config = dir.join("hardhat.config.cjs");
     let settings = json!({ "networks": { "hardhat": {
         "chainId": CHAIN_ID,
@@ -328,7 +330,7 @@ async fn wait_for_leader(endpoints: &[Endpoint]) -> anyhow::Result<()> {
             if !status["leader"].is_null() {
                 break;
             }
-            ensure!(Instant::now() < until, "{endpoint} knows no leader");
+            ensure!(Instant::now() < until, "{endpoint} reports no leader");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }

@@ -14,7 +14,7 @@ const TICK_MS: u64 = 10;
 pub(crate) fn process_cpu_ms(pid: u32) -> anyhow::Result<u64> {
     let path = format!("/proc/{pid}/stat");
     let stat = std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
-    cpu_ms(&stat).with_context(|| format!("{path} is not as proc(5) says"))
+    cpu_ms(&stat).with_context(|| format!("{path} does not have the format described in proc(5)"))
 }
 
 /// Returns the CPU time of a process in milliseconds, without the steps of [`process_cpu_ms`]. `None` if the process has ended, or

@@ -88,7 +88,10 @@ pub(crate) fn run(args: &FloorsArgs, format: Format) -> anyhow::Result<()> {
 
 /// Measures every stage with blocks of `block` transactions.
 pub(crate) fn measure(workload: &Workload, block: usize) -> anyhow::Result<Floors> {
-    ensure!(block > 0 && !workload.measured.is_empty(), "nothing to measure");
+    ensure!(
+        block > 0 && !workload.measured.is_empty(),
+        "nothing to measure: the workload is empty or the block size is 0"
+    );
     // The trie hashes on all threads it is given: here one.
     let one = ThreadPoolBuilder::new().num_threads(1).build()?;
     one.install(|| Chain::new()?.run(workload, block))
@@ -162,7 +165,10 @@ impl Chain {
         let attributes = attributes(self.parent.timestamp + 1);
         let built =
             build_block(&self.genesis.spec, &self.state, &self.parent, &attributes, &transactions)?;
-        ensure!(built.included.len() == transactions.len(), "a transaction does not run");
+        ensure!(
+            built.included.len() == transactions.len(),
+            "a workload transaction failed to execute"
+        );
         let env = evm_env(&self.genesis.spec, &built.header);
         let mut database = PlainState::new(&self.state);
         cpu(&mut floors.execute, || database.run(&env, &transactions))?;
@@ -203,7 +209,8 @@ fn raw(txs: &[SignedTx]) -> anyhow::Result<Vec<Bytes>> {
 }
 
 fn decode(raw: &Bytes) -> anyhow::Result<TxEnvelope> {
-    let tx = TxEnvelope::decode_2718(&mut raw.as_ref()).context("a transaction of the file")?;
+    let tx = TxEnvelope::decode_2718(&mut raw.as_ref())
+        .context("cannot decode a transaction in the workload file")?;
     tx.tx_hash();
     Ok(tx)
 }

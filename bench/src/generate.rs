@@ -197,7 +197,7 @@ pub(crate) fn run(args: &GenArgs, format: Format) -> anyhow::Result<()> {
     let conflicts = if args.workload.contract().is_some() {
         ensure!(
             args.accounts == DEV_ACCOUNT_COUNT,
-            "--accounts does not apply to {}: --conflict and --groups decide the holders",
+            "--accounts does not apply to {}: --conflict and --groups determine the number of accounts",
             args.workload
         );
         Some(Conflicts::of(&args.pattern().transfers()?))
@@ -230,7 +230,7 @@ pub(crate) fn generate(args: &GenArgs) -> anyhow::Result<Workload> {
     ensure!(args.accounts > 0, "--accounts must be at least 1");
     ensure!(
         args.accounts <= ACCOUNT_COUNT_MAX,
-        "--accounts: genesis files fund {ACCOUNT_COUNT_MAX} accounts"
+        "--accounts must be at most {ACCOUNT_COUNT_MAX}, the number that the genesis files fund"
     );
     let (senders, calls) = match args.workload.contract() {
         Some(contract) => holder_calls(args, contract)?,

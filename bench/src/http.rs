@@ -129,7 +129,7 @@ impl Connection {
         let body = match head.body {
             Body::Length(len) => {
                 if len > ANSWER_BYTES_MAX {
-                    return Err(invalid("the answer is too long"));
+                    return Err(invalid("the HTTP response exceeds the size limit"));
                 }
                 let end = head.len + len;
                 self.input.reserve(end.saturating_sub(self.input.len()));
@@ -156,7 +156,7 @@ impl Connection {
                 return Ok(head);
             }
             if self.input.len() > HEAD_BYTES_MAX {
-                return Err(invalid("the answer's head is too long"));
+                return Err(invalid("the HTTP response headers exceed the size limit"));
             }
             self.read_more().await?;
         }
@@ -173,7 +173,7 @@ impl Connection {
             };
             let len = chunk_len(&self.input[at..at + line_len])?;
             if self.unchunked.len() + len > ANSWER_BYTES_MAX {
-                return Err(invalid("the answer is too long"));
+                return Err(invalid("the HTTP response exceeds the size limit"));
             }
             let start = at + line_len + 2;
             let end = start + len + 2;
@@ -206,12 +206,13 @@ fn parse_head(input: &[u8]) -> io::Result<Option<Head>> {
     let Some(len) = input.windows(4).position(|four| four == b"\r\n\r\n") else {
         return Ok(None);
     };
-    let text = std::str::from_utf8(&input[..len]).map_err(|_| invalid("the head is not ASCII"))?;
+    let text = std::str::from_utf8(&input[..len])
+        .map_err(|_| invalid("the HTTP response headers are not ASCII"))?;
     let mut lines = text.split("\r\n");
     let status = lines
         .next()
         .and_then(|line| line.strip_prefix("HTTP/1.")?.split(' ').nth(1)?.parse().ok())
-        .ok_or_else(|| invalid("the answer is not HTTP/1.x"))?;
+        .ok_or_else(|| invalid("the response is not HTTP/1.x"))?;
     let mut head = Head { len: len + 4, status, body: Body::Length(0), closing: false };
     for (name, value) in lines.filter_map(|line| line.split_once(':')) {
         let value = value.trim();
@@ -231,7 +232,7 @@ fn chunk_len(line: &[u8]) -> io::Result<usize> {
     std::str::from_utf8(line)
         .ok()
         .and_then(|line| usize::from_str_radix(line.split(';').next()?.trim(), 16).ok())
-        .ok_or_else(|| invalid("a chunk's length is not a number"))
+        .ok_or_else(|| invalid("the HTTP response has an invalid chunk length"))
 }
 
 #[cfg(test)]
@@ -287,7 +288,7 @@ mod tests {
             posts_against(&[b"HTTP/1.1 403 Forbidden\r\nContent-Length: 2\r\n\r\nno"]).await;
         assert_eq!(refused, [Err("HTTP status 403: no".into())]);
         let garbage = posts_against(&[b"SSH-2.0-OpenSSH\r\n\r\n"]).await;
-        assert_eq!(garbage, [Err("the answer is not HTTP/1.x".into())]);
+        assert_eq!(garbage, [Err("the response is not HTTP/1.x".into())]);
     }
 
     #[test]

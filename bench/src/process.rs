@@ -42,7 +42,10 @@ impl Process {
     /// Fails if the program has ended.
     pub(crate) fn ensure_running(&mut self) -> anyhow::Result<()> {
         match self.child.try_wait()? {
-            Some(status) => bail!("a process ended ({status}); its log is {}", self.log.display()),
+            Some(status) => bail!(
+                "a child process exited unexpectedly ({status}); its log is {}",
+                self.log.display()
+            ),
             None => Ok(()),
         }
     }
@@ -77,7 +80,7 @@ impl Process {
             std::thread::sleep(Duration::from_millis(20));
         }
         bail!(
-            "process {pid} goes on {END_WITHIN:?} after SIGTERM; its log is {}",
+            "process {pid} is still running {END_WITHIN:?} after SIGTERM; its log is {}",
             self.log.display()
         )
     }
@@ -90,7 +93,10 @@ impl Process {
                 return Ok(status.success());
             }
             let log = self.log.display();
-            ensure!(Instant::now() < until, "a command hangs for {within:?}; its log is {log}");
+            ensure!(
+                Instant::now() < until,
+                "a command did not finish within {within:?}; its log is {log}"
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -111,12 +117,18 @@ impl Process {
         let until = Instant::now() + READY_WITHIN;
         loop {
             if let Some(status) = self.child.try_wait()? {
-                bail!("it ended at once ({status}); its log is {}", self.log.display());
+                bail!(
+                    "the process exited during startup ({status}); its log is {}",
+                    self.log.display()
+                );
             }
             match client.call::<Value>(method, json!([])).await {
                 Ok(_) => return Ok(()),
                 Err(error) if Instant::now() >= until => {
-                    return Err(error.context(format!("its log is {}", self.log.display())));
+                    return Err(error.context(format!(
+                        "the process did not become ready in time; its log is {}",
+                        self.log.display()
+                    )));
                 }
                 Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
             }
@@ -151,7 +163,7 @@ pub(crate) fn blockraft_binary(told: Option<&Path>) -> anyhow::Result<PathBuf> {
     };
     ensure!(
         path.is_file(),
-        "there is no {}: build it (`cargo build --release`) or name it with --bin",
+        "{} does not exist: build it (`cargo build --release`) or specify the binary with --bin",
         path.display()
     );
     ensure!(

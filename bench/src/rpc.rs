@@ -77,7 +77,7 @@ impl Client {
         params: Value,
     ) -> anyhow::Result<T> {
         let mut results = self.batch(method, vec![params]).await?;
-        results.pop().with_context(|| format!("{method}: no answer"))
+        results.pop().with_context(|| format!("{method}: no response"))
     }
 
     /// Calls one method with many parameter lists in one request; results are in the order of `params`. Errors when
@@ -125,7 +125,7 @@ impl Client {
             if method == "eth_getBlockReceipts" { RECEIPTS_TIMEOUT } else { REQUEST_TIMEOUT };
         let answer = tokio::time::timeout(timeout, connection.post(body.as_bytes()))
             .await
-            .map_err(|_| anyhow!("no answer within {timeout:?}"))
+            .map_err(|_| anyhow!("no response within {timeout:?}"))
             .and_then(|answer| answer.map_err(Into::into))
             .with_context(|| place.clone())?;
         let results = parse(answer, count).with_context(|| place.clone());
@@ -142,12 +142,12 @@ fn parse_results<T: DeserializeOwned>(body: &[u8], count: usize) -> anyhow::Resu
         if let Some(RpcError { code, message }) = answer.error {
             return Err(anyhow!("error {code}: {message}"));
         }
-        let id = answer.id.context("an answer without id")? as usize;
-        ensure!(id < count, "an answer to a call that was not made: {id}");
+        let id = answer.id.context("a JSON-RPC response has no id")? as usize;
+        ensure!(id < count, "a JSON-RPC response has an unknown id: {id}");
         let result = answer.result.map_or("null", RawValue::get);
         results[id] = Some(serde_json::from_str(result)?);
     }
-    let missing = || "a call of the batch was not answered";
+    let missing = || "the batch response is missing the result of a call";
     results.into_iter().map(|result| result.with_context(missing)).collect()
 }
 
@@ -155,7 +155,10 @@ fn parse_outcomes(body: &[u8], count: usize) -> anyhow::Result<Vec<Result<Value,
     let mut answers = parse_answers(body)?;
     answers.sort_by_key(|answer| answer.id);
     let ids = answers.iter().map(|answer| answer.id);
-    ensure!(ids.eq((0..count as u64).map(Some)), "the responses do not match the calls");
+    ensure!(
+        ids.eq((0..count as u64).map(Some)),
+        "the JSON-RPC responses do not match the requests in the batch"
+    );
     let outcome = |answer: Answer<'_>| match answer.error {
         Some(error) => Ok(Err(error)),
         None => Ok(Ok(serde_json::from_str(answer.result.map_or("null", RawValue::get))?)),
@@ -181,8 +184,8 @@ mod tests {
                 r#"{"jsonrpc":"2.0","id":0,"error":{"code":-32002,"message":"no leader"}}"#,
                 "error -32002: no leader",
             ),
-            ("[]", "a call of the batch was not answered"),
-            (r#"{"jsonrpc":"2.0","id":5,"result":1}"#, "an answer to a call that was not made: 5"),
+            ("[]", "the batch response is missing the result of a call"),
+            (r#"{"jsonrpc":"2.0","id":5,"result":1}"#, "a JSON-RPC response has an unknown id: 5"),
         ] {
             let error = parse_results::<Value>(body.as_bytes(), 1).unwrap_err();
             assert_eq!(error.to_string(), expected);

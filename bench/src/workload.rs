@@ -52,12 +52,22 @@ impl Workload {
         let mut workload = Self::default();
         for tx in lines {
             let next = next_nonces.entry(tx.from).or_insert(tx.nonce);
-            ensure!(tx.nonce == *next, "{}: nonce {} follows {}", tx.from, tx.nonce, *next - 1);
+            ensure!(
+                tx.nonce == *next,
+                "sender {}: nonce {} does not directly follow nonce {}",
+                tx.from,
+                tx.nonce,
+                *next - 1
+            );
             *next += 1;
             match tx.phase {
                 None => workload.measured.push(tx),
                 Some(Phase::Setup) => {
-                    ensure!(workload.measured.is_empty(), "{}: setup after the rest", tx.hash);
+                    ensure!(
+                        workload.measured.is_empty(),
+                        "setup transaction {} must come before the measured transactions",
+                        tx.hash
+                    );
                     workload.setup.push(tx);
                 }
             }

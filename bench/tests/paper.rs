@@ -120,8 +120,8 @@ fn a_corrupted_outcome_fails_the_run_and_names_the_point() {
     let is_automining = || client.try_call("anvil_getAutomine", json!([])) == Ok(json!(true));
     until("the start of the node", || is_automining().then_some(()));
     for (method, field, expected) in [
-        ("debug_getRawReceipts", "\"result\":[\"0x", "its receipts differ"),
-        ("eth_getProof", "\"accountProof\":[\"0x", "its state root differs"),
+        ("debug_getRawReceipts", "\"result\":[\"0x", "member's receipts differ"),
+        ("eth_getProof", "\"accountProof\":[\"0x", "member's state root differs"),
     ] {
         let proxy = corrupting_proxy(node_port, method, field);
         let arguments = format!("--only block-size --workloads wallet --turns 1 --hosts {proxy}");

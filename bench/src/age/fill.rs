@@ -132,7 +132,10 @@ impl Filler {
             };
             let (spec, state) = (&store.genesis().spec, store.view(parent.number)?);
             let built = build_block(spec, &state, &parent, &attributes, &transactions)?;
-            ensure!(built.included.len() == transactions.len(), "a transaction did not fit");
+            ensure!(
+                built.included.len() == transactions.len(),
+                "a generated transaction did not fit into its block"
+            );
             self.trie.update(&built.diff);
             let block_and_diff = Some(built.seal(self.trie.root()));
             store.apply(AppliedStep {

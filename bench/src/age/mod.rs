@@ -116,7 +116,10 @@ pub(crate) async fn run(args: &AgeArgs, format: Format) -> anyhow::Result<bool> 
     ensure_free(args.port)?;
     ensure_free(args.port.saturating_add(RAFT_PORT_OFFSET))?;
     let (binary, dir) = (blockraft_binary(args.bin.as_deref())?, scratch_dir("age")?);
-    format.note(format_args!("directories and logs are in {} until the end", dir.display()));
+    format.note(format_args!(
+        "data directories and logs are kept in {} until the run ends",
+        dir.display()
+    ));
     let text = fill::genesis_text()?;
     fs::write(dir.join("genesis.json"), &text)?;
     let (genesis, signers) =
@@ -257,7 +260,7 @@ impl Bench<'_> {
         grown.bytes = chain + state;
         filler.slots(&plan.datadir, accounts / 2)?;
         drop(filler);
-        self.format.note(format_args!("  the first start builds the trie's table"));
+        self.format.note(format_args!("  the first start builds the on-disk state trie"));
         plan.start().await?.stop()?;
         Ok(Chain { plan, accounts, sent: 0 })
     }

@@ -66,7 +66,7 @@ impl NodePlan {
         let mut client = Client::new(Endpoint::local(self.port));
         while client.call::<Value>("eth_blockNumber", json!([])).await.is_err() {
             process.ensure_running()?;
-            ensure!(started.elapsed() < START_WITHIN, "the node does not start");
+            ensure!(started.elapsed() < START_WITHIN, "the node failed to start");
             tokio::time::sleep(POLL).await;
         }
         Ok(Node { process, client, start_seconds: started.elapsed().as_secs_f64() })
@@ -134,7 +134,7 @@ impl Node {
             let started = Instant::now();
             let result = self.call(method, params).await?;
             times.push(started.elapsed().as_secs_f64() * 1e3);
-            ensure!(is_right(&result), "{method} returned {result}");
+            ensure!(is_right(&result), "{method} returned an unexpected result: {result}");
         }
         Ok(median(times))
     }

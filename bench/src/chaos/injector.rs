@@ -168,7 +168,7 @@ impl Injector {
         let files = fs::read_dir(self.datadir(id).join("log"))?.map(|entry| Ok(entry?.path()));
         let mut files = files.collect::<anyhow::Result<Vec<_>>>()?;
         files.retain(|path| path.extension().is_some_and(|end| end == "wal"));
-        let last = files.iter().max().context("there is no log file")?;
+        let last = files.iter().max().context("the node's data directory has no Raft log file")?;
         let used = fs::read(last)?.iter().rposition(|byte| *byte != 0).unwrap_or(0) as u64;
         Ok(fs::File::options().write(true).open(last)?.set_len(used * kept_percent / 100)?)
     }

@@ -116,17 +116,20 @@ pub(crate) async fn run(
     let mut mistakes = Mistakes::new(injector, seed);
     for round in 1..=rounds {
         for _ in (0..REVERT_COUNT).filter(|_| has_reverts) {
-            format.note(format_args!("round {round}: the chain is reverted"));
-            mistakes.revert().await.context("after a revert")?;
+            format.note(format_args!("round {round}: reverting the chain"));
+            mistakes.revert().await.context("the chain revert scenario failed")?;
         }
         if let Some(earlier) = mistakes.injector.earlier_binary.clone() {
-            format.note(format_args!("round {round}: a member goes back to the earlier release"));
-            mistakes.earlier_release(&earlier).await.context("after an earlier release")?;
+            format.note(format_args!("round {round}: downgrading a member to the earlier release"));
+            mistakes.earlier_release(&earlier).await.context("the downgrade scenario failed")?;
         }
-        format.note(format_args!("round {round}: a data directory comes back older"));
-        mistakes.older_directory().await.context("after an older directory")?;
-        format.note(format_args!("round {round}: a bit flips"));
-        mistakes.flipped_bit().await.context("after a flipped bit")?;
+        format.note(format_args!("round {round}: replacing a data directory with an older copy"));
+        mistakes
+            .older_directory()
+            .await
+            .context("the scenario with an outdated data directory failed")?;
+        format.note(format_args!("round {round}: flipping a bit in a member's data"));
+        mistakes.flipped_bit().await.context("the bit flip scenario failed")?;
     }
     Ok(mistakes.report)
 }
@@ -168,7 +171,10 @@ impl<'a> Mistakes<'a> {
             self.injector.cluster.wait_for_member(id, height, SETTLED_WITHIN).await?;
             let receipt: Value =
                 self.call(id, "eth_getTransactionReceipt", json!([sent[0]])).await?;
-            ensure!(receipt.is_null() == is_reverted, "node {id} has the receipt {receipt}");
+            ensure!(
+                receipt.is_null() == is_reverted,
+                "node {id} returned an unexpected receipt after the revert request: {receipt}"
+            );
         }
         self.settle().await.map(drop)
     }
@@ -308,7 +314,7 @@ impl<'a> Mistakes<'a> {
             }
             ensure!(
                 start.elapsed() < SETTLED_WITHIN,
-                "not all members are ready and vote: {ready:?}"
+                "not all members became ready voters: {ready:?}"
             );
         }
     }
@@ -354,7 +360,10 @@ impl<'a> Mistakes<'a> {
         while self.call::<U64>(id, "eth_getTransactionCount", sender.clone()).await?
             < U64::from(nonce + TX_COUNT)
         {
-            ensure!(Instant::now() < until, "transfers are in no block");
+            ensure!(
+                Instant::now() < until,
+                "timed out waiting for the transfers to be included in a block"
+            );
             tokio::time::sleep(POLL).await;
         }
         Ok(acked)
@@ -423,5 +432,5 @@ fn flip_bit(datadir: &Path, rng: &mut SmallRng) -> anyhow::Result<()> {
             return Ok(file.write_all_at(&[bytes[at] ^ (1 << rng.random_range(0..8))], at as u64)?);
         }
     }
-    anyhow::bail!("{} has no data", datadir.display())
+    anyhow::bail!("{} contains no data in which to flip a bit", datadir.display())
 }

@@ -144,7 +144,7 @@ async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos>
         disturb(&mut injector, plan, length, &readers, scenario.format).await?;
     let majority_ready = last_fault.elapsed() + mistakes::settle(&mut injector).await?;
     if let Some(upstream) = upstream {
-        scenario.format.note(format_args!("the cluster takes over, and its leader is killed"));
+        scenario.format.note(format_args!("taking over the followed chain and killing the leader"));
         upstream.hand_over(&mut injector, seed).await?;
     }
 
@@ -163,7 +163,7 @@ async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos>
 
     let mut comparison = ComparisonReport::default();
     let is_restored = injector.backups.save_and_restore(features.archive()).await?;
-    ensure!(is_restored, "the archive replica's backup fails; see backups.log");
+    ensure!(is_restored, "the archive replica's backup failed; see backups.log");
     let (restored, endpoint) = injector.backups.start_restored().await?;
     comparison.compare(&[&nodes[..], &[(endpoint, Retention::ARCHIVE)]].concat(), height).await?;
     drop(restored);
@@ -239,7 +239,7 @@ async fn start(
 ) -> anyhow::Result<(Injector, Option<Upstream>)> {
     let binary = blockraft_binary(args.bin.as_deref())?;
     let first_binary = args.upgrade_from.as_ref().unwrap_or(&binary);
-    ensure!(first_binary.is_file(), "there is no {}", first_binary.display());
+    ensure!(first_binary.is_file(), "binary {} does not exist", first_binary.display());
     let retentions = features.members();
     let count = retentions.len() as u16;
     let ids = || 1..=u64::from(count);
@@ -354,7 +354,10 @@ async fn disturb(
         let (cluster, end) = (&mut injector.cluster, Instant::now());
         let height = cluster.highest_head().await.max(readers.height());
         let block = cluster.wait_for_block_above(height, SETTLED_WITHIN).await;
-        cluster.ensure_running().and(block).with_context(|| format!("after {step}"))?;
+        cluster
+            .ensure_running()
+            .and(block)
+            .with_context(|| format!("the cluster did not recover from this fault: {step}"))?;
         report.add(&step, end.elapsed());
         if is_upgraded && start.elapsed() + step.rest >= length {
             return Ok((report, end));

@@ -57,7 +57,8 @@ impl Proxies {
         for index in 0..count {
             let port = proxy + index;
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
-            let listener = listener.with_context(|| format!("port {port}"))?;
+            let listener =
+                listener.with_context(|| format!("cannot listen on proxy port {port}"))?;
             listeners.spawn(listen(listener, u64::from(index) + 1, raft + index, watched.clone()));
         }
         Ok(Self { conditions, _listeners: listeners })

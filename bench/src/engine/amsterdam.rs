@@ -69,7 +69,10 @@ fn building_time(workload: &Workload, trie: &StateTrie) -> anyhow::Result<f64> {
     trie.update(&block.diff);
     trie.root();
     let time = seconds(ClockId::CLOCK_MONOTONIC) - start;
-    ensure!(block.header == workload.header, "another block");
+    ensure!(
+        block.header == workload.header,
+        "the executed Amsterdam block differs from the expected block"
+    );
     Ok(time)
 }
 
@@ -84,7 +87,10 @@ fn measure_import(
         [World::transfers, World::token_transfers, World::swaps, World::mix];
     for kind in kinds {
         let workload = kind(world.clone())?;
-        let list = workload.access_list.as_ref().context("a block of Amsterdam has a list")?;
+        let list = workload
+            .access_list
+            .as_ref()
+            .context("the Amsterdam block has no block access list")?;
         let mut ratios = Vec::new();
         for repetition in 0..=repeats {
             let (input, state) = (workload.input(), &workload.state);
@@ -97,7 +103,8 @@ fn measure_import(
 
             let mut own = trie.clone();
             let start = seconds(ClockId::CLOCK_MONOTONIC);
-            let listed = ListedBlock::read(input, list, state, None)?.context("a good list")?;
+            let listed = ListedBlock::read(input, list, state, None)?
+                .context("the block access list cannot be used to execute the block")?;
             let (by_list, root_by_list) = rayon::join(
                 || listed.execute(),
                 || {
@@ -106,7 +113,10 @@ fn measure_import(
                 },
             );
             let with = seconds(ClockId::CLOCK_MONOTONIC) - start;
-            ensure!(by_list.as_ref() == Some(&block) && root_by_list == root, "another block");
+            ensure!(
+                by_list.as_ref() == Some(&block) && root_by_list == root,
+                "the executed Amsterdam block differs from the expected block"
+            );
             if repetition > 0 {
                 ratios.push(without / with);
             }

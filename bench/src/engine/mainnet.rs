@@ -40,7 +40,9 @@ pub(super) fn measure(args: &EngineArgs, report: &mut Report) -> anyhow::Result<
         Some(source) => source.clone(),
         None => {
             let fixtures = std::env::var_os("BLOCKRAFT_FIXTURES").map(PathBuf::from);
-            fixtures.context("real blocks: name them with --mainnet")?.join(PACK)
+            fixtures
+                .context("no mainnet blocks were given: specify them with --mainnet")?
+                .join(PACK)
         }
     };
     let (blocks, unpacked) = if source.is_dir() {
@@ -65,7 +67,10 @@ fn unpack(pack: &Path) -> anyhow::Result<PathBuf> {
 fn rows(repeats: u32, binary: &Path, blocks: &Path, report: &mut Report) -> anyhow::Result<()> {
     for (threads, bounds) in [(2, at_least(1.3, 1.6)), (1, at_least(0.95, 1.0))] {
         let ReplayReport { passed, failed, total } = replay(repeats, binary, blocks, threads)?;
-        ensure!(failed == 0 && passed > 0, "{passed} blocks passed, {failed} failed");
+        ensure!(
+            failed == 0 && passed > 0,
+            "mainnet replay was unsuccessful: {passed} blocks passed, {failed} failed"
+        );
         let millis = |seconds: &[f64]| Spread::of(seconds.iter().copied()).value * 1e3;
         let sides = [
             ("plain loop", &total.plain_seconds, bounds),
@@ -102,5 +107,5 @@ fn replay(
         .with_context(|| binary.display().to_string())?;
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "replay failed: {errors}");
-    serde_json::from_slice(&output.stdout).context("what replay printed")
+    serde_json::from_slice(&output.stdout).context("cannot parse the output of `blockraft replay`")
 }

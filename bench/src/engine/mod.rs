@@ -64,7 +64,7 @@ type Measure = fn(usize, &mut Report) -> anyhow::Result<()>;
 /// Disables transparent huge pages for both sides, as a serving node does.
 fn use_small_pages() -> anyhow::Result<()> {
     #[cfg(target_os = "linux")]
-    nix::sys::prctl::set_thp_disable(true).context("small pages of memory")?;
+    nix::sys::prctl::set_thp_disable(true).context("cannot disable transparent huge pages")?;
     Ok(())
 }
 

@@ -69,7 +69,7 @@ impl Bench {
         let Workload { transactions, receipts: expected, .. } = &self.workload;
         let mut database = self.database.clone();
         let (time, result) = measure_seconds(clock, || database.run(&self.env, transactions));
-        ensure!(&result? == expected, "the plain loop gives other receipts");
+        ensure!(&result? == expected, "the baseline revm loop produced unexpected receipts");
         Ok(time)
     }
 
@@ -84,9 +84,15 @@ impl Bench {
             anyhow::Ok((block, roots))
         });
         let (PlainBlock { receipts, accounts, slots }, (root, _)) = result?;
-        ensure!(&receipts == expected, "the plain loop gives other receipts");
-        ensure!(root == header.receipts_root, "another root");
-        ensure!(accounts.len() + slots.len() > transactions.len(), "too little has changed");
+        ensure!(&receipts == expected, "the baseline revm loop produced unexpected receipts");
+        ensure!(
+            root == header.receipts_root,
+            "the baseline revm loop produced an unexpected receipts root"
+        );
+        ensure!(
+            accounts.len() + slots.len() > transactions.len(),
+            "the baseline revm loop changed fewer accounts and slots than expected"
+        );
         Ok(time)
     }
 
@@ -105,7 +111,10 @@ impl Bench {
             (ran, receipts_root_and_bloom(transactions, receipts))
         });
         let count = one?.receipts.len() + other?.receipts.len();
-        ensure!(count == receipts.len(), "{count} ran");
+        ensure!(
+            count == receipts.len(),
+            "the baseline revm loops executed an unexpected number of transactions: {count}"
+        );
         Ok(time)
     }
 
@@ -132,9 +141,17 @@ impl Bench {
         let result = execute(&self.workload.input(), &state, options)?;
         let whole = seconds(THREAD) - start;
         let kept = result.remote_outcomes_kept;
-        ensure!(kept == count, "{kept} kept");
-        ensure!(result.block.receipts == self.workload.receipts, "the engine differs");
-        let after = state.after.get().context("no system call came after the transactions")?;
+        ensure!(
+            kept == count,
+            "the engine accepted only {kept} of the precomputed execution results"
+        );
+        ensure!(
+            result.block.receipts == self.workload.receipts,
+            "the engine's receipts differ from the expected receipts"
+        );
+        let after = state.after.get().context(
+            "no system call ran after the block's transactions, so the merge cannot be timed",
+        )?;
         Ok((after - start, whole))
     }
 
@@ -213,7 +230,10 @@ fn traced_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result<(
                     let (time, outcomes) =
                         cpu(|| execute_share(&input, state, &all, ExecutionOptions::default()));
                     let (encoding, bytes) = cpu(|| encode_outcomes(&outcomes.unwrap_or_default()));
-                    ensure!(bytes.len() > workload.len(), "the share has no outcomes");
+                    ensure!(
+                        bytes.len() > workload.len(),
+                        "executing a share of the block produced no results"
+                    );
                     encoded.0.push(time + encoding);
                     time
                 },
@@ -224,7 +244,10 @@ fn traced_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result<(
                     let txs = &workload.transactions;
                     let (time, block) =
                         cpu(|| execute_block(&workload.spec, state, header, txs, &[], &[]));
-                    ensure!(block?.receipts == workload.receipts, "the oracle differs");
+                    ensure!(
+                        block?.receipts == workload.receipts,
+                        "the serial executor's receipts differ from the expected receipts"
+                    );
                     time
                 },
             ];
@@ -274,7 +297,10 @@ fn speed_up(
         let outcomes = outcomes.to_vec();
         let (other, result) =
             pool.install(|| bench.engine(outcomes, threads, ClockId::CLOCK_MONOTONIC))?;
-        ensure!(result.block.receipts == bench.workload.receipts, "the engine differs");
+        ensure!(
+            result.block.receipts == bench.workload.receipts,
+            "the engine's receipts differ from the expected receipts"
+        );
         if repetition > 0 {
             plain.0.push(one);
             engine.0.push(other);
@@ -388,7 +414,10 @@ fn outcomes_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result
             // An outcome that is not of the empty block, so that it has a committer, too.
             let (calls, calls_whole) = empty.measure_commit(outcomes[..1].to_vec())?;
             let (read, decoded) = cpu(|| decode_outcomes(&sent));
-            ensure!(decoded?.len() == outcomes.len(), "outcomes were lost on the way");
+            ensure!(
+                decoded?.len() == outcomes.len(),
+                "the number of execution results changed after encoding and decoding"
+            );
             if repetition > 0 {
                 let each = |seconds: f64| seconds * 1e6 / workload.len() as f64;
                 decoding.push(each(read));

@@ -197,7 +197,10 @@ impl World {
             build_block(&self.spec, &self.state, &self.head, &self.attributes(), transactions)?;
         let failed = block.receipts.iter().position(|receipt| !receipt.status.coerce_status());
         ensure!(failed.is_none(), "set-up transaction {failed:?} failed");
-        ensure!(block.included.len() == transactions.len(), "set-up is not wholly included");
+        ensure!(
+            block.included.len() == transactions.len(),
+            "not all setup transactions were included in the block"
+        );
         self.state.apply(&block.diff);
         self.head = block.header.seal_slow();
         Ok(())
@@ -222,7 +225,10 @@ impl World {
         let block = build_block(&self.spec, &self.state, &self.head, &attributes, &transactions)?;
         let failed = block.receipts.iter().position(|receipt| !receipt.status.coerce_status());
         ensure!(failed.is_none(), "{name}: transaction {failed:?} failed");
-        ensure!(block.included.len() == transactions.len(), "{name}: not wholly included");
+        ensure!(
+            block.included.len() == transactions.len(),
+            "{name}: not all transactions were included in the block"
+        );
         Ok(Workload {
             name,
             spec: self.spec,

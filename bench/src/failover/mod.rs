@@ -118,7 +118,7 @@ async fn kill_under_load(
         load.check()?;
         let round = kill_once(cluster, number, args.planned)
             .await
-            .with_context(|| format!("round {number}"))?;
+            .with_context(|| format!("failover round {number} failed"))?;
         format.note(&round);
         rounds.push(round);
     }

@@ -159,14 +159,20 @@ fn build(
         });
         let fitting = fits.count();
         let taken: Vec<_> = candidates.drain(..fitting).collect();
-        ensure!(!taken.is_empty(), "the transactions ran out");
+        ensure!(!taken.is_empty(), "too few transactions were signed to fill the generated chain");
         let built = build_block(&genesis.spec, &state, &parent, &attributes, &taken)?;
-        ensure!(built.included.len() == taken.len(), "a transaction did not fit");
+        ensure!(
+            built.included.len() == taken.len(),
+            "a generated transaction did not fit into its block"
+        );
         trie.update(&built.diff);
         let committed = built.seal(trie.root());
         state.apply(&committed.diff);
         let block = committed.block;
-        ensure!(block.header.base_fee_per_gas < Some(MAX_BASE_FEE), "too many full blocks");
+        ensure!(
+            block.header.base_fee_per_gas < Some(MAX_BASE_FEE),
+            "too many full blocks raised the base fee to the limit of the generated transactions"
+        );
         state.block_hashes.insert(block.number(), block.hash());
         parent = block.header.clone();
         bytes.extend(block.rlp());
@@ -177,7 +183,10 @@ fn build(
             withdrawals: block.withdrawals.clone(),
         });
     }
-    ensure!(parent.difficulty == U256::ZERO, "generated chains are merged");
+    ensure!(
+        parent.difficulty == U256::ZERO,
+        "the generated chain must be post-merge, but its difficulty is not zero"
+    );
     Ok((blocks, bytes))
 }
 

@@ -185,8 +185,13 @@ fn import_once(
     }
     let output = command.stderr(Stdio::inherit()).output()?;
     ensure!(output.status.success(), "the import of {} failed", chain.name);
-    let imported: ImportReport = serde_json::from_slice(&output.stdout).context("its answer")?;
+    let imported: ImportReport = serde_json::from_slice(&output.stdout)
+        .context("cannot parse the output of `blockraft import`")?;
     let expected = chain.blocks.len();
-    ensure!(imported.imported == expected, "{} of {expected} blocks", imported.imported);
+    ensure!(
+        imported.imported == expected,
+        "imported only {} of {expected} blocks",
+        imported.imported
+    );
     Ok(imported.seconds)
 }

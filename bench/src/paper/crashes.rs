@@ -63,8 +63,9 @@ pub(super) async fn measure(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
                     let mut times = [Vec::new(), Vec::new()];
                     for repetition in 1..=plan.repeats {
                         let taken = crash_once(session, shape, count, has_leader).await;
-                        let (during, after) =
-                            taken.with_context(|| format!("{label}, repetition {repetition}"))?;
+                        let (during, after) = taken.with_context(|| {
+                            format!("measurement failed: {label}, repetition {repetition}")
+                        })?;
                         times[0].push(during);
                         times[1].push(after.block_ms);
                         later.push(after);
@@ -107,7 +108,7 @@ async fn crash_once(
             return Ok((during, after));
         }
     }
-    bail!("every block was complete before the kill: raise --transactions")
+    bail!("every block was complete before the members were killed: raise --transactions")
 }
 
 async fn next_block(session: &mut Session, shape: Shape) -> anyhow::Result<Sample> {

@@ -56,7 +56,7 @@ impl Hosts {
         let gas_limit = block.gas_limit.to();
         ensure!(
             leader.pool_pending == 0,
-            "the cluster of --hosts must be idle: its pool is in use"
+            "the cluster of --hosts must be idle: its transaction pool is not empty"
         );
         let ClusterReport { chain_id, block_time_ms } =
             nodes.call("blockraft_clusterReport", json!([])).await?;

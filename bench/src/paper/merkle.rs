@@ -134,7 +134,10 @@ impl Tries {
                     (run(trie, &operations), start.elapsed())
                 });
             let name = VARIANTS[variant];
-            ensure!(root == expected, "{name} gives {root}, and alloy-trie gives {expected}");
+            ensure!(
+                root == expected,
+                "{name} computed the root {root}, but alloy-trie computed {expected}"
+            );
             times[variant] = took.as_secs_f64() * 1e3;
         }
         Ok(times)

@@ -148,7 +148,8 @@ pub(crate) async fn run(args: &PaperArgs, format: Format) -> anyhow::Result<()> 
     if let Some(hosts) = &hosts {
         plan.fit(hosts.gas_limit, !plan.is_size_fixed)?;
     }
-    fs::create_dir_all(&args.out).with_context(|| format!("--out {}", args.out.display()))?;
+    fs::create_dir_all(&args.out)
+        .with_context(|| format!("cannot write to --out {}", args.out.display()))?;
     let figures = measure_until_signal(args, &mut plan, hosts.as_ref(), format).await;
     if let Some(hosts) = &hosts
         && let Err(error) = hosts.resume_mining().await
@@ -233,7 +234,7 @@ impl Plan {
             |name: &Name| args.hosts.is_empty() || !matches!(name, Name::Members | Name::Crashes);
         ensure!(
             args.only.iter().all(is_possible),
-            "the figures members and crashes start and kill members, which --hosts does not allow"
+            "the `members` and `crashes` figures start and kill members, so they cannot be used with --hosts"
         );
         let figures: BTreeSet<_> = match &args.only[..] {
             [] => Name::value_variants().iter().copied().filter(is_possible).collect(),
@@ -242,7 +243,7 @@ impl Plan {
         let members = Vec::from_iter(BTreeSet::from_iter(args.members.iter().copied()));
         ensure!(
             !figures.contains(&Name::Crashes) || members.iter().any(|size| *size >= 3),
-            "the figure crashes needs a cluster of at least 3 in --members"
+            "the `crashes` figure needs a cluster of at least 3 in --members"
         );
         let mut variants = Vec::new();
         for (index, &weight) in args.weight.iter().enumerate() {

@@ -114,8 +114,12 @@ impl Nodes {
             let is_late = Instant::now() >= until;
             match statuses.into_iter().collect::<anyhow::Result<Vec<_>>>() {
                 Ok(statuses) if holds(&statuses) => return Ok(statuses),
-                Ok(statuses) if is_late => bail!("no {what} within {STEP_WITHIN:?}: {statuses:?}"),
-                Err(error) if is_late => return Err(error.context(format!("no {what}"))),
+                Ok(statuses) if is_late => {
+                    bail!("timed out after {STEP_WITHIN:?} waiting for the {what}: {statuses:?}")
+                }
+                Err(error) if is_late => {
+                    return Err(error.context(format!("timed out waiting for the {what}")));
+                }
                 _ => tokio::time::sleep(POLL).await,
             }
         }

@@ -65,7 +65,10 @@ impl Reference {
         let (mut state, mut trie) = (MemoryState::default(), StateTrie::new());
         state.apply(&diff);
         trie.push(&diff)?;
-        ensure!(trie.root() == header.state_root, "the listed state is not that of block {head}");
+        ensure!(
+            trie.root() == header.state_root,
+            "the state downloaded from the node does not match the state root of block {head}"
+        );
         Ok(Self { spec: ChainSpec::new(&config)?, state, trie, head: head.to() })
     }
 
@@ -82,11 +85,13 @@ impl Reference {
         while self.head < head {
             self.head += 1;
             let count = self.check_block(members, &senders).await;
-            counts.push(count.with_context(|| format!("block {}", self.head))?);
+            counts.push(
+                count.with_context(|| format!("verification of block {} failed", self.head))?,
+            );
         }
         ensure!(
             counts.contains(&acknowledged.len()),
-            "{} transactions were acknowledged, and the new blocks hold {counts:?}",
+            "{} transactions were acknowledged, but the new blocks contain {counts:?}",
             acknowledged.len()
         );
         Ok(())
@@ -103,13 +108,14 @@ impl Reference {
         let Block { header, body } = Block::<TxEnvelope>::decode(&mut raw.as_ref())?;
         let with_sender = |tx: TxEnvelope| {
             let sender = senders.get(tx.tx_hash());
-            let sender = *sender.context("it holds a transaction of another client")?;
+            let sender = *sender
+                .context("the block contains a transaction that this benchmark did not send")?;
             anyhow::Ok(Arc::new(Recovered::new_unchecked(tx, sender)))
         };
         let transactions: Vec<Transaction> =
             body.transactions.into_iter().map(with_sender).collect::<Result<_, _>>()?;
         let executed = execute_block(&self.spec, &self.state, &header, &transactions, &[], &[])
-            .context("the serial executor rejects it")?;
+            .context("the serial executor rejected the block")?;
         let failed = executed.receipts.iter().position(|receipt| !receipt.status.coerce_status());
         if let Some(index) = failed {
             anyhow::bail!("transaction {index} failed");
@@ -117,14 +123,19 @@ impl Reference {
         self.state.apply(&executed.diff);
         self.trie.push(&executed.diff)?;
         let (root, got) = (self.trie.root(), header.state_root);
-        ensure!(got == root, "its state root is {got}, and the serial executor's is {root}");
+        ensure!(
+            got == root,
+            "the block's state root is {got}, but the serial executor computed {root}"
+        );
         let encode = |receipt: blockraft_primitives::Receipt| {
             Bytes::from(ReceiptEnvelope::Eip1559(receipt.with_bloom()).encoded_2718())
         };
         let receipts: Vec<Bytes> = executed.receipts.into_iter().map(encode).collect();
         for member in members {
             let compared = compare(member, &header, &receipts).await;
-            compared.with_context(|| format!("member at {}", member.endpoint()))?;
+            compared.with_context(|| {
+                format!("verification of the member at {} failed", member.endpoint())
+            })?;
         }
         Ok(transactions.len())
     }
@@ -134,13 +145,16 @@ impl Reference {
 async fn compare(member: &mut Client, header: &Header, receipts: &[Bytes]) -> anyhow::Result<()> {
     let number = U64::from(header.number);
     let raw: Bytes = member.call("debug_getRawHeader", json!([number])).await?;
-    ensure!(keccak256(raw) == header.hash_slow(), "it has another header");
+    ensure!(keccak256(raw) == header.hash_slow(), "the member has a different block header");
     let got: Vec<Bytes> = member.call("debug_getRawReceipts", json!([number])).await?;
-    ensure!(got == receipts, "its receipts differ from the serial executor's");
+    ensure!(got == receipts, "the member's receipts differ from the serial executor's");
     // A proof begins with the root node of the member's own trie.
     let proof: Proof = member.call("eth_getProof", json!([Address::ZERO, [], number])).await?;
     let root = proof.account_proof.first().map(keccak256);
-    ensure!(root == Some(header.state_root), "its state root differs from the serial executor's");
+    ensure!(
+        root == Some(header.state_root),
+        "the member's state root differs from the serial executor's"
+    );
     Ok(())
 }
 

@@ -193,7 +193,8 @@ impl Lab<'_> {
                 anyhow::Ok((nodes, reference))
             };
             let name = setup.name.clone();
-            let (nodes, reference) = prepared.await.with_context(|| format!("start of {name}"))?;
+            let (nodes, reference) =
+                prepared.await.with_context(|| format!("cannot start {name}"))?;
             session.systems.push(System { name, nodes, reference, quota: conditions.quota });
             port += setup.members.unwrap_or(0);
         }

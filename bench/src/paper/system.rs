@@ -294,7 +294,11 @@ async fn poll<R: DeserializeOwned + Send, T: Send>(
         if let Some(found) = find(result) {
             return Ok(found);
         }
-        ensure!(Instant::now() < until, "{method} at {} lacks the block", client.endpoint());
+        ensure!(
+            Instant::now() < until,
+            "the response to {method} from {} does not include the measured block",
+            client.endpoint()
+        );
         tokio::time::sleep(POLL).await;
     }
 }

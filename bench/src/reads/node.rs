@@ -187,7 +187,7 @@ impl Node {
         let block: Block =
             self.client.call("eth_getBlockByNumber", json!(["latest", false])).await?;
         let mined = block.transactions.len();
-        ensure!(mined == count, "a block has {mined} of {count} transactions");
+        ensure!(mined == count, "the mined block contains {mined} transactions, expected {count}");
         Ok(block)
     }
 
@@ -205,7 +205,7 @@ impl Node {
                 return self.settle(IDLE_TIME).await;
             }
         }
-        bail!("no segment was sealed in {}", self.datadir.display())
+        bail!("the node did not move old blocks into a segment file in {}", self.datadir.display())
     }
 
     pub(super) async fn wait_for_disk(&self) -> anyhow::Result<()> {
@@ -292,7 +292,7 @@ impl Node {
                 return Ok(());
             }
         }
-        bail!("the node does not become idle")
+        bail!("timed out waiting for the node to become idle")
     }
 
     async fn call(&mut self, method: &str, params: Value) -> anyhow::Result<Value> {

@@ -78,7 +78,10 @@ struct Setup {
 
 /// Runs the command. Returns false if a replay or a node differed, or a transaction was lost.
 pub(crate) async fn run(args: &ScaleArgs, format: Format) -> anyhow::Result<bool> {
-    ensure!(args.repeats > 0 && !args.nodes.is_empty(), "nothing to measure");
+    ensure!(
+        args.repeats > 0 && !args.nodes.is_empty(),
+        "--repeats must be at least 1, and --nodes must not be empty"
+    );
     let scenario = Scenario::new("scale", &args.quotas, format)?;
     scenario.run(measure(args, &scenario)).await
 }
@@ -153,7 +156,8 @@ impl<'a> Bench<'a> {
         let endpoints = cluster.endpoints();
         let gateways = if self.args.one_gateway { &endpoints[..1] } else { &endpoints[..] };
         let workload = self.workloads.iter().find(|(kind, _)| *kind == setup.kind);
-        let (_, workload) = workload.context("every workload was signed before")?;
+        let (_, workload) =
+            workload.context("no signed transactions were prepared for this workload")?;
         let options = SendOptions {
             connections: self.args.connections * gateways.len(),
             batch: self.args.batch,

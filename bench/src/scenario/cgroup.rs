@@ -56,7 +56,7 @@ impl Groups {
         let top = root.join(format!("{NAME}{}", std::process::id()));
         fs::create_dir(&top).with_context(|| {
             format!(
-                "cannot make the cgroup {}: quotas need root; give --quota 0 to run without them",
+                "cannot create the cgroup {}: quotas need root; give --quota 0 to run without them",
                 top.display()
             )
         })?;
@@ -73,7 +73,7 @@ impl Groups {
     /// A new group without a limit.
     pub(crate) fn make(&mut self, name: &str) -> anyhow::Result<Group> {
         let path = self.top.join(name);
-        fs::create_dir(&path).with_context(|| format!("cannot make {}", path.display()))?;
+        fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
         self.made.push(path.clone());
         Ok(Group { version: self.version, path })
     }
@@ -150,7 +150,7 @@ fn period_and_quota(percent: Option<u64>) -> (u64, Option<u64>) {
 fn join(group: &Path) -> anyhow::Result<()> {
     let path = group.join("cgroup.procs");
     fs::write(&path, std::process::id().to_string())
-        .with_context(|| format!("cannot enter {}", group.display()))
+        .with_context(|| format!("cannot move the process into cgroup {}", group.display()))
 }
 
 /// A process that was just killed keeps its group busy for a moment.

@@ -66,7 +66,10 @@ impl RunningLoad {
 
     /// Fails if all was sent already.
     pub(crate) fn check(&mut self) -> anyhow::Result<()> {
-        ensure!(self.lanes.try_join_next().is_none(), "the load ended too early");
+        ensure!(
+            self.lanes.try_join_next().is_none(),
+            "the load generator stopped before the scenario finished"
+        );
         Ok(())
     }
 

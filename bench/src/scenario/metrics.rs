@@ -27,9 +27,9 @@ pub(crate) async fn read(endpoint: &Endpoint) -> anyhow::Result<Metrics> {
     };
     tokio::time::timeout(TIMEOUT, ask)
         .await
-        .context("no answer in time")
+        .context("the metrics request timed out")
         .flatten()
-        .with_context(|| format!("metrics of {endpoint}"))
+        .with_context(|| format!("cannot fetch metrics from {endpoint}"))
 }
 
 impl Metrics {

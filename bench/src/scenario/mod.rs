@@ -206,7 +206,7 @@ impl TestCluster {
         cluster.terminate()?;
         drop(cluster);
         replay::replay(&dir.join(format!("node{node}")))
-            .with_context(|| format!("serial replay of node {node} of {}", dir.display()))?;
+            .with_context(|| format!("serial replay of node {node} of {} failed", dir.display()))?;
         match quotas {
             Some(quotas) => groups.iter().try_for_each(|group| quotas.groups.remove(group)),
             None => Ok(()),

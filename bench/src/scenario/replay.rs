@@ -13,7 +13,8 @@ pub(crate) fn replay(datadir: &Path) -> anyhow::Result<u64> {
     let store = Store::open(datadir).with_context(|| datadir.display().to_string())?;
     let genesis = store.genesis();
     // The store's genesis has no accounts.
-    let allocation = read_genesis(datadir)?.context("no genesis")?.state();
+    let allocation =
+        read_genesis(datadir)?.context("the genesis is missing from the data directory")?.state();
     let mut state = MemoryState::default();
     state.apply(&allocation);
     state.block_hashes.insert(0, genesis.hash());
@@ -31,11 +32,11 @@ pub(crate) fn replay(datadir: &Path) -> anyhow::Result<u64> {
             &block.ommers,
             withdrawals,
         )
-        .with_context(|| format!("block {number}"))?;
+        .with_context(|| format!("cannot replay block {number}"))?;
         ensure!(executed.receipts == block.receipts, "block {number}: receipts differ");
         trie.push(&executed.diff)?;
         let (got, expected) = (trie.root(), block.header.state_root);
-        ensure!(got == expected, "block {number}: state root {got} and not {expected}");
+        ensure!(got == expected, "block {number}: state root {got}, expected {expected}");
         state.apply(&executed.diff);
         state.block_hashes.insert(number, block.hash());
     }

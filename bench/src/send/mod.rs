@@ -89,7 +89,10 @@ pub(crate) async fn drive(
     options: &SendOptions,
     pids: &[u32],
 ) -> anyhow::Result<Report> {
-    ensure!(options.connections > 0 && options.batch > 0, "--connections and --batch start at 1");
+    ensure!(
+        options.connections > 0 && options.batch > 0,
+        "--connections and --batch must be at least 1"
+    );
     ensure!(options.tps.is_none_or(|tps| tps > 0.0), "--tps must be above 0");
     let mut node = AnyNode::new(endpoints);
     let client: String = node.client().call("web3_clientVersion", json!([])).await?;

@@ -51,7 +51,7 @@ pub(super) async fn subscribe(endpoint: Endpoint) -> anyhow::Result<Infallible> 
                 let number = head.context("the subscription to newHeads ended; lower --tps if this program cannot keep up")??.number.to::<u64>();
                 ensure!(
                     last.is_none_or(|last| number == last + 1),
-                    "{endpoint} told of block {number} after block {last:?}"
+                    "{endpoint} announced block {number} out of order, after block {last:?}"
                 );
                 last = Some(number);
             }
@@ -82,7 +82,10 @@ pub(super) async fn poll_filters(endpoint: Endpoint) -> anyhow::Result<Infallibl
         let last: Vec<B256> = client.call("eth_getFilterChanges", json!([blocks])).await?;
         seen += last.len() as u64;
         let least = (head - after).to::<u64>();
-        ensure!(seen >= least, "a filter told of {seen} blocks, there were {least} since {before}");
+        ensure!(
+            seen >= least,
+            "a block filter reported {seen} blocks, but at least {least} were produced since block {before}"
+        );
     }
 }
 

@@ -40,7 +40,7 @@ impl ResourceUse {
         let value = |name: &str| -> anyhow::Result<u64> {
             let line = status.lines().find_map(|line| line.strip_prefix(name));
             let word = line.and_then(|line| line.split_whitespace().next());
-            Ok(word.with_context(|| format!("no {name} of process {pid}"))?.parse()?)
+            Ok(word.with_context(|| format!("cannot read {name} of process {pid}"))?.parse()?)
         };
         let files = fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64;
         Ok(Self { memory: value("RssAnon:")? * 1024, caches, files, threads: value("Threads:")? })

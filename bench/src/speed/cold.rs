@@ -76,10 +76,13 @@ impl Bench<'_> {
         let (Some(baseline), Some(tested)) =
             (self.program(Role::Baseline), self.program(Role::Tested))
         else {
-            anyhow::bail!("the cold rows need both programs");
+            anyhow::bail!("the cold-cache benchmarks need both binaries of the comparison");
         };
         let original = self.scenario.dir.join("filled");
-        ensure!(!original.exists(), "it failed for an earlier row");
+        ensure!(
+            !original.exists(),
+            "the data directory is incomplete because filling it failed in an earlier benchmark"
+        );
         let calls = self.args.keys.div_ceil(SLOTS_PER_CALL);
         let signers = accounts::senders(self.args.accounts.into());
         let mut filled = Filled { signers, calls, head: 0, sent: [calls; 2], is_verified: false };
@@ -99,7 +102,11 @@ impl Bench<'_> {
             let copy = self.datadir(program);
             for file in files(&original)? {
                 let target = copy.join(file.strip_prefix(&original)?);
-                fs::create_dir_all(target.parent().context("a file has a folder")?)?;
+                fs::create_dir_all(
+                    target
+                        .parent()
+                        .context("the path of the copied file has no parent directory")?,
+                )?;
                 fs::copy(&file, target)?;
             }
             // The first start may migrate the directory, which is not measured.
@@ -146,7 +153,10 @@ impl Bench<'_> {
         scrub.args(["db", "scrub", "--datadir"]).arg(self.evicted_datadir(program)?);
         let (report, seconds) = run_timed(scrub, &dir.join("scrub.log")).await?;
         let keys = self.filled()?.keys();
-        ensure!(report["slots"].as_u64() >= Some(keys), "the scrub missed slots: {report}");
+        ensure!(
+            report["slots"].as_u64() >= Some(keys),
+            "the scrub did not check all storage slots: {report}"
+        );
         Ok(keys as f64 / seconds)
     }
 
@@ -170,7 +180,7 @@ impl Bench<'_> {
     }
 
     fn filled(&mut self) -> anyhow::Result<&mut Filled> {
-        self.filled.as_mut().context("the data directory is not filled")
+        self.filled.as_mut().context("the data directory has not been filled with test data")
     }
 
     fn datadir(&self, program: &Program) -> PathBuf {

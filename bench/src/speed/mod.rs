@@ -173,7 +173,7 @@ impl Bench<'_> {
             if !cold::can_evict(&self.scenario.dir)? {
                 return Ok(Outcome::Skipped("needs Linux, and TMPDIR on a disk".to_owned()));
             }
-            self.fill().await.context("filling the data directory")?;
+            self.fill().await.context("cannot fill the data directory with test data")?;
         }
         let (name, unit, repeats) = (row.name(), row.unit(), self.args.repeats);
         for repetition in 1..=repeats {

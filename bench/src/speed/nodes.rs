@@ -78,7 +78,9 @@ pub(super) fn genesis() -> Value {
 
 /// Returns the CPU time that the processes have used so far, in microseconds.
 pub(super) fn cpu_us(pids: &[u32]) -> anyhow::Result<f64> {
-    let read = |pid: &u32| precise_cpu_ms(*pid).with_context(|| format!("no CPU time of {pid}"));
+    let read = |pid: &u32| {
+        precise_cpu_ms(*pid).with_context(|| format!("cannot read the CPU time of process {pid}"))
+    };
     Ok(pids.iter().map(read).sum::<anyhow::Result<f64>>()? * 1e3)
 }
 

@@ -55,7 +55,7 @@ impl Bench<'_> {
             latencies.push(start.elapsed().as_secs_f64() * 1e6);
             ensure!(
                 receipt["status"] == "0x1" && receipt["transactionHash"] == json!(tx.hash),
-                "the receipt of {} is {receipt}",
+                "unexpected receipt for transaction {}: {receipt}",
                 tx.hash
             );
         }
@@ -134,7 +134,7 @@ async fn admission_cpu(
 
 async fn admit(client: &mut Client, tx: &SignedTx) -> anyhow::Result<()> {
     let hash: B256 = client.call("eth_sendRawTransaction", json!([tx.raw])).await?;
-    ensure!(hash == tx.hash, "{} was acknowledged as {hash}", tx.hash);
+    ensure!(hash == tx.hash, "transaction {} was acknowledged with the wrong hash {hash}", tx.hash);
     Ok(())
 }
 

@@ -61,7 +61,7 @@ fn build(chain: &mut BenchChain, blocks: u64) -> anyhow::Result<()> {
             chain.store.persist()?;
         }
     }
-    anyhow::ensure!(chain.store.backlog().blocks == 0, "all blocks are on disk");
+    anyhow::ensure!(chain.store.backlog().blocks == 0, "some blocks were not persisted to disk");
     Ok(())
 }
 

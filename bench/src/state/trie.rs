@@ -91,7 +91,10 @@ fn update_accounts(
         let start = seconds(ClockId::CLOCK_THREAD_CPUTIME_ID);
         build(&flat).map(|trie| (trie, seconds(ClockId::CLOCK_THREAD_CPUTIME_ID) - start))
     })?;
-    anyhow::ensure!(trie.root() == full_root, "the built root is not alloy's");
+    anyhow::ensure!(
+        trie.root() == full_root,
+        "the computed state root differs from alloy-trie's root"
+    );
     report.add(
         format!("build {total} accounts from flat state and hash, one core, against HashBuilder"),
         (full / build_seconds, "x"),

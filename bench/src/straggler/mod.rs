@@ -52,8 +52,14 @@ pub(crate) struct StragglerArgs {
 
 /// Runs the command. Returns false if something was lost or a block took too long.
 pub(crate) async fn run(args: &StragglerArgs, format: Format) -> anyhow::Result<bool> {
-    ensure!(args.nodes >= 3, "with fewer than three members a stopped one stops all");
-    ensure!(args.slower >= 1 && args.slower <= args.quota, "a quota is whole percents of a core");
+    ensure!(
+        args.nodes >= 3,
+        "--nodes must be at least 3, so that a majority remains when one member is stopped"
+    );
+    ensure!(
+        args.slower >= 1 && args.slower <= args.quota,
+        "--slower must be between 1 and --quota, so that the slow member keeps at least 1 % of a core"
+    );
     let scenario = Scenario::new("straggler", &args.quotas, format)?;
     scenario.run(measure(args, &scenario)).await
 }
@@ -64,7 +70,7 @@ async fn measure(args: &StragglerArgs, scenario: &Scenario) -> anyhow::Result<St
     let mut nodes = TestCluster::start(&args.quotas, Some(&mut quotas), dir, size).await?;
     let (leader, _) = nodes.cluster.wait_for_leader(SETTLED_WITHIN).await?;
     let straggler = (1..=u64::from(args.nodes)).rev().find(|id| *id != leader);
-    let straggler = straggler.context("there are several members")?;
+    let straggler = straggler.context("the cluster has no follower to slow down")?;
     nodes.limit(Some(args.quota))?;
     quotas.begin_load()?;
     let mut bench = Bench { args, nodes, leader, straggler };
@@ -132,7 +138,11 @@ impl Bench<'_> {
         self.repair(phase)?;
         let sent = sent?;
         let (now, _) = self.nodes.cluster.wait_for_leader(SETTLED_WITHIN).await?;
-        ensure!(now == self.leader, "node {now} leads instead of {}", self.leader);
+        ensure!(
+            now == self.leader,
+            "the leader changed during the measurement: node {now} replaced node {}",
+            self.leader
+        );
         let units = Units::of(&metrics::read(leader).await?).since(&before);
         let head = self.nodes.cluster.highest_head().await;
         self.nodes.cluster.wait_for_member(self.straggler, head, SETTLED_WITHIN).await?;
