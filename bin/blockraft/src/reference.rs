@@ -291,7 +291,7 @@ fn parse_limits(source: &str) -> Vec<Limit> {
             let value = match known.get(name) {
                 Some(&value) if is_size => format_bytes(value),
                 Some(&value) => group_digits(value),
-                None => format!("`{expression}`"),
+                None => panic!("cannot evaluate {name} = {expression}: extend `value_of`"),
             };
             let comment = cell(std::mem::take(&mut comment).trim_end_matches('.'));
             limits.push(Limit {
@@ -305,21 +305,39 @@ fn parse_limits(source: &str) -> Vec<Limit> {
     limits
 }
 
-/// A number as people read it: products and quotients are worked out.
+/// Evaluates an integer expression without parentheses. Returns `None` for an unknown name or operator.
 fn value_of(expression: &str, known: &BTreeMap<String, u64>) -> Option<u64> {
-    let number =
-        |word: &str| word.replace('_', "").parse().ok().or_else(|| known.get(word).copied());
-    let mut words = expression.split_whitespace();
-    let mut value: u64 = number(words.next()?)?;
-    while let (Some(operator), Some(word)) = (words.next(), words.next()) {
-        value = match operator {
-            "*" => value * number(word)?,
-            "/" => value / number(word)?,
-            "<<" => value << number(word)?,
-            _ => return None,
-        };
+    // The last operator of the lowest precedence is applied last.
+    let root = [&[" << "][..], &[" + ", " - "], &[" * ", " / "]].into_iter().find_map(|level| {
+        level.iter().filter_map(|operator| Some((expression.rfind(operator)?, *operator))).max()
+    });
+    let Some((at, operator)) = root else {
+        return expression.replace('_', "").parse().ok().or_else(|| known.get(expression).copied());
+    };
+    let left = value_of(&expression[..at], known)?;
+    let right = value_of(&expression[at + operator.len()..], known)?;
+    Some(match operator.trim() {
+        "+" => left + right,
+        "-" => left - right,
+        "*" => left * right,
+        "/" => left / right,
+        _ => left << right,
+    })
+}
+
+#[test]
+fn limits_are_evaluated_with_operator_precedence() {
+    let known = BTreeMap::from([("FRAME_MAX".to_owned(), 64)]);
+    for (expression, value) in [
+        ("FRAME_MAX - 2 * 4", Some(56)),
+        ("1_000 - 10 - 2 + 1", Some(989)),
+        ("FRAME_MAX / 4 * 2", Some(32)),
+        ("1 << 2 + 1", Some(8)),
+        ("UNKNOWN * 2", None),
+        ("(1 + 2) * 3", None),
+    ] {
+        assert_eq!(value_of(expression, &known), value, "{expression}");
     }
-    Some(value)
 }
 
 /// Bytes in the greatest unit that gives a whole number.
