@@ -1,4 +1,4 @@
-//! CPU time of processes, from `/proc`.
+//! CPU time of processes.
 
 use anyhow::Context;
 use nix::time::ClockId;
@@ -12,6 +12,9 @@ const TICK_MS: u64 = 10;
 /// CPU time that all threads of a process have used so far, user and system, milliseconds. Errors
 /// when there is no such process.
 pub(crate) fn process_cpu_ms(pid: u32) -> anyhow::Result<u64> {
+    if !cfg!(target_os = "linux") {
+        return cpu_ms_from_ps(pid);
+    }
     let path = format!("/proc/{pid}/stat");
     let stat = std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
     cpu_ms(&stat).with_context(|| format!("{path} does not have the format described in proc(5)"))
@@ -36,6 +39,23 @@ fn cpu_ms(stat: &str) -> Option<u64> {
     Some((user_ticks + system_ticks) * TICK_MS)
 }
 
+/// Asks `ps` for the CPU time of a process, on systems without `/proc`.
+fn cpu_ms_from_ps(pid: u32) -> anyhow::Result<u64> {
+    let output =
+        std::process::Command::new("ps").args(["-o", "time=", "-p", &pid.to_string()]).output();
+    parse_ps_time(&String::from_utf8_lossy(&output.context("cannot run ps")?.stdout))
+        .with_context(|| format!("ps reports no CPU time for process {pid}"))
+}
+
+/// Converts `[hours:]minutes:seconds[.fraction]` to milliseconds.
+fn parse_ps_time(text: &str) -> Option<u64> {
+    let seconds = text
+        .trim()
+        .split(':')
+        .try_fold(0.0, |sum, part| Some(sum * 60.0 + part.parse::<f64>().ok()?))?;
+    Some((seconds * 1e3).round() as u64)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -57,5 +77,13 @@ mod tests {
         let expected = before - 5 * TICK_MS..=after + 5 * TICK_MS;
         assert!(expected.contains(&reading), "{reading} ms, expected {expected:?}");
         assert!(process_cpu_ms(u32::MAX).is_err());
+    }
+
+    #[test]
+    fn ps_times_are_converted_to_milliseconds() {
+        assert_eq!(
+            ["  1:02.35\n", "01:00:02", ""].map(parse_ps_time),
+            [Some(62_350), Some(3_602_000), None]
+        );
     }
 }
