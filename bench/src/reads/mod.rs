@@ -77,7 +77,7 @@ pub(crate) async fn run(args: &ReadsArgs, format: Format) -> anyhow::Result<bool
         let mut report = Report::default();
         for size in args.sizes.iter().copied().map(usize::from) {
             let workload =
-                token_transfers(size * (block_count(size) + 4 * SUBSCRIBED_BLOCK_COUNT))?;
+                token_transfers(size * (block_count(size) + 1 + 4 * SUBSCRIBED_BLOCK_COUNT))?;
             for (name, path) in programs {
                 let Some(path) = path else { continue };
                 let run = format!("{name}, blocks of {size}");
@@ -130,6 +130,13 @@ async fn measure(
         }
     }
     if !is_slow {
+        let pooled = batches.next().expect("the workload has a batch for the pool");
+        report.add(
+            "estimateGas, pending, after a send",
+            name,
+            size,
+            node.pending_cost_ms(pooled).await?,
+        );
         let mut next = || batches.by_ref().take(SUBSCRIBED_BLOCK_COUNT).collect::<Vec<_>>();
         let alone = node.block_cost_ms(&next(), &[], 0, false).await?;
         for (kind, params, is_notified) in [

@@ -283,6 +283,22 @@ impl Node {
         Ok(least)
     }
 
+    /// Returns the median CPU time of an estimate at `pending` directly after a send, with these transfers in the pool.
+    pub(super) async fn pending_cost_ms(&mut self, transfers: &[SignedTx]) -> anyhow::Result<f64> {
+        self.fill(transfers).await?;
+        let mut costs = Vec::new();
+        for _ in 0..9 {
+            self.fill(&[]).await?;
+            self.settle(IDLE_TIME / 10).await?;
+            let before = self.cpu_ms()?;
+            self.call("eth_estimateGas", json!([{"from": self.user, "to": RARE}, "pending"]))
+                .await?;
+            costs.push(self.cpu_ms()? - before);
+        }
+        self.mine(transfers.len() + 1 + costs.len()).await?;
+        Ok(median(costs))
+    }
+
     /// Waits until the node has been idle for a period.
     async fn settle(&self, period: Duration) -> anyhow::Result<()> {
         for _ in 0..500 {
