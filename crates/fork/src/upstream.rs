@@ -409,3 +409,68 @@ fn parse_header(line: &str) -> Option<(HeaderName, HeaderValue)> {
     let (name, value) = line.split_once(':')?;
     Some((name.trim().parse().ok()?, value.trim().parse().ok()?))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use blockraft_primitives::limits::UPSTREAM_RESPONSE_BYTES_MAX;
+    use serde_json::json;
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::{TcpListener, TcpStream},
+    };
+
+    async fn provider() -> (TcpListener, Upstream) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
+        let options = UpstreamOptions {
+            uses_proxy: false,
+            backoff: Duration::ZERO,
+            ..UpstreamOptions::default()
+        };
+        (listener, Upstream::new(vec![url], options).unwrap())
+    }
+
+    /// Reads a call without parameters, and responds with a body that declares the given length.
+    async fn respond(mut stream: TcpStream, length: usize, body: &str) {
+        while stream.read_u8().await.unwrap() != b'}' {}
+        let response = format!(
+            "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}"
+        );
+        stream.write_all(response.as_bytes()).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn concurrent_requests_are_limited() {
+        let (listener, upstream) = provider().await;
+        let calls = (0..2 * UPSTREAM_REQUEST_COUNT_MAX)
+            .map(|_| upstream.request::<u8>("eth_chainId", json!([])));
+        let serve = async {
+            for _ in 0..2 {
+                let mut open = Vec::new();
+                for _ in 0..UPSTREAM_REQUEST_COUNT_MAX {
+                    open.push(listener.accept().await.unwrap().0);
+                }
+                assert_eq!(upstream.shared.requests.available_permits(), 0);
+                let body = r#"{"id":0,"result":7}"#;
+                join_all(open.into_iter().map(|stream| respond(stream, body.len(), body))).await;
+            }
+        };
+        let (results, ()) = tokio::join!(join_all(calls), serve);
+        assert!(results.into_iter().all(|result| result.unwrap() == 7));
+    }
+
+    #[tokio::test]
+    async fn an_oversized_response_is_refused_without_a_retry() {
+        let (listener, upstream) = provider().await;
+        let serve = async {
+            respond(listener.accept().await.unwrap().0, UPSTREAM_RESPONSE_BYTES_MAX + 1, "").await;
+            listener.accept().await
+        };
+        let error = tokio::select! {
+            result = upstream.request::<Value>("eth_getLogs", json!([])) => result.unwrap_err(),
+            _ = serve => panic!("the request was retried"),
+        };
+        assert!(error.to_string().contains("256 MiB"), "{error}");
+    }
+}

@@ -68,6 +68,33 @@ def test_a_take_over_needs_every_url_and_the_forwarder(test):
     assert f"the pool of {second.host} was not" in test.run("take-over", "--datadir", node.datadir)
 
 
+def test_a_take_over_copies_the_pool_of_besu(test):
+    upstream = test.dev("--block-time", 0.25)
+    besu = Proxy(test, upstream)
+    node = test.follower(besu.url)
+    until("a block", node.head)
+    stop_blocks(upstream)
+    upstream.call("evm_mine")
+    head = node.reach(upstream)
+    sent = [node.send(sign(ALICE, nonce)) for nonce in range(2)]
+    pool = {"result": [upstream.call("eth_getTransactionByHash", tx_hash) for tx_hash in reversed(sent)]}
+    besu.hook = lambda call: pool if call["method"] == "txpool_besuPendingTransactions" else without("txpool_")(call)
+    test.run("take-over", "--datadir", node.datadir, "--at", upstream.block()["hash"])
+    assert all(int(node.receipt(tx_hash)["blockNumber"], 16) > head for tx_hash in sent)
+
+
+def test_a_take_over_warns_that_the_allowlists_are_not_the_upstreams(test):
+    upstream = test.dev("--block-time", 0.25)
+    test.run("settings", "set", "--senders", ALICE.address, "--datadir", upstream.datadir)
+    node = test.follower(upstream.url)
+    until("a block", node.head)
+    stop_blocks(upstream)
+    upstream.call("evm_mine")
+    node.reach(upstream)
+    output = test.run("take-over", "--datadir", node.datadir, "--at", upstream.block()["hash"])
+    assert "allowlist" in output, output
+
+
 def test_the_operator_repeats_the_settings_that_an_upstream_does_not_serve(test):
     upstream = test.dev()
     proxy = Proxy(test, upstream)

@@ -352,4 +352,21 @@ mod tests {
             format!("Accounts ({keys})\n  ( 0)  1,234,567.5 ETH\n  ( 1)  nothing from the genesis");
         assert_eq!(accounts(&["1234567.5", "0"]), expected);
     }
+
+    #[test]
+    fn engine_api_banner_names_the_endpoint_and_secret_instead_of_a_block_time() {
+        let mut cluster = devnet(1, Distribution::Auto);
+        let blocks =
+            |text: &str| text.lines().find(|line| line.starts_with("Blocks")).unwrap().to_owned();
+        assert!(blocks(&cluster.text()).contains("every"));
+        let (url, secret) = ("http://127.0.0.1:8551", "net/jwtsecret");
+        cluster.banner.nodes[0].engine_api =
+            Some(EngineEndpoint { url: url.to_owned(), jwt_secret: secret.into() });
+        let text = cluster.text();
+        assert!(text.contains(url) && text.contains(secret), "{text}");
+        assert!(
+            blocks(&text).contains("consensus client") && !blocks(&text).contains("every"),
+            "{text}"
+        );
+    }
 }

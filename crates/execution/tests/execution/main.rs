@@ -12,6 +12,7 @@ mod build_tests;
 mod chain;
 mod commit_tests;
 mod contracts;
+mod crypto_tests;
 mod difficulty_tests;
 mod fixtures;
 mod generator;

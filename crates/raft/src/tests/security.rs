@@ -255,3 +255,9 @@ fn a_wrong_opening_is_named() {
         assert!(said.contains(cause), "{said}");
     }
 }
+
+#[test]
+fn a_cluster_mismatch_names_the_settings_to_check() {
+    let text = Rejection::Cluster { got: [1; 32].into(), expected: [2; 32].into() }.to_string();
+    assert!(text.contains("--cluster-name") && text.contains("genesis"), "{text}");
+}

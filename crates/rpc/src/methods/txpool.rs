@@ -116,3 +116,26 @@ fn summary(tx: &Transaction) -> String {
     let to = tx.to().map_or_else(|| "contract creation".to_owned(), |to| to.to_checksum(None));
     format!("{to}: {} wei + {} gas × {} wei", tx.value(), tx.gas_limit(), tx.max_fee_per_gas())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloy_consensus::{SignableTransaction, TxLegacy, transaction::Recovered};
+    use alloy_primitives::Signature;
+    use std::cell::Cell;
+
+    #[test]
+    fn transactions_beyond_the_response_limit_are_not_converted() {
+        let tx = TxLegacy::default().into_signed(Signature::test_signature());
+        let txs = vec![Transaction::new(Recovered::new_unchecked(tx.into(), Address::ZERO)); 50];
+        let content = SenderContent { executable: txs.clone(), queued: txs };
+        let converted = Cell::new(0);
+        let show = |_: &Transaction| {
+            converted.set(converted.get() + 1);
+            "0".repeat(1_000)
+        };
+        let pool = WholePool { content: BTreeMap::from([(Address::ZERO, content)]), show };
+        serde_json::to_writer(&mut [0_u8; 2_500][..], &pool).unwrap_err();
+        assert_eq!(converted.get(), 3);
+    }
+}

@@ -554,4 +554,13 @@ mod tests {
         assert_eq!(smaller, MDBX_MAP_BYTES_MIN);
         assert!(limit(MDBX_MAP_BYTES_MAX) > smaller);
     }
+
+    #[test]
+    fn os_errors_are_reported_with_their_description() {
+        for (errno, description) in [(13, "Permission denied"), (30, "Read-only file system")] {
+            let error =
+                mdbx_error(Path::new("state-00"), "sync", MdbxError::Other(errno)).to_string();
+            assert!(error.contains("state-00") && error.contains(description), "{error}");
+        }
+    }
 }

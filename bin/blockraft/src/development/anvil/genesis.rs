@@ -274,4 +274,27 @@ mod tests {
             assert!(genesis.accounts.get(CREATE2_DEPLOYER).is_some());
         }
     }
+
+    #[test]
+    fn mixed_mining_applies_the_block_time_only_to_empty_blocks() {
+        assert_eq!(genesis_of("{}", &["--block-time", "30"]).options.block_time_ms, 30_000);
+        let mixed = genesis_of("{}", &["--block-time", "30", "--mixed-mining"]).options;
+        assert_eq!((mixed.block_time_ms, mixed.empty_block_time_ms), (0, 30_000));
+    }
+
+    #[test]
+    fn kzg_setup_is_preloaded_on_every_chain_except_anvil() {
+        assert!(blockraft_primitives::ChainRules::default().preloads_trusted_setup);
+        let settings =
+            blockraft_primitives::Settings::new(&genesis_of("{}", &[]), Default::default());
+        assert!(!settings.unwrap().spec().rules().preloads_trusted_setup);
+    }
+
+    #[test]
+    fn code_size_flags_set_or_disable_the_limit() {
+        let limit = |flags: &[&str]| genesis_of("{}", flags).options.code_size_limit;
+        assert_eq!(limit(&[]), None);
+        assert_eq!(limit(&["--code-size-limit", "50000"]), Some(50_000));
+        assert_eq!(limit(&["--disable-code-size-limit"]), Some(u32::MAX.into()));
+    }
 }
