@@ -1,5 +1,6 @@
 //! `blockraft anvil`: its flags, its test methods, tracers in JavaScript, and states that outlive it.
 
+mod defaults;
 mod dialect;
 mod flags;
 mod reads;

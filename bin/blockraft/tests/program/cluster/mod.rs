@@ -13,6 +13,7 @@ pub(crate) mod distributed;
 mod engine_api;
 mod failover;
 mod full_disk;
+mod guidance;
 mod hardfork;
 pub(crate) mod harness;
 mod health;
