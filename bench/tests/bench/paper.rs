@@ -59,7 +59,7 @@ impl Run {
 #[test]
 fn a_run_writes_seven_figures_and_leaves_nothing_behind() {
     let run = Run::new();
-    fs::write(run.dir.path().join("paper.md"), include_str!("../../docs/paper.md")).unwrap();
+    fs::write(run.dir.path().join("paper.md"), include_str!("../../../docs/paper.md")).unwrap();
     let arguments =
         "--workloads voting --repeats 1 --members 1,3 --operations 200 --quota 0 --docs .";
     let output = run.command(arguments).output().unwrap();

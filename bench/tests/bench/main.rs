@@ -1,0 +1,6 @@
+//! `blockraft-bench` as its users run it, with the `blockraft` program beside it.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]
+
+mod paper;
+mod readme;

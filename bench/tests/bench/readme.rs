@@ -1,0 +1,96 @@
+//! The shell blocks of `bench/README.md`, run in their order with smaller sizes and on reserved ports.
+
+use Treatment::{Parse, Run, Skip};
+use blockraft_test_support::{free_ports, run_script, shell_lines};
+use std::{fs, os::unix::fs::symlink, path::Path};
+
+const BENCH: &str = env!("CARGO_BIN_EXE_blockraft-bench");
+
+enum Treatment {
+    /// The command runs, with these additional arguments.
+    Run(&'static str),
+    /// Only the command's arguments are checked, for this reason.
+    Parse(&'static str),
+    /// The command is left out, for this reason.
+    Skip(&'static str),
+}
+
+/// The first row whose prefix matches a command applies. A command without a row fails the test.
+const COMMANDS: &[(&str, Treatment)] = &[
+    ("cargo build ", Skip("needs a build")),
+    ("npm i ", Skip("needs the network")),
+    ("export PATH=", Run("")),
+    ("blockraft dev ", Run("")),
+    ("blockraft devnet ", Run("")),
+    ("until blockraft status ", Run("")),
+    ("kill $!; wait", Run("")),
+    ("blockraft-bench gen ", Run("")),
+    ("blockraft-bench send ", Run("--rpc-url $BLOCKRAFT_RPC")),
+    (
+        "sudo target/release/blockraft-bench scale ",
+        Run("--port $BLOCKRAFT_PORT --quota 0 --count 100 --repeats 1 --dir ."),
+    ),
+    (
+        "blockraft-bench paper --only ",
+        Run("--port $BLOCKRAFT_PORT --quota 0 --workloads wallet --weight 0"),
+    ),
+    ("blockraft-bench paper", Parse("takes minutes; paper.rs runs every figure at a small size")),
+    ("blockraft-bench chaos ", Parse("takes 40 minutes; the stage `load` of CI runs two")),
+    ("blockraft-bench compare-anvil ", Parse("needs anvil from the network")),
+    ("blockraft-bench reads --anvil ", Parse("needs anvil from the network")),
+    ("blockraft-bench speed --baseline ", Parse("needs a build of an earlier release")),
+];
+
+/// Returns the line of the script for a line of the page. `port` replaces port 8545.
+fn adapt(line: &str, port: u16) -> String {
+    let line = line.split(" #").next().unwrap().trim();
+    let row = COMMANDS.iter().find(|(prefix, _)| line.starts_with(prefix));
+    let (_, treatment) = row.unwrap_or_else(|| panic!("add a row to COMMANDS for: {line}"));
+    let command = line.trim_start_matches("sudo ").replace("--count 20000", "--count 1000");
+    let words = command.split_whitespace().map(|word| {
+        if !word.contains("://") {
+            return word.to_owned();
+        }
+        let moved = (0..4).find_map(|offset| {
+            let rest = word.strip_prefix(&format!("http://127.0.0.1:{}", 8544 + offset))?;
+            Some(format!("http://127.0.0.1:{}{rest}", port - 1 + offset))
+        });
+        moved.unwrap_or_else(|| panic!("{word} is not an address of the local devnet"))
+    });
+    match treatment {
+        Run(arguments) => format!("{} {arguments}", words.collect::<Vec<_>>().join(" ")),
+        // clap validates the arguments before it reaches `--help`.
+        Parse(reason) => format!("{command} --help >/dev/null # {reason}"),
+        Skip(reason) => format!("# {command}: {reason}"),
+    }
+}
+
+#[test]
+fn every_shell_command_runs_or_has_a_reason_not_to() {
+    let lines = shell_lines(include_str!("../../README.md"));
+    for (prefix, _) in COMMANDS {
+        assert!(
+            lines.iter().any(|line| line.starts_with(prefix)),
+            "remove the unused row `{prefix}`"
+        );
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let programs = Path::new(BENCH).parent().unwrap();
+    assert!(programs.join("blockraft").is_file(), "build `blockraft` first");
+    fs::create_dir(dir.path().join("target")).unwrap();
+    symlink(programs, dir.path().join("target/release")).unwrap();
+    symlink(concat!(env!("CARGO_MANIFEST_DIR"), "/../genesis"), dir.path().join("genesis"))
+        .unwrap();
+
+    // Raft ports begin 100 above the RPC ports.
+    let cluster_port = free_ports(110);
+    let port = cluster_port + 1;
+    let commands: Vec<_> = lines.iter().map(|line| adapt(line, port)).collect();
+    let script = format!(
+        "export BLOCKRAFT_PORT={port} BLOCKRAFT_CLUSTER_PORT={cluster_port} BLOCKRAFT_RPC=http://127.0.0.1:{port}\n\
+         export BLOCKRAFT_SILENT=true BLOCKRAFT_ALLOW_UNOPTIMISED=1\n{}",
+        commands.join("\n")
+    );
+    let transcript = run_script(&script, dir.path(), BENCH);
+    assert!(dir.path().join("paper-report/index.html").is_file(), "{transcript}");
+}
