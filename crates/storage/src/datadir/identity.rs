@@ -8,11 +8,11 @@ use crate::{Identity, StorageError};
 use alloy_primitives::B256;
 use blockraft_primitives::ClusterGenesis;
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
+use std::{os::unix::fs::MetadataExt, sync::Arc};
 
 /// The number of changed keys that an error names.
 const SHOWN_KEY_COUNT_MAX: usize = 8;
-/// The size up to which a start hashes the accounts of `genesis.json`. Backups and `db` commands always do.
+/// The size up to which every start hashes the accounts of `genesis.json`. Those of a larger file are hashed after it has changed.
 const CHECKED_BYTES_MAX: u64 = 256 << 10;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -30,6 +30,16 @@ struct RecordedRules {
     state_root: B256,
     /// The genesis as JSON text, which preserves numbers of any size.
     genesis: String,
+    /// The version of a large file whose accounts have been verified.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    verified: Option<FileVersion>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct FileVersion {
+    bytes: u64,
+    /// The time of the last modification, in seconds and nanoseconds.
+    modified: (i64, i64),
 }
 
 impl DataDir {
@@ -58,28 +68,42 @@ impl DataDir {
             genesis_hash: genesis.hash(),
             state_root: genesis.header.state_root,
             genesis: String::from_utf8_lossy(&text).lines().map(str::trim).collect(),
+            verified: self.large_genesis_version(),
         };
         self.write_identity_file(&IdentityFile { identity: *identity, rules: Some(rules) })
     }
 
-    /// Checks the accounts of a small genesis file, which a start otherwise skips. Records the rules instead if an earlier release
+    /// Checks the accounts of the genesis file, unless it is large and unchanged. Records the rules instead if an earlier release
     /// has created the directory, or has reset its fork.
     pub(crate) fn check_accounts_or_bind(
         &self,
         rules: &ClusterGenesis,
     ) -> Result<(), StorageError> {
-        let is_small =
-            self.root.join(GENESIS).metadata().is_ok_and(|file| file.len() <= CHECKED_BYTES_MAX);
-        let checked =
-            if is_small { self.read_checked_genesis(rules.hash()).map(drop) } else { Ok(()) };
-        if self.recorded_rules(rules.hash())?.is_some() {
-            return checked;
+        let file = self.read_identity_file()?;
+        let recorded = file.rules.filter(|it| it.genesis_hash == rules.hash());
+        let version = self.large_genesis_version();
+        let is_recorded = recorded.as_ref().is_some_and(|it| it.verified == version);
+        if version.is_some() {
+            if is_recorded {
+                return Ok(());
+            }
+            tracing::info!("verifying the accounts of genesis.json");
         }
-        if let Err(error) = checked {
-            tracing::warn!("backups of this member will fail: {error}");
-            return Ok(());
+        match self.read_checked_genesis(rules.hash()) {
+            Ok(_) if is_recorded => Ok(()),
+            Ok(_) => self.bind(&file.identity, rules),
+            Err(error) if recorded.is_some() => Err(error),
+            Err(error) => {
+                tracing::warn!("backups of this member will fail: {error}");
+                Ok(())
+            }
         }
-        self.bind(&self.read_identity()?, rules)
+    }
+
+    fn large_genesis_version(&self) -> Option<FileVersion> {
+        let file =
+            self.root.join(GENESIS).metadata().ok().filter(|it| it.len() > CHECKED_BYTES_MAX)?;
+        Some(FileVersion { bytes: file.len(), modified: (file.mtime(), file.mtime_nsec()) })
     }
 
     /// Undoes the edits of `config` that leave the rules alone, because the cluster id is a hash of that whole section.

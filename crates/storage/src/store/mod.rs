@@ -75,8 +75,8 @@ pub fn init(
     }
     let built = dir.begin_init()?;
     Database::create(&built.generation(0), genesis, StoreOptions::default())?;
-    built.bind(identity, genesis)?;
     built.write_genesis(genesis)?;
+    built.bind(identity, genesis)?;
     // The genesis must read back unchanged, or the directory could never be opened.
     if built.read_rules(genesis.header.state_root)?.hash() != genesis.hash() {
         return Err(StorageError::corrupt(

@@ -1,9 +1,10 @@
 //! An edit of a directory's `genesis.json` is refused exactly if it changes the rules.
 
 use crate::common::{Chain, IDENTITY, options};
+use blockraft_primitives::ClusterGenesis;
 use blockraft_storage::{Maintenance, Store, init, transfer::backup::save_to_file};
 use serde_json::{Value, json};
-use std::{fs, path::Path};
+use std::{fs, path::Path, time::Duration};
 use tempfile::TempDir;
 
 /// Sets a key, given by its dotted path, and changes the file's formatting.
@@ -87,4 +88,38 @@ fn a_directory_of_an_earlier_release_is_bound_at_its_first_start() {
     edit(dir.path(), "config.homesteadBlock", json!(200));
     let error = Store::open_with(dir.path(), options(8)).unwrap_err().to_string();
     assert!(error.contains("config.homesteadBlock: 200, not 100"), "{error}");
+}
+
+#[test]
+fn the_accounts_of_a_large_file_are_verified_once_after_each_modification() {
+    let account = json!({ "balance": "0x1234", "code": format!("0x{}", "5b".repeat(10_000)) });
+    let alloc: Value = (1..=20).map(|n| (format!("{n:040x}"), account.clone())).collect();
+    let file = json!({ "config": { "chainId": 7 }, "gasLimit": "0x100000", "alloc": alloc });
+    let (genesis, dir) =
+        (ClusterGenesis::from_file(file.to_string().as_bytes()).unwrap(), TempDir::new().unwrap());
+    init(dir.path(), &genesis, &IDENTITY).unwrap();
+    let path = dir.path().join("genesis.json");
+    let (original, created) =
+        (fs::read_to_string(&path).unwrap(), path.metadata().unwrap().modified().unwrap());
+    let edited = original.replacen("0x1234", "0x4321", 1);
+    // An edit that keeps the verified modification time shows that the accounts are not read.
+    for (text, seconds, is_refused) in [
+        (&edited, 0, false),
+        (&edited, 2, true),
+        (&edited, 2, true),
+        (&original, 4, false),
+        (&edited, 4, false),
+    ] {
+        fs::write(&path, text).unwrap();
+        fs::File::open(&path)
+            .unwrap()
+            .set_modified(created + Duration::from_secs(seconds))
+            .unwrap();
+        let error = Store::open_with(dir.path(), options(8)).err().map(|it| it.to_string());
+        assert_eq!(
+            error.map(|it| it.contains("alloc: other accounts")),
+            is_refused.then_some(true),
+            "{seconds}"
+        );
+    }
 }
