@@ -71,8 +71,22 @@ fn every_invariant_holds_for_every_seed() {
     assert!(evicted > count && refused > count / 4 && denied > count / 2);
     assert!(remote > 2 * count);
     assert!(instant.added > count && instant.failed > count / 2);
-    assert!(instant.rejected > count / 25 && instant.overdue > count / 10);
+    assert!(instant.overdue > count / 10);
     assert!(blocks > 10 * count && transactions as u64 > 50 * count && terms > 3 * count);
+}
+
+/// The event is too rare for a count over a fixed set of seeds, so this test runs seeds until it has occurred often enough.
+#[test]
+fn every_invariant_holds_when_instant_blocks_are_rejected() {
+    let mut rejected = 0;
+    // The clients of every seventh seed wait for inclusion, which yields instant blocks.
+    let is_covered = (0..1400).step_by(7).any(|seed| {
+        let outcome = run(seed, &Options::default());
+        check(seed, &outcome);
+        rejected += outcome.summary.instant.rejected;
+        rejected >= 4
+    });
+    assert!(is_covered, "only {rejected} instant blocks were rejected");
 }
 
 /// These seeds fail if the leader refuses a nonce because it is in a proposed block, which then does not join the chain.
