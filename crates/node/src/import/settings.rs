@@ -10,6 +10,7 @@ use blockraft_execution::execute_block;
 use blockraft_primitives::{
     BlockSource, ChainSpec, SealedBlock, Settings, SettingsChange, SettingsRecord, StateError,
 };
+use blockraft_replica::Origin;
 use blockraft_storage::Store;
 use blockraft_validation::check_header;
 use std::ops::RangeInclusive;
@@ -37,17 +38,24 @@ pub(super) fn encode(
         None => is_changed && lacks_paris,
     };
     let is_needed = is_moved || adopted_take_over.is_some() || breaks_genesis_rules(store, blocks)?;
+    let changes = effective_changes(store)?;
     Ok(is_needed.then(|| {
         let source = if settings.is_following() { BlockSource::Unrecorded } else { own.source };
-        let record = SettingsRecord {
-            changes: own.changes.clone(),
-            source,
-            adopted_take_over,
-            ..Default::default()
-        };
+        let record = SettingsRecord { changes, source, adopted_take_over, ..Default::default() };
         let json = serde_json::to_vec(&record).expect("settings are plain data");
         alloy_rlp::encode(vec![Bytes::from_static(TAG), json.into()])
     }))
+}
+
+/// Returns the recorded changes without the installations of contracts that had no effect. Release 0.3.0 recorded them for a
+/// consensus client's payloads too, which install none.
+fn effective_changes(store: &Store) -> Result<Vec<SettingsChange>, ImportError> {
+    let mut changes = store.settings().record().changes.clone();
+    for change in changes.iter_mut().filter(|change| change.install_contracts) {
+        let header = store.header(change.from_block.unwrap_or(0))?;
+        change.install_contracts = header.is_none_or(|header| Origin::of(&header).is_some());
+    }
+    Ok(changes)
 }
 
 /// Returns whether one of the blocks is valid only because of a setting. Other clients cannot read the record, so a setting that
