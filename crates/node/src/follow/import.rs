@@ -12,6 +12,7 @@ use crate::{
 };
 use alloy_eips::BlockNumHash;
 use alloy_primitives::B256;
+use blockraft_api::EngineError;
 use blockraft_fork::ForkError;
 use blockraft_primitives::{
     ClusterOptions, SettingsRecord, SourceChange,
@@ -39,6 +40,8 @@ pub(super) enum ImportFailure {
     Settings(#[source] WriteError),
     #[error("the head was not moved: {0}")]
     Local(String),
+    #[error("its branch forks off too deep: {0}")]
+    TooDeep(String),
 }
 
 impl ImportFailure {
@@ -98,7 +101,13 @@ impl<'a> Importer<'a> {
         let is_new = |hash: &B256| matches!(service.chain.store.number_of(hash), Ok(None));
         let moves = tip.is_some_and(|(number, hash)| number >= order.required && is_new(&hash));
         if moves {
-            self.move_head(branch, tags).await?;
+            let block = BlockNumHash { number: order.parent.number + 1, hash: blocks[0].hash };
+            match self.move_head(branch, tags).await {
+                Err(failure @ ImportFailure::TooDeep(_)) => {
+                    return Ok(FollowOutcome::Invalid { block, rule: failure.to_string() });
+                }
+                moved => moved?,
+            }
         }
         match invalid.or(shortfall) {
             Some(Shortfall::Invalid(block, rule)) => {
@@ -212,7 +221,10 @@ impl<'a> Importer<'a> {
         }
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
         let moved = self.engine.move_head(branch, finality, deadline).await;
-        moved.map_err(|error| ImportFailure::Local(format!("{error:?}")))
+        moved.map_err(|error| match error {
+            EngineError::TooDeepReorg(reason) => ImportFailure::TooDeep(reason),
+            error => ImportFailure::Local(format!("{error:?}")),
+        })
     }
 }
 
