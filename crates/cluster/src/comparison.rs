@@ -24,6 +24,10 @@ pub enum StateRelation {
     Same,
     /// The states come from different entries.
     Differs,
+    /// This member has pulled the other's chain, and has found a wrong state root in it.
+    Invalid,
+    /// The member is merely behind, and a leader that contradicts this one may still bring it up to date.
+    Behind,
     /// The member responds, but the states cannot be compared at present.
     Unknown,
 }
@@ -57,6 +61,13 @@ pub struct ChainReport {
     pub can_unwind: bool,
     /// Whether it keeps a journal. Releases up to 0.3.0 do not, and report the heads of half-applied entries as exact.
     pub has_journal: bool,
+}
+
+impl ChainReport {
+    /// Returns whether the member was at `point`, so that only entries of its log can have unwound that head.
+    pub fn has_passed(&self, point: &ChainPoint) -> bool {
+        self.point_at.is_some_and(|own| own.matches(point))
+    }
 }
 
 /// This member's chain when a response arrives.
@@ -105,6 +116,8 @@ pub struct Comparison {
     /// A leader that differed at this member's index, but is followed by voters that do not contradict this member. A revert has
     /// removed the difference since, or those voters have skipped it by a transfer. Only catching up can show which.
     tolerated: Option<NodeId>,
+    /// The donors of invalid chains, each with the invalid block and this member's log index at the time.
+    refuted: BTreeMap<NodeId, (u64, u64)>,
     mutant: Option<Mutant>,
 }
 
@@ -149,6 +162,11 @@ impl Comparison {
         self.peers.insert(peer, Observation { query, report, relation });
     }
 
+    /// Records that block `number` of a donor's chain has a wrong root. The finding holds while this member stays at `index`.
+    pub fn refute(&mut self, donor: NodeId, number: u64, index: u64) {
+        self.refuted.insert(donor, (number, index));
+    }
+
     /// Drops the relation of a peer that has not responded.
     pub fn forget(&mut self, peer: NodeId) {
         self.peers.remove(&peer);
@@ -163,6 +181,7 @@ impl Comparison {
         now: ChainPoint,
     ) -> Option<Inquiry> {
         self.peers.retain(|id, _| view.members.iter().any(|member| member.id == *id));
+        self.refuted.retain(|_, (_, index)| *index == now.index);
         self.round_ends = [self.round_ends[1], now];
         let differing = self.peers.keys().filter(|id| self.difference(**id).is_some());
         let contradicting: BTreeSet<_> = differing.chain(contradicted_by).copied().collect();
@@ -197,13 +216,25 @@ impl Comparison {
 
     /// Returns the relations on which the quarantine and Raft's votes are based.
     pub fn state_relations(&self) -> BTreeMap<NodeId, StateRelation> {
-        let state = |id, relation| match relation {
+        // The wait is bounded, because a lagging member may be able to catch up only from this one.
+        let awaits_catch_up = self.peers.iter().any(|(id, peer)| {
+            let rounds = self.rivals.get(id).map(|(_, rounds)| *rounds);
+            peer.report.leads
+                && rounds.map_or(self.difference(*id).is_some(), |rounds| {
+                    rounds < OUTLASTING_ROUND_COUNT
+                })
+        });
+        let state = |id, peer: &Observation| match peer.relation {
             _ if self.tolerated == Some(id) => StateRelation::Same,
-            Relation::Same { .. } => StateRelation::Same,
             Relation::Differs { .. } => StateRelation::Differs,
+            _ if self.refuted.contains_key(&id) => StateRelation::Invalid,
+            _ if awaits_catch_up && peer.report.point.index < peer.query.point.index => {
+                StateRelation::Behind
+            }
+            Relation::Same { .. } => StateRelation::Same,
             Relation::Unknown => StateRelation::Unknown,
         };
-        self.peers.iter().map(|(id, peer)| (*id, state(*id, peer.relation))).collect()
+        self.peers.iter().map(|(id, peer)| (*id, state(*id, peer))).collect()
     }
 
     /// Returns whether a majority of the voters has recently had this member's chain. Releases up to 0.3.0 act on it.
@@ -228,8 +259,10 @@ impl Comparison {
     }
 
     fn difference(&self, peer: NodeId) -> Option<u64> {
-        let Relation::Differs { number } = self.peers.get(&peer)?.relation else { return None };
-        Some(number)
+        match self.peers.get(&peer)?.relation {
+            Relation::Differs { number } => Some(number),
+            _ => self.refuted.get(&peer).map(|(number, _)| *number),
+        }
     }
 
     /// Returns whether a majority of the voters has had this member's chain at log index `from` or later.

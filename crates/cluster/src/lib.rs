@@ -3,7 +3,7 @@
 //! **Public API**: a [`Founder`] decides whether a node without a log founds a cluster or joins one, and a [`SoleMember`] whether a
 //! cluster of one yields to another cluster. [`due_change`] and [`classify`] replace members that have lost their log. A
 //! [`Comparison`] relates the other members' chains to the local [`Journal`], a [`Quarantine`] keeps a contradicted member out of
-//! Raft, and an [`Inquiry`] decides whether that member abandons its chain.
+//! Raft, and an [`Inquiry`] decides whether that member abandons its chain. A state transfer verifies the [`disputed_blocks`].
 //!
 //! **Invariants**: a member of a cluster abandons its chain only if a majority of the voters, each asked directly, holds one and the
 //! same other chain. A sole member abandons only a chain that no client has used. A lagging member, a half-applied entry and a state
@@ -12,6 +12,7 @@
 //! **Terms**: a *point* is a member's head at a log index. It is *exact* if no step of the next entry has been applied.
 
 mod comparison;
+mod dispute;
 mod founding;
 mod inquiry;
 mod introduction;
@@ -24,6 +25,7 @@ mod sole_member;
 mod usage;
 
 pub use comparison::{ChainReport, Comparison, LocalChain, Query, StateRelation};
+pub use dispute::disputed_blocks;
 pub use founding::{Founder, FoundingStep, Introductions};
 pub use inquiry::Inquiry;
 pub use introduction::{Introduction, Usage};

@@ -11,6 +11,8 @@ pub enum Mutant {
     HalfAppliedIsExact,
     /// A head that is the same before and after a state transfer is assumed not to have moved in between.
     TransferKeepsHead,
+    /// A state transfer verifies only the root of its head.
+    DisputesIgnored,
     /// A cluster is founded without the initial members that do not respond.
     SilentFoundersIgnored,
 }

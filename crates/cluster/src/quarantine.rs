@@ -39,7 +39,8 @@ pub enum Admission {
     Follow,
     /// Raft sees only the leader's vote, and the message is refused.
     Observe,
-    /// The message is refused unseen, so that the leader's lease expires. A majority has confirmed this member against it.
+    /// The message is refused unseen, so that the leader's lease expires. A majority has confirmed this member against it, or
+    /// its chain is invalid.
     Ignore,
 }
 
@@ -150,7 +151,8 @@ impl Quarantine {
         let committed = log.committed();
         // A deposed leader may lack committed entries, and Raft rejects it by its term.
         if Some(leader.term) >= log.voted_term().max(committed.map(|id| id.term)) {
-            if !self.is_active && self.rival == Some(leader) {
+            let is_invalid = self.relations.get(&leader.node) == Some(&StateRelation::Invalid);
+            if !self.is_active && (is_invalid || self.rival == Some(leader)) {
                 return Admission::Ignore;
             }
             if self.differs(leader.node)
@@ -171,7 +173,7 @@ impl Quarantine {
     pub fn review(&mut self, view: &MembershipView<'_>, responses: &BTreeMap<NodeId, LogMatch>) {
         let verdict = |id| match id == view.id {
             true => Some(true),
-            false => Some(confirms(*responses.get(&id)?, *self.relations.get(&id)?)),
+            false => confirms(*responses.get(&id)?, *self.relations.get(&id)?),
         };
         let other_logs =
             view.voters().filter(|id| responses.get(id) == Some(&LogMatch::Contradicts));
@@ -199,17 +201,20 @@ impl Quarantine {
     }
 
     fn differs(&self, peer: NodeId) -> bool {
-        self.relations.get(&peer) == Some(&StateRelation::Differs)
+        matches!(self.relations.get(&peer), Some(StateRelation::Differs | StateRelation::Invalid))
     }
 }
 
-/// Returns whether a voter is compatible with this member's history.
-fn confirms(log: LogMatch, state: StateRelation) -> bool {
-    match log {
-        LogMatch::Agrees => state != StateRelation::Differs,
+/// Returns whether a voter is compatible with this member's history, or `None` if it counts for neither side.
+fn confirms(log: LogMatch, state: StateRelation) -> Option<bool> {
+    match (log, state) {
+        (LogMatch::Contradicts, _) | (_, StateRelation::Differs | StateRelation::Invalid) => {
+            Some(false)
+        }
+        (_, StateRelation::Behind) => None,
+        (LogMatch::Agrees, _) => Some(true),
         // A state transfer would replace this member's chain, so the voter must have its head.
-        LogMatch::Purged => state == StateRelation::Same,
-        LogMatch::Contradicts => false,
+        (LogMatch::Purged, _) => Some(state == StateRelation::Same),
     }
 }
 

@@ -71,6 +71,7 @@ fn list(all: &[Retired], datadir: &Path) -> (Value, String) {
                 format!("up to block {} ({}): {}", chain.block, chain.block_hash, chain.reason)
             }
             (None, RetiredKind::Backup) => "a backup of replaced blocks or states".to_owned(),
+            (None, RetiredKind::Blocks) => "replaced blocks, for `blockraft import`".to_owned(),
             (None, RetiredKind::Generation) => "unknown: its description is unreadable".to_owned(),
         };
         text +=
@@ -96,6 +97,10 @@ fn save(entry: &Retired, file: &Path) -> anyhow::Result<(Value, String)> {
                 .map_err(|error| explain(error, &entry.path))?;
             (saved.block, saved.bytes, log_error.map(|error| error.to_string()))
         }
+        RetiredKind::Blocks => anyhow::bail!(
+            "it contains blocks but no state. Copy {}, and pass it to `blockraft import` after an export of the preceding blocks",
+            shell_word(&entry.path)
+        ),
         RetiredKind::Backup => {
             let mut copy = PendingFile::create_new(file)?;
             let bytes = io::copy(&mut File::open(&entry.path)?, &mut copy)?;

@@ -1,8 +1,8 @@
 //! Relations between two chains, and the evidence that condemns one.
 
 use super::*;
-use crate::{Member, MemberStatus};
-use StateRelation::{Differs, Same, Unknown};
+use crate::{LogMatch, Member, MemberStatus, Quarantine, disputed_blocks};
+use StateRelation::{Differs, Invalid, Same, Unknown};
 
 /// A member of a chain on which every entry is a block. All chains share the first five blocks.
 #[derive(Clone, Copy, Debug)]
@@ -201,5 +201,54 @@ fn a_member_catches_up_with_a_lasting_leader_whose_followers_do_not_contradict_i
         }
         assert_eq!(comparison.state_relations()[&2], expected);
         assert!(comparison.differing_leader(&view(&members)).is_some(), "it is not ready");
+    }
+}
+
+#[test]
+fn a_lagging_voter_ends_no_quarantine_while_the_leader_can_bring_it_up_to_date() {
+    let (own, rival, members) = (running(b'r', 9), running(b'a', 9), voters());
+    for (claim, third, leads, expected) in [
+        ("it has refused the block too", running(b'r', 9), true, 0),
+        ("it stays behind", running(b'a', 5), true, OUTLASTING_ROUND_COUNT),
+        ("the leader has lost its majority", running(b'a', 5), false, 0),
+    ] {
+        let (mut comparison, mut quarantine) = (Comparison::default(), Quarantine::new(true));
+        let ended_in_round = (0..20).find(|_| {
+            own.probe(&mut comparison, 2, false, |at| ChainReport {
+                leads,
+                ..rival.report(at, false)
+            });
+            own.probe(&mut comparison, 3, false, |at| third.report(at, false));
+            quarantine.set_relations(comparison.state_relations());
+            quarantine.review(&view(&members), &[2, 3].map(|id| (id, LogMatch::Agrees)).into());
+            assert!(!quarantine.contradicted_by().contains(&3), "{claim}");
+            comparison.end_round(&view(&members), quarantine.contradicted_by(), own.point(9));
+            !quarantine.is_active()
+        });
+        assert_eq!(ended_in_round, Some(expected), "{claim}");
+    }
+}
+
+#[test]
+fn a_refuted_donor_is_invalid_until_this_member_advances() {
+    let (own, mut comparison) = (running(b'a', 4), Comparison::default());
+    comparison.refute(2, 6, own.index);
+    for (index, expected) in [(4, Invalid), (5, Same)] {
+        own.probe(&mut comparison, 2, false, |at| running(b'a', 9).report(at, false));
+        comparison.end_round(&view(&voters()), &BTreeSet::new(), own.point(index));
+        assert_eq!(comparison.state_relations()[&2], expected);
+    }
+}
+
+#[test]
+fn a_block_is_disputed_if_a_voter_stops_before_it_and_no_majority_has_it() {
+    for (claim, common, expected) in [
+        ("all have the head", &[(2, 9), (3, 9)][..], None),
+        ("one against one", &[(2, 9), (3, 5)], Some(6)),
+        ("a majority has it", &[(1, 8), (2, 9), (3, 5)], None),
+        ("no voter lacks it", &[(2, 9), (4, 5)], None),
+    ] {
+        let found = disputed_blocks(&view(&voters()), &common.iter().copied().collect(), 9);
+        assert_eq!(found, BTreeSet::from_iter(expected), "{claim}");
     }
 }

@@ -7,8 +7,12 @@ use alloy_primitives::B256;
 use blockraft_cluster::{ChainPoint, ChainReport, Comparison, Inquiry, LocalChain, Query};
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_raft::RaftStatus;
+use blockraft_storage::Store;
 use futures::future::join_all;
 use tokio::time::Instant;
+
+/// Blocks behind the head that are searched for the last common one.
+const SEARCHED_BLOCK_COUNT_MAX: u64 = 100_000;
 
 impl PeerMonitor {
     /// Returns the point that this member reports.
@@ -64,6 +68,24 @@ impl PeerMonitor {
         inquiry.condemns(&self.raft.borrow().view(), &reports.collect()).then_some(inquiry.leader)
     }
 
+    /// Finds the last block of `store` that a peer has too, by binary search. Returns `None` if the peer stops responding.
+    pub(super) async fn last_common_block(&self, peer: NodeId, store: &Store) -> Option<u64> {
+        let (mut low, mut high) = (oldest_compared_block(store), store.head_number());
+        // The lower head is tried first, because it is usually common.
+        let mut number = high;
+        while low < high {
+            let (_, details) =
+                self.probe(peer, Probe { block: Some(number), ..Probe::default() }).await.ok()?;
+            let own = store.header(number).ok().flatten().map(|header| header.hash());
+            match own.is_some() && own == details.block_hash {
+                true => low = number,
+                false => high = details.point.number.clamp(low, number - 1),
+            }
+            number = if details.point.number == high { high } else { high - (high - low) / 2 };
+        }
+        Some(low)
+    }
+
     /// Returns whether a log entry may unwind blocks of this chain.
     pub(super) fn can_unwind(&self) -> bool {
         let store = &self.chain.store;
@@ -72,6 +94,14 @@ impl PeerMonitor {
             || store.settings().is_for_development()
             || store.unwind_count() > 0
     }
+}
+
+/// Returns the block at which the search for a common block ends.
+pub(super) fn oldest_compared_block(store: &Store) -> u64 {
+    store
+        .head_number()
+        .saturating_sub(SEARCHED_BLOCK_COUNT_MAX)
+        .max(store.first_block().unwrap_or(0))
 }
 
 /// Returns the faults that depend on the comparison, each with its text if it applies.

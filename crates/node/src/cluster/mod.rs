@@ -15,6 +15,7 @@ pub(crate) mod monitor;
 pub(crate) mod outvoted;
 mod peer_table;
 pub(crate) mod probe;
+mod pulled;
 pub(crate) mod reconcile;
 mod retirement;
 mod setting_modes;

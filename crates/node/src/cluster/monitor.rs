@@ -249,7 +249,7 @@ impl PeerMonitor {
     }
 
     /// Changes the table, and publishes the exclusions and faults that follow from it before the lock is released.
-    fn update<T>(&self, change: impl FnOnce(&mut PeerTable) -> T) -> T {
+    pub(super) fn update<T>(&self, change: impl FnOnce(&mut PeerTable) -> T) -> T {
         let mut table = self.table();
         let result = change(&mut table);
         self.publish_exclusions(&mut table);

@@ -2,13 +2,13 @@
 //! that chain and joins its cluster again.
 
 use super::{
+    comparison::oldest_compared_block,
     faults::{Fault, Faults},
     monitor::PeerMonitor,
-    probe::Probe,
     retirement,
     split_brain::is_own_chain,
 };
-use crate::{chain::Chain, error::NodeError, peers::Peers};
+use crate::{chain::Chain, error::NodeError};
 use alloy_eips::Encodable2718;
 use alloy_primitives::hex;
 use blockraft_primitives::{NodeId, Transaction, node_number};
@@ -17,13 +17,10 @@ use std::sync::Arc;
 
 /// Bytes of evidence after which no further transaction is saved.
 const EVIDENCE_BYTES_MAX: usize = 64 << 20;
-/// Blocks behind the head that are searched for the last common one.
-const SEARCHED_BLOCK_COUNT_MAX: u64 = 100_000;
 
 /// The task that waits until this member is outvoted.
 pub(crate) struct OutvotedTask {
     pub(crate) chain: Arc<Chain>,
-    pub(crate) peers: Peers,
     pub(crate) monitor: Arc<PeerMonitor>,
     pub(crate) faults: Faults,
 }
@@ -32,7 +29,8 @@ impl OutvotedTask {
     /// Completes with the error that ends the node. A chain that was imported stays, because it may be the only copy.
     pub(crate) async fn run(self) -> NodeError {
         let leader = self.outvoted().await;
-        let from = self.last_common_block(leader).await + 1;
+        let common = self.monitor.last_common_block(leader, &self.chain.store).await;
+        let from = common.unwrap_or_else(|| oldest_compared_block(&self.chain.store)) + 1;
         let chain = self.chain.clone();
         let saved = tokio::task::spawn_blocking(move || save_transactions(&chain, from)).await;
         let evidence = match saved {
@@ -64,28 +62,6 @@ impl OutvotedTask {
                 return rival;
             }
         }
-    }
-
-    /// Finds the last block shared with the leader by binary search. A block for which the leader returns no hash counts as
-    /// different.
-    async fn last_common_block(&self, leader: NodeId) -> u64 {
-        let store = &self.chain.store;
-        let mut high = store.head_number();
-        let mut low = high.saturating_sub(SEARCHED_BLOCK_COUNT_MAX);
-        // Pruned blocks can be neither compared nor saved.
-        low = low.max(store.first_block().unwrap_or(0));
-        while low < high {
-            let middle = high - (high - low) / 2;
-            let response =
-                self.peers.ask(leader, &Probe { block: Some(middle), ..Probe::default() }).await;
-            let theirs = response.ok().and_then(|response| response.details?.block_hash);
-            let own = store.header(middle).ok().flatten().map(|header| header.hash());
-            match theirs.is_some() && theirs == own {
-                true => low = middle,
-                false => high = middle - 1,
-            }
-        }
-        low
     }
 }
 

@@ -1,7 +1,10 @@
 //! The task that pulls the state when the log cannot bring this member up to date: the leader's log does not reach back to it, or
 //! an entry unwinds the chain below its history. See `docs/internals/transfer.md`.
 
-use super::faults::{Fault, Faults};
+use super::{
+    faults::{Fault, Faults},
+    monitor::PeerMonitor,
+};
 use crate::{
     chain::{application::ChainApplication, trie},
     error::NodeError,
@@ -13,21 +16,15 @@ use blockraft_raft::{PulledState, RaftStatus, Spawner, StateTransfer, TransferSt
 use blockraft_storage::{
     StorageError, Store,
     transfer::{
-        Download, DownloadPlan, Part, Progress, Request, Reuse, Source, Staged, Summary,
-        TransferError,
+        Download, DownloadPlan, HeadStatus, Part, Progress, Request, Reuse, Source, Staged,
+        Summary, TransferError,
     },
 };
 use futures::future::{join, join_all};
 use parking_lot::Mutex;
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{
+    runtime::Handle,
     sync::watch,
     time::{Instant, sleep},
 };
@@ -54,8 +51,7 @@ pub(crate) struct TransferTask {
     pub(crate) faults: Faults,
     pub(crate) transport: Transport,
     pub(crate) spawner: Spawner,
-    /// Whether this member has been in quarantine since it started. A quarantine can end without a confirmation of its chain.
-    pub(crate) was_quarantined: Arc<AtomicBool>,
+    pub(crate) monitor: Arc<PeerMonitor>,
 }
 
 /// The state that the attempts of one transfer share.
@@ -111,14 +107,8 @@ impl TransferTask {
     pub(crate) async fn run(self, cluster: watch::Receiver<ClusterStatus>) {
         tokio::select! {
             error = self.receive(cluster) => tracing::error!(%error, "the pulled state cannot be installed"),
-            _ = join(self.release(), self.record_quarantine()) => {}
+            () = self.release() => {}
         }
-    }
-
-    async fn record_quarantine(&self) {
-        let mut raft = self.raft.clone();
-        let is_quarantined = raft.wait_for(|status| status.is_quarantined).await.is_ok();
-        self.was_quarantined.store(is_quarantined, Ordering::Relaxed);
     }
 
     async fn receive(&self, mut cluster: watch::Receiver<ClusterStatus>) -> NodeError {
@@ -296,8 +286,8 @@ impl TransferTask {
 
     /// Pulls and verifies the state, and saves the local history that it would replace. Blocking.
     fn attempt(&self, donors: &[(NodeId, Summary)], run: &Run) -> Result<Staged, NodeError> {
-        let staged = match self.download(donors, run) {
-            Ok(staged) => staged,
+        let (donor, staged) = match self.download(donors, run) {
+            Ok(pulled) => pulled,
             Err(error @ NodeError::Transfer(TransferError::Unavailable(_))) => return Err(error),
             Err(error) if is_disk_full(&error) => return Err(error),
             Err(error) => {
@@ -307,13 +297,12 @@ impl TransferTask {
                 return Err(error);
             }
         };
-        // The log never unwinds the blocks that a production cluster has built.
-        let is_final = blockraft_replica::Origin::is_marked(&self.store().head())
-            && !self.store().settings().is_for_development()
-            && !self.store().settings().is_following();
-        // On other chains a different head usually follows from an unwind, but after a quarantine it may be another chain.
-        let keeps_head = is_final || self.was_quarantined.load(Ordering::Relaxed);
-        let retired = self.store().retire_for(&staged, keeps_head).inspect_err(|error| {
+        let status = match self.application.gap.skipped() {
+            // This member's own log orders the unwind.
+            Some(_) => HeadStatus::Continued,
+            None => self.wait_for(self.monitor.head_status(donor))?,
+        };
+        let retired = self.store().retire_for(&staged, status).inspect_err(|error| {
             let fault = format!(
                 "the transfer would delete old blocks or states, and they cannot be saved: {error}. To give them up, {}",
                 NodeError::REJOIN_HINT
@@ -322,16 +311,20 @@ impl TransferTask {
         });
         if let Some(file) = retired? {
             tracing::warn!(
-                "no member has the blocks or states that follow this member's, so it cannot serve its old ones any more: they \
-                 are saved in {}, which `blockraft snapshot restore` reads",
+                "the pulled chain lacks some of this member's blocks or states: they are saved in {}. Use `blockraft db retired` \
+                 to list or remove such files",
                 file.display()
             );
         }
         Ok(staged)
     }
 
-    /// Pulls the missing parts from one donor, and checks the state root.
-    fn download(&self, donors: &[(NodeId, Summary)], run: &Run) -> Result<Staged, NodeError> {
+    /// Pulls the missing parts from one donor, and checks the state roots. Returns the donor with its state.
+    fn download(
+        &self,
+        donors: &[(NodeId, Summary)],
+        run: &Run,
+    ) -> Result<(NodeId, Staged), NodeError> {
         let (donor, mut download) = self.open(donors, run)?;
         // Removed on success.
         *run.attempts.lock().failures.entry(donor).or_default() += 1;
@@ -355,8 +348,38 @@ impl TransferTask {
             self.report(Some(TransferStatus::Running { percent: 99, seconds_left: None }));
         }
         trie::build_table(staged.store())?;
+        self.check_disputed_blocks(donor, staged.store(), run)?;
         run.attempts.lock().failures.remove(&donor);
-        Ok(staged)
+        Ok((donor, staged))
+    }
+
+    /// Verifies the blocks that a voter may have refused, so that this member does not give an invalid chain a majority.
+    fn check_disputed_blocks(
+        &self,
+        donor: NodeId,
+        pulled: &Store,
+        run: &Run,
+    ) -> Result<(), NodeError> {
+        for number in self.wait_for(self.monitor.disputed_blocks(pulled))? {
+            let checked = trie::check_past_root(pulled, number);
+            if let Err(NodeError::WrongRoot { .. }) = checked {
+                self.monitor.refute(donor, number);
+                run.attempts.lock().refusals.insert(donor, REFUSAL_COUNT_MAX);
+                self.store().discard_download()?;
+                let problem =
+                    format!("block {number} of node {} has a wrong state root", node_number(donor));
+                return Err(TransferError::Unavailable(problem).into());
+            }
+            checked?;
+        }
+        Ok(())
+    }
+
+    /// Blocks a worker thread on a future. Fails once the node is stopping.
+    fn wait_for<T>(&self, future: impl Future<Output = T>) -> Result<T, TransferError> {
+        Handle::current()
+            .block_on(self.spawner.stop.run_until_cancelled(future))
+            .ok_or_else(stopping)
     }
 
     /// Chooses a donor, and opens the download that it can continue, or a new one.
@@ -434,7 +457,7 @@ impl TransferTask {
     /// Fails once the node is stopping.
     fn proceed(&self) -> Result<(), TransferError> {
         match self.spawner.stop.is_cancelled() {
-            true => Err(TransferError::Unavailable("the node is stopping".to_owned())),
+            true => Err(stopping()),
             false => Ok(()),
         }
     }
@@ -477,6 +500,10 @@ impl TransferTask {
         metrics::gauge!("blockraft_transfer_left_seconds").set(seconds_left.unwrap_or(0) as f64);
         self.transfer.report(status);
     }
+}
+
+fn stopping() -> TransferError {
+    TransferError::Unavailable("the node is stopping".to_owned())
 }
 
 fn is_disk_full(error: &NodeError) -> bool {

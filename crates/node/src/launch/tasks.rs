@@ -181,7 +181,7 @@ impl Launcher<'_> {
             faults: self.faults.clone(),
             transport: self.peers.transport.clone(),
             spawner: self.spawner.clone(),
-            was_quarantined: Default::default(),
+            monitor: self.monitor.clone(),
         };
         self.spawner.spawn_critical("transfer task", task.run(cluster.clone()));
     }
@@ -269,7 +269,6 @@ impl Launcher<'_> {
     fn start_watch_for_other_chains(&self, split: SplitWatcher) -> oneshot::Receiver<NodeError> {
         let outvoted = OutvotedTask {
             chain: self.chain.clone(),
-            peers: self.peers.clone(),
             monitor: self.monitor.clone(),
             faults: self.faults.clone(),
         };

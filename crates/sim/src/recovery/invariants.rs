@@ -83,7 +83,7 @@ impl World {
         })
     }
 
-    fn is_majority(&self, counts: impl Fn(&Machine) -> bool) -> bool {
+    pub(super) fn is_majority(&self, counts: impl Fn(&Machine) -> bool) -> bool {
         2 * self.machines.iter().filter(|machine| counts(machine)).count() > self.machines.len()
     }
 }

@@ -4,6 +4,7 @@
 //! so these runs have invariants of their own (`invariants.rs`).
 
 mod clients;
+mod disputes;
 mod invariants;
 mod machine;
 mod mistakes;
@@ -40,6 +41,8 @@ pub struct RecoverySummary {
     pub half_applied: u64,
     /// Installed state transfers.
     pub transfers: u64,
+    /// State transfers that were refused because of a wrong root below their head.
+    pub refused_transfers: u64,
     /// Whether a bare majority had to elect a leader and commit an entry.
     pub ran_bare_majority: bool,
     /// Whether no majority had one chain at the end, so that the members wait for an operator.

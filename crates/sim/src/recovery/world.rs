@@ -190,11 +190,7 @@ impl World {
             let (now, packets) = due.remove_entry();
             self.env.now = now;
             for (from, to, packet) in packets {
-                let machine = &mut self.machines[node_number(to) as usize];
-                if machine.is_running() && (to == machine.id() || to == node_number(to)) {
-                    machine.receive(from, packet, &mut self.env);
-                    machine.flush(&mut self.env);
-                }
+                self.deliver(from, to, packet)?;
             }
         }
         self.env.now = end;
@@ -202,6 +198,23 @@ impl World {
             self.inject_fault();
         }
         (0..self.machines.len()).try_for_each(|at| self.tick_machine(at))
+    }
+
+    fn deliver(&mut self, from: NodeId, to: NodeId, packet: Packet) -> Result<(), Violation> {
+        let at = node_number(to) as usize;
+        if !self.machines[at].is_running()
+            || (to != self.machines[at].id() && to != node_number(to))
+        {
+            return Ok(());
+        }
+        if let Packet::State { disk, .. } = &packet
+            && !self.verify_pulled(at, from, &disk.ledger)?
+        {
+            return Ok(());
+        }
+        self.machines[at].receive(from, packet, &mut self.env);
+        self.machines[at].flush(&mut self.env);
+        Ok(())
     }
 
     fn tick_machine(&mut self, at: usize) -> Result<(), Violation> {

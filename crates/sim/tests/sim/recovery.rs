@@ -2,7 +2,7 @@
 
 use crate::seeds::number;
 use blockraft_cluster::Mutant;
-use blockraft_sim::{Mistake, RecoverySummary, run_recovery};
+use blockraft_sim::{Mistake, RecoveryOutcome, RecoverySummary, run_recovery};
 
 #[test]
 fn every_invariant_holds_after_every_mistake() {
@@ -53,6 +53,7 @@ fn every_planted_bug_is_found() {
         (Mutant::LeaderOpinionTrusted, 1, "majority_keeps_its_chain"),
         (Mutant::HalfAppliedIsExact, 4, "no_false_alarm"),
         (Mutant::TransferKeepsHead, 4, "no_false_alarm"),
+        (Mutant::DisputesIgnored, 1, "refused_block_is_not_pulled"),
         (Mutant::SilentFoundersIgnored, 0, "one_cluster"),
     ] {
         let finds = |seed: &u64| {
@@ -65,6 +66,14 @@ fn every_planted_bug_is_found() {
         eprintln!("| {mutant:?} | {seed} | {expected} |");
         assert_eq!(run_recovery(seed, None).violation, None, "seed {seed} fails without the bug");
     }
+}
+
+#[test]
+fn a_faulty_leader_is_outvoted_although_a_lagging_member_pulls_its_state() {
+    let mut runs = (1..2000).step_by(5).map(|seed| run_recovery(seed, None));
+    let outcome = runs.find(|it| it.summary.refused_transfers > 0 && it.summary.condemned > 0);
+    let RecoveryOutcome { violation, summary, trace } = outcome.expect("a transfer is refused");
+    assert_eq!((violation, summary.is_undecidable), (None, false), "{}", trace.join("\n"));
 }
 
 #[test]

@@ -41,6 +41,8 @@ pub enum RetiredKind {
     Generation,
     /// A backup file.
     Backup,
+    /// A file of blocks, in the format of an export.
+    Blocks,
 }
 
 /// Describes a chain at the time of its retirement.
@@ -74,7 +76,7 @@ impl Retired {
 
     /// Deletes the entry. An interrupted call can be repeated.
     pub(crate) fn remove(&self) -> Result<(), StorageError> {
-        if self.kind == RetiredKind::Backup {
+        if self.kind != RetiredKind::Generation {
             return remove_file(&self.path);
         }
         let _lock = DirLock::take(&self.path)?;
@@ -105,13 +107,16 @@ impl DataDir {
         Ok(last.map_or(1, |last| last.saturating_add(1)))
     }
 
-    /// Returns the backups by name, followed by the generations from oldest to newest.
+    /// Returns the files by name, followed by the generations from oldest to newest.
     pub(crate) fn retired(&self) -> Result<Vec<Retired>, StorageError> {
         let classify = |path: PathBuf| {
             let name = path.file_name()?.to_str()?.to_owned();
             let kind = match number_after(GENERATION_PREFIX, &path) {
                 Some(_) if Layout::Directory.has_files(&path) => RetiredKind::Generation,
                 None if name.ends_with(".backup") && path.is_file() => RetiredKind::Backup,
+                None if name.starts_with("blocks-") && name.ends_with(".rlp") && path.is_file() => {
+                    RetiredKind::Blocks
+                }
                 _ => return None,
             };
             Some(Retired { name, path, kind })

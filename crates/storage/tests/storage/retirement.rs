@@ -3,7 +3,10 @@
 use crate::common::{Chain, IDENTITY, options, passes_in_own_process};
 use blockraft_storage::{
     LogRecord, Sealing, Staging, StorageError, Store, list_retired, remove_retired,
-    transfer::backup::save_to_file,
+    transfer::{
+        HeadStatus::{Continued, Final},
+        backup::save_to_file,
+    },
 };
 use blockraft_test_support::ForeignFiles;
 use std::{
@@ -115,9 +118,9 @@ fn a_transfer_that_contradicts_a_final_block_leaves_a_backup() {
     let (_, datadir) = fill(own.path(), 3, &[]);
     fill(other.path(), 4, &[]);
     let store = open(&datadir);
-    for (source, is_final, count) in [(&own, true, 0), (&other, false, 0), (&other, true, 1)] {
+    for (source, status, count) in [(&own, Final, 0), (&other, Continued, 0), (&other, Final, 1)] {
         let staged = store.stage_backup(&source.path().join("backup"), &mut |_| {}).unwrap();
-        store.retire_for(&staged, is_final).unwrap();
+        store.retire_for(&staged, status).unwrap();
         assert_eq!(list_retired(&datadir).unwrap().len(), count);
     }
 }

@@ -1,11 +1,12 @@
 //! Downloads that start from the member's own database.
 
 use crate::common::{Chain, options};
+use blockraft_primitives::Development;
 use blockraft_storage::{
-    Sealing, Store, StoreOptions,
-    transfer::{Donor, Part, Request, Reuse, Source, TransferError},
+    RetiredKind, Sealing, Store, StoreOptions, list_retired, remove_retired,
+    transfer::{Donor, HeadStatus, Part, Request, Reuse, Source, TransferError},
 };
-use std::path::PathBuf;
+use std::{fs, path::PathBuf, sync::Arc};
 use tempfile::TempDir;
 
 const SEED: u64 = 41;
@@ -57,7 +58,7 @@ fn transfer(store: &Store, donor: &Store) -> (Reuse, Vec<Request>, Option<PathBu
     let mut download = store.resume_download().unwrap().unwrap();
     let position = download.pull(&mut source, &mut |_| {}).unwrap();
     let staged = download.finish(&position).unwrap();
-    let retired = store.retire_for(&staged, false).unwrap();
+    let retired = store.retire_for(&staged, HeadStatus::Continued).unwrap();
     assert_eq!(store.head(), head, "nothing counts before the switch");
     store.install(staged).unwrap();
     (plan.reuse, source.requests, retired)
@@ -129,7 +130,7 @@ fn an_interrupted_local_copy_leaves_nothing() {
 }
 
 #[test]
-fn a_final_head_is_saved_unless_the_pulled_chain_is_compatible() {
+fn a_head_is_saved_unless_the_pulled_chain_is_compatible() {
     for (common, own_head, is_saved) in
         [(20, 20, false), (20, 25, true), (20, 35, true), (30, 35, true)]
     {
@@ -142,10 +143,42 @@ fn a_final_head_is_saved_unless_the_pulled_chain_is_compatible() {
         // The donor has applied further entries without blocks.
         position.applied.position.as_mut().unwrap().index += 1000;
         let staged = download.finish(&position).unwrap();
+        let blocks = store.retire_for(&staged, HeadStatus::Unverified).unwrap();
+        let replaced =
+            (common + 1..=own_head).flat_map(|number| store.block(number).unwrap().unwrap().rlp());
         assert_eq!(
-            store.retire_for(&staged, true).unwrap().is_some(),
+            blocks.map(|file| fs::read(file).unwrap()),
+            is_saved.then(|| replaced.collect())
+        );
+        assert_eq!(
+            store.retire_for(&staged, HeadStatus::Final).unwrap().is_some(),
             is_saved,
             "{common} {own_head}"
         );
     }
+}
+
+#[test]
+fn unverified_heads_of_a_development_chain_leave_at_most_three_backups() {
+    use RetiredKind::{Backup, Blocks};
+    let (_donor_dir, donor) = store_of(&chain(2, 9, false), options(100));
+    let mut own = chain(2, 3, true);
+    let (dir, store) = store_of(&own, options(100));
+    let mut source = donor.donor();
+    let plan = store.plan_download(&mut source, 0, Reuse::State).unwrap();
+    let mut download = store.begin_planned_download(plan, &|| Ok(())).unwrap();
+    let position = download.pull(&mut source, &mut |_| {}).unwrap();
+    let staged = download.finish(&position).unwrap();
+    for _ in 0..5 {
+        let (mut step, mut development) = (own.extend(), Development::default());
+        development.index = 1;
+        step.development = Some(Arc::new(development));
+        store.apply(step);
+        store.retire_for(&staged, HeadStatus::Unverified).unwrap();
+    }
+    let retired = list_retired(dir.path()).unwrap();
+    let kinds: Vec<_> = retired.iter().map(|it| it.kind).collect();
+    assert_eq!(kinds, [Backup, Backup, Backup, Blocks, Blocks]);
+    retired.iter().for_each(|it| remove_retired(dir.path(), it).unwrap());
+    assert_eq!(list_retired(dir.path()).unwrap(), []);
 }

@@ -14,4 +14,5 @@ mod undo;
 pub(crate) use head::{HeadTrie, TrieUpdate};
 pub(crate) use maintenance::TrieMaintenance;
 pub(crate) use open::{build_table, default_memory_bytes, open};
+pub(crate) use past::check_past_root;
 pub(crate) use undo::values_at;

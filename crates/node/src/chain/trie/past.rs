@@ -9,7 +9,7 @@ use crate::error::NodeError;
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
 use blockraft_primitives::StateError;
-use blockraft_storage::{StaleKeys, TrieStore, TrieTableLock};
+use blockraft_storage::{StaleKeys, Store, TrieStore, TrieTableLock};
 use blockraft_trie::{BuiltSubtrie, MemoryBudget, StateTrie, TrieError};
 use parking_lot::Mutex;
 use rayon::{ThreadPool, prelude::*};
@@ -209,6 +209,15 @@ impl PastTrie {
         self.stale = Some((version, stale.clone()));
         Ok(stale)
     }
+}
+
+/// Verifies the state root of a historical block in a store that is not in use yet.
+pub(crate) fn check_past_root(store: &Store, number: u64) -> Result<(), NodeError> {
+    let block = store.header(number)?.ok_or(StateError::UnknownBlock(number))?;
+    let disk = store.trie();
+    let table = disk.lock();
+    let mut past = PastTrie::new(block.hash(), store.unwind_count());
+    past.open(&disk, &block, table.version(), &Arc::default()).map(drop)
 }
 
 fn lock_table<'a>(

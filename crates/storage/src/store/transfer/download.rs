@@ -3,8 +3,10 @@
 //! A state range is synced before the cursor is advanced past it, and writing a range is idempotent. Diffs are synced before their
 //! blocks, and the chain's last block is the cursor for both. A download can therefore resume after any crash.
 
+mod replaced;
 mod reuse;
 
+pub use replaced::HeadStatus;
 pub use reuse::{DownloadPlan, Reuse};
 
 use super::{

@@ -2,21 +2,17 @@
 //!
 //! The tables are copied locally and the segments are linked. The generation in use stays untouched until the new one is verified.
 
-use super::{Cursor, Download, Staged};
+use super::{Cursor, Download};
 use crate::{
-    StorageError, Store,
+    Store,
     datadir::{self, disk},
     store::{
         compact::{copy_tables, table_bytes},
-        transfer::{
-            BLOCK_HASH_WINDOW, BlockId, Plan, Source, StateCursor, Summary, TransferError,
-            backup::save_to_file,
-        },
+        transfer::{BLOCK_HASH_WINDOW, BlockId, Plan, Source, StateCursor, Summary, TransferError},
     },
     tables::{ALL_SHARD_TABLES, CHAIN_TABLES},
 };
 use blockraft_primitives::{AppliedPosition, limits::LEADER_DISK_BYTES_MIN};
-use std::{fs, path::PathBuf};
 
 /// The part of its own database that a member keeps in a download, from least to most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -98,47 +94,6 @@ impl Store {
         download.save_cursor()?;
         datadir::sync_dir(self.dir().root())?;
         Ok(download)
-    }
-
-    /// Saves this store as a backup if it keeps all blocks or all states, and `staged` lacks some that it has; or if its
-    /// head `is_final`, and `staged` contradicts it or ends below it. Returns the file.
-    pub fn retire_for(
-        &self,
-        staged: &Staged,
-        is_final: bool,
-    ) -> Result<Option<PathBuf>, TransferError> {
-        let next = staged.store();
-        if next.genesis().hash() != self.genesis().hash() {
-            // A reset has discarded this chain.
-            return Ok(None);
-        }
-        let (head, stored) = (self.head(), self.database().chain.blocks.range()?);
-        let first_block = next.database().chain.blocks.range()?.start;
-        let loses_blocks = self.blocks_kept() == u64::MAX && stored.start < first_block;
-        let loses_states =
-            self.history_blocks() == u64::MAX && self.oldest_state() < next.oldest_state();
-        let loses_head = is_final
-            && match head.number > next.head_number() {
-                // The log may have brought this member beyond the pulled position.
-                true => self.applied_index() <= next.applied_index(),
-                false => {
-                    head.number >= first_block
-                        && next.database().hash(head.number)? != Some(head.hash())
-                }
-            };
-        let loses_history = !stored.is_empty() && (loses_blocks || loses_states);
-        if !(loses_head || loses_history) {
-            return Ok(None);
-        }
-        let folder = self.dir().retired_folder();
-        let hash = alloy_primitives::hex::encode(&head.hash()[..4]);
-        let file = folder.join(format!("block-{}-{hash}.backup", head.number));
-        if !file.exists() {
-            fs::create_dir_all(&folder).map_err(|error| StorageError::io(&folder, error))?;
-            datadir::sync_dir(self.dir().root())?;
-            save_to_file(&mut self.donor().for_backup(), &file, &mut |_| {})?;
-        }
-        Ok(Some(file))
     }
 
     /// Bisects for the last block on this disk that the source has too. `None` if either side has pruned it.

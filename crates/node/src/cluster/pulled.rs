@@ -1,0 +1,38 @@
+//! Compares a pulled chain with those of the voters and with this member's, before it is installed.
+
+use super::{monitor::PeerMonitor, probe::Probe};
+use blockraft_cluster::disputed_blocks;
+use blockraft_primitives::{NodeId, node_number};
+use blockraft_storage::{Store, transfer::HeadStatus};
+use futures::future::join_all;
+use std::collections::BTreeSet;
+
+impl PeerMonitor {
+    /// Returns the blocks in the history of `pulled` that a voter may have refused.
+    pub(super) async fn disputed_blocks(&self, pulled: &Store) -> BTreeSet<u64> {
+        let raft = self.raft.borrow().clone();
+        let view = raft.view();
+        let others = view.voters().filter(|id| node_number(*id) != node_number(raft.id));
+        let ask = |id| async move { Some((id, self.last_common_block(id, pulled).await?)) };
+        let common = join_all(others.map(ask)).await.into_iter().flatten().collect();
+        disputed_blocks(&view, &common, pulled.head_number()).split_off(&pulled.oldest_state())
+    }
+
+    /// Stops following and voting for a donor whose block `number` has a wrong root.
+    pub(super) fn refute(&self, donor: NodeId, number: u64) {
+        let index = self.point().index;
+        self.update(|table| table.comparison.refute(donor, number, index));
+    }
+
+    /// Determines whether the log can have unwound this member's head on the way to the state that it has pulled from `donor`.
+    pub(super) async fn head_status(&self, donor: NodeId) -> HeadStatus {
+        if !self.can_unwind() {
+            return HeadStatus::Final;
+        }
+        let point = self.point();
+        match self.probe(donor, Probe::at(&point)).await {
+            Ok((_, details)) if details.report().has_passed(&point) => HeadStatus::Continued,
+            _ => HeadStatus::Unverified,
+        }
+    }
+}

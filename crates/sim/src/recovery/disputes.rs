@@ -1,0 +1,49 @@
+//! The verification of a pulled chain. It stands for the node's probes of the other members, and for its trie of an earlier block.
+
+use super::{invariants::Violation, machine::Machine, world::World};
+use crate::store::Ledger;
+use blockraft_cluster::{Mutant, disputed_blocks};
+use blockraft_primitives::{NodeId, node_number};
+
+impl World {
+    /// Returns whether the machine at index `at` accepts a donor's chain.
+    pub(super) fn verify_pulled(
+        &mut self,
+        at: usize,
+        donor: NodeId,
+        pulled: &Ledger,
+    ) -> Result<bool, Violation> {
+        let wrong = pulled.blocks.iter().find(|block| Some(block.hash()) == self.env.wrong_block);
+        let Some(wrong) = wrong.map(|block| block.number()) else { return Ok(true) };
+        let (receiver, head) = (&self.machines[at], pulled.head().number);
+        let members = receiver.raft.statuses(self.env.now);
+        let view = receiver.raft.view(&members);
+        let responding = self.machines.iter().filter(|it| {
+            it.is_running()
+                && view.voters().any(|id| id == it.id() && id != view.id)
+                && self.env.network.connects(node_number(it.id()), at as u64)
+        });
+        let last_common = |machine: &Machine| {
+            let pairs = machine.chain.ledger.blocks.iter().zip(&pulled.blocks);
+            pairs.take_while(|(own, other)| own.hash() == other.hash()).count() as u64
+        };
+        let common = responding.map(|it| (it.id(), last_common(it))).collect();
+        if disputed_blocks(&view, &common, head).contains(&wrong)
+            && self.env.mutant != Some(Mutant::DisputesIgnored)
+        {
+            let receiver = &mut self.machines[at];
+            receiver.process.comparison.refute(donor, wrong, receiver.chain.index());
+            self.env.note(receiver.id(), format!("refuses pulled block {wrong}"));
+            self.env.summary.refused_transfers += 1;
+            return Ok(false);
+        }
+        let is_refused = wrong < head && common.values().any(|last| last + 1 == wrong);
+        match is_refused && !self.is_majority(|it| last_common(it) >= wrong) {
+            true => Err((
+                "refused_block_is_not_pulled",
+                format!("{} accepts block {wrong}", receiver.raft),
+            )),
+            false => Ok(true),
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! Saves the data that the installation of a download would replace, in the folder `retired/`.
+
+use super::Staged;
+use crate::{
+    PendingFile, RetiredKind, StorageError, Store, datadir,
+    store::transfer::{TransferError, backup::save_to_file},
+};
+use alloy_consensus::{Header, Sealed};
+use blockraft_primitives::limits::RETIRED_GENERATION_COUNT_MAX;
+use std::{fs, io::Write, path::PathBuf};
+
+/// The known reasons why a pulled chain may lack this store's head.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HeadStatus {
+    /// The pulled state continues this store's log, so only an entry of that log can have unwound the head.
+    Continued,
+    /// An entry may have unwound the head, or the pulled chain may be another one.
+    Unverified,
+    /// No entry can have unwound the head.
+    Final,
+}
+
+impl Store {
+    /// Saves the data that `staged` lacks, and returns the file. That data is a head which the log is not known to have unwound, and
+    /// the history of a store that keeps all blocks or all states.
+    pub fn retire_for(
+        &self,
+        staged: &Staged,
+        status: HeadStatus,
+    ) -> Result<Option<PathBuf>, TransferError> {
+        let (next, head) = (staged.store(), self.head());
+        // The reset of a fork replaces the genesis, and discards the history.
+        let is_reset = next.genesis().hash() != self.genesis().hash();
+        let stored = self.database().chain.blocks.range()?;
+        let first_block = next.database().chain.blocks.range()?.start;
+        let loses_blocks = self.blocks_kept() == u64::MAX && stored.start < first_block;
+        let loses_states =
+            self.history_blocks() == u64::MAX && self.oldest_state() < next.oldest_state();
+        if !is_reset && !stored.is_empty() && (loses_blocks || loses_states) {
+            return self.save_backup(&head).map(Some);
+        }
+        let loses_head = if is_reset {
+            head.number > self.genesis().header.number
+        } else if head.number > next.head_number() {
+            // The log may have brought this member beyond the pulled position.
+            self.applied_index() <= next.applied_index()
+        } else {
+            head.number >= first_block && next.database().hash(head.number)? != Some(head.hash())
+        };
+        match status {
+            HeadStatus::Final if loses_head => self.save_backup(&head).map(Some),
+            HeadStatus::Unverified if loses_head => self.save_unverified(&head, next).map(Some),
+            _ => Ok(None),
+        }
+    }
+
+    /// Saves a head that was probably unwound, without letting repeated unwinds fill the disk with backups.
+    fn save_unverified(
+        &self,
+        head: &Sealed<Header>,
+        next: &Self,
+    ) -> Result<PathBuf, TransferError> {
+        let backup_count =
+            self.dir().retired()?.iter().filter(|it| it.kind == RetiredKind::Backup).count();
+        // Blocks alone do not reproduce the effects of test methods.
+        if self.development().index > 0
+            && backup_count < RETIRED_GENERATION_COUNT_MAX
+            && self.check_retirement().is_ok()
+        {
+            match self.save_backup(head) {
+                Ok(file) => return Ok(file),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot back up the replaced chain; saving only its blocks")
+                }
+            }
+        }
+        Ok(self.save_blocks(head, next)?)
+    }
+
+    fn save_backup(&self, head: &Sealed<Header>) -> Result<PathBuf, TransferError> {
+        let file = self.retired_file("block", head, "backup")?;
+        if !file.exists() {
+            save_to_file(&mut self.donor().for_backup(), &file, &mut |_| {})?;
+        }
+        Ok(file)
+    }
+
+    /// Writes the blocks up to `head` that `next` lacks, in the format of an export.
+    fn save_blocks(&self, head: &Sealed<Header>, next: &Self) -> Result<PathBuf, StorageError> {
+        let oldest = self.first_block()?.max(self.genesis().header.number + 1);
+        let mut first = head.number;
+        while first > oldest
+            && self.database().hash(first - 1)? != next.database().hash(first - 1)?
+        {
+            first -= 1;
+        }
+        let path = self.retired_file(&format!("blocks-{first}"), head, "rlp")?;
+        let mut file = PendingFile::create(&path)?;
+        for number in first..=head.number {
+            let missing = || StorageError::corrupt("blocks", format!("block {number} is missing"));
+            let block = self.block(number)?.ok_or_else(missing)?;
+            file.write_all(&block.rlp()).map_err(|error| StorageError::io(&path, error))?;
+        }
+        file.publish()?;
+        Ok(path)
+    }
+
+    /// Creates the folder, and returns the path of a file in it that is named after `head`.
+    fn retired_file(
+        &self,
+        prefix: &str,
+        head: &Sealed<Header>,
+        extension: &str,
+    ) -> Result<PathBuf, StorageError> {
+        let folder = self.dir().retired_folder();
+        fs::create_dir_all(&folder).map_err(|error| StorageError::io(&folder, error))?;
+        datadir::sync_dir(self.dir().root())?;
+        let hash = alloy_primitives::hex::encode(&head.hash()[..4]);
+        Ok(folder.join(format!("{prefix}-{}-{hash}.{extension}", head.number)))
+    }
+}
