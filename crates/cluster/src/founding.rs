@@ -37,26 +37,28 @@ impl Founder {
             return match member.members.get(&leader) {
                 Some(address) => FoundingStep::Join(address.clone()),
                 None => FoundingStep::Wait(format!(
-                    "node {} has one, and no leader",
+                    "node {} belongs to a cluster that has no leader: start its other members",
                     node_number(member.id)
                 )),
             };
         }
         if !self.may_found || !own.founders.contains(&number) {
-            return FoundingStep::Wait("this node waits until a cluster takes it in".to_owned());
+            return FoundingStep::Wait(
+                "waiting to be added to a cluster with `blockraft member add`".to_owned(),
+            );
         }
         for (expected, answer) in answers {
             match answer {
                 Err(_) if self.mutant == Some(Mutant::SilentFoundersIgnored) => {}
                 Err(reason) => {
                     return FoundingStep::Wait(format!(
-                        "a cluster is founded when all members of --members are there, node {expected} is not: {reason}"
+                        "founding a cluster requires all nodes of --members, and node {expected} is not reachable: {reason}"
                     ));
                 }
                 Ok(other) if node_number(other.id) != *expected => {
                     let got = node_number(other.id);
                     return FoundingStep::Wait(format!(
-                        "--members names node {expected}, at its address answers node {got}"
+                        "--members names node {expected}, but node {got} responds at its address: correct --members or --node-id"
                     ));
                 }
                 Ok(other) if other.founders != own.founders => {
@@ -70,12 +72,12 @@ impl Founder {
         }
         if is_heard {
             return FoundingStep::Wait(
-                "this node listens for a cluster that it belonged to".to_owned(),
+                "waiting to be contacted by this node's former cluster, if it had one".to_owned(),
             );
         }
         match own.founders.first() {
             Some(first) if *first != number => {
-                FoundingStep::Wait(format!("node {first} founds the cluster"))
+                FoundingStep::Wait(format!("waiting for node {first} to found the cluster"))
             }
             _ => FoundingStep::Found(
                 answers.values().flatten().map(|other| other.id).chain([own.id]).collect(),
@@ -121,8 +123,8 @@ mod tests {
             plan(&all[number - 1], &answers, true, false)
         };
         assert_eq!(plan_of(1), FoundingStep::Found([1, 2, 3].map(id).into()));
-        assert_eq!(plan_of(2), wait("node 1 founds the cluster"));
-        assert_eq!(plan_of(3), wait("node 1 founds the cluster"));
+        assert_eq!(plan_of(2), wait("waiting for node 1 to found the cluster"));
+        assert_eq!(plan_of(3), wait("waiting for node 1 to found the cluster"));
     }
 
     #[test]
@@ -136,7 +138,7 @@ mod tests {
         check(
             Err("connection refused".to_owned()),
             wait(
-                "a cluster is founded when all members of --members are there, node 3 is not: connection refused",
+                "founding a cluster requires all nodes of --members, and node 3 is not reachable: connection refused",
             ),
         );
         let members = BTreeMap::from([(2, "old:2".to_owned()), (3, "c:1".to_owned())]);
@@ -152,7 +154,9 @@ mod tests {
         );
         check(
             Ok(newcomer(1, &[1, 2, 3])),
-            wait("--members names node 3, at its address answers node 1"),
+            wait(
+                "--members names node 3, but node 1 responds at its address: correct --members or --node-id",
+            ),
         );
     }
 
@@ -161,7 +165,13 @@ mod tests {
         let own = newcomer(1, &[1]);
         let alone = |is_founder, is_heard| plan(&own, &BTreeMap::new(), is_founder, is_heard);
         assert_eq!(alone(true, false), FoundingStep::Found([id(1)].into()));
-        assert_eq!(alone(true, true), wait("this node listens for a cluster that it belonged to"));
-        assert_eq!(alone(false, false), wait("this node waits until a cluster takes it in"));
+        assert_eq!(
+            alone(true, true),
+            wait("waiting to be contacted by this node's former cluster, if it had one")
+        );
+        assert_eq!(
+            alone(false, false),
+            wait("waiting to be added to a cluster with `blockraft member add`")
+        );
     }
 }

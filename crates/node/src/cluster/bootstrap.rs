@@ -162,7 +162,7 @@ impl FoundingTask {
             let reason = match plan {
                 FoundingStep::Found(ids) => match self.found(&ids).await {
                     Ok(()) => {
-                        return tracing::info!(members = ?own.founders, "the cluster is founded");
+                        return tracing::info!(members = ?own.founders, "founded the cluster");
                     }
                     Err(error) => error.to_string(),
                 },
@@ -171,7 +171,7 @@ impl FoundingTask {
                         let advice = not_added(&own, &leader);
                         self.faults.set(Fault::NotMember, advice.clone());
                         advice.unwrap_or_else(|| {
-                            "the cluster has a log: this node waits until it is taken in".to_owned()
+                            "the cluster already exists: waiting for its leader to add this node".to_owned()
                         })
                     }
                     Err(error) => format!("the cluster's leader does not answer: {error}"),

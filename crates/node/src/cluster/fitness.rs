@@ -156,7 +156,7 @@ impl Fitness {
                 Some(impediment) if is_news => {
                     tracing::error!("THIS MEMBER DOES NOT LEAD: {impediment}");
                 }
-                None if is_news => tracing::info!("this member may lead again"),
+                None if is_news => tracing::info!("this member is eligible for leadership again"),
                 _ => {}
             }
             *known = found;
@@ -251,7 +251,7 @@ impl Fitness {
         match self.chain.store.disk_space() {
             Ok(space) => (space.free < needed).then_some(Impediment::Disk { free: space.free }),
             Err(error) => {
-                tracing::warn!(%error, "the space of a disk is not known");
+                tracing::warn!(%error, "cannot determine the free disk space");
                 None
             }
         }

@@ -97,7 +97,9 @@ pub(crate) async fn carry_out(peers: &Peers, command: &Command) -> Reply {
     match peers.at_leader(command, || lead(&peers.raft, command), deadline).await {
         Ok(reply) => reply,
         Err(LeaderError::NoLeader) => Reply::NotLeader,
-        Err(error) => Reply::Refused(format!("{error}: look at the members before you ask again")),
+        Err(error) => {
+            Reply::Refused(format!("{error}: check `blockraft member list` before retrying"))
+        }
     }
 }
 
@@ -118,13 +120,13 @@ async fn lead(raft: &RaftNode, command: &Command) -> Reply {
     match timeout(COMMIT_TIMEOUT, change(raft, command, &status)).await {
         Ok(Ok(())) => {
             if *command != Command::List {
-                tracing::info!(?command, "an operator changed the cluster");
+                tracing::info!(?command, "applied an operator's membership command");
             }
             Reply::Done(Box::new(cluster_status(&raft.status().borrow())))
         }
         Ok(Err(reply)) => reply,
         Err(_) => Reply::Refused(format!(
-            "not committed within {} s, and may still be: look at the members before you ask again",
+            "not committed within {} s, but the change may still take effect: check `blockraft member list` before retrying",
             COMMIT_TIMEOUT.as_secs()
         )),
     }
@@ -189,15 +191,15 @@ fn newest(ids: Vec<&MemberStatus>) -> Option<&MemberStatus> {
 enum Refusal {
     #[error("node {0} is not a member")]
     NotMember(u64),
-    #[error("a node id is 1 or more")]
+    #[error("a node id must be 1 or more")]
     ZeroId,
     #[error("node {0} is a member already")]
     AlreadyMember(u64),
-    #[error("node {0} votes already")]
+    #[error("node {0} is already a voter")]
     AlreadyVoter(u64),
     #[error("node {0} does not answer")]
     Unresponsive(u64),
-    #[error("nobody but node {0} votes")]
+    #[error("node {0} is the only voter: add another voter first")]
     LastVoter(u64),
     #[error("node {0} leads already")]
     AlreadyLeader(u64),
@@ -205,7 +207,7 @@ enum Refusal {
     NotVoter(u64),
     #[error("{address} is node {owner}'s address")]
     AddressInUse { address: String, owner: u64 },
-    #[error("node {id} still lacks {lag} log entries: ask again when it has them")]
+    #[error("node {id} still lacks {lag} log entries: retry when it has caught up")]
     Lagging { id: u64, lag: u64 },
     #[error(
         "of the {count} voters left only {answering} would answer: the cluster could not write"
@@ -341,14 +343,14 @@ mod tests {
     #[test]
     fn what_it_cannot_bear_is_refused_with_a_reason() {
         for (command, reason) in [
-            (add(0, "new:1"), "a node id is 1 or more"),
+            (add(0, "new:1"), "a node id must be 1 or more"),
             (add(4, "new:1"), "node 4 is a member already"),
             (add(5, "r2:1"), "r2:1 is node 2's address"),
             (Command::Promote { id: 5 }, "node 5 is not a member"),
-            (Command::Promote { id: 2 }, "node 2 votes already"),
+            (Command::Promote { id: 2 }, "node 2 is already a voter"),
             (
                 Command::Promote { id: 4 },
-                "node 4 still lacks 5000 log entries: ask again when it has them",
+                "node 4 still lacks 5000 log entries: retry when it has caught up",
             ),
             (Command::Remove { id: 5 }, "node 5 is not a member"),
             (

@@ -43,7 +43,7 @@ impl MembershipTask {
             }
             if let Err(error) = self.check_members(&status).await {
                 // Leadership was lost or the change is in progress; the next check will retry if needed.
-                tracing::debug!(%error, "the membership was not changed");
+                tracing::debug!(%error, "membership change failed");
             }
         }
     }
@@ -51,12 +51,15 @@ impl MembershipTask {
     async fn check_members(&mut self, status: &RaftStatus) -> Result<(), MembershipChangeError> {
         match due_change(&status.view()) {
             Some(DueChange::Completion) => {
-                tracing::info!("a change of the membership was cut off: it is completed");
+                tracing::info!("completing an interrupted membership change");
                 return committed(self.raft.complete_change()).await;
             }
             Some(DueChange::Return { id, instead_of }) => {
                 committed(self.raft.promote(id, instead_of)).await?;
-                tracing::info!(node = node_number(id), "it has the log again, and votes");
+                tracing::info!(
+                    node = node_number(id),
+                    "member has caught up and is promoted to voter"
+                );
                 return Ok(());
             }
             None => {}
@@ -83,7 +86,11 @@ impl MembershipTask {
         } else if is_at(&expected.raft_addr).await {
             committed(self.raft.move_member(member.id, expected.clone())).await?;
             let address = &expected.raft_addr;
-            tracing::info!(node = node_number(member.id), address, "it has moved");
+            tracing::info!(
+                node = node_number(member.id),
+                address,
+                "updating the address of a member that has moved"
+            );
         }
         Ok(())
     }
@@ -115,7 +122,10 @@ impl MembershipTask {
                     committed(self.raft.add_learner(found.id, place, instead_of)).await?;
                     self.introducer.forget(found.id);
                     self.told.remove(&number);
-                    tracing::info!(node = number, "it has a new log, and gets the cluster's");
+                    tracing::info!(
+                        node = number,
+                        "member has a new log; replicating the cluster's log to it"
+                    );
                     // `status` is stale after this change.
                     return Ok(());
                 }

@@ -226,7 +226,7 @@ impl SettingsService {
                 Reply::Refused(old_release_reason(leader.map_or(0, node_number), "these settings"))
             }
             Err(error) => {
-                Reply::Refused(format!("{error}: look at the settings before you ask again"))
+                Reply::Refused(format!("{error}: check `blockraft settings show` before retrying"))
             }
         }
     }
@@ -305,7 +305,7 @@ impl SettingsService {
             Ok(Ok(reply)) => reply,
             Ok(Err(ProposeError::NotLeader { .. })) => Reply::NotLeader,
             Ok(Err(_)) | Err(_) => Reply::Refused(
-                "not committed yet, and may still be: look at the settings before you ask again"
+                "not committed yet, but the change may still take effect: check `blockraft settings show` before retrying"
                     .to_owned(),
             ),
         }
@@ -370,8 +370,7 @@ impl SettingsService {
                 return Ok(Reply::Done(Box::new(self.settings(members))));
             }
             if store.settings().record().index == after {
-                let reason =
-                    "the chain has moved on meanwhile: look at the settings, and ask again";
+                let reason = "the chain has advanced since the request: check `blockraft settings show` and retry";
                 return Ok(Reply::Refused(reason.to_owned()));
             }
         }
@@ -514,7 +513,7 @@ impl SettingsService {
             waiting: settings.record().changes.iter().filter(waits).cloned().collect(),
             members: members.iter().map(|member| release(member, &forks)).collect(),
             missing_contracts: missing_contracts(&self.chain.store).unwrap_or_else(|error| {
-                tracing::warn!(%error, "the contracts that blocks call could not be looked for");
+                tracing::warn!(%error, "cannot check whether the system contracts are installed");
                 Vec::new()
             }),
         }

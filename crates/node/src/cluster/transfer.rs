@@ -187,7 +187,7 @@ impl TransferTask {
     async fn tidy(&self, work: fn(&Self) -> Result<(), StorageError>) {
         let task = self.clone();
         if let Ok(Err(error)) = self.spawner.tasks.spawn_blocking(move || work(&task)).await {
-            tracing::warn!(%error, "could not remove what a transfer left");
+            tracing::warn!(%error, "cannot remove the leftover files of a state transfer");
         }
     }
 
@@ -235,7 +235,7 @@ impl TransferTask {
                         break;
                     }
                     tracing::info!(
-                        "the leader's log has moved on: the transfer fetches the blocks since"
+                        "the leader's log has advanced past the pulled state; fetching the newer blocks"
                     );
                 }
                 Err(error) => {
@@ -243,7 +243,7 @@ impl TransferTask {
                         let percent = run.meter.lock().percent;
                         self.report_full_disk(percent, &error);
                     }
-                    tracing::warn!(%error, "the transfer is interrupted, and tries again");
+                    tracing::warn!(%error, "the state transfer was interrupted; retrying");
                     sleep(PAUSE).await;
                 }
             }
@@ -343,7 +343,7 @@ impl TransferTask {
         let position = download.pull(&mut source, &mut show)?;
         let staged = download.finish(&position)?;
         let block = staged.store().head().number;
-        tracing::info!(block, "the state has arrived: checking its root");
+        tracing::info!(block, "state downloaded; checking its root");
         if !run.attempts.lock().is_disk_full {
             self.report(Some(TransferStatus::Running { percent: 99, seconds_left: None }));
         }
@@ -430,7 +430,7 @@ impl TransferTask {
             }
         }
         let (_, donor, plan) = best.ok_or_else(no_donor)?;
-        tracing::info!(keeps = ?plan.reuse, "preparing the next database");
+        tracing::info!(keeps = ?plan.reuse, "preparing the next database for the state transfer");
         *run.meter.lock() = Meter::default();
         Ok((donor, self.store().begin_planned_download(plan, &|| self.proceed())?))
     }
@@ -534,7 +534,7 @@ impl Source for Holding<'_> {
     fn fetch(&mut self, request: &Request) -> Result<Part, TransferError> {
         let refuse = |reason: &str| Err(TransferError::Unavailable(reason.to_owned()));
         if !self.task.is_needed() {
-            return refuse("no leader waits for it");
+            return refuse("the transfer is no longer needed");
         }
         let part = self.source.fetch(request)?;
         if let Part::Position(position) = &part {
