@@ -1,0 +1,131 @@
+//! Copies of a chain that a consensus client drives: a following cluster, and an export.
+
+use crate::cluster::{
+    engine_api::authorized,
+    harness::{BLOCKRAFT, Devnet, call, eventually, free_ports, run},
+    replaced_blocks::{head, lead, request, until_same_head},
+    upgrade::release,
+};
+use alloy_primitives::{Address, B256};
+use blockraft_node::JwtSecret;
+use serde_json::{Value, json};
+use std::{fs, path::Path, time::Duration};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+const NO_DRAIN: [(&str, &str); 1] = [("BLOCKRAFT_DRAIN", "0")];
+const GENESIS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../genesis/dev.json");
+
+/// A single node with its consensus client.
+struct DrivenChain {
+    net: Devnet,
+    engine_url: String,
+    secret: JwtSecret,
+    /// The canonical hashes, from the genesis on.
+    hashes: Vec<Value>,
+    timestamp: u64,
+}
+
+impl DrivenChain {
+    async fn start(program: &Path, dir: &Path, genesis: &str) -> Self {
+        let port = free_ports(1).to_string();
+        let net = Devnet::start_program(
+            program,
+            1,
+            dir,
+            &["--authrpc.port", &port, "--genesis", genesis],
+            &NO_DRAIN,
+        );
+        let secret =
+            JwtSecret::from_hex(&fs::read_to_string(dir.join("jwtsecret")).unwrap()).unwrap();
+        let (engine_url, hashes) =
+            (format!("http://127.0.0.1:{port}"), vec![head(&net.nodes[0]).await]);
+        Self { net, engine_url, secret, hashes, timestamp: u32::MAX.into() }
+    }
+
+    /// Replaces the blocks above `parent` with `count` new ones.
+    async fn build(&mut self, parent: usize, count: usize) {
+        let (engine, genesis) =
+            (authorized(&self.engine_url, &self.secret), self.hashes[0].clone());
+        let choose = async |head: &Value, attributes: Value| {
+            let state = json!({ "headBlockHash": head, "safeBlockHash": genesis, "finalizedBlockHash": genesis });
+            call(&engine, "engine_forkchoiceUpdatedV3", vec![state, attributes]).await.unwrap()
+        };
+        self.hashes.truncate(parent + 1);
+        for number in parent..parent + count {
+            self.timestamp += 1;
+            let attributes = json!({
+                "timestamp": format!("{:#x}", self.timestamp), "prevRandao": B256::ZERO, "withdrawals": [],
+                "suggestedFeeRecipient": Address::ZERO, "parentBeaconBlockRoot": B256::ZERO,
+            });
+            let id = choose(&self.hashes[number], attributes).await["payloadId"].take();
+            let mut built = call(&engine, "engine_getPayloadV5", vec![id]).await.unwrap();
+            self.hashes.push(built["executionPayload"]["blockHash"].take());
+            choose(&self.hashes[number + 1], Value::Null).await;
+        }
+        assert_eq!(head(&self.net.nodes[0]).await, self.hashes[parent + count]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_following_cluster_halts_at_a_reorganisation_below_the_history_of_a_majority() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut upstream =
+        DrivenChain::start(Path::new(BLOCKRAFT), &dir.path().join("upstream"), GENESIS).await;
+    upstream.build(0, 12).await;
+    let flags = ["--follow", &upstream.net.nodes[0].url, "--genesis", GENESIS];
+    let mut net = Devnet::start_with(&dir.path().join("net"), &flags, &NO_DRAIN);
+    for node in &mut net.nodes[1..] {
+        node.set("BLOCKRAFT_HISTORY", "4".to_owned());
+        node.replace().await;
+        let is_pruned = async || {
+            upstream.build(upstream.hashes.len() - 1, 1).await;
+            until_same_head(node, &upstream.net.nodes[0]).await;
+            call(&node.client(), "eth_getBalance", vec![json!(Address::ZERO), json!("0x2")])
+                .await
+                .err()
+        };
+        eventually("the member prunes block 2", PATIENCE, is_pruned).await;
+    }
+    lead(&mut net, 1).await;
+    upstream.build(upstream.hashes.len() - 3, 3).await;
+    for node in &net.nodes {
+        until_same_head(node, &upstream.net.nodes[0]).await;
+    }
+
+    let kept = head(net.node(1)).await;
+    upstream.build(2, upstream.hashes.len()).await;
+    for node in &net.nodes {
+        let has_halted = async || {
+            let status = request(node, "blockraft_status", vec![]).await;
+            status["follow"]["fault"].as_str()?.contains("forks off too deep").then_some(())
+        };
+        eventually("the cluster halts", PATIENCE, has_halted).await;
+        assert_eq!(head(node).await, kept);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_export_imports_after_release_0_3_0_has_recorded_a_hardfork() {
+    let Some(program) = release("dfeb786") else { return };
+    let dir = tempfile::tempdir().unwrap();
+    let [genesis, file] =
+        ["genesis.json", "chain.rlp"].map(|name| dir.path().join(name).display().to_string());
+    let mut rules: Value = serde_json::from_slice(&fs::read(GENESIS).unwrap()).unwrap();
+    // The upgrade records the installation of this contract.
+    for (section, key) in
+        [("alloc", "0x000064d678505ad48f8ccb093bc65613800e8282"), ("config", "osakaTime")]
+    {
+        rules[section].as_object_mut().unwrap().remove(key).unwrap();
+    }
+    fs::write(&genesis, rules.to_string()).unwrap();
+    let mut chain = DrivenChain::start(&program, &dir.path().join("net"), &genesis).await;
+    let datadir = chain.net.node(1).datadir.clone();
+    run(&datadir, &["settings", "set", "--hardfork", "osaka"]).unwrap();
+    chain.build(0, 2).await;
+    chain.net.node(1).stop().await;
+    run(&datadir, &["export", "--out", &file]).unwrap();
+    let imported =
+        run(&dir.path().join("copy"), &["import", "--genesis", &genesis, "--chain", &file])
+            .unwrap();
+    assert!(imported.to_string().contains(chain.hashes[2].as_str().unwrap()), "{imported}");
+}
