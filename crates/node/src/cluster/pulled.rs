@@ -15,7 +15,13 @@ impl PeerMonitor {
         let others = view.voters().filter(|id| node_number(*id) != node_number(raft.id));
         let ask = |id| async move { Some((id, self.last_common_block(id, pulled).await?)) };
         let common = join_all(others.map(ask)).await.into_iter().flatten().collect();
-        disputed_blocks(&view, &common, pulled.head_number()).split_off(&pulled.oldest_state())
+        let mut disputed = disputed_blocks(&view, &common, pulled.head_number());
+        // This member already counts towards the majority of a block that it has.
+        disputed.retain(|number| {
+            let hash = pulled.header(*number).ok().flatten().map(|header| header.hash());
+            *number >= pulled.oldest_state() && self.block_hash(*number) != hash
+        });
+        disputed
     }
 
     /// Stops following and voting for a donor whose block `number` has a wrong root.

@@ -27,6 +27,9 @@ impl World {
             let pairs = machine.chain.ledger.blocks.iter().zip(&pulled.blocks);
             pairs.take_while(|(own, other)| own.hash() == other.hash()).count() as u64
         };
+        if last_common(receiver) >= wrong {
+            return Ok(true);
+        }
         let common = responding.map(|it| (it.id(), last_common(it))).collect();
         if disputed_blocks(&view, &common, head).contains(&wrong)
             && self.env.mutant != Some(Mutant::DisputesIgnored)

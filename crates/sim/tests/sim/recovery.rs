@@ -81,6 +81,7 @@ fn rare_recoveries_complete() {
     for (seed, scenario) in [
         (3322, "a member with another log keeps winning elections"),
         (4186, "the only other voter can neither confirm nor refute a quarantined member"),
+        (4191, "a member that already has a disputed block needs another transfer"),
         (7122, "the leader has joined after the quarantine began"),
     ] {
         assert_eq!(run_recovery(seed, None).violation, None, "{scenario}");
