@@ -13,7 +13,8 @@ set -euo pipefail
 
 here="$(cd "$(dirname "$0")" && pwd)"
 root="$(cd "$here/../.." && pwd)"
-binary="$(realpath -m -- "${1:?usage: run.sh PATH-TO-BLOCKRAFT [STEP..]}")"
+binary="${1:?usage: run.sh PATH-TO-BLOCKRAFT [STEP..]}"
+[[ $binary == /* ]] || binary="$PWD/$binary"
 shift
 steps=("$@")
 # bin/blockraft/tests/program/clients.rs names each of these steps, too.
@@ -39,7 +40,7 @@ stop() { # pid
 }
 finish() {
     local pid
-    for pid in "${started[@]}"; do stop "$pid" || true; done
+    for pid in ${started[@]+"${started[@]}"}; do stop "$pid" || true; done
     rm -rf "$work"
 }
 trap finish EXIT
@@ -47,13 +48,14 @@ trap 'exit 130' INT TERM
 
 skipped() { printf 'SKIPPED: %s\n' "$1" | tee -a "${BLOCKRAFT_SKIP_LOG:-/dev/null}" >&2; }
 unavailable() {
-    skipped "the client tests need node, npm, python3 and their package registries: $1"
+    skipped "the client tests need bash 5, GNU tools, node, npm, python3 and their package registries: $1"
     if [ "${CI:-}" = true ]; then
         echo "clients: a skip is a failure in CI" >&2
         exit 1
     fi
     exit 0
 }
+[ "${BASH_VERSINFO[0]}" -ge 5 ] || unavailable "bash is version $BASH_VERSION"
 
 # The live page is tested in Chromium, or what is built from it.
 find_browser() {
@@ -72,7 +74,7 @@ find_browser() {
 # Pinned packages, in a folder named after what pins them.
 install_packages() {
     local tool pins staging
-    for tool in node npm python3; do command -v $tool >/dev/null || unavailable "no $tool"; done
+    for tool in node npm python3 flock sha256sum timeout; do command -v $tool >/dev/null || unavailable "no $tool"; done
     pins="$(cat "$here/package-lock.json" "$here/requirements.txt" | sha256sum | cut -c1-16)"
     packages="${XDG_CACHE_HOME:-$HOME/.cache}/blockraft/clients/$pins"
     mkdir -p "$(dirname "$packages")"

@@ -23,6 +23,6 @@ pub use client::{RpcClient, http_get};
 pub use foreign_files::ForeignFiles;
 pub use pages::{run_script, shell_lines};
 pub use poll::{TIMEOUT, eventually, until};
-pub use ports::free_ports;
+pub use ports::{free_ports, has_loopback_aliases};
 pub use process::{Process, signal, wait_for_pid};
 pub use skip::skip;

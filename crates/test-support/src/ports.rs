@@ -27,6 +27,18 @@ pub fn free_ports(count: u16) -> u16 {
     first
 }
 
+/// Returns whether 127.0.0.2 and 127.0.0.3 can be bound, and reports a skip otherwise. macOS configures only 127.0.0.1.
+pub fn has_loopback_aliases() -> bool {
+    let can_bind = |host: u8| {
+        TcpSocket::new_v4().unwrap().bind((Ipv4Addr::new(127, 0, 0, host), 0).into()).is_ok()
+    };
+    let has_aliases = can_bind(2) && can_bind(3);
+    if !has_aliases {
+        crate::skip("the loopback addresses 127.0.0.2 and 127.0.0.3", None);
+    }
+    has_aliases
+}
+
 fn try_lock(first: u16, count: u16) -> bool {
     // The path ignores `TMPDIR`, which may differ between processes that share the ports.
     static FILE: LazyLock<File> = LazyLock::new(|| {

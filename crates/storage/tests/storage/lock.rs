@@ -19,7 +19,7 @@ fn a_child_that_is_just_being_started_does_not_keep_a_directory_locked() {
         for _ in 0..2 {
             scope.spawn(|| {
                 while !done.load(Ordering::Relaxed) {
-                    Command::new("/bin/true").output().unwrap();
+                    Command::new("true").output().unwrap();
                 }
             });
         }

@@ -2,10 +2,11 @@
 
 use super::{
     full_disk::{Disks, fill},
-    harness::run,
+    harness::{blockraft, run},
     upgrade::release,
 };
 use blockraft_storage::{StorageError, Store};
+use blockraft_test_support::Process;
 use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
 
 /// The commit of 0.3.0, the last release without retired generations.
@@ -70,13 +71,11 @@ fn a_node_refuses_to_start_in_a_retired_generation() {
     let datadir = dir.path().join("data");
     run(&datadir, &["init", "--genesis", GENESIS]).unwrap();
     let retired = Store::open(&datadir).unwrap().retire_chain("test").unwrap();
-    let mut node = Command::new("timeout");
-    node.args(["60", env!("CARGO_BIN_EXE_blockraft"), "node", "--datadir"]).arg(retired);
-    let output =
-        node.args(["--raft-addr", "127.0.0.1:0", "--rpc-addr", "127.0.0.1:0"]).output().unwrap();
-    assert!(
-        String::from_utf8_lossy(&output.stderr).contains("holds a retired generation"),
-        "{output:?}"
-    );
+    let log = dir.path().join("node.log");
+    let mut node = blockraft(&["node", "--raft-addr", "127.0.0.1:0", "--rpc-addr", "127.0.0.1:0"]);
+    node.arg("--datadir").arg(retired).stderr(fs::File::create(&log).unwrap());
+    assert!(!Process::spawn(&mut node).wait_for_exit().success());
+    let errors = fs::read_to_string(log).unwrap();
+    assert!(errors.contains("holds a retired generation"), "{errors}");
     save_and_remove(&datadir);
 }

@@ -5,7 +5,7 @@ use super::{
     harness::{blockraft, call, client, eventually, free_ports},
 };
 use blockraft_node::JwtSecret;
-use blockraft_test_support::Process;
+use blockraft_test_support::{Process, has_loopback_aliases};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::{
@@ -123,6 +123,9 @@ async fn record_requests(url: &str) -> (String, Arc<Mutex<String>>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_flag_is_silently_ignored() {
     use Effect::*;
+    if !has_loopback_aliases() {
+        return;
+    }
     let outer = tempfile::tempdir().unwrap();
     let upstream = Run::start(outer.path(), "dev");
     let (relay, sent) = record_requests(upstream.url()).await;

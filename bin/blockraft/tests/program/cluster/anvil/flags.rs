@@ -2,6 +2,7 @@
 
 use super::{Anvil, STRANGER};
 use crate::cluster::harness::{call, client, quantity};
+use blockraft_test_support::has_loopback_aliases;
 use serde_json::{Value, json};
 use std::{
     io::{BufRead, BufReader, Write},
@@ -11,6 +12,9 @@ use std::{
 
 #[tokio::test(flavor = "multi_thread")]
 async fn under_the_name_anvil_it_serves_every_host_and_a_unix_socket() {
+    if !has_loopback_aliases() {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let (program, socket) = (dir.path().join("anvil"), dir.path().join("ipc"));
     symlink(env!("CARGO_BIN_EXE_blockraft"), &program).unwrap();
@@ -35,6 +39,9 @@ async fn under_the_name_anvil_it_serves_every_host_and_a_unix_socket() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dev_and_devnet_listen_at_another_host() {
+    if !has_loopback_aliases() {
+        return;
+    }
     for command in [&["dev"][..], &["devnet", "--nodes", "1"]] {
         let dir = tempfile::tempdir().unwrap();
         let flags = ["--host", "127.0.0.2", "--datadir", dir.path().to_str().unwrap()];
