@@ -21,7 +21,7 @@ pub(super) fn apply_defaults(args: &mut NodeArgs, datadir: &Path) -> anyhow::Res
     if !genesis.options.development {
         tracing::warn!(
             "--development has no effect: this chain was created without test methods and keeps its rules. For a development \
-             chain, start all members with empty data directories (`docker compose down --volumes`)"
+             chain, back up this one and start all members with empty data directories (`docker compose down --volumes`)"
         );
         return Ok(());
     }

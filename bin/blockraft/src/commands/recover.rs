@@ -68,11 +68,11 @@ fn next(args: &RecoverArgs, is_only_log_lost: bool) -> String {
         Some(name) => format!(
             "This node is now the only member of cluster {name}. Start it without --members and --cluster-name.\n\
              Then add the other members one at a time, and start each with an empty data directory only after\n\
-             adding it: blockraft member add --help"
+             adding it (back up its old directory first): blockraft member add --help"
         ),
         None if args.accept_log_loss => {
             "Start the node to continue from the block on disk. Later transactions are lost.\n\
-             Add replicas again, each with an empty data directory: blockraft member add --help"
+             Add replicas again, each with an empty data directory (back up the old one first): blockraft member add --help"
                 .to_owned()
         }
         None if is_only_log_lost => format!(

@@ -80,7 +80,7 @@ pub enum Rejection {
     /// The other side belongs to another cluster, or has another genesis.
     #[error(
         "the peer is of another cluster (id {got}, here {expected}): members need the same genesis file and the same \
-         --cluster-name, from their first start on; a node that began with another needs an empty data directory. If the file has \
+         --cluster-name, from their first start on; a node that began with another needs an empty data directory (back up its current one first). If the file has \
          gained transitions, a new member needs the original: genesis.json in another member's data directory"
     )]
     Cluster {
