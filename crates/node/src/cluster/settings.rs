@@ -582,7 +582,7 @@ pub(crate) enum WriteError {
          `--free-gas` to keep gas free, or `--free-gas=false` to introduce the base fee"
     )]
     FreeGasUndecided,
-    #[error("the chain or its settings have changed meanwhile")]
+    #[error("the chain or its settings changed while the request was processed")]
     Superseded,
     #[error("the leader has changed, and the outcome is unknown")]
     OutcomeUnknown,

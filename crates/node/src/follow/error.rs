@@ -27,7 +27,7 @@ pub(crate) enum TakeOverFailure {
     Unconfirmed { gap: String, number: u64, hash: B256 },
     #[error("the head is block {number} ({hash}), not {at}")]
     OtherHead { number: u64, hash: B256, at: B256 },
-    #[error("the head of {host} is block {number} ({hash}), not block {} ({}): stop the old chain's block makers, and \
+    #[error("the head of {host} is block {number} ({hash}), not block {} ({}): stop the old chain's block producers, and \
          wait until this cluster and all URLs have its last block",
                         .own.number, .own.hash)]
     UpstreamDiffers { host: String, number: u64, hash: B256, own: BlockNumHash },

@@ -59,12 +59,12 @@ pub fn locate(maintenance: &mut Maintenance, report: &mut ScrubReport) -> Result
             report.damage.extend(found.filter(|damage| !known.contains(&place(damage))));
         }
         Err(error) => {
-            let problem = format!("the state root is wrong; the place cannot be told: {error}");
+            let problem = format!("the state root is wrong; the damage cannot be located: {error}");
             report.damage.push(Damage::of_chain(problem));
         }
     }
     if report.damage.is_empty() {
-        let problem = "the state root is wrong, and so is what the log gives";
+        let problem = "the state root is wrong, and so is the state replayed from the log";
         report.damage.push(Damage::of_chain(problem));
     }
     maintenance.forget_rebuilt()?;
@@ -141,7 +141,7 @@ pub(super) fn repair_with(
     let after = scrub(maintenance, &progress)?;
     if let Some(damage) = after.damage.iter().find(|d| d.shard.is_some_and(|s| shards.contains(&s)))
     {
-        let problem = format!("what was rebuilt is damaged as well: {damage}");
+        let problem = format!("the rebuilt state is damaged as well: {damage}");
         maintenance.forget_rebuilt()?;
         return Err(NodeError::NoSource(problem));
     }

@@ -69,7 +69,7 @@ impl Extent {
 
     fn decode(row: Option<Cow<'_, [u8]>>) -> Result<Self, StorageError> {
         row.map_or(Some(Self::EMPTY), |row| checksum::decode(EXTENT, &row)).ok_or_else(|| {
-            StorageError::corrupt("the extent of the blocks", "it does not match its checksum")
+            StorageError::corrupt("the range of stored blocks", "it does not match its checksum")
         })
     }
 }

@@ -197,7 +197,7 @@ fn read_finality(env: &Env) -> Result<Finality, StorageError> {
         Some((safe, finalized)) if finalized.len() == 32 => {
             Ok(Finality { safe: B256::from_slice(safe), finalized: B256::from_slice(finalized) })
         }
-        _ => Err(StorageError::corrupt("finality", "not two hashes")),
+        _ => Err(StorageError::corrupt("finality", "expected two hashes")),
     }
 }
 

@@ -43,7 +43,9 @@ pub(crate) fn decode_account(bytes: &[u8]) -> Result<FlatAccount<'_>, StorageErr
     let value = match AccountChange::decode(&mut rest) {
         Ok(AccountChange::Set(account)) => Some(account),
         Ok(AccountChange::Deleted) => None,
-        Ok(AccountChange::Unchanged) => return Err(corrupt_error("accounts", "not an account")),
+        Ok(AccountChange::Unchanged) => {
+            return Err(corrupt_error("accounts", "invalid account encoding"));
+        }
         Err(error) => return Err(corrupt_error("accounts", &error.to_string())),
     };
     Ok(FlatRecord { name: Address::from_slice(address), value, history_index: rest })
@@ -63,7 +65,7 @@ pub(crate) fn decode_previous_account(mut bytes: &[u8]) -> Result<Option<Account
     }
     match AccountChange::decode(&mut bytes) {
         Ok(AccountChange::Set(account)) if bytes.is_empty() => Ok(Some(account)),
-        Ok(_) => Err(corrupt_error("reverse_diffs", "not an account")),
+        Ok(_) => Err(corrupt_error("reverse_diffs", "invalid account encoding")),
         Err(error) => Err(corrupt_error("reverse_diffs", &error.to_string())),
     }
 }
@@ -86,7 +88,8 @@ pub(crate) fn decode_slot(bytes: &[u8]) -> Result<FlatSlot<'_>, StorageError> {
     };
     let mut rest = bytes;
     let parts = take(&mut rest).and_then(|slot| Some((slot, take(&mut rest)?)));
-    let (name, value) = parts.ok_or_else(|| corrupt_error("storage", "not a slot"))?;
+    let (name, value) =
+        parts.ok_or_else(|| corrupt_error("storage", "invalid storage slot encoding"))?;
     Ok(FlatRecord { name, value, history_index: rest })
 }
 
@@ -97,13 +100,12 @@ pub(crate) fn put_trimmed(value: U256, out: &mut Vec<u8>) {
 
 /// Reads [`put_trimmed`] back.
 pub(crate) fn decode_previous_slot(bytes: &[u8]) -> Result<U256, StorageError> {
-    number(bytes).ok_or_else(|| corrupt_error("reverse_diffs", "not a value"))
+    number(bytes).ok_or_else(|| corrupt_error("reverse_diffs", "invalid storage value encoding"))
 }
 
 /// A big-endian `u64` of exactly eight bytes.
 pub(crate) fn decode_u64(place: &str, bytes: &[u8]) -> Result<u64, StorageError> {
-    let bytes =
-        bytes.try_into().map_err(|_| corrupt_error(place, "not a number of eight bytes"))?;
+    let bytes = bytes.try_into().map_err(|_| corrupt_error(place, "expected an 8-byte integer"))?;
     Ok(u64::from_be_bytes(bytes))
 }
 

@@ -164,7 +164,7 @@ pub(crate) fn narrow(
     let below = lead.below - 1;
     let lists = usize::from(byte(&mut carried)?);
     if below >= lists {
-        return Err(corrupt("carries no list where one begins"));
+        return Err(corrupt("lacks an expected block list"));
     }
     for list in 0..=below {
         let mut narrowed = HistoryPointer { block: lead.block, below };
@@ -231,7 +231,7 @@ fn block(bytes: &mut &[u8], from: Option<u64>) -> Result<u64, StorageError> {
         }
     }
     let block = from.map_or(Some(difference), |from| from.checked_sub(difference));
-    block.ok_or_else(|| corrupt("a block number is below zero"))
+    block.ok_or_else(|| corrupt("a block number is negative"))
 }
 
 fn byte(bytes: &mut &[u8]) -> Result<u8, StorageError> {

@@ -260,7 +260,7 @@ impl Shard {
                 next = storage.next()?;
             }
         }
-        let unknown = || StorageError::corrupt("reverse_diffs", "speaks of an unknown key");
+        let unknown = || StorageError::corrupt("reverse_diffs", "refers to an unknown key");
         let mut name = |hashed: &B256| {
             let bytes = accounts.get(hashed.as_slice())?.ok_or_else(unknown)?;
             decode_account(&bytes).map(|flat| flat.name)
@@ -325,7 +325,7 @@ impl Shard {
         }
         if bytes[4..6] != [self.index as u8, self.count as u8] {
             let problem = format!(
-                "is of shard {} of {}, expected {} of {}",
+                "belongs to shard {} of {}, expected {} of {}",
                 bytes[4], bytes[5], self.index, self.count
             );
             return Err(StorageError::corrupt(place(), problem));

@@ -156,12 +156,12 @@ impl HistoryScan<'_, '_> {
         key: &ChangedKey,
         flat: Lookup<'_>,
     ) -> Result<Option<&'static str>, StorageError> {
-        let Some(flat) = flat? else { return Ok(Some("speaks of a key that has no record")) };
+        let Some(flat) = flat? else { return Ok(Some("refers to a key that has no record")) };
         let history_index = history_index_of(key.flat_key(), &flat)?;
         self.history.go_to(key.block - 1);
         let found = self.history.next_change(&key.key(), history_index)?;
         if found.is_none_or(|(block, _)| block != key.block) {
-            return Ok(Some("the history index of the key does not lead here"));
+            return Ok(Some("the history index of the key does not list this block"));
         }
         self.last_changes += u64::from(first_after(history_index, key.block)?.is_none());
         Ok(None)
@@ -207,7 +207,7 @@ impl HistoryScan<'_, '_> {
         self.history_index.read(history_index).map_err(|error| error.to_string())?;
         match self.history_index.newest().filter(|newest| *newest > self.oldest) {
             Some(newest) if newest > self.head => {
-                Err(format!("changed at block {newest}, which is to come"))
+                Err(format!("changed at block {newest}, which is after the head"))
             }
             newest => Ok(newest),
         }

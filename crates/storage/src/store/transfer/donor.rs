@@ -191,7 +191,7 @@ impl Donor {
         let unwinds = database.unwinds.count();
         let check = || match self.persisted_hash(number)? {
             Some(own) if own == hash => Ok(database.unwinds.check(unwinds, number)?),
-            _ => Err(TransferError::Unavailable(format!("block {number} {hash} is not there"))),
+            _ => Err(TransferError::Unavailable(format!("block {number} {hash} is not stored"))),
         };
         check()?;
         let result = read()?;

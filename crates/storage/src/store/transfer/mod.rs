@@ -90,7 +90,7 @@ pub trait Source {
 
     /// The number and hash of a block that the source must have.
     fn block_id(&mut self, number: u64) -> Result<BlockId, TransferError> {
-        let missing = || TransferError::Unavailable(format!("block {number} is not there"));
+        let missing = || TransferError::Unavailable(format!("block {number} is not stored"));
         Ok((number, self.block_hash(number)?.ok_or_else(missing)?))
     }
 
