@@ -182,3 +182,17 @@ fn unverified_heads_of_a_development_chain_leave_at_most_three_backups() {
     retired.iter().for_each(|it| remove_retired(dir.path(), it).unwrap());
     assert_eq!(list_retired(dir.path()).unwrap(), []);
 }
+
+#[test]
+fn an_unverified_head_of_a_pruned_chain_is_saved_as_a_backup() {
+    let (_donor_dir, donor) = store_of(&chain(20, 30, false), options(100));
+    let (dir, store) =
+        store_of(&chain(20, 22, true), StoreOptions { blocks_kept: 10, ..options(10) });
+    let mut source = donor.donor();
+    let plan = store.plan_download(&mut source, 20, Reuse::State).unwrap();
+    let mut download = store.begin_planned_download(plan, &|| Ok(())).unwrap();
+    let position = download.pull(&mut source, &mut |_| {}).unwrap();
+    store.retire_for(&download.finish(&position).unwrap(), HeadStatus::Unverified).unwrap();
+    let kinds: Vec<_> = list_retired(dir.path()).unwrap().iter().map(|it| it.kind).collect();
+    assert_eq!(kinds, [RetiredKind::Backup]);
+}

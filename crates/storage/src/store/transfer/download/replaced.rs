@@ -62,8 +62,7 @@ impl Store {
     ) -> Result<PathBuf, TransferError> {
         let backup_count =
             self.dir().retired()?.iter().filter(|it| it.kind == RetiredKind::Backup).count();
-        // Blocks alone do not reproduce the effects of test methods.
-        if self.development().index > 0
+        if !self.is_importable()?
             && backup_count < RETIRED_GENERATION_COUNT_MAX
             && self.check_retirement().is_ok()
         {
@@ -75,6 +74,15 @@ impl Store {
             }
         }
         Ok(self.save_blocks(head, next)?)
+    }
+
+    /// Returns whether an import can rebuild the chain. It needs every block, and has neither the effects of test methods nor the
+    /// state of a fork's upstream.
+    fn is_importable(&self) -> Result<bool, StorageError> {
+        let genesis = self.genesis();
+        Ok(self.development().index == 0
+            && genesis.options.fork.is_none()
+            && self.first_block()? == genesis.header.number)
     }
 
     fn save_backup(&self, head: &Sealed<Header>) -> Result<PathBuf, TransferError> {
