@@ -53,7 +53,7 @@ mod tests {
     use alloy_primitives::address;
 
     #[test]
-    fn mnemonic_accounts_are_the_well_known_ones() {
+    fn mnemonic_derives_the_well_known_dev_accounts() {
         let found: Vec<_> = dev_accounts(2).iter().map(PrivateKeySigner::address).collect();
         assert_eq!(
             found,
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn senders_beyond_the_mnemonic_follow_the_stress_rule() {
+    fn senders_list_dev_accounts_before_stress_accounts() {
         let all = senders(DEV_ACCOUNT_COUNT + 2);
         assert_eq!(all[..DEV_ACCOUNT_COUNT], dev_accounts(DEV_ACCOUNT_COUNT));
         assert_eq!(all[DEV_ACCOUNT_COUNT..], stress_accounts(2));

@@ -442,7 +442,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_config_names_the_node_and_all_members() {
+    fn generated_config_lists_the_node_and_all_members() {
         let expected = r#"datadir = "/d/node2"
 node-id = 2
 raft-addr = "127.0.0.1:9101"

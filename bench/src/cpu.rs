@@ -61,14 +61,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn user_and_system_ticks_are_added() {
+    fn cpu_time_sums_user_and_system_ticks() {
         let stat = "42 (a ) b) S 1 42 42 0 -1 4194304 100 0 0 0 250 50 9 9 20 0 1 0 100 1 1";
         assert_eq!(cpu_ms(stat), Some(3_000));
         assert_eq!(cpu_ms("garbage"), None);
     }
 
     #[test]
-    fn the_reading_of_a_process_agrees_with_its_cpu_clock() {
+    fn measured_process_cpu_time_matches_its_cpu_clock() {
         let pid = std::process::id();
         let clock_ms = || precise_cpu_ms(pid).unwrap() as u64;
         while clock_ms() < 10 * TICK_MS {}

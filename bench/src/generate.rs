@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn same_arguments_give_the_same_workload() {
+    fn workload_generation_is_deterministic() {
         for kind in [Kind::Erc20, Kind::Wallet, Kind::Voting] {
             let args = args(kind, 50, 3);
             assert_eq!(generate(&args).unwrap(), generate(&args).unwrap());
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn signed_calls_conflict_at_the_requested_level() {
+    fn generated_calls_have_the_requested_conflict_rate() {
         for (kind, level) in [(Kind::Wallet, 5), (Kind::Voting, 40)] {
             let conflicts = ConflictArgs { conflict: Some(level), ..ConflictArgs::default() };
             let workload = generate(&GenArgs { conflicts, ..args(kind, 240, 20) }).unwrap();
@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_execute_with_status_one_within_their_gas() {
+    fn generated_calls_succeed_within_their_gas_limit() {
         for kind in [Kind::Erc20, Kind::Heavy, Kind::Hot] {
             executes(&args(kind, 8, 4));
         }

@@ -141,7 +141,7 @@ mod tests {
     use blockraft_primitives::ClusterGenesis;
 
     #[test]
-    fn committed_files_are_what_the_command_writes() {
+    fn committed_genesis_files_match_the_generator_output() {
         for (name, text) in files() {
             let path = format!("{}/../genesis/{name}", env!("CARGO_MANIFEST_DIR"));
             let committed = std::fs::read_to_string(&path).unwrap_or_default();
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_genesis_files_with_osaka_from_the_start() {
+    fn generated_genesis_files_activate_osaka_at_block_zero() {
         for ((name, text), block_time_ms) in files().into_iter().zip([0, 250, 0]) {
             let genesis = ClusterGenesis::from_json(&text).expect(name);
             assert_eq!(genesis.spec.chain_id, CHAIN_ID, "{name}");
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_without_blobs_never_gets_them() {
+    fn genesis_without_blobs_never_activates_them() {
         let text = without_blobs(include_str!("../../genesis/dev.json")).to_string();
         let spec = ClusterGenesis::from_json(&text).unwrap().spec;
         assert!(spec.is_shanghai_active_at_timestamp(0));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn stress_funds_the_accounts_that_workloads_sign_for() {
+    fn stress_genesis_funds_all_workload_senders() {
         let [_, _, (_, text)] = files();
         let genesis = ClusterGenesis::from_json(&text).unwrap().to_genesis();
         let senders =

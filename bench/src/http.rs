@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn answers_are_read_by_length_and_by_chunk_on_one_connection() {
+    async fn fixed_length_and_chunked_responses_are_read_on_one_connection() {
         let found = posts_against(&[
             b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nfirst",
             b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nsec\r\n3;x=1\r\nond\r\n0\r\n\r\n",
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn other_statuses_and_garbage_are_errors() {
+    async fn error_statuses_and_malformed_responses_are_errors() {
         let refused =
             posts_against(&[b"HTTP/1.1 403 Forbidden\r\nContent-Length: 2\r\n\r\nno"]).await;
         assert_eq!(refused, [Err("HTTP status 403: no".into())]);

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn create2_deployer_creates_where_the_salt_says() {
+    fn create2_deployer_deploys_to_the_salted_address() {
         let salt = B256::repeat_byte(5);
         let init_code = hex!("600160005260206000f3");
         let result = call(CREATE2_ADDRESS, [salt.as_slice(), &init_code].concat());
@@ -156,13 +156,13 @@ mod tests {
     }
 
     #[test]
-    fn multicall3_answers_chain_id() {
+    fn multicall3_returns_the_chain_id() {
         let result = call(MULTICALL3_ADDRESS, getChainIdCall {}.abi_encode());
         assert_eq!(result.output(), Some(&U256::from(1337).abi_encode().into()));
     }
 
     #[test]
-    fn multicall3_aggregates() {
+    fn multicall3_aggregates_calls() {
         let calls = [getChainIdCall {}.abi_encode(), getBlockNumberCall {}.abi_encode()];
         let calls = calls.map(|data| Call3 {
             target: MULTICALL3_ADDRESS,
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn request_queues_answer_the_system_call_and_a_fee_query() {
+    fn request_queue_contracts_handle_system_calls_and_fee_queries() {
         for address in [
             eip7002::WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS,
             eip7251::CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS,

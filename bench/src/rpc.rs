@@ -171,14 +171,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batch_answers_are_put_in_the_order_of_the_calls() {
+    fn batch_responses_are_sorted_into_request_order() {
         let body =
             br#"[{"jsonrpc":"2.0","id":1,"result":"b"},{"jsonrpc":"2.0","id":0,"result":"a"}]"#;
         assert_eq!(parse_results::<String>(body, 2).unwrap(), ["a", "b"]);
     }
 
     #[test]
-    fn errors_and_missing_answers_are_told() {
+    fn rpc_errors_and_missing_responses_are_reported() {
         for (body, expected) in [
             (
                 r#"{"jsonrpc":"2.0","id":0,"error":{"code":-32002,"message":"no leader"}}"#,

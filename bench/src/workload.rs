@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_orders_are_refused() {
+    fn misordered_workload_lines_are_rejected() {
         let setup = Some(Phase::Setup);
         for (lines, accepted) in [
             (vec![tx(1, 0, setup), tx(1, 1, None), tx(2, 5, None), tx(2, 6, None)], true),
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_reads_back_as_it_was_written() {
+    fn workload_file_round_trips() {
         let lines = vec![tx(1, 3, Some(Phase::Setup)), tx(1, 4, None), tx(2, 0, None)];
         let workload = Workload::new(lines).unwrap();
         let file = tempfile::NamedTempFile::new().unwrap();

@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_pruned_result_may_be_missing_and_none_may_differ() {
+    fn member_responses_must_match_unless_pruned() {
         let error = || Err(RpcError { code: 4444, message: "gone".to_owned() });
         let (mut report, mut expected) = (ComparisonReport::default(), None);
         for (result, is_pruned, difference) in [

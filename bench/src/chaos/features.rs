@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeds_differ_in_every_feature_and_all_have_an_archive() {
+    fn chaos_seeds_vary_every_feature_and_always_include_an_archive_node() {
         let drawn: Vec<_> = (0..50).map(|seed| Features::draw(seed, 3)).collect();
         assert_eq!(drawn[7], Features::draw(7, 3));
         assert!(drawn.iter().all(|run| run.replicas[0] == Retention::ARCHIVE));

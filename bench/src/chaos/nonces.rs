@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn skipped_and_repeated_nonces_are_gaps() {
+    fn skipped_and_repeated_nonces_are_reported_as_gaps() {
         let tx = |(from, nonce): (u8, u64)| Transaction {
             from: Address::with_last_byte(from),
             nonce: U64::from(nonce),

@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_repeats_its_faults_and_a_long_plan_has_every_kind() {
+    fn fault_plan_is_deterministic_and_covers_every_fault_kind() {
         assert_eq!(steps(7, true), steps(7, true));
         assert_ne!(steps(7, true), steps(8, true));
         assert_eq!(kinds(&steps(7, true)).len(), 18);
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn every_member_is_upgraded_before_disks_fill_and_clocks_jump() {
+    fn upgrades_are_scheduled_before_disk_and_clock_faults() {
         for seed in 0..20 {
             let steps = steps(seed, true);
             let (first, rest) = steps.split_at(9);
@@ -329,13 +329,13 @@ mod tests {
     }
 
     #[test]
-    fn a_short_run_has_the_faults_that_meet_pruning() {
+    fn short_chaos_run_includes_the_faults_that_interact_with_pruning() {
         let expected = ["absence", "shortened log", "compaction", "backup"].into();
         assert!((0..20).all(|seed| kinds(&steps(seed, false)[..11]).is_superset(&expected)));
     }
 
     #[test]
-    fn a_partition_cuts_both_directions_between_its_sides() {
+    fn network_partition_blocks_traffic_in_both_directions() {
         let links = Fault::Partition(vec![1, 2]).links(&[1, 2, 3]);
         assert_eq!(links, [(1, 3), (2, 3), (3, 1), (3, 2)]);
     }

@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_verdict_needs_separate_ranges_and_enough_quota_periods() {
+    fn benchmark_verdict_requires_disjoint_ranges_and_enough_cpu_quota_periods() {
         for (times, serial, has_quota, expected) in [
             (&[100.0, 290.0][..], &[300.0, 320.0][..], true, Verdict::Faster),
             (&[330.0, 400.0], &[300.0, 320.0], true, Verdict::Slower),

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_are_addresses_or_plain_urls() {
+    fn hosts_parse_as_socket_addresses_or_http_urls() {
         for text in ["127.0.0.1:8545", "http://127.0.0.1:8545", "http://127.0.0.1:8545/"] {
             assert_eq!(parse_host(text), Ok(Endpoint::local(8545)));
         }

@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_run_has_the_sizes_of_the_paper_and_every_variant() {
+    fn full_benchmark_plan_covers_all_paper_sizes_and_variants() {
         let (small, full) = (plan("").unwrap(), plan("--full").unwrap());
         assert_eq!([small.figures.len(), small.variants.len(), full.variants.len()], [7, 3, 4]);
         assert_eq!(full.block_sizes(full.heaviest()), [1_000, 2_000, 3_000, 4_000, 5_000]);
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn light_blocks_grow_under_a_quota_unless_their_size_is_given() {
+    fn default_size_of_light_blocks_grows_under_a_cpu_quota() {
         for (arguments, expected) in [("", [10_000, 10_000, 800]), ("--transactions 50", [50; 3])] {
             let mut plan = Plan { cores: 2, ..plan(arguments).unwrap() };
             plan.quota = Some(plan.equal_share());
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_get_the_figures_and_the_blocks_that_they_can_run() {
+    fn benchmark_plan_is_limited_to_what_remote_hosts_can_run() {
         let mut hosts = plan("--hosts 127.0.0.1:1").unwrap();
         assert_eq!(hosts.figures.len(), 5);
         assert!(hosts.fit(100_000_000, false).is_err());

@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_committed_document_has_the_marker() {
+    fn paper_document_contains_the_results_marker() {
         Docs::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs")).unwrap();
     }
 }

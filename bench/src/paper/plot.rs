@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_axis_holds_all_drawn_series_on_one_scale() {
+    fn plot_axis_covers_all_series_on_one_scale() {
         let mut panel = Panel::new("a < b", "x", String::new());
         panel.add(("fast", "ms", Style::Line(0)), 1, [2.0, 3.0]);
         panel.add(("slow", "ms", Style::Dashed(1)), 1, [20.0, 37.0]);
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn stacked_series_add_up() {
+    fn stacked_plot_series_are_cumulative() {
         let mut panel = Panel::new("stages", "x", String::new());
         panel.add(("first", "ms", Style::Stacked(0)), 1, [4.0]);
         panel.add(("second", "ms", Style::Stacked(1)), 1, [5.0]);

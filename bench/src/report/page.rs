@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chart_shows_names_as_text_and_values_with_their_spread() {
+    fn chart_escapes_labels_and_shows_value_ranges() {
         let spread = Spread { min: 50.0, value: 75.0, max: 100.0 };
         let mut page = String::new();
         chart(&mut page, "a < b", &[Bar { name: "<i>".to_owned(), spread, is_ours: true }])

@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn each_size_is_measured_and_one_node_with_the_quota_of_each() {
+    fn each_cluster_size_gets_a_single_node_baseline_with_equal_cpu_quota() {
         let Line { args } = Line::parse_from(["scale", "--nodes", "1,3", "--workloads", "erc20"]);
         let setup = |nodes, quota| Setup { kind: Kind::Erc20, nodes, quota };
         assert_eq!(setups(&args), [setup(1, 20), setup(3, 20), setup(1, 60)]);

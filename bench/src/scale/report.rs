@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_of_a_setup_become_a_row() {
+    fn runs_of_one_configuration_aggregate_into_one_report_row() {
         let runs = vec![run(1, 100.0, &[70.0]), run(3, 210.0, &[40.0, 30.0, 30.0])];
         let more = vec![run(1, 120.0, &[72.0]), run(3, 230.0, &[40.0, 30.0, 30.0])];
         let scale = Scale::of([runs, more].concat(), Calibration::default());
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_is_compared_with_one_node_that_has_all_its_cpu() {
+    fn cluster_is_compared_with_a_single_node_of_equal_total_cpu() {
         let whole = Run { quota: 60, ..run(1, 400.0, &[70.0]) };
         let runs = vec![run(1, 100.0, &[70.0]), run(3, 200.0, &[40.0; 3]), whole];
         let scale = Scale::of(runs, Calibration::default());

@@ -224,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_controller_of_either_version_is_found() {
+    fn cpu_controller_is_found_in_cgroup_v1_and_v2() {
         let both = "cgroup /sys/fs/cgroup/cpu,cpuacct cgroup rw,cpu,cpuacct 0 0\n\
                     cgroup2 /sys/fs/cgroup/unified cgroup2 rw 0 0\n";
         let found = controller(both);
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn the_period_of_a_tiny_share_is_longer() {
+    fn small_cpu_quota_uses_a_longer_cgroup_period() {
         assert_eq!(period_and_quota(None), (10_000, None));
         assert_eq!(period_and_quota(Some(20)), (10_000, Some(2_000)));
         assert_eq!(period_and_quota(Some(300)), (10_000, Some(30_000)));
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn own_place_and_throttling_are_read() {
+    fn cgroup_path_and_throttle_count_are_parsed() {
         let text = "5:cpuset:/\n4:cpu,cpuacct:/a/b\n0::/c\n";
         assert_eq!(own_path(Version::One, text), Some("/a/b"));
         assert_eq!(own_path(Version::Two, text), Some("/c"));

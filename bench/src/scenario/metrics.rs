@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_are_summed_and_longer_names_left_out() {
+    fn metric_lookup_sums_over_labels_and_matches_the_exact_name() {
         let text = "# TYPE a counter\na 3\na{b=\"c d\"} 4\na_total 9\nnone\n".to_owned();
         let metrics = Metrics { text };
         assert_eq!(metrics.sum("a"), 7);

@@ -324,13 +324,13 @@ mod tests {
     }
 
     #[test]
-    fn a_sender_stays_on_one_lane_in_order() {
+    fn sender_transactions_stay_ordered_on_one_connection() {
         let txs = [tx(1, 0), tx(2, 0), tx(3, 0), tx(1, 1), tx(3, 1), tx(2, 1)];
         assert_eq!(split(&txs, 2), [vec![0, 2, 3, 4], vec![1, 5]]);
     }
 
     #[test]
-    fn requests_are_single_calls_or_batches() {
+    fn requests_are_encoded_as_single_calls_or_batches() {
         let txs = [tx(1, 0), tx(2, 0)];
         let mut body = Vec::new();
         encode(&txs, &[1], &mut body);
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn verdicts_follow_the_answer_and_whether_it_was_sent_before() {
+    fn send_result_is_classified_by_response_and_retry_state() {
         let hash = B256::with_last_byte(7);
         let answer = |member: &str| format!(r#"{{"jsonrpc":"2.0","id":0,{member}}}"#);
         let error = |code: i64, message: &str| {
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refused_transaction_goes_to_another_node_and_counts_once() {
+    async fn rejected_transaction_is_retried_on_another_node_and_counted_once() {
         let txs = vec![tx(1, 0), tx(1, 1)];
         let answer = |id: u64, member: String| format!(r#"{{"jsonrpc":"2.0","id":{id},{member}}}"#);
         let acked = |id, tx: &SignedTx| answer(id, format!(r#""result":"{}""#, tx.hash));

@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_hash_is_confirmed_failed_or_lost() {
+    fn each_transaction_is_classified_as_confirmed_failed_or_lost() {
         let hash = B256::with_last_byte;
         let receipt = |last_byte, status: u64| Receipt {
             transaction_hash: hash(last_byte),

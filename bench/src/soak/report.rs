@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn what_grows_in_the_first_half_alone_is_flat() {
+    fn soak_report_ignores_growth_in_the_first_half_of_the_run() {
         let sent = Report { count: 0, ..Report::default() };
         let flat = Soak::of(60.0, &sent, samples(|minute| 200 + 10 * minute.min(25) + minute % 3));
         assert!(flat.holds(), "{flat}");
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_and_a_folder_can_be_looked_at() {
+    fn process_resources_and_directory_size_are_sampled() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("file"), vec![1; 10_000]).unwrap();
         let sample = Sample::take(Duration::ZERO, &[(std::process::id(), 0)], dir.path()).unwrap();

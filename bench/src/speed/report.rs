@@ -150,14 +150,14 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn ratios_are_taken_within_each_repetition() {
+    fn speedup_ratios_are_computed_per_repetition() {
         let (tested, reference) = ([10.0, 40.0, 30.0], [20.0, 40.0, 120.0]);
         let summary = Summary::of(&tested.map(Sample::from), Some(&reference.map(Sample::from)));
         assert_eq!(json!(summary)["ratio"], json!({"min": 0.25, "value": 0.5, "max": 1.0}));
     }
 
     #[test]
-    fn the_ceiling_follows_from_the_median_serial_time() {
+    fn speedup_ceiling_is_derived_from_the_median_serial_time() {
         let samples = [2.0, 6.0, 14.0].map(|apply| Sample {
             value: apply + 2.0,
             stages: [("apply".to_owned(), apply), ("cut".to_owned(), 2.0)].into(),
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_failed_row_fails_the_run() {
+    fn benchmark_fails_only_if_a_report_row_fails() {
         let mut report = Report::default();
         report.add(Row::Scrub, Outcome::Skipped("needs --baseline PROGRAM".to_owned()));
         assert!(report.is_passed());

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn every_phase_goes_on_where_the_one_before_ended() {
+    fn consecutive_phases_form_one_valid_workload() {
         let line = ["straggler", "--tps", "10", "--seconds", "1", "--accounts", "4"];
         let phases = phases(&Line::parse_from(line).args).unwrap();
         let order: Vec<Phase> = phases.iter().map(|(phase, _)| *phase).collect();

@@ -57,7 +57,7 @@ impl Run {
 }
 
 #[test]
-fn a_run_writes_seven_figures_and_leaves_nothing_behind() {
+fn paper_benchmark_writes_seven_figures_and_cleans_up() {
     let run = Run::new();
     fs::write(run.dir.path().join("paper.md"), include_str!("../../../docs/paper.md")).unwrap();
     let arguments =
@@ -97,7 +97,7 @@ fn a_run_writes_seven_figures_and_leaves_nothing_behind() {
 }
 
 #[test]
-fn an_interrupted_run_leaves_nothing_behind() {
+fn interrupted_benchmark_cleans_up() {
     let run = Run::new();
     let mut command = run.command("--only conflicts --workloads wallet --repeats 3 --quota 0");
     let mut bench = Process::spawn(command.stderr(Stdio::piped()));
@@ -110,7 +110,7 @@ fn an_interrupted_run_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_corrupted_outcome_fails_the_run_and_names_the_point() {
+fn corrupt_execution_result_fails_the_benchmark_and_identifies_the_data_point() {
     let (run, node_port) = (Run::new(), free_ports(1));
     let mut node = Command::new(Path::new(BENCH).with_file_name("blockraft"));
     node.stdout(Stdio::null()).stderr(Stdio::null());

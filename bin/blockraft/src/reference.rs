@@ -12,7 +12,7 @@ const WRITE: &str =
     "BLOCKRAFT_WRITE_REFERENCE=1 cargo test --release --workspace --bin blockraft reference";
 
 #[test]
-fn reference_pages_are_current() {
+fn generated_reference_pages_are_up_to_date() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let read = |name: &str| fs::read_to_string(root.join(name)).unwrap();
     let pages = [

@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantities_are_hex_or_decimal() {
+    fn quantities_parse_from_hex_or_decimal() {
         let rows = [
             (r#""0x1f""#, Some(31)),
             ("31", Some(31)),

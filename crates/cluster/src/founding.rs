@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_of_all_first_members_founds_the_cluster() {
+    fn initial_member_with_the_lowest_id_bootstraps_the_cluster() {
         let all = [1, 2, 3].map(|number| newcomer(number, &[1, 2, 3]));
         let plan_of = |number: usize| {
             let others = all.iter().filter(|other| other.id != all[number - 1].id);
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_founded_where_a_log_may_be() {
+    fn cluster_is_not_bootstrapped_while_any_peer_may_have_a_log() {
         let own = newcomer(1, &[1, 2, 3]);
         let second = Ok(newcomer(2, &[1, 2, 3]));
         let check = |third, expected| {
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_of_one_is_founded_when_nothing_else_is_heard() {
+    fn single_node_cluster_bootstraps_when_no_peer_makes_contact() {
         let own = newcomer(1, &[1]);
         let alone = |is_founder, is_heard| plan(&own, &BTreeMap::new(), is_founder, is_heard);
         assert_eq!(alone(true, false), FoundingStep::Found([id(1)].into()));

@@ -70,7 +70,7 @@ mod tests {
     use blockraft_primitives::raft_id;
 
     #[test]
-    fn a_chain_is_apart_when_a_cluster_of_others_knows_its_machine() {
+    fn split_is_detected_when_a_separate_cluster_lists_this_node() {
         let of = |id: NodeId, members: &[NodeId]| {
             let address_of = |id: &NodeId| format!("host{}:1", node_number(*id));
             let address = Some(Member { raft_addr: address_of(&id), rpc_addr: String::new() });

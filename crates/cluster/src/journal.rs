@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_half_applied_entry_is_never_reported_as_exact() {
+    fn partly_applied_entry_is_never_reported_as_fully_applied() {
         let mut journal = Journal::default();
         journal.settle(point(7, 2), 8);
         assert_eq!(journal.current(point(7, 2), true).exact, None, "after a start");
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_a_transfer_skipped_have_no_points() {
+    fn entries_skipped_by_a_state_transfer_have_no_checkpoints() {
         let mut journal = Journal::default();
         journal.record(point(7, 2));
         journal.settle(point(20, 2), 20);
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_points_are_evicted() {
+    fn oldest_journal_checkpoints_are_evicted() {
         let mut journal = Journal::default();
         (0..=POINT_COUNT_MAX as u64).for_each(|index| journal.record(point(index, 0)));
         assert_eq!([0, 1].map(|index| journal.at(index)), [None, Some(point(1, 0))]);

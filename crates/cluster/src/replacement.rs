@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_votes_again_when_it_has_the_log_and_its_old_id_is_silent() {
+    fn replacement_is_promoted_once_caught_up_and_its_old_raft_id_is_unresponsive() {
         let due_change = |members: &[MemberStatus]| due_change(&view(members));
         let new = made(3, 7);
         let returns = Some(DueChange::Return { id: new, instead_of: BTreeSet::from([3]) });
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_was_cut_off_comes_first() {
+    fn interrupted_membership_change_is_completed_first() {
         let returned = member(made(3, 7), false, Some(990), true);
         let members = cluster(returned);
         let status = MembershipView { is_changing: true, ..view(&members) };
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_machine_of_a_member_is_taken_in() {
+    fn only_nodes_of_existing_members_rejoin_automatically() {
         let before = made(3, 7);
         let known = cluster(member(before, false, None, false));
         let status = view(&known);

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_empty_blocks_leave_a_chain_unused() {
+    fn chain_counts_as_unused_only_if_all_blocks_are_empty() {
         let mark = UsageMark { next_admission: AdmissionId(4), command_index: 2, height: 10 };
         for (claim, now, is_unused) in [
             ("unchanged", mark, true),

@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn every_limit_is_found_cheaply_and_remembered() {
+    fn provider_batch_limit_is_discovered_in_few_requests_and_cached() {
         for len_max in 1..100 {
             for (code, serves_first_calls) in [(400, false), (500, false), (400, true)] {
                 let respond = |len, at| match len <= len_max || (serves_first_calls && at < len_max)
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_or_an_unknown_method_costs_one_probe_and_keeps_the_size() {
+    fn outage_or_unknown_method_costs_one_probe_and_keeps_the_batch_size() {
         for code in [503, 404] {
             let mut limit = BatchLimit::new(100);
             assert_eq!(run(&mut limit, 50, |_, _| status(code)), (vec![50, 1], 0));
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_limit_ends_the_attempt_and_keeps_what_was_served() {
+    fn rate_limit_stops_the_batch_and_keeps_partial_results() {
         let respond = |_, at| if at < 15 { served() } else { status(429) };
         assert_eq!(run(&mut BatchLimit::new(100), 50, respond), (vec![50], 15));
     }

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_work_under_a_budget_is_refused_once_that_is_used_up() {
+    async fn exhausted_request_budget_rejects_only_budgeted_work() {
         let (budget, all) = (Budget::default(), FORK_GUEST_CALL_COUNT_MAX as usize);
         assert!(budget.charge(async { spend(all - 1).and_then(|()| spend(all)) }).await.is_ok());
         assert!(budget.charge(async { Budget::is_used_up() }).await);

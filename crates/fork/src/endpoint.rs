@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_redacted() {
+    fn provider_api_keys_are_redacted() {
         assert_eq!(
             endpoint()
                 .redact("bad 0123456789, abcdefghij, password-1 or bWU6cGFzc3dvcmQtMQ== in v2"),
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_has_the_providers_reason_and_is_classified() {
+    fn provider_errors_keep_their_message_and_are_classified() {
         let endpoint = endpoint();
         let error = |code: i32, message: &str| {
             json!({ "id": 0, "error": { "code": code, "message": message } }).to_string()
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn the_served_part_of_a_batch_is_kept() {
+    fn partial_batch_results_are_kept() {
         let body = br#"[{"id":2,"result":null},{"id":null,"error":{"code":1,"message":"too long"}},{"id":0,"result":7}]"#;
         let text = |outcome: Outcome| {
             outcome.map_or_else(|error| error.to_string(), |raw| raw.get().to_owned())

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn the_schedule_is_a_lower_bound() {
+    fn detected_hardfork_is_never_older_than_the_scheduled_one() {
         let (none, amsterdam) = (Value::Null, json!({ "slotNumber": "0x1" }));
         let builder = |time| config(time, "BUILDER_EXIT_CONTRACT_ADDRESS");
         for (chain_id, time, block, config, expected) in [
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn signs_of_an_unknown_fork_are_named() {
+    fn unknown_hardfork_indicators_are_reported() {
         let block = json!({ "hash": "0x", "inclusionListRoot": "0x1", "absent": null });
         let mut config = config(0, "NEW_CONTRACT");
         config["current"]["precompiles"] =

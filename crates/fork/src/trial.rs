@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn independent_keys_take_few_fetches() {
+    fn independent_state_keys_are_fetched_in_few_round_trips() {
         for (count, fetches_max) in [(8, 1), (200, 4), (5_000, 7)] {
             let (fetches, keys) = cost_of(|slot, _| Some(slot + 1).filter(|next| *next < count));
             assert!(fetches <= fetches_max && keys as u64 == count, "{count}: {fetches}");
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_guesses_cost_in_proportion_to_the_real_reads() {
+    fn mispredicted_fetches_are_proportional_to_actual_reads() {
         // Each of the real reads starts an endless walk while its value is unknown.
         for count in [1, 2, 10, 500] {
             let (_, keys) = cost_of(|slot, is_known| match is_known && slot < count {

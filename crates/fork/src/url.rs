@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_scheme_host_and_port_are_shown() {
+    fn displayed_url_has_only_scheme_host_and_port() {
         for (text, expected) in [
             ("https://me:pw@a.example:8443/v2/key?key=abc", Some("https://a.example:8443")),
             ("localhost:8545", Some("http://localhost:8545")),

@@ -163,7 +163,7 @@ mod tests {
     use alloy_primitives::keccak256;
 
     #[test]
-    fn messages_of_any_length_have_their_hashes() {
+    fn batched_keccak_is_correct_for_any_message_length() {
         // Short ones, long ones, and some that do not wait.
         let lens = (0..400_usize).map(|n| match n % 40 {
             39 => 60_000 + 20 * n,
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn few_at_once_equal_one_by_one() {
+    fn small_keccak_batches_match_individual_hashing() {
         for count in 0..10_u8 {
             let mut items: Vec<_> = (0..count).map(|n| ([n; 64], B256::ZERO)).collect();
             hash_short(&mut items, |(message, hash)| (message, hash));

@@ -495,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn several_at_once_equal_one_by_one_for_every_length() {
+    fn simd_keccak_matches_scalar_keccak_for_every_length() {
         if lanes() == 1 {
             println!("no AVX2 here: keccak in lanes is not used and not tested");
             return;
@@ -510,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn one_alone_has_its_hash_for_every_length() {
+    fn single_message_keccak_is_correct_for_every_length() {
         let message: Vec<u8> = (0..600_usize).map(|i| (i * 31) as u8).collect();
         for len in 0..message.len() {
             assert_eq!(hash_one(&message[..len]), keccak256(&message[..len]), "{len}");
@@ -518,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn both_permutations_are_one() {
+    fn avx2_and_avx512_permutations_agree() {
         if !std::arch::is_x86_feature_detected!("avx512vl") {
             println!("no AVX-512 here: there is one permutation, which the other tests test");
             return;

@@ -228,7 +228,7 @@ mod tests {
     use alloy_primitives::hex;
 
     #[test]
-    fn values_read_back_from_few_bytes() {
+    fn compact_encoding_round_trips_and_is_small() {
         let address = Address::repeat_byte(0x11);
         let mut writer = Writer::default();
         for integer in [0, 127, 128, 21_000, u64::MAX] {
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn other_spellings_and_inflated_counts_are_refused() {
+    fn noncanonical_encodings_and_inflated_counts_are_rejected() {
         let integer = |bytes: &[u8]| Reader::new(bytes).integer();
         for bytes in [&[0x80, 0][..], &[0xff; 10], &[0x80; 11], &[0x80]] {
             assert!(integer(bytes).is_err(), "{bytes:x?}");

@@ -525,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_whose_clock_is_behind_does_not_move_the_chain_ahead() {
+    fn leader_with_a_lagging_clock_does_not_advance_chain_time() {
         let (then_ms, behind_ms, rules) = (9_000_000, 1_000, ChainRules::default());
         let started = Development::default().with_start(1, then_ms);
         let (before, id) = started.remember(2, then_ms, (0, B256::ZERO), Vec::new());
@@ -540,7 +540,7 @@ mod tests {
     }
 
     #[test]
-    fn edits_change_what_they_name() {
+    fn state_edits_change_only_the_specified_fields() {
         let mut state = MemoryState::default();
         let slot = |value: u64| (U256::from(1), U256::from(value));
         let edits = [
@@ -570,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moment_comes_back_once_and_takes_later_ones_with_it() {
+    fn revert_consumes_its_snapshot_and_all_later_snapshots() {
         let (empty, hash) = (Development::default(), B256::repeat_byte(7));
         let edited = apply(&empty, 1, 4, &[balance(5)]);
         let (first, id) = edited.remember(2, 10_000, (4, hash), Vec::new());
@@ -589,7 +589,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reset_restores_the_start() {
+    fn reset_restores_the_initial_dev_state() {
         let at_start = Controls { automine: false, time_offset_ms: -9_000, ..Controls::default() };
         let later = Controls { impersonates_all: true, time_offset_ms: 7, ..Controls::default() };
         let unmarked = Development::default().with_controls(1, at_start.clone());
@@ -607,7 +607,7 @@ mod tests {
     }
 
     #[test]
-    fn the_stored_form_is_frozen() {
+    fn dev_state_encoding_is_stable() {
         let edited = apply(&Development::default(), 1, 4, &[balance(5)]);
         let (stored, _) = edited.remember(2, 10_000, (4, B256::ZERO), Vec::new());
         let edits = hex::encode_prefixed(encode_diff(&edited.edits_on(4).unwrap().diff()));

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn one_diff_does_what_two_do_one_after_the_other() {
+    fn merged_diff_equals_applying_both_diffs_in_order() {
         let (unchanged, deleted) = (AccountChange::Unchanged, AccountChange::Deleted);
         let options = [
             vec![],

@@ -481,7 +481,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_and_kinds_that_do_not_belong_together_are_refused() {
+    fn mismatched_entry_version_and_kind_are_rejected() {
         let admit = LogEntry::Admit(AdmitBatch::default());
         assert_eq!(admit.encode(), [3, 1, 0][..]);
         assert_eq!(LogEntry::decode(&[3, 1, 0]), Ok(admit));

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fork_reads_as_a_state_that_holds_everything() {
+    fn forked_state_reads_match_a_complete_local_state() {
         for seed in 1..=200_u64 {
             let mut random = B256::from(U256::from(seed));
             let mut next = |bound: u64| {

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_log_of_a_machine_has_an_id_of_its_own_and_the_machines_number() {
+    fn raft_id_is_unique_per_log_and_embeds_the_node_id() {
         let ids = [0, 1, u64::MAX].map(|random| raft_id(7, random).unwrap());
         assert_eq!(ids, [0x8000_0000_0000_0007, 0x8000_0001_0000_0007, 0xffff_ffff_0000_0007]);
         assert_eq!(ids.map(node_number), [7, 7, 7]);
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_of_the_first_releases_is_its_own_number() {
+    fn legacy_raft_id_equals_its_node_id() {
         assert_eq!([1, 7, 1 << 40].map(node_number), [1, 7, 1 << 40]);
     }
 }

@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_such_a_signature_names_a_sender() {
+    fn only_impersonation_signatures_yield_an_impersonated_sender() {
         for sender in [Address::ZERO, Address::repeat_byte(0xff)] {
             let signature = impersonated_signature(sender);
             assert_eq!(impersonated_sender(&signature), Some(sender));

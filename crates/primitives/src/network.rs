@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_has_its_fork_and_those_before_it() {
+    fn fixture_network_activates_its_hardfork_and_all_earlier_ones() {
         let order = [
             ("Frontier", Fork::Frontier),
             ("Homestead", Fork::Homestead),
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transition_begins_where_its_name_says() {
+    fn transition_network_activates_at_the_point_in_its_name() {
         let at = |name: &str, fork| spec(name).ethereum_fork_activation(fork);
         let block = ForkCondition::Block;
         assert_eq!(at("FrontierToHomesteadAt5", Fork::Homestead), block(5));
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_network_is_named() {
+    fn unknown_network_name_is_reported() {
         for name in ["Atlantis", "LondonToAtlantisAt5", "LondonToParisAtDawn", "LondonTo"] {
             let error = network(name, 1).unwrap_err();
             assert_eq!(error.to_string(), format!("unknown network {name}"));

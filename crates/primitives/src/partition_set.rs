@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_set_holds_what_was_put_in() {
+    fn partition_set_contains_the_inserted_partitions() {
         let few = PartitionSet::from_iter([0, 63, 64, 255]);
         assert_eq!(few.iter().collect::<Vec<_>>(), [0, 63, 64, 255]);
         assert_eq!((few.len(), PartitionSet::ALL.len()), (4, 256));

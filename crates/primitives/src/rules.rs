@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_development_chain_has_other_rules() {
+    fn only_dev_chains_can_use_nonstandard_rules() {
         let dialect = Dialect::Anvil(AnvilOptions::default());
         let options = ClusterOptions { dialect, ..Default::default() };
         assert_eq!(ChainRules::of(&options), ChainRules::default());

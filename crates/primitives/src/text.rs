@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_bytes_tell_the_encoding() {
+    fn text_encoding_is_detected_from_the_leading_bytes() {
         let text = "{ \"é\": 1 }\n";
         let units = || text.encode_utf16();
         let little: Vec<u8> = units().flat_map(u16::to_le_bytes).collect();
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_is_refused_with_a_way_out() {
+    fn non_text_input_is_rejected_with_a_hint() {
         for (bytes, error) in [
             (&b"a\nb\xe9"[..], TextError::Utf8 { line: 2 }),
             (&[0xff, 0xfe, b'a'], TextError::Utf16),

@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_latest_recent_clocks_of_voters_count() {
+    fn clock_check_uses_only_the_latest_fresh_sample_of_each_voter() {
         let mut probes = ClockProbes::default();
         for (id, sent_ms, unix_ms) in [(2, 0, 50_100), (3, 500, 57_600), (3, 400, 0), (4, 500, 0)] {
             probes.record(id, sample(sent_ms, unix_ms));

@@ -55,7 +55,7 @@ mod tests {
     const HOUR: i64 = 3_600_000;
 
     #[test]
-    fn a_clock_that_is_far_from_the_median_is_wrong() {
+    fn clock_far_from_the_median_is_flagged_as_skewed() {
         for (others, wrong) in [
             (&[][..], None),
             (&[900, -20], None),
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn somebody_may_always_lead() {
+    fn clock_check_always_leaves_one_member_eligible_to_lead() {
         let clocks = [0, HOUR, 50 * HOUR, -HOUR, 3 * HOUR];
         for count in 1..=clocks.len() {
             let able = clocks[..count].iter().enumerate().filter(|(own, clock)| {
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_majority_there_is_no_verdict() {
+    fn clock_check_is_inconclusive_without_a_majority() {
         for (others, voters, verdict) in [
             (&[][..], 1, ClockVerdict::Right),
             (&[], 3, ClockVerdict::Unknown),
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_that_agrees_is_enough() {
+    fn clock_check_passes_when_a_majority_agrees() {
         assert!(is_clock_confirmed(&[], 1));
         assert!(!is_clock_confirmed(&[], 2));
         assert!(is_clock_confirmed(&[-5], 3));

@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn data_and_creation_cost_by_fork() {
+    fn calldata_and_creation_gas_depend_on_the_hardfork() {
         check(&[], false, FRONTIER, 21_000);
         check(&[], true, FRONTIER, 21_000);
         check(&[], true, HOMESTEAD, 53_000);
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_cost_by_item() {
+    fn access_and_authorization_lists_are_charged_per_item() {
         let item = |slots| AccessListItem {
             address: Address::ZERO,
             storage_keys: vec![B256::ZERO; slots],
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn amsterdam_prices_by_recipient_and_bytes() {
+    fn amsterdam_intrinsic_gas_depends_on_recipient_and_data_size() {
         let bare =
             IntrinsicInput { data: &[], create: false, access_list: None, authorizations: 0 };
         let gas = |recipient| amsterdam_gas(bare, recipient);
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn floor_counts_a_nonzero_byte_as_four_tokens() {
+    fn calldata_floor_counts_a_nonzero_byte_as_four_tokens() {
         assert_eq!(floor_gas(&[]), 21_000);
         assert_eq!(floor_gas(&[0; 10]), 21_000 + 100);
         assert_eq!(floor_gas(&[1; 10]), 21_000 + 400);

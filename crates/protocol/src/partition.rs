@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_map_is_even() {
+    fn initial_partition_map_is_balanced() {
         assert_eq!(counts(&PartitionMap::split_evenly(&[7]), &[7]), [256]);
         assert_eq!(counts(&PartitionMap::split_evenly(&[3, 1, 2]), &[1, 2, 3]), [86, 85, 85]);
         let map = PartitionMap::split_evenly(&[2, 1]);
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_range_of_an_absent_member_is_reassigned_and_it_comes_back() {
+    fn only_partitions_of_an_absent_member_move_and_they_return_with_it() {
         let members = [1, 2, 3];
         let even = PartitionMap::split_evenly(&members);
         assert_eq!(even.reassign(&members, &members), even);

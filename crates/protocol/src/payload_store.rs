@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_to_a_payload_begins_at_a_known_block_or_names_what_is_missing() {
+    fn payload_ancestry_starts_at_a_known_block_or_reports_the_missing_parent() {
         let mut store = PayloadStore::default();
         [3, 4, 5, 8].into_iter().for_each(|number| store.insert(payload(number, 1)));
         let path = |tip, known| -> Result<Vec<u64>, B256> {
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_give_way_by_height_number_and_size() {
+    fn lowest_payloads_are_evicted_by_height_count_and_size_limits() {
         let mut store = PayloadStore::default();
         let half = ENGINE_NAMED_BYTES_MAX / 2;
         [9, 7, 8].into_iter().for_each(|number| store.insert(payload(number, half)));

@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_leads_over_the_common_ancestor() {
+    fn reorg_path_goes_through_the_common_ancestor() {
         let payloads = forked_tree();
         let rows = [
             (hash(0, 5), "from 5 apply []"),
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn safe_and_final_blocks_lie_on_the_way() {
+    fn safe_and_finalized_blocks_must_be_ancestors_of_the_head() {
         let payloads = forked_tree();
         let rows = [
             (hash(1, 6), hash(1, 5), hash(0, 3), "from 3 apply [4, 5, 6]"),
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_final_stays() {
+    fn finalized_blocks_cannot_be_reorged() {
         let payloads = forked_tree();
         let goal = |head| HeadGoal { finalized_now: 4, ..goal(head, 5) };
         assert_eq!(plan(&payloads, &goal(hash(0, 3))), "behind");
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reorganisation_has_a_depth() {
+    fn reorg_depth_is_limited() {
         let payloads = forked_tree();
         let deepest = 3 + ENGINE_REORG_BLOCK_COUNT_MAX;
         assert_eq!(plan(&payloads, &goal(hash(1, 4), deepest)), "from 3 apply [4]");
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_go_first() {
+    fn oldest_payloads_are_evicted_first() {
         let mut payloads = Payloads::default();
         let count = ENGINE_PAYLOAD_COUNT_MAX as u64 + 2;
         for number in 1..=count {
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn large_payloads_are_evicted_by_their_bytes() {
+    fn payloads_are_evicted_at_the_byte_limit() {
         let data = Bytes::from(vec![0; ENGINE_PAYLOAD_BYTES_MAX / 64]);
         let logs = vec![Log::new_unchecked(Address::ZERO, Vec::new(), data); 24];
         let mut payloads = Payloads::default();

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_gives_batches_to_all_in_turn_and_no_more_than_they_can_take() {
+    fn sender_recovery_batches_are_assigned_round_robin_within_capacity() {
         let mut recoverers = RecoveryBalancer::new(RecoveryPolicy::Auto);
         let mut given = Vec::new();
         while let Some(peer) = choose(&mut recoverers, 1, 50) {
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn who_failed_is_left_alone_for_a_while() {
+    fn failed_recovery_worker_is_skipped_during_backoff() {
         let mut recoverers = RecoveryBalancer::new(RecoveryPolicy::Auto);
         assert_eq!(choose(&mut recoverers, 1, 50), Some(2));
         recoverers.record_result(NOW, 2, false);
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn who_fails_again_is_left_alone_for_longer() {
+    fn repeated_failures_increase_backoff() {
         let mut recoverers = RecoveryBalancer::new(RecoveryPolicy::Auto);
         let choose = |recoverers: &mut RecoveryBalancer, at: Micros| {
             recoverers.choose(at, (1, Some(1)), [2], 50)
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn who_recovers_depends_on_the_setting_and_on_who_leads() {
+    fn sender_recovery_placement_depends_on_config_and_leadership() {
         let chosen =
             |recover_at, node, count| choose(&mut RecoveryBalancer::new(recover_at), node, count);
         assert_eq!(chosen(RecoveryPolicy::Auto, 1, 1), None, "too few");
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_signed_gives_the_sender_that_the_transaction_has() {
+    fn signing_payload_recovers_the_transaction_sender() {
         let signature = Signature::test_signature();
         let legacy = TxLegacy { nonce: 3, ..TxLegacy::default() };
         let eip1559 = TxEip1559 { chain_id: 1337, nonce: 4, ..TxEip1559::default() };
@@ -253,14 +253,14 @@ mod tests {
     }
 
     #[test]
-    fn a_high_s_is_no_signature() {
+    fn high_s_signature_is_rejected() {
         let signature = Signature::new(U256::from(7), U256::MAX >> 1, false);
         let high = TxEnvelope::from(TxEip1559::default().into_signed(signature));
         assert_eq!(signed_hash(&high, &rules()), Err(PoolError::Signature));
     }
 
     #[test]
-    fn bytes_left_over_are_refused() {
+    fn malformed_sender_recovery_messages_are_rejected() {
         let one = SignedHash::new(&Signature::test_signature(), B256::repeat_byte(1));
         let bytes = encode_signed(&[one, one]);
         assert_eq!(decode_signed(&bytes), Some(vec![one, one]));

@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn each_mismatch_has_its_answer() {
+    fn each_work_unit_mismatch_gets_its_specific_response() {
         use UnitDecision::{Refuse, Run, Wait};
         type Change = fn(&mut Unit);
         let rows: [(Change, UnitDecision); 10] = [
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hashing_unit_is_refused_at_once_and_does_not_fence_execution() {
+    fn legacy_hashing_request_is_rejected_without_fencing_execution() {
         let hashing = unit(|u| {
             let work = SubtrieWork { partitions: PartitionSet::ALL, changes: Bytes::new() };
             (u.work, u.id.fence.height, u.id.fence.epoch) = (UnitWork::Subtries(work), 11, 9);
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn older_units_are_refused_after_a_newer_one() {
+    fn stale_work_units_are_rejected_after_a_newer_one() {
         let refused = UnitDecision::Refuse;
         let mut guard = UnitGuard::default();
         assert_eq!(guard.check(&unit(|_| {}), &position()), UnitDecision::Run);
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn a_payload_needs_its_parent_and_no_leader() {
+    fn payload_work_unit_requires_its_parent_but_no_leader() {
         use UnitDecision::{Refuse, Run, Wait};
         type Change = fn(&mut Fence);
         let rows: [(Change, UnitDecision); 6] = [
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_unit_is_not_remembered() {
+    fn rejected_work_unit_does_not_advance_the_fence() {
         let mut guard = UnitGuard::default();
         let foreign = unit(|u| (u.id.fence.cluster, u.id.fence.term) = (B256::ZERO, 99));
         assert!(matches!(guard.check(&foreign, &position()), UnitDecision::Refuse(_)));

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn records_read_back_and_keep_their_bytes() {
+    fn raft_records_round_trip_with_a_stable_encoding() {
         check(EntryPayload::Blank, "01000000000000000102");
         let data = EntryData(Bytes::from_static(b"entry"));
         check(EntryPayload::Normal(data), "01020000000000000102656e747279");
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn votes_and_log_ids_keep_their_bytes() {
+    fn vote_and_log_id_encoding_is_stable() {
         assert_eq!(hex::encode(encode(&Vote::new_committed(3, 2))), "03010201");
         let log_id = LogId::new(CommittedLeaderId::new(3), 9);
         assert_eq!(hex::encode(encode(&log_id)), "0309");

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_must_hold_the_applied_entry_unless_an_installation_was_interrupted() {
+    fn log_must_contain_the_applied_entry_unless_a_snapshot_install_was_interrupted() {
         // The log holds the entries 0 to 4 of term 1.
         for (term, index, installing, is_lost) in [
             (1, 3, None, false),
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_with_a_vote_and_no_entries_keeps_its_id() {
+    fn log_with_a_vote_but_no_entries_keeps_its_raft_id() {
         let log = MemoryLog::default();
         log.save_vote(&encode(&Vote::new_committed(1, 2))).unwrap();
         assert!(!needs_new_id(&log, &AppliedPosition::default(), raft_id(3, 9).unwrap()).unwrap());
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_has_lost_entries_needs_a_new_id() {
+    fn log_that_lost_entries_requires_a_new_raft_id() {
         let made = raft_id(3, 9).unwrap();
         for id in [3, made] {
             check(0, None, id, true);

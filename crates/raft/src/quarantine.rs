@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_with_another_state_is_refused_although_its_log_ids_are_equal() {
+    fn member_with_diverged_state_is_rejected_despite_equal_log_ids() {
         let member = member();
         member.set_relations([(2, StateRelation::Differs), (3, StateRelation::Unknown)].into());
         assert_eq!((member.may_vote_for(2), member.may_vote_for(3)), (false, true));
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_confirms_only_entries_that_it_holds_or_may_continue_with() {
+    fn log_comparison_accepts_only_stored_entries_or_valid_continuations() {
         let member = member();
         let id = |term, index| EntryId { term, index };
         let own = member.fingerprint();

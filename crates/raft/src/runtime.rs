@@ -107,7 +107,7 @@ mod tests {
     use super::system::*;
 
     #[tokio::test]
-    async fn a_silent_peer_is_probed() {
+    async fn idle_peer_connections_use_tcp_keepalive() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         configure(&stream).unwrap();

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn the_entry_follows_all_that_the_member_has() {
+    fn forced_membership_entry_follows_the_last_log_index_and_term() {
         let members = BTreeMap::from([(7, Member::default())]);
         let expected = |first, term, index| {
             let (members, voters) = (members.clone(), BTreeSet::from([7]));

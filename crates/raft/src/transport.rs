@@ -98,7 +98,7 @@ mod tests {
     use futures::FutureExt;
 
     #[tokio::test]
-    async fn the_end_of_a_task_that_the_node_needs_is_noticed() {
+    async fn exit_of_a_critical_task_is_detected() {
         let panics = |spawner: &Spawner| spawner.spawn_critical("panicking", async { panic!("!") });
         let returns = |spawner: &Spawner| spawner.spawn_critical("returning", async {});
         let work = |spawner: &Spawner| {
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_task_that_ends_with_the_node_is_no_failure() {
+    async fn task_exit_during_shutdown_is_not_a_failure() {
         let spawner = Spawner::default();
         spawner.spawn_critical("lasting", std::future::pending());
         spawner.stop.cancel();

@@ -58,7 +58,7 @@ mod tests {
     use super::extremes;
 
     #[test]
-    fn formulas_are_right_on_extreme_limbs() {
+    fn curve_formulas_are_correct_for_extreme_limb_values() {
         if !std::arch::is_x86_feature_detected!("avx2") {
             println!("no AVX2 here: lanes are not used and not tested");
             return;

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn every_vector_has_its_key_in_every_lane() {
+    fn test_vectors_recover_the_correct_key_in_every_simd_lane() {
         let vectors = vectors();
         let recoverer = Recoverer { lanes: Lanes::new(ANCHOR), has_failed: false };
         for round in 0..4 {
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn additions_that_lanes_cannot_do_are_noticed() {
+    fn exceptional_point_additions_are_detected_in_simd_lanes() {
         let Some(lanes) = Lanes::new(ANCHOR) else { return };
         for Vector { name, signed, is_exceptional, .. } in vectors() {
             let (_, tasks) = tasks(&[signed]);

@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn digits_add_up_to_their_scalar() {
+    fn recoded_digits_sum_to_the_original_scalar() {
         let one = U256::ONE;
         // The greatest halves that there are, with either sign.
         let corner = |a: U256, b: U256| a.add_mod(b.mul_mod(LAMBDA, ORDER), ORDER);
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn every_remainder_but_zero_has_a_digit() {
+    fn scalar_recoding_has_a_digit_for_every_nonzero_residue() {
         for (index, digit) in DIGIT_TABLE.iter().enumerate().skip(1) {
             assert_ne!((digit.a, digit.b), (0, 0), "{index}");
         }

@@ -41,7 +41,7 @@ fn assert_recovered(recoverer: &Recoverer, signed: &[SignedHash]) -> Vec<Option<
 }
 
 #[test]
-fn random_batches_of_every_length_are_recovered() {
+fn random_signature_batches_of_every_length_are_recovered() {
     let recoverer = Recoverer::new(keccak256("any seed"));
     let mut rng = SmallRng::seed_from_u64(1);
     let count = |len: usize| if len % 64 < 5 { 3 } else { 1 };
@@ -55,7 +55,7 @@ fn random_batches_of_every_length_are_recovered() {
 }
 
 #[test]
-fn numbers_at_the_edges_are_recovered() {
+fn signatures_with_boundary_values_are_recovered() {
     let recoverer = Recoverer::new(B256::ZERO);
     let small = |n: u64| U256::from(n);
     let numbers: Vec<U256> = (0..3)
@@ -72,7 +72,7 @@ fn numbers_at_the_edges_are_recovered() {
 }
 
 #[test]
-fn sums_that_random_numbers_never_make_are_recovered() {
+fn signatures_causing_exceptional_point_additions_are_recovered() {
     let recoverer = Recoverer::new(keccak256("any seed"));
     let mut rng = SmallRng::seed_from_u64(3);
     for _ in 0..200 {
@@ -82,7 +82,7 @@ fn sums_that_random_numbers_never_make_are_recovered() {
 }
 
 #[test]
-fn results_do_not_depend_on_the_seed() {
+fn recovered_keys_do_not_depend_on_the_random_seed() {
     let mut rng = SmallRng::seed_from_u64(2);
     let signed: Vec<SignedHash> = (0..32).map(|_| random(&mut rng)).collect();
     let addresses = |seed: B256| Recoverer::new(seed).addresses(&signed);

@@ -230,7 +230,7 @@ mod tests {
     use alloy_primitives::hex;
 
     #[test]
-    fn the_bytes_of_a_record_are_frozen_and_others_are_refused() {
+    fn trie_record_encoding_is_stable_and_rejects_malformed_bytes() {
         let mut children = [None; 16];
         children[1] = Some((NodeRef::hash(B256::repeat_byte(0xaa)), Weight(65)));
         children[15] = Some((NodeRef::inline(&[0xc2, 0x20, 0x01]), Weight::ONE));

@@ -176,7 +176,7 @@ mod tests {
     const B: &str = "0x627306090abaB3A6e1400e9345bC60c78a8BEf57";
 
     #[test]
-    fn files_are_read_as_people_save_them() {
+    fn allowlist_files_parse_in_common_formats_and_encodings() {
         let expected = Allowlist::new([A, B].map(|text| text.parse().unwrap())).unwrap();
         for text in [
             format!("{A}\n{B}"),
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_names_the_cause() {
+    fn invalid_allowlist_error_states_the_cause() {
         for (bytes, cause) in [
             (format!("{A}\n0x1234\n").into_bytes(), "line 2: `0x1234` is not an address"),
             (b"nodes-allowlist=[]".to_vec(), "the file has no `accounts-allowlist` key"),

@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flag_of_anvils_is_taken_or_says_why_not() {
+    fn every_anvil_flag_is_accepted_or_rejected_with_a_reason() {
         let usual =
             ["-vvv", "-p", "0", "-a", "3", "--silent", "--steps-tracing", "--hardfork", "Cancun"];
         assert_eq!(check(&usual), Ok(Vec::new()));

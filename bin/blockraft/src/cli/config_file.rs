@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_win_over_the_file() {
+    fn flags_override_the_config_file() {
         let file = parse(
             "node-id = 2\nraft-addr = \"127.0.0.1:1\"\nblock-time = 0.25\n\
              [[members]]\nid = 2\nraft-addr = \"a:1\"\nrpc-addr = \"a:2\"\n",
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn the_packages_file_is_right_with_all_its_examples() {
+    fn packaged_config_file_parses_with_all_examples_enabled() {
         let text = include_str!("../../../../etc/package/node.toml");
         assert_eq!(parse(text).unwrap().members.map(|members| members.len()), Some(1));
         // An example begins with # and no space. Of keys that are there twice, the example counts.
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_takes_what_its_flag_takes() {
+    fn config_keys_accept_the_same_values_as_their_flags() {
         let members = |text: &str| parse(text).unwrap().members.map(|members| members.len());
         assert_eq!(members("members = \"1=a:1/a:2,2=b:1/b:2\""), Some(2));
         assert_eq!(members("members = [\"1=a:1/a:2\", \"2=b:1/b:2\"]"), Some(2));
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn the_history_is_full_or_a_number_of_blocks() {
+    fn history_option_accepts_full_or_a_block_count() {
         for (text, history) in [("\"full\"", History::Full), ("128", History::Blocks(128))] {
             assert_eq!(parse(&format!("history = {text}\n")).unwrap().history, Some(history));
             let table =
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn the_engine_api_is_off_unless_it_is_asked_for() {
+    fn engine_api_is_disabled_by_default() {
         assert!(!parse("node-id = 2\n").unwrap().authrpc.is_on());
         let file = parse("authrpc.port = 8552\nauthrpc.vhosts = [\"*\"]\n").unwrap().authrpc;
         assert!(file.is_on());
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_syntax_error_names_its_line_without_quoting_it() {
+    fn config_syntax_error_reports_the_line_number_but_not_its_content() {
         let refused = refusal("node-id = 2\ntest-key = s3cr3t-without-quotes\n");
         assert!(
             refused.starts_with("line 2 is not valid TOML") && !refused.contains("s3cr3t"),
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_key_is_refused() {
+    fn unknown_config_key_is_rejected() {
         for key in ["node-idd", "authrpc.prot", "config", "nothing"] {
             let refused = refusal(&format!("{key} = 2\n"));
             assert!(refused.starts_with(&format!("unknown key `{key}`")), "{refused}");

@@ -81,14 +81,14 @@ mod tests {
     use clap::{CommandFactory, Parser};
 
     #[test]
-    fn every_example_parses() {
+    fn every_help_example_parses() {
         let parse = |example| Cli::try_parse_from(format!("blockraft {example}").split(' ')).err();
         let errors: Vec<_> = EXAMPLES.iter().filter_map(parse).map(|it| it.to_string()).collect();
         assert!(errors.is_empty(), "{}", errors.join("\n"));
     }
 
     #[test]
-    fn every_rpc_flag_has_both_spellings() {
+    fn every_rpc_flag_accepts_the_rpc_url_alias() {
         let spellings = ["rpc", "rpc-url"];
         for command in Cli::command().get_subcommands() {
             for arg in command.get_arguments() {

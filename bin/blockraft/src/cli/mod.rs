@@ -326,13 +326,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_well_formed() {
+    fn cli_definition_is_valid() {
         use clap::CommandFactory;
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn a_member_has_an_id_and_two_addresses() {
+    fn member_argument_parses_as_an_id_and_two_addresses() {
         let member = MemberArg { id: 2, raft_addr: "a:1".into(), rpc_addr: "a:2".into() };
         assert_eq!(parse_member("2=a:1/a:2"), Ok(member));
         for wrong in ["a:1/a:2", "2=a:1", "x=a:1/a:2", "2=a/a:2", "2=a:1/:2", "2=a:1/a:70000"] {

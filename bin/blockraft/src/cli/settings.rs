@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blobs_are_three_numbers() {
+    fn blob_schedule_argument_requires_three_numbers() {
         let blobs = BlobLimits { target: 10, max: 15, base_fee_update_fraction: 8_346_193 };
         assert_eq!(parse_blobs("BPO1=10/15/8346193"), Ok(("bpo1".to_owned(), blobs)));
         for wrong in ["bpo1", "bpo1=10/15", "bpo1=10/15/1/1", "bpo1=a/b/c"] {
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fork_has_a_name_or_a_key_and_a_beginning() {
+    fn hardfork_argument_parses_as_name_and_activation_point() {
         let osaka = |at| Ok(("osakaTime".to_owned(), at));
         assert_eq!(parse_fork("osaka=5"), osaka(Some(5)));
         assert_eq!(parse_fork("OsakaTime=never"), osaka(None));

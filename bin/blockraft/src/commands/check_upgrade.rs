@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn only_changes_that_endanger_the_majority_are_refused() {
+    fn upgrade_check_rejects_only_changes_that_endanger_quorum() {
         let (three, five): (&[NodeId], &[NodeId]) = (&[1, 2, 3], &[1, 2, 3, 4, 5]);
         for (states, voters, expected) in [
             ("rrr", Some(three), Ok("3 of 3")),

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_is_made_once_and_read_ever_after() {
+    fn jwt_secret_is_generated_once_and_reused() {
         let datadir = tempfile::tempdir().unwrap();
         assert!(config(&AuthRpcArgs::default(), datadir.path()).unwrap().is_none());
         let args = AuthRpcArgs { port: Some(8552), ..AuthRpcArgs::default() };
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_a_devnet_share_a_secret_and_have_a_port_each() {
+    fn devnet_nodes_share_a_jwt_secret_and_use_distinct_engine_ports() {
         let root = tempfile::tempdir().unwrap();
         assert!(!shared(&AuthRpcArgs::default(), root.path()).unwrap().is_on());
         let args = AuthRpcArgs { port: Some(9000), ..AuthRpcArgs::default() };

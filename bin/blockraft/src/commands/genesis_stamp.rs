@@ -55,7 +55,7 @@ mod tests {
     use std::cell::Cell;
 
     #[test]
-    fn a_large_genesis_is_read_again_only_after_a_change() {
+    fn large_genesis_file_is_reparsed_only_after_it_changes() {
         let dir = tempfile::tempdir().unwrap();
         let (file, count) = (dir.path().join("given.json"), Cell::new(0));
         for name in ["genesis.json", "identity"] {

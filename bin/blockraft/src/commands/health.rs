@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_address_follows_from_the_command_line_and_its_file() {
+    fn health_check_address_comes_from_flags_and_config_file() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, "rpc-addr = \"0.0.0.0:7000\"").unwrap();
         let with_file = format!("blockraft node --config {}", file.path().display());

@@ -438,14 +438,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_with_a_hosts_name_listens_everywhere() {
+    fn member_with_a_hostname_listens_on_all_interfaces() {
         assert_eq!(listening("db4:8645"), "0.0.0.0:8645");
         assert_eq!(listening("10.0.0.4:8645"), "10.0.0.4:8645");
         assert_eq!(listening("[::1]:8645"), "[::1]:8645");
     }
 
     #[test]
-    fn clusters_differ_by_name_and_rules() {
+    fn cluster_id_depends_on_cluster_name_and_chain_config() {
         let id = |text: &str, name| cluster_id(&ClusterGenesis::from_json(text).unwrap(), name);
         let other_chain = DEV_GENESIS.replace("1337", "1338");
         let other_timing = DEV_GENESIS.replace("\"blockTimeMs\": 0", "\"blockTimeMs\": 700");

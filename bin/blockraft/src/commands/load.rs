@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_faucets_address_belongs_to_its_key() {
+    fn faucet_address_matches_its_private_key() {
         assert_eq!(faucet().signer().unwrap().address(), faucet().address);
     }
 }

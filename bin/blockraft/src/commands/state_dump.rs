@@ -84,7 +84,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_header_is_read_in_every_form_and_checked_against_its_hash() {
+    fn dump_header_parses_in_every_format_and_is_checked_against_its_hash() {
         let spec = ChainSpec::new(&Default::default()).unwrap();
         let header = Header { number: 9, base_fee_per_gas: Some(7), ..Header::default() };
         let (rlp, mut block) = (alloy_rlp::encode(&header), json!(header));

@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_picture_shows_members_stages_blocks_and_the_gap() {
+    fn top_shows_members_stages_blocks_and_failover_gap() {
         let text = picture(&watched(&[1], Some(2)), (100, 30)).unwrap();
         for part in [
             "Node 1 does not answer. The others carry on under node 2.",
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn elections_and_all_shares_fit_into_80_columns() {
+    fn top_output_fits_in_80_columns() {
         let mut watched = watched(&[], Some(2));
         let part = |node_id| PartReport { node_id, transaction_count: 1234, ..Default::default() };
         let build = BuildReport { parts: (1..=5).map(part).collect(), ..Default::default() };
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_members_lead_back_to_the_address_that_was_given() {
+    fn top_falls_back_to_the_given_address_when_members_are_unreachable() {
         for (home, expected) in [
             ("https://proxy", &["https://a:1", "https://b:1", "https://proxy"][..]),
             ("http://b:1", &["http://a:1", "http://b:1", "http://a:1"]),
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sentence_says_what_a_person_would() {
+    fn top_summary_describes_cluster_health() {
         for (silent, leader, expected) in [
             (&[][..], Some(2), "All 3 members are in step. Node 2 leads."),
             (&[2], Some(2), "Node 2, the leader, does not answer. The others elect another one."),

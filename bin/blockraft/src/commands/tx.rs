@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn the_path_is_merged_from_all_members() {
+    fn transaction_timeline_merges_reports_from_all_members() {
         let expected = [
             "gateway node 3 · sender recovered by node 3 · nonce checked by node 1 (leader) · log entry 41",
             "partition 0xe9, shard 3 · executed by node 3 · root 0x5c…5c in log entry 43, checked by 3 of 3",
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn the_group_and_the_kept_share_are_shown() {
+    fn tx_output_shows_conflict_group_and_accepted_remote_results() {
         let mut all = timelines();
         (all[0].group_size, all[0].anchor_partition) = (Some(40), Some(0x31));
         (all[0].block_kept_count, all[0].block_remote_count) = (Some(310), Some(312));
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_gives_its_reason() {
+    fn tx_output_explains_why_the_leader_executed_locally() {
         let mut all = timelines();
         (all[0].executor_id, all[0].local_reason) = (Some(1), Some(LocalReason::Light));
         assert!(
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_guessed_for_members_that_do_not_report() {
+    fn tx_output_does_not_guess_for_unresponsive_members() {
         let earlier_release =
             TxTimeline { node_id: 2, builder_id: Some(1), ..TxTimeline::default() };
         let expected = ["gateway unknown", "executor unknown · root checked by 1 of 3"];

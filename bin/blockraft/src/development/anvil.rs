@@ -333,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_killed_processes_left_is_removed_unless_it_is_in_use() {
+    fn stale_temporary_directories_are_removed_unless_in_use() {
         let folder = tempfile::tempdir().unwrap();
         // No process has this number.
         let left = [0, 1].map(|n| folder.path().join(format!("blockraft-{KIND}-{}-{n}", i32::MAX)));

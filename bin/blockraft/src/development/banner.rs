@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn the_partitions_are_named_only_where_the_leader_dispatches_by_them() {
+    fn banner_lists_partitions_only_under_partition_dispatch() {
         let mut cluster = devnet(1, Distribution::Always);
         let expected = "\nExecution   by partition: node 1 has 00-55, node 2 56-aa, node 3 ab-ff \
             (--distribution auto shares work only when that is faster)\nState       4 MDBX shards on every node\n";
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn the_suggested_sender_belongs_to_a_follower() {
+    fn banner_suggests_a_sender_in_a_follower_partition() {
         // The first two accounts are in the partitions 0xe9 and 0x00.
         for (leader, sender) in [(1, 0), (2, 0), (3, 1)] {
             let cluster = devnet(leader, Distribution::Always);
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn accounts_have_what_the_genesis_gives_them() {
+    fn banner_shows_genesis_account_balances() {
         let keys = "the keys of --mnemonic, keep them secret";
         let expected = format!("Accounts (10,000 ETH each; {keys})\n  ( 0)\n  ( 1)");
         assert_eq!(accounts(&["10000", "10000"]), expected);

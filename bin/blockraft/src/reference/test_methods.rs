@@ -63,7 +63,7 @@ fn is_of_tests(name: &str) -> bool {
 }
 
 #[test]
-fn the_documented_test_methods_are_those_of_the_code() {
+fn documented_dev_rpc_methods_match_the_implementation() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let source = fs::read_to_string(root.join("rpc-spec/test-methods.toml")).unwrap();
     let groups = toml::from_str::<Document>(&source).unwrap().group;

@@ -29,7 +29,7 @@ mod tests {
     }
 
     #[test]
-    fn every_member_and_frame_is_read_and_checked() {
+    fn concatenated_compressed_streams_are_fully_read_and_verified() {
         let mut gzip = Vec::new();
         GzEncoder::new(&b"ab"[..], Compression::fast()).read_to_end(&mut gzip).unwrap();
         let skippable = vec![0x50, 0x2a, 0x4d, 0x18, 1, 0, 0, 0, 7];

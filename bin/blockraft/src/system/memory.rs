@@ -14,7 +14,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn huge_pages_are_off_once_asked() {
+    fn transparent_huge_pages_can_be_disabled() {
         use_small_pages();
         assert_eq!(nix::sys::prctl::get_thp_disable(), Ok(true));
     }

@@ -139,7 +139,7 @@ mod tests {
     use anyhow::Context;
 
     #[test]
-    fn text_of_others_stays_text() {
+    fn untrusted_text_is_sanitised_for_the_terminal() {
         assert_eq!(printable("é\u{1b}[2J\r\n\u{9b}"), r"é\u{1b}[2J\r\n\u{9b}");
         let words = ["/var/lib/blockraft", "my chain", "it's $(x)", ""].map(shell_word);
         assert_eq!(words, ["/var/lib/blockraft", "'my chain'", r"'it'\''s $(x)'", "''"]);
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cause_is_told_once() {
+    fn error_chain_prints_each_cause_once() {
         let io = || io::Error::other("disk on fire");
         let told = anyhow::Error::new(io()).context("cannot open X: disk on fire");
         assert_eq!(reasons(&told), "cannot open X: disk on fire");

@@ -67,13 +67,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_free_port_is_none_of_those_that_were_chosen() {
+    fn free_port_selection_skips_already_chosen_ports() {
         let chosen: Vec<u16> = (0..=u16::MAX).filter(|port| port % 16 > 1).collect();
         (0..20).for_each(|_| assert!(any_free(&chosen).unwrap().port() % 16 <= 1));
     }
 
     #[test]
-    fn a_port_is_named_with_an_address() {
+    fn listen_address_requires_an_ip_or_localhost_and_a_port() {
         assert_eq!(parse_listen("localhost:8545"), Ok(([127, 0, 0, 1], 8545).into()));
         assert_eq!(
             parse_listen("[::1]:8545"),

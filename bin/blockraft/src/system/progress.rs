@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_says_how_far_how_fast_and_how_long_still() {
+    fn progress_line_shows_position_rate_and_eta() {
         let seconds = Duration::from_secs;
         let rows = [
             (

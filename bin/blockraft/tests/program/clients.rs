@@ -15,7 +15,7 @@ fn run_steps(steps: &[&str]) {
 }
 
 #[test]
-fn clients_work_against_any_node() {
+fn ethereum_client_libraries_work_against_any_member() {
     run_steps(&["foundry", "viem", "ethers", "web3py", "examples", "page", "failover", "suite"]);
 }
 

@@ -84,7 +84,7 @@ fn state_tests_of_every_fork_pass() {
 }
 
 #[test]
-fn older_state_tests_pass() {
+fn legacy_state_tests_pass() {
     check("statetest", "legacytests-state.tar.zst", "GeneralStateTests", 101_047);
     check("statetest", "ethereum-tests.tar.zst", "GeneralStateTests", 21_423);
 }
@@ -101,17 +101,17 @@ fn block_tests_of_amsterdam_pass() {
 }
 
 #[test]
-fn blocks_with_uncles_side_chains_and_faults_pass() {
+fn block_tests_with_uncles_side_chains_and_invalid_blocks_pass() {
     check("blocktest", "ethereum-tests.tar.zst", "BlockchainTests", 594);
 }
 
 #[test]
-fn block_filling_workloads_pass() {
+fn full_block_benchmark_fixtures_pass() {
     check("blocktest", "eest-benchmark.tar.zst", "blockchain_tests", 322);
 }
 
 #[test]
-fn blocks_of_transactions_that_depend_on_each_other_pass_on_any_executors_and_threads() {
+fn conflicting_transaction_blocks_pass_with_any_executor_and_thread_count() {
     let Some(suite) = Suite::unpack("conflict-blocks.tar.zst", "blockchain_tests") else { return };
     let alone = suite.check("blocktest", &["--threads", "1"], 61);
     for arguments in [["--executors", "2"], ["--executors", "4"], ["--threads", "3"]] {
@@ -120,7 +120,7 @@ fn blocks_of_transactions_that_depend_on_each_other_pass_on_any_executors_and_th
 }
 
 #[test]
-fn an_upstream_checkout_is_read_like_its_pack() {
+fn fixtures_load_identically_from_a_checkout_and_a_packed_archive() {
     let folder = tempfile::tempdir().unwrap();
     let read = |pack| {
         let mut files = Vec::new();

@@ -28,7 +28,7 @@ fn db(command: &str, datadir: &Path) -> (Option<i32>, serde_json::Value, String)
 }
 
 #[test]
-fn a_flipped_bit_is_told_with_its_place_and_healed_and_exit_codes_say_which() {
+fn db_commands_locate_and_repair_a_bit_flip_with_distinct_exit_codes() {
     let dir = tempfile::tempdir().unwrap();
     let genesis = dir.path().join("genesis.json");
     fs::write(&genesis, GENESIS).unwrap();
@@ -73,7 +73,7 @@ fn a_flipped_bit_is_told_with_its_place_and_healed_and_exit_codes_say_which() {
 }
 
 #[test]
-fn a_directory_that_cannot_be_looked_at_is_not_called_damaged() {
+fn unreadable_directory_is_not_reported_as_corrupt() {
     let dir = tempfile::tempdir().unwrap();
     let (code, _, error) = db("scrub", &dir.path().join("nothing"));
     assert_eq!(code, Some(2));

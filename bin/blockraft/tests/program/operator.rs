@@ -47,7 +47,7 @@ fn start_node(folder: &Path, flags: &str) -> (Process, u16) {
 }
 
 #[test]
-fn a_written_genesis_funds_the_given_accounts_alone() {
+fn generated_genesis_funds_only_the_given_accounts() {
     let dir = tempfile::tempdir().unwrap();
     write_genesis(dir.path(), |genesis| {
         let accounts = genesis["alloc"].as_object().unwrap().iter();
@@ -70,7 +70,7 @@ fn a_written_genesis_funds_the_given_accounts_alone() {
 }
 
 #[test]
-fn a_genesis_that_would_be_misread_is_refused_by_the_name_of_its_key() {
+fn unsupported_genesis_key_is_rejected_by_name() {
     for (object, key, value) in
         [("", "timestamp", 1_800_000_000_000u64), ("/config", "bogotaTime", 0)]
     {
@@ -90,7 +90,7 @@ fn a_genesis_that_would_be_misread_is_refused_by_the_name_of_its_key() {
 }
 
 #[test]
-fn files_that_root_makes_belong_to_the_directorys_owner() {
+fn files_created_as_root_belong_to_the_data_directory_owner() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     fs::create_dir(&data).unwrap();
@@ -112,7 +112,7 @@ fn files_that_root_makes_belong_to_the_directorys_owner() {
 }
 
 #[test]
-fn a_fork_trusts_a_private_authority_after_a_redirect_from_http() {
+fn fork_trusts_a_private_ca_after_a_redirect_from_http() {
     use crate::fork::providers::{failed_fork, serve};
     let dir = tempfile::tempdir().unwrap();
     write_genesis(dir.path(), |_| {});
@@ -129,7 +129,7 @@ fn a_fork_trusts_a_private_authority_after_a_redirect_from_http() {
 }
 
 #[test]
-fn status_and_top_reach_a_node_with_a_certificate() {
+fn status_and_top_commands_connect_over_tls() {
     let dir = tempfile::tempdir().unwrap();
     write_genesis(dir.path(), |_| {});
     assert!(run(dir.path(), "cluster cert --dir . --node-id 1 --missing").0);
@@ -147,7 +147,7 @@ fn status_and_top_reach_a_node_with_a_certificate() {
 }
 
 #[test]
-fn members_are_changed_through_a_directory_of_any_depth() {
+fn membership_commands_work_with_a_long_data_directory_path() {
     let dir = tempfile::tempdir().unwrap();
     write_genesis(dir.path(), |_| {});
     let datadir = dir.path().join("deep-".repeat(30)).display().to_string();

@@ -38,7 +38,7 @@ fn unpack(parts: &[&str]) -> Option<TempDir> {
 }
 
 #[test]
-fn real_blocks_pass_with_any_executors_and_threads() {
+fn mainnet_blocks_replay_with_any_executor_and_thread_count() {
     let Some(pack) = unpack(&["pevm"]) else { return };
     let complete = pack.path().join("pevm/complete");
     let count = fs::read_dir(&complete).unwrap().count();
@@ -81,7 +81,7 @@ fn on_three_members(arguments: &[&str], dirs: &[&Path]) -> Value {
 }
 
 #[test]
-fn real_blocks_give_their_headers_results_on_three_members() {
+fn mainnet_blocks_replayed_on_three_members_match_their_headers() {
     /// Receipts before this block hold state roots.
     const BYZANTIUM: u64 = 4_370_000;
     let Some(pack) = unpack(&["pevm"]) else { return };
@@ -98,7 +98,7 @@ fn real_blocks_give_their_headers_results_on_three_members() {
 }
 
 #[test]
-fn a_generated_mix_runs_on_a_devnet_and_gives_a_page() {
+fn generated_workload_replays_on_a_devnet_and_produces_an_html_report() {
     let dir = tempfile::tempdir().unwrap();
     let page = dir.path().join("replay.html");
     let result = on_three_members(&["--generate", "4", "--page", page.to_str().unwrap()], &[]);
@@ -111,7 +111,7 @@ fn a_generated_mix_runs_on_a_devnet_and_gives_a_page() {
 }
 
 #[test]
-fn generated_blocks_replay_from_their_pack_which_is_never_overwritten() {
+fn generated_blocks_replay_from_an_archive_that_is_never_overwritten() {
     let dir = tempfile::tempdir().unwrap();
     let pack = dir.path().join("pack");
     let generate = || replay(&["--repeats", "1", "--generate", "2", "--pack"], &[&pack]);
@@ -166,7 +166,7 @@ impl Copy {
 }
 
 #[test]
-fn differences_are_named() {
+fn replay_reports_result_mismatches() {
     let parts = BLOCKS.map(|block| format!("pevm/complete/{block}"));
     let mut parts: Vec<&str> = parts.iter().map(String::as_str).collect();
     let above = ABOVE.map(|file| format!("pevm/{file}"));
@@ -204,7 +204,7 @@ fn differences_are_named() {
 }
 
 #[test]
-fn what_cannot_be_read_is_said() {
+fn replay_reports_unreadable_input() {
     let root = tempfile::tempdir().unwrap();
     let missing = root.path().join("missing");
     for dir in [missing.as_path(), root.path()] {

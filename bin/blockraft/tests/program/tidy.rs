@@ -139,7 +139,7 @@ fn none(rule: &str, complaints: Vec<String>) {
 }
 
 #[test]
-fn crates_depend_on_lower_ones_only() {
+fn crates_depend_only_on_lower_layers() {
     let rank = |name: &str| ORDER.iter().position(|known| *known == name);
     let mut complaints = Vec::new();
     for (name, (_, manifest)) in manifests() {
@@ -205,7 +205,7 @@ const FOLDERS: [(&str, &[&str]); 5] = [
 const LOOSE_FILE_COUNT_MAX: usize = 6;
 
 #[test]
-fn folders_import_lower_ones_only() {
+fn modules_import_only_from_lower_layers() {
     let mut complaints = Vec::new();
     for (home, folders) in FOLDERS {
         let rank = |name: &str| folders.iter().position(|known| *known == name);
@@ -273,7 +273,7 @@ const DIALECT_HOMES: [&str; 7] = [
 ];
 
 #[test]
-fn the_dialect_is_named_only_where_rules_are_chosen() {
+fn anvil_dialect_is_referenced_only_where_rules_are_selected() {
     let mut complaints = Vec::new();
     for file in files_ending(".rs").iter().filter(|file| file.contains("/src/") && !is_test(file)) {
         if DIALECT_HOMES.iter().any(|home| file.starts_with(home)) {
@@ -336,7 +336,7 @@ fn first_name(path: &str) -> String {
 }
 
 #[test]
-fn engines_stay_at_home() {
+fn core_dependencies_are_confined_to_their_designated_crates() {
     let mut complaints = Vec::new();
     for (name, (_, manifest)) in manifests() {
         for (engine, homes) in HOMES {
@@ -359,7 +359,7 @@ fn p256_signatures_are_verified_by_aws_lc() {
 }
 
 #[test]
-fn every_crate_takes_the_workspace_lints() {
+fn every_crate_inherits_the_workspace_lints() {
     let lacking = manifests().into_iter().filter(|(_, (_, manifest))| {
         let inherits = manifest.get("lints").and_then(|lints| lints.get("workspace"));
         inherits.and_then(toml::Value::as_bool) != Some(true)
@@ -369,7 +369,7 @@ fn every_crate_takes_the_workspace_lints() {
 }
 
 #[test]
-fn crates_that_ban_removals_keep_the_other_clippy_settings() {
+fn per_crate_clippy_configs_include_the_workspace_settings() {
     for name in ["crates/node/clippy.toml", "crates/storage/clippy.toml"] {
         let own = read(name);
         let shared = own.lines().skip(1).filter(|line| !line.contains("fs::remove_"));
@@ -378,7 +378,7 @@ fn crates_that_ban_removals_keep_the_other_clippy_settings() {
 }
 
 #[test]
-fn every_library_explains_itself() {
+fn every_library_documents_its_public_api_and_invariants() {
     let mut complaints = Vec::new();
     for (name, (folder, _)) in manifests() {
         let path = format!("{folder}/src/lib.rs");
@@ -397,7 +397,7 @@ fn every_library_explains_itself() {
 }
 
 #[test]
-fn pure_crates_do_not_act() {
+fn pure_crates_use_no_io_clocks_or_randomness() {
     const ACTS: [&str; 8] = [
         "async fn",
         ".await",
@@ -425,7 +425,7 @@ fn pure_crates_do_not_act() {
 }
 
 #[test]
-fn unsafe_code_has_few_homes() {
+fn unsafe_code_is_confined_to_allowlisted_files() {
     let words = ["{", "fn", "impl"].map(|next| ["unsafe", next].join(" "));
     let mut complaints = Vec::new();
     for file in files_ending(".rs").into_iter().filter(|file| !UNSAFE.contains(&file.as_str())) {
@@ -440,7 +440,7 @@ fn unsafe_code_has_few_homes() {
 }
 
 #[test]
-fn only_storage_opens_files() {
+fn only_the_storage_crate_opens_files() {
     let mut complaints = Vec::new();
     for file in files_ending(".rs") {
         let bound = file.starts_with("crates/")
@@ -484,7 +484,7 @@ fn shipped_lines(source: &str) -> Vec<(usize, String)> {
 }
 
 #[test]
-fn code_behind_a_test_item_is_checked() {
+fn source_checks_cover_code_after_a_cfg_test_item() {
     let source =
         "a\n#[cfg(test)]\nmod tests;\nb\n    #[cfg(test)]\n    fn f() {\n        x;\n    }\nc // d";
     assert_eq!(shipped_lines(source), [(1, "a".into()), (4, "b".into()), (9, "c".into())]);
@@ -519,7 +519,7 @@ fn only_adapters_inspect_error_texts() {
 }
 
 #[test]
-fn nothing_is_left_for_later_in_the_code() {
+fn code_has_no_ignored_tests_stubs_or_debug_macros() {
     // Spelled in halves, so that this file does not accuse itself.
     let left = ["#[ign", "tod", "unimplem", "db"].into_iter();
     let words: Vec<String> =
@@ -536,7 +536,7 @@ fn nothing_is_left_for_later_in_the_code() {
 }
 
 #[test]
-fn every_metric_says_what_it_is() {
+fn every_metric_has_help_text() {
     let help = read("crates/node/src/observe/telemetry.rs");
     let mut complaints = Vec::new();
     for file in files_ending(".rs").iter().filter(|name| name.starts_with("crates/")) {
@@ -556,7 +556,7 @@ fn every_metric_says_what_it_is() {
 }
 
 #[test]
-fn files_do_not_grow_without_end() {
+fn source_files_stay_within_the_line_limit() {
     let mut complaints = Vec::new();
     for file in files_ending(".rs") {
         let lines = read(&file).lines().count();
@@ -570,7 +570,7 @@ fn files_do_not_grow_without_end() {
 }
 
 #[test]
-fn a_document_has_one_title() {
+fn every_markdown_file_has_exactly_one_title() {
     let mut complaints = Vec::new();
     for file in files_ending(".md") {
         let source = read(&file);
@@ -588,7 +588,7 @@ fn a_document_has_one_title() {
 }
 
 #[test]
-fn links_and_named_places_exist() {
+fn documentation_links_and_paths_exist() {
     let mut complaints = Vec::new();
     for file in files_ending(".md") {
         let folder = root().join(&file).parent().expect("a file has a folder").to_owned();
@@ -616,7 +616,7 @@ fn links_and_named_places_exist() {
 }
 
 #[test]
-fn the_architecture_fits_in_an_hour() {
+fn architecture_document_is_short_and_mentions_every_crate() {
     let document = read("ARCHITECTURE.md");
     assert!(document.lines().count() <= 250, "ARCHITECTURE.md has more than 250 lines");
     let unnamed = manifests().into_values().map(|(folder, _)| folder);
@@ -625,7 +625,7 @@ fn the_architecture_fits_in_an_hour() {
 }
 
 #[test]
-fn decisions_are_numbered() {
+fn decision_records_have_unique_numbers() {
     let decisions = files().into_iter().filter(|name| name.starts_with("docs/decisions/"));
     let mut complaints = Vec::new();
     let mut last = 0;
@@ -642,7 +642,7 @@ fn decisions_are_numbered() {
 }
 
 #[test]
-fn no_machine_is_named() {
+fn repository_contains_no_machine_specific_paths_or_hosts() {
     // Spelled in halves, so that this file does not accuse itself.
     let halves =
         [("/ro", "ot/"), ("/ho", "me/"), ("/wo", "rk/"), ("npmjs", ".org"), ("pythonhos", "ted")];

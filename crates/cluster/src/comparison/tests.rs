@@ -114,7 +114,7 @@ fn chains_are_compared_at_any_lag_and_in_both_directions() {
 }
 
 #[test]
-fn the_point_of_an_earlier_release_may_be_half_applied() {
+fn chain_comparison_tolerates_a_partly_applied_entry_on_an_older_release() {
     for (can_unwind, expected) in [(false, Differs), (true, Unknown)] {
         let mut comparison = Comparison::default();
         let respond = |at: &_| without_journal(running(b'r', 9).report(at, can_unwind));
@@ -124,7 +124,7 @@ fn the_point_of_an_earlier_release_may_be_half_applied() {
 }
 
 #[test]
-fn an_earlier_release_is_compared_while_it_stays_at_the_end_of_its_log() {
+fn member_of_an_older_release_is_compared_only_while_idle() {
     for (last_log_index, expected) in [(9, [Unknown, Differs]), (10, [Unknown, Unknown])] {
         let mut comparison = Comparison::default();
         let respond = |at: &_| ChainReport {
@@ -140,7 +140,7 @@ fn an_earlier_release_is_compared_while_it_stays_at_the_end_of_its_log() {
 }
 
 #[test]
-fn an_overtaken_response_is_ignored() {
+fn out_of_order_comparison_response_is_ignored() {
     let (own, mut comparison) = (running(b'a', 9), Comparison::default());
     let (journal, stored) = (&mut own.journal(), own.point(9));
     let old = comparison.query(stored);
@@ -151,7 +151,7 @@ fn an_overtaken_response_is_ignored() {
 }
 
 #[test]
-fn only_a_majority_with_one_other_chain_condemns_a_member() {
+fn member_abandons_its_chain_only_if_a_majority_shares_a_different_one() {
     let members = voters();
     for (claim, own, leader, third, expected) in [
         ("both have another chain", b'a', (b'b', 9), Some((b'b', 9)), true),
@@ -186,7 +186,7 @@ fn only_a_majority_with_one_other_chain_condemns_a_member() {
 }
 
 #[test]
-fn a_member_catches_up_with_a_lasting_leader_whose_followers_do_not_contradict_it() {
+fn diverged_member_resyncs_from_a_stable_leader_that_no_follower_contradicts() {
     let (own, leader, members) = (running(b'r', 7), running(b'a', 9), voters());
     for (third, expected) in [(restarted(b'a', 9), Same), (running(b'a', 9), Differs)] {
         let mut comparison = Comparison::default();

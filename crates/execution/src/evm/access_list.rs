@@ -322,7 +322,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_counts_against_the_value_before_its_step() {
+    fn block_access_list_records_changes_relative_to_the_preceding_value() {
         let mut log = ChangeLog::default();
         let mut history = History { before: U256::from(5), last: None };
         for (step, value) in [(0, 6), (0, 5), (1, 5), (2, 7), (2, 8), (3, 8), (4, 5), (4, 9)] {

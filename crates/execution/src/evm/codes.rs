@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn codes_in_use_stay_and_others_are_dropped() {
+    fn code_cache_evicts_only_unused_bytecode() {
         const CODE_LEN: usize = 24_576;
         let cache = CodeCache::default();
         let mut state = MemoryState::default();

@@ -284,7 +284,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_is_charged_what_revm_charges() {
+    fn call_gas_charges_match_revm() {
         let forks = [SpecId::SPURIOUS_DRAGON, SpecId::ISTANBUL, SpecId::PRAGUE, SpecId::OSAKA];
         for prices in forks.map(GasParams::new_spec) {
             for len in [0, 1, 4, 68, 255, 256, 1_000] {

@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_one_transfer_are_predicted_for_others() {
+    fn storage_slots_of_token_transfers_are_predicted_from_an_earlier_transfer() {
         let next = TOGETHER as u8;
         let transfers: Vec<_> = (1..next + 2).map(|n| token_transfer(n, n + 100)).collect();
         let prefetch = Prefetch::new(transfers.iter());

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn expected_inputs_are_recovered_together_and_answered_as_by_revm() {
+    fn batched_ecrecover_matches_revm() {
         let inputs: Vec<Vec<u8>> = (0..40).map(input).collect();
         // A selector, another argument, and the inputs.
         expect_call([vec![9; 4 + 32], inputs.concat()].concat());
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_transaction_of_a_group_announces_its_signatures() {
+    fn first_transaction_of_a_group_queues_its_signatures_for_batch_recovery() {
         let calls: Vec<Transaction> = (0..TOGETHER as u8 + 3).map(input).map(call).collect();
         let prefetch = Prefetch::new(calls.iter());
         for (index, count) in [(0, TOGETHER), (1, TOGETHER), (TOGETHER, 3)] {
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn other_values_of_v_are_not_expected() {
+    fn signatures_with_an_invalid_v_are_not_queued_for_batch_recovery() {
         for (at, byte) in [(63, 0), (63, 29), (62, 1), (32, 1)] {
             let mut input = input(1);
             input[at] = byte;

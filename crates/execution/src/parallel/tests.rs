@@ -203,7 +203,7 @@ fn in_any_order(orders: usize, check: impl Fn() + Send + Sync + 'static) {
 }
 
 #[test]
-fn a_block_that_calls_one_account_is_recognised() {
+fn block_calling_a_single_contract_is_detected() {
     let calls = |gas_limit| {
         let call = |to: u8, gas_limit| {
             let to = TxKind::Call(Address::repeat_byte(to));
@@ -217,7 +217,7 @@ fn a_block_that_calls_one_account_is_recognised() {
 }
 
 #[test]
-fn workers_in_any_order_give_the_serial_result() {
+fn any_worker_interleaving_matches_serial_execution() {
     let block = Block::of_conflicts();
     in_any_order(3_000, move || {
         block.check(2, Vec::new());
@@ -226,7 +226,7 @@ fn workers_in_any_order_give_the_serial_result() {
 }
 
 #[test]
-fn workers_and_remote_outcomes_in_any_order_give_the_serial_result() {
+fn any_interleaving_of_local_and_remote_results_matches_serial_execution() {
     let block = Block::of_conflicts();
     // One member ran the first three; another one two that depend on them.
     let remote_outcomes = [block.share(&[0, 1, 2]), block.share(&[5, 6])].concat();
@@ -236,7 +236,7 @@ fn workers_and_remote_outcomes_in_any_order_give_the_serial_result() {
 }
 
 #[test]
-fn workers_run_stale_transactions_again_in_any_order() {
+fn stale_transactions_are_reexecuted_under_any_worker_interleaving() {
     let [first, second] = COUNTERS;
     let called = [COUNTER, first, second].into_iter().cycle();
     let mut rows: Vec<_> = (5..14).zip(called).map(|(sender, to)| (sender, to, 0)).collect();
@@ -253,7 +253,7 @@ fn workers_run_stale_transactions_again_in_any_order() {
 }
 
 #[test]
-fn speculation_stops_after_64_outcomes_only_if_they_are_stale() {
+fn speculative_execution_stops_after_64_results_only_if_they_are_stale() {
     for (contract, is_hot) in [(COUNTER, true), (OWN_COUNTER, false)] {
         // One worker runs the first sender's calls, while another one runs ahead with the second sender's.
         let block = Block::new(&[[(1, contract, 0); 70], [(2, contract, 0); 70]].concat());

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_transaction_must_fit_both_sums() {
+    fn transaction_must_fit_both_execution_and_state_gas_limits() {
         let used = GasUsed { paid: 9, execution: 40, state: 70 };
         assert_eq!(used.in_header(), 70);
         for (limit, cap, room) in [

@@ -390,7 +390,7 @@ mod tests {
     const ABSENT: Address = Address::repeat_byte(3);
 
     #[test]
-    fn prefetched_values_are_those_that_would_be_read() {
+    fn prefetched_values_match_direct_reads() {
         let [one, two, three] = [1, 2, 3].map(U256::from);
         let mut parent = MemoryState::default();
         parent.accounts.insert(ALICE, Account { balance: one, ..Account::default() });

@@ -107,7 +107,7 @@ fn serially(input: &BlockInput<'_>, parent: &MemoryState) -> ExecutedBlock {
 }
 
 #[test]
-fn transfers_cost_by_who_gets_them_and_are_logged() {
+fn amsterdam_transfer_gas_depends_on_the_recipient_and_transfers_emit_logs() {
     let mut chain = Chain::new(rules_of("Amsterdam"));
     let (sender, old, new) = (user(1), user(2), user(1_000));
     let transfer = |nonce, to, value| TxEip1559 { gas_limit: 300_000, ..call(nonce, to, value) };
@@ -132,7 +132,7 @@ fn transfers_cost_by_who_gets_them_and_are_logged() {
 }
 
 #[test]
-fn another_list_is_not_gone_by() {
+fn incorrect_block_access_list_is_not_used_for_execution() {
     let mut chain = Chain::new(rules_of("Amsterdam"));
     let parent = chain.state.clone();
     let transactions = (1..5).map(|n| from(user(n), call(0, user(n + 1), 3)));
@@ -171,7 +171,7 @@ fn another_list_is_not_gone_by() {
 }
 
 #[test]
-fn credits_are_listed_with_their_transaction() {
+fn block_access_list_attributes_credits_to_their_transaction() {
     let mut chain = Chain::new(rules_of("Amsterdam"));
     deploy(&mut chain);
     let parent = chain.state.clone();
@@ -227,7 +227,7 @@ fn a_transfer_depends_on_the_existence_of_its_receiver() {
 }
 
 #[test]
-fn a_block_that_changes_more_than_its_list_shows_runs_without_it() {
+fn incomplete_block_access_list_falls_back_to_normal_execution() {
     let old = user(1).create(0);
     let create =
         |input| TxEip1559 { to: TxKind::Create, gas_limit: 1_000_000, input, ..call(0, old, 0) };

@@ -91,7 +91,7 @@ fn check(pack: &str, at_least: usize, engine: Engine) {
 }
 
 #[test]
-fn conflict_blocks_give_their_state_roots() {
+fn conflict_heavy_blocks_produce_the_expected_state_roots() {
     check("conflict-blocks.tar.zst", 47, |input, parent, expected| {
         parallel_tests::check(&mut SmallRng::seed_from_u64(1), input, parent);
         for (members, threads) in [(0, 1), (0, 2), (0, 4), (4, 1), (4, 2), (4, 4)] {
@@ -102,7 +102,7 @@ fn conflict_blocks_give_their_state_roots() {
 }
 
 #[test]
-fn execution_spec_tests_give_their_state_roots() {
+fn execution_spec_tests_produce_the_expected_state_roots() {
     check("eest-blockchain.tar.zst", 16_000, |input, parent, expected| {
         // Most blocks are too short for threads, but not for outcomes of other members.
         for members in [0, 1, 2] {

@@ -64,7 +64,7 @@ fn transfers_move_value_and_pay_the_fee_recipient() {
 }
 
 #[test]
-fn header_commits_to_the_body() {
+fn built_header_commits_to_the_block_body() {
     let mut chain = Chain::new(osaka());
     chain.deploy(CONTRACT, LOGGER);
     let parent = chain.head.clone();
@@ -96,7 +96,7 @@ fn header_commits_to_the_body() {
 }
 
 #[test]
-fn fields_that_a_fork_does_not_have_are_absent() {
+fn header_omits_fields_of_inactive_hardforks() {
     let header = Chain::new(cancun()).build(&[]).header;
     assert_eq!((header.requests_hash, header.blob_gas_used), (None, Some(0)));
     let header = Chain::new(shanghai()).build(&[]).header;
@@ -122,7 +122,7 @@ fn empty_block_writes_the_parent_hash_into_the_history_contract() {
 }
 
 #[test]
-fn parent_hash_is_known_before_the_state_below_knows_it() {
+fn parent_hash_is_readable_before_the_parent_is_stored() {
     let mut chain = Chain::new(osaka());
     chain.deploy(CONTRACT, BLOCKHASH_READER);
     let parent = chain.head.hash();
@@ -132,7 +132,7 @@ fn parent_hash_is_known_before_the_state_below_knows_it() {
 }
 
 #[test]
-fn contract_is_created_called_and_kept() {
+fn deployed_contract_is_callable_and_persisted() {
     let mut chain = Chain::new(osaka());
     let created = user(1).create(0);
     let txs = [
@@ -160,7 +160,7 @@ fn contract_is_created_called_and_kept() {
 }
 
 #[test]
-fn revert_is_a_receipt_that_costs_gas_and_changes_nothing_else() {
+fn reverted_transaction_pays_gas_and_changes_no_other_state() {
     let mut chain = Chain::new(osaka());
     chain.deploy(CONTRACT, REVERTER);
     let built =
@@ -172,7 +172,7 @@ fn revert_is_a_receipt_that_costs_gas_and_changes_nothing_else() {
 }
 
 #[test]
-fn old_contract_self_destructs_before_cancun_with_its_storage() {
+fn selfdestruct_before_cancun_deletes_an_existing_contract_and_its_storage() {
     let mut chain = Chain::new(shanghai());
     chain.deploy(CONTRACT, DESTRUCTOR);
     chain.state.storage.entry(CONTRACT).or_default().insert(U256::from(9), U256::from(9));
@@ -192,7 +192,7 @@ fn old_contract_self_destructs_before_cancun_with_its_storage() {
 }
 
 #[test]
-fn account_that_comes_and_goes_within_a_block_is_no_change() {
+fn account_created_and_destroyed_in_one_block_is_omitted_from_the_diff() {
     let mut chain = Chain::new(osaka());
     // The init code self-destructs: created and gone in one transaction.
     let built = chain.build(&[from(user(1), create(0, DESTRUCTOR))]);
@@ -201,7 +201,7 @@ fn account_that_comes_and_goes_within_a_block_is_no_change() {
 }
 
 #[test]
-fn touching_an_empty_account_leaves_none() {
+fn touching_an_empty_account_does_not_create_it() {
     let mut chain = Chain::new(osaka());
     let nobody = address!("00000000000000000000000000000000000000bb");
     let built = chain.build(&[from(user(1), call(0, nobody, 0))]);
@@ -209,7 +209,7 @@ fn touching_an_empty_account_leaves_none() {
 }
 
 #[test]
-fn candidates_that_cannot_run_now_are_skipped_with_their_senders_later_ones() {
+fn unexecutable_transaction_is_skipped_with_later_nonces_of_its_sender() {
     let mut chain = Chain::new(osaka());
     chain.fund(user(4), 1);
     let pays_too_little =
@@ -229,7 +229,7 @@ fn candidates_that_cannot_run_now_are_skipped_with_their_senders_later_ones() {
 }
 
 #[test]
-fn candidates_that_can_never_run_are_dropped() {
+fn permanently_invalid_transactions_are_dropped() {
     let mut chain = Chain::new(osaka());
     chain.deploy(user(5), COUNTER);
     let no_intrinsic_gas = TxEip1559 { gas_limit: 21_000 - 1, ..call(0, user(9), 1) };
@@ -271,7 +271,7 @@ fn block_fills_to_its_gas_limit_and_no_further() {
 }
 
 #[test]
-fn base_fee_and_gas_limit_follow_the_parent() {
+fn base_fee_and_gas_limit_derive_from_the_parent() {
     let mut chain = Chain::new(osaka());
     let attributes = BlockAttributes { gas_limit: 100_000_000, ..chain.attributes() };
     let header = chain.build_with(&attributes, &[]).header;
@@ -286,7 +286,7 @@ fn base_fee_and_gas_limit_follow_the_parent() {
 }
 
 #[test]
-fn delegation_is_used_in_the_block_that_sets_it() {
+fn eip7702_delegation_takes_effect_within_its_block() {
     let mut chain = Chain::new(osaka());
     chain.deploy(CONTRACT, COUNTER);
     let signer = PrivateKeySigner::from_bytes(&B256::repeat_byte(0x11)).unwrap();
@@ -329,7 +329,7 @@ fn legacy_transaction_without_chain_id_runs() {
 /// Transfers that take the fast path during building must match `execute_block`, which runs them in
 /// the EVM. [`Chain::build`] compares the two.
 #[test]
-fn transfers_around_the_evm_equal_those_through_it() {
+fn transfer_fast_path_matches_evm_execution() {
     let seed = 0x7a5f;
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut included = 0;
@@ -427,7 +427,7 @@ impl StateReader for Trap {
 }
 
 #[test]
-fn poison_is_left_out_as_if_it_had_never_run() {
+fn panicking_transaction_is_dropped_without_side_effects() {
     let mut chain = Chain::new(osaka());
     // Counts, then calls into the trap.
     let mut code = bytes!("5f546001015f555f5f5f5f5f73").to_vec();
@@ -476,7 +476,7 @@ impl StateReader for Broken {
 }
 
 #[test]
-fn failing_store_is_an_error_wherever_it_fails() {
+fn storage_failure_at_any_read_is_propagated() {
     for (spec, txs) in [(osaka(), vec![]), (cancun(), vec![from(user(1), call(0, CONTRACT, 0))])] {
         let chain = Chain::new(spec);
         let broken = Broken(chain.state.clone());
@@ -486,7 +486,7 @@ fn failing_store_is_an_error_wherever_it_fails() {
 }
 
 #[test]
-fn attributes_that_fit_no_block_are_refused() {
+fn invalid_block_attributes_are_rejected() {
     let chain = Chain::new(osaka());
     let early = BlockAttributes { timestamp: 0, ..chain.attributes() };
     let long = BlockAttributes { extra_data: vec![0; 33].into(), ..chain.attributes() };
@@ -496,7 +496,7 @@ fn attributes_that_fit_no_block_are_refused() {
 }
 
 #[test]
-fn header_that_contradicts_execution_is_named() {
+fn header_mismatch_with_execution_results_is_reported() {
     let mut chain = Chain::new(osaka());
     let before = chain.state.clone();
     let built = chain.build(&[from(user(1), call(0, user(2), 1))]);

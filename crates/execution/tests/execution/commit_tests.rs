@@ -80,7 +80,7 @@ fn given<'a>(
 }
 
 #[test]
-fn poison_among_outcomes_is_dropped() {
+fn panicking_transaction_is_dropped_during_parallel_commit() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
     let trapping = user(99);
@@ -95,7 +95,7 @@ fn poison_among_outcomes_is_dropped() {
 }
 
 #[test]
-fn sender_that_received_less_than_a_member_saw_cannot_pay() {
+fn remote_result_based_on_an_overstated_sender_balance_is_invalidated() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
     let (payer, late, early) = (CONTRACTS[PAYER].0, user(70), user(71));
@@ -119,7 +119,7 @@ fn sender_that_received_less_than_a_member_saw_cannot_pay() {
 }
 
 #[test]
-fn transaction_without_room_is_named_if_a_member_ran_it() {
+fn remotely_executed_transaction_exceeding_block_gas_is_reported() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
     let (parent, transactions) = (chain.clone(), independent(60));
@@ -166,7 +166,7 @@ impl StateReader for FailsOnce<'_> {
 }
 
 #[test]
-fn state_that_fails_once_leaves_no_wrong_block() {
+fn transient_state_read_failure_never_yields_an_incorrect_block() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
     let parent = chain.state.clone();

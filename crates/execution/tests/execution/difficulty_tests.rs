@@ -35,7 +35,7 @@ fn check(file: &Map<String, Value>) -> usize {
 }
 
 #[test]
-fn every_point_of_the_public_difficulty_tests_holds() {
+fn ethereum_difficulty_tests_pass() {
     let files = json_of::<Map<String, Value>>("ethereum-tests.tar.zst", "*/DifficultyTests/*.json");
     let Some(files) = files else { return };
     let count: usize = files.map(|file| check(&file)).sum();

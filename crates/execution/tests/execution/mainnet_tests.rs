@@ -78,7 +78,7 @@ fn state(
 }
 
 #[test]
-fn mainnet_blocks_give_their_receipts_roots() {
+fn mainnet_blocks_produce_the_expected_receipts_roots() {
     let Some(mut codes) = json_of::<BTreeMap<B256, Bytes>>(PACK, "*pevm/bytecodes.json") else {
         return;
     };

@@ -57,7 +57,7 @@ impl StateReader for Slow<'_> {
 }
 
 #[test]
-fn a_panic_costs_a_share_one_outcome() {
+fn panic_in_a_work_unit_loses_only_that_transaction_result() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
     chain.fund(TRAPPED, 1_000_000_000_000_000_000);
@@ -85,7 +85,7 @@ fn endless() -> (Chain, Vec<Transaction>) {
 }
 
 #[test]
-fn endless_transaction_is_dropped_from_a_block_that_is_built() {
+fn timed_out_transaction_is_dropped_during_block_building() {
     let (chain, txs) = endless();
     let without: Vec<_> = txs.iter().filter(|tx| tx.signer() != user(50)).cloned().collect();
     let attributes = chain.attributes();
@@ -111,7 +111,7 @@ fn endless_transaction_is_dropped_from_a_block_that_is_built() {
 }
 
 #[test]
-fn endless_transaction_of_a_given_block_is_named() {
+fn timed_out_transaction_is_reported_during_block_validation() {
     let (mut chain, txs) = endless();
     let parent = chain.state.clone();
     let block = chain.build(&txs);
@@ -133,7 +133,7 @@ fn endless_transaction_of_a_given_block_is_named() {
 }
 
 #[test]
-fn watchdog_that_sleeps_changes_nothing() {
+fn untriggered_watchdog_does_not_affect_execution() {
     let (mut chain, txs) = endless();
     let parent = chain.state.clone();
     let block = chain.build(&txs);
@@ -148,7 +148,7 @@ fn watchdog_that_sleeps_changes_nothing() {
 }
 
 #[test]
-fn time_that_passed_before_a_block_is_not_its_own() {
+fn watchdog_ignores_time_elapsed_before_the_block() {
     let (chain, txs) = endless();
     let attributes = chain.attributes();
     let candidates: Vec<_> = txs.into_iter().filter(|tx| tx.signer() != user(50)).collect();
@@ -192,7 +192,7 @@ impl StateReader for Counted {
 }
 
 #[test]
-fn values_that_members_read_from_the_parent_state_are_not_read_again() {
+fn parent_state_values_read_by_remote_workers_are_not_reread() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
     let state = Counted { state: chain.state.clone(), slot_reads: AtomicUsize::new(0) };
@@ -224,7 +224,7 @@ fn included_count(chain: &Chain, candidates: &[Transaction], deadline: Option<&D
 }
 
 #[test]
-fn a_block_ends_at_its_deadline_with_the_transactions_so_far() {
+fn block_building_stops_at_the_deadline_and_keeps_executed_transactions() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
     let count = |n| from(user(n), TxEip1559 { input: bytes!("01"), ..call(0, COUNTER, 0) });

@@ -224,7 +224,7 @@ fn check_complete(
 }
 
 #[test]
-fn generated_conflict_blocks_equal_the_oracle() {
+fn generated_conflict_blocks_match_serial_execution() {
     let seeds = seeds();
     let count = (seeds.end - seeds.start) * BLOCKS_PER_SEED;
     // Two at a time, each with a pool of its own: most checks leave threads waiting.
@@ -360,7 +360,7 @@ fn check_build(
 }
 
 #[test]
-fn refused_transaction_is_named_as_the_oracle_names_it() {
+fn invalid_transaction_error_matches_serial_execution() {
     let mut rng = SmallRng::seed_from_u64(7);
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
@@ -394,7 +394,7 @@ fn refused_transaction_is_named_as_the_oracle_names_it() {
 }
 
 #[test]
-fn shares_of_independent_transactions_are_kept() {
+fn remote_results_of_independent_transactions_are_accepted() {
     let mut rng = SmallRng::seed_from_u64(3);
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
@@ -415,7 +415,7 @@ fn shares_of_independent_transactions_are_kept() {
 }
 
 #[test]
-fn only_stale_transactions_run_again() {
+fn only_stale_transactions_are_reexecuted() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
     let parent = chain.state.clone();
@@ -436,7 +436,7 @@ fn only_stale_transactions_run_again() {
 }
 
 #[test]
-fn planned_conflicts_and_the_fee_recipients_transactions_run_once() {
+fn predicted_conflicts_and_fee_recipient_transactions_execute_only_once() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
     let parent = chain.state.clone();
@@ -465,7 +465,7 @@ fn planned_conflicts_and_the_fee_recipients_transactions_run_once() {
 
 /// Blocks whose transactions depend on one another, so that one thread runs most of them.
 #[test]
-fn long_chains_equal_the_oracle() {
+fn long_dependency_chains_match_serial_execution() {
     let mut rng = SmallRng::seed_from_u64(5);
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
@@ -477,7 +477,7 @@ fn long_chains_equal_the_oracle() {
 
 /// EIP-7610: an address with storage and nothing else. Called, asked for its code hash, and created at.
 #[test]
-fn nothing_is_created_where_storage_is() {
+fn contract_creation_fails_at_an_address_with_storage() {
     // Creates an empty contract with salt 0 and notes its address in slot 0.
     let factory = bytes!("5f5f5f5ff55f55");
     // Notes the address's EXTCODEHASH in slot 0.
@@ -546,7 +546,7 @@ fn return_data_reaches_its_callers() {
 
 /// EIP-6110. Workers hash receipts whenever their transactions used 4 million gas: there are deposits before and after that.
 #[test]
-fn deposits_are_in_block_order() {
+fn deposit_requests_are_in_block_order() {
     let event = keccak256("DepositEvent(bytes,bytes,bytes,bytes,bytes)");
     let log_input = [&bytes!("365f5f377f")[..], event.as_slice(), &bytes!("365fa100")].concat();
     let mut chain = Chain::new(osaka());
@@ -575,7 +575,7 @@ fn deposits_are_in_block_order() {
 
 /// An account with a nonce also prevents a creation.
 #[test]
-fn creation_that_met_an_empty_contract_is_stale_without_it() {
+fn create_collision_result_is_stale_if_the_colliding_contract_is_absent() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
     let factory = CONTRACTS[EMPTY_FACTORY].0;

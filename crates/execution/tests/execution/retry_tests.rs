@@ -63,7 +63,7 @@ fn pool() -> rayon::ThreadPool {
 }
 
 #[test]
-fn two_workers_run_stale_transactions_at_the_same_time() {
+fn two_workers_reexecute_stale_transactions_concurrently() {
     let mut chain = Chain::new(osaka());
     let contracts = [200, 201, 202].map(user);
     contracts.iter().for_each(|address| chain.deploy(*address, CONTRACTS[COUNTER].1.clone()));
@@ -83,7 +83,7 @@ fn two_workers_run_stale_transactions_at_the_same_time() {
 
 /// The parent state returns empty code for a hash that it does not know, and validation compares only the hash.
 #[test]
-fn workers_run_stale_calls_with_the_code_that_the_block_deployed() {
+fn reexecuted_calls_see_code_deployed_earlier_in_the_block() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
     let parent = chain.state.clone();
@@ -110,7 +110,7 @@ fn workers_run_stale_calls_with_the_code_that_the_block_deployed() {
 }
 
 #[test]
-fn long_transactions_that_start_early_equal_the_oracle() {
+fn early_scheduling_of_long_transactions_matches_serial_execution() {
     let mut rng = SmallRng::seed_from_u64(11);
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);

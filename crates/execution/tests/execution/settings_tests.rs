@@ -18,7 +18,7 @@ fn chain_with(change: SettingsChange) -> Chain {
 }
 
 #[test]
-fn the_limit_of_code_size_holds_from_its_block_on() {
+fn code_size_limit_applies_from_its_activation_block() {
     let mut chain =
         chain_with(SettingsChange { code_size_limit: Some(30_000), ..Default::default() });
     // Init codes that return 30,000 and 30,001 bytes.
@@ -33,7 +33,7 @@ fn the_limit_of_code_size_holds_from_its_block_on() {
 }
 
 #[test]
-fn missing_system_contracts_are_installed_by_one_block() {
+fn missing_system_contracts_are_installed_in_a_single_block() {
     let mut chain = chain_with(SettingsChange { install_contracts: true, ..Default::default() });
     let [kept, missing] = request_contracts(&chain.spec, 1) else { panic!("two contracts") };
     let original = chain.account(*missing);

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_ends_at_its_own_bracket() {
+    fn ipc_json_value_ends_at_its_matching_bracket() {
         for json in ["{}", r#" [{"a":"]}"},[]]"#, r#"{"a":"\"}\\"}"#] {
             let mut scanner = Scanner::default();
             let end = format!("{json}{{}}").bytes().position(|byte| scanner.ends_with(byte));

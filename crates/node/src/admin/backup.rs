@@ -189,7 +189,7 @@ mod tests {
     use blockraft_api::{SyncRange, Transfer};
 
     #[test]
-    fn a_member_is_refused_only_if_it_is_known_to_be_behind() {
+    fn backup_is_refused_only_on_a_member_known_to_lag() {
         let status = |highest_block: Option<u64>, pulling: &[u64]| ClusterStatus {
             node_id: 1,
             syncing: highest_block

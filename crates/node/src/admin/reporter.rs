@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_knows_the_others_and_a_silent_member_stays_in_the_list() {
+    fn leader_report_lists_all_members_including_unresponsive_ones() {
         let member = |id: u64| MemberStatus {
             id,
             member: Member { raft_addr: format!("r{id}"), rpc_addr: format!("c{id}") },
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn members_of_other_releases_understand_what_they_know() {
+    fn member_reports_decode_across_releases() {
         let mut answer = serde_json::to_value(answer(3, &[(1, 8)])).unwrap();
         let report = answer["report"].as_object_mut().unwrap();
         report.remove("cpuMs");
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_on_the_wire_are_frozen() {
+    fn member_report_wire_format_is_stable() {
         wire::golden(Kind::Report, "node_request", &NodeQuestion { blocks_from: 300 }.encode());
         let timeline = TimelineQuestion(B256::repeat_byte(7));
         wire::golden(Kind::Report, "timeline_request", &timeline.encode());

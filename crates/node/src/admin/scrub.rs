@@ -260,7 +260,7 @@ mod tests {
     };
 
     #[test]
-    fn a_block_that_is_unwound_and_comes_again_is_no_damage() {
+    fn scrub_does_not_report_a_reapplied_block_as_corruption() {
         let dir = tempfile::tempdir().unwrap();
         let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 23);
         world.admit_some();
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bit_flipped_under_a_running_node_is_found_with_its_place() {
+    fn online_scrub_locates_a_bit_flip() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
         let forks = [("shanghai", 0), ("cancun", 0), ("prague", 0)];

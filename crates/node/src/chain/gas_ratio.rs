@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn candidates_are_as_many_as_will_fit() {
+    fn candidate_gas_budget_adapts_to_observed_gas_usage() {
         let ratio = GasRatio::default();
         assert_eq!(ratio.limit_for(30_000_000), 30_000_000);
         ratio.record(60_000 * 3, 40_000 * 3);

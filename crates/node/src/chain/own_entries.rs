@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_very_bytes_are_taken_and_once_and_in_order() {
+    fn proposal_cache_returns_identical_entries_once_and_in_order() {
         let own = OwnEntries::default();
         let [first, second, third] = [(); 3].map(|()| keep(&own));
         let elsewhere = Bytes::copy_from_slice(&second);
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn few_are_kept() {
+    fn proposal_cache_is_bounded() {
         let own = OwnEntries::default();
         let all: Vec<Bytes> = (0..=OWN_ENTRY_COUNT_MAX).map(|_| keep(&own)).collect();
         assert_eq!(own.take(&all[0]), None);

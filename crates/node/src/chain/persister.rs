@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_blocks_are_written_ever_less_often_and_transactions_at_once() {
+    fn empty_block_writes_back_off_while_transactions_persist_immediately() {
         let mut idle = IdleBackoff::default();
         let mut rounds = |blocks_per_round: f64, is_idle| {
             let blocks = |round: u32| (f64::from(round) * blocks_per_round).ceil() as usize;
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_are_batched_only_while_they_come_and_writes_are_slow_and_memory_allows() {
+    fn block_writes_are_batched_only_under_load_with_slow_io_and_spare_memory() {
         assert_eq!(rounds(4096, 20, 20_000, 100), 1, "a quick write");
         assert_eq!(rounds(4096, 200, 20_000, 100), 4, "ten times the write");
         assert_eq!(rounds(4096, 9_000, 20_000, 100), 8, "the longest time");

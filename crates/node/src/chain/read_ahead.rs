@@ -289,14 +289,14 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn reads_overlap_and_the_first_keys_that_fit_are_read_once() {
+    async fn prefetch_reads_keys_concurrently_once_and_within_its_limit() {
         let mut keys = read_after_a_hang(Spawner::default(), || {}).await;
         keys.sort_unstable();
         assert!(keys.iter().map(|(_, slot)| slot.unwrap().to::<usize>()).eq(0..QUEUE_LEN_MAX));
     }
 
     #[test]
-    fn keys_are_read_ahead_only_while_many_of_them_come_from_disk() {
+    fn prefetch_runs_only_while_many_reads_hit_disk() {
         let mut gauge = DiskGauge::new(500);
         for (keys, pages, is_reading) in
             [(0, 0, false), (2_000, 10, false), (2_000, 400, true), (2, 1, true), (2, 0, false)]
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn trial_runs_use_only_the_gas_that_pages_from_disk_pay_for() {
+    fn prefetch_dry_run_gas_is_budgeted_by_disk_page_reads() {
         let dir = tempfile::tempdir().unwrap();
         let (store, gauge) = (trial::tests::store(&dir), Mutex::new(DiskGauge::new(0)));
         let calls_run = |page_count: fn() -> u64| {
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_bounded_calls_are_queued_and_only_after_reads_from_disk() {
+    async fn prefetch_queues_only_bounded_calls_and_only_after_disk_reads() {
         let call = |gas_limit| trial::tests::call(3, gas_limit);
         let others = [call(TRANSFER_GAS), call(trial::GAS_LIMIT_MAX + 1)];
         let calls = std::iter::repeat_n(call(50_000), CALL_COUNT_MAX + 1);
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_stop_does_not_wait_for_the_queue() {
+    async fn shutdown_does_not_wait_for_the_prefetch_queue() {
         let spawner = Spawner::default();
         let keys = read_after_a_hang(spawner.clone(), || spawner.stop.cancel()).await;
         assert_eq!(keys.len(), READER_COUNT_MAX);

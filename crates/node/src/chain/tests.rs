@@ -333,12 +333,12 @@ fn run_random_blocks(mut world: World, blocks: u64, path: &Path) -> MemoryState 
 }
 
 #[test]
-fn random_blocks_with_self_destructs_and_wipes_have_the_root_of_a_from_scratch_trie() {
+fn state_root_matches_a_rebuilt_trie_with_selfdestructs_and_storage_wipes() {
     check_random_blocks(&[("shanghai", 0)], 1);
 }
 
 #[test]
-fn random_blocks_of_today_have_the_root_of_a_from_scratch_trie() {
+fn state_root_matches_a_rebuilt_trie_on_the_latest_hardfork() {
     check_random_blocks(&[("shanghai", 0), ("cancun", 0), ("prague", 0), ("osaka", 0)], 2);
 }
 
@@ -359,7 +359,7 @@ fn admit_many(world: &mut World, count: u64) {
 }
 
 #[test]
-fn blocks_of_many_transactions_have_the_root_of_a_from_scratch_trie() {
+fn state_root_matches_a_rebuilt_trie_for_large_blocks() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 8);
     for _ in 0..4 {
@@ -371,7 +371,7 @@ fn blocks_of_many_transactions_have_the_root_of_a_from_scratch_trie() {
 }
 
 #[test]
-fn a_trie_without_memory_to_spare_follows_the_chain() {
+fn trie_stays_correct_with_a_minimal_memory_limit() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("data");
     // With a limit of one byte, everything evictable is evicted after every block.
@@ -394,7 +394,7 @@ fn verify(proof: &AccountProof, address: Address, root: B256) {
 }
 
 #[test]
-fn a_proof_that_is_asked_for_while_blocks_are_applied_is_of_the_block_asked_for() {
+fn proof_matches_the_requested_block_while_blocks_are_applied() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 6);
     let leader = World::new(&dir.path().join("other"), &[("shanghai", 0)], 6);
@@ -436,7 +436,7 @@ fn entries_of(mut world: World, blocks: usize) -> Vec<[Bytes; 2]> {
 }
 
 #[test]
-fn proofs_verify_at_the_head_and_behind_it_and_leave_the_trie_as_it_was() {
+fn head_and_historical_proofs_verify_without_modifying_the_trie() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 3);
     for _ in 0..20 {
@@ -464,7 +464,7 @@ fn proofs_verify_at_the_head_and_behind_it_and_leave_the_trie_as_it_was() {
 }
 
 #[test]
-fn roots_after_changes_are_those_of_the_blocks_that_make_them_and_leave_the_trie_as_it_was() {
+fn simulated_state_roots_match_real_blocks_without_modifying_the_trie() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 3);
     let mut diffs = Vec::new();
@@ -550,17 +550,17 @@ fn check_pipelined_blocks(forks: &[(&str, u64)], seed: u64) {
 }
 
 #[test]
-fn blocks_on_unapplied_ones_with_wipes_have_the_root_of_a_from_scratch_trie() {
+fn pipelined_blocks_with_storage_wipes_match_a_rebuilt_trie() {
     check_pipelined_blocks(&[("shanghai", 0)], 11);
 }
 
 #[test]
-fn blocks_of_today_on_unapplied_ones_have_the_root_of_a_from_scratch_trie() {
+fn pipelined_blocks_on_the_latest_hardfork_match_a_rebuilt_trie() {
     check_pipelined_blocks(&[("shanghai", 0), ("cancun", 0), ("prague", 0), ("osaka", 0)], 12);
 }
 
 #[test]
-fn a_block_is_built_while_its_parent_is_applied_and_proofs_are_made() {
+fn block_building_runs_concurrently_with_parent_apply_and_proofs() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 13);
     let address = world.keys[0].address();

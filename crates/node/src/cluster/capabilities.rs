@@ -179,12 +179,12 @@ mod tests {
     }
 
     #[test]
-    fn this_program_has_every_feature_of_the_previous_release() {
+    fn current_release_has_every_capability_of_the_previous_release() {
         assert_eq!(Capabilities::own().implied(), *Capabilities::own());
     }
 
     #[test]
-    fn a_release_lacks_only_what_came_after_it() {
+    fn release_lacks_only_capabilities_added_after_it() {
         use SettingsContent::{Change, Genesis, Version};
         let previous = Capabilities([SETTINGS.to_owned()].into()).implied();
         let code_size = ClusterOptions { code_size_limit: Some(1 << 16), ..Default::default() };
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn the_previous_release_lacks_allowlists() {
+    fn older_release_lacks_the_allowlist_capability() {
         use blockraft_primitives::{Allowlist, AllowlistChange};
         let previous = Capabilities([SETTINGS.to_owned()].into()).implied();
         let options = ClusterOptions { senders: Some(Allowlist::default()), ..Default::default() };
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn the_previous_release_lacks_the_version_of_instant_blocks() {
+    fn older_release_lacks_the_cluster_version_for_instant_blocks() {
         let previous = Capabilities([SETTINGS.to_owned()].into()).implied();
         let record = SettingsRecord { version: ClusterVersion::V3, ..SettingsRecord::default() };
         let raise = Capabilities::needed_for(&SettingsContent::Version(ClusterVersion::V3));
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_rules_need_more_than_following() {
+    fn client_specific_rules_require_a_capability_beyond_follow_mode() {
         let needed = |change| Capabilities::needed_for(&SettingsContent::Source(change));
         let mut record = SettingsRecord::default();
         record.foreign.set_variant(1, BTreeSet::new());
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_needs_its_settings_and_the_forks_that_are_still_scheduled() {
+    fn required_capabilities_cover_used_settings_and_scheduled_hardforks() {
         assert_eq!(Capabilities::needed_by(&SettingsRecord::default()), Capabilities::default());
         let changes = vec![fork("laterTime", Some(9))];
         let mut record = SettingsRecord { index: 5, changes, ..SettingsRecord::default() };

@@ -278,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_says_why_it_does_not_lead() {
+    fn member_reports_why_it_is_ineligible_to_lead() {
         for (impediment, text) in [
             (
                 Impediment::Clock { ahead_ms: 2_592_000_400 },

@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_cluster_can_bear_is_done() {
+    fn safe_membership_changes_are_accepted() {
         let mut caught_up = cluster();
         caught_up.members[3].matched_index = Some(9_990);
         for command in [
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn what_it_cannot_bear_is_refused_with_a_reason() {
+    fn unsafe_membership_changes_are_rejected_with_a_reason() {
         for (command, reason) in [
             (add(0, "new:1"), "a node id must be 1 or more"),
             (add(4, "new:1"), "node 4 is a member already"),
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_on_the_wire_are_frozen() {
+    fn membership_wire_format_is_stable() {
         wire::golden(Kind::Membership, "request", &add(5, "new:1").encode());
         let reply = Reply::Done(Box::new(cluster_status(&cluster())));
         wire::golden(Kind::Membership, "response", &wire::to_json(&reply));

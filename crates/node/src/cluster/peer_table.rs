@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_is_excluded_by_its_program_and_never_chosen_as_successor() {
+    fn incompatible_peer_is_excluded_and_never_chosen_as_next_leader() {
         let (current, old) = (supported(r#"["settings","later"]"#), Some(Program::Unsupported));
         for (claim, program, is_fit, reason, successor) in [
             ("fit", current.clone(), Some(true), None, 3),
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn the_row_of_a_node_that_is_no_member_expires() {
+    fn peer_table_entry_of_a_non_member_expires() {
         let (start, mut table) = (Instant::now(), PeerTable::default());
         for id in [2, 9] {
             table.row(id).probed_at = Some(start);

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_on_the_wire_are_frozen() {
+    fn peer_probe_wire_format_is_stable() {
         wire::golden(
             Kind::Fitness,
             "request",

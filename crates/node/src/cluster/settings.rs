@@ -610,7 +610,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_on_the_wire_are_frozen() {
+    fn settings_wire_format_is_stable() {
         let forks = [("amsterdamTime".to_owned(), Some(1_800_000_000))].into();
         let change = SettingsChange { gas_limit: Some(60_000_000), forks, ..Default::default() };
         wire::golden(Kind::Settings, "set_request", &change.encode());

@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_in_sync_when_it_has_what_its_leader_had_at_the_first_answer() {
+    fn member_is_synced_once_it_reaches_the_first_reported_leader_position() {
         let mut sync = following(2);
         let start = Instant::now();
         assert_eq!(seen(&sync, start, at(10, 5)), (None, Some((5, 5))));
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_in_sync_may_be_behind_by_seconds_but_not_by_more() {
+    fn synced_member_tolerates_only_seconds_of_lag() {
         let mut sync = following(2);
         let start = Instant::now();
         // Always two seconds behind a chain with a block a second, then slower than that.
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_counts_for_a_while_and_the_next_one_says_what_was_missed() {
+    fn leader_status_expires_and_the_next_response_reveals_the_lag() {
         let mut sync = following(2);
         let start = Instant::now();
         let answer = |seconds, index, block| Answer {
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_recent_answer_of_a_leader_with_all_applied_entries_counts() {
+    fn sync_check_requires_a_recent_response_from_an_up_to_date_leader() {
         let start = Instant::now();
         let answer = |leader, ms, index| Answer {
             leader,
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_peer_is_the_fault_only_while_no_leader_is_known() {
+    fn rejected_peer_is_reported_as_the_fault_only_while_leaderless() {
         let mut table = PeerTable { sync: following(2), ..PeerTable::default() };
         table.row(3).program = Some(crate::cluster::peer_table::Program::Unsupported);
         let (asked_at, position) = (Instant::now(), at(10, 5));
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn an_emptied_voter_is_not_ready_before_it_has_replaced_its_former_id() {
+    fn wiped_voter_is_unready_until_its_old_raft_id_is_replaced() {
         let new = blockraft_primitives::raft_id(3, 7).unwrap();
         let member = |&(id, voter)| blockraft_raft::MemberStatus {
             id,
@@ -479,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn another_leader_than_the_one_that_answered_is_not_named() {
+    fn status_omits_a_leader_that_has_not_responded_yet() {
         let mut sync = following(3);
         let asked_at = Instant::now();
         sync.add_answer(Answer { leader: 3, asked_at, position: at(10, 5) }, at(10, 5));

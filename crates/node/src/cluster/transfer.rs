@@ -579,7 +579,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_donor_that_keeps_refusing_is_passed_over_while_another_remains() {
+    fn state_transfer_skips_a_repeatedly_refusing_donor_if_another_exists() {
         let summary = Summary {
             genesis: Default::default(),
             head: 9,
@@ -599,7 +599,7 @@ mod tests {
     }
 
     #[test]
-    fn the_base_is_as_old_as_the_history_that_is_wanted_and_there() {
+    fn state_transfer_starts_at_the_oldest_wanted_and_available_block() {
         let base = |donors: &[(u64, u64)], history| {
             let summary = |&(oldest_state, head): &(u64, u64)| Summary {
                 genesis: Default::default(),

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_current_request_is_retired() {
+    fn no_current_peer_request_is_classified_as_obsolete() {
         for kind in Kind::ALL {
             assert!(!is_retired_request(Plane::Data, *kind as u8, b"{}"), "{kind:?}");
         }

@@ -212,7 +212,7 @@ mod tests {
     use blockraft_fork::ForkError;
 
     #[test]
-    fn bytes_on_the_wire_are_frozen() {
+    fn fork_request_wire_format_is_stable() {
         let values =
             LogValues(vec![BaseValue { key: B256::repeat_byte(1), bytes: vec![2].into() }]);
         wire::golden(Kind::BaseValues, "request", &values.encode());

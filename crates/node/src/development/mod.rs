@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_on_the_wire_are_frozen() {
+    fn dev_command_wire_format_is_stable() {
         let command = DevelopmentCommand::Rollback { depth: 2 };
         wire::golden(Kind::Development, "request", &PeerRequest::encode(&command));
         let reply = DevelopmentReply { index: 7, outcome: DevelopmentOutcome::Snapshot(1) };

@@ -122,7 +122,7 @@ mod tests {
     use blockraft_api::ReplayBlock;
 
     #[test]
-    fn bytes_on_the_wire_are_frozen() {
+    fn replay_request_wire_format_is_stable() {
         let block = ReplayBlock {
             genesis: b"{}".into(),
             header: Default::default(),

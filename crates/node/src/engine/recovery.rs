@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn overlapped_recovery_yields_a_prefix_and_reports_the_first_bad_signature() {
+    fn concurrent_sender_recovery_yields_a_prefix_and_reports_the_first_bad_signature() {
         let spec = &ChainSpec::new(&network("Osaka", 1).unwrap()).unwrap();
         let r = Signature::test_signature().r();
         let mut transactions: Vec<_> = (0..COUNT).map(|nonce| signed(nonce, r)).collect();

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_blocks_are_final_at_once_and_payloads_are_not() {
+    fn locally_built_blocks_finalize_immediately_but_engine_payloads_do_not() {
         let spec = ChainSpec::new(&Default::default()).unwrap();
         let is_final =
             |extra_data| has_instant_finality(&spec, &Header { extra_data, ..Header::default() });

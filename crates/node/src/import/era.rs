@@ -213,7 +213,7 @@ mod tests {
     use alloy_primitives::b256;
 
     #[test]
-    fn roots_of_lists_are_those_of_ssz() {
+    fn era_list_roots_match_ssz() {
         // An empty list: the zero tree of its depth, mixed with the length 0.
         let zero_1 = b256!("f5a5fd42d16a20302798ef6ed309979b43003d2320d9f0e8ea9831a92759fb4b");
         let of = |a: B256, b: B256| B256::from_slice(&Sha256::digest([a.0, b.0].concat()));

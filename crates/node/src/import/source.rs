@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_told_apart_by_their_lengths() {
+    fn chain_file_is_split_into_blocks_by_rlp_length() {
         let long = [&[0xf9, 0x01, 0x00][..], &[7; 256]].concat();
         let file = [&[0xc2, 1, 2][..], &long, &[0xc0]].concat();
         let (blocks, error) = read(&file);
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_chain_file_is_refused_with_its_place() {
+    fn malformed_chain_file_is_rejected_with_the_offset() {
         let rows: [(&[u8], usize, &str); 8] = [
             (&[0xc2, 1], 0, "the file ends within the record that begins at byte 0"),
             (&[0xc0, 0xf9, 1], 1, "the file ends within the record that begins at byte 1"),

@@ -186,7 +186,7 @@ mod tests {
     use crate::chain::tests::World;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_start_waits_for_the_process_that_used_the_directory_before_but_not_for_ever() {
+    async fn startup_waits_for_the_directory_lock_with_a_timeout() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
         let before = World::new(&path, &[("shanghai", 0)], 0);

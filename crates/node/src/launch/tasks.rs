@@ -515,7 +515,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_guarded_task_may_end_but_not_panic() {
+    async fn supervised_task_is_reported_on_panic_but_not_on_normal_exit() {
         let spawner = Spawner::default();
         spawn_guarded(&spawner, "ending", async {});
         spawn_guarded(&spawner, "panicking", async { panic!("a test asked for it") });
@@ -523,7 +523,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn seconds_that_were_missed_do_not_come_at_once() {
+    async fn missed_timer_ticks_do_not_fire_in_a_burst() {
         assert_eq!(seconds().missed_tick_behavior(), MissedTickBehavior::Delay);
     }
 }

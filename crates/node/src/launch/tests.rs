@@ -40,7 +40,7 @@ fn datadir() -> tempfile::TempDir {
 }
 
 #[test]
-fn clients_are_served_without_any_thread_of_the_runtime_that_runs_raft() {
+fn rpc_is_served_while_the_raft_runtime_is_blocked() {
     let [raft, rpc] = [(); 2]
         .map(|()| Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap());
     let dir = datadir();
@@ -56,7 +56,7 @@ fn clients_are_served_without_any_thread_of_the_runtime_that_runs_raft() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_ends_when_a_task_panics() {
+async fn member_shuts_down_when_a_task_panics() {
     let dir = datadir();
     let mut node = Node::start(config(dir.path())).await.unwrap();
     node.ready().await.unwrap();

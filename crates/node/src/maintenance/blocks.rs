@@ -337,7 +337,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_on_the_wire_are_frozen() {
+    fn block_fetch_wire_format_is_stable() {
         wire::golden(Kind::Blocks, "first", &FetchBlocks::First(1..300).encode());
         wire::golden(Kind::Blocks, "last", &FetchBlocks::Last(1..300).encode());
     }

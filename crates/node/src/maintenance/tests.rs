@@ -156,7 +156,7 @@ fn expected_place(
 }
 
 #[test]
-fn a_directory_without_damage_is_clean() {
+fn scrub_reports_an_intact_directory_as_clean() {
     let closed = ClosedDirectory::new(11, 8, None);
     assert_eq!(closed.damage(), []);
     assert_eq!(closed.open().check(), []);
@@ -165,7 +165,7 @@ fn a_directory_without_damage_is_clean() {
 }
 
 #[test]
-fn a_flipped_bit_of_an_account_is_found_with_its_place_and_healed() {
+fn account_bit_flip_is_located_and_repaired() {
     // Offset 0 is the address beside the key, offset 31 a byte of the balance: only the root tells.
     for (seed, offset) in [(12, 0), (13, 31)] {
         let closed = ClosedDirectory::new(seed, 8, None);
@@ -181,7 +181,7 @@ fn a_flipped_bit_of_an_account_is_found_with_its_place_and_healed() {
 }
 
 #[test]
-fn a_shard_is_rebuilt_from_a_backup_and_the_log_behind_it() {
+fn shard_is_rebuilt_from_a_backup_and_subsequent_log_entries() {
     let closed = ClosedDirectory::new(14, 12, Some(7));
     let address = closed.funded[0];
     closed.flip(address, 31);
@@ -192,7 +192,7 @@ fn a_shard_is_rebuilt_from_a_backup_and_the_log_behind_it() {
 }
 
 #[test]
-fn shards_are_rebuilt_from_the_stored_blocks_when_the_log_is_cut() {
+fn shards_are_rebuilt_from_stored_blocks_after_log_compaction() {
     let closed = ClosedDirectory::new(20, 8, Some(5));
     closed.flip(closed.funded[0], 0);
     let mut maintenance = closed.open();
@@ -205,7 +205,7 @@ fn shards_are_rebuilt_from_the_stored_blocks_when_the_log_is_cut() {
 }
 
 #[test]
-fn files_that_cannot_be_opened_are_damage_of_their_shard_and_are_replaced() {
+fn unopenable_shard_files_are_reported_as_corrupt_and_replaced() {
     let closed = ClosedDirectory::new(15, 6, None);
     fs::remove_dir_all(closed.shard_file(1).parent().unwrap()).unwrap();
     let mut bytes = fs::read(closed.shard_file(3)).unwrap();
@@ -219,7 +219,7 @@ fn files_that_cannot_be_opened_are_damage_of_their_shard_and_are_replaced() {
 }
 
 #[test]
-fn a_repair_without_anything_to_rebuild_from_says_so_and_changes_nothing() {
+fn repair_without_a_source_fails_and_changes_nothing() {
     let closed = ClosedDirectory::new(16, 9, Some(5));
     let address = closed.funded[1];
     let snapshot = closed.backup();
@@ -242,7 +242,7 @@ fn a_repair_without_anything_to_rebuild_from_says_so_and_changes_nothing() {
 }
 
 #[test]
-fn a_flipped_bit_of_the_history_is_found() {
+fn state_history_bit_flip_is_detected() {
     let closed = ClosedDirectory::new(17, 10, None);
     let address = closed.funded[3];
     let hashed = keccak256(address);
@@ -294,7 +294,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn shards_are_healed_from_another_member() {
+fn shards_are_repaired_from_a_peer() {
     // A wrong address names its shard; with a wrong balance all are pulled.
     for (offset, count) in [(0, 1), (31, SHARDS)] {
         let closed = ClosedDirectory::new(19, 9, Some(5));
@@ -332,7 +332,7 @@ fn shards_are_healed_from_another_member() {
 }
 
 #[test]
-fn a_directory_in_use_is_refused() {
+fn maintenance_rejects_a_data_directory_in_use() {
     let closed = ClosedDirectory::new(18, 1, None);
     let _chain = open(&closed.path());
     let error = Maintenance::open(&closed.path(), StoreOptions::default()).unwrap_err();
@@ -340,7 +340,7 @@ fn a_directory_in_use_is_refused() {
 }
 
 #[test]
-fn a_restore_that_fails_leaves_nothing() {
+fn failed_restore_leaves_no_partial_data() {
     let closed = ClosedDirectory::new(29, 3, Some(3));
     let file = closed.backup();
     let genesis = blockraft_storage::read_genesis(&closed.path()).unwrap().unwrap();

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn each_transaction_has_its_executor_and_the_builders_have_a_reason() {
+    fn dispatch_report_gives_each_executor_and_the_reason_for_local_execution() {
         let rows = [
             (true, 0, OWN, Some((1, Some(OwnPartition)))),
             (true, 1, OTHER, Some((2, None))),
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn kept_outcomes_are_counted_by_member() {
+    fn accepted_remote_results_are_counted_per_member() {
         let part = |node_id, transaction_count, kept| PartReport {
             node_id,
             transaction_count,

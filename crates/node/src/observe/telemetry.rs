@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_metrics_of_root_sharing_are_zero_from_the_start() {
+    fn deprecated_root_sharing_metrics_are_exported_as_zero() {
         let page = install().unwrap().render();
         let names = HELP.lines().filter_map(|line| line.split(' ').next());
         let retired: Vec<_> = names.filter(|name| name.starts_with("blockraft_root_")).collect();
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_are_added_up_without_a_reader() {
+    fn metric_samples_are_aggregated_without_a_scraper() {
         let registry = install().unwrap();
         let histogram = metrics::histogram!("blockraft_raft_apply_duration_seconds");
         (0..1000).for_each(|_| histogram.record(0.5));
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_of_the_process_have_their_usual_names() {
+    fn process_metrics_use_standard_prometheus_names() {
         let mut page = String::new();
         let used =
             Metrics { cpu_seconds_total: Some(1.25), open_fds: Some(7), ..Metrics::default() };

@@ -156,7 +156,7 @@ mod tests {
     use crate::peers::wire::golden;
 
     #[test]
-    fn bytes_on_the_wire_are_frozen() {
+    fn peer_protocol_wire_format_is_stable() {
         golden(Kind::Protocol, "request", &PeerRequest::encode(&Request::Barrier));
         let call = r#"{"jsonrpc":"2.0","id":1,"method":"eth_uninstallFilter","params":["0x1"]}"#;
         golden(Kind::Call, "request", &ClientCall(call.to_owned()).encode());

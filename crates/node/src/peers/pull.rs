@@ -110,7 +110,7 @@ mod tests {
     use blockraft_storage::transfer::StateCursor;
 
     #[test]
-    fn bytes_on_the_wire_are_frozen() {
+    fn state_transfer_wire_format_is_stable() {
         let hash = B256::repeat_byte(0xab);
         for (request, expected) in [
             (Request::Summary, "0009"),
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_longer_than_a_chunk_continues() {
+    fn large_state_transfer_part_spans_multiple_chunks() {
         let part = vec![7; TRANSFER_CHUNK_BYTES_MAX + 5];
         let size = |offset: usize| {
             let (bytes, has_more) = chunk(&part, offset as u64);

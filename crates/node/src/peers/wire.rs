@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn released_kinds_keep_their_numbers() {
+    fn released_message_kinds_keep_their_ids() {
         use Kind::*;
         let released = [
             (0, Protocol),
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_has_a_golden_file() {
+    fn every_message_kind_has_a_golden_file() {
         let files = std::fs::read_dir(golden_folder()).unwrap();
         let files: Vec<_> = files.map(|f| f.unwrap().file_name().into_string().unwrap()).collect();
         for kind in Kind::ALL {

@@ -8,7 +8,7 @@ use alloy_primitives::{Address, B256};
 use serde_json::json;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_payload_of_the_fork_is_built_named_and_served_with_its_access_list() {
+async fn amsterdam_payload_is_built_and_served_with_its_block_access_list() {
     let genesis = genesis_with(&json!({ "amsterdamTime": 24 }));
     let (world, other) = (World::start(&genesis, 1).await, World::start(&genesis, 1).await);
     let (builder, importer) = (world.client(1), other.client(1));

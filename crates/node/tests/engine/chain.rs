@@ -11,7 +11,7 @@ use serde_json::json;
 const FEES: Address = Address::repeat_byte(0xfe);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn transactions_of_the_pool_become_a_block_only_when_the_client_says_so() {
+async fn pooled_transactions_are_mined_only_on_consensus_client_request() {
     let genesis = genesis();
     let world = World::start(&genesis, 1).await;
     let client = world.client(1);
@@ -36,7 +36,7 @@ async fn transactions_of_the_pool_become_a_block_only_when_the_client_says_so() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_build_is_named_once_and_stays_what_it_is() {
+async fn payload_id_is_deterministic_and_its_payload_is_immutable() {
     let genesis = genesis();
     let world = World::start(&genesis, 1).await;
     let client = world.client(1);
@@ -66,7 +66,7 @@ async fn a_build_is_named_once_and_stays_what_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn blobs_of_the_pool_come_with_the_block_that_includes_their_transaction() {
+async fn built_payload_includes_the_blobs_of_its_transactions() {
     let genesis = genesis();
     let world = World::start(&genesis, 1).await;
     let client = world.client(1);
@@ -111,7 +111,7 @@ async fn blobs_of_the_pool_come_with_the_block_that_includes_their_transaction()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn attributes_are_checked_after_the_head_has_moved() {
+async fn payload_attributes_are_validated_after_the_head_is_updated() {
     let genesis = genesis();
     let world = World::start(&genesis, 1).await;
     let client = world.client(1);
@@ -130,7 +130,7 @@ async fn attributes_are_checked_after_the_head_has_moved() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bodies_have_their_transactions_and_withdrawals() {
+async fn payload_bodies_include_transactions_and_withdrawals() {
     let genesis = genesis();
     let world = World::start(&genesis, 1).await;
     let client = world.client(1);
@@ -175,7 +175,7 @@ async fn bodies_have_their_transactions_and_withdrawals() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn safe_and_final_blocks_are_those_that_the_client_names() {
+async fn safe_and_finalized_tags_follow_forkchoice_updates() {
     let genesis = genesis();
     let world = World::start(&genesis, 1).await;
     let client = world.client(1);
@@ -206,7 +206,7 @@ async fn safe_and_final_blocks_are_those_that_the_client_names() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_chain_goes_on_after_a_restart() {
+async fn engine_driven_chain_resumes_after_restart() {
     let genesis = genesis();
     let mut world = World::start(&genesis, 1).await;
     let client = world.client(1);
@@ -240,7 +240,7 @@ async fn a_chain_goes_on_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_forks_that_are_in_force_and_that_are_to_come_are_told() {
+async fn current_and_upcoming_hardforks_are_reported() {
     let blobs = json!({"target": 10, "max": 15, "baseFeeUpdateFraction": 8_346_193});
     let changes = json!({"bpo1Time": 1000, "blobSchedule": {"bpo1": blobs}});
     let world = World::start(&genesis_with(&changes), 1).await;
@@ -269,7 +269,7 @@ async fn the_forks_that_are_in_force_and_that_are_to_come_are_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_harness_sends_blocks_as_rlp_or_execution_data() {
+async fn payloads_are_accepted_as_rlp_or_execution_data() {
     let genesis = genesis();
     let (source, target) = (World::start(&genesis, 1).await, World::start(&genesis, 1).await);
     let (from, to) = (source.client(1), target.client(1));

@@ -46,7 +46,7 @@ async fn name(client: &Client, payloads: &[&Payload]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_client_may_talk_to_any_node_and_nodes_may_fall() {
+async fn consensus_client_can_use_any_member_despite_crashes() {
     let genesis = genesis();
     let mut world = World::start(&genesis, 3).await;
     let first_leader = leader(&world.client(1)).await;
@@ -102,7 +102,7 @@ async fn the_client_may_talk_to_any_node_and_nodes_may_fall() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_one_node_was_told_holds_for_the_others() {
+async fn engine_api_calls_on_one_member_take_effect_on_all() {
     let genesis = genesis();
     let mut world = World::start(&genesis, 3).await;
     let asked = leader(&world.client(1)).await;
@@ -132,7 +132,7 @@ async fn what_one_node_was_told_holds_for_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_is_behind_takes_no_blocks_back() {
+async fn lagging_consensus_client_does_not_unwind_the_chain() {
     let genesis = genesis();
     let world = World::start(&genesis, 3).await;
     let (ahead, behind) = (world.client(1), world.client(2));
@@ -160,7 +160,7 @@ async fn a_client_that_is_behind_takes_no_blocks_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_is_behind_on_a_branch_that_was_left_takes_no_blocks_back() {
+async fn lagging_consensus_client_on_an_abandoned_branch_does_not_unwind_the_chain() {
     let genesis = genesis();
     let world = World::start(&genesis, 3).await;
     let (ahead, behind) = (world.client(1), world.client(2));
@@ -191,7 +191,7 @@ async fn a_client_that_is_behind_on_a_branch_that_was_left_takes_no_blocks_back(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_build_and_the_way_back_outlive_a_restart() {
+async fn payload_builds_and_reorg_history_survive_restart() {
     let genesis = genesis();
     let mut world = World::start(&genesis, 1).await;
     let one = world.client(1).build(genesis.hash(), attributes(12, FEES)).await;
@@ -208,7 +208,7 @@ async fn a_build_and_the_way_back_outlive_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_that_waits_for_a_majority_does_not_outlive_its_node() {
+async fn transaction_waiting_for_quorum_does_not_block_shutdown() {
     let mut world = World::start(&genesis(), 3).await;
     world.stop_node(2).await;
     world.stop_node(3).await;

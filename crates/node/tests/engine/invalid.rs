@@ -40,7 +40,7 @@ async fn refusal(client: &Client, payload: &Payload) -> (String, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_breaks_a_rule_is_invalid_and_says_which() {
+async fn invalid_payload_reports_the_violated_rule() {
     let genesis = genesis();
     let world = World::start(&genesis, 1).await;
     let client = world.client(1);
@@ -119,7 +119,7 @@ async fn the_last_invalid_payloads_are_listed_as_bad_blocks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_comes_beside_a_payload_is_part_of_it() {
+async fn new_payload_validates_its_sidecar_parameters() {
     let genesis = genesis();
     let world = World::start(&genesis, 1).await;
     let client = world.client(1);

@@ -59,7 +59,7 @@ fn child_of(parent: &Block<TxEnvelope>, like: &Block<TxEnvelope>) -> Block<TxEnv
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_chain_is_taken_over_at_the_block_that_reached_the_terminal_difficulty() {
+async fn engine_api_takes_over_at_the_terminal_total_difficulty_block() {
     let Some((genesis, blocks)) = every_fork() else { return };
     let first = blocks.iter().position(|block| block.header.difficulty.is_zero()).unwrap();
     let (work, stake) = blocks.split_at(first);

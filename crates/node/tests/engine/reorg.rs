@@ -34,7 +34,7 @@ async fn balance_of_bob(client: &Client) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_head_goes_to_another_branch_and_back() {
+async fn head_reorgs_to_a_side_branch_and_back() {
     let genesis = genesis();
     let world = World::start(&genesis, 1).await;
     let client = world.client(1);
@@ -110,7 +110,7 @@ async fn payloads_of_any_known_branch_are_executed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reorganisation_may_be_too_deep() {
+async fn reorg_beyond_the_depth_limit_is_rejected() {
     let genesis = genesis();
     let world = World::start(&genesis, 1).await;
     let client = world.client(1);
@@ -136,7 +136,7 @@ async fn a_reorganisation_may_be_too_deep() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_see_a_reorganisation_as_one_step() {
+async fn reorg_is_atomic_for_rpc_clients() {
     let genesis = genesis();
     let world = World::start(&genesis, 1).await;
     let client = world.client(1);

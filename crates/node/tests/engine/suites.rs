@@ -125,7 +125,7 @@ async fn payloads_of_the_benchmark_suite_are_valid() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn payloads_of_the_benchmark_suite_are_valid_where_three_nodes_share_them_out() {
+async fn benchmark_payloads_are_valid_when_distributed_over_three_nodes() {
     let fits = |name: &str| name.contains("/blockchain_tests_engine/");
     let Some((_keep, files)) = sample_json("eest-benchmark.tar.zst", fits, 5) else { return };
     for (round, file) in (0..).zip(files) {
@@ -145,7 +145,7 @@ async fn payloads_of_the_benchmark_suite_are_valid_where_three_nodes_share_them_
 
 /// Every test of Amsterdam, some at a time: a node for each.
 #[tokio::test(flavor = "multi_thread")]
-async fn payloads_of_amsterdam_are_what_the_suite_says() {
+async fn amsterdam_payload_statuses_match_the_fixtures() {
     let fits = |name: &str| name.contains("/blockchain_tests_engine/");
     let Some((_keep, files)) = sample_json("amsterdam.tar.zst", fits, 1) else { return };
     let tests: Vec<_> = files.into_iter().flat_map(tests_in).collect();

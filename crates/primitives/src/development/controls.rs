@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn the_clock_goes_back_where_the_rules_allow_it() {
+    fn chain_time_moves_backwards_only_where_allowed() {
         let rows: [(&[Control], _); 3] = [
             (&[Control::IncreaseTime(60)], [65, 66]),
             (&[Control::NextTimestamp(20)], [20, 21]),
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn the_clock_of_the_chain_does_as_it_is_told() {
+    fn chain_clock_follows_time_control_commands() {
         let rows = [
             (with(&[]), vec![1000, 1001, 1002]),
             (with(&[Control::IncreaseTime(60)]), vec![1060, 1061, 1062]),
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn requested_blocks_are_counted_down() {
+    fn mining_decrements_the_requested_block_count() {
         let mut controls = Controls::default().with_requested_blocks(2, None);
         controls = controls.after_block();
         assert_eq!(controls.requested.map(|requested| requested.count), Some(1));

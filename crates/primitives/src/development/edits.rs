@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn layers_read_as_their_merge() {
+    fn layered_state_edits_read_the_same_as_merged_edits() {
         for seed in 0..50 {
             let (mut blocks, mut merged) = (EditedBlocks::default(), StateDiff::default());
             for step in 0..40 {
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn the_work_of_edits_grows_with_their_own_size() {
+    fn cost_of_state_edits_is_proportional_to_their_size() {
         let (mut blocks, mut work) = (EditedBlocks::default(), 0);
         for step in 0..2_000 {
             let mut diff = random_diff(0, step);

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_those_of_the_values_that_are_read_back() {
+    fn stored_transactions_and_receipts_match_the_wire_encoding_and_round_trip() {
         for count in [0, 1, 3, 300] {
             let transactions: Vec<_> = (0..count).map(|at| transaction(at % 70)).collect();
             let wire = transactions.iter().map(WireTransaction::from).collect();

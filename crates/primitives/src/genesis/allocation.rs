@@ -152,7 +152,7 @@ mod tests {
     use alloy_trie::root::state_root_ref_unhashed;
 
     #[test]
-    fn packed_accounts_are_those_of_a_map() {
+    fn packed_genesis_accounts_match_a_map_model() {
         let (mut packed, mut map) = (Allocation::default(), BTreeMap::new());
         for number in 1..3000_u64 {
             let word = keccak256(number.to_be_bytes());

@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn every_form_of_a_dump_gives_the_chain_of_its_header() {
+    fn every_state_dump_format_yields_a_chain_starting_at_its_header() {
         let lines = format!("{{\"root\":\"0x00\"}}\r\n{{{FIELDS},\"address\":\"{ONE}\"}}\r\n");
         let utf16 = format!("\u{feff}{lines}").encode_utf16().flat_map(u16::to_le_bytes).collect();
         let whole = format!(r#"{{"root":"00","accounts":{{"{ONE}":{{{FIELDS}}}}}}}"#);
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn the_zero_address_is_recognised_by_its_key() {
+    fn state_dump_recognises_the_zero_address_by_its_hashed_key() {
         let root = |name: String| {
             read(&mut format!("{{{FIELDS},{name}}}").as_bytes()).unwrap().state_root()
         };
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dump_that_is_not_the_state_is_refused_with_the_cause() {
+    fn inconsistent_state_dump_is_rejected_with_the_cause() {
         for (dump, cause) in [
             (format!(r#"{{"balance":"10","address":"{ONE}"}}"#), "have the state root"),
             (format!(r#"{{{FIELDS},"key":"0x00"}}"#), "has no address"),

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_with_an_option_are_obeyed_and_leave_block_0_alone() {
+    fn supported_third_party_genesis_keys_apply_without_changing_block_zero() {
         let plain = genesis(json!({}));
         for (keys, gasless, limit) in [
             (json!({ "zeroBaseFee": true }), true, None),
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn other_keys_are_named() {
+    fn unsupported_genesis_keys_are_reported() {
         use KeyEffect::{Ignored, Refused};
         let steps = json!([{ "block": 0, "size": 32 }, { "block": 9, "size": 64 }]);
         for (key, value, effect) in [

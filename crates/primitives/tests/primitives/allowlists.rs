@@ -30,7 +30,7 @@ fn apply(settings: &Settings, content: SettingsContent) -> Settings {
 }
 
 #[test]
-fn genesis_keys_are_obeyed_or_named() {
+fn genesis_allowlist_keys_are_applied_or_reported() {
     let refused = vec![KeyEffect::Refused];
     for (keys, deployers, effects) in [
         (json!({ "blockraft": { "Deployers": [A, A] } }), Some(list(&[A])), vec![]),
@@ -58,7 +58,7 @@ fn genesis_keys_are_obeyed_or_named() {
 }
 
 #[test]
-fn the_log_has_differences_and_the_record_has_each_list_once() {
+fn allowlists_are_logged_as_deltas_and_stored_once() {
     let genesis = genesis(json!({ "blockraft": { "senders": [A, B] } })).unwrap();
     let own = Settings::new(&genesis, SettingsRecord::default()).unwrap();
     assert!(own.record().allowlists.is_open());
@@ -84,7 +84,7 @@ fn the_log_has_differences_and_the_record_has_each_list_once() {
 }
 
 #[test]
-fn a_list_has_a_limit() {
+fn allowlist_size_is_limited() {
     let accounts = |count| (0..count).map(|n: usize| Address::from_word(U256::from(n).into()));
     let too_long = AllowlistError::TooLong { got: ALLOWLIST_ADDRESS_COUNT_MAX + 1 };
     assert_eq!(Allowlist::new(accounts(ALLOWLIST_ADDRESS_COUNT_MAX + 1)), Err(too_long));

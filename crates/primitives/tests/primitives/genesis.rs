@@ -17,7 +17,7 @@ fn read(value: &Value) -> Result<ClusterGenesis, GenesisError> {
 }
 
 #[test]
-fn the_built_in_files_are_on_the_newest_fork_from_block_zero() {
+fn built_in_genesis_files_activate_the_latest_hardfork_at_block_zero() {
     for (text, block_time_ms) in [(DEV, 0), (DEVNET, 250)] {
         let genesis = ClusterGenesis::from_json(text).unwrap();
         assert_eq!(genesis.spec.chain_id, 1337);
@@ -32,7 +32,7 @@ fn the_built_in_files_are_on_the_newest_fork_from_block_zero() {
 }
 
 #[test]
-fn the_genesis_of_mainnet_without_its_accounts_has_the_fields_of_its_time_only() {
+fn mainnet_genesis_header_has_only_frontier_fields() {
     let genesis = read(&json!({
         "config": { "chainId": 1, "homesteadBlock": 1150000 },
         "nonce": "0x42", "gasLimit": "0x1388", "difficulty": "0x400000000",
@@ -56,7 +56,7 @@ fn the_genesis_of_mainnet_without_its_accounts_has_the_fields_of_its_time_only()
 }
 
 #[test]
-fn numbers_may_be_decimal_or_hexadecimal_and_unknown_keys_are_kept() {
+fn genesis_accepts_decimal_and_hex_numbers_and_keeps_unknown_keys() {
     let decimal = read(&with_config(json!({ "chainId": 5, "homesteadBlock": 7, "besu": [1] })));
     let hexadecimal = read(&with_config(json!({ "chainId": 5, "homesteadBlock": "0x7" })));
     let (decimal, hexadecimal) = (decimal.unwrap(), hexadecimal.unwrap());
@@ -70,7 +70,7 @@ fn numbers_may_be_decimal_or_hexadecimal_and_unknown_keys_are_kept() {
 }
 
 #[test]
-fn cluster_options_are_read_and_their_mistakes_refused() {
+fn cluster_options_are_parsed_and_validated() {
     let options = json!({ "blockTimeMs": 100, "shards": 8, "gasless": true });
     let genesis = read(&with_config(json!({ "chainId": 5, "londonBlock": 0, "homesteadBlock": 0,
             "eip150Block": 0, "eip155Block": 0, "eip158Block": 0, "byzantiumBlock": 0,
@@ -97,7 +97,7 @@ fn cluster_options_are_read_and_their_mistakes_refused() {
 }
 
 #[test]
-fn forks_out_of_order_are_refused() {
+fn out_of_order_hardforks_are_rejected() {
     let missing = with_config(json!({ "chainId": 1, "homesteadBlock": 0, "byzantiumBlock": 0 }));
     let backwards = with_config(json!({ "chainId": 1, "homesteadBlock": 5, "eip150Block": 4 }));
     for value in [missing, backwards] {
@@ -110,7 +110,7 @@ fn forks_out_of_order_are_refused() {
 }
 
 #[test]
-fn an_allocation_becomes_a_diff_with_code_and_storage() {
+fn genesis_alloc_converts_to_a_state_diff_with_code_and_storage() {
     let mut value = with_config(json!({ "chainId": 1 }));
     let slot = B256::with_last_byte(1);
     value["alloc"] = json!({ "0x00000000000000000000000000000000000000aa": {
@@ -130,7 +130,7 @@ fn an_allocation_becomes_a_diff_with_code_and_storage() {
 
 /// Release 850412d knew Amsterdam's activation time but not its header fields.
 #[test]
-fn amsterdam_from_block_0_reads_back_as_it_was_begun() {
+fn amsterdam_genesis_header_round_trips_in_legacy_and_current_form() {
     let text = DEV.replace("\"osakaTime\": 0,", "\"osakaTime\": 0, \"amsterdamTime\": 0,");
     let genesis = ClusterGenesis::from_json(&text).unwrap();
     assert_eq!(genesis.header.slot_number, Some(0));

@@ -42,7 +42,7 @@ fn with(mut config: Value, more: Value) -> Value {
 }
 
 #[test]
-fn keys_may_have_any_letter_case() {
+fn genesis_keys_are_case_insensitive() {
     let plain = with(forks(str::to_owned), json!({ "chainId": 4711 }));
     let mut other = with(forks(str::to_lowercase), json!({ "chainID": 4711 }));
     let gas = other.as_object_mut().unwrap().remove("gasLimit").unwrap();
@@ -58,7 +58,7 @@ fn keys_may_have_any_letter_case() {
 }
 
 #[test]
-fn the_blob_schedule_is_read_like_other_keys() {
+fn blob_schedule_is_parsed_as_leniently_as_other_genesis_keys() {
     let genesis = |schedule: Value| {
         let more = json!({ "chainId": 4711, "blobSchedule": schedule });
         read(&with(forks(str::to_owned), more).to_string()).unwrap().to_genesis()
@@ -70,7 +70,7 @@ fn the_blob_schedule_is_read_like_other_keys() {
 }
 
 #[test]
-fn a_genesis_of_this_program_reads_the_same_either_way() {
+fn genesis_parses_identically_as_user_file_and_stored_file() {
     for text in [
         include_str!("../../../../genesis/dev.json"),
         include_str!("../../../../genesis/devnet-3.json"),
@@ -82,7 +82,7 @@ fn a_genesis_of_this_program_reads_the_same_either_way() {
 }
 
 #[test]
-fn numbers_may_be_numbers_or_text() {
+fn genesis_numbers_parse_from_json_numbers_or_strings() {
     let account = "f39Fd6e51aad88F6F4ce6aB8827279cffFb92266";
     let text = |number: fn(u128) -> String| {
         format!(
@@ -122,7 +122,7 @@ fn numbers_may_be_numbers_or_text() {
 }
 
 #[test]
-fn a_terminal_total_difficulty_has_any_size() {
+fn terminal_total_difficulty_accepts_very_large_values() {
     for (number, is_text) in [
         ("17000000000000000", false),
         ("58750000000000000000000", false),
@@ -143,7 +143,7 @@ fn a_terminal_total_difficulty_has_any_size() {
 }
 
 #[test]
-fn what_besu_and_quorum_write_beside_is_passed_over() {
+fn extra_besu_and_quorum_genesis_keys_are_ignored() {
     let mut value = with(
         forks(str::to_owned),
         json!({ "chainId": 1337, "isQuorum": true, "qbft": { "blockperiodseconds": 5 }, "shanghaiTime": null }),
@@ -165,7 +165,7 @@ fn what_besu_and_quorum_write_beside_is_passed_over() {
 }
 
 #[test]
-fn what_is_missing_or_wrong_is_named() {
+fn missing_or_invalid_genesis_fields_are_reported() {
     let chain = json!({ "homesteadBlock": 0 });
     assert_eq!(
         refusal(&with(chain, json!({}))),
@@ -198,7 +198,7 @@ fn what_is_missing_or_wrong_is_named() {
 }
 
 #[test]
-fn differences_are_told_key_by_key() {
+fn genesis_differences_are_reported_per_key() {
     let genesis = |config: Value, gas_limit: u64| {
         let mut value = with(config, json!({}));
         value["gasLimit"] = json!(gas_limit);
@@ -219,7 +219,7 @@ fn differences_are_told_key_by_key() {
 }
 
 #[test]
-fn accounts_that_differ_are_named() {
+fn differing_genesis_accounts_are_reported() {
     let (same, other) = (Address::ZERO.to_string(), Address::repeat_byte(1).to_string());
     let genesis = |wei: u64| {
         let alloc = json!({ &same: { "balance": 1 }, &other: { "balance": wei } });

@@ -177,7 +177,7 @@ fn swaps(senders: u64) -> Workload {
 }
 
 #[test]
-fn the_log_holds_little_more_than_the_transactions() {
+fn log_entries_add_little_overhead_to_raw_transactions() {
     // Measure the worst case, with one sender per transaction, and a case that is common under load.
     for (name, workload, limit) in [
         ("transfer", transfers(COUNT), 1.8),
@@ -200,7 +200,7 @@ fn the_log_holds_little_more_than_the_transactions() {
 
 /// Values that no current block contains must still round-trip.
 #[test]
-fn unusual_blocks_read_back() {
+fn unusual_blocks_round_trip_through_the_log_encoding() {
     let receipt = |status, cumulative_gas_used, logs| Receipt { status, cumulative_gas_used, logs };
     let root = Eip658Value::PostState(B256::ZERO);
     let odd = log(Address::ZERO, vec![B256::ZERO; 4], vec![0; 33]);
@@ -237,7 +237,7 @@ fn unusual_blocks_read_back() {
 }
 
 #[test]
-fn settings_of_following_and_private_chains_are_frozen() {
+fn follow_mode_and_poa_settings_encoding_is_stable() {
     let (hash, account) = (format!("0x{}", "11".repeat(32)), format!("0x{}", "22".repeat(20)));
     for content in [
         r#"{"source":"follow"}"#.to_owned(),
@@ -260,7 +260,7 @@ fn settings_of_following_and_private_chains_are_frozen() {
 }
 
 #[test]
-fn the_record_of_foreign_rules_is_frozen() {
+fn client_specific_rules_encoding_is_stable() {
     let foreign = r#"{"variants":{"3":["noSystemCalls"]},"transitions":[{"engine":"","values":{"block":9}}]}"#;
     let json = format!(r#"{{"index":7,"changes":[],"foreign":{foreign}}}"#);
     let record: SettingsRecord = serde_json::from_str(&json).unwrap();

@@ -12,7 +12,7 @@ fn by_k256(signature: &Signature, hash: B256) -> Option<Address> {
 }
 
 #[test]
-fn both_implementations_recover_the_same_sender() {
+fn k256_and_libsecp256k1_recover_the_same_sender() {
     for seed in 1..=200u64 {
         let secret = keccak256(seed.to_be_bytes());
         let key = SigningKey::from_slice(secret.as_slice()).unwrap();

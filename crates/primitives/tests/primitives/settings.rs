@@ -38,7 +38,7 @@ fn change(settings: &Settings, change: SettingsChange) -> Result<Settings, Strin
 }
 
 #[test]
-fn values_hold_from_their_block_on() {
+fn settings_apply_from_their_activation_block() {
     let before = settings();
     let own = before.at(HEAD + 1);
     assert_eq!((own.gas_limit, own.block_time_ms), (Some(100_000_000), 250));
@@ -55,7 +55,7 @@ fn values_hold_from_their_block_on() {
 }
 
 #[test]
-fn a_genesis_that_is_in_the_log_holds_for_members_with_another_one() {
+fn replicated_genesis_settings_override_the_local_genesis() {
     let before = settings();
     let theirs = ClusterOptions {
         gas_limit: Some(30_000_000),
@@ -70,7 +70,7 @@ fn a_genesis_that_is_in_the_log_holds_for_members_with_another_one() {
 }
 
 #[test]
-fn forks_are_scheduled_where_the_chain_has_not_been() {
+fn hardforks_can_be_scheduled_only_in_the_future() {
     let (osaka, time) = (EthereumHardfork::Osaka, TIME + 60);
     let after = change(&settings(), fork("osakaTime", Some(time))).unwrap();
     let starts = after.spec().ethereum_fork_activation(osaka);
@@ -87,7 +87,7 @@ fn forks_are_scheduled_where_the_chain_has_not_been() {
 }
 
 #[test]
-fn blobs_change_with_a_fork_that_is_still_to_come() {
+fn blob_parameters_can_change_only_with_a_future_hardfork() {
     let blobs = |fork: &str, target| {
         let limits = BlobLimits { target, max: 15, base_fee_update_fraction: 8_346_193 };
         [(fork.to_owned(), limits)].into()
@@ -112,7 +112,7 @@ fn blobs_change_with_a_fork_that_is_still_to_come() {
 }
 
 #[test]
-fn what_contradicts_the_chain_or_makes_none_is_refused() {
+fn invalid_or_retroactive_settings_changes_are_rejected() {
     let settings = settings();
     let late = Header { timestamp: TIME + 61, ..head() };
     let scheduled = change(&settings, fork("osakaTime", Some(TIME + 60))).unwrap();
@@ -138,7 +138,7 @@ fn what_contradicts_the_chain_or_makes_none_is_refused() {
 }
 
 #[test]
-fn a_member_knows_what_it_cannot_run() {
+fn member_detects_a_scheduled_hardfork_it_does_not_support() {
     let (before, key) = (settings(), "atlantisTime");
     let content = SettingsContent::Change(fork(key, Some(TIME + 60)));
     let after = before.apply(&SettingsEntry { after: 0, content }, 7, &head()).unwrap();
@@ -148,7 +148,7 @@ fn a_member_knows_what_it_cannot_run() {
 }
 
 #[test]
-fn old_changes_are_kept_as_one() {
+fn old_settings_changes_are_compacted() {
     let mut settings = settings();
     for gas_limit in 0..300 {
         settings = change(&settings, gas(None, 50_000_000 + gas_limit)).unwrap();
@@ -159,7 +159,7 @@ fn old_changes_are_kept_as_one() {
 }
 
 #[test]
-fn changes_of_execution_keep_their_block_however_many_follow() {
+fn execution_settings_keep_their_activation_block_after_compaction() {
     let limit = SettingsChange {
         code_size_limit: Some(50_000),
         install_contracts: true,
@@ -182,7 +182,7 @@ fn changes_of_execution_keep_their_block_however_many_follow() {
 }
 
 #[test]
-fn entries_keep_their_bytes() {
+fn settings_entry_encoding_is_stable() {
     let change = SettingsChange {
         from_block: Some(7),
         block_time_ms: Some(2_000),

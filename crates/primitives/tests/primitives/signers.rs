@@ -21,7 +21,7 @@ fn stored(genesis: &ClusterGenesis, is_current: bool) -> ClusterGenesis {
 }
 
 #[test]
-fn missing_forks_begin_with_the_next_one() {
+fn omitted_hardforks_activate_with_the_next_configured_one() {
     // The first blocks of Byzantium, Petersburg, Istanbul, Berlin and London.
     for (config, expected) in [
         (json!({ "qbft": {}, "londonBlock": 0 }), json!([0, 0, 0, 0, 0])),
@@ -55,7 +55,7 @@ fn missing_forks_begin_with_the_next_one() {
 }
 
 #[test]
-fn the_engines_period_is_the_default_block_time() {
+fn poa_block_period_is_the_default_block_time() {
     for (config, expected) in [
         (json!({ "clique": { "period": 5 } }), (5000, 0)),
         (json!({ "CLIQUE": { "Period": "0x2" } }), (2000, 0)),
@@ -77,7 +77,7 @@ fn the_engines_period_is_the_default_block_time() {
 }
 
 #[test]
-fn keys_that_change_the_ledger_are_obeyed_or_refused() {
+fn consensus_critical_genesis_keys_are_applied_or_rejected() {
     let sizes = |block: u64| json!([{ "block": block, "contractSizeLimit": 64 }]);
     let obeyed = read(json!({ "qbft": {}, "transitions": sizes(0) }));
     assert_eq!((obeyed.spec.code_size_limit(1), obeyed.review(0)), (Some(65_536), vec![]));
@@ -99,7 +99,7 @@ fn keys_that_change_the_ledger_are_obeyed_or_refused() {
 }
 
 #[test]
-fn the_log_and_the_chain_decide_the_rules_of_own_blocks_whatever_a_members_directory_says() {
+fn block_building_rules_come_from_replicated_state_not_local_config() {
     let file = read(json!({ "clique": {}, "londonBlock": 0 }));
     let directories = [stored(&file, false), stored(&file, true)];
     let shanghai = SettingsChange {

@@ -74,7 +74,7 @@ fn garbage(raw: &[u8], text: &str) {
 }
 
 #[test]
-fn every_type_is_decoded_and_its_sender_recovered() {
+fn every_transaction_type_decodes_and_recovers_its_sender() {
     let eip2930 = TxEip2930 { chain_id: CHAIN_ID, gas_price: 1, ..TxEip2930::default() };
     let eip2930 = TxEip2930 { gas_limit: 21_000, to: TxKind::Call(Address::ZERO), ..eip2930 };
     for tx in [sign(legacy()), sign(eip2930), sign(eip1559()), sign(eip7702())] {
@@ -84,7 +84,7 @@ fn every_type_is_decoded_and_its_sender_recovered() {
 }
 
 #[test]
-fn bytes_that_are_no_transaction_are_refused() {
+fn undecodable_transaction_bytes_are_rejected() {
     garbage(&[], "typed transaction too short");
     garbage(&[0x02], "typed transaction too short");
     garbage(&[0x00, 0xc0], "transaction type not supported");
@@ -108,7 +108,7 @@ fn bytes_that_are_no_transaction_are_refused() {
 
 /// Every prefix and every single wrong byte is refused or is another transaction, and nothing panics.
 #[test]
-fn damaged_bytes_never_pass_for_the_same_transaction() {
+fn corrupted_bytes_never_decode_to_the_original_transaction() {
     for tx in [sign(legacy()), sign(eip1559()), sign(eip7702())] {
         let raw = tx.encoded_2718();
         for len in 0..raw.len() {
@@ -142,7 +142,7 @@ fn a_transaction_must_be_signed_for_this_chain() {
 }
 
 #[test]
-fn a_signature_must_be_one() {
+fn invalid_signatures_are_rejected() {
     let text = "invalid sender: invalid transaction v, r, s values";
     let with = |signature| TxEnvelope::from(eip1559().into_signed(signature));
     assert_refusal(with(Signature::new(U256::ZERO, U256::from(1), false)), text);
@@ -159,7 +159,7 @@ fn a_signature_must_be_one() {
 }
 
 #[test]
-fn gas_may_not_cost_more_than_the_node_lets_anybody_pay() {
+fn transaction_fee_above_the_node_cap_is_rejected() {
     let tx =
         |max_fee_per_gas| sign(TxEip1559 { gas_limit: 1_000_000, max_fee_per_gas, ..eip1559() });
     let ether = 1_000_000_000_000_000_000;
@@ -186,7 +186,7 @@ const WIDE: [u8; 128] = hex!(
 );
 
 #[test]
-fn what_nobody_can_pay_is_refused_in_the_words_for_it() {
+fn unpayable_transaction_reports_fee_cap_or_insufficient_funds() {
     let mut rules = AdmissionRules { chain_id: 1, ..rules() };
     let text = |raw: &[u8], rules: &AdmissionRules| decode(raw, rules).unwrap_err().to_string();
     let capped = text(&WIDE, &rules);
@@ -215,7 +215,7 @@ fn what_nobody_can_pay_is_refused_in_the_words_for_it() {
 }
 
 #[test]
-fn gas_must_cover_what_is_due_before_anything_runs() {
+fn gas_limit_must_cover_intrinsic_gas() {
     let tx = |gas_limit, input: &[u8]| {
         sign(TxEip1559 { gas_limit, input: Bytes::copy_from_slice(input), ..eip1559() })
     };
@@ -232,7 +232,7 @@ fn gas_must_cover_what_is_due_before_anything_runs() {
 }
 
 #[test]
-fn who_offers_nothing_is_refused_where_gas_has_a_price() {
+fn zero_fee_transaction_is_rejected_unless_gas_is_free() {
     let tx = || sign(TxEip1559 { max_fee_per_gas: 0, max_priority_fee_per_gas: 0, ..eip1559() });
     assert_refusal(tx(), "transaction underpriced");
     let spec = ChainSpec::new(&osaka()).unwrap();
@@ -242,7 +242,7 @@ fn who_offers_nothing_is_refused_where_gas_has_a_price() {
 }
 
 #[test]
-fn gas_must_fit_a_transaction_and_a_block() {
+fn gas_limit_must_not_exceed_transaction_and_block_caps() {
     let tx = |gas_limit| sign(TxEip1559 { gas_limit, ..eip1559() });
     assert_refusal(tx(16_777_217), "transaction gas limit too high (cap: 16777216, tx: 16777217)");
     assert_eq!(verdict(tx(16_777_216), &rules()), Ok(()));
@@ -253,7 +253,7 @@ fn gas_must_fit_a_transaction_and_a_block() {
 }
 
 #[test]
-fn limits_of_single_fields_hold() {
+fn transaction_field_limits_are_enforced() {
     assert_refusal(
         sign(TxEip1559 { max_fee_per_gas: 1, max_priority_fee_per_gas: 2, ..eip1559() }),
         "max priority fee per gas higher than max fee per gas",
@@ -280,7 +280,7 @@ fn limits_of_single_fields_hold() {
 }
 
 #[test]
-fn a_type_waits_for_its_fork() {
+fn transaction_type_is_rejected_before_its_hardfork() {
     let prague = ChainConfig { prague_time: None, osaka_time: None, ..osaka() };
     let text = |error: Result<(), PoolError>| error.unwrap_err().to_string();
     assert_eq!(
@@ -305,7 +305,7 @@ fn a_type_waits_for_its_fork() {
 }
 
 #[test]
-fn amsterdam_prices_gas_by_who_gets_what() {
+fn amsterdam_intrinsic_gas_depends_on_recipient_and_value() {
     let amsterdam = rules_of(&ChainConfig { amsterdam_time: Some(0), ..osaka() });
     let tx = |gas_limit| sign(TxEip1559 { gas_limit, ..eip1559() });
     let to = |to, value, gas_limit| {

@@ -72,7 +72,7 @@ fn decide(local: Chain, sources: &[Chain]) -> String {
 }
 
 #[test]
-fn the_next_import_follows_from_the_heads() {
+fn next_import_is_chosen_from_local_and_upstream_heads() {
     let with_final = Chain { finalized: 96, ..trunk(100) };
     for (local, sources, expected) in [
         (trunk(100), vec![trunk(100)], "idle"),
@@ -93,7 +93,7 @@ fn the_next_import_follows_from_the_heads() {
 }
 
 #[test]
-fn the_chain_halts_only_if_every_responding_source_has_a_fault() {
+fn follow_mode_halts_only_if_every_responding_upstream_is_faulty() {
     let (local, mut follower) = (trunk(10), Follower::new(2));
     (0..2).for_each(|source| follower.on_head(source, Some(trunk(11).head())));
     for source in 0..2 {
@@ -111,7 +111,7 @@ fn the_chain_halts_only_if_every_responding_source_has_a_fault() {
 }
 
 #[test]
-fn the_chain_halts_when_all_sources_are_reset() {
+fn follow_mode_halts_when_all_upstreams_are_reset() {
     for reset in [branch(0, 3), branch(0, 8), branch(0, 30)] {
         let (local, mut follower) = (Chain { finalized: 5, ..trunk(10) }, Follower::new(3));
         follower.current = Some(1);
@@ -128,7 +128,7 @@ fn the_chain_halts_when_all_sources_are_reset() {
 }
 
 #[test]
-fn blocks_are_final_without_a_record() {
+fn locally_built_blocks_are_finalized_without_a_finality_record() {
     for (recorded, last_instant, expected) in
         [(None, 0, 36), (None, 90, 90), (None, 100, 100), (Some(10), 0, 10), (Some(10), 100, 100)]
     {
@@ -137,7 +137,7 @@ fn blocks_are_final_without_a_record() {
 }
 
 #[test]
-fn finality_stays_on_the_local_chain() {
+fn finalized_block_is_always_on_the_local_chain() {
     use FinalityTag::{At, Depth, Unknown};
     let (chain, other) = (trunk(100), branch(80, 200));
     for (tag, is_tip_newer, expected) in [
@@ -158,7 +158,7 @@ fn finality_stays_on_the_local_chain() {
 }
 
 #[test]
-fn polls_come_at_a_quarter_of_the_block_time() {
+fn upstream_poll_interval_is_a_quarter_of_the_block_time() {
     for (block_time_ms, expected) in [(100, 50), (1000, 250), (12_000, 2000)] {
         let mut timer = PollTimer::default();
         (0..5).for_each(|number| timer.observe(Tick(number * block_time_ms), number));
@@ -167,7 +167,7 @@ fn polls_come_at_a_quarter_of_the_block_time() {
 }
 
 #[test]
-fn a_block_after_an_idle_hour_is_no_lag_until_it_stays_missing() {
+fn block_after_a_long_idle_period_counts_as_lag_only_if_it_stays_missing() {
     let mut timer = LagTimer::default();
     assert_eq!(timer.lag_ms(Tick(0), (5, 100), Some((9, 160))), 60_000);
     assert_eq!(timer.lag_ms(Tick(10), (9, 160), Some((9, 160))), 0);
@@ -177,7 +177,7 @@ fn a_block_after_an_idle_hour_is_no_lag_until_it_stays_missing() {
 }
 
 #[test]
-fn only_evenly_spaced_blocks_with_an_empty_one_are_regular() {
+fn fixed_block_time_is_inferred_only_from_even_spacing_with_an_empty_block() {
     for (timestamps, is_empty, expected) in [
         (&[0, 5, 10, 15][..], true, Some(5000)),
         (&[0, 0, 1, 1, 2], true, Some(1000)),
@@ -192,7 +192,7 @@ fn only_evenly_spaced_blocks_with_an_empty_one_are_regular() {
 }
 
 #[test]
-fn a_standstill_outlasts_every_recent_and_configured_pause() {
+fn upstream_stall_threshold_exceeds_recent_and_configured_block_intervals() {
     for (idle_ms, round_timeout_ms, timestamps, expected) in [
         (5000, 0, &[0, 5, 10, 15][..], Some(15_000)),
         (0, 0, &[0, 5, 10, 15], Some(15_000)),

@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn the_timeout_is_the_longest_round_trip_and_the_run_at_the_members_speed() {
+    fn worker_timeout_covers_max_round_trip_plus_estimated_execution_time() {
         let mut workers = table();
         assert_eq!(workers.timeout_us(2, 10_000), 4_000 + 15_000);
         for _ in 0..100 {
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_member_counts_as_slow_at_once_and_recovers_with_small_shares() {
+    fn late_worker_is_marked_slow_and_recovers_through_small_work_units() {
         let slowness = |workers: &WorkerTable| workers.records[&2].slowness_permille;
         let mut workers = table();
         workers.record_speed(2, 200_000, 10_000, false);
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_was_late_once_is_readmitted_by_its_answer() {
+    fn worker_that_timed_out_once_is_readmitted_when_it_responds() {
         let mut workers = table();
         for readmitted in [true, false] {
             workers.record_failure(2, Micros(0));

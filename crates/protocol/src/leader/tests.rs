@@ -404,7 +404,7 @@ impl Shell {
 }
 
 #[test]
-fn only_requested_empty_blocks_make_the_pipeline_longer() {
+fn only_requested_empty_blocks_deepen_the_proposal_pipeline() {
     let rows = [
         (1_000, true, limits::DEVELOPMENT_PIPELINE_BLOCK_COUNT_MAX),
         (5, true, 5),
@@ -434,7 +434,7 @@ fn only_requested_empty_blocks_make_the_pipeline_longer() {
 }
 
 #[test]
-fn a_block_that_a_test_method_invalidates_is_built_again_at_once_if_it_is_still_wanted() {
+fn block_invalidated_by_a_dev_method_is_rebuilt_immediately_if_still_needed() {
     let now = ClockReading { tick: Tick(0), unix_ms: 0 };
     let head = Head { number: 1, hash: keccak256([1]), timestamp: GENESIS.timestamp };
     let [first, second] = [0, 1].map(|seq| BuildId { term: 1, seq });
@@ -459,7 +459,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn histories_keep_the_promises(
+    fn leader_invariants_hold_for_random_event_sequences(
         interval_ms in prop::sample::select(vec![0, 200, 1000]),
         steps in prop::collection::vec(step(), 1..120),
     ) {

@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn costs_follow_what_is_measured() {
+    fn cost_estimates_track_measured_execution_times() {
         let mut model = CostModel::default();
         let tx = call(1, 0xa9);
         assert_eq!(model.predict(&tx).run_ns, 90 * NS_PER_KILOGAS);
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kind_that_never_ran_here_is_priced_by_its_gas() {
+    fn cost_of_an_unseen_call_type_is_estimated_from_gas() {
         let mut model = CostModel::default();
         let known = call(1, 0xa9);
         let unknown = call(1, 0x17);
@@ -328,7 +328,7 @@ mod tests {
 
     /// One kind was measured while the machine was busy: run together with others it comes back to where its gas is.
     #[test]
-    fn equal_kinds_converge_to_equal_costs() {
+    fn equally_expensive_call_types_converge_to_equal_cost_estimates() {
         let mut model = CostModel::default();
         let calls: Vec<Transaction> = (1..4).map(|selector| call(1, selector)).collect();
         calls.iter().for_each(|tx| model.record_gas(tx, 50_000));
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_are_bounded() {
+    fn cost_table_size_is_bounded() {
         let mut model = CostModel::default();
         for number in 0..PREDICTED_KIND_COUNT_MAX as u64 + 10 {
             let to = TxKind::Call(sender(number));

@@ -86,7 +86,7 @@ fn count_on(plan: &Plan, node: NodeId) -> usize {
 }
 
 #[test]
-fn independent_calls_are_divided_by_the_speed_of_the_workers() {
+fn independent_calls_are_split_in_proportion_to_worker_speed() {
     let mut workers = workers(3, 500_000);
     let even = plan(&heavy_planner(), &calls(300), &workers, (PlanMode::IfFaster, 1)).unwrap();
     assert!((1..=3).all(|node| (80..=120).contains(&count_on(&even, node))));
@@ -97,7 +97,7 @@ fn independent_calls_are_divided_by_the_speed_of_the_workers() {
 }
 
 #[test]
-fn a_block_that_would_not_gain_stays_with_the_leader() {
+fn block_runs_on_the_leader_when_distribution_would_not_be_faster() {
     let light_planner = measured(call(0, &[]), 35_000, unthrottled(8_000));
     let rows = [
         (heavy_planner(), calls(300), workers(1, 0), 1, LocalReason::Alone),
@@ -112,7 +112,7 @@ fn a_block_that_would_not_gain_stays_with_the_leader() {
 }
 
 #[test]
-fn plain_transfers_stay_with_a_leader_however_slow_it_is() {
+fn plain_transfers_run_on_the_leader_even_if_it_is_slow() {
     let block = payments(2_000);
     let plan_after = |gas, run_ns| {
         let planner = measured(block[0].clone(), gas, unthrottled(run_ns));
@@ -125,7 +125,7 @@ fn plain_transfers_stay_with_a_leader_however_slow_it_is() {
 }
 
 #[test]
-fn throttling_does_not_change_which_calls_are_planned() {
+fn cpu_throttling_does_not_change_work_distribution_decisions() {
     let block = calls(500);
     for (cpu_ns, is_heavy) in [(8_000, false), (100_000, true)] {
         for cpu_permille in [1000, 250, 50] {
@@ -139,14 +139,14 @@ fn throttling_does_not_change_which_calls_are_planned() {
 }
 
 #[test]
-fn a_balanced_plan_ignores_round_trips() {
+fn balanced_plan_ignores_network_latency() {
     let workers = workers(3, 60_000_000);
     let plan = plan(&Planner::default(), &payments(6), &workers, (PlanMode::Balanced, 1)).unwrap();
     assert_eq!([1, 2, 3].map(|node| count_on(&plan, node)), [2, 2, 2]);
 }
 
 #[test]
-fn a_worker_gets_a_share_per_thread_and_a_queue_unless_the_plan_is_binding() {
+fn worker_gets_one_unit_per_thread_plus_a_backlog_unless_assignment_is_fixed() {
     let rows = [
         (PlanMode::Binding, 30, 4, 1),
         (PlanMode::Binding, 3_000, 4, 4),
@@ -160,7 +160,7 @@ fn a_worker_gets_a_share_per_thread_and_a_queue_unless_the_plan_is_binding() {
 }
 
 #[test]
-fn payments_join_recipients_that_send_and_the_fee_recipient_is_left_out() {
+fn payments_are_grouped_with_sending_recipients_except_the_fee_recipient() {
     let pairs =
         [(1, 2), (2, 9), (3, 9), (FEE_RECIPIENT, 3), (4, FEE_RECIPIENT), (5, FEE_RECIPIENT)];
     let block = pairs.map(|(from, to)| payment(from, holder(to)));
@@ -171,7 +171,7 @@ fn payments_join_recipients_that_send_and_the_fee_recipient_is_left_out() {
 }
 
 #[test]
-fn light_and_diverse_local_blocks_are_left_to_the_engine() {
+fn planner_skips_cheap_and_diverse_local_blocks() {
     let diverse = (0..200).map(|from| call_of(from as u8, from % 20, &[])).collect();
     let rows = [
         (Planner::default(), payments(2_000), (Distribution::Auto, 2)),

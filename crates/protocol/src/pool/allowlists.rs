@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn the_early_check_and_the_verdict_follow_the_lists() {
+    fn precheck_and_admission_enforce_allowlists() {
         let (call, create2) = (TxKind::Call(Address::ZERO), TxKind::Call(CREATE2_DEPLOYER));
         for (senders, deployers, to, expected) in [
             (None, None, TxKind::Create, Ok(())),

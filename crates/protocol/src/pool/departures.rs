@@ -63,7 +63,7 @@ mod tests {
     use alloy_primitives::U256;
 
     #[test]
-    fn the_oldest_are_forgotten_and_a_second_departure_counts_as_new() {
+    fn pool_removal_history_evicts_oldest_and_refreshes_repeated_entries() {
         let hash = |n: usize| B256::from(U256::from(n));
         let mut departures = Departures::default();
         (0..POOL_DEPARTURE_COUNT_MAX).for_each(|n| departures.record(hash(n), Departure::Evicted));

@@ -61,7 +61,7 @@ mod tests {
     const RICH: u64 = 1_000_000_000_000;
 
     #[test]
-    fn transactions_go_and_others_come() {
+    fn dev_commands_drop_and_reinsert_pooled_transactions() {
         let txs: Vec<Transaction> =
             [(1, 0), (1, 1), (2, 0)].map(|(from, nonce)| transfer(from, nonce, 1_000)).to_vec();
         let mut pool = Pool::new();

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_expire_a_lifetime_after_their_sample() {
+    fn pooled_transactions_expire_after_their_lifetime() {
         let mut times = AdmissionTimes::default();
         let life = POOL_GAPPED_LIFETIME_MS;
         for (now, next_id, expired) in [

@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_from_outside_come_and_go() {
+    fn pool_tracks_applied_and_unwound_external_blocks() {
         let txs: Vec<Transaction> = (0..4).map(|nonce| transfer(1, nonce, 1_000)).collect();
         let mut pool = Pool::new();
         let mut stored = BTreeMap::new();

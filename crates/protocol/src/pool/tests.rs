@@ -114,7 +114,7 @@ fn ids_of(candidates: &[(AdmissionId, Transaction)]) -> Vec<u64> {
 }
 
 #[test]
-fn an_admitted_transaction_is_found_and_offered() {
+fn admitted_transaction_is_retrievable_and_a_block_candidate() {
     let mut fixture = Fixture::new(&[(0, RICH)]);
     let tx = transfer(0, 0, 10);
     assert_eq!(fixture.admit_one(&tx), Ok(id(0)));
@@ -131,7 +131,7 @@ fn an_admitted_transaction_is_found_and_offered() {
 }
 
 #[test]
-fn refusals_name_what_is_wrong() {
+fn pool_rejections_state_the_cause() {
     let cost = U256::from(210_000);
     let mut fixture = Fixture::new(&[(0, 210_000 * 3), (1, 210_000 - 1)]);
     fixture.version = ClusterVersion::V1;
@@ -181,7 +181,7 @@ fn refusals_name_what_is_wrong() {
 }
 
 #[test]
-fn what_waits_behind_a_gap_does_not_keep_the_gap_from_being_filled() {
+fn queued_transactions_do_not_prevent_filling_a_nonce_gap() {
     let mut fixture = Fixture::new(&[(0, 210_000 * 3)]);
     // The sender can pay for either transaction, but not for both.
     let verdicts = fixture.admit(&[transfer(0, 1, 20), transfer(0, 0, 20), transfer(0, 2, 1)]);
@@ -191,7 +191,7 @@ fn what_waits_behind_a_gap_does_not_keep_the_gap_from_being_filled() {
 }
 
 #[test]
-fn what_waits_behind_a_gap_is_ready_when_that_is_filled() {
+fn queued_transactions_become_pending_when_the_nonce_gap_is_filled() {
     let mut fixture = Fixture::new(&[(0, RICH)]);
     let [first, second, third, fifth] = [0, 1, 2, 4].map(|nonce| transfer(0, nonce, 10));
     let dearer = transfer(0, 1, 20);
@@ -208,7 +208,7 @@ fn what_waits_behind_a_gap_is_ready_when_that_is_filled() {
 }
 
 #[test]
-fn the_early_check_leaves_to_the_log_what_entries_on_their_way_may_change() {
+fn precheck_defers_decisions_that_in_flight_entries_could_change() {
     let fixture = Fixture::new(&[]);
     let early =
         |nonce| fixture.pool.check_early(&transfer(0, nonce, 10), account(3, RICH), &rules());
@@ -218,7 +218,7 @@ fn the_early_check_leaves_to_the_log_what_entries_on_their_way_may_change() {
 }
 
 #[test]
-fn a_sifted_batch_gets_its_verdicts_in_order() {
+fn prechecked_batch_returns_results_in_submission_order() {
     let fixture = Fixture::new(&[(0, RICH)]);
     let account_of = |a| fixture.accounts.get(&a).copied().unwrap_or_default();
     let batch = vec![transfer(1, 0, 10), transfer(0, 0, 10), transfer(1, 1, 10), transfer(0, 1, 1)];
@@ -249,7 +249,7 @@ fn blob(from: u64, nonce: u64, fee: u128, blob_fee: u128) -> Transaction {
 }
 
 #[test]
-fn a_sender_has_blobs_in_the_pool_or_none() {
+fn sender_cannot_mix_blob_and_non_blob_transactions() {
     let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
     fixture.admit_one(&blob(0, 0, 10, 1)).unwrap();
     assert_eq!(fixture.admit_one(&transfer(0, 1, 10)), Err(PoolError::AddressReserved));
@@ -258,7 +258,7 @@ fn a_sender_has_blobs_in_the_pool_or_none() {
 }
 
 #[test]
-fn blobs_are_few_and_in_version_1_wait_behind_no_gap() {
+fn blob_transactions_are_capped_and_cluster_version_1_forbids_nonce_gaps() {
     let mut fixture = Fixture { version: ClusterVersion::V1, ..Fixture::new(&[(0, RICH)]) };
     let gap = PoolError::NonceTooHigh { nonce: 1, gapped: 0 };
     assert_eq!(fixture.admit_one(&blob(0, 1, 10, 1)), Err(gap));
@@ -270,7 +270,7 @@ fn blobs_are_few_and_in_version_1_wait_behind_no_gap() {
 }
 
 #[test]
-fn blobs_cost_what_they_may_cost_at_most() {
+fn balance_must_cover_the_maximum_blob_fee() {
     let cost = 21_000 * 10 + 131_072 * 3;
     let mut fixture = Fixture::new(&[(0, cost - 1), (1, cost)]);
     let funds = PoolError::Funds { balance: U256::from(cost - 1), cost: U256::from(cost) };
@@ -279,7 +279,7 @@ fn blobs_cost_what_they_may_cost_at_most() {
 }
 
 #[test]
-fn a_replacement_with_blobs_must_pay_twice_in_every_fee() {
+fn blob_replacement_must_double_every_fee() {
     let check = |fee, blob_fee, expected| {
         let mut fixture = Fixture::new(&[(0, RICH)]);
         fixture.admit_one(&blob(0, 0, 10, 10)).unwrap();
@@ -291,7 +291,7 @@ fn a_replacement_with_blobs_must_pay_twice_in_every_fee() {
 }
 
 #[test]
-fn a_contract_sends_nothing() {
+fn sender_with_contract_code_is_rejected() {
     let fixture = Fixture::new(&[]);
     let code_hash = alloy_primitives::B256::repeat_byte(1);
     let account_of = |_| Account { code_hash, ..account(0, RICH) };
@@ -307,7 +307,7 @@ fn a_contract_sends_nothing() {
 }
 
 #[test]
-fn a_replacement_must_pay_a_tenth_more_in_both_fees() {
+fn replacement_must_bump_both_fees_by_ten_percent() {
     let fees = |fee_cap, tip| {
         let (max_fee_per_gas, max_priority_fee_per_gas) = (fee_cap, tip);
         unsigned_transaction(
@@ -333,7 +333,7 @@ fn a_replacement_must_pay_a_tenth_more_in_both_fees() {
 }
 
 #[test]
-fn a_replaced_transaction_is_kept_by_id_until_no_block_can_name_it() {
+fn replaced_transaction_is_retained_while_a_block_can_reference_it() {
     let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
     let (old, new, other) = (transfer(0, 0, 10), transfer(0, 0, 11), transfer(1, 0, 10));
     fixture.admit(&[old.clone(), other]);
@@ -356,7 +356,7 @@ fn a_replaced_transaction_is_kept_by_id_until_no_block_can_name_it() {
 }
 
 #[test]
-fn a_block_that_was_cut_before_the_replacement_includes_the_replaced() {
+fn block_built_before_a_replacement_includes_the_original_transaction() {
     let mut fixture = Fixture::new(&[(0, RICH)]);
     let old = transfer(0, 0, 10);
     fixture.admit_one(&old).unwrap();
@@ -370,7 +370,7 @@ fn a_block_that_was_cut_before_the_replacement_includes_the_replaced() {
 }
 
 #[test]
-fn changes_tell_storage_of_every_record() {
+fn pool_changes_include_every_record_to_persist() {
     let mut fixture = Fixture::new(&[(0, RICH)]);
     let batch = AdmitBatch { transactions: vec![transfer(0, 0, 10), transfer(0, 0, 20)] };
     let admitted = fixture.pool.admit(7, &batch, |_| account(0, RICH), &rules());
@@ -391,7 +391,7 @@ fn changes_tell_storage_of_every_record() {
 }
 
 #[test]
-fn offers_come_by_admission_and_by_nonce() {
+fn block_candidates_are_ordered_by_admission_and_nonce() {
     let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
     fixture.admit(&[
         transfer(0, 1, 10), // 0: behind a gap, which 2 closes
@@ -415,7 +415,7 @@ fn offers_come_by_admission_and_by_nonce() {
 }
 
 #[test]
-fn a_sender_that_pays_too_little_is_passed_over_with_all_that_follows() {
+fn underpriced_transaction_is_skipped_with_later_nonces_of_its_sender() {
     let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
     fixture.admit(&[transfer(0, 0, 5), transfer(0, 1, 50), transfer(1, 0, 50), transfer(1, 1, 5)]);
     assert_eq!(fixture.candidate_ids(6, 9), [2]);
@@ -423,7 +423,7 @@ fn a_sender_that_pays_too_little_is_passed_over_with_all_that_follows() {
 }
 
 #[test]
-fn offers_are_as_many_as_could_fit_whatever_gas_they_ask_for() {
+fn candidate_count_is_bounded_by_minimum_gas_not_declared_gas() {
     let mut fixture = Fixture::new(&[(0, RICH), (1, RICH), (2, RICH)]);
     let big = |from, gas_limit| {
         unsigned_transaction(
@@ -439,7 +439,7 @@ fn offers_are_as_many_as_could_fit_whatever_gas_they_ask_for() {
 }
 
 #[test]
-fn what_is_in_flight_is_not_offered_again() {
+fn in_flight_transactions_are_not_selected_again() {
     let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
     let batch: Vec<_> = (0..4).flat_map(|n| [transfer(0, n, 10), transfer(1, n, 10)]).collect();
     fixture.admit(&batch);
@@ -461,7 +461,7 @@ fn what_is_in_flight_is_not_offered_again() {
 }
 
 #[test]
-fn a_nonce_used_elsewhere_makes_transactions_stale() {
+fn externally_consumed_nonce_makes_pooled_transactions_stale() {
     let mut fixture = Fixture::new(&[(0, RICH)]);
     fixture.admit(&[transfer(0, 0, 10), transfer(0, 1, 10), transfer(0, 2, 10)]);
     // An EIP-7702 authorization raises the nonce without a transaction of the account's own.
@@ -474,7 +474,7 @@ fn a_nonce_used_elsewhere_makes_transactions_stale() {
 }
 
 #[test]
-fn what_a_sender_cannot_pay_for_any_more_is_retired() {
+fn unaffordable_transactions_are_evicted() {
     let mut fixture = Fixture::new(&[(0, 21_000 * 30)]);
     fixture.admit(&[transfer(0, 0, 10), transfer(0, 1, 5), transfer(0, 2, 10), transfer(0, 3, 1)]);
     let cut_before = fixture.entry(&[1, 2], &[], &[]);
@@ -499,7 +499,7 @@ fn what_a_sender_cannot_pay_for_any_more_is_retired() {
 }
 
 #[test]
-fn a_dropped_transaction_leaves_a_gap() {
+fn dropped_transaction_leaves_a_nonce_gap() {
     let mut fixture = Fixture::new(&[(0, RICH)]);
     fixture.admit(&[transfer(0, 0, 10), transfer(0, 1, 10)]);
     let entry = fixture.entry(&[], &[0, 77], &[]);
@@ -512,7 +512,7 @@ fn a_dropped_transaction_leaves_a_gap() {
 }
 
 #[test]
-fn a_block_that_does_not_fit_changes_nothing() {
+fn block_inconsistent_with_the_pool_leaves_it_unchanged() {
     let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
     fixture.admit(&[transfer(0, 0, 10), transfer(1, 0, 10)]);
     let before = fixture.pool.clone();
@@ -526,7 +526,7 @@ fn a_block_that_does_not_fit_changes_nothing() {
 }
 
 #[test]
-fn limits_hold() {
+fn pool_count_limits_are_enforced() {
     let mut fixture = Fixture::new(&[(0, u64::MAX)]);
     let most = limits::POOL_TX_PER_SENDER_MAX as u64;
     let batch: Vec<_> = (0..most).map(|n| transfer(0, n, 10)).collect();
@@ -548,7 +548,7 @@ fn limits_hold() {
 }
 
 #[test]
-fn the_byte_limit_holds() {
+fn pool_byte_limit_is_enforced() {
     let mut fixture = Fixture::new(&[(0, u64::MAX)]);
     let big = |nonce| {
         let input = vec![0; 120_000].into();
@@ -582,7 +582,7 @@ fn fill(fixture: &mut Fixture, mut next: impl FnMut(u64) -> Transaction) {
 }
 
 #[test]
-fn transactions_behind_gaps_do_not_close_the_pool() {
+fn nonce_gapped_transactions_cannot_exhaust_the_pool() {
     let per_sender = 64;
     let senders = (limits::POOL_TX_COUNT_MAX as u64 + 10_000).div_ceil(per_sender);
     let balances: Vec<_> = (0..=senders).map(|s| (s, RICH)).collect();
@@ -598,7 +598,7 @@ fn transactions_behind_gaps_do_not_close_the_pool() {
 }
 
 #[test]
-fn one_cheap_account_does_not_close_the_pool() {
+fn one_low_fee_account_cannot_exhaust_the_pool() {
     let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
     let large = |nonce, fee| {
         let input = vec![0; 120_000].into();

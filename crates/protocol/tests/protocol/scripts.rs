@@ -14,7 +14,7 @@ use blockraft_protocol::{
 use std::{collections::BTreeMap, fmt::Write as _, fs, path::PathBuf, sync::Arc};
 
 #[test]
-fn scripts_run_as_written() {
+fn scripted_protocol_scenarios_produce_the_expected_output() {
     let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../testdata/protocol");
     let mut paths: Vec<_> =
         fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()).collect();

@@ -273,7 +273,7 @@ fn new_head() -> NewHeadEntry {
 
 /// An absent field is encoded differently from an empty one.
 #[test]
-fn a_block_to_be_built_has_what_its_fork_has() {
+fn build_request_round_trips_with_hardfork_specific_fields() {
     let build = new_head().build.unwrap();
     let amsterdam = PayloadRequest {
         withdrawals: None,
@@ -290,7 +290,7 @@ fn a_block_to_be_built_has_what_its_fork_has() {
 }
 
 #[test]
-fn a_named_payload_is_told_from_other_entries_by_its_first_bytes() {
+fn payload_entry_kind_is_identified_from_its_prefix() {
     let named = LogEntry::NamedPayload(Box::new(named_payload(None)));
     assert!(is_named_payload(&named.encode()[..2]));
     assert!(!is_named_payload(&LogEntry::Forkchoice(forkchoice()).encode()));
@@ -324,7 +324,7 @@ fn instant_block(block: BlockEntry) -> LogEntry {
 }
 
 #[test]
-fn log_entries_keep_their_bytes() {
+fn log_entry_encoding_is_stable() {
     for (name, entry) in [
         ("entry_admit", LogEntry::Admit(AdmitBatch { transactions: transactions() })),
         ("entry_admit_empty", LogEntry::Admit(AdmitBatch::default())),
@@ -350,7 +350,7 @@ fn log_entries_keep_their_bytes() {
 }
 
 #[test]
-fn pool_records_keep_their_bytes() {
+fn pool_record_encoding_is_stable() {
     for (name, replaced_at, place) in [
         ("pool_record", None, None),
         ("pool_record_replaced", Some(9), None),
@@ -407,7 +407,7 @@ fn subtrie_unit() -> Unit {
 }
 
 #[test]
-fn refusals_of_units_keep_their_bytes() {
+fn work_unit_rejection_encoding_is_stable() {
     let mut all = Vec::new();
     for refusal in unit_refusals() {
         let refused = UnitRefusalReply { echo: unit().id, executor: 3, refusal };
@@ -425,7 +425,7 @@ fn signed_hashes() -> Vec<SignedHash> {
 }
 
 #[test]
-fn requests_keep_their_bytes() {
+fn request_encoding_is_stable() {
     for (name, request) in [
         ("request_submit", Request::Submit(AdmitBatch { transactions: transactions() })),
         ("request_status", Request::Status),
@@ -444,7 +444,7 @@ fn requests_keep_their_bytes() {
 }
 
 #[test]
-fn responses_keep_their_bytes() {
+fn response_encoding_is_stable() {
     let mut verdicts = vec![Ok(())];
     verdicts.extend(pool_errors().into_iter().map(Err));
     let more = more_pool_errors().into_iter().map(Err).collect();
@@ -499,7 +499,7 @@ fn responses_keep_their_bytes() {
 }
 
 #[test]
-fn foreign_bytes_are_told_from_messages() {
+fn unrecognised_bytes_are_rejected_as_messages() {
     let request = |bytes: &[u8]| Request::decode(bytes).unwrap_err();
     let response = |bytes: &[u8]| Response::decode(bytes).unwrap_err();
     assert_eq!(request(&[]), WireError::TooShort);

@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn read_is_cut_to_what_the_log_holds_and_to_the_byte_limit() {
+    fn log_read_is_clamped_to_available_entries_and_the_byte_limit() {
         let cache = cache(3..10);
         check(&cache, 0..100, usize::MAX, 0..0, 3..10);
         check(&cache, 5..7, usize::MAX, 0..0, 5..7);
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_there_before_the_start_comes_from_disk() {
+    fn entries_from_before_startup_are_read_from_disk() {
         let mut cache = LogCache::opened(Some(2), Some(id(5)), Some(id(1)), None, None);
         check(&cache, 0..100, usize::MAX, 2..6, 0..0);
         cache.push(entry(6, 10));
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn truncation_and_purge_move_the_ends() {
+    fn truncate_and_purge_update_the_log_bounds() {
         let mut cache = cache(0..10);
         cache.truncate_after(Some(id(6)));
         assert_eq!(cache.last(), Some(id(6)));
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn only_durable_entries_leave_memory() {
+    fn only_durable_entries_are_evicted_from_the_cache() {
         let third = LOG_CACHE_BYTES_MAX / 3;
         let mut cache = LogCache::opened(None, None, None, None, None);
         for index in 0..6 {

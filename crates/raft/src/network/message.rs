@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn append_reads_back_and_keeps_its_bytes() {
+    fn append_entries_round_trips_with_a_stable_encoding() {
         let bytes = encode_append(&request());
         let golden = concat!(
             "0000000a",
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_or_inflated_append_is_refused() {
+    fn truncated_or_inflated_append_entries_is_rejected() {
         let bytes = encode_append(&request());
         for length in (0..bytes.len()).filter(|length| ![14, 31].contains(length)) {
             assert!(decode_append(bytes.slice(..length)).is_err(), "cut to {length}");

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_keep_the_bytes_of_the_releases() {
+    fn raft_message_encoding_matches_released_versions() {
         let (vote, last) = (Vote::new(3, 2), Some(LogId::new(CommittedLeaderId::new(2), 9)));
         check(
             VoteRequest { vote, last_log_id: last, leadership_transfer: true },
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_keeps_its_bytes() {
+    fn peer_report_encoding_is_stable() {
         let report = Report { is_stalled: true, applied_index: Some(9), unreached: [5].into() };
         assert_eq!(hex::encode(encode(&report)), "0101090105");
     }

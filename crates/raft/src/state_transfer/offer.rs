@@ -119,7 +119,7 @@ mod tests {
     use blockraft_primitives::LogPosition;
 
     #[test]
-    fn bytes_of_an_offer_are_frozen() {
+    fn snapshot_offer_encoding_is_stable() {
         let last_log_id = Some(log_id(&LogPosition { term: 2, leader: 0, index: 9 }));
         let meta = SnapshotMeta { last_log_id, last_membership: StoredMembership::default() };
         let members = vec![(1, "a".to_owned())];
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_waits_for_space_looks_busy_to_the_previous_release() {
+    fn member_waiting_for_disk_space_appears_busy_to_the_previous_release() {
         let waiting = TransferStatus::WaitsForSpace { percent: 40 };
         let running = TransferStatus::Running { percent: 40, seconds_left: None };
         let bytes = encode(&OfferResponse::Busy(waiting).with_flag());

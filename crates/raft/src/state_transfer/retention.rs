@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_log_is_cut_by_count_or_size_but_not_beyond_the_database_or_a_member() {
+    fn log_compaction_by_count_or_size_keeps_entries_needed_by_database_or_members() {
         let config = RaftConfig {
             snapshot_entry_interval: 100,
             log_entries_kept: 50,

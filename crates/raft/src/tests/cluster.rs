@@ -47,7 +47,7 @@ async fn single_member_leads_alone_and_survives_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leader_dies_and_comes_back_and_all_members_are_equal() {
+async fn members_converge_after_the_leader_crashes_and_restarts() {
     let mut nodes = cluster(3, config()).await;
     let first = leader(&nodes).await;
     propose_all(&nodes[&first], 0..1000).await;
@@ -87,7 +87,7 @@ async fn leader_whose_process_ends_is_replaced_without_an_election_timeout() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_left_of_a_lost_majority_goes_on_alone_and_takes_others_in() {
+async fn survivor_of_quorum_loss_recovers_alone_and_adds_new_members() {
     let mut nodes = cluster(3, config()).await;
     let members = members(&nodes);
     let first = leader(&nodes).await;
@@ -115,7 +115,7 @@ async fn who_is_left_of_a_lost_majority_goes_on_alone_and_takes_others_in() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn machine_without_its_log_helps_no_member_to_lead_that_lacks_entries() {
+async fn wiped_member_cannot_help_elect_a_leader_that_lacks_entries() {
     let mut nodes = cluster(3, config()).await;
     let first = leader(&nodes).await;
     let mut others = nodes.keys().copied().filter(|id| *id != first).collect::<Vec<_>>();
@@ -140,7 +140,7 @@ async fn machine_without_its_log_helps_no_member_to_lead_that_lacks_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn founder_that_lost_its_log_never_leads_while_it_gets_it_again() {
+async fn wiped_bootstrap_member_never_leads_while_catching_up() {
     let mut nodes = cluster(1, config()).await;
     leader(&nodes).await;
     propose_all(&nodes[&1], 0..500).await;
@@ -170,7 +170,7 @@ async fn founder_that_lost_its_log_never_leads_while_it_gets_it_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn change_that_was_cut_off_is_completed_by_the_next_leader() {
+async fn interrupted_membership_change_is_completed_by_the_next_leader() {
     let mut nodes = cluster(3, config()).await;
     let first = leader(&nodes).await;
     let new = TestNode::start(4, config()).await;
@@ -191,7 +191,7 @@ async fn change_that_was_cut_off_is_completed_by_the_next_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leader_knows_who_answers() {
+async fn leader_tracks_which_followers_respond() {
     let mut nodes = cluster(3, config()).await;
     let first = leader(&nodes).await;
     assert!(!nodes[&first].raft.status().borrow().is_cut_off);
@@ -215,7 +215,7 @@ async fn leader_knows_who_answers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn follower_knows_that_it_hears_no_leader() {
+async fn follower_detects_loss_of_leader_contact() {
     let mut nodes = cluster(3, config()).await;
     let first = leader(&nodes).await;
     let follower = *nodes.keys().find(|id| **id != first).unwrap();
@@ -254,7 +254,7 @@ async fn all_members_restart_and_nothing_acknowledged_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn follower_refuses_proposals_and_names_the_leader() {
+async fn follower_rejects_proposals_with_a_leader_hint() {
     let nodes = cluster(3, config()).await;
     let leader = leader(&nodes).await;
     let follower = nodes.values().find(|node| node.id != leader).unwrap();
@@ -282,7 +282,7 @@ async fn large_entries_are_replicated_within_the_byte_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leadership_is_handed_over_on_request() {
+async fn leadership_is_transferred_on_request() {
     let nodes = cluster(3, config()).await;
     let first = leader(&nodes).await;
     propose_all(&nodes[&first], 0..50).await;
@@ -297,7 +297,7 @@ async fn leadership_is_handed_over_on_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_of_three_elect_a_leader_whoever_led_before() {
+async fn any_two_of_three_members_elect_a_leader() {
     let mut nodes = cluster(3, config()).await;
     let first = leader(&nodes).await;
     propose_all(&nodes[&first], 0..50).await;
@@ -312,7 +312,7 @@ async fn two_of_three_elect_a_leader_whoever_led_before() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn new_member_catches_up_by_a_transfer_and_takes_the_place_of_a_lost_one() {
+async fn new_member_catches_up_by_state_transfer_and_replaces_a_lost_member() {
     let config = RaftConfig { snapshot_entry_interval: 50, log_entries_kept: 10, ..config() };
     let mut nodes = cluster(3, config.clone()).await;
     let leader_id = leader(&nodes).await;
@@ -354,7 +354,7 @@ async fn new_member_catches_up_by_a_transfer_and_takes_the_place_of_a_lost_one()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn failing_state_machine_ends_the_node_and_the_others_go_on() {
+async fn state_machine_failure_stops_only_the_affected_node() {
     let mut nodes = cluster(3, config()).await;
     let first = leader(&nodes).await;
     propose_all(&nodes[&first], 0..10).await;
@@ -371,7 +371,7 @@ async fn failing_state_machine_ends_the_node_and_the_others_go_on() {
 
 /// A majority whose disks were set back elects a leader that lacks committed entries.
 #[tokio::test(flavor = "multi_thread")]
-async fn leader_with_another_log_takes_back_nothing_that_is_committed() {
+async fn leader_with_a_diverged_log_cannot_truncate_committed_entries() {
     let id = |index| LogId::new(CommittedLeaderId::new(100), index);
     // The previous entry, the last one and the leader's committed one. The member has committed the entries up to 11.
     for (prev, last, commit) in [(5, 7, 5), (7, 7, 5), (5, 5, 7), (9, 13, 13), (20, 20, 7)] {
@@ -397,7 +397,7 @@ async fn leader_with_another_log_takes_back_nothing_that_is_committed() {
 
 /// A majority whose disks were set back may elect a second leader in a term.
 #[tokio::test(flavor = "multi_thread")]
-async fn restarted_member_commits_for_another_leader_of_its_term() {
+async fn restarted_member_commits_under_a_different_leader_of_the_same_term() {
     let mut nodes = cluster(3, config()).await;
     let first = leader(&nodes).await;
     propose_all(&nodes[&first], 0..3).await;

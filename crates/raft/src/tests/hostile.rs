@@ -32,7 +32,7 @@ async fn send(node: &TestNode, bytes: &[u8]) -> Vec<u8> {
 const MAGIC: &[u8; 8] = b"BLKRAFT\n";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn garbage_strangers_and_giant_frames_harm_nothing() {
+async fn node_survives_garbage_unknown_peers_and_oversized_frames() {
     let nodes = cluster(3, config()).await;
     let leader = leader(&nodes).await;
     let node = &nodes[&leader];

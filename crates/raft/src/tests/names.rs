@@ -76,7 +76,7 @@ async fn until(transport: &Transport, expected: impl Fn(Result<Bytes, String>) -
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_known_member_is_dialled_without_dns_and_found_at_a_new_address_once_dns_responds() {
+async fn peer_is_dialled_during_a_dns_outage_and_reresolved_afterwards() {
     let (address, first) = listener().await;
     let (transport, names) = dialler(Record::Address(address), PATIENCE);
     ask(&transport, Plane::Control).await.unwrap();
@@ -98,7 +98,7 @@ async fn a_known_member_is_dialled_without_dns_and_found_at_a_new_address_once_d
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_first_lookup_that_fails_or_outlasts_the_handshake_is_reported_and_still_counts() {
+async fn failed_or_slow_first_dns_lookup_is_reported_and_its_late_result_is_used() {
     let (transport, _) = dialler(Record::Missing, PATIENCE);
     let error = ask(&transport, Plane::Control).await.unwrap_err().to_string();
     assert!(error.ends_with("the DNS lookup of node2.test:8645 failed: no such name"), "{error}");

@@ -4,7 +4,7 @@ use super::harness::{cluster, config, leader};
 use crate::RaftConfig;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_of_few_large_entries_is_cut_by_its_size() {
+async fn log_with_few_large_entries_is_compacted_by_size() {
     let nodes = cluster(1, RaftConfig { log_bytes_max: 100_000, ..config() }).await;
     let node = &nodes[&leader(&nodes).await];
     for _ in 0..40 {

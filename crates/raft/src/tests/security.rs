@@ -92,14 +92,14 @@ fn refusal(answer: Result<Bytes, TransportError>) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_with_certificates_of_one_authority_talk() {
+async fn members_with_certificates_from_the_same_ca_connect() {
     let authority = Authority::new();
     let answer = ask(authority.security(1), authority.security(2)).await;
     assert_eq!(answer, Ok(Bytes::from("hello")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_without_a_certificate_is_refused_and_told() {
+async fn member_without_a_certificate_is_rejected_with_a_reason() {
     let authority = Authority::new();
     let answer = ask(authority.security(1), Security::default()).await;
     let rejection = Rejection::Refused(8);
@@ -112,7 +112,7 @@ async fn a_member_without_a_certificate_is_refused_and_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_changes_over_talks_in_every_mixture() {
+async fn members_connect_at_every_stage_of_a_tls_rollout() {
     let authority = Authority::new();
     for (first, second) in [
         (optional(&authority, 1), Security::default()),
@@ -125,7 +125,7 @@ async fn a_cluster_that_changes_over_talks_in_every_mixture() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_that_do_not_fit_are_refused_with_the_reason() {
+async fn invalid_certificates_are_rejected_with_a_reason() {
     let (authority, foreign) = (Authority::new(), Authority::new());
     let of = |name, is_valid| {
         let file = format!("wrong-{name}-{is_valid}");
@@ -151,7 +151,7 @@ async fn certificates_that_do_not_fit_are_refused_with_the_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_starts_with_an_expired_certificate_takes_up_a_valid_one() {
+async fn member_started_with_an_expired_certificate_reloads_a_valid_one() {
     let authority = Authority::new();
     authority.certify("node-2", "node-2", false);
     let second = Security::with_certificates(authority.options("node-2")).unwrap();
@@ -168,7 +168,7 @@ fn copy(from: &Authority, to: &Authority, files: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_renewal_that_peers_would_refuse_is_not_taken_up() {
+async fn renewed_certificate_that_peers_would_reject_is_not_loaded() {
     let (authority, foreign) = (Authority::new(), Authority::new());
     let (first, second) = (authority.security(1), authority.security(2));
     foreign.security(2);
@@ -201,7 +201,7 @@ async fn a_renewal_that_peers_would_refuse_is_not_taken_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_talk_at_every_step_of_replacing_the_authority() {
+async fn members_connect_at_every_stage_of_ca_rotation() {
     let (old, new) = (Authority::new(), Authority::new());
     let members = [1, 2].map(|id| (id, old.security(id), new.security(id)));
     let ca =
@@ -232,7 +232,7 @@ async fn members_talk_at_every_step_of_replacing_the_authority() {
 }
 
 #[test]
-fn pem_files_are_read_as_windows_saves_them() {
+fn pem_files_with_windows_encodings_are_accepted() {
     let authority = Authority::new();
     authority.security(1);
     let options = authority.options("node-1");
@@ -245,7 +245,7 @@ fn pem_files_are_read_as_windows_saves_them() {
 }
 
 #[test]
-fn a_wrong_opening_is_named() {
+fn invalid_handshake_preamble_is_diagnosed() {
     for (got, cause) in [
         ([22, 3, 1, 0, 205, 1, 0, 0], "this node has no certificate"),
         (*b"HTTP/1.1", "it speaks HTTP"),

@@ -75,6 +75,6 @@ impl RaftStateMachine<TypeConfig> for Pulling {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn openraft_suite_passes_over_the_log_on_disk() {
+async fn on_disk_log_passes_the_openraft_storage_suite() {
     Suite::test_all(Builder).await.unwrap();
 }

@@ -51,7 +51,7 @@ impl Handler for Gate {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn quick_answers_overtake_slow_ones_on_one_connection() {
+async fn fast_responses_overtake_slow_ones_on_one_connection() {
     let (server, _spawner) = transport(CLUSTER, 1);
     let gate = Arc::new(Semaphore::new(0));
     let address = serve(&server, Arc::new(Gate(Arc::clone(&gate)))).await;
@@ -71,7 +71,7 @@ async fn quick_answers_overtake_slow_ones_on_one_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn failures_are_told_apart() {
+async fn transport_failures_have_distinct_errors() {
     let (server, _spawner) = transport(CLUSTER, 1);
     let gate = Arc::new(Semaphore::new(0));
     let gated = serve(&server, Arc::new(Gate(gate))).await;
@@ -110,7 +110,7 @@ async fn failures_are_told_apart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn link_connects_again_after_the_peer_was_away() {
+async fn transport_reconnects_after_a_peer_outage() {
     let (server, spawner) = transport(CLUSTER, 1);
     let address = serve(&server, Arc::new(Echo)).await;
     let (client, _spawner) = transport(CLUSTER, 2);
@@ -141,7 +141,7 @@ async fn link_connects_again_after_the_peer_was_away() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_excluded_member_is_asked_only_on_the_planes_of_the_node() {
+async fn excluded_member_receives_node_requests_but_no_raft_traffic() {
     let ((server, _), (client, _)) = (transport(CLUSTER, 1), transport(CLUSTER, 2));
     client.set_address(1, &serve(&server, Arc::new(Echo)).await);
     client.set_excluded([1].into());

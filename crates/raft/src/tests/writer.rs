@@ -45,7 +45,7 @@ async fn append(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn appends_that_wait_become_one_write_and_are_readable_meanwhile() {
+async fn queued_appends_are_coalesced_and_readable_before_the_write() {
     let log = Arc::new(MemoryLog::default());
     let (mut store, _) = open(&log);
     append(&mut store, 0..1).await.await.unwrap();
@@ -69,7 +69,7 @@ async fn appends_that_wait_become_one_write_and_are_readable_meanwhile() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn vote_and_truncation_keep_their_place_among_appends() {
+async fn votes_and_truncations_stay_ordered_with_appends() {
     let log = Arc::new(MemoryLog::default());
     let (mut store, _) = open(&log);
     append(&mut store, 0..3).await.await.unwrap();
@@ -95,7 +95,7 @@ async fn vote_and_truncation_keep_their_place_among_appends() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn failed_write_is_reported_and_ends_the_log() {
+async fn failed_write_is_reported_and_stops_the_log_writer() {
     let log = Arc::new(MemoryLog::default());
     let (mut store, failure) = open(&log);
     append(&mut store, 0..1).await.await.unwrap();
@@ -108,7 +108,7 @@ async fn failed_write_is_reported_and_ends_the_log() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_holds_writes_up_until_there_is_room() {
+async fn full_disk_blocks_writes_until_space_is_freed() {
     let log = Arc::new(MemoryLog::default());
     let (mut store, failure) = open(&log);
     log.full_count.store(1, Ordering::Relaxed);
@@ -121,7 +121,7 @@ async fn a_full_disk_holds_writes_up_until_there_is_room() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_without_flushes_is_written_by_the_caller_until_a_write_fails() {
+async fn log_without_fsync_is_written_inline_until_a_write_fails() {
     let log = Arc::new(MemoryLog::volatile());
     let (mut store, _) = open(&log);
     append(&mut store, 0..2).await.now_or_never().expect("no other thread takes part").unwrap();
@@ -133,7 +133,7 @@ async fn a_log_without_flushes_is_written_by_the_caller_until_a_write_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flush_in_place_is_done_by_the_caller_and_its_failure_is_not_repeated() {
+async fn inline_flush_runs_on_the_caller_and_is_not_retried_after_failure() {
     let log = Arc::new(MemoryLog::default());
     let failure = Failure::default();
     let mut store = LogStore::open(log.clone(), Spawner::default(), failure.clone(), true).unwrap();

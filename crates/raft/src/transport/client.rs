@@ -357,7 +357,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_memberships_address_comes_before_the_operators() {
+    fn membership_address_takes_precedence_over_the_configured_address() {
         let identity = Identity { cluster_id: Default::default(), node_id: 1 };
         let transport = Transport::new(identity, TransportConfig::default(), Spawner::default());
         let addresses = || transport.inner.peers.lock().addresses_of(2);

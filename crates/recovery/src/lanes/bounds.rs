@@ -198,7 +198,7 @@ fn table(r: Limbs) -> Vec<Limbs> {
 }
 
 #[test]
-fn no_number_leaves_its_word() {
+fn field_arithmetic_never_overflows_a_limb() {
     let limb = |bits: i32| Range { low: 0, high: (1 << bits) - 1 };
     let mut class = [limb(LIMB_BITS); 9];
     class[8] = limb(TOP_BITS);
@@ -228,7 +228,7 @@ fn no_number_leaves_its_word() {
 }
 
 #[test]
-fn the_constants_are_multiples_of_p() {
+fn reduction_constants_are_multiples_of_the_field_prime() {
     use crate::prime::PRIME;
     use alloy_primitives::U256;
     let value = |columns: &[i64]| {

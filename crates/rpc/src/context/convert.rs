@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_read_as_geth_writes_them() {
+    fn transaction_json_matches_geth() {
         for case in serde_json::from_str::<Vec<Value>>(OF_GETH).expect("JSON") {
             let expected = &case["json"];
             let raw: Bytes = serde_json::from_value(case["raw"].clone()).expect("bytes");
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_is_that_of_the_rlp() {
+    fn block_size_equals_its_rlp_length() {
         let header = Header {
             base_fee_per_gas: Some(7),
             withdrawals_root: Some(B256::ZERO),

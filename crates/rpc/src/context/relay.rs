@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_overflow_ends_a_subscription_at_its_next_event() {
+    async fn queue_overflow_closes_a_subscription_at_its_next_event() {
         let source = broadcast::Sender::new(16);
         let relay = Relay::new(source.clone(), |event: u8| event, 3);
         let mut queue = relay.subscribe(|_| true);
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn subscribers_get_the_later_events_that_they_want_until_their_queue_overflows() {
+    fn subscribers_receive_new_matching_events_until_their_queue_overflows() {
         let source = broadcast::Sender::new(16);
         let relay = Relay::new(source.clone(), |event: u8| event, 3);
         let all = relay.subscribe(|_| true);

@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_is_told_when_nobody_waits() {
+    async fn call_is_cancelled_when_its_caller_is_dropped() {
         let workers = Workers::new(Handle::current(), 1, 1);
         let (stopped, heard) = oneshot::channel();
         let mut call = Box::pin(workers.call(move |cancel| {
@@ -393,14 +393,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lookup_does_not_wait_for_reads_or_calls() {
+    async fn lookups_are_not_blocked_by_busy_read_or_call_workers() {
         let workers = Workers::new(Handle::current(), 1, 1);
         let _busy = (workers.reads.wait().await, workers.calls.wait().await);
         assert_eq!(workers.lookup(|_| Ok(7)).await.ok(), Some(7));
     }
 
     #[tokio::test]
-    async fn a_read_that_takes_too_long_is_answered_and_ends() {
+    async fn slow_read_times_out_and_is_cancelled() {
         let workers = Workers::new(Handle::current(), 1, 1);
         let (stopped, heard) = oneshot::channel();
         let work = move |cancel: &CancelToken| {
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn long_calls_let_short_ones_run_and_do_not_lose_time() {
+    async fn long_calls_yield_to_short_calls_without_losing_their_time_budget() {
         let workers = Workers::new(Handle::current(), 1, 1);
         let long = || workers.run_with_timeout(400, &workers.calls, Box::new(spin), timeout_error);
         let short = async {
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn short_reads_stay_on_their_thread_and_leave_one_to_others() {
+    async fn short_reads_run_inline_and_leave_one_thread_free() {
         let workers = Workers::new(Handle::current(), 1, 1);
         let here = std::thread::current().id();
         let thread = || Ok(Some(std::thread::current().id()));
@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deadline_replaces_the_default_limit() {
+    fn explicit_deadline_overrides_the_default_timeout() {
         for slices in [1, 9] {
             let deadline = Some((TIME_SLICE * slices, RpcError::server("late")));
             let mut clock = JobClock { deadline, ..JobClock::default() };
@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_panic_is_an_answer() {
+    async fn handler_panic_becomes_an_error_response() {
         let workers = Workers::new(Handle::current(), 1, 1);
         let broken = workers.read(|| -> RpcResult<()> { panic!("as asked for by the test") }).await;
         let error = broken.expect_err("panicked");

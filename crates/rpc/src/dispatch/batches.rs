@@ -220,7 +220,7 @@ mod tests {
     use jsonrpsee::ResponsePayload;
 
     #[test]
-    fn unfinished_batches_share_the_memory_of_their_port() {
+    fn in_flight_batches_share_a_per_port_memory_budget() {
         const MIB: usize = 1 << 20;
         let client = Connections::new(1, Default::default()).open().unwrap();
         let _others = client.0.hold(RPC_WAITING_BYTES_MAX - 3 * MIB).unwrap();

@@ -46,7 +46,7 @@ mod tests {
     use jsonrpsee::ResponsePayload;
 
     #[test]
-    fn every_id_is_echoed_as_it_was_written() {
+    fn request_ids_are_echoed_verbatim() {
         let numbers = ["0", "18446744073709551615", "18446744073709551616", "-1", "1.50", "1e3"];
         let others = ["null", "true", r#""""#, r#""é""#, r#""\u00e9\"""#, r#""\u0000-1""#];
         for json in numbers.into_iter().chain(others) {

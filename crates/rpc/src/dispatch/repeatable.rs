@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_call_with_an_effect_makes_a_request_unrepeatable() {
+    fn request_with_any_side_effecting_call_is_not_retryable() {
         for (method, expected) in [
             ("eth_call", true),
             ("eth_sendRawTransactionSync", true),

@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_cannot_move_the_cursor_or_turn_the_line() {
+    fn console_output_neutralises_control_and_bidi_characters() {
         assert_eq!(sanitize("héllo 漢"), "héllo 漢");
         assert_eq!(sanitize("a\u{1b}[2Jb\r\nc\u{202e}d"), "a\\u{1b}[2Jb\\r\\nc\\u{202e}d");
         assert_eq!(sanitize(&"x".repeat(2_000)).chars().count(), TEXT_LEN_MAX + 1);

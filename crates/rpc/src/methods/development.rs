@@ -540,7 +540,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn intervals_are_seconds_or_milliseconds() {
+    fn mining_intervals_parse_as_seconds_or_milliseconds() {
         let interval_ms = |value: Value| IntervalMs::decode(0, &value.to_string()).map(|ms| ms.0);
         let rows = [
             (json!(1), 1000),

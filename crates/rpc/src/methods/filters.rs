@@ -285,7 +285,7 @@ mod tests {
     use tokio::sync::broadcast;
 
     #[test]
-    fn a_sweep_removes_an_idle_filter_and_stops_listening_for_it() {
+    fn idle_filter_is_expired_and_unsubscribed() {
         let (filters, pending) = (Filters::default(), broadcast::Sender::new(1));
         let kind =
             Kind::Pending { position: filters.arrivals.lock().subscribe(&pending), full: false };

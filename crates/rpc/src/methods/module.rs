@@ -317,7 +317,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encoding_stops_at_the_limit() {
+    fn response_encoding_stops_at_the_size_limit() {
         struct InfiniteSequence;
         impl Serialize for InfiniteSequence {
             fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

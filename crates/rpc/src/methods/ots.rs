@@ -457,7 +457,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_search_ends_with_a_short_page_but_not_an_empty_one() {
+    fn slow_search_returns_a_partial_but_nonempty_page() {
         let (early, late) = (Duration::ZERO, SEARCH_TIME);
         for (count, elapsed, expected) in
             [(25, early, true), (1, early, false), (1, late, true), (0, late, false)]

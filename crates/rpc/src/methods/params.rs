@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn parameters_that_do_not_fit_have_geths_texts() {
+    fn invalid_parameter_errors_match_geth() {
         let rows = [
             ("[1,2,3,4,5,6,7]", "too many arguments, want at most 2"),
             (r#"{"a":1}"#, "non-array args"),
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_need_their_prefix_and_free_text_does_not() {
+    fn hex_prefix_is_required_for_bytes_but_not_for_free_text() {
         let hash = "1122334455667788112233445566778811223344556677881122334455667788";
         let json = format!(r#"["{hash}", {{"to": "0x{hash}", "value": "1000000000000000000"}}]"#);
         assert_eq!(

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_lasts_two_probes_of_what_still_asks() {
+    fn shutdown_drain_lasts_two_intervals_of_active_readiness_probes() {
         let rows: [(&[u64], u64, u128); 8] = [
             (&[], 5_000, 0),
             (&[100], 200, 0),
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_that_was_asked_for_takes_that_long() {
+    fn configured_drain_duration_is_honoured() {
         let time = Duration::from_millis(7);
         assert_eq!(Probes::default().begin_drain(Drain::For(time), Instant::now()), time);
     }

@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_is_small_and_whole() {
+    fn web_ui_is_small_and_self_contained() {
         let bytes: usize = FILES.iter().map(|file| file.compressed_file().gzip.len()).sum();
         assert!(bytes < 120_000, "{bytes} bytes compressed");
         for file in &FILES {
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn known_names_have_their_hashes() {
+    fn web_ui_selectors_match_their_signatures() {
         let text = include_str!("../../ui/names.js");
         let lines = text.lines().filter_map(|line| line.split_once(' '));
         let known: Vec<_> =

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn messages_are_read_from_any_pieces() {
+    async fn websocket_messages_are_reassembled_from_arbitrary_chunks() {
         let sent = [
             frame(OpCode::Text, true, b"one frame"),
             frame(OpCode::Text, false, b"three "),
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn invalid_frames_end_the_connection_with_their_code() {
+    async fn invalid_websocket_frames_close_with_the_matching_code() {
         let text = "1002 a frame that does not continue the message before it";
         assert_eq!(read(&frame(OpCode::Continue, true, b"a"), 9).await, [text]);
         let twice = [frame(OpCode::Text, false, b"a"), frame(OpCode::Text, true, b"b")].concat();

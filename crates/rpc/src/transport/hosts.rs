@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_a_stranger_can_register_are_refused() {
+    fn host_check_rejects_publicly_registrable_names() {
         let allowed = ["rpc.example.org".to_owned(), "*.members.chain.svc".to_owned()];
         for host in [
             "10.0.0.1:8545",
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn only_pages_of_the_browsers_machine_need_no_listing() {
+    fn only_localhost_origins_are_allowed_by_default() {
         for (origin, expected) in [
             ("http://localhost:3000", true),
             ("http://app.localhost", true),

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_of_the_last_minute_and_the_next_are_admitted() {
+    fn jwt_issued_within_a_minute_of_now_is_accepted() {
         for iat in [NOW - 60, NOW - 59, NOW, NOW + 60] {
             let header = format!("Bearer {}", SECRET.token(iat));
             assert_eq!(SECRET.admits(Some(&header), NOW), Ok(()), "{iat}");
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_have_geths_texts() {
+    fn jwt_errors_match_geth() {
         let now = format!(r#"{{"iat":{NOW}}}"#);
         let unsigned = format!(
             "Bearer {}.{}.",
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_file_is_64_hex_digits() {
+    fn jwt_secret_file_must_contain_64_hex_digits() {
         let text = "07".repeat(32);
         for text in [text.clone(), format!("0x{text}\n"), format!("  {text} ")] {
             assert_eq!(JwtSecret::from_hex(&text), Ok(SECRET));

@@ -56,7 +56,7 @@ mod tests {
     };
 
     #[test]
-    fn connections_beyond_the_first_few_move_to_the_other_runtime() {
+    fn connections_beyond_a_threshold_move_to_a_separate_runtime() {
         let overflow = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let placement = Placement::new(Some(overflow.handle().clone()));
         Builder::new_current_thread().enable_all().build().unwrap().block_on(async {

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn renewed_files_are_taken_up_and_wrong_ones_are_not() {
+    fn tls_reloads_renewed_certificates_and_ignores_invalid_ones() {
         let files = Arc::new(Mutex::new(made()));
         let read = files.clone();
         let tls =
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_certificate_is_refused_with_the_reason() {
+    fn invalid_certificate_file_is_rejected_with_a_reason() {
         let good = made();
         let refusal = |chain: &[u8], key: &[u8]| {
             let certificate = Certificate { chain: chain.to_owned(), key: key.to_owned() };

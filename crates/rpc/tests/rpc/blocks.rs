@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 const UNKNOWN: &str = "0x00000000000000000000000000000000000000000000000000000000deadbeef";
 
 #[tokio::test]
-async fn a_block_reads_as_geth_writes_it() {
+async fn block_json_matches_geth() {
     let node = node().await;
     let block = node.append(&[transfer(0, 5)]);
     let header = &block.header;
@@ -90,7 +90,7 @@ fn transaction(block: &blockraft_primitives::SealedBlock, index: usize) -> Value
 }
 
 #[tokio::test]
-async fn a_transaction_is_found_by_hash_and_by_place() {
+async fn transaction_is_found_by_hash_and_by_block_index() {
     let node = node().await;
     let block = node.append(&[transfer(0, 5)]);
     let expected = transaction(&block, 0);
@@ -116,7 +116,7 @@ async fn a_transaction_is_found_by_hash_and_by_place() {
 }
 
 #[tokio::test]
-async fn receipts_name_their_logs_places() {
+async fn receipt_logs_include_their_block_positions() {
     let node = node().await;
     let contract = node.deploy(0, STORE);
     let block =
@@ -167,7 +167,7 @@ async fn receipts_name_their_logs_places() {
 }
 
 #[tokio::test]
-async fn counts_are_counted() {
+async fn block_count_methods_return_correct_counts() {
     let node = node().await;
     let block = node.append(&[transfer(0, 1), transfer(1, 1)]);
     let rows = [
@@ -183,7 +183,7 @@ async fn counts_are_counted() {
 }
 
 #[tokio::test]
-async fn what_is_not_there_is_null() {
+async fn unknown_blocks_and_transactions_return_null() {
     let node = node().await;
     let rows = [
         ("eth_getBlockByNumber", json!(["0x99", true])),
@@ -208,7 +208,7 @@ async fn what_is_not_there_is_null() {
 }
 
 #[tokio::test]
-async fn the_pending_block_is_the_pool_on_top_of_the_head() {
+async fn pending_block_applies_pooled_transactions_to_the_head() {
     let node = node().await;
     let block = node.append(&[transfer(0, 5)]);
     let tx = transfer(1, 6);
@@ -230,7 +230,7 @@ async fn the_pending_block_is_the_pool_on_top_of_the_head() {
 }
 
 #[tokio::test]
-async fn raw_forms_decode_to_the_same_hashes() {
+async fn raw_encodings_decode_to_the_same_hashes() {
     use alloy_primitives::{Bytes, keccak256};
     let node = node().await;
     let block = node.append(&[transfer(0, 5)]);

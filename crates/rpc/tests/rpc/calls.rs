@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 const USER_ERROR: &str = "08c379a00000000000000000000000000000000000000000000000000000000000000020000000000000000000000000000000000000000000000000000000000000000a75736572206572726f7200000000000000000000000000000000000000000000";
 
 #[tokio::test]
-async fn a_call_returns_what_the_code_returns() {
+async fn eth_call_returns_the_contract_output() {
     let node = node().await;
     let echo = node.deploy(0, ECHO);
     let client = node.client;
@@ -27,7 +27,7 @@ async fn a_call_returns_what_the_code_returns() {
 }
 
 #[tokio::test]
-async fn a_revert_is_code_3_with_its_data() {
+async fn revert_returns_error_code_3_with_data() {
     let node = node().await;
     let echo = node.deploy(0, ECHO);
     let client = node.client;
@@ -48,7 +48,7 @@ async fn a_revert_is_code_3_with_its_data() {
 }
 
 #[tokio::test]
-async fn halts_have_geths_names() {
+async fn evm_halt_errors_match_geth() {
     let node = node().await;
     let rows = [
         ("0xfe", "invalid opcode: INVALID"),
@@ -65,7 +65,7 @@ async fn halts_have_geths_names() {
 }
 
 #[tokio::test]
-async fn overrides_change_state_and_block() {
+async fn eth_call_applies_state_and_block_overrides() {
     let node = node().await;
     let client = node.client;
     let word = |n: u64| json!(format!("{n:#066x}"));
@@ -115,7 +115,7 @@ async fn overrides_change_state_and_block() {
 }
 
 #[tokio::test]
-async fn a_call_nobody_can_pay_is_refused_before_it_runs() {
+async fn unaffordable_call_is_rejected_before_execution() {
     let node = node().await;
     let request = json!([{"from": NOBODY, "to": BOB, "value": "0x1", "gas": "0x5208"}]);
     let text = format!(
@@ -138,7 +138,7 @@ async fn a_call_nobody_can_pay_is_refused_before_it_runs() {
 }
 
 #[tokio::test]
-async fn an_endless_loop_ends_at_the_gas_cap() {
+async fn infinite_loop_stops_at_the_gas_cap() {
     let node = node().await;
     let contract = node.deploy(0, LOOP);
     let call = json!([{"to": contract, "gas": "0xffffffffffff"}]);
@@ -149,7 +149,7 @@ async fn an_endless_loop_ends_at_the_gas_cap() {
 }
 
 #[tokio::test]
-async fn estimates_are_enough_and_not_much_more() {
+async fn gas_estimates_are_sufficient_and_tight() {
     let node = node().await;
     let store = node.deploy(0, STORE);
     let client = node.client;
@@ -182,7 +182,7 @@ async fn estimates_are_enough_and_not_much_more() {
 }
 
 #[tokio::test]
-async fn an_access_list_names_what_was_touched() {
+async fn created_access_list_contains_touched_state() {
     let node = node().await;
     let store = node.deploy(0, STORE);
     let call = json!([{"from": alice().address(), "to": store, "input": "0x01"}]);
@@ -198,7 +198,7 @@ async fn an_access_list_names_what_was_touched() {
 }
 
 #[tokio::test]
-async fn state_gas_may_take_a_call_up_to_the_limit_of_a_block() {
+async fn state_gas_lets_a_call_use_up_to_the_block_gas_limit() {
     let mut genesis: Value =
         serde_json::from_str(include_str!("../../../../genesis/dev.json")).unwrap();
     genesis["config"]["amsterdamTime"] = json!(0);

@@ -5,7 +5,7 @@ use alloy_primitives::B256;
 use serde_json::json;
 
 #[tokio::test]
-async fn the_chain_and_the_node_introduce_themselves() {
+async fn chain_and_client_identity_methods_return_expected_values() {
     let node = node().await;
     let rows = [
         ("eth_chainId", json!([]), json!("0x539")),
@@ -38,7 +38,7 @@ async fn the_chain_and_the_node_introduce_themselves() {
 }
 
 #[tokio::test]
-async fn status_is_raft_block_and_pool() {
+async fn status_reports_raft_head_block_and_pool() {
     let node = node().await;
     let member = |id: u64| {
         json!({
@@ -57,7 +57,7 @@ async fn status_is_raft_block_and_pool() {
 }
 
 #[tokio::test]
-async fn evidence_names_both_members_and_what_they_said() {
+async fn mismatch_evidence_lists_both_members_and_their_results() {
     let expected = json!([{
         "leader": 1, "term": 4, "blockNumber": 3, "parentHash": B256::repeat_byte(2), "transactions": [B256::repeat_byte(7)],
         "answers": [{ "node": 2, "outcomes": "0xaa" }, { "node": 3, "outcomes": "0xbb" }],
@@ -66,7 +66,7 @@ async fn evidence_names_both_members_and_what_they_said() {
 }
 
 #[tokio::test]
-async fn a_timeline_is_what_the_node_saw() {
+async fn timeline_method_returns_the_stages_observed_by_the_node() {
     let node = node().await;
     let hash = B256::repeat_byte(9);
     let expected = json!({

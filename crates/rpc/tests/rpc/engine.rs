@@ -97,7 +97,7 @@ fn bearer(iat: u64) -> String {
 }
 
 #[tokio::test]
-async fn nobody_comes_in_without_a_fresh_token() {
+async fn engine_api_requires_a_fresh_jwt() {
     let served = start_engine().await;
     let foreign = format!("Authorization: Bearer {}\r\n", JwtSecret::new([1; 32]).token(NOW));
     let rows = [
@@ -124,7 +124,7 @@ async fn nobody_comes_in_without_a_fresh_token() {
 }
 
 #[tokio::test]
-async fn the_port_serves_the_engine_namespace_and_all_others() {
+async fn engine_port_serves_engine_and_regular_namespaces() {
     let served = start_engine().await;
     assert_eq!(served.call("eth_chainId", json!([])).await["result"], "0x539");
     assert_eq!(served.call("eth_syncing", json!([])).await["result"], false);
@@ -136,7 +136,7 @@ async fn the_port_serves_the_engine_namespace_and_all_others() {
 }
 
 #[tokio::test]
-async fn what_is_registered_and_what_is_documented_are_the_same() {
+async fn registered_engine_methods_match_the_documentation() {
     let served = start_engine().await;
     let text = include_str!("../../../../rpc-spec/engine.json");
     let document: Value = serde_json::from_str(text).expect("JSON");
@@ -160,7 +160,7 @@ async fn what_is_registered_and_what_is_documented_are_the_same() {
 
 /// A Paris payload, as V1 has it.
 #[tokio::test]
-async fn the_live_page_is_not_on_this_port() {
+async fn engine_port_does_not_serve_the_web_ui() {
     let served = start_engine().await;
     assert!(served.node.client.get("/").await.body.contains("<title>BlockRaFT</title>"));
     let headers = format!("Host: localhost\r\n{}", bearer(NOW));
@@ -175,7 +175,7 @@ fn payload() -> Value {
 }
 
 #[tokio::test]
-async fn payloads_are_taken_at_their_word_and_hash() {
+async fn new_payload_validates_block_hash_and_transaction_encoding() {
     let served = start_engine().await;
     // The chain of the fixture is at Osaka: V1 has the wrong shape for none, so only its hash counts.
     let good = payload();
@@ -201,7 +201,7 @@ async fn payloads_are_taken_at_their_word_and_hash() {
 }
 
 #[tokio::test]
-async fn errors_have_the_specifications_codes() {
+async fn engine_error_codes_match_the_specification() {
     let served = start_engine().await;
     let state = json!({
         "headBlockHash": B256::repeat_byte(1),
@@ -238,7 +238,7 @@ async fn errors_have_the_specifications_codes() {
 }
 
 #[tokio::test]
-async fn cell_i_of_a_blob_is_named_by_bit_i_of_the_little_endian_mask() {
+async fn blob_cell_mask_is_little_endian() {
     let served = start_engine().await;
     // Each proof says which cell it belongs to. The pool does not verify them.
     let proofs = (0..128).map(Bytes48::repeat_byte).collect();

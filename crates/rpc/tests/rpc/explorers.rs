@@ -112,7 +112,7 @@ async fn otterscan_reads_transactions() {
 }
 
 #[tokio::test]
-async fn calls_of_a_bundle_build_on_one_another() {
+async fn bundled_calls_see_earlier_state_changes() {
     let node = node().await;
     let store = node.deploy(0, STORE);
     let txs = [call(1, store, &[0x11; 32]), call(2, store, &[0x22; 32])];
@@ -147,7 +147,7 @@ async fn calls_of_a_bundle_build_on_one_another() {
 }
 
 #[tokio::test]
-async fn a_transaction_is_filled_in_without_a_key() {
+async fn fill_transaction_works_without_a_signing_key() {
     let node = node().await;
     let request = json!({"from": alice().address(), "to": BOB, "value": "0x1"});
     let filled = node.client.result("eth_fillTransaction", json!([request])).await;
@@ -158,7 +158,7 @@ async fn a_transaction_is_filled_in_without_a_key() {
 }
 
 #[tokio::test]
-async fn blocks_run_again_for_geths_users() {
+async fn geth_debug_and_admin_methods_retrace_blocks_and_report_node_info() {
     let node = node().await;
     let store = node.deploy(0, STORE);
     let block = node.append(&[transfer(1, 1), call(2, store, &[0x11; 32])]);
@@ -193,7 +193,7 @@ async fn blocks_run_again_for_geths_users() {
 }
 
 #[tokio::test]
-async fn the_config_has_a_fork_that_was_scheduled() {
+async fn chain_config_includes_a_scheduled_hardfork() {
     let node = node().await;
     let forks = [("amsterdamTime".to_owned(), Some(900))].into();
     let changes = vec![SettingsChange { from_block: Some(1), forks, ..Default::default() }];
@@ -206,7 +206,7 @@ async fn the_config_has_a_fork_that_was_scheduled() {
 }
 
 #[tokio::test]
-async fn searches_find_internal_payments_and_need_no_old_state_for_the_rest() {
+async fn address_search_finds_internal_transfers_and_otherwise_needs_no_historical_state() {
     let node = node_with_history(1).await;
     // Pays Bob nine wei out of what it gets.
     let payer = node.deploy(0, &format!("0x5f5f5f5f600973{}5af100", hex::encode(BOB)));
@@ -235,7 +235,7 @@ async fn searches_find_internal_payments_and_need_no_old_state_for_the_rest() {
 }
 
 #[tokio::test]
-async fn logs_of_an_address_have_no_limit_of_range() {
+async fn log_queries_by_address_have_no_block_range_limit() {
     let node = node().await;
     let logger = node.deploy(0, "0x5f5fa000");
     let mut last = node.append(&[call(1, logger, &[])]).header.clone();

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 #[tokio::test]
-async fn prices_are_the_next_base_fee_and_the_tips_of_late() {
+async fn gas_price_combines_next_base_fee_and_recent_tips() {
     let node = node().await;
     node.append(&[transfer(0, 1), transfer(1, 1)]);
     let client = node.client;
@@ -25,7 +25,7 @@ async fn prices_are_the_next_base_fee_and_the_tips_of_late() {
 }
 
 #[tokio::test]
-async fn a_gasless_chain_asks_for_nothing() {
+async fn gasless_chain_suggests_zero_fees() {
     let mut genesis: Value =
         serde_json::from_str(include_str!("../../../../genesis/dev.json")).unwrap();
     genesis["config"]["blockraft"]["gasless"] = json!(true);
@@ -37,7 +37,7 @@ async fn a_gasless_chain_asks_for_nothing() {
 }
 
 #[tokio::test]
-async fn fee_history_is_one_figure_a_block_and_the_next() {
+async fn fee_history_covers_each_block_plus_the_next_base_fee() {
     let node = node().await;
     let block = node.append(&[transfer(0, 1)]);
     let client = node.client;
@@ -145,7 +145,7 @@ fn addresses(count: u64) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn filters_report_what_is_new_since_the_last_time() {
+async fn filters_return_changes_since_the_last_poll() {
     let node = node().await;
     let store = node.deploy(0, STORE);
     let client = node.client;
@@ -181,7 +181,7 @@ async fn filters_report_what_is_new_since_the_last_time() {
 }
 
 #[tokio::test]
-async fn a_tip_that_was_paid_once_is_not_suggested() {
+async fn tip_suggestion_ignores_a_single_outlier() {
     let driven = |config: &mut RpcConfig| {
         config.finality = Some(watch::channel(Default::default()).1);
     };

@@ -15,7 +15,7 @@ async fn poll(node: &Node, id: &Value) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn a_poll_of_more_than_fits_returns_what_does_and_the_next_goes_on() {
+async fn oversized_filter_results_continue_in_the_next_poll() {
     let node = node().await;
     let logger = node.deploy(0, LOGS);
     let id = node.client.result("eth_newFilter", json!([{ "address": logger }])).await;
@@ -31,7 +31,7 @@ async fn a_poll_of_more_than_fits_returns_what_does_and_the_next_goes_on() {
 }
 
 #[tokio::test]
-async fn a_client_is_told_when_a_block_was_replaced() {
+async fn filter_reports_a_reorged_block() {
     let (_said, finality) = watch::channel(Finality::default());
     let node = node_with(|config| config.finality = Some(finality)).await;
     let store = node.deploy(0, STORE);
@@ -54,7 +54,7 @@ async fn a_client_is_told_when_a_block_was_replaced() {
 }
 
 #[tokio::test]
-async fn a_block_that_is_unwound_and_comes_again_is_reported_again() {
+async fn filter_reports_a_reapplied_block_again() {
     let (_said, finality) = watch::channel(Finality::default());
     let node = node_with(|config| config.finality = Some(finality)).await;
     let store = node.deploy(0, STORE);
@@ -74,7 +74,7 @@ async fn a_block_that_is_unwound_and_comes_again_is_reported_again() {
 }
 
 #[tokio::test]
-async fn blocks_that_replace_those_from_before_a_filter_are_reported() {
+async fn filter_reports_replacements_of_blocks_older_than_itself() {
     let (_said, finality) = watch::channel(Finality::default());
     let node = node_with(|config| config.finality = Some(finality)).await;
     let store = node.deploy(0, STORE);
@@ -90,7 +90,7 @@ async fn blocks_that_replace_those_from_before_a_filter_are_reported() {
 }
 
 #[tokio::test]
-async fn pending_transactions_beyond_one_answer_come_with_the_next_polls() {
+async fn excess_pending_transactions_arrive_in_later_polls() {
     let node = node().await;
     let id = node.client.result("eth_newPendingTransactionFilter", json!([true])).await;
     // 28 MiB of JSON.
@@ -103,7 +103,7 @@ async fn pending_transactions_beyond_one_answer_come_with_the_next_polls() {
 }
 
 #[tokio::test]
-async fn the_server_stops_listening_for_transactions_after_the_last_filter() {
+async fn removing_the_last_pending_filter_unsubscribes_from_the_pool() {
     let node = node().await;
     let id = node.client.result("eth_newPendingTransactionFilter", json!([])).await;
     assert_eq!(node.pending.receiver_count(), 1);

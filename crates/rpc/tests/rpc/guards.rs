@@ -52,7 +52,7 @@ pub(crate) async fn ask(stream: &mut TcpStream) -> String {
 }
 
 #[tokio::test]
-async fn idle_connections_give_way_to_new_ones() {
+async fn idle_connections_are_evicted_for_new_ones() {
     let node = node_with(|config| config.connection_count_max = 3).await;
     let mut idle = Vec::new();
     for _ in 0..3 {
@@ -68,7 +68,7 @@ async fn idle_connections_give_way_to_new_ones() {
 }
 
 #[tokio::test]
-async fn a_client_that_sends_too_much_reads_why() {
+async fn oversized_request_receives_a_readable_error() {
     let node = node().await;
     // Known to be too long from its head, or only once too much has come.
     let body = format!("[{}]", " ".repeat(6 << 20));
@@ -88,7 +88,7 @@ async fn a_client_that_sends_too_much_reads_why() {
 }
 
 #[tokio::test]
-async fn forgotten_filters_give_way_to_new_ones() {
+async fn abandoned_filters_are_evicted_for_new_ones() {
     let node = node().await;
     let new = || node.client.result("eth_newBlockFilter", json!([]));
     let (polled, forgotten) = (new().await, new().await);
@@ -104,7 +104,7 @@ async fn forgotten_filters_give_way_to_new_ones() {
 }
 
 #[tokio::test]
-async fn only_chosen_namespaces_are_served() {
+async fn only_enabled_namespaces_are_served() {
     let node =
         node_with(|config| config.namespaces = vec!["eth".to_owned(), "net".to_owned()]).await;
     assert_eq!(node.client.result("eth_chainId", json!([])).await, "0x539");
@@ -118,7 +118,7 @@ async fn only_chosen_namespaces_are_served() {
 }
 
 #[tokio::test]
-async fn a_node_that_stops_says_so_and_then_ends_websockets() {
+async fn stopping_node_reports_shutdown_then_closes_websockets() {
     let node = node().await;
     let mut socket = open_socket(&node).await;
     let drain = node.running.drain(Drain::For(Duration::from_millis(200)));
@@ -170,7 +170,7 @@ async fn https_is_served_with_a_certificate() {
 }
 
 #[tokio::test]
-async fn websockets_carry_batches_and_all_ids() {
+async fn websockets_support_batches_and_every_id_type() {
     let node = node().await;
     let mut socket = open_socket(&node).await;
     let batch = r#"[{"jsonrpc":"2.0","id":-0.5,"method":"eth_chainId"},{"jsonrpc":"2.0","id":{},"method":"a"}]"#;

@@ -75,7 +75,7 @@ async fn an_idle_connection_is_closed() {
 }
 
 #[tokio::test]
-async fn a_body_that_does_not_arrive_is_refused() {
+async fn stalled_request_body_times_out() {
     let node = node_with(|config| config.timeouts.request_body = SHORT).await;
     let request = format!("{POST}Content-Length: 9\r\n\r\n{{");
     let response = timeout(DEADLINE, node.client.exchange(&request)).await.expect("refused");
@@ -101,7 +101,7 @@ async fn a_client_that_does_not_read_is_disconnected() {
 }
 
 #[tokio::test]
-async fn a_batch_that_takes_too_long_keeps_the_results_that_it_has() {
+async fn timed_out_batch_returns_its_completed_results() {
     let node = node_with(|config| config.timeouts.batch = SHORT).await;
     let chain_id = |id| call(id, "eth_chainId", &json!([]));
     let batch = json!([chain_id(1), slow_call(2), chain_id(3)]).to_string();
@@ -111,7 +111,7 @@ async fn a_batch_that_takes_too_long_keeps_the_results_that_it_has() {
 }
 
 #[tokio::test]
-async fn a_websocket_with_too_many_running_messages_is_paused() {
+async fn websocket_with_too_many_in_flight_requests_is_paused() {
     let node = node().await;
     let mut socket = open_socket(&node).await;
     for id in 1..RPC_SOCKET_MESSAGE_COUNT_MAX {
@@ -131,7 +131,7 @@ async fn a_websocket_with_too_many_running_messages_is_paused() {
 }
 
 #[tokio::test]
-async fn reads_of_a_websocket_take_turns_and_other_calls_do_not() {
+async fn websocket_concurrency_limit_applies_only_to_reads() {
     let node = node().await;
     let mut socket = open_socket(&node).await;
     let read = call(1, "eth_getBlockByNumber", &json!(["0x0"]));
@@ -187,7 +187,7 @@ async fn a_message_that_is_too_long_closes_its_websocket_with_the_reason() {
 const EMITTER: &str = "0x5b5f5fa06104005a115f5700";
 
 #[tokio::test]
-async fn the_logs_of_one_block_can_be_read_whatever_their_number() {
+async fn single_block_log_query_is_exempt_from_the_result_limit() {
     let node = node().await;
     let emitter = node.deploy(0, EMITTER);
     let calls: Vec<_> = (1..=6).map(|nonce| costly_call(nonce, emitter)).collect();

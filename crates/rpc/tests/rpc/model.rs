@@ -256,7 +256,7 @@ async fn check_range(node: &Node, generator: &mut Generator, blocks: &[Expected]
 }
 
 #[tokio::test]
-async fn reads_match_whole_blocks_across_sealing_pruning_reverts_and_restarts() {
+async fn rpc_reads_match_the_model_across_sealing_pruning_reverts_and_restarts() {
     let genesis = ClusterGenesis::from_json(include_str!("../../../../genesis/dev.json")).unwrap();
     let options = StoreOptions {
         history_blocks: 10,
@@ -309,7 +309,7 @@ async fn reads_match_whole_blocks_across_sealing_pruning_reverts_and_restarts() 
 }
 
 #[tokio::test]
-async fn subscribers_get_the_logs_that_a_scan_finds() {
+async fn log_subscriptions_match_a_full_scan() {
     let node = node().await;
     let (mut generator, client) = (Generator::new(&node), connect(&node).await);
     let mut subscriptions = Vec::new();
@@ -326,7 +326,7 @@ async fn subscribers_get_the_logs_that_a_scan_finds() {
 }
 
 #[tokio::test]
-async fn the_pending_state_is_that_of_a_new_build_after_any_admissions() {
+async fn incremental_pending_state_matches_a_fresh_build() {
     let node = node().await;
     let mut generator = Generator::new(&node);
     // Uses all of its gas, so that the block fills up.

@@ -8,7 +8,7 @@ use serde_json::json;
 const CLOCK: &str = "0x435f524260205260405ff3";
 
 #[tokio::test]
-async fn pending_has_the_pool_applied() {
+async fn pending_state_includes_pooled_transactions() {
     let node = node().await;
     let (store, client) = (node.deploy(0, STORE), node.client);
     let word = B256::with_last_byte(9);
@@ -29,7 +29,7 @@ async fn pending_has_the_pool_applied() {
 }
 
 #[tokio::test]
-async fn estimates_and_pending_calls_see_the_next_number_and_time() {
+async fn estimates_and_pending_calls_use_the_next_block_number_and_timestamp() {
     let node = node().await;
     let (clock, client) = (node.deploy(0, CLOCK), node.client);
     let seen = client.result("eth_call", json!([{"to": clock}, "pending"])).await;
@@ -46,7 +46,7 @@ async fn estimates_and_pending_calls_see_the_next_number_and_time() {
 }
 
 #[tokio::test]
-async fn the_status_of_a_transaction_says_what_it_waits_for() {
+async fn transaction_status_reports_why_it_is_waiting() {
     let node = node().await;
     node.append(&[transfer(0, 1)]);
     let queued = |reason| json!({"status": "queued", "reason": reason});

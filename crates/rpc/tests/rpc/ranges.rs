@@ -17,7 +17,7 @@ fn set(slot: u8, value: u8) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn slots_are_listed_as_they_were_before_a_transaction() {
+async fn storage_range_returns_the_state_before_a_transaction() {
     let node = node().await;
     let store = node.deploy(0, SET);
     node.append(&[call(1, store, &set(1, 7))]);
@@ -40,7 +40,7 @@ async fn slots_are_listed_as_they_were_before_a_transaction() {
 }
 
 #[tokio::test]
-async fn pages_of_accounts_add_up_to_the_state_of_their_block() {
+async fn account_range_pages_cover_the_whole_state() {
     let node = node().await;
     let store = node.deploy(0, SET);
     node.append(&[call(1, store, &set(1, 7))]);
@@ -70,7 +70,7 @@ async fn pages_of_accounts_add_up_to_the_state_of_their_block() {
 }
 
 #[tokio::test]
-async fn a_call_is_traced_before_the_transaction_at_its_index() {
+async fn trace_call_runs_on_the_state_before_the_given_transaction_index() {
     let node = node().await;
     let store = node.deploy(0, SET);
     node.append(&[call(1, store, &set(0, 7)), call(2, store, &set(0, 8))]);

@@ -9,7 +9,7 @@ fn number(value: &Value) -> u64 {
 }
 
 #[tokio::test]
-async fn the_usual_addresses_of_precompiles_are_warm_wherever_they_move() {
+async fn original_precompile_addresses_stay_warm_after_a_move_override() {
     let node = node().await;
     let (identity, moved, reader) = (Address::with_last_byte(4), Address::repeat_byte(4), NOBODY);
     let read = |address: Address| json!({"to": reader, "input": address.into_word()});
@@ -28,7 +28,7 @@ async fn the_usual_addresses_of_precompiles_are_warm_wherever_they_move() {
 }
 
 #[tokio::test]
-async fn logs_that_were_taken_back_keep_their_index() {
+async fn reverted_logs_still_consume_a_log_index_in_simulation() {
     let node = node().await;
     let pay = |to: Address| json!({"from": BOB, "to": to, "value": "0x1"});
     let block = json!({

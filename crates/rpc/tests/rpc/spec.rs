@@ -4,7 +4,7 @@ use crate::fixture::node;
 use serde_json::{Value, json};
 
 #[tokio::test]
-async fn what_is_registered_and_what_is_documented_are_the_same() {
+async fn registered_rpc_methods_match_the_specification() {
     let node = node().await;
     let document = node.client.result("rpc.discover", json!([])).await;
     let text = include_str!("../../../../rpc-spec/openrpc.json");
@@ -17,7 +17,7 @@ async fn what_is_registered_and_what_is_documented_are_the_same() {
 }
 
 #[test]
-fn every_documented_method_is_in_the_source_of_the_document() {
+fn every_documented_method_is_in_the_spec_generator_source() {
     let source = include_str!("../../../../rpc-spec/blockraft.yaml");
     let document: Value =
         serde_json::from_str(include_str!("../../../../rpc-spec/openrpc.json")).unwrap();

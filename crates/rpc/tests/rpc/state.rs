@@ -4,7 +4,7 @@ use crate::fixture::{BOB, NOBODY, STORE, alice, call, node, node_with_history, t
 use serde_json::{Value, json};
 
 #[tokio::test]
-async fn state_reads_follow_the_block_that_they_name() {
+async fn state_reads_use_the_requested_block() {
     let node = node().await;
     let block = node.append(&[transfer(0, 5)]);
     let start = json!("0x21e19e0c9bab2400000");
@@ -31,7 +31,7 @@ async fn state_reads_follow_the_block_that_they_name() {
 }
 
 #[tokio::test]
-async fn state_that_was_let_go_is_refused_as_geth_refuses_it() {
+async fn pruned_state_error_matches_geth() {
     let node = node_with_history(2).await;
     for nonce in 0..6 {
         node.append(&[transfer(nonce, 5)]);
@@ -56,7 +56,7 @@ async fn state_that_was_let_go_is_refused_as_geth_refuses_it() {
 }
 
 #[tokio::test]
-async fn code_and_storage_are_read_back() {
+async fn get_code_and_get_storage_return_stored_values() {
     let node = node().await;
     let contract = node.deploy(0, STORE);
     node.append(&[call(1, contract, &[0x11; 32])]);
@@ -78,7 +78,7 @@ async fn code_and_storage_are_read_back() {
 }
 
 #[tokio::test]
-async fn a_block_that_is_not_there_has_no_state() {
+async fn state_read_at_an_unknown_block_fails() {
     let node = node().await;
     let unknown = "0x00000000000000000000000000000000000000000000000000000000deadbeef";
     let rows = [
@@ -93,7 +93,7 @@ async fn a_block_that_is_not_there_has_no_state() {
 }
 
 #[tokio::test]
-async fn the_pending_nonce_counts_the_pool() {
+async fn pending_nonce_includes_pooled_transactions() {
     let node = node().await;
     let client = node.client;
     let count = |tag: &'static str| async move {
@@ -109,7 +109,7 @@ async fn the_pending_nonce_counts_the_pool() {
 }
 
 #[tokio::test]
-async fn proofs_come_from_the_node() {
+async fn get_proof_returns_the_backend_proof() {
     let node = node().await;
     let full = "0x0000000000000000000000000000000000000000000000000000000000000003";
     let proof = node.client.result("eth_getProof", json!([BOB, ["0x00", full]])).await;

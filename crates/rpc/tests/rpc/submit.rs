@@ -8,7 +8,7 @@ async fn send(node: &Node, nonce: u64) -> Value {
 }
 
 #[tokio::test]
-async fn the_same_transaction_twice_is_the_same_hash() {
+async fn resubmitted_transaction_returns_the_same_hash() {
     let node = node().await;
     let tx = transfer(0, 1);
     assert_eq!(send(&node, 0).await, json!(tx.tx_hash()));
@@ -25,7 +25,7 @@ async fn the_same_transaction_twice_is_the_same_hash() {
 }
 
 #[tokio::test]
-async fn refusals_have_geths_words() {
+async fn transaction_rejection_messages_match_geth() {
     let node = node().await;
     let rows = [
         (json!(["0x"]), -32000, "typed transaction too short"),
@@ -42,7 +42,7 @@ async fn refusals_have_geths_words() {
 }
 
 #[tokio::test]
-async fn without_a_leader_a_write_says_when_to_come_back() {
+async fn send_without_a_leader_returns_a_retry_delay() {
     let node = node().await;
     node.cluster.send_modify(|status| status.leader = None);
     let tx = transfer(0, 1);
@@ -81,7 +81,7 @@ async fn a_synchronous_send_waits_for_the_receipt() {
 }
 
 #[tokio::test]
-async fn a_synchronous_send_gives_up_with_the_hash() {
+async fn synchronous_send_timeout_returns_the_transaction_hash() {
     let node = node().await;
     let first = transfer(0, 1);
     let error = node.client.error("eth_sendRawTransactionSync", json!([raw(&first), 1])).await;
@@ -94,7 +94,7 @@ async fn a_synchronous_send_gives_up_with_the_hash() {
 }
 
 #[tokio::test]
-async fn the_pool_is_shown_by_sender_and_nonce() {
+async fn txpool_content_is_grouped_by_sender_and_nonce() {
     let node = node().await;
     let client = node.client;
     for nonce in [0, 2] {
@@ -123,7 +123,7 @@ async fn the_pool_is_shown_by_sender_and_nonce() {
 }
 
 #[tokio::test]
-async fn each_transaction_of_a_batch_has_its_own_verdict() {
+async fn each_batched_transaction_gets_its_own_result() {
     let node = node().await;
     let call = |id: u64, params: Value| json!({"jsonrpc": "2.0", "id": id, "method": "eth_sendRawTransaction", "params": params});
     let params = [
@@ -147,7 +147,7 @@ async fn each_transaction_of_a_batch_has_its_own_verdict() {
 }
 
 #[tokio::test]
-async fn a_batch_of_transactions_is_answered_in_its_order() {
+async fn batched_transaction_responses_keep_request_order() {
     let node = node().await;
     let call = |id: u64| {
         json!({

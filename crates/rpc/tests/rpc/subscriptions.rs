@@ -24,7 +24,7 @@ pub(crate) async fn next(subscription: &mut Subscription<Value>) -> Value {
 }
 
 #[tokio::test]
-async fn new_heads_are_headers() {
+async fn new_heads_subscription_delivers_headers() {
     let node = node().await;
     let client = connect(&node).await;
     let mut heads = subscribe(&client, vec![json!("newHeads")]).await;
@@ -41,7 +41,7 @@ async fn new_heads_are_headers() {
 }
 
 #[tokio::test]
-async fn logs_are_those_that_match() {
+async fn log_subscription_delivers_only_matching_logs() {
     let node = node().await;
     let store = node.deploy(0, STORE);
     let client = connect(&node).await;
@@ -54,7 +54,7 @@ async fn logs_are_those_that_match() {
 }
 
 #[tokio::test]
-async fn logs_of_blocks_that_are_taken_back_come_again_as_removed() {
+async fn reorged_logs_are_redelivered_as_removed() {
     let node = node().await;
     let store = node.deploy(0, STORE);
     let client = connect(&node).await;
@@ -75,7 +75,7 @@ async fn logs_of_blocks_that_are_taken_back_come_again_as_removed() {
 }
 
 #[tokio::test]
-async fn blocks_that_came_with_a_snapshot_are_told_of_one_by_one() {
+async fn blocks_from_a_snapshot_install_are_notified_individually() {
     let node = node().await;
     let client = connect(&node).await;
     let mut heads = subscribe(&client, vec![json!("newHeads")]).await;
@@ -88,7 +88,7 @@ async fn blocks_that_came_with_a_snapshot_are_told_of_one_by_one() {
 }
 
 #[tokio::test]
-async fn a_subscription_ends_where_too_many_blocks_came_at_once() {
+async fn subscription_closes_when_too_many_blocks_arrive_at_once() {
     let node = node().await;
     let client = connect(&node).await;
     let mut heads = subscribe(&client, vec![json!("newHeads")]).await;
@@ -100,7 +100,7 @@ async fn a_subscription_ends_where_too_many_blocks_came_at_once() {
 }
 
 #[tokio::test]
-async fn subscribers_learn_when_blocks_are_missing_and_when_they_are_here() {
+async fn syncing_subscription_reports_start_and_end_of_sync() {
     let node = node().await;
     let client = connect(&node).await;
     let mut sync = subscribe(&client, vec![json!("syncing")]).await;
@@ -115,7 +115,7 @@ async fn subscribers_learn_when_blocks_are_missing_and_when_they_are_here() {
 }
 
 #[tokio::test]
-async fn pending_transactions_are_hashes_or_whole() {
+async fn pending_subscription_delivers_hashes_or_full_transactions() {
     let node = node().await;
     let client = connect(&node).await;
     let kind = json!("newPendingTransactions");
@@ -130,7 +130,7 @@ async fn pending_transactions_are_hashes_or_whole() {
 }
 
 #[tokio::test]
-async fn ids_are_hex_and_unknown_kinds_are_refused() {
+async fn subscription_ids_are_hex_and_unknown_kinds_are_rejected() {
     let node = node().await;
     let client = connect(&node).await;
     let heads = subscribe(&client, vec![json!("newHeads")]).await;
@@ -153,7 +153,7 @@ async fn ids_are_hex_and_unknown_kinds_are_refused() {
 }
 
 #[tokio::test]
-async fn http_cannot_carry_notifications() {
+async fn subscriptions_are_rejected_over_http() {
     let node = node().await;
     let refusal = node.client.refusal("eth_subscribe", json!(["newHeads"])).await;
     assert_eq!(refusal, (-32601, "notifications not supported".to_owned()));

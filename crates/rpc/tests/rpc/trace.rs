@@ -9,7 +9,7 @@ fn lower(address: impl std::fmt::Display) -> String {
 }
 
 #[tokio::test]
-async fn a_transaction_runs_again_as_it_ran() {
+async fn transaction_trace_reproduces_the_original_execution() {
     let node = node().await;
     let store = node.deploy(0, STORE);
     // The second one finds what the first one left.
@@ -61,7 +61,7 @@ async fn a_call_is_traced_on_a_state_with_overrides() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_traced_is_said() {
+async fn untraceable_requests_return_an_explanatory_error() {
     let node = node().await;
     let endless = node.deploy(0, LOOP);
     node.append(&[transfer(1, 1)]);
@@ -87,7 +87,7 @@ async fn what_cannot_be_traced_is_said() {
 }
 
 #[tokio::test]
-async fn a_limit_ends_the_record_and_not_the_run() {
+async fn step_limit_truncates_the_trace_but_not_execution() {
     let node = node().await;
     let endless = node.deploy(0, LOOP);
     let options = json!({"limit": 5});
@@ -104,7 +104,7 @@ async fn a_limit_ends_the_record_and_not_the_run() {
 }
 
 #[tokio::test]
-async fn the_state_before_and_after_is_told_as_geth_tells_it() {
+async fn prestate_tracer_output_matches_geth() {
     let node = node().await;
     let store = node.deploy(0, STORE);
     node.append(&[call(1, store, &[0x11; 32])]);
@@ -134,7 +134,7 @@ async fn the_state_before_and_after_is_told_as_geth_tells_it() {
 }
 
 #[tokio::test]
-async fn several_tracers_take_no_settings_as_defaults() {
+async fn mux_tracer_uses_defaults_for_missing_configs() {
     let node = node().await;
     let tracers = json!({"callTracer": null, "prestateTracer": {}, "4byteTracer": {}});
     let options = json!({"tracer": "muxTracer", "tracerConfig": tracers});
@@ -144,7 +144,7 @@ async fn several_tracers_take_no_settings_as_defaults() {
 }
 
 #[tokio::test]
-async fn traces_of_one_answer_share_its_room() {
+async fn traces_in_one_response_share_its_size_limit() {
     let node = node().await;
     let endless = node.deploy(0, LOOP);
     // Some 49,000 steps each until the gas is gone.
@@ -168,7 +168,7 @@ async fn traces_of_one_answer_share_its_room() {
 
 /// Calls an empty account with a megabyte of input, forever.
 #[tokio::test]
-async fn inputs_of_calls_are_not_copied_without_end() {
+async fn call_tracer_bounds_copied_input_data() {
     let node = node().await;
     let wordy = node.deploy(0, &format!("0x5b5f5f621000005f5f73{}5af1505f56", hex::encode(NOBODY)));
     let mux = json!({"tracer": "muxTracer", "tracerConfig": {"callTracer": {}}});
@@ -183,7 +183,7 @@ async fn inputs_of_calls_are_not_copied_without_end() {
 }
 
 #[tokio::test]
-async fn calls_are_listed_as_openethereum_listed_them() {
+async fn parity_traces_match_openethereum() {
     let node = node().await;
     let store = node.deploy(0, STORE);
     // Calls the other one with nothing.
@@ -240,7 +240,7 @@ async fn calls_are_listed_as_openethereum_listed_them() {
 }
 
 #[tokio::test]
-async fn calls_in_no_block_are_traced_too() {
+async fn parity_tracing_supports_unmined_calls() {
     let node = node().await;
     let store = node.deploy(0, STORE);
     let client = node.client;
@@ -270,7 +270,7 @@ async fn calls_in_no_block_are_traced_too() {
 }
 
 #[tokio::test]
-async fn what_there_are_no_calls_of_is_said() {
+async fn parity_tracing_of_unknown_targets_returns_empty_results_or_errors() {
     let node = node().await;
     node.append(&[]);
     let client = node.client;

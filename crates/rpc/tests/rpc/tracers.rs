@@ -13,7 +13,7 @@ async fn trace_code(node: &Node, code: &str, tracer: &str, config: Value) -> Val
 }
 
 #[tokio::test]
-async fn flat_traces_hide_plain_calls_of_precompiles_and_have_geths_errors() {
+async fn flat_traces_omit_precompile_calls_and_use_geth_errors() {
     let node = node().await;
     // The code calls the identity precompile with CALL (one wei), STATICCALL and DELEGATECALL, and then reverts.
     let code = concat!("0x5f5f5f5f600160045af1", "5f5f5f5f60045afa", "5f5f5f5f60045af4", "5f5ffd");
@@ -53,7 +53,7 @@ async fn erc7562_frames_have_the_code_size_of_each_target_at_its_call() {
 }
 
 #[tokio::test]
-async fn tracers_answer_together_as_they_do_alone() {
+async fn mux_tracer_matches_individual_tracers() {
     let node = node().await;
     let store = node.deploy(0, STORE);
     let txs = [call(1, store, &[0x11; 32]), call(2, store, &[0x22; 32])];
@@ -114,7 +114,7 @@ async fn erc7562_frames_follow_geths_rules() {
 }
 
 #[tokio::test]
-async fn erc7562_refuses_a_run_whose_inputs_would_fill_the_memory() {
+async fn erc7562_tracer_rejects_inputs_exceeding_its_memory_limit() {
     let node = node().await;
     // An endless loop of calls with a megabyte of input.
     let overrides = json!({NOBODY.to_string(): {"code": "0x5b5f5f621000005f60dd5afa505f56"}});
@@ -125,7 +125,7 @@ async fn erc7562_refuses_a_run_whose_inputs_would_fill_the_memory() {
 }
 
 #[tokio::test]
-async fn a_trace_ends_at_its_timeout_or_at_the_operators_maximum() {
+async fn trace_stops_at_the_requested_or_configured_maximum_timeout() {
     // The endless loops of these calls would take minutes.
     let overrides = json!({NOBODY.to_string(): {"code": "0x5b5f56"}});
     let bundles = json!([{"transactions": vec![json!({"to": NOBODY}); 200]}]);

@@ -19,7 +19,7 @@ const JSON: &str = "Content-Type: application/json\r\n";
 const CHAIN_ID: &str = r#"{"jsonrpc":"2.0","id":7,"method":"eth_chainId"}"#;
 
 #[tokio::test]
-async fn requests_that_are_none_have_their_codes() {
+async fn malformed_requests_return_standard_error_codes() {
     let node = node().await;
     let rows = [
         (r#"{"jsonrpc":"2.0","id":1,"#, json!({"id": null, "code": -32700})),
@@ -44,7 +44,7 @@ async fn requests_that_are_none_have_their_codes() {
 }
 
 #[tokio::test]
-async fn unknown_methods_and_wrong_arguments_have_geths_words() {
+async fn unknown_method_and_invalid_argument_errors_match_geth() {
     let node = node().await;
     let rows = [
         (
@@ -86,7 +86,7 @@ async fn params_may_be_absent_and_ids_are_echoed() {
 }
 
 #[tokio::test]
-async fn a_batch_mixes_answers_errors_and_notifications() {
+async fn batch_can_mix_results_errors_and_notifications() {
     let node = node().await;
     let body = json!([
         {"jsonrpc": "2.0", "id": 1, "method": "eth_chainId"},
@@ -141,7 +141,7 @@ async fn a_body_that_is_too_long_is_refused_before_it_is_read() {
 }
 
 #[tokio::test]
-async fn strangers_names_are_refused_on_both_transports() {
+async fn unknown_host_headers_are_rejected_on_http_and_websocket() {
     let upgrade = "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
     let node = node_with(|config| config.hosts.push("node.example".to_owned())).await;
     let rows = [
@@ -172,7 +172,7 @@ async fn strangers_names_are_refused_on_both_transports() {
 }
 
 #[tokio::test]
-async fn pages_from_elsewhere_are_let_in_only_when_configured() {
+async fn cross_origin_requests_are_allowed_only_when_configured() {
     let preflight = "Host: localhost\r\nOrigin: https://app.example\r\nAccess-Control-Request-Method: POST\r\nAccess-Control-Request-Headers: content-type\r\n";
     let allowed = "access-control-allow-origin";
     let closed = node().await;
@@ -189,7 +189,7 @@ async fn pages_from_elsewhere_are_let_in_only_when_configured() {
 }
 
 #[tokio::test]
-async fn answers_say_which_state_they_come_from() {
+async fn response_headers_report_block_term_and_role() {
     let node = node().await;
     node.append(&[]);
     let answer = node.client.post(CHAIN_ID).await;
@@ -200,7 +200,7 @@ async fn answers_say_which_state_they_come_from() {
 }
 
 #[tokio::test]
-async fn probes_say_why_not_and_skip_the_host_check() {
+async fn health_probes_report_failure_reasons_and_skip_the_host_check() {
     let node = node_with(|config| {
         config.metrics = Some(Arc::new(|| "blockraft_up 1\n".to_owned()));
     })
@@ -238,7 +238,7 @@ async fn probes_say_why_not_and_skip_the_host_check() {
 }
 
 #[tokio::test]
-async fn json_is_taken_with_any_parameters() {
+async fn json_content_type_is_accepted_with_any_parameters() {
     let node = node().await;
     for (content_type, status) in [
         ("application/json; charset=UTF-8; profile=x", 200),
@@ -253,7 +253,7 @@ async fn json_is_taken_with_any_parameters() {
 }
 
 #[tokio::test]
-async fn a_request_waits_for_the_block_that_it_asks_for() {
+async fn request_waits_for_its_minimum_block() {
     let node = node().await;
     let ask = |header: &'static str| {
         let client = node.client;
@@ -277,7 +277,7 @@ async fn a_request_waits_for_the_block_that_it_asks_for() {
 }
 
 #[tokio::test]
-async fn a_port_in_use_is_named() {
+async fn bind_error_reports_the_port_in_use() {
     let first = node().await;
     let taken = first.running.local_addr();
     let second = tokio::net::TcpListener::bind(taken).await;
@@ -301,7 +301,7 @@ async fn a_stopped_server_frees_its_port() {
 }
 
 #[tokio::test]
-async fn every_number_is_an_id() {
+async fn any_json_number_is_a_valid_request_id() {
     let node = node().await;
     for id in ["-5", "0.7312", "12345678901234567890123"] {
         let call = format!(r#"{{"jsonrpc":"2.0","id":{id},"method":"eth_chainId"}}"#);
@@ -313,7 +313,7 @@ async fn every_number_is_an_id() {
 }
 
 #[tokio::test]
-async fn notifications_are_carried_out_alone_and_in_batches() {
+async fn notifications_are_executed_alone_and_in_batches() {
     let node = node().await;
     let send = |nonce| json!({"jsonrpc": "2.0", "method": "eth_sendRawTransaction", "params": [raw(&transfer(nonce, 1))]});
     assert_eq!(node.client.post(&send(0).to_string()).await.body, "");
@@ -325,7 +325,7 @@ async fn notifications_are_carried_out_alone_and_in_batches() {
 }
 
 #[tokio::test]
-async fn batches_of_sends_obey_the_choice_of_namespaces() {
+async fn batched_sends_respect_disabled_namespaces() {
     let node = node_with(|config| config.namespaces = vec!["net".to_owned()]).await;
     let send = |nonce| json!({"jsonrpc": "2.0", "id": nonce, "method": "eth_sendRawTransaction", "params": [raw(&transfer(nonce, 1))]});
     let response = node.client.post(&Value::from_iter((0..5).map(send)).to_string()).await.json();
@@ -369,7 +369,7 @@ async fn closed_connection_cancels_contended_reads_but_not_writes() {
 }
 
 #[tokio::test]
-async fn a_client_that_closes_its_sending_side_gets_its_response() {
+async fn half_closed_connection_still_receives_its_response() {
     let node = node().await;
     let call = r#"{"jsonrpc":"2.0","id":7,"method":"eth_call","params":[{"to":"0x1111111111111111111111111111111111111111"}]}"#;
     assert_eq!(
@@ -404,7 +404,7 @@ async fn long_responses_are_compressed_on_request() {
 }
 
 #[tokio::test]
-async fn a_page_that_may_call_may_send_any_header() {
+async fn allowed_origin_can_send_any_request_header() {
     let node = node().await;
     let names = "content-type,authorization,traceparent,x-blockraft-min-block";
     let preflight = format!(
@@ -416,7 +416,7 @@ async fn a_page_that_may_call_may_send_any_header() {
 }
 
 #[tokio::test]
-async fn a_member_serves_the_name_that_the_cluster_gives_it() {
+async fn host_check_accepts_the_advertised_member_hostname() {
     let node = node().await;
     let headers = format!("Host: Chain-1.chain-members:8545\r\n{JSON}");
     assert_eq!(node.client.send("POST", "/", &headers, CHAIN_ID).await.status, 403);

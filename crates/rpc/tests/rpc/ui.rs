@@ -9,7 +9,7 @@ use tokio::{
 };
 
 #[tokio::test]
-async fn the_page_is_served_where_it_is_wanted() {
+async fn web_ui_is_served_when_enabled() {
     let node = node_with(|config| config.ui = true).await;
     let page = node.client.get("/").await;
     assert_eq!((page.status, page.header("content-type")), (200, Some("text/html; charset=utf-8")));
@@ -30,7 +30,7 @@ async fn the_page_is_served_where_it_is_wanted() {
 }
 
 #[tokio::test]
-async fn without_the_page_the_port_is_as_it_was() {
+async fn disabled_web_ui_leaves_the_rpc_port_unchanged() {
     let node = node().await;
     let probe = node.client.get("/").await;
     assert_eq!((probe.status, probe.body.as_str()), (200, ""));
@@ -38,7 +38,7 @@ async fn without_the_page_the_port_is_as_it_was() {
 }
 
 #[tokio::test]
-async fn events_begin_with_all_blocks_and_end_with_the_server() {
+async fn event_stream_starts_with_all_blocks_and_closes_on_shutdown() {
     let node = node_with(|config| config.ui = true).await;
     let mut stream = TcpStream::connect(node.client.addr).await.expect("connect");
     let request =
@@ -67,7 +67,7 @@ async fn events_begin_with_all_blocks_and_end_with_the_server() {
 }
 
 #[tokio::test]
-async fn reports_leave_out_the_blocks_that_are_known() {
+async fn ui_reports_omit_blocks_the_client_already_has() {
     let node = node().await;
     let report = |after: u64| node.client.result("blockraft_clusterReport", json!([after]));
     let whole = serde_json::to_value(cluster_report()).expect("JSON");

@@ -6,7 +6,7 @@ use alloy_primitives::{Bytes, Signature, b256};
 use serde_json::{Value, json};
 
 #[tokio::test]
-async fn what_clients_leave_open_is_chosen_and_signed() {
+async fn send_transaction_fills_missing_fields_and_signs() {
     let node = node_with(|config| config.signers.push(alice())).await;
     let (client, from) = (node.client, alice().address());
     assert_eq!(client.result("eth_accounts", json!([])).await, json!([format!("{from:#x}")]));
@@ -27,7 +27,7 @@ async fn what_clients_leave_open_is_chosen_and_signed() {
 }
 
 #[tokio::test]
-async fn messages_are_signed_by_accounts_of_the_node_alone() {
+async fn only_node_managed_accounts_can_sign_messages() {
     let node = node_with(|config| config.signers.push(alice())).await;
     let (client, from) = (node.client, alice().address());
     let signature = client.result("eth_sign", json!([from, "0x6869"])).await;
@@ -61,7 +61,7 @@ async fn messages_are_signed_by_accounts_of_the_node_alone() {
 }
 
 #[tokio::test]
-async fn text_that_looks_like_bytes_is_taken_in_typed_data_and_tracer_settings() {
+async fn hex_like_strings_are_accepted_in_typed_data_and_tracer_configs() {
     let node = node_with(|config| config.signers.push(alice())).await;
     let (client, from) = (node.client, alice().address());
     let fields = json!([{"name": "id", "type": "string"}, {"name": "amount", "type": "uint256"}]);

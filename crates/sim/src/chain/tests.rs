@@ -61,7 +61,7 @@ fn summary(chain: &Chain) -> (u64, usize, AdmissionId) {
 }
 
 #[test]
-fn an_update_admits_a_transaction_and_an_append_includes_it() {
+fn update_step_pools_a_transaction_and_append_step_mines_it() {
     let (mut chain, _) = chain();
     assert_eq!(summary(&chain), (1, 0, AdmissionId(0)), "an instant block takes no admission id");
     apply(&mut chain, |chain| {
@@ -73,7 +73,7 @@ fn an_update_admits_a_transaction_and_an_append_includes_it() {
 }
 
 #[test]
-fn an_instant_block_with_a_wrong_root_only_admits_its_batch() {
+fn automined_block_with_a_wrong_root_only_pools_its_transactions() {
     let (mut chain, _) = chain();
     let batch = Some(vec![transaction(&chain)]);
     apply(&mut chain, |chain| {
@@ -83,7 +83,7 @@ fn an_instant_block_with_a_wrong_root_only_admits_its_batch() {
 }
 
 #[test]
-fn a_saved_state_is_restored_block_by_block() {
+fn saved_dev_state_is_restored_block_by_block() {
     let (mut chain, _) = chain();
     assert_eq!(apply(&mut chain, |chain| chain.load_entry(3)), 4);
     assert_eq!(summary(&chain), (4, 0, AdmissionId(0)));
@@ -108,7 +108,7 @@ fn a_reorganisation_sets_finality_and_returns_the_transactions_to_the_pool() {
 }
 
 #[test]
-fn a_build_request_is_kept_even_if_its_new_head_is_rejected() {
+fn payload_build_request_is_kept_even_if_its_new_head_is_rejected() {
     let (mut chain, _) = chain();
     let request = PayloadRequest {
         timestamp: 9,
@@ -131,7 +131,7 @@ fn a_build_request_is_kept_even_if_its_new_head_is_rejected() {
 }
 
 #[test]
-fn a_payload_is_kept_before_its_entry_counts_as_applied() {
+fn payload_is_stored_before_its_entry_is_marked_applied() {
     let (chain, _) = chain();
     let (hash, parent) = (B256::repeat_byte(1), chain.head().hash());
     let payload =
@@ -141,13 +141,13 @@ fn a_payload_is_kept_before_its_entry_counts_as_applied() {
 }
 
 #[test]
-fn base_values_are_stored_before_their_entry_counts_as_applied() {
+fn upstream_values_are_stored_before_their_entry_is_marked_applied() {
     let found = steps(&chain().0, LogEntry::BaseValues(Vec::new()));
     assert!(matches!(found, [Step::BaseValues(_), Step::Update(_)]));
 }
 
 #[test]
-fn a_restart_replaces_the_genesis_and_the_settings_unless_it_is_malformed() {
+fn chain_reset_replaces_genesis_and_settings_unless_malformed() {
     let (mut chain, _) = chain();
     let json = include_str!("../../../../genesis/dev.json");
     let restart =

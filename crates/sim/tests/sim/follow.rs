@@ -4,7 +4,7 @@ use crate::seeds::number;
 use blockraft_sim::{run_following, run_upstream_reset};
 
 #[test]
-fn every_invariant_holds_whatever_the_upstream_does() {
+fn every_invariant_holds_under_upstream_faults() {
     let first = number("BLOCKRAFT_SIM_FIRST").unwrap_or(0);
     let count = number("BLOCKRAFT_SIM_SEEDS").unwrap_or(12);
     let (mut blocks, mut reorganisations, mut refused, mut late) = (0, 0, 0, 0);

@@ -5,7 +5,7 @@ use blockraft_sim::{Mutant, Options, run};
 const SEED_COUNT: u64 = 200;
 
 #[test]
-fn every_planted_bug_is_found() {
+fn chain_simulator_detects_every_planted_bug() {
     let rows: [(Mutant, &[&str]); _] = [
         (Mutant::AckBeforeCommit, &["no_acked_tx_lost"]),
         (Mutant::NoBarrier, &["one_block_at_a_height"]),

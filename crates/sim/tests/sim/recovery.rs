@@ -5,7 +5,7 @@ use blockraft_cluster::Mutant;
 use blockraft_sim::{Mistake, RecoveryOutcome, RecoverySummary, run_recovery};
 
 #[test]
-fn every_invariant_holds_after_every_mistake() {
+fn every_invariant_holds_after_faults_outside_the_raft_model() {
     if let Some(seed) = number("BLOCKRAFT_SIM_SEED") {
         let outcome = run_recovery(seed, None);
         eprintln!("{}\n{:?}", outcome.trace.join("\n"), outcome.summary);
@@ -46,7 +46,7 @@ fn every_invariant_holds_after_every_mistake() {
 }
 
 #[test]
-fn every_planted_bug_is_found() {
+fn recovery_simulator_detects_every_planted_bug() {
     // A seed modulo 5 selects the mistake.
     for (mutant, first, expected) in [
         (Mutant::InstantBlocksUnused, 3, "used_chain_is_kept"),
@@ -77,7 +77,7 @@ fn a_faulty_leader_is_outvoted_although_a_lagging_member_pulls_its_state() {
 }
 
 #[test]
-fn rare_recoveries_complete() {
+fn cluster_recovers_in_rare_regression_scenarios() {
     for (seed, scenario) in [
         (3322, "a member with another log keeps winning elections"),
         (4186, "the only other voter can neither confirm nor refute a quarantined member"),
@@ -89,6 +89,6 @@ fn rare_recoveries_complete() {
 }
 
 #[test]
-fn one_seed_is_one_run() {
+fn recovery_simulation_is_deterministic_per_seed() {
     (0..5).for_each(|seed| assert_eq!(run_recovery(seed, None), run_recovery(seed, None)));
 }

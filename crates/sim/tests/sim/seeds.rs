@@ -21,7 +21,7 @@ fn check(seed: u64, outcome: &Outcome) {
 }
 
 #[test]
-fn every_invariant_holds_for_every_seed() {
+fn every_invariant_holds_in_the_chain_simulator() {
     if let Some(seed) = number("BLOCKRAFT_SIM_SEED") {
         let outcome = run(seed, &Options { whole_trace: true, ..Options::default() });
         eprintln!("{}\n{:?}", outcome.trace.join("\n"), outcome.summary);
@@ -91,14 +91,14 @@ fn every_invariant_holds_when_instant_blocks_are_rejected() {
 
 /// These seeds fail if the leader refuses a nonce because it is in a proposed block, which then does not join the chain.
 #[test]
-fn a_proposed_block_uses_up_no_nonce() {
+fn uncommitted_block_does_not_consume_a_nonce() {
     for seed in [885, 1416] {
         check(seed, &run(seed, &Options::default()));
     }
 }
 
 #[test]
-fn one_seed_is_one_run() {
+fn chain_simulation_is_deterministic_per_seed() {
     for seed in [3, 14] {
         let options = Options { whole_trace: true, ..Options::default() };
         assert_eq!(run(seed, &options), run(seed, &options));

@@ -65,7 +65,7 @@ mod tests {
     use crate::StoreOptions;
 
     #[test]
-    fn the_first_value_stands_until_it_is_damaged_and_ranges_cover_all() {
+    fn stored_upstream_values_are_pageable_and_replaced_only_if_corrupt() {
         let dir = tempfile::tempdir().unwrap();
         let chain = Chain::open(dir.path(), StoreOptions::default()).unwrap();
         let value = |key, byte| BaseValue { key: B256::repeat_byte(key), bytes: vec![byte].into() };

@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_a_body_are_frozen() {
+    fn block_body_encoding_is_stable() {
         let withdrawal = Withdrawal {
             index: 1,
             validator_index: 2,
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn other_bytes_are_no_body() {
+    fn malformed_block_body_is_rejected() {
         for bytes in ["", "c1c0", "c0c0", "c1c0c0c0c0", "c1c0c001"] {
             assert!(decode_body(&hex::decode(bytes).unwrap()).is_err(), "{bytes}");
         }

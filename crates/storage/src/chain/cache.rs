@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_bounded_and_the_newest_value_is_kept() {
+    fn cache_memory_is_bounded_and_the_newest_value_is_kept() {
         let cache = Cache::new(100_000);
         for key in 0..1000_usize {
             cache.insert(key, Arc::new(key), key * 7919 % 30_000);

@@ -142,7 +142,7 @@ mod tests {
     use alloy_primitives::hex;
 
     #[test]
-    fn fingerprints_and_their_bytes_are_frozen() {
+    fn index_key_fingerprints_and_their_encoding_are_stable() {
         let keys = [
             fingerprint(ANY_LOG, &[]),
             of_sender(&Address::repeat_byte(0x11))[0][0],

@@ -102,7 +102,7 @@ mod tests {
     use rand::{Rng, SeedableRng, rngs::SmallRng};
 
     #[test]
-    fn runs_stay_few_and_postings_are_rewritten_a_few_times() {
+    fn index_merging_bounds_run_count_and_write_amplification() {
         let mut rng = SmallRng::seed_from_u64(1);
         let (mut runs, mut sealed, mut rewritten) = (Vec::<Listed>::new(), 0, 0);
         for segment in 0..3000 {

@@ -249,7 +249,7 @@ mod tests {
     use blockraft_primitives::{AdmissionId, LogPosition};
 
     #[test]
-    fn bytes_of_the_position_are_frozen() {
+    fn chain_metadata_encoding_is_stable() {
         let meta = ChainMeta {
             genesis: B256::repeat_byte(0x11),
             shards: 4,

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn persisted_blocks_are_bounded_in_bytes_and_the_others_stay() {
+    fn block_cache_evicts_only_persisted_blocks_at_its_byte_limit() {
         assert_eq!(oldest_kept(0, 200), Some(73));
         assert_eq!(oldest_kept(RECENT_BLOCK_BYTES_MAX / 4, 200), Some(198));
         assert_eq!(oldest_kept(RECENT_BLOCK_BYTES_MAX, 150), Some(151));

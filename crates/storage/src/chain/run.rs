@@ -251,7 +251,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn bytes_of_a_run_are_frozen() {
+    fn index_run_encoding_is_stable() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("run");
         let mut writer = RunWriter::create(path.clone(), 10).unwrap();
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_finds_what_a_sorted_set_finds() {
+    fn index_run_lookups_match_a_sorted_set() {
         let mut rng = SmallRng::seed_from_u64(1);
         let dir = tempfile::tempdir().unwrap();
         // The largest has more than one fence page.

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_groups_limit_is_looked_for_in_all_groups_around_it() {
+    fn memory_limit_lookup_covers_all_ancestor_cgroups() {
         let files = |groups| -> Vec<String> {
             group_files(groups).iter().map(|file| file.display().to_string()).collect()
         };
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn this_machine_says_what_it_has() {
+    fn host_resources_are_detected() {
         let has_files = cfg!(all(target_os = "linux", not(portable)));
         assert_eq!(memory_limit_bytes().is_some_and(|bytes| bytes > 0), has_files);
         assert!(free_disk_bytes(Path::new("/")).is_ok());

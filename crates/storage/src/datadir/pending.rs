@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_two_writers_with_one_name_the_first_to_finish_keeps_its_file() {
+    fn first_of_two_writers_to_the_same_path_wins() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backup");
         let [mut first, mut second] = [(); 2].map(|()| PendingFile::create_new(&path).unwrap());

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_accounts_of_a_large_genesis_are_not_read() {
+    fn reading_chain_rules_skips_the_accounts_of_a_large_genesis() {
         let account = |n: u32| {
             format!(
                 r#""{n:040x}": {{"balance": "0x1", "storage": {{"0x{n:064x}": "0x{n:064x}"}}}}"#

@@ -34,7 +34,7 @@ fn killed_after_a_long_frame(folder: &Folder) -> (Vec<u8>, usize) {
 }
 
 #[test]
-fn a_torn_last_write_is_cut_off_and_the_log_goes_on() {
+fn torn_final_write_is_truncated_and_the_log_stays_writable() {
     let dir = TempDir::new().unwrap();
     let folder = one_file(&dir);
     let (whole, start) = killed_after_a_long_frame(&folder);
@@ -54,7 +54,7 @@ fn a_torn_last_write_is_cut_off_and_the_log_goes_on() {
 }
 
 #[test]
-fn a_flipped_bit_in_the_last_entry_of_a_killed_process_is_no_torn_write() {
+fn bit_flip_in_the_last_entry_is_not_mistaken_for_a_torn_write() {
     let dir = TempDir::new().unwrap();
     let folder = one_file(&dir);
     let (mut file, _) = killed_after_a_long_frame(&folder);
@@ -65,7 +65,7 @@ fn a_flipped_bit_in_the_last_entry_of_a_killed_process_is_no_torn_write() {
 }
 
 #[test]
-fn a_flipped_bit_anywhere_is_named_with_advice_or_loses_nothing() {
+fn any_log_bit_flip_is_reported_or_harmless() {
     let dir = TempDir::new().unwrap();
     let folder = small_files(dir.path());
     let log = try_open(&folder).unwrap();
@@ -94,7 +94,7 @@ fn a_flipped_bit_anywhere_is_named_with_advice_or_loses_nothing() {
 }
 
 #[test]
-fn a_lost_or_shortened_file_is_named() {
+fn missing_or_truncated_log_file_is_reported() {
     let dir = TempDir::new().unwrap();
     let folder = small_files(dir.path());
     let log = try_open(&folder).unwrap();
@@ -142,7 +142,7 @@ pub(crate) fn kill_at(point: &str, hit: usize, dir: &Path) {
 }
 
 #[test]
-fn a_kill_between_two_files_loses_nothing() {
+fn crash_during_log_file_rotation_loses_no_entries() {
     if let Some(dir) = crashing_child() {
         let log = try_open(&small_files(&dir)).unwrap();
         return (0..20).for_each(|index| log.append(&[record(index)]).unwrap());

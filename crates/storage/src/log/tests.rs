@@ -38,7 +38,7 @@ pub(super) fn state(log: &RaftLog) -> State {
 }
 
 #[test]
-fn an_empty_log_says_so() {
+fn new_log_is_empty() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
     assert_eq!(state(&log), (LogBounds::default(), vec![], [None, None, None]));
@@ -48,7 +48,7 @@ fn an_empty_log_says_so() {
 }
 
 #[test]
-fn what_was_written_is_there_after_reopening() {
+fn log_contents_survive_reopening() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
     log.save_vote(b"vote 1").unwrap();
@@ -71,7 +71,7 @@ fn what_was_written_is_there_after_reopening() {
 }
 
 #[test]
-fn clones_see_each_others_writes() {
+fn cloned_log_handles_share_writes() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
     let other = log.clone();
@@ -82,7 +82,7 @@ fn clones_see_each_others_writes() {
 }
 
 #[test]
-fn entries_must_follow_the_log() {
+fn appended_entries_must_be_contiguous() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
     let gap = |result: Result<(), StorageError>| match result {
@@ -118,7 +118,7 @@ fn truncated_entries_may_be_replaced() {
 }
 
 #[test]
-fn purging_backwards_changes_nothing() {
+fn purging_an_already_purged_index_is_a_no_op() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
     log.append(&records(0..6)).unwrap();
@@ -130,7 +130,7 @@ fn purging_backwards_changes_nothing() {
 }
 
 #[test]
-fn a_read_is_bounded_in_bytes_but_never_empty() {
+fn log_read_respects_the_byte_limit_but_returns_at_least_one_entry() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
     log.append(&records(0..9)).unwrap();
@@ -144,7 +144,7 @@ fn a_read_is_bounded_in_bytes_but_never_empty() {
 }
 
 #[test]
-fn large_entries_come_back_whole() {
+fn large_log_entries_round_trip() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
     let entries: Vec<LogRecord> = [0, 1, 4096, 1 << 20, 9 << 20]
@@ -160,7 +160,7 @@ fn large_entries_come_back_whole() {
 }
 
 #[test]
-fn purged_files_are_deleted_whole() {
+fn purge_deletes_whole_log_files() {
     let dir = TempDir::new().unwrap();
     let (log, folder) = (open(&dir), small_files(dir.path()));
     (0..40).for_each(|index| log.append(&[record(index)]).unwrap());
@@ -190,7 +190,7 @@ fn small_appends_do_not_change_the_length_of_the_file() {
 }
 
 #[test]
-fn reading_back_finds_the_newest_wanted_entries() {
+fn reverse_log_scan_returns_the_newest_matching_entries() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
     (0..40).for_each(|index| log.append(&[record(index)]).unwrap());
@@ -200,7 +200,7 @@ fn reading_back_finds_the_newest_wanted_entries() {
 }
 
 #[test]
-fn random_histories_agree_with_a_list() {
+fn random_log_operations_match_a_list_model() {
     for seed in 0..40 {
         let mut rng = StdRng::seed_from_u64(seed);
         let dir = TempDir::new().unwrap();
@@ -255,7 +255,7 @@ fn random_histories_agree_with_a_list() {
 }
 
 #[test]
-fn bytes_of_a_file_are_frozen() {
+fn log_file_format_is_stable() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
     log.save_vote(b"v").unwrap();

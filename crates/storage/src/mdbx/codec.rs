@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_the_state_tables_are_frozen() {
+    fn state_table_encoding_is_stable() {
         let account = Account { nonce: 3, balance: U256::from(256), code_hash: KECCAK256_EMPTY };
         let address = Address::repeat_byte(0x11);
         for (value, expected) in [(Some(account), "c403820100"), (None, "c180")] {
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_values_are_corrupt_not_a_panic() {
+    fn corrupt_values_return_errors_without_panicking() {
         for bytes in [&[][..], &[0x11; 19], &[0x11; 20], &[0x11; 24]] {
             assert!(matches!(decode_account(bytes), Err(StorageError::Corrupt { .. })));
         }

@@ -506,7 +506,7 @@ mod tests {
     use blockraft_primitives::limits::MDBX_MAP_BYTES_MAX;
 
     #[test]
-    fn the_disk_is_the_limit_of_an_environment() {
+    fn mdbx_map_size_is_derived_from_disk_size() {
         const GIB: u64 = 1 << 30;
         for (disk_gib, map_gib) in [(1, 256), (256, 256), (900, 900), (20_000, 20_000)] {
             assert_eq!(map_bytes(disk_gib * GIB) as u64, map_gib * GIB);
@@ -520,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_transaction_does_not_keep_its_pages_in_memory_and_is_whole_or_absent() {
+    fn large_mdbx_transaction_spills_pages_and_stays_atomic() {
         let dir = tempfile::tempdir().unwrap();
         let env = Env::open(dir.path(), LOG_TABLES, SyncMode::SafeNoSync, MDBX_MAP_BYTES_MIN);
         let (env, table, count) = (env.unwrap(), LOG_TABLES[0], 8 * DIRTY_PAGES_MAX);
@@ -544,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_environment_opens_and_one_that_was_smaller_grows() {
+    fn mdbx_opens_at_maximum_map_size_and_grows_smaller_maps() {
         let dir = tempfile::tempdir().unwrap();
         let limit = |map_bytes| {
             let opened = open_mapped(dir.path(), LOG_TABLES.len(), SyncMode::SafeNoSync, map_bytes);

@@ -262,7 +262,7 @@ mod tests {
 
     /// Also fails if a new version of MDBX changes the layout of its pages.
     #[test]
-    fn windows_are_bounded_and_hold_every_record_once() {
+    fn prefetch_windows_are_bounded_and_cover_every_record_once() {
         for (count, window) in [(1, 4), (100, 0), (5_000, 7), (5_000, 200)] {
             let (_dir, env, keys) = table(&mut SmallRng::seed_from_u64(1), count);
             let (tx, mut from, mut found) = (env.read().unwrap(), Some(Vec::new()), Vec::new());
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_for_keys_selects_exactly_their_leaves() {
+    fn key_prefetch_selects_exactly_the_matching_leaf_pages() {
         let mut rng = SmallRng::seed_from_u64(2);
         let (_dir, env, keys) = table(&mut rng, 5_000);
         let tx = env.read().unwrap();
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_requests_one_window_at_a_time_and_none_twice() {
+    fn scan_prefetches_each_window_once_in_turn() {
         let (_dir, env, keys) = table(&mut SmallRng::seed_from_u64(3), 5_000);
         let (tx, prefetcher) = (env.read().unwrap(), Prefetcher::new(49));
         let windows = || prefetcher.windows.lock().values().map(BTreeMap::len).sum::<usize>();
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_branch_ends_the_read_ahead() {
+    fn malformed_branch_page_stops_read_ahead() {
         let (file, mut rng) = (tempfile::tempfile().unwrap(), SmallRng::seed_from_u64(4));
         for _ in 0..200 {
             let mut page = [0; PAGE_BYTES];

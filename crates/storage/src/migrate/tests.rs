@@ -103,14 +103,14 @@ fn the_migration_of_the_log_survives_a_kill_at_any_point() {
 }
 
 #[test]
-fn an_old_log_without_entries_keeps_its_marks() {
+fn migrating_an_empty_log_preserves_its_metadata() {
     let dir = TempDir::new().unwrap();
     write_old_log(dir.path(), 3, &[]);
     check_migrated(dir.path(), &[]);
 }
 
 #[test]
-fn other_formats_are_refused() {
+fn unsupported_disk_formats_are_rejected() {
     for version in [2, 6] {
         let dir = TempDir::new().unwrap();
         write_old_log(dir.path(), version, &[]);
@@ -247,7 +247,7 @@ fn the_migration_of_blocks_survives_a_kill_at_any_point() {
 }
 
 #[test]
-fn a_half_converted_directory_with_newer_blocks_is_completed() {
+fn partial_migration_with_newer_blocks_is_completed() {
     for sealed in [1, 3, 6] {
         let (dir, model) = (old_directory(), model());
         let chain = open_chain(dir.path());
@@ -277,7 +277,7 @@ fn a_half_converted_directory_with_newer_blocks_is_completed() {
 }
 
 #[test]
-fn another_genesis_is_refused_before_any_irreversible_change() {
+fn migration_rejects_a_different_genesis_before_any_irreversible_change() {
     let dir = old_directory();
     let refused = crate::init(dir.path(), &genesis(1 << 21), &IDENTITY).unwrap_err();
     assert!(matches!(refused, StorageError::AnotherGenesis { .. }), "{refused}");
@@ -286,7 +286,7 @@ fn another_genesis_is_refused_before_any_irreversible_change() {
 }
 
 #[test]
-fn an_old_row_that_does_not_match_its_header_is_reported_and_healed() {
+fn legacy_block_mismatching_its_header_is_reported_and_repaired() {
     let intact = old_directory();
     let donor = Store::open_with(intact.path(), OPTIONS).unwrap();
     for table in [HEADERS, BODIES, RECEIPTS] {

@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_a_history_index_are_frozen() {
+    fn history_index_encoding_is_stable() {
         let (history_index, diffs) = grow([5, 300, 301].into_iter());
         assert_eq!(hex::encode(bytes_of(&history_index)), "03ad0201a702");
         assert_eq!(diffs.values().map(hex::encode).collect::<Vec<_>>(), ["00"; 3]);
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn every_change_is_found_in_a_few_steps() {
+    fn history_index_finds_every_change_in_few_steps() {
         for (stride, count) in [(1u64, 5000u64), (7, 300), (130, 33), (3, 1)] {
             let blocks = || (1..=count).map(|n| n * stride);
             let (history_index, diffs) = grow(blocks());
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn taking_back_is_the_inverse_of_adding() {
+    fn history_index_unwind_is_the_inverse_of_append() {
         let mut history_index = HistoryIndex::default();
         let mut before = Vec::new();
         for block in 1..=5000 {
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_trimmed_is_asked_for_no_more() {
+    fn trimmed_history_index_still_resolves_retained_blocks() {
         let (whole, diffs) = grow((1..=700).map(|n| n * 2));
         for oldest in [0, 1, 2, 63, 64, 65, 500, 1399, 1400, 1401] {
             let mut history_index = whole.clone();
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_history_indexes_are_corrupt_not_a_panic() {
+    fn corrupt_history_indexes_return_errors_without_panicking() {
         for bytes in ["00", "41", "01", "0180", "01ffffffffffffffffffff01", "020102"] {
             let bytes = hex::decode(bytes).unwrap();
             assert!(HistoryIndex::default().read(&bytes).is_err(), "{bytes:?}");

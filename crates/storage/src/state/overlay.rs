@@ -215,7 +215,7 @@ mod tests {
 
     /// A persist evicts its blocks one at a time, and readers may run in between.
     #[test]
-    fn a_slot_that_was_wiped_never_comes_back_while_its_blocks_are_let_go() {
+    fn wiped_slot_never_reappears_during_overlay_eviction() {
         let blocks = [
             (1, diff(AccountChange::Set(Account::default()), false, &[])),
             (2, diff(AccountChange::Unchanged, false, &[U256::MAX])),

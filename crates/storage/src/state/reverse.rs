@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_a_chunk_are_frozen() {
+    fn reverse_diff_chunk_encoding_is_stable() {
         let mut diffs = ChangeSets::new(7, 8);
         diffs.push(7, key(1, None), &[0, 0xaa]);
         diffs.push(7, key(1, Some(2)), &[0, 0xbb]);
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_in_a_new_chunk_names_its_account_again() {
+    fn new_reverse_diff_chunk_repeats_the_account_of_its_first_slot() {
         let mut diffs = ChangeSets::new(1, 1);
         let keys: Vec<Key> = (0..60).map(|slot| key(9, Some(slot))).collect();
         for key in &keys {
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_chunks_are_corrupt_not_a_panic() {
+    fn corrupt_chunks_return_errors_without_panicking() {
         let (one, long) = ("01".repeat(32), "00000000");
         for bytes in [
             "",

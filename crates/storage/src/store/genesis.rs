@@ -69,7 +69,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn a_large_contract_is_written_whole_in_small_parts() {
+    fn large_genesis_contract_is_fully_written_in_small_batches() {
         let word = |number: usize| B256::from(U256::from(number));
         let slots: BTreeMap<_, _> =
             (1..=2 * PART_SLOT_COUNT + 1).map(|n| (word(n), word(n))).collect();

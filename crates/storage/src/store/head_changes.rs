@@ -71,7 +71,7 @@ mod tests {
     use std::cell::Cell;
 
     #[test]
-    fn a_read_that_meets_a_change_runs_again() {
+    fn read_racing_with_a_head_change_is_retried() {
         let (changes, reads) = (HeadChanges::default(), Cell::new(0));
         let read = |meets: u32| {
             reads.set(0);
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_not_seen_before_it_ends() {
+    fn head_change_is_invisible_until_complete() {
         let changes = HeadChanges::default();
         assert_eq!(changes.head_before(), None);
         let change = changes.begin(7);

@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_target_is_known_since_every_count_in_little_memory() {
+    fn lowest_unwind_target_since_any_point_is_tracked_in_little_memory() {
         let (unwinds, targets) = (Unwinds::default(), [5, 7, 7, 3, 9, 4, 4, 8]);
         for (done, to) in (1..).zip(targets) {
             unwinds.push(to);

@@ -102,7 +102,7 @@ fn contents(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[test]
-fn a_stream_has_the_bytes_of_a_file_and_carries_the_genesis() {
+fn streamed_backup_equals_the_file_backup_and_includes_the_genesis() {
     let chain = chain_of(u64::MAX, 12);
     let (dir, store) = store_of(&chain, options(30));
     let (file, name) = (dir.path().join("backup"), Path::new("pipe"));
@@ -127,7 +127,7 @@ fn a_stream_has_the_bytes_of_a_file_and_carries_the_genesis() {
 }
 
 #[test]
-fn a_member_with_a_wrong_state_saves_nothing() {
+fn member_with_corrupt_state_writes_no_backup() {
     let mut chain = chain_of(u64::MAX, 5);
     let (dir, store) = store_of(&chain, options(30));
     let folder = dir.path().join("backups");
@@ -156,7 +156,7 @@ fn a_member_with_a_wrong_state_saves_nothing() {
 
 /// The writer and the verifier of a file run at the same time. The failure of either must end both, wherever it occurs.
 #[test]
-fn a_save_that_fails_at_any_part_reports_the_cause_and_leaves_no_file() {
+fn failed_backup_reports_the_cause_and_leaves_no_file() {
     let (_dir, store) = store_of(&chain_of(u64::MAX, 90), options(100));
     let target = TempDir::new().unwrap();
     let save = |right_count, spoil| {
@@ -180,7 +180,7 @@ fn a_save_that_fails_at_any_part_reports_the_cause_and_leaves_no_file() {
 }
 
 #[test]
-fn a_flipped_bit_in_any_file_of_a_folder_fails_the_next_save() {
+fn bit_flip_in_an_incremental_backup_fails_the_next_save() {
     let mut chain = chain_of(u64::MAX, 4);
     let (dir, store) = store_of(&chain, options(30));
     let folder = dir.path().join("backups");
@@ -206,7 +206,7 @@ fn a_flipped_bit_in_any_file_of_a_folder_fails_the_next_save() {
 }
 
 #[test]
-fn blocks_are_replaced_only_under_a_consensus_client_and_above_the_finalized_block() {
+fn backup_replaces_only_unfinalized_blocks_of_an_engine_driven_chain() {
     let chain = chain_of(u64::MAX, 8);
     let (dir, store) = store_of(&chain, options(30));
     store.set_finality(Finality { safe: B256::ZERO, finalized: chain.blocks[4].hash() });
@@ -229,7 +229,7 @@ fn blocks_are_replaced_only_under_a_consensus_client_and_above_the_finalized_blo
 }
 
 #[test]
-fn a_folder_that_began_at_a_pruning_member_gets_the_old_blocks_from_a_full_one() {
+fn backup_from_a_pruned_member_is_backfilled_from_an_archive_member() {
     let mut chain = chain_of(u64::MAX, 0);
     let (dir, pruning) = store_of(&chain, StoreOptions { blocks_kept: 4, ..options(4) });
     for count in [270, 1, 1] {
@@ -253,7 +253,7 @@ fn a_folder_that_began_at_a_pruning_member_gets_the_old_blocks_from_a_full_one()
 }
 
 #[test]
-fn a_member_with_an_older_log_position_does_not_replace_the_backup() {
+fn member_with_an_older_log_position_cannot_overwrite_a_backup() {
     let (dir, store) = store_of(&chain_of(u64::MAX, 3), options(30));
     let (folder, mut applied) = (dir.path().join("backups"), store.applied());
     applied.position.as_mut().unwrap().index += 100;

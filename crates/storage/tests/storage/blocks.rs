@@ -23,7 +23,7 @@ fn matches(query: &LogQuery, block: &SealedBlock) -> bool {
 }
 
 #[test]
-fn the_log_index_never_misses_a_block() {
+fn event_log_index_never_misses_a_block() {
     let dir = TempDir::new().unwrap();
     let mut chain = Chain::new(1, 1);
     chain.init(dir.path());
@@ -100,7 +100,7 @@ fn blocks_are_found_in_memory_and_on_disk() {
 }
 
 #[test]
-fn steps_without_a_block_move_the_position_and_the_pool() {
+fn entries_without_a_block_update_the_applied_position_and_pool() {
     let dir = TempDir::new().unwrap();
     let mut chain = Chain::new(3, 2);
     chain.init(dir.path());
@@ -145,7 +145,7 @@ fn steps_without_a_block_move_the_position_and_the_pool() {
 }
 
 #[test]
-fn what_came_behind_the_last_block_may_wait() {
+fn persisting_blocks_defers_entries_after_the_last_block() {
     let dir = TempDir::new().unwrap();
     let mut chain = Chain::new(8, 2);
     chain.init(dir.path());
@@ -167,7 +167,7 @@ fn what_came_behind_the_last_block_may_wait() {
 }
 
 #[test]
-fn the_backlog_counts_blocks_and_keys() {
+fn persistence_backlog_counts_blocks_and_keys() {
     let dir = TempDir::new().unwrap();
     let mut chain = Chain::new(4, 2);
     chain.init(dir.path());
@@ -186,7 +186,7 @@ fn the_backlog_counts_blocks_and_keys() {
 
 #[test]
 #[should_panic(expected = "a block joins the chain at its head")]
-fn a_block_that_is_not_next_is_refused() {
+fn non_consecutive_block_is_rejected() {
     let dir = TempDir::new().unwrap();
     let mut chain = Chain::new(5, 2);
     chain.init(dir.path());
@@ -196,7 +196,7 @@ fn a_block_that_is_not_next_is_refused() {
 }
 
 #[test]
-fn a_directory_belongs_to_one_process() {
+fn data_directory_is_locked_by_one_process() {
     let dir = TempDir::new().unwrap();
     let chain = Chain::new(6, 1);
     chain.init(dir.path());
@@ -217,7 +217,7 @@ fn a_directory_belongs_to_one_process() {
 }
 
 #[test]
-fn init_is_repeatable_and_refuses_another_chain_or_member() {
+fn init_is_idempotent_and_rejects_a_different_chain_or_member() {
     let dir = TempDir::new().unwrap();
     let chain = Chain::new(7, 2);
     chain.init(dir.path());
@@ -249,7 +249,7 @@ fn init_is_repeatable_and_refuses_another_chain_or_member() {
 }
 
 #[test]
-fn a_directory_that_is_none_says_so() {
+fn opening_an_uninitialised_directory_fails_clearly() {
     let dir = TempDir::new().unwrap();
     for datadir in [dir.path().to_owned(), dir.path().join("missing")] {
         let refused = Store::open_with(&datadir, options(8));
@@ -267,7 +267,7 @@ fn a_directory_that_is_none_says_so() {
 }
 
 #[test]
-fn another_genesis_file_beside_the_chain_is_refused() {
+fn genesis_file_mismatching_the_stored_chain_is_rejected() {
     let dir = TempDir::new().unwrap();
     let chain = Chain::new(9, 1);
     chain.init(dir.path());
@@ -286,7 +286,7 @@ fn another_genesis_file_beside_the_chain_is_refused() {
 }
 
 #[test]
-fn a_full_database_loses_nothing() {
+fn full_database_loses_no_data() {
     let dir = TempDir::new().unwrap();
     let mut chain = Chain::new(10, 1);
     chain.init(dir.path());
@@ -325,7 +325,7 @@ fn a_full_database_loses_nothing() {
 }
 
 #[test]
-fn damaged_log_entry_is_found() {
+fn corrupt_log_entry_is_detected() {
     let (dir, chain) = (TempDir::new().unwrap(), Chain::new(81, 1));
     chain.init(dir.path());
     let text = b"written with care";

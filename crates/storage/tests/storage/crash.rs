@@ -149,32 +149,32 @@ fn check(point: &str, hits: &[usize]) {
 }
 
 #[test]
-fn death_in_init() {
+fn store_recovers_from_a_crash_during_init() {
     check("init-built", &[1]);
     check("init-moved", &[1, 2, 4, 7]);
 }
 
 #[test]
-fn death_in_append() {
+fn store_recovers_from_a_crash_during_log_append() {
     check("log-append-before-commit", &[1, 5]);
 }
 
 #[test]
-fn death_in_a_shard() {
+fn store_recovers_from_a_crash_during_a_shard_write() {
     // The first four passes of the first point are those of init.
     check("persist-shard-before-commit", &[1, 5, 6, 12]);
     check("persist-shard-written", &[1, 2, 3, 4, 10]);
 }
 
 #[test]
-fn death_between_shards_and_chain() {
+fn store_recovers_from_a_crash_between_shard_and_chain_commits() {
     check("persist-shards-synced", &[1, 2, 4]);
     check("persist-chain-before-commit", &[1, 2, 3]);
     check("persist-chain-written", &[1, 3]);
 }
 
 #[test]
-fn death_in_a_snapshot() {
+fn store_recovers_from_a_crash_during_snapshot_download_or_install() {
     check("download-state-written", &[1, 2]);
     check("download-diffs-written", &[1]);
     check("install-loaded", &[1]);
@@ -183,7 +183,7 @@ fn death_in_a_snapshot() {
 }
 
 #[test]
-fn a_shard_that_fell_behind_is_reported() {
+fn shard_behind_the_chain_head_is_reported() {
     let dir = TempDir::new().unwrap();
     let chain = chain();
     chain.init(dir.path());
@@ -210,7 +210,7 @@ fn a_shard_that_fell_behind_is_reported() {
 }
 
 #[test]
-fn a_shard_that_cannot_be_read_is_named_with_what_heals_it() {
+fn unreadable_shard_is_reported_with_repair_instructions() {
     let dir = TempDir::new().unwrap();
     chain().init(dir.path());
     let shard = dir.path().join("state-01");

@@ -16,7 +16,7 @@ fn edit(datadir: &Path, key: &str, value: Value) {
 }
 
 #[test]
-fn a_changed_rule_is_named_by_every_reader() {
+fn edited_genesis_rule_is_reported_by_every_reader() {
     let (chain, dir) = (Chain::new(1, 1), TempDir::new().unwrap());
     chain.init(dir.path());
     let original = fs::read(dir.path().join("genesis.json")).unwrap();
@@ -46,7 +46,7 @@ fn a_changed_rule_is_named_by_every_reader() {
 }
 
 #[test]
-fn keys_without_effect_may_change() {
+fn genesis_keys_without_effect_can_be_edited() {
     let (chain, dir) = (Chain::new(2, 1), TempDir::new().unwrap());
     chain.init(dir.path());
     for (key, value) in [
@@ -66,7 +66,7 @@ fn keys_without_effect_may_change() {
 }
 
 #[test]
-fn changed_accounts_are_refused_unless_an_earlier_release_has_accepted_them() {
+fn edited_genesis_accounts_are_rejected_unless_an_older_release_accepted_them() {
     let (chain, dir) = (Chain::new(4, 1), TempDir::new().unwrap());
     chain.init(dir.path());
     edit(dir.path(), "alloc", json!({}));
@@ -79,7 +79,7 @@ fn changed_accounts_are_refused_unless_an_earlier_release_has_accepted_them() {
 }
 
 #[test]
-fn a_directory_of_an_earlier_release_is_bound_at_its_first_start() {
+fn legacy_directory_pins_its_genesis_rules_at_first_start() {
     let (chain, dir) = (Chain::new(3, 1), TempDir::new().unwrap());
     chain.init(dir.path());
     fs::write(dir.path().join("identity"), json!(IDENTITY).to_string()).unwrap();

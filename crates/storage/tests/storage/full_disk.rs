@@ -39,7 +39,7 @@ impl Drop for SmallDisk {
 }
 
 #[test]
-fn a_full_disk_loses_nothing_and_room_heals_it() {
+fn full_disk_loses_no_data_and_recovers_when_space_is_freed() {
     let Some(disk) = SmallDisk::mount(192) else {
         return skip(MOUNTING, None);
     };
@@ -91,7 +91,7 @@ fn a_full_disk_loses_nothing_and_room_heals_it() {
 }
 
 #[test]
-fn a_disk_that_is_too_full_for_a_download_keeps_room_for_the_log() {
+fn state_download_reserves_disk_space_for_the_log() {
     let Some(disk) = SmallDisk::mount(192) else {
         return skip(MOUNTING, None);
     };
@@ -119,7 +119,7 @@ fn a_disk_that_is_too_full_for_a_download_keeps_room_for_the_log() {
 }
 
 #[test]
-fn a_start_on_a_full_disk_names_the_disk_and_what_is_needed() {
+fn startup_on_a_full_disk_reports_the_volume_and_required_space() {
     let Some(disk) = SmallDisk::mount(64) else {
         return skip(MOUNTING, None);
     };
@@ -140,7 +140,7 @@ fn a_start_on_a_full_disk_names_the_disk_and_what_is_needed() {
 }
 
 #[test]
-fn the_log_of_a_full_disk_takes_the_same_entry_when_there_is_room() {
+fn log_append_can_be_retried_after_disk_space_is_freed() {
     let Some(disk) = SmallDisk::mount(64) else {
         return skip(MOUNTING, None);
     };
@@ -168,7 +168,7 @@ fn the_log_of_a_full_disk_takes_the_same_entry_when_there_is_room() {
 }
 
 #[test]
-fn a_write_that_fits_in_part_counts_as_a_full_disk() {
+fn partial_write_is_treated_as_a_full_disk() {
     let Some(disk) = SmallDisk::mount(64) else {
         return skip(MOUNTING, None);
     };
@@ -192,7 +192,7 @@ fn a_write_that_fits_in_part_counts_as_a_full_disk() {
 }
 
 #[test]
-fn a_disk_that_fills_while_a_large_transaction_writes_pages_early_counts_as_full() {
+fn running_out_of_space_during_page_spill_is_treated_as_a_full_disk() {
     let Some(disk) = SmallDisk::mount(96) else {
         return skip(MOUNTING, None);
     };
@@ -212,7 +212,7 @@ fn a_disk_that_fills_while_a_large_transaction_writes_pages_early_counts_as_full
 }
 
 #[test]
-fn a_migration_on_a_full_disk_names_the_next_step_and_continues_with_room() {
+fn migration_on_a_full_disk_reports_the_remedy_and_resumes_later() {
     let Some(disk) = SmallDisk::mount(160) else {
         return skip(MOUNTING, None);
     };

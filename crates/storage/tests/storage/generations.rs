@@ -42,7 +42,7 @@ fn names(folder: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_wrong_current_file_is_named_and_deletes_nothing() {
+fn invalid_current_generation_pointer_is_reported_and_nothing_is_deleted() {
     let (chain, _backups, file) = backup();
     for has_old_generation in [false, true] {
         let (dir, old) = (TempDir::new().unwrap(), TempDir::new().unwrap());
@@ -74,7 +74,7 @@ fn a_wrong_current_file_is_named_and_deletes_nothing() {
 }
 
 #[test]
-fn an_older_chain_file_does_not_unwind_a_state_that_the_log_cannot_restore() {
+fn stale_chain_database_does_not_unwind_state_the_log_cannot_restore() {
     let (mut chain, dir, _) = backup();
     let (file, older) = (dir.path().join("chain/mdbx.dat"), dir.path().join("older"));
     copy(&file, &older);
@@ -118,7 +118,7 @@ fn the_chain_stays_on_its_volume_through_transfers_and_restores() {
 }
 
 #[test]
-fn foreign_files_survive_every_replacement_of_the_database() {
+fn unrelated_files_survive_every_database_replacement() {
     let (chain, _backups, file) = backup();
     let restore = |datadir: &Path| {
         let staging = Staging::begin(datadir, &chain.genesis, &IDENTITY).unwrap();

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 /// Between fork and exec a child holds a copy of every open file, the lock among them.
 #[test]
-fn a_child_that_is_just_being_started_does_not_keep_a_directory_locked() {
+fn spawning_a_child_process_does_not_leak_the_directory_lock() {
     let dir = TempDir::new().unwrap();
     let chain = Chain::new(80, 1);
     chain.init(dir.path());

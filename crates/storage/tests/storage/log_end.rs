@@ -32,7 +32,7 @@ fn problems(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn an_entry_is_persisted_only_after_a_slow_log_has_flushed_it() {
+fn entry_reaches_the_database_only_after_the_log_is_flushed() {
     let (_dir, store) = directory();
     let log = store.raft_log();
     for index in 1..20 {
@@ -64,7 +64,7 @@ fn a_power_cut_before_the_flush_leaves_no_database_ahead_of_the_log() {
 }
 
 #[test]
-fn a_log_that_ends_before_the_database_is_damage_unless_an_installation_explains_it() {
+fn log_behind_the_database_is_corruption_except_during_snapshot_install() {
     let (dir, store) = directory();
     apply(&store, 7);
     store.persist().unwrap();
@@ -82,7 +82,7 @@ fn a_log_that_ends_before_the_database_is_damage_unless_an_installation_explains
 }
 
 #[test]
-fn a_missing_log_is_reported_and_nothing_takes_its_place() {
+fn missing_log_is_reported_and_not_recreated() {
     let (dir, store) = directory();
     drop(store);
     let aside = TempDir::new().unwrap();

@@ -48,7 +48,7 @@ fn transfer(datadir: &Path) {
 }
 
 #[test]
-fn a_retirement_that_stops_at_any_step_is_finished_without_copying() {
+fn interrupted_chain_retirement_resumes_without_copying() {
     if passes_in_own_process() {
         return;
     }
@@ -83,7 +83,7 @@ fn a_retirement_that_stops_at_any_step_is_finished_without_copying() {
 }
 
 #[test]
-fn only_a_removal_deletes_a_retired_generation_and_makes_room_for_a_fourth() {
+fn retired_chains_count_towards_the_limit_until_explicitly_removed() {
     for linked in [&[][..], &["log", "chain", "state-00"], &["retired"]] {
         let root = TempDir::new().unwrap();
         let (chain, datadir) = fill(root.path(), 2, linked);
@@ -113,7 +113,7 @@ fn only_a_removal_deletes_a_retired_generation_and_makes_room_for_a_fourth() {
 }
 
 #[test]
-fn a_transfer_that_contradicts_a_final_block_leaves_a_backup() {
+fn state_transfer_conflicting_with_a_finalized_block_saves_a_backup() {
     let [own, other] = [(); 2].map(|()| TempDir::new().unwrap());
     let (_, datadir) = fill(own.path(), 3, &[]);
     fill(other.path(), 4, &[]);

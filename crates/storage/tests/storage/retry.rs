@@ -5,7 +5,7 @@ use blockraft_storage::{StorageError, Store, transfer::Source};
 use tempfile::TempDir;
 
 #[test]
-fn a_failed_write_may_be_repeated_and_readers_do_not_notice() {
+fn failed_write_can_be_retried_without_affecting_readers() {
     if passes_in_own_process() {
         return;
     }

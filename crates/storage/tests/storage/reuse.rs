@@ -65,7 +65,7 @@ fn transfer(store: &Store, donor: &Store) -> (Reuse, Vec<Request>, Option<PathBu
 }
 
 #[test]
-fn a_member_keeps_all_that_the_donor_can_continue() {
+fn state_transfer_reuses_local_data_compatible_with_the_donor() {
     // Inputs: the last common block, the member's head and history, and the donor's history. Expected: the reuse mode and the
     // oldest state afterwards.
     for (common, own_head, own_history, donor_history, expected, oldest) in [
@@ -105,7 +105,7 @@ fn a_member_keeps_all_that_the_donor_can_continue() {
 }
 
 #[test]
-fn blocks_that_no_donor_continues_are_saved_before_they_are_replaced() {
+fn blocks_unknown_to_every_donor_are_backed_up_before_replacement() {
     let (theirs, own) = (chain(20, 340, false), chain(20, 20, false));
     let (_donor_dir, donor) = store_of(&theirs, StoreOptions { blocks_kept: 10, ..options(10) });
     let (_dir, store) = store_of(&own, options(u64::MAX));
@@ -118,7 +118,7 @@ fn blocks_that_no_donor_continues_are_saved_before_they_are_replaced() {
 }
 
 #[test]
-fn an_interrupted_local_copy_leaves_nothing() {
+fn interrupted_local_copy_leaves_no_partial_data() {
     let (_donor_dir, donor) = store_of(&chain(20, 30, false), options(30));
     let own = chain(20, 20, false);
     let (dir, store) = store_of(&own, options(30));

@@ -139,7 +139,7 @@ fn check_nothing_wrong_is_served(chain: &Chain, store: &Store) {
 }
 
 #[test]
-fn sealing_unwinding_and_restarts_in_any_order_keep_the_chain() {
+fn chain_survives_segment_sealing_unwinds_and_restarts_in_any_order() {
     let mut chain = Chain::new(1, 1).with_large_blocks();
     let (dir, mut store) = open(&chain, options(u64::MAX));
     for _ in 0..80 {
@@ -178,7 +178,7 @@ fn sealing_unwinding_and_restarts_in_any_order_keep_the_chain() {
 }
 
 #[test]
-fn a_flipped_bit_in_any_file_is_found_never_served_and_healed() {
+fn bit_flip_in_any_block_file_is_detected_never_served_and_repaired() {
     check_flipped_bits(Chain::new(2, 1));
     check_flipped_bits(Chain::new(2, 1).with_large_blocks());
 }
@@ -207,7 +207,7 @@ fn check_flipped_bits(mut chain: Chain) {
 }
 
 #[test]
-fn an_index_made_while_a_segment_was_away_says_so_and_heals_when_it_is_back() {
+fn index_built_without_a_segment_reports_the_gap_and_recovers_on_its_return() {
     for restarts in [false, true] {
         let mut chain = Chain::new(8, 1);
         let (dir, store) = open(&chain, options(8));
@@ -237,7 +237,7 @@ fn an_index_made_while_a_segment_was_away_says_so_and_heals_when_it_is_back() {
 }
 
 #[test]
-fn a_run_of_other_blocks_or_of_another_chain_is_made_again() {
+fn index_run_for_different_blocks_or_another_chain_is_rebuilt() {
     let (mut chain, mut other) = (Chain::new(9, 1), Chain::new(10, 1));
     let (other_dir, stranger) = open(&other, options(8));
     fill(&stranger, &mut other, &[6, 12, 13]);
@@ -259,7 +259,7 @@ fn a_run_of_other_blocks_or_of_another_chain_is_made_again() {
 }
 
 #[test]
-fn a_damaged_row_does_not_stop_sealing_and_is_healed_by_this_chain_alone() {
+fn corrupt_block_does_not_stop_sealing_and_is_repaired_only_from_the_same_chain() {
     let (mut chain, mut other) = (Chain::new(3, 1), Chain::new(4, 1));
     let (_peer_dir, peer) = open(&chain, options(8));
     let (_other_dir, stranger) = open(&other, options(8));
@@ -295,7 +295,7 @@ fn a_damaged_row_does_not_stop_sealing_and_is_healed_by_this_chain_alone() {
 }
 
 #[test]
-fn pruned_blocks_are_an_error_and_can_be_brought_back() {
+fn pruned_blocks_return_an_error_and_can_be_backfilled() {
     let mut chain = Chain::new(5, 1);
     let (_peer_dir, peer) = open(&chain, options(4));
     fill(&peer, &mut chain, &[40]);
@@ -326,7 +326,7 @@ fn pruned_blocks_are_an_error_and_can_be_brought_back() {
 }
 
 #[test]
-fn a_crash_around_the_listing_of_files_loses_and_leaks_nothing() {
+fn crash_around_a_segment_catalog_update_loses_and_leaks_no_files() {
     if passes_in_own_process() {
         return;
     }

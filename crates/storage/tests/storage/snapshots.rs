@@ -86,7 +86,7 @@ impl Source for Failing<'_> {
 }
 
 #[test]
-fn settings_are_kept_and_go_with_a_snapshot() {
+fn settings_are_persisted_and_included_in_snapshots() {
     let mut chain = Chain::new(5, 2);
     let (dir, store) = store_with(&mut chain, 2);
     assert_eq!(store.settings().record(), &SettingsRecord::default(), "as in earlier releases");
@@ -119,7 +119,7 @@ fn settings_are_kept_and_go_with_a_snapshot() {
 }
 
 #[test]
-fn a_backup_carries_everything_to_another_directory() {
+fn backup_restores_all_data_into_another_directory() {
     for shards in [1, 4] {
         let mut chain = Chain::new(u64::from(shards), shards);
         let (dir, store) = store_with(&mut chain, 45);
@@ -144,7 +144,7 @@ fn a_backup_carries_everything_to_another_directory() {
 }
 
 #[test]
-fn a_donor_offers_the_empty_blocks_whose_write_is_postponed() {
+fn state_transfer_includes_empty_blocks_not_yet_persisted() {
     let mut chain = Chain::new(25, 1);
     let (_dir, store) = store_with(&mut chain, 0);
     let is_idle = (0..100).any(|_| {
@@ -159,7 +159,7 @@ fn a_donor_offers_the_empty_blocks_whose_write_is_postponed() {
 }
 
 #[test]
-fn a_backup_carries_blocks_from_segments_of_both_formats() {
+fn backup_includes_blocks_from_both_segment_formats() {
     let mut chain = Chain::new(24, 1).with_large_blocks();
     let (dir, store) = store_with(&mut chain, 2);
     for _ in 0..2 {
@@ -173,7 +173,7 @@ fn a_backup_carries_blocks_from_segments_of_both_formats() {
 }
 
 #[test]
-fn a_download_goes_on_after_restarts_with_any_donor_while_the_chain_grows() {
+fn state_download_resumes_from_any_donor_while_the_chain_grows() {
     let mut chain = Chain::new(21, 4);
     let (_first_dir, first) = store_with(&mut chain, 40);
     let (_second_dir, second) = empty_store(&chain);
@@ -226,7 +226,7 @@ fn a_download_goes_on_after_restarts_with_any_donor_while_the_chain_grows() {
 }
 
 #[test]
-fn a_download_follows_a_chain_that_goes_back_and_ends_at_a_later_position() {
+fn state_download_follows_a_reorg_and_finishes_at_a_later_log_position() {
     let mut chain = Chain::new(22, 2);
     let (_dir, store) = store_with(&mut chain, 20);
     let (_target, other) = empty_store(&chain);
@@ -282,7 +282,7 @@ fn a_damaged_backup_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn a_backup_in_a_folder_adds_what_is_new() {
+fn incremental_backup_appends_only_new_data() {
     let mut chain = Chain::new(23, 2);
     let (dir, store) = store_with(&mut chain, 298);
     grow(&mut chain, &store, 1);

@@ -71,14 +71,14 @@ fn check(seed: u64, shards: u8, blocks: u64, history_blocks: u64) {
 }
 
 #[test]
-fn a_view_reads_what_the_state_was_at_its_block() {
+fn state_view_reads_the_state_at_its_block() {
     for seed in 0..12 {
         check(seed, 1 << (seed % 5), 60, u64::MAX);
     }
 }
 
 #[test]
-fn the_history_window_moves_with_the_chain() {
+fn history_window_advances_with_the_head() {
     for seed in 20..30 {
         check(seed, 4, 80, seed % 8);
     }
@@ -86,7 +86,7 @@ fn the_history_window_moves_with_the_chain() {
 
 /// Checks that a key's past values are found however often it changed, and that a full unwind restores the genesis state.
 #[test]
-fn keys_that_change_in_every_block_are_read_at_each() {
+fn frequently_changed_keys_are_readable_at_every_block() {
     const BLOCKS: u64 = 2200;
     let [account, contract] = [addresses()[5], addresses()[1]];
     let slot = slots()[3];
@@ -153,7 +153,7 @@ fn records(maintenance: &Maintenance) -> [(&'static str, u64); 4] {
 }
 
 #[test]
-fn what_left_the_window_leaves_no_tombstone() {
+fn pruned_history_leaves_no_tombstones() {
     for (seed, shards) in [(61, 1), (62, 4)] {
         let dir = TempDir::new().unwrap();
         let mut chain = Chain::new(seed, shards);
@@ -184,7 +184,7 @@ fn what_left_the_window_leaves_no_tombstone() {
 }
 
 #[test]
-fn a_directory_of_another_format_is_refused_in_clear_words() {
+fn unsupported_directory_format_is_rejected_with_a_clear_error() {
     let dir = TempDir::new().unwrap();
     let chain = Chain::new(9, 1);
     chain.init(dir.path());
@@ -205,7 +205,7 @@ fn a_directory_of_another_format_is_refused_in_clear_words() {
 }
 
 #[test]
-fn a_view_that_falls_out_of_the_window_says_so() {
+fn view_outside_the_history_window_reports_pruned_state() {
     let dir = TempDir::new().unwrap();
     let mut chain = Chain::new(1, 2);
     chain.init(dir.path());
@@ -227,7 +227,7 @@ fn a_view_that_falls_out_of_the_window_says_so() {
 }
 
 #[test]
-fn changes_since_sees_wipes_that_are_not_on_disk() {
+fn changes_since_includes_unpersisted_storage_wipes() {
     for seed in 40..60 {
         let dir = TempDir::new().unwrap();
         let mut chain = Chain::new(seed, 2);
@@ -248,7 +248,7 @@ fn changes_since_sees_wipes_that_are_not_on_disk() {
 }
 
 #[test]
-fn too_many_changes_read_as_pruned() {
+fn oversized_change_set_is_reported_as_pruned() {
     let dir = TempDir::new().unwrap();
     let mut chain = Chain::new(3, 4);
     chain.init(dir.path());
@@ -267,7 +267,7 @@ fn too_many_changes_read_as_pruned() {
 }
 
 #[test]
-fn readers_on_other_threads_never_see_a_block_half_way() {
+fn concurrent_readers_never_see_a_partly_applied_block() {
     let dir = TempDir::new().unwrap();
     let mut chain = Chain::new(5, 4);
     for _ in 0..300 {

@@ -34,7 +34,7 @@ fn position(chain: &Chain, index: u64) -> AppliedPosition {
 }
 
 #[test]
-fn the_chain_reads_as_if_the_blocks_had_never_been() {
+fn unwind_removes_all_traces_of_the_unwound_blocks() {
     let seed = std::env::var("SEED").map_or(0x75, |seed| seed.parse().unwrap());
     println!("SEED={seed}");
     let mut chain = Chain::new(seed, 4);
@@ -84,7 +84,7 @@ fn the_chain_reads_as_if_the_blocks_had_never_been() {
 }
 
 #[test]
-fn it_goes_back_no_further_than_the_history() {
+fn unwind_is_limited_to_retained_history() {
     let mut chain = Chain::new(7, 1);
     let datadir = tempfile::tempdir().unwrap();
     chain.init(datadir.path());

@@ -5,7 +5,7 @@ use blockraft_primitives::{AppliedPosition, LogPosition};
 use blockraft_storage::{AppliedStep, StorageError, Store};
 
 #[test]
-fn opening_finishes_what_a_crash_left_half_done() {
+fn opening_the_store_completes_an_interrupted_unwind() {
     if passes_in_own_process() {
         return;
     }

@@ -298,7 +298,7 @@ fn slots(rng: &mut SmallRng, numbers: Range<u64>, value: u64) -> StateDiff {
 }
 
 #[test]
-fn few_accounts_with_deletions_collapse_over_evicted_neighbours() {
+fn deletions_collapse_branches_with_evicted_siblings() {
     for seed in 0..6 {
         let mix = Mix { accounts: 600, slots: 12, deletions: 40, ..Mix::default() };
         check_history(seed, mix, 60, 30);
@@ -306,7 +306,7 @@ fn few_accounts_with_deletions_collapse_over_evicted_neighbours() {
 }
 
 #[test]
-fn accounts_whose_storage_turns_heavy_and_light_keep_root_and_table() {
+fn root_and_branch_cache_stay_correct_as_storage_grows_and_shrinks() {
     for seed in 10..16 {
         let mix = Mix { accounts: 150, slots: 130, slots_at_once: 150, ..Mix::default() };
         check_history(seed, mix, 12, 30);
@@ -314,7 +314,7 @@ fn accounts_whose_storage_turns_heavy_and_light_keep_root_and_table() {
 }
 
 #[test]
-fn large_contracts_keep_root_and_table() {
+fn root_and_branch_cache_stay_correct_for_large_contracts() {
     for (seed, slots, slots_at_once) in [(20, 900, 500), (21, 4_000, 2_000), (22, 30_000, 12_000)] {
         let mix = Mix { accounts: 3, slots, slots_at_once, deletions: 3, wipes: 3, zeros: 40 };
         check_history(seed, mix, 2, 16);
@@ -322,7 +322,7 @@ fn large_contracts_keep_root_and_table() {
 }
 
 #[test]
-fn heavy_branches_below_extensions_split_and_merge() {
+fn cached_branches_below_extension_nodes_split_and_merge() {
     // Slots whose hashes share a first byte make a heavy branch at depth two; the others split its extension.
     let is_close = |slot: &u64| keccak256(B256::from(U256::from(*slot)))[0] == 0x5a;
     let numbers: Vec<u64> = (0..).filter(is_close).take(90).chain(1 << 40..(1 << 40) + 3).collect();
@@ -351,7 +351,7 @@ fn heavy_branches_below_extensions_split_and_merge() {
 }
 
 #[test]
-fn a_start_reads_one_record_a_partition_and_the_last_changes() {
+fn trie_startup_reads_one_record_per_partition_plus_recent_changes() {
     let rng = &mut rng(40);
     let mut model = Model::new(&accounts(rng, 1..30_000), 0);
     assert!(model.trie.memory_bytes() < 600_000, "{}", model.trie.memory_bytes());
@@ -367,7 +367,7 @@ fn a_start_reads_one_record_a_partition_and_the_last_changes() {
 }
 
 #[test]
-fn a_contract_that_changes_in_every_block_is_evicted_too() {
+fn frequently_updated_storage_trie_is_still_evicted() {
     let rng = &mut rng(41);
     let mut model = Model::new(&slots(rng, 0..40_000, 1), usize::MAX);
     let whole_bytes = model.trie.memory_bytes();
@@ -387,7 +387,7 @@ fn a_contract_that_changes_in_every_block_is_evicted_too() {
 }
 
 #[test]
-fn a_damaged_record_is_replaced_by_the_flat_state() {
+fn corrupt_trie_record_is_rebuilt_from_flat_state() {
     let rng = &mut rng(42);
     let mut model = Model::new(&slots(rng, 0..3_000, 1), 0);
     let table = model.disk.table.read().unwrap().clone();
@@ -408,7 +408,7 @@ fn a_damaged_record_is_replaced_by_the_flat_state() {
 }
 
 #[test]
-fn a_flat_state_that_is_not_the_tries_is_refused() {
+fn flat_state_mismatching_the_trie_is_rejected() {
     let mut model = Model::new(&slots(&mut rng(43), 0..200, 1), 0);
     model.disk.persist(&slots(&mut rng(43), 5..6, 2));
     let refused = model.trie.prove(address(0), &[U256::from(5)]);
@@ -416,7 +416,7 @@ fn a_flat_state_that_is_not_the_tries_is_refused() {
 }
 
 #[test]
-fn write_sets_pushed_one_by_one_give_the_root_of_the_whole_block() {
+fn streamed_write_sets_yield_the_block_state_root() {
     for seed in 80..90 {
         let mut rng = rng(seed);
         let mix = Mix { accounts: 200, deletions: 20, ..Mix::default() };

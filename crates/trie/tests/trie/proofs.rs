@@ -45,7 +45,7 @@ fn check(trie: &mut StateTrie, state: &MemoryState, n: u64, slots: &[U256]) {
 }
 
 #[test]
-fn accounts_and_slots_that_exist_or_not() {
+fn inclusion_and_exclusion_proofs_verify_for_accounts_and_slots() {
     let mut rng = rng(1);
     let (mut state, mut trie) = (MemoryState::default(), StateTrie::new());
     let slots: Vec<U256> = (0..50).map(U256::from).collect();
@@ -62,7 +62,7 @@ fn accounts_and_slots_that_exist_or_not() {
 }
 
 #[test]
-fn slots_of_a_split_contract() {
+fn storage_proofs_verify_for_a_partitioned_storage_trie() {
     let mut rng = rng(2);
     let (mut state, mut trie) = (MemoryState::default(), StateTrie::new());
     let mix = Mix {
@@ -83,7 +83,7 @@ fn slots_of_a_split_contract() {
 }
 
 #[test]
-fn nodes_that_lie_inside_their_parents() {
+fn proofs_verify_with_inlined_trie_nodes() {
     let mut rng = rng(3);
     for _ in 0..200 {
         // Keys that differ at their ends only, with values short enough to be embedded.

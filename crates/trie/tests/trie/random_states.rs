@@ -37,7 +37,7 @@ fn the_empty_state_has_the_empty_root() {
 }
 
 #[test]
-fn few_accounts_come_and_go() {
+fn root_matches_the_reference_under_small_account_churn() {
     for seed in 0..60 {
         let mix = Mix { accounts: 6, slots: 5, deletions: 45, ..Mix::default() };
         check(seed, mix, |rng| rng.random_range(1..4), 60);
@@ -45,14 +45,14 @@ fn few_accounts_come_and_go() {
 }
 
 #[test]
-fn hundreds_of_accounts_come_and_go() {
+fn root_matches_the_reference_under_large_account_churn() {
     for seed in 100..110 {
         check(seed, Mix::default(), |rng| rng.random_range(1..120), 25);
     }
 }
 
 #[test]
-fn storage_that_is_mostly_cleared_collapses() {
+fn mostly_cleared_storage_trie_collapses_correctly() {
     for seed in 200..210 {
         let mix =
             Mix { accounts: 3, slots: 60, slots_at_once: 40, deletions: 3, wipes: 3, zeros: 70 };
@@ -61,7 +61,7 @@ fn storage_that_is_mostly_cleared_collapses() {
 }
 
 #[test]
-fn batches_of_any_size_on_any_number_of_threads() {
+fn root_matches_the_reference_for_any_batch_size_and_thread_count() {
     for (threads, size) in [
         (1, 1),
         (2, 10),
@@ -80,7 +80,7 @@ fn batches_of_any_size_on_any_number_of_threads() {
 }
 
 #[test]
-fn a_large_contract_is_split_and_still_right() {
+fn partitioned_storage_trie_has_the_correct_root() {
     for (threads, seed) in [(1, 300), (2, 301), (4, 302)] {
         with_threads(threads, || {
             let mix = Mix {
@@ -97,7 +97,7 @@ fn a_large_contract_is_split_and_still_right() {
 }
 
 #[test]
-fn a_large_contract_can_shrink_to_nothing() {
+fn large_storage_trie_can_shrink_to_empty() {
     let slots = |value: u64, range: std::ops::Range<u64>| -> Vec<SlotChange> {
         range.map(|n| SlotChange { slot: U256::from(n), value: U256::from(value) }).collect()
     };
@@ -123,7 +123,7 @@ fn a_large_contract_can_shrink_to_nothing() {
 }
 
 #[test]
-fn write_sets_streamed_one_by_one_equal_one_diff() {
+fn streamed_write_sets_match_a_single_merged_diff() {
     let mut rng = rng(400);
     let (mut state, mut trie) = (MemoryState::default(), StateTrie::new());
     for _ in 0..20 {
@@ -137,7 +137,7 @@ fn write_sets_streamed_one_by_one_equal_one_diff() {
 }
 
 #[test]
-fn a_diff_twice_changes_nothing_and_its_inverse_restores_the_root() {
+fn applying_a_diff_is_idempotent_and_its_inverse_restores_the_root() {
     for seed in 500..510 {
         let mut rng = rng(seed);
         let mut before = MemoryState::default();
@@ -194,7 +194,7 @@ fn an_account_destroyed_and_recreated_in_one_diff_keeps_no_old_slot() {
 }
 
 #[test]
-fn reading_gives_back_what_was_written() {
+fn trie_reads_return_written_values() {
     let mut rng = rng(600);
     let (mut state, mut trie) = (MemoryState::default(), StateTrie::new());
     for _ in 0..30 {
@@ -213,7 +213,7 @@ fn reading_gives_back_what_was_written() {
 }
 
 #[test]
-fn threads_do_not_change_the_root() {
+fn state_root_is_independent_of_thread_count() {
     let root = |threads| {
         with_threads(threads, || {
             let mut rng = rng(700);

@@ -13,7 +13,7 @@ fn plain(values: &BTreeMap<B256, Bytes>) -> B256 {
 }
 
 #[test]
-fn the_slow_twin_equals_alloys_hash_builder() {
+fn reference_trie_matches_the_alloy_hash_builder() {
     let mut rng = rng(1);
     for count in [0, 1, 2, 3, 10, 100, 3_000] {
         let values: BTreeMap<B256, Bytes> = (0..count)
@@ -29,7 +29,7 @@ fn the_slow_twin_equals_alloys_hash_builder() {
 }
 
 #[test]
-fn long_values_are_hashed_too() {
+fn trie_root_is_correct_with_long_values() {
     let mut rng = rng(2);
     let mut trie = RawTrie::default();
     let mut values = BTreeMap::new();
@@ -67,7 +67,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(600) })]
 
     #[test]
-    fn any_history_of_writes_ends_in_the_root_of_its_values(
+    fn trie_root_depends_only_on_final_values(
         batches in prop::collection::vec(prop::collection::vec((key(), value()), 1..20), 1..12),
     ) {
         let mut trie = RawTrie::default();

@@ -60,7 +60,7 @@ fn a_trie_built_from_flat_state_equals_one_made_by_updates() {
 }
 
 #[test]
-fn streamed_roots_are_those_of_the_subtries() {
+fn streamed_roots_match_subtrie_roots() {
     for (seed, count) in [(6, 0), (7, 2), (8, 1_000)] {
         let (state, mut trie) =
             random_state(seed, count, Mix { accounts: 10_000, ..Mix::default() });
@@ -78,7 +78,7 @@ fn streamed_roots_are_those_of_the_subtries() {
 }
 
 #[test]
-fn a_stream_longer_than_its_buffer_has_the_root_of_a_built_subtrie() {
+fn streamed_root_is_correct_when_input_exceeds_the_buffer() {
     // Keys with few distinct nibbles have long common prefixes, which give extensions and uneven subtries.
     for (seed, count, mask) in [(9, 2_048, 0xff), (10, 7_000, 0xff), (11, 5_000, 0x10)] {
         let mut rng = rng(seed);
@@ -101,7 +101,7 @@ fn a_stream_longer_than_its_buffer_has_the_root_of_a_built_subtrie() {
 }
 
 #[test]
-fn a_large_contract_is_built_split() {
+fn large_storage_trie_is_partitioned_when_built() {
     let mix = Mix {
         accounts: 3,
         slots: 40_000,
@@ -115,7 +115,7 @@ fn a_large_contract_is_built_split() {
 }
 
 #[test]
-fn flat_state_out_of_order_or_place_is_refused() {
+fn unsorted_or_wrongly_partitioned_flat_state_is_rejected() {
     let account = Account::default();
     let key = |first: u8, last: u8| {
         let mut key = B256::with_last_byte(last);
@@ -134,7 +134,7 @@ fn flat_state_out_of_order_or_place_is_refused() {
 }
 
 #[test]
-fn the_state_root_follows_from_the_roots_of_all_subtries() {
+fn state_root_is_derived_from_all_subtrie_roots() {
     for (seed, count) in [(10, 0), (11, 1), (12, 2), (13, 20), (14, 2_000)] {
         let mix = Mix { accounts: 5_000, ..Mix::default() };
         let (state, mut trie) = random_state(seed, count, mix);

@@ -41,7 +41,7 @@ fn arena_root(writes: &[(Vec<u8>, Vec<u8>)], every: usize) -> B256 {
 }
 
 #[test]
-fn public_trie_tests_give_their_roots() {
+fn ethereum_trie_tests_produce_the_expected_roots() {
     let is_test = |name: &str| name.contains("/TrieTests/") && name.ends_with(".json");
     let Some(files) = packs::files("ethereum-tests.tar.zst", is_test) else { return };
     let files: Vec<_> = files.collect();

@@ -107,7 +107,7 @@ mod tests {
     use alloy_primitives::{Address, B256, LogData};
 
     #[test]
-    fn bytes_are_those_of_alloy() {
+    fn receipt_encoding_matches_alloy() {
         let log = |topics: usize, data: Vec<u8>| Log {
             address: Address::repeat_byte(1),
             data: LogData::new_unchecked(vec![B256::repeat_byte(2); topics], data.into()),

@@ -19,7 +19,7 @@ impl Leaf for &[u8] {
 }
 
 #[test]
-fn root_is_that_of_a_trie_built_leaf_by_leaf() {
+fn ordered_root_matches_a_trie_built_leaf_by_leaf() {
     let counts = (0..300).chain([511, 512, 513, 4_095, 4_097, 66_000]);
     for count in counts {
         // Some longer than four blocks of keccak.
@@ -37,7 +37,7 @@ fn root_is_that_of_a_trie_built_leaf_by_leaf() {
 }
 
 #[test]
-fn receipts_hashed_before_the_others_give_the_same_root() {
+fn hashing_some_receipts_early_yields_the_same_root() {
     let tx = |index: usize| {
         let (nonce, signature) = (index as u64, Signature::test_signature());
         let signed = match index % 2 {
@@ -67,7 +67,7 @@ fn receipts_hashed_before_the_others_give_the_same_root() {
 }
 
 #[test]
-fn blooms_are_of_all_logs_of_their_receipts() {
+fn blooms_cover_all_logs_of_their_receipts() {
     let log = |n: usize| {
         // Repeat values both consecutively and at a distance.
         let topics = (0..n % 5).map(|topic| B256::with_last_byte((n / 7 * topic) as u8));

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_follows_the_last_at_sign() {
+    fn fork_url_block_number_is_parsed_after_the_last_at_sign() {
         for (value, expected) in [
             ("http://a:1@15", ("http://a:1", Some(15))),
             ("http://me:pw@a/key@15", ("http://me:pw@a/key", Some(15))),
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_are_filled_in_or_named() {
+    fn url_variables_are_expanded_or_reported_as_missing() {
         let value_of = |name: &str| (name == "KEY").then(|| "abc".to_owned());
         assert_eq!(fill_in("https://a/${KEY}/${KEY}", value_of).unwrap(), "https://a/abc/abc");
         assert!(fill_in("${OTHER}", value_of).unwrap_err().to_string().contains("OTHER"));

@@ -319,7 +319,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn listed_hashes_are_of_the_block_or_of_all() {
+    fn block_hash_lists_parse_per_block_or_for_all_blocks() {
         let hash = B256::repeat_byte(9);
         let parse = |text: &str| serde_json::from_str(text).unwrap();
         let by_block = format!(r#"{{"5": {{"4": "{hash}"}}, "7": {{}}}}"#);
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn packed_hashes_are_read_to_the_last_byte() {
+    fn packed_block_hashes_decode_and_reject_truncation() {
         let mut bytes = vec![2, 7, 32];
         bytes.extend([0x11; 32]);
         bytes.extend([252, 0x14, 0x95, 0x25, 0x00, 32]);

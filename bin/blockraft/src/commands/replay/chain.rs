@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn forks_are_where_the_fields_own_list_has_them() {
+    fn hardfork_activations_match_the_alloy_schedule() {
         let chains = [
             (1, Schedule::mainnet()),
             (11_155_111, Schedule::sepolia()),
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_fork_can_be_scheduled() {
+    fn future_hardfork_can_be_scheduled_for_replay() {
         let config = with_forks(
             &known(MAINNET).unwrap(),
             &[("amsterdamTime".to_owned(), Some(1_900_000_000))],
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn blobs_follow_the_forks_by_parameters() {
+    fn blob_limits_follow_blob_parameter_only_forks() {
         let spec = rules(MAINNET);
         let max = |time| spec.blob_params(time).map(|params| params.max_blob_count);
         assert_eq!(max(mainnet::MAINNET_CANCUN_TIMESTAMP - 1), None);

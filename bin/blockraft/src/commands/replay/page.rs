@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn compared_series_share_one_scale() {
+    fn compared_chart_series_share_one_scale() {
         let rows = [(1, vec![75.0, 100.0]), (2, vec![50.0, 25.0])];
         let html = plot("Mgas/s", &["engine", "serial"], Layout::Grouped, &rows);
         let widths: Vec<_> =
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn dates_follow_the_calendar() {
+    fn timestamps_convert_to_calendar_dates() {
         assert_eq!(utc(0), "1970-01-01 00:00 UTC");
         assert_eq!(utc(1_709_251_199), "2024-02-29 23:59 UTC");
         assert_eq!(utc(1_735_689_600), "2025-01-01 00:00 UTC");

@@ -120,7 +120,7 @@ mod tests {
     use super::{super::chain, *};
 
     #[test]
-    fn a_new_blob_schedule_begins_at_its_time_and_is_kept() {
+    fn new_blob_schedule_activates_at_its_timestamp_and_is_retained() {
         let mainnet = chain::known(chain::MAINNET).unwrap();
         let (mut config, times) = (mainnet.clone(), (1_800_000_000, 1_800_000_012));
         add_blob_schedule(&mut config, times, BlobParams::bpo2());

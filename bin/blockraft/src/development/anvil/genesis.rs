@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_genesis_file_has_the_newest_rules_and_the_usual_contracts() {
+    fn anvil_genesis_file_gets_the_latest_hardfork_and_default_predeploys() {
         use EthereumHardfork as F;
         let amsterdam = include_str!("../../../../../genesis/dev.json")
             .replace(r#""osakaTime": 0"#, r#""osakaTime": 0, "amsterdamTime": 0"#);

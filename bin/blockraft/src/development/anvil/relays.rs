@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_split_where_their_values_end() {
+    fn ipc_stream_is_split_at_json_value_boundaries() {
         let mut buffer = b"{\"a\":\"}\"}\n[1] {\"b\":{}".to_vec();
         let values = take_values(&mut buffer).unwrap();
         assert_eq!(values.iter().map(|v| v.get()).collect::<Vec<_>>(), [r#"{"a":"}"}"#, "[1]"]);

@@ -212,7 +212,7 @@ mod tests {
     use flate2::{Compression, write::GzEncoder};
 
     #[test]
-    fn a_save_keeps_the_mode_and_a_failed_one_the_content() {
+    fn state_file_save_preserves_permissions_and_failure_preserves_content() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join(STATE_FILE);
         replace(&file, |out| out.write_all(b"first")).unwrap();
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn the_check_at_the_start_leaves_no_file() {
+    fn startup_writability_check_leaves_no_file() {
         let folder = tempfile::tempdir().unwrap();
         check_writable(&folder.path().join(STATE_FILE)).unwrap();
         assert_eq!(fs::read_dir(&folder).unwrap().count(), 0);
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_is_read_in_every_encoding() {
+    fn state_file_parses_in_every_encoding() {
         let json = format!(
             r#"{{"accounts":{{}},"blockraft_fork":{{"chain_id":1,"number":9,"hash":"0x{:064}"}}}}"#,
             0

@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn eviction_removes_only_the_caches_own_files() {
+    fn cache_eviction_removes_only_cache_files() {
         let folder = tempfile::tempdir().unwrap();
         let (cache, at) =
             (Cache { folder: folder.path().to_owned() }, |name| folder.path().join(name));
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_temporary_cache_that_others_control_is_refused() {
+    fn temporary_cache_directory_controlled_by_other_users_is_rejected() {
         let folder = tempfile::tempdir().unwrap();
         let (own, link) = (folder.path().join("own"), folder.path().join("link"));
         create_private(&own).and_then(|()| create_private(&own)).unwrap();

@@ -89,7 +89,7 @@ async fn log_indexes(client: &HttpClient, tx: &(B256, String)) -> (u64, u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unlisted_accounts_are_refused_on_every_path_without_a_log_entry() {
+async fn allowlist_rejects_unlisted_accounts_on_every_path_without_a_log_entry() {
     let dir = tempfile::tempdir().unwrap();
     let (senders, deployers) = (format!("{FIRST},{SECOND}"), FIRST.to_string());
     let file = genesis(dir.path(), &["--senders", &senders, "--deployers", &deployers]);
@@ -135,7 +135,7 @@ async fn unlisted_accounts_are_refused_on_every_path_without_a_log_entry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_denial_outlasts_the_leader_a_restart_and_a_restore() {
+async fn allowlist_denial_survives_failover_restart_and_restore() {
     let dir = tempfile::tempdir().unwrap();
     let file = genesis(dir.path(), &["--senders", &format!("{FIRST},{SECOND}")]);
     let flags = ["--genesis", file.to_str().unwrap(), "--block-time", "3600"];
@@ -187,7 +187,7 @@ async fn a_denial_outlasts_the_leader_a_restart_and_a_restore() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_perm_methods_need_the_admin_key_and_respond_as_besu() {
+async fn perm_methods_require_the_admin_key_and_match_besu() {
     const GET: &str = "perm_getAccountsAllowlist";
     const ADD: &str = "perm_addAccountsToAllowlist";
     const REMOVE: &str = "perm_removeAccountsFromAllowlist";
@@ -239,7 +239,7 @@ async fn the_perm_methods_need_the_admin_key_and_respond_as_besu() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn test_methods_neither_bypass_nor_revert_a_list() {
+async fn dev_methods_neither_bypass_nor_revert_an_allowlist() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start_many(1, &dir.path().join("chain"), &["--block-time", "3600"], &[]);
     let (datadir, client) = (&net.nodes[0].datadir, net.nodes[0].client());
@@ -263,7 +263,7 @@ async fn test_methods_neither_bypass_nor_revert_a_list() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_list_is_refused_while_a_member_runs_a_release_without_allowlists() {
+async fn allowlist_change_is_rejected_until_all_members_support_it() {
     let dir = tempfile::tempdir().unwrap();
     let Some(program) = release(OLDEST_MEMBER) else { return };
     let mut net = Devnet::start_program(&program, 3, &dir.path().join("chain"), &[], &[]);

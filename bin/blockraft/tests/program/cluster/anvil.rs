@@ -74,7 +74,7 @@ const STRANGER: &str = "0x00000000000000000000000000000000000a11ce";
 const CODE: &str = "0x6007600155600154";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tracers_in_javascript_run_within_limits() {
+async fn javascript_tracers_run_within_resource_limits() {
     let node = Anvil::start(&[]);
     let [from, to] = [0, 1].map(|index| node.config["available_accounts"][index].clone());
     let contract = "0x00000000000000000000000000000000000c0de5";
@@ -110,7 +110,7 @@ async fn tracers_in_javascript_run_within_limits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failing_script_affects_only_its_own_transaction() {
+async fn failing_tracer_script_affects_only_its_own_transaction() {
     let node = Anvil::start(&["--no-mining"]);
     let from = node.ask("eth_accounts", json!([])).await[0].clone();
     for _ in 0..3 {
@@ -138,7 +138,7 @@ async fn a_failing_script_affects_only_its_own_transaction() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_saved_state_is_where_the_next_one_begins() {
+async fn anvil_resumes_from_a_saved_state() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("state.json");
     let flags = ["--state", file.to_str().unwrap(), "--chain-id", "77", "--accounts", "2"];
@@ -171,7 +171,7 @@ async fn a_saved_state_is_where_the_next_one_begins() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_witness_has_the_headers_for_blockhash_and_none_is_made_over_edited_accounts() {
+async fn witness_includes_blockhash_headers_and_is_unavailable_after_state_edits() {
     let node = Anvil::start(&[]);
     let contract = "0x00000000000000000000000000000000000c0de5";
     // Stores the hash of block 2.
@@ -192,7 +192,7 @@ async fn a_witness_has_the_headers_for_blockhash_and_none_is_made_over_edited_ac
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn send_transaction_sync_answers_with_the_receipt_or_times_out() {
+async fn send_transaction_sync_returns_the_receipt_or_times_out() {
     let node = Anvil::start(&["--block-time", "0.1"]);
     let transfer = json!({ "to": node.config["available_accounts"][1], "value": "0x1" });
     let receipt = node.ask("eth_sendTransactionSync", json!([transfer, 10_000])).await;
@@ -206,7 +206,7 @@ async fn send_transaction_sync_answers_with_the_receipt_or_times_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exactly_the_blocks_that_are_asked_for_are_mined() {
+async fn anvil_mines_exactly_the_requested_blocks() {
     let node = Anvil::start(&[]);
     let mut height = 0;
     for count in (1..=4).cycle().take(200).chain([300, 1]) {
@@ -218,7 +218,7 @@ async fn exactly_the_blocks_that_are_asked_for_are_mined() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_account_that_is_only_called_is_not_modified() {
+async fn modified_accounts_exclude_accounts_that_were_only_called() {
     let node = Anvil::start(&["--hardfork", "shanghai"]);
     let accounts = node.ask("eth_accounts", json!([])).await;
     for to in [&accounts[1], &json!("0x00000000000000000000000000000000000c0de5")] {
@@ -232,7 +232,7 @@ async fn an_account_that_is_only_called_is_not_modified() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dev_refuses_to_go_below_its_history() {
+async fn dev_node_rejects_a_rollback_below_retained_history() {
     let dir = tempfile::tempdir().unwrap();
     let datadir = ["--datadir", dir.path().to_str().unwrap()];
     let refuses = async |node: &Anvil, method: &str, params: Value| {
@@ -260,7 +260,7 @@ async fn dev_refuses_to_go_below_its_history() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_may_have_the_gas_of_a_block_at_any_price() {
+async fn anvil_accepts_the_full_block_gas_limit_at_any_gas_price() {
     for (flags, gas) in [(&[][..], 30_000_000_u64), (&["--disable-block-gas-limit"], 5_000_000_000)]
     {
         let node = Anvil::start(flags);
@@ -272,7 +272,7 @@ async fn a_transaction_may_have_the_gas_of_a_block_at_any_price() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reset_keeps_the_flags_and_the_clock_of_the_start() {
+async fn anvil_reset_preserves_startup_flags_and_clock() {
     let node =
         Anvil::start(&["--no-mining", "--auto-impersonate", "--timestamp", &PAST.to_string()]);
     for reset in ["anvil_reset", "hardhat_reset", "anvil_reset"] {
@@ -295,7 +295,7 @@ async fn a_reset_keeps_the_flags_and_the_clock_of_the_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn blocks_by_the_clock_go_on_from_the_timestamp() {
+async fn interval_mining_continues_from_the_configured_timestamp() {
     let node = Anvil::start(&["--block-time", "0.01", "--timestamp", &PAST.to_string()]);
     node.ask("evm_mine", json!([])).await;
     let (_, time) = node.head().await;
@@ -304,7 +304,7 @@ async fn blocks_by_the_clock_go_on_from_the_timestamp() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reorganisation_replaces_blocks_and_the_node_describes_its_head() {
+async fn anvil_reorg_replaces_blocks_and_node_info_reports_the_new_head() {
     let node = Anvil::start(&[]);
     let block = async |tag: &str| node.ask("eth_getBlockByNumber", json!([tag, false])).await;
     node.ask("anvil_mine", json!([3])).await;
@@ -334,7 +334,7 @@ async fn a_reorganisation_replaces_blocks_and_the_node_describes_its_head() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_highest_fee_cap_goes_first_unless_the_order_is_fifo() {
+async fn transactions_are_ordered_by_fee_cap_unless_fifo_is_set() {
     // Sender and fee cap in gwei. The second one of the first sender cannot pass its first.
     let sent = [(0, 1), (0, 9), (1, 5), (2, 7), (3, 5)];
     for (flags, order) in [(&[][..], [3, 2, 4, 0, 1]), (&["--order", "fifo"], [0, 1, 2, 3, 4])] {
@@ -353,7 +353,7 @@ async fn the_highest_fee_cap_goes_first_unless_the_order_is_fifo() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_answer_comes_after_the_flags_are_applied() {
+async fn startup_flags_are_applied_before_the_first_response() {
     let port = free_ports(1);
     let flags = ["anvil", "--silent", "--no-mining", "--port", &port.to_string()];
     let process = Process::spawn(&mut blockraft(&flags));

@@ -20,7 +20,7 @@ fn fails(command: &mut Command) -> String {
 }
 
 #[test]
-fn a_port_in_use_is_named() {
+fn startup_error_reports_the_port_in_use() {
     let port = free_ports(1);
     let _taken = TcpListener::bind(("127.0.0.1", port)).unwrap();
     let text = fails(&mut blockraft(&["dev", "--port", &port.to_string()]));
@@ -28,7 +28,7 @@ fn a_port_in_use_is_named() {
 }
 
 #[test]
-fn a_data_directory_of_another_genesis_is_refused() {
+fn data_directory_with_a_different_genesis_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let genesis = |chain_id: u64| {
         let path = dir.path().join(format!("{chain_id}.json"));
@@ -53,7 +53,7 @@ fn a_data_directory_of_another_genesis_is_refused() {
 }
 
 #[test]
-fn malformed_files_are_named_with_their_fault() {
+fn malformed_file_errors_report_the_file_and_cause() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("file");
     std::fs::write(&file, "{ \"config\": ").unwrap();
@@ -69,7 +69,7 @@ fn malformed_files_are_named_with_their_fault() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rubbish_is_refused_with_its_own_error_and_the_chain_goes_on() {
+async fn invalid_requests_get_specific_errors_and_block_production_continues() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start(dir.path(), &["--block-time", "0.1"]);
     let client = net.nodes[1].client();

@@ -82,7 +82,7 @@ fn refusal(output: &Output) -> String {
 }
 
 #[tokio::test]
-async fn members_with_the_development_flag_are_a_devnet_that_the_upgrade_check_guards() {
+async fn development_flag_forms_a_devnet_whose_quorum_the_upgrade_check_protects() {
     let mut cluster = Cluster::start(true).await;
     let node = cluster.client(2);
     let accounts = call(&node, "eth_accounts", vec![]).await.unwrap();
@@ -109,7 +109,7 @@ async fn members_with_the_development_flag_are_a_devnet_that_the_upgrade_check_g
 }
 
 #[tokio::test]
-async fn an_existing_chain_gains_no_test_methods_even_from_a_new_leader_with_the_flag() {
+async fn development_flag_does_not_enable_dev_methods_on_an_existing_chain() {
     let mut cluster = Cluster::start(false).await;
     for id in [2, 3] {
         cluster.stop(id);

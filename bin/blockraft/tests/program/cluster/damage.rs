@@ -32,7 +32,7 @@ fn flip(datadir: &std::path::Path, address: Address) -> (usize, u8) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_state_is_damaged_says_where_and_steps_down() {
+async fn leader_with_corrupt_state_reports_the_location_and_steps_down() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &[]);
     let leader = net.leader;
@@ -62,7 +62,7 @@ async fn a_leader_whose_state_is_damaged_says_where_and_steps_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_starts_on_a_damaged_state_is_healed_before_it_serves() {
+async fn corrupt_state_is_repaired_at_startup_before_serving() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &[]);
     let victim = net.keys.last().unwrap().address();
@@ -93,7 +93,7 @@ async fn a_member_that_starts_on_a_damaged_state_is_healed_before_it_serves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn blocks_beyond_the_flag_get_the_error_for_pruned_history() {
+async fn blocks_outside_retention_return_the_pruned_history_error() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--blocks", "2"]);
     let client = net.node(net.leader).client();
@@ -128,7 +128,7 @@ fn flip_segments(datadir: &std::path::Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_segment_is_healed_by_repair_and_while_the_node_runs() {
+async fn corrupt_segment_is_repaired_both_offline_and_online() {
     let dir = tempfile::tempdir().unwrap();
     // No block may follow the backup, which must have every damaged one.
     let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);

@@ -62,7 +62,7 @@ const NEXT_STEPS: [&str; 6] = [
 const THREADS: usize = 4;
 
 #[test]
-fn every_damage_gives_right_answers_or_an_error_with_the_file_and_the_next_step() {
+fn file_corruption_yields_correct_results_or_an_actionable_error() {
     let fixture = Fixture::new();
     let mut cases = Case::all(&fixture.data(), &fixture.older_data(), DIRECTORY_KINDS);
     let directory_cases = cases.len();

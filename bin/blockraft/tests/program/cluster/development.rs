@@ -66,7 +66,7 @@ async fn mine(client: &HttpClient, rng: &mut SmallRng) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_member_takes_the_methods_of_test_suites() {
+async fn every_member_serves_dev_rpc_methods() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0", "--client-name", "anvil"]);
     let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
@@ -128,7 +128,7 @@ async fn every_member_takes_the_methods_of_test_suites() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_mining_a_follower_has_a_transaction_in_its_pool_when_it_answers() {
+async fn follower_pools_a_transaction_before_responding_when_mining_is_off() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start(dir.path(), &["--block-time", "0"]);
     let follower = net.nodes.iter().find(|node| node.id != net.leader).unwrap().client();
@@ -154,7 +154,7 @@ async fn without_mining_a_follower_has_a_transaction_in_its_pool_when_it_answers
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_devnet_has_no_fee_cap_and_goes_back_as_far_as_its_history() {
+async fn devnet_has_no_fee_cap_and_reverts_within_retained_history() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start(dir.path(), &["--block-time", "0", "--history", "10"]);
     let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();

@@ -35,22 +35,22 @@ const POOL: &str =
 pub(crate) const LOOP: &str = "60ff5b6020600020600052600190038060025750335460010133 5500";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_member_replays_serially() {
+async fn single_member_chain_matches_serial_execution() {
     run(1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_members_agree_and_replay_serially() {
+async fn three_members_agree_and_match_serial_execution() {
     run(3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn five_members_agree_and_replay_serially() {
+async fn five_members_agree_and_match_serial_execution() {
     run(5).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn seven_members_agree_and_replay_serially() {
+async fn seven_members_agree_and_match_serial_execution() {
     run(7).await;
 }
 

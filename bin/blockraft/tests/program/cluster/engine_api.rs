@@ -24,7 +24,7 @@ pub(crate) fn authorized(url: &str, secret: &JwtSecret) -> HttpClient {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_devnet_with_a_consensus_client_makes_blocks_for_it_alone() {
+async fn engine_api_devnet_builds_blocks_only_for_the_consensus_client() {
     let dir = tempfile::tempdir().unwrap();
     let port = free_ports(3);
     let net = Devnet::start(dir.path(), &["--authrpc.port", &port.to_string()]);
@@ -165,7 +165,7 @@ fn state_of(head: &Value) -> Value {
 const RUN: &str = "blockraft_execution_units_run_total";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_payload_is_executed_by_the_members_together_and_without_one_that_was_killed() {
+async fn distributed_payload_execution_survives_a_killed_member() {
     let dir = tempfile::tempdir().unwrap();
     let mut driven = EngineDevnet::start(dir.path());
     let leading = leader(&driven.net).await;
@@ -209,7 +209,7 @@ async fn a_payload_is_executed_by_the_members_together_and_without_one_that_was_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reorganisation_below_the_history_of_a_majority_is_refused() {
+async fn reorg_deeper_than_the_history_retained_by_a_majority_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let mut driven = EngineDevnet::start(dir.path());
     let id = leader(&driven.net).await;
@@ -239,7 +239,7 @@ async fn a_reorganisation_below_the_history_of_a_majority_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_payload_gets_a_status_while_its_parent_is_unwound_and_restored() {
+async fn new_payload_returns_a_status_while_its_parent_is_unwound_and_restored() {
     /// Hashes until 50,000 gas are left, and then reads a slot.
     const SLOW: &str = "5b6120005f205061c3505a115f575f5400";
     let dir = tempfile::tempdir().unwrap();

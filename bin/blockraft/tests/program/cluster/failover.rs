@@ -17,7 +17,7 @@ use std::{
 const ROUNDS: usize = 3;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn killing_the_leader_under_load_loses_nothing() {
+async fn killing_the_leader_under_load_loses_no_transaction() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0.1"]);
     let clients: Vec<HttpClient> = net.nodes.iter().map(|n| n.client()).collect();

@@ -45,7 +45,7 @@ pub(super) fn fill(datadir: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_without_room_hands_over_and_a_cluster_without_room_waits_for_it() {
+async fn full_disk_transfers_leadership_and_a_full_cluster_waits_for_space() {
     let dir = tempfile::tempdir().unwrap();
     let paths = (1..=3).map(|id| dir.path().join(format!("node-{id}"))).collect();
     let Some(_disks) = Disks::mount(paths) else {

@@ -30,7 +30,7 @@ async fn run_for_free(client: &HttpClient, key: &PrivateKeySigner, nonce: u64) -
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_chain_with_free_gas_goes_from_istanbul_to_osaka_in_one_block() {
+async fn zero_fee_chain_upgrades_from_istanbul_to_osaka_in_one_block() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("genesis.json");
     let config = json!({

@@ -21,7 +21,7 @@ async fn standing(node: &Node) -> Option<(bool, u64)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_was_away_is_ready_when_it_has_what_it_missed() {
+async fn returning_member_is_ready_only_after_catching_up() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0.05"]);
     let away = net.nodes.iter().map(|n| n.id).find(|id| *id != net.leader).unwrap();
@@ -43,7 +43,7 @@ async fn a_member_that_was_away_is_ready_when_it_has_what_it_missed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_majority_is_paused_says_that_the_outcome_is_unknown() {
+async fn leader_without_quorum_reports_an_unknown_transaction_outcome() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0.1"]);
     let others: Vec<u32> =
@@ -70,7 +70,7 @@ fn ready(node: &Node) -> (Option<i32>, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn status_ready_follows_readyz() {
+async fn status_ready_flag_matches_the_readyz_endpoint() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start_many(1, dir.path(), &[], &[]);
     let node = net.node(1);
@@ -102,7 +102,7 @@ fn gauge(node: &Node, name: &str) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_tells_of_optional_tls_and_of_a_renewal_without_new_connections() {
+async fn member_reports_optional_tls_and_certificate_renewal_without_reconnecting() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start(dir.path(), &[]);
     let node = &net.nodes[0];
@@ -119,7 +119,7 @@ async fn a_member_tells_of_optional_tls_and_of_a_renewal_without_new_connections
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn status_names_a_missing_founder() {
+async fn status_reports_a_missing_bootstrap_member() {
     let (dir, port) = (tempfile::tempdir().unwrap(), free_ports(4));
     let [raft, rpc, other_raft, other_rpc] =
         [0, 1, 2, 3].map(|offset| format!("127.0.0.1:{}", port + offset));

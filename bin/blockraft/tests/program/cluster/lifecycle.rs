@@ -8,7 +8,7 @@ use blockraft_test_support::Process;
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_node_takes_transactions_and_shows_the_same_chain() {
+async fn every_node_accepts_transactions_and_serves_the_same_chain() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start(dir.path(), &["--block-time", "0"]);
     let clients: Vec<_> = net.nodes.iter().map(|n| n.client()).collect();
@@ -36,7 +36,7 @@ async fn every_node_takes_transactions_and_shows_the_same_chain() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stopped_devnet_goes_on_from_its_data_directory() {
+async fn stopped_devnet_resumes_from_its_data_directory() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
     let (first, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
@@ -54,7 +54,7 @@ async fn a_stopped_devnet_goes_on_from_its_data_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_is_asked_to_stop_hands_over_and_exits_cleanly() {
+async fn graceful_shutdown_transfers_leadership_and_exits_cleanly() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0.1"]);
     let leader = net.leader;
@@ -81,7 +81,7 @@ async fn a_leader_that_is_asked_to_stop_hands_over_and_exits_cleanly() {
 
 /// Exit code 0 shows that a handler ran. PID 1 gets no signal without one.
 #[test]
-fn a_signal_during_the_start_ends_the_process() {
+fn signal_during_startup_terminates_the_process() {
     for (command, name) in [("node", "TERM"), ("node", "INT"), ("dev", "TERM")] {
         let dir = tempfile::tempdir().unwrap();
         let genesis = dir.path().join("genesis.json");

@@ -32,7 +32,7 @@ fn ids(cluster: &Value) -> [Vec<u64>; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_joins_gets_the_chain_votes_and_replaces_the_leader() {
+async fn new_node_joins_syncs_becomes_a_voter_and_replaces_the_leader() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0.1"]);
     let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
@@ -96,7 +96,7 @@ async fn a_node_joins_gets_the_chain_votes_and_replaces_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_member_goes_on_alone_when_it_is_told_to() {
+async fn last_surviving_member_continues_alone_after_forced_recovery() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0.1"]);
     let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
@@ -153,7 +153,7 @@ async fn stopped_without_a_disk(dir: &Path) -> (Devnet, B256) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_machine_without_its_disk_that_starts_first_joins_the_others_again() {
+async fn wiped_member_that_starts_first_rejoins_its_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let (mut net, hash) = stopped_without_a_disk(dir.path()).await;
 
@@ -181,7 +181,7 @@ async fn a_machine_without_its_disk_that_starts_first_joins_the_others_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_founder_without_its_disk_that_starts_alone_joins_when_the_others_are_back() {
+async fn wiped_bootstrap_member_rejoins_when_its_peers_return() {
     let dir = tempfile::tempdir().unwrap();
     let (mut net, hash) = stopped_without_a_disk(dir.path()).await;
 
@@ -207,7 +207,7 @@ async fn a_founder_without_its_disk_that_starts_alone_joins_when_the_others_are_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_that_the_log_never_had_are_refused() {
+async fn configured_members_unknown_to_the_raft_log_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start_many(1, dir.path(), &[], &[]);
     assert!(net.interrupt().success());
@@ -224,7 +224,7 @@ async fn members_that_the_log_never_had_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_members_without_a_disk_begin_no_other_chain() {
+async fn two_wiped_members_do_not_bootstrap_a_second_chain() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0.1"]);
     let client = net.nodes[0].client();

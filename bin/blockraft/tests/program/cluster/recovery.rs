@@ -37,7 +37,7 @@ async fn send_batch(net: &Devnet, client: &HttpClient, first_nonce: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_has_the_others_recover_its_senders_and_recovers_alone_without_them() {
+async fn leader_delegates_sender_recovery_and_falls_back_to_local_recovery() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0.1"]);
     let first = leader(&net).await;

@@ -20,7 +20,7 @@ fn save_and_remove(datadir: &Path) {
 }
 
 #[test]
-fn an_earlier_release_keeps_a_retired_generation_or_refuses_the_directory() {
+fn older_release_preserves_retired_chain_data_or_rejects_the_directory() {
     let Some(program) = release(UNAWARE_RELEASE) else { return };
     for is_linked in [false, true] {
         let [dir, volume] = [(); 2].map(|()| tempfile::tempdir().unwrap());
@@ -42,7 +42,7 @@ fn an_earlier_release_keeps_a_retired_generation_or_refuses_the_directory() {
 }
 
 #[test]
-fn a_chain_is_retired_on_its_own_disk_and_needs_room_there() {
+fn retiring_a_chain_stays_on_its_volume_and_requires_free_space_there() {
     let dir = tempfile::tempdir().unwrap();
     let datadir = dir.path().join("data");
     let disk = datadir.join("state-00");
@@ -66,7 +66,7 @@ fn a_chain_is_retired_on_its_own_disk_and_needs_room_there() {
 }
 
 #[test]
-fn a_node_refuses_to_start_in_a_retired_generation() {
+fn node_refuses_to_start_from_a_retired_chain_directory() {
     let dir = tempfile::tempdir().unwrap();
     let datadir = dir.path().join("data");
     run(&datadir, &["init", "--genesis", GENESIS]).unwrap();

@@ -121,7 +121,7 @@ async fn record_requests(url: &str) -> (String, Arc<Mutex<String>>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_flag_is_silently_ignored() {
+async fn no_flag_is_silently_ignored_on_restart() {
     use Effect::*;
     if !has_loopback_aliases() {
         return;
@@ -301,7 +301,7 @@ async fn no_flag_is_silently_ignored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_directory_alone_restores_the_chain_its_accounts_and_its_address() {
+async fn data_directory_alone_restores_chain_accounts_and_listen_address() {
     for (command, more) in [("dev", ""), ("devnet", "--nodes 2")] {
         let (folder, port) = (tempfile::tempdir().unwrap(), free_ports(4));
         let raft =
@@ -335,7 +335,7 @@ async fn the_directory_alone_restores_the_chain_its_accounts_and_its_address() {
 }
 
 #[test]
-fn a_temporary_directory_is_removed_or_named() {
+fn temporary_data_directory_is_removed_or_its_path_is_printed() {
     for command in ["dev", "devnet --nodes 1"] {
         let folder = tempfile::tempdir().unwrap();
         let left =
@@ -349,7 +349,7 @@ fn a_temporary_directory_is_removed_or_named() {
 }
 
 #[test]
-fn stored_keys_are_announced_and_survive_a_damaged_file() {
+fn stored_dev_keys_are_announced_and_survive_a_corrupt_file() {
     let folder = tempfile::tempdir().unwrap();
     let start = |flags: &str| Run::start(folder.path(), &format!("dev --datadir d {flags}"));
     assert!(start("-m PHRASE -a 2").messages.contains("are stored in d/last-run.json"));

@@ -20,7 +20,7 @@ fn settings(datadir: &Path, args: &[&str]) -> Result<Value, String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_set_on_one_member_holds_on_all_and_after_a_restart() {
+async fn settings_replicate_to_all_members_and_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0.1"]);
     let datadirs: Vec<_> = net.nodes.iter().map(|node| node.datadir.clone()).collect();
@@ -105,7 +105,7 @@ async fn latest(client: &HttpClient) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_running_chain_goes_on_by_the_rules_of_a_fork_that_was_set() {
+async fn running_chain_activates_a_scheduled_hardfork() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0.2"]);
     let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
@@ -168,7 +168,7 @@ async fn a_running_chain_goes_on_by_the_rules_of_a_fork_that_was_set() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_idle_chain_gets_one_block_when_a_fork_begins_and_lacking_contracts_are_named() {
+async fn idle_chain_mines_one_block_at_a_hardfork_and_reports_missing_system_contracts() {
     let dir = tempfile::tempdir().unwrap();
     let mut genesis: Value =
         serde_json::from_str(include_str!("../../../../../genesis/dev.json")).unwrap();
@@ -196,7 +196,7 @@ async fn an_idle_chain_gets_one_block_when_a_fork_begins_and_lacking_contracts_a
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn eth_coinbase_names_the_fee_recipient_of_the_nodes_flag() {
+async fn eth_coinbase_returns_the_configured_fee_recipient() {
     let dir = tempfile::tempdir().unwrap();
     let recipient = Address::repeat_byte(0xfe).to_string().to_lowercase();
     let net = Devnet::start_many(1, dir.path(), &[], &[("BLOCKRAFT_FEE_RECIPIENT", &recipient)]);

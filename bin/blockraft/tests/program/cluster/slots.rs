@@ -255,7 +255,7 @@ fn number(name: &str) -> Option<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consensus_client_goes_on_whatever_becomes_of_members() {
+async fn consensus_client_progresses_despite_member_failures() {
     let (slots, stops) = (number("BLOCKRAFT_SLOTS"), number("BLOCKRAFT_STOPS"));
     let is_quick = slots.or(stops).is_none();
     let seed = number("BLOCKRAFT_SLOTS_SEED").unwrap_or(1);

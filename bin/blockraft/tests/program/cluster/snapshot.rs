@@ -11,7 +11,7 @@ use std::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_begins_with_what_another_one_had() {
+async fn new_cluster_starts_from_the_backup_of_another_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start_many(1, &dir.path().join("old"), &["--block-time", "0"], &[]);
     let (first, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
@@ -59,7 +59,7 @@ async fn a_cluster_begins_with_what_another_one_had() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_passes_through_standard_output_and_input_with_its_genesis() {
+async fn backup_with_genesis_round_trips_through_stdout_and_stdin() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start_many(1, &dir.path().join("old"), &["--block-time", "0"], &[]);
     let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
@@ -112,7 +112,7 @@ async fn a_signal_leaves_no_unfinished_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restore_and_an_export_name_the_first_block_of_a_pruned_chain() {
+async fn restore_and_export_report_the_first_block_of_a_pruned_chain() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start_many(
         1,

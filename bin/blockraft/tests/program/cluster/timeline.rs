@@ -23,7 +23,7 @@ fn seen(timeline: &Value) -> Vec<&'static str> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn gateway_builder_and_the_third_node_each_tell_their_part_of_a_timeline() {
+async fn each_member_reports_its_own_stages_of_a_transaction_timeline() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start(dir.path(), &["--block-time", "0"]);
     let gateway = net.nodes.iter().find(|node| node.id != net.leader).unwrap();
@@ -60,7 +60,7 @@ async fn gateway_builder_and_the_third_node_each_tell_their_part_of_a_timeline()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lone_transaction_shares_a_log_entry_with_its_instant_block() {
+async fn automined_transaction_and_its_block_share_one_log_entry() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start(dir.path(), &["--block-time", "0"]);
     let client = net.nodes.iter().find(|node| node.id != net.leader).unwrap().client();

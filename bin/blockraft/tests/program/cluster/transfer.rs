@@ -52,7 +52,7 @@ async fn leave_one_behind(net: &mut Devnet) -> (u64, u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_behind_the_log_pulls_the_state_from_a_follower_once() {
+async fn member_behind_the_compacted_log_fetches_state_from_a_follower_once() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start_with(dir.path(), &["--block-time", "0.03"], &SHORT_LOG);
     let (late, follower) = leave_one_behind(&mut net).await;
@@ -68,7 +68,7 @@ async fn a_member_behind_the_log_pulls_the_state_from_a_follower_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_cannot_unwind_pulls_the_state_while_it_runs_and_at_its_start() {
+async fn member_that_cannot_unwind_fetches_state_at_runtime_and_at_startup() {
     for is_away in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
@@ -113,7 +113,7 @@ async fn a_member_that_cannot_unwind_pulls_the_state_while_it_runs_and_at_its_st
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_pulls_the_state_from_the_previous_release() {
+async fn state_transfer_works_from_a_member_of_the_previous_release() {
     let dir = tempfile::tempdir().unwrap();
     let Some(program) = release(PREVIOUS) else { return };
     let (chain, flags) = (dir.path().join("chain"), ["--block-time", "0.03"]);

@@ -115,7 +115,7 @@ fn restore(node: &Node, backup: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_with_blocks_that_the_majority_has_lost_is_not_ready_and_joins_again() {
+async fn member_with_blocks_lost_by_the_majority_becomes_unready_and_rejoins() {
     // Without a block time the chains differ only in that this member is ahead.
     let (dir, mut net) = start_led_by_first().await;
     let image = dir.path().join("image");
@@ -139,7 +139,7 @@ async fn a_member_with_blocks_that_the_majority_has_lost_is_not_ready_and_joins_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_contradicted_member_stays_in_quarantine_without_its_rival_and_then_joins_again() {
+async fn diverged_member_stays_quarantined_without_the_conflicting_leader_then_rejoins() {
     let (dir, mut net) = start_led_by_first().await;
     let image = dir.path().join("image");
     kill(net.node(3)).await;
@@ -166,7 +166,7 @@ async fn a_contradicted_member_stays_in_quarantine_without_its_rival_and_then_jo
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_split_is_found_on_a_busy_development_chain_whose_term_was_reused() {
+async fn divergence_is_detected_on_a_busy_dev_chain_despite_a_reused_term() {
     let (dir, mut net) = start("0.05");
     pay(&mut net, 1, 0).await;
     for node in &mut net.nodes {
@@ -192,7 +192,7 @@ async fn a_split_is_found_on_a_busy_development_chain_whose_term_was_reused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_with_a_shortened_log_takes_a_new_id_and_loses_no_transaction() {
+async fn member_with_a_truncated_log_gets_a_new_raft_id_and_loses_no_transaction() {
     let (_dir, mut net) = start_led_by_first().await;
     kill(net.node(3)).await;
     let datadir = net.node(2).datadir.clone();
@@ -216,7 +216,7 @@ async fn a_member_with_a_shortened_log_takes_a_new_id_and_loses_no_transaction()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_only_voter_refuses_a_lost_log_until_it_is_back_or_given_up() {
+async fn sole_voter_refuses_to_start_until_its_lost_log_is_restored_or_abandoned() {
     let dir = tempfile::tempdir().unwrap();
     let settings = [("BLOCKRAFT_DRAIN", "0")];
     let mut net = Devnet::start_many(1, &dir.path().join("net"), &["--block-time", "0"], &settings);
@@ -246,7 +246,7 @@ async fn the_only_voter_refuses_a_lost_log_until_it_is_back_or_given_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restored_node_never_serves_beside_another_cluster_of_its_name() {
+async fn restored_node_never_serves_alongside_a_cluster_with_the_same_name() {
     let (dir, mut net) = start_led_by_first().await;
     let backup = dir.path().join("backup");
     run(&net.node(1).datadir, &["snapshot", "save", backup.to_str().unwrap()]).unwrap();
@@ -283,7 +283,7 @@ async fn a_restored_node_never_serves_beside_another_cluster_of_its_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_moves_is_taken_back_and_one_that_is_removed_is_told() {
+async fn member_rejoins_from_a_new_address_and_a_removed_member_is_notified() {
     let (_dir, mut net) = start("0");
     lead(&mut net, 1).await;
     let node = net.node(3);
@@ -342,7 +342,7 @@ async fn every_receipt_is_restored_after_all_members_wrongly_abandon_their_chain
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_outvoted_member_with_three_retired_generations_waits_for_a_removal() {
+async fn diverged_member_at_the_retired_chain_limit_waits_for_a_removal() {
     let (dir, mut net) = start_led_by_first().await;
     let (image, spare) = (dir.path().join("image"), dir.path().join("spare"));
     copy_while_running(net.node(2), &image);
@@ -385,7 +385,7 @@ fn assert_only_exportable(datadir: &Path) {
 
 /// `BLOCKRAFT_WRONG_ROOT_RUNS=30` repeats the scenario.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_with_a_wrong_root_rejoins_and_its_followers_keep_their_data() {
+async fn leader_with_a_wrong_state_root_rejoins_and_followers_keep_their_data() {
     let runs = std::env::var("BLOCKRAFT_WRONG_ROOT_RUNS").map_or(1, |runs| runs.parse().unwrap());
     for run in 0..runs {
         let (_dir, mut net) = start("0");
@@ -421,7 +421,7 @@ async fn a_leader_with_a_wrong_root_rejoins_and_its_followers_keep_their_data() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restored_chain_with_an_instant_block_stays_when_its_former_cluster_returns() {
+async fn restored_chain_with_a_new_block_is_kept_when_its_former_cluster_returns() {
     let (dir, mut net) = start_led_by_first().await;
     let backup = dir.path().join("backup");
     run(&net.node(1).datadir, &["snapshot", "save", backup.to_str().unwrap()]).unwrap();

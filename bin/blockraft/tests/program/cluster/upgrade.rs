@@ -97,12 +97,12 @@ async fn every_member_leads_once(net: &mut Devnet) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_is_upgraded_and_gets_certificates_while_it_serves() {
+async fn rolling_upgrade_and_tls_rollout_keep_the_cluster_available() {
     upgrade_under_load(PREVIOUS).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_of_the_oldest_supported_release_is_upgraded_while_it_serves() {
+async fn rolling_upgrade_from_the_oldest_supported_release_keeps_the_cluster_available() {
     upgrade_under_load(OLDEST_MEMBER).await;
 }
 
@@ -237,17 +237,17 @@ async fn is_refused_as_leader_follower_and_newcomer(commit: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_of_850412d_is_refused() {
+async fn member_running_unsupported_release_850412d_is_rejected() {
     is_refused_as_leader_follower_and_newcomer("850412d").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_of_86d84a7_is_refused() {
+async fn member_running_unsupported_release_86d84a7_is_rejected() {
     is_refused_as_leader_follower_and_newcomer("86d84a7").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_is_rolled_back_while_an_upgraded_one_leads_with_a_cut_log() {
+async fn member_downgrades_under_an_upgraded_leader_with_a_compacted_log() {
     let dir = tempfile::tempdir().unwrap();
     let Some(program) = release(PREVIOUS) else { return };
     let short_log =

@@ -56,7 +56,7 @@ async fn send(client: &HttpClient, raw: &[String]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_that_load_generators_send_over_three_members_is_mined() {
+async fn all_load_generator_transactions_sent_to_three_members_are_mined() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start(dir.path(), &["--block-time", "0.25"]);
     let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
@@ -77,7 +77,7 @@ async fn all_that_load_generators_send_over_three_members_is_mined() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_member_that_gave_a_hash_knows_the_transaction() {
+async fn transaction_is_visible_on_the_member_that_acknowledged_it() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start(dir.path(), &["--block-time", "0.25"]);
     let (clients, key): (Vec<_>, _) =
@@ -95,7 +95,7 @@ async fn the_member_that_gave_a_hash_knows_the_transaction() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn blocks_fill_by_gas_used_and_come_until_the_base_fee_has_fallen() {
+async fn blocks_fill_by_gas_used_and_mining_continues_until_the_base_fee_drops() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start(dir.path(), &["--block-time", "0", "--gas-limit", "2000000"]);
     let (client, key) = (net.nodes[0].client(), &net.keys[0]);
@@ -129,7 +129,7 @@ async fn blocks_fill_by_gas_used_and_come_until_the_base_fee_has_fallen() {
 
 /// With one member stopped, the remaining follower has logged each transaction before the leader acknowledges it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_knows_a_transaction_directly_after_the_leader_has_acknowledged_it() {
+async fn transaction_is_visible_on_a_follower_right_after_the_leader_acknowledges_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "100"]);
     let status = call(&net.node(1).client(), "blockraft_status", vec![]).await.unwrap();

@@ -9,7 +9,7 @@ use std::fs;
 const TOKEN: &str = "600435 54 60801b 60801c 600052 60206000f3";
 
 #[test]
-fn a_lasting_fork_is_reset_to_another_block_and_stays_there() {
+fn persistent_fork_keeps_its_new_fork_block_after_a_reset() {
     let upstream = Upstream::start("anvil");
     let store = upstream.node.deploy(STORE);
     [1, 2, 3].into_iter().for_each(|value| drop(upstream.node.store(&store, 1, value)));
@@ -50,7 +50,7 @@ fn a_lasting_fork_is_reset_to_another_block_and_stays_there() {
 }
 
 #[test]
-fn an_empty_object_forks_the_head_again() {
+fn reset_with_an_empty_object_forks_the_latest_block() {
     let upstream = Upstream::start("anvil");
     let fork = upstream.fork("");
     upstream.node.call("anvil_mine", json!([3]));
@@ -59,7 +59,7 @@ fn an_empty_object_forks_the_head_again() {
 }
 
 #[test]
-fn tenderlys_methods_have_the_results_that_its_clients_expect() {
+fn tenderly_methods_return_compatible_results() {
     let upstream = Upstream::start("anvil");
     let (token, store) = (upstream.node.deploy(TOKEN), upstream.node.deploy(STORE));
     let fork = Node::start(&upstream.folder, &format!("dev -f {}", upstream.url));
@@ -113,7 +113,7 @@ fn tenderlys_methods_have_the_results_that_its_clients_expect() {
 }
 
 #[test]
-fn an_explorer_sees_the_blocks_below_the_fork() {
+fn explorer_methods_serve_blocks_before_the_fork_block() {
     let upstream = Upstream::start("anvil");
     let real = &upstream.node;
     let store = real.deploy(STORE);
@@ -160,7 +160,7 @@ fn an_explorer_sees_the_blocks_below_the_fork() {
 }
 
 #[test]
-fn an_address_search_continues_below_the_fork() {
+fn address_search_continues_before_the_fork_block() {
     let upstream = Upstream::start("anvil");
     let send = |node: &Node| node.send(json!({ "to": BOB }));
     (0..3).for_each(|_| drop(send(&upstream.node)));
@@ -215,7 +215,7 @@ fn an_account_keeps_its_upstream_storage_when_its_code_is_removed() {
 }
 
 #[test]
-fn a_state_of_anvil_brings_its_receipts_to_a_lasting_fork() {
+fn loading_anvil_state_into_a_persistent_fork_imports_its_receipts() {
     let upstream = Upstream::start("anvil");
     let store = upstream.node.deploy(STORE);
     let old = upstream.fork("");

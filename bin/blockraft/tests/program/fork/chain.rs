@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 const DOOMED: &str = "3615600b57 6007600155 00 5b33ff";
 
 #[test]
-fn a_fork_and_its_upstream_execute_the_same_transactions_alike() {
+fn fork_and_upstream_execute_the_same_transactions_identically() {
     let upstream = Upstream::start("anvil --hardfork shanghai");
     let real = &upstream.node;
     let (store, doomed) = (real.deploy(STORE), real.deploy(DOOMED));
@@ -54,7 +54,7 @@ fn a_fork_and_its_upstream_execute_the_same_transactions_alike() {
 }
 
 #[test]
-fn old_blocks_are_the_upstreams_and_its_later_ones_are_never_seen() {
+fn fork_serves_upstream_blocks_only_up_to_the_fork_block() {
     let upstream = Upstream::start("anvil");
     let real = &upstream.node;
     let store = real.deploy(STORE);
@@ -135,7 +135,7 @@ fn old_blocks_are_the_upstreams_and_its_later_ones_are_never_seen() {
 }
 
 #[test]
-fn a_fork_at_a_transaction_has_its_block_up_to_that_one() {
+fn fork_at_a_transaction_includes_its_block_up_to_that_transaction() {
     let upstream = Upstream::start("anvil");
     let real = &upstream.node;
     let store = real.deploy(STORE);
@@ -158,7 +158,7 @@ fn a_fork_at_a_transaction_has_its_block_up_to_that_one() {
 }
 
 #[test]
-fn a_reset_changes_the_fork_or_leaves_it() {
+fn reset_changes_the_fork_target_or_disables_forking() {
     let upstream = Upstream::start("anvil --chain-id 77");
     let store = upstream.node.deploy(STORE);
     [1, 2].into_iter().for_each(|value| drop(upstream.node.store(&store, 1, value)));
@@ -190,7 +190,7 @@ fn a_reset_changes_the_fork_or_leaves_it() {
 }
 
 #[test]
-fn a_fork_in_a_data_directory_goes_on_while_its_upstream_is_down() {
+fn persistent_fork_keeps_working_while_its_upstream_is_down() {
     let upstream = Upstream::start("anvil");
     let store = upstream.node.deploy(STORE);
     [1, 2].into_iter().for_each(|slot| drop(upstream.node.store(&store, slot, 7)));
@@ -215,7 +215,7 @@ fn a_fork_in_a_data_directory_goes_on_while_its_upstream_is_down() {
 }
 
 #[test]
-fn chains_with_other_headers_are_forked_and_their_blocks_handed_on() {
+fn chains_with_nonstandard_headers_can_be_forked_and_their_blocks_proxied() {
     for (chain_id, note) in [(8453, "no L1 fee"), (42_161, "arbBlockNumber"), (56, "Listening")] {
         let upstream = Upstream::start(&format!("anvil --chain-id {chain_id}"));
         upstream.node.send(json!({ "to": BOB }));
@@ -253,7 +253,7 @@ fn chains_with_other_headers_are_forked_and_their_blocks_handed_on() {
 }
 
 #[test]
-fn a_saved_state_brings_its_forked_block_along_and_is_refused_by_another() {
+fn saved_state_pins_its_fork_block_and_is_rejected_by_a_different_fork() {
     let upstream = Upstream::start("anvil");
     let store = upstream.node.deploy(STORE);
     upstream.node.store(&store, 1, 7);

@@ -47,7 +47,7 @@ fn holds_the_key(path: &Path) -> bool {
 }
 
 #[test]
-fn a_failover_a_new_member_and_a_backup_need_no_upstream() {
+fn fork_failover_member_join_and_backup_work_without_the_upstream() {
     let upstream = Upstream::start("anvil --timestamp 1000000");
     let (sum, store) = (upstream.node.deploy_sum(), upstream.node.deploy(STORE));
     upstream.node.store(&store, 1, 7);
@@ -131,7 +131,7 @@ fn a_failover_a_new_member_and_a_backup_need_no_upstream() {
 }
 
 #[test]
-fn a_reset_to_another_block_reaches_every_member() {
+fn fork_reset_replicates_to_every_member() {
     let upstream = Upstream::start("anvil");
     let store = upstream.node.deploy(STORE);
     [1, 2, 3].into_iter().for_each(|value| drop(upstream.node.store(&store, 1, value)));
@@ -192,7 +192,7 @@ fn a_reset_to_another_block_reaches_every_member() {
 }
 
 #[test]
-fn of_two_values_for_one_key_all_members_take_the_first_in_the_log() {
+fn first_logged_upstream_value_of_a_key_wins_on_all_members() {
     let upstream = Upstream::start("anvil");
     let stranger = BOB.replace('7', "8");
     upstream.node.send(json!({ "to": stranger, "value": "0x1" }));
@@ -217,7 +217,7 @@ fn of_two_values_for_one_key_all_members_take_the_first_in_the_log() {
 }
 
 #[test]
-fn a_genesis_file_carries_a_fork_to_any_node() {
+fn genesis_file_reproduces_a_forked_chain_on_any_node() {
     let upstream = Upstream::start("anvil");
     let store = upstream.node.deploy(STORE);
     upstream.node.store(&store, 1, 7);

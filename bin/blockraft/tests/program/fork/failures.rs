@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use std::{fs, path::Path};
 
 #[test]
-fn failed_requests_are_repeated_and_nothing_is_written_or_disclosed() {
+fn failed_upstream_requests_are_retried_without_writes_or_leaked_secrets() {
     let upstream = Upstream::start("anvil");
     let (sum, store) = (upstream.node.deploy_sum(), upstream.node.deploy(STORE));
     upstream.proxy.lock().refuse = Some(|index| {
@@ -45,7 +45,7 @@ fn assert_no_key_in(folder: &Path) {
 }
 
 #[test]
-fn without_the_upstream_a_transaction_waits_and_others_get_their_blocks() {
+fn upstream_outage_delays_only_the_transactions_that_need_it() {
     let upstream = Upstream::start("anvil");
     let store = upstream.node.deploy(STORE);
     upstream.node.store(&store, 1, 7);
@@ -82,7 +82,7 @@ fn without_the_upstream_a_transaction_waits_and_others_get_their_blocks() {
 }
 
 #[test]
-fn a_start_that_fails_says_why() {
+fn failed_fork_startup_reports_the_cause() {
     let upstream = Upstream::start("anvil");
     let other = Upstream::start("anvil --chain-id 324");
     let refusal = |flags: &str| {

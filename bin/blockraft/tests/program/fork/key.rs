@@ -15,7 +15,7 @@ const TEST_KEY: &str = "key-of-the-team";
 const ALICES_KEY: &str = "0xac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_the_key_a_client_reads_and_sends_what_it_has_signed() {
+async fn unauthenticated_client_can_read_and_send_signed_transactions() {
     let folder = tempfile::tempdir().unwrap();
     let guest = Node::start(&folder, &format!("dev --test-key {TEST_KEY}"));
     let by_path = Client { rpc: guest.with_path(TEST_KEY), port: guest.port };
@@ -74,7 +74,7 @@ async fn without_the_key_a_client_reads_and_sends_what_it_has_signed() {
 }
 
 #[test]
-fn clients_without_the_key_share_a_budget_of_requests() {
+fn unauthenticated_clients_share_an_upstream_request_budget() {
     let upstream = Upstream::start("anvil");
     // It reads as many slots as its first word says.
     let reader = upstream.node.deploy("6000355b8054506001900380600357");

@@ -10,7 +10,7 @@ const MAINNET: &str =
     "anvil --chain-id 1 --hardfork amsterdam --number 27000000 --timestamp 1801000000";
 
 #[test]
-fn a_fork_has_the_rules_of_the_header_and_warns_of_unknown_ones() {
+fn fork_infers_its_hardfork_from_the_header_and_warns_if_unknown() {
     let upstream = Upstream::start(MAINNET);
     upstream.node.call("evm_mine", json!([]));
     let transfer = json!([{ "from": ALICE, "to": format!("0x{:040x}", 0x4242), "value": "0x1" }]);
@@ -31,7 +31,7 @@ fn a_fork_has_the_rules_of_the_header_and_warns_of_unknown_ones() {
 }
 
 #[test]
-fn a_replay_has_the_rules_of_the_headers_and_its_pack_keeps_them() {
+fn replay_infers_hardforks_from_headers_and_saves_them_in_its_archive() {
     let upstream = Upstream::start(MAINNET);
     for recipient in 0x4242..0x4245 {
         upstream.node.send(json!({ "to": format!("0x{recipient:040x}"), "value": "0x1" }));

@@ -42,7 +42,7 @@ fn serve_after(handshake: fn(&TcpStream), response: String) -> (String, mpsc::Re
 }
 
 #[test]
-fn keys_follow_no_redirect_to_another_host_and_are_in_no_log() {
+fn provider_keys_are_neither_logged_nor_sent_on_cross_host_redirects() {
     let (other, at_other) = serve("402 X".to_owned());
     let (first, at_first) = serve(format!("308 X\r\nLocation: http://{other}/moved"));
     let (proxy, at_proxy) = serve("402 X".to_owned());
@@ -118,7 +118,7 @@ pub(crate) fn failed_fork(address: &str, (name, value): (&str, &OsStr)) -> Strin
 }
 
 #[test]
-fn a_second_url_serves_whatever_the_first_fails_with() {
+fn fallback_url_serves_requests_after_any_primary_failure() {
     let upstream = Upstream::start("anvil --ipc node.ipc");
     let sum = upstream.node.deploy_sum();
     let total = |fork: Node| fork.call("eth_call", json!([{ "to": sum }, "latest"]));
@@ -134,7 +134,7 @@ fn a_second_url_serves_whatever_the_first_fails_with() {
 }
 
 #[test]
-fn an_endpoint_of_another_chain_serves_nothing() {
+fn endpoint_of_a_different_chain_is_never_used() {
     let [own, other] = ["anvil --timestamp 1000", "anvil --timestamp 2000"].map(Upstream::start);
     let stores = [(&own, 11), (&other, 666)].map(|(upstream, value)| {
         let store = upstream.node.deploy(STORE);
@@ -162,7 +162,7 @@ fn an_endpoint_of_another_chain_serves_nothing() {
 }
 
 #[test]
-fn local_accounts_and_fee_history_need_no_url() {
+fn local_accounts_and_fee_history_need_no_upstream() {
     let upstream = Upstream::start("anvil");
     upstream.node.call("anvil_mine", json!([3]));
     let first = Node::start(&upstream.folder, &format!("dev --datadir data -f {}", upstream.url));
@@ -182,7 +182,7 @@ fn local_accounts_and_fee_history_need_no_url() {
 }
 
 #[test]
-fn mining_fails_rather_than_omit_a_transaction_that_waits() {
+fn mining_fails_instead_of_omitting_a_transaction_waiting_on_the_upstream() {
     let upstream = Upstream::start("anvil");
     let store = upstream.node.deploy(STORE);
     let fork = upstream.fork("--no-mining --retries 0");
@@ -199,7 +199,7 @@ fn mining_fails_rather_than_omit_a_transaction_that_waits() {
 }
 
 #[test]
-fn a_fork_at_an_old_transaction_runs_it_under_its_chains_rules() {
+fn fork_at_an_old_transaction_executes_it_under_its_original_hardfork() {
     let upstream = Upstream::start("anvil --chain-id 1 --hardfork istanbul --timestamp 1600000000");
     let store = upstream.node.deploy(STORE);
     let data = format!("0x{:064x}{:064x}", 1, 7);
@@ -220,7 +220,7 @@ fn a_fork_at_an_old_transaction_runs_it_under_its_chains_rules() {
 }
 
 #[test]
-fn a_reorganised_block_is_pinned_again_by_a_reset_and_by_the_next_run() {
+fn reorged_fork_block_is_repinned_on_reset_and_restart() {
     let upstream = Upstream::start("anvil");
     let store = upstream.node.deploy(STORE);
     let reorganise = |value: u64| {

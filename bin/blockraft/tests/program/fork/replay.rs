@@ -19,7 +19,7 @@ pub(super) fn replay(upstream: &Upstream, flags: &str) -> (Value, String) {
 }
 
 #[test]
-fn blocks_are_fetched_by_each_source_and_replay_alike() {
+fn blocks_from_every_source_replay_identically() {
     let upstream = Upstream::start("dev --hardfork amsterdam --silent");
     let node = &upstream.node;
     let store = node.deploy(STORE);

@@ -5,7 +5,7 @@ use serde_json::json;
 use std::{fs, thread};
 
 #[test]
-fn cold_slots_are_fetched_in_bulk_and_once() {
+fn uncached_storage_slots_are_fetched_once_in_batches() {
     let upstream = Upstream::start("anvil");
     let (sum, store) = (upstream.node.deploy_sum(), upstream.node.deploy(STORE));
     let fork = upstream.fork("");
@@ -21,7 +21,7 @@ fn cold_slots_are_fetched_in_bulk_and_once() {
 }
 
 #[test]
-fn the_start_brings_what_every_block_reads_with_the_accounts() {
+fn fork_startup_prefetches_system_state_and_accounts_in_one_request() {
     for hardfork in ["cancun", "prague", "amsterdam"] {
         let upstream = Upstream::start(&format!("anvil --hardfork {hardfork}"));
         upstream.fork("").call("anvil_mine", json!([2]));
@@ -34,7 +34,7 @@ fn the_start_brings_what_every_block_reads_with_the_accounts() {
 }
 
 #[test]
-fn a_second_run_and_an_idle_fork_make_no_request() {
+fn cached_restart_and_idle_fork_make_no_upstream_requests() {
     let upstream = Upstream::start("anvil");
     let sum = upstream.node.deploy_sum();
     let run = |fork: Node| {
@@ -73,7 +73,7 @@ fn a_second_run_and_an_idle_fork_make_no_request() {
 }
 
 #[test]
-fn a_plain_endpoint_and_a_websocket_serve_as_well() {
+fn forking_works_with_basic_http_and_websocket_endpoints() {
     let upstream = Upstream::start("anvil");
     let store = upstream.node.deploy(STORE);
     upstream.node.store(&store, 1, 7);

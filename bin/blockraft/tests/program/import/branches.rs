@@ -22,7 +22,7 @@ fn import(chain: &Chain, blocks: &[u8], datadir: &Path, more: &[&str]) -> (Strin
 }
 
 #[test]
-fn before_the_merge_an_equal_branch_stays_beside_and_after_it_the_last_block_wins() {
+fn import_keeps_the_head_on_pre_merge_ties_and_follows_the_last_block_post_merge() {
     let dir = tempfile::tempdir().unwrap();
     let Some(chain) = every_fork(dir.path()) else { return };
     let datadir = dir.path().join("data");
@@ -50,7 +50,7 @@ fn before_the_merge_an_equal_branch_stays_beside_and_after_it_the_last_block_win
 }
 
 #[test]
-fn a_branch_that_begins_below_the_history_is_refused_with_the_reason() {
+fn import_rejects_a_branch_older_than_retained_history() {
     let dir = tempfile::tempdir().unwrap();
     let Some(chain) = every_fork(dir.path()) else { return };
     let datadir = dir.path().join("data");

@@ -32,7 +32,7 @@ fn check_state(datadir: &Path, dump: &Value) {
 }
 
 #[test]
-fn a_chain_through_every_fork_is_imported_and_exported_byte_for_byte_by_any_number_of_executors() {
+fn import_and_export_round_trip_across_all_hardforks_with_any_executor_count() {
     let dir = tempfile::tempdir().unwrap();
     let Some(chain) = every_fork(dir.path()) else { return };
     let mut printed = Vec::new();
@@ -51,7 +51,7 @@ fn a_chain_through_every_fork_is_imported_and_exported_byte_for_byte_by_any_numb
 }
 
 #[test]
-fn a_merged_chain_ends_in_the_state_that_was_published_with_it() {
+fn post_merge_chain_import_reaches_the_published_state() {
     let dir = tempfile::tempdir().unwrap();
     let Some(chain) = merged(dir.path()) else { return };
     for threads in ["1", "2"] {
@@ -68,7 +68,7 @@ fn a_merged_chain_ends_in_the_state_that_was_published_with_it() {
 }
 
 #[test]
-fn an_import_goes_on_where_the_last_one_ended_and_the_same_again_is_success() {
+fn import_is_resumable_and_idempotent() {
     let dir = tempfile::tempdir().unwrap();
     let Some(chain) = every_fork(dir.path()) else { return };
     let datadir = dir.path().join("data");
@@ -90,7 +90,7 @@ fn an_import_goes_on_where_the_last_one_ended_and_the_same_again_is_success() {
 }
 
 #[test]
-fn a_range_is_exported_and_one_that_is_not_there_is_refused() {
+fn export_writes_a_block_range_and_rejects_a_missing_range() {
     let dir = tempfile::tempdir().unwrap();
     let Some(chain) = every_fork(dir.path()) else { return };
     let datadir = dir.path().join("data");
@@ -116,7 +116,7 @@ fn a_range_is_exported_and_one_that_is_not_there_is_refused() {
 }
 
 #[test]
-fn standard_input_is_a_chain_file_too() {
+fn import_reads_a_chain_from_stdin() {
     let dir = tempfile::tempdir().unwrap();
     let Some(chain) = every_fork(dir.path()) else { return };
     let datadir = dir.path().join("data");
@@ -126,7 +126,7 @@ fn standard_input_is_a_chain_file_too() {
 }
 
 #[test]
-fn a_chain_begins_with_the_dump_of_a_block_and_takes_the_blocks_after_it() {
+fn chain_initialised_from_a_state_dump_imports_later_blocks() {
     use blockraft_primitives::StateReader;
     const FIRST: usize = 400;
     let dir = tempfile::tempdir().unwrap();

@@ -7,7 +7,7 @@ use blockraft_test_support::Process;
 use std::{fs, io::Write, process::Stdio, time::Duration};
 
 #[test]
-fn a_bad_block_is_named_with_its_rule_and_what_came_before_it_is_kept() {
+fn import_reports_an_invalid_block_and_keeps_preceding_blocks() {
     let dir = tempfile::tempdir().unwrap();
     let Some(chain) = every_fork(dir.path()) else { return };
     let blocks = blocks_of(&chain.bytes());
@@ -47,7 +47,7 @@ fn a_bad_block_is_named_with_its_rule_and_what_came_before_it_is_kept() {
 }
 
 #[test]
-fn a_file_that_is_none_leaves_an_empty_chain_and_says_why() {
+fn invalid_chain_file_imports_no_blocks_and_reports_the_cause() {
     let dir = tempfile::tempdir().unwrap();
     let Some(chain) = every_fork(dir.path()) else { return };
     let file = dir.path().join("file");
@@ -69,7 +69,7 @@ fn a_file_that_is_none_leaves_an_empty_chain_and_says_why() {
 }
 
 #[test]
-fn a_directory_of_another_chain_takes_nothing() {
+fn import_into_the_directory_of_a_different_chain_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let Some(chain) = every_fork(dir.path()) else { return };
     let Some(other) = merged(dir.path()) else { return };
@@ -100,7 +100,7 @@ fn a_directory_of_another_chain_takes_nothing() {
 }
 
 #[test]
-fn an_import_that_was_killed_goes_on_to_the_same_end() {
+fn killed_import_resumes_to_the_same_head() {
     let dir = tempfile::tempdir().unwrap();
     let Some(chain) = merged(dir.path()) else { return };
     let datadir = dir.path().join("data");

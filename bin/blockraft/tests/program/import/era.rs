@@ -76,7 +76,7 @@ fn era1(blocks: &[Vec<u8>], total_before: U256) -> (Vec<u8>, usize) {
 }
 
 #[test]
-fn era1_files_are_imported_and_held_against_what_they_say_of_themselves() {
+fn era1_files_are_imported_and_checked_against_their_own_commitments() {
     let dir = tempfile::tempdir().unwrap();
     let Some(chain) = every_fork(dir.path()) else { return };
     let genesis: serde_json::Value =

@@ -148,7 +148,7 @@ fn difference(got: &Value, expected: &Value, at: &str) -> String {
 }
 
 #[test]
-fn the_public_cases_are_answered_to_the_letter() {
+fn execution_apis_test_cases_match_exactly() {
     let dir = tempfile::tempdir().unwrap();
     let Some(chain) = every_fork(dir.path()) else { return };
     let datadir = dir.path().join("data");

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use std::fs;
 
 #[test]
-fn a_chain_that_no_cluster_made_is_served_for_reading_and_takes_more_blocks_later() {
+fn imported_external_chain_is_served_read_only_and_accepts_later_imports() {
     let dir = tempfile::tempdir().unwrap();
     let Some(chain) = every_fork(dir.path()) else { return };
     let datadir = dir.path().join("data");
@@ -80,7 +80,7 @@ fn cluster_genesis(rich: Address) -> Value {
 }
 
 #[test]
-fn a_clusters_chain_is_continued_where_it_was_imported() {
+fn imported_cluster_chain_resumes_block_production() {
     let dir = tempfile::tempdir().unwrap();
     let key = PrivateKeySigner::from_slice(&[0x45; 32]).unwrap();
     let genesis = dir.path().join("genesis.json");

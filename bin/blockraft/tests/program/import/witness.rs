@@ -11,7 +11,7 @@ use blockraft_storage::Store;
 use serde_json::json;
 
 #[test]
-fn blocks_of_every_fork_are_executed_on_their_witnesses_alone() {
+fn blocks_of_every_hardfork_execute_statelessly_from_their_witnesses() {
     let dir = tempfile::tempdir().unwrap();
     let Some(chain) = every_fork(dir.path()) else { return };
     let datadir = dir.path().join("data");

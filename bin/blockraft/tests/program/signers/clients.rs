@@ -47,7 +47,7 @@ fn goquorum() -> Chain {
 }
 
 #[tokio::test]
-async fn each_clients_blocks_are_imported_followed_traced_and_replayed() {
+async fn poa_blocks_of_each_client_are_imported_followed_traced_and_replayed() {
     let unpaid = json!({ "istanbul": {}, "transitions": [{ "block": 1, "blockReward": "5" }] });
     for chain in [besu(), goquorum(), Chain::new(unpaid).extend(Ibft1, 2)] {
         let dir = tempfile::tempdir().unwrap();
@@ -99,7 +99,7 @@ async fn each_clients_blocks_are_imported_followed_traced_and_replayed() {
 }
 
 #[test]
-fn a_block_that_no_client_makes_is_refused_and_leaves_the_rules_unchanged() {
+fn block_matching_no_known_client_is_rejected_without_changing_the_rules() {
     let dir = tempfile::tempdir().unwrap();
     let mut overpaid = besu();
     overpaid.reward += 1;
@@ -113,7 +113,7 @@ fn a_block_that_no_client_makes_is_refused_and_leaves_the_rules_unchanged() {
 }
 
 #[tokio::test]
-async fn a_follower_takes_only_future_transitions_and_keeps_them_in_its_log() {
+async fn follow_mode_accepts_and_logs_only_future_config_transitions() {
     let dir = tempfile::tempdir().unwrap();
     let (datadir, mut chain) =
         (dir.path().join("data"), Chain::new(json!({ "qbft": {} })).extend(Qbft, 2));
@@ -139,7 +139,7 @@ async fn a_follower_takes_only_future_transitions_and_keeps_them_in_its_log() {
 }
 
 #[test]
-fn a_transition_after_shanghai_may_name_a_future_height_or_time() {
+fn config_transition_after_shanghai_accepts_a_future_height_or_timestamp() {
     let chain = besu();
     let by_height = ClusterGenesis::from_file(chain.genesis.to_string().as_bytes()).unwrap().spec;
     let by_time = by_height.with_variant(1, [Deviation::TimedTransitions].into());
@@ -161,7 +161,7 @@ fn a_transition_after_shanghai_may_name_a_future_height_or_time() {
 }
 
 #[test]
-fn the_first_own_block_of_london_is_valid_at_any_gas_limit() {
+fn first_locally_built_london_block_is_valid_at_any_gas_limit() {
     for gas_limit in [30_000_000, 1 << 62, i64::MAX as u64] {
         let config = json!({ "chainId": 7, "qbft": {}, "berlinBlock": 0, "londonBlock": 1, "terminalTotalDifficulty": 0 });
         let file = json!({ "config": config, "gasLimit": gas_limit }).to_string();

@@ -174,7 +174,7 @@ async fn three_members_continue_a_qbft_chain_when_their_leader_dies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_clique_chain_reaches_osaka_and_its_export_imports_again() {
+async fn clique_chain_upgrades_to_osaka_and_its_export_reimports() {
     let dir = tempfile::tempdir().unwrap();
     let datadir = dir.path().join("node-1");
     let chain = Chain::new(json!({ "clique": { "period": 0 } })).extend(Clique, 2);

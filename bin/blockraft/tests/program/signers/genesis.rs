@@ -25,7 +25,7 @@ async fn mine(datadir: &Path, genesis: &str, count: u64) -> [Value; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn besus_files_start_with_their_block_time_and_take_a_free_transaction() {
+async fn besu_genesis_files_keep_their_block_time_and_accept_zero_fee_transactions() {
     for engine in ["clique", "ibft2", "qbft"] {
         let dir = tempfile::tempdir().unwrap();
         let datadir = dir.path().join("net");
@@ -47,7 +47,7 @@ async fn besus_files_start_with_their_block_time_and_take_a_free_transaction() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn empty_blocks_mint_nothing() {
+async fn empty_poa_blocks_pay_no_block_reward() {
     let dir = tempfile::tempdir().unwrap();
     let datadir = dir.path().join("net");
     let config = json!({ "qbft": { "blockreward": "5", "miningbeneficiary": Address::ZERO } });
@@ -58,7 +58,7 @@ async fn empty_blocks_mint_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_of_an_earlier_release_keeps_its_rewards() {
+async fn directory_from_an_older_release_keeps_its_block_rewards() {
     let dir = tempfile::tempdir().unwrap();
     let (datadir, chain) =
         (dir.path().join("net"), Chain::new(json!({ "clique": { "period": 0 } })));

@@ -12,7 +12,7 @@ fn clique() -> Chain {
 }
 
 #[test]
-fn each_engines_blocks_import_with_their_hashes_and_export_unchanged() {
+fn blocks_of_each_poa_engine_round_trip_through_import_and_export() {
     let mut instant = Chain::new(json!({ "Clique": { "period": "0" } }));
     instant.period = 0;
     let migrated = Chain::new(json!({ "ibft2": {}, "qbft": { "startBlock": 3 } }));
@@ -33,7 +33,7 @@ fn each_engines_blocks_import_with_their_hashes_and_export_unchanged() {
 }
 
 #[test]
-fn rewards_and_tips_follow_the_transitions() {
+fn rewards_and_tips_follow_genesis_config_transitions() {
     let treasury = Address::repeat_byte(0x77);
     let transitions = json!([{ "block": 2, "miningbeneficiary": treasury }, { "block": 3, "blockreward": "0x9", "miningbeneficiary": "" }]);
     let config =
@@ -82,7 +82,7 @@ fn an_invalid_block_stops_the_import_with_its_cause() {
 }
 
 #[test]
-fn no_foreign_block_follows_a_take_over() {
+fn external_blocks_are_rejected_after_a_chain_takeover() {
     let dir = tempfile::tempdir().unwrap();
     let (datadir, chain) = (dir.path().join("data"), clique().extend(Clique, 2));
     chain.import(&datadir).unwrap();
@@ -100,7 +100,7 @@ fn no_foreign_block_follows_a_take_over() {
 }
 
 #[test]
-fn a_state_dump_begins_at_a_qbft_header_with_its_own_hash() {
+fn state_dump_import_preserves_the_qbft_header_hash() {
     let dir = tempfile::tempdir().unwrap();
     let (datadir, chain) =
         (dir.path().join("data"), Chain::new(json!({ "qbft": {} })).extend(Qbft, 1));

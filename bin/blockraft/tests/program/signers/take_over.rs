@@ -28,7 +28,7 @@ async fn follow(upstream: &Member, chain: &Chain, datadir: &Path) -> Member {
 }
 
 #[tokio::test]
-async fn live_and_offline_take_overs_keep_the_same_settings() {
+async fn online_and_offline_takeovers_produce_the_same_settings() {
     let chain = chain_with_transition();
     let dir = tempfile::tempdir().unwrap();
     let upstream = Member::serving(&chain, &dir.path().join("upstream")).await;
@@ -59,7 +59,7 @@ async fn live_and_offline_take_overs_keep_the_same_settings() {
 }
 
 #[tokio::test]
-async fn settings_of_a_follower_survive_both_take_overs() {
+async fn follow_mode_settings_survive_online_and_offline_takeovers() {
     let chain = chain_with_transition();
     let dir = tempfile::tempdir().unwrap();
     let upstream = Member::serving(&chain, &dir.path().join("upstream")).await;
@@ -93,7 +93,7 @@ async fn settings_of_a_follower_survive_both_take_overs() {
 }
 
 #[tokio::test]
-async fn an_imported_take_over_holds_only_after_a_block_was_built_without_following() {
+async fn imported_takeover_becomes_final_only_after_a_locally_built_block() {
     let dir = tempfile::tempdir().unwrap();
     let [origin, replica, successor] =
         ["origin", "replica", "successor"].map(|name| dir.path().join(name));
@@ -131,7 +131,7 @@ async fn an_imported_take_over_holds_only_after_a_block_was_built_without_follow
 }
 
 #[tokio::test]
-async fn only_imported_blocks_that_are_not_final_are_replaced() {
+async fn only_unfinalized_imported_blocks_can_be_replaced() {
     for (name, engine) in [("qbft", Qbft), ("clique", Clique)] {
         let dir = tempfile::tempdir().unwrap();
         let mut other = Chain::new(json!({ name: {} })).extend(engine, 1);

@@ -62,7 +62,7 @@ mod tests {
     use alloy_rlp::Encodable;
 
     #[test]
-    fn the_bytes_are_alloys() {
+    fn block_access_list_encoding_matches_alloy() {
         for len in (0..300).chain([65_535, 65_536]) {
             let (number, bytes) = (U256::MAX >> len, vec![len as u8; len]);
             let mut out = ReverseRlp::with_capacity(0);

@@ -31,14 +31,14 @@ fn cleared() -> BalanceReads {
 }
 
 #[test]
-fn received_ether_is_a_delta() {
+fn received_ether_is_recorded_as_a_balance_delta() {
     let (reads, deltas) = release(&cleared(), 130);
     assert_eq!(reads, [Read::Shape(POOL, CODE, U256::ZERO)]);
     assert_eq!(deltas, [BalanceDelta { address: POOL, wei: U256::from(30) }]);
 }
 
 #[test]
-fn sent_ether_needs_a_balance() {
+fn sent_ether_records_a_minimum_balance_requirement() {
     let mut balances = cleared();
     // The pool receives 20 and pays 50. The second payment of 60 raises the required starting balance to 90.
     balances.spend(POOL, U256::from(50), U256::from(120));
@@ -49,7 +49,7 @@ fn sent_ether_needs_a_balance() {
 }
 
 #[test]
-fn an_account_that_may_prevent_a_creation_stays_a_read() {
+fn account_that_may_cause_a_create_collision_stays_in_the_read_set() {
     let mut balances = cleared();
     balances.create(Address::ZERO);
     let (reads, deltas) = release(&balances, 130);
@@ -63,7 +63,7 @@ fn an_account_that_may_prevent_a_creation_stays_a_read() {
 }
 
 #[test]
-fn a_balance_below_zero_does_not_wrap() {
+fn balance_underflow_does_not_wrap() {
     let below = U256::from(100).wrapping_neg();
     let mut balances = cleared();
     balances.spend(POOL, U256::from(400), below + U256::from(3));
@@ -73,7 +73,7 @@ fn a_balance_below_zero_does_not_wrap() {
 }
 
 #[test]
-fn a_balance_that_is_read_stays_a_read() {
+fn explicitly_read_balance_stays_in_the_read_set() {
     let mut read = cleared();
     read.read(POOL);
     let mut short = cleared();

@@ -17,7 +17,7 @@ where
 }
 
 #[test]
-fn the_environment_is_that_of_alloy() {
+fn evm_environment_matches_alloy() {
     let (to, value) = (Address::repeat_byte(2), U256::from(3));
     let (chain_id, nonce, gas_limit) = (4, 5, 6);
     let (input, kind) = (Bytes::from_static(&[7; 40]), TxKind::Call(to));

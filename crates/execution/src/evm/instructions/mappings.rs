@@ -134,7 +134,7 @@ mod tests {
     use alloy_primitives::keccak256;
 
     #[test]
-    fn keys_that_share_a_place_or_differ_in_one_byte_get_their_own_hashes() {
+    fn hash_cache_distinguishes_colliding_and_similar_keys() {
         let key = |number: usize| {
             let mut key = [0; size_of::<EntryKey>()];
             key[number % size_of::<EntryKey>()] = (number / size_of::<EntryKey>()) as u8;
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn two_keys_of_one_place_stay_in_the_cache_together() {
+    fn hash_cache_holds_two_colliding_keys_at_once() {
         let key = |number: u64| -> EntryKey {
             std::array::from_fn(|at| number.to_be_bytes().get(at).copied().unwrap_or(1))
         };

@@ -72,7 +72,7 @@ fn program(rng: &mut SmallRng) -> Vec<u8> {
 
 /// A chain charges the next instruction's static gas regardless of the fork.
 #[test]
-fn gas_of_links_is_the_same_in_every_fork() {
+fn fused_instructions_have_the_same_static_gas_in_every_hardfork() {
     for spec in (0..).map_while(SpecId::try_from_u8) {
         for opcode in STRAIGHT.into_iter().chain([JUMP, JUMPI]).map(usize::from) {
             assert_eq!(gas_table_spec(spec)[opcode], gas_table()[opcode], "{spec:?} {opcode:#x}");
@@ -81,7 +81,7 @@ fn gas_of_links_is_the_same_in_every_fork() {
 }
 
 #[test]
-fn random_contracts_give_the_same_result_with_the_instructions_of_revm() {
+fn custom_instructions_match_revm_on_random_contracts() {
     let mut rng = SmallRng::seed_from_u64(20);
     let mut endings = BTreeSet::new();
     for number in 0..20_000 {

@@ -138,7 +138,7 @@ fn run(
 }
 
 #[test]
-fn calls_behind_their_prologue_end_as_all_others() {
+fn skipping_the_contract_prologue_does_not_change_call_results() {
     let mut rng = SmallRng::seed_from_u64(30);
     let (mut passed, mut all) = (0, 0);
     for number in 0..10_000 {

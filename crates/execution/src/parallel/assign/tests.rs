@@ -37,7 +37,7 @@ fn assigned(transactions: &[Transaction]) -> [Vec<usize>; 2] {
 }
 
 #[test]
-fn independent_transactions_are_assigned_in_turn() {
+fn independent_transactions_are_assigned_round_robin() {
     let transactions: Vec<_> = (0..6).map(|n| pay_tokens(TOKEN, 2 * n + 1, 2 * n + 2)).collect();
     assert_eq!(assigned(&transactions), [vec![0, 2, 4], vec![1, 3, 5]]);
 }
@@ -58,14 +58,14 @@ fn transactions_that_share_an_account_go_to_one_worker() {
 }
 
 #[test]
-fn tokens_of_one_holder_are_independent_of_each_other() {
+fn different_tokens_of_one_holder_are_scheduled_independently() {
     let other = Address::repeat_byte(0xdd);
     let transactions = [pay_tokens(TOKEN, 1, 6), pay_tokens(other, 2, 6), pay_tokens(TOKEN, 3, 6)];
     assert_eq!(assigned(&transactions), [vec![0, 2], vec![1]]);
 }
 
 #[test]
-fn exchanges_of_two_tokens_go_to_one_worker() {
+fn swaps_of_the_same_token_pair_go_to_one_worker() {
     let [ether, token, other] = [0xee, 0xdd, 0xcc].map(Address::repeat_byte);
     let swap = |sender, exchange, path: &[Address]| {
         let numbers = [U256::from(9), U256::from(64)].map(|number| number.to_be_bytes::<32>());
@@ -84,7 +84,7 @@ fn exchanges_of_two_tokens_go_to_one_worker() {
 }
 
 #[test]
-fn calls_without_accounts_go_to_one_worker_unless_it_has_much_to_do() {
+fn calls_without_address_arguments_share_a_worker_unless_it_is_overloaded() {
     let call = |sender, contract: u8, number: u64| {
         let input = [&[0; 4][..], &U256::from(number).to_be_bytes::<32>()].concat();
         tx(sender, Address::repeat_byte(contract), 0, input)
@@ -98,7 +98,7 @@ fn calls_without_accounts_go_to_one_worker_unless_it_has_much_to_do() {
 }
 
 #[test]
-fn calls_of_hot_contracts_are_left_to_the_committer() {
+fn hot_contract_calls_run_on_the_commit_thread() {
     let transactions = [0x90, 0x80, 0x90, 0x80, 0x80, 0x90]
         .map(|to| tx(1, Address::repeat_byte(to), 0, vec![0; 4]));
     let mut assigner = Assigner::new(&transactions, (0..6).collect(), 2);
@@ -128,7 +128,7 @@ fn long_transactions_start_first_unless_they_share_an_account() {
 }
 
 #[test]
-fn an_idle_worker_takes_hinted_transactions_but_not_those_of_a_known_sender() {
+fn idle_worker_steals_hinted_transactions_unless_their_sender_is_assigned() {
     for (senders, stolen) in [([1, 2, 3], vec![2]), ([1, 2, 2], vec![])] {
         let transactions = senders.map(|sender| tx(sender, TOKEN, 0, vec![0; 4]));
         let mut assigner = Assigner::new(&transactions, (0..3).collect(), 2);

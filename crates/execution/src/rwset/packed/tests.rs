@@ -73,7 +73,7 @@ fn writes_are_packed_with_the_reads_of_their_location() {
 }
 
 #[test]
-fn the_order_of_writes_does_not_change_the_bytes() {
+fn packed_encoding_is_independent_of_write_order() {
     // Short and long lists, with and without cleared storage.
     for (count, storage_wiped) in [(3, false), (3, true), (12, false), (12, true)] {
         let address = |number: u64| Address::with_last_byte(number as u8);
@@ -105,7 +105,7 @@ fn the_order_of_writes_does_not_change_the_bytes() {
 }
 
 #[test]
-fn truncated_bytes_are_refused() {
+fn truncated_read_write_set_is_rejected() {
     let reads = [Read::Account(ALICE, None), Read::Slot(ALICE, U256::MAX, U256::MAX)];
     let rwset =
         Packer::new(MINER).pack(GasReservation::default(), &reads, &[], &mut Writes::default());
@@ -117,7 +117,7 @@ fn truncated_bytes_are_refused() {
 }
 
 #[test]
-fn a_written_slot_needs_a_changed_account() {
+fn storage_write_without_an_account_change_is_rejected() {
     let reads = [Read::Account(ALICE, None), Read::Slot(ALICE, U256::ZERO, U256::ZERO)];
     let accounts = vec![diff(ALICE, AccountChange::Unchanged, vec![slot(0, 1)])];
     let mut writes = Writes { accounts, ..Writes::default() };

@@ -77,7 +77,7 @@ fn outcomes_of_amsterdam() -> Vec<(usize, Outcome)> {
 }
 
 #[test]
-fn bytes_are_those_of_their_version() {
+fn read_write_set_wire_format_is_stable() {
     let hex = |outcomes: &[_]| alloy_primitives::hex::encode(encode_outcomes(outcomes));
     let frozen = include_str!("../../../testdata/outcomes-v8.hex").trim();
     assert_eq!(hex(&outcomes(false)), frozen);
@@ -86,7 +86,7 @@ fn bytes_are_those_of_their_version() {
 }
 
 #[test]
-fn what_is_decoded_is_what_was_encoded() {
+fn read_write_set_encoding_round_trips() {
     for outcomes in [outcomes(false), outcomes_of_amsterdam()] {
         let bytes = encode_outcomes(&outcomes);
         let decoded = decode_outcomes(&bytes).unwrap();
@@ -96,12 +96,12 @@ fn what_is_decoded_is_what_was_encoded() {
 }
 
 #[test]
-fn the_order_of_writes_does_not_show() {
+fn wire_encoding_is_independent_of_write_order() {
     assert_eq!(encode_outcomes(&outcomes(false)), encode_outcomes(&outcomes(true)));
 }
 
 #[test]
-fn foreign_bytes_are_refused() {
+fn malformed_read_write_set_is_rejected() {
     let version = |got| OutcomesError::Version { got };
     assert_eq!(decode_outcomes(&[]).unwrap_err(), version(None));
     assert_eq!(decode_outcomes(&[1, 0xc0]).unwrap_err(), version(Some(1)));

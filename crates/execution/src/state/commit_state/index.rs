@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_inserted_item_is_found_and_no_other() {
+    fn index_finds_exactly_the_inserted_items() {
         let hash = |number: u64| (number % 7) << 32 | (number % 5) << 61;
         let mut index = Index::with_capacity(0);
         let mut items: Vec<u64> = Vec::new();

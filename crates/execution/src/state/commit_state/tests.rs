@@ -107,7 +107,7 @@ fn diff(writes: impl IntoIterator<Item = Writes>) -> StateDiff {
 }
 
 #[test]
-fn restored_values_are_no_change() {
+fn values_restored_to_their_original_are_omitted_from_the_diff() {
     let back = U256::from(7).wrapping_neg();
     let writes = [
         credit(ALICE, U256::from(7)),
@@ -122,7 +122,7 @@ fn restored_values_are_no_change() {
 }
 
 #[test]
-fn long_lists_are_sorted() {
+fn large_state_diffs_are_sorted() {
     // Some begin with the same eight bytes.
     let word = |n: u64| keccak256((n / 2).to_be_bytes()).0;
     let accounts = (0..3_000_u64).map(|n| {
@@ -148,14 +148,14 @@ fn long_lists_are_sorted() {
 }
 
 #[test]
-fn a_delta_on_a_final_value_may_restore_the_old_one() {
+fn balance_delta_that_restores_the_original_value_yields_an_empty_diff() {
     let Writes { accounts, .. } = write(ALICE, AccountChange::Set(account(1, 97)), false, &[]);
     let writes = Writes { accounts, ..credit(ALICE, U256::from(3)) };
     assert_eq!(diff([writes]), StateDiff::default());
 }
 
 #[test]
-fn a_stale_credit_adds_no_account() {
+fn credit_from_a_stale_transaction_creates_no_account() {
     let parent = parent();
     let state = commit_state(&parent);
     let stale = Read::Account(ALICE, Some(account(7, 7)));
@@ -165,7 +165,7 @@ fn a_stale_credit_adds_no_account() {
 }
 
 #[test]
-fn slots_of_a_stale_transaction_are_not_found_later() {
+fn storage_writes_of_a_stale_transaction_are_discarded() {
     let slots = |slots: std::ops::Range<u64>, value| {
         let slots: Vec<(u64, u64)> = slots.map(|slot| (slot, value)).collect();
         write_slots(&slots)
@@ -184,7 +184,7 @@ fn slots_of_a_stale_transaction_are_not_found_later() {
 }
 
 #[test]
-fn cleared_storage_is_restored_after_a_stale_transaction() {
+fn storage_wipe_by_a_stale_transaction_is_rolled_back() {
     let wipe = |slots: &[(u64, u64)]| write(ALICE, AccountChange::Unchanged, true, slots);
     let parent = parent();
     let state = commit_state(&parent);
@@ -207,7 +207,7 @@ fn cleared_storage_is_restored_after_a_stale_transaction() {
 }
 
 #[test]
-fn cleared_storage_has_what_was_written_later() {
+fn wiped_storage_keeps_later_writes() {
     let many: Vec<(u64, u64)> = (1..20).map(|n| (n, 50 + n)).collect();
     for slots in [&many, &many[..3]] {
         let writes = [
@@ -285,7 +285,7 @@ fn apply(state: &mut MemoryState, writes: &Writes) {
 }
 
 #[test]
-fn the_diff_leads_to_the_state_after_all_writes() {
+fn applying_the_diff_yields_the_post_state() {
     for seed in 0..200 {
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut parent = MemoryState::default();

@@ -183,7 +183,7 @@ impl Cluster {
 }
 
 #[test]
-fn members_agree_whatever_clients_of_a_development_chain_do() {
+fn members_agree_after_any_sequence_of_dev_commands() {
     for (seed, forks) in [
         (31, &[("shanghai", 0)][..]),
         (32, &[("shanghai", 0), ("cancun", 0), ("prague", 0), ("osaka", 0)]),
@@ -208,7 +208,7 @@ fn members_agree_whatever_clients_of_a_development_chain_do() {
 }
 
 #[test]
-fn other_chains_refuse_such_commands() {
+fn production_chains_reject_dev_commands() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::new(dir.path(), &[("shanghai", 0)], 33);
     let address = cluster.world.keys[0].address();
@@ -223,7 +223,7 @@ fn other_chains_refuse_such_commands() {
 }
 
 #[test]
-fn a_logged_command_below_the_leaders_history_is_refused_whatever_a_member_has_pruned() {
+fn dev_command_below_leader_history_is_rejected_regardless_of_local_pruning() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::new(dir.path(), &[("shanghai", 0)], 34);
     let path = dir.path().join("pruning");

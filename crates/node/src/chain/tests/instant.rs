@@ -23,7 +23,7 @@ fn apply(world: &mut World, entry: InstantBlockEntry) -> EntryResult {
 }
 
 #[test]
-fn an_instant_block_is_the_block_that_the_pool_would_give() {
+fn automined_block_matches_the_block_built_from_the_pool() {
     let dir = tempfile::tempdir().unwrap();
     let [mut world, mut pooled] =
         ["a", "b"].map(|name| World::new(&dir.path().join(name), &[("shanghai", 0)], 1));
@@ -53,7 +53,7 @@ fn an_instant_block_is_the_block_that_the_pool_would_give() {
 }
 
 #[test]
-fn the_batch_of_a_rejected_block_is_admitted() {
+fn transactions_of_a_rejected_automined_block_enter_the_pool() {
     let edits: [fn(&mut InstantBlockEntry); 4] = [
         |entry| entry.block.header.state_root = B256::ZERO,
         |entry| entry.block.header.parent_hash = B256::ZERO,
@@ -78,7 +78,7 @@ fn the_batch_of_a_rejected_block_is_admitted() {
 }
 
 #[test]
-fn a_batch_that_needs_the_pool_forms_no_block() {
+fn batch_that_depends_on_the_pool_is_not_automined_directly() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
     world.keys.truncate(1);

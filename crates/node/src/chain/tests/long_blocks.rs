@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_block_is_cut_below_the_limit_of_an_entry() {
+fn block_is_truncated_to_the_log_entry_size_limit() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 5);
     let empty = world.build().entry.len();
@@ -30,7 +30,7 @@ fn a_block_is_cut_below_the_limit_of_an_entry() {
 }
 
 #[test]
-fn a_block_is_cut_until_its_receipts_fit_into_a_response_but_keeps_one_transaction() {
+fn block_is_truncated_to_the_receipts_size_limit_but_keeps_one_transaction() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 5);
     while world.chain.pool.read().status().0 < 20 {

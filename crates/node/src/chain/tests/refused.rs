@@ -19,7 +19,7 @@ fn set(world: &mut World, content: SettingsContent) {
 }
 
 #[test]
-fn a_block_that_breaks_the_settings_or_the_forks_is_refused() {
+fn block_violating_settings_or_hardfork_rules_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0), ("cancun", 0)], 1);
     set(&mut world, SettingsContent::Version(ClusterVersion::V2));
@@ -59,7 +59,7 @@ fn a_block_that_breaks_the_settings_or_the_forks_is_refused() {
 }
 
 #[test]
-fn a_block_whose_changes_do_not_give_its_root_is_refused() {
+fn block_whose_diff_mismatches_its_state_root_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
     world.admit_some();
@@ -94,7 +94,7 @@ fn subtrie_roots_in_an_entry_are_ignored() {
 }
 
 #[test]
-fn an_entry_of_a_newer_release_is_never_skipped() {
+fn log_entry_from_a_newer_release_is_never_skipped() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
     let setting = b"\x04\x05{\"after\":0,\"content\":{\"change\":{\"later\":1}}}";

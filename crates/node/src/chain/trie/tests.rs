@@ -169,7 +169,7 @@ fn random_diff(rng: &mut SmallRng) -> StateDiff {
 }
 
 #[test]
-fn any_history_of_blocks_flushes_unwinds_and_crashes_has_the_roots_of_a_whole_trie() {
+fn state_roots_match_a_full_trie_across_flushes_unwinds_and_crashes() {
     for (seed, memory_bytes_max, history_blocks) in
         [(1, 1, 100), (2, 600_000, 6), (3, usize::MAX, 3)]
     {
@@ -206,7 +206,7 @@ fn any_history_of_blocks_flushes_unwinds_and_crashes_has_the_roots_of_a_whole_tr
 }
 
 #[test]
-fn starts_proofs_and_unwinds_read_what_changed_and_not_the_state() {
+fn startup_proofs_and_unwinds_read_only_changed_state() {
     let mut chain = Fixture::new(2 << 20, 100);
     chain.apply(diff(0..10_000, 1..28_000, 1));
     assert_eq!(chain.restart(), 256);
@@ -229,7 +229,7 @@ fn starts_proofs_and_unwinds_read_what_changed_and_not_the_state() {
 }
 
 #[test]
-fn a_contract_that_grows_in_every_block_stays_within_the_limit() {
+fn growing_contract_stays_within_the_trie_memory_limit() {
     let mut chain = Fixture::new(1 << 20, 100);
     for block in 0..20 {
         chain.apply(diff(block * 1_000..(block + 1) * 1_000, 1..1, 1));
@@ -243,7 +243,7 @@ fn a_contract_that_grows_in_every_block_stays_within_the_limit() {
 }
 
 #[test]
-fn a_damaged_table_is_found_and_rebuilt_by_the_scrub_and_by_a_start() {
+fn corrupt_trie_table_is_rebuilt_by_scrub_and_at_startup() {
     let mut chain = Fixture::new(1 << 20, 100);
     chain.apply(diff(0..2_000, 1..1, 1));
     chain.restart();

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_lies_between_the_blocks_of_two_leaders() {
+    fn failover_gap_is_measured_between_blocks_of_consecutive_leaders() {
         let timelines = Timelines::new();
         let apply = |number, term| apply(&timelines, &block(number, Some(term), Vec::new()));
         timelines.record_election(change(1, None, 1));
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_of_what_was_seen() {
+    fn percentiles_are_computed_from_observed_samples() {
         let report = stage_report("cut", (1..=200).rev().collect(), 3).unwrap();
         assert_eq!((report.count, report.p50_us, report.p99_us), (600, 100, 198));
         assert_eq!(stage_report("cut", vec![7], 1).unwrap().p99_us, 7);

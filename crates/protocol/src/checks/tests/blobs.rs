@@ -50,7 +50,7 @@ fn edit_blobs(change: impl FnOnce(&mut WithBlobs)) -> TxEnvelope {
 }
 
 #[test]
-fn blobs_come_with_the_proofs_of_their_fork() {
+fn blob_proof_format_must_match_the_hardfork() {
     let (with_cells, with_whole) =
         (sign(blob_transaction(cells())), sign(blob_transaction(blob_proofs())));
     let raw = with_cells.encoded_2718();
@@ -76,7 +76,7 @@ fn blobs_come_with_the_proofs_of_their_fork() {
 }
 
 #[test]
-fn blobs_hashes_and_proofs_are_as_many_as_belong_together() {
+fn blob_hash_and_proof_counts_must_match() {
     assert_refusal(
         edit_blobs(|tx| tx.tx.max_fee_per_blob_gas = 0),
         "transaction gas price below minimum: blob fee cap 0, minimum needed 1",
@@ -114,7 +114,7 @@ fn blobs_hashes_and_proofs_are_as_many_as_belong_together() {
 }
 
 #[test]
-fn blobs_are_those_that_were_committed_to() {
+fn blobs_must_match_their_kzg_commitments() {
     let computed = blob_transaction(cells()).tx.blob_versioned_hashes[0];
     let named = B256::repeat_byte(1);
     assert_refusal(
@@ -134,7 +134,7 @@ fn blobs_are_those_that_were_committed_to() {
 }
 
 #[test]
-fn damaged_blobs_are_refused_and_nothing_panics() {
+fn corrupt_blobs_are_rejected_without_panicking() {
     let raw = sign(blob_transaction(cells())).encoded_2718();
     for len in (0..raw.len()).step_by(997) {
         assert!(decode(&raw[..len], &rules()).is_err());

@@ -129,7 +129,7 @@ fn closes(commands: &[JobCommand]) -> bool {
 }
 
 #[test]
-fn a_block_is_shared_out_and_its_job_closed() {
+fn block_execution_is_distributed_and_its_job_completes() {
     let mut tracker = tracker(&[2, 3]);
     let (units, _) = open(&mut tracker, Micros(10));
     assert_eq!(units.keys().copied().collect::<Vec<_>>(), [2, 3]);
@@ -151,7 +151,7 @@ fn a_block_is_shared_out_and_its_job_closed() {
 }
 
 #[test]
-fn why_a_block_is_not_shared_out_is_counted() {
+fn reasons_for_not_distributing_a_block_are_counted() {
     let alone = |tracker: &mut JobTracker, work: BlockWork, reason: LocalReason| {
         let commands = tracker.begin(Micros(0), work);
         assert_eq!(commands, [RunAlone { reason }]);
@@ -168,14 +168,14 @@ fn why_a_block_is_not_shared_out_is_counted() {
 }
 
 #[test]
-fn a_node_that_never_shares_declines_before_the_block_is_built() {
+fn disabled_work_distribution_declines_before_block_building() {
     assert_eq!(JobTracker::new(1, CLUSTER, 1, Distribution::Off).decline(), Some(LocalReason::Off));
     assert_eq!(tracker(&[]).decline(), Some(LocalReason::Alone));
     assert_eq!(tracker(&[2]).decline(), None);
 }
 
 #[test]
-fn an_answer_counts_only_with_the_whole_id_and_from_the_member_asked() {
+fn work_result_must_match_the_full_unit_id_and_assignee() {
     let mut tracker = tracker(&[2, 3]);
     let (units, _) = open(&mut tracker, Micros(0));
     let changes: [fn(&mut UnitId); 9] = [
@@ -200,7 +200,7 @@ fn an_answer_counts_only_with_the_whole_id_and_from_the_member_asked() {
 }
 
 #[test]
-fn a_late_unit_goes_to_an_idle_member_once_and_then_to_the_leader() {
+fn late_work_unit_is_reassigned_once_then_runs_on_the_leader() {
     let mut tracker = tracker(&[2, 3]);
     let (units, wake) = open(&mut tracker, Micros(0));
     tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
@@ -218,7 +218,7 @@ fn a_late_unit_goes_to_an_idle_member_once_and_then_to_the_leader() {
 }
 
 #[test]
-fn without_an_idle_member_the_leader_runs_late_shares() {
+fn leader_executes_late_work_units_when_no_member_is_idle() {
     let mut tracker = tracker(&[2]);
     let (units, wake) = open(&mut tracker, Micros(0));
     assert_eq!(tracker.step(wake, JobEvent::Timer), [], "it is busy itself");
@@ -228,14 +228,14 @@ fn without_an_idle_member_the_leader_runs_late_shares() {
 }
 
 #[test]
-fn a_timer_that_comes_early_changes_nothing() {
+fn timer_firing_before_the_deadline_is_ignored() {
     let mut tracker = tracker(&[2]);
     let (_, wake) = open(&mut tracker, Micros(0));
     assert_eq!(tracker.step(Micros(1), JobEvent::Timer), [Wake { at: wake }]);
 }
 
 #[test]
-fn a_refusal_sends_the_unit_elsewhere_at_once() {
+fn rejected_work_unit_is_reassigned_immediately() {
     let mut tracker = tracker(&[2, 3]);
     let (units, _) = open(&mut tracker, Micros(0));
     tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
@@ -251,7 +251,7 @@ fn a_refusal_sends_the_unit_elsewhere_at_once() {
 }
 
 #[test]
-fn two_different_answers_raise_an_alarm_and_both_are_kept() {
+fn conflicting_work_results_raise_an_alarm_and_are_kept_as_evidence() {
     let mut tracker = tracker(&[2, 3]);
     let (units, wake) = open(&mut tracker, Micros(0));
     tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
@@ -272,7 +272,7 @@ fn two_different_answers_raise_an_alarm_and_both_are_kept() {
 }
 
 #[test]
-fn outcomes_of_a_member_that_contradicts_itself_are_discarded() {
+fn results_from_a_self_contradicting_member_are_discarded() {
     let mut tracker = tracker(&[2, 3]);
     let (units, _) = open(&mut tracker, Micros(0));
     tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
@@ -286,7 +286,7 @@ fn outcomes_of_a_member_that_contradicts_itself_are_discarded() {
 }
 
 #[test]
-fn evidence_is_bounded() {
+fn evidence_of_conflicting_results_is_bounded() {
     let mut tracker = tracker(&[2, 3]);
     let (units, _) = open(&mut tracker, Micros(0));
     tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
@@ -297,7 +297,7 @@ fn evidence_is_bounded() {
 }
 
 #[test]
-fn a_deposed_leader_closes_its_job_and_ignores_old_answers() {
+fn deposed_leader_cancels_its_job_and_ignores_stale_responses() {
     let mut tracker = tracker(&[2, 3]);
     let (units, _) = open(&mut tracker, Micros(0));
     let deposed = JobEvent::Role { leading: None, others: vec![2, 3] };
@@ -310,7 +310,7 @@ fn a_deposed_leader_closes_its_job_and_ignores_old_answers() {
 }
 
 #[test]
-fn a_follower_shares_out_a_payload() {
+fn follower_can_distribute_payload_execution() {
     let mut tracker = JobTracker::new(1, CLUSTER, 1, Distribution::Auto);
     let role = JobEvent::Role { leading: None, others: vec![2, 3] };
     assert_eq!(tracker.step(Micros(0), role), []);
@@ -345,7 +345,7 @@ fn a_follower_shares_out_a_payload() {
 
 /// A first prediction from gas may be far off. The leader's own share shows that.
 #[test]
-fn a_wrong_prediction_makes_no_member_slow() {
+fn cost_misprediction_does_not_mark_a_member_as_slow() {
     for factor in [1, 20] {
         let mut tracker = tracker(&[2, 3]);
         let work = work(4, 9, 600);
@@ -373,7 +373,7 @@ fn a_wrong_prediction_makes_no_member_slow() {
 }
 
 #[test]
-fn deadlines_follow_the_leaders_own_speed() {
+fn work_deadlines_scale_with_leader_execution_speed() {
     let now = Micros(1_000);
     let deadline = |times_longer: u64| {
         let mut tracker = tracker(&[2, 3]);
@@ -396,7 +396,7 @@ fn deadlines_follow_the_leaders_own_speed() {
 
 /// Such a wait at most doubles the time.
 #[test]
-fn no_member_is_late_while_the_leader_would_need_as_long() {
+fn work_unit_does_not_time_out_sooner_than_the_leader_could_run_it() {
     let mut tracker = tracker(&[2, 3]);
     open(&mut tracker, Micros(0));
     let cost_us = tracker.planner.cost_ns(&work(4, 9, 1).transactions[0]) / 1000;
@@ -412,7 +412,7 @@ fn no_member_is_late_while_the_leader_would_need_as_long() {
 
 /// A block may be begun before its parent is applied; until then no member can begin, so none is late.
 #[test]
-fn no_member_is_late_before_the_leader_has_applied_the_parent() {
+fn work_unit_does_not_time_out_before_the_leader_applies_the_parent() {
     let mut tracker = tracker(&[2]);
     let (units, usual) = open(&mut tracker, Micros(0));
     tracker.step(Micros(0), answer(&units[&2], 2, b"x"));
@@ -439,7 +439,7 @@ fn no_member_is_late_before_the_leader_has_applied_the_parent() {
 
 /// A fast member gets more of a block, also shares that were meant for others; a stopped one holds little of it.
 #[test]
-fn a_free_member_takes_what_is_left() {
+fn idle_member_steals_remaining_work_units() {
     let mut tracker = tracker(&[2, 3]);
     let block = work(4, 9, 600);
     let gas_used = (0..600).map(|index| (index, 1_500_000)).collect();
@@ -479,7 +479,7 @@ fn a_free_member_takes_what_is_left() {
 }
 
 #[test]
-fn a_stopped_member_is_readmitted_by_a_probe() {
+fn stopped_worker_is_readmitted_after_a_successful_probe() {
     let mut tracker = tracker(&[2]);
     let (units, wake) = open(&mut tracker, Micros(0));
     assert_eq!(tracker.step(wake, JobEvent::Timer), []);
@@ -513,7 +513,7 @@ fn a_stopped_member_is_readmitted_by_a_probe() {
 }
 
 #[test]
-fn a_late_member_is_readmitted_by_its_answer() {
+fn timed_out_worker_is_readmitted_when_it_responds() {
     let mut tracker = tracker(&[2, 3]);
     let (units, wake) = open(&mut tracker, Micros(0));
     tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
@@ -533,7 +533,7 @@ fn a_late_member_is_readmitted_by_its_answer() {
 }
 
 #[test]
-fn a_member_twenty_times_slower_costs_one_wait() {
+fn very_slow_worker_delays_the_leader_only_once() {
     let mut tracker = tracker(&[2, 3]);
     let (units, wake) = open(&mut tracker, Micros(0));
     tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
@@ -566,7 +566,7 @@ fn a_member_twenty_times_slower_costs_one_wait() {
 }
 
 #[test]
-fn a_measurement_waits_for_a_slow_member_in_every_block() {
+fn benchmark_mode_waits_for_a_slow_worker_in_every_block() {
     let mut tracker = JobTracker::for_measuring(1, CLUSTER, 1);
     tracker.step(Micros(0), JobEvent::Role { leading: None, others: vec![2, 3] });
     for second in 0..4 {

@@ -160,7 +160,7 @@ impl Chain {
 }
 
 #[test]
-fn disjoint_groups_are_divided_and_their_outcomes_are_kept() {
+fn disjoint_conflict_groups_are_distributed_without_reexecution() {
     let workloads =
         [TOKEN, VOTING, ROUTER, MARKETS, AUCTIONS, TEAMS, LONG_WRITE_SETS, SOME_WITHOUT_EFFECT];
     let rows = [
@@ -180,7 +180,7 @@ fn disjoint_groups_are_divided_and_their_outcomes_are_kept() {
 }
 
 #[test]
-fn address_arguments_group_calls_before_anything_is_learned() {
+fn calls_are_grouped_by_address_arguments_before_conflicts_are_learned() {
     for workload in [TOKEN, VOTING, ROUTER] {
         let (stale, path) = Chain::new(3, Distribution::Always, 1).run(workload, 1);
         assert!(stale == 0 && path <= 42, "{stale} %, {path} %");
@@ -188,7 +188,7 @@ fn address_arguments_group_calls_before_anything_is_learned() {
 }
 
 #[test]
-fn a_sparse_group_is_cut_and_a_dense_one_is_not() {
+fn only_sparse_conflict_groups_are_split() {
     let (_, path) = Chain::new(3, Distribution::Always, 1).run(SPARSE, 4);
     assert!(path <= 70, "{path} %");
     let mut chain = Chain::new(3, Distribution::Always, 1);
@@ -197,7 +197,7 @@ fn a_sparse_group_is_cut_and_a_dense_one_is_not() {
 }
 
 #[test]
-fn auto_learns_from_local_blocks_that_calls_no_longer_conflict() {
+fn auto_mode_learns_from_local_blocks_that_calls_no_longer_conflict() {
     let mut chain = Chain::new(3, Distribution::Auto, 1);
     chain.run(COUNTER, 2);
     assert_eq!(chain.run(COUNTER, 2), (0, 100));
@@ -206,7 +206,7 @@ fn auto_learns_from_local_blocks_that_calls_no_longer_conflict() {
 }
 
 #[test]
-fn auto_stops_sharing_while_predictions_fail_and_resumes_afterwards() {
+fn auto_mode_suspends_distribution_while_conflict_predictions_fail() {
     let mut chain = Chain::new(3, Distribution::Auto, 1);
     let (_, path) = chain.run(OPAQUE, 64);
     assert!(path <= 105, "{path} %");

@@ -213,7 +213,7 @@ impl Model {
 }
 
 #[test]
-fn a_plain_batch_is_admitted_in_parallel_and_its_block_discards_the_offers() {
+fn parallel_admission_matches_serial_and_inclusion_clears_cached_candidates() {
     let mut fixture = Fixture::new(&(0..100).map(|s| (s, RICH)).collect::<Vec<_>>());
     let transactions: Vec<_> = (0..200).map(|n| transfer(n % 100, n / 100, 10)).collect();
     let (accounts, mut pool) = (fixture.accounts.clone().into_iter().collect(), Pool::new());
@@ -230,7 +230,7 @@ fn a_plain_batch_is_admitted_in_parallel_and_its_block_discards_the_offers() {
 }
 
 #[test]
-fn a_block_that_repeats_an_id_includes_the_transaction_twice() {
+fn block_with_a_duplicate_pool_id_includes_the_transaction_twice() {
     let (mut fixture, tx) = (Fixture::new(&[(0, RICH)]), transfer(0, 0, 10));
     fixture.admit_one(&tx).unwrap();
     let included = fixture.include(&fixture.entry(&[0, 0], &[], &[])).unwrap();
@@ -241,7 +241,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn histories_keep_the_pool_whole(
+    fn pool_invariants_hold_for_random_operation_sequences(
         steps in prop::collection::vec(step(), 1..60),
         capacity in prop::sample::select(vec![6, 12, limits::POOL_TX_COUNT_MAX]),
         version in prop::sample::select(vec![ClusterVersion::V1, ClusterVersion::LATEST]),

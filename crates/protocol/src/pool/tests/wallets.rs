@@ -49,7 +49,7 @@ fn with_authority() -> (Fixture, Address) {
 }
 
 #[test]
-fn transfers_fill_the_gap_before_a_blob_from_version_4_on() {
+fn transfers_can_fill_the_nonce_gap_before_a_blob_from_cluster_version_4() {
     let batch = [
         (blob(0, 2, 10, 1), true),
         (transfer(0, 1, 10), true),
@@ -74,7 +74,7 @@ fn transfers_fill_the_gap_before_a_blob_from_version_4_on() {
 }
 
 #[test]
-fn nonces_come_in_any_order() {
+fn nonces_are_accepted_in_any_order() {
     let mut fixture = Fixture::new(&[(0, u64::MAX), (1, RICH)]);
     let most = limits::POOL_TX_PER_SENDER_MAX as u64;
     let backwards: Vec<_> = (1..=most).rev().map(|nonce| transfer(0, nonce, 10)).collect();
@@ -88,7 +88,7 @@ fn nonces_come_in_any_order() {
 }
 
 #[test]
-fn a_replacement_keeps_its_place_from_version_2_on_and_after_a_restart() {
+fn replacement_keeps_its_queue_position_across_restarts_from_cluster_version_2() {
     for (version, order) in [(ClusterVersion::V1, [1, 2, 4]), (ClusterVersion::V2, [4, 1, 2])] {
         let mut fixture = Fixture { version, ..Fixture::new(&[(0, RICH), (1, RICH)]) };
         fixture.admit(&[transfer(0, 0, 10), transfer(1, 0, 10), transfer(1, 1, 10)]);
@@ -101,7 +101,7 @@ fn a_replacement_keeps_its_place_from_version_2_on_and_after_a_restart() {
 }
 
 #[test]
-fn in_anvils_orders_a_replacement_and_a_transaction_behind_a_gap_count_from_when_they_could_run() {
+fn anvil_ordering_ranks_transactions_by_when_they_became_executable() {
     let mut fixture = Fixture::new(&[(0, RICH), (1, RICH), (2, RICH)]);
     fixture.admit(&[
         transfer(0, 0, 10),
@@ -121,7 +121,7 @@ fn in_anvils_orders_a_replacement_and_a_transaction_behind_a_gap_count_from_when
 }
 
 #[test]
-fn an_own_authorization_uses_a_nonce() {
+fn self_sponsored_authorization_consumes_a_nonce() {
     let (mut fixture, me) = with_authority();
     fixture.admit_one(&delegation(me, 0, 10, (CHAIN_ID, 1))).unwrap();
     assert_eq!(fixture.pool.pending_nonce(me, 0, 1), 2);
@@ -141,7 +141,7 @@ fn an_own_authorization_uses_a_nonce() {
 }
 
 #[test]
-fn a_sponsored_authorization_counts_while_its_transaction_can_run() {
+fn sponsored_authorization_consumes_a_nonce_while_its_transaction_is_executable() {
     let (mut fixture, me) = with_authority();
     fixture.admit_one(&delegation(sender(0), 1, 10, (0, 0))).unwrap();
     assert_eq!(fixture.pool.pending_nonce(me, 0, 1), 0, "the sponsor's is behind a gap");
@@ -152,7 +152,7 @@ fn a_sponsored_authorization_counts_while_its_transaction_can_run() {
 }
 
 #[test]
-fn every_departure_has_its_reason() {
+fn every_pool_removal_records_its_reason() {
     let mut fixture = Fixture::new(&[(0, RICH), (1, RICH), (2, RICH), (3, RICH), (4, RICH)]);
     let sent = [
         transfer(0, 0, 10),
@@ -182,7 +182,7 @@ fn every_departure_has_its_reason() {
 }
 
 #[test]
-fn a_sender_waits_for_the_base_fee_only_if_it_can_fall_that_far() {
+fn underpriced_sender_waits_only_if_the_base_fee_can_fall_far_enough() {
     for (fee_cap, base_fee, waits) in
         [(6, 100, false), (7, 8, true), (99, 100, true), (100, 100, false), (7, 0, false)]
     {

@@ -8,7 +8,7 @@ use serde_json::Value;
 const CHAIN_ID: u64 = 3_503_995_874_084_926;
 
 #[test]
-fn what_the_specification_sends_is_taken_under_its_hash() {
+fn execution_apis_raw_transactions_are_accepted_with_the_expected_hash() {
     let cases = files_in("execution-apis.tar.zst", "/tests/eth_sendRawTransaction/", ".io");
     let Some(cases) = cases else { return };
     let mut blobs = 0;

@@ -46,7 +46,7 @@ fn parts_are_items(bytes: &mut &[u8]) -> bool {
 }
 
 #[test]
-fn the_public_rlp_tests_pass() {
+fn ethereum_rlp_tests_pass() {
     let Some(tests) = tests_in("/RLPTests/") else { return };
     let (mut valid, mut invalid) = (0, 0);
     for (name, test) in &tests {

@@ -123,7 +123,7 @@ fn check(raw: &[u8], fork: &str, expected: &Value) -> Result<(), String> {
 }
 
 #[test]
-fn the_public_transaction_tests_pass_in_every_fork_that_they_name() {
+fn ethereum_transaction_tests_pass_in_every_listed_hardfork() {
     let Some(tests) = tests_in("/TransactionTests/") else { return };
     let mut count = 0;
     let mut wrong = Vec::new();

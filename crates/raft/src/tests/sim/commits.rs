@@ -11,7 +11,7 @@ const DEFERRED: u64 = 2;
 const URGENT: u64 = 3;
 
 #[test]
-fn a_deferred_commit_is_sent_when_a_follower_needs_it() {
+fn deferred_commit_index_is_sent_when_a_follower_needs_it() {
     let mut deferred_count = 0;
     for seed in 0..20 {
         let outcome = run(seed, || async {

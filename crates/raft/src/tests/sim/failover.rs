@@ -36,7 +36,7 @@ fn a_leader_that_is_killed_is_replaced_within_four_heartbeats() {
 }
 
 #[test]
-fn a_leader_whose_address_ends_with_it_is_replaced_before_its_lease_ends() {
+fn crashed_leader_with_an_unreachable_address_is_replaced_before_its_lease_expires() {
     check(Some(500), |cluster, leader| {
         cluster.restart(leader, LONG);
         HOSTS.for_each(|other| network::partition(other, leader, LONG));
@@ -44,21 +44,21 @@ fn a_leader_whose_address_ends_with_it_is_replaced_before_its_lease_ends() {
 }
 
 #[test]
-fn a_leader_without_power_is_replaced_by_the_timers() {
+fn powered_off_leader_is_replaced_after_the_election_timeout() {
     check(Some(2000), |cluster, leader| cluster.cut_power(leader, LONG));
 }
 
 #[test]
-fn a_leader_that_stalls_stays() {
+fn briefly_stalled_leader_keeps_leadership() {
     check(None, |_, leader| executor::pause(leader, Duration::from_millis(750)));
 }
 
 #[test]
-fn a_leader_whose_connections_are_reset_stays() {
+fn leader_keeps_leadership_after_connection_resets() {
     check(None, |_, leader| HOSTS.for_each(|other| network::reject(leader, other, Duration::ZERO)));
 }
 
 #[test]
-fn a_leader_that_a_minority_takes_for_dead_stays() {
+fn leader_suspected_by_a_minority_keeps_leadership() {
     check(None, |_, leader| network::reject(leader, leader % 3 + 1, LONG));
 }

@@ -44,7 +44,7 @@ fn stall(cluster: &Cluster, host: Host) -> Option<Stall> {
 }
 
 #[test]
-fn a_leader_whose_log_hangs_hands_over() {
+fn leader_with_hung_log_io_transfers_leadership() {
     check(|cluster, leader, _| async move {
         disk::hang(leader, Worker::LogWriter, LONG);
         check_replaced_within(&cluster, leader, 5).await;
@@ -53,7 +53,7 @@ fn a_leader_whose_log_hangs_hands_over() {
 }
 
 #[test]
-fn a_leader_whose_state_machine_hangs_hands_over() {
+fn leader_with_a_hung_state_machine_transfers_leadership() {
     check(|cluster, leader, _| async move {
         disk::hang(leader, Worker::StateMachine, LONG);
         check_replaced_within(&cluster, leader, 7).await;
@@ -62,7 +62,7 @@ fn a_leader_whose_state_machine_hangs_hands_over() {
 }
 
 #[test]
-fn a_leader_stays_when_all_members_are_slow_to_apply() {
+fn leader_keeps_leadership_when_all_members_apply_slowly() {
     check(|cluster, _, _| async move {
         let before = history::last_leader();
         let hang = |host| disk::hang(host, Worker::StateMachine, Duration::from_secs(8));
@@ -74,7 +74,7 @@ fn a_leader_stays_when_all_members_are_slow_to_apply() {
 }
 
 #[test]
-fn a_follower_names_its_hanging_disk_and_is_not_handed_over_to() {
+fn follower_with_a_hung_disk_reports_it_and_is_not_made_leader() {
     check(|cluster, leader, follower| async move {
         let before = history::last_leader();
         disk::hang(follower, Worker::LogWriter, Duration::from_secs(6));
@@ -89,7 +89,7 @@ fn a_follower_names_its_hanging_disk_and_is_not_handed_over_to() {
 }
 
 #[test]
-fn a_leader_that_no_member_can_dial_hands_over() {
+fn leader_unreachable_by_peers_transfers_leadership() {
     check(|cluster, leader, _| async move {
         network::refuse_callers(leader, LONG);
         check_replaced_within(&cluster, leader, 6).await;
@@ -97,7 +97,7 @@ fn a_leader_that_no_member_can_dial_hands_over() {
 }
 
 #[test]
-fn a_leader_that_no_member_can_dial_stays_when_no_other_could_be_elected() {
+fn unreachable_leader_keeps_leadership_if_no_successor_is_electable() {
     check(|cluster, leader, _| async move {
         let before = history::last_leader();
         let hosts = cluster.hosts();
@@ -111,7 +111,7 @@ fn a_leader_that_no_member_can_dial_stays_when_no_other_could_be_elected() {
 }
 
 #[test]
-fn a_hand_over_passes_over_a_member_that_has_just_died() {
+fn leadership_transfer_skips_a_member_that_just_crashed() {
     check(|cluster, leader, follower| async move {
         cluster.cut_power(follower, LONG);
         let (raft, started) = (cluster.raft(leader).unwrap(), super::executor::now());
@@ -121,7 +121,7 @@ fn a_hand_over_passes_over_a_member_that_has_just_died() {
 }
 
 #[test]
-fn round_trips_of_150_ms_cause_no_election_and_no_refusal() {
+fn round_trips_of_150_ms_cause_no_election_or_rejected_request() {
     check(|cluster, leader, _| async move {
         let before = history::last_leader();
         network::set_distance(Duration::from_millis(75), LONG);

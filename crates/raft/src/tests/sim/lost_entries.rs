@@ -100,11 +100,11 @@ fn check<F: Future<Output = ()> + 'static>(scenario: fn(Option<Mutant>) -> F) {
 }
 
 #[test]
-fn a_member_with_a_shortened_log_loses_no_acknowledged_write() {
+fn member_with_a_truncated_log_loses_no_acknowledged_write() {
     check(shortened_log);
 }
 
 #[test]
-fn after_a_rollback_the_history_of_the_majority_continues_unspliced() {
+fn majority_history_continues_after_a_disk_rollback_without_mixing_logs() {
     check(rolled_back_disk);
 }

@@ -28,36 +28,36 @@ fn check_in<F: Future<Output = ()> + 'static>(
 }
 
 #[test]
-fn an_old_id_that_votes_without_its_log_is_found() {
+fn simulator_detects_a_wiped_member_voting_under_its_old_id() {
     check(Mutant::OldIdWithoutLog, "no_acked_write_lost");
 }
 
 #[test]
-fn an_old_id_that_leads_while_it_gets_its_log_again_is_found() {
+fn simulator_detects_a_wiped_member_leading_while_catching_up() {
     check(Mutant::OldIdLeadsInReplay, "no_acked_write_lost");
 }
 
 #[test]
-fn a_log_that_is_not_synced_is_found() {
+fn simulator_detects_a_missing_log_fsync() {
     check(Mutant::TailLostAfterAck, "no_acked_write_lost");
 }
 
 #[test]
-fn a_leader_that_ignores_the_barrier_is_found() {
+fn simulator_detects_a_leader_ignoring_the_read_barrier() {
     check(Mutant::NoBarrier, "reads_are_linearizable");
 }
 
 #[test]
-fn a_log_that_is_not_held_for_a_transfer_is_found() {
+fn simulator_detects_log_compaction_during_a_state_transfer() {
     check(Mutant::HoldsIgnored, "progress");
 }
 
 #[test]
-fn a_shortened_log_that_keeps_its_id_is_found() {
+fn simulator_detects_a_truncated_log_keeping_its_raft_id() {
     check_in(shortened_log, Mutant::ShortenedLogKeepsId, "no_acked_write_lost");
 }
 
 #[test]
-fn an_append_behind_contradicted_entries_is_found() {
+fn simulator_detects_an_append_after_conflicting_entries() {
     check_in(rolled_back_disk, Mutant::ContradictionSpliced, "no_spliced_log");
 }

@@ -29,7 +29,7 @@ async fn transferring(check_time: Duration) -> Rc<Cluster> {
 }
 
 #[test]
-fn a_member_that_loses_power_while_it_installs_a_transfer_gets_another() {
+fn power_loss_during_snapshot_install_triggers_a_new_transfer() {
     check(|| async {
         let cluster = transferring(Duration::ZERO).await;
         sleep(rng::millis(0..=250)).await;
@@ -39,7 +39,7 @@ fn a_member_that_loses_power_while_it_installs_a_transfer_gets_another() {
 }
 
 #[test]
-fn a_transfer_that_outlasts_the_log_survives_its_donor_its_receiver_and_the_leader() {
+fn long_state_transfer_survives_donor_receiver_and_leader_failures() {
     check(|| async {
         let cluster = transferring(Duration::from_secs(4)).await;
         let donor = cluster.machine(3).ledger.donor().unwrap();
@@ -52,7 +52,7 @@ fn a_transfer_that_outlasts_the_log_survives_its_donor_its_receiver_and_the_lead
 }
 
 #[test]
-fn late_answers_to_appends_do_not_confirm_a_leader() {
+fn delayed_append_responses_do_not_confirm_leadership() {
     check(|| async {
         network::set_latency(1);
         let cluster = Cluster::found(3, RaftConfig::default(), None).await;

@@ -15,7 +15,7 @@ fn number(name: &str) -> Option<u64> {
 }
 
 #[test]
-fn every_invariant_holds_for_every_seed() {
+fn every_invariant_holds_in_the_raft_simulator() {
     if let Some(seed) = number("BLOCKRAFT_SIM_SEED") {
         let outcome = run(seed, || schedule(None));
         eprintln!("{}", outcome.trace.join("\n"));
@@ -62,7 +62,7 @@ fn every_invariant_holds_for_every_seed() {
 }
 
 #[test]
-fn one_seed_is_one_run() {
+fn raft_simulation_is_deterministic_per_seed() {
     for seed in 0..5 {
         assert_eq!(run(seed, || schedule(None)), run(seed, || schedule(None)));
     }

@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_reason_of_a_revert_is_anvils() {
+    fn revert_reasons_match_anvil() {
         let overflow = [&hex!("4e487b71")[..], &[0; 31], &[0x11]].concat();
         let rows: [(&[u8], _); 7] = [
             (&Revert::from("hi").abi_encode(), Some("hi")),

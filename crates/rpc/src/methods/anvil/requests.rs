@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_forms_of_anvil_change() {
+    fn only_anvil_specific_parameter_forms_are_rewritten() {
         let rows = [
             ("eth_getBlockByNumber", "[17,false]", Some(r#"["0x11",false]"#)),
             ("eth_getBlockByNumber", r#"["latest"]"#, None),

@@ -176,7 +176,7 @@ mod tests {
     use alloy_primitives::{Address, U256};
 
     #[test]
-    fn common_functions_and_errors_are_named() {
+    fn common_function_and_error_selectors_resolve_to_names() {
         assert_eq!(
             function_name(Selector::from([0xa9, 0x05, 0x9c, 0xbb])),
             Some("transfer(address,uint256)")

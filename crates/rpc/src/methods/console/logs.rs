@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn logs_read_as_they_were_written() {
+    fn console_log_calls_are_decoded_and_formatted() {
         let text = |text: &str| DynSolValue::String(text.to_owned());
         let number = |number: u64| DynSolValue::Uint(U256::from(number), 256);
         let rows = [

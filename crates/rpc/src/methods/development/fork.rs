@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reset_names_a_fork_in_each_clients_form() {
+    fn reset_accepts_the_fork_parameters_of_each_client() {
         let fork =
             |url: Option<&str>, number| Some(ForkTarget { url: url.map(str::to_owned), number });
         for (options, expected) in [

@@ -236,7 +236,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn records_are_found_in_any_order_and_layout() {
+    fn state_file_records_are_indexed_in_any_order_and_layout() {
         let header = |number| Header { number, timestamp: 7, ..Header::default() };
         let block = |number| json!({ "header": header(number), "transactions": [] });
         let state =
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_state_is_an_error() {
+    fn corrupt_state_file_is_rejected() {
         for text in ["", "{}", r#"{"accounts": {}, "blocks": [{"#, r#"{"accounts": {}} x"#] {
             assert!(IndexedState::read(io::Cursor::new(text)).is_err(), "{text}");
         }

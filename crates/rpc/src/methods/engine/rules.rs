@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_payload_goes_to_its_forks_version() {
+    fn new_payload_version_must_match_the_hardfork() {
         // Rows are versions, columns the forks, each payload shaped as its fork wants it.
         let expected = [
             (1, [0, -32602, -32602, -32602, -32602, -32602]),
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_ascend_and_are_not_empty() {
+    fn execution_requests_must_be_sorted_and_nonempty() {
         let rows: [(Vec<Bytes>, i32); 6] = [
             (vec![bytes!("0001"), bytes!("0101"), bytes!("0203")], 0),
             (vec![bytes!("0001"), bytes!("02ff")], 0),
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn attributes_go_to_their_forks_version() {
+    fn payload_attributes_version_must_match_the_hardfork() {
         let of = |fork| PayloadAttributes {
             withdrawals: (fork >= Shanghai).then(Vec::new),
             parent_beacon_block_root: (fork >= Cancun).then_some(B256::ZERO),
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_built_payload_is_got_by_its_forks_version() {
+    fn get_payload_version_must_match_the_hardfork() {
         for (version, forks) in [
             (1, &[Paris][..]),
             (2, &[Paris, Shanghai]),

@@ -124,7 +124,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn every_field_is_there_in_its_form() {
+    fn block_access_list_json_includes_every_field() {
         let index = BlockAccessIndex::new;
         let account = AccountChanges {
             address: Address::with_last_byte(1),

@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_are_read_as_geth_reads_them() {
+    fn storage_slot_arguments_parse_as_in_geth() {
         let rows = [("0x0", 0), ("0x00", 0), ("1f", 31), ("0x", 0), ("0x123", 0x123)];
         for (text, slot) in rows {
             assert_eq!(parse_slot(text).expect(text), U256::from(slot));

@@ -87,7 +87,7 @@ mod tests {
     use alloy_primitives::{Address, Signature};
 
     #[test]
-    fn the_queue_keeps_only_what_is_unread_and_within_the_limit() {
+    fn pending_filter_queue_is_bounded_and_keeps_only_unread_entries() {
         let tx = TxLegacy { input: vec![1; 1 << 17].into(), ..TxLegacy::default() };
         let signed = tx.into_signed(Signature::test_signature()).into();
         let tx: Transaction = Arc::new(Recovered::new_unchecked(signed, Address::ZERO));

@@ -366,7 +366,7 @@ mod tests {
     use blockraft_primitives::network;
 
     #[test]
-    fn proof_of_work_is_rewarded() {
+    fn parity_traces_include_proof_of_work_rewards() {
         let spec = ChainSpec::new(&network("Frontier", 1).unwrap()).unwrap();
         let header = |number, beneficiary| Header { number, beneficiary, ..Header::default() };
         let (miner, other) = (Address::repeat_byte(1), Address::repeat_byte(2));

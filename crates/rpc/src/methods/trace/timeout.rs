@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_have_the_syntax_of_go() {
+    fn trace_timeouts_parse_as_go_durations() {
         for (text, micros) in [
             ("0", 0),
             ("300ms", 300_000),

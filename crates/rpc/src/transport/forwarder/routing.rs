@@ -91,7 +91,7 @@ mod tests {
     use super::{Health::*, *};
 
     #[test]
-    fn the_member_changes_only_when_it_fails() {
+    fn forwarder_switches_members_only_on_failure() {
         let start = Instant::now();
         let mut routing = Routing::new(3, start);
         let [behind, ahead] = [5, 6].map(|block| Unready { block });

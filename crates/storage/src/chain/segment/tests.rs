@@ -54,7 +54,7 @@ fn open(dir: &Path, file: &[u8]) -> SegmentReader {
 
 /// The compressor's output may change with its version, so the format is frozen by a file that must stay readable.
 #[test]
-fn bytes_of_a_segment_are_frozen() {
+fn segment_encoding_is_stable() {
     let file = concat!(
         "28b52ffd200a51000000000006686561646572ca3842c728b52ffd200841000000000004626f6479",
         "f066b70428b52ffd200c610000000000087265636569707473f552a0ed03000700170a0107171508",
@@ -69,7 +69,7 @@ fn bytes_of_a_segment_are_frozen() {
 }
 
 #[test]
-fn bytes_of_a_segment_with_slices_are_frozen() {
+fn sliced_segment_encoding_is_stable() {
     let (dir, values) = (tempfile::tempdir().unwrap(), block(3, 2, Some(50_000)));
     let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/segment-2.hex");
     let file = std::fs::read_to_string(golden)
@@ -82,7 +82,7 @@ fn bytes_of_a_segment_with_slices_are_frozen() {
 }
 
 #[test]
-fn damage_to_any_byte_of_a_sliced_block_is_detected() {
+fn corruption_of_any_byte_in_a_sliced_block_is_detected() {
     let (dir, values) = (tempfile::tempdir().unwrap(), block(3, 2, Some(50_000)));
     let file = write(&values);
     for at in 0..file.len() {
@@ -94,14 +94,14 @@ fn damage_to_any_byte_of_a_sliced_block_is_detected() {
 }
 
 #[test]
-fn a_large_block_that_is_damaged_is_stored_unchanged() {
+fn corrupt_large_block_is_stored_unchanged() {
     let (dir, mut values) = (tempfile::tempdir().unwrap(), block(3, 2, Some(50_000)));
     values[1] = values[1].slice(1..);
     assert_eq!(open(dir.path(), &write(&values)).values(1, 7).unwrap(), values);
 }
 
 #[test]
-fn slices_take_at_most_a_tenth_more_space_than_whole_values() {
+fn slicing_blocks_adds_at_most_ten_percent_storage_overhead() {
     let dir = tempfile::tempdir().unwrap();
     let ratios = [None, Some(32)].map(|log_bytes| {
         [10, 1000, 10_000].map(|account_count| {
@@ -118,7 +118,7 @@ fn slices_take_at_most_a_tenth_more_space_than_whole_values() {
 }
 
 #[test]
-fn a_stored_blob_transaction_has_its_hash_with_or_without_a_sidecar() {
+fn stored_blob_transaction_hash_is_independent_of_its_sidecar() {
     let with_sidecar = TxEip4844::default().with_sidecar(BlobTransactionSidecar::default().into());
     for tx in [
         TxEip4844Variant::TxEip4844(TxEip4844::default()),

@@ -110,7 +110,7 @@ impl Fixture {
 }
 
 #[test]
-fn diffs_equal_the_differences_of_the_states_in_batches_of_any_size() {
+fn stored_diffs_match_state_differences_for_any_batch_size() {
     for (seed, shards, key_count) in [(1, 1, 0), (2, 2, 700), (3, 4, usize::MAX)] {
         let fixture = Fixture::new(seed, shards);
         for direction in [Direction::Forward, Direction::Reverse] {
@@ -137,7 +137,7 @@ fn diffs_equal_the_differences_of_the_states_in_batches_of_any_size() {
 }
 
 #[test]
-fn ranges_of_a_past_state_equal_lookups_of_single_keys() {
+fn historical_range_reads_match_point_lookups() {
     let (fixture, prefetcher) = (Fixture::new(4, 2), Prefetcher::background());
     for (block, size) in [(0, 5), (1, 1), (33, 7), (47, 1_000), (HEAD, 50)] {
         let mut walked = MemoryState::default();
@@ -167,7 +167,7 @@ fn ranges_of_a_past_state_equal_lookups_of_single_keys() {
 type Corruption = fn(Vec<u8>, Vec<u8>) -> Option<(Vec<u8>, Vec<u8>)>;
 
 #[test]
-fn the_history_scan_finds_each_kind_of_damage_anywhere() {
+fn history_scan_detects_every_kind_of_corruption_at_any_position() {
     let (fixture, mut rng) = (Fixture::new(5, 1), SmallRng::seed_from_u64(5));
     let shard = &fixture.shards[0];
     let corruptions: [(Table, &str, Corruption); 6] = [

@@ -209,7 +209,7 @@ mod tests {
     use alloy_primitives::hex;
 
     #[test]
-    fn bytes_of_parts_are_frozen() {
+    fn state_transfer_part_encoding_is_stable() {
         let (hash, bytes) = (B256::repeat_byte(0xab), Bytes::from_static(&[0xcd]));
         let plan = Plan { genesis: hash, base: (1, hash), first_block: 2, keys: 3, head: 4 };
         let (from, next) = (StateCursor::Code(hash), Some(StateCursor::Account(hash, hash)));

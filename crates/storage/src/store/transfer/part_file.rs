@@ -282,7 +282,7 @@ mod tests {
 
     /// The compressor's output may change with its version, so the format is frozen by a file that must stay readable.
     #[test]
-    fn bytes_of_a_file_with_a_genesis_are_frozen() {
+    fn backup_file_format_with_genesis_is_stable() {
         let file = hex::decode(concat!(
             "4252534e415000020000002528b52ffd2018c100007b22636f6e666967223a7b22636861696e4964",
             "223a377d2cf3b953290000002e28b52ffd2021090100226761734c696d6974223a22307831303030",

@@ -38,7 +38,7 @@ async fn a_call_in_a_batch_sees_the_calls_before_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_nonce_of_the_account_decides_whether_a_transaction_runs_again() {
+async fn account_nonce_decides_whether_a_mined_transaction_can_be_resent() {
     let node = Anvil::start(&[]);
     let from = &node.config["available_accounts"][0];
     let raw =
@@ -60,7 +60,7 @@ async fn the_nonce_of_the_account_decides_whether_a_transaction_runs_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn slots_without_code_outlive_a_touch_and_allow_a_deployment() {
+async fn storage_of_a_codeless_account_survives_a_touch_and_allows_deployment() {
     let node = Anvil::start(&[]);
     // The address of the first account's third transaction, if it creates a contract.
     let future = "0x9fe46736679d2d9a65f0992f2272de9f3c7fa6e0";
@@ -93,7 +93,7 @@ async fn a_genesis_file_sets_the_first_block_and_unlocks_accounts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_simulation_has_the_gas_of_a_call() {
+async fn simulation_allows_as_much_gas_as_an_estimate() {
     let node = Anvil::start(&["--gas-limit", "1000000000"]);
     // Expands memory at a cost of 72 million gas.
     node.ask("anvil_setCode", json!([STRANGER, "0x625d000051"])).await;
@@ -106,7 +106,7 @@ async fn a_simulation_has_the_gas_of_a_call() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn accounts_load_where_blocks_cannot_be_kept() {
+async fn state_load_restores_accounts_even_if_its_blocks_are_unusable() {
     let source = Anvil::start(&[]);
     source.ask("eth_sendTransactionSync", json!([{ "to": STRANGER, "value": "0x5" }])).await;
     source.ask("anvil_mine", json!([2])).await;
@@ -131,7 +131,7 @@ async fn accounts_load_where_blocks_cannot_be_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_newer_methods_respond() {
+async fn recently_added_anvil_rpc_methods_are_served() {
     let node = Anvil::start(&["--no-mining", "--base-fee", "0", "--timestamp", "1000"]);
     let from = &node.config["available_accounts"][0];
     node.ask("anvil_setCode", json!([STRANGER, CODE])).await;
@@ -163,7 +163,7 @@ async fn the_newer_methods_respond() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_beacon_paths_serve_the_blobs_of_a_block() {
+async fn beacon_endpoints_serve_block_blobs() {
     let node = Anvil::start(&["--timestamp", "1000", "--hardfork", "cancun"]);
     // Commitment and proof of a blob of zeros are the point at infinity.
     let (blob, point) = (format!("0x{}", "00".repeat(131_072)), format!("0xc0{}", "00".repeat(47)));
@@ -203,7 +203,7 @@ async fn values_cleared_on_a_fork_stay_cleared_in_its_saved_state() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_is_mined_behind_more_edits_than_a_block_may_have() {
+async fn transaction_is_mined_after_state_edits_exceed_the_per_block_limit() {
     let node = Anvil::start(&[]);
     let ask = |method: &str, params: Value| {
         let call = json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": params });

@@ -11,7 +11,7 @@ use std::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn under_the_name_anvil_it_serves_every_host_and_a_unix_socket() {
+async fn binary_invoked_as_anvil_listens_on_all_given_hosts_and_ipc() {
     if !has_loopback_aliases() {
         return;
     }
@@ -38,7 +38,7 @@ async fn under_the_name_anvil_it_serves_every_host_and_a_unix_socket() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dev_and_devnet_listen_at_another_host() {
+async fn dev_and_devnet_listen_on_the_configured_host() {
     if !has_loopback_aliases() {
         return;
     }
@@ -54,7 +54,7 @@ async fn dev_and_devnet_listen_at_another_host() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_of_a_devnet_signs_for_its_accounts_and_keeps_no_key_in_its_settings() {
+async fn devnet_member_signs_for_dev_accounts_without_storing_keys_in_its_config() {
     let dir = tempfile::tempdir().unwrap();
     let folder = dir.path().to_str().unwrap();
     let flags = ["--nodes", "1", "--accounts", "2", "--block-time", "0", "--datadir", folder];
@@ -71,7 +71,7 @@ async fn a_member_of_a_devnet_signs_for_its_accounts_and_keeps_no_key_in_its_set
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_old_fork_takes_a_transfer_at_the_suggested_price() {
+async fn every_old_hardfork_accepts_a_transfer_at_the_suggested_gas_price() {
     for (fork, price) in
         [("frontier", 7), ("berlin", 7), ("london", 1_000_000_005), ("merge", 1_000_000_005)]
     {
@@ -85,7 +85,7 @@ async fn every_old_fork_takes_a_transfer_at_the_suggested_price() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_chain_id_holds_for_signatures_and_for_contracts() {
+async fn chain_id_flag_applies_to_signatures_and_the_chainid_opcode() {
     let node = Anvil::start(&["--fund-accounts", &format!("{STRANGER}:2")]);
     assert_eq!(node.ask("eth_getBalance", json!([STRANGER, "latest"])).await, "0x1bc16d674ec80000");
     node.ask("anvil_setChainId", json!([5])).await;
@@ -97,7 +97,7 @@ async fn another_chain_id_holds_for_signatures_and_for_contracts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_blobs_of_a_transaction_in_a_block_can_be_read() {
+async fn blobs_of_a_mined_transaction_are_retrievable() {
     let node = Anvil::start(&["--hardfork", "cancun"]);
     // The empty blob has the point at infinity for commitment and proof.
     let (blob, point) = (format!("0x{}", "00".repeat(1 << 17)), format!("0xc0{}", "00".repeat(47)));
@@ -112,7 +112,7 @@ async fn the_blobs_of_a_transaction_in_a_block_can_be_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_signal_right_after_the_banner_is_an_orderly_stop() {
+async fn signal_right_after_startup_shuts_down_gracefully() {
     for _ in 0..10 {
         let dir = tempfile::tempdir().unwrap();
         Anvil::start_command("dev", &["--datadir", dir.path().to_str().unwrap()]).stop();

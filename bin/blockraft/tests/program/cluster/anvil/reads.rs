@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 const MIXER: &str = "0x5f5460030234015f555f5f5f5f5f61dead5af100";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn trace_filter_finds_the_calls_of_code_that_a_sender_had_for_a_while() {
+async fn trace_filter_finds_calls_made_by_temporary_sender_code() {
     for command in ["dev", "anvil"] {
         let node = Anvil::start_command(command, &["--hardfork", "shanghai"]);
         let accounts = node.ask("eth_accounts", json!([])).await;
@@ -25,7 +25,7 @@ async fn trace_filter_finds_the_calls_of_code_that_a_sender_had_for_a_while() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pending_states_and_traces_follow_edits_reverts_and_the_order_of_fees() {
+async fn pending_state_and_traces_reflect_edits_reverts_and_fee_order() {
     let node = Anvil::start(&["--no-mining", "--hardfork", "shanghai"]);
     let accounts = node.ask("eth_accounts", json!([])).await;
     node.ask("anvil_setCode", json!([STRANGER, MIXER])).await;

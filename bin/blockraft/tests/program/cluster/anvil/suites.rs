@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 const LOGGER: &str = "0x60015f55635f5fa0005f526004601cf3";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn blocks_are_made_after_reverts_that_race_with_them() {
+async fn mining_continues_after_concurrent_reverts() {
     let node = Anvil::start(&[]);
     let transfer = json!([{ "to": STRANGER, "gas": "0x5208" }]);
     for round in 0..160 {
@@ -59,7 +59,7 @@ async fn a_subscription_outlives_a_deep_revert() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn time_intervals_and_the_instance_follow_the_owner_of_each_method() {
+async fn time_interval_and_instance_id_methods_match_anvil_or_hardhat() {
     let dir = tempfile::tempdir().unwrap();
     let mut instances = Vec::new();
     let dev = ["--datadir", dir.path().to_str().unwrap()];
@@ -99,7 +99,7 @@ async fn time_intervals_and_the_instance_follow_the_owner_of_each_method() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_saved_chain_comes_back_with_its_hashes_receipts_and_history() {
+async fn saved_chain_reloads_with_its_hashes_receipts_and_history() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("state.json");
     let flags = ["--state", file.to_str().unwrap(), "--auto-impersonate"];
@@ -138,7 +138,7 @@ async fn a_saved_chain_comes_back_with_its_hashes_receipts_and_history() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_with_more_than_the_chain_can_hold_is_not_overwritten() {
+async fn partially_loaded_state_file_is_not_overwritten() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("state.json");
     let account =
@@ -159,7 +159,7 @@ async fn a_file_with_more_than_the_chain_can_hold_is_not_overwritten() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_order_of_fields_and_the_errors_of_simulations_are_anvils() {
+async fn field_order_and_simulation_errors_match_anvil() {
     let node = Anvil::start(&[]);
     let from = node.ask("eth_accounts", json!([])).await[0].take();
     let hash = node.ask("eth_sendTransaction", json!([{ "from": from, "to": from }])).await;
@@ -186,7 +186,7 @@ async fn the_order_of_fields_and_the_errors_of_simulations_are_anvils() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_sender_of_a_call_must_afford_its_fee_cap_where_gas_is_free() {
+async fn call_sender_must_afford_its_fee_cap_even_with_zero_base_fee() {
     let node = Anvil::start(&["--base-fee", "0"]);
     let call =
         json!([{ "from": STRANGER, "to": STRANGER, "gas": "0x5208", "maxFeePerGas": "0x2" }]);

@@ -125,7 +125,7 @@ impl Builds {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_executes_the_banners_transaction_and_tx_says_so() {
+async fn banner_example_transaction_is_reported_as_executed_by_a_follower() {
     let dir = tempfile::tempdir().unwrap();
     let net = TextDevnet::start(dir.path());
     let [send, show] = ["cast send", "blockraft tx"].map(|text| net.lines_with(text).remove(0));
@@ -168,7 +168,7 @@ async fn a_follower_executes_the_banners_transaction_and_tx_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_member_executes_its_part_and_the_counts_are_true() {
+async fn every_member_executes_its_partitions_and_reports_accurate_counts() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &[]);
     let (client, mut builds) = (net.nodes[0].client(), Builds::default());
@@ -231,7 +231,7 @@ async fn every_member_executes_its_part_and_the_counts_are_true() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn under_auto_the_leader_keeps_transfers_and_probes_are_no_work_for_others() {
+async fn auto_mode_runs_transfers_on_the_leader_and_does_not_count_probes_as_work() {
     let dir = tempfile::tempdir().unwrap();
     // The flag takes precedence over the variable, also in the nodes.
     let variables = [("BLOCKRAFT_DISTRIBUTION", "always")];
@@ -283,7 +283,7 @@ async fn wait_for_owners(client: &HttpClient, expected: &BTreeSet<u64>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn partitions_move_under_load_when_a_follower_is_stopped_or_killed() {
+async fn partitions_are_reassigned_under_load_when_a_follower_pauses_or_dies() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--load", "60"]);
     let (leader, follower) = (net.leader, net.leader % 3 + 1);
@@ -310,7 +310,7 @@ async fn partitions_move_under_load_when_a_follower_is_stopped_or_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn load_sends_its_total_to_a_running_chain_and_every_transaction_succeeds() {
+async fn load_command_sends_the_requested_number_of_successful_transactions() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start_many(1, dir.path(), &["--block-time", "0.1"], &[]);
     let (client, closed) = (net.nodes[0].client(), format!("http://127.0.0.1:{}", free_ports(1)));

@@ -86,7 +86,7 @@ async fn check_every_method(guest: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_public_methods_are_served_without_the_key() {
+async fn only_public_methods_are_served_without_the_access_key() {
     let folder = tempfile::tempdir().unwrap();
     let mut genesis: Value =
         serde_json::from_str(include_str!("../../../../../../genesis/dev.json")).unwrap();
@@ -103,7 +103,7 @@ async fn only_public_methods_are_served_without_the_key() {
 }
 
 #[test]
-fn an_empty_flag_is_refused_and_an_empty_variable_warns() {
+fn empty_access_key_fails_as_a_flag_and_warns_as_an_env_variable() {
     let folder = tempfile::tempdir().unwrap();
     for command in ["dev", "devnet"] {
         let refusal = Node::try_start(&folder, &format!("{command} --test-key=")).err();

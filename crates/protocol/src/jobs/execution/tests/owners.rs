@@ -99,7 +99,7 @@ fn a_slow_member_keeps_its_partitions() {
 }
 
 #[test]
-fn a_stopped_member_costs_one_wait() {
+fn stopped_partition_owner_delays_the_leader_only_once() {
     let mut tracker = leader(1);
     let stopped = |to, unit: &Unit| healthy(to, unit).filter(|_| to != 3);
     let (_, end) = run_block(&mut tracker, Micros(0), 60, stopped);
@@ -110,7 +110,7 @@ fn a_stopped_member_costs_one_wait() {
 }
 
 #[test]
-fn the_map_of_an_idle_chain_follows_a_member_that_dies_and_returns() {
+fn partition_map_tracks_member_failure_and_return_while_idle() {
     let mut tracker = leader(1);
     let dead = |to, unit: &Unit| match to {
         3 => Some(JobEvent::Lost { to, unit: unit.id }),
@@ -128,7 +128,7 @@ fn the_map_of_an_idle_chain_follows_a_member_that_dies_and_returns() {
 
 /// An empty block may be applied before its probe runs.
 #[test]
-fn a_member_that_is_past_the_probed_block_keeps_its_partitions() {
+fn member_ahead_of_the_probed_block_keeps_its_partitions() {
     let mut tracker = leader(1);
     let ahead = |executor, unit: &Unit| {
         assert_eq!((unit.id.job.is_probe(), unit.work.transaction_count()), (true, 0));

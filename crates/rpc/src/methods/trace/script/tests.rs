@@ -80,7 +80,7 @@ fn collect(condition: &str, expression: &str) -> String {
 }
 
 #[test]
-fn a_step_has_its_cost_and_the_stack_before_it() {
+fn js_tracer_step_exposes_gas_cost_and_prior_stack() {
     let fields = "[log.getPC(), log.op.toString(), log.op.toNumber(), log.op.isPush(), log.getGas(), log.getCost(), \
         log.getDepth(), Array.from({ length: log.stack.length() }, (_, i) => log.stack.peek(i).toString(16))]";
     // PUSH1 1, NOT, PUSH0, DUP1, REVERT
@@ -98,7 +98,7 @@ fn a_step_has_its_cost_and_the_stack_before_it() {
 }
 
 #[test]
-fn a_step_has_the_memory_before_it() {
+fn js_tracer_step_exposes_prior_memory() {
     let before = format!("0x{}", "ff".repeat(32));
     // Each program fills the first word with ones, and then overwrites a part of it.
     for write in [
@@ -119,7 +119,7 @@ fn a_step_has_the_memory_before_it() {
 }
 
 #[test]
-fn a_step_has_its_contract_and_the_state() {
+fn js_tracer_step_exposes_contract_and_state() {
     let fields = "toHex(log.contract.getCaller()), toHex(log.contract.getAddress()), log.contract.getValue(), \
         toHex(log.contract.getInput()), db.getBalance('bb'), db.getNonce('aa'), toHex(db.getCode('cc')), \
         db.exists('dd'), toHex(db.getState('bb', '0'))";
@@ -129,7 +129,7 @@ fn a_step_has_its_contract_and_the_state() {
 }
 
 #[test]
-fn inner_frames_are_entered_and_exited() {
+fn js_tracer_gets_enter_and_exit_for_inner_calls() {
     let script = "{ all: [], fault() {}, result() { return this.all }, \
         enter(f) { this.all.push([f.getType(), toHex(f.getFrom()), toHex(f.getTo()), f.getValue(), toHex(f.getInput())]) }, \
         exit(r) { this.all.push([r.getGasUsed(), toHex(r.getOutput()), r.getError()]) } }";
@@ -148,7 +148,7 @@ fn inner_frames_are_entered_and_exited() {
 }
 
 #[test]
-fn failing_instructions_have_geths_callbacks_costs_and_errors() {
+fn js_tracer_matches_geth_on_failing_instructions() {
     let script = "{ faults: 0, result() { return this.all }, enter() {}, fault() { this.faults++ }, \
         step(log) { this.last = [log.getCost(), log.getError()] }, \
         exit(frame) { this.all = [...this.last, this.faults, frame.getError(), frame.getGasUsed()] } }";
@@ -182,14 +182,14 @@ fn failing_instructions_have_geths_callbacks_costs_and_errors() {
 }
 
 #[test]
-fn fault_is_called_without_step() {
+fn js_tracer_gets_fault_callbacks_without_a_step_function() {
     let script = "{ fault(log) { this.error = log.getError() }, result(ctx) { return [this.error, ctx.error] } }";
     let error = "invalid opcode: INVALID";
     assert_eq!(trace(script, &[0xfe], &[]), Ok(json!([error, error])));
 }
 
 #[test]
-fn steps_have_geths_values() {
+fn js_tracer_step_values_match_geth() {
     let slices =
         "...[[31, 34], [64, 65], [1e9, 1e9]].map(range => toHex(log.memory.slice(...range)))";
     for (outer, inner, ops, expression, expected) in [
@@ -217,7 +217,7 @@ fn steps_have_geths_values() {
 }
 
 #[test]
-fn self_destructs_are_frames_and_static_calls_have_no_value() {
+fn js_tracer_reports_selfdestruct_frames_and_no_value_for_static_calls() {
     let script = "{ all: [], fault() {}, exit() {}, result() { return this.all }, \
         enter(f) { this.all.push([f.getType(), toHex(f.getFrom()), toHex(f.getTo()), f.getValue()]) } }";
     for (code, expected) in [
@@ -230,14 +230,14 @@ fn self_destructs_are_frames_and_static_calls_have_no_value() {
 }
 
 #[test]
-fn a_result_may_be_as_deep_as_the_call_stack() {
+fn js_tracer_result_can_nest_as_deep_as_the_call_stack() {
     let script = "{ fault() {}, tree(n) { return { calls: n ? [this.tree(n - 1)] : [] } }, result() { return this.tree(1024) } }";
     let expected = r#"{"calls":["#.repeat(1025) + &"]}".repeat(1025);
     assert_eq!(trace_raw(script, &[], &[]).unwrap().get(), expected);
 }
 
 #[test]
-fn the_context_and_the_built_in_functions_give_these_values() {
+fn js_tracer_context_and_builtins_return_expected_values() {
     let rows = [
         (
             "[ctx.type, toHex(ctx.from), toHex(ctx.to), ctx.value]",
@@ -285,13 +285,13 @@ fn the_context_and_the_built_in_functions_give_these_values() {
 }
 
 #[test]
-fn setup_receives_the_configuration_as_text_and_as_an_object() {
+fn js_tracer_setup_receives_its_config_as_string_and_object() {
     let script = "{ setup(c) { this.all = [c.limit, JSON.parse(c).limit] }, fault() {}, result() { return this.all } }";
     assert_eq!(trace(script, &[0], &[]), Ok(json!([2, 2])));
 }
 
 #[test]
-fn the_error_of_a_failing_script_names_the_cause() {
+fn js_tracer_error_reports_the_cause() {
     let step = |expression| trace(&collect("true", expression), &[0], &[]);
     let rows = [
         (trace("{ fault() {} }", &[], &[]), "trace object must expose a function result()"),

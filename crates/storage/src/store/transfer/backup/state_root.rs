@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_with_diffs_has_the_root_of_the_resulting_state_in_any_number_of_passes() {
+    fn backup_state_root_includes_diffs_for_any_number_of_passes() {
         for seed in 0..8 {
             let mut rng = SmallRng::seed_from_u64(seed);
             let mut base = MemoryState::default();
