@@ -159,8 +159,7 @@ fn a_head_is_saved_unless_the_pulled_chain_is_compatible() {
 }
 
 #[test]
-fn unverified_heads_of_a_development_chain_leave_at_most_three_backups() {
-    use RetiredKind::{Backup, Blocks};
+fn every_unverified_head_of_an_edited_chain_is_saved_as_a_backup() {
     let (_donor_dir, donor) = store_of(&chain(2, 9, false), options(100));
     let mut own = chain(2, 3, true);
     let (dir, store) = store_of(&own, options(100));
@@ -178,7 +177,7 @@ fn unverified_heads_of_a_development_chain_leave_at_most_three_backups() {
     }
     let retired = list_retired(dir.path()).unwrap();
     let kinds: Vec<_> = retired.iter().map(|it| it.kind).collect();
-    assert_eq!(kinds, [Backup, Backup, Backup, Blocks, Blocks]);
+    assert_eq!(kinds, [RetiredKind::Backup; 5]);
     retired.iter().for_each(|it| remove_retired(dir.path(), it).unwrap());
     assert_eq!(list_retired(dir.path()).unwrap(), []);
 }

@@ -2,11 +2,10 @@
 
 use super::Staged;
 use crate::{
-    PendingFile, RetiredKind, StorageError, Store, datadir,
+    PendingFile, StorageError, Store, datadir,
     store::transfer::{TransferError, backup::save_to_file},
 };
 use alloy_consensus::{Header, Sealed};
-use blockraft_primitives::limits::RETIRED_GENERATION_COUNT_MAX;
 use std::{fs, io::Write, path::PathBuf};
 
 /// The known reasons why a pulled chain may lack this store's head.
@@ -47,33 +46,14 @@ impl Store {
         } else {
             head.number >= first_block && next.database().hash(head.number)? != Some(head.hash())
         };
-        match status {
-            HeadStatus::Final if loses_head => self.save_backup(&head).map(Some),
-            HeadStatus::Unverified if loses_head => self.save_unverified(&head, next).map(Some),
-            _ => Ok(None),
+        if !loses_head || status == HeadStatus::Continued {
+            return Ok(None);
         }
-    }
-
-    /// Saves a head that was probably unwound, without letting repeated unwinds fill the disk with backups.
-    fn save_unverified(
-        &self,
-        head: &Sealed<Header>,
-        next: &Self,
-    ) -> Result<PathBuf, TransferError> {
-        let backup_count =
-            self.dir().retired()?.iter().filter(|it| it.kind == RetiredKind::Backup).count();
-        if !self.is_importable()?
-            && backup_count < RETIRED_GENERATION_COUNT_MAX
-            && self.check_retirement().is_ok()
-        {
-            match self.save_backup(head) {
-                Ok(file) => return Ok(file),
-                Err(error) => {
-                    tracing::warn!(%error, "cannot back up the replaced chain; saving only its blocks")
-                }
-            }
+        // Such a head was probably unwound, so the smallest file that can restore it is saved.
+        if status == HeadStatus::Unverified && self.is_importable()? {
+            return Ok(Some(self.save_blocks(&head, next)?));
         }
-        Ok(self.save_blocks(head, next)?)
+        self.save_backup(&head).map(Some)
     }
 
     /// Returns whether an import can rebuild the chain. It needs every block, and has neither the effects of test methods nor the
