@@ -97,6 +97,12 @@ impl Attempts {
         ranked
     }
 
+    /// Records a wrong root in a pulled history. The cause is the donor, or damage in the data that this member reused.
+    fn note_wrong_root(&mut self, donor: NodeId) {
+        self.refusals.insert(donor, REFUSAL_COUNT_MAX);
+        self.corrupt_count += 1;
+    }
+
     fn note_refusal(&mut self, donor: NodeId) {
         *self.refusals.entry(donor).or_default() += 1;
     }
@@ -364,7 +370,7 @@ impl TransferTask {
             let checked = trie::check_past_root(pulled, number);
             if let Err(NodeError::WrongRoot { .. }) = checked {
                 self.monitor.refute(donor, number);
-                run.attempts.lock().refusals.insert(donor, REFUSAL_COUNT_MAX);
+                run.attempts.lock().note_wrong_root(donor);
                 self.store().discard_download()?;
                 let problem =
                     format!("block {number} of node {} has a wrong state root", node_number(donor));
@@ -577,6 +583,15 @@ impl Meter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn repeated_wrong_roots_end_the_reuse_of_local_state() {
+        let mut attempts = Attempts::default();
+        attempts.note_wrong_root(1);
+        assert_eq!(attempts.reuse_limit(), Reuse::State);
+        attempts.note_wrong_root(2);
+        assert_eq!(attempts.reuse_limit(), Reuse::Blocks);
+    }
 
     #[test]
     fn state_transfer_skips_a_repeatedly_refusing_donor_if_another_exists() {
