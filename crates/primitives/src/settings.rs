@@ -147,7 +147,7 @@ pub struct Settings {
 #[derive(Debug, thiserror::Error)]
 pub enum SettingsError {
     /// The change sets no value.
-    #[error("nothing to set")]
+    #[error("nothing to set: specify at least one setting to change")]
     Nothing,
     /// Another settings entry was applied first.
     #[error("the settings have been changed meanwhile: look at them and ask again")]
@@ -159,10 +159,12 @@ pub enum SettingsError {
         number: u64,
     },
     /// A take-over names a block that is not the head.
-    #[error("the block to take over from is not the head")]
+    #[error("cannot take over the chain: the requested block is not the current head")]
     OtherHead,
     /// The requested first block has already been built.
-    #[error("block {from_block} is built already: the next one is {next}")]
+    #[error(
+        "cannot schedule the change: block {from_block} has already been built, and the next block is {next}"
+    )]
     Built {
         /// The requested first block.
         from_block: u64,
@@ -171,7 +173,8 @@ pub enum SettingsError {
     },
     /// The chain has passed the fork's old or new activation point.
     #[error(
-        "`{key}` cannot be changed: {at} is not after the last block, which has {head}; a fork that has begun stays, and a new one needs a later beginning"
+        "`{key}` cannot be changed: {at} is not after the last block, which is at {head}; an active fork cannot be \
+         rescheduled, and a new fork must activate in the future"
     )]
     ForkBegun {
         /// The fork.
@@ -182,13 +185,13 @@ pub enum SettingsError {
         head: u64,
     },
     /// The key does not name a fork that can be scheduled.
-    #[error("no fork begins with `{key}`; there are {}", chain_spec::fork_keys().collect::<Vec<_>>().join(", "))]
+    #[error("unknown fork activation key `{key}`; valid keys are {}", chain_spec::fork_keys().collect::<Vec<_>>().join(", "))]
     UnknownFork {
         /// The requested key.
         key: String,
     },
     /// A value is out of range.
-    #[error("`{key}` is {expected}, got {got}")]
+    #[error("`{key}` must be {expected}, got {got}")]
     Range {
         /// The setting.
         key: &'static str,
@@ -198,19 +201,19 @@ pub enum SettingsError {
         expected: &'static str,
     },
     /// The fork has no blob parameters of its own.
-    #[error("`{fork}` has no blobs of its own; there are {}", chain_spec::blob_forks().collect::<Vec<_>>().join(", "))]
+    #[error("fork `{fork}` has no blob parameters; they can be set only for {}", chain_spec::blob_forks().collect::<Vec<_>>().join(", "))]
     NoBlobFork {
         /// The requested fork.
         fork: String,
     },
     /// A blob-parameter-only fork has no entry in the blob schedule.
-    #[error("`{fork}` needs its blobs in the blob schedule")]
+    #[error("fork `{fork}` requires an entry in the blob schedule")]
     NoBlobLimits {
         /// The fork.
         fork: String,
     },
     /// Too many changes are pending.
-    #[error("{got} changes wait for their blocks already")]
+    #[error("too many settings changes are scheduled ({got}): wait until one of them takes effect")]
     Full {
         /// The number of pending changes.
         got: usize,
@@ -227,7 +230,7 @@ pub enum SettingsError {
     #[error("the members have not agreed on their genesis options yet: start all of them first")]
     NoGenesis,
     /// The change has a `from_block`, but one of its settings cannot be scheduled.
-    #[error("allowlists and `--hardfork` apply from the next block: leave `--from-block` out")]
+    #[error("allowlists and `--hardfork` apply from the next block: omit `--from-block`")]
     NotSchedulable,
     /// The cluster follows another chain, which decides on forks.
     #[error(

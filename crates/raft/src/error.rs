@@ -28,7 +28,7 @@ pub enum RaftError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// The proposal was not accepted: this node does not lead, or may not take writes at the moment. Safe to retry.
-    #[error("this node does not lead, the leader is {:?}", leader.map(node_number))]
+    #[error("this node is not the leader; the current leader is {:?}", leader.map(node_number))]
     NotLeader {
         /// The leader; `None` while none is known (retry soon).
         leader: Option<NodeId>,
@@ -45,13 +45,13 @@ pub enum ProposeError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BarrierError {
     /// Only the leader can confirm a read index.
-    #[error("this node does not lead, the leader is {:?}", leader.map(node_number))]
+    #[error("this node is not the leader; the current leader is {:?}", leader.map(node_number))]
     NotLeader {
         /// The leader; `None` while none is known.
         leader: Option<NodeId>,
     },
     /// A majority did not answer in time.
-    #[error("no quorum confirmed the leadership")]
+    #[error("this node could not confirm its leadership with a quorum")]
     NoQuorum,
     /// The node has stopped.
     #[error("raft has stopped")]
@@ -62,22 +62,22 @@ pub enum BarrierError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
     /// There is nothing to hand over.
-    #[error("this node does not lead, the leader is {:?}", leader.map(node_number))]
+    #[error("this node is not the leader; the current leader is {:?}", leader.map(node_number))]
     NotLeader {
         /// The leader, if one is known.
         leader: Option<NodeId>,
     },
     /// There is no other voter, or none responds.
-    #[error("no other voter responds that leadership could be handed to")]
+    #[error("cannot transfer leadership: no other voter responds")]
     NoTarget,
     /// The target does not respond, or its disk hangs. This node leads on.
-    #[error("node {} does not respond, or its disk hangs", node_number(*.0))]
+    #[error("node {} does not respond, or its disk is stalled", node_number(*.0))]
     Unresponsive(NodeId),
     /// The target is no voter.
     #[error("node {} is not a voter", node_number(*.0))]
     NotVoter(NodeId),
     /// The target did not take over in time.
-    #[error("node {} did not take over in time", node_number(*.0))]
+    #[error("node {} did not take over leadership in time", node_number(*.0))]
     Timeout(NodeId),
     /// The node has stopped.
     #[error("raft has stopped")]
@@ -88,7 +88,7 @@ pub enum TransferError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipChangeError {
     /// Only the leader changes the membership.
-    #[error("this node does not lead, the leader is {:?}", leader.map(node_number))]
+    #[error("this node is not the leader; the current leader is {:?}", leader.map(node_number))]
     NotLeader {
         /// The leader, if one is known.
         leader: Option<NodeId>,
@@ -100,13 +100,13 @@ pub enum MembershipChangeError {
     #[error("node {} is not a member", node_number(*.0))]
     UnknownMember(NodeId),
     /// No voter would be left.
-    #[error("the change would leave no voters")]
+    #[error("the membership change would leave no voters")]
     NoVoters,
     /// A known member would change its address.
-    #[error("the change is not supported: remove the member and add it again")]
+    #[error("this membership change is not supported: remove the member and add it again")]
     Unsupported,
     /// Leadership was lost on the way: look at the membership before trying again.
-    #[error("leadership was lost, the outcome of the change is unknown")]
+    #[error("leadership was lost, the outcome of the membership change is unknown")]
     Unknown,
     /// The first membership was written for other nodes than this one.
     #[error("this node is not one of the cluster's initial members")]

@@ -235,7 +235,9 @@ pub enum StorageError {
     #[error("transaction indexing is in progress")]
     IndexIncomplete,
     /// The chain cannot go back so far.
-    #[error("cannot go back to block {to}: the history begins at {oldest}, the head is {head}")]
+    #[error(
+        "cannot go back to block {to}: the history begins at {oldest} and the head is block {head}"
+    )]
     Unwind {
         /// The block to go back to.
         to: u64,
@@ -268,7 +270,7 @@ pub enum StorageError {
         expected: u64,
     },
     /// A key or value exceeds the database's size limit.
-    #[error("{table}: a {what} of {got} bytes is over the limit of {limit}")]
+    #[error("{table}: a {what} of {got} bytes exceeds the limit of {limit}")]
     TooLarge {
         /// The table.
         table: &'static str,

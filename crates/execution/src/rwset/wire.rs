@@ -22,13 +22,13 @@ const OUTCOMES_VERSION_AMSTERDAM: u8 = 9;
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum OutcomesError {
     /// Encoded by another version, or empty.
-    #[error("outcomes version {got:?} is not supported, expected {OUTCOMES_VERSION}")]
+    #[error("execution outcomes version {got:?} is not supported, expected {OUTCOMES_VERSION}")]
     Version {
         /// Version found.
         got: Option<u8>,
     },
     /// Not the RLP that this version writes.
-    #[error("outcomes do not decode: {0}")]
+    #[error("failed to decode execution outcomes: {0}")]
     Rlp(#[from] alloy_rlp::Error),
 }
 
@@ -106,10 +106,10 @@ fn outcome(fields: &mut &[u8], has_sums: bool) -> alloy_rlp::Result<(usize, Outc
     let (success, paid) = (bool::decode(fields)?, u64::decode(fields)?);
     let logs: Vec<Log> = Vec::decode(fields)?;
     if !logs.iter().all(|log| log.data.is_valid()) {
-        return Err(Error::Custom("more than four topics"));
+        return Err(Error::Custom("a log has more than four topics"));
     }
     let rwset = ReadWriteSet::decode(Header::decode_bytes(fields, false)?);
-    let rwset = rwset.ok_or(Error::Custom("not a read and write set"))?;
+    let rwset = rwset.ok_or(Error::Custom("invalid read/write set encoding"))?;
     let codes: Vec<Bytes> = Vec::decode(fields)?;
     let codes = codes.into_iter().map(|code| (keccak256(&code), bytecode(code))).collect();
     let gas_used = match has_sums {

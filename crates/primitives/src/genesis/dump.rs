@@ -106,7 +106,7 @@ impl Item {
         )?;
         let nonce = self.nonce.map(|Number(nonce)| nonce.try_into()).transpose();
         let account = GenesisAccount {
-            nonce: nonce.map_err(|_| "a nonce has more than 64 bits")?,
+            nonce: nonce.map_err(|_| "an account nonce does not fit in 64 bits")?,
             balance: self.balance.map_or(U256::ZERO, |Number(balance)| balance),
             code: self.code,
             storage: self.storage.map(|Slots(slots)| slots),

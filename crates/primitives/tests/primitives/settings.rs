@@ -94,7 +94,7 @@ fn blob_parameters_can_change_only_with_a_future_hardfork() {
     };
     let osaka = change(&settings(), fork("osakaTime", Some(TIME + 10))).unwrap();
     let alone = change(&osaka, fork("bpo1Time", Some(TIME + 60))).unwrap_err();
-    assert_eq!(alone, "`bpo1` needs its blobs in the blob schedule");
+    assert_eq!(alone, "fork `bpo1` requires an entry in the blob schedule");
     let both =
         SettingsChange { blob_schedule: blobs("bpo1", 10), ..fork("bpo1Time", Some(TIME + 60)) };
     let after = change(&osaka, both).unwrap();
@@ -102,8 +102,12 @@ fn blob_parameters_can_change_only_with_a_future_hardfork() {
     assert_eq!([TIME + 59, TIME + 60].map(max_at), [9, 15]);
     for (fork, target, reason) in [
         ("prague", 10, "`pragueTime` cannot be changed: 0 is not after the last block"),
-        ("bpo2", 16, "`target` is 1 blob or more, and no more than `max`, got 16"),
-        ("atlantis", 10, "`atlantis` has no blobs of its own; there are cancun, prague, osaka"),
+        ("bpo2", 16, "`target` must be 1 blob or more, and no more than `max`, got 16"),
+        (
+            "atlantis",
+            10,
+            "fork `atlantis` has no blob parameters; they can be set only for cancun, prague, osaka",
+        ),
     ] {
         let wrong = SettingsChange { blob_schedule: blobs(fork, target), ..Default::default() };
         let refused = change(&osaka, wrong).unwrap_err();
@@ -119,20 +123,22 @@ fn invalid_or_retroactive_settings_changes_are_rejected() {
     let moved = scheduled.check(&fork("osakaTime", Some(TIME + 90)), &late).unwrap_err();
     let begun = |at, head| {
         format!(
-            "`osakaTime` cannot be changed: {at} is not after the last block, which has {head}; a fork that has begun stays, and a new one needs a later beginning"
+            "`osakaTime` cannot be changed: {at} is not after the last block, which is at {head}; an active fork cannot be rescheduled, and a new fork must activate in the future"
         )
     };
     assert_eq!(moved.to_string(), begun(TIME + 60, TIME + 61));
     for (wrong, reason) in [
-        (SettingsChange::default(), "nothing to set".to_owned()),
-        (gas(Some(HEAD), 50_000_000), "block 100 is built already: the next one is 101".to_owned()),
-        (gas(None, 5), "`gasLimit` is 21000 to 9223372036854775807, got 5".to_owned()),
+        (SettingsChange::default(), "nothing to set: specify at least one setting to change".to_owned()),
+        (gas(Some(HEAD), 50_000_000), "cannot schedule the change: block 100 has already been built, and the next block is 101".to_owned()),
+        (gas(None, 5), "`gasLimit` must be 21000 to 9223372036854775807, got 5".to_owned()),
         (fork("osakaTime", Some(TIME)), begun(TIME, TIME)),
     ] {
         assert_eq!(change(&settings, wrong).unwrap_err(), reason);
     }
     let unknown = change(&settings, fork("atlantisTime", Some(TIME + 1))).unwrap_err();
-    assert!(unknown.starts_with("no fork begins with `atlantisTime`; there are homesteadBlock, "));
+    assert!(unknown.starts_with(
+        "unknown fork activation key `atlantisTime`; valid keys are homesteadBlock, "
+    ));
     let entry = SettingsEntry { after: 1, content: SettingsContent::Change(gas(None, 50_000_000)) };
     assert!(settings.apply(&entry, 5, &head()).is_err(), "checked on other settings");
 }

@@ -117,7 +117,7 @@ impl Health {
             let unreached = (unreached_looks >= UNREACHED_LOOKS).then_some(Fault::Unreached);
             let found = stall.map(Fault::Stall).or(unreached);
             if matches!((fault, found), (Some(Fault::Stall(_)), None)) {
-                tracing::info!("log processing has resumed");
+                tracing::info!("Raft log processing has resumed");
             }
             fault_looks = if found == fault { (fault_looks + 1) % REMINDER_LOOKS } else { 0 };
             fault = found;

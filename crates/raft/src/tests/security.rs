@@ -107,7 +107,7 @@ async fn member_without_a_certificate_is_rejected_with_a_reason() {
     let answer = ask(Security::default(), authority.security(2)).await;
     assert_eq!(
         refusal(answer),
-        "node 1 is unreachable: it ended the connection when TLS began: it stops, or has no certificate"
+        "node 1 is unreachable: the peer closed the connection during the TLS handshake: it is shutting down or has no certificate"
     );
 }
 
@@ -143,7 +143,7 @@ async fn invalid_certificates_are_rejected_with_a_reason() {
     for (security, reason) in [
         (foreign.security(1), "the peer's certificate is not of this cluster's authority"),
         (of("node-1", false), "the peer's certificate has expired on Jan  1 00:00:00 2001 +00:00"),
-        (of("node-3", true), "the peer's certificate is not one for `node-1`"),
+        (of("node-3", true), "the peer's certificate was not issued for `node-1`"),
     ] {
         let said = refusal(ask(security, authority.security(2)).await);
         assert!(said.ends_with(reason), "{reason}: {said}");

@@ -69,7 +69,7 @@ pub enum Rejection {
     },
     /// The other side runs an incompatible build.
     #[error(
-        "the peer speaks wire protocol version {got}, this node {expected}: upgrade the older one"
+        "the peer speaks wire protocol version {got}, but this node speaks {expected}: upgrade the older one"
     )]
     Version {
         /// The peer's version.
@@ -98,22 +98,22 @@ pub enum Rejection {
         expected: NodeId,
     },
     /// Two nodes run under one id.
-    #[error("the peer has this node's own id {}", node_number(*.0))]
+    #[error("the peer has this node's own id {}: give each member a unique --node-id", node_number(*.0))]
     SameNode(NodeId),
     /// A plane that this build does not know.
-    #[error("unknown plane {got}")]
+    #[error("the peer requested an unknown connection type (plane {got})")]
     Plane {
         /// The plane byte that was received.
         got: u8,
     },
     /// The TLS handshake failed.
-    #[error("no TLS: {0}")]
+    #[error("TLS handshake with the peer failed: {0}")]
     Tls(String),
     /// The other side has no certificate, and this cluster's members ask for one.
     #[error("the peer has no certificate")]
     NoCertificate,
     /// The other side's certificate is another member's.
-    #[error("the peer's certificate is not one for `{name}`")]
+    #[error("the peer's certificate was not issued for `{name}`")]
     CertificateOfAnother {
         /// The name that it should have.
         name: String,
@@ -122,7 +122,7 @@ pub enum Rejection {
     #[error("{}", describe_refusal(*.0))]
     Refused(u8),
     /// The peer's hello did not arrive in time.
-    #[error("no hello within {0:?}")]
+    #[error("the peer did not complete the handshake within {0:?}")]
     Deadline(Duration),
 }
 

@@ -105,7 +105,7 @@ impl Security {
             }
             Err(error) if is_hang_up(&error) => Err(HandshakeError::Io(io::Error::new(
                 error.kind(),
-                "it ended the connection when TLS began: it stops, or has no certificate",
+                "the peer closed the connection during the TLS handshake: it is shutting down or has no certificate",
             ))),
             Err(error) => Err(tls_failure(&error)),
         }

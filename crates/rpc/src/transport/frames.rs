@@ -30,7 +30,7 @@ pub(crate) enum FrameError {
     Io(#[from] io::Error),
     #[error("{0}")]
     Protocol(&'static str),
-    #[error("a text message that is not UTF-8")]
+    #[error("a WebSocket text message is not valid UTF-8")]
     Encoding,
     #[error("a message of more than {0} bytes")]
     TooLong(usize),
@@ -107,7 +107,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         loop {
             let Some(mut frame) = self.frame.take() else {
                 let header = self.codec.decode_header(&self.buffer);
-                match header.map_err(|_| FrameError::Protocol("an invalid frame header"))? {
+                match header.map_err(|_| FrameError::Protocol("invalid WebSocket frame header"))? {
                     Parsing::NeedMore(_) => return Ok(None),
                     Parsing::Done { value: header, offset } => {
                         self.buffer.advance(offset);
@@ -150,14 +150,14 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     fn begin(&mut self, header: &Header) -> Result<(), FrameError> {
         let continues = header.opcode() == OpCode::Continue;
         if !header.is_masked() {
-            return Err(FrameError::Protocol("a frame without a mask"));
+            return Err(FrameError::Protocol("the client sent an unmasked WebSocket frame"));
         }
         if header.opcode().is_control() {
             return Ok(());
         }
         if continues != self.message.is_some() {
             return Err(FrameError::Protocol(
-                "a frame that does not continue the message before it",
+                "a WebSocket frame does not continue the preceding message",
             ));
         }
         if !continues {
@@ -259,14 +259,20 @@ mod tests {
 
     #[tokio::test]
     async fn invalid_websocket_frames_close_with_the_matching_code() {
-        let text = "1002 a frame that does not continue the message before it";
+        let text = "1002 a WebSocket frame does not continue the preceding message";
         assert_eq!(read(&frame(OpCode::Continue, true, b"a"), 9).await, [text]);
         let twice = [frame(OpCode::Text, false, b"a"), frame(OpCode::Text, true, b"b")].concat();
         assert_eq!(read(&twice, 9).await, [text]);
-        assert_eq!(read(&[0x81, 1, b'a'], 9).await, ["1002 a frame without a mask"]);
-        assert_eq!(read(&[0x83, 0x80, 0, 0, 0, 0], 9).await, ["1002 an invalid frame header"]);
+        assert_eq!(
+            read(&[0x81, 1, b'a'], 9).await,
+            ["1002 the client sent an unmasked WebSocket frame"]
+        );
+        assert_eq!(
+            read(&[0x83, 0x80, 0, 0, 0, 0], 9).await,
+            ["1002 invalid WebSocket frame header"]
+        );
         let not_text = frame(OpCode::Text, true, &[0xff]);
-        assert_eq!(read(&not_text, 9).await, ["1007 a text message that is not UTF-8"]);
+        assert_eq!(read(&not_text, 9).await, ["1007 a WebSocket text message is not valid UTF-8"]);
         let long = [frame(OpCode::Binary, false, &[0; 20]), frame(OpCode::Continue, true, &[0])];
         assert_eq!(read(&long.concat(), 9).await, ["1009 a message of more than 20 bytes"]);
     }

@@ -115,7 +115,7 @@ impl Blocks {
             let Range { start: first, end } = self.range()?;
             let is_missing = start > self.genesis()?;
             let child = self.header(first)?.filter(|_| is_missing);
-            let child = child.ok_or_else(|| StorageError::corrupt("blocks", "none is missing"))?;
+            let child = child.ok_or_else(|| StorageError::corrupt("blocks", "cannot insert older blocks because no blocks are missing before the first stored block"))?;
             BlockRecord::check_chain(records, child.parent_hash)?;
             let segment = self.write_segment(state, records)?;
             let mut runs = self.index.runs();

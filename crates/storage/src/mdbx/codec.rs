@@ -39,7 +39,7 @@ pub(crate) fn encode_account(address: &Address, account: Option<&Account>, out: 
 pub(crate) fn decode_account(bytes: &[u8]) -> Result<FlatAccount<'_>, StorageError> {
     let (address, mut rest) = bytes
         .split_at_checked(20)
-        .ok_or_else(|| corrupt_error("accounts", "value is too short"))?;
+        .ok_or_else(|| corrupt_error("accounts", "the stored value is too short"))?;
     let value = match AccountChange::decode(&mut rest) {
         Ok(AccountChange::Set(account)) => Some(account),
         Ok(AccountChange::Deleted) => None,
@@ -105,7 +105,9 @@ pub(crate) fn decode_previous_slot(bytes: &[u8]) -> Result<U256, StorageError> {
 
 /// A big-endian `u64` of exactly eight bytes.
 pub(crate) fn decode_u64(place: &str, bytes: &[u8]) -> Result<u64, StorageError> {
-    let bytes = bytes.try_into().map_err(|_| corrupt_error(place, "expected an 8-byte integer"))?;
+    let bytes = bytes
+        .try_into()
+        .map_err(|_| corrupt_error(place, "the stored value is not an 8-byte integer"))?;
     Ok(u64::from_be_bytes(bytes))
 }
 

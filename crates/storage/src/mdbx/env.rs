@@ -158,14 +158,20 @@ impl Env {
             }
             readers.epoch
         };
-        let tx = self.environment.begin_ro_unsync().map_err(|e| self.error("begin read", e))?;
+        let tx = self
+            .environment
+            .begin_ro_unsync()
+            .map_err(|e| self.error("begin read transaction", e))?;
         Ok(ReadTx { env: self, reader: Some(Reader { tx, epoch, note: Cell::new(None) }) })
     }
 
     /// Begins the write transaction; waits for another one to end.
     pub(crate) fn write(&self) -> Result<WriteTx<'_>, StorageError> {
         let writer = self.writer.lock();
-        let tx = self.environment.begin_rw_unsync().map_err(|e| self.error("begin write", e))?;
+        let tx = self
+            .environment
+            .begin_rw_unsync()
+            .map_err(|e| self.error("begin write transaction", e))?;
         Ok(Tx { env: self, tx, _writer: writer })
     }
 

@@ -79,7 +79,10 @@ fn copy_log(tx: &ReadTx<'_>, folder: &Folder) -> Result<(), StorageError> {
             let index = first + copied;
             let stored = value.split_first_chunk().filter(|_| key[..] == index.to_be_bytes());
             let (checksum, entry) = stored.ok_or_else(|| {
-                StorageError::beyond_repair(format!("log entry {index}"), "it is missing")
+                StorageError::beyond_repair(
+                    format!("log entry {index}"),
+                    "the log entry is missing",
+                )
             })?;
             let checksum = u32::from_be_bytes(*checksum);
             entries.push(EntryInfo { length: entry.len() as u32, checksum });

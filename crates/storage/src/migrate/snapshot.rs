@@ -83,7 +83,7 @@ pub(crate) fn verify(mut input: impl Read, path: &Path) -> Result<ChainMeta, Sto
         }
     }
     if buffer != hasher.finalize().as_slice() {
-        return Err(damaged(path, "its hash does not match its content"));
+        return Err(damaged(path, "the snapshot's hash does not match its content"));
     }
     Ok(meta)
 }
@@ -279,7 +279,7 @@ impl<'a> HashingReader<'a> {
         let computed = std::mem::take(&mut self.hasher).finalize();
         let stored = self.read(HASH_BYTES as usize)?;
         if stored != computed.as_slice() {
-            return Err(self.corrupt("its hash does not match its content"));
+            return Err(self.corrupt("the snapshot's hash does not match its content"));
         }
         match self.file.read(&mut [0]) {
             Ok(0) => Ok(()),

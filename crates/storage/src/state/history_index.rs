@@ -42,7 +42,10 @@ impl HistoryIndex {
                 break;
             }
             let len = list_len(&mut bytes)?;
-            *self.lens.get_mut(list).ok_or_else(|| corrupt("too many lists"))? = len;
+            *self
+                .lens
+                .get_mut(list)
+                .ok_or_else(|| corrupt("the index contains too many block lists"))? = len;
             for _ in 0..len {
                 let block = block(&mut bytes, from)?;
                 from = Some(block);
@@ -91,7 +94,7 @@ impl HistoryIndex {
             || self.lens[..full].iter().any(|len| *len != 1)
             || !is_last(full + 1)
         {
-            return Err(corrupt("does not end with the change that is unwound"));
+            return Err(corrupt("the index does not end with the change being unwound"));
         }
         let mut lists = Vec::new();
         for list in 0..full {
@@ -164,7 +167,7 @@ pub(crate) fn narrow(
     let below = lead.below - 1;
     let lists = usize::from(byte(&mut carried)?);
     if below >= lists {
-        return Err(corrupt("lacks an expected block list"));
+        return Err(corrupt("an expected block list is missing from the index"));
     }
     for list in 0..=below {
         let mut narrowed = HistoryPointer { block: lead.block, below };
@@ -213,7 +216,7 @@ fn write_list(list: &[u64], mut from: Option<u64>, out: &mut Vec<u8>) {
 fn list_len(bytes: &mut &[u8]) -> Result<usize, StorageError> {
     match usize::from(byte(bytes)?) {
         len @ 1..=LIST_LEN_MAX => Ok(len),
-        _ => Err(corrupt("a list has a wrong length")),
+        _ => Err(corrupt("a block list has an invalid length")),
     }
 }
 
@@ -222,7 +225,7 @@ fn block(bytes: &mut &[u8], from: Option<u64>) -> Result<u64, StorageError> {
     loop {
         let next = byte(bytes)?;
         if shift > 56 {
-            return Err(corrupt("a block number is too long"));
+            return Err(corrupt("an encoded block number is too long"));
         }
         difference |= u64::from(next & 0x7f) << shift;
         shift += 7;
@@ -235,7 +238,7 @@ fn block(bytes: &mut &[u8], from: Option<u64>) -> Result<u64, StorageError> {
 }
 
 fn byte(bytes: &mut &[u8]) -> Result<u8, StorageError> {
-    let (first, rest) = bytes.split_first().ok_or_else(|| corrupt("ends too early"))?;
+    let (first, rest) = bytes.split_first().ok_or_else(|| corrupt("the index is truncated"))?;
     *bytes = rest;
     Ok(*first)
 }

@@ -166,7 +166,7 @@ impl Shard {
     pub(crate) fn unwind(&self, number: u64, hash: B256) -> Result<(), StorageError> {
         let place = || format!("state shard {}", self.index);
         let Some(at) = self.marker()? else {
-            return Err(StorageError::corrupt(place(), "has no marker"));
+            return Err(StorageError::corrupt(place(), "the shard's block marker is missing"));
         };
         if number < at.oldest {
             let problem =
@@ -286,7 +286,10 @@ impl Shard {
         let (at, oldest) = tx.note(|tx| {
             let bytes = tx.get(SHARD_META, MARKER)?;
             let bytes = bytes.ok_or_else(|| {
-                StorageError::corrupt(format!("state shard {}", self.index), "has no marker")
+                StorageError::corrupt(
+                    format!("state shard {}", self.index),
+                    "the shard's block marker is missing",
+                )
             })?;
             let marker = self.decode_marker(&bytes)?;
             Ok((marker.number, marker.oldest))
@@ -310,7 +313,10 @@ impl Shard {
     fn decode_marker(&self, bytes: &[u8]) -> Result<Marker, StorageError> {
         let place = || format!("state shard {} marker", self.index);
         if bytes.len() != MARKER_BYTES {
-            return Err(StorageError::corrupt(place(), "wrong length"));
+            return Err(StorageError::corrupt(
+                place(),
+                "the shard's block marker has an invalid length",
+            ));
         }
         let number = |at: usize| {
             u64::from_be_bytes(bytes[at..at + 8].try_into().expect("the length was checked"))
@@ -353,5 +359,6 @@ pub(crate) fn hash_address(address: &Address) -> B256 {
 }
 
 fn hash_of(key: &[u8], table: &str) -> Result<B256, StorageError> {
-    B256::try_from(key).map_err(|_| StorageError::corrupt(table, "key has a wrong length"))
+    B256::try_from(key)
+        .map_err(|_| StorageError::corrupt(table, "a database key has an invalid length"))
 }

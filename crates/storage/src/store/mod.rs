@@ -81,7 +81,7 @@ pub fn init(
     if built.read_rules(genesis.header.state_root)?.hash() != genesis.hash() {
         return Err(StorageError::corrupt(
             "genesis.json",
-            "the stored file does not reproduce the genesis hash",
+            "the stored genesis file does not reproduce the genesis hash",
         ));
     }
     let (log, options) = (dir.log(), StoreOptions::default());

@@ -64,7 +64,12 @@ async fn settings_replicate_to_all_members_and_survive_restart() {
 
     let late = settings(&datadirs[0], &["set", "--gas-limit", "30000000", "--from-block", "1"]);
     let next = before.unwrap() + 1;
-    assert_eq!(late, Err(format!("block 1 is built already: the next one is {next}")));
+    assert_eq!(
+        late,
+        Err(format!(
+            "cannot schedule the change: block 1 has already been built, and the next block is {next}"
+        ))
+    );
     let amsterdam = settings(&datadirs[0], &["set", "--fork", "osaka=9999999999"]);
     assert!(amsterdam.unwrap_err().starts_with("`osakaTime` cannot be changed: 0 is not after"));
 

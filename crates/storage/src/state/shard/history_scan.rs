@@ -125,14 +125,14 @@ impl HistoryScan<'_, '_> {
         let mut records = Records::checked(block, chunk)?;
         while let Some(record) = records.next()? {
             if self.previous >= Some((block, record.key)) {
-                return Err(corrupt("a record is out of order"));
+                return Err(corrupt("a state history record is out of order"));
             }
             self.previous = Some((block, record.key));
             self.batch.push(ChangedKey::new(block, record.key));
         }
         let expected = self.previous.map(|(block, last)| chunk_key(block, &last));
         if expected.as_deref() != Some(key) || self.chunks.get(key)?.is_none() {
-            return Err(corrupt("a chunk is not stored under its last key"));
+            return Err(corrupt("a state history chunk is not stored under its last key"));
         }
         Ok(())
     }
@@ -206,9 +206,9 @@ impl HistoryScan<'_, '_> {
         let Ok(history_index) = history_index_of(key, value) else { return Ok(None) };
         self.history_index.read(history_index).map_err(|error| error.to_string())?;
         match self.history_index.newest().filter(|newest| *newest > self.oldest) {
-            Some(newest) if newest > self.head => {
-                Err(format!("changed at block {newest}, which is after the head"))
-            }
+            Some(newest) if newest > self.head => Err(format!(
+                "the history index records a change at block {newest}, which is after the head"
+            )),
             newest => Ok(newest),
         }
     }
@@ -219,6 +219,6 @@ fn history_index_of<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], Storage
     match key.len() {
         32 => decode_account(value).map(|flat| flat.history_index),
         64 => decode_slot(value).map(|flat| flat.history_index),
-        _ => Err(StorageError::corrupt("a key", "has a wrong length")),
+        _ => Err(StorageError::corrupt("a state key", "the key is neither 32 nor 64 bytes long")),
     }
 }

@@ -125,7 +125,7 @@ impl Shard {
             None
         };
         let Ok(hashed) = B256::try_from(&key[..]) else {
-            return report_damage("the key has a wrong length".to_owned());
+            return report_damage("the key has an invalid length".to_owned());
         };
         match decode_account(value) {
             Ok(flat) if *name_hash != hashed => report_damage(format!(
@@ -150,7 +150,7 @@ impl Shard {
             None
         };
         if key.len() != 64 {
-            return report_damage("the key has a wrong length".to_owned());
+            return report_damage("the key has an invalid length".to_owned());
         }
         let hashed = B256::from_slice(&key[32..]);
         match decode_slot(value) {

@@ -223,7 +223,10 @@ impl Donor {
                 // The state root does not cover codes.
                 let hash = keccak256(&code);
                 if hash[..] != key[..] {
-                    return Err(StorageError::corrupt("codes", "a code does not match its hash"));
+                    return Err(StorageError::corrupt(
+                        "codes",
+                        "stored contract code does not match its hash",
+                    ));
                 }
                 if bytes >= self.part_bytes {
                     return Ok(StateCursor::Code(hash));
@@ -262,7 +265,9 @@ impl Donor {
         prepared: &mut VecDeque<BlockDiff>,
     ) -> Result<BlockRange, TransferError> {
         if from > last {
-            return Err(TransferError::Unavailable(format!("block {from} is after block {last}")));
+            return Err(TransferError::Unavailable(format!(
+                "invalid block range: block {from} is after block {last}"
+            )));
         }
         let mut records = self.store.block_records(from..last + 1, self.part_bytes / 2)?;
         let (mut diffs, mut bytes, mut count) = (Vec::new(), 0, 0);

@@ -89,7 +89,9 @@ impl Store {
         let (records, summary) = (BlockRecord::decode_all(&record)?, source.summary()?);
         let hashes = records.iter().map(BlockRecord::hash);
         if summary.genesis != genesis.hash() || !hashes.eq([genesis.hash()]) {
-            return Err(TransferError::Unavailable("the source's fork was reset".to_owned()));
+            return Err(TransferError::Unavailable(
+                "the forked chain was reset on the source node during the transfer".to_owned(),
+            ));
         }
         let base = source.block_id(base.max(summary.oldest_state))?;
         let first_block = base.0.saturating_sub(BLOCK_HASH_WINDOW).max(genesis.header.number + 1);
@@ -262,7 +264,7 @@ impl Download {
         let last = position.head;
         if last.0 < base.0 {
             return Err(TransferError::Unavailable(format!(
-                "it has only reached block {}",
+                "the source node has only reached block {}",
                 last.0
             )));
         }
@@ -273,7 +275,10 @@ impl Download {
             self.fetch_all(source, Request::Blocks { from, base: base.0, last }, progress)?;
         }
         if self.last_block()? != last {
-            return Err(TransferError::Unavailable(format!("block {} was unwound", last.0)));
+            return Err(TransferError::Unavailable(format!(
+                "block {} was unwound during the transfer",
+                last.0
+            )));
         }
         if self.store.genesis().options.fork.is_some() {
             for_each_base_range(source, self.cursor.plan.genesis, |part| self.write(part))?;
@@ -384,7 +389,7 @@ impl Download {
             parent = (record.number(), record.hash());
             if is_orphan {
                 return Err(TransferError::Unavailable(format!(
-                    "block {} has another parent",
+                    "block {} has an unexpected parent hash",
                     parent.0
                 )));
             }

@@ -168,7 +168,7 @@ impl FileList {
         match self.files[index].1 {
             Some(checksum) if checksum != file.digest().checksum => Err(damaged(
                 file.path(),
-                format!("its checksum does not match the one in {MANIFEST}"),
+                format!("the file's checksum does not match the one in {MANIFEST}"),
             )),
             _ => Ok(()),
         }

@@ -198,7 +198,9 @@ impl Part {
             Some((body, crc)) if crc32c::crc32c(body).to_be_bytes() == *crc => {
                 postcard::from_bytes(body).map_err(|e| StorageError::corrupt(place, e.to_string()))
             }
-            _ => Err(StorageError::corrupt(place, "a part does not match its checksum")),
+            _ => {
+                Err(StorageError::corrupt(place, "a transferred part does not match its checksum"))
+            }
         }
     }
 }
