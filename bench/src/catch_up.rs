@@ -139,7 +139,8 @@ async fn measure(args: &CatchUpArgs, scenario: &Scenario) -> anyhow::Result<Catc
 /// The devnet's genesis with `keys` more accounts.
 fn genesis_text(keys: u64) -> anyhow::Result<String> {
     let devnet = include_str!("../../genesis/devnet-3.json");
-    let (head, tail) = devnet.split_once(r#""alloc": {"#).context("the genesis has no alloc")?;
+    let (head, tail) =
+        devnet.split_once(r#""alloc": {"#).context("the genesis file has no `alloc` section")?;
     let mut text = format!(r#"{head}"alloc": {{"#);
     for index in 0..keys {
         writeln!(text, r#""{:#x}":{{"balance":"0x1"}},"#, recipient(0, index))?;

@@ -27,7 +27,10 @@ pub(crate) struct RecoveryArgs {
 /// Runs the measurements and prints the report. Returns `false` if a row misses its required bound.
 pub(crate) fn run(args: &RecoveryArgs, format: Format) -> anyhow::Result<bool> {
     let recoverer = Recoverer::new(B256::ZERO);
-    ensure!(recoverer.has_lanes(), "this processor has no AVX2: there is nothing to compare");
+    ensure!(
+        recoverer.has_lanes(),
+        "cannot benchmark SIMD sender recovery: this processor does not support AVX2"
+    );
     let signed = (0..256).map(signed).collect::<anyhow::Result<Vec<SignedHash>>>()?;
     let mut one_by_one = f64::MAX;
     let mut together = [f64::MAX; BATCHES.len()];

@@ -77,7 +77,7 @@ impl Client {
         params: Value,
     ) -> anyhow::Result<T> {
         let mut results = self.batch(method, vec![params]).await?;
-        results.pop().with_context(|| format!("{method}: no response"))
+        results.pop().with_context(|| format!("the node did not respond to the {method} request"))
     }
 
     /// Calls one method with many parameter lists in one request; results are in the order of `params`. Errors when
@@ -125,7 +125,7 @@ impl Client {
             if method == "eth_getBlockReceipts" { RECEIPTS_TIMEOUT } else { REQUEST_TIMEOUT };
         let answer = tokio::time::timeout(timeout, connection.post(body.as_bytes()))
             .await
-            .map_err(|_| anyhow!("no response within {timeout:?}"))
+            .map_err(|_| anyhow!("the RPC request received no response within {timeout:?}"))
             .and_then(|answer| answer.map_err(Into::into))
             .with_context(|| place.clone())?;
         let results = parse(answer, count).with_context(|| place.clone());

@@ -163,5 +163,7 @@ fn proc_field(pid: u32, file: &str, name: &str) -> anyhow::Result<u64> {
     let path = Path::new("/proc").join(pid.to_string()).join(file);
     let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
-    Ok(value.with_context(|| format!("{} has no {name}", path.display()))?.parse()?)
+    Ok(value
+        .with_context(|| format!("{} does not contain the field {name}", path.display()))?
+        .parse()?)
 }

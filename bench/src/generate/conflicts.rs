@@ -63,7 +63,7 @@ impl Pattern {
         ensure!((1..=groups_max).contains(&groups), "--groups must be from 1 to {groups_max}");
         ensure!(
             groups * usize::from(percent) <= 100,
-            "{groups} disjoint groups allow at most {} % of conflict: lower --groups or --conflict",
+            "{groups} disjoint groups allow at most {} % conflicting transactions: lower --groups or --conflict",
             100 / groups
         );
         let target = f64::from(percent).max(LOWEST_PERCENT);

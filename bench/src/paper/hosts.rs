@@ -50,13 +50,13 @@ impl Hosts {
         let mut nodes = Nodes::connect(endpoints).await?;
         let leader = nodes.leader().await?;
         let is_automining = nodes.call("anvil_getAutomine", json!([])).await.context(
-            "--hosts needs test methods: a chain with \"development\": true, and no --test-key",
+            "--hosts requires test methods: start the cluster with \"development\": true and without --test-key",
         )?;
         let block: Block = nodes.call("eth_getBlockByNumber", json!(["latest", false])).await?;
         let gas_limit = block.gas_limit.to();
         ensure!(
             leader.pool_pending == 0,
-            "the cluster of --hosts must be idle: its transaction pool is not empty"
+            "the cluster given with --hosts must be idle: its transaction pool is not empty"
         );
         let ClusterReport { chain_id, block_time_ms } =
             nodes.call("blockraft_clusterReport", json!([])).await?;

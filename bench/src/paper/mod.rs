@@ -243,14 +243,17 @@ impl Plan {
         let members = Vec::from_iter(BTreeSet::from_iter(args.members.iter().copied()));
         ensure!(
             !figures.contains(&Name::Crashes) || members.iter().any(|size| *size >= 3),
-            "the `crashes` figure needs a cluster of at least 3 in --members"
+            "the `crashes` benchmark requires a cluster of at least 3 members: add a size of 3 or more to --members"
         );
         let mut variants = Vec::new();
         for (index, &weight) in args.weight.iter().enumerate() {
             let count = if args.full || index == 0 { args.workloads.len() } else { 1 };
             for &contract in &args.workloads[..count] {
                 let variant = Variant { contract, weight };
-                ensure!(!variants.contains(&variant), "{variant} is named twice");
+                ensure!(
+                    !variants.contains(&variant),
+                    "variant {variant} is specified more than once"
+                );
                 variants.push(variant);
             }
         }
@@ -280,8 +283,8 @@ impl Plan {
         let needed = self.block_gas();
         ensure!(
             needed <= gas_limit,
-            "the blocks of --hosts have {gas_limit} gas, and this run needs {needed}: \
-             start the chain with a higher gas limit, or lower --transactions"
+            "the cluster given with --hosts has a block gas limit of {gas_limit}, but this run needs {needed}: start \
+             the chain with a higher gas limit, or lower --transactions"
         );
         Ok(())
     }

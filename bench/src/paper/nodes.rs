@@ -83,7 +83,7 @@ impl Nodes {
         }
         ensure!(
             living.keys().eq(&voters) && hosts.len() == voters.len(),
-            "--hosts must name each voter of one cluster once: it has the voters {voters:?}"
+            "--hosts must name each voter of one cluster once: the cluster's voters are {voters:?}"
         );
         Ok(Self { living, count: hosts.len(), cluster: None, groups: Vec::new() })
     }
@@ -212,7 +212,9 @@ impl Nodes {
     /// Kills members with SIGKILL at the same moment.
     pub(super) fn kill(&mut self, ids: &[u64]) -> anyhow::Result<()> {
         let pids = self.pids();
-        let cluster = self.cluster.as_mut().context("members of --hosts cannot be killed")?;
+        let cluster = self.cluster.as_mut().context(
+            "cannot kill members of an external cluster: run this benchmark without --hosts",
+        )?;
         // `kill_member` waits for the exit, so all signals are sent first.
         for id in ids {
             kill(Pid::from_raw(pids[id] as i32), Signal::SIGKILL)?;

@@ -273,7 +273,7 @@ impl Node {
                         .await
                         .ok()
                         .flatten()
-                        .context("a subscriber was not notified")??;
+                        .context("a subscriber did not receive the expected notification")??;
                 }
             }
             // Subscribers that a block does not concern give no sign of completion.

@@ -63,8 +63,9 @@ impl Groups {
         let groups = Self { version, home: own_group(version, &root), top, made: Vec::new() };
         if version == Version::Two {
             for parent in [root.as_path(), &groups.top] {
-                fs::write(parent.join("cgroup.subtree_control"), "+cpu")
-                    .with_context(|| format!("no cpu controller below {}", parent.display()))?;
+                fs::write(parent.join("cgroup.subtree_control"), "+cpu").with_context(|| {
+                    format!("the cpu cgroup controller is not available under {}", parent.display())
+                })?;
             }
         }
         Ok(groups)
@@ -132,7 +133,9 @@ impl Group {
     pub(crate) fn throttled(&self) -> anyhow::Result<u64> {
         let path = self.path.join("cpu.stat");
         let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-        throttled(&text).with_context(|| format!("{} has no nr_throttled", path.display()))
+        throttled(&text).with_context(|| {
+            format!("the cgroup statistics in {} have no nr_throttled field", path.display())
+        })
     }
 
     fn write(&self, file: &str, text: &str) -> anyhow::Result<()> {

@@ -33,10 +33,16 @@ pub(crate) fn replay(datadir: &Path) -> anyhow::Result<u64> {
             withdrawals,
         )
         .with_context(|| format!("cannot replay block {number}"))?;
-        ensure!(executed.receipts == block.receipts, "block {number}: receipts differ");
+        ensure!(
+            executed.receipts == block.receipts,
+            "the replayed receipts of block {number} differ from the stored receipts"
+        );
         trie.push(&executed.diff)?;
         let (got, expected) = (trie.root(), block.header.state_root);
-        ensure!(got == expected, "block {number}: state root {got}, expected {expected}");
+        ensure!(
+            got == expected,
+            "replaying block {number} produced state root {got}, expected {expected}"
+        );
         state.apply(&executed.diff);
         state.block_hashes.insert(number, block.hash());
     }

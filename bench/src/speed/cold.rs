@@ -173,7 +173,10 @@ impl Bench<'_> {
             let ((contract, slot), expected) = (filled.target(number), number / filled.calls + 1);
             let params = json!([contract, slot, "latest"]);
             let value: U256 = node.client.call("eth_getStorageAt", params).await?;
-            ensure!(value == U256::from(expected), "slot {slot} holds {value}, not {expected}");
+            ensure!(
+                value == U256::from(expected),
+                "storage slot {slot} has the value {value}, expected {expected}"
+            );
         }
         node.stop()?;
         Ok(report.included_per_s * SLOTS_PER_CALL as f64)
@@ -233,7 +236,10 @@ async fn run_timed(mut command: Command, log: &Path) -> anyhow::Result<(Value, f
     let text = fs::read_to_string(log)?;
     let result: String = text.lines().skip_while(|line| !line.starts_with('{')).collect();
     let result = serde_json::from_str(&result);
-    Ok((result.with_context(|| format!("{} has no result", log.display()))?, seconds))
+    Ok((
+        result.with_context(|| format!("{} contains no benchmark result", log.display()))?,
+        seconds,
+    ))
 }
 
 /// Returns the regular files in a folder and below it.

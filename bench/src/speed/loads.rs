@@ -42,7 +42,7 @@ impl Bench<'_> {
             *us = (*us - before.get(stage).unwrap_or(&0.0)) / count as f64;
         }
         let value = stages.values().sum();
-        ensure!(value > 0.0, "the program does not report {SERIAL_SECONDS}");
+        ensure!(value > 0.0, "the node does not export the metric {SERIAL_SECONDS}");
         Ok(Sample { value, stages })
     }
 

@@ -144,7 +144,10 @@ async fn set_balance(client: &mut Client, wei: u64) -> anyhow::Result<()> {
 
 async fn check_balance(client: &mut Client, expected: u64) -> anyhow::Result<()> {
     let wei: U256 = client.call("eth_getBalance", json!([ACCOUNT, "latest"])).await?;
-    ensure!(wei == U256::from(expected), "{ACCOUNT} has {wei} wei, not {expected}");
+    ensure!(
+        wei == U256::from(expected),
+        "account {ACCOUNT} has a balance of {wei} wei, expected {expected}"
+    );
     Ok(())
 }
 

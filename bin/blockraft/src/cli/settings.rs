@@ -95,7 +95,7 @@ fn parse_hardfork(text: &str) -> Result<HardforkUpgrade, String> {
     let is_named = |key: &&'static str| name_of(key).eq_ignore_ascii_case(text);
     let key = HardforkUpgrade::keys().find(is_named).ok_or_else(|| {
         let names: Vec<_> = HardforkUpgrade::keys().map(name_of).collect();
-        format!("choose one of {}", names.join(", "))
+        format!("expected one of {}", names.join(", "))
     })?;
     Ok(HardforkUpgrade { key: key.to_owned(), time: 0 })
 }

@@ -62,7 +62,7 @@ fn decide(members: &BTreeMap<NodeId, Option<MemberState>>) -> anyhow::Result<Str
     let voters = report.voters.as_ref().unwrap_or(&planned);
     if let Some(id) = voters.difference(&planned).next() {
         anyhow::bail!(
-            "node {id} is a voter, and would not run after the upgrade: run `blockraft member remove {id}` first"
+            "node {id} is a voter but would not be running after the upgrade: run `blockraft member remove {id}` first"
         );
     }
     let is_down = |id: &&NodeId| !members[*id].as_ref().is_some_and(|member| member.is_ready);

@@ -21,7 +21,7 @@ pub(crate) fn run(args: ForwardArgs) -> anyhow::Result<ExitCode> {
         let stop = signals::stop_requested(false);
         let listener = TcpListener::bind(address).await;
         let listener = listener.with_context(|| {
-            format!("{address} is not free; choose another with --cluster-port")
+            format!("{address} is not free; choose another port with --cluster-port")
         })?;
         tracing::info!(address = %listener.local_addr()?, members = ?args.members, "forwarding");
         tokio::select! {

@@ -62,7 +62,7 @@ fn build(args: &GenesisArgs) -> anyhow::Result<ClusterGenesis> {
     genesis.alloc.retain(|_, account| account.code.is_some());
     for (address, balance) in &args.funds {
         let account = genesis.alloc.entry(*address).or_default();
-        ensure!(account.balance.is_zero(), "--fund names {address} twice");
+        ensure!(account.balance.is_zero(), "--fund lists the address {address} twice");
         account.balance = *balance;
     }
     genesis.config.chain_id = args.chain_id;

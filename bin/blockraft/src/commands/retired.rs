@@ -98,7 +98,8 @@ fn save(entry: &Retired, file: &Path) -> anyhow::Result<(Value, String)> {
             (saved.block, saved.bytes, log_error.map(|error| error.to_string()))
         }
         RetiredKind::Blocks => anyhow::bail!(
-            "it contains blocks but no state. Copy {}, and pass it to `blockraft import` after an export of the preceding blocks",
+            "the retired generation contains blocks but no state. Copy {}, and pass it to `blockraft \
+             import` after an export of the preceding blocks",
             shell_word(&entry.path)
         ),
         RetiredKind::Backup => {
@@ -130,8 +131,8 @@ fn explain(error: NodeError, generation: &Path) -> anyhow::Error {
     match error {
         NodeError::Transfer(TransferError::Storage(StorageError::BackupRoot { block, .. })) => {
             anyhow::anyhow!(
-                "its state does not match the root of block {block}, so a backup could not be restored. \
-             `blockraft export --datadir {} --out FILE` saves its blocks",
+                "the retired generation's state does not match the root of block {block}, so a backup could not be \
+                 restored. `blockraft export --datadir {} --out FILE` saves its blocks",
                 shell_word(generation)
             )
         }

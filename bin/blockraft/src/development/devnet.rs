@@ -195,7 +195,10 @@ async fn supervise(
     }
     let load = async {
         if let Err(error) = send_load(plan).await {
-            output::error(&error.context("--load has stopped; the nodes keep running"), format);
+            output::error(
+                &error.context("the load generator (--load) has stopped; the nodes keep running"),
+                format,
+            );
         }
         std::future::pending().await
     };

@@ -22,7 +22,8 @@ pub(crate) fn check_free(address: SocketAddr, flag: &str) -> anyhow::Result<()> 
 /// A free loopback address whose port is none of `chosen`, which are not bound yet. Tools find those in the same way.
 pub(crate) fn any_free(chosen: &[u16]) -> anyhow::Result<SocketAddr> {
     loop {
-        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("no free loopback port")?;
+        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+            .context("cannot find a free port on the loopback interface")?;
         let address = free.local_addr()?;
         if !chosen.contains(&address.port()) {
             return Ok(address);

@@ -44,7 +44,9 @@ impl ChainApplication {
     pub(crate) fn install(&self, staged: Staged) -> Result<(), ApplicationError> {
         let _applying = self.gap.lock();
         let installed = self.replace_state(staged);
-        installed.map(drop).map_err(|e| ApplicationError::new("install a snapshot", e))
+        installed.map(drop).map_err(|e| {
+            ApplicationError::new("install a state snapshot received from another member", e)
+        })
     }
 
     /// Installs state whose position lies within the gap, then applies the skipped entries after it. Blocking.
@@ -198,7 +200,8 @@ impl Application for ChainApplication {
         let _applying = self.gap.lock();
         let responses: Result<Vec<_>, _> =
             entries.into_iter().map(|entry| self.apply_or_skip(entry)).collect();
-        let responses = responses.map_err(|e| ApplicationError::new("apply an entry", e))?;
+        let responses =
+            responses.map_err(|e| ApplicationError::new("apply a committed Raft log entry", e))?;
         if self.chain.store.backlog().blocks > OVERLAY_BLOCK_COUNT_MAX / 2 {
             self.persistence.persist_soon();
         }

@@ -54,8 +54,8 @@ pub(crate) fn settle_id(store: &mut Store, datadir: &Path) -> Result<(), NodeErr
             return Err(NodeError::LogLost { datadir: datadir.to_owned(), path, applied: index });
         }
         tracing::error!(
-            "the raft log in {} has lost entries: it lacks entry {index}, which the database has applied. This member gets \
-             them from the others, and votes again once it has caught up",
+            "the raft log in {} has lost entries: it lacks entry {index}, which the database has applied. This member \
+             will fetch the missing entries from the other members and vote again once it has caught up",
             path.display()
         );
     }
@@ -137,7 +137,10 @@ impl FoundingTask {
     fn report(&self, reason: &str) {
         let has_log = self.raft.status().borrow().last_log_index.is_some();
         let is_reported = !has_log && self.introducer.refusal().is_none();
-        self.faults.set(Fault::NoLog, is_reported.then(|| format!("no log yet: {reason}")));
+        self.faults.set(
+            Fault::NoLog,
+            is_reported.then(|| format!("waiting to bootstrap or join a cluster: {reason}")),
+        );
     }
 
     async fn found_or_join(&self) {
@@ -162,7 +165,7 @@ impl FoundingTask {
             let reason = match plan {
                 FoundingStep::Found(ids) => match self.found(&ids).await {
                     Ok(()) => {
-                        return tracing::info!(members = ?own.founders, "founded the cluster");
+                        return tracing::info!(members = ?own.founders, "bootstrapped a new cluster");
                     }
                     Err(error) => error.to_string(),
                 },
@@ -179,7 +182,7 @@ impl FoundingTask {
                 FoundingStep::Wait(reason) => reason,
             };
             if told != reason {
-                tracing::info!("no log yet: {reason}");
+                tracing::info!("waiting to bootstrap or join a cluster: {reason}");
                 told = reason;
             }
             self.report(&told);

@@ -142,7 +142,9 @@ impl<'de> Deserializer<'de> for NameRecorder<'_> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
-        Err(Error::custom("only names are read"))
+        Err(Error::custom(
+            "this deserializer only lists field and variant names and cannot read values",
+        ))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(

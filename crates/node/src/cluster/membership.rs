@@ -193,7 +193,7 @@ enum Refusal {
     NotMember(u64),
     #[error("a node id must be 1 or more")]
     ZeroId,
-    #[error("node {0} is a member already")]
+    #[error("node {0} is already a member")]
     AlreadyMember(u64),
     #[error("node {0} is already a voter")]
     AlreadyVoter(u64),
@@ -201,16 +201,16 @@ enum Refusal {
     Unresponsive(u64),
     #[error("node {0} is the only voter: add another voter first")]
     LastVoter(u64),
-    #[error("node {0} leads already")]
+    #[error("node {0} is already the leader")]
     AlreadyLeader(u64),
-    #[error("node {0} does not vote")]
+    #[error("node {0} is not a voter")]
     NotVoter(u64),
-    #[error("{address} is node {owner}'s address")]
+    #[error("the address {address} is already used by node {owner}")]
     AddressInUse { address: String, owner: u64 },
-    #[error("node {id} still lacks {lag} log entries: retry when it has caught up")]
+    #[error("node {id} is still {lag} log entries behind the leader: retry when it has caught up")]
     Lagging { id: u64, lag: u64 },
     #[error(
-        "of the {count} voters left only {answering} would answer: the cluster could not write"
+        "only {answering} of the {count} remaining voters are reachable, so the cluster would lose its quorum"
     )]
     NoQuorum { count: usize, answering: usize },
 }
@@ -344,22 +344,22 @@ mod tests {
     fn unsafe_membership_changes_are_rejected_with_a_reason() {
         for (command, reason) in [
             (add(0, "new:1"), "a node id must be 1 or more"),
-            (add(4, "new:1"), "node 4 is a member already"),
-            (add(5, "r2:1"), "r2:1 is node 2's address"),
+            (add(4, "new:1"), "node 4 is already a member"),
+            (add(5, "r2:1"), "the address r2:1 is already used by node 2"),
             (Command::Promote { id: 5 }, "node 5 is not a member"),
             (Command::Promote { id: 2 }, "node 2 is already a voter"),
             (
                 Command::Promote { id: 4 },
-                "node 4 still lacks 5000 log entries: retry when it has caught up",
+                "node 4 is still 5000 log entries behind the leader: retry when it has caught up",
             ),
             (Command::Remove { id: 5 }, "node 5 is not a member"),
             (
                 Command::Remove { id: 2 },
-                "of the 2 voters left only 1 would answer: the cluster could not write",
+                "only 1 of the 2 remaining voters are reachable, so the cluster would lose its quorum",
             ),
-            (Command::MoveLeader { to: Some(1) }, "node 1 leads already"),
+            (Command::MoveLeader { to: Some(1) }, "node 1 is already the leader"),
             (Command::MoveLeader { to: Some(3) }, "node 3 does not answer"),
-            (Command::MoveLeader { to: Some(4) }, "node 4 does not vote"),
+            (Command::MoveLeader { to: Some(4) }, "node 4 is not a voter"),
         ] {
             assert_eq!(allow(&command, &cluster()).unwrap_err().to_string(), reason);
         }

@@ -124,7 +124,7 @@ impl MembershipTask {
                     self.told.remove(&number);
                     tracing::info!(
                         node = number,
-                        "member has a new log; replicating the cluster's log to it"
+                        "member's Raft log was reset; replicating the cluster's log to it"
                     );
                     // `status` is stale after this change.
                     return Ok(());

@@ -112,7 +112,10 @@ impl TransferTask {
     /// Runs for as long as it is polled, or until pulled state cannot be installed.
     pub(crate) async fn run(self, cluster: watch::Receiver<ClusterStatus>) {
         tokio::select! {
-            error = self.receive(cluster) => tracing::error!(%error, "the pulled state cannot be installed"),
+            error = self.receive(cluster) => tracing::error!(
+                %error,
+                "cannot install the state downloaded from another member"
+            ),
             () = self.release() => {}
         }
     }
@@ -241,7 +244,7 @@ impl TransferTask {
                         break;
                     }
                     tracing::info!(
-                        "the leader's log has advanced past the pulled state; fetching the newer blocks"
+                        "the leader's log has advanced past the downloaded state; fetching the newer blocks"
                     );
                 }
                 Err(error) => {
@@ -338,7 +341,7 @@ impl TransferTask {
             donor = node_number(donor),
             base = download.plan().base.0,
             percent = download.progress().percent(),
-            "pulling the state"
+            "pulling the state from another member"
         );
         let mut source = Holding { source: self.source(donor), donor, task: self, run };
         let mut show = |progress| self.report(Some(run.meter.lock().measure(progress)));
@@ -419,7 +422,7 @@ impl TransferTask {
         let own = self.store().genesis();
         if own.options.fork.is_some() && genesis != Some(own.hash()) {
             let (donor, _) = *ranked.iter().find(|(_, it)| it.head >= base).ok_or_else(no_donor)?;
-            tracing::info!("the fork was reset to another block: pulling its genesis");
+            tracing::info!("the fork was reset to another block: downloading the new genesis");
             *run.meter.lock() = Meter::default();
             let download = self.store().begin_download_after_reset(&mut self.source(donor), base);
             return Ok((donor, download.inspect_err(|_| refused(donor))?));
@@ -574,7 +577,7 @@ impl Meter {
         self.percent = percent;
         if now - *self.logged_at.get_or_insert(now) >= LOG_INTERVAL {
             self.logged_at = Some(now);
-            tracing::info!(percent, seconds_left, "pulling the state");
+            tracing::info!(percent, seconds_left, "pulling the state from another member");
         }
         TransferStatus::Running { percent, seconds_left }
     }

@@ -19,7 +19,7 @@ pub(crate) enum TakeOverFailure {
     NotFollowing,
     #[error("{0}: run the command again")]
     Write(#[source] WriteError),
-    #[error("the pool could not be copied: run the command again")]
+    #[error("the old chain's transaction pool could not be copied: run the command again")]
     PoolNotCopied,
     #[error(
         "{gap}. If the old chain has stopped at block {number}, take over regardless with --at {hash}"

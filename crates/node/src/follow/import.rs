@@ -38,9 +38,9 @@ pub(super) enum ImportFailure {
     NoBlock(ForkError),
     #[error("the upstream's settings were not adopted: {0}")]
     Settings(#[source] WriteError),
-    #[error("the head was not moved: {0}")]
+    #[error("the head of the local chain could not be updated: {0}")]
     Local(String),
-    #[error("its branch forks off too deep: {0}")]
+    #[error("the upstream's branch forks off too deep: {0}")]
     TooDeep(String),
 }
 
@@ -212,12 +212,14 @@ impl<'a> Importer<'a> {
         let tip = (branch.ancestor.0 + branch.payloads.len() as u64, !branch.payloads.is_empty());
         let number = self.service.chain.finalized();
         if branch.ancestor.0 < number {
-            return Err(ImportFailure::Local(format!("block {number} is final")));
+            return Err(ImportFailure::Local(format!(
+                "cannot unwind block {number} because it is final"
+            )));
         }
         let finalized = hash_at(number).map(|hash| BlockNumHash { number, hash });
         let finality = next_finality(tags, tip, [locate(known.safe), finalized], hash_at);
         if !self.service.leads() {
-            return Err(ImportFailure::Local("this member no longer leads".to_owned()));
+            return Err(ImportFailure::Local("this member is no longer the leader".to_owned()));
         }
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
         let moved = self.engine.move_head(branch, finality, deadline).await;

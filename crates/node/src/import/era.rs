@@ -65,7 +65,7 @@ impl Era1 {
                 ACCUMULATOR if !self.accumulated => self.check_accumulator(&record)?,
                 INDEX if self.accumulated && !self.indexed => self.check_index(&record)?,
                 VERSION | HEADER | BODY | RECEIPTS | TOTAL_DIFFICULTY | ACCUMULATOR | INDEX => {
-                    return Err(problem("a record is out of order"));
+                    return Err(problem("an era1 record is out of order"));
                 }
                 _ => {}
             }

@@ -54,7 +54,9 @@ pub fn repair_from_peer(
         transport.set_address(id, &peer.address);
         let probe = runtime.block_on(pull::fetch(&transport, id, Request::Summary));
         if probe.is_err_and(|error| unsupported::serves_no_parts(&error)) {
-            return Err(failed("its release is too old to serve the state: upgrade it".to_owned()));
+            return Err(failed(
+                "the peer's release is too old to serve the state: upgrade it".to_owned(),
+            ));
         }
         let mut source = PeerSource::new(transport.clone(), id, spawner.stop.clone());
         let pulled = maintenance.rebuild_from(shards, &mut source, fetched);

@@ -60,7 +60,10 @@ fn heal_blocking(config: &NodeConfig, runtime: &Handle) -> Result<RepairReport, 
     );
     let mut log = log_progress("re-executing the stored blocks");
     repair_by_replay(&mut maintenance, &report, &mut log, |_| {}).map_err(|error| {
-        NodeError::NoSource(format!("{}; from the stored blocks: {error}", problems.join("; ")))
+        NodeError::NoSource(format!(
+            "{}; re-executing the stored blocks also failed: {error}",
+            problems.join("; ")
+        ))
     })
 }
 

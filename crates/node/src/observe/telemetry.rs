@@ -179,7 +179,7 @@ pub(crate) fn page(registry: &PrometheusHandle, store: &Store, codes: &CodeCache
         Ok(disks) => disks.into_iter().for_each(|(part, bytes)| {
             metrics::gauge!("blockraft_storage_free_bytes", "part" => part).set(bytes as f64);
         }),
-        Err(error) => tracing::debug!(%error, "the free space of the disks is not known"),
+        Err(error) => tracing::debug!(%error, "cannot determine the free disk space for metrics"),
     }
     metrics::gauge!("blockraft_storage_retired_generations")
         .set(store.retired_generations().len() as f64);

@@ -54,7 +54,9 @@ pub(crate) async fn fetch(
         let payload = wire::to_postcard(&Pull { request, offset: bytes.len() as u64 });
         let mut response = pull(transport, donor, payload, deadline).await?;
         let total = response.try_get_u64().ok().filter(|_| !response.is_empty());
-        let total = total.ok_or_else(|| PullError::Malformed(format!("{place} is too short")))?;
+        let total = total.ok_or_else(|| {
+            PullError::Malformed(format!("the state transfer response for {place} is too short"))
+        })?;
         metrics::counter!("blockraft_transfer_received_bytes_total")
             .increment(response.len() as u64);
         bytes.extend_from_slice(&response);

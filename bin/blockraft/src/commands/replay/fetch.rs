@@ -170,7 +170,11 @@ impl Fetcher {
     async fn fetch_block(&self, number: u64, folder: &Path) -> anyhow::Result<ReplaySource> {
         let json: Value =
             self.upstream.request("eth_getBlockByNumber", json!([U64::from(number), true])).await?;
-        ensure!(!json.is_null(), "{} does not have the block", self.upstream.host());
+        ensure!(
+            !json.is_null(),
+            "the endpoint {} does not have the requested block",
+            self.upstream.host()
+        );
         let block = Arc::new(
             BlockBody::new(json.clone()).context("the block is not in Ethereum's format")?,
         );

@@ -17,7 +17,7 @@ pub(super) fn run(args: &TakeOverArgs) -> anyhow::Result<Option<TakeOverReport>>
         opened => opened?,
     };
     let last = maintenance::take_over(&store, args.at)
-        .with_context(|| format!("cannot take over {}", args.datadir.display()))?;
+        .with_context(|| format!("cannot take over the chain in {}", args.datadir.display()))?;
     let id = node_number(store.identity().node_id);
     output::progress(&format!(
         "next, start the first member, then add the others with `blockraft member add`:\n  \

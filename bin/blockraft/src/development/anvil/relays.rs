@@ -29,7 +29,7 @@ pub(super) type Relay = BoxFuture<'static, Infallible>;
 pub(super) async fn tcp(host: IpAddr, port: SocketAddr) -> anyhow::Result<Relay> {
     let address = SocketAddr::new(host, port.port());
     let listener = TcpListener::bind(address).await;
-    let listener = listener.with_context(|| format!("cannot listen at {address}"))?;
+    let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
     let accepted = futures::stream::poll_fn(move |cx| listener.poll_accept(cx).map(Some));
     Ok(Box::pin(serve(accepted, move |(mut client, _): (TcpStream, _)| async move {
         client.set_nodelay(true)?;
@@ -46,7 +46,7 @@ pub(super) fn ipc(path: &Path, port: SocketAddr) -> anyhow::Result<Relay> {
         let _ = fs::remove_file(path);
     }
     let listener = UnixListener::bind(path);
-    let listener = listener.with_context(|| format!("cannot listen at {}", path.display()))?;
+    let listener = listener.with_context(|| format!("cannot listen on {}", path.display()))?;
     let accepted = futures::stream::poll_fn(move |cx| listener.poll_accept(cx).map(Some));
     Ok(Box::pin(serve(accepted, move |(client, _)| pass_messages(client, port))))
 }

@@ -55,7 +55,7 @@ fn check_majority(plan: &Plan, statuses: &[ClusterStatus]) -> anyhow::Result<()>
         let started = plan.nodes.iter().filter(|node| voters.contains(&node.id)).count();
         ensure!(
             voters.is_empty() || started > voters.len() / 2 || newest.leader.is_some(),
-            "{started} of {} voters cannot elect a leader",
+            "only {started} of {} voters were started, so they cannot elect a leader",
             voters.len()
         );
     }

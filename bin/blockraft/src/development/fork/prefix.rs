@@ -42,7 +42,8 @@ impl Prefix {
             .context("the upstream chain was reorganised while the transaction's block was being fetched: try again")?;
         let parse = |tx: &Value| {
             let parsed = RpcTransaction::deserialize(tx).with_context(|| {
-                format!("cannot fork at a transaction: {} of its block has type {}, which Ethereum lacks; use --fork-block-number", tx["hash"], tx["type"])
+                format!("cannot fork at a transaction: transaction {} in the same block has type {}, which \
+                     Ethereum does not support; use --fork-block-number", tx["hash"], tx["type"])
             });
             parsed.map(|tx: RpcTransaction| Arc::new(tx.inner))
         };
@@ -108,7 +109,7 @@ impl Prefix {
         let (theirs, hardfork) = (&built.header, spec.fork_of(&built.header));
         if let Some(index) = (0..transactions.len()).find(|index| !built.included.contains(index)) {
             anyhow::bail!(
-                "cannot fork at a transaction: {} of its block is invalid under the rules of {hardfork}",
+                "cannot fork at a transaction: transaction {} in the same block is invalid under the rules of {hardfork}",
                 transactions[index].tx_hash()
             );
         }

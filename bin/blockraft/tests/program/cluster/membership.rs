@@ -85,7 +85,8 @@ async fn new_node_joins_syncs_becomes_a_voter_and_replaces_the_leader() {
         members.find(|member| member["id"] == lost && member["answers"] == false).cloned()
     })
     .await;
-    let reason = "of the 2 voters left only 1 would answer: the cluster could not write";
+    let reason =
+        "only 1 of the 2 remaining voters are reachable, so the cluster would lose its quorum";
     assert_eq!(member(&datadir, &["remove", &kept.to_string()]), Err(reason.to_owned()));
     let (hash, raw) = transfer(&net.keys[0], 1, Address::repeat_byte(1));
     call(&client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
