@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn senders_list_dev_accounts_before_stress_accounts() {
+    fn benchmark_senders_start_with_the_mnemonic_accounts_followed_by_generated_ones() {
         let all = senders(DEV_ACCOUNT_COUNT + 2);
         assert_eq!(all[..DEV_ACCOUNT_COUNT], dev_accounts(DEV_ACCOUNT_COUNT));
         assert_eq!(all[DEV_ACCOUNT_COUNT..], stress_accounts(2));

@@ -408,7 +408,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn send_mode_parses_as_connection_count_and_batch_size() {
+    fn benchmark_send_option_parses_as_connection_count_and_batch_size() {
         assert_eq!("20x1".parse(), Ok(Sending { connections: 20, batch: 1 }));
         for wrong in ["20", "0x1", "1x", "1x2x3"] {
             assert!(wrong.parse::<Sending>().is_err(), "{wrong}");

@@ -270,7 +270,7 @@ mod tests {
     use crate::generate::{GenArgs, Kind, generate};
 
     #[test]
-    fn every_workload_stage_has_a_performance_floor() {
+    fn every_benchmarked_stage_has_a_performance_regression_threshold() {
         for kind in [Kind::Transfer, Kind::Erc20, Kind::Heavy] {
             let workload = generate(&GenArgs { count: 60, accounts: 4, ..GenArgs::of(kind) });
             let Floors { decode, recover, execute, trie, tables, log } =

@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_are_parsed() {
+    fn benchmark_http_client_parses_endpoint_urls() {
         let endpoint = |text: &str| text.parse::<Endpoint>().map(|endpoint| endpoint.to_string());
         for (text, expected) in [
             ("http://127.0.0.1:8545", Ok("http://127.0.0.1:8545/".to_owned())),

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn blank_lines_and_encodings_do_not_change_a_workload() {
+    fn workload_file_parses_the_same_despite_blank_lines_or_another_text_encoding() {
         let lines = vec![tx(1, 0, None), tx(1, 1, None)];
         let [first, second] = [0, 1].map(|at| serde_json::to_string(&lines[at]).unwrap());
         let text = format!("\u{feff}{first}\r\n \t\r\n{second}\n\n");

@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn member_responses_must_match_unless_pruned() {
+    fn consistency_check_flags_rpc_results_that_differ_between_nodes_except_for_pruned_data() {
         let error = || Err(RpcError { code: 4444, message: "gone".to_owned() });
         let (mut report, mut expected) = (ComparisonReport::default(), None);
         for (result, is_pruned, difference) in [

@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stale_reads_conflicting_hashes_and_future_timestamps_are_counted() {
+    fn read_checker_counts_stale_reads_conflicting_block_hashes_and_future_timestamps() {
         let block = |number: u64, hash, timestamp: u64| Block {
             number: U64::from(number),
             hash: B256::with_last_byte(hash),

@@ -115,7 +115,7 @@ mod tests {
     use crate::state::at_most;
 
     #[test]
-    fn report_passes_only_if_all_required_targets_are_met() {
+    fn engine_benchmark_passes_only_if_all_required_targets_are_met() {
         let mut report = Report::default();
         report.add("a", (Spread::of([3.0, 1.0, 1.1]), "x"), "", at_most(1.5, 1.0));
         report.add("b", (Spread::of([9.0]), "x"), "", FREE);

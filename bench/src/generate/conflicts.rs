@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn conflict_rate_is_within_ten_percent_of_the_target() {
+    fn generated_workload_is_within_ten_percent_of_the_requested_conflict_rate() {
         for percent in 1..=100 {
             let transfers = pattern(500, percent).transfers().unwrap();
             let (counted, level) = (count_pairs(&transfers), f64::from(percent));
@@ -213,13 +213,13 @@ mod tests {
     }
 
     #[test]
-    fn zero_conflict_level_spreads_transfers_over_thousands_of_holders() {
+    fn conflict_free_workload_spreads_transfers_over_thousands_of_token_holders() {
         let conflicts = Conflicts::of(&pattern(4_000, 0).transfers().unwrap());
         assert!(conflicts.pairs_percent < 0.15 && conflicts.holders > 3_000, "{conflicts}");
     }
 
     #[test]
-    fn group_count_limits_the_achievable_conflict_rate() {
+    fn workload_generator_rejects_a_conflict_rate_too_high_for_its_independent_tx_groups() {
         let grouped = |percent, groups| Pattern { groups: Some(groups), ..pattern(1_000, percent) };
         assert_eq!(Conflicts::of(&grouped(5, 12).transfers().unwrap()).groups, 12);
         let error = grouped(40, 4).transfers().unwrap_err().to_string();
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn conflict_groups_and_dependency_chains_are_measured() {
+    fn workload_analysis_measures_sets_of_conflicting_transactions_and_dependency_chains() {
         let transfers = [(0, 1), (2, 3), (1, 2), (5, 6)].map(|(from, to)| Transfer { from, to });
         let expected = Conflicts {
             pairs_percent: 100.0 * 2.0 / 6.0,

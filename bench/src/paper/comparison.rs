@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn benchmark_verdict_requires_disjoint_ranges_and_enough_cpu_quota_periods() {
+    fn benchmark_is_inconclusive_if_timings_overlap_or_runs_are_too_short_or_too_few() {
         for (times, serial, has_quota, expected) in [
             (&[100.0, 290.0][..], &[300.0, 320.0][..], true, Verdict::Faster),
             (&[330.0, 400.0], &[300.0, 320.0], true, Verdict::Slower),

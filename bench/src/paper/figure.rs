@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn csv_has_one_row_per_data_point_and_marks_lost_quorum() {
+    fn benchmark_csv_has_one_row_per_data_point_and_marks_runs_that_lost_quorum() {
         let mut panel = Panel::new("3 members", "dead members", String::new());
         panel.add(("a, b", "ms", Style::Line(0)), 1, [3.0, 1.0, 2.5]);
         panel.add(("a, b", "ms", Style::Line(0)), 2, []);

@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn merkle_variants_match_alloy_trie_and_mismatches_are_reported() {
+    fn benchmarked_state_root_algorithms_match_alloy_trie_and_mismatches_are_reported() {
         let mut tries = Tries::new(300, 1);
         for (repetition, writes_percent) in [0, 50, 100].into_iter().enumerate() {
             tries.run(Load { operations: 200, writes_percent, threads: 2 }, repetition).unwrap();

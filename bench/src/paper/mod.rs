@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn default_size_of_light_blocks_grows_under_a_cpu_quota() {
+    fn cpu_limited_benchmark_defaults_to_larger_blocks_for_cheap_transactions() {
         for (arguments, expected) in [("", [10_000, 10_000, 800]), ("--transactions 50", [50; 3])] {
             let mut plan = Plan { cores: 2, ..plan(arguments).unwrap() };
             plan.quota = Some(plan.equal_share());

@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paper_document_contains_the_results_marker() {
+    fn benchmark_document_contains_the_placeholder_for_generated_results() {
         Docs::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs")).unwrap();
     }
 }

@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn send_result_is_classified_by_response_and_retry_state() {
+    fn load_generator_classifies_send_responses_as_accepted_known_rejected_or_retryable() {
         let hash = B256::with_last_byte(7);
         let answer = |member: &str| format!(r#"{{"jsonrpc":"2.0","id":0,{member}}}"#);
         let error = |code: i64, message: &str| {

@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_cover_all_samples() {
+    fn load_test_percentiles_are_computed_over_all_samples() {
         let latency = Latency::of((1..=1000).map(|ms| ms * 1000));
         let Latency { p50_ms, p90_ms, p99_ms, max_ms, .. } = latency;
         for (found, expected) in
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn report_passes_only_if_every_transaction_succeeded_exactly_once() {
+    fn load_test_passes_only_if_every_transaction_succeeded_exactly_once() {
         let clean = || Report { count: 2, acked: 2, succeeded: 2, ..Default::default() };
         assert!(clean().is_clean());
         for dirty in [

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn consecutive_phases_form_one_valid_workload() {
+    fn slow_node_benchmark_generates_one_valid_transaction_sequence_across_its_phases() {
         let line = ["straggler", "--tps", "10", "--seconds", "1", "--accounts", "4"];
         let phases = phases(&Line::parse_from(line).args).unwrap();
         let order: Vec<Phase> = phases.iter().map(|(phase, _)| *phase).collect();

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn straggler_phases_are_compared_with_healthy_phases() {
+    fn benchmark_reports_the_slowdown_from_a_slow_or_stopped_node_against_a_healthy_cluster() {
         let phases = vec![
             measured(Phase::WarmUp, 9_000.0),
             measured(Phase::Healthy, 260.0),
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn work_unit_counters_are_reported_per_phase() {
+    fn slow_node_benchmark_reports_remote_execution_counters_per_phase() {
         let before = Units { sent: 3, hedged: 1, ..Units::default() };
         let after = Units { sent: 10, hedged: 1, probed: 2, ..Units::default() };
         assert_eq!(after.since(&before), Units { sent: 7, probed: 2, ..Units::default() });

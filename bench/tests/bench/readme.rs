@@ -66,7 +66,7 @@ fn adapt(line: &str, port: u16) -> String {
 }
 
 #[test]
-fn every_shell_command_runs_or_has_a_reason_not_to() {
+fn every_shell_command_in_the_bench_readme_runs_or_is_explicitly_exempt() {
     let lines = shell_lines(include_str!("../../README.md"));
     for (prefix, _) in COMMANDS {
         assert!(

@@ -326,7 +326,7 @@ fn value_of(expression: &str, known: &BTreeMap<String, u64>) -> Option<u64> {
 }
 
 #[test]
-fn limits_are_evaluated_with_operator_precedence() {
+fn docs_generator_evaluates_constant_expressions_with_operator_precedence() {
     let known = BTreeMap::from([("FRAME_MAX".to_owned(), 64)]);
     for (expression, value) in [
         ("FRAME_MAX - 2 * 4", Some(56)),

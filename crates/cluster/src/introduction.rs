@@ -70,7 +70,7 @@ mod tests {
     use blockraft_primitives::raft_id;
 
     #[test]
-    fn split_is_detected_when_a_separate_cluster_lists_this_node() {
+    fn split_brain_is_detected_when_a_separate_cluster_lists_this_node_as_a_member() {
         let of = |id: NodeId, members: &[NodeId]| {
             let address_of = |id: &NodeId| format!("host{}:1", node_number(*id));
             let address = Some(Member { raft_addr: address_of(&id), rpc_addr: String::new() });

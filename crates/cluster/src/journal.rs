@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_skipped_by_a_state_transfer_have_no_checkpoints() {
+    fn raft_entries_skipped_by_a_snapshot_install_have_no_recorded_chain_head() {
         let mut journal = Journal::default();
         journal.record(point(7, 2));
         journal.settle(point(20, 2), 20);
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn oldest_journal_checkpoints_are_evicted() {
+    fn history_of_chain_heads_by_raft_index_evicts_its_oldest_records() {
         let mut journal = Journal::default();
         (0..=POINT_COUNT_MAX as u64).for_each(|index| journal.record(point(index, 0)));
         assert_eq!([0, 1].map(|index| journal.at(index)), [None, Some(point(1, 0))]);

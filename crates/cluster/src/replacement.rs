@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn replacement_is_promoted_once_caught_up_and_its_old_raft_id_is_unresponsive() {
+    fn rejoined_node_becomes_a_voter_once_caught_up_and_its_old_raft_id_is_unresponsive() {
         let due_change = |members: &[MemberStatus]| due_change(&view(members));
         let new = made(3, 7);
         let returns = Some(DueChange::Return { id: new, instead_of: BTreeSet::from([3]) });

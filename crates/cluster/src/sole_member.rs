@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn exactly_one_of_two_single_node_clusters_yields() {
+    fn split_brain_of_two_single_node_clusters_resolves_with_exactly_one_winner() {
         let usages = [(false, false), (false, true), (true, false), (true, true)];
         for (first, second) in usages.into_iter().flat_map(|a| usages.map(|b| (a, b))) {
             let (a, b) = (node(1, &[1], first.0, first.1), node(2, &[2], second.0, second.1));
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn single_node_cluster_yields_to_a_live_cluster() {
+    fn single_node_cluster_gives_way_to_a_multi_node_cluster_that_has_a_leader() {
         let own = node(1, &[1], false, false);
         let living = node(2, &[2, 3], false, true);
         assert_eq!(decide(&own, &living), Some(Decision::Yield));

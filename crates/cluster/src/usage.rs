@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chain_counts_as_unused_only_if_all_blocks_are_empty() {
+    fn chain_counts_as_unused_until_a_transaction_dev_rpc_call_or_unwind_occurs() {
         let mark = UsageMark { next_admission: AdmissionId(4), command_index: 2, height: 10 };
         for (claim, now, is_unused) in [
             ("unchanged", mark, true),

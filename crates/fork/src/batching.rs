@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn outage_or_unknown_method_costs_one_probe_and_keeps_the_batch_size() {
+    fn provider_outage_or_unknown_method_costs_one_extra_request_and_keeps_the_batch_size() {
         for code in [503, 404] {
             let mut limit = BatchLimit::new(100);
             assert_eq!(run(&mut limit, 50, |_, _| status(code)), (vec![50, 1], 0));

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn exhausted_request_budget_rejects_only_budgeted_work() {
+    async fn exhausted_upstream_request_quota_does_not_block_callers_exempt_from_it() {
         let (budget, all) = (Budget::default(), FORK_GUEST_CALL_COUNT_MAX as usize);
         assert!(budget.charge(async { spend(all - 1).and_then(|()| spend(all)) }).await.is_ok());
         assert!(budget.charge(async { Budget::is_used_up() }).await);

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_hardfork_indicators_are_reported() {
+    fn unknown_upstream_header_fields_precompiles_and_system_contracts_are_reported() {
         let block = json!({ "hash": "0x", "inclusionListRoot": "0x1", "absent": null });
         let mut config = config(0, "NEW_CONTRACT");
         config["current"]["precompiles"] =

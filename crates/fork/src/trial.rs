@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn mispredicted_fetches_are_proportional_to_actual_reads() {
+    fn speculative_upstream_state_fetches_are_bounded_by_a_multiple_of_the_actual_reads() {
         // Each of the real reads starts an endless walk while its value is unknown.
         for count in [1, 2, 10, 500] {
             let (_, keys) = cost_of(|slot, is_known| match is_known && slot < count {

@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn upstream_value_encoding_is_stable() {
+    fn encoding_of_state_fetched_from_the_fork_upstream_is_stable() {
         let mut values = Values::new(2, None);
         let block = RawValue::from_string("{}".to_owned()).unwrap();
         values.insert(Record::Response(r#"eth_getBlockByNumber["0x2",false]"#.to_owned(), block));
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn restored_upstream_values_are_validated_and_never_overwrite() {
+    fn restored_fork_state_is_validated_and_never_overwrites_existing_values() {
         let mut saved = Values::new(0, None);
         saved.insert(account(5));
         saved.insert(Record::Slot(ADDRESS, U256::ONE, U256::from(7)));
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn logged_upstream_value_wins_and_conflicts_are_counted() {
+    fn fork_state_from_the_raft_log_takes_precedence_over_a_later_upstream_fetch() {
         let mut first = Values::new(0, None);
         first.insert(account(5));
         let mut values = Values::new(0, Some(Box::new(move |key| first.bytes(*key))));

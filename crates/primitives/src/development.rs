@@ -540,7 +540,7 @@ mod tests {
     }
 
     #[test]
-    fn state_edits_change_only_the_specified_fields() {
+    fn dev_state_overrides_change_only_the_specified_account_fields() {
         let mut state = MemoryState::default();
         let slot = |value: u64| (U256::from(1), U256::from(value));
         let edits = [

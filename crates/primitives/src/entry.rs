@@ -481,7 +481,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mismatched_entry_version_and_kind_are_rejected() {
+    fn raft_entry_whose_format_version_does_not_match_its_type_is_rejected() {
         let admit = LogEntry::Admit(AdmitBatch::default());
         assert_eq!(admit.encode(), [3, 1, 0][..]);
         assert_eq!(LogEntry::decode(&[3, 1, 0]), Ok(admit));

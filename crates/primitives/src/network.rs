@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn transition_network_activates_at_the_point_in_its_name() {
+    fn fixture_transition_network_activates_its_hardfork_at_the_point_given_in_its_name() {
         let at = |name: &str, fork| spec(name).ethereum_fork_activation(fork);
         let block = ForkCondition::Block;
         assert_eq!(at("FrontierToHomesteadAt5", Fork::Homestead), block(5));

@@ -91,13 +91,13 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_is_the_first_byte_of_the_hashed_address() {
+    fn account_partition_is_the_first_byte_of_the_hashed_address() {
         let address = Address::repeat_byte(0x11);
         assert_eq!(PartitionId::of(address).0, keccak256(address).0[0]);
     }
 
     #[test]
-    fn initial_partition_map_is_balanced() {
+    fn account_partitions_are_initially_spread_evenly_over_members() {
         assert_eq!(counts(&PartitionMap::split_evenly(&[7]), &[7]), [256]);
         assert_eq!(counts(&PartitionMap::split_evenly(&[3, 1, 2]), &[1, 2, 3]), [86, 85, 85]);
         let map = PartitionMap::split_evenly(&[2, 1]);
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn only_partitions_of_an_absent_member_move_and_they_return_with_it() {
+    fn only_an_absent_members_account_partitions_are_reassigned_and_it_regains_them_later() {
         let members = [1, 2, 3];
         let even = PartitionMap::split_evenly(&members);
         assert_eq!(even.reassign(&members, &members), even);

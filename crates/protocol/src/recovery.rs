@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_failures_increase_backoff() {
+    fn repeated_failures_of_a_sender_recovery_worker_increase_its_backoff() {
         let mut recoverers = RecoveryBalancer::new(RecoveryPolicy::Auto);
         let choose = |recoverers: &mut RecoveryBalancer, at: Micros| {
             recoverers.choose(at, (1, Some(1)), [2], 50)
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn sender_recovery_placement_depends_on_config_and_leadership() {
+    fn config_and_leadership_decide_whether_senders_are_recovered_locally_or_remotely() {
         let chosen =
             |recover_at, node, count| choose(&mut RecoveryBalancer::new(recover_at), node, count);
         assert_eq!(chosen(RecoveryPolicy::Auto, 1, 1), None, "too few");

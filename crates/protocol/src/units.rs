@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn each_work_unit_mismatch_gets_its_specific_response() {
+    fn worker_rejects_or_defers_execution_tasks_with_a_mismatched_cluster_term_or_parent() {
         use UnitDecision::{Refuse, Run, Wait};
         type Change = fn(&mut Unit);
         let rows: [(Change, UnitDecision); 10] = [
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn legacy_hashing_request_is_rejected_without_fencing_execution() {
+    fn worker_rejects_a_legacy_trie_hashing_request_and_still_accepts_execution_tasks() {
         let hashing = unit(|u| {
             let work = SubtrieWork { partitions: PartitionSet::ALL, changes: Bytes::new() };
             (u.work, u.id.fence.height, u.id.fence.epoch) = (UnitWork::Subtries(work), 11, 9);
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_work_units_are_rejected_after_a_newer_one() {
+    fn worker_rejects_stale_execution_tasks_after_seeing_a_newer_one() {
         let refused = UnitDecision::Refuse;
         let mut guard = UnitGuard::default();
         assert_eq!(guard.check(&unit(|_| {}), &position()), UnitDecision::Run);
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn payload_work_unit_requires_its_parent_but_no_leader() {
+    fn worker_waits_for_the_parent_of_an_engine_payload_task_but_ignores_its_raft_term() {
         use UnitDecision::{Refuse, Run, Wait};
         type Change = fn(&mut Fence);
         let rows: [(Change, UnitDecision); 6] = [
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn rejected_work_unit_does_not_advance_the_fence() {
+    fn rejected_execution_task_does_not_advance_the_workers_fencing_token() {
         let mut guard = UnitGuard::default();
         let foreign = unit(|u| (u.id.fence.cluster, u.id.fence.term) = (B256::ZERO, 99));
         assert!(matches!(guard.check(&foreign, &position()), UnitDecision::Refuse(_)));

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_records_are_refused() {
+    fn malformed_raft_records_fail_to_decode() {
         let decoded = |bytes: &'static [u8]| {
             decode_entry(1, &Bytes::from_static(bytes)).unwrap_err().to_string()
         };

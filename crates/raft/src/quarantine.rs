@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_current_leader_that_contradicts_a_committed_entry_causes_a_quarantine() {
+    fn follower_fences_itself_only_if_the_current_leader_contradicts_a_committed_entry() {
         use Admission::{Follow, Observe};
         for (claim, term, held, expected) in [
             ("a committed entry", 5, id(2, 3), Follow),
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn log_comparison_accepts_only_stored_entries_or_valid_continuations() {
+    fn raft_log_divergence_check_accepts_only_stored_entries_or_valid_continuations() {
         let member = member();
         let id = |term, index| EntryId { term, index };
         let own = member.fingerprint();

@@ -64,14 +64,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_shell_blocks_are_extracted() {
+    fn markdown_parser_extracts_only_shell_code_blocks() {
         let page = "a\n```sh\nb \\\nc\n```\n```text\nd\n```\n- e\n  ~~~sh\n  f\n  ~~~\n";
         assert_eq!(shell_lines(page), ["b c", "f"]);
     }
 
     #[test]
     #[should_panic(expected = "mark this block")]
-    fn a_block_without_a_language_is_refused() {
+    fn markdown_code_block_without_a_language_is_rejected() {
         shell_lines("```\nblockraft dev\n```\n");
     }
 }

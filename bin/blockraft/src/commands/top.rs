@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn top_shows_members_stages_blocks_and_failover_gap() {
+    fn top_command_shows_members_pipeline_stages_blocks_and_failover_time() {
         let text = picture(&watched(&[1], Some(2)), (100, 30)).unwrap();
         for part in [
             "Node 1 does not answer. The others carry on under node 2.",

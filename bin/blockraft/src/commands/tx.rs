@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn tx_output_shows_conflict_group_and_accepted_remote_results() {
+    fn tx_command_prints_the_conflict_set_size_and_the_share_of_follower_results_reused() {
         let mut all = timelines();
         (all[0].group_size, all[0].anchor_partition) = (Some(40), Some(0x31));
         (all[0].block_kept_count, all[0].block_remote_count) = (Some(310), Some(312));
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn tx_output_explains_why_the_leader_executed_locally() {
+    fn tx_command_explains_why_the_leader_executed_a_transaction_itself() {
         let mut all = timelines();
         (all[0].executor_id, all[0].local_reason) = (Some(1), Some(LocalReason::Light));
         assert!(
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn tx_output_does_not_guess_for_unresponsive_members() {
+    fn tx_command_does_not_invent_details_for_unresponsive_members() {
         let earlier_release =
             TxTimeline { node_id: 2, builder_id: Some(1), ..TxTimeline::default() };
         let expected = ["gateway unknown", "executor unknown · root checked by 1 of 3"];

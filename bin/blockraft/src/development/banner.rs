@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn banner_lists_partitions_only_under_partition_dispatch() {
+    fn startup_banner_lists_account_partitions_only_if_execution_is_assigned_by_partition() {
         let mut cluster = devnet(1, Distribution::Always);
         let expected = "\nExecution   by partition: node 1 has 00-55, node 2 56-aa, node 3 ab-ff \
             (--distribution auto shares work only when that is faster)\nState       4 MDBX shards on every node\n";
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn banner_suggests_a_sender_in_a_follower_partition() {
+    fn startup_banner_suggests_a_sender_whose_transactions_a_follower_executes() {
         // The first two accounts are in the partitions 0xe9 and 0x00.
         for (leader, sender) in [(1, 0), (2, 0), (3, 1)] {
             let cluster = devnet(leader, Distribution::Always);

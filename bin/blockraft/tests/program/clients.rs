@@ -25,6 +25,6 @@ fn responses_match_anvil_on_local_and_forked_chains() {
 }
 
 #[test]
-fn followers_replicate_and_take_over_upstream_chains() {
+fn nodes_replicate_an_external_chain_and_take_over_its_block_production() {
     run_steps(&["follow"]);
 }

@@ -107,7 +107,7 @@ fn cases() -> Vec<Case> {
 }
 
 #[test]
-fn both_dialects_render_the_cause_of_an_error() {
+fn rpc_errors_state_their_cause_in_both_geth_and_anvil_compatible_modes() {
     let dir = tempfile::tempdir().unwrap();
     let (_dev, geth) = start(dir.path(), &["dev", "--datadir", "data"]);
     let (_anvil, anvil) = start(dir.path(), &["anvil"]);
@@ -119,7 +119,7 @@ fn both_dialects_render_the_cause_of_an_error() {
 }
 
 #[test]
-fn an_error_that_quotes_another_is_not_reclassified() {
+fn rpc_error_keeps_its_kind_when_its_message_quotes_a_different_error() {
     let dir = tempfile::tempdir().unwrap();
     let (_anvil, anvil) = start(dir.path(), &["anvil"]);
     let tracer = "{ fault() {}, result() { throw 'my counter ran out of gas' } }";

@@ -273,7 +273,7 @@ const DIALECT_HOMES: [&str; 7] = [
 ];
 
 #[test]
-fn anvil_dialect_is_referenced_only_where_rules_are_selected() {
+fn anvil_compatibility_mode_is_referenced_only_where_chain_rules_are_selected() {
     let mut complaints = Vec::new();
     for file in files_ending(".rs").iter().filter(|file| file.contains("/src/") && !is_test(file)) {
         if DIALECT_HOMES.iter().any(|home| file.starts_with(home)) {
@@ -498,7 +498,7 @@ const ERROR_ADAPTERS: [&str; 3] = [
 ];
 
 #[test]
-fn only_adapters_inspect_error_texts() {
+fn only_adapter_modules_match_on_error_message_strings() {
     let inspects_text = |line: &str| {
         let operations =
             [".contains(", ".starts_with(\"", ".ends_with(", ".strip_prefix(", " == \""];

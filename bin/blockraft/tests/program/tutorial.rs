@@ -14,7 +14,7 @@ fn the_tutorial_works_as_written() {
 }
 
 #[test]
-fn every_shell_command_of_the_readme_needs_a_build() {
+fn readme_contains_only_the_expected_cargo_commands() {
     let lines = shell_lines(include_str!("../../../../README.md"));
     let commands: Vec<_> =
         lines.iter().map(|line| line.split(" #").next().unwrap().trim()).collect();

@@ -90,7 +90,7 @@ fn without_journal(report: ChainReport) -> ChainReport {
 }
 
 #[test]
-fn chains_are_compared_at_any_lag_and_in_both_directions() {
+fn divergence_check_between_two_members_gives_the_same_result_whichever_one_lags() {
     for (claim, first, second, expected) in [
         ("equal", running(b'a', 9), running(b'a', 9), [Same, Same]),
         ("lagging", running(b'a', 9), running(b'a', 6), [Same, Same]),
@@ -114,7 +114,7 @@ fn chains_are_compared_at_any_lag_and_in_both_directions() {
 }
 
 #[test]
-fn chain_comparison_tolerates_a_partly_applied_entry_on_an_older_release() {
+fn divergence_check_tolerates_a_partly_applied_raft_entry_on_an_older_release() {
     for (can_unwind, expected) in [(false, Differs), (true, Unknown)] {
         let mut comparison = Comparison::default();
         let respond = |at: &_| without_journal(running(b'r', 9).report(at, can_unwind));
@@ -124,7 +124,7 @@ fn chain_comparison_tolerates_a_partly_applied_entry_on_an_older_release() {
 }
 
 #[test]
-fn member_of_an_older_release_is_compared_only_while_idle() {
+fn peer_on_an_older_release_is_checked_for_divergence_only_while_idle() {
     for (last_log_index, expected) in [(9, [Unknown, Differs]), (10, [Unknown, Unknown])] {
         let mut comparison = Comparison::default();
         let respond = |at: &_| ChainReport {
@@ -140,7 +140,7 @@ fn member_of_an_older_release_is_compared_only_while_idle() {
 }
 
 #[test]
-fn out_of_order_comparison_response_is_ignored() {
+fn divergence_check_ignores_an_out_of_order_peer_response() {
     let (own, mut comparison) = (running(b'a', 9), Comparison::default());
     let (journal, stored) = (&mut own.journal(), own.point(9));
     let old = comparison.query(stored);
@@ -205,7 +205,7 @@ fn diverged_member_resyncs_from_a_stable_leader_that_no_follower_contradicts() {
 }
 
 #[test]
-fn a_lagging_voter_ends_no_quarantine_while_the_leader_can_bring_it_up_to_date() {
+fn diverged_member_delays_rejoining_while_the_leader_can_still_catch_up_a_lagging_voter() {
     let (own, rival, members) = (running(b'r', 9), running(b'a', 9), voters());
     for (claim, third, leads, expected) in [
         ("it has refused the block too", running(b'r', 9), true, 0),
@@ -230,7 +230,7 @@ fn a_lagging_voter_ends_no_quarantine_while_the_leader_can_bring_it_up_to_date()
 }
 
 #[test]
-fn a_refuted_donor_is_invalid_until_this_member_advances() {
+fn peer_that_served_invalid_state_is_distrusted_until_the_local_applied_index_advances() {
     let (own, mut comparison) = (running(b'a', 4), Comparison::default());
     comparison.refute(2, 6, own.index);
     for (index, expected) in [(4, Invalid), (5, Same)] {
@@ -241,7 +241,7 @@ fn a_refuted_donor_is_invalid_until_this_member_advances() {
 }
 
 #[test]
-fn a_block_is_disputed_if_a_voter_stops_before_it_and_no_majority_has_it() {
+fn divergence_check_flags_the_first_block_that_a_voter_lacks_and_no_majority_has() {
     for (claim, common, expected) in [
         ("all have the head", &[(2, 9), (3, 9)][..], None),
         ("one against one", &[(2, 9), (3, 5)], Some(6)),

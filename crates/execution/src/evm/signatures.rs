@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn first_transaction_of_a_group_queues_its_signatures_for_batch_recovery() {
+    fn ecrecover_inputs_are_queued_for_prefetch_once_per_batch_of_transactions() {
         let calls: Vec<Transaction> = (0..TOGETHER as u8 + 3).map(input).map(call).collect();
         let prefetch = Prefetch::new(calls.iter());
         for (index, count) in [(0, TOGETHER), (1, TOGETHER), (TOGETHER, 3)] {

@@ -236,7 +236,7 @@ fn any_interleaving_of_local_and_remote_results_matches_serial_execution() {
 }
 
 #[test]
-fn stale_transactions_are_reexecuted_under_any_worker_interleaving() {
+fn transactions_with_stale_reads_are_reexecuted_under_any_worker_interleaving() {
     let [first, second] = COUNTERS;
     let called = [COUNTER, first, second].into_iter().cycle();
     let mut rows: Vec<_> = (5..14).zip(called).map(|(sender, to)| (sender, to, 0)).collect();
@@ -253,7 +253,7 @@ fn stale_transactions_are_reexecuted_under_any_worker_interleaving() {
 }
 
 #[test]
-fn speculative_execution_stops_after_64_results_only_if_they_are_stale() {
+fn speculative_execution_of_a_contract_stops_after_64_results_with_stale_reads() {
     for (contract, is_hot) in [(COUNTER, true), (OWN_COUNTER, false)] {
         // One worker runs the first sender's calls, while another one runs ahead with the second sender's.
         let block = Block::new(&[[(1, contract, 0); 70], [(2, contract, 0); 70]].concat());

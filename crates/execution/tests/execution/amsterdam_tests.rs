@@ -201,7 +201,7 @@ fn block_access_list_attributes_credits_to_their_transaction() {
 
 /// The cost of a plain transfer depends on whether the receiver exists, which an earlier transaction may change.
 #[test]
-fn a_transfer_depends_on_the_existence_of_its_receiver() {
+fn amsterdam_transfer_result_depends_on_whether_its_recipient_exists() {
     let mut chain = Chain::new(rules_of("Amsterdam"));
     deploy(&mut chain);
     let parent = chain.state.clone();

@@ -95,7 +95,7 @@ fn panicking_transaction_is_dropped_during_parallel_commit() {
 }
 
 #[test]
-fn remote_result_based_on_an_overstated_sender_balance_is_invalidated() {
+fn remote_execution_result_that_assumed_too_high_a_sender_balance_is_invalidated() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
     let (payer, late, early) = (CONTRACTS[PAYER].0, user(70), user(71));

@@ -57,7 +57,7 @@ impl StateReader for Slow<'_> {
 }
 
 #[test]
-fn panic_in_a_work_unit_loses_only_that_transaction_result() {
+fn panic_while_executing_a_transaction_batch_loses_only_that_transactions_result() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
     chain.fund(TRAPPED, 1_000_000_000_000_000_000);
@@ -133,7 +133,7 @@ fn timed_out_transaction_is_reported_during_block_validation() {
 }
 
 #[test]
-fn untriggered_watchdog_does_not_affect_execution() {
+fn execution_timeout_that_does_not_expire_leaves_results_unchanged() {
     let (mut chain, txs) = endless();
     let parent = chain.state.clone();
     let block = chain.build(&txs);
@@ -148,7 +148,7 @@ fn untriggered_watchdog_does_not_affect_execution() {
 }
 
 #[test]
-fn watchdog_ignores_time_elapsed_before_the_block() {
+fn execution_timeout_excludes_time_elapsed_before_the_block_started() {
     let (chain, txs) = endless();
     let attributes = chain.attributes();
     let candidates: Vec<_> = txs.into_iter().filter(|tx| tx.signer() != user(50)).collect();

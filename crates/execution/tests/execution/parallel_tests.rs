@@ -394,7 +394,7 @@ fn invalid_transaction_error_matches_serial_execution() {
 }
 
 #[test]
-fn remote_results_of_independent_transactions_are_accepted() {
+fn independent_transactions_executed_on_other_nodes_are_not_reexecuted() {
     let mut rng = SmallRng::seed_from_u64(3);
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
@@ -415,7 +415,7 @@ fn remote_results_of_independent_transactions_are_accepted() {
 }
 
 #[test]
-fn only_stale_transactions_are_reexecuted() {
+fn only_transactions_with_stale_reads_are_reexecuted() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
     let parent = chain.state.clone();
@@ -436,7 +436,7 @@ fn only_stale_transactions_are_reexecuted() {
 }
 
 #[test]
-fn predicted_conflicts_and_fee_recipient_transactions_execute_only_once() {
+fn scheduling_by_predicted_conflicts_avoids_reexecution_even_for_coinbase_transactions() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
     let parent = chain.state.clone();
@@ -575,7 +575,7 @@ fn deposit_requests_are_in_block_order() {
 
 /// An account with a nonce also prevents a creation.
 #[test]
-fn create_collision_result_is_stale_if_the_colliding_contract_is_absent() {
+fn speculative_create_collision_is_invalidated_if_the_colliding_contract_is_absent() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
     let factory = CONTRACTS[EMPTY_FACTORY].0;

@@ -63,7 +63,7 @@ fn pool() -> rayon::ThreadPool {
 }
 
 #[test]
-fn two_workers_reexecute_stale_transactions_concurrently() {
+fn two_workers_concurrently_reexecute_transactions_with_stale_reads() {
     let mut chain = Chain::new(osaka());
     let contracts = [200, 201, 202].map(user);
     contracts.iter().for_each(|address| chain.deploy(*address, CONTRACTS[COUNTER].1.clone()));

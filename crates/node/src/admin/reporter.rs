@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_report_lists_all_members_including_unresponsive_ones() {
+    fn cluster_status_from_the_leader_lists_all_members_including_unresponsive_ones() {
         let member = |id: u64| MemberStatus {
             id,
             member: Member { raft_addr: format!("r{id}"), rpc_addr: format!("c{id}") },

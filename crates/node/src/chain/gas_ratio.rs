@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn candidate_gas_budget_adapts_to_observed_gas_usage() {
+    fn block_builder_scales_the_gas_it_selects_by_the_ratio_of_declared_to_used_gas() {
         let ratio = GasRatio::default();
         assert_eq!(ratio.limit_for(30_000_000), 30_000_000);
         ratio.record(60_000 * 3, 40_000 * 3);

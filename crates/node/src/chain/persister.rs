@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_block_writes_back_off_while_transactions_persist_immediately() {
+    fn persistence_is_deferred_for_empty_blocks_but_immediate_for_blocks_with_transactions() {
         let mut idle = IdleBackoff::default();
         let mut rounds = |blocks_per_round: f64, is_idle| {
             let blocks = |round: u32| (f64::from(round) * blocks_per_round).ceil() as usize;

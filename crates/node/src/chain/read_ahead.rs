@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn prefetch_dry_run_gas_is_budgeted_by_disk_page_reads() {
+    fn cache_prewarming_spends_gas_only_in_proportion_to_pages_read_from_disk() {
         let dir = tempfile::tempdir().unwrap();
         let (store, gauge) = (trial::tests::store(&dir), Mutex::new(DiskGauge::new(0)));
         let calls_run = |page_count: fn() -> u64| {
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn prefetch_queues_only_bounded_calls_and_only_after_disk_reads() {
+    async fn cache_prewarming_queues_a_bounded_number_of_contract_calls_only_after_disk_reads() {
         let call = |gas_limit| trial::tests::call(3, gas_limit);
         let others = [call(TRANSFER_GAS), call(trial::GAS_LIMIT_MAX + 1)];
         let calls = std::iter::repeat_n(call(50_000), CALL_COUNT_MAX + 1);

@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn older_release_lacks_the_cluster_version_for_instant_blocks() {
+    fn older_release_lacks_the_capability_required_by_cluster_version_3() {
         let previous = Capabilities([SETTINGS.to_owned()].into()).implied();
         let record = SettingsRecord { version: ClusterVersion::V3, ..SettingsRecord::default() };
         let raise = Capabilities::needed_for(&SettingsContent::Version(ClusterVersion::V3));
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn client_specific_rules_require_a_capability_beyond_follow_mode() {
+    fn support_for_upstream_sync_does_not_imply_support_for_other_clients_consensus_rules() {
         let needed = |change| Capabilities::needed_for(&SettingsContent::Source(change));
         let mut record = SettingsRecord::default();
         record.foreign.set_variant(1, BTreeSet::new());

@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peer_introduction_wire_format_is_stable() {
+    fn peer_discovery_message_wire_format_is_stable() {
         let introduction = Introduction {
             id: 2,
             address: Some(Member { raft_addr: "b:1".to_owned(), rpc_addr: "b:2".to_owned() }),

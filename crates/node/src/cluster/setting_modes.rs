@@ -100,7 +100,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn every_setting_has_a_defined_verdict_in_every_chain_mode() {
+    fn chain_setting_changes_are_accepted_or_rejected_depending_on_who_produces_blocks() {
         let makers = [Own, ConsensusClient, Signers, Network, Cluster, ClusterWithoutSettings];
         let blobs = json!({ "target": 1, "max": 2, "baseFeeUpdateFraction": 3 });
         // One character for each maker: `+` is accepted, `-` is refused, `h` is accepted only while following is halted.

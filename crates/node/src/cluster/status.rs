@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_status_expires_and_the_next_response_reveals_the_lag() {
+    fn follower_reports_syncing_once_its_last_response_from_the_leader_is_too_old() {
         let mut sync = following(2);
         let start = Instant::now();
         let answer = |seconds, index, block| Answer {
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn rejected_peer_is_reported_as_the_fault_only_while_leaderless() {
+    fn readiness_check_blames_an_incompatible_peer_only_while_no_leader_responds() {
         let mut table = PeerTable { sync: following(2), ..PeerTable::default() };
         table.row(3).program = Some(crate::cluster::peer_table::Program::Unsupported);
         let (asked_at, position) = (Instant::now(), at(10, 5));

@@ -588,7 +588,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repeated_wrong_roots_end_the_reuse_of_local_state() {
+    fn state_sync_stops_reusing_local_state_after_repeated_state_root_mismatches() {
         let mut attempts = Attempts::default();
         attempts.note_wrong_root(1);
         assert_eq!(attempts.reuse_limit(), Reuse::State);
@@ -597,7 +597,7 @@ mod tests {
     }
 
     #[test]
-    fn state_transfer_skips_a_repeatedly_refusing_donor_if_another_exists() {
+    fn state_sync_skips_a_peer_that_repeatedly_refuses_if_another_is_available() {
         let summary = Summary {
             genesis: Default::default(),
             head: 9,
@@ -617,7 +617,7 @@ mod tests {
     }
 
     #[test]
-    fn state_transfer_starts_at_the_oldest_wanted_and_available_block() {
+    fn state_sync_starts_at_the_oldest_block_that_the_node_wants_and_the_peer_has() {
         let base = |donors: &[(u64, u64)], history| {
             let summary = |&(oldest_state, head): &(u64, u64)| Summary {
                 genesis: Default::default(),

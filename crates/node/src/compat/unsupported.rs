@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_current_peer_request_is_classified_as_obsolete() {
+    fn no_current_peer_request_is_mistaken_for_one_from_an_unsupported_release() {
         for kind in Kind::ALL {
             assert!(!is_retired_request(Plane::Data, *kind as u8, b"{}"), "{kind:?}");
         }

@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn follow_mode_wire_format_is_stable() {
+    fn upstream_sync_message_wire_format_is_stable() {
         let request = Request::Send { raw: vec![Bytes::from_static(&[2])], is_repeat: false };
         wire::golden(Kind::Follow, "send_request", &request.encode());
         let response = Reply::Sent(vec![SendOutcome::Unanswered]);

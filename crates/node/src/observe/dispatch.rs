@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn dispatch_report_gives_each_executor_and_the_reason_for_local_execution() {
+    fn block_report_names_the_node_that_executed_each_tx_and_why_the_leader_ran_any_itself() {
         let rows = [
             (true, 0, OWN, Some((1, Some(OwnPartition)))),
             (true, 1, OTHER, Some((2, None))),
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn accepted_remote_results_are_counted_per_member() {
+    fn block_report_counts_transactions_executed_and_results_reused_for_each_node() {
         let part = |node_id, transaction_count, kept| PartReport {
             node_id,
             transaction_count,

@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deprecated_root_sharing_metrics_are_exported_as_zero() {
+    fn deprecated_metrics_of_distributed_state_root_hashing_are_exported_as_zero() {
         let page = install().unwrap().render();
         let names = HELP.lines().filter_map(|line| line.split(' ').next());
         let retired: Vec<_> = names.filter(|name| name.starts_with("blockraft_root_")).collect();

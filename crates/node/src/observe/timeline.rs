@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn timeline_ignores_a_deposed_leader_execution_for_the_replacing_block() {
+    fn transaction_report_omits_execution_details_of_a_block_replaced_after_a_leader_change() {
         let timelines = Timelines::new();
         let dispatch = Dispatch::local(1, LocalReason::Light);
         timelines.record_dispatch(B256::ZERO, Dispatch { included: vec![0], ..dispatch });
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn timeline_lists_locally_observed_stages_in_order() {
+    fn transaction_latency_trace_lists_locally_observed_stages_in_order() {
         let timelines = Timelines::new();
         let (own, foreign) =
             (block(1, Some(1), vec![transaction(0)]), block(2, None, vec![transaction(1)]));
@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_blocks_do_not_evict_transaction_timelines() {
+    fn empty_blocks_do_not_evict_transaction_latency_traces() {
         let timelines = Timelines::new();
         let (first, limit) =
             (block(0, None, vec![transaction(0)]), TIMELINE_BLOCK_COUNT_MAX as u64);
@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn timeline_retention_is_bounded() {
+    fn number_of_retained_transaction_latency_traces_is_bounded() {
         let timelines = Timelines::new();
         for number in 0..TIMELINE_BLOCK_COUNT_MAX as u64 + 1 {
             apply(&timelines, &block(number, None, vec![transaction(number)]));

@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn mining_decrements_the_requested_block_count() {
+    fn mining_a_block_decrements_the_number_of_blocks_left_to_mine() {
         let mut controls = Controls::default().with_requested_blocks(2, None);
         controls = controls.after_block();
         assert_eq!(controls.requested.map(|requested| requested.count), Some(1));

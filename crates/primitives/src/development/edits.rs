@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn layered_state_edits_read_the_same_as_merged_edits() {
+    fn stacked_state_overrides_read_the_same_as_merged_ones() {
         for seed in 0..50 {
             let (mut blocks, mut merged) = (EditedBlocks::default(), StateDiff::default());
             for step in 0..40 {

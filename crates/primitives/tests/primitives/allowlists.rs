@@ -58,7 +58,7 @@ fn genesis_allowlist_keys_are_applied_or_reported() {
 }
 
 #[test]
-fn allowlists_are_logged_as_deltas_and_stored_once() {
+fn allowlists_are_replicated_as_deltas_and_stored_once() {
     let genesis = genesis(json!({ "blockraft": { "senders": [A, B] } })).unwrap();
     let own = Settings::new(&genesis, SettingsRecord::default()).unwrap();
     assert!(own.record().allowlists.is_open());

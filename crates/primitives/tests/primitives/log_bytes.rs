@@ -237,7 +237,7 @@ fn unusual_blocks_round_trip_through_the_log_encoding() {
 }
 
 #[test]
-fn follow_mode_and_poa_settings_encoding_is_stable() {
+fn encoding_of_upstream_sync_and_poa_settings_is_stable() {
     let (hash, account) = (format!("0x{}", "11".repeat(32)), format!("0x{}", "22".repeat(20)));
     for content in [
         r#"{"source":"follow"}"#.to_owned(),
@@ -260,7 +260,7 @@ fn follow_mode_and_poa_settings_encoding_is_stable() {
 }
 
 #[test]
-fn client_specific_rules_encoding_is_stable() {
+fn encoding_of_client_specific_consensus_rules_is_stable() {
     let foreign = r#"{"variants":{"3":["noSystemCalls"]},"transitions":[{"engine":"","values":{"block":9}}]}"#;
     let json = format!(r#"{{"index":7,"changes":[],"foreign":{foreign}}}"#);
     let record: SettingsRecord = serde_json::from_str(&json).unwrap();

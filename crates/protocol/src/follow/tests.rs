@@ -72,7 +72,7 @@ fn decide(local: Chain, sources: &[Chain]) -> String {
 }
 
 #[test]
-fn next_import_is_chosen_from_local_and_upstream_heads() {
+fn upstream_sync_chooses_the_next_block_to_import_from_the_local_and_upstream_heads() {
     let with_final = Chain { finalized: 96, ..trunk(100) };
     for (local, sources, expected) in [
         (trunk(100), vec![trunk(100)], "idle"),
@@ -93,7 +93,7 @@ fn next_import_is_chosen_from_local_and_upstream_heads() {
 }
 
 #[test]
-fn follow_mode_halts_only_if_every_responding_upstream_is_faulty() {
+fn upstream_sync_halts_only_if_every_responding_upstream_is_faulty() {
     let (local, mut follower) = (trunk(10), Follower::new(2));
     (0..2).for_each(|source| follower.on_head(source, Some(trunk(11).head())));
     for source in 0..2 {
@@ -111,7 +111,7 @@ fn follow_mode_halts_only_if_every_responding_upstream_is_faulty() {
 }
 
 #[test]
-fn follow_mode_halts_when_all_upstreams_are_reset() {
+fn upstream_sync_halts_when_all_upstream_chains_are_reset() {
     for reset in [branch(0, 3), branch(0, 8), branch(0, 30)] {
         let (local, mut follower) = (Chain { finalized: 5, ..trunk(10) }, Follower::new(3));
         follower.current = Some(1);
@@ -167,7 +167,7 @@ fn upstream_poll_interval_is_a_quarter_of_the_block_time() {
 }
 
 #[test]
-fn block_after_a_long_idle_period_counts_as_lag_only_if_it_stays_missing() {
+fn sync_lag_ignores_the_first_block_of_a_long_idle_upstream_unless_it_stays_unimported() {
     let mut timer = LagTimer::default();
     assert_eq!(timer.lag_ms(Tick(0), (5, 100), Some((9, 160))), 60_000);
     assert_eq!(timer.lag_ms(Tick(10), (9, 160), Some((9, 160))), 0);

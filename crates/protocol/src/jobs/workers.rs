@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn late_worker_is_marked_slow_and_recovers_through_small_work_units() {
+    fn late_worker_is_marked_slow_and_recovers_by_completing_small_execution_tasks() {
         let slowness = |workers: &WorkerTable| workers.records[&2].slowness_permille;
         let mut workers = table();
         workers.record_speed(2, 200_000, 10_000, false);

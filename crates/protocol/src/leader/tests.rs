@@ -404,7 +404,7 @@ impl Shell {
 }
 
 #[test]
-fn only_requested_empty_blocks_deepen_the_proposal_pipeline() {
+fn leader_allows_more_in_flight_proposals_only_when_mining_empty_blocks_on_request() {
     let rows = [
         (1_000, true, limits::DEVELOPMENT_PIPELINE_BLOCK_COUNT_MAX),
         (5, true, 5),

@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn cost_table_size_is_bounded() {
+    fn table_of_execution_time_estimates_is_bounded() {
         let mut model = CostModel::default();
         for number in 0..PREDICTED_KIND_COUNT_MAX as u64 + 10 {
             let to = TxKind::Call(sender(number));

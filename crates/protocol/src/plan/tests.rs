@@ -139,14 +139,14 @@ fn cpu_throttling_does_not_change_work_distribution_decisions() {
 }
 
 #[test]
-fn balanced_plan_ignores_network_latency() {
+fn balanced_scheduling_splits_transactions_evenly_regardless_of_network_latency() {
     let workers = workers(3, 60_000_000);
     let plan = plan(&Planner::default(), &payments(6), &workers, (PlanMode::Balanced, 1)).unwrap();
     assert_eq!([1, 2, 3].map(|node| count_on(&plan, node)), [2, 2, 2]);
 }
 
 #[test]
-fn worker_gets_one_unit_per_thread_plus_a_backlog_unless_assignment_is_fixed() {
+fn scheduler_gives_a_worker_one_task_per_thread_plus_spares_if_work_can_be_rebalanced() {
     let rows = [
         (PlanMode::Binding, 30, 4, 1),
         (PlanMode::Binding, 3_000, 4, 4),
@@ -160,7 +160,7 @@ fn worker_gets_one_unit_per_thread_plus_a_backlog_unless_assignment_is_fixed() {
 }
 
 #[test]
-fn payments_are_grouped_with_sending_recipients_except_the_fee_recipient() {
+fn transfer_is_scheduled_with_its_recipients_own_transactions_unless_it_is_the_coinbase() {
     let pairs =
         [(1, 2), (2, 9), (3, 9), (FEE_RECIPIENT, 3), (4, FEE_RECIPIENT), (5, FEE_RECIPIENT)];
     let block = pairs.map(|(from, to)| payment(from, holder(to)));
@@ -171,7 +171,7 @@ fn payments_are_grouped_with_sending_recipients_except_the_fee_recipient() {
 }
 
 #[test]
-fn planner_skips_cheap_and_diverse_local_blocks() {
+fn conflict_prediction_is_skipped_for_local_blocks_of_cheap_or_unrelated_calls() {
     let diverse = (0..200).map(|from| call_of(from as u8, from % 20, &[])).collect();
     let rows = [
         (Planner::default(), payments(2_000), (Distribution::Auto, 2)),

@@ -274,7 +274,7 @@ mod tests {
     use crate::plan::tests::{CONTRACT, call, number};
 
     #[test]
-    fn write_hint_table_is_bounded_and_keeps_hints_in_use() {
+    fn cache_of_predicted_storage_writes_is_bounded_and_keeps_entries_in_use() {
         let mut model = WriteModel::default();
         let regular = [call(1, &[])];
         for round in 0..3 * GENERATION_LEN_MAX as u64 / 12 {

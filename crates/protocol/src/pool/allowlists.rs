@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn precheck_and_admission_enforce_allowlists() {
+    fn allowlists_are_enforced_in_both_pool_prevalidation_and_pool_insertion() {
         let (call, create2) = (TxKind::Call(Address::ZERO), TxKind::Call(CREATE2_DEPLOYER));
         for (senders, deployers, to, expected) in [
             (None, None, TxKind::Create, Ok(())),

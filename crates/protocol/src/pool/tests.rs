@@ -208,7 +208,7 @@ fn queued_transactions_become_pending_when_the_nonce_gap_is_filled() {
 }
 
 #[test]
-fn precheck_defers_decisions_that_in_flight_entries_could_change() {
+fn pool_prevalidation_rejects_a_used_nonce_but_accepts_any_future_nonce() {
     let fixture = Fixture::new(&[]);
     let early =
         |nonce| fixture.pool.check_early(&transfer(0, nonce, 10), account(3, RICH), &rules());
@@ -218,7 +218,7 @@ fn precheck_defers_decisions_that_in_flight_entries_could_change() {
 }
 
 #[test]
-fn prechecked_batch_returns_results_in_submission_order() {
+fn prevalidated_transaction_batch_returns_results_in_submission_order() {
     let fixture = Fixture::new(&[(0, RICH)]);
     let account_of = |a| fixture.accounts.get(&a).copied().unwrap_or_default();
     let batch = vec![transfer(1, 0, 10), transfer(0, 0, 10), transfer(1, 1, 10), transfer(0, 1, 1)];
@@ -391,7 +391,7 @@ fn pool_changes_include_every_record_to_persist() {
 }
 
 #[test]
-fn block_candidates_are_ordered_by_admission_and_nonce() {
+fn pool_selects_transactions_for_a_block_in_arrival_and_nonce_order() {
     let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
     fixture.admit(&[
         transfer(0, 1, 10), // 0: behind a gap, which 2 closes
@@ -423,7 +423,7 @@ fn underpriced_transaction_is_skipped_with_later_nonces_of_its_sender() {
 }
 
 #[test]
-fn candidate_count_is_bounded_by_minimum_gas_not_declared_gas() {
+fn pool_bounds_transactions_selected_for_a_block_by_minimum_gas_not_declared_gas() {
     let mut fixture = Fixture::new(&[(0, RICH), (1, RICH), (2, RICH)]);
     let big = |from, gas_limit| {
         unsigned_transaction(

@@ -290,7 +290,7 @@ fn build_request_round_trips_with_hardfork_specific_fields() {
 }
 
 #[test]
-fn payload_entry_kind_is_identified_from_its_prefix() {
+fn raft_entry_with_an_engine_payload_is_identified_from_its_prefix() {
     let named = LogEntry::NamedPayload(Box::new(named_payload(None)));
     assert!(is_named_payload(&named.encode()[..2]));
     assert!(!is_named_payload(&LogEntry::Forkchoice(forkchoice()).encode()));
@@ -407,7 +407,7 @@ fn subtrie_unit() -> Unit {
 }
 
 #[test]
-fn work_unit_rejection_encoding_is_stable() {
+fn encoding_of_execution_task_rejections_is_stable() {
     let mut all = Vec::new();
     for refusal in unit_refusals() {
         let refused = UnitRefusalReply { echo: unit().id, executor: 3, refusal };
@@ -425,7 +425,7 @@ fn signed_hashes() -> Vec<SignedHash> {
 }
 
 #[test]
-fn request_encoding_is_stable() {
+fn peer_request_encoding_is_stable() {
     for (name, request) in [
         ("request_submit", Request::Submit(AdmitBatch { transactions: transactions() })),
         ("request_status", Request::Status),
@@ -444,7 +444,7 @@ fn request_encoding_is_stable() {
 }
 
 #[test]
-fn response_encoding_is_stable() {
+fn peer_response_encoding_is_stable() {
     let mut verdicts = vec![Ok(())];
     verdicts.extend(pool_errors().into_iter().map(Err));
     let more = more_pool_errors().into_iter().map(Err).collect();

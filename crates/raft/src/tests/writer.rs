@@ -133,7 +133,7 @@ async fn log_without_fsync_is_written_inline_until_a_write_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn inline_flush_runs_on_the_caller_and_is_not_retried_after_failure() {
+async fn synchronous_log_flush_runs_on_the_calling_thread_and_is_not_retried_after_failure() {
     let log = Arc::new(MemoryLog::default());
     let failure = Failure::default();
     let mut store = LogStore::open(log.clone(), Spawner::default(), failure.clone(), true).unwrap();

@@ -140,7 +140,7 @@ mod tests {
     use futures::FutureExt;
 
     #[tokio::test]
-    async fn only_the_relay_wakes_subscribers_of_a_watched_value() {
+    async fn watch_channel_updates_reach_subscribers_only_when_the_forwarding_task_runs() {
         let (source, watched) = watch::channel(0);
         let relay = WatchRelay::new(watched);
         let mut run = std::pin::pin!(relay.run());

@@ -457,7 +457,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_search_returns_a_partial_but_nonempty_page() {
+    fn slow_otterscan_search_returns_a_partial_but_nonempty_page() {
         let (early, late) = (Duration::ZERO, SEARCH_TIME);
         for (count, elapsed, expected) in
             [(25, early, true), (1, early, false), (1, late, true), (0, late, false)]

@@ -125,7 +125,7 @@ mod tests {
     use std::cell::Cell;
 
     #[test]
-    fn transactions_beyond_the_response_limit_are_not_converted() {
+    fn txpool_rpc_does_not_serialize_transactions_beyond_the_response_size_limit() {
         let tx = TxLegacy::default().into_signed(Signature::test_signature());
         let txs = vec![Transaction::new(Recovered::new_unchecked(tx.into(), Address::ZERO)); 50];
         let content = SenderContent { executable: txs.clone(), queued: txs };

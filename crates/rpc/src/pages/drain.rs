@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn shutdown_drain_lasts_two_intervals_of_active_readiness_probes() {
+    fn graceful_shutdown_keeps_serving_for_two_observed_readiness_probe_intervals() {
         let rows: [(&[u64], u64, u128); 8] = [
             (&[], 5_000, 0),
             (&[100], 200, 0),

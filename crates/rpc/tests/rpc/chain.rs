@@ -57,7 +57,7 @@ async fn status_reports_raft_head_block_and_pool() {
 }
 
 #[tokio::test]
-async fn mismatch_evidence_lists_both_members_and_their_results() {
+async fn evidence_rpc_lists_both_nodes_and_their_differing_execution_results() {
     let expected = json!([{
         "leader": 1, "term": 4, "blockNumber": 3, "parentHash": B256::repeat_byte(2), "transactions": [B256::repeat_byte(7)],
         "answers": [{ "node": 2, "outcomes": "0xaa" }, { "node": 3, "outcomes": "0xbb" }],
@@ -66,7 +66,7 @@ async fn mismatch_evidence_lists_both_members_and_their_results() {
 }
 
 #[tokio::test]
-async fn timeline_method_returns_the_stages_observed_by_the_node() {
+async fn timeline_rpc_returns_the_processing_stages_that_the_node_observed() {
     let node = node().await;
     let hash = B256::repeat_byte(9);
     let expected = json!({

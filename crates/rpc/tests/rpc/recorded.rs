@@ -6,7 +6,7 @@ use crate::fixture::node;
 const RECORDED: &str = include_str!("../../testdata/responses.txt");
 
 #[tokio::test]
-async fn responses_match_those_recorded_from_a_release() {
+async fn rpc_responses_match_golden_responses_recorded_from_a_release() {
     let node = node().await;
     let lines: Vec<&str> = RECORDED.lines().map(|line| line[2..].trim_start()).collect();
     let mut differences = Vec::new();

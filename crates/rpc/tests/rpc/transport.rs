@@ -253,7 +253,7 @@ async fn json_content_type_is_accepted_with_any_parameters() {
 }
 
 #[tokio::test]
-async fn request_waits_for_its_minimum_block() {
+async fn request_with_a_min_block_http_header_waits_until_the_node_has_that_block() {
     let node = node().await;
     let ask = |header: &'static str| {
         let client = node.client;

@@ -67,7 +67,7 @@ async fn event_stream_starts_with_all_blocks_and_closes_on_shutdown() {
 }
 
 #[tokio::test]
-async fn ui_reports_omit_blocks_the_client_already_has() {
+async fn web_ui_updates_omit_blocks_the_browser_already_has() {
     let node = node().await;
     let report = |after: u64| node.client.result("blockraft_clusterReport", json!([after]));
     let whole = serde_json::to_value(cluster_report()).expect("JSON");

@@ -61,7 +61,7 @@ fn summary(chain: &Chain) -> (u64, usize, AdmissionId) {
 }
 
 #[test]
-fn update_step_pools_a_transaction_and_append_step_mines_it() {
+fn applying_raft_entries_adds_a_transaction_to_the_pool_and_then_mines_it() {
     let (mut chain, _) = chain();
     assert_eq!(summary(&chain), (1, 0, AdmissionId(0)), "an instant block takes no admission id");
     apply(&mut chain, |chain| {
@@ -73,7 +73,7 @@ fn update_step_pools_a_transaction_and_append_step_mines_it() {
 }
 
 #[test]
-fn automined_block_with_a_wrong_root_only_pools_its_transactions() {
+fn automined_block_with_a_wrong_state_root_is_dropped_and_its_transactions_are_pooled() {
     let (mut chain, _) = chain();
     let batch = Some(vec![transaction(&chain)]);
     apply(&mut chain, |chain| {
@@ -90,7 +90,7 @@ fn saved_dev_state_is_restored_block_by_block() {
 }
 
 #[test]
-fn a_rollback_unwinds_and_drops_the_transactions() {
+fn dev_rollback_unwinds_a_block_without_returning_its_transactions_to_the_pool() {
     let (mut chain, _) = chain();
     apply(&mut chain, |chain| chain.command_entry(DevelopmentCommand::Rollback { depth: 1 }));
     assert_eq!(summary(&chain), (0, 0, AdmissionId(0)));
@@ -131,7 +131,7 @@ fn payload_build_request_is_kept_even_if_its_new_head_is_rejected() {
 }
 
 #[test]
-fn payload_is_stored_before_its_entry_is_marked_applied() {
+fn engine_payload_is_persisted_before_its_raft_entry_is_marked_applied() {
     let (chain, _) = chain();
     let (hash, parent) = (B256::repeat_byte(1), chain.head().hash());
     let payload =
@@ -141,7 +141,7 @@ fn payload_is_stored_before_its_entry_is_marked_applied() {
 }
 
 #[test]
-fn upstream_values_are_stored_before_their_entry_is_marked_applied() {
+fn fetched_fork_state_is_persisted_before_its_raft_entry_is_marked_applied() {
     let found = steps(&chain().0, LogEntry::BaseValues(Vec::new()));
     assert!(matches!(found, [Step::BaseValues(_), Step::Update(_)]));
 }

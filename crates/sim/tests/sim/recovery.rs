@@ -69,7 +69,7 @@ fn recovery_simulator_detects_every_planted_bug() {
 }
 
 #[test]
-fn a_faulty_leader_is_outvoted_although_a_lagging_member_pulls_its_state() {
+fn faulty_leader_is_outvoted_even_if_a_lagging_member_syncs_state_from_it() {
     let mut runs = (1..2000).step_by(5).map(|seed| run_recovery(seed, None));
     let outcome = runs.find(|it| it.summary.refused_transfers > 0 && it.summary.condemned > 0);
     let RecoveryOutcome { violation, summary, trace } = outcome.expect("a transfer is refused");

@@ -77,7 +77,7 @@ fn every_invariant_holds_in_the_chain_simulator() {
 
 /// The event is too rare for a count over a fixed set of seeds, so this test runs seeds until it has occurred often enough.
 #[test]
-fn every_invariant_holds_when_instant_blocks_are_rejected() {
+fn every_invariant_holds_when_automined_blocks_are_rejected() {
     let mut rejected = 0;
     // The clients of every seventh seed wait for inclusion, which yields instant blocks.
     let is_covered = (0..1400).step_by(7).any(|seed| {

@@ -65,7 +65,7 @@ mod tests {
     use crate::StoreOptions;
 
     #[test]
-    fn stored_upstream_values_are_pageable_and_replaced_only_if_corrupt() {
+    fn stored_fork_state_can_be_read_in_pages_and_is_overwritten_only_if_corrupt() {
         let dir = tempfile::tempdir().unwrap();
         let chain = Chain::open(dir.path(), StoreOptions::default()).unwrap();
         let value = |key, byte| BaseValue { key: B256::repeat_byte(key), bytes: vec![byte].into() };

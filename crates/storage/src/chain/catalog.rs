@@ -132,7 +132,7 @@ mod tests {
     use alloy_primitives::hex;
 
     #[test]
-    fn catalog_row_encoding_is_stable() {
+    fn block_segment_catalog_row_encoding_is_stable() {
         let extent = Extent { genesis: 0, first: 1, sealed: 2, table: 3, end: 4, next_file: 5 };
         assert_eq!(hex::encode(checksum::encode(EXTENT, &extent)), "000102030405a25d9611");
         let runs = vec![Listed { id: 1, blocks: 2..3, bytes: 4, postings: 5 }];

@@ -102,7 +102,7 @@ mod tests {
     use rand::{Rng, SeedableRng, rngs::SmallRng};
 
     #[test]
-    fn index_merging_bounds_run_count_and_write_amplification() {
+    fn index_compaction_bounds_the_number_of_sorted_files_and_write_amplification() {
         let mut rng = SmallRng::seed_from_u64(1);
         let (mut runs, mut sealed, mut rewritten) = (Vec::<Listed>::new(), 0, 0);
         for segment in 0..3000 {

@@ -251,7 +251,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn index_run_encoding_is_stable() {
+    fn sorted_index_file_encoding_is_stable() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("run");
         let mut writer = RunWriter::create(path.clone(), 10).unwrap();
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn index_run_lookups_match_a_sorted_set() {
+    fn sorted_index_file_lookups_match_an_in_memory_set() {
         let mut rng = SmallRng::seed_from_u64(1);
         let dir = tempfile::tempdir().unwrap();
         // The largest has more than one fence page.

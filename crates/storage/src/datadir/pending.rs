@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_of_two_writers_to_the_same_path_wins() {
+    fn atomic_file_creation_fails_if_another_writer_created_the_path_first() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backup");
         let [mut first, mut second] = [(); 2].map(|()| PendingFile::create_new(&path).unwrap());

@@ -262,7 +262,7 @@ mod tests {
 
     /// Also fails if a new version of MDBX changes the layout of its pages.
     #[test]
-    fn prefetch_windows_are_bounded_and_cover_every_record_once() {
+    fn mdbx_read_ahead_ranges_are_bounded_and_cover_every_record_once() {
         for (count, window) in [(1, 4), (100, 0), (5_000, 7), (5_000, 200)] {
             let (_dir, env, keys) = table(&mut SmallRng::seed_from_u64(1), count);
             let (tx, mut from, mut found) = (env.read().unwrap(), Some(Vec::new()), Vec::new());
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn scan_prefetches_each_window_once_in_turn() {
+    fn mdbx_table_scan_prefetches_each_range_of_leaf_pages_once_as_it_advances() {
         let (_dir, env, keys) = table(&mut SmallRng::seed_from_u64(3), 5_000);
         let (tx, prefetcher) = (env.read().unwrap(), Prefetcher::new(49));
         let windows = || prefetcher.windows.lock().values().map(BTreeMap::len).sum::<usize>();

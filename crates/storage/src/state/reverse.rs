@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn new_reverse_diff_chunk_repeats_the_account_of_its_first_slot() {
+    fn changeset_split_inside_an_accounts_storage_repeats_the_account_in_the_next_chunk() {
         let mut diffs = ChangeSets::new(1, 1);
         let keys: Vec<Key> = (0..60).map(|slot| key(9, Some(slot))).collect();
         for key in &keys {
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_chunks_return_errors_without_panicking() {
+    fn corrupt_changeset_chunks_return_errors_without_panicking() {
         let (one, long) = ("01".repeat(32), "00000000");
         for bytes in [
             "",

@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lowest_unwind_target_since_any_point_is_tracked_in_little_memory() {
+    fn unwind_tracker_returns_the_lowest_block_unwound_to_and_drops_redundant_records() {
         let (unwinds, targets) = (Unwinds::default(), [5, 7, 7, 3, 9, 4, 4, 8]);
         for (done, to) in (1..).zip(targets) {
             unwinds.push(to);

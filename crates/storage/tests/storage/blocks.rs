@@ -145,7 +145,7 @@ fn entries_without_a_block_update_the_applied_position_and_pool() {
 }
 
 #[test]
-fn persisting_blocks_defers_entries_after_the_last_block() {
+fn persisting_blocks_advances_the_durable_applied_index_only_up_to_the_last_block() {
     let dir = TempDir::new().unwrap();
     let mut chain = Chain::new(8, 2);
     chain.init(dir.path());

@@ -16,7 +16,7 @@ fn edit(datadir: &Path, key: &str, value: Value) {
 }
 
 #[test]
-fn edited_genesis_rule_is_reported_by_every_reader() {
+fn chain_config_edited_in_the_stored_genesis_file_is_reported_wherever_it_is_loaded() {
     let (chain, dir) = (Chain::new(1, 1), TempDir::new().unwrap());
     chain.init(dir.path());
     let original = fs::read(dir.path().join("genesis.json")).unwrap();
@@ -91,7 +91,7 @@ fn legacy_directory_pins_its_genesis_rules_at_first_start() {
 }
 
 #[test]
-fn the_accounts_of_a_large_file_are_verified_once_after_each_modification() {
+fn large_genesis_alloc_is_verified_again_only_when_the_file_mtime_changes() {
     let account = json!({ "balance": "0x1234", "code": format!("0x{}", "5b".repeat(10_000)) });
     let alloc: Value = (1..=20).map(|n| (format!("{n:040x}"), account.clone())).collect();
     let file = json!({ "config": { "chainId": 7 }, "gasLimit": "0x100000", "alloc": alloc });

@@ -42,7 +42,7 @@ fn names(folder: &Path) -> Vec<String> {
 }
 
 #[test]
-fn invalid_current_generation_pointer_is_reported_and_nothing_is_deleted() {
+fn invalid_pointer_to_the_active_database_directory_is_reported_and_nothing_is_deleted() {
     let (chain, _backups, file) = backup();
     for has_old_generation in [false, true] {
         let (dir, old) = (TempDir::new().unwrap(), TempDir::new().unwrap());
@@ -74,7 +74,7 @@ fn invalid_current_generation_pointer_is_reported_and_nothing_is_deleted() {
 }
 
 #[test]
-fn stale_chain_database_does_not_unwind_state_the_log_cannot_restore() {
+fn opening_an_outdated_block_database_fails_instead_of_irrecoverably_unwinding_state() {
     let (mut chain, dir, _) = backup();
     let (file, older) = (dir.path().join("chain/mdbx.dat"), dir.path().join("older"));
     copy(&file, &older);
@@ -94,7 +94,7 @@ fn stale_chain_database_does_not_unwind_state_the_log_cannot_restore() {
 
 /// A link to a folder stands in for a mount point, which only root can make. Neither can be removed or renamed over.
 #[test]
-fn the_chain_stays_on_its_volume_through_transfers_and_restores() {
+fn chain_database_stays_on_its_disk_volume_through_state_syncs_and_restores() {
     let (chain, _backups, file) = backup();
     let (dir, volume) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     symlink(volume.path(), dir.path().join("chain")).unwrap();

@@ -48,7 +48,7 @@ fn transfer(datadir: &Path) {
 }
 
 #[test]
-fn interrupted_chain_retirement_resumes_without_copying() {
+fn interrupted_archiving_of_a_diverged_chain_resumes_without_copying() {
     if passes_in_own_process() {
         return;
     }
@@ -83,7 +83,7 @@ fn interrupted_chain_retirement_resumes_without_copying() {
 }
 
 #[test]
-fn retired_chains_count_towards_the_limit_until_explicitly_removed() {
+fn archived_diverged_chains_count_towards_the_archive_limit_until_deleted() {
     for linked in [&[][..], &["log", "chain", "state-00"], &["retired"]] {
         let root = TempDir::new().unwrap();
         let (chain, datadir) = fill(root.path(), 2, linked);

@@ -65,7 +65,7 @@ fn transfer(store: &Store, donor: &Store) -> (Reuse, Vec<Request>, Option<PathBu
 }
 
 #[test]
-fn state_transfer_reuses_local_data_compatible_with_the_donor() {
+fn state_sync_reuses_local_data_that_matches_the_peers_chain() {
     // Inputs: the last common block, the member's head and history, and the donor's history. Expected: the reuse mode and the
     // oldest state afterwards.
     for (common, own_head, own_history, donor_history, expected, oldest) in [
@@ -105,7 +105,7 @@ fn state_transfer_reuses_local_data_compatible_with_the_donor() {
 }
 
 #[test]
-fn blocks_unknown_to_every_donor_are_backed_up_before_replacement() {
+fn state_sync_backs_up_local_blocks_that_no_peer_has_before_replacing_them() {
     let (theirs, own) = (chain(20, 340, false), chain(20, 20, false));
     let (_donor_dir, donor) = store_of(&theirs, StoreOptions { blocks_kept: 10, ..options(10) });
     let (_dir, store) = store_of(&own, options(u64::MAX));
@@ -118,7 +118,7 @@ fn blocks_unknown_to_every_donor_are_backed_up_before_replacement() {
 }
 
 #[test]
-fn interrupted_local_copy_leaves_no_partial_data() {
+fn state_sync_interrupted_while_copying_local_data_leaves_no_partial_database() {
     let (_donor_dir, donor) = store_of(&chain(20, 30, false), options(30));
     let own = chain(20, 20, false);
     let (dir, store) = store_of(&own, options(30));
@@ -130,7 +130,7 @@ fn interrupted_local_copy_leaves_no_partial_data() {
 }
 
 #[test]
-fn a_head_is_saved_unless_the_pulled_chain_is_compatible() {
+fn state_sync_saves_the_local_head_unless_the_downloaded_chain_contains_it() {
     for (common, own_head, is_saved) in
         [(20, 20, false), (20, 25, true), (20, 35, true), (30, 35, true)]
     {
@@ -159,7 +159,7 @@ fn a_head_is_saved_unless_the_pulled_chain_is_compatible() {
 }
 
 #[test]
-fn every_unverified_head_of_an_edited_chain_is_saved_as_a_backup() {
+fn state_sync_takes_a_full_backup_each_time_it_replaces_a_diverged_dev_chain() {
     let (_donor_dir, donor) = store_of(&chain(2, 9, false), options(100));
     let mut own = chain(2, 3, true);
     let (dir, store) = store_of(&own, options(100));
@@ -183,7 +183,7 @@ fn every_unverified_head_of_an_edited_chain_is_saved_as_a_backup() {
 }
 
 #[test]
-fn an_unverified_head_of_a_pruned_chain_is_saved_as_a_backup() {
+fn state_sync_takes_a_full_backup_before_replacing_a_pruned_nodes_diverged_blocks() {
     let (_donor_dir, donor) = store_of(&chain(20, 30, false), options(100));
     let (dir, store) =
         store_of(&chain(20, 22, true), StoreOptions { blocks_kept: 10, ..options(10) });

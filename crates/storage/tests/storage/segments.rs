@@ -207,7 +207,7 @@ fn check_flipped_bits(mut chain: Chain) {
 }
 
 #[test]
-fn index_built_without_a_segment_reports_the_gap_and_recovers_on_its_return() {
+fn index_built_while_a_block_file_is_missing_reports_the_gap_until_the_file_returns() {
     for restarts in [false, true] {
         let mut chain = Chain::new(8, 1);
         let (dir, store) = open(&chain, options(8));
@@ -237,7 +237,7 @@ fn index_built_without_a_segment_reports_the_gap_and_recovers_on_its_return() {
 }
 
 #[test]
-fn index_run_for_different_blocks_or_another_chain_is_rebuilt() {
+fn index_file_built_for_different_blocks_or_another_chain_is_rebuilt() {
     let (mut chain, mut other) = (Chain::new(9, 1), Chain::new(10, 1));
     let (other_dir, stranger) = open(&other, options(8));
     fill(&stranger, &mut other, &[6, 12, 13]);
@@ -259,7 +259,7 @@ fn index_run_for_different_blocks_or_another_chain_is_rebuilt() {
 }
 
 #[test]
-fn corrupt_block_does_not_stop_sealing_and_is_repaired_only_from_the_same_chain() {
+fn corrupt_block_does_not_stop_archiving_and_is_repaired_only_from_the_same_chain() {
     let (mut chain, mut other) = (Chain::new(3, 1), Chain::new(4, 1));
     let (_peer_dir, peer) = open(&chain, options(8));
     let (_other_dir, stranger) = open(&other, options(8));
@@ -351,7 +351,7 @@ fn crash_around_a_segment_catalog_update_loses_and_leaks_no_files() {
 }
 
 #[test]
-fn reading_a_sealed_transaction_decompresses_one_slice_and_decodes_no_block() {
+fn reading_a_tx_from_a_segment_file_decompresses_one_chunk_and_decodes_no_block() {
     let mut chain = Chain::new(11, 1).with_large_blocks();
     let (dir, store) = open(&chain, options(8));
     fill(&store, &mut chain, &[4, 5]);

@@ -173,7 +173,7 @@ fn backup_includes_blocks_from_both_segment_formats() {
 }
 
 #[test]
-fn state_download_resumes_from_any_donor_while_the_chain_grows() {
+fn state_download_resumes_from_any_peer_while_the_chain_grows() {
     let mut chain = Chain::new(21, 4);
     let (_first_dir, first) = store_with(&mut chain, 40);
     let (_second_dir, second) = empty_store(&chain);

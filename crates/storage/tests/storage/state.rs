@@ -227,7 +227,7 @@ fn view_outside_the_history_window_reports_pruned_state() {
 }
 
 #[test]
-fn changes_since_includes_unpersisted_storage_wipes() {
+fn reverse_state_diff_to_an_earlier_block_covers_unpersisted_storage_wipes() {
     for seed in 40..60 {
         let dir = TempDir::new().unwrap();
         let mut chain = Chain::new(seed, 2);

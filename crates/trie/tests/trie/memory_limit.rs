@@ -416,7 +416,7 @@ fn flat_state_mismatching_the_trie_is_rejected() {
 }
 
 #[test]
-fn streamed_write_sets_yield_the_block_state_root() {
+fn applying_transaction_writes_incrementally_yields_the_block_state_root() {
     for seed in 80..90 {
         let mut rng = rng(seed);
         let mix = Mix { accounts: 200, deletions: 20, ..Mix::default() };

@@ -123,7 +123,7 @@ fn large_storage_trie_can_shrink_to_empty() {
 }
 
 #[test]
-fn streamed_write_sets_match_a_single_merged_diff() {
+fn incremental_trie_updates_match_applying_a_single_merged_diff() {
     let mut rng = rng(400);
     let (mut state, mut trie) = (MemoryState::default(), StateTrie::new());
     for _ in 0..20 {

@@ -60,7 +60,7 @@ fn a_trie_built_from_flat_state_equals_one_made_by_updates() {
 }
 
 #[test]
-fn streamed_roots_match_subtrie_roots() {
+fn subtrie_roots_computed_from_sorted_leaves_match_the_in_memory_trie() {
     for (seed, count) in [(6, 0), (7, 2), (8, 1_000)] {
         let (state, mut trie) =
             random_state(seed, count, Mix { accounts: 10_000, ..Mix::default() });
@@ -78,7 +78,7 @@ fn streamed_roots_match_subtrie_roots() {
 }
 
 #[test]
-fn streamed_root_is_correct_when_input_exceeds_the_buffer() {
+fn streaming_trie_root_is_correct_when_its_input_exceeds_the_buffer() {
     // Keys with few distinct nibbles have long common prefixes, which give extensions and uneven subtries.
     for (seed, count, mask) in [(9, 2_048, 0xff), (10, 7_000, 0xff), (11, 5_000, 0x10)] {
         let mut rng = rng(seed);

@@ -321,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn block_hash_lists_parse_per_block_or_for_all_blocks() {
+    fn replay_reads_ancestor_hashes_from_a_flat_json_map_or_one_keyed_by_replayed_block() {
         let hash = B256::repeat_byte(9);
         let parse = |text: &str| serde_json::from_str(text).unwrap();
         let by_block = format!(r#"{{"5": {{"4": "{hash}"}}, "7": {{}}}}"#);
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn packed_block_hashes_decode_and_reject_truncation() {
+    fn binary_block_hash_list_decodes_and_is_rejected_if_truncated() {
         let mut bytes = vec![2, 7, 32];
         bytes.extend([0x11; 32]);
         bytes.extend([252, 0x14, 0x95, 0x25, 0x00, 32]);

@@ -347,7 +347,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reported_ratios_match_reported_speeds_when_repetitions_vary() {
+    fn replay_speedup_equals_the_ratio_of_the_reported_gas_throughputs() {
         let times = [(1.0, 0.5), (1.0, 4.0), (8.0, 4.0)].map(|(serial, engine)| Times {
             plain: 2.0,
             serial,

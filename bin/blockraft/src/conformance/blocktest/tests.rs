@@ -13,7 +13,7 @@ const STEP: usize = 19;
 const SEED: usize = 4;
 
 #[test]
-fn on_disk_and_in_memory_chains_select_the_same_branch() {
+fn on_disk_and_in_memory_block_test_runners_choose_the_same_canonical_chain() {
     let dir = tempfile::tempdir().unwrap();
     let Some(tests) = block_tests() else { return };
     // Select every test with competing branches, because those are the most error-prone.

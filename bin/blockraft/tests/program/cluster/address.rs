@@ -82,7 +82,7 @@ async fn serving_member(client: &HttpClient) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cluster_address_survives_member_crash_hang_and_quorum_loss() {
+async fn shared_rpc_endpoint_survives_member_crash_hang_and_quorum_loss() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
     let url = net.cluster_url.clone().unwrap();
@@ -126,7 +126,7 @@ async fn cluster_address_survives_member_crash_hang_and_quorum_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn filter_poll_is_retried_when_its_gateway_or_owner_fails() {
+async fn filter_poll_is_retried_when_the_proxying_node_or_the_node_holding_the_filter_fails() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
     let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
@@ -191,7 +191,7 @@ async fn lossy_relay(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lost_response_is_retried_only_for_idempotent_requests() {
+async fn rpc_proxy_retries_after_a_lost_response_only_if_the_request_is_idempotent() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start_many(1, dir.path(), &["--block-time", "0"], &[]);
     let (member, lose) = (net.nodes[0].url.replace("http://", ""), Arc::new(Mutex::new(None)));
@@ -231,7 +231,7 @@ async fn lost_response_is_retried_only_for_idempotent_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cluster_address_enforces_the_same_access_checks_as_a_member() {
+async fn shared_rpc_endpoint_enforces_the_same_access_checks_as_a_member() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start_many(1, dir.path(), &["--test-key", "the-test-key"], &[]);
     let mine = |path, header| post(path, header, "evm_mine", 0);
@@ -256,7 +256,7 @@ async fn cluster_address_enforces_the_same_access_checks_as_a_member() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cluster_address_adopts_the_request_size_limit_of_its_chain() {
+async fn shared_rpc_endpoint_adopts_the_request_size_limit_of_its_chain() {
     let dir = tempfile::tempdir().unwrap();
     let mut genesis: Value =
         serde_json::from_str(include_str!("../../../../../genesis/dev.json")).unwrap();

@@ -187,7 +187,7 @@ async fn allowlist_denial_survives_failover_restart_and_restore() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn perm_methods_require_the_admin_key_and_match_besu() {
+async fn permissioning_rpc_methods_require_the_admin_key_and_match_besu() {
     const GET: &str = "perm_getAccountsAllowlist";
     const ADD: &str = "perm_addAccountsToAllowlist";
     const REMOVE: &str = "perm_removeAccountsFromAllowlist";

@@ -82,7 +82,7 @@ fn refusal(output: &Output) -> String {
 }
 
 #[tokio::test]
-async fn development_flag_forms_a_devnet_whose_quorum_the_upgrade_check_protects() {
+async fn dev_flag_starts_a_devnet_and_upgrade_check_refuses_changes_that_risk_its_quorum() {
     let mut cluster = Cluster::start(true).await;
     let node = cluster.client(2);
     let accounts = call(&node, "eth_accounts", vec![]).await.unwrap();

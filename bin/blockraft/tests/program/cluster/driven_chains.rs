@@ -67,7 +67,7 @@ impl DrivenChain {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_following_cluster_halts_at_a_reorganisation_below_the_history_of_a_majority() {
+async fn replica_cluster_halts_if_its_upstream_reorgs_to_a_block_that_a_majority_has_pruned() {
     let dir = tempfile::tempdir().unwrap();
     let mut upstream =
         DrivenChain::start(Path::new(BLOCKRAFT), &dir.path().join("upstream"), GENESIS).await;
@@ -105,7 +105,7 @@ async fn a_following_cluster_halts_at_a_reorganisation_below_the_history_of_a_ma
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_export_imports_after_release_0_3_0_has_recorded_a_hardfork() {
+async fn chain_export_reimports_after_a_hardfork_was_scheduled_under_release_0_3_0() {
     let Some(program) = release("dfeb786") else { return };
     let dir = tempfile::tempdir().unwrap();
     let [genesis, file] =

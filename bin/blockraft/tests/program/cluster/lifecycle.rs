@@ -96,7 +96,7 @@ fn signal_during_startup_terminates_the_process() {
 }
 
 #[test]
-fn a_genesis_is_checked_after_the_previous_process_has_released_the_directory() {
+fn init_waits_for_the_previous_process_to_release_the_data_directory_lock() {
     let dir = tempfile::tempdir().unwrap();
     let genesis = concat!(env!("CARGO_MANIFEST_DIR"), "/../../genesis/dev.json");
     let init = || super::harness::run(dir.path(), &["init", "--genesis", genesis]);

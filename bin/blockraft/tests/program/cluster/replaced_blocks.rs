@@ -70,7 +70,7 @@ fn retired(node: &Node) -> Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transfer_saves_a_replaced_head_unless_the_donor_has_unwound_it() {
+async fn state_sync_backs_up_the_replaced_head_unless_the_peer_is_known_to_have_reverted_it() {
     for has_journal in [true, false] {
         let dir = tempfile::tempdir().unwrap();
         let mut net = start_with_short_log(dir.path());
@@ -95,7 +95,7 @@ async fn a_transfer_saves_a_replaced_head_unless_the_donor_has_unwound_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lagging_member_gives_no_majority_to_a_chain_with_a_wrong_root() {
+async fn lagging_member_does_not_help_a_chain_with_a_wrong_state_root_gain_a_majority() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = start_with_short_log(dir.path());
     // The faulty member has the longer history, which makes it the preferred donor.

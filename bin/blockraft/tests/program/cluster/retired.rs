@@ -20,7 +20,7 @@ fn save_and_remove(datadir: &Path) {
 }
 
 #[test]
-fn older_release_preserves_retired_chain_data_or_rejects_the_directory() {
+fn older_release_preserves_an_archived_diverged_chain_or_rejects_the_data_directory() {
     let Some(program) = release(UNAWARE_RELEASE) else { return };
     for is_linked in [false, true] {
         let [dir, volume] = [(); 2].map(|()| tempfile::tempdir().unwrap());
@@ -42,7 +42,7 @@ fn older_release_preserves_retired_chain_data_or_rejects_the_directory() {
 }
 
 #[test]
-fn retiring_a_chain_stays_on_its_volume_and_requires_free_space_there() {
+fn archiving_a_diverged_chain_keeps_it_on_the_same_volume_and_needs_free_space_there() {
     let dir = tempfile::tempdir().unwrap();
     let datadir = dir.path().join("data");
     let disk = datadir.join("state-00");
@@ -66,7 +66,7 @@ fn retiring_a_chain_stays_on_its_volume_and_requires_free_space_there() {
 }
 
 #[test]
-fn node_refuses_to_start_from_a_retired_chain_directory() {
+fn node_refuses_to_start_from_the_archive_directory_of_an_abandoned_chain() {
     let dir = tempfile::tempdir().unwrap();
     let datadir = dir.path().join("data");
     run(&datadir, &["init", "--genesis", GENESIS]).unwrap();

@@ -349,7 +349,7 @@ fn temporary_data_directory_is_removed_or_its_path_is_printed() {
 }
 
 #[test]
-fn stored_dev_keys_are_announced_and_survive_a_corrupt_file() {
+fn dev_node_prints_where_it_stores_keys_and_does_not_overwrite_a_corrupt_key_file() {
     let folder = tempfile::tempdir().unwrap();
     let start = |flags: &str| Run::start(folder.path(), &format!("dev --datadir d {flags}"));
     assert!(start("-m PHRASE -a 2").messages.contains("are stored in d/last-run.json"));

@@ -23,7 +23,7 @@ fn seen(timeline: &Value) -> Vec<&'static str> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_member_reports_its_own_stages_of_a_transaction_timeline() {
+async fn each_member_reports_the_processing_stages_it_observed_for_a_transaction() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start(dir.path(), &["--block-time", "0"]);
     let gateway = net.nodes.iter().find(|node| node.id != net.leader).unwrap();

@@ -128,7 +128,7 @@ async fn state_transfer_works_from_a_member_of_the_previous_release() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_revert_that_a_majority_cannot_apply_is_refused() {
+async fn evm_revert_is_rejected_if_a_majority_of_members_cannot_apply_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
     let leader = net.node(net.leader).client();
@@ -149,7 +149,7 @@ async fn a_revert_that_a_majority_cannot_apply_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn followers_keep_pruning_while_clients_revert() {
+async fn followers_keep_pruning_history_while_clients_call_evm_revert() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0", "--history", "4"]);
     let (leader, follower) = (net.node(net.leader).client(), net.node(net.leader % 3 + 1).client());

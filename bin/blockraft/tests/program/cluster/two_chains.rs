@@ -139,7 +139,7 @@ async fn member_with_blocks_lost_by_the_majority_becomes_unready_and_rejoins() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn diverged_member_stays_quarantined_without_the_conflicting_leader_then_rejoins() {
+async fn diverged_member_does_not_vote_even_after_a_restart_until_it_can_resync() {
     let (dir, mut net) = start_led_by_first().await;
     let image = dir.path().join("image");
     kill(net.node(3)).await;
@@ -300,7 +300,7 @@ async fn member_rejoins_from_a_new_address_and_a_removed_member_is_notified() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_receipt_is_restored_after_all_members_wrongly_abandon_their_chain() {
+async fn receipts_are_recoverable_from_archived_data_after_all_members_reset_to_genesis() {
     let (dir, mut net) = start("0");
     let mut receipts = Vec::new();
     for key in 0..6 {
@@ -342,7 +342,7 @@ async fn every_receipt_is_restored_after_all_members_wrongly_abandon_their_chain
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn diverged_member_at_the_retired_chain_limit_waits_for_a_removal() {
+async fn diverged_member_with_too_many_archived_chains_resyncs_only_after_one_is_deleted() {
     let (dir, mut net) = start_led_by_first().await;
     let (image, spare) = (dir.path().join("image"), dir.path().join("spare"));
     copy_while_running(net.node(2), &image);
@@ -421,7 +421,7 @@ async fn leader_with_a_wrong_state_root_rejoins_and_followers_keep_their_data() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restored_chain_with_a_new_block_is_kept_when_its_former_cluster_returns() {
+async fn node_restored_from_backup_keeps_its_new_blocks_when_its_former_cluster_returns() {
     let (dir, mut net) = start_led_by_first().await;
     let backup = dir.path().join("backup");
     run(&net.node(1).datadir, &["snapshot", "save", backup.to_str().unwrap()]).unwrap();

@@ -192,7 +192,7 @@ fn fork_reset_replicates_to_every_member() {
 }
 
 #[test]
-fn first_logged_upstream_value_of_a_key_wins_on_all_members() {
+fn all_members_of_a_forked_chain_use_the_upstream_state_value_committed_first() {
     let upstream = Upstream::start("anvil");
     let stranger = BOB.replace('7', "8");
     upstream.node.send(json!({ "to": stranger, "value": "0x1" }));

@@ -162,7 +162,7 @@ fn endpoint_of_a_different_chain_is_never_used() {
 }
 
 #[test]
-fn local_accounts_and_fee_history_need_no_upstream() {
+fn forked_chain_serves_local_accounts_and_fee_history_without_upstream_requests() {
     let upstream = Upstream::start("anvil");
     upstream.node.call("anvil_mine", json!([3]));
     let first = Node::start(&upstream.folder, &format!("dev --datadir data -f {}", upstream.url));
@@ -220,7 +220,7 @@ fn fork_at_an_old_transaction_executes_it_under_its_original_hardfork() {
 }
 
 #[test]
-fn reorged_fork_block_is_repinned_on_reset_and_restart() {
+fn forked_chain_resolves_its_base_block_again_on_reset_or_restart_after_a_reorg() {
     let upstream = Upstream::start("anvil");
     let store = upstream.node.deploy(STORE);
     let reorganise = |value: u64| {

@@ -16,7 +16,7 @@ pub(crate) fn assert_is_followed(folder: &Path) {
 }
 
 #[test]
-fn follow_mode_syncs_a_mock_upstream_across_all_hardforks() {
+fn node_syncs_from_a_mock_upstream_rpc_across_all_hardforks() {
     let dir = tempfile::tempdir().unwrap();
     let Some(chain) = every_fork(dir.path()) else { return };
     assert_is_followed(&chain.folder);

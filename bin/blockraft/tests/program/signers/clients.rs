@@ -99,7 +99,7 @@ async fn poa_blocks_of_each_client_are_imported_followed_traced_and_replayed() {
 }
 
 #[test]
-fn block_matching_no_known_client_is_rejected_without_changing_the_rules() {
+fn import_rejects_a_poa_block_invalid_in_every_known_client_and_keeps_its_chain_rules() {
     let dir = tempfile::tempdir().unwrap();
     let mut overpaid = besu();
     overpaid.reward += 1;
@@ -113,7 +113,7 @@ fn block_matching_no_known_client_is_rejected_without_changing_the_rules() {
 }
 
 #[tokio::test]
-async fn follow_mode_accepts_and_logs_only_future_config_transitions() {
+async fn upstream_sync_accepts_and_replicates_only_future_poa_config_transitions() {
     let dir = tempfile::tempdir().unwrap();
     let (datadir, mut chain) =
         (dir.path().join("data"), Chain::new(json!({ "qbft": {} })).extend(Qbft, 2));

@@ -7,7 +7,7 @@ use serde_json::json;
 use std::fs;
 
 #[test]
-fn follow_mode_preserves_clique_and_qbft_block_hashes() {
+fn upstream_sync_preserves_clique_and_qbft_block_hashes() {
     for (config, engine) in
         [(json!({ "clique": { "period": 1 } }), Clique), (json!({ "qbft": {} }), Qbft)]
     {

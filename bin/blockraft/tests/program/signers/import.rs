@@ -82,7 +82,7 @@ fn an_invalid_block_stops_the_import_with_its_cause() {
 }
 
 #[test]
-fn external_blocks_are_rejected_after_a_chain_takeover() {
+fn external_blocks_are_rejected_once_the_cluster_has_taken_over_block_production() {
     let dir = tempfile::tempdir().unwrap();
     let (datadir, chain) = (dir.path().join("data"), clique().extend(Clique, 2));
     chain.import(&datadir).unwrap();

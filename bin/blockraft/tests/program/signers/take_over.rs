@@ -28,7 +28,7 @@ async fn follow(upstream: &Member, chain: &Chain, datadir: &Path) -> Member {
 }
 
 #[tokio::test]
-async fn online_and_offline_takeovers_produce_the_same_settings() {
+async fn taking_over_a_poa_chain_online_or_offline_yields_the_same_chain_settings() {
     let chain = chain_with_transition();
     let dir = tempfile::tempdir().unwrap();
     let upstream = Member::serving(&chain, &dir.path().join("upstream")).await;
@@ -59,7 +59,7 @@ async fn online_and_offline_takeovers_produce_the_same_settings() {
 }
 
 #[tokio::test]
-async fn follow_mode_settings_survive_online_and_offline_takeovers() {
+async fn settings_made_during_upstream_sync_survive_taking_over_block_production() {
     let chain = chain_with_transition();
     let dir = tempfile::tempdir().unwrap();
     let upstream = Member::serving(&chain, &dir.path().join("upstream")).await;
@@ -93,7 +93,7 @@ async fn follow_mode_settings_survive_online_and_offline_takeovers() {
 }
 
 #[tokio::test]
-async fn imported_takeover_becomes_final_only_after_a_locally_built_block() {
+async fn node_importing_a_migrated_poa_chain_becomes_its_producer_only_by_building_a_block() {
     let dir = tempfile::tempdir().unwrap();
     let [origin, replica, successor] =
         ["origin", "replica", "successor"].map(|name| dir.path().join(name));

@@ -134,7 +134,7 @@ mod tests {
     use alloy_primitives::keccak256;
 
     #[test]
-    fn hash_cache_distinguishes_colliding_and_similar_keys() {
+    fn keccak_cache_distinguishes_colliding_and_similar_preimages() {
         let key = |number: usize| {
             let mut key = [0; size_of::<EntryKey>()];
             key[number % size_of::<EntryKey>()] = (number / size_of::<EntryKey>()) as u8;
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn hash_cache_holds_two_colliding_keys_at_once() {
+    fn keccak_cache_holds_two_preimages_that_map_to_the_same_bucket() {
         let key = |number: u64| -> EntryKey {
             std::array::from_fn(|at| number.to_be_bytes().get(at).copied().unwrap_or(1))
         };

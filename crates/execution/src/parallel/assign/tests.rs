@@ -98,7 +98,7 @@ fn calls_without_address_arguments_share_a_worker_unless_it_is_overloaded() {
 }
 
 #[test]
-fn hot_contract_calls_run_on_the_commit_thread() {
+fn calls_to_a_contended_contract_run_serially_on_the_committing_thread() {
     let transactions = [0x90, 0x80, 0x90, 0x80, 0x80, 0x90]
         .map(|to| tx(1, Address::repeat_byte(to), 0, vec![0; 4]));
     let mut assigner = Assigner::new(&transactions, (0..6).collect(), 2);
@@ -128,7 +128,7 @@ fn long_transactions_start_first_unless_they_share_an_account() {
 }
 
 #[test]
-fn idle_worker_steals_hinted_transactions_unless_their_sender_is_assigned() {
+fn idle_worker_steals_a_transaction_unless_another_worker_already_has_its_sender() {
     for (senders, stolen) in [([1, 2, 3], vec![2]), ([1, 2, 2], vec![])] {
         let transactions = senders.map(|sender| tx(sender, TOKEN, 0, vec![0; 4]));
         let mut assigner = Assigner::new(&transactions, (0..3).collect(), 2);

@@ -19,7 +19,7 @@ fn diff(address: Address, change: AccountChange, storage: Vec<SlotChange>) -> Ac
 }
 
 #[test]
-fn writes_are_packed_with_the_reads_of_their_location() {
+fn packed_read_write_set_stores_each_write_with_the_read_of_the_same_account_or_slot() {
     let account = Account { nonce: 1, balance: U256::MAX, code_hash: keccak256("code") };
     let reads = [
         Read::Account(ALICE, Some(account)),
@@ -73,7 +73,7 @@ fn writes_are_packed_with_the_reads_of_their_location() {
 }
 
 #[test]
-fn packed_encoding_is_independent_of_write_order() {
+fn packed_read_write_set_is_independent_of_write_order() {
     // Short and long lists, with and without cleared storage.
     for (count, storage_wiped) in [(3, false), (3, true), (12, false), (12, true)] {
         let address = |number: u64| Address::with_last_byte(number as u8);

@@ -96,7 +96,7 @@ fn read_write_set_encoding_round_trips() {
 }
 
 #[test]
-fn wire_encoding_is_independent_of_write_order() {
+fn read_write_set_wire_encoding_is_independent_of_write_order() {
     assert_eq!(encode_outcomes(&outcomes(false)), encode_outcomes(&outcomes(true)));
 }
 

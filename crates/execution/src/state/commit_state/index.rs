@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn index_finds_exactly_the_inserted_items() {
+    fn execution_state_index_finds_exactly_the_inserted_keys() {
         let hash = |number: u64| (number % 7) << 32 | (number % 5) << 61;
         let mut index = Index::with_capacity(0);
         let mut items: Vec<u64> = Vec::new();

@@ -155,7 +155,7 @@ fn balance_delta_that_restores_the_original_value_yields_an_empty_diff() {
 }
 
 #[test]
-fn credit_from_a_stale_transaction_creates_no_account() {
+fn balance_credit_from_an_invalidated_speculative_transaction_creates_no_account() {
     let parent = parent();
     let state = commit_state(&parent);
     let stale = Read::Account(ALICE, Some(account(7, 7)));
@@ -165,7 +165,7 @@ fn credit_from_a_stale_transaction_creates_no_account() {
 }
 
 #[test]
-fn storage_writes_of_a_stale_transaction_are_discarded() {
+fn storage_writes_of_an_invalidated_speculative_transaction_are_discarded() {
     let slots = |slots: std::ops::Range<u64>, value| {
         let slots: Vec<(u64, u64)> = slots.map(|slot| (slot, value)).collect();
         write_slots(&slots)
@@ -184,7 +184,7 @@ fn storage_writes_of_a_stale_transaction_are_discarded() {
 }
 
 #[test]
-fn storage_wipe_by_a_stale_transaction_is_rolled_back() {
+fn storage_wipe_by_an_invalidated_speculative_transaction_is_rolled_back() {
     let wipe = |slots: &[(u64, u64)]| write(ALICE, AccountChange::Unchanged, true, slots);
     let parent = parent();
     let state = commit_state(&parent);

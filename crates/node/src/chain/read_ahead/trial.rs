@@ -134,7 +134,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn two_dry_runs_discover_dependent_slots_without_changing_state() {
+    fn prewarming_a_call_twice_finds_dependent_storage_slots_without_changing_state() {
         let dir = tempfile::tempdir().unwrap();
         let store = store(&dir);
         let read = |slot: u64| Job::Read((CONTRACT, Some(U256::from(slot))));

@@ -183,7 +183,7 @@ impl Cluster {
 }
 
 #[test]
-fn members_agree_after_any_sequence_of_dev_commands() {
+fn members_have_the_same_state_after_any_sequence_of_dev_rpc_calls() {
     for (seed, forks) in [
         (31, &[("shanghai", 0)][..]),
         (32, &[("shanghai", 0), ("cancun", 0), ("prague", 0), ("osaka", 0)]),
@@ -223,7 +223,7 @@ fn production_chains_reject_dev_commands() {
 }
 
 #[test]
-fn dev_command_below_leader_history_is_rejected_regardless_of_local_pruning() {
+fn revert_beyond_the_leaders_history_is_rejected_regardless_of_follower_pruning() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::new(dir.path(), &[("shanghai", 0)], 34);
     let path = dir.path().join("pruning");

@@ -78,7 +78,7 @@ fn transactions_of_a_rejected_automined_block_enter_the_pool() {
 }
 
 #[test]
-fn batch_that_depends_on_the_pool_is_not_automined_directly() {
+fn automine_does_not_bypass_the_pool_for_batches_with_nonce_gaps_or_duplicates() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
     world.keys.truncate(1);

@@ -27,7 +27,7 @@ fn payments(world: &mut World) -> Bytes {
 }
 
 #[test]
-fn serial_and_parallel_pools_agree_on_large_transfer_blocks() {
+fn nodes_with_serial_and_multithreaded_tx_pools_agree_on_large_transfer_blocks() {
     let dir = tempfile::tempdir().unwrap();
     let [mut world, other] = ["leader", "follower"]
         .map(|name| World::new(&dir.path().join(name), &[("shanghai", 0)], 5));

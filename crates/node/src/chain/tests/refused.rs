@@ -82,7 +82,7 @@ fn block_whose_diff_mismatches_its_state_root_is_rejected() {
 }
 
 #[test]
-fn subtrie_roots_in_an_entry_are_ignored() {
+fn legacy_subtrie_roots_in_a_raft_block_entry_are_ignored_on_apply() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
     world.admit_some();

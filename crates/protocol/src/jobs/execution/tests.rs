@@ -129,7 +129,7 @@ fn closes(commands: &[JobCommand]) -> bool {
 }
 
 #[test]
-fn block_execution_is_distributed_and_its_job_completes() {
+fn distributed_block_execution_completes_once_every_worker_returns_its_results() {
     let mut tracker = tracker(&[2, 3]);
     let (units, _) = open(&mut tracker, Micros(10));
     assert_eq!(units.keys().copied().collect::<Vec<_>>(), [2, 3]);
@@ -151,7 +151,7 @@ fn block_execution_is_distributed_and_its_job_completes() {
 }
 
 #[test]
-fn reasons_for_not_distributing_a_block_are_counted() {
+fn reasons_for_executing_a_block_only_on_the_leader_are_counted() {
     let alone = |tracker: &mut JobTracker, work: BlockWork, reason: LocalReason| {
         let commands = tracker.begin(Micros(0), work);
         assert_eq!(commands, [RunAlone { reason }]);
@@ -168,14 +168,14 @@ fn reasons_for_not_distributing_a_block_are_counted() {
 }
 
 #[test]
-fn disabled_work_distribution_declines_before_block_building() {
+fn leader_declines_remote_execution_before_block_building_if_it_is_disabled() {
     assert_eq!(JobTracker::new(1, CLUSTER, 1, Distribution::Off).decline(), Some(LocalReason::Off));
     assert_eq!(tracker(&[]).decline(), Some(LocalReason::Alone));
     assert_eq!(tracker(&[2]).decline(), None);
 }
 
 #[test]
-fn work_result_must_match_the_full_unit_id_and_assignee() {
+fn remote_execution_result_must_match_the_request_id_and_the_assigned_worker() {
     let mut tracker = tracker(&[2, 3]);
     let (units, _) = open(&mut tracker, Micros(0));
     let changes: [fn(&mut UnitId); 9] = [
@@ -200,7 +200,7 @@ fn work_result_must_match_the_full_unit_id_and_assignee() {
 }
 
 #[test]
-fn late_work_unit_is_reassigned_once_then_runs_on_the_leader() {
+fn timed_out_execution_task_is_reassigned_once_then_runs_on_the_leader() {
     let mut tracker = tracker(&[2, 3]);
     let (units, wake) = open(&mut tracker, Micros(0));
     tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
@@ -218,7 +218,7 @@ fn late_work_unit_is_reassigned_once_then_runs_on_the_leader() {
 }
 
 #[test]
-fn leader_executes_late_work_units_when_no_member_is_idle() {
+fn leader_runs_timed_out_execution_tasks_itself_when_no_member_is_idle() {
     let mut tracker = tracker(&[2]);
     let (units, wake) = open(&mut tracker, Micros(0));
     assert_eq!(tracker.step(wake, JobEvent::Timer), [], "it is busy itself");
@@ -228,14 +228,14 @@ fn leader_executes_late_work_units_when_no_member_is_idle() {
 }
 
 #[test]
-fn timer_firing_before_the_deadline_is_ignored() {
+fn execution_scheduler_ignores_a_timer_that_fires_before_the_task_deadline() {
     let mut tracker = tracker(&[2]);
     let (_, wake) = open(&mut tracker, Micros(0));
     assert_eq!(tracker.step(Micros(1), JobEvent::Timer), [Wake { at: wake }]);
 }
 
 #[test]
-fn rejected_work_unit_is_reassigned_immediately() {
+fn execution_task_rejected_by_a_worker_is_reassigned_immediately() {
     let mut tracker = tracker(&[2, 3]);
     let (units, _) = open(&mut tracker, Micros(0));
     tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
@@ -251,7 +251,7 @@ fn rejected_work_unit_is_reassigned_immediately() {
 }
 
 #[test]
-fn conflicting_work_results_raise_an_alarm_and_are_kept_as_evidence() {
+fn workers_returning_different_execution_results_raise_an_alarm_and_both_are_recorded() {
     let mut tracker = tracker(&[2, 3]);
     let (units, wake) = open(&mut tracker, Micros(0));
     tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
@@ -272,7 +272,7 @@ fn conflicting_work_results_raise_an_alarm_and_are_kept_as_evidence() {
 }
 
 #[test]
-fn results_from_a_self_contradicting_member_are_discarded() {
+fn execution_results_of_a_worker_that_contradicts_its_own_response_are_discarded() {
     let mut tracker = tracker(&[2, 3]);
     let (units, _) = open(&mut tracker, Micros(0));
     tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
@@ -286,7 +286,7 @@ fn results_from_a_self_contradicting_member_are_discarded() {
 }
 
 #[test]
-fn evidence_of_conflicting_results_is_bounded() {
+fn number_of_recorded_execution_result_mismatches_is_bounded() {
     let mut tracker = tracker(&[2, 3]);
     let (units, _) = open(&mut tracker, Micros(0));
     tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
@@ -297,7 +297,7 @@ fn evidence_of_conflicting_results_is_bounded() {
 }
 
 #[test]
-fn deposed_leader_cancels_its_job_and_ignores_stale_responses() {
+fn deposed_leader_cancels_distributed_execution_and_ignores_late_responses() {
     let mut tracker = tracker(&[2, 3]);
     let (units, _) = open(&mut tracker, Micros(0));
     let deposed = JobEvent::Role { leading: None, others: vec![2, 3] };
@@ -310,7 +310,7 @@ fn deposed_leader_cancels_its_job_and_ignores_stale_responses() {
 }
 
 #[test]
-fn follower_can_distribute_payload_execution() {
+fn follower_can_distribute_execution_of_an_engine_api_payload_to_other_members() {
     let mut tracker = JobTracker::new(1, CLUSTER, 1, Distribution::Auto);
     let role = JobEvent::Role { leading: None, others: vec![2, 3] };
     assert_eq!(tracker.step(Micros(0), role), []);
@@ -345,7 +345,7 @@ fn follower_can_distribute_payload_execution() {
 
 /// A first prediction from gas may be far off. The leader's own share shows that.
 #[test]
-fn cost_misprediction_does_not_mark_a_member_as_slow() {
+fn wrong_execution_time_estimate_does_not_mark_a_worker_as_slow() {
     for factor in [1, 20] {
         let mut tracker = tracker(&[2, 3]);
         let work = work(4, 9, 600);
@@ -373,7 +373,7 @@ fn cost_misprediction_does_not_mark_a_member_as_slow() {
 }
 
 #[test]
-fn work_deadlines_scale_with_leader_execution_speed() {
+fn remote_execution_deadlines_scale_with_the_leaders_execution_speed() {
     let now = Micros(1_000);
     let deadline = |times_longer: u64| {
         let mut tracker = tracker(&[2, 3]);
@@ -396,7 +396,7 @@ fn work_deadlines_scale_with_leader_execution_speed() {
 
 /// Such a wait at most doubles the time.
 #[test]
-fn work_unit_does_not_time_out_sooner_than_the_leader_could_run_it() {
+fn remote_execution_task_does_not_time_out_sooner_than_the_leader_could_run_it() {
     let mut tracker = tracker(&[2, 3]);
     open(&mut tracker, Micros(0));
     let cost_us = tracker.planner.cost_ns(&work(4, 9, 1).transactions[0]) / 1000;
@@ -412,7 +412,7 @@ fn work_unit_does_not_time_out_sooner_than_the_leader_could_run_it() {
 
 /// A block may be begun before its parent is applied; until then no member can begin, so none is late.
 #[test]
-fn work_unit_does_not_time_out_before_the_leader_applies_the_parent() {
+fn remote_execution_task_does_not_time_out_before_the_leader_applies_the_parent_block() {
     let mut tracker = tracker(&[2]);
     let (units, usual) = open(&mut tracker, Micros(0));
     tracker.step(Micros(0), answer(&units[&2], 2, b"x"));
@@ -439,7 +439,7 @@ fn work_unit_does_not_time_out_before_the_leader_applies_the_parent() {
 
 /// A fast member gets more of a block, also shares that were meant for others; a stopped one holds little of it.
 #[test]
-fn idle_member_steals_remaining_work_units() {
+fn idle_member_steals_remaining_execution_tasks() {
     let mut tracker = tracker(&[2, 3]);
     let block = work(4, 9, 600);
     let gas_used = (0..600).map(|index| (index, 1_500_000)).collect();

@@ -160,7 +160,7 @@ impl Chain {
 }
 
 #[test]
-fn disjoint_conflict_groups_are_distributed_without_reexecution() {
+fn independent_sets_of_conflicting_transactions_are_distributed_without_reexecution() {
     let workloads =
         [TOKEN, VOTING, ROUTER, MARKETS, AUCTIONS, TEAMS, LONG_WRITE_SETS, SOME_WITHOUT_EFFECT];
     let rows = [
@@ -180,7 +180,7 @@ fn disjoint_conflict_groups_are_distributed_without_reexecution() {
 }
 
 #[test]
-fn calls_are_grouped_by_address_arguments_before_conflicts_are_learned() {
+fn scheduler_groups_calls_by_address_arguments_until_it_has_observed_their_conflicts() {
     for workload in [TOKEN, VOTING, ROUTER] {
         let (stale, path) = Chain::new(3, Distribution::Always, 1).run(workload, 1);
         assert!(stale == 0 && path <= 42, "{stale} %, {path} %");
@@ -188,7 +188,7 @@ fn calls_are_grouped_by_address_arguments_before_conflicts_are_learned() {
 }
 
 #[test]
-fn only_sparse_conflict_groups_are_split() {
+fn dependent_transactions_are_split_across_workers_only_if_their_conflicts_are_sparse() {
     let (_, path) = Chain::new(3, Distribution::Always, 1).run(SPARSE, 4);
     assert!(path <= 70, "{path} %");
     let mut chain = Chain::new(3, Distribution::Always, 1);
@@ -197,7 +197,7 @@ fn only_sparse_conflict_groups_are_split() {
 }
 
 #[test]
-fn auto_mode_learns_from_local_blocks_that_calls_no_longer_conflict() {
+fn scheduler_learns_from_locally_executed_blocks_that_calls_no_longer_conflict() {
     let mut chain = Chain::new(3, Distribution::Auto, 1);
     chain.run(COUNTER, 2);
     assert_eq!(chain.run(COUNTER, 2), (0, 100));
@@ -206,7 +206,7 @@ fn auto_mode_learns_from_local_blocks_that_calls_no_longer_conflict() {
 }
 
 #[test]
-fn auto_mode_suspends_distribution_while_conflict_predictions_fail() {
+fn scheduler_suspends_remote_execution_while_its_conflict_predictions_fail() {
     let mut chain = Chain::new(3, Distribution::Auto, 1);
     let (_, path) = chain.run(OPAQUE, 64);
     assert!(path <= 105, "{path} %");

@@ -213,7 +213,7 @@ impl Model {
 }
 
 #[test]
-fn parallel_admission_matches_serial_and_inclusion_clears_cached_candidates() {
+fn parallel_pool_insertion_matches_serial_and_mining_clears_the_cached_tx_selection() {
     let mut fixture = Fixture::new(&(0..100).map(|s| (s, RICH)).collect::<Vec<_>>());
     let transactions: Vec<_> = (0..200).map(|n| transfer(n % 100, n / 100, 10)).collect();
     let (accounts, mut pool) = (fixture.accounts.clone().into_iter().collect(), Pool::new());
@@ -230,7 +230,7 @@ fn parallel_admission_matches_serial_and_inclusion_clears_cached_candidates() {
 }
 
 #[test]
-fn block_with_a_duplicate_pool_id_includes_the_transaction_twice() {
+fn block_that_references_a_pooled_transaction_twice_includes_it_twice() {
     let (mut fixture, tx) = (Fixture::new(&[(0, RICH)]), transfer(0, 0, 10));
     fixture.admit_one(&tx).unwrap();
     let included = fixture.include(&fixture.entry(&[0, 0], &[], &[])).unwrap();

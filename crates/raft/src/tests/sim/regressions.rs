@@ -39,7 +39,7 @@ fn power_loss_during_snapshot_install_triggers_a_new_transfer() {
 }
 
 #[test]
-fn long_state_transfer_survives_donor_receiver_and_leader_failures() {
+fn long_snapshot_transfer_survives_sender_receiver_and_leader_failures() {
     check(|| async {
         let cluster = transferring(Duration::from_secs(4)).await;
         let donor = cluster.machine(3).ledger.donor().unwrap();

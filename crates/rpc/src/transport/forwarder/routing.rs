@@ -91,7 +91,7 @@ mod tests {
     use super::{Health::*, *};
 
     #[test]
-    fn forwarder_switches_members_only_on_failure() {
+    fn rpc_proxy_switches_to_another_member_only_on_failure() {
         let start = Instant::now();
         let mut routing = Routing::new(3, start);
         let [behind, ahead] = [5, 6].map(|block| Unready { block });

@@ -69,7 +69,7 @@ fn segment_encoding_is_stable() {
 }
 
 #[test]
-fn sliced_segment_encoding_is_stable() {
+fn encoding_of_segment_files_with_chunked_blocks_is_stable() {
     let (dir, values) = (tempfile::tempdir().unwrap(), block(3, 2, Some(50_000)));
     let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/segment-2.hex");
     let file = std::fs::read_to_string(golden)
@@ -82,7 +82,7 @@ fn sliced_segment_encoding_is_stable() {
 }
 
 #[test]
-fn corruption_of_any_byte_in_a_sliced_block_is_detected() {
+fn corruption_of_any_byte_of_a_block_stored_in_chunks_is_detected() {
     let (dir, values) = (tempfile::tempdir().unwrap(), block(3, 2, Some(50_000)));
     let file = write(&values);
     for at in 0..file.len() {
@@ -94,14 +94,14 @@ fn corruption_of_any_byte_in_a_sliced_block_is_detected() {
 }
 
 #[test]
-fn corrupt_large_block_is_stored_unchanged() {
+fn segment_file_stores_an_undecodable_large_block_byte_for_byte() {
     let (dir, mut values) = (tempfile::tempdir().unwrap(), block(3, 2, Some(50_000)));
     values[1] = values[1].slice(1..);
     assert_eq!(open(dir.path(), &write(&values)).values(1, 7).unwrap(), values);
 }
 
 #[test]
-fn slicing_blocks_adds_at_most_ten_percent_storage_overhead() {
+fn storing_blocks_in_chunks_adds_at_most_ten_percent_overhead() {
     let dir = tempfile::tempdir().unwrap();
     let ratios = [None, Some(32)].map(|log_bytes| {
         [10, 1000, 10_000].map(|account_count| {

@@ -93,7 +93,7 @@ async fn a_genesis_file_sets_the_first_block_and_unlocks_accounts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn simulation_allows_as_much_gas_as_an_estimate() {
+async fn eth_simulate_allows_as_much_gas_as_eth_estimate_gas() {
     let node = Anvil::start(&["--gas-limit", "1000000000"]);
     // Expands memory at a cost of 72 million gas.
     node.ask("anvil_setCode", json!([STRANGER, "0x625d000051"])).await;
@@ -203,7 +203,7 @@ async fn values_cleared_on_a_fork_stay_cleared_in_its_saved_state() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn transaction_is_mined_after_state_edits_exceed_the_per_block_limit() {
+async fn transaction_is_mined_after_more_anvil_state_changes_than_fit_in_one_block() {
     let node = Anvil::start(&[]);
     let ask = |method: &str, params: Value| {
         let call = json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": params });

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 const MIXER: &str = "0x5f5460030234015f555f5f5f5f5f61dead5af100";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn trace_filter_finds_calls_made_by_temporary_sender_code() {
+async fn trace_filter_by_sender_finds_calls_of_an_account_whose_code_was_set_then_removed() {
     for command in ["dev", "anvil"] {
         let node = Anvil::start_command(command, &["--hardfork", "shanghai"]);
         let accounts = node.ask("eth_accounts", json!([])).await;
@@ -25,7 +25,7 @@ async fn trace_filter_finds_calls_made_by_temporary_sender_code() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pending_state_and_traces_reflect_edits_reverts_and_fee_order() {
+async fn pending_state_and_traces_reflect_anvil_state_changes_reverts_and_fee_ordering() {
     let node = Anvil::start(&["--no-mining", "--hardfork", "shanghai"]);
     let accounts = node.ask("eth_accounts", json!([])).await;
     node.ask("anvil_setCode", json!([STRANGER, MIXER])).await;

@@ -39,7 +39,7 @@ async fn mining_continues_after_concurrent_reverts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_subscription_outlives_a_deep_revert() {
+async fn subscription_stays_open_after_evm_revert_unwinds_many_blocks() {
     let node = Anvil::start(&[]);
     let snapshot = node.ask("evm_snapshot", json!([])).await;
     for _ in 0..11 {

@@ -125,7 +125,7 @@ impl Builds {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn banner_example_transaction_is_reported_as_executed_by_a_follower() {
+async fn example_transaction_from_the_startup_banner_is_executed_by_a_follower() {
     let dir = tempfile::tempdir().unwrap();
     let net = TextDevnet::start(dir.path());
     let [send, show] = ["cast send", "blockraft tx"].map(|text| net.lines_with(text).remove(0));
@@ -168,7 +168,7 @@ async fn banner_example_transaction_is_reported_as_executed_by_a_follower() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_member_executes_its_partitions_and_reports_accurate_counts() {
+async fn every_member_executes_the_transactions_of_its_account_range_and_reports_the_count() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &[]);
     let (client, mut builds) = (net.nodes[0].client(), Builds::default());
@@ -231,7 +231,7 @@ async fn every_member_executes_its_partitions_and_reports_accurate_counts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn auto_mode_runs_transfers_on_the_leader_and_does_not_count_probes_as_work() {
+async fn adaptive_scheduling_runs_transfers_on_the_leader_and_counts_no_probes_as_executions() {
     let dir = tempfile::tempdir().unwrap();
     // The flag takes precedence over the variable, also in the nodes.
     let variables = [("BLOCKRAFT_DISTRIBUTION", "always")];
@@ -283,7 +283,7 @@ async fn wait_for_owners(client: &HttpClient, expected: &BTreeSet<u64>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn partitions_are_reassigned_under_load_when_a_follower_pauses_or_dies() {
+async fn account_partitions_are_reassigned_under_load_when_a_follower_pauses_or_dies() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--load", "60"]);
     let (leader, follower) = (net.leader, net.leader % 3 + 1);

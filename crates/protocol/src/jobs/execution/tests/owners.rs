@@ -73,7 +73,7 @@ fn by_map(tracker: &JobTracker, count: u64) -> BTreeMap<usize, NodeId> {
 }
 
 #[test]
-fn an_independent_transaction_goes_to_the_owner_of_its_senders_partition() {
+fn independent_transaction_executes_on_the_member_assigned_to_its_senders_account_range() {
     for threads in [1, 4] {
         let mut tracker = leader(threads);
         for (second, count) in (0..).zip([1, 2, 3, 20, 3_000].repeat(10)) {
@@ -86,7 +86,7 @@ fn an_independent_transaction_goes_to_the_owner_of_its_senders_partition() {
 }
 
 #[test]
-fn a_slow_member_keeps_its_partitions() {
+fn slow_member_keeps_its_assigned_account_ranges() {
     let mut tracker = leader(1);
     let slow = |executor, unit: &Unit| {
         let result = Bytes::from_static(b"x");
@@ -99,7 +99,7 @@ fn a_slow_member_keeps_its_partitions() {
 }
 
 #[test]
-fn stopped_partition_owner_delays_the_leader_only_once() {
+fn stopped_member_with_assigned_account_ranges_delays_block_execution_only_once() {
     let mut tracker = leader(1);
     let stopped = |to, unit: &Unit| healthy(to, unit).filter(|_| to != 3);
     let (_, end) = run_block(&mut tracker, Micros(0), 60, stopped);
@@ -110,7 +110,7 @@ fn stopped_partition_owner_delays_the_leader_only_once() {
 }
 
 #[test]
-fn partition_map_tracks_member_failure_and_return_while_idle() {
+fn account_ranges_are_reassigned_when_a_member_fails_or_returns_on_an_idle_chain() {
     let mut tracker = leader(1);
     let dead = |to, unit: &Unit| match to {
         3 => Some(JobEvent::Lost { to, unit: unit.id }),
@@ -128,7 +128,7 @@ fn partition_map_tracks_member_failure_and_return_while_idle() {
 
 /// An empty block may be applied before its probe runs.
 #[test]
-fn member_ahead_of_the_probed_block_keeps_its_partitions() {
+fn worker_that_rejects_a_health_probe_for_an_already_applied_block_keeps_its_accounts() {
     let mut tracker = leader(1);
     let ahead = |executor, unit: &Unit| {
         assert_eq!((unit.id.job.is_probe(), unit.work.transaction_count()), (true, 0));

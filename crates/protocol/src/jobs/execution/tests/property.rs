@@ -298,7 +298,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn job_tracker_never_accepts_stale_results_or_stalls(steps in prop::collection::vec(step(), 1..120)) {
+    fn distributed_execution_scheduler_never_accepts_stale_results_or_stalls(steps in prop::collection::vec(step(), 1..120)) {
         let mut world = World::new();
         for step in steps {
             world.run(step);

@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn backup_state_root_includes_diffs_for_any_number_of_passes() {
+    fn state_root_computed_from_a_backups_base_state_and_diffs_is_right_at_any_memory_limit() {
         for seed in 0..8 {
             let mut rng = SmallRng::seed_from_u64(seed);
             let mut base = MemoryState::default();
