@@ -220,9 +220,10 @@ impl Comparison {
         let awaits_catch_up = self.peers.iter().any(|(id, peer)| {
             let rounds = self.rivals.get(id).map(|(_, rounds)| *rounds);
             peer.report.leads
-                && rounds.map_or(self.difference(*id).is_some(), |rounds| {
-                    rounds < OUTLASTING_ROUND_COUNT
-                })
+                && rounds.map_or_else(
+                    || self.difference(*id).is_some(),
+                    |rounds| rounds < OUTLASTING_ROUND_COUNT,
+                )
         });
         let state = |id, peer: &Observation| match peer.relation {
             _ if self.tolerated == Some(id) => StateRelation::Same,
