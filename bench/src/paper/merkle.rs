@@ -199,6 +199,6 @@ mod tests {
         tries.tries[2].update(&diff_of([(address(300), U256::from(1))]));
         let load = Load { operations: 10, writes_percent: 50, threads: 2 };
         let error = tries.run(load, 0).unwrap_err().to_string();
-        assert!(error.starts_with("one root in parallel gives 0x"), "{error}");
+        assert!(error.starts_with("one root in parallel computed the root 0x"), "{error}");
     }
 }

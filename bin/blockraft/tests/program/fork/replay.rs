@@ -46,7 +46,7 @@ fn blocks_from_every_source_replay_identically() {
             unknown_method(response);
         }
     }));
-    assert!(replay(&upstream, &range).1.contains("fetched block 5 by prestate"));
+    assert!(replay(&upstream, &range).1.contains("fetched block 5 using prestate"));
     upstream.take_requests();
     replay(&upstream, &range);
     let checks = [["eth_chainId"], ["eth_getBlockByNumber"]];
