@@ -21,8 +21,9 @@ use std::{
 };
 use tempfile::TempDir;
 
-/// The number of nodes that a test runs at once, so that their elections and disk writes overlap.
-const AT_A_TIME: usize = 12;
+/// The number of nodes that a test runs at once, so that their elections and disk writes overlap. Three such tests
+/// together stay below the usual limit of 1,024 open files.
+const AT_A_TIME: usize = 6;
 
 /// Unpacks the files of a pack whose name fits, in order of their names.
 pub(crate) fn unpacked(pack: &str, fits: impl Fn(&str) -> bool) -> Option<(TempDir, Vec<PathBuf>)> {
