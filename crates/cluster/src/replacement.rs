@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn rejoined_node_becomes_a_voter_once_caught_up_and_its_old_raft_id_is_unresponsive() {
+    fn voter_replacement_requires_a_caught_up_learner_and_an_unresponsive_voter() {
         let due_change = |members: &[MemberStatus]| due_change(&view(members));
         let new = made(3, 7);
         let returns = Some(DueChange::Return { id: new, instead_of: BTreeSet::from([3]) });
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn interrupted_membership_change_is_completed_first() {
+    fn interrupted_membership_change_is_completed_before_a_new_one() {
         let returned = member(made(3, 7), false, Some(990), true);
         let members = cluster(returned);
         let status = MembershipView { is_changing: true, ..view(&members) };

@@ -484,7 +484,7 @@ fn shipped_lines(source: &str) -> Vec<(usize, String)> {
 }
 
 #[test]
-fn source_checks_cover_code_after_a_cfg_test_item() {
+fn layout_lints_inspect_code_after_a_cfg_test_item() {
     let source =
         "a\n#[cfg(test)]\nmod tests;\nb\n    #[cfg(test)]\n    fn f() {\n        x;\n    }\nc // d";
     assert_eq!(shipped_lines(source), [(1, "a".into()), (4, "b".into()), (9, "c".into())]);

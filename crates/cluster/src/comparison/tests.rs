@@ -114,7 +114,7 @@ fn divergence_check_between_two_members_gives_the_same_result_whichever_one_lags
 }
 
 #[test]
-fn divergence_check_tolerates_a_partly_applied_raft_entry_on_an_older_release() {
+fn divergence_check_tolerates_a_legacy_peer_that_is_still_applying_an_entry() {
     for (can_unwind, expected) in [(false, Differs), (true, Unknown)] {
         let mut comparison = Comparison::default();
         let respond = |at: &_| without_journal(running(b'r', 9).report(at, can_unwind));

@@ -103,8 +103,8 @@ impl DonorService {
                 return Ok(());
             }
             tracing::warn!(
-                "the disk is nearly full, so history is no longer retained for a member's state \
-                 transfer, which may have to restart; free disk space"
+                "the disk is nearly full, so past states are no longer retained for a member's state \
+                 transfer, which may have to restart; free up disk space"
             );
         }
         *session = None;

@@ -278,7 +278,7 @@ fn tests_in(file: PathBuf) -> BTreeMap<String, Value> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn valid_blocks_of_the_block_tests_are_valid_payloads() {
+async fn new_payload_accepts_valid_fixture_blocks() {
     let fits = |name: &str| name.contains("blockchain_tests/");
     let Some((_keep, files)) = sample_json("eest-blockchain.tar.zst", fits, 10) else { return };
     let sums = play_tests(files.into_iter().filter_map(|file| tests_in(file).pop_last())).await;
@@ -286,7 +286,7 @@ async fn valid_blocks_of_the_block_tests_are_valid_payloads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn invalid_blocks_of_the_block_tests_are_invalid_payloads() {
+async fn new_payload_rejects_invalid_fixture_blocks() {
     // Folders and files of the suite that are about what a block must not be.
     const ABOUT: [&str; 5] =
         ["_invalid_", "/validation/", "/stEIP1559/", "_system_contract_", "/stTransactionTest/"];
