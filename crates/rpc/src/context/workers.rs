@@ -4,7 +4,7 @@ use crate::error::{RpcError, RpcResult, UNAVAILABLE};
 use blockraft_primitives::limits::{
     RPC_EVM_TIMEOUT_MS, RPC_READ_TIMEOUT_MS, RPC_STARTED_COUNT_MAX, RPC_THREAD_WAIT_MS,
 };
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     any::Any,
     panic::{AssertUnwindSafe, catch_unwind},
@@ -118,22 +118,37 @@ impl CancelToken {
         match job.signal.load(Relaxed) {
             CONTINUE => false,
             YIELD => {
-                job.yield_thread();
+                job.without_thread(|| ());
                 job.signal.load(Relaxed) == STOP
             }
             _ => true,
         }
     }
+
+    /// Locks a mutex that another job may hold while it yields. Waiting with a thread permit could keep that job from resuming.
+    pub(crate) fn lock<'a, T>(&self, mutex: &'a Mutex<T>) -> MutexGuard<'a, T> {
+        mutex.try_lock().unwrap_or_else(|| self.without_thread(|| mutex.lock()))
+    }
+
+    /// Runs a blocking wait, during which other jobs may use this job's thread permit.
+    fn without_thread<T>(&self, wait: impl FnOnce() -> T) -> T {
+        match &self.0 {
+            Some(job) => job.without_thread(wait),
+            None => wait(),
+        }
+    }
 }
 
 impl JobControl {
-    /// Yields to other jobs, and returns when this job gets a thread permit again.
-    fn yield_thread(&self) {
+    /// Yields to other jobs, and returns when `wait` has ended and this job has a thread permit again.
+    fn without_thread<T>(&self, wait: impl FnOnce() -> T) -> T {
         drop(self.thread.lock().take());
+        let result = wait();
         let thread = self.runtime.block_on(self.threads.wait());
         // A closed semaphore grants no permit, which means that the node is stopping.
         *self.thread.lock() = thread;
         let _stopped = self.signal.compare_exchange(YIELD, CONTINUE, Relaxed, Relaxed);
+        result
     }
 
     fn is_running(&self) -> bool {
@@ -397,6 +412,25 @@ mod tests {
         let workers = Workers::new(Handle::current(), 1, 1);
         let _busy = (workers.reads.wait().await, workers.calls.wait().await);
         assert_eq!(workers.lookup(|_| Ok(7)).await.ok(), Some(7));
+    }
+
+    #[tokio::test]
+    async fn job_that_waits_for_a_lock_lets_the_yielding_holder_resume() {
+        let workers = Workers::new(Handle::current(), 1, 1);
+        let (mutex, started) = (Arc::new(Mutex::new(())), Arc::new(AtomicUsize::new(0)));
+        let read = || {
+            let (mutex, started) = (mutex.clone(), started.clone());
+            workers.long_read(move |cancel| {
+                started.fetch_add(1, Relaxed);
+                let _guard = cancel.lock(&mutex);
+                // With one thread, the other jobs can start only while the holder has yielded.
+                while started.load(Relaxed) < 3 && !cancel.is_set() {
+                    std::hint::spin_loop();
+                }
+                Ok(())
+            })
+        };
+        tokio::try_join!(read(), read(), read()).expect("no job times out");
     }
 
     #[tokio::test]

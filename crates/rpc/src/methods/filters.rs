@@ -184,9 +184,7 @@ impl Filters {
     }
 
     fn filter(&self, id: U128) -> RpcResult<Arc<Mutex<InstalledFilter>>> {
-        let filter = self.installed.lock().get(&id).ok_or_else(not_found)?.filter.clone();
-        filter.lock().used_at = Instant::now();
-        Ok(filter)
+        Ok(self.installed.lock().get(&id).ok_or_else(not_found)?.filter.clone())
     }
 
     fn has(&self, id: U128) -> bool {
@@ -210,7 +208,8 @@ impl Filters {
         cancel: &CancelToken,
     ) -> RpcResult<(Box<RawValue>, Checkpoint)> {
         let filter = self.filter(id)?;
-        let filter = filter.lock();
+        let mut filter = cancel.lock(&filter);
+        filter.used_at = Instant::now();
         let Kind::Logs(wanted) = &filter.kind else { return Err(not_found()) };
         Ok((raw_json(&api.logs(wanted, cancel)?)?, filter.progress.checkpoint(api)))
     }
@@ -225,7 +224,8 @@ impl Filters {
         cancel: &CancelToken,
     ) -> RpcResult<(Box<RawValue>, Checkpoint)> {
         let filter = self.filter(id)?;
-        let mut filter = filter.lock();
+        let mut filter = cancel.lock(&filter);
+        filter.used_at = Instant::now();
         let InstalledFilter { kind, progress, .. } = &mut *filter;
         if repeats {
             progress.repeat(api)?;
