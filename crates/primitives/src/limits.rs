@@ -316,7 +316,7 @@ pub const RPC_SUBSCRIPTION_COUNT_MAX: usize = 1024;
 pub const RPC_MISSED_BLOCK_COUNT_MAX: u64 = 1024;
 /// Gas of an `eth_call` (geth: 50 million). From Amsterdam on, state gas may take it to the block's limit. Clamps.
 pub const RPC_GAS_CAP: u64 = 50_000_000;
-/// Calls that have started and take turns on the worker threads; reads have the same limit. Waits.
+/// Calls that have started and take turns on the worker threads, of which half may be `debug_trace*`; reads have the same limit. Waits.
 pub const RPC_STARTED_COUNT_MAX: usize = 64;
 /// Total time that a call or read may wait for a thread, milliseconds. Refuses.
 pub const RPC_THREAD_WAIT_MS: u64 = 30_000;

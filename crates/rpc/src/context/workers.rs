@@ -35,8 +35,14 @@ pub(crate) struct Workers {
     short_reads: Arc<Semaphore>,
     /// Runs the short reads that cannot stay on their thread.
     lookups: Arc<Threads>,
+    /// Runs the reads of one stored transaction or receipt.
+    excerpts: Arc<Threads>,
     reads: Arc<Threads>,
     calls: Arc<Threads>,
+    /// Limits the calls that may run as long as a trace, so that others can always start.
+    traces: Arc<Semaphore>,
+    /// Limits the processes that run scripts, because they keep running while their job yields.
+    script_hosts: Arc<Semaphore>,
     /// Whether calls have the longer time limit of reads, as on a node for tests.
     pub(crate) has_long_calls: bool,
 }
@@ -210,15 +216,20 @@ impl Workers {
             runtime,
             short_reads: Arc::new(Semaphore::new(short_read_count)),
             lookups: Threads::new(read_count),
+            excerpts: Threads::new(read_count),
             reads: Threads::new(read_count),
             calls: Threads::new(call_count),
+            traces: Arc::new(Semaphore::new(RPC_STARTED_COUNT_MAX / 2)),
+            script_hosts: Arc::new(Semaphore::new(call_count.max(1))),
             has_long_calls: false,
         }
     }
 
     /// Returns whether a read or a call waits for a thread.
     pub(crate) fn is_contended(&self) -> bool {
-        [&self.reads, &self.calls].iter().any(|threads| threads.waiting_count.load(Relaxed) > 0)
+        [&self.excerpts, &self.reads, &self.calls]
+            .iter()
+            .any(|threads| threads.waiting_count.load(Relaxed) > 0)
     }
 
     /// Runs a read of microseconds on the caller's thread, because moving it to a worker would take longer.
@@ -244,6 +255,20 @@ impl Workers {
         self.run_with_timeout(
             RPC_READ_TIMEOUT_MS,
             &self.lookups,
+            Box::new(work),
+            read_timeout_error,
+        )
+        .await
+    }
+
+    /// Runs a read of one stored transaction or receipt. It never waits behind reads of whole blocks.
+    pub(crate) async fn excerpt<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&CancelToken) -> RpcResult<T> + Send + 'static,
+    ) -> RpcResult<T> {
+        self.run_with_timeout(
+            RPC_READ_TIMEOUT_MS,
+            &self.excerpts,
             Box::new(work),
             read_timeout_error,
         )
@@ -278,6 +303,27 @@ impl Workers {
             false => (RPC_EVM_TIMEOUT_MS, timeout_error),
         };
         self.run_with_timeout(running_ms, &self.calls, Box::new(work), error).await
+    }
+
+    /// Runs a call that may extend its time limit to that of a trace request.
+    pub(crate) async fn trace<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&CancelToken) -> RpcResult<T> + Send + 'static,
+    ) -> RpcResult<T> {
+        let wait = Duration::from_millis(RPC_THREAD_WAIT_MS);
+        let _permit =
+            timeout(wait, self.traces.acquire()).await.map_err(|_| read_timeout_error())?;
+        self.call(work).await
+    }
+
+    /// Blocks a running call until it may start a process for scripts.
+    pub(crate) fn script_host_permit(
+        &self,
+        cancel: &CancelToken,
+    ) -> RpcResult<OwnedSemaphorePermit> {
+        let wait = || self.runtime.block_on(self.script_hosts.clone().acquire_owned());
+        let permit = self.script_hosts.clone().try_acquire_owned();
+        permit.or_else(|_| cancel.without_thread(wait)).map_err(|_| shutdown_error())
     }
 
     /// Runs `work` for at most `running_ms`. Time spent waiting for a thread does not count, but has a limit of its own.
@@ -411,7 +457,34 @@ mod tests {
     async fn lookups_are_not_blocked_by_busy_read_or_call_workers() {
         let workers = Workers::new(Handle::current(), 1, 1);
         let _busy = (workers.reads.wait().await, workers.calls.wait().await);
+        assert_eq!(workers.excerpt(|_| Ok(7)).await.ok(), Some(7));
+        let _busy_too = workers.excerpts.wait().await;
         assert_eq!(workers.lookup(|_| Ok(7)).await.ok(), Some(7));
+    }
+
+    #[tokio::test]
+    async fn queued_traces_leave_room_for_a_call_to_start() {
+        let workers = Workers::new(Handle::current(), 1, 1);
+        let _busy = workers.calls.wait().await;
+        let traces = (0..2 * RPC_STARTED_COUNT_MAX).map(|_| Box::pin(workers.trace(spin)));
+        let mut traces: Vec<_> = traces.collect();
+        for trace in &mut traces {
+            assert!(futures::poll!(tokio::task::unconstrained(trace)).is_pending());
+        }
+        assert_eq!(workers.calls.may_start.available_permits(), RPC_STARTED_COUNT_MAX / 2);
+    }
+
+    #[tokio::test]
+    async fn call_that_waits_for_a_script_host_frees_its_thread() {
+        let workers = Workers::new(Handle::current(), 1, 1);
+        let only_permit = workers.script_host_permit(&CancelToken::NEVER).expect("none is taken");
+        let same = workers.clone();
+        let script = workers.call(move |cancel| same.script_host_permit(cancel).map(drop));
+        let release = workers.call(move |_| {
+            drop(only_permit);
+            Ok(())
+        });
+        tokio::try_join!(biased; script, release).expect("no call times out");
     }
 
     #[tokio::test]

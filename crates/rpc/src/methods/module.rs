@@ -35,12 +35,16 @@ pub(crate) enum Run {
     ShortRead,
     /// As [`Self::ShortRead`] if the predicate holds, otherwise as [`Self::Read`]. The predicate must not read a block's body.
     ShortReadIf(fn(&Api, &Params<'_>) -> bool),
+    /// As [`Self::ShortRead`] if the predicate holds, otherwise on a worker of its own kind. For reads of one transaction or receipt.
+    Excerpt(fn(&Api, &Params<'_>) -> bool),
     /// On a read worker. The method runs again if the head was replaced meanwhile.
     Read,
     /// On a read worker, once. For reads of many blocks, which check their [`CancelToken`].
     Scan,
     /// On a call worker, within the time limit of `eth_call`. For the EVM and the trie.
     Call,
+    /// As [`Self::Call`], for methods that obey `timeout`. Fewer of them are started at once.
+    Trace,
 }
 
 /// The name of a method, or an array of its name and aliases.
@@ -216,8 +220,8 @@ impl Method {
         }
         let is_short = match run {
             Run::Inline | Run::ShortRead => true,
-            Run::ShortReadIf(is_short) => is_short(api, &params),
-            Run::Read | Run::Scan | Run::Call => false,
+            Run::ShortReadIf(is_short) | Run::Excerpt(is_short) => is_short(api, &params),
+            Run::Read | Run::Scan | Run::Call | Run::Trace => false,
         };
         if is_short {
             // Do not block here during a multi-step head change. Only a worker thread may wait for it.
@@ -258,7 +262,9 @@ impl Method {
         let response = async {
             match self.run {
                 Run::Call => workers.call(work).await,
+                Run::Trace => workers.trace(work).await,
                 _ if is_short => workers.lookup(work).await,
+                Run::Excerpt(_) => workers.excerpt(work).await,
                 _ => workers.long_read(work).await,
             }
         };

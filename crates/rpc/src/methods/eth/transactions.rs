@@ -22,20 +22,20 @@ use std::sync::Arc;
 type Found = (Sealed<Header>, IncludedTransaction);
 
 pub(crate) fn register(module: &mut Module) {
-    let short = Run::ShortReadIf(is_short);
+    let (short, stored) = (Run::Excerpt(is_short), Run::Excerpt(|_, _| false));
     module.add(short, "eth_getTransactionByHash", |api, (hash,): (B256,)| {
         api.transaction_by_hash(&hash)
     });
     module.add(short, "eth_getTransactionReceipt", |api, (hash,): (B256,)| api.receipt(&hash));
     let names =
         ["eth_getTransactionByBlockHashAndIndex", "eth_getTransactionByBlockNumberAndIndex"];
-    module.add(Run::Read, names, by_index);
+    module.add(stored, names, by_index);
     module.add(Run::Read, "eth_getTransactionBySenderAndNonce", by_sender_and_nonce);
     module.add(Run::Read, "eth_pendingTransactions", |api, ()| Ok(pending_transactions(api)));
-    module.add(Run::Read, ["eth_getRawTransactionByHash", "debug_getRawTransaction"], raw);
+    module.add(stored, ["eth_getRawTransactionByHash", "debug_getRawTransaction"], raw);
     let names =
         ["eth_getRawTransactionByBlockHashAndIndex", "eth_getRawTransactionByBlockNumberAndIndex"];
-    module.add(Run::Read, names, raw_at);
+    module.add(stored, names, raw_at);
 }
 
 /// Returns whether the transaction named by the first parameter is pooled, or is a small one of a block in memory.

@@ -31,7 +31,7 @@ use serde_json::Value;
 use std::{collections::BTreeSet, sync::Arc};
 
 pub(super) fn register(module: &mut Module) {
-    module.add_cancellable(Run::Call, "debug_traceBlock", trace_given_block);
+    module.add_cancellable(Run::Trace, "debug_traceBlock", trace_given_block);
     module.add_cancellable(Run::Call, "debug_intermediateRoots", intermediate_roots);
     let names = ["debug_getModifiedAccountsByNumber", "debug_getModifiedAccountsByHash"];
     module.add_cancellable(Run::Call, names, modified_accounts);

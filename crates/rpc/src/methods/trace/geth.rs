@@ -35,14 +35,14 @@ use serde_json::value::RawValue;
 use std::{collections::BTreeMap, sync::Arc};
 
 pub(super) fn register(module: &mut Module) {
-    module.add_cancellable(Run::Call, "debug_traceTransaction", trace_transaction);
+    module.add_cancellable(Run::Trace, "debug_traceTransaction", trace_transaction);
     module.add_cancellable(
-        Run::Call,
+        Run::Trace,
         ["debug_traceBlockByNumber", "debug_traceBlockByHash"],
         trace_block,
     );
-    module.add_cancellable(Run::Call, "debug_traceCall", trace_call);
-    module.add_cancellable(Run::Call, "debug_traceCallMany", trace_call_many);
+    module.add_cancellable(Run::Trace, "debug_traceCall", trace_call);
+    module.add_cancellable(Run::Trace, "debug_traceCallMany", trace_call_many);
 }
 
 /// A trace as its client gets it.

@@ -12,7 +12,7 @@ pub use host::host_scripts;
 
 use super::timeout::{EXECUTION_TIMEOUT, Timeouts};
 use crate::{
-    context::api::Api,
+    context::{api::Api, workers::Workers},
     error::{RpcError, RpcResult},
     methods::eth::evm::Simulation,
 };
@@ -35,6 +35,7 @@ use std::{
     process::{Child, ChildStdin, Command, Stdio},
     time::Duration,
 };
+use tokio::sync::OwnedSemaphorePermit;
 
 /// The environment variable that gives a script host its limit of processor time, in seconds.
 pub const SCRIPT_SECONDS_VARIABLE: &str = "BLOCKRAFT_SCRIPT_SECONDS";
@@ -107,6 +108,7 @@ type ScriptResult = Result<Box<RawValue>, ScriptError>;
 pub(super) struct Scripts {
     /// The program that hosts scripts; without it there are none.
     program: Option<PathBuf>,
+    workers: Workers,
     host: Option<ScriptHost>,
     /// The total size of the results so far, and its limit.
     bytes: usize,
@@ -116,7 +118,13 @@ pub(super) struct Scripts {
 impl Scripts {
     pub(super) fn new(api: &Api) -> Self {
         let bytes_max = api.rules.response_bytes_max as usize;
-        Self { program: api.script_host.clone(), host: None, bytes: 0, bytes_max }
+        Self {
+            program: api.script_host.clone(),
+            workers: api.workers.clone(),
+            host: None,
+            bytes: 0,
+            bytes_max,
+        }
     }
 
     /// Runs a transaction under a script and returns the script's result. Nothing is written.
@@ -135,7 +143,9 @@ impl Scripts {
                 let program = program.ok_or_else(|| {
                     RpcError::invalid_params("this node runs no tracers in JavaScript")
                 })?;
-                none.insert(ScriptHost::start(program, timeouts.request)?)
+                let permit = self.workers.script_host_permit(&timeouts.cancel)?;
+                simulation.check_time()?;
+                none.insert(ScriptHost::start(program, timeouts.request, permit)?)
             }
         };
         let result = host.trace(simulation, tx, place, script, &timeouts.start_timer())?;
@@ -159,10 +169,11 @@ struct ScriptHost {
     input: BufWriter<ChildStdin>,
     /// A socket, because reads of a pipe have no timeout.
     output: BufReader<UnixStream>,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl ScriptHost {
-    fn start(program: &Path, time_max: Duration) -> RpcResult<Self> {
+    fn start(program: &Path, time_max: Duration, permit: OwnedSemaphorePermit) -> RpcResult<Self> {
         let start_error =
             |error: std::io::Error| RpcError::server(format!("cannot run a tracer: {error}"));
         let (output, host_output) = UnixStream::pair().map_err(start_error)?;
@@ -178,7 +189,12 @@ impl ScriptHost {
             .spawn()
             .map_err(start_error)?;
         let input = process.stdin.take().expect("the input is a pipe");
-        Ok(Self { process, input: BufWriter::new(input), output: BufReader::new(output) })
+        Ok(Self {
+            process,
+            input: BufWriter::new(input),
+            output: BufReader::new(output),
+            _permit: permit,
+        })
     }
 
     fn trace(

@@ -16,7 +16,7 @@ pub(super) const EXECUTION_TIMEOUT: &str = "execution timeout";
 /// The time limits of one request. Waiting for a worker thread does not count.
 #[derive(Clone, Debug)]
 pub(super) struct Timeouts {
-    cancel: CancelToken,
+    pub(super) cancel: CancelToken,
     transaction: Duration,
     pub(super) request: Duration,
 }
