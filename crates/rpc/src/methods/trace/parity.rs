@@ -126,7 +126,7 @@ fn filter(
             return Err(timeout_error());
         }
         let Some(block) = api.store.block(number)? else { continue };
-        let calls = match scan.as_ref().and_then(|scan| scan.transactions(&block)) {
+        let calls = match scan.as_mut().and_then(|scan| scan.transactions(&block)) {
             // A transaction that is traced alone runs twice.
             Some(indices) if 2 * indices.len() < block.transactions.len() => {
                 calls_at(api, &block, &indices, cancel)?

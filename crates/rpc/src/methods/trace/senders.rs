@@ -17,19 +17,26 @@ pub(super) struct SenderScan<'a> {
     senders: BTreeMap<Address, OnceCell<bool>>,
     /// The end of the last range that could not be skipped as a whole.
     unproved_end: u64,
+    /// The blocks and transactions to read before the next search. A search reads every account, so with many accounts it
+    /// would otherwise cost more than the traces that it saves.
+    search_delay: usize,
 }
 
 impl<'a> SenderScan<'a> {
     pub(super) fn new(api: &'a Api, senders: &[Address], cancel: &'a CancelToken) -> Self {
         let senders = senders.iter().map(|sender| (*sender, OnceCell::new())).collect();
-        Self { api, cancel, senders, unproved_end: 0 }
+        Self { api, cancel, senders, unproved_end: 0, search_delay: 0 }
     }
 
     /// Returns the first of `blocks` that may hold a call from one of the accounts, or the end of the range.
     pub(super) fn next_block(&mut self, blocks: Range<u64>) -> u64 {
-        if blocks.start < self.unproved_end || self.api.is_genesis(blocks.start) {
+        if self.search_delay > 0
+            || blocks.start < self.unproved_end
+            || self.api.is_genesis(blocks.start)
+        {
             return blocks.start;
         }
+        self.search_delay = self.senders.len();
         let senders = self.senders.keys().take_while(|_| !self.cancel.is_set());
         let next = senders.fold(blocks.end, |end, sender| {
             self.first_sent(*sender, blocks.start..end).unwrap_or(end)
@@ -43,8 +50,13 @@ impl<'a> SenderScan<'a> {
         blocks.start
     }
 
-    /// Returns the indices of the accounts' transactions in a block; `None` if they may be callers in others too.
-    pub(super) fn transactions(&self, block: &SealedBlock) -> Option<Vec<usize>> {
+    /// Returns the indices of the accounts' transactions in a block; `None` if they may be callers in others too, or if
+    /// tracing the whole block is cheaper than the proof.
+    pub(super) fn transactions(&mut self, block: &SealedBlock) -> Option<Vec<usize>> {
+        self.search_delay = self.search_delay.saturating_sub(1 + block.transactions.len());
+        if block.transactions.len() < self.senders.len() {
+            return None;
+        }
         let (mut indices, mut counts) = (Vec::new(), BTreeMap::<Address, u64>::new());
         for (index, tx) in block.transactions.iter().enumerate() {
             if self.senders.contains_key(tx.signer_ref()) {
@@ -59,7 +71,7 @@ impl<'a> SenderScan<'a> {
                 counts.get(sender).map_or(0, |it| *it),
             )
         };
-        (block.transactions.is_empty() || self.senders.keys().all(only_sends)).then_some(indices)
+        self.senders.keys().all(only_sends).then_some(indices)
     }
 
     /// Returns whether an account has provably sent no more than `count` transactions in `blocks`, and has run no code there.
