@@ -1,7 +1,7 @@
 //! Sending transactions. A response with a hash means: the transaction is in a committed log entry, and this member has it.
 
 use crate::{
-    context::{api::Api, convert},
+    context::{api::Api, convert, head_event::HeadEvent},
     error::{RpcError, RpcResult, SYNC_NOT_READY, SYNC_TIMEOUT},
     methods::module::Module,
 };
@@ -18,8 +18,7 @@ use blockraft_primitives::{
 use blockraft_protocol::{Pool, hash_of};
 use std::{sync::Arc, time::Duration};
 use tokio::sync::{
-    broadcast::{self, error::RecvError},
-    mpsc::error::TrySendError,
+    mpsc::{self, error::TrySendError},
     oneshot, watch,
 };
 
@@ -177,7 +176,7 @@ pub(crate) async fn receipt_within(
     wait_ms: u64,
 ) -> RpcResult<TransactionReceipt> {
     // Before the first read, so that the block cannot be missed.
-    let heads = api.heads.subscribe();
+    let heads = api.head_relay.subscribe(|_| true);
     if let Some(receipt) = read_receipt(api, hash).await? {
         return Ok(receipt);
     }
@@ -203,17 +202,20 @@ pub(crate) async fn receipt_within(
 /// Waits for the block that includes the transaction.
 async fn wait_for_receipt(
     api: &Arc<Api>,
-    mut heads: broadcast::Receiver<HeadChange>,
+    mut heads: mpsc::Receiver<Arc<HeadEvent>>,
     hash: B256,
 ) -> RpcResult<TransactionReceipt> {
     loop {
-        let receipt = match heads.recv().await {
-            Ok(HeadChange::Added(block)) => receipt_in(api, &block, hash),
-            Ok(HeadChange::Removed(_)) => None,
-            Ok(HeadChange::Jumped { .. }) | Err(RecvError::Lagged(_)) => {
+        let event = heads.recv().await;
+        let receipt = match event.as_ref().map(|event| &event.change) {
+            Some(HeadChange::Added(block)) => receipt_in(api, block, hash),
+            Some(HeadChange::Removed(_)) => None,
+            Some(HeadChange::Jumped { .. }) => read_receipt(api, hash).await?,
+            // The queue has overflowed, so blocks were missed.
+            None => {
+                heads = api.head_relay.subscribe(|_| true);
                 read_receipt(api, hash).await?
             }
-            Err(RecvError::Closed) => return Err(SubmitError::ShuttingDown.into()),
         };
         if let Some(receipt) = receipt {
             return Ok(receipt);
@@ -229,7 +231,7 @@ fn receipt_in(api: &Api, block: &SealedBlock, hash: B256) -> Option<TransactionR
 
 async fn read_receipt(api: &Arc<Api>, hash: B256) -> RpcResult<Option<TransactionReceipt>> {
     let reader = api.clone();
-    api.workers.read(move || reader.receipt(&hash)).await
+    api.workers.excerpt(move |_| reader.receipt(&hash)).await
 }
 
 /// Returns the status of a transaction that is in the pool, given the next block's fees.
