@@ -87,6 +87,24 @@ async fn untraceable_requests_return_an_explanatory_error() {
 }
 
 #[tokio::test]
+async fn struct_logs_count_refunds_across_frames() {
+    let node = node().await;
+    // The caller clears slot 0, and delegates to code that restores it.
+    let caller = format!("0x6000600055600060006000600073{}5af400", hex::encode(BOB));
+    let slot = |value: u8| format!("0x{value:064x}");
+    let options = json!({"stateOverrides": {
+        NOBODY.to_string(): {"code": caller, "state": {slot(0): slot(1)}},
+        BOB.to_string(): {"code": "0x600160005500"},
+    }});
+    let trace =
+        node.client.result("debug_traceCall", json!([{"to": NOBODY}, "latest", options])).await;
+    let steps = trace["structLogs"].as_array().unwrap().iter();
+    let ends = steps.filter(|step| step["op"] == "SSTORE" || step["op"] == "STOP");
+    let refunds: Vec<_> = ends.map(|step| step["refund"].as_u64()).collect();
+    assert_eq!(refunds, [4_800, 2_800, 2_800, 2_800].map(Some));
+}
+
+#[tokio::test]
 async fn step_limit_truncates_the_trace_but_not_execution() {
     let node = node().await;
     let endless = node.deploy(0, LOOP);

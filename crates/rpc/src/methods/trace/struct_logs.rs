@@ -28,7 +28,10 @@ pub(super) struct StructLogs {
     room: usize,
     /// The steps, with commas between them.
     text: Vec<u8>,
-    depth: u64,
+    /// The transaction's refund counter after the last step. revm counts refunds by frame, and geth by transaction.
+    refund: u64,
+    /// The refund counter at the start of each active frame.
+    frame_refunds: Vec<u64>,
     step: Option<Step>,
     /// The slots that each contract has read or written.
     storage: AddressMap<BTreeMap<B256, B256>>,
@@ -65,7 +68,16 @@ impl StructLogs {
     pub(super) fn new(options: GethDefaultTracingOptions, room: usize) -> Self {
         let left = options.limit.filter(|limit| *limit > 0).unwrap_or(u64::MAX);
         let (text, storage) = (Vec::new(), AddressMap::default());
-        Self { options, left, room, text, depth: 0, step: None, storage }
+        Self {
+            options,
+            left,
+            room,
+            text,
+            refund: 0,
+            frame_refunds: Vec::new(),
+            step: None,
+            storage,
+        }
     }
 
     /// Whether there were more steps than there was room for: the run has then ended early.
@@ -113,14 +125,13 @@ impl StructLogs {
             pc: interpreter.bytecode.pc() as u64,
             op: op.into(),
             gas: gas.remaining(),
-            depth: self.depth,
+            depth: self.frame_refunds.len() as u64,
             stack: options.is_stack_enabled().then(|| stack.clone()),
             memory: options.is_memory_enabled().then(memory).filter(|memory| !memory.is_empty()),
             return_data: options
                 .is_return_data_enabled()
                 .then(|| interpreter.return_data.buffer().clone())
                 .filter(|data| !data.is_empty()),
-            refund_counter: Some(gas.refunded() as u64).filter(|refund| *refund > 0),
             state_gas_reservoir: is_amsterdam.then_some(gas.reservoir()),
             ..StructLog::default()
         };
@@ -164,6 +175,10 @@ impl<CTX> Inspector<CTX> for StructLogs {
         }
         let gas = &interpreter.gas;
         step.log.gas_cost = step.log.gas.saturating_sub(gas.remaining());
+        // geth logs a step after it has computed the step's cost and refund.
+        let at_start = self.frame_refunds.last().copied().unwrap_or_default();
+        self.refund = at_start.saturating_add_signed(gas.refunded());
+        step.log.refund_counter = Some(self.refund).filter(|refund| *refund > 0);
         if step.log.state_gas_reservoir.is_some() {
             let spent = gas.state_gas_spent().saturating_sub(step.state_gas_spent);
             step.log.state_gas_cost = Some(spent).filter(|spent| *spent != 0);
@@ -176,20 +191,20 @@ impl<CTX> Inspector<CTX> for StructLogs {
     }
 
     fn call(&mut self, _: &mut CTX, _: &mut CallInputs) -> Option<CallOutcome> {
-        self.depth += 1;
+        self.frame_refunds.push(self.refund);
         None
     }
 
     fn call_end(&mut self, _: &mut CTX, _: &CallInputs, _: &mut CallOutcome) {
-        self.depth -= 1;
+        self.frame_refunds.pop();
     }
 
     fn create(&mut self, _: &mut CTX, _: &mut CreateInputs) -> Option<CreateOutcome> {
-        self.depth += 1;
+        self.frame_refunds.push(self.refund);
         None
     }
 
     fn create_end(&mut self, _: &mut CTX, _: &CreateInputs, _: &mut CreateOutcome) {
-        self.depth -= 1;
+        self.frame_refunds.pop();
     }
 }
