@@ -11,7 +11,10 @@ use crate::{
     tables::{LOG_META, LOG_TABLES},
 };
 use signet_libmdbx::SyncMode;
-use std::path::Path;
+use std::{
+    os::unix::fs::{MetadataExt, chown},
+    path::Path,
+};
 
 /// The format of the data directories that this program reads and writes.
 const DIRECTORY_FORMAT: u32 = 4;
@@ -88,6 +91,11 @@ fn write_version(folder: &Folder, version: u32) -> Result<(), StorageError> {
         let tx = env.write()?;
         tx.put(LOG_META, VERSION, &version.to_be_bytes())?;
         tx.commit()?;
+    }
+    // A command that runs as root must leave the file to the node's user, also on a linked volume. Other users cannot change
+    // the owner, and need not.
+    if let Ok(old) = folder.path.join(DATA_FILE).metadata() {
+        let _ = chown(unfinished.join(DATA_FILE), Some(old.uid()), Some(old.gid()));
     }
     fail::fail_point!("log-format-built");
     datadir::rename(&unfinished.join(DATA_FILE), &folder.path.join(DATA_FILE))?;

@@ -479,6 +479,8 @@ const NO_SPACE: i32 = 28;
 const QUOTA_EXCEEDED: i32 = 122;
 /// `EIO`. MDBX also reports it for a write of several pages of which the disk took only some.
 const IO_ERROR: i32 = 5;
+/// `EACCES`.
+const ACCESS_DENIED: i32 = 13;
 
 fn mdbx_error(path: &Path, action: &'static str, source: MdbxError) -> StorageError {
     let path = path.to_owned();
@@ -491,6 +493,10 @@ fn mdbx_error(path: &Path, action: &'static str, source: MdbxError) -> StorageEr
         }
         MdbxError::Invalid | MdbxError::Corrupted | MdbxError::PageNotFound => {
             StorageError::corrupt(path.display().to_string(), source.to_string())
+        }
+        // The binding calls `EACCES` a read-only environment. It is no damage.
+        MdbxError::Access => {
+            StorageError::Io { path, source: std::io::Error::from_raw_os_error(ACCESS_DENIED) }
         }
         // The system's own errors have words, which the binding drops.
         MdbxError::Other(code @ 1..) => {
@@ -510,6 +516,15 @@ mod tests {
     use super::*;
     use crate::tables::LOG_TABLES;
     use blockraft_primitives::limits::MDBX_MAP_BYTES_MAX;
+
+    #[test]
+    fn missing_permission_is_not_reported_as_damage() {
+        let error = mdbx_error(Path::new("chain"), "open", MdbxError::from_err_code(ACCESS_DENIED));
+        let StorageError::Io { source, .. } = error.of_unrepairable_env() else {
+            panic!("expected an I/O error")
+        };
+        assert_eq!(source.kind(), std::io::ErrorKind::PermissionDenied);
+    }
 
     #[test]
     fn mdbx_map_size_is_derived_from_disk_size() {

@@ -7,7 +7,12 @@ use super::{
 };
 use blockraft_storage::{StorageError, Store};
 use blockraft_test_support::Process;
-use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
+use std::{
+    fs,
+    os::unix::fs::{MetadataExt, chown, symlink},
+    path::Path,
+    process::Command,
+};
 
 /// The commit of 0.3.0, the last release without retired generations.
 const UNAWARE_RELEASE: &str = "dfeb786";
@@ -61,8 +66,11 @@ fn archiving_a_diverged_chain_keeps_it_on_the_same_volume_and_needs_free_space_t
     store.check_retirement().unwrap();
     store.retire_chain("test").unwrap();
     assert!(disk.join("retired-1/mdbx.dat").exists());
+    let format_file = datadir.join("log/mdbx.dat");
+    chown(&format_file, Some(1234), None).unwrap();
     save_and_remove(&datadir);
     assert!(!disk.join("retired-1").exists());
+    assert_eq!(format_file.metadata().unwrap().uid(), 1234);
 }
 
 #[test]
