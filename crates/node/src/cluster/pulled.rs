@@ -30,15 +30,18 @@ impl PeerMonitor {
         self.update(|table| table.comparison.refute(donor, number, index));
     }
 
-    /// Determines whether the log can have unwound this member's head on the way to the state that it has pulled from `donor`.
+    /// Determines why the state that this member has pulled from `donor` may lack its head.
     pub(super) async fn head_status(&self, donor: NodeId) -> HeadStatus {
-        if !self.can_unwind() {
-            return HeadStatus::Final;
-        }
         let point = self.point();
         match self.probe(donor, Probe::at(&point)).await {
-            Ok((_, details)) if details.report().has_passed(&point) => HeadStatus::Continued,
-            _ => HeadStatus::Unverified,
+            Ok((_, details))
+                if details.block_hash == Some(point.hash)
+                    || details.report().has_passed(&point) =>
+            {
+                HeadStatus::Continued
+            }
+            _ if self.can_unwind() => HeadStatus::Unverified,
+            _ => HeadStatus::Final,
         }
     }
 }

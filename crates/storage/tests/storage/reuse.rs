@@ -195,3 +195,31 @@ fn state_sync_takes_a_full_backup_before_replacing_a_pruned_nodes_diverged_block
     let kinds: Vec<_> = list_retired(dir.path()).unwrap().iter().map(|it| it.kind).collect();
     assert_eq!(kinds, [RetiredKind::Backup]);
 }
+
+#[test]
+fn a_head_below_the_pulled_blocks_is_saved_unless_the_donor_has_confirmed_it() {
+    let pruning = || StoreOptions { blocks_kept: 10, ..options(10) };
+    let (_donor_dir, donor) = store_of(&chain(20, 320, false), pruning());
+    let (dir, store) = store_of(&chain(20, 22, true), pruning());
+    let mut source = donor.donor();
+    let plan = store.plan_download(&mut source, 320, Reuse::Nothing).unwrap();
+    let mut download = store.begin_planned_download(plan, &|| Ok(())).unwrap();
+    let position = download.pull(&mut source, &mut |_| {}).unwrap();
+    let staged = download.finish(&position).unwrap();
+    assert!(staged.store().first_block().unwrap() > store.head_number());
+    assert_eq!(store.retire_for(&staged, HeadStatus::Continued).unwrap(), None);
+
+    let folder = dir.path().join("retired");
+    fs::create_dir(&folder).unwrap();
+    let files = ["block-7-0a1b2c3d.backup.tmp", "block-notes.backup.tmp"].map(|it| folder.join(it));
+    files.iter().for_each(|file| fs::write(file, "").unwrap());
+    for status in [HeadStatus::Unverified, HeadStatus::Final] {
+        let saved = store.retire_for(&staged, status).unwrap().unwrap();
+        assert_eq!(saved.extension().unwrap(), "backup");
+    }
+    assert_eq!(
+        files.map(|file| file.exists()),
+        [false, true],
+        "only the node's leftover is removed"
+    );
+}

@@ -11,7 +11,7 @@ use std::{fs, io::Write, path::PathBuf};
 /// The known reasons why a pulled chain may lack this store's head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeadStatus {
-    /// The pulled state continues this store's log, so only an entry of that log can have unwound the head.
+    /// The pulled state continues this store's log or its head, so the head is only pruned, or an entry of the log has unwound it.
     Continued,
     /// An entry may have unwound the head, or the pulled chain may be another one.
     Unverified,
@@ -43,14 +43,17 @@ impl Store {
         } else if head.number > next.head_number() {
             // The log may have brought this member beyond the pulled position.
             self.applied_index() <= next.applied_index()
+        } else if head.number < first_block {
+            // The pulled blocks cannot show that they descend from this head.
+            head.number > self.genesis().header.number
         } else {
-            head.number >= first_block && next.database().hash(head.number)? != Some(head.hash())
+            next.database().hash(head.number)? != Some(head.hash())
         };
         if !loses_head || status == HeadStatus::Continued {
             return Ok(None);
         }
         // Such a head was probably unwound, so the smallest file that can restore it is saved.
-        if status == HeadStatus::Unverified && self.is_importable()? {
+        if status == HeadStatus::Unverified && head.number >= first_block && self.is_importable()? {
             return Ok(Some(self.save_blocks(&head, next)?));
         }
         self.save_backup(&head).map(Some)
@@ -93,7 +96,7 @@ impl Store {
         Ok(path)
     }
 
-    /// Creates the folder, and returns the path of a file in it that is named after `head`.
+    /// Creates the folder, removes the files that a crash left unfinished, and returns a path that is named after `head`.
     fn retired_file(
         &self,
         prefix: &str,
@@ -103,7 +106,27 @@ impl Store {
         let folder = self.dir().retired_folder();
         fs::create_dir_all(&folder).map_err(|error| StorageError::io(&folder, error))?;
         datadir::sync_dir(self.dir().root())?;
+        for path in datadir::list(&folder)? {
+            if path.file_name().and_then(|name| name.to_str()).is_some_and(is_unfinished) {
+                datadir::remove_file(&path)?;
+            }
+        }
         let hash = alloy_primitives::hex::encode(&head.hash()[..4]);
         Ok(folder.join(format!("{prefix}-{}-{hash}.{extension}", head.number)))
     }
+}
+
+/// Returns whether a name is that of the temporary file of a saved head.
+fn is_unfinished(name: &str) -> bool {
+    let Some((stem, extension)) =
+        name.strip_suffix(datadir::TEMPORARY).and_then(|it| it.split_once('.'))
+    else {
+        return false;
+    };
+    let position = match extension {
+        "backup" => stem.strip_prefix("block-"),
+        "rlp" => stem.strip_prefix("blocks-"),
+        _ => None,
+    };
+    position.is_some_and(|it| it.chars().all(|c| c == '-' || c.is_ascii_hexdigit()))
 }
