@@ -211,6 +211,12 @@ pub enum NodeError {
         /// The decoding error.
         source: std::io::Error,
     },
+    /// An entry of a retired log would remove blocks, and may never have been committed.
+    #[error("log entry {index} would remove blocks, and is not known to be committed")]
+    UncommittedUnwind {
+        /// The entry's log index.
+        index: u64,
+    },
     /// A peer did not give its snapshot.
     #[error("cannot download a snapshot from node {peer}: {problem}")]
     PeerSnapshot {

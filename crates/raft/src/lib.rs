@@ -62,7 +62,7 @@ pub use state_transfer::{
     receiver::{PulledState, StateTransfer, pull},
 };
 pub use status::{LeaderChange, RaftStatus, Role, Stall};
-pub use survivor::{Survivor, go_alone, members_at, members_ever, survey};
+pub use survivor::{Survivor, committed_index, go_alone, members_at, members_ever, survey};
 pub use transport::{
     Guard, Handler, HandlerError, PROTOCOL_VERSION, Plane, Rejection, Resolver, Security, Spawner,
     TlsOptions, Transport, TransportConfig, TransportError,

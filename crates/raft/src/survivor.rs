@@ -7,7 +7,7 @@ use crate::{
     config::APPLY_BYTES_MAX,
     log::{LogDevice, corrupt, open_cache},
     skip_lost_entries,
-    types::{Entry, EntryPayload, StoredMembership, Vote, log_id, position},
+    types::{Entry, EntryPayload, LogId, StoredMembership, Vote, log_id, position},
 };
 use blockraft_primitives::{AppliedPosition, LogPosition, NodeId};
 use blockraft_storage::{LogRecord, StorageError};
@@ -41,6 +41,12 @@ pub fn survey(log: &dyn LogDevice, applied: &AppliedPosition) -> Result<Survivor
     let members = membership.membership().nodes().map(|(id, member)| (*id, member.clone()));
     let voters = membership.membership().voter_ids().collect();
     Ok(Survivor { last: last.unwrap_or_default(), members: members.collect(), voters })
+}
+
+/// Returns the index of the last entry that a stopped member knew to be committed. It may lag behind acknowledgements.
+pub fn committed_index(log: &dyn LogDevice) -> Result<Option<u64>, StorageError> {
+    let mark = log.read_committed().map(|bytes| decode::<LogId>(&bytes)).transpose();
+    Ok(mark.map_err(|error| corrupt("commit mark", &error))?.map(|id| id.index))
 }
 
 /// Returns the membership at the applied position.

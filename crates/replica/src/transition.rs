@@ -105,7 +105,12 @@ impl Transition {
     /// Returns whether the entry replaces blocks or appends several. Clients must not read the chain between its steps.
     pub fn is_reorganization(&self) -> bool {
         let appends = self.steps.iter().filter(|step| matches!(step, Step::Append(_))).count();
-        appends > 1 || self.steps.iter().any(|s| matches!(s, Step::Unwind(_) | Step::Restart(_)))
+        appends > 1 || self.removes_blocks()
+    }
+
+    /// Returns whether the entry unwinds the chain, or replaces its genesis.
+    pub fn removes_blocks(&self) -> bool {
+        self.steps.iter().any(|step| matches!(step, Step::Unwind(_) | Step::Restart(_)))
     }
 
     /// Returns the safe and finalized blocks that the entry sets. Clients are told of them after the last step.

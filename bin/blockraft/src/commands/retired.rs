@@ -2,6 +2,7 @@
 
 use crate::{
     cli::{DbRetiredArgs, RetiredCommand},
+    commands::node::runtime,
     system::{
         interrupt,
         output::{self, OutputFormat, printable, shell_word},
@@ -93,12 +94,14 @@ fn save(entry: &Retired, file: &Path) -> anyhow::Result<(Value, String)> {
     let mut progress = copy_progress("saved");
     let (block, bytes, log_error) = match entry.kind {
         RetiredKind::Generation => {
+            let runtime = runtime()?;
+            let _context = runtime.enter();
             let (saved, log_error) = save_retired(&entry.path, file, &mut progress)
                 .map_err(|error| explain(error, &entry.path))?;
             (saved.block, saved.bytes, log_error.map(|error| error.to_string()))
         }
         RetiredKind::Blocks => anyhow::bail!(
-            "the retired generation contains blocks but no state. Copy {}, and pass it to `blockraft \
+            "this file contains blocks but no state. Copy {}, and pass it to `blockraft \
              import` after an export of the preceding blocks",
             shell_word(&entry.path)
         ),
@@ -113,7 +116,7 @@ fn save(entry: &Retired, file: &Path) -> anyhow::Result<(Value, String)> {
     };
     if let Some(error) = &log_error {
         output::progress(&format!(
-            "warning: the backup lacks the last entries of the log, which cannot be applied: {error}"
+            "warning: the backup lacks the last entries of the log: {error}"
         ));
     }
     let text = format!(

@@ -2,11 +2,12 @@
 
 use crate::{
     ForkOptions, NodeError,
-    chain::{self, BlockOptions, persister::has_room, trie},
+    chain::{self, BlockOptions, Chain, persister::has_room, trie},
     development::fork::BaseMaintenance,
 };
-use blockraft_raft::AppliedEntry;
-use blockraft_replica::LocalOptions;
+use blockraft_primitives::LogEntry;
+use blockraft_raft::{AppliedEntry, Payload, committed_index};
+use blockraft_replica::{LocalOptions, Transition};
 use blockraft_storage::{
     Store, StoreOptions,
     transfer::{
@@ -20,7 +21,7 @@ use std::{path::Path, sync::Arc};
 const READ_BYTES_MAX: usize = 4 << 20;
 
 /// Writes a backup of the retired generation in `folder`. Also returns the error that kept the end of its log out of the backup,
-/// if there was one.
+/// if there was one. A fork needs a tokio runtime.
 pub fn save_retired(
     folder: &Path,
     file: &Path,
@@ -32,8 +33,8 @@ pub fn save_retired(
     Ok((save_to_file(&mut store.donor().for_backup(), file, progress)?, log_error))
 }
 
-/// Applies the entries that the database lacks. The stored commit index lags behind acknowledgements, so all entries count as
-/// committed, as they do when a survivor founds a new cluster.
+/// Applies the entries that the database lacks. The stored commit index lags behind acknowledgements, so later entries are
+/// applied too, up to the first that removes blocks: this directory may have their only copy.
 fn apply_log(store: &Store) -> Result<(), NodeError> {
     let (log, mut index) = (store.raft_log(), store.applied_index().map_or(0, |index| index + 1));
     let Some(last) = log.bounds()?.last.filter(|last| *last >= index) else { return Ok(()) };
@@ -47,6 +48,7 @@ fn apply_log(store: &Store) -> Result<(), NodeError> {
     let (chain, _) = chain::open(store.clone(), options, trie::default_memory_bytes())?;
     chain.set_fork(base);
     chain.restore_named()?;
+    let committed = committed_index(&log)?;
     while index <= last {
         let records = log.read(index..last + 1, READ_BYTES_MAX)?;
         if records.first().is_none_or(|first| first.index != index) {
@@ -57,7 +59,11 @@ fn apply_log(store: &Store) -> Result<(), NodeError> {
         }
         for record in records {
             let entry = AppliedEntry::decode(index, &record.bytes);
-            chain.apply_entry(entry.map_err(|source| NodeError::LogRecord { index, source })?)?;
+            let entry = entry.map_err(|source| NodeError::LogRecord { index, source })?;
+            if committed < Some(index) && removes_blocks(&chain, &entry)? {
+                return Err(NodeError::UncommittedUnwind { index });
+            }
+            chain.apply_entry(entry)?;
             index += 1;
             while !has_room(store) {
                 store.persist()?;
@@ -65,4 +71,10 @@ fn apply_log(store: &Store) -> Result<(), NodeError> {
         }
     }
     Ok(())
+}
+
+fn removes_blocks(chain: &Chain, entry: &AppliedEntry) -> Result<bool, NodeError> {
+    let Payload::Entry(bytes) = &entry.payload else { return Ok(false) };
+    let Ok(decoded) = LogEntry::decode(bytes) else { return Ok(false) };
+    Ok(Transition::new(chain, entry.position, decoded)?.removes_blocks())
 }
