@@ -38,13 +38,14 @@ pub(super) fn encode(
         None => is_changed && lacks_paris,
     };
     let is_needed = is_moved || adopted_take_over.is_some() || breaks_genesis_rules(store, blocks)?;
+    if !is_needed {
+        return Ok(None);
+    }
     let changes = effective_changes(store)?;
-    Ok(is_needed.then(|| {
-        let source = if settings.is_following() { BlockSource::Unrecorded } else { own.source };
-        let record = SettingsRecord { changes, source, adopted_take_over, ..Default::default() };
-        let json = serde_json::to_vec(&record).expect("settings are plain data");
-        alloy_rlp::encode(vec![Bytes::from_static(TAG), json.into()])
-    }))
+    let source = if settings.is_following() { BlockSource::Unrecorded } else { own.source };
+    let record = SettingsRecord { changes, source, adopted_take_over, ..Default::default() };
+    let json = serde_json::to_vec(&record).expect("settings are plain data");
+    Ok(Some(alloy_rlp::encode(vec![Bytes::from_static(TAG), json.into()])))
 }
 
 /// Returns the recorded changes without the installations of contracts that had no effect. Release 0.3.0 recorded them for a
@@ -52,7 +53,8 @@ pub(super) fn encode(
 fn effective_changes(store: &Store) -> Result<Vec<SettingsChange>, ImportError> {
     let mut changes = store.settings().record().changes.clone();
     for change in changes.iter_mut().filter(|change| change.install_contracts) {
-        let header = store.header(change.from_block.unwrap_or(0))?;
+        let number = change.from_block.unwrap_or(0);
+        let header = if number < store.first_block()? { None } else { store.header(number)? };
         change.install_contracts = header.is_none_or(|header| Origin::of(&header).is_some());
     }
     Ok(changes)
