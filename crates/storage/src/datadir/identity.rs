@@ -33,6 +33,9 @@ struct RecordedRules {
     /// The version of a large file whose accounts have been verified.
     #[serde(skip_serializing_if = "Option::is_none")]
     verified: Option<FileVersion>,
+    /// Whether the accounts had already been edited under an earlier release. Such a directory still starts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_edited_accounts: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,6 +64,15 @@ impl DataDir {
         identity: &Identity,
         genesis: &ClusterGenesis,
     ) -> Result<(), StorageError> {
+        self.write_rules(identity, genesis, false)
+    }
+
+    fn write_rules(
+        &self,
+        identity: &Identity,
+        genesis: &ClusterGenesis,
+        has_edited_accounts: bool,
+    ) -> Result<(), StorageError> {
         let mut text = Vec::new();
         let bare = ClusterGenesis { accounts: Arc::default(), ..genesis.clone() };
         bare.write_json(&mut text).expect("writing to memory cannot fail");
@@ -68,7 +80,8 @@ impl DataDir {
             genesis_hash: genesis.hash(),
             state_root: genesis.header.state_root,
             genesis: String::from_utf8_lossy(&text).lines().map(str::trim).collect(),
-            verified: self.large_genesis_version(),
+            verified: self.large_genesis_version().filter(|_| !has_edited_accounts),
+            has_edited_accounts,
         };
         self.write_identity_file(&IdentityFile { identity: *identity, rules: Some(rules) })
     }
@@ -80,7 +93,8 @@ impl DataDir {
         rules: &ClusterGenesis,
     ) -> Result<(), StorageError> {
         let file = self.read_identity_file()?;
-        let recorded = file.rules.filter(|it| it.genesis_hash == rules.hash());
+        let recorded =
+            file.rules.filter(|it| it.genesis_hash == rules.hash() && !it.has_edited_accounts);
         let version = self.large_genesis_version();
         let is_recorded = recorded.as_ref().is_some_and(|it| it.verified == version);
         if version.is_some() {
@@ -95,7 +109,7 @@ impl DataDir {
             Err(error) if recorded.is_some() => Err(error),
             Err(error) => {
                 tracing::warn!("backups of this member will fail: {error}");
-                Ok(())
+                self.write_rules(&file.identity, rules, true)
             }
         }
     }

@@ -76,6 +76,9 @@ fn edited_genesis_accounts_are_rejected_unless_an_older_release_accepted_them() 
     for _ in 0..2 {
         chain.check_store(&Store::open_with(dir.path(), options(8)).unwrap(), 0);
     }
+    edit(dir.path(), "config.homesteadBlock", json!(100));
+    let error = Store::open_with(dir.path(), options(8)).unwrap_err().to_string();
+    assert!(error.contains("config.homesteadBlock: 100"), "{error}");
 }
 
 #[test]
