@@ -123,7 +123,10 @@ pub(crate) async fn serve(
     );
     let repaired = tokio::select! {
         stop = signals::stop_requested(exit_with_parent) => { stop?; return Ok(ExitCode::SUCCESS); }
-        repaired = maintenance::heal(&config) => repaired.context("automatic repair of the state failed (see `blockraft db repair --help`)")?,
+        repaired = maintenance::heal(&config) => repaired.context(
+            "automatic repair of the state failed (see `blockraft db repair --help`). If the other members continue the chain, \
+             save and then remove this data directory, and start the node again"
+        )?,
     };
     tracing::warn!(shards = ?repaired.shards, "the state on disk has passed verification; restarting the node");
     start_and_serve(config, exit_with_parent).await
