@@ -74,12 +74,12 @@ pub enum Role {
 pub enum Stall {
     /// A write to the log does not return.
     #[error(
-        "this member's disk hangs or is full: a write to the raft log has not finished for several seconds"
+        "this member's disk hangs or is full: a write to the raft log has not finished for seconds"
     )]
     Log,
     /// The state machine does not return.
     #[error(
-        "this member has applied no entry for several seconds: its state disk is stalled, or the machine is overloaded"
+        "this member has applied no entry for seconds: the disk of its state hangs, or the machine is overloaded"
     )]
     Apply,
 }

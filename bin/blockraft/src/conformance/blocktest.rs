@@ -19,7 +19,7 @@ pub(crate) fn run(args: FixtureArgs) -> anyhow::Result<ExitCode> {
 fn jobs(file: &Path, executors: usize) -> anyhow::Result<Vec<Job>> {
     let text = fs::read(file)?;
     let tests: BTreeMap<String, BlockTest> =
-        serde_json::from_slice(&text).context("the file is not a valid blockchain test fixture")?;
+        serde_json::from_slice(&text).context("not a file of blockchain tests")?;
     let job = |(name, test): (String, BlockTest)| -> Job {
         Box::new(move || Verdict::of(&name, &test.network, || check(&test, executors)))
     };
@@ -29,11 +29,7 @@ fn jobs(file: &Path, executors: usize) -> anyhow::Result<Vec<Job>> {
 fn check(test: &BlockTest, executors: usize) -> anyhow::Result<()> {
     let genesis = ClusterGenesis::new(genesis_of(test)?)?;
     let expected = test.genesis_block_header.hash;
-    ensure!(
-        genesis.hash() == expected,
-        "the genesis hash is {}, expected {expected}",
-        genesis.hash()
-    );
+    ensure!(genesis.hash() == expected, "genesis is {}, expected {expected}", genesis.hash());
     // The work that remains after the executors' outcomes uses the same number of threads.
     let workers = Workers { executors, threads: executors };
     let mut chain = MemoryChain::new(&genesis, workers).context("genesis")?;
@@ -42,13 +38,9 @@ fn check(test: &BlockTest, executors: usize) -> anyhow::Result<()> {
     }
     let head = chain.head();
     let expected = test.lastblockhash;
-    ensure!(head.hash() == expected, "the chain head is {}, expected {expected}", head.hash());
+    ensure!(head.hash() == expected, "head is {}, expected {expected}", head.hash());
     if let Some(expected) = test.post_state_hash {
-        ensure!(
-            head.state_root == expected,
-            "state root is {}, expected {expected}",
-            head.state_root
-        );
+        ensure!(head.state_root == expected, "state root is {}, not {expected}", head.state_root);
     }
     match &test.post_state {
         Some(expected) => check_state(chain.state(), expected),
@@ -65,19 +57,19 @@ fn check_import(
     let rule = block.expect_exception.as_ref().or(block.expect_exception_in_all_forks.as_ref());
     match (result, rule) {
         (Ok(_), Some(rule)) => {
-            bail!("block {index} was accepted, but the test expects the exception {rule}")
+            bail!("block {index} is taken, expected {rule}")
         }
         (Ok(_), None) if block.block_header.is_none() => {
-            bail!("block {index} was accepted, but the test expects it to be invalid")
+            bail!("block {index} is taken, expected it to be invalid")
         }
         (Ok(_), None) => Ok(()),
         (Err(error), Some(rule)) if fixtures::is_expected(rule, &error) => Ok(()),
         (Err(error), Some(rule)) => {
             let label = fixtures::label(&error);
-            bail!("block {index} was rejected with {label} ({error}), expected {rule}")
+            bail!("block {index} is refused with {label} ({error}), expected {rule}")
         }
         (Err(_), None) if block.block_header.is_none() => Ok(()),
-        (Err(error), None) => bail!("block {index} was unexpectedly rejected: {error}"),
+        (Err(error), None) => bail!("block {index} is refused: {error}"),
     }
 }
 
@@ -118,10 +110,7 @@ fn check_state(state: &MemoryState, expected: &Alloc) -> anyhow::Result<()> {
         ensure!(got == expected, "storage of {address} is {got:?}, expected {expected:?}");
     }
     let stranger = state.accounts.keys().find(|address| !expected.contains_key(*address));
-    ensure!(
-        stranger.is_none(),
-        "account {stranger:?} exists but is not in the test's expected post-state"
-    );
+    ensure!(stranger.is_none(), "account {stranger:?} should not exist");
     Ok(())
 }
 

@@ -70,7 +70,7 @@ pub(crate) fn run(args: FixtureArgs) -> anyhow::Result<ExitCode> {
 fn jobs(file: &Path, executors: usize) -> anyhow::Result<Vec<Job>> {
     let text = fs::read(file)?;
     let tests: BTreeMap<String, StateTest> =
-        serde_json::from_slice(&text).context("the file is not a valid state test fixture")?;
+        serde_json::from_slice(&text).context("not a file of state tests")?;
     let mut jobs = Vec::new();
     for (name, test) in tests {
         jobs.extend(test.jobs(&name, executors)?);
@@ -130,7 +130,7 @@ impl Start {
         let (logs, root) = match (result, &case.expect_exception) {
             (Ok((receipt, root)), None) => (receipt.logs, root),
             (Ok(_), Some(rule)) => {
-                bail!("the transaction was executed, but the test expects the exception {rule}")
+                bail!("the transaction ran, expected {rule}")
             }
             (Err(error), Some(rule)) if fixtures::is_expected(rule, &error) => {
                 let root = trie.root();
@@ -140,15 +140,12 @@ impl Start {
                 (Vec::new(), trie.root())
             }
             (Err(error), Some(rule)) => {
-                bail!(
-                    "the transaction was rejected with {} ({error}), expected {rule}",
-                    fixtures::label(&error)
-                )
+                bail!("refused with {} ({error}), expected {rule}", fixtures::label(&error))
             }
-            (Err(error), None) => bail!("the transaction was unexpectedly rejected: {error}"),
+            (Err(error), None) => bail!("refused: {error}"),
         };
         let logs = keccak256(alloy_rlp::encode(&logs));
-        ensure!(logs == case.logs, "the logs hash is {logs}, expected {}", case.logs);
+        ensure!(logs == case.logs, "logs are {logs}, expected {}", case.logs);
         ensure!(root == case.hash, "state root is {root}, expected {}", case.hash);
         Ok(())
     }

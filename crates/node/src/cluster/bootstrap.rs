@@ -137,10 +137,7 @@ impl FoundingTask {
     fn report(&self, reason: &str) {
         let has_log = self.raft.status().borrow().last_log_index.is_some();
         let is_reported = !has_log && self.introducer.refusal().is_none();
-        self.faults.set(
-            Fault::NoLog,
-            is_reported.then(|| format!("waiting to bootstrap or join a cluster: {reason}")),
-        );
+        self.faults.set(Fault::NoLog, is_reported.then(|| format!("no log yet: {reason}")));
     }
 
     async fn found_or_join(&self) {
@@ -182,7 +179,7 @@ impl FoundingTask {
                 FoundingStep::Wait(reason) => reason,
             };
             if told != reason {
-                tracing::info!("waiting to bootstrap or join a cluster: {reason}");
+                tracing::info!("no log yet: {reason}");
                 told = reason;
             }
             self.report(&told);
