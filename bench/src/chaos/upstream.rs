@@ -51,7 +51,10 @@ impl Upstream {
         while !attempt.wait(SETTLED_WITHIN).await?
             && !std::fs::read_to_string(&log)?.contains("already taken over")
         {
-            ensure!(Instant::now() < until, "the take-over failed; see take-over.log");
+            ensure!(
+                Instant::now() < until,
+                "`blockraft take-over` of the followed chain failed; see take-over.log"
+            );
             attempt = Process::start(&mut command, &log)?;
         }
         cluster.start_member(leader)?;

@@ -52,7 +52,7 @@ impl Founder {
                 Err(_) if self.mutant == Some(Mutant::SilentFoundersIgnored) => {}
                 Err(reason) => {
                     return FoundingStep::Wait(format!(
-                        "founding a cluster requires all nodes of --members, and node {expected} is not reachable: {reason}"
+                        "founding a cluster requires all nodes of --members, and node {expected} is not available: {reason}"
                     ));
                 }
                 Ok(other) if node_number(other.id) != *expected => {
@@ -138,7 +138,7 @@ mod tests {
         check(
             Err("connection refused".to_owned()),
             wait(
-                "founding a cluster requires all nodes of --members, and node 3 is not reachable: connection refused",
+                "founding a cluster requires all nodes of --members, and node 3 is not available: connection refused",
             ),
         );
         let members = BTreeMap::from([(2, "old:2".to_owned()), (3, "c:1".to_owned())]);

@@ -38,7 +38,7 @@ pub enum StorageError {
     },
     /// An environment has reached the maximum size that it was opened with. Unwritten data stays queued.
     #[error("{}: the database has reached its size limit, which is the size of the disk at \
-         startup: enlarge the disk and restart the node", path.display())]
+         startup: restart the node, and enlarge the disk first if it is full", path.display())]
     MapFull {
         /// The environment.
         path: PathBuf,

@@ -57,8 +57,9 @@ fn open(args: &DbArgs) -> anyhow::Result<Maintenance> {
 
 fn with_advice(error: StorageError) -> anyhow::Error {
     match error {
-        StorageError::Locked { .. } => anyhow::Error::new(error)
-            .context("the data directory is locked: stop the node that is using it first"),
+        StorageError::Locked { .. } => {
+            anyhow::Error::new(error).context("stop the node before running this command")
+        }
         other => other.into(),
     }
 }

@@ -20,8 +20,8 @@ pub(super) fn apply_defaults(args: &mut NodeArgs, datadir: &Path) -> anyhow::Res
     let Some(genesis) = blockraft_storage::read_genesis(datadir)? else { return Ok(()) };
     if !genesis.options.development {
         tracing::warn!(
-            "--development has no effect: this chain was created without test methods and keeps its rules. For a development \
-             chain, back up this one and start all members with empty data directories (`docker compose down --volumes`)"
+            "--development has no effect: this chain was created without test methods and keeps its rules. To replace it with a \
+             development chain, save a backup and start all members with empty data directories (`docker compose down --volumes`)"
         );
         return Ok(());
     }

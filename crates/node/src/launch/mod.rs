@@ -251,11 +251,9 @@ impl Node {
             // The others elect one of them. They may be stopping too.
             Ok(Err(error)) => tracing::info!(
                 %error,
-                "failed to transfer leadership before shutdown; the remaining members will hold an election"
+                "failed to transfer leadership before shutdown"
             ),
-            Err(_) => tracing::info!(
-                "timed out transferring leadership before shutdown; the remaining members will hold an election"
-            ),
+            Err(_) => tracing::info!("timed out transferring leadership before shutdown"),
         }
     }
 }

@@ -191,7 +191,7 @@ impl Distributor {
                 // Building the block will fail in the same way and report it.
                 Err(error) => tracing::warn!(
                     %error,
-                    "failed to execute the leader's share of the block's transactions; the block builder will retry them"
+                    "failed to execute the leader's share of the block's transactions"
                 ),
             }
         }
