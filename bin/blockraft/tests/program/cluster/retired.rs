@@ -6,12 +6,13 @@ use super::{
     upgrade::release,
 };
 use blockraft_storage::{StorageError, Store};
-use blockraft_test_support::Process;
+use blockraft_test_support::{Process, RpcClient, free_ports, until};
+use serde_json::json;
 use std::{
     fs,
     os::unix::fs::{MetadataExt, chown, symlink},
     path::Path,
-    process::Command,
+    process::{Command, Stdio},
 };
 
 /// The commit of 0.3.0, the last release without retired generations.
@@ -86,4 +87,44 @@ fn node_refuses_to_start_from_the_archive_directory_of_an_abandoned_chain() {
     let errors = fs::read_to_string(log).unwrap();
     assert!(errors.contains("holds a retired generation"), "{errors}");
     save_and_remove(&datadir);
+}
+
+/// Starts a development node on `datadir`, calls a test method, and stops the node.
+fn call_on(datadir: &Path, method: &str) {
+    let port = free_ports(1);
+    let mut dev =
+        blockraft(&["dev", "--block-time", "0", "--port", &port.to_string(), "--datadir"]);
+    let mut node = Process::spawn(dev.arg(datadir).stdout(Stdio::null()));
+    let client = RpcClient::local(port);
+    until("the node's start", || client.try_call("eth_blockNumber", json!([])).ok());
+    client.call(method, json!([2]));
+    // The commit mark is stored with the next entry.
+    client.call("evm_snapshot", json!([]));
+    assert!(node.stop("INT").success());
+}
+
+#[test]
+fn saving_a_retired_generation_applies_only_committed_unwinds() {
+    for (is_committed, expected_block) in [(false, 2), (true, 0)] {
+        let dir = tempfile::tempdir().unwrap();
+        let [datadir, later, backup] = ["data", "later", "backup"].map(|it| dir.path().join(it));
+        call_on(&datadir, "anvil_mine");
+        assert!(Command::new("cp").arg("-R").args([&datadir, &later]).status().unwrap().success());
+        call_on(&later, "anvil_rollback");
+
+        // The directory receives the entries up to the rollback, but does not apply them.
+        let (store, later) = (Store::open(&datadir).unwrap(), Store::open(&later).unwrap());
+        let (log, later_log) = (store.raft_log(), later.raft_log());
+        let next = log.bounds().unwrap().last.unwrap() + 1;
+        log.append(&later_log.read(next..u64::MAX, usize::MAX).unwrap()).unwrap();
+        if is_committed {
+            log.save_committed(&later_log.read_committed().unwrap()).unwrap();
+        }
+        drop(log);
+        let retired = store.retire_chain("test").unwrap();
+
+        let save = ["db", "retired", "save", "chain-1", backup.to_str().unwrap()];
+        assert_eq!(run(&datadir, &save).unwrap()["block"], expected_block);
+        assert_eq!(Store::open(&retired).unwrap().head_number(), expected_block);
+    }
 }
