@@ -116,10 +116,10 @@ fn saving_a_retired_generation_applies_only_committed_unwinds() {
         let (store, later) = (Store::open(&datadir).unwrap(), Store::open(&later).unwrap());
         let (log, later_log) = (store.raft_log(), later.raft_log());
         let next = log.bounds().unwrap().last.unwrap() + 1;
-        log.append(&later_log.read(next..u64::MAX, usize::MAX).unwrap()).unwrap();
         if is_committed {
             log.save_committed(&later_log.read_committed().unwrap()).unwrap();
         }
+        log.append(&later_log.read(next..u64::MAX, usize::MAX).unwrap()).unwrap();
         drop(log);
         let retired = store.retire_chain("test").unwrap();
 
