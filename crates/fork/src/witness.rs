@@ -169,7 +169,7 @@ fn open(items: &mut Items, position: Nibbles, node: TrieNode) -> Result<(), Stat
         };
         let added = fits.then(|| drop(items.insert(position.join(&below), item)));
         added.ok_or_else(|| {
-            StateError::Remote("the witness contains a key that is not 32 bytes long".to_owned())
+            StateError::Remote("the witness has a key of another length than a hash".to_owned())
         })
     };
     match node {

@@ -103,7 +103,7 @@ pub enum NodeError {
     },
     /// A majority has continued with different blocks, for example after a member's disk was restored from an older image.
     #[error(
-        "this node's chain is not the cluster's: from block {from} on, it differs from the chain of the leader, node {leader}"
+        "this node's chain is not the cluster's, which node {leader} leads, from block {from} on"
     )]
     OtherChain {
         /// The leader's number.
@@ -144,8 +144,7 @@ pub enum NodeError {
     Replica(ReplicaError),
     /// This node's state is not the chain's: it must not serve or lead.
     #[error(
-        "state root of block {number} is {got} on this node, but the header has {expected}: this \
-         node's state is wrong, so it is shutting down"
+        "state root of block {number} is {got} here, the header says {expected}: this node's state is wrong, it stops"
     )]
     WrongRoot {
         /// Block height.
@@ -156,7 +155,7 @@ pub enum NodeError {
         expected: B256,
     },
     /// An earlier failure left the trie partly updated.
-    #[error("the state trie is not usable after an earlier failure: restart this node")]
+    #[error("the state trie is not usable after an earlier failure: this node must start again")]
     TrieLost,
     /// The running node detected that its state has diverged.
     #[error("{0}")]
@@ -201,7 +200,7 @@ pub enum NodeError {
     #[error("{0} already contains a chain: specify a new directory")]
     InUse(PathBuf),
     /// A damaged shard cannot be rebuilt from the available data.
-    #[error("cannot rebuild the state: {0}")]
+    #[error("cannot rebuild: {0}")]
     NoSource(String),
     /// A log record cannot be decoded.
     #[error("log entry {index} cannot be read: {source}")]

@@ -128,8 +128,7 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn byte(&mut self) -> Result<u8, EntryError> {
-        let (&byte, rest) =
-            self.rest.split_first().ok_or(EntryError::Malformed("unexpected end of data"))?;
+        let (&byte, rest) = self.rest.split_first().ok_or(EntryError::Malformed("too short"))?;
         self.rest = rest;
         Ok(byte)
     }
@@ -165,10 +164,8 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn raw(&mut self, length: usize) -> Result<&'a [u8], EntryError> {
-        let (bytes, rest) = self
-            .rest
-            .split_at_checked(length)
-            .ok_or(EntryError::Malformed("unexpected end of data"))?;
+        let (bytes, rest) =
+            self.rest.split_at_checked(length).ok_or(EntryError::Malformed("too short"))?;
         self.rest = rest;
         Ok(bytes)
     }
@@ -190,7 +187,7 @@ impl<'a> Reader<'a> {
         }
         let bytes = self.raw(usize::from(significant))?;
         if bytes.first() == Some(&0) {
-            return Err(EntryError::Malformed("integer has a leading zero"));
+            return Err(EntryError::Malformed("leading zero"));
         }
         word[32 - bytes.len()..].copy_from_slice(bytes);
         Ok(word)
@@ -200,11 +197,7 @@ impl<'a> Reader<'a> {
         let code = self.byte()?;
         if code == REPEATED {
             let place = usize::try_from(self.integer()?).unwrap_or(usize::MAX);
-            return self
-                .table
-                .get(place)
-                .copied()
-                .ok_or(EntryError::Malformed("invalid reference to a repeated word"));
+            return self.table.get(place).copied().ok_or(EntryError::Malformed("repeated word"));
         }
         let word = B256::new(self.trimmed(code)?);
         if usize::from(code) >= TABLED_BYTES_MIN {
@@ -280,15 +273,9 @@ mod tests {
             assert!(integer(bytes).is_err(), "{bytes:x?}");
         }
         assert_eq!(Reader::new(&[2, 0]).count(), Err(EntryError::Malformed("count")));
-        assert_eq!(
-            Reader::new(&[2, 0, 1]).number(),
-            Err(EntryError::Malformed("integer has a leading zero"))
-        );
+        assert_eq!(Reader::new(&[2, 0, 1]).number(), Err(EntryError::Malformed("leading zero")));
         assert_eq!(Reader::new(&[33]).word(), Err(EntryError::Malformed("word")));
-        assert_eq!(
-            Reader::new(&[255, 0]).word(),
-            Err(EntryError::Malformed("invalid reference to a repeated word"))
-        );
+        assert_eq!(Reader::new(&[255, 0]).word(), Err(EntryError::Malformed("repeated word")));
         let word = [&[32][..], &[1; 32]].concat();
         assert_eq!(Reader::new(&word).address(), Err(EntryError::Malformed("address")));
     }

@@ -455,7 +455,7 @@ impl TryFrom<WireReceipt> for Receipt {
             [0] => Eip658Value::Eip658(false),
             [1] => Eip658Value::Eip658(true),
             root if root.len() == 32 => Eip658Value::PostState(B256::from_slice(root)),
-            _ => return Err(alloy_rlp::Error::Custom("invalid receipt status")),
+            _ => return Err(alloy_rlp::Error::Custom("receipt status")),
         };
         Ok(Self { status, cumulative_gas_used: wire.cumulative_gas_used, logs: wire.logs })
     }

@@ -251,6 +251,6 @@ fn at_most_one<T>(list: Vec<T>) -> Result<Option<T>, EntryError> {
     let mut items = list.into_iter();
     match (items.next(), items.next()) {
         (item, None) => Ok(item),
-        (_, Some(_)) => Err(EntryError::Malformed("an optional field has more than one value")),
+        (_, Some(_)) => Err(EntryError::Malformed("more than one of what may be absent")),
     }
 }

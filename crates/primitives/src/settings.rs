@@ -213,7 +213,7 @@ pub enum SettingsError {
         fork: String,
     },
     /// Too many changes are pending.
-    #[error("too many settings changes are scheduled ({got}): wait until one of them takes effect")]
+    #[error("{got} changes wait for their blocks already")]
     Full {
         /// The number of pending changes.
         got: usize,

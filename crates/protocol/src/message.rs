@@ -114,16 +114,16 @@ pub struct NodeStatus {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// Fewer bytes than version and kind take.
-    #[error("peer message is too short to decode")]
+    #[error("message is too short")]
     TooShort,
     /// Written by another version.
-    #[error("peer message version {got} is not supported, expected {WIRE_VERSION}")]
+    #[error("message version {got} is not supported, expected {WIRE_VERSION}")]
     Version {
         /// Version found.
         got: u8,
     },
     /// A message kind that is not valid in this direction.
-    #[error("unexpected peer message kind {got}")]
+    #[error("unexpected message kind {got}")]
     Kind {
         /// Kind found.
         got: u8,

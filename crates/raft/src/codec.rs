@@ -23,7 +23,7 @@ pub(crate) enum CodecError {
     Short { got: usize },
     #[error("raft record version {got} is not supported, expected {RECORD_VERSION}")]
     Version { got: u8 },
-    #[error("raft record has unknown kind {got}")]
+    #[error("raft record of unknown kind {got}")]
     Kind { got: u8 },
     #[error("raft message is malformed")]
     Postcard(#[from] postcard::Error),
@@ -170,7 +170,7 @@ mod tests {
         assert_eq!(decoded(b"short"), "raft record is 5 bytes long, shorter than its header");
         let version = decoded(&[9, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(version, "raft record version 9 is not supported, expected 1");
-        assert_eq!(decoded(&[1, 7, 0, 0, 0, 0, 0, 0, 0, 0]), "raft record has unknown kind 7");
+        assert_eq!(decoded(&[1, 7, 0, 0, 0, 0, 0, 0, 0, 0]), "raft record of unknown kind 7");
         let cut = decoded(&[1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 200]);
         assert_eq!(cut, "raft message is malformed");
     }

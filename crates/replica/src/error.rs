@@ -14,7 +14,7 @@ pub enum ReplicaError {
     #[error("a committed log entry cannot be read, and may need a newer release: {0}")]
     Entry(#[from] EntryError),
     /// A fork is active whose rules this release does not have.
-    #[error("hard fork `{fork}` is active, but this release cannot run it: upgrade blockraft")]
+    #[error("`{fork}` has begun, and this release cannot run it: install one that can")]
     MissingFork {
         /// The fork's key in a genesis file.
         fork: String,
@@ -23,7 +23,7 @@ pub enum ReplicaError {
     #[error("the transaction batch cannot be mined immediately and must go through the pool")]
     BatchNeedsPool,
     /// The parent of a new block is neither the head nor a descendant of it.
-    #[error("the head changed to {got} while a block was being built on {expected}")]
+    #[error("the head is {got}, the block was to be built on {expected}")]
     HeadMoved {
         /// The hash of the head.
         got: B256,

@@ -37,8 +37,7 @@ pub enum StorageError {
         source: signet_libmdbx::MdbxError,
     },
     /// An environment has reached the maximum size that it was opened with. Unwritten data stays queued.
-    #[error("{}: the database has reached its size limit, which is the size of the disk at \
-         startup: restart the node, and enlarge the disk first if it is full", path.display())]
+    #[error("{}: the database is as large as its disk was when the node started: start it again", path.display())]
     MapFull {
         /// The environment.
         path: PathBuf,
@@ -122,7 +121,7 @@ pub enum StorageError {
         datadir: PathBuf,
     },
     /// A snapshot is of another chain.
-    #[error("snapshot belongs to the chain with genesis hash {got}, not {expected}")]
+    #[error("snapshot is of the chain with genesis hash {got}, not {expected}")]
     AnotherSnapshotGenesis {
         /// Genesis hash in the snapshot.
         got: B256,
@@ -235,9 +234,7 @@ pub enum StorageError {
     #[error("transaction indexing is in progress")]
     IndexIncomplete,
     /// The chain cannot go back so far.
-    #[error(
-        "cannot go back to block {to}: the history begins at {oldest} and the head is block {head}"
-    )]
+    #[error("cannot go back to block {to}: the history begins at {oldest}, the head is {head}")]
     Unwind {
         /// The block to go back to.
         to: u64,
@@ -270,7 +267,7 @@ pub enum StorageError {
         expected: u64,
     },
     /// A key or value exceeds the database's size limit.
-    #[error("{table}: a {what} of {got} bytes exceeds the limit of {limit}")]
+    #[error("{table}: a {what} of {got} bytes is over the limit of {limit}")]
     TooLarge {
         /// The table.
         table: &'static str,

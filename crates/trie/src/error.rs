@@ -25,9 +25,7 @@ pub enum TrieError {
     #[error("{0}")]
     Source(String),
     /// The flat state below a stub does not hash to its reference. The trie must be discarded.
-    #[error(
-        "the flat state does not match the state trie under the {nibbles}-nibble prefix of key {key}"
-    )]
+    #[error("flat state below the first {nibbles} nibbles of {key} is not the trie's")]
     FlatStateDiffers {
         /// A hashed address or slot.
         key: B256,
@@ -35,9 +33,7 @@ pub enum TrieError {
         nibbles: usize,
     },
     /// Some subtrie roots are missing or duplicated.
-    #[error(
-        "cannot compute the state root: expected 256 distinct subtries, got {got} among the {given} supplied"
-    )]
+    #[error("state root from {got} different subtries ({given} given), expected 256")]
     IncompleteRoots {
         /// Number of distinct prefixes.
         got: usize,

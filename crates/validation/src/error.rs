@@ -90,10 +90,10 @@ pub enum ConsensusError {
     #[error(transparent)]
     Seal(#[from] SealError),
     /// A signers' block has ommers.
-    #[error("a proof-of-authority block must not have ommers")]
+    #[error("a block of signers has no ommers")]
     SignerOmmers,
     /// A signers' block comes after the merge, a take-over or one of the cluster's own blocks.
-    #[error("a proof-of-authority block cannot follow the take-over or the merge")]
+    #[error("a block of signers cannot follow the take-over or the merge")]
     SignersEnded,
     /// The timestamp is in nanoseconds, as on GoQuorum's Raft chains.
     #[error(
@@ -181,10 +181,10 @@ pub enum ConsensusError {
         expected: B256,
     },
     /// The block has ommers after the merge (EIP-3675).
-    #[error("a block must not have ommers after the merge")]
+    #[error("a block has no ommers after the merge")]
     OmmersAfterMerge,
     /// The block has more than two ommers.
-    #[error("the block has {got} ommers, but at most 2 are allowed")]
+    #[error("{got} ommers, at most 2 are allowed")]
     OmmerCount {
         /// The number of ommers in the body.
         got: usize,
@@ -196,7 +196,7 @@ pub enum ConsensusError {
         hash: B256,
     },
     /// An ommer is not a child of a recent ancestor.
-    #[error("ommer {hash} is not a sibling of a recent ancestor")]
+    #[error("ommer {hash} is no sibling of a recent ancestor")]
     OmmerUnrelated {
         /// The ommer's hash.
         hash: B256,

@@ -273,7 +273,7 @@ pub(crate) fn connect(
 pub(crate) fn check_not_own(urls: &[EndpointUrl], own: SocketAddr) -> anyhow::Result<()> {
     match urls.iter().find(|url| url.leads_to(own)) {
         Some(url) => anyhow::bail!(
-            "{url} is this node's own address: specify the upstream's URL, or listen on another --port"
+            "{url} is this node's own address: name the other chain, or another --port"
         ),
         None => Ok(()),
     }

@@ -80,9 +80,10 @@ pub(crate) fn run(args: ImportArgs, format: OutputFormat) -> anyhow::Result<Exit
     }
     match imported.failure {
         None => Ok(ExitCode::SUCCESS),
-        Some(failure) => {
-            Err(failure).context(format!("import of {} stopped", args.chain.display()))
-        }
+        Some(failure) => Err(failure).context(format!(
+            "cannot import all of {} (earlier blocks are kept; fix the cause, and run the command again to continue)",
+            args.chain.display()
+        )),
     }
 }
 

@@ -6,7 +6,7 @@ use crate::{
     system::output::{self, OutputFormat},
 };
 use blockraft_node::{
-    operator,
+    operator::{self, AskError},
     settings::{ClusterSettings, Command, Release},
 };
 use blockraft_primitives::{Allowlist, Allowlists, BlobLimits, SettingsChange};
@@ -18,7 +18,12 @@ pub(crate) fn run(command: SettingsCommand, format: OutputFormat) -> anyhow::Res
         SettingsCommand::Show { node } => (Command::Show, node.datadir),
         SettingsCommand::Set(args) => (Command::Set(Box::new(args.change()?)), args.node.datadir),
     };
-    let settings = runtime()?.block_on(operator::settings(&datadir, command.clone()))?;
+    let settings = match runtime()?.block_on(operator::settings(&datadir, command.clone())) {
+        Err(AskError::Refused(reason)) if matches!(command, Command::Set(_)) => {
+            anyhow::bail!("{reason} (`blockraft settings show` lists the current settings)")
+        }
+        settings => settings?,
+    };
     if let Command::Set(change) = command {
         let Allowlists { senders, deployers } = settings.allowlists.clone();
         warn_of_allowlists(&Allowlists {

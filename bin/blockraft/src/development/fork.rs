@@ -97,8 +97,7 @@ impl Fork {
         };
         ensure!(
             origin.is_some() || !is_offline,
-            "--fork-offline needs --fork-block-number and a cache that has this block for exactly \
-             one chain: run once without --fork-offline"
+            "--fork-offline needs --fork-block-number, and a cache with that block of one chain: run once without it"
         );
         let cached = origin.map(|origin| open_base(origin, upstream.clone(), cache.as_ref()));
         let base = match cached.filter(|base| is_offline || !base.is_orphaned()) {

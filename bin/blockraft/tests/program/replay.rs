@@ -217,7 +217,7 @@ fn replay_reports_unreadable_input() {
     let output = replay(&[], &[root.path()]);
     assert_eq!(output.status.code(), Some(1));
     let text = text(&output);
-    assert!(text.contains("cannot parse") && text.contains("block.json: EOF"), "{text}");
+    assert!(text.contains("block.json does not parse: EOF"), "{text}");
     assert!(text.ends_with("0 passed, 1 failed\n"), "{text}");
     assert_eq!(replay(&["--executors", "0"], &[root.path()]).status.code(), Some(2));
 }

@@ -157,7 +157,7 @@ impl Scrub {
             };
             let read = self.spawner.tasks.spawn_blocking(reading).await;
             let (damage, took) =
-                read.unwrap_or(Err(NodeError::TaskEnded("scrub task that reads a partition")))?;
+                read.unwrap_or(Err(NodeError::TaskEnded("reading of a partition")))?;
             if damage.is_some() {
                 return Ok(damage);
             }

@@ -69,9 +69,7 @@ impl DonorService {
     /// Responds to a request. It blocks.
     pub(crate) fn serve(&self, peer: NodeId, request: &[u8]) -> Result<Bytes, HandlerError> {
         if self.is_suspended.load(Ordering::Relaxed) {
-            return Err(HandlerError(
-                "this member is itself waiting for a state transfer".to_owned(),
-            ));
+            return Err(HandlerError("this member waits for the state itself".to_owned()));
         }
         let Pull { request, offset } = wire::from_postcard(request)?;
         let peer = node_number(peer);
@@ -80,9 +78,7 @@ impl DonorService {
             donor.serve(&request).map_err(|error| HandlerError(error.to_string()))?.encode().into()
         } else {
             let begun = self.with_session(|session| session.long_parts.remove(&peer));
-            begun.ok_or_else(|| {
-                HandlerError("no part of the state is being transferred".to_owned())
-            })?
+            begun.ok_or_else(|| HandlerError("no part is begun".to_owned()))?
         };
         let (response, has_more) = chunk(&part, offset);
         if has_more {

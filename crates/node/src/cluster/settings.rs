@@ -226,7 +226,7 @@ impl SettingsService {
                 Reply::Refused(old_release_reason(leader.map_or(0, node_number), "these settings"))
             }
             Err(error) => {
-                Reply::Refused(format!("{error}: check `blockraft settings show` before retrying"))
+                Reply::Refused(format!("{error}: look at the settings before you ask again"))
             }
         }
     }
@@ -305,7 +305,7 @@ impl SettingsService {
             Ok(Ok(reply)) => reply,
             Ok(Err(ProposeError::NotLeader { .. })) => Reply::NotLeader,
             Ok(Err(_)) | Err(_) => Reply::Refused(
-                "not committed yet, but the change may still take effect: check `blockraft settings show` before retrying"
+                "not committed yet, and may still be: look at the settings before you ask again"
                     .to_owned(),
             ),
         }
@@ -370,7 +370,8 @@ impl SettingsService {
                 return Ok(Reply::Done(Box::new(self.settings(members))));
             }
             if store.settings().record().index == after {
-                let reason = "the chain has advanced since the request: check `blockraft settings show` and retry";
+                let reason =
+                    "the chain has moved on meanwhile: look at the settings, and ask again";
                 return Ok(Reply::Refused(reason.to_owned()));
             }
         }
@@ -582,7 +583,7 @@ pub(crate) enum WriteError {
          `--free-gas` to keep gas free, or `--free-gas=false` to introduce the base fee"
     )]
     FreeGasUndecided,
-    #[error("the chain or its settings changed while the request was processed")]
+    #[error("the chain or its settings have changed meanwhile")]
     Superseded,
     #[error("the leader has changed, and the outcome is unknown")]
     OutcomeUnknown,

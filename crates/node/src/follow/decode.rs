@@ -27,7 +27,7 @@ pub(super) fn from_rlp(raw: &[u8]) -> Result<Block<TxEnvelope>, Undecodable> {
             hash: parts.first().map(alloy_primitives::keccak256).unwrap_or_default(),
             reason: types
                 .find_map(foreign_type)
-                .unwrap_or_else(|| format!("the block cannot be decoded: {error}")),
+                .unwrap_or_else(|| format!("it does not decode: {error}")),
         }
     })
 }

@@ -38,7 +38,7 @@ pub(super) enum ImportFailure {
     NoBlock(ForkError),
     #[error("the upstream's settings were not adopted: {0}")]
     Settings(#[source] WriteError),
-    #[error("the head of the local chain could not be updated: {0}")]
+    #[error("the head was not moved: {0}")]
     Local(String),
     #[error("the upstream's branch forks off too deep: {0}")]
     TooDeep(String),
@@ -219,7 +219,7 @@ impl<'a> Importer<'a> {
         let finalized = hash_at(number).map(|hash| BlockNumHash { number, hash });
         let finality = next_finality(tags, tip, [locate(known.safe), finalized], hash_at);
         if !self.service.leads() {
-            return Err(ImportFailure::Local("this member is no longer the leader".to_owned()));
+            return Err(ImportFailure::Local("this member no longer leads".to_owned()));
         }
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
         let moved = self.engine.move_head(branch, finality, deadline).await;

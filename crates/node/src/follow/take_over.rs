@@ -197,7 +197,7 @@ impl FollowService {
             match decode::transaction(json) {
                 None => refused.push(format!("{hash}: it cannot be read")),
                 Some(tx) if tx.is_eip4844() => {
-                    refused.push(format!("{hash}: the upstream does not serve its blobs"));
+                    refused.push(format!("{hash}: txpool_content does not have its blobs"));
                 }
                 Some(tx) => {
                     match blockraft_protocol::decode(&Bytes::from(tx.encoded_2718()), &rules) {

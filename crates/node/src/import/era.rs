@@ -59,13 +59,13 @@ impl Era1 {
                     *self = Self { begun: true, ..Self::default() };
                 }
                 _ if !self.begun => {
-                    return Err(problem("the file does not start with a version record"));
+                    return Err(problem("a version record is expected first"));
                 }
                 HEADER if !self.accumulated => return self.block(bytes, &record).map(Some),
                 ACCUMULATOR if !self.accumulated => self.check_accumulator(&record)?,
                 INDEX if self.accumulated && !self.indexed => self.check_index(&record)?,
                 VERSION | HEADER | BODY | RECEIPTS | TOTAL_DIFFICULTY | ACCUMULATOR | INDEX => {
-                    return Err(problem("an era1 record is out of order"));
+                    return Err(problem("a record out of its order"));
                 }
                 _ => {}
             }
@@ -78,7 +78,7 @@ impl Era1 {
         header: &Record,
     ) -> Result<RawBlock, SourceError> {
         if self.records.len() == BLOCK_COUNT_MAX {
-            return Err(format_error(header.offset, "the file contains more than 8192 blocks"));
+            return Err(format_error(header.offset, "more than 8192 blocks"));
         }
         let body = expect(bytes, BODY)?;
         let receipts = expect(bytes, RECEIPTS)?;
@@ -86,9 +86,11 @@ impl Era1 {
         let header_rlp = decompress(header)?;
         // Receipts are recomputed by execution, so only their integrity is checked here.
         decompress(&receipts)?;
-        let total: [u8; 32] = difficulty.data.as_slice().try_into().map_err(|_| {
-            format_error(difficulty.offset, "a total difficulty record is not 32 bytes long")
-        })?;
+        let total: [u8; 32] = difficulty
+            .data
+            .as_slice()
+            .try_into()
+            .map_err(|_| format_error(difficulty.offset, "a total difficulty is 32 bytes"))?;
         let leaf = Sha256::new().chain_update(keccak256(&header_rlp)).chain_update(total);
         self.records.push(B256::from_slice(&leaf.finalize()));
         self.offsets.push(header.offset);
@@ -103,8 +105,7 @@ impl Era1 {
         let expected = list_root(&self.records, BLOCK_COUNT_MAX.ilog2());
         if record.data != expected.as_slice() {
             let got = alloy_primitives::hex::encode_prefixed(&record.data);
-            let problem =
-                format!("accumulator mismatch: the file has {got}, but its blocks give {expected}");
+            let problem = format!("the accumulator is {got}, of these blocks it is {expected}");
             return Err(format_error(record.offset, problem));
         }
         self.accumulated = true;
@@ -122,7 +123,7 @@ impl Era1 {
             && words.last() == Some(&(self.offsets.len() as i64))
             && places.eq(words[1..=self.offsets.len()].iter().copied());
         if !whole || !fits {
-            return Err(format_error(record.offset, "the block index does not match the blocks"));
+            return Err(format_error(record.offset, "the block index does not fit the blocks"));
         }
         self.indexed = true;
         Ok(())
@@ -167,9 +168,7 @@ fn decompress(record: &Record) -> Result<Vec<u8>, SourceError> {
     snap::read::FrameDecoder::new(record.data.as_slice())
         .take(IMPORT_BLOCK_BYTES_MAX as u64 + 1)
         .read_to_end(&mut content)
-        .map_err(|error| {
-            format_error(record.offset, format!("snappy decompression failed: {error}"))
-        })?;
+        .map_err(|error| format_error(record.offset, format!("snappy: {error}")))?;
     check_length(record.offset, content.len() as u64)?;
     Ok(content)
 }
@@ -178,7 +177,7 @@ fn decompress(record: &Record) -> Result<Vec<u8>, SourceError> {
 fn join(header: Vec<u8>, mut body: &[u8], offset: u64) -> Result<Vec<u8>, SourceError> {
     let list = alloy_rlp::Header::decode(&mut body).ok();
     if list.is_none_or(|list| !list.list || list.payload_length != body.len()) {
-        return Err(format_error(offset, "a block body is not a single RLP list"));
+        return Err(format_error(offset, "a body is not one RLP list"));
     }
     let payload_length = header.len() + body.len();
     let mut block = Vec::with_capacity(payload_length + 9);

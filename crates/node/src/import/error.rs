@@ -57,8 +57,7 @@ pub enum ImportError {
     },
     /// The branch forks off further back than the chain can be unwound.
     #[error(
-        "cannot reorganise to a branch that forks at block {ancestor}: the chain is at block \
-         {head} and can be unwound only to block {oldest}"
+        "the branch begins at block {ancestor}, the chain is at {head}: it can go back to {oldest}"
     )]
     TooDeep {
         /// Where the branch begins.

@@ -20,7 +20,7 @@ pub struct RawBlock {
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
     /// An I/O error.
-    #[error("cannot read the chain file: {0}")]
+    #[error("cannot read: {0}")]
     Io(#[from] io::Error),
     /// The file ends within a block.
     #[error("the file ends within the record that begins at byte {offset}")]
@@ -29,13 +29,13 @@ pub enum SourceError {
         offset: u64,
     },
     /// Not a chain file, or garbage between blocks.
-    #[error("byte {offset}: the data is not an RLP-encoded block")]
+    #[error("byte {offset}: this is not the RLP of a block")]
     NotABlock {
         /// The offset in the file.
         offset: u64,
     },
     /// A record exceeds the maximum block size.
-    #[error("byte {offset}: a record of {got} bytes exceeds the limit of {limit}")]
+    #[error("byte {offset}: a record of {got} bytes, at most {limit} are possible")]
     TooLong {
         /// The offset in the file.
         offset: u64,
@@ -54,7 +54,7 @@ pub enum SourceError {
     #[error("the settings in the file are damaged, or a newer release wrote them: {0}")]
     Settings(serde_json::Error),
     /// The era1 file is malformed.
-    #[error("byte {offset}: invalid era1 file: {problem}")]
+    #[error("byte {offset}: era1: {problem}")]
     Era {
         /// The offset in the file.
         offset: u64,
@@ -249,16 +249,16 @@ mod tests {
         let rows: [(&[u8], usize, &str); 8] = [
             (&[0xc2, 1], 0, "the file ends within the record that begins at byte 0"),
             (&[0xc0, 0xf9, 1], 1, "the file ends within the record that begins at byte 1"),
-            (&[0xc0, 0x80], 1, "byte 1: the data is not an RLP-encoded block"),
-            (&[0xc0, 0xf8, 0], 1, "byte 1: the data is not an RLP-encoded block"),
+            (&[0xc0, 0x80], 1, "byte 1: this is not the RLP of a block"),
+            (&[0xc0, 0xf8, 0], 1, "byte 1: this is not the RLP of a block"),
             (
                 &[0xff, 1, 0, 0, 0, 0, 0, 0, 0],
                 0,
-                "byte 0: a record of 72057594037927936 bytes exceeds the limit of 134217728",
+                "byte 0: a record of 72057594037927936 bytes, at most 134217728 are possible",
             ),
             (&[0x1f, 0x8b, 8], 0, "the file is compressed with gzip: unpack it first"),
             (&[0x28, 0xb5, 0x2f, 0xfd], 0, "the file is compressed with zstd: unpack it first"),
-            (b"{}", 0, "byte 0: the data is not an RLP-encoded block"),
+            (b"{}", 0, "byte 0: this is not the RLP of a block"),
         ];
         for (bytes, count, expected) in rows {
             let (blocks, error) = read(bytes);

@@ -59,12 +59,12 @@ pub fn locate(maintenance: &mut Maintenance, report: &mut ScrubReport) -> Result
             report.damage.extend(found.filter(|damage| !known.contains(&place(damage))));
         }
         Err(error) => {
-            let problem = format!("the state root is wrong; the damage cannot be located: {error}");
+            let problem = format!("the state root is wrong; the place cannot be told: {error}");
             report.damage.push(Damage::of_chain(problem));
         }
     }
     if report.damage.is_empty() {
-        let problem = "the state root is wrong, and so is the state replayed from the log";
+        let problem = "the state root is wrong, and so is what the log gives";
         report.damage.push(Damage::of_chain(problem));
     }
     maintenance.forget_rebuilt()?;

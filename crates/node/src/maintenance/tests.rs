@@ -232,7 +232,7 @@ fn repair_without_a_source_fails_and_changes_nothing() {
     let mut maintenance = closed.open();
     let mut report = scrub(&maintenance, |_| {}).unwrap();
     locate(&mut maintenance, &mut report).unwrap();
-    assert!(report.damage.iter().any(|d| d.problem.contains("the damage cannot be located")));
+    assert!(report.damage.iter().any(|d| d.problem.contains("the place cannot be told")));
     let error = repair(&mut maintenance, &report, None, |_| {}).unwrap_err().to_string();
     assert!(error.contains("no longer in the log"), "{error}");
     let error = repair(&mut maintenance, &report, Some(&snapshot), |_| {}).unwrap_err().to_string();

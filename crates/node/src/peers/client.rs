@@ -27,7 +27,7 @@ pub(crate) enum PeerError {
     #[error(transparent)]
     NoResponse(TransportError),
     /// The response does not decode.
-    #[error("malformed response from node {}: {source}", node_number(*peer))]
+    #[error("malformed response of node {}: {source}", node_number(*peer))]
     Malformed { peer: NodeId, source: Malformed },
 }
 

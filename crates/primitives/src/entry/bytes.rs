@@ -131,7 +131,7 @@ fn drop_reason(code: u8) -> Result<DropReason, EntryError> {
     match code {
         1 => Ok(DropReason::Invalid),
         2 => Ok(DropReason::Poison),
-        _ => Err(EntryError::Malformed("unknown reason for dropping a transaction")),
+        _ => Err(EntryError::Malformed("drop reason")),
     }
 }
 
@@ -156,7 +156,7 @@ fn take_ids(input: &mut Reader<'_>) -> Result<Vec<AdmissionId>, EntryError> {
         let left = (count - ids.len()) as u64;
         let last = start.checked_add(length.wrapping_sub(1));
         let (1.., Some(last)) = (if length <= left { length } else { 0 }, last) else {
-            return Err(EntryError::Malformed("invalid range of transaction ids"));
+            return Err(EntryError::Malformed("transaction run"));
         };
         ids.extend((start..=last).map(AdmissionId));
         end = last.wrapping_add(1);
@@ -167,7 +167,7 @@ fn take_ids(input: &mut Reader<'_>) -> Result<Vec<AdmissionId>, EntryError> {
 fn transaction_count(input: &mut Reader<'_>) -> Result<usize, EntryError> {
     let count = input.integer()?;
     if count > BLOCK_TX_COUNT_MAX as u64 {
-        return Err(EntryError::Malformed("invalid transaction count"));
+        return Err(EntryError::Malformed("transaction count"));
     }
     Ok(count as usize)
 }
@@ -231,7 +231,7 @@ fn take_account(input: &mut Reader<'_>) -> Result<AccountDiff, EntryError> {
     let address = input.address()?;
     let head = input.byte()?;
     if head & !CHANGE_BITS != 0 {
-        return Err(EntryError::Malformed("unknown flags in an account change"));
+        return Err(EntryError::Malformed("account change"));
     }
     let change = match head & CHANGE_MASK {
         UNCHANGED => AccountChange::Unchanged,
@@ -315,7 +315,7 @@ fn take_receipts(input: &mut Reader<'_>) -> Result<Vec<Receipt>, EntryError> {
             STATUS_FAILED => Eip658Value::Eip658(false),
             STATUS_SUCCEEDED => Eip658Value::Eip658(true),
             STATUS_ROOT => Eip658Value::PostState(B256::from_slice(input.raw(32)?)),
-            _ => return Err(EntryError::Malformed("invalid receipt status")),
+            _ => return Err(EntryError::Malformed("receipt status")),
         };
         if head & SAME_GAS == 0 {
             gas = input.integer()?;
@@ -336,9 +336,7 @@ fn take_log(input: &mut Reader<'_>, room: &mut usize) -> Result<Log, EntryError>
     let topics = (0..input.count()?).map(|_| input.word()).collect::<Result<Vec<_>, _>>()?;
     let length = usize::try_from(input.integer()?).unwrap_or(usize::MAX);
     let needed = length.saturating_add(32 * topics.len());
-    *room = room
-        .checked_sub(needed)
-        .ok_or(EntryError::Malformed("receipt logs exceed the size limit"))?;
+    *room = room.checked_sub(needed).ok_or(EntryError::Malformed("logs too long"))?;
     let data = if length.is_multiple_of(32) {
         let mut data = Vec::new();
         for _ in 0..length / 32 {

@@ -158,9 +158,7 @@ impl StateTransfer {
     ) -> Result<(OfferResponse, bool), HandlerError> {
         let term = offer.vote.leader_id.term;
         if term < raft.metrics().borrow_watched().current_term {
-            return Err(HandlerError(format!(
-                "the state transfer was cancelled because Raft term {term} has ended"
-            )));
+            return Err(HandlerError(format!("term {term} has ended")));
         }
         let offered = offer.meta.last_log_id.map(|id| id.index);
         let reaches = |applied: &AppliedPosition| applied.position.map(|at| at.index) >= offered;

@@ -98,7 +98,7 @@ pub enum TransportError {
         after: Duration,
     },
     /// The connection broke before the response; the request may have been executed.
-    #[error("the connection to node {} was lost before it responded", node_number(*peer))]
+    #[error("the connection to node {} broke before it answered", node_number(*peer))]
     Disconnected {
         /// The other node.
         peer: NodeId,
@@ -112,7 +112,7 @@ pub enum TransportError {
         message: String,
     },
     /// The payload exceeds the frame limit. Nothing was sent.
-    #[error("peer request of {got} bytes exceeds the frame limit of {max} bytes")]
+    #[error("request of {got} bytes, at most {max} fit into a frame")]
     TooLong {
         /// The payload's length.
         got: usize,
@@ -120,7 +120,7 @@ pub enum TransportError {
         max: usize,
     },
     /// The node is stopping.
-    #[error("the peer transport has stopped")]
+    #[error("the transport has stopped")]
     Stopped,
 }
 

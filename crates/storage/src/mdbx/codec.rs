@@ -39,12 +39,12 @@ pub(crate) fn encode_account(address: &Address, account: Option<&Account>, out: 
 pub(crate) fn decode_account(bytes: &[u8]) -> Result<FlatAccount<'_>, StorageError> {
     let (address, mut rest) = bytes
         .split_at_checked(20)
-        .ok_or_else(|| corrupt_error("accounts", "the stored value is too short"))?;
+        .ok_or_else(|| corrupt_error("accounts", "value is too short"))?;
     let value = match AccountChange::decode(&mut rest) {
         Ok(AccountChange::Set(account)) => Some(account),
         Ok(AccountChange::Deleted) => None,
         Ok(AccountChange::Unchanged) => {
-            return Err(corrupt_error("accounts", "invalid account encoding"));
+            return Err(corrupt_error("accounts", "not an account"));
         }
         Err(error) => return Err(corrupt_error("accounts", &error.to_string())),
     };
@@ -65,7 +65,7 @@ pub(crate) fn decode_previous_account(mut bytes: &[u8]) -> Result<Option<Account
     }
     match AccountChange::decode(&mut bytes) {
         Ok(AccountChange::Set(account)) if bytes.is_empty() => Ok(Some(account)),
-        Ok(_) => Err(corrupt_error("reverse_diffs", "invalid account encoding")),
+        Ok(_) => Err(corrupt_error("reverse_diffs", "not an account")),
         Err(error) => Err(corrupt_error("reverse_diffs", &error.to_string())),
     }
 }
@@ -88,8 +88,7 @@ pub(crate) fn decode_slot(bytes: &[u8]) -> Result<FlatSlot<'_>, StorageError> {
     };
     let mut rest = bytes;
     let parts = take(&mut rest).and_then(|slot| Some((slot, take(&mut rest)?)));
-    let (name, value) =
-        parts.ok_or_else(|| corrupt_error("storage", "invalid storage slot encoding"))?;
+    let (name, value) = parts.ok_or_else(|| corrupt_error("storage", "not a slot"))?;
     Ok(FlatRecord { name, value, history_index: rest })
 }
 
@@ -100,14 +99,13 @@ pub(crate) fn put_trimmed(value: U256, out: &mut Vec<u8>) {
 
 /// Reads [`put_trimmed`] back.
 pub(crate) fn decode_previous_slot(bytes: &[u8]) -> Result<U256, StorageError> {
-    number(bytes).ok_or_else(|| corrupt_error("reverse_diffs", "invalid storage value encoding"))
+    number(bytes).ok_or_else(|| corrupt_error("reverse_diffs", "not a value"))
 }
 
 /// A big-endian `u64` of exactly eight bytes.
 pub(crate) fn decode_u64(place: &str, bytes: &[u8]) -> Result<u64, StorageError> {
-    let bytes = bytes
-        .try_into()
-        .map_err(|_| corrupt_error(place, "the stored value is not an 8-byte integer"))?;
+    let bytes =
+        bytes.try_into().map_err(|_| corrupt_error(place, "not a number of eight bytes"))?;
     Ok(u64::from_be_bytes(bytes))
 }
 

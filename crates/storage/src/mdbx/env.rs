@@ -158,20 +158,14 @@ impl Env {
             }
             readers.epoch
         };
-        let tx = self
-            .environment
-            .begin_ro_unsync()
-            .map_err(|e| self.error("begin read transaction", e))?;
+        let tx = self.environment.begin_ro_unsync().map_err(|e| self.error("begin read", e))?;
         Ok(ReadTx { env: self, reader: Some(Reader { tx, epoch, note: Cell::new(None) }) })
     }
 
     /// Begins the write transaction; waits for another one to end.
     pub(crate) fn write(&self) -> Result<WriteTx<'_>, StorageError> {
         let writer = self.writer.lock();
-        let tx = self
-            .environment
-            .begin_rw_unsync()
-            .map_err(|e| self.error("begin write transaction", e))?;
+        let tx = self.environment.begin_rw_unsync().map_err(|e| self.error("begin write", e))?;
         Ok(Tx { env: self, tx, _writer: writer })
     }
 

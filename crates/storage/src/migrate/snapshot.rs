@@ -70,7 +70,7 @@ pub(crate) fn verify(mut input: impl Read, path: &Path) -> Result<ChainMeta, Sto
         let (length, rest) = rest.split_first_chunk()?;
         rest.get(..u32::from_be_bytes(*length) as usize)
     });
-    let header = header.ok_or_else(|| damaged(path, "the file is truncated"))?;
+    let header = header.ok_or_else(|| damaged(path, "it ends too early"))?;
     let meta = ChainMeta::decode(header, "its header").map_err(|error| blame(path, error))?;
     let mut hasher = Keccak256::new();
     loop {
@@ -83,7 +83,7 @@ pub(crate) fn verify(mut input: impl Read, path: &Path) -> Result<ChainMeta, Sto
         }
     }
     if buffer != hasher.finalize().as_slice() {
-        return Err(damaged(path, "the snapshot's hash does not match its content"));
+        return Err(damaged(path, "its hash does not match its content"));
     }
     Ok(meta)
 }
@@ -175,7 +175,7 @@ impl<'a> HashingReader<'a> {
 
     fn read_error(&self, error: io::Error) -> StorageError {
         match error.kind() {
-            io::ErrorKind::UnexpectedEof => self.corrupt("the file is truncated"),
+            io::ErrorKind::UnexpectedEof => self.corrupt("it ends too early"),
             _ => StorageError::io(self.path, error),
         }
     }
@@ -186,7 +186,7 @@ impl<'a> HashingReader<'a> {
         let read = self.file.by_ref().take(length as u64).read_to_end(&mut bytes);
         read.map_err(|error| self.read_error(error))?;
         if bytes.len() != length {
-            return Err(self.corrupt("the file is truncated"));
+            return Err(self.corrupt("it ends too early"));
         }
         self.hasher.update(&bytes);
         Ok(bytes)
@@ -198,14 +198,14 @@ impl<'a> HashingReader<'a> {
         self.hasher.update(bytes);
         let length = u32::from_be_bytes(bytes);
         if length > limit {
-            return Err(self.corrupt("a record length is out of bounds"));
+            return Err(self.corrupt("a length is out of bounds"));
         }
         Ok(length as usize)
     }
 
     fn header(&mut self) -> Result<ChainMeta, StorageError> {
         if self.read(MAGIC.len())? != MAGIC {
-            return Err(self.corrupt("the file is not a snapshot"));
+            return Err(self.corrupt("not a snapshot"));
         }
         let length = self.length(HEADER_BYTES_MAX)?;
         let bytes = self.read(length)?;
@@ -279,11 +279,11 @@ impl<'a> HashingReader<'a> {
         let computed = std::mem::take(&mut self.hasher).finalize();
         let stored = self.read(HASH_BYTES as usize)?;
         if stored != computed.as_slice() {
-            return Err(self.corrupt("the snapshot's hash does not match its content"));
+            return Err(self.corrupt("its hash does not match its content"));
         }
         match self.file.read(&mut [0]) {
             Ok(0) => Ok(()),
-            Ok(_) => Err(self.corrupt("the file has unexpected trailing data")),
+            Ok(_) => Err(self.corrupt("something follows its end")),
             Err(error) => Err(self.read_error(error)),
         }
     }

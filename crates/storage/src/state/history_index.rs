@@ -42,10 +42,7 @@ impl HistoryIndex {
                 break;
             }
             let len = list_len(&mut bytes)?;
-            *self
-                .lens
-                .get_mut(list)
-                .ok_or_else(|| corrupt("the index contains too many block lists"))? = len;
+            *self.lens.get_mut(list).ok_or_else(|| corrupt("too many lists"))? = len;
             for _ in 0..len {
                 let block = block(&mut bytes, from)?;
                 from = Some(block);
@@ -94,7 +91,7 @@ impl HistoryIndex {
             || self.lens[..full].iter().any(|len| *len != 1)
             || !is_last(full + 1)
         {
-            return Err(corrupt("the index does not end with the change being unwound"));
+            return Err(corrupt("does not end with the change that is unwound"));
         }
         let mut lists = Vec::new();
         for list in 0..full {
@@ -167,7 +164,7 @@ pub(crate) fn narrow(
     let below = lead.below - 1;
     let lists = usize::from(byte(&mut carried)?);
     if below >= lists {
-        return Err(corrupt("an expected block list is missing from the index"));
+        return Err(corrupt("carries no list where one begins"));
     }
     for list in 0..=below {
         let mut narrowed = HistoryPointer { block: lead.block, below };
@@ -216,7 +213,7 @@ fn write_list(list: &[u64], mut from: Option<u64>, out: &mut Vec<u8>) {
 fn list_len(bytes: &mut &[u8]) -> Result<usize, StorageError> {
     match usize::from(byte(bytes)?) {
         len @ 1..=LIST_LEN_MAX => Ok(len),
-        _ => Err(corrupt("a block list has an invalid length")),
+        _ => Err(corrupt("a list has a wrong length")),
     }
 }
 
@@ -225,7 +222,7 @@ fn block(bytes: &mut &[u8], from: Option<u64>) -> Result<u64, StorageError> {
     loop {
         let next = byte(bytes)?;
         if shift > 56 {
-            return Err(corrupt("an encoded block number is too long"));
+            return Err(corrupt("a block number is too long"));
         }
         difference |= u64::from(next & 0x7f) << shift;
         shift += 7;
@@ -234,11 +231,11 @@ fn block(bytes: &mut &[u8], from: Option<u64>) -> Result<u64, StorageError> {
         }
     }
     let block = from.map_or(Some(difference), |from| from.checked_sub(difference));
-    block.ok_or_else(|| corrupt("a block number is negative"))
+    block.ok_or_else(|| corrupt("a block number is below zero"))
 }
 
 fn byte(bytes: &mut &[u8]) -> Result<u8, StorageError> {
-    let (first, rest) = bytes.split_first().ok_or_else(|| corrupt("the index is truncated"))?;
+    let (first, rest) = bytes.split_first().ok_or_else(|| corrupt("ends too early"))?;
     *bytes = rest;
     Ok(*first)
 }

@@ -143,7 +143,7 @@ fn put_chunk_key(number: u64, (account, slot): &Key, out: &mut [u8; 8 + 64]) -> 
 
 /// The block that a key of the table, or of the removals, begins with.
 pub(crate) fn block_of(key: &[u8]) -> Result<u64, StorageError> {
-    decode_u64("a history key", key.get(..8).unwrap_or(key))
+    decode_u64("a key of the history", key.get(..8).unwrap_or(key))
 }
 
 /// Looks up keys in the reverse diffs. It keeps its position in each block's diff, so lookups in key order merge the diffs and
@@ -173,7 +173,7 @@ impl<'tx> DiffCursor<'tx> {
         let missing = || {
             let (account, slot) = key;
             let slot = slot.map(|slot| format!(" slot {slot}")).unwrap_or_default();
-            corrupt(number, &format!("has no entry for {account}{slot}"))
+            corrupt(number, &format!("has nothing of {account}{slot}"))
         };
         let mut sought = [0; 8 + 64];
         let len = put_chunk_key(number, key, &mut sought);
@@ -245,8 +245,7 @@ impl<'a> Records<'a> {
                 continue;
             }
             let account = self.account.filter(|_| kind == ACCOUNT || kind == SLOT);
-            let account =
-                account.ok_or_else(|| corrupt(self.number, "a record has an unknown type"))?;
+            let account = account.ok_or_else(|| corrupt(self.number, "a record is of no kind"))?;
             let (length, rest) = rest.split_first_chunk().ok_or_else(too_short)?;
             let length = usize::from(u16::from_be_bytes(*length));
             let (record, rest) = rest.split_at_checked(length).ok_or_else(too_short)?;

@@ -166,7 +166,7 @@ impl Shard {
     pub(crate) fn unwind(&self, number: u64, hash: B256) -> Result<(), StorageError> {
         let place = || format!("state shard {}", self.index);
         let Some(at) = self.marker()? else {
-            return Err(StorageError::corrupt(place(), "the shard's block marker is missing"));
+            return Err(StorageError::corrupt(place(), "has no marker"));
         };
         if number < at.oldest {
             let problem =
@@ -260,7 +260,7 @@ impl Shard {
                 next = storage.next()?;
             }
         }
-        let unknown = || StorageError::corrupt("reverse_diffs", "refers to an unknown key");
+        let unknown = || StorageError::corrupt("reverse_diffs", "speaks of an unknown key");
         let mut name = |hashed: &B256| {
             let bytes = accounts.get(hashed.as_slice())?.ok_or_else(unknown)?;
             decode_account(&bytes).map(|flat| flat.name)
@@ -286,10 +286,7 @@ impl Shard {
         let (at, oldest) = tx.note(|tx| {
             let bytes = tx.get(SHARD_META, MARKER)?;
             let bytes = bytes.ok_or_else(|| {
-                StorageError::corrupt(
-                    format!("state shard {}", self.index),
-                    "the shard's block marker is missing",
-                )
+                StorageError::corrupt(format!("state shard {}", self.index), "has no marker")
             })?;
             let marker = self.decode_marker(&bytes)?;
             Ok((marker.number, marker.oldest))
@@ -313,10 +310,7 @@ impl Shard {
     fn decode_marker(&self, bytes: &[u8]) -> Result<Marker, StorageError> {
         let place = || format!("state shard {} marker", self.index);
         if bytes.len() != MARKER_BYTES {
-            return Err(StorageError::corrupt(
-                place(),
-                "the shard's block marker has an invalid length",
-            ));
+            return Err(StorageError::corrupt(place(), "wrong length"));
         }
         let number = |at: usize| {
             u64::from_be_bytes(bytes[at..at + 8].try_into().expect("the length was checked"))
@@ -331,7 +325,7 @@ impl Shard {
         }
         if bytes[4..6] != [self.index as u8, self.count as u8] {
             let problem = format!(
-                "belongs to shard {} of {}, expected {} of {}",
+                "is of shard {} of {}, expected {} of {}",
                 bytes[4], bytes[5], self.index, self.count
             );
             return Err(StorageError::corrupt(place(), problem));
@@ -359,6 +353,5 @@ pub(crate) fn hash_address(address: &Address) -> B256 {
 }
 
 fn hash_of(key: &[u8], table: &str) -> Result<B256, StorageError> {
-    B256::try_from(key)
-        .map_err(|_| StorageError::corrupt(table, "a database key has an invalid length"))
+    B256::try_from(key).map_err(|_| StorageError::corrupt(table, "key has a wrong length"))
 }

@@ -402,9 +402,7 @@ pub(crate) fn open_shard(
 fn recover(shard: &Shard, index: usize, head: (u64, B256)) -> Result<u64, StorageError> {
     let place = || format!("state shard {index}");
     let (number, hash) = head;
-    let marker = shard
-        .marker()?
-        .ok_or_else(|| StorageError::corrupt(place(), "the shard's block marker is missing"))?;
+    let marker = shard.marker()?.ok_or_else(|| StorageError::corrupt(place(), "has no marker"))?;
     if marker.number < number {
         return Err(StorageError::ShardBehind {
             path: shard.env().path().join(DATA_FILE),

@@ -383,7 +383,7 @@ impl Maintenance {
             let built = shard.env().path().to_owned();
             // Both must be closed before they are moved.
             drop(shard);
-            self.shards[index] = Err("the shard is being replaced".to_owned());
+            self.shards[index] = Err("is being replaced".to_owned());
             let place = self.generation.shard(index);
             // Remove the data file first and move it last, so that an interruption leaves no partial file under its name.
             datadir::remove_file(&place.join(DATA_FILE))?;

@@ -53,13 +53,13 @@ impl BlockBody {
             serde_json::from_value(json).with_context(|| format!("{BLOCK} does not parse"))?;
         let header = block.header.inner;
         let is_whole = block.transactions.is_full() || block.transactions.is_empty();
-        ensure!(is_whole, "{BLOCK} contains transaction hashes instead of full transactions");
+        ensure!(is_whole, "{BLOCK} has hashes in place of transactions");
         let transactions: Vec<Transaction> =
             block.transactions.into_transactions().map(|tx| Arc::new(tx.inner)).collect();
         let (root, expected) = (transactions_root(&transactions), header.transactions_root);
         ensure!(
             root == expected,
-            "transactionsRoot: the header has {expected}, but the block's transactions hash to {root}"
+            "transactionsRoot: the header has {expected}, the transactions give {root}"
         );
         Ok(Self {
             header,
@@ -157,7 +157,7 @@ impl Library {
         };
         let codes = self.codes_above(folder)?;
         let state = PreState::new(
-            accounts.with_context(|| format!("cannot parse {PRE_STATE}"))?,
+            accounts.with_context(|| format!("{PRE_STATE} does not parse"))?,
             hashes_above(folder, header.number)?,
             !spec.is_spurious_dragon_active_at_block(header.number),
             |hash| codes.iter().find_map(|codes| codes.get(hash)).cloned(),
@@ -201,9 +201,7 @@ fn hashes_above(folder: &Path, block: u64) -> anyhow::Result<BTreeMap<u64, B256>
             }),
             Some("bincode") => {
                 fs::read(&path).with_context(|| path.display().to_string()).and_then(|bytes| {
-                    packed_hashes(&bytes).with_context(|| {
-                        format!("the block hash file {} is truncated", path.display())
-                    })
+                    packed_hashes(&bytes).with_context(|| format!("{}: cut off", path.display()))
                 })
             }
             _ => continue,
@@ -304,7 +302,7 @@ pub(super) fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
         };
         json = result.with_context(error)?.get();
     }
-    serde_json::from_str(json).with_context(|| format!("cannot parse {}", path.display()))
+    serde_json::from_str(json).with_context(|| format!("{} does not parse", path.display()))
 }
 
 #[derive(Deserialize)]

@@ -181,7 +181,7 @@ impl StateReader for PreState {
     fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
         match self.missing.get(&code_hash) {
             Some(address) => Err(StateError::Database(format!(
-                "code {code_hash} of {address} was not found in a bytecodes.json in the block's directory or its parents"
+                "code {code_hash} of {address} is in no bytecodes.json here or above"
             ))),
             None => self.state.code(code_hash),
         }

@@ -319,10 +319,9 @@ fn check_repetition(
         ("stateDiff", run.diff_hash == keccak256(alloy_rlp::encode(&serial.diff)), false),
     ];
     match checks.iter().find(|(_, is_oracles, _)| !is_oracles) {
-        Some((field, ..)) => Err(Difference::of_block(
-            field,
-            "the cluster's result differs from the result of serial execution".to_owned(),
-        )),
+        Some((field, ..)) => {
+            Err(Difference::of_block(field, "the cluster's is not the serial loop's".to_owned()))
+        }
         None => Ok(checks
             .iter()
             .filter(|(.., is_headers)| *is_headers)

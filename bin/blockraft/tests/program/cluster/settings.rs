@@ -67,7 +67,8 @@ async fn settings_replicate_to_all_members_and_survive_restart() {
     assert_eq!(
         late,
         Err(format!(
-            "cannot schedule the change: block 1 has already been built, and the next block is {next}"
+            "cannot schedule the change: block 1 has already been built, and the next block is {next} \
+             (`blockraft settings show` lists the current settings)"
         ))
     );
     let amsterdam = settings(&datadirs[0], &["set", "--fork", "osaka=9999999999"]);

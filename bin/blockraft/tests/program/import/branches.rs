@@ -59,7 +59,7 @@ fn import_rejects_a_branch_older_than_retained_history() {
     import(&chain, &blocks_of(&chain.bytes())[..50].concat(), &datadir, &history);
     assert!(chain.import(&chain.file(), &datadir, &history).status.success());
     let (line, text) = import(&chain, &sibling(&chain, 40), &datadir, &history);
-    let reason = "forks at block 39: the chain is at block 54 and can be unwound only to block 49";
+    let reason = "begins at block 39, the chain is at 54: it can go back to 49";
     assert!(text.contains("block 40 (0x") && text.contains(reason), "{text}");
     assert!(line.starts_with(&format!("imported 0 blocks head {} ", chain.head)), "{line}");
     let (line, text) = import(&chain, &sibling(&chain, 51), &datadir, &history);

@@ -27,7 +27,7 @@ fn import_reports_an_invalid_block_and_keeps_preceding_blocks() {
         // This one is found while block 29 is hashed.
         (flip(in_state_root + 2 * 33), "block 30 (0x", "receipts root"),
         (cut, "after block 29: ", "the file ends within the record that begins at byte "),
-        (garbage, "after block 29: ", "the data is not an RLP-encoded block"),
+        (garbage, "after block 29: ", "this is not the RLP of a block"),
         (skipped, "block 31 (0x", "parent 0x"),
     ];
     for (index, (bytes, place, rule)) in rows.into_iter().enumerate() {
@@ -52,7 +52,7 @@ fn invalid_chain_file_imports_no_blocks_and_reports_the_cause() {
     let Some(chain) = every_fork(dir.path()) else { return };
     let file = dir.path().join("file");
     let rows: [(&[u8], &str); 4] = [
-        (b"{\"blocks\": []}", "byte 0: the data is not an RLP-encoded block"),
+        (b"{\"blocks\": []}", "byte 0: this is not the RLP of a block"),
         (&[0x1f, 0x8b, 8, 0], "the file is compressed with gzip: unpack it first"),
         (&[0x28, 0xb5, 0x2f, 0xfd], "the file is compressed with zstd: unpack it first"),
         (&[0xc1, 0xc0], "block does not decode"),

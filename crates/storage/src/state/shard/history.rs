@@ -172,7 +172,7 @@ fn history_index_before(
 
 pub(super) fn missing_history_error(number: u64, hashed: &B256) -> StorageError {
     let place = format!("reverse diff of block {number}");
-    StorageError::corrupt(place, format!("refers to {hashed}, which has no record"))
+    StorageError::corrupt(place, format!("speaks of {hashed}, of which there is no record"))
 }
 
 /// Prunes the history of the blocks up to `to`, and the tombstones that only this history needed.

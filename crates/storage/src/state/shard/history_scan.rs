@@ -125,14 +125,14 @@ impl HistoryScan<'_, '_> {
         let mut records = Records::checked(block, chunk)?;
         while let Some(record) = records.next()? {
             if self.previous >= Some((block, record.key)) {
-                return Err(corrupt("a state history record is out of order"));
+                return Err(corrupt("a record is out of order"));
             }
             self.previous = Some((block, record.key));
             self.batch.push(ChangedKey::new(block, record.key));
         }
         let expected = self.previous.map(|(block, last)| chunk_key(block, &last));
         if expected.as_deref() != Some(key) || self.chunks.get(key)?.is_none() {
-            return Err(corrupt("a state history chunk is not stored under its last key"));
+            return Err(corrupt("a chunk is not stored under its last key"));
         }
         Ok(())
     }
@@ -156,12 +156,12 @@ impl HistoryScan<'_, '_> {
         key: &ChangedKey,
         flat: Lookup<'_>,
     ) -> Result<Option<&'static str>, StorageError> {
-        let Some(flat) = flat? else { return Ok(Some("refers to a key that has no record")) };
+        let Some(flat) = flat? else { return Ok(Some("speaks of a key that has no record")) };
         let history_index = history_index_of(key.flat_key(), &flat)?;
         self.history.go_to(key.block - 1);
         let found = self.history.next_change(&key.key(), history_index)?;
         if found.is_none_or(|(block, _)| block != key.block) {
-            return Ok(Some("the history index of the key does not list this block"));
+            return Ok(Some("the history index of the key does not lead here"));
         }
         self.last_changes += u64::from(first_after(history_index, key.block)?.is_none());
         Ok(None)
@@ -206,9 +206,9 @@ impl HistoryScan<'_, '_> {
         let Ok(history_index) = history_index_of(key, value) else { return Ok(None) };
         self.history_index.read(history_index).map_err(|error| error.to_string())?;
         match self.history_index.newest().filter(|newest| *newest > self.oldest) {
-            Some(newest) if newest > self.head => Err(format!(
-                "the history index records a change at block {newest}, which is after the head"
-            )),
+            Some(newest) if newest > self.head => {
+                Err(format!("changed at block {newest}, which is to come"))
+            }
             newest => Ok(newest),
         }
     }
@@ -219,6 +219,6 @@ fn history_index_of<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], Storage
     match key.len() {
         32 => decode_account(value).map(|flat| flat.history_index),
         64 => decode_slot(value).map(|flat| flat.history_index),
-        _ => Err(StorageError::corrupt("a state key", "the key is neither 32 nor 64 bytes long")),
+        _ => Err(StorageError::corrupt("a key", "has a wrong length")),
     }
 }

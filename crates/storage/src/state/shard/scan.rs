@@ -125,15 +125,15 @@ impl Shard {
             None
         };
         let Ok(hashed) = B256::try_from(&key[..]) else {
-            return report_damage("the key has an invalid length".to_owned());
+            return report_damage("the key has a wrong length".to_owned());
         };
         match decode_account(value) {
             Ok(flat) if *name_hash != hashed => report_damage(format!(
-                "the key is not the hash of the stored address {}",
+                "the key is not the hash of the address {} beside it",
                 flat.name
             )),
             Ok(flat) if flat.value.is_none() && flat.history_index.is_empty() => {
-                report_damage("the record has neither an account nor history".to_owned())
+                report_damage("there is neither an account nor a history of one".to_owned())
             }
             Ok(flat) => Some((hashed, flat.value)),
             Err(error) => report_damage(error.to_string()),
@@ -150,16 +150,16 @@ impl Shard {
             None
         };
         if key.len() != 64 {
-            return report_damage("the key has an invalid length".to_owned());
+            return report_damage("the key has a wrong length".to_owned());
         }
         let hashed = B256::from_slice(&key[32..]);
         match decode_slot(value) {
             Ok(flat) if *name_hash != hashed => report_damage(format!(
-                "the key is not the hash of the stored slot {:#x}",
+                "the key is not the hash of the slot {:#x} beside it",
                 flat.name
             )),
             Ok(flat) if flat.value.is_zero() && flat.history_index.is_empty() => {
-                report_damage("the record has neither a value nor history".to_owned())
+                report_damage("there is neither a value nor a history of one".to_owned())
             }
             Ok(flat) => Some((B256::from_slice(&key[..32]), hashed, flat.value)),
             Err(error) => report_damage(error.to_string()),
@@ -192,7 +192,7 @@ impl Shard {
         match self.env.read().and_then(|tx| tx.table_size(table)) {
             Ok(size) if size.entries == seen as u64 => {}
             Ok(size) => {
-                let problem = format!("{seen} records were found, expected {}", size.entries);
+                let problem = format!("{seen} records were found, {} are told of", size.entries);
                 damage.push(Damage::in_table(self.index, table.name, problem));
             }
             Err(error) => damage.push(Damage::error(self.index, table.name, &error)),
@@ -243,10 +243,10 @@ impl Shard {
                 (Some((got, _)), Some((expected, _))) => got.cmp(expected),
             };
             let problem = match order {
-                Ordering::Less => Some("an unexpected record exists"),
+                Ordering::Less => Some("there is a record that should not be there"),
                 Ordering::Greater => Some("a record is missing"),
                 Ordering::Equal if got == expected => None,
-                Ordering::Equal => Some("the value differs from the one computed from the chain"),
+                Ordering::Equal => Some("the value is not the one that the chain gives"),
             };
             let at = if order == Ordering::Greater { &expected } else { &got };
             let at = at.as_ref().map_or(&[][..], |(key, _)| key);

@@ -179,13 +179,13 @@ fn history_scan_detects_every_kind_of_corruption_at_any_position() {
             *key.last_mut()? ^= 1;
             Some((key, chunk))
         }),
-        (REVERSE_DIFFS, "has no entry for", |_, _| None),
+        (REVERSE_DIFFS, "has nothing of", |_, _| None),
         (STORAGE, "has no record", |_, _| None),
-        (STORAGE, "does not list this block", |key, mut value| {
+        (STORAGE, "does not lead here", |key, mut value| {
             value.truncate(value.len() - decode_slot(&value).ok()?.history_index.len());
             Some((key, value))
         }),
-        (STORAGE, "is after the head", |key, mut value| {
+        (STORAGE, "is to come", |key, mut value| {
             value.truncate(value.len() - decode_slot(&value).ok()?.history_index.len());
             value.extend([1, HEAD as u8 + 1]);
             Some((key, value))
@@ -193,7 +193,7 @@ fn history_scan_detects_every_kind_of_corruption_at_any_position() {
     ];
     for (table, problem, corrupt) in corruptions {
         // A lost chunk is noticed through the keys whose last change it held, so it is taken from the last block.
-        let is_lost = problem == "has no entry for";
+        let is_lost = problem == "has nothing of";
         let (key, value) = {
             let tx = shard.env.read().unwrap();
             let mut cursor = tx.cursor(table).unwrap();

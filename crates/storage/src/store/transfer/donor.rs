@@ -191,7 +191,7 @@ impl Donor {
         let unwinds = database.unwinds.count();
         let check = || match self.persisted_hash(number)? {
             Some(own) if own == hash => Ok(database.unwinds.check(unwinds, number)?),
-            _ => Err(TransferError::Unavailable(format!("block {number} {hash} is not stored"))),
+            _ => Err(TransferError::Unavailable(format!("block {number} {hash} is not there"))),
         };
         check()?;
         let result = read()?;
@@ -223,10 +223,7 @@ impl Donor {
                 // The state root does not cover codes.
                 let hash = keccak256(&code);
                 if hash[..] != key[..] {
-                    return Err(StorageError::corrupt(
-                        "codes",
-                        "stored contract code does not match its hash",
-                    ));
+                    return Err(StorageError::corrupt("codes", "a code does not match its hash"));
                 }
                 if bytes >= self.part_bytes {
                     return Ok(StateCursor::Code(hash));
@@ -265,9 +262,7 @@ impl Donor {
         prepared: &mut VecDeque<BlockDiff>,
     ) -> Result<BlockRange, TransferError> {
         if from > last {
-            return Err(TransferError::Unavailable(format!(
-                "invalid block range: block {from} is after block {last}"
-            )));
+            return Err(TransferError::Unavailable(format!("block {from} is after block {last}")));
         }
         let mut records = self.store.block_records(from..last + 1, self.part_bytes / 2)?;
         let (mut diffs, mut bytes, mut count) = (Vec::new(), 0, 0);

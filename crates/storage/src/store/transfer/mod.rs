@@ -40,7 +40,7 @@ pub enum TransferError {
     #[error("{0}")]
     Unavailable(String),
     /// The source's chain does not contain this block of the copy, so the copy cannot be resumed.
-    #[error("the source node's chain differs from the local copy at block {0}")]
+    #[error("the source's chain has another block {0}")]
     Diverged(u64),
 }
 
@@ -90,7 +90,7 @@ pub trait Source {
 
     /// The number and hash of a block that the source must have.
     fn block_id(&mut self, number: u64) -> Result<BlockId, TransferError> {
-        let missing = || TransferError::Unavailable(format!("block {number} is not stored"));
+        let missing = || TransferError::Unavailable(format!("block {number} is not there"));
         Ok((number, self.block_hash(number)?.ok_or_else(missing)?))
     }
 
@@ -130,9 +130,7 @@ pub(crate) fn for_each_base_range(
         let part = source.fetch(&request)?;
         let Part::BaseValues(range) = &part else { return Err(unexpected_part().into()) };
         if source.summary()?.genesis != genesis {
-            return Err(TransferError::Unavailable(
-                "the forked chain was reset on the source node during the transfer".to_owned(),
-            ));
+            return Err(TransferError::Unavailable("the source's fork was reset".to_owned()));
         }
         next = request.after(&part);
         if !range.values.is_empty() {
