@@ -34,7 +34,7 @@ pub(crate) async fn ensure_same_chain(endpoints: &[Endpoint], head: u64) -> anyh
                 let height = from + offset as u64;
                 ensure!(
                     one == other,
-                    "block {height} differs: {one:?} at {first_endpoint}, {other:?} at {endpoint}"
+                    "the nodes disagree on block {height}: {first_endpoint} has {one:?}, but {endpoint} has {other:?}"
                 );
             }
         }

@@ -99,7 +99,9 @@ impl FromStr for Sending {
         let count = |text: &str| text.trim().parse().ok().filter(|count| *count > 0);
         let counts =
             text.split_once(['x', 'X']).and_then(|(left, right)| count(left).zip(count(right)));
-        let (connections, batch) = counts.ok_or("expected CONNECTIONSxBATCH, as in 20x1")?;
+        let (connections, batch) = counts.ok_or(
+            "expected a connection count and a batch size as CONNECTIONSxBATCH, such as 20x1",
+        )?;
         Ok(Self { connections, batch })
     }
 }

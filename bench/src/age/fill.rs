@@ -134,7 +134,7 @@ impl Filler {
             let built = build_block(spec, &state, &parent, &attributes, &transactions)?;
             ensure!(
                 built.included.len() == transactions.len(),
-                "a generated transaction did not fit into its block"
+                "cannot fill the test chain: a generated transaction did not fit into its block"
             );
             self.trie.update(&built.diff);
             let block_and_diff = Some(built.seal(self.trie.root()));

@@ -112,7 +112,7 @@ impl Node {
         };
         let (endpoints, before) = ([self.client.endpoint().clone()], used()?);
         let report = send::drive(Workload::new(transactions)?, &endpoints, &options, &[]).await?;
-        ensure!(report.is_clean(), "the load did not succeed:\n{report}");
+        ensure!(report.is_clean(), "the load test did not succeed:\n{report}");
         tokio::time::sleep(SETTLE).await;
         let after = used()?;
         Ok(Cost {

@@ -48,7 +48,11 @@ impl Disks {
 
     /// Frees the space that `fill` took.
     pub(crate) fn free(&self, id: u64) -> anyhow::Result<()> {
-        ensure!(self.resize(id, SIZE), "cannot resize {}", self.path(id).display());
+        ensure!(
+            self.resize(id, SIZE),
+            "cannot resize the test file system mounted at {}",
+            self.path(id).display()
+        );
         let path = self.path(id).join(FILLER);
         fs::remove_file(&path).with_context(|| path.display().to_string())
     }

@@ -150,7 +150,8 @@ impl Bench {
             "the engine's receipts differ from the expected receipts"
         );
         let after = state.after.get().context(
-            "no system call ran after the block's transactions, so the merge cannot be timed",
+            "cannot time the merging of execution results: the block made no final system call, which marks the end of \
+             that stage",
         )?;
         Ok((after - start, whole))
     }
@@ -232,7 +233,7 @@ fn traced_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result<(
                     let (encoding, bytes) = cpu(|| encode_outcomes(&outcomes.unwrap_or_default()));
                     ensure!(
                         bytes.len() > workload.len(),
-                        "executing a share of the block produced no results"
+                        "executing one member's share of the block's transactions produced no results"
                     );
                     encoded.0.push(time + encoding);
                     time

@@ -196,7 +196,7 @@ impl World {
         let block =
             build_block(&self.spec, &self.state, &self.head, &self.attributes(), transactions)?;
         let failed = block.receipts.iter().position(|receipt| !receipt.status.coerce_status());
-        ensure!(failed.is_none(), "set-up transaction {failed:?} failed");
+        ensure!(failed.is_none(), "the workload's setup transaction {failed:?} failed to execute");
         ensure!(
             block.included.len() == transactions.len(),
             "not all setup transactions were included in the block"
@@ -224,7 +224,7 @@ impl World {
         let attributes = self.attributes();
         let block = build_block(&self.spec, &self.state, &self.head, &attributes, &transactions)?;
         let failed = block.receipts.iter().position(|receipt| !receipt.status.coerce_status());
-        ensure!(failed.is_none(), "{name}: transaction {failed:?} failed");
+        ensure!(failed.is_none(), "transaction {failed:?} of workload {name} failed to execute");
         ensure!(
             block.included.len() == transactions.len(),
             "{name}: not all transactions were included in the block"

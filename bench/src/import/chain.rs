@@ -171,7 +171,7 @@ fn build(
         let block = committed.block;
         ensure!(
             block.header.base_fee_per_gas < Some(MAX_BASE_FEE),
-            "too many full blocks raised the base fee to the limit of the generated transactions"
+            "too many full blocks raised the base fee to the generated transactions' fee cap: generate fewer or smaller blocks"
         );
         state.block_hashes.insert(block.number(), block.hash());
         parent = block.header.clone();

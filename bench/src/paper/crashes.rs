@@ -108,7 +108,10 @@ async fn crash_once(
             return Ok((during, after));
         }
     }
-    bail!("every block was complete before the members were killed: raise --transactions")
+    bail!(
+        "cannot measure a crash during execution, because every block finished before the members were killed: raise \
+         --transactions"
+    )
 }
 
 async fn next_block(session: &mut Session, shape: Shape) -> anyhow::Result<Sample> {

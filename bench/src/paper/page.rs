@@ -150,13 +150,17 @@ impl Docs {
         let text = fs::read_to_string(&path);
         let text = text.with_context(|| format!("--docs: cannot read {}", path.display()))?;
         let (head, _) = text.split_once(MARKER).with_context(|| {
-            format!("--docs: {} lacks the line {}", path.display(), MARKER.trim_end())
+            format!(
+                "cannot update {} for --docs: it does not contain the marker line {}",
+                path.display(),
+                MARKER.trim_end()
+            )
         })?;
         let headings =
             format!("| {} |\n{}|\n", HEADINGS.join(" | "), "|---".repeat(HEADINGS.len()));
         let (above, rest) = head.split_once(&headings).with_context(|| {
             format!(
-                "--docs: {} lacks a table with the columns {}",
+                "cannot update {} for --docs: it does not contain a table with the columns {}",
                 path.display(),
                 HEADINGS.join(", ")
             )

@@ -91,7 +91,8 @@ impl Reference {
         }
         ensure!(
             counts.contains(&acknowledged.len()),
-            "{} transactions were acknowledged, but the new blocks contain {counts:?}",
+            "expected one block with all {} acknowledged transactions, but the new blocks have the transaction counts \
+             {counts:?}",
             acknowledged.len()
         );
         Ok(())
@@ -118,7 +119,7 @@ impl Reference {
             .context("the serial executor rejected the block")?;
         let failed = executed.receipts.iter().position(|receipt| !receipt.status.coerce_status());
         if let Some(index) = failed {
-            anyhow::bail!("transaction {index} failed");
+            anyhow::bail!("transaction {index} of the measured block failed to execute");
         }
         self.state.apply(&executed.diff);
         self.trie.push(&executed.diff)?;
@@ -179,7 +180,7 @@ async fn download_state(member: &mut Client, block: U64) -> anyhow::Result<State
         if root != EMPTY_ROOT_HASH {
             let range = member.call("debug_accountRange", json!([block, key, 1, true, false]));
             let range: AccountRange = range.await.with_context(|| {
-                format!("cannot read the storage of {address}: use a new chain")
+                format!("cannot read the storage of contract {address} from the node: run the benchmark against a new chain")
             })?;
             for (slot, value) in range.accounts.into_values().flat_map(|account| account.storage) {
                 let value = U256::from_str_radix(&value, 16)?;

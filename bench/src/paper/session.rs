@@ -187,7 +187,7 @@ impl Lab<'_> {
                     (Some(count), _) => {
                         self.start_nodes(session, setup, (count, port), conditions).await?
                     }
-                    (None, hosts) => hosts.context("--hosts is missing")?.connect().await?,
+                    (None, hosts) => hosts.context("this measurement needs an external cluster: specify its members with --hosts")?.connect().await?,
                 };
                 let reference = prepare(&mut nodes, &session.holders, &deployments).await?;
                 anyhow::Ok((nodes, reference))

@@ -205,8 +205,9 @@ impl TestCluster {
         let Self { mut cluster, groups, dir } = self;
         cluster.terminate()?;
         drop(cluster);
-        replay::replay(&dir.join(format!("node{node}")))
-            .with_context(|| format!("serial replay of node {node} of {} failed", dir.display()))?;
+        replay::replay(&dir.join(format!("node{node}"))).with_context(|| {
+            format!("serial re-execution of the chain of node {node} in {} failed", dir.display())
+        })?;
         match quotas {
             Some(quotas) => groups.iter().try_for_each(|group| quotas.groups.remove(group)),
             None => Ok(()),

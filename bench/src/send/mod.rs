@@ -99,7 +99,7 @@ pub(crate) async fn drive(
     check_nonces(&mut node, &workload).await?;
     let unthrottled = SendOptions { tps: None, ..options.clone() };
     let setup = run_phase(workload.setup, endpoints, &unthrottled, &[]).await.context("setup")?;
-    ensure!(setup.is_clean(), "setup did not succeed:\n{setup}");
+    ensure!(setup.is_clean(), "the workload's setup transactions did not succeed:\n{setup}");
     let mut report = run_phase(workload.measured, endpoints, options, pids).await?;
     report.client = client;
     Ok(report)
@@ -114,8 +114,8 @@ async fn check_nonces(node: &mut AnyNode, workload: &Workload) -> anyhow::Result
         for ((sender, expected), nonce) in group.iter().zip(nonces) {
             ensure!(
                 nonce == U64::from(*expected),
-                "{sender} has nonce {nonce} on this chain, and the file starts at {expected}: \
-                 start a fresh chain or sign with --nonce"
+                "sender {sender} has nonce {nonce} on this chain, but the workload file starts at nonce {expected}: \
+                 start a fresh chain, or generate the file with --nonce"
             );
         }
     }

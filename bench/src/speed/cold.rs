@@ -76,12 +76,14 @@ impl Bench<'_> {
         let (Some(baseline), Some(tested)) =
             (self.program(Role::Baseline), self.program(Role::Tested))
         else {
-            anyhow::bail!("the cold-cache benchmarks need both binaries of the comparison");
+            anyhow::bail!(
+                "the cold-cache benchmarks need both the current binary and the baseline binary (--baseline)"
+            );
         };
         let original = self.scenario.dir.join("filled");
         ensure!(
             !original.exists(),
-            "the data directory is incomplete because filling it failed in an earlier benchmark"
+            "cannot run this benchmark: an earlier step failed to fill the data directory with test data"
         );
         let calls = self.args.keys.div_ceil(SLOTS_PER_CALL);
         let signers = accounts::senders(self.args.accounts.into());

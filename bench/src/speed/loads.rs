@@ -104,7 +104,7 @@ pub(super) async fn send(
     let workload = Workload { setup: Vec::new(), measured: transactions };
     let endpoints = [node.client.endpoint().clone()];
     let report = drive(workload, &endpoints, &options, &node.pids).await?;
-    ensure!(report.is_clean(), "the load did not succeed:\n{report}");
+    ensure!(report.is_clean(), "the load test did not succeed:\n{report}");
     Ok(report)
 }
 

@@ -20,13 +20,14 @@ pub enum NodeError {
     OtherUpstream(String),
     /// A second source of blocks was configured for a chain that follows another one or has taken it over.
     #[error(
-        "a followed or taken-over chain cannot use a consensus client or be a fork: remove --authrpc.* and --fork-url"
+        "the Engine API and forking are not available on a chain that follows an upstream or was taken over from one: \
+         remove --authrpc.* and --fork-url"
     )]
     TwoSources,
     /// The genesis file has a new transition that cannot be added to the stored chain.
     #[error(
-        "the genesis file adds an entry for block {block} to `config.transitions`, but only a follower accepts new \
-         transitions, and only those that begin after its head, block {head}: start with the earlier file, or without \
+        "cannot add the genesis file's `config.transitions` entry for block {block}: new entries are accepted only while \
+         following another chain, and must begin after the head (block {head}). Start with the earlier file, or without \
          --genesis"
     )]
     Transition {
@@ -37,9 +38,9 @@ pub enum NodeError {
     },
     /// A directory that was imported with another cluster's take-over cannot become a replica.
     #[error(
-        "this directory was imported from a chain that another cluster took over after block {number}, and can follow it only from \
-         its first start, as the only member: import into a new directory, start that with --follow, and then add members. To \
-         continue the chain here instead, leave --follow out"
+        "cannot follow from this data directory: another cluster took over its imported chain after block {number}, so \
+         following must begin at the first start, with a single member. Import into a new directory, start it with \
+         --follow, and then add members; or remove --follow to continue the chain here"
     )]
     InheritedTakeOver {
         /// The last foreign block.
@@ -64,7 +65,7 @@ pub enum NodeError {
     #[error(transparent)]
     Raft(#[from] blockraft_raft::RaftError),
     /// Raft stopped while the node ran.
-    #[error("raft failed: {0}")]
+    #[error("the node stopped because Raft failed: {0}")]
     RaftFailed(#[source] std::sync::Arc<blockraft_raft::RaftError>),
     /// A node was started in a retired generation.
     #[error(
@@ -74,8 +75,8 @@ pub enum NodeError {
     RetiredDirectory,
     /// A new header has the fields of a fork without those of an earlier one.
     #[error(
-        "block {number} would have an unreadable header, because a fork has begun before one that it builds on: \
-         `blockraft settings set --hardfork` activates the missing forks"
+        "cannot build block {number}: a hard fork is active without an earlier fork that it requires, which would give \
+         an unreadable header. Activate the missing forks with `blockraft settings set --hardfork`"
     )]
     UndecodableHeader {
         /// The block's height.
@@ -211,7 +212,9 @@ pub enum NodeError {
         source: std::io::Error,
     },
     /// An entry of a retired log would remove blocks, and may never have been committed.
-    #[error("log entry {index} would remove blocks, and is not known to be committed")]
+    #[error(
+        "Raft log entry {index} was not applied, because it would remove blocks and is not known to be committed"
+    )]
     UncommittedUnwind {
         /// The entry's log index.
         index: u64,
@@ -231,7 +234,9 @@ pub enum NodeError {
     #[error("the {0} ended unexpectedly")]
     TaskEnded(&'static str),
     /// The cluster did not come up.
-    #[error("no leader was elected within {0} s")]
+    #[error(
+        "no leader was elected within {0} s: check that a majority of the members are running and can reach each other"
+    )]
     NoLeader(u64),
 }
 
@@ -239,7 +244,7 @@ pub enum NodeError {
 #[derive(Debug, thiserror::Error)]
 pub enum CommandError {
     /// The chain accepts no such commands.
-    #[error("this chain is not for development")]
+    #[error("test methods are available only on development chains")]
     NotDevelopment,
     /// The command has no outcome.
     #[error(transparent)]

@@ -72,7 +72,7 @@ pub enum Rejection {
     #[error("skipped a block that does not build on the current head")]
     NotOnHead,
     /// The block is invalid, which indicates a fault of its leader.
-    #[error("block refused: {fault}")]
+    #[error("rejected an invalid block from the leader: {fault}")]
     Invalid {
         /// The leader that built the block.
         origin: Option<Origin>,
@@ -84,12 +84,12 @@ pub enum Rejection {
     OtherHead,
     /// The entry does not fit the source of the chain's blocks.
     #[error(
-        "skipped a log entry from the wrong block source: a followed chain accepts only upstream \
-         blocks, and a chain that was taken over only its own"
+        "skipped a block from the wrong source: the cluster accepts only upstream blocks while it follows a chain, and \
+         only its own after a take-over"
     )]
     OtherSource,
     /// The settings are outdated or invalid.
-    #[error("settings entry ignored: {0}")]
+    #[error("ignored a settings change in the Raft log: {0}")]
     Settings(SettingsError),
 }
 

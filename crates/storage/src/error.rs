@@ -71,7 +71,9 @@ pub enum StorageError {
         needed: u64,
     },
     /// The directory has the maximum number of retired generations.
-    #[error("the data directory already has {count} retired generations")]
+    #[error(
+        "the data directory already has {count} retired generations (abandoned chains), which is the limit"
+    )]
     RetiredLimit {
         /// Their number.
         count: usize,
@@ -101,7 +103,7 @@ pub enum StorageError {
         expected: B256,
     },
     /// The directory belongs to another member.
-    #[error("data directory {} belongs to node {got}, not {expected}", datadir.display())]
+    #[error("data directory {} belongs to node {got}, not {expected}: check --node-id and --datadir", datadir.display())]
     AnotherMember {
         /// The data directory.
         datadir: PathBuf,
@@ -129,7 +131,9 @@ pub enum StorageError {
         expected: B256,
     },
     /// A backup has another chain id or other forks than a given genesis.
-    #[error("the backup belongs to a chain with other rules: it has {differences}")]
+    #[error(
+        "the backup belongs to a chain with other rules than the given genesis file: it has {differences}"
+    )]
     AnotherBackupRules {
         /// The differing keys, each with the backup's value and the given one.
         differences: String,

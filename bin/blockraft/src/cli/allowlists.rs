@@ -133,10 +133,12 @@ fn read_file(path: &Path) -> anyhow::Result<Allowlist> {
 
 fn parse_file(bytes: &[u8]) -> anyhow::Result<Allowlist> {
     if bytes.len() as u64 > FILE_BYTES_MAX {
-        bail!("the file is larger than {} MiB", FILE_BYTES_MAX >> 20);
+        bail!("the allowlist file is larger than {} MiB", FILE_BYTES_MAX >> 20);
     }
     if let [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] | [b'P', b'K', 3, 4, ..] = bytes {
-        bail!("the file is compressed, or a spreadsheet: save it as plain text");
+        bail!(
+            "the allowlist file appears to be compressed or a spreadsheet: save it as plain text"
+        );
     }
     let text = decode_text(bytes)?.replace("\r\n", "\n").replace('\r', "\n");
     let lines = || text.lines().map(|line| line.split('#').next().unwrap_or_default());

@@ -160,7 +160,7 @@ impl ForkArgs {
     pub(crate) fn continue_at(&mut self, number: u64) -> anyhow::Result<()> {
         anyhow::ensure!(
             self.upstream.has_url(),
-            "the saved state belongs to a fork at block {number}: give --fork-url"
+            "the saved state belongs to a fork at block {number}: give --fork-url with the URL of the forked chain"
         );
         if self.connect(None)?.1.is_none() && self.fork_transaction_hash.is_none() {
             self.fork_block_number = Some(number.try_into()?);

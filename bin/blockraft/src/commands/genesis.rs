@@ -31,7 +31,7 @@ pub(crate) fn run(
     text.push(b'\n');
     let written = File::create_new(file).and_then(|mut file| file.write_all(&text));
     written
-        .with_context(|| format!("cannot write {}, which must not exist yet", file.display()))?;
+        .with_context(|| format!("cannot write the genesis file {} (its directory must be writable, and the file must not exist yet)", file.display()))?;
     match format {
         OutputFormat::Json => output::print_json(&serde_json::json!({
             "file": file,

@@ -42,7 +42,8 @@ pub(crate) fn run(args: ImportArgs, format: OutputFormat) -> anyhow::Result<Exit
         None => init::prepare(&args.datadir, &genesis, NODE_ID, DEFAULT_CLUSTER_NAME)?,
         Some(there) => ensure!(
             there.hash() == genesis.hash(),
-            "data directory {} belongs to the chain with genesis hash {}, not {}",
+            "data directory {} belongs to the chain with genesis hash {}, not {}: use that chain's genesis file, or a \
+             new --datadir",
             args.datadir.display(),
             there.hash(),
             genesis.hash()

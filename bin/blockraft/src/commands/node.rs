@@ -100,8 +100,8 @@ pub(crate) async fn serve(
                 let before = outvoted_at.replace(Instant::now());
                 if before.is_some_and(|at| at.elapsed() < REJOIN_PAUSE_MIN) {
                     return Err(error.context(
-                        "this node diverged again soon after rejoining its cluster: compare the \
-                         members' releases and genesis files",
+                        "this node's chain diverged from the cluster's again soon after it rejoined: check that all \
+                         members use the same release and genesis file",
                     ));
                 }
                 None
@@ -298,7 +298,11 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
     }
     for (index, member) in members.iter().enumerate() {
         let is_twice = members[..index].iter().any(|earlier| earlier.id == member.id);
-        anyhow::ensure!(!is_twice, "--members names node {} twice", member.id);
+        anyhow::ensure!(
+            !is_twice,
+            "--members names node {} twice: give each member a unique id",
+            member.id
+        );
     }
     let members = members
         .into_iter()

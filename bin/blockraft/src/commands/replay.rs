@@ -191,9 +191,15 @@ async fn fetch_pack(
         OriginBlock::Number(number) => Ok(number),
         head => Origin::resolve(&upstream, head, Some(chain_id)).await.map(|head| head.number),
     };
-    let from = number(args.from.context("--rpc-url needs --from")?).await?;
+    let from =
+        number(args.from.context("--rpc-url needs --from: specify the first block to replay")?)
+            .await?;
     let to = number(args.to.unwrap_or(OriginBlock::Number(from))).await?;
-    ensure!(from > 0, "{} has no block after its genesis", upstream.host());
+    ensure!(
+        from > 0,
+        "nothing to replay: the chain at {} has no block after its genesis",
+        upstream.host()
+    );
     ensure!(from <= to, "--from {from} must not be greater than --to {to}");
     let pack = args.pack.as_deref().unwrap_or_else(|| Path::new(DEFAULT_PACK));
     let config = fetch::chain_config((&upstream, chain_id), pack, given, from..=to).await?;

@@ -40,12 +40,11 @@ pub(super) fn run(args: DbRetiredArgs, format: OutputFormat) -> anyhow::Result<(
     };
     let (result, text) = match args.command.unwrap_or(RetiredCommand::List) {
         RetiredCommand::List => list(&all, &datadir),
-        RetiredCommand::Save { name, file } => {
-            save(find(&name)?, &file).with_context(|| format!("cannot save {name}"))?
-        }
+        RetiredCommand::Save { name, file } => save(find(&name)?, &file)
+            .with_context(|| format!("cannot back up the retired chain {name}"))?,
         RetiredCommand::Remove { name } => {
             remove_retired(&datadir, find(&name)?)
-                .with_context(|| format!("cannot remove {name}"))?;
+                .with_context(|| format!("cannot remove the retired chain {name}"))?;
             (json!({ "removed": name }), format!("removed {name}"))
         }
     };

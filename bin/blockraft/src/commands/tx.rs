@@ -81,7 +81,10 @@ async fn fetch(args: &TxArgs) -> anyhow::Result<TxPath> {
         let status = client.tx_status(hash).await?;
         if timelines.len() >= member_count.max(1) || Instant::now() >= deadline {
             if status == TxStatus::Unknown && timelines.is_empty() {
-                bail!("{} does not know the transaction {hash}", args.rpc);
+                bail!(
+                    "{} does not know the transaction {hash}: check the hash and --rpc",
+                    args.rpc
+                );
             }
             return Ok(TxPath::new(hash, status, &timelines, member_count));
         }

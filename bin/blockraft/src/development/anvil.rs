@@ -215,7 +215,7 @@ async fn serve(
     let _ = save_last.send(());
     tokio::select! {
         saved = saver => saved?,
-        again = signals::interrupted_again() => { again?; anyhow::bail!("interrupted again before the state was saved") }
+        again = signals::interrupted_again() => { again?; anyhow::bail!("a second interrupt stopped the node before its state was saved") }
     }
 }
 

@@ -205,7 +205,7 @@ async fn supervise(
     tokio::select! {
         stop = &mut stop => Ok(stop?),
         error = watch_nodes(plan, running) => Err(error),
-        _ = forwarder.join_next() => anyhow::bail!("the proxy that serves the cluster address stopped unexpectedly"),
+        _ = forwarder.join_next() => anyhow::bail!("the proxy that serves the cluster address stopped unexpectedly: restart the devnet"),
         never = load => never,
     }
 }
@@ -216,8 +216,8 @@ fn reconcile_node_count(plan: &Plan, started: anyhow::Result<NodeId>) -> anyhow:
     let Some(known) = plan.run.node_count.filter(|known| *known != count) else { return started };
     let leader = started.with_context(|| {
         format!(
-            "--nodes {count} differs from the {known} of this devnet; remove --nodes and change the members \
-             with `blockraft member`, or use a new --datadir"
+            "--nodes {count} differs from this devnet's {known} nodes; remove --nodes and change the members with \
+             `blockraft member`, or use a new --datadir"
         )
     })?;
     match count < known {

@@ -61,7 +61,8 @@ impl Fork {
         let parent = prefix.as_ref().map(|prefix| prefix.header.parent_hash);
         ensure!(
             parent.is_none_or(|parent| parent == fork.base.origin().hash),
-            "the parent of the transaction's block is not the forked block: try again with --no-storage-caching"
+            "cannot fork at the transaction: its block does not follow the forked block, so the cache may be stale; try \
+             again with --no-storage-caching"
         );
         let prefix = prefix.map(|prefix| prefix.with_parent_rules(fork.upstream_fork));
         Ok(Some(Self { prefix, ..fork }))

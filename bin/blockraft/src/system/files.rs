@@ -12,6 +12,6 @@ pub(crate) fn open_as_many_as_allowed() {
             .or_else(|_| setrlimit(RLIMIT_NOFILE, OPEN_MAX.min(hard).max(soft), hard))
     });
     if let Err(error) = raised {
-        tracing::debug!(%error, "failed to raise the open file limit");
+        tracing::debug!(%error, "failed to raise the open file limit; raise it with `ulimit -n` if the node runs out of file descriptors");
     }
 }

@@ -5,7 +5,7 @@
 pub(crate) fn use_small_pages() {
     #[cfg(all(target_os = "linux", not(portable)))]
     if let Err(error) = nix::sys::prctl::set_thp_disable(true) {
-        tracing::debug!(%error, "failed to disable transparent huge pages");
+        tracing::debug!(%error, "failed to disable transparent huge pages; the process continues, but may use more memory");
     }
 }
 

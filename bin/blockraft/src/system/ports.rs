@@ -16,7 +16,7 @@ pub(crate) fn loopback(base: u16, offset: u16) -> anyhow::Result<SocketAddr> {
 pub(crate) fn check_free(address: SocketAddr, flag: &str) -> anyhow::Result<()> {
     TcpListener::bind(address)
         .map(drop)
-        .with_context(|| format!("{address} is not free; choose another with {flag}"))
+        .with_context(|| format!("{address} is not free; choose another port with {flag}"))
 }
 
 /// A free loopback address whose port is none of `chosen`, which are not bound yet. Tools find those in the same way.

@@ -112,8 +112,8 @@ impl ChainApplication {
                 if !members_at(&applied)?.into_keys().eq([store.identity().node_id]) {
                     tracing::warn!(
                         index, %error,
-                        "a log entry unwinds the chain beyond this member's retained history; the state \
-                         will be downloaded from another member"
+                        "the cluster rolled the chain back further than this member's retained history; this member will \
+                         download the state from another member"
                     );
                     self.gap.skip(index);
                     return Ok(Output::default());
@@ -122,8 +122,8 @@ impl ChainApplication {
                 store.set_unlogged()?;
                 tracing::error!(
                     index, %error,
-                    "skipped a log entry that unwinds the chain beyond the retained history; \
-                     raise --history to allow deeper unwinds"
+                    "ignored a request to roll the chain back further than the retained history; raise --history to \
+                     allow deeper rollbacks"
                 );
                 self.chain.apply_blank(AppliedPosition { position: Some(position), ..applied });
                 Output::default()

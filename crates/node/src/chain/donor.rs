@@ -99,8 +99,8 @@ impl DonorService {
                 return Ok(());
             }
             tracing::warn!(
-                "the disk is nearly full, so past states are no longer retained for a member's state \
-                 transfer, which may have to restart; free up disk space"
+                "the disk is nearly full, so this node stopped retaining the old state that another member is \
+                 downloading, and that download may restart; free up disk space"
             );
         }
         *session = None;

@@ -29,7 +29,9 @@ impl Chain {
             }
             SettingsContent::Genesis(_) => self.report_settings(),
             SettingsContent::Source(SourceChange::Follow) => {
-                tracing::info!("the cluster follows another chain and builds no blocks");
+                tracing::info!(
+                    "this cluster now imports its blocks from an upstream chain instead of building its own"
+                );
             }
             SettingsContent::Source(SourceChange::Adopt { .. }) => {
                 tracing::info!("adopted the settings of the followed chain");
@@ -53,7 +55,10 @@ impl Chain {
                     "added new `config.transitions` entries from the genesis file"
                 );
             }
-            SettingsContent::Version(version) => tracing::info!(?version, "cluster version raised"),
+            SettingsContent::Version(version) => tracing::info!(
+                ?version,
+                "all members support a newer protocol version: cluster version raised"
+            ),
         }
     }
 

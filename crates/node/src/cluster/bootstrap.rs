@@ -179,7 +179,7 @@ impl FoundingTask {
                 FoundingStep::Wait(reason) => reason,
             };
             if told != reason {
-                tracing::info!("no log yet: {reason}");
+                tracing::info!("this node is not in a cluster and has no log yet: {reason}");
                 told = reason;
             }
             self.report(&told);

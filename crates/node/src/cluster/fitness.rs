@@ -251,7 +251,7 @@ impl Fitness {
         match self.chain.store.disk_space() {
             Ok(space) => (space.free < needed).then_some(Impediment::Disk { free: space.free }),
             Err(error) => {
-                tracing::warn!(%error, "cannot determine the free disk space");
+                tracing::warn!(%error, "cannot determine the free disk space; check that the data directory is accessible");
                 None
             }
         }

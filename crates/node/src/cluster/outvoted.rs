@@ -39,7 +39,10 @@ impl OutvotedTask {
             Err(error) => format!("not saved: {error}"),
         };
         let error = NodeError::OtherChain { leader: node_number(leader), from };
-        tracing::error!(evidence, "{error}");
+        tracing::error!(
+            evidence,
+            "the local chain has diverged from that of a majority of the members: {error}"
+        );
         if is_own_chain(&self.chain.store) {
             return error;
         }

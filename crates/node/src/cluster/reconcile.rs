@@ -43,7 +43,7 @@ impl MembershipTask {
             }
             if let Err(error) = self.check_members(&status).await {
                 // Leadership was lost or the change is in progress; the next check will retry if needed.
-                tracing::debug!(%error, "membership change failed");
+                tracing::debug!(%error, "an automatic membership change failed; the leader will retry it if it is still needed");
             }
         }
     }

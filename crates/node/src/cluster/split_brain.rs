@@ -102,7 +102,9 @@ impl SplitWatcher {
         match self.unused_at {
             Some(unused_at) => {
                 super::retirement::wait_until_possible(&self.store, &self.faults, &found).await;
-                tracing::warn!("{found}: no client has used that chain, so it is given up");
+                tracing::warn!(
+                    "{found}: no client has used the local chain, so it is given up and this node rejoins the cluster"
+                );
                 NodeError::FoundedApart { unused_at }
             }
             None => {

@@ -211,9 +211,9 @@ impl StatusTask {
         let (before, now) = (self.published.borrow().unready_reasons(), status.unready_reasons());
         let block = self.chain.store.head().number;
         if before.is_empty() && !now.is_empty() {
-            tracing::info!(block, reasons = ?now, "not ready for clients");
+            tracing::info!(block, reasons = ?now, "this node is not ready for clients; check it with `blockraft status` if this persists");
         } else if now.is_empty() && !before.is_empty() {
-            tracing::info!(block, "ready for clients");
+            tracing::info!(block, "this node is ready for clients");
         }
         let flag = |is_so: bool| f64::from(u8::from(is_so));
         metrics::gauge!("blockraft_raft_has_leader").set(flag(status.leader.is_some()));

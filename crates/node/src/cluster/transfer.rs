@@ -114,7 +114,7 @@ impl TransferTask {
         tokio::select! {
             error = self.receive(cluster) => tracing::error!(
                 %error,
-                "cannot install the state downloaded from another member"
+                "cannot install the state downloaded from another member; check the disk and restart this node"
             ),
             () = self.release() => {}
         }
@@ -133,9 +133,9 @@ impl TransferTask {
             }
             self.needed().await;
             let reason = self.gap_fault().unwrap_or_else(|| {
-                "the leader's log does not reach back to this member: it pulls the state".to_owned()
+                "the leader's Raft log no longer has the entries that this member lacks".to_owned()
             });
-            tracing::info!("{reason}");
+            tracing::info!("this member needs a state transfer from another member: {reason}");
             let (position, attempts) = (watch::Sender::new(None), Mutex::default());
             let run = Arc::new(Run { position, attempts, meter: Mutex::default() });
             self.report(Some(TransferStatus::Running { percent: 0, seconds_left: None }));
@@ -196,7 +196,7 @@ impl TransferTask {
     async fn tidy(&self, work: fn(&Self) -> Result<(), StorageError>) {
         let task = self.clone();
         if let Ok(Err(error)) = self.spawner.tasks.spawn_blocking(move || work(&task)).await {
-            tracing::warn!(%error, "cannot remove the leftover files of a state transfer");
+            tracing::warn!(%error, "cannot remove the leftover files of a state transfer; check the disk and the permissions of the data directory");
         }
     }
 
@@ -320,8 +320,8 @@ impl TransferTask {
         });
         if let Some(file) = retired? {
             tracing::warn!(
-                "the pulled chain lacks some of this member's blocks or states: they are saved in {}. Use `blockraft db retired` \
-                 to list or remove such files",
+                "the downloaded chain lacks some of this member's blocks or states, so they are saved in {}. Use \
+                 `blockraft db retired` to list or remove such files",
                 file.display()
             );
         }
@@ -439,7 +439,7 @@ impl TransferTask {
             }
         }
         let (_, donor, plan) = best.ok_or_else(no_donor)?;
-        tracing::info!(keeps = ?plan.reuse, "preparing the next database for the state transfer");
+        tracing::info!(keeps = ?plan.reuse, "preparing a new database to receive the state from another member");
         *run.meter.lock() = Meter::default();
         Ok((donor, self.store().begin_planned_download(plan, &|| self.proceed())?))
     }

@@ -74,7 +74,7 @@ impl FollowService {
         tracing::info!(
             number,
             seconds = still.as_secs(),
-            "checking that the old chain has stopped"
+            "checking that the old chain has stopped producing blocks before taking it over"
         );
         let until = Instant::now() + still;
         while Instant::now() < until {

@@ -214,7 +214,10 @@ impl FollowTask {
         let (now, before) = (term.now(), term.follower.fault(index).cloned());
         term.follower.on_outcome(now, &**chain, command, outcome);
         if let Some(fault) = term.follower.fault(index).filter(|it| Some(*it) != before.as_ref()) {
-            tracing::error!("{}", describe(&sources.blocks[index].host(), fault));
+            tracing::error!(
+                "cannot import further blocks from the upstream: {}",
+                describe(&sources.blocks[index].host(), fault)
+            );
         }
     }
 

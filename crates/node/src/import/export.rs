@@ -20,8 +20,8 @@ pub enum ExportError {
     },
     /// Blocks that were pruned.
     #[error(
-        "the blocks before {first} are not kept in this directory: export the others with `--from {first}`, or use a member that \
-         has all blocks"
+        "the blocks before {first} are not kept in this directory: export the remaining blocks with `--from {first}`, or \
+         use a member that has all blocks"
     )]
     Pruned {
         /// The first block that is kept after the genesis block.

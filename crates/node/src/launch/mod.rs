@@ -247,13 +247,18 @@ impl Node {
         }
         let transfer = self.raft.transfer_leadership(None);
         match tokio::time::timeout(HANDOVER_TIMEOUT, transfer).await {
-            Ok(Ok(to)) => tracing::info!(to = node_number(to), "leadership handed over"),
+            Ok(Ok(to)) => tracing::info!(
+                to = node_number(to),
+                "leadership handed over to another member before shutdown"
+            ),
             // The others elect one of them. They may be stopping too.
             Ok(Err(error)) => tracing::info!(
                 %error,
-                "failed to transfer leadership before shutdown"
+                "failed to transfer leadership before shutdown; the remaining members will hold an election"
             ),
-            Err(_) => tracing::info!("timed out transferring leadership before shutdown"),
+            Err(_) => tracing::info!(
+                "timed out transferring leadership before shutdown; the remaining members will hold an election"
+            ),
         }
     }
 }

@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, sync::Arc};
 #[derive(Debug, thiserror::Error)]
 pub enum TakeOverError {
     /// The operator has named another block than the head.
-    #[error("the last block of this directory is {} ({}), not {expected}", head.number, head.hash)]
+    #[error("the last block of this directory is {} ({}), not {expected}: check --at, or import the missing blocks first", head.number, head.hash)]
     OtherHead {
         /// The directory's head.
         head: ForeignBlock,
@@ -21,8 +21,8 @@ pub enum TakeOverError {
     },
     /// The directory follows a chain that may still be running.
     #[error(
-        "a stopped follower cannot check that the old chain has stopped: start the node, and run `take-over` again. If the old \
-         chain has stopped at block {}, take over regardless with --at {}", head.number, head.hash
+        "cannot check that the old chain has stopped while this node is not running: start the node, and run `take-over` \
+         again. If you are sure that the old chain ended at block {}, skip the check with --at {}", head.number, head.hash
     )]
     Unchecked {
         /// The directory's head.
@@ -40,8 +40,8 @@ pub enum TakeOverError {
     ConsensusClient,
     /// Other members have the chain, too, and would not learn of the change.
     #[error(
-        "this directory belongs to a cluster of {count} members, which must all agree: if they follow a chain, start them and \
-         run `take-over` again; otherwise import the chain into a new directory"
+        "cannot take over offline, because this directory belongs to a cluster of {count} members: if they follow a \
+         chain, start them and run `take-over` again; otherwise import the chain into a new directory"
     )]
     Members {
         /// The number of members.

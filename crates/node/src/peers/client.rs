@@ -79,6 +79,6 @@ pub(crate) async fn ask<R: PeerRequest>(
 
 fn malformed(peer: NodeId, source: Malformed) -> PeerError {
     let error = PeerError::Malformed { peer, source };
-    tracing::warn!("{error}");
+    tracing::warn!("{error}; check that the members run compatible releases");
     error
 }

@@ -138,7 +138,7 @@ impl JobRunner {
             job = job.0,
             share,
             took_us,
-            "finished executing the local share of a block"
+            "finished executing this node's share of the block's transactions"
         );
         self.event(JobEvent::OwnDone { job, share, took_us });
     }
@@ -212,7 +212,7 @@ impl JobRunner {
                 }
                 JobCommand::Wake { at } => state.wake = Some(at),
                 JobCommand::Close { job } => {
-                    tracing::debug!(job = job.0, "distributed execution job closed");
+                    tracing::debug!(job = job.0, "finished the distributed execution of a block");
                     state.wake = None;
                     if let Some(running) = state.job(job) {
                         running.closed = true;

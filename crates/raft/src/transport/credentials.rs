@@ -109,7 +109,9 @@ impl Keeper {
                  both authorities to every member's CA file, or restart all members"
             ));
         }
-        tracing::info!("a renewed certificate is used for new connections to other members");
+        tracing::info!(
+            "the certificate files have changed: a renewed certificate is used for new connections to other members"
+        );
         *self.held.lock() = Arc::new(read);
         Ok(())
     }

@@ -129,7 +129,9 @@ pub enum Rejection {
 fn describe_other(got: NodeId, expected: NodeId) -> String {
     let (got, expected) = (node_number(got), node_number(expected));
     if got == expected {
-        return format!("node {got} has another log than the one that was dialled");
+        return format!(
+            "node {got} has a new Raft log, and no longer has the identity that this node tried to reach"
+        );
     }
     format!("node {got} listens at the address of node {expected}")
 }
@@ -150,7 +152,7 @@ fn describe_opening(bytes: &[u8; 8]) -> String {
 
 fn describe_refusal(code: u8) -> String {
     match code {
-        8 => "the peer asks for a certificate: --raft-tls-cert".to_owned(),
+        8 => "the peer asks for a certificate: start this node with --raft-tls-cert, --raft-tls-key and --raft-tls-ca".to_owned(),
         9 => "the peer says that this node's certificate is another member's".to_owned(),
         code => format!("the peer refused the connection with code {code}"),
     }

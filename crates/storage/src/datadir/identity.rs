@@ -108,7 +108,9 @@ impl DataDir {
             Ok(_) => self.bind(&file.identity, rules),
             Err(error) if recorded.is_some() => Err(error),
             Err(error) => {
-                tracing::warn!("backups of this member will fail: {error}");
+                tracing::warn!(
+                    "backups of this member will fail until its genesis.json is restored: {error}"
+                );
                 self.write_rules(&file.identity, rules, true)
             }
         }

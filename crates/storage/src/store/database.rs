@@ -412,7 +412,12 @@ fn recover(shard: &Shard, index: usize, head: (u64, B256)) -> Result<u64, Storag
         });
     }
     if marker.number > number {
-        tracing::info!(shard = index, from = marker.number, to = number, "unwinding a state shard");
+        tracing::info!(
+            shard = index,
+            from = marker.number,
+            to = number,
+            "unwinding a state shard that is ahead of the last stored block"
+        );
         shard.unwind(number, hash)?;
     } else if marker.hash != hash {
         let problem = format!("is at block {number} {}, expected {hash}", marker.hash);

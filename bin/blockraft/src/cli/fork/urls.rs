@@ -36,8 +36,8 @@ fn look_up(name: &str) -> anyhow::Result<String> {
     let file =
         here.ancestors().map(|folder| folder.join("foundry.toml")).find(|file| file.exists());
     let file = file.context(
-        "--fork-url (FORK_URL with Docker Compose) is not set to a URL, and no foundry.toml that could define it \
-         as an alias was found in this directory or its parents",
+        "--fork-url (FORK_URL with Docker Compose) is not a URL, and no foundry.toml was found in this directory or its \
+         parents: specify a URL, or run the command in the Foundry project that defines the alias",
     )?;
     // The parser's message would quote a line, which may hold a key.
     let config = text_file::read(&file)?

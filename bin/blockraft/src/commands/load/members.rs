@@ -99,9 +99,10 @@ impl Members {
                 self.deadline = None;
                 Ok(Some(result))
             }
-            Err(ClientError::Call(error)) if error.code() != UNAVAILABLE => {
-                Err(anyhow!("{method} was refused: {}", error.message()))
-            }
+            Err(ClientError::Call(error)) if error.code() != UNAVAILABLE => Err(anyhow!(
+                "the node rejected the load generator's {method} request: {}",
+                error.message()
+            )),
             Err(ClientError::ParseError(error)) => {
                 Err(anyhow!("the response to {method} is malformed: {error}"))
             }

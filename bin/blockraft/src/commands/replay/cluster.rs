@@ -101,8 +101,9 @@ impl Cluster {
             .into_iter()
             .flatten()
             .find(|node| node["id"] == banner["leader"]);
-        let url =
-            leader.and_then(|node| node["rpc"].as_str()).context("the devnet did not start")?;
+        let url = leader.and_then(|node| node["rpc"].as_str()).context(
+            "the devnet for the replay did not start: use an existing cluster with --cluster",
+        )?;
         output::progress(&format!("node {} leads, at {url}", banner["leader"]));
         Ok(Self { _devnet: Some(devnet), ..Self::at(url, config)? })
     }

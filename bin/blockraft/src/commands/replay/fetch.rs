@@ -161,7 +161,7 @@ impl Fetcher {
             .await?;
         ensure!(
             served["hash"] == kept["hash"],
-            "block {number} in the pack differs from the one at {}: choose another directory with --pack",
+            "the previously downloaded block {number} differs from the one at {}: choose another directory with --pack",
             self.upstream.host()
         );
         Ok(())

@@ -42,7 +42,7 @@ pub(super) async fn add_upstream_forks(
     }
     if let Some(time) = new_amsterdam_time {
         output::progress(&format!(
-            "the headers from time {time} on are Amsterdam's, so its rules are used for them"
+            "blocks from timestamp {time} on have Amsterdam headers, so they are replayed under Amsterdam's rules"
         ));
         config.amsterdam_time = Some(time);
     }

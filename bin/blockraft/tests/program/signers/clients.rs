@@ -135,7 +135,7 @@ async fn upstream_sync_accepts_and_replicates_only_future_poa_config_transitions
     chain.write_genesis(&datadir);
     let error = command(&datadir, &[&["node", "--rpc-addr", "127.0.0.1:0"], &flags[..]].concat())
         .unwrap_err();
-    assert!(error.contains("only those that begin after its head"), "{error}");
+    assert!(error.contains("must begin after the head"), "{error}");
 }
 
 #[test]

@@ -296,8 +296,8 @@ impl Manifest {
         let (got, saved) = (index(source), index(&self.read_position(folder)?));
         if got < saved {
             return Err(TransferError::Unavailable(format!(
-                "the node does not continue this backup: it has applied log entry {got}, and the backup has entry {saved}. Try \
-                 another member, or save into a new folder"
+                "the node does not continue this backup: it has applied the Raft log only up to entry {got}, but the \
+                 backup already includes entry {saved}. Try another member, or save into a new folder"
             )));
         }
         Ok(())
