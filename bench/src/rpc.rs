@@ -6,6 +6,10 @@ use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json, value::RawValue};
 use std::time::Duration;
 
+mod error;
+
+pub(crate) use error::{ErrorKind, RpcError};
+
 /// Timeout of a request. Writes wait up to ten seconds for a leader (`LEADER_WAIT_MS`).
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -25,15 +29,6 @@ pub(crate) struct Answer<'a> {
     /// Present on failure.
     #[serde(default)]
     pub(crate) error: Option<RpcError>,
-}
-
-/// A JSON-RPC error.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub(crate) struct RpcError {
-    /// The JSON-RPC error code.
-    pub(crate) code: i64,
-    /// The error message.
-    pub(crate) message: String,
 }
 
 /// Parses a body that holds a single response or a batch.
@@ -139,8 +134,8 @@ impl Client {
 fn parse_results<T: DeserializeOwned>(body: &[u8], count: usize) -> anyhow::Result<Vec<T>> {
     let mut results: Vec<Option<T>> = (0..count).map(|_| None).collect();
     for answer in parse_answers(body)? {
-        if let Some(RpcError { code, message }) = answer.error {
-            return Err(anyhow!("error {code}: {message}"));
+        if let Some(error) = answer.error {
+            return Err(error.into());
         }
         let id = answer.id.context("a JSON-RPC response has no id")? as usize;
         ensure!(id < count, "a JSON-RPC response has an unknown id: {id}");

@@ -5,7 +5,7 @@ use super::features::{LOGGER, Retention};
 use crate::{
     accounts::dev_accounts,
     http::Endpoint,
-    rpc::{Client, RpcError},
+    rpc::{Client, ErrorKind, RpcError},
 };
 use alloy_primitives::U64;
 use serde::Serialize;
@@ -97,7 +97,7 @@ impl ComparisonReport {
                 {
                     let is_pruned = match reads_state {
                         // A transfer can shorten any member's history.
-                        true => result.as_ref().is_err_and(is_pruned_state),
+                        true => result.as_ref().is_err_and(|e| e.kind() == ErrorKind::Pruned),
                         false => retention.blocks.is_some_and(|kept| block + kept <= head),
                     };
                     if let Some(found) = self.record(method, result, expected, is_pruned) {
@@ -138,10 +138,6 @@ impl ComparisonReport {
         self.differences += 1;
         Some(difference)
     }
-}
-
-fn is_pruned_state(error: &RpcError) -> bool {
-    error.message.contains("historical state") || error.message.contains("pruned history")
 }
 
 #[cfg(test)]

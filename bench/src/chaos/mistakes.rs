@@ -13,7 +13,7 @@ use crate::{
     cluster,
     generate::{GenArgs, Kind, generate},
     output::Format,
-    rpc::Client,
+    rpc::{Client, ErrorKind, RpcError},
     scenario::SETTLED_WITHIN,
 };
 use alloy_primitives::{B256, U64, hex, keccak256};
@@ -159,7 +159,12 @@ impl<'a> Mistakes<'a> {
         self.injector.cluster.wait_for_member(through, height, SETTLED_WITHIN).await?;
         let (leader, _) = self.injector.cluster.wait_for_leader(SETTLED_WITHIN).await?;
         let is_reverted = match self.call::<bool>(leader, "evm_revert", json!([snapshot])).await {
-            Err(error) if format!("{error:#}").contains("too far back") => false,
+            // The snapshot is older than the retained history.
+            Err(error)
+                if error.downcast_ref().map(RpcError::kind) == Some(ErrorKind::InvalidParams) =>
+            {
+                false
+            }
             reverted => reverted?,
         };
         self.report.reverts += u64::from(is_reverted);

@@ -3,6 +3,7 @@
 use super::injector::Injector;
 use crate::{http::Endpoint, process::Process, rpc::Client, scenario::SETTLED_WITHIN};
 use anyhow::ensure;
+use blockraft_primitives::{BlockSource, SettingsRecord};
 use serde_json::{Value, json};
 use std::{
     path::Path,
@@ -40,17 +41,17 @@ impl Upstream {
         let _: Value = client.call("evm_setIntervalMining", json!([0])).await?;
         let log = injector.dir.join("take-over.log");
         let mut command = Command::new(&injector.binary);
-        command.args(["take-over", "--datadir"]).arg(injector.datadir(injector.features.archive()));
+        let archive_id = injector.features.archive();
+        command.args(["take-over", "--datadir"]).arg(injector.datadir(archive_id));
         let cluster = &mut injector.cluster;
+        let mut archive = Client::new(cluster.endpoints().swap_remove(archive_id as usize - 1));
         let (leader, _) = cluster.wait_for_leader(SETTLED_WITHIN).await?;
         let mut attempt = Process::start(&mut command, &log)?;
         let delay_ms = seed.wrapping_mul(397) % KILL_DELAY_MS_MAX;
         tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         cluster.kill_member(leader)?;
         let until = Instant::now() + 2 * SETTLED_WITHIN;
-        while !attempt.wait(SETTLED_WITHIN).await?
-            && !std::fs::read_to_string(&log)?.contains("already taken over")
-        {
+        while !attempt.wait(SETTLED_WITHIN).await? && !is_taken_over(&mut archive).await {
             ensure!(
                 Instant::now() < until,
                 "`blockraft take-over` of the followed chain failed; see take-over.log"
@@ -61,4 +62,10 @@ impl Upstream {
         let height = cluster.highest_head().await;
         cluster.wait_for_block_above(height, SETTLED_WITHIN).await
     }
+}
+
+/// Returns whether a member has applied the take-over. A command that lost its leader may have taken effect although it failed.
+async fn is_taken_over(member: &mut Client) -> bool {
+    let settings = member.call::<SettingsRecord>("blockraft_settings", json!([])).await;
+    settings.is_ok_and(|settings| matches!(settings.source, BlockSource::TakenOver(_)))
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     http::{Connection, Endpoint},
-    rpc::{REQUEST_TIMEOUT, RpcError, parse_answers},
+    rpc::{ErrorKind, REQUEST_TIMEOUT, RpcError, parse_answers},
     workload::SignedTx,
 };
 use alloy_primitives::B256;
@@ -290,20 +290,11 @@ fn read_verdicts(body: &[u8], expected: &[B256], repeated: bool) -> io::Result<V
     Ok(nexts)
 }
 
-/// Words of errors that pass: no leader for now, a queue that is full for now.
-const PASSING: [&str; 4] = ["no leader", "txpool is full", "pool is full", "too many"];
-/// Words of errors that a second copy of an accepted transaction gets.
-const ALREADY_THERE: [&str; 4] =
-    ["already known", "already imported", "nonce too low", "already in the pool"];
-
 fn judge(error: &RpcError, repeated: bool) -> NextStep {
-    let text = error.message.to_lowercase();
-    if matches!(error.code, -32002 | -32005) || PASSING.iter().any(|words| text.contains(words)) {
-        NextStep::Again
-    } else if repeated && ALREADY_THERE.iter().any(|words| text.contains(words)) {
-        NextStep::Done(Verdict::Known)
-    } else {
-        NextStep::Done(Verdict::Rejected(format!("error {}: {}", error.code, error.message)))
+    match error.kind() {
+        ErrorKind::Transient => NextStep::Again,
+        ErrorKind::Duplicate if repeated => NextStep::Done(Verdict::Known),
+        _ => NextStep::Done(Verdict::Rejected(error.to_string())),
     }
 }
 
