@@ -2,7 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "the proxy of these tests runs on threads")]
 
-use blockraft_test_support::{Process, RpcClient, free_ports, signal, until};
+use blockraft_test_support::{NodeProcess, Process, free_ports, signal};
 use serde_json::{Value, json};
 use std::{
     fs,
@@ -113,12 +113,11 @@ fn interrupted_benchmark_cleans_up() {
 fn corrupt_execution_result_fails_the_benchmark_and_identifies_the_data_point() {
     let (run, node_port) = (Run::new(), free_ports(1));
     let mut node = Command::new(Path::new(BENCH).with_file_name("blockraft"));
-    node.stdout(Stdio::null()).stderr(Stdio::null());
     node.args(["dev", "--port", &node_port.to_string(), "--datadir"]);
-    let _node = Process::spawn(node.arg(run.dir.path().join("node")));
-    let client = RpcClient::local(node_port);
+    let mut node = NodeProcess::spawn(node.arg(run.dir.path().join("node")));
+    let client = node.wait_for_rpc(node_port);
     let is_automining = || client.try_call("anvil_getAutomine", json!([])) == Ok(json!(true));
-    until("the start of the node", || is_automining().then_some(()));
+    node.wait_until(|_| is_automining().then_some(())).unwrap();
     for (method, field, expected) in [
         ("debug_getRawReceipts", "\"result\":[\"0x", "member's receipts differ"),
         ("eth_getProof", "\"accountProof\":[\"0x", "member's state root differs"),

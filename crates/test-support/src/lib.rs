@@ -1,8 +1,9 @@
 //! Shared code of the workspace's tests. `tests/support.py` is its counterpart for Python scripts.
 //!
 //! **Public API:** [`packs`] reads the public suites, [`skip()`] reports a skipped test, [`free_ports`] reserves ports, [`Process`]
-//! guards a child process, [`RpcClient`] and [`http_get`] send requests, [`until`] and [`eventually`] poll, and [`ForeignFiles`]
-//! detects deleted files. [`shell_lines`] and [`run_script`] run the shell blocks of a page.
+//! guards a child process, [`NodeProcess`] starts a node and waits for it, [`RpcClient`] and [`http_get`] send requests, [`until`]
+//! and [`eventually`] poll, and [`ForeignFiles`] detects deleted files. [`shell_lines`] and [`run_script`] run the shell blocks of
+//! a page.
 //!
 //! **Invariants:** this crate is only a development dependency. It depends on no other crate of the workspace, so the tests of a
 //! low crate never wait for a higher one to compile. Functions fail the calling test by panicking.
@@ -12,6 +13,7 @@
 
 mod client;
 mod foreign_files;
+mod node;
 pub mod packs;
 mod pages;
 mod poll;
@@ -21,6 +23,7 @@ mod skip;
 
 pub use client::{RpcClient, http_get};
 pub use foreign_files::ForeignFiles;
+pub use node::NodeProcess;
 pub use pages::{run_script, shell_lines};
 pub use poll::{TIMEOUT, eventually, until};
 pub use ports::{free_ports, has_loopback_aliases};

@@ -5,10 +5,8 @@ use nix::{
     sys::signal::{Signal, kill, killpg},
     unistd::Pid,
 };
-use serde_json::{Deserializer, Value};
 use std::{
     fs,
-    io::{self, BufReader},
     ops::{Deref, DerefMut},
     os::unix::process::CommandExt,
     process::{Child, Command, ExitStatus},
@@ -43,15 +41,6 @@ impl Process {
         let mut process = Self::spawn(command.process_group(0));
         process.is_group_leader = true;
         process
-    }
-
-    /// Reads the first JSON document from the piped standard output, and discards later output. Returns `None` if the process
-    /// exits without printing one.
-    pub fn read_json(&mut self) -> Option<Value> {
-        let mut output = BufReader::new(self.child.stdout.take().expect("the output is piped"));
-        let document = Deserializer::from_reader(&mut output).into_iter::<Value>().next();
-        thread::spawn(move || io::copy(&mut output, &mut io::sink()));
-        document.map(|document| document.expect("the output is JSON"))
     }
 
     /// Returns the exit status, or `None` while the process runs.

@@ -1,9 +1,9 @@
 //! The errors of failing requests, in geth's and in anvil's form.
 
 use crate::cluster::harness::blockraft;
-use blockraft_test_support::{Process, RpcClient, free_ports, until};
+use blockraft_test_support::{NodeProcess, RpcClient, free_ports};
 use serde_json::{Value, json};
-use std::{path::Path, process::Stdio};
+use std::path::Path;
 
 const SENDER: &str = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266";
 const STRANGER: &str = "0x00000000000000000000000000000000000000aa";
@@ -12,12 +12,13 @@ const STRANGER: &str = "0x00000000000000000000000000000000000000aa";
 type Case = (&'static str, Value, &'static str, &'static str);
 
 /// Starts a node whose sender has used nonce 0, and has nonce 1 in the pool.
-fn start(folder: &Path, command: &[&str]) -> (Process, RpcClient) {
+fn start(folder: &Path, command: &[&str]) -> (NodeProcess, RpcClient) {
     let port = free_ports(1);
     let mut command = blockraft(command);
     command.args(["--port", &port.to_string()]).current_dir(folder).env("TMPDIR", folder);
-    let (node, client) = (Process::spawn(command.stdout(Stdio::null())), RpcClient::local(port));
-    until("the node's start", || client.try_call("evm_setIntervalMining", json!([0])).ok());
+    let mut node = NodeProcess::spawn(&mut command);
+    let client = node.wait_for_rpc(port);
+    client.call("evm_setIntervalMining", json!([0]));
     client.call("eth_sendTransaction", transfer("nonce", "0x0"));
     client.call("evm_mine", json!([]));
     client.call("eth_sendTransaction", transfer("nonce", "0x1"));

@@ -1,13 +1,12 @@
 //! The commands with which an operator begins a chain and looks after it, with the mistakes that operators make.
 
 use crate::cluster::harness::{blockraft, free_ports};
-use blockraft_test_support::{Process, skip, until};
+use blockraft_test_support::{NodeProcess, skip};
 use serde_json::{Value, json};
 use std::{
     fs,
     os::unix::fs::{MetadataExt, chown},
     path::Path,
-    process::Stdio,
 };
 
 const RICH: &str = "0x00000000000000000000000000000000000000aa";
@@ -29,20 +28,16 @@ fn write_genesis(folder: &Path, change: impl FnOnce(&mut Value)) {
 }
 
 /// Starts a cluster of one, and waits until `status --ready` at its plain address succeeds.
-fn start_node(folder: &Path, flags: &str) -> (Process, u16) {
+fn start_node(folder: &Path, flags: &str) -> (NodeProcess, u16) {
     let port = free_ports(2);
     let (rpc, raft) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 1));
     let line = format!(
         "node --genesis genesis.json --node-id 1 --drain 0 --rpc-addr {rpc} --raft-addr {raft} --members 1={raft}/{rpc} {flags}"
     );
     let mut command = blockraft(&line.split(' ').collect::<Vec<_>>());
-    command.current_dir(folder).stdout(Stdio::null()).stderr(Stdio::null());
-    let mut node = Process::spawn_graceful(&mut command);
-    until("a ready node", || {
-        let (is_ready, text) = run(folder, &format!("status --ready --rpc http://{rpc}"));
-        assert_eq!(node.exit_status(), None, "{text}");
-        is_ready.then_some(())
-    });
+    let mut node = NodeProcess::spawn_graceful(command.current_dir(folder));
+    let status = format!("status --ready --rpc http://{rpc}");
+    node.wait_until(|_| run(folder, &status).0.then_some(())).unwrap();
     (node, port)
 }
 

@@ -4,8 +4,8 @@
 #![cfg(target_os = "linux")]
 
 use crate::cluster::harness::blockraft;
-use blockraft_test_support::{Process, free_ports, until};
-use std::{fs, process::Stdio};
+use blockraft_test_support::{NodeProcess, free_ports};
+use std::fs;
 
 #[test]
 fn status_requests_readyz_with_the_system_trust_store() {
@@ -27,9 +27,9 @@ fn status_requests_readyz_with_the_system_trust_store() {
         "node --genesis genesis.json --datadir data --node-id 1 --rpc-addr {rpc} --raft-addr {raft} --members 1={raft}/{rpc} \
          --http.api eth --http.tls-cert cert.pem --http.tls-key key.pem"
     ));
-    let _node = Process::spawn(node.stdout(Stdio::null()).stderr(Stdio::null()));
+    let mut node = NodeProcess::spawn(&mut node);
     let mut health = command(&format!("health --rpc https://{rpc}"));
-    until("readiness", || health.output().unwrap().status.success().then_some(()));
+    node.wait_until(|_| health.output().unwrap().status.success().then_some(())).unwrap();
 
     for scheme in ["https", "http"] {
         // Only the lower-case name is exempt from verification.

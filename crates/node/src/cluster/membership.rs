@@ -197,7 +197,7 @@ enum Refusal {
     AlreadyMember(u64),
     #[error("node {0} is already a voter")]
     AlreadyVoter(u64),
-    #[error("node {0} does not answer: check that it is running and reachable")]
+    #[error("node {0} does not answer")]
     Unresponsive(u64),
     #[error("node {0} is the only voter: add another voter first")]
     LastVoter(u64),

@@ -8,17 +8,14 @@ mod suites;
 
 use crate::cluster::harness::{blockraft, call, client, free_ports, quantity, run};
 use alloy_primitives::hex;
-use blockraft_test_support::Process;
+use blockraft_test_support::NodeProcess;
 use jsonrpsee::{core::ClientError, http_client::HttpClient};
 use serde_json::{Value, json};
-use std::{
-    process::{Command, Stdio},
-    time::Duration,
-};
+use std::{process::Command, time::Duration};
 
 /// A development node and its client.
 struct Anvil {
-    process: Process,
+    process: NodeProcess,
     port: u16,
     client: HttpClient,
     config: Value,
@@ -35,9 +32,9 @@ impl Anvil {
 
     fn spawn(command: &mut Command) -> Self {
         let port = free_ports(1);
-        command.args(["-o", "json", "--port", &port.to_string()]).stdout(Stdio::piped());
-        let mut process = Process::spawn(command);
-        let config = process.read_json().expect("the node prints its banner");
+        let mut process =
+            NodeProcess::spawn(command.args(["-o", "json", "--port", &port.to_string()]));
+        let config = process.wait_for_banner().unwrap();
         Self { process, port, client: client(&format!("http://127.0.0.1:{port}")), config }
     }
 
@@ -356,7 +353,7 @@ async fn transactions_are_ordered_by_fee_cap_unless_fifo_is_set() {
 async fn startup_flags_are_applied_before_the_first_response() {
     let port = free_ports(1);
     let flags = ["anvil", "--silent", "--no-mining", "--port", &port.to_string()];
-    let process = Process::spawn(&mut blockraft(&flags));
+    let process = NodeProcess::spawn(&mut blockraft(&flags));
     let client = client(&format!("http://127.0.0.1:{port}"));
     let node = Anvil { process, port, client, config: Value::Null };
     let first = async {

@@ -5,7 +5,7 @@ use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{Address, B256, TxKind, U256};
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_test_support::{Process, TIMEOUT, wait_for_pid};
+use blockraft_test_support::{NodeProcess, Process, TIMEOUT, wait_for_pid};
 use jsonrpsee::{
     core::{ClientError, client::ClientT},
     http_client::{HttpClient, HttpClientBuilder},
@@ -28,7 +28,7 @@ pub(crate) const CHAIN_ID: u64 = 1337;
 /// A `blockraft devnet` with its nodes.
 pub(crate) struct Devnet {
     pub(crate) nodes: Vec<Node>,
-    parent: Process,
+    parent: NodeProcess,
     pub(crate) keys: Vec<PrivateKeySigner>,
     pub(crate) leader: u64,
     /// The cluster address; `None` for releases without one.
@@ -101,17 +101,16 @@ impl Devnet {
     ) -> Self {
         let port = free_ports(2 * count);
         let (rpc, raft) = (port.to_string(), (port + count).to_string());
-        let mut parent = Process::spawn_graceful(
+        let mut parent = NodeProcess::spawn_graceful(
             isolated(program)
                 .args(["devnet", "-o", "json", "--port", &rpc, "--raft-port", &raft])
                 .args(["--nodes", &count.to_string()])
                 .arg("--datadir")
                 .arg(datadir)
                 .args(extra)
-                .envs(settings.iter().copied())
-                .stdout(Stdio::piped()),
+                .envs(settings.iter().copied()),
         );
-        let banner = parent.read_json().expect("the devnet prints its banner");
+        let banner = parent.wait_for_banner().unwrap();
         let text = |value: &Value| value.as_str().expect("a string").to_owned();
         let nodes = banner["nodes"].as_array().expect("nodes").iter().map(|node| Node {
             id: node["id"].as_u64().expect("an id"),

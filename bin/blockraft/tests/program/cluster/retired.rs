@@ -6,13 +6,13 @@ use super::{
     upgrade::release,
 };
 use blockraft_storage::{StorageError, Store};
-use blockraft_test_support::{Process, RpcClient, free_ports, until};
+use blockraft_test_support::{NodeProcess, free_ports};
 use serde_json::json;
 use std::{
     fs,
     os::unix::fs::{MetadataExt, chown, symlink},
     path::Path,
-    process::{Command, Stdio},
+    process::Command,
 };
 
 /// The commit of 0.3.0, the last release without retired generations.
@@ -80,11 +80,10 @@ fn node_refuses_to_start_from_the_archive_directory_of_an_abandoned_chain() {
     let datadir = dir.path().join("data");
     run(&datadir, &["init", "--genesis", GENESIS]).unwrap();
     let retired = Store::open(&datadir).unwrap().retire_chain("test").unwrap();
-    let log = dir.path().join("node.log");
     let mut node = blockraft(&["node", "--raft-addr", "127.0.0.1:0", "--rpc-addr", "127.0.0.1:0"]);
-    node.arg("--datadir").arg(retired).stderr(fs::File::create(&log).unwrap());
-    assert!(!Process::spawn(&mut node).wait_for_exit().success());
-    let errors = fs::read_to_string(log).unwrap();
+    let mut node = NodeProcess::spawn(node.arg("--datadir").arg(retired));
+    assert!(!node.wait_for_exit().success());
+    let errors = node.stderr();
     assert!(errors.contains("holds a retired generation"), "{errors}");
     save_and_remove(&datadir);
 }
@@ -94,9 +93,8 @@ fn call_on(datadir: &Path, method: &str) {
     let port = free_ports(1);
     let mut dev =
         blockraft(&["dev", "--block-time", "0", "--port", &port.to_string(), "--datadir"]);
-    let mut node = Process::spawn(dev.arg(datadir).stdout(Stdio::null()));
-    let client = RpcClient::local(port);
-    until("the node's start", || client.try_call("eth_blockNumber", json!([])).ok());
+    let mut node = NodeProcess::spawn(dev.arg(datadir));
+    let client = node.wait_for_rpc(port);
     client.call(method, json!([2]));
     // The commit mark is stored with the next entry.
     client.call("evm_snapshot", json!([]));

@@ -5,14 +5,13 @@ use super::{
     harness::{blockraft, call, client, eventually, free_ports},
 };
 use blockraft_node::JwtSecret;
-use blockraft_test_support::{Process, has_loopback_aliases};
+use blockraft_test_support::{NodeProcess, has_loopback_aliases};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::{
-    fs::{self, File},
+    fs,
     os::unix::fs::PermissionsExt,
     path::Path,
-    process::Stdio,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -29,7 +28,7 @@ const ALICE: &str = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266";
 
 /// A started command, which is stopped on drop.
 struct Run {
-    _process: Process,
+    process: NodeProcess,
     /// Null if the start was refused.
     banner: Value,
     messages: String,
@@ -40,16 +39,15 @@ impl Run {
     fn start(folder: &Path, line: &str) -> Self {
         let words =
             line.split_whitespace().map(|word| if word == "PHRASE" { PHRASE } else { word });
-        let (mut command, log) = (blockraft(&words.collect::<Vec<_>>()), folder.join("log"));
+        let mut command = blockraft(&words.collect::<Vec<_>>());
         command
             .args(["-o", "json"])
             .current_dir(folder)
             .env("TMPDIR", folder)
             .env("BLOCKRAFT_PORT", "0");
-        command.stdout(Stdio::piped()).stderr(File::create(&log).unwrap());
-        let mut process = Process::spawn_graceful(&mut command);
-        let banner = process.read_json().unwrap_or_default();
-        Self { _process: process, banner, messages: fs::read_to_string(log).unwrap() }
+        let mut process = NodeProcess::spawn_graceful(&mut command);
+        let banner = process.wait_for_banner().unwrap_or_default();
+        Self { messages: process.stderr(), process, banner }
     }
 
     fn url(&self) -> &str {
@@ -342,8 +340,9 @@ fn temporary_data_directory_is_removed_or_its_path_is_printed() {
             || fs::read_dir(&folder).unwrap().map(|it| it.unwrap().path()).find(|it| it.is_dir());
         drop(Run::start(folder.path(), &format!("{command} --genesis missing.json")));
         assert_eq!(left(), None);
-        drop(Run::start(folder.path(), command));
-        let log = fs::read_to_string(folder.path().join("log")).unwrap();
+        let mut run = Run::start(folder.path(), command);
+        run.process.stop("TERM");
+        let log = run.process.stderr();
         assert!(log.trim_end().ends_with(left().unwrap().to_str().unwrap()), "{log}");
     }
 }

@@ -2,9 +2,9 @@
 
 use super::harness::{ALICE, BOB, Client, KEY, Node, STORE, Upstream, hex, until};
 use crate::cluster::harness::{Devnet, blockraft, free_ports, quantity, run, signal};
-use blockraft_test_support::Process;
+use blockraft_test_support::NodeProcess;
 use serde_json::{Value, json};
-use std::{fs, path::Path, process::Stdio, thread};
+use std::{fs, path::Path, thread};
 
 const SHORT_LOG: [(&str, &str); 2] =
     [("BLOCKRAFT_RAFT_SNAPSHOT_ENTRIES", "10"), ("BLOCKRAFT_RAFT_LOG_ENTRIES_KEPT", "2")];
@@ -118,7 +118,7 @@ fn fork_failover_member_join_and_backup_work_without_the_upstream() {
     )
     .unwrap();
     let mut restored = blockraft(&["node", "--rpc-addr", &rpc, "--raft-addr", &raft, "--datadir"]);
-    let restored = Process::spawn(restored.arg(&copy).stderr(Stdio::null()));
+    let restored = NodeProcess::spawn(restored.arg(&copy));
     check(&Client::new(port));
     drop(restored);
 

@@ -31,6 +31,7 @@ fn failed_upstream_requests_are_retried_without_writes_or_leaked_secrets() {
         error.contains("-32601") && !error.contains(KEY) && !info.contains(KEY),
         "{error} {info}"
     );
+    assert!(!fork.output().contains(KEY) && !upstream.node.output().contains(KEY));
     assert_no_key_in(upstream.folder.path());
 }
 

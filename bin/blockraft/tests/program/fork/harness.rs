@@ -2,15 +2,13 @@
 
 use crate::cluster::harness::{blockraft, free_ports};
 use alloy_primitives::{B256, U256};
-use blockraft_test_support::{Process, RpcClient};
+use blockraft_test_support::{NodeProcess, RpcClient};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::{
-    fs::{self, File},
     io::{BufRead, BufReader, Read, Write},
     net::{TcpListener, TcpStream},
     ops::Deref,
-    path::PathBuf,
     sync::Arc,
     thread,
 };
@@ -32,32 +30,24 @@ const SUM: &str = "600060c85b80548201915060019003806004575060005260206000f3";
 /// A node that is killed when the test ends.
 pub(super) struct Node {
     client: Client,
-    process: Process,
-    log: PathBuf,
+    process: NodeProcess,
 }
 
 impl Node {
     /// Starts `blockraft` with the arguments in `line`, using `folder` as working and home directory. The error is its full output.
     pub(super) fn try_start(folder: &TempDir, line: &str) -> Result<Self, String> {
         let port = free_ports(1);
-        let log = folder.path().join(format!("{port}.out"));
-        let out = File::create(&log).unwrap();
         let mut command = blockraft(&line.split_whitespace().collect::<Vec<_>>());
         command
             .args(["--port", &port.to_string()])
             .current_dir(folder)
             .env("HOME", folder.path())
             .env("TMPDIR", folder.path());
-        let process = Process::spawn(command.stdout(out.try_clone().unwrap()).stderr(out));
-        let mut node = Self { client: Client::new(port), process, log };
-        let ended = until("the node to start or end", || match node.process.exit_status() {
-            Some(_) => Some(true),
-            None => ["Listening on", "Watch it"]
-                .iter()
-                .any(|word| node.output().contains(word))
-                .then_some(false),
-        });
-        if ended { Err(node.output()) } else { Ok(node) }
+        let mut process = NodeProcess::spawn(&mut command);
+        process.wait_until(|node| {
+            ["Listening on", "Watch it"].iter().find_map(|words| node.stdout().find(words))
+        })?;
+        Ok(Self { client: Client::new(port), process })
     }
 
     pub(super) fn start(folder: &TempDir, line: &str) -> Self {
@@ -65,7 +55,7 @@ impl Node {
     }
 
     pub(super) fn output(&self) -> String {
-        fs::read_to_string(&self.log).unwrap()
+        self.process.output()
     }
 }
 
@@ -136,14 +126,6 @@ impl Client {
     pub(super) fn slot(&self, contract: &Value, slot: u64) -> u64 {
         let word = self.call("eth_getStorageAt", json!([contract, hex(slot), "latest"]));
         U256::from_be_bytes(word.as_str().unwrap().parse::<B256>().unwrap().0).to()
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        if thread::panicking() {
-            println!("{}", self.output());
-        }
     }
 }
 

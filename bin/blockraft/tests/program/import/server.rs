@@ -1,13 +1,13 @@
 //! A node that serves an imported data directory.
 
 use crate::import::files::blockraft;
-use blockraft_test_support::{Process, RpcClient, free_ports, until};
-use serde_json::{Value, json};
-use std::{path::Path, process::Stdio};
+use blockraft_test_support::{NodeProcess, RpcClient, free_ports};
+use serde_json::Value;
+use std::path::Path;
 
 /// A running node. It is stopped gracefully on drop, so that all of its blocks are on disk.
 pub(crate) struct Server {
-    _process: Process,
+    _process: NodeProcess,
     pub(crate) banner: Value,
     pub(crate) rpc: RpcClient,
 }
@@ -18,9 +18,8 @@ impl Server {
         let port = free_ports(1);
         let mut command = blockraft();
         command.args(["dev", "-o", "json", "--port", &port.to_string()]).args(more);
-        command.arg("--datadir").arg(datadir).stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut process = Process::spawn_graceful(&mut command);
-        let banner = process.read_json().expect("the node prints its banner");
+        let mut process = NodeProcess::spawn_graceful(command.arg("--datadir").arg(datadir));
+        let banner = process.wait_for_banner().unwrap();
         Self { _process: process, banner, rpc: RpcClient::local(port) }
     }
 
@@ -29,9 +28,9 @@ impl Server {
         let port = free_ports(1);
         let mut command = blockraft();
         command.args(["node", "--rpc-addr", &format!("127.0.0.1:{port}")]);
-        command.args(more).arg("--datadir").arg(datadir).stderr(Stdio::null());
-        let (process, rpc) = (Process::spawn_graceful(&mut command), RpcClient::local(port));
-        until("the first response", || rpc.response("eth_chainId", json!([])).ok());
+        let mut process =
+            NodeProcess::spawn_graceful(command.args(more).arg("--datadir").arg(datadir));
+        let rpc = process.wait_for_rpc(port);
         Self { _process: process, banner: Value::Null, rpc }
     }
 

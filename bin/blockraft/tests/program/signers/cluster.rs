@@ -10,12 +10,11 @@ use alloy_eips::{eip2718::Encodable2718, eip7702::Authorization};
 use alloy_primitives::{Address, B256, Bytes, TxKind, U256, hex};
 use alloy_signer::SignerSync;
 use blockraft_primitives::SignerEngine::{Clique, Qbft};
-use blockraft_test_support::Process;
+use blockraft_test_support::NodeProcess;
 use jsonrpsee::http_client::HttpClient;
 use serde_json::{Value, json};
 use std::{
     path::{Path, PathBuf},
-    process::Stdio,
     time::Duration,
 };
 
@@ -23,7 +22,7 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A running `blockraft node`, which is killed when dropped.
 pub(super) struct Member {
-    process: Process,
+    process: NodeProcess,
     datadir: PathBuf,
     /// The member as `--members` names it.
     name: String,
@@ -65,7 +64,8 @@ impl Member {
             None => node.args(["--members", &name]),
         };
         node.args(flags).arg("--datadir").arg(datadir);
-        let process = Process::spawn(node.stderr(Stdio::null()));
+        let mut process = NodeProcess::spawn(&mut node);
+        process.wait_for_rpc(port);
         let url = format!("http://{rpc}");
         Self { process, datadir: datadir.to_owned(), name, client: client(&url), url }
     }

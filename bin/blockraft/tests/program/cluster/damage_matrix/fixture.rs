@@ -5,10 +5,10 @@ use crate::cluster::harness::{blockraft, call, client, receipt, signed};
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{B256, TxKind, hex};
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_test_support::Process;
+use blockraft_test_support::{NodeProcess, RpcClient};
 use serde_json::{Value, json};
 use std::{
-    fs::{self, File},
+    fs,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
@@ -41,7 +41,7 @@ pub(super) struct Fixture {
 
 /// A running node, which is killed when this is dropped.
 pub(super) struct Node {
-    process: Process,
+    process: NodeProcess,
     url: String,
 }
 
@@ -160,32 +160,22 @@ impl Fixture {
     }
 
     fn start_with(&self, datadir: &Path, flags: &[&str]) -> Result<Node, String> {
-        let log = datadir.with_extension("log");
         let mut command = blockraft(&["node", "--node-id", "1", "--drain", "0", "--genesis"]);
         command.arg(self.path("given.json")).arg("--datadir").arg(datadir).args(flags);
         command.args(["--rpc-addr", "127.0.0.1:0", "--raft-addr", "127.0.0.1:0"]);
-        let process = Process::spawn(command.stderr(File::create(&log).unwrap()));
-        let (mut node, deadline) =
-            (Node { process, url: String::new() }, Instant::now() + PATIENCE);
-        while Instant::now() < deadline {
-            let exit = node.process.exit_status();
-            let text = fs::read_to_string(&log).unwrap();
-            if let Some(exit) = exit {
-                let error = text.rsplit_once("\nerror: ").map_or(&text[..], |(_, error)| error);
-                return Err(format!("{exit}: {error}"));
-            }
-            let address = text.split_once(" rpc=").and_then(|(_, rest)| rest.split_once(' '));
-            if let Some((address, _)) = address {
-                node.url = format!("http://{address}");
-                let status = self.ask(&node, "blockraft_status", vec![]).unwrap_or_default();
-                if status["leader"] == 1 && status["fault"].is_null() && status["syncing"].is_null()
-                {
-                    return Ok(node);
-                }
-            }
-            std::thread::sleep(POLL_PAUSE);
-        }
-        Err("the node neither exits nor becomes ready".to_owned())
+        let mut process = NodeProcess::spawn(&mut command);
+        let url = process.wait_until(|node| {
+            let url = format!("http://{}", node.stderr().split_once(" rpc=")?.1.split_once(' ')?.0);
+            let status = RpcClient::new(&url).try_call("blockraft_status", json!([])).ok()?;
+            (status["leader"] == 1 && status["fault"].is_null() && status["syncing"].is_null())
+                .then_some(url)
+        });
+        // Only the final error counts as the explanation, not the log before it.
+        let url = url.map_err(|output| match output.rsplit_once("\nerror: ") {
+            Some((_, error)) => format!("{}: {error}", process.wait_for_exit()),
+            None => output,
+        })?;
+        Ok(Node { process, url })
     }
 
     fn add_blocks(&mut self, node: &Node) {

@@ -12,13 +12,12 @@ use alloy_consensus::TxEip1559;
 use alloy_primitives::{Address, B256, Bytes, TxKind, keccak256};
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_api::{BlockraftApiClient, BuildReport, ClusterReport, LocalReason};
-use blockraft_test_support::Process;
+use blockraft_test_support::NodeProcess;
 use futures::future::join_all;
 use jsonrpsee::http_client::HttpClient;
 use serde_json::Value;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{BufRead, BufReader, Read},
     process::Stdio,
     time::{Duration, Instant},
 };
@@ -29,7 +28,7 @@ const COUNTER: &str = "3354600101335500";
 
 /// A devnet with its banner as text.
 struct TextDevnet {
-    process: Process,
+    process: NodeProcess,
     banner: String,
 }
 
@@ -39,11 +38,10 @@ impl TextDevnet {
         let (rpc, raft) = (port.to_string(), (port + 3).to_string());
         let mut command = blockraft(&["devnet", "--exit-with-parent", "--port", &rpc]);
         command.args(["--raft-port", &raft, "--datadir"]).arg(datadir);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut process = Process::spawn_graceful(&mut command);
-        let lines = BufReader::new(process.stdout.take().unwrap()).lines().map(Result::unwrap);
-        let lines: Vec<_> = lines.take_while(|line| !line.starts_with("Ctrl-C")).collect();
-        Self { process, banner: lines.join("\n") }
+        let mut process = NodeProcess::spawn_graceful(command.stdin(Stdio::piped()));
+        let banner =
+            process.wait_until(|net| Some(net.stdout().split_once("\nCtrl-C")?.0.to_owned()));
+        Self { process, banner: banner.unwrap() }
     }
 
     /// Returns the words of the banner's lines that contain `text`.
@@ -347,7 +345,6 @@ fn a_devnet_fails_once_all_its_nodes_have_died() {
         signal(node[5].parse().unwrap(), "KILL");
     }
     assert_eq!(net.process.wait_for_exit().code(), Some(1));
-    let mut errors = String::new();
-    net.process.stderr.take().unwrap().read_to_string(&mut errors).unwrap();
+    let errors = net.process.stderr();
     assert!(errors.contains("error: all nodes have stopped"), "{errors}");
 }

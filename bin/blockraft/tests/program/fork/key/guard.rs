@@ -2,16 +2,12 @@
 
 use crate::{
     cluster::harness::{Devnet, blockraft, free_ports},
-    fork::harness::{Client, Node, until},
+    fork::harness::{Client, Node},
 };
-use blockraft_test_support::Process;
+use blockraft_test_support::NodeProcess;
 use jsonrpsee::{core::client::ClientT, ws_client::WsClientBuilder};
 use serde_json::{Value, json};
-use std::{
-    collections::BTreeSet,
-    fs::{self, File},
-    path::Path,
-};
+use std::{collections::BTreeSet, fs, path::Path};
 
 const KEY: &str = "key-of-the-team";
 
@@ -109,11 +105,10 @@ fn empty_access_key_fails_as_a_flag_and_warns_as_an_env_variable() {
         let refusal = Node::try_start(&folder, &format!("{command} --test-key=")).err();
         assert!(refusal.is_some_and(|text| text.contains("a test key must have")), "{command}");
     }
-    let (port, log) = (free_ports(1), folder.path().join("log"));
+    let port = free_ports(1);
     let mut node = blockraft(&["dev", "--port", &port.to_string()]);
     node.env("BLOCKRAFT_TEST_KEY", "").env("TMPDIR", folder.path());
-    let out = File::create(&log).unwrap();
-    let _node = Process::spawn(node.stdout(out.try_clone().unwrap()).stderr(out));
-    until("an open test method", || Client::new(port).try_call("evm_mine", json!([])).ok());
-    until("the warning", || fs::read_to_string(&log).unwrap().find("open to every client"));
+    let mut node = NodeProcess::spawn(&mut node);
+    node.wait_for_rpc(port).call("evm_mine", json!([]));
+    node.wait_until(|node| node.stderr().find("open to every client")).unwrap();
 }
