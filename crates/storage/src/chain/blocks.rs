@@ -254,9 +254,7 @@ impl Blocks {
         let header = self.read_header(head, |number, value| {
             Part::Header.verify(number, value).map(|_| value.to_vec())
         })?;
-        let header = header.ok_or_else(|| {
-            StorageError::corrupt("blocks", "the header of a stored block is missing")
-        })?;
+        let header = header.ok_or_else(|| StorageError::corrupt("blocks", "a block is missing"))?;
         let postings = self.postings_in_table(before.table.max(end)..before.end)?;
         let mut runs = self.index.runs();
         runs.iter_mut().for_each(|run| run.listed.blocks.end = run.listed.blocks.end.min(end));

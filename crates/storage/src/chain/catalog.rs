@@ -69,10 +69,7 @@ impl Extent {
 
     fn decode(row: Option<Cow<'_, [u8]>>) -> Result<Self, StorageError> {
         row.map_or(Some(Self::EMPTY), |row| checksum::decode(EXTENT, &row)).ok_or_else(|| {
-            StorageError::corrupt(
-                "the range of stored blocks",
-                "the record does not match its checksum",
-            )
+            StorageError::corrupt("the extent of the blocks", "it does not match its checksum")
         })
     }
 }
@@ -82,7 +79,7 @@ pub(super) fn segment_of(tx: &ReadTx<'_>, number: u64) -> Result<Listed, Storage
     let row = tx.cursor(SEGMENTS)?.seek(&number.to_be_bytes())?;
     let listed = row.and_then(|(key, value)| checksum::decode::<Listed>(&key, &value));
     listed.filter(|listed| listed.blocks.contains(&number)).ok_or_else(|| {
-        StorageError::corrupt("the list of segments", format!("no segment contains block {number}"))
+        StorageError::corrupt("the list of segments", format!("it lacks block {number}"))
     })
 }
 

@@ -100,8 +100,7 @@ impl FileReader {
         if self.len == listed {
             return Ok(());
         }
-        Err(self
-            .corrupt(format!("the file has {} bytes, but the catalog records {listed}", self.len)))
+        Err(self.corrupt(format!("it has {} bytes, and the listed file had {listed}", self.len)))
     }
 
     /// Reads a piece whose checksum has its offset as key, and returns it without the checksum.
@@ -109,7 +108,7 @@ impl FileReader {
         let mut bytes = self.read(offset, len)?;
         if checksum::verify(&offset.to_be_bytes(), &bytes).is_none() {
             return Err(
-                self.corrupt(format!("the bytes at offset {offset} do not match their checksum"))
+                self.corrupt(format!("the bytes from {offset} do not match their checksum"))
             );
         }
         bytes.truncate(len - CHECKSUM_BYTES);
@@ -125,7 +124,7 @@ impl FileReader {
         match self.file.read_exact_at(&mut bytes, offset) {
             Ok(()) => Ok(bytes),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                Err(self.corrupt("the file is truncated"))
+                Err(self.corrupt("it ends too early"))
             }
             Err(error) => Err(StorageError::io(&self.path, error)),
         }

@@ -197,10 +197,7 @@ fn read_finality(env: &Env) -> Result<Finality, StorageError> {
         Some((safe, finalized)) if finalized.len() == 32 => {
             Ok(Finality { safe: B256::from_slice(safe), finalized: B256::from_slice(finalized) })
         }
-        _ => Err(StorageError::corrupt(
-            "finality",
-            "the record must contain exactly the safe and finalized block hashes",
-        )),
+        _ => Err(StorageError::corrupt("finality", "not two hashes")),
     }
 }
 
@@ -235,7 +232,7 @@ impl ChainMeta {
     pub(crate) fn decode(bytes: &[u8], place: &str) -> Result<Self, StorageError> {
         let (version, state) = bytes
             .split_first_chunk()
-            .ok_or_else(|| StorageError::corrupt(place, "the stored value is too short"))?;
+            .ok_or_else(|| StorageError::corrupt(place, "value is too short"))?;
         let got = u32::from_be_bytes(*version);
         if got != FORMAT_VERSION {
             let place = place.to_owned();

@@ -63,9 +63,8 @@ impl Part {
 
     /// Verifies a value's checksum, and returns the value without it.
     pub(super) fn verify(self, number: u64, value: &[u8]) -> Result<&[u8], StorageError> {
-        checksum::verify(&self.key(number), value).ok_or_else(|| {
-            self.corrupt(number, "the record is missing or does not match its checksum")
-        })
+        checksum::verify(&self.key(number), value)
+            .ok_or_else(|| self.corrupt(number, "it is missing or does not match its checksum"))
     }
 
     fn corrupt(self, number: u64, problem: impl ToString) -> StorageError {
@@ -133,9 +132,8 @@ impl BlockRecord {
     /// Decodes the output of [`Self::encode_all`] and verifies the checksums.
     pub fn decode_all(bytes: &[u8]) -> Result<Vec<Self>, StorageError> {
         let place = "a list of blocks";
-        let (&version, rlp) = bytes
-            .split_first()
-            .ok_or_else(|| StorageError::corrupt(place, "the record is empty"))?;
+        let (&version, rlp) =
+            bytes.split_first().ok_or_else(|| StorageError::corrupt(place, "it is empty"))?;
         if version != RECORDS_VERSION {
             let (got, expected) = (version.into(), RECORDS_VERSION.into());
             return Err(StorageError::Version { place: place.to_owned(), got, expected });
@@ -207,7 +205,7 @@ pub(super) fn decode_header(number: u64, value: &[u8]) -> Result<Sealed<Header>,
 /// Verifies a header and returns its hash.
 pub(super) fn decode_hash(number: u64, value: &[u8]) -> Result<B256, StorageError> {
     let hash = Part::Header.verify(number, value)?.first_chunk();
-    hash.map(B256::from).ok_or_else(|| Part::Header.corrupt(number, "the record is too short"))
+    hash.map(B256::from).ok_or_else(|| Part::Header.corrupt(number, "it is too short"))
 }
 
 /// Derives the index keys of a stored block; [`keys::UNINDEXED`] if it is damaged.
@@ -224,5 +222,5 @@ pub(super) fn verify_access_list(header: &Header, list: &[u8]) -> Result<(), Sto
         return Ok(());
     }
     let place = format!("the access list of block {}", header.number);
-    Err(StorageError::corrupt(place, "the record does not match the hash in the header"))
+    Err(StorageError::corrupt(place, "it does not match the hash in the header"))
 }

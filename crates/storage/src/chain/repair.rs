@@ -197,7 +197,7 @@ impl Blocks {
                     };
                     if parent.is_some_and(|parent| parent != record.parent_hash()) && is_settled() {
                         let problem = format!(
-                            "{}: it belongs to another chain than the block before it",
+                            "{}: it is of another chain than the block before it",
                             self.file_of(number)
                         );
                         damage.push(block_damage(SEGMENTS.name, number, problem));
@@ -317,6 +317,6 @@ fn block_damage(table: &'static str, number: u64, problem: String) -> Damage {
 }
 
 fn index_damage(blocks: &Range<u64>, problem: &str) -> Damage {
-    let problem = format!("{problem} (up to block {}; it is regenerated)", blocks.end - 1);
+    let problem = format!("{problem} (up to block {}; it is made again)", blocks.end - 1);
     block_damage(INDEX, blocks.start, problem)
 }
