@@ -3,13 +3,17 @@
 //! A closed connection looks like one whose client has only finished sending, and still waits for its response (RFC 9112, 9.6). So
 //! a read is cancelled only after a grace period, and only while other reads wait for a thread. Writes are never cancelled.
 
-use super::{connections::Connection, workers::Workers};
+use super::{
+    connections::Connection,
+    workers::{Workers, read_timeout_error},
+};
+use crate::error::RpcResult;
 use std::{cell::Cell, sync::Arc, time::Duration};
 
 /// How long the reads of a request continue after the end of its connection's input.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Time between two checks of a running or queued read.
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 tokio::task_local! {
     static REQUEST: Request;
@@ -39,9 +43,19 @@ pub(crate) fn run_for<F: Future>(
     REQUEST.scope(Request { connection, is_cancelled: Cell::new(false) }, calls)
 }
 
-/// Completes when the current request's reads should be cancelled. It never completes outside [`run_for`].
-pub(crate) async fn abandoned(workers: &Workers) {
-    while !REQUEST.try_with(|request| request.is_abandoned(workers)).unwrap_or(false) {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+/// Runs a read, and cancels it if the current request is abandoned. It never cancels outside [`run_for`].
+pub(crate) async fn unless_abandoned<T>(
+    workers: &Workers,
+    read: impl Future<Output = RpcResult<T>> + Send,
+) -> RpcResult<T> {
+    let abandoned = async {
+        while !REQUEST.try_with(|request| request.is_abandoned(workers)).unwrap_or(false) {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = abandoned => Err(read_timeout_error()),
+        result = read => result,
     }
 }

@@ -6,10 +6,10 @@
 use super::params::{self, FromParams};
 use crate::{
     context::{
-        abandonment::abandoned,
+        abandonment::unless_abandoned,
         api::Api,
         fork::{self, TrialScope},
-        workers::{CancelToken, read_timeout_error},
+        workers::{CancelToken, ReadClass},
     },
     error::{RpcError, RpcResult},
 };
@@ -37,6 +37,8 @@ pub(crate) enum Run {
     ShortReadIf(fn(&Api, &Params<'_>) -> bool),
     /// As [`Self::ShortRead`] if the predicate holds, otherwise on a worker of its own kind. For reads of one transaction or receipt.
     Excerpt(fn(&Api, &Params<'_>) -> bool),
+    /// As [`Self::ShortRead`] if the predicate holds, otherwise on a worker of its own kind. For reads of a whole block or the mempool.
+    Bulk(fn(&Api, &Params<'_>) -> bool),
     /// On a read worker. The method runs again if the head was replaced meanwhile.
     Read,
     /// On a read worker, once. For reads of many blocks, which check their [`CancelToken`].
@@ -45,6 +47,11 @@ pub(crate) enum Run {
     Call,
     /// As [`Self::Call`], for methods that obey `timeout`. Fewer of them are started at once.
     Trace,
+}
+
+impl Run {
+    /// A bulk read that is never short.
+    pub(crate) const BULK: Self = Self::Bulk(|_, _| false);
 }
 
 /// The name of a method, or an array of its name and aliases.
@@ -220,7 +227,9 @@ impl Method {
         }
         let is_short = match run {
             Run::Inline | Run::ShortRead => true,
-            Run::ShortReadIf(is_short) | Run::Excerpt(is_short) => is_short(api, &params),
+            Run::ShortReadIf(is_short) | Run::Excerpt(is_short) | Run::Bulk(is_short) => {
+                is_short(api, &params)
+            }
             Run::Read | Run::Scan | Run::Call | Run::Trace => false,
         };
         if is_short {
@@ -260,19 +269,17 @@ impl Method {
         };
         let workers = &self.api.workers;
         let response = async {
-            match self.run {
-                Run::Call => workers.call(work).await,
-                Run::Trace => workers.trace(work).await,
-                _ if is_short => workers.lookup(work).await,
-                Run::Excerpt(_) => workers.excerpt(work).await,
-                _ => workers.long_read(work).await,
-            }
+            let class = match self.run {
+                Run::Call => return workers.call(work).await,
+                Run::Trace => return workers.trace(work).await,
+                _ if is_short => ReadClass::Lookup,
+                Run::Excerpt(_) => ReadClass::Excerpt,
+                Run::Bulk(_) => ReadClass::Bulk,
+                _ => ReadClass::General,
+            };
+            workers.read_as(class, work).await
         };
-        tokio::select! {
-            biased;
-            () = abandoned(workers) => Err(read_timeout_error()),
-            response = response => response,
-        }
+        unless_abandoned(workers, response).await
     }
 }
 

@@ -51,13 +51,13 @@ pub(crate) fn register(module: &mut Module) {
     module.add_cancellable(Run::Call, "ots_getInternalOperations", internal_operations);
     module.add_cancellable(Run::Call, "ots_getTransactionError", transaction_error);
     module.add_cancellable(Run::Call, "ots_traceTransaction", trace_transaction);
-    module.add(Run::Read, "ots_getBlockDetails", |api, (block,): (NumberOrTag,)| {
+    module.add(Run::BULK, "ots_getBlockDetails", |api, (block,): (NumberOrTag,)| {
         details(api, block.0)
     });
-    module.add(Run::Read, "ots_getBlockDetailsByHash", |api, (hash,): (B256,)| {
+    module.add(Run::BULK, "ots_getBlockDetailsByHash", |api, (hash,): (B256,)| {
         details(api, hash.into())
     });
-    module.add(Run::Read, "ots_getBlockTransactions", block_transactions);
+    module.add(Run::BULK, "ots_getBlockTransactions", block_transactions);
     module.add_cancellable(Run::Call, "ots_searchTransactionsBefore", search_before);
     module.add_cancellable(Run::Call, "ots_searchTransactionsAfter", search_after);
     module.add(Run::Read, "ots_getTransactionBySenderAndNonce", by_sender_and_nonce);

@@ -16,11 +16,11 @@ pub(crate) fn register(module: &mut Module) {
         let (pending, queued) = api.pool.read().status();
         Ok(TxPoolContent { pending: U64::from(pending), queued: U64::from(queued) })
     });
-    module.add(Run::Read, "txpool_content", |api, ()| {
+    module.add(Run::BULK, "txpool_content", |api, ()| {
         let content = api.pool.read().content();
         Ok(WholePool { content, show: convert::pending_transaction })
     });
-    module.add(Run::Read, "txpool_inspect", |api, ()| {
+    module.add(Run::BULK, "txpool_inspect", |api, ()| {
         let content = api.pool.read().content();
         let held = api.fork().map(|base| base.held()).unwrap_or_default();
         let show = move |tx: &Transaction| match held.get(&tx.signer()) {

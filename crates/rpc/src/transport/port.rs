@@ -19,6 +19,7 @@ use crate::{
         guests::Guests,
         retry::{RETRY, run_as_retry},
         session::Message,
+        workers::ReadClass,
     },
     dispatch::{Dispatcher, error_response},
     error::{PARSE_ERROR, RpcError, UNAVAILABLE},
@@ -53,6 +54,8 @@ use tower_http::cors::CorsLayer;
 pub(super) const JSON: &str = "application/json; charset=utf-8";
 /// Smaller responses are sent uncompressed: compression would take longer than it saves.
 const GZIP_BYTES_MIN: usize = 8 * 1024;
+/// Compressing a response of this size takes milliseconds, so it counts as a bulk read.
+const GZIP_BULK_BYTES_MIN: usize = 512 * 1024;
 /// Pause after a connection that could not be accepted: the process may have too many files open.
 pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 /// The response to a new client while every connection is busy.
@@ -363,8 +366,10 @@ async fn long_response(
         ResponseBody::short(encode(text))
     } else {
         let Some(mut held) = connection.hold_answer(text.len()).await else { return no_room() };
+        let class =
+            if text.len() < GZIP_BULK_BYTES_MIN { ReadClass::General } else { ReadClass::Bulk };
         let bytes = match compresses {
-            true => port.filter.api.workers.read(move || Ok(encode(text))).await,
+            true => port.filter.api.workers.read_as(class, move |_| Ok(encode(text))).await,
             false => Ok(text),
         };
         match bytes {

@@ -19,9 +19,9 @@ use revm::Database;
 use revm_inspectors::opcode::OpcodeGasInspector;
 
 pub(super) fn register(module: &mut Module) {
-    module.add(Run::Read, "debug_getRawTransactions", raw_transactions);
+    module.add(Run::BULK, "debug_getRawTransactions", raw_transactions);
     module.add(Run::Read, "debug_dbGet", db_get);
-    module.add(Run::Read, "eth_getBlockAccessListRaw", |api, (id,): (BlockId,)| {
+    module.add(Run::BULK, "eth_getBlockAccessListRaw", |api, (id,): (BlockId,)| {
         access_list_rlp(api, id)
     });
     // There is no garbage collector to run, as in anvil.

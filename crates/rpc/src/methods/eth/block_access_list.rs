@@ -14,8 +14,8 @@ use alloy_rlp::Decodable;
 use serde::Serialize;
 
 pub(crate) fn register(module: &mut Module) {
-    module.add(Run::Read, "eth_getBlockAccessList", get);
-    module.add(Run::Read, "debug_getRawBlockAccessList", get_raw);
+    module.add(Run::BULK, "eth_getBlockAccessList", get);
+    module.add(Run::BULK, "debug_getRawBlockAccessList", get_raw);
 }
 
 /// An account as `eth_getBlockAccessList` has it.

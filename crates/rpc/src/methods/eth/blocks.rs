@@ -20,21 +20,21 @@ use serde::Serialize;
 use serde_json::{Value, value::RawValue};
 
 pub(crate) fn register(module: &mut Module) {
-    let short = Run::ShortReadIf(is_short);
-    module.add(short, "eth_getBlockByNumber", get_block_by_number);
-    module.add(short, "eth_getBlockByHash", get_block_by_hash);
+    let (short, whole) = (Run::ShortReadIf(is_short), Run::Bulk(is_short));
+    module.add(whole, "eth_getBlockByNumber", get_block_by_number);
+    module.add(whole, "eth_getBlockByHash", get_block_by_hash);
     module.add(short, "eth_getHeaderByNumber", get_header_by_number);
     module.add(short, "eth_getHeaderByHash", get_header_by_hash);
-    module.add(short, "eth_getBlockReceipts", get_block_receipts);
+    module.add(whole, "eth_getBlockReceipts", get_block_receipts);
     let names = ["eth_getBlockTransactionCountByNumber", "eth_getBlockTransactionCountByHash"];
     module.add(short, names, transaction_count);
     let names = ["eth_getUncleCountByBlockNumber", "eth_getUncleCountByBlockHash"];
-    module.add(Run::Read, names, uncle_count);
+    module.add(Run::BULK, names, uncle_count);
     let names = ["eth_getUncleByBlockNumberAndIndex", "eth_getUncleByBlockHashAndIndex"];
-    module.add(Run::Read, names, get_uncle);
+    module.add(Run::BULK, names, get_uncle);
     module.add(Run::Read, "debug_getRawHeader", raw_header);
-    module.add(Run::Read, "debug_getRawBlock", raw_block);
-    module.add(Run::Read, "debug_getRawReceipts", raw_receipts);
+    module.add(Run::BULK, "debug_getRawBlock", raw_block);
+    module.add(Run::BULK, "debug_getRawReceipts", raw_receipts);
 }
 
 /// Whether the block that the first argument names is read in microseconds.

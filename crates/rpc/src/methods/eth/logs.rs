@@ -28,6 +28,8 @@ use std::ops::RangeInclusive;
 const LOG_BYTES: usize = 900;
 /// Minimum size of a log in a response, in bytes.
 const LOG_BYTES_MIN: usize = 400;
+/// A search with this many results yields before they are encoded, which takes milliseconds and cannot yield.
+const YIELDING_LOG_COUNT_MIN: usize = 1000;
 
 pub(crate) fn register(module: &mut Module) {
     module.add_cancellable(Run::Scan, "eth_getLogs", |api, (filter,): (LogFilter,), cancel| {
@@ -135,6 +137,14 @@ impl LogFilter {
 impl Api {
     /// The logs that match, in the order of the chain.
     pub(crate) fn logs(&self, filter: &LogFilter, cancel: &CancelToken) -> RpcResult<Vec<Log>> {
+        let logs = self.find_logs(filter, cancel)?;
+        if logs.len() >= YIELDING_LOG_COUNT_MIN {
+            cancel.yield_now();
+        }
+        Ok(logs)
+    }
+
+    fn find_logs(&self, filter: &LogFilter, cancel: &CancelToken) -> RpcResult<Vec<Log>> {
         match filter.blocks() {
             FilterBlockOption::AtBlockHash(hash) => {
                 let unknown = || RpcError::server("unknown block");

@@ -1,7 +1,7 @@
 //! Sending transactions. A response with a hash means: the transaction is in a committed log entry, and this member has it.
 
 use crate::{
-    context::{api::Api, convert, head_event::HeadEvent},
+    context::{api::Api, convert, head_event::HeadEvent, workers::ReadClass},
     error::{RpcError, RpcResult, SYNC_NOT_READY, SYNC_TIMEOUT},
     methods::module::Module,
 };
@@ -231,7 +231,7 @@ fn receipt_in(api: &Api, block: &SealedBlock, hash: B256) -> Option<TransactionR
 
 async fn read_receipt(api: &Arc<Api>, hash: B256) -> RpcResult<Option<TransactionReceipt>> {
     let reader = api.clone();
-    api.workers.excerpt(move |_| reader.receipt(&hash)).await
+    api.workers.read_as(ReadClass::Excerpt, move |_| reader.receipt(&hash)).await
 }
 
 /// Returns the status of a transaction that is in the pool, given the next block's fees.

@@ -31,7 +31,7 @@ pub(crate) fn register(module: &mut Module) {
         ["eth_getTransactionByBlockHashAndIndex", "eth_getTransactionByBlockNumberAndIndex"];
     module.add(stored, names, by_index);
     module.add(Run::Read, "eth_getTransactionBySenderAndNonce", by_sender_and_nonce);
-    module.add(Run::Read, "eth_pendingTransactions", |api, ()| Ok(pending_transactions(api)));
+    module.add(Run::BULK, "eth_pendingTransactions", |api, ()| Ok(pending_transactions(api)));
     module.add(stored, ["eth_getRawTransactionByHash", "debug_getRawTransaction"], raw);
     let names =
         ["eth_getRawTransactionByBlockHashAndIndex", "eth_getRawTransactionByBlockNumberAndIndex"];

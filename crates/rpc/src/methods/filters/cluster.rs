@@ -8,7 +8,7 @@ use super::{
     records::{Checkpoint, Process, Record, Records},
 };
 use crate::{
-    context::api::Api,
+    context::{abandonment::unless_abandoned, api::Api, workers::ReadClass},
     error::{RpcError, RpcResult},
     methods::module::raw_json,
 };
@@ -224,11 +224,13 @@ impl ClusterFilters {
             _ => call.is_retry,
         };
         let (api, local) = (self.api.clone(), self.local.clone());
-        let read = self.api.workers.long_read(move |cancel| match is_poll {
+        let read = self.api.workers.read_as(ReadClass::General, move |cancel| match is_poll {
             true => local.changes(&api, id, gateway, repeats, cancel),
             false => local.logs(&api, id, cancel),
         });
-        let result = read.await;
+        // A poll advances its filter, so it is never cancelled.
+        let result =
+            if is_poll { read.await } else { unless_abandoned(&self.api.workers, read).await };
         if let Ok((_, checkpoint)) = &result {
             let has_events = last_gateway.or_else(|| self.local.last_gateway(id)?).is_some();
             self.refresh(id, *checkpoint, has_events).await;
@@ -252,7 +254,9 @@ impl ClusterFilters {
         let (api, local, adopted) = (self.api.clone(), self.local.clone(), record.clone());
         self.api
             .workers
-            .long_read(move |cancel| local.adopt(&api, adopted, unwind_count, cancel))
+            .read_as(ReadClass::General, move |cancel| {
+                local.adopt(&api, adopted, unwind_count, cancel)
+            })
             .await?;
         let (id, failed, owner) = (record.id, record.owner.member, self.process());
         let record = Record { owner, epoch: record.epoch + 1, age_ms: 0, ..record };

@@ -1,0 +1,323 @@
+//! A bounded pool of threads, whose jobs are time-sliced and can be cancelled.
+
+use crate::error::{RpcError, RpcResult, UNAVAILABLE};
+use blockraft_primitives::limits::{RPC_STARTED_COUNT_MAX, RPC_THREAD_WAIT_MS};
+use parking_lot::{Mutex, MutexGuard};
+use std::{
+    any::Any,
+    sync::{
+        Arc,
+        atomic::{AtomicU8, AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+use tokio::{
+    runtime::Handle,
+    sync::{OwnedSemaphorePermit, Semaphore},
+    task::JoinError,
+    time::{sleep, timeout},
+};
+
+/// How long a job may keep its thread while other jobs wait.
+pub(super) const TIME_SLICE: Duration = Duration::from_millis(25);
+
+/// Limits the number of jobs that run at the same time.
+#[derive(Debug)]
+pub(super) struct Pool {
+    runtime: Handle,
+    free: Arc<Semaphore>,
+    /// Work that waits for a thread.
+    waiting_count: AtomicUsize,
+    /// Limits the jobs that are started but unfinished, because a job that waits for its next time slice keeps its memory.
+    pub(super) may_start: Semaphore,
+    /// Admits one job that has yielded to the queue for a thread, so that a new job waits behind at most one of them.
+    may_resume: Semaphore,
+}
+
+/// Signals running work to stop, or to yield its thread.
+#[derive(Clone, Debug)]
+pub(crate) struct CancelToken(Option<Arc<JobControl>>);
+
+#[derive(Debug)]
+struct JobControl {
+    signal: AtomicU8,
+    pool: Arc<Pool>,
+    /// The job's permit to run; `None` while it waits for its next time slice.
+    thread: Mutex<Option<OwnedSemaphorePermit>>,
+    clock: Mutex<JobClock>,
+}
+
+/// The running time of a job, counted in time slices.
+#[derive(Debug, Default)]
+struct JobClock {
+    ran: Duration,
+    /// The running time at which the job fails, and its error, if the job has replaced its default limit.
+    deadline: Option<(Duration, RpcError)>,
+}
+
+impl JobClock {
+    /// Counts a time slice, and fails if the job's time is over.
+    fn tick(&mut self, default_ms: u64, default_error: fn() -> RpcError) -> RpcResult<()> {
+        self.ran += TIME_SLICE;
+        if self.deadline.is_none() && self.ran >= Duration::from_millis(default_ms) {
+            return Err(default_error());
+        }
+        self.deadline.take_if(|(at, _)| self.ran >= *at).map_or(Ok(()), |(_, error)| Err(error))
+    }
+}
+
+/// The job may continue.
+const CONTINUE: u8 = 0;
+/// Others wait for the thread.
+const YIELD: u8 = 1;
+/// The time is up, or the client is gone.
+const STOP: u8 = 2;
+
+impl CancelToken {
+    /// The token of work that runs on the caller's thread, which nothing interrupts.
+    pub(crate) const NEVER: Self = Self(None);
+
+    /// Returns how long the job has run, without the time that it has waited for a thread.
+    pub(crate) fn running_time(&self) -> Duration {
+        self.0.as_ref().map_or(Duration::ZERO, |job| job.clock.lock().ran)
+    }
+
+    /// Returns a running time that is at least `time` ahead, even if the current time slice is nearly over.
+    pub(crate) fn deadline_after(&self, time: Duration) -> Duration {
+        (self.running_time() + TIME_SLICE).saturating_add(time)
+    }
+
+    /// Replaces the job's time limit: it fails with `error` when its running time reaches `deadline`.
+    pub(crate) fn set_deadline(&self, deadline: Duration, error: RpcError) {
+        if let Some(job) = &self.0 {
+            job.clock.lock().deadline = Some((deadline, error));
+        }
+    }
+
+    /// Returns whether the work must stop. If other jobs wait, it first yields its thread and blocks until its next time slice.
+    pub(crate) fn is_set(&self) -> bool {
+        let Some(job) = &self.0 else { return false };
+        match job.signal.load(Relaxed) {
+            CONTINUE => false,
+            YIELD => {
+                job.without_thread(|| ());
+                job.signal.load(Relaxed) == STOP
+            }
+            _ => true,
+        }
+    }
+
+    /// Lets waiting jobs go first, before a long step that cannot yield.
+    pub(crate) fn yield_now(&self) {
+        if self.0.as_ref().is_some_and(|job| job.pool.is_contended()) {
+            self.without_thread(|| ());
+        }
+    }
+
+    /// Locks a mutex that another job may hold while it yields. Waiting with a thread permit could keep that job from resuming.
+    pub(crate) fn lock<'a, T>(&self, mutex: &'a Mutex<T>) -> MutexGuard<'a, T> {
+        mutex.try_lock().unwrap_or_else(|| self.without_thread(|| mutex.lock()))
+    }
+
+    /// Runs a blocking wait, during which other jobs may use this job's thread permit.
+    pub(super) fn without_thread<T>(&self, wait: impl FnOnce() -> T) -> T {
+        match &self.0 {
+            Some(job) => job.without_thread(wait),
+            None => wait(),
+        }
+    }
+}
+
+impl JobControl {
+    /// Yields to other jobs, and returns when `wait` has ended and this job has a thread permit again.
+    fn without_thread<T>(&self, wait: impl FnOnce() -> T) -> T {
+        drop(self.thread.lock().take());
+        let result = wait();
+        let thread = self.pool.runtime.block_on(self.pool.resume());
+        // A closed semaphore grants no permit, which means that the node is stopping.
+        *self.thread.lock() = thread;
+        let _stopped = self.signal.compare_exchange(YIELD, CONTINUE, Relaxed, Relaxed);
+        result
+    }
+
+    fn is_running(&self) -> bool {
+        self.thread.lock().is_some()
+    }
+}
+
+impl Pool {
+    pub(super) fn new(runtime: &Handle, count: usize) -> Arc<Self> {
+        Arc::new(Self {
+            runtime: runtime.clone(),
+            free: Arc::new(Semaphore::new(count.max(1))),
+            waiting_count: AtomicUsize::new(0),
+            may_start: Semaphore::new(RPC_STARTED_COUNT_MAX.max(count)),
+            may_resume: Semaphore::new(1),
+        })
+    }
+
+    /// Waits for a thread, behind those that wait already.
+    pub(super) async fn wait(&self) -> Option<OwnedSemaphorePermit> {
+        if let Ok(thread) = self.free.clone().try_acquire_owned() {
+            return Some(thread);
+        }
+        let _waiting = WaiterGuard::new(&self.waiting_count);
+        self.free.clone().acquire_owned().await.ok()
+    }
+
+    /// Waits for the next time slice of a job that has yielded.
+    async fn resume(&self) -> Option<OwnedSemaphorePermit> {
+        let _first = self.may_resume.acquire().await.ok()?;
+        self.wait().await
+    }
+
+    /// Returns whether a job waits for a thread.
+    pub(super) fn is_contended(&self) -> bool {
+        self.waiting_count.load(Relaxed) > 0
+    }
+
+    /// Runs `work` for at most `running_ms`. Time spent waiting for a thread does not count, but has a limit of its own.
+    pub(super) async fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        running_ms: u64,
+        work: Work<T>,
+        timeout_error: fn() -> RpcError,
+    ) -> RpcResult<T> {
+        let work: Work<Box<dyn Any + Send>> = Box::new(|cancel| Ok(Box::new(work(cancel)?)));
+        let result = self.run_erased(running_ms, work, timeout_error).await?;
+        Ok(*result.downcast().expect("the work returns a T"))
+    }
+
+    /// [`Self::run`] without the result's type, so that the task and its timers are compiled only once.
+    async fn run_erased(
+        self: &Arc<Self>,
+        running_ms: u64,
+        work: Work<Box<dyn Any + Send>>,
+        timeout_error: fn() -> RpcError,
+    ) -> RpcResult<Box<dyn Any + Send>> {
+        let wait = Duration::from_millis(RPC_THREAD_WAIT_MS);
+        let begin = async { (self.may_start.acquire().await.ok(), self.wait().await) };
+        let (_started, thread) = timeout(wait, begin).await.map_err(|_| read_timeout_error())?;
+        let job = Arc::new(JobControl {
+            signal: AtomicU8::new(CONTINUE),
+            pool: self.clone(),
+            thread: Mutex::new(Some(thread.ok_or_else(shutdown_error)?)),
+            clock: Mutex::default(),
+        });
+        let _guard = CancelGuard(job.clone());
+        let current = job.clone();
+        // The thread is free when the work has ended, not when its caller stops waiting.
+        let mut task = self.runtime.spawn_blocking(move || {
+            let _free = ThreadGuard(&job);
+            work(&CancelToken(Some(job.clone())))
+        });
+        let mut waited = Duration::ZERO;
+        loop {
+            tokio::select! {
+                ended = &mut task => return ended.unwrap_or_else(|error| Err(join_error(error))),
+                () = sleep(TIME_SLICE) => {}
+            }
+            if !current.is_running() {
+                waited += TIME_SLICE;
+                if waited >= wait {
+                    return Err(read_timeout_error());
+                }
+                continue;
+            }
+            current.clock.lock().tick(running_ms, timeout_error)?;
+            if self.is_contended() {
+                current.signal.store(YIELD, Relaxed);
+            }
+        }
+    }
+}
+
+/// Increments a counter until it is dropped.
+struct WaiterGuard<'a>(&'a AtomicUsize);
+
+impl<'a> WaiterGuard<'a> {
+    fn new(count: &'a AtomicUsize) -> Self {
+        count.fetch_add(1, Relaxed);
+        Self(count)
+    }
+}
+
+impl Drop for WaiterGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Relaxed);
+    }
+}
+
+/// Stops the work when the waiting side is dropped.
+struct CancelGuard(Arc<JobControl>);
+
+impl Drop for CancelGuard {
+    fn drop(&mut self) {
+        self.0.signal.store(STOP, Relaxed);
+    }
+}
+
+/// Boxed, so that the runtime's code for a task is not compiled again for each method.
+type Work<T> = Box<dyn FnOnce(&CancelToken) -> RpcResult<T> + Send>;
+
+/// Frees the thread, also where the work panics.
+struct ThreadGuard<'a>(&'a JobControl);
+
+impl Drop for ThreadGuard<'_> {
+    fn drop(&mut self) {
+        drop(self.0.thread.lock().take());
+    }
+}
+
+fn join_error(error: JoinError) -> RpcError {
+    if error.is_panic() {
+        tracing::error!(%error, "an RPC method panicked; please report this as a bug");
+        return panic_error();
+    }
+    shutdown_error()
+}
+
+/// The panic itself is on standard error.
+pub(super) fn panic_error() -> RpcError {
+    RpcError::internal("method handler crashed")
+}
+
+pub(super) fn shutdown_error() -> RpcError {
+    RpcError::internal("the node is shutting down")
+}
+
+/// geth's code and text for a request that took too long.
+pub(crate) fn read_timeout_error() -> RpcError {
+    RpcError::new(UNAVAILABLE, "request timed out")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::poll;
+
+    #[tokio::test]
+    async fn new_job_waits_behind_at_most_one_job_that_has_yielded() {
+        let pool = Pool::new(&Handle::current(), 1);
+        let running = pool.wait().await;
+        let [mut first, mut second] = [(); 2].map(|()| Box::pin(pool.resume()));
+        let mut new = Box::pin(pool.wait());
+        assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending());
+        assert!(poll!(&mut new).is_pending());
+        drop(running);
+        drop(first.await);
+        assert!(poll!(&mut second).is_pending());
+        assert!(poll!(&mut new).is_ready());
+        assert!(poll!(&mut second).is_ready());
+    }
+
+    #[test]
+    fn explicit_deadline_overrides_the_default_timeout() {
+        for slices in [1, 9] {
+            let deadline = Some((TIME_SLICE * slices, RpcError::server("late")));
+            let mut clock = JobClock { deadline, ..JobClock::default() };
+            let error = (0..99).find_map(|_| clock.tick(100, read_timeout_error).err()).unwrap();
+            assert_eq!((clock.ran, error.parts().1), (TIME_SLICE * slices, "late"));
+        }
+    }
+}

@@ -1,0 +1,159 @@
+use super::{pool::TIME_SLICE, *};
+use crate::error::INTERNAL;
+use parking_lot::Mutex;
+use std::{
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    task::Poll,
+};
+use tokio::{sync::oneshot, time::sleep};
+
+/// Works until it is to stop.
+fn spin(cancel: &CancelToken) -> RpcResult<()> {
+    while !cancel.is_set() {
+        std::hint::spin_loop();
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn call_is_cancelled_when_its_caller_is_dropped() {
+    let workers = Workers::new(Handle::current(), 1, 1);
+    let (stopped, heard) = oneshot::channel();
+    let mut call = Box::pin(workers.call(move |cancel| {
+        spin(cancel)?;
+        let _nobody_listens = stopped.send(());
+        Ok(())
+    }));
+    assert!(futures::poll!(&mut call).is_pending());
+    drop(call);
+    heard.await.expect("the work ends");
+    // And its thread is free again.
+    assert!(workers.call(|_| Ok(7)).await.is_ok_and(|answer| answer == 7));
+}
+
+#[tokio::test]
+async fn read_is_not_blocked_by_the_workers_of_costlier_classes() {
+    let workers = Workers::new(Handle::current(), 1, 1);
+    let mut busy = vec![workers.calls.wait().await];
+    for class in [ReadClass::Bulk, ReadClass::General, ReadClass::Excerpt, ReadClass::Lookup] {
+        assert_eq!(workers.read_as(class, |_| Ok(7)).await.ok(), Some(7));
+        busy.push(workers.reads[class as usize].wait().await);
+    }
+}
+
+#[tokio::test]
+async fn exhausted_script_hosts_count_as_contention() {
+    let workers = Workers::new(Handle::current(), 1, 1);
+    assert!(!workers.is_contended());
+    let _only_permit = workers.script_host_permit(&CancelToken::NEVER).expect("none is taken");
+    assert!(workers.is_contended());
+}
+
+#[tokio::test]
+async fn queued_traces_leave_room_for_a_call_to_start() {
+    let workers = Workers::new(Handle::current(), 1, 1);
+    let _busy = workers.calls.wait().await;
+    let traces = (0..2 * RPC_STARTED_COUNT_MAX).map(|_| Box::pin(workers.trace(spin)));
+    let mut traces: Vec<_> = traces.collect();
+    for trace in &mut traces {
+        assert!(futures::poll!(tokio::task::unconstrained(trace)).is_pending());
+    }
+    assert_eq!(workers.calls.may_start.available_permits(), RPC_STARTED_COUNT_MAX / 2);
+}
+
+#[tokio::test]
+async fn call_that_waits_for_a_script_host_frees_its_thread() {
+    let workers = Workers::new(Handle::current(), 1, 1);
+    let only_permit = workers.script_host_permit(&CancelToken::NEVER).expect("none is taken");
+    let same = workers.clone();
+    let script = workers.call(move |cancel| same.script_host_permit(cancel).map(drop));
+    let release = workers.call(move |_| {
+        drop(only_permit);
+        Ok(())
+    });
+    tokio::try_join!(biased; script, release).expect("no call times out");
+}
+
+#[tokio::test]
+async fn job_that_waits_for_a_lock_lets_the_yielding_holder_resume() {
+    let workers = Workers::new(Handle::current(), 1, 1);
+    let (mutex, started) = (Arc::new(Mutex::new(())), Arc::new(AtomicUsize::new(0)));
+    let read = || {
+        let (mutex, started) = (mutex.clone(), started.clone());
+        workers.read_as(ReadClass::General, move |cancel| {
+            started.fetch_add(1, Relaxed);
+            let _guard = cancel.lock(&mutex);
+            // With one thread, the other jobs can start only while the holder has yielded.
+            while started.load(Relaxed) < 3 && !cancel.is_set() {
+                std::hint::spin_loop();
+            }
+            Ok(())
+        })
+    };
+    tokio::try_join!(read(), read(), read()).expect("no job times out");
+}
+
+#[tokio::test]
+async fn slow_read_times_out_and_is_cancelled() {
+    let workers = Workers::new(Handle::current(), 1, 1);
+    let (stopped, heard) = oneshot::channel();
+    let work = move |cancel: &CancelToken| {
+        spin(cancel)?;
+        let _nobody_listens = stopped.send(());
+        Ok(())
+    };
+    let read = workers.reads[0].run(5, Box::new(work), read_timeout_error).await;
+    assert_eq!(read.expect_err("timed out").parts(), (-32002, "request timed out"));
+    heard.await.expect("the work ends");
+}
+
+#[tokio::test]
+async fn long_calls_yield_to_short_calls_without_losing_their_time_budget() {
+    let workers = Workers::new(Handle::current(), 1, 1);
+    let long = || workers.calls.run(400, Box::new(spin), timeout_error);
+    let short = async {
+        // The long ones have the thread, and each would keep it for its whole time.
+        for _ in 0..3 {
+            sleep(TIME_SLICE).await;
+            workers.call(|_| Ok(())).await.expect("its turn comes");
+        }
+        "short ones first"
+    };
+    let all_long = async {
+        let ended = tokio::join!(long(), long(), long());
+        for ended in [ended.0, ended.1, ended.2] {
+            let error = ended.expect_err("it never ends by itself");
+            assert_eq!(error.parts(), (-32000, "execution aborted (timeout = 5s)"));
+        }
+        "long ones first"
+    };
+    let first = futures::future::select(Box::pin(short), Box::pin(all_long)).await;
+    let futures::future::Either::Left((first, long)) = first else { panic!("long ones first") };
+    assert_eq!((first, long.await), ("short ones first", "long ones first"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn short_reads_run_inline_and_leave_one_thread_free() {
+    let workers = Workers::new(Handle::current(), 1, 1);
+    let here = std::thread::current().id();
+    let thread = || Ok(Some(std::thread::current().id()));
+    // Run as a task, the future may move at an await, but there is none before the read.
+    let mut read = Box::pin(workers.short_read(thread));
+    assert!(matches!(futures::poll!(&mut read), Poll::Ready(Ok(Some(thread))) if thread == here));
+    let _all = workers.short_reads.try_acquire().expect("one of two threads may read");
+    assert!(workers.short_read(thread).await.is_ok_and(|thread| thread.is_none()));
+    drop(_all);
+    let broken = workers.short_read(|| -> RpcResult<Option<()>> { panic!("as asked for") }).await;
+    let error = broken.expect_err("panicked");
+    assert_eq!(error.parts(), (INTERNAL, "method handler crashed"));
+    assert_eq!(workers.short_reads.available_permits(), 1);
+}
+
+#[tokio::test]
+async fn handler_panic_becomes_an_error_response() {
+    let workers = Workers::new(Handle::current(), 1, 1);
+    let broken = workers.read(|| -> RpcResult<()> { panic!("as asked for by the test") }).await;
+    let error = broken.expect_err("panicked");
+    assert_eq!(error.parts(), (INTERNAL, "method handler crashed"));
+    assert!(workers.read(|| Ok(())).await.is_ok());
+}
