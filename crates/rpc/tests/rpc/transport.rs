@@ -1,16 +1,14 @@
 //! HTTP and JSON-RPC itself: bad input, limits, access checks, probes.
 
-use crate::{
-    fixture::{node, node_with, raw, transfer},
-    guards::connect,
-};
+use crate::fixture::{Node, node, node_with, raw, transfer};
 use blockraft_api::SyncRange;
 use blockraft_rpc::{RpcConfig, RpcServerError};
 use flate2::read::GzDecoder;
 use serde_json::{Value, json};
-use std::{io::Read, sync::Arc, time::Duration};
+use std::{io::Read, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
     task::JoinSet,
     time::Instant,
 };
@@ -336,12 +334,8 @@ async fn batched_sends_respect_disabled_namespaces() {
 }
 
 /// Sends a request, closes the sending side, and returns the head and the body of the response.
-async fn post_and_close(
-    node: &crate::fixture::Node,
-    header: &str,
-    body: &str,
-) -> (String, Vec<u8>) {
-    let mut stream = connect(node).await;
+async fn post_and_close(address: SocketAddr, header: &str, body: &str) -> (String, Vec<u8>) {
+    let mut stream = TcpStream::connect(address).await.expect("connect");
     let length = body.len();
     let request = format!(
         "POST / HTTP/1.1\r\nHost: localhost\r\n{JSON}{header}Content-Length: {length}\r\n\r\n{body}"
@@ -354,28 +348,40 @@ async fn post_and_close(
     (String::from_utf8_lossy(&bytes[..end]).into_owned(), bytes.split_off(end + 4))
 }
 
+/// Returns the node's own address, and a cluster address in front of it.
+async fn direct_and_forwarded(node: &Node) -> [SocketAddr; 2] {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
+    let addresses = [node.running.local_addr(), listener.local_addr().expect("an address")];
+    tokio::spawn(blockraft_rpc::forward(listener, vec![addresses[0].to_string()]));
+    addresses
+}
+
 #[tokio::test]
 async fn closed_connection_cancels_contended_reads_but_not_writes() {
     let node = node_with(|config| config.call_worker_count = 1).await;
     // Each call loops until its gas is spent. Neighbours in a batch compete for the one worker.
     let spin = json!({"jsonrpc": "2.0", "id": 1, "method": "eth_call", "params": [{"data": "0x5b600056"}]});
-    let tx = transfer(0, 0);
-    let send = json!({"jsonrpc": "2.0", "id": 2, "method": "eth_sendRawTransaction", "params": [raw(&tx)]});
-    let batch = Value::from_iter(std::iter::repeat_n(spin, 900).chain([send]));
-    let (_, body) = post_and_close(&node, "", &batch.to_string()).await;
-    let responses: Vec<Value> = serde_json::from_slice(&body).unwrap();
-    assert_eq!(responses[899]["error"]["message"], "request timed out");
-    assert!(responses[900]["result"].is_string(), "{}", responses[900]);
+    for (nonce, address) in (0..).zip(direct_and_forwarded(&node).await) {
+        let tx = transfer(nonce, 0);
+        let send = json!({"jsonrpc": "2.0", "id": 2, "method": "eth_sendRawTransaction", "params": [raw(&tx)]});
+        let batch = Value::from_iter(std::iter::repeat_n(spin.clone(), 900).chain([send]));
+        let (_, body) = post_and_close(address, "", &batch.to_string()).await;
+        let responses: Vec<Value> = serde_json::from_slice(&body).unwrap();
+        assert_eq!(responses[899]["error"]["message"], "request timed out");
+        assert!(responses[900]["result"].is_string(), "{}", responses[900]);
+    }
 }
 
 #[tokio::test]
 async fn half_closed_connection_still_receives_its_response() {
     let node = node().await;
     let call = r#"{"jsonrpc":"2.0","id":7,"method":"eth_call","params":[{"to":"0x1111111111111111111111111111111111111111"}]}"#;
-    assert_eq!(
-        post_and_close(&node, "", call).await.1,
-        br#"{"jsonrpc":"2.0","id":7,"result":"0x"}"#
-    );
+    for address in direct_and_forwarded(&node).await {
+        assert_eq!(
+            post_and_close(address, "", call).await.1,
+            br#"{"jsonrpc":"2.0","id":7,"result":"0x"}"#
+        );
+    }
 }
 
 #[tokio::test]
@@ -391,8 +397,12 @@ async fn long_responses_are_compressed_on_request() {
         (long, "identity", false),
     ];
     for (request, accepted, is_compressed) in rows {
-        let (head, body) =
-            post_and_close(&node, &format!("Accept-Encoding: {accepted}\r\n"), request).await;
+        let (head, body) = post_and_close(
+            node.running.local_addr(),
+            &format!("Accept-Encoding: {accepted}\r\n"),
+            request,
+        )
+        .await;
         assert_eq!(head.contains("content-encoding: gzip"), is_compressed, "{accepted}");
         let mut text = String::new();
         match is_compressed {

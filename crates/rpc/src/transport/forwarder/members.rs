@@ -15,6 +15,9 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::{
+    future::pending,
+    net::Shutdown,
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering::Relaxed},
@@ -58,6 +61,8 @@ struct Member {
 /// A connection to a member.
 pub(super) struct Link {
     sender: http1::SendRequest<Full<Bytes>>,
+    /// A second handle of the socket, because hyper cannot close only the sending side. `None` once that side is closed.
+    socket: Option<std::net::TcpStream>,
     /// The routing's epoch at this connection's last read barrier. A new connection has none, because the member may have restarted.
     synced_epoch: Option<u64>,
 }
@@ -106,7 +111,7 @@ impl Members {
     /// Keeps a connection whose response has been read.
     pub(super) fn release(&self, member: usize, link: Link) {
         let mut idle = self.members[member].idle.lock();
-        if idle.len() < IDLE_LINK_COUNT_MAX {
+        if link.socket.is_some() && idle.len() < IDLE_LINK_COUNT_MAX {
             idle.push(link);
         }
     }
@@ -139,9 +144,11 @@ impl Members {
     async fn connect(&self, member: usize) -> Option<Link> {
         let socket = TcpStream::connect(&self.members[member].address).await.ok()?;
         socket.set_nodelay(true).ok()?;
-        let (sender, connection) = http1::handshake(TokioIo::new(socket)).await.ok()?;
+        let socket = socket.into_std().ok()?;
+        let stream = TcpStream::from_std(socket.try_clone().ok()?).ok()?;
+        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.ok()?;
         self.tasks.spawn(connection.with_upgrades());
-        Some(Link { sender, synced_epoch: None })
+        Some(Link { sender, socket: Some(socket), synced_epoch: None })
     }
 
     async fn keep_probing(self: Arc<Self>, member: usize) {
@@ -198,13 +205,22 @@ impl Members {
 }
 
 impl Link {
-    /// Sends a request; `None` if the connection fails.
+    /// Sends a request; `None` if the connection fails. If `input_closed` completes first, the sending side is closed, so that the
+    /// member can cancel reads as it does for a direct client.
     pub(super) async fn send(
         &mut self,
         request: Request<Full<Bytes>>,
+        input_closed: impl Future<Output = ()> + Send,
     ) -> Option<Response<Incoming>> {
         self.sender.ready().await.ok()?;
-        self.sender.send_request(request).await.ok()
+        let mut response = pin!(self.sender.send_request(request));
+        tokio::select! {
+            biased;
+            response = &mut response => return response.ok(),
+            () = input_closed => {}
+        }
+        let _already_closed = self.socket.take()?.shutdown(Shutdown::Write);
+        response.await.ok()
     }
 
     /// Returns whether the member responds on this connection and is not stopping.
@@ -215,7 +231,7 @@ impl Link {
     /// Sends one of the forwarder's own requests, and reads its response.
     async fn fetch(&mut self, request: Builder, body: &'static str) -> Option<Response<Bytes>> {
         let request = request.header(HOST, "localhost").body(body.into()).ok()?;
-        let (head, body) = self.send(request).await?.into_parts();
+        let (head, body) = self.send(request, pending()).await?.into_parts();
         let body = Limited::new(body, PROBE_BYTES_MAX).collect().await.ok()?;
         Some(Response::from_parts(head, body.to_bytes()))
     }

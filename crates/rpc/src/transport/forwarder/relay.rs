@@ -7,6 +7,7 @@ use super::{
 use crate::{
     config::Timeouts,
     context::{
+        abandonment::CHECK_INTERVAL,
         connections::{Connection, LONG_BYTES},
         retry::RETRY,
     },
@@ -41,7 +42,7 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// Pause before another attempt at the same member.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -152,7 +153,9 @@ impl Relay {
             () = self.members.until(|routing| routing.current != member) => return Err(AttemptError::NotSent),
         };
         let exchange = async {
-            let response = link.send(request.clone().map(Full::new)).await?;
+            let response = link
+                .send(request.clone().map(Full::new), self.input_closed(request.body()))
+                .await?;
             // A stopping member fails the calls that wait for its cluster. A running one also closes the connection
             // when it refuses a request without reading its body.
             let may_be_stopping =
@@ -179,6 +182,14 @@ impl Relay {
             self.members.routing.send_modify(|routing| routing.epoch += 1);
         }
         response.ok_or(AttemptError::OutcomeUnknown)
+    }
+
+    /// Completes when the client has closed its sending side, and the whole `body` has been sent to the member.
+    async fn input_closed(&self, body: &Bytes) {
+        // hyper holds a reference to the body until it has written the last byte.
+        while self.client.input_closed_at.get().is_none() || body.is_empty() || !body.is_unique() {
+            sleep(CHECK_INTERVAL).await;
+        }
     }
 
     /// Returns a member's response for the client; `None` if its body breaks off.
