@@ -1,13 +1,30 @@
-//! Finds where in the chain something happened, by bisection.
+//! Finds transactions and changes of state in the chain.
 
 use crate::{context::api::Api, error::RpcResult};
-use alloy_consensus::Transaction as _;
-use alloy_primitives::Address;
-use blockraft_primitives::{SealedBlock, StateError, StateReader};
-use blockraft_storage::{StateView, StorageError};
-use std::{ops::Range, sync::Arc};
+use alloy_consensus::{Header, Sealed, Transaction as _};
+use alloy_primitives::{Address, B256};
+use blockraft_primitives::{StateError, StateReader};
+use blockraft_storage::{IncludedTransaction, Selector, StateView, StorageError};
+use std::{cmp::Ordering, ops::Range};
+
+/// A transaction of the chain, with the header of its block.
+pub(crate) type Located = (Sealed<Header>, IncludedTransaction);
 
 impl Api {
+    /// Reads a transaction of the chain without the rest of its block.
+    pub(crate) fn locate(&self, hash: &B256) -> RpcResult<Option<Located>> {
+        let Some(location) = self.store.transaction(hash)? else { return Ok(None) };
+        // The block may have been replaced between the two reads.
+        Ok(self
+            .locate_at(location.block, location.index)?
+            .filter(|(_, it)| it.transaction.tx_hash() == hash))
+    }
+
+    /// Reads the transaction at an index of a block.
+    pub(crate) fn locate_at(&self, number: u64, index: usize) -> RpcResult<Option<Located>> {
+        self.last_selected(number, Selector::Indices(&(index..index.saturating_add(1))))
+    }
+
     /// Returns the first block whose state satisfies `holds`, or `None` if the head's state does not. The predicate must be
     /// monotonic: once true, it is true for all later blocks.
     pub(crate) fn first_block(
@@ -35,12 +52,12 @@ impl Api {
         Ok(Some(high))
     }
 
-    /// The block that includes the sender's transaction with this nonce, and its place there.
+    /// Finds the sender's transaction with this nonce, by bisection.
     pub(crate) fn locate_by_nonce(
         &self,
         sender: Address,
         nonce: u64,
-    ) -> RpcResult<Option<(Arc<SealedBlock>, usize)>> {
+    ) -> RpcResult<Option<Located>> {
         let head = self.store.head_number();
         if self.store.view(head)?.account(sender)?.is_none_or(|account| account.nonce <= nonce) {
             return Ok(None);
@@ -49,15 +66,14 @@ impl Api {
         let mut blocks = first..head + 1;
         while !blocks.is_empty() {
             let middle = blocks.start + (blocks.end - blocks.start) / 2;
-            let Some((block, sent)) = self.first_sent(sender, middle..blocks.end)? else {
+            let Some((header, sent)) = self.first_sent(sender, nonce, middle..blocks.end)? else {
                 blocks.end = middle;
                 continue;
             };
-            let nonce_of = |index: usize| block.transactions[index].nonce();
-            match sent.iter().find(|index| nonce_of(**index) == nonce) {
-                Some(index) => return Ok(Some((block, *index))),
-                None if nonce_of(sent[0]) > nonce => blocks.end = middle,
-                None => blocks.start = block.number() + 1,
+            match sent.transaction.nonce().cmp(&nonce) {
+                Ordering::Equal => return Ok(Some((header, sent))),
+                Ordering::Greater => blocks.end = middle,
+                Ordering::Less => blocks.start = header.number + 1,
             }
         }
         if blocks.start == first && first > self.store.genesis().header.number {
@@ -67,20 +83,24 @@ impl Api {
         Ok(None)
     }
 
-    /// The first block of a range with transactions of the sender, and their places there.
+    /// Returns the sender's transaction with this nonce from the first of `blocks` in which the sender has any. If that block does
+    /// not have the nonce, returns the sender's first transaction there.
     fn first_sent(
         &self,
         sender: Address,
+        nonce: u64,
         blocks: Range<u64>,
-    ) -> RpcResult<Option<(Arc<SealedBlock>, Vec<usize>)>> {
+    ) -> RpcResult<Option<Located>> {
         for number in self.store.blocks_with_sender(sender, blocks)? {
-            let Some(block) = self.store.block(number?)? else { continue };
-            let is_sent = |index: &usize| block.transactions[*index].signer() == sender;
-            let sent: Vec<usize> = (0..block.transactions.len()).filter(is_sent).collect();
-            if !sent.is_empty() {
-                return Ok(Some((block, sent)));
+            if let Some(located) = self.last_selected(number?, Selector::Nonce(sender, nonce))? {
+                return Ok(Some(located));
             }
         }
         Ok(None)
+    }
+
+    fn last_selected(&self, number: u64, selector: Selector<'_>) -> RpcResult<Option<Located>> {
+        let excerpt = self.store.excerpt(number, selector)?;
+        Ok(excerpt.and_then(|mut excerpt| Some((excerpt.header, excerpt.transactions.pop()?))))
     }
 }

@@ -95,7 +95,7 @@ fn by_sender_and_nonce(
     (sender, Quantity(nonce)): (Address, Quantity),
 ) -> RpcResult<Option<B256>> {
     let located = api.locate_by_nonce(sender, nonce)?;
-    Ok(located.map(|(block, index)| *block.transactions[index].tx_hash()))
+    Ok(located.map(|(_, it)| *it.transaction.tx_hash()))
 }
 
 fn header_by_number(api: &Api, (NumberOrTag(id),): (NumberOrTag,)) -> RpcResult<Option<Header>> {
@@ -147,11 +147,11 @@ fn transaction_error(
     (hash,): (B256,),
     cancel: &CancelToken,
 ) -> RpcResult<Option<Bytes>> {
-    let Some((block, index)) = api.locate(&hash)? else { return Ok(None) };
-    if block.receipts[index].status.coerce_status() {
+    let Some(located) = api.locate(&hash)? else { return Ok(None) };
+    if located.1.receipt.status.coerce_status() {
         return Ok(Some(Bytes::new()));
     }
-    let result = run_again(api, &block, index, cancel)?;
+    let result = run_again(api, &located, cancel)?;
     Ok(Some(match result {
         ExecutionResult::Revert { output, .. } => output,
         _ => Bytes::new(),

@@ -63,7 +63,7 @@ pub(crate) fn watch_block<I>(
 where
     I: for<'s> Inspector<EthEvmContext<&'s mut CallState>>,
 {
-    let mut simulation = state_before_block(api, block, cancel)?;
+    let mut simulation = state_before_block(api, &block.header, cancel)?;
     for tx in &block.transactions {
         let (tracer, ran) = watch(&mut simulation, &env_of(tx), tracer(), None)?;
         after_each(tracer, &ran.result);

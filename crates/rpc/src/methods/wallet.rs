@@ -105,9 +105,9 @@ pub(super) fn refuse_known(api: &Api, hash: &B256) -> RpcResult<()> {
     if api.pool.read().by_hash(hash).is_some() {
         return Err(RpcError::server("already known").with_kind(ErrorKind::AlreadyKnown));
     }
-    let Some((block, index)) = api.locate(hash)? else { return Ok(()) };
+    let Some((_, included)) = api.locate(hash)? else { return Ok(()) };
     // After `anvil_setNonce` has lowered the sender's nonce, the transaction is valid again.
-    let tx = &block.transactions[index];
+    let tx = included.transaction;
     let sender = api.store.view(api.store.head_number())?.account(tx.signer())?;
     match tx.nonce() < sender.unwrap_or_default().nonce {
         true => Err(RpcError::server("nonce too low").with_kind(ErrorKind::NonceTooLow)),

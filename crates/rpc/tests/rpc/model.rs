@@ -207,6 +207,8 @@ async fn check_transaction(node: &Node, expected: &Expected, index: usize) {
     let Some(sent) = expected.block.transactions.get(index) else { return };
     let hash = sent.tx_hash();
     assert_eq!(client.result("eth_getTransactionByHash", json!([hash])).await, *tx);
+    let sender_and_nonce = json!([sent.signer(), U64::from(sent.nonce())]);
+    assert_eq!(client.result("eth_getTransactionBySenderAndNonce", sender_and_nonce).await, *tx);
     assert_eq!(
         client.result("eth_getRawTransactionByHash", json!([hash])).await,
         crate::fixture::raw(sent)

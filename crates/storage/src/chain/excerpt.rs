@@ -2,18 +2,18 @@
 
 use super::{
     blocks::{Blocks, Place},
-    items::{Items, ReceiptItem, parse_log},
+    items::{Items, ReceiptItem, TransactionItem, parse_log},
     keys,
     record::{self, Part},
     slices::{Outline, SlicedBlock, Tag, malformed, tag_of_key},
 };
 use crate::{LogQuery, StorageError};
-use alloy_consensus::{Header, Sealed};
+use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_primitives::{Address, B256, Bytes};
 use blockraft_primitives::{
     Receipt, SealedBlock, Transaction, decode_stored_receipt, decode_stored_transaction,
 };
-use std::sync::atomic::Ordering;
+use std::{cell::Cell, ops::Range, sync::atomic::Ordering};
 
 /// The header of a block and some of its transactions.
 #[derive(Clone, Debug, PartialEq)]
@@ -46,8 +46,10 @@ pub struct IncludedTransaction {
 pub enum Selector<'a> {
     /// No transaction.
     Nothing,
-    /// The transaction at an index.
-    Index(usize),
+    /// The transactions at a range of indices.
+    Indices(&'a Range<usize>),
+    /// A sender's transaction with a nonce, and the sender's first one, which shows whether the nonce lies in an earlier block.
+    Nonce(Address, u64),
     /// The transaction with a hash.
     Hash(&'a B256),
     /// The transactions with a matching log.
@@ -101,7 +103,11 @@ impl BlockExcerpt {
         for (index, Receipt { logs, .. }) in block.receipts.iter().enumerate() {
             let is_selected = match selector {
                 Selector::Nothing => break,
-                Selector::Index(wanted) => index == wanted,
+                Selector::Indices(wanted) => wanted.contains(&index),
+                Selector::Nonce(sender, nonce) => {
+                    let tx = &block.transactions[index];
+                    tx.signer() == sender && (transactions.is_empty() || tx.nonce() == nonce)
+                }
                 Selector::Hash(hash) => block.transactions[index].tx_hash() == hash,
                 Selector::Logs(matcher) => logs
                     .iter()
@@ -157,33 +163,40 @@ fn select(
     selector: Selector<'_>,
     read_slice: &dyn Fn(usize) -> Result<Bytes, StorageError>,
 ) -> Result<BlockExcerpt, StorageError> {
-    let scan = |at: usize, is_selected: &Predicate<'_>| {
-        scan_slice(outline, at, &read_slice(at)?, is_selected)
-            .ok_or_else(|| malformed(header.number))
-    };
-    let at_index = |wanted| match outline.slice_of(wanted) {
-        Some(at) => scan(at, &|index, _| index == wanted),
-        None => Ok(Vec::new()),
-    };
     let mut selected = Vec::new();
+    let mut scan = |at: usize, is_selected: &Predicate<'_>| {
+        let found = scan_slice(outline, at, &read_slice(at)?, is_selected);
+        selected.extend(found.ok_or_else(|| malformed(header.number))?);
+        Ok::<_, StorageError>(())
+    };
+    let mut scan_indices = |wanted: &Range<usize>| {
+        outline
+            .slices_of(wanted)
+            .try_for_each(|at| scan(at, &|index, _, _| wanted.contains(&index)))
+    };
+    let mut all = 0..outline.slices.len();
     match selector {
         Selector::Nothing => {}
-        Selector::Index(index) => selected = at_index(index)?,
+        Selector::Indices(wanted) => scan_indices(wanted)?,
         Selector::Hash(hash) => {
-            for index in outline.candidates(hash) {
-                selected.extend(
-                    at_index(index)?.into_iter().filter(|it| it.transaction.tx_hash() == hash),
-                );
-            }
+            outline.candidates(hash).try_for_each(|index| scan_indices(&(index..index + 1)))?;
+            selected.retain(|it| it.transaction.tx_hash() == hash);
+        }
+        Selector::Nonce(sender, nonce) => {
+            let is_first = Cell::new(true);
+            let is_wanted = |tx: TransactionItem<'_>| {
+                tx.sender == sender && (is_first.take() || tx.nonce() == Some(nonce))
+            };
+            all.try_for_each(|at| {
+                scan(at, &|_, tx, _| TransactionItem::parse(tx).is_some_and(is_wanted))
+            })?;
         }
         Selector::Logs(matcher) => {
-            for at in
-                (0..outline.slices.len()).filter(|at| outline.slices[*at].may_match(&matcher.tags))
-            {
-                selected.extend(scan(at, &|_, logs| {
+            for at in all.filter(|at| outline.slices[*at].may_match(&matcher.tags)) {
+                scan(at, &|_, _, logs| {
                     logs.filter_map(parse_log)
                         .any(|(address, topics)| matcher.matches(address, topics))
-                })?);
+                })?;
             }
         }
     }
@@ -194,8 +207,8 @@ fn select(
     })
 }
 
-/// Selects a transaction by its index and its stored logs.
-type Predicate<'a> = dyn Fn(usize, Items<'_>) -> bool + 'a;
+/// Selects a transaction by its index, its stored bytes and its stored logs.
+type Predicate<'a> = dyn Fn(usize, &[u8], Items<'_>) -> bool + 'a;
 
 /// Decodes the selected transactions of one slice; `None` if it is malformed.
 fn scan_slice(
@@ -211,7 +224,7 @@ fn scan_slice(
     for (index, (tx, receipt)) in (info.first_index..).zip(Items(transactions).zip(Items(receipts)))
     {
         let ReceiptItem { cumulative_gas_used, logs } = ReceiptItem::parse(receipt)?;
-        if is_selected(index, logs.clone()) {
+        if is_selected(index, tx, logs.clone()) {
             selected.push(IncludedTransaction {
                 index,
                 first_log_index,

@@ -39,16 +39,15 @@ impl<'a> TransactionItem<'a> {
 
     /// Appends the bytes that the transaction's hash covers, which exclude a blob sidecar.
     pub(super) fn write_preimage(&self, out: &mut Vec<u8>) {
-        // Only a transaction with a sidecar begins with a nested list.
-        if let [EIP4844_TX_TYPE_ID, list @ ..] = self.raw
-            && let Some(inner @ [EMPTY_LIST_CODE..=u8::MAX, ..]) =
-                payload(list).and_then(|fields| Items(fields).next())
-        {
-            out.push(EIP4844_TX_TYPE_ID);
-            out.extend_from_slice(inner);
-        } else {
-            out.extend_from_slice(self.raw);
-        }
+        let (tx_type, fields) = self.split();
+        out.extend(tx_type);
+        out.extend_from_slice(fields);
+    }
+
+    pub(super) fn nonce(&self) -> Option<u64> {
+        let (tx_type, fields) = self.split();
+        // The fields of a typed transaction begin with the chain id.
+        u64::decode(&mut Items(payload(fields)?).nth(tx_type.is_some().into())?).ok()
     }
 
     /// Returns the first field that has the length of an address. It is the recipient of any ordinary call.
@@ -56,6 +55,19 @@ impl<'a> TransactionItem<'a> {
         // A type byte reads as an item of its own.
         let fields = payload(Items(self.raw).last()?)?;
         Items(fields).find_map(|mut field| Address::decode(&mut field).ok())
+    }
+
+    /// Returns the type byte, if there is one, and the RLP list of the fields without a blob sidecar.
+    fn split(&self) -> (Option<u8>, &'a [u8]) {
+        let [tx_type @ 0..EMPTY_LIST_CODE, list @ ..] = self.raw else { return (None, self.raw) };
+        // Only a transaction with a sidecar begins with a nested list.
+        if *tx_type == EIP4844_TX_TYPE_ID
+            && let Some(inner @ [EMPTY_LIST_CODE..=u8::MAX, ..]) =
+                payload(list).and_then(|fields| Items(fields).next())
+        {
+            return (Some(*tx_type), inner);
+        }
+        (Some(*tx_type), list)
     }
 }
 

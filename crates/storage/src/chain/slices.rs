@@ -13,6 +13,7 @@ use crate::StorageError;
 use alloy_primitives::{Address, B256, Bytes, map::AddressMap};
 use blockraft_keccak::hash_all;
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 
 /// Target size of a slice in bytes. A slice ends with the first transaction that reaches it.
 pub(super) const SLICE_BYTES: usize = 64 * 1024;
@@ -76,10 +77,13 @@ impl Outline {
         self.hash_tags.len() / size_of::<Tag>()
     }
 
-    /// Returns the slice that holds the transaction at `index`.
-    pub(super) fn slice_of(&self, index: usize) -> Option<usize> {
-        let after = self.slices.partition_point(|slice| slice.first_index <= index);
-        after.checked_sub(1).filter(|_| index < self.transaction_count())
+    /// Returns the slices that hold the transactions at `indices`.
+    pub(super) fn slices_of(&self, indices: &Range<usize>) -> Range<usize> {
+        if indices.start >= indices.end.min(self.transaction_count()) {
+            return 0..0;
+        }
+        let count_before = |index| self.slices.partition_point(|slice| slice.first_index < index);
+        count_before(indices.start + 1).saturating_sub(1)..count_before(indices.end)
     }
 
     /// Restores the body and the receipts. The caller verifies their checksums.

@@ -107,7 +107,16 @@ fn check_excerpts(store: &Store, block: &SealedBlock) -> Result<(), StorageError
     };
     check(Selector::Nothing, &|_| false)?;
     for index in 0..=block.transactions.len() {
-        check(Selector::Index(index), &|at| *at == index)?;
+        for indices in [index..index, index..index + 1, index / 2..index + 2] {
+            check(Selector::Indices(&indices), &|at| indices.contains(at))?;
+        }
+    }
+    for (sender, nonce) in block.transactions.iter().map(|tx| (tx.signer(), tx.nonce())) {
+        let first = block.transactions.iter().position(|tx| tx.signer() == sender);
+        check(Selector::Nonce(sender, nonce), &|at| {
+            let tx = &block.transactions[*at];
+            Some(*at) == first || (tx.signer(), tx.nonce()) == (sender, nonce)
+        })?;
     }
     for (position, topic) in topics().into_iter().enumerate().take(4) {
         let mut query =

@@ -71,8 +71,9 @@ fn transaction_opcode_gas(
     (hash,): (B256,),
     cancel: &CancelToken,
 ) -> RpcResult<Option<TransactionOpcodeGas>> {
-    let Some((block, index)) = api.locate(&hash)? else { return Ok(None) };
-    Ok(opcode_gas(api, &block, cancel)?.into_iter().nth(index))
+    let Some(location) = api.store.transaction(&hash)? else { return Ok(None) };
+    let Some(block) = api.store.block(location.block)? else { return Ok(None) };
+    Ok(opcode_gas(api, &block, cancel)?.into_iter().nth(location.index))
 }
 
 fn block_opcode_gas(

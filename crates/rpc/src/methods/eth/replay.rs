@@ -2,44 +2,45 @@
 
 use super::evm::Simulation;
 use crate::{
-    context::{api::Api, call_database::BlockWrites, workers::CancelToken},
+    context::{api::Api, call_database::BlockWrites, search::Located, workers::CancelToken},
     error::{RpcError, RpcResult},
 };
+use alloy_consensus::{Header, Sealed};
 use alloy_eips::BlockId;
 use alloy_evm::{EvmFactory, ToTxEnv, eth::EthEvmFactory};
 use alloy_primitives::U256;
 use alloy_rpc_types_eth::{BlockOverrides, state::StateOverride};
 use blockraft_execution::{before_transactions, evm_env, overwritten_slots};
-use blockraft_primitives::{SealedBlock, Transaction, limits::RPC_REPLAY_CACHE_BYTES_MAX};
+use blockraft_primitives::{Transaction, limits::RPC_REPLAY_CACHE_BYTES_MAX};
+use blockraft_storage::{IncludedTransaction, Selector};
 use parking_lot::RwLock;
 use revm::{
     DatabaseCommit,
     context::{TxEnv, result::ExecutionResult},
 };
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 /// The state that a block's transactions began with, under the block's own rules.
 pub(crate) fn state_before_block<'a>(
     api: &Api,
-    block: &SealedBlock,
+    header: &Header,
     cancel: &'a CancelToken,
 ) -> RpcResult<Simulation<'a>> {
-    let parent = block.number().checked_sub(1).filter(|_| !api.is_genesis(block.number()));
+    let parent = header.number.checked_sub(1).filter(|_| !api.is_genesis(header.number));
     let parent = parent.ok_or_else(|| RpcError::server("genesis is not traceable"))?;
     let mut simulation = Simulation::at(api, parent.into(), (None, None), cancel)?;
     if api.fork().is_some() {
         // As when the block was built: the old values of these slots are not fetched.
         let view = api.state(parent.into())?.view;
-        for (address, slot) in overwritten_slots(&view, &api.spec(), parent, block.header.timestamp)
-        {
+        for (address, slot) in overwritten_slots(&view, &api.spec(), parent, header.timestamp) {
             let set = simulation.state.insert_account_storage(address, slot, U256::MAX);
             set.map_err(RpcError::server)?;
         }
     }
-    simulation.env = evm_env(&api.spec(), &block.header);
+    simulation.env = evm_env(&api.spec(), header);
     let env = simulation.env.clone();
     let mut evm = EthEvmFactory::default().create_evm(&mut simulation.state, env);
-    before_transactions(&api.spec(), &mut evm, &block.header).map_err(RpcError::server)?;
+    before_transactions(&api.spec(), &mut evm, header).map_err(RpcError::server)?;
     drop(evm);
     Ok(simulation)
 }
@@ -48,30 +49,30 @@ pub(crate) fn state_before_block<'a>(
 /// transactions one by one, in any order, replays each only once.
 pub(crate) fn state_before_transaction<'a>(
     api: &Api,
-    block: &SealedBlock,
+    header: &Sealed<Header>,
     index: usize,
     cancel: &'a CancelToken,
 ) -> RpcResult<Simulation<'a>> {
     // A run on a fork may rest on guessed values.
     if index == 0 || api.fork().is_some() {
-        return replay_from_start(api, block, index, cancel);
+        return replay_from_start(api, header, index, cancel);
     }
-    let key = (block.hash(), api.store.history_version());
-    let mut simulation = state_before_block(api, block, cancel)?;
+    let key = (header.hash(), api.store.history_version());
+    let mut simulation = state_before_block(api, header, cancel)?;
     let system_calls = std::mem::take(&mut simulation.state.cache);
     let cache = &api.caches.replays;
     let writes =
         cache.get(&key).unwrap_or_else(|| Arc::new(RwLock::new(BlockWrites::new(&system_calls))));
     let known = writes.read().count.min(index);
     simulation.state.db.resume(writes.clone(), known);
-    let replayed = (known..index).try_for_each(|at| {
+    let replayed = transactions(api, header, known..index)?.iter().try_for_each(|earlier| {
         let mut stopper = simulation.stopper();
         let ran = simulation
-            .run_with(env_of(&block.transactions[at]), &mut stopper)?
+            .run_with(env_of(&earlier.transaction), &mut stopper)?
             .map_err(RpcError::server)?;
         let mut writes = writes.write();
         // Another request may be replaying the same block.
-        if writes.count == at && writes.bytes < RPC_REPLAY_CACHE_BYTES_MAX / 2 {
+        if writes.count == earlier.index && writes.bytes < RPC_REPLAY_CACHE_BYTES_MAX / 2 {
             writes.push(&ran.state);
         }
         simulation.state.commit(ran.state);
@@ -88,15 +89,27 @@ pub(crate) fn state_before_transaction<'a>(
 /// Like [`state_before_transaction`], but every change of the block is in the simulation's own cache, where it can be listed.
 fn replay_from_start<'a>(
     api: &Api,
-    block: &SealedBlock,
+    header: &Sealed<Header>,
     index: usize,
     cancel: &'a CancelToken,
 ) -> RpcResult<Simulation<'a>> {
-    let mut simulation = state_before_block(api, block, cancel)?;
-    for earlier in &block.transactions[..index] {
-        simulation.commit(env_of(earlier))?.map_err(RpcError::server)?;
+    let mut simulation = state_before_block(api, header, cancel)?;
+    for earlier in transactions(api, header, 0..index)? {
+        simulation.commit(env_of(&earlier.transaction))?.map_err(RpcError::server)?;
     }
     Ok(simulation)
+}
+
+/// Reads the transactions at `indices` of a block, without decoding the others.
+fn transactions(
+    api: &Api,
+    header: &Sealed<Header>,
+    indices: Range<usize>,
+) -> RpcResult<Vec<IncludedTransaction>> {
+    let excerpt = api.store.excerpt(header.number, Selector::Indices(&indices))?;
+    // The block may have been replaced since its header was read.
+    let excerpt = excerpt.filter(|it| it.header.hash() == header.hash());
+    Ok(excerpt.ok_or_else(|| RpcError::server("block not found"))?.transactions)
 }
 
 /// The state inside a block, before its transaction at `index`, for a call that is in no block.
@@ -113,7 +126,7 @@ pub(crate) fn state_inside_block<'a>(
         let text = format!("transaction index {index} out of range: the block has {count}");
         return Err(RpcError::server(text));
     }
-    let mut simulation = replay_from_start(api, &found, index, cancel)?;
+    let mut simulation = replay_from_start(api, &found.header, index, cancel)?;
     simulation.relax_checks();
     simulation.override_block(block);
     simulation.override_state(state.unwrap_or_default())?;
@@ -123,12 +136,11 @@ pub(crate) fn state_inside_block<'a>(
 /// Runs one of a block's transactions again.
 pub(crate) fn run_again(
     api: &Api,
-    block: &SealedBlock,
-    index: usize,
+    (header, tx): &Located,
     cancel: &CancelToken,
 ) -> RpcResult<ExecutionResult> {
-    let mut simulation = state_before_transaction(api, block, index, cancel)?;
-    simulation.run(env_of(&block.transactions[index]))?.map_err(RpcError::server)
+    let mut simulation = state_before_transaction(api, header, tx.index, cancel)?;
+    simulation.run(env_of(&tx.transaction))?.map_err(RpcError::server)
 }
 
 pub(crate) fn env_of(tx: &Transaction) -> TxEnv {

@@ -1,25 +1,19 @@
 //! Methods for transactions and receipts. An unknown transaction yields `null`, never an error.
 
 use crate::{
-    context::{api::Api, block_id::SHORT_BLOCK_GAS_MAX, convert},
+    context::{api::Api, block_id::SHORT_BLOCK_GAS_MAX, convert, search::Located},
     error::RpcResult,
     methods::{
         module::{Module, Run},
         params::{self},
     },
 };
-use alloy_consensus::{Header, Sealed, Transaction as _};
+use alloy_consensus::Transaction as _;
 use alloy_eips::{BlockId, eip2718::Encodable2718};
 use alloy_primitives::{Address, B256, Bytes};
 use alloy_rpc_types_eth::{Transaction as RpcTransaction, TransactionReceipt};
 use blockraft_api::Quantity;
-use blockraft_primitives::SealedBlock;
-use blockraft_storage::{IncludedTransaction, Selector};
 use jsonrpsee::types::Params;
-use std::sync::Arc;
-
-/// A transaction of the chain, with the header of its block.
-type Found = (Sealed<Header>, IncludedTransaction);
 
 pub(crate) fn register(module: &mut Module) {
     let (short, stored) = (Run::Excerpt(is_short), Run::Excerpt(|_, _| false));
@@ -47,31 +41,11 @@ fn is_short(api: &Api, params: &Params<'_>) -> bool {
 }
 
 impl Api {
-    /// The block that includes the transaction, and its place there.
-    pub(crate) fn locate(&self, hash: &B256) -> RpcResult<Option<(Arc<SealedBlock>, usize)>> {
-        let Some(location) = self.store.transaction(hash)? else { return Ok(None) };
-        Ok(self.store.block(location.block)?.map(|block| (block, location.index)))
-    }
-
     /// The receipt; `None` for a transaction that no block includes.
     pub(crate) fn receipt(&self, hash: &B256) -> RpcResult<Option<TransactionReceipt>> {
         Ok(self
-            .find(hash)?
+            .locate(hash)?
             .map(|(header, included)| convert::receipt_in(&self.spec(), &header, included)))
-    }
-
-    /// Reads a transaction of the chain without the rest of its block.
-    fn find(&self, hash: &B256) -> RpcResult<Option<Found>> {
-        let Some(location) = self.store.transaction(hash)? else { return Ok(None) };
-        // The block may have been replaced between the two reads.
-        Ok(self
-            .find_at(location.block, location.index)?
-            .filter(|(_, it)| it.transaction.tx_hash() == hash))
-    }
-
-    fn find_at(&self, number: u64, index: usize) -> RpcResult<Option<Found>> {
-        let excerpt = self.store.excerpt(number, Selector::Index(index))?;
-        Ok(excerpt.and_then(|mut excerpt| Some((excerpt.header, excerpt.transactions.pop()?))))
     }
 
     /// Looks up a transaction in the pool and then in the chain. A transaction leaves the pool only after its block is visible, so
@@ -79,23 +53,23 @@ impl Api {
     fn transaction_by_hash(&self, hash: &B256) -> RpcResult<Option<RpcTransaction>> {
         let pooled = self.pool.read().by_hash(hash).map(|(_, tx)| tx.clone());
         Ok(self
-            .find(hash)?
+            .locate(hash)?
             .map(to_json)
             .or_else(|| pooled.as_ref().map(convert::pending_transaction)))
     }
 }
 
 /// Returns the transaction at an index of a block, if there is one.
-fn at(api: &Api, (block, Quantity(index)): (BlockId, Quantity)) -> RpcResult<Option<Found>> {
+fn at(api: &Api, (block, Quantity(index)): (BlockId, Quantity)) -> RpcResult<Option<Located>> {
     let Some(number) = api.known_number(block)? else { return Ok(None) };
-    api.find_at(number, usize::try_from(index).unwrap_or(usize::MAX))
+    api.locate_at(number, usize::try_from(index).unwrap_or(usize::MAX))
 }
 
-fn to_json((header, included): Found) -> RpcTransaction {
+fn to_json((header, included): Located) -> RpcTransaction {
     convert::transaction_in(&header, included.index, &included.transaction)
 }
 
-fn to_raw((_, included): Found) -> Bytes {
+fn to_raw((_, included): Located) -> Bytes {
     included.transaction.encoded_2718().into()
 }
 
@@ -108,8 +82,8 @@ fn by_sender_and_nonce(
     (sender, Quantity(nonce)): (Address, Quantity),
 ) -> RpcResult<Option<RpcTransaction>> {
     let content = api.pool.read().content_from(sender);
-    if let Some((block, index)) = api.locate_by_nonce(sender, nonce)? {
-        return Ok(Some(convert::transaction(&block, index)));
+    if let Some(located) = api.locate_by_nonce(sender, nonce)? {
+        return Ok(Some(to_json(located)));
     }
     let mut pooled = content.executable.iter().chain(&content.queued);
     Ok(pooled.find(|tx| tx.nonce() == nonce).map(convert::pending_transaction))
@@ -124,7 +98,7 @@ fn pending_transactions(api: &Api) -> Vec<RpcTransaction> {
 
 fn raw(api: &Api, (hash,): (B256,)) -> RpcResult<Option<Bytes>> {
     let pooled = api.pool.read().by_hash(&hash).map(|(_, tx)| tx.encoded_2718().into());
-    Ok(api.find(&hash)?.map(to_raw).or(pooled))
+    Ok(api.locate(&hash)?.map(to_raw).or(pooled))
 }
 
 fn raw_at(api: &Api, position: (BlockId, Quantity)) -> RpcResult<Option<Bytes>> {

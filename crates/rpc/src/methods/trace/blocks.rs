@@ -77,7 +77,7 @@ fn intermediate_roots(
     }
     let keeps_empty = !api.spec().is_spurious_dragon_active_at_block(block.number());
     let mut roots = Vec::with_capacity(block.transactions.len());
-    let mut simulation = state_before_block(api, &block, cancel)?;
+    let mut simulation = state_before_block(api, &block.header, cancel)?;
     for tx in &block.transactions {
         simulation.commit(env_of(tx))?.map_err(RpcError::server)?;
         if cancel.is_set() {

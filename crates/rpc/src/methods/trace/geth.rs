@@ -23,7 +23,7 @@ use alloy_rpc_types_trace::geth::{
     FlatCallConfig, GethDebugBuiltInTracerType as BuiltIn, GethDebugTracerType,
     GethDebugTracingCallOptions, GethDebugTracingOptions, GethTrace,
 };
-use blockraft_primitives::SealedBlock;
+use blockraft_primitives::{SealedBlock, Transaction};
 use revm::{
     DatabaseCommit,
     context::{TxEnv, result::ResultAndState},
@@ -84,12 +84,17 @@ fn trace_transaction(
     cancel: &CancelToken,
 ) -> RpcResult<Trace> {
     let located = api.locate(&hash)?;
-    let (block, index) = located.ok_or_else(|| RpcError::server("transaction not found"))?;
+    let (header, included) = located.ok_or_else(|| RpcError::server("transaction not found"))?;
     let options = options.unwrap_or_default();
     let mut session = Session::start(api, &options, cancel)?;
-    let mut simulation = state_before_transaction(api, &block, index, cancel)?;
-    let position = TxPosition::new(&block, index, block.first_log_index(index));
-    let tx = env_of(&block.transactions[index]);
+    let mut simulation = state_before_transaction(api, &header, included.index, cancel)?;
+    let position = TxPosition::new(
+        header.hash(),
+        included.index,
+        &included.transaction,
+        included.first_log_index,
+    );
+    let tx = env_of(&included.transaction);
     trace(&mut simulation, tx, position, options, &mut session)?.0.map_err(RpcError::server)
 }
 
@@ -110,11 +115,11 @@ pub(super) fn trace_transactions(
     cancel: &CancelToken,
 ) -> RpcResult<Vec<NamedTrace>> {
     let mut session = Session::start(api, &options, cancel)?;
-    let mut simulation = state_before_block(api, block, cancel)?;
+    let mut simulation = state_before_block(api, &block.header, cancel)?;
     let mut traces = Vec::with_capacity(block.transactions.len());
     let mut log_count = 0;
     for (index, tx) in block.transactions.iter().enumerate() {
-        let position = TxPosition::new(block, index, log_count);
+        let position = TxPosition::new(block.hash(), index, tx, log_count);
         let (result, ran) =
             trace(&mut simulation, env_of(tx), position, options.clone(), &mut session)?;
         log_count += ran.result.logs().len();
@@ -179,11 +184,11 @@ struct TxPosition {
 }
 
 impl TxPosition {
-    fn new(block: &SealedBlock, index: usize, first_log: usize) -> Self {
+    fn new(block_hash: B256, index: usize, tx: &Transaction, first_log: usize) -> Self {
         let context = TransactionContext {
-            block_hash: Some(block.hash()),
+            block_hash: Some(block_hash),
             tx_index: Some(index),
-            tx_hash: Some(*block.transactions[index].tx_hash()),
+            tx_hash: Some(*tx.tx_hash()),
         };
         Self { context, first_log: first_log as u64 }
     }

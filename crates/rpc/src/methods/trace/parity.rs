@@ -6,6 +6,7 @@ use super::{
 use crate::{
     context::{
         api::Api,
+        search::Located,
         workers::{CancelToken, timeout_error},
     },
     error::{RpcError, RpcResult},
@@ -15,6 +16,7 @@ use crate::{
         params::decode_transaction,
     },
 };
+use alloy_consensus::{Header, Sealed};
 use alloy_eips::{BlockId, BlockNumHash, BlockNumberOrTag};
 use alloy_evm::block::calc::{base_block_reward, block_reward, ommer_reward};
 use alloy_primitives::{Address, B256, Bytes, U256, map::HashSet};
@@ -26,7 +28,9 @@ use alloy_rpc_types_trace::{
         TraceResultsWithTransactionHash, TraceType, TransactionTrace,
     },
 };
-use blockraft_primitives::{ChainSpec, SealedBlock, limits::RPC_TRACE_FILTER_COUNT_MAX};
+use blockraft_primitives::{
+    ChainSpec, SealedBlock, Transaction, limits::RPC_TRACE_FILTER_COUNT_MAX,
+};
 use revm::{DatabaseCommit, context::TxEnv, state::EvmState};
 use revm_inspectors::tracing::{TracingInspector, TracingInspectorConfig};
 use serde::Deserialize;
@@ -56,9 +60,10 @@ pub(crate) fn calls_of_transaction(
     hash: &B256,
     cancel: &CancelToken,
 ) -> RpcResult<Option<Vec<LocalizedTransactionTrace>>> {
-    let Some((block, index)) = api.locate(hash)? else { return Ok(None) };
-    let results = replay_one(api, &block, index, &calls(), cancel)?;
-    Ok(Some(locate(results.trace, &block, index).collect()))
+    let Some(located) = api.locate(hash)? else { return Ok(None) };
+    let results = replay_one(api, &located, &calls(), cancel)?;
+    let (header, tx) = &located;
+    Ok(Some(locate(results.trace, header, tx.index, &tx.transaction).collect()))
 }
 
 /// One call of a transaction, by its place among the calls of each that is above it.
@@ -151,8 +156,8 @@ fn replay_transaction(
     (transaction_hash, types): (B256, Types),
     cancel: &CancelToken,
 ) -> RpcResult<Option<TraceResultsWithTransactionHash>> {
-    let Some((block, index)) = api.locate(&transaction_hash)? else { return Ok(None) };
-    let full_trace = replay_one(api, &block, index, &types, cancel)?;
+    let Some(located) = api.locate(&transaction_hash)? else { return Ok(None) };
+    let full_trace = replay_one(api, &located, &types, cancel)?;
     Ok(Some(TraceResultsWithTransactionHash { full_trace, transaction_hash }))
 }
 
@@ -227,7 +232,9 @@ pub(crate) fn calls_of_block(
 ) -> RpcResult<Vec<LocalizedTransactionTrace>> {
     let results = replay(api, block, &calls(), cancel)?;
     let calls = results.into_iter().enumerate();
-    let calls = calls.flat_map(|(index, results)| locate(results.trace, block, index));
+    let calls = calls.flat_map(|(index, results)| {
+        locate(results.trace, &block.header, index, &block.transactions[index])
+    });
     let place = BlockNumHash { number: block.number(), hash: block.hash() };
     let rewards = reward_actions(&api.spec(), block);
     Ok(calls.chain(rewards.map(|reward| reward.into_localized_trace(place))).collect())
@@ -242,10 +249,10 @@ fn calls_at(
 ) -> RpcResult<Vec<LocalizedTransactionTrace>> {
     let (mut found, mut room) = (Vec::new(), TraceBudget::default());
     for &index in indices {
-        let mut simulation = state_before_transaction(api, block, index, cancel)?;
+        let mut simulation = state_before_transaction(api, &block.header, index, cancel)?;
         let (results, _) =
             trace(&mut simulation, &env_of(&block.transactions[index]), &calls(), &mut room)?;
-        found.extend(locate(results.trace, block, index));
+        found.extend(locate(results.trace, &block.header, index, &block.transactions[index]));
     }
     Ok(found)
 }
@@ -253,13 +260,12 @@ fn calls_at(
 /// The traces of one of a block's transactions.
 fn replay_one(
     api: &Api,
-    block: &SealedBlock,
-    index: usize,
+    (header, included): &Located,
     types: &Types,
     cancel: &CancelToken,
 ) -> RpcResult<TraceResults> {
-    let mut simulation = state_before_transaction(api, block, index, cancel)?;
-    let tx = env_of(&block.transactions[index]);
+    let mut simulation = state_before_transaction(api, header, included.index, cancel)?;
+    let tx = env_of(&included.transaction);
     Ok(trace(&mut simulation, &tx, types, &mut TraceBudget::default())?.0)
 }
 
@@ -275,7 +281,7 @@ fn replay(
         return Ok(traces);
     }
     let (mut simulation, mut room) =
-        (state_before_block(api, block, cancel)?, TraceBudget::default());
+        (state_before_block(api, &block.header, cancel)?, TraceBudget::default());
     for tx in &block.transactions {
         let (results, changed) = trace(&mut simulation, &env_of(tx), types, &mut room)?;
         simulation.state.commit(changed);
@@ -310,15 +316,16 @@ fn trace(
 
 fn locate(
     calls: Vec<TransactionTrace>,
-    block: &SealedBlock,
+    header: &Sealed<Header>,
     index: usize,
+    tx: &Transaction,
 ) -> impl Iterator<Item = LocalizedTransactionTrace> {
     let place = LocalizedTransactionTrace {
         trace: TransactionTrace::default(),
         transaction_position: Some(index as u64),
-        transaction_hash: Some(*block.transactions[index].tx_hash()),
-        block_number: Some(block.number()),
-        block_hash: Some(block.hash()),
+        transaction_hash: Some(*tx.tx_hash()),
+        block_number: Some(header.number),
+        block_hash: Some(header.hash()),
     };
     calls.into_iter().map(move |trace| LocalizedTransactionTrace { trace, ..place.clone() })
 }
@@ -362,7 +369,7 @@ pub(crate) fn rewards<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use alloy_consensus::{Header, Sealable};
+    use alloy_consensus::Sealable;
     use blockraft_primitives::network;
 
     #[test]
