@@ -105,6 +105,16 @@ async fn struct_logs_count_refunds_across_frames() {
 }
 
 #[tokio::test]
+async fn struct_log_of_a_creation_omits_the_gas_passed_to_the_init_code() {
+    let node = node().await;
+    // `CREATE` with one byte of init code: 32,000 gas, 3 for its memory and 2 for its word.
+    let creator = node.deploy(0, "60015f5ff000");
+    let trace = node.client.result("debug_traceCall", json!([{"to": creator}, "latest"])).await;
+    let step = &trace["structLogs"][3];
+    assert_eq!((&step["op"], &step["gasCost"]), (&json!("CREATE"), &json!(32_005)));
+}
+
+#[tokio::test]
 async fn step_limit_truncates_the_trace_but_not_execution() {
     let node = node().await;
     let endless = node.deploy(0, LOOP);

@@ -1,4 +1,4 @@
-//! The error and the cost of a failing instruction, as geth reports them.
+//! The error and the cost of an instruction, as geth reports them.
 //!
 //! geth checks the stack and charges all gas before it executes an instruction. revm interleaves these steps and does not keep a
 //! cost that it could not charge, so this module repeats the checks of `core/vm/interpreter.go` in their order.
@@ -8,8 +8,9 @@ use revm::{
     bytecode::opcode::{self as op, OpCode},
     context_interface::cfg::gas_params::GasParams,
     interpreter::{
-        InstructionResult, Interpreter, STACK_LIMIT, instructions::gas_table_spec,
-        interpreter_types::Jumps,
+        FrameInput, InstructionResult, Interpreter, InterpreterAction, STACK_LIMIT,
+        instructions::gas_table_spec,
+        interpreter_types::{Jumps, LoopControl},
     },
     primitives::hardfork::SpecId,
 };
@@ -172,6 +173,18 @@ impl Instruction {
         own.saturating_add(
             memory(self.memory_end() as usize).saturating_sub(memory(self.memory_len)),
         )
+    }
+}
+
+/// Returns the cost of the instruction that has just run. geth counts the gas that is passed to a call, but not the gas that is passed
+/// to a creation.
+pub(super) fn step_cost(gas_before: u64, interpreter: &mut Interpreter) -> u64 {
+    let spent = gas_before.saturating_sub(interpreter.gas.remaining());
+    match interpreter.bytecode.action() {
+        Some(InterpreterAction::NewFrame(FrameInput::Create(inputs))) => {
+            spent.saturating_sub(inputs.gas_limit())
+        }
+        _ => spent,
     }
 }
 

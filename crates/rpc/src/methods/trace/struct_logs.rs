@@ -1,7 +1,7 @@
 //! geth's struct logger, which records every execution step. Steps are serialized immediately, so that a long trace needs no more
 //! memory than its response.
 
-use super::instruction::error_text;
+use super::instruction::{error_text, step_cost};
 use alloy_primitives::{Address, B256, Bytes, U256, hex, map::AddressMap};
 use alloy_rpc_types_trace::geth::{GethDefaultTracingOptions, StructLog};
 use revm::{
@@ -173,8 +173,8 @@ impl<CTX> Inspector<CTX> for StructLogs {
         {
             step.log.storage = Some(self.slots(&step, interpreter));
         }
+        step.log.gas_cost = step_cost(step.log.gas, interpreter);
         let gas = &interpreter.gas;
-        step.log.gas_cost = step.log.gas.saturating_sub(gas.remaining());
         // geth logs a step after it has computed the step's cost and refund.
         let at_start = self.frame_refunds.last().copied().unwrap_or_default();
         self.refund = at_start.saturating_add_signed(gas.refunded());

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::methods::trace::{
     hooks::{Frame, FrameResult, Hooks},
-    instruction::{Failure, Instruction},
+    instruction::{Failure, Instruction, step_cost},
     live_state::LiveState,
 };
 use alloy_evm::eth::EthEvmContext;
@@ -20,7 +20,7 @@ use revm::{
         result::{ExecutionResult, ResultAndState},
     },
     context_interface::context::SStoreResult,
-    interpreter::{FrameInput, Interpreter, InterpreterAction, interpreter_types::LoopControl},
+    interpreter::Interpreter,
     primitives::hardfork::SpecId,
     state::{Account, AccountStatus},
 };
@@ -145,17 +145,12 @@ impl<'js> ScriptTracer<'js> {
         failure: Option<&Failure>,
     ) -> u64 {
         let gas = self.view.borrow().step.gas;
-        let spent = gas.saturating_sub(interpreter.gas.remaining());
-        match (failure, interpreter.bytecode.action().as_ref()) {
-            (Some(failure), _) if failure.cost > gas => {
+        match failure {
+            Some(failure) if failure.cost > gas => {
                 failure.cost.max(self.sstore_cost(context).unwrap_or(0))
             }
-            (Some(failure), _) => failure.cost,
-            // geth counts the gas that is passed to a call, but not the gas that is passed to a creation.
-            (None, Some(InterpreterAction::NewFrame(FrameInput::Create(inputs)))) => {
-                spent.saturating_sub(inputs.gas_limit())
-            }
-            (None, _) => spent,
+            Some(failure) => failure.cost,
+            None => step_cost(gas, interpreter),
         }
     }
 
