@@ -16,13 +16,15 @@ use blockraft_node::{
 };
 use blockraft_primitives::{ClusterGenesis, node_number};
 use blockraft_storage::StoreOptions;
-use std::{net::SocketAddr, num::NonZeroU64, path::Path, process::ExitCode, sync::Arc};
+use std::{
+    net::SocketAddr, num::NonZeroU64, path::Path, process::ExitCode, sync::Arc, time::Duration,
+};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::Instant;
 use tracing_subscriber::{EnvFilter, filter::filter_fn, prelude::*};
 
 /// A node exits if its chain differs again within this time after it has rejoined.
-const REJOIN_PAUSE_MIN: std::time::Duration = std::time::Duration::from_secs(60);
+const REJOIN_PAUSE_MIN: Duration = Duration::from_secs(60);
 
 /// Runs the member. `continue_fork` checks the upstream of a forked chain, and returns the options that continue it.
 pub(crate) fn run(
@@ -162,6 +164,9 @@ pub(crate) async fn serve_started(
 
 /// Stack of a thread that serves calls. Decoding a blob from JSON puts many copies of its 128 KiB there.
 const STACK_BYTES: usize = 8 << 20;
+/// How long a blocking thread stays without work. Idle threads take turns, so with tokio's default of 10 seconds a few jobs a second
+/// keep all threads of the largest burst alive, and the allocator retains several MiB for each.
+const THREAD_KEEP_ALIVE: Duration = Duration::from_millis(300);
 
 /// Starts a runtime with a worker thread for each core.
 pub(crate) fn runtime() -> anyhow::Result<Runtime> {
@@ -180,6 +185,7 @@ pub(crate) fn standalone_runtime() -> anyhow::Result<Runtime> {
 fn start_runtime(mut builder: Builder, thread_name: &str) -> anyhow::Result<Runtime> {
     files::open_as_many_as_allowed();
     builder.enable_all().thread_name(thread_name).thread_stack_size(STACK_BYTES);
+    builder.thread_keep_alive(THREAD_KEEP_ALIVE);
     builder.build().context("cannot start the async runtime")
 }
 
@@ -336,9 +342,7 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             admin_key: args.key.parse_admin_key()?,
             certificate: https::certificate(args.http_tls_cert, args.http_tls_key)?,
             script_host: script_host::program(),
-            trace_timeout: args
-                .rpc_trace_timeout
-                .map(|seconds| std::time::Duration::from_secs(seconds.get())),
+            trace_timeout: args.rpc_trace_timeout.map(|seconds| Duration::from_secs(seconds.get())),
             drain: args.drain.map_or(Drain::Noticed, Drain::For),
             runtime: RpcRuntime::Shared,
         },
@@ -383,4 +387,33 @@ fn sole_member(datadir: &Path, has_upstream: bool) -> anyhow::Result<Option<u64>
     let is_foreign = has_upstream || !store.settings().record().source.is_unrecorded();
     let is_alone = is_read_only(&store) || (is_foreign && has_no_peers(&store)?);
     Ok(is_alone.then(|| node_number(store.identity().node_id)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use blockraft_test_support::until;
+    use std::sync::{
+        Arc, Barrier,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    };
+
+    #[test]
+    fn threads_of_a_burst_exit_while_occasional_jobs_continue() {
+        const BURST_LEN: usize = 128;
+        static EXITED: AtomicUsize = AtomicUsize::new(0);
+        let mut builder = Builder::new_current_thread();
+        builder.on_thread_stop(|| {
+            EXITED.fetch_add(1, Relaxed);
+        });
+        let runtime = start_runtime(builder, "burst").unwrap();
+        let all_started = Arc::new(Barrier::new(BURST_LEN));
+        for barrier in std::iter::repeat_n(all_started, BURST_LEN) {
+            runtime.spawn_blocking(move || barrier.wait());
+        }
+        until("the exit of half of the threads", || {
+            runtime.spawn_blocking(|| ());
+            (EXITED.load(Relaxed) >= BURST_LEN / 2).then_some(())
+        });
+    }
 }
