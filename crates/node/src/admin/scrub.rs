@@ -23,9 +23,9 @@ use tokio::{sync::oneshot, time::sleep};
 /// The speed of the scrub.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Throttle {
-    /// Pause after a partition, as a multiple of the time that reading it took.
+    /// Pause after a step, as a multiple of its time.
     pub(crate) rest: u32,
-    /// Shortest pause after a partition.
+    /// Shortest pause for each partition of a step.
     pub(crate) pause: Duration,
     /// Pause before a round.
     pub(crate) round_pause: Duration,
@@ -39,6 +39,11 @@ impl Default for Throttle {
     }
 }
 
+/// The time after which a step begins no further partition. Small partitions share a step, because waking the threads costs more
+/// than checking one.
+const STEP_TIME: Duration = Duration::from_millis(5);
+/// The maximum number of partitions in a step.
+const STEP_PARTITION_COUNT_MAX: usize = 32;
 /// Polling interval while waiting for the block to be persisted.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of polls: a proposed block may never be applied.
@@ -72,12 +77,36 @@ pub(crate) struct RoundBlock {
     unwind_count: usize,
 }
 
+/// The result of checking consecutive partitions.
+struct Step {
+    intact_count: u8,
+    /// The damage or the error at the partition after the intact ones, if the step ended there.
+    damage: Result<Option<String>, NodeError>,
+    took: Duration,
+}
+
 impl Round {
     /// Notes the roots of the trie as it stands.
     fn begin(chain: &Chain) -> Result<Self, NodeError> {
         let unwind_count = chain.store.unwind_count();
         let (number, hash, roots) = chain.trie.subtrie_roots()?;
         Ok(Self { block: RoundBlock { number, hash, unwind_count }, roots })
+    }
+
+    /// Checks partition `first`, and the following ones until `time` has passed.
+    fn step(&self, chain: &Chain, first: u8, time: Duration) -> Step {
+        let (stopwatch, mut intact_count, mut damage) = (Stopwatch::start(), 0, Ok(None));
+        for prefix in (first..=u8::MAX).take(STEP_PARTITION_COUNT_MAX) {
+            damage = check_partition(chain, prefix, self.block, &self.roots[usize::from(prefix)]);
+            if !matches!(damage, Ok(None)) {
+                break;
+            }
+            intact_count += 1;
+            if stopwatch.elapsed() >= time {
+                break;
+            }
+        }
+        Step { intact_count, damage, took: stopwatch.elapsed() }
     }
 }
 
@@ -104,7 +133,7 @@ impl Scrub {
             sleep(self.throttle.round_pause).await;
             let first = next;
             let checked = match self.begin().await {
-                Ok(Some(round)) => self.check(&round, &mut next).await,
+                Ok(Some(round)) => self.check(Arc::new(round), &mut next).await,
                 // The block was never persisted or the trie is unavailable; the node handles both elsewhere.
                 Ok(None) | Err(_) => Ok(None),
             };
@@ -147,23 +176,25 @@ impl Scrub {
     }
 
     /// Checks the partitions from `next` to the last, and moves `next` along. Returns the damage, if there is any.
-    async fn check(&self, round: &Round, next: &mut u8) -> Result<Option<String>, NodeError> {
-        for (prefix, expected) in (0..=u8::MAX).zip(&round.roots).skip(usize::from(*next)) {
-            let (chain, block, expected) = (self.chain.clone(), round.block, expected.clone());
-            let reading = move || {
-                let stopwatch = Stopwatch::start();
-                let damage = check_partition(&chain, prefix, block, &expected)?;
-                Ok((damage, stopwatch.elapsed()))
-            };
+    async fn check(&self, round: Arc<Round>, next: &mut u8) -> Result<Option<String>, NodeError> {
+        loop {
+            let (chain, round, first) = (self.chain.clone(), round.clone(), *next);
+            let reading =
+                move || chain.trie.on_scrub_thread(|| round.step(&chain, first, STEP_TIME));
             let read = self.spawner.tasks.spawn_blocking(reading).await;
-            let (damage, took) =
+            let Step { intact_count, damage, took } =
                 read.unwrap_or(Err(NodeError::TaskEnded("reading of a partition")))?;
-            if damage.is_some() {
-                return Ok(damage);
+            *next = first.wrapping_add(intact_count);
+            metrics::gauge!("blockraft_scrub_partitions")
+                .set(f64::from(first) + f64::from(intact_count));
+            if let Some(damage) = damage? {
+                return Ok(Some(damage));
             }
-            *next = prefix.wrapping_add(1);
-            metrics::gauge!("blockraft_scrub_partitions").set(f64::from(prefix) + 1.0);
-            sleep(self.throttle.pause.max(took * self.throttle.rest)).await;
+            let pause = self.throttle.pause * intact_count.into();
+            sleep(pause.max(took * self.throttle.rest)).await;
+            if *next == 0 {
+                break;
+            }
         }
         metrics::counter!("blockraft_scrub_rounds_total").increment(1);
         tracing::debug!(block = round.block.number, "state scrub finished without finding damage");
@@ -278,6 +309,24 @@ mod tests {
         for (prefix, root) in (0..=u8::MAX).zip(&roots) {
             let checked = check_partition(chain, prefix, block, root);
             assert!(matches!(checked, Err(NodeError::State(StateError::UnknownBlock(1)))));
+        }
+    }
+
+    #[test]
+    fn scrub_step_ends_at_its_limits_or_at_a_damaged_partition() {
+        let dir = tempfile::tempdir().unwrap();
+        let world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 23);
+        let mut round = Round::begin(&world.chain).unwrap();
+        round.roots[100] = round.roots.iter().find(|it| **it != round.roots[100]).unwrap().clone();
+        for (first, time, expected) in [
+            (0, Duration::ZERO, (1, false)),
+            (0, Duration::MAX, (32, false)),
+            (250, Duration::MAX, (6, false)),
+            (90, Duration::MAX, (10, true)),
+        ] {
+            let step =
+                world.chain.trie.on_scrub_thread(|| round.step(&world.chain, first, time)).unwrap();
+            assert_eq!((step.intact_count, step.damage.unwrap().is_some()), expected, "{first}");
         }
     }
 

@@ -15,8 +15,16 @@ impl HeadTrie {
     pub(crate) fn flat_root(&self, prefix: u8, number: u64) -> Result<SubtrieRoot, NodeError> {
         let source = StoredSource::flat(&self.store.trie().with_read_ahead(), number);
         let load = || BuiltSubtrie::load(prefix, &source, &MemoryBudget::new(0), None);
-        let built = self.scrub_pool.get("scrub", 1)?.install(load);
+        let built = self.on_scrub_thread(load)?;
         Ok(built.map_err(|error| source.explain(error))?.root())
+    }
+
+    /// Runs `work` on the scrub's single thread, which confines the trie's parallel code to one core. Nested calls run in place.
+    pub(crate) fn on_scrub_thread<T: Send>(
+        &self,
+        work: impl FnOnce() -> T + Send,
+    ) -> Result<T, NodeError> {
+        Ok(self.scrub_pool.get("scrub", 1)?.install(work))
     }
 
     /// Rebuilds a partition's records from the flat state, unless they are intact. Returns whether it did.
@@ -31,7 +39,7 @@ impl HeadTrie {
         let hash = self.store.header(number)?.ok_or(StateError::UnknownBlock(number))?.hash();
         let (source, writer) = (StoredSource::flat(&disk, number), RecordWriter::new(&table));
         let load = || source.load_and_write((prefix, hash), &MemoryBudget::new(0), &writer);
-        self.scrub_pool.get("scrub", 1)?.install(load)?;
+        self.on_scrub_thread(load)??;
         writer.finish()?;
         Ok(true)
     }
