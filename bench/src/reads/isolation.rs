@@ -64,6 +64,8 @@ struct Outcome {
     elections: u64,
     /// Median latency of `eth_getBalance` beside the load.
     balance_ms: f64,
+    /// Median latency of an `eth_getLogs` without a result beside the load.
+    logs_ms: f64,
 }
 
 /// Runs the command. Returns false if the term changed.
@@ -109,9 +111,9 @@ async fn measure(
     let (first_term, mut report) = (term(leader).await?, Report::default());
     for row in &reads {
         format.note(row.label);
-        let balance_ms = load(leader, row, args).await.context(row.label)?;
+        let [balance_ms, logs_ms] = load(leader, row, args).await.context(row.label)?;
         let elections = term(leader).await? - first_term;
-        report.rows.push(Outcome { read: row.label, elections, balance_ms });
+        report.rows.push(Outcome { read: row.label, elections, balance_ms, logs_ms });
         if elections > 0 {
             break;
         }
@@ -125,8 +127,8 @@ async fn term(node: &mut Node) -> anyhow::Result<u64> {
     Ok(node.client.call::<Status>("blockraft_status", json!([])).await?.term)
 }
 
-/// Lets the clients repeat a row, and returns the median latency of a cheap read in milliseconds.
-async fn load(node: &mut Node, row: &Row, args: &IsolationArgs) -> anyhow::Result<f64> {
+/// Lets the clients repeat a row, and returns the median latencies of two cheap reads in milliseconds.
+async fn load(node: &mut Node, row: &Row, args: &IsolationArgs) -> anyhow::Result<[f64; 2]> {
     // The clients do not parse responses, because an overloaded node may refuse their requests.
     node.read(row, &row.variants[0]).await?;
     let call =
@@ -142,19 +144,25 @@ async fn load(node: &mut Node, row: &Row, args: &IsolationArgs) -> anyhow::Resul
         clients.spawn(repeat(node.client.endpoint().clone(), requests));
     }
     let (end, mut latencies) =
-        (Instant::now() + Duration::from_secs(args.seconds.into()), Vec::new());
+        (Instant::now() + Duration::from_secs(args.seconds.into()), [Vec::new(), Vec::new()]);
+    let probes = [
+        ("eth_getBalance", json!([node.user, "latest"])),
+        ("eth_getLogs", json!([{"fromBlock": "0x0", "address": rows::UNUSED}])),
+    ];
     while Instant::now() < end {
         sleep(PROBE_INTERVAL).await;
-        let start = Instant::now();
-        node.client.call::<Value>("eth_getBalance", json!([node.user, "latest"])).await?;
-        latencies.push(start.elapsed().as_secs_f64() * 1e3);
+        for ((method, params), latencies) in probes.iter().zip(&mut latencies) {
+            let start = Instant::now();
+            node.client.call::<Value>(method, params.clone()).await?;
+            latencies.push(start.elapsed().as_secs_f64() * 1e3);
+        }
         if let Some(ended) = clients.try_join_next() {
             let Err(error) = ended?;
             return Err(error);
         }
     }
     clients.shutdown().await;
-    Ok(median(latencies))
+    Ok(latencies.map(median))
 }
 
 async fn repeat(endpoint: Endpoint, requests: Vec<String>) -> anyhow::Result<Infallible> {
@@ -174,9 +182,12 @@ impl ScenarioReport for Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "| read | elections | median latency of getBalance, ms |\n|---|---|---|")?;
-        self.rows.iter().try_for_each(|Outcome { read, elections, balance_ms }| {
-            write!(f, "\n| {read} | {elections} | {balance_ms:.1} |")
+        write!(
+            f,
+            "| read | elections | median latency of getBalance, ms | of getLogs, ms |\n|---|---|---|---|"
+        )?;
+        self.rows.iter().try_for_each(|Outcome { read, elections, balance_ms, logs_ms }| {
+            write!(f, "\n| {read} | {elections} | {balance_ms:.1} | {logs_ms:.1} |")
         })
     }
 }

@@ -1,6 +1,9 @@
 //! The soak report: the members' resource usage and its growth over the run.
 
-use crate::send::report::{Latency, Report};
+use crate::{
+    send::report::{Latency, Report},
+    stats::median,
+};
 use anyhow::Context;
 use serde::Serialize;
 use std::{fmt, fs, os::unix::fs::MetadataExt, path::Path, time::Duration};
@@ -128,6 +131,15 @@ fn rise(points: &[(f64, f64)]) -> f64 {
     }
 }
 
+/// Returns a member's memory at the end of the run, relative to the end of its first fifth. Each is the median of five samples.
+fn memory_ratio(samples: &[Sample], member: usize) -> f64 {
+    let memory_after = |count: usize| {
+        let last = samples[..count].iter().rev().take(5);
+        median(last.map(|sample| sample.members[member].memory as f64))
+    };
+    memory_after(samples.len()) / memory_after(samples.len() / 5)
+}
+
 /// A whole run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -139,6 +151,8 @@ pub(crate) struct Soak {
     ack: Latency,
     /// Growth during the second half of the run, per member.
     growth: Vec<Growth>,
+    /// The [`memory_ratio`] of each member.
+    memory_ratios: Vec<f64>,
     /// Disk that came in the second half, bytes.
     disk_growth: u64,
     samples: Vec<Sample>,
@@ -156,6 +170,7 @@ impl Soak {
             clean: sent.is_clean(),
             ack: sent.ack,
             growth: (0..members).map(|member| Growth::of(half, member)).collect(),
+            memory_ratios: (0..members).map(|member| memory_ratio(&samples, member)).collect(),
             disk_growth: disk(half.last()).saturating_sub(disk(half.first())),
             samples,
         }
@@ -171,6 +186,8 @@ impl fmt::Display for Soak {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { minutes, sent, included, ack, growth, disk_growth, .. } = self;
         writeln!(f, "{included} of {sent} transactions included in {minutes} minutes; ack {ack}")?;
+        let ratios: Vec<_> = self.memory_ratios.iter().map(|it| format!("{it:.2}x")).collect();
+        writeln!(f, "memory at the end, relative to a fifth of the run: {}", ratios.join(", "))?;
         writeln!(f, "second half:")?;
         for (id, growth) in (1..).zip(growth) {
             let Growth { memory, files, threads } = growth;
@@ -212,11 +229,13 @@ mod tests {
         let grows = Soak::of(60.0, &sent, samples(|minute| 200 + minute + minute % 3));
         assert!(!grows.holds(), "{grows}");
         assert!((grows.growth[0].memory / MIB - 29.0).abs() < 1.0, "{grows}");
+        assert_eq!(grows.memory_ratios, [258.0 / 210.0]);
         let lost = Report { count: 1, ..Report::default() };
         assert!(!Soak::of(60.0, &lost, samples(|_| 200)).holds());
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn process_resources_and_directory_size_are_sampled() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("file"), vec![1; 10_000]).unwrap();
