@@ -158,7 +158,7 @@ async fn fail_member(
 
 async fn serving(client: &mut Client) -> anyhow::Result<u64> {
     let status: Value = client.call("blockraft_status", json!([])).await?;
-    status["nodeId"].as_u64().context("the status response has no node id")
+    status["nodeId"].as_u64().context("the blockraft_status response has no node id")
 }
 
 async fn time_ms(client: &mut Client, method: &str, params: &Value) -> anyhow::Result<f64> {

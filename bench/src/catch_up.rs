@@ -116,7 +116,11 @@ async fn measure(args: &CatchUpArgs, scenario: &Scenario) -> anyhow::Result<Catc
     mine(&mut cluster, EARLY_BLOCK_COUNT..height).await?;
     let until = Instant::now() + SETTLED_WITHIN;
     while metrics::read(&voter).await?.value("blockraft_raft_cut_index") <= left_at {
-        ensure!(Instant::now() < until, "the voter did not compact its Raft log in time");
+        ensure!(
+            Instant::now() < until,
+            "the voter did not compact its Raft log past entry {left_at} within {SETTLED_WITHIN:?}, so a returning \
+             member would not need a state transfer"
+        );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 

@@ -332,7 +332,10 @@ async fn wait_for_leader(endpoints: &[Endpoint]) -> anyhow::Result<()> {
             if !status["leader"].is_null() {
                 break;
             }
-            ensure!(Instant::now() < until, "{endpoint} reports no leader");
+            ensure!(
+                Instant::now() < until,
+                "timed out waiting for an election: {endpoint} reports no leader"
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }

@@ -167,7 +167,7 @@ impl Chain {
             build_block(&self.genesis.spec, &self.state, &self.parent, &attributes, &transactions)?;
         ensure!(
             built.included.len() == transactions.len(),
-            "a workload transaction failed to execute"
+            "cannot measure this workload: one of its transactions was invalid or did not fit into the block"
         );
         let env = evm_env(&self.genesis.spec, &built.header);
         let mut database = PlainState::new(&self.state);

@@ -46,7 +46,7 @@ pub(crate) struct LoadArgs {
 
 /// Runs the command. False when a transaction was refused.
 pub(crate) async fn run(args: &LoadArgs, format: Format) -> anyhow::Result<bool> {
-    ensure!(args.tps > 0.0 && args.tps <= 100_000.0, "--tps must be between 0 and 100000");
+    ensure!(args.tps > 0.0 && args.tps <= 100_000.0, "--tps must be above 0 and at most 100000");
     let signers = senders(DEV_ACCOUNT_COUNT);
     let mut node = AnyNode::new(&args.rpc_url);
     let end = args.seconds.map(|seconds| Instant::now() + Duration::from_secs(seconds));

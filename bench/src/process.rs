@@ -95,7 +95,7 @@ impl Process {
             let log = self.log.display();
             ensure!(
                 Instant::now() < until,
-                "a command did not finish within {within:?}; its log is {log}"
+                "a child process did not finish within {within:?}; its log is {log}"
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -103,7 +103,11 @@ impl Process {
 
     /// Waits for the program to end, and fails unless its exit code is 0.
     pub(crate) async fn succeed(mut self, within: Duration) -> anyhow::Result<()> {
-        ensure!(self.wait(within).await?, "a command failed; its log is {}", self.log.display());
+        ensure!(
+            self.wait(within).await?,
+            "a child process exited with a failure status; its log is {}",
+            self.log.display()
+        );
         Ok(())
     }
 

@@ -54,7 +54,7 @@ impl Workload {
             let next = next_nonces.entry(tx.from).or_insert(tx.nonce);
             ensure!(
                 tx.nonce == *next,
-                "sender {}: nonce {} does not directly follow nonce {}",
+                "invalid workload: for sender {}, nonce {} does not directly follow nonce {}",
                 tx.from,
                 tx.nonce,
                 *next - 1
@@ -65,7 +65,7 @@ impl Workload {
                 Some(Phase::Setup) => {
                     ensure!(
                         workload.measured.is_empty(),
-                        "setup transaction {} must come before the measured transactions",
+                        "invalid workload: setup transaction {} must come before the measured transactions",
                         tx.hash
                     );
                     workload.setup.push(tx);

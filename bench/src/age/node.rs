@@ -66,7 +66,10 @@ impl NodePlan {
         let mut client = Client::new(Endpoint::local(self.port));
         while client.call::<Value>("eth_blockNumber", json!([])).await.is_err() {
             process.ensure_running()?;
-            ensure!(started.elapsed() < START_WITHIN, "the node failed to start");
+            ensure!(
+                started.elapsed() < START_WITHIN,
+                "the node failed to start: it did not respond to eth_blockNumber within {START_WITHIN:?}"
+            );
             tokio::time::sleep(POLL).await;
         }
         Ok(Node { process, client, start_seconds: started.elapsed().as_secs_f64() })

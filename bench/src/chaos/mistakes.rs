@@ -178,7 +178,8 @@ impl<'a> Mistakes<'a> {
                 self.call(id, "eth_getTransactionReceipt", json!([sent[0]])).await?;
             ensure!(
                 receipt.is_null() == is_reverted,
-                "node {id} returned an unexpected receipt after the revert request: {receipt}"
+                "node {id} disagrees with the outcome of the chain revert (reverted: {is_reverted}): the receipt of a \
+                 transaction in the affected blocks is {receipt}"
             );
         }
         self.settle().await.map(drop)
@@ -319,7 +320,8 @@ impl<'a> Mistakes<'a> {
             }
             ensure!(
                 start.elapsed() < SETTLED_WITHIN,
-                "not all members became ready voters: {ready:?}"
+                "the cluster did not return to {count} ready members with {voters} voters within {SETTLED_WITHIN:?}; \
+                 ready members: {ready:?}"
             );
         }
     }

@@ -134,7 +134,8 @@ async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos>
     let left_out: Vec<_> = omissions.iter().filter_map(|(is, text)| is.then_some(*text)).collect();
     left_out.iter().for_each(|text| scenario.format.note(format_args!("LEFT OUT: {text}")));
 
-    let length = Duration::try_from_secs_f64(args.minutes * 60.0).context("--minutes")?;
+    let length = Duration::try_from_secs_f64(args.minutes * 60.0)
+        .context("--minutes is not a valid duration")?;
     let seconds = (length + SETTLED_WITHIN).as_secs_f64();
     let mut load = RunningLoad::start(&injector.cluster, args.tps, seconds)?;
     let readers = Readers::start(&injector.cluster.endpoints());
@@ -163,7 +164,10 @@ async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos>
 
     let mut comparison = ComparisonReport::default();
     let is_restored = injector.backups.save_and_restore(features.archive()).await?;
-    ensure!(is_restored, "the archive replica's backup failed; see backups.log");
+    ensure!(
+        is_restored,
+        "cannot save and restore a backup of the archive replica; see backups.log"
+    );
     let (restored, endpoint) = injector.backups.start_restored().await?;
     comparison.compare(&[&nodes[..], &[(endpoint, Retention::ARCHIVE)]].concat(), height).await?;
     drop(restored);

@@ -71,7 +71,7 @@ fn building_time(workload: &Workload, trie: &StateTrie) -> anyhow::Result<f64> {
     let time = seconds(ClockId::CLOCK_MONOTONIC) - start;
     ensure!(
         block.header == workload.header,
-        "the executed Amsterdam block differs from the expected block"
+        "rebuilding the workload's Amsterdam block gave a different header than the first build"
     );
     Ok(time)
 }
@@ -103,8 +103,10 @@ fn measure_import(
 
             let mut own = trie.clone();
             let start = seconds(ClockId::CLOCK_MONOTONIC);
-            let listed = ListedBlock::read(input, list, state, None)?
-                .context("the block access list cannot be used to execute the block")?;
+            let listed = ListedBlock::read(input, list, state, None)?.context(
+                "cannot benchmark execution from a block access list: the engine declined to use the generated \
+                 block's list",
+            )?;
             let (by_list, root_by_list) = rayon::join(
                 || listed.execute(),
                 || {
@@ -115,7 +117,8 @@ fn measure_import(
             let with = seconds(ClockId::CLOCK_MONOTONIC) - start;
             ensure!(
                 by_list.as_ref() == Some(&block) && root_by_list == root,
-                "the executed Amsterdam block differs from the expected block"
+                "executing the Amsterdam block from its block access list gave a different block or state root than \
+                 executing it without the list"
             );
             if repetition > 0 {
                 ratios.push(without / with);

@@ -91,7 +91,8 @@ impl Bench {
         );
         ensure!(
             accounts.len() + slots.len() > transactions.len(),
-            "the baseline revm loop changed fewer accounts and slots than expected"
+            "the baseline revm loop's state changes are incomplete: the changed accounts and slots must outnumber the \
+             transactions"
         );
         Ok(time)
     }
@@ -113,7 +114,8 @@ impl Bench {
         let count = one?.receipts.len() + other?.receipts.len();
         ensure!(
             count == receipts.len(),
-            "the baseline revm loops executed an unexpected number of transactions: {count}"
+            "the two baseline revm threads together executed {count} transactions, which differs from the workload's \
+             transaction count"
         );
         Ok(time)
     }
@@ -143,7 +145,8 @@ impl Bench {
         let kept = result.remote_outcomes_kept;
         ensure!(
             kept == count,
-            "the engine accepted only {kept} of the precomputed execution results"
+            "cannot time the merging of execution results: the engine reused {kept} of the {count} precomputed \
+             results, but must reuse all"
         );
         ensure!(
             result.block.receipts == self.workload.receipts,
@@ -233,7 +236,8 @@ fn traced_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result<(
                     let (encoding, bytes) = cpu(|| encode_outcomes(&outcomes.unwrap_or_default()));
                     ensure!(
                         bytes.len() > workload.len(),
-                        "executing one member's share of the block's transactions produced no results"
+                        "cannot benchmark distributed execution: `execute_share` failed or returned too few results \
+                         for the workload's transactions"
                     );
                     encoded.0.push(time + encoding);
                     time

@@ -157,8 +157,10 @@ impl World {
 
     fn deploy(&mut self) -> anyhow::Result<()> {
         let deployer = user(0);
-        let token = hex::decode(TOKEN_CREATION_CODE.trim()).context("Token.bin")?;
-        let pool = hex::decode(POOL_CREATION_CODE.trim()).context("Pool.bin")?;
+        let token = hex::decode(TOKEN_CREATION_CODE.trim())
+            .context("the token contract's bytecode in Token.bin is not valid hex")?;
+        let pool = hex::decode(POOL_CREATION_CODE.trim())
+            .context("the pool contract's bytecode in Pool.bin is not valid hex")?;
         let mut creations = Vec::new();
         self.tokens = [0, 1].map(|nonce| deployer.create(nonce));
         for _ in 0..2 {
@@ -227,7 +229,7 @@ impl World {
         ensure!(failed.is_none(), "transaction {failed:?} of workload {name} failed to execute");
         ensure!(
             block.included.len() == transactions.len(),
-            "{name}: not all transactions were included in the block"
+            "cannot build the block of workload {name}: not all transactions were included"
         );
         Ok(Workload {
             name,

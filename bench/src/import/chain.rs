@@ -159,7 +159,10 @@ fn build(
         });
         let fitting = fits.count();
         let taken: Vec<_> = candidates.drain(..fitting).collect();
-        ensure!(!taken.is_empty(), "too few transactions were signed to fill the generated chain");
+        ensure!(
+            !taken.is_empty(),
+            "cannot generate the chain to import: no signed transaction is left that fits into the next block"
+        );
         let built = build_block(&genesis.spec, &state, &parent, &attributes, &taken)?;
         ensure!(
             built.included.len() == taken.len(),

@@ -146,7 +146,10 @@ impl Reference {
 async fn compare(member: &mut Client, header: &Header, receipts: &[Bytes]) -> anyhow::Result<()> {
     let number = U64::from(header.number);
     let raw: Bytes = member.call("debug_getRawHeader", json!([number])).await?;
-    ensure!(keccak256(raw) == header.hash_slow(), "the member has a different block header");
+    ensure!(
+        keccak256(raw) == header.hash_slow(),
+        "the member's header of the measured block differs from the header that the serial executor verified"
+    );
     let got: Vec<Bytes> = member.call("debug_getRawReceipts", json!([number])).await?;
     ensure!(got == receipts, "the member's receipts differ from the serial executor's");
     // A proof begins with the root node of the member's own trie.

@@ -151,7 +151,10 @@ impl System {
         self.check(head, txs).await?;
         let timelines = self.timelines(txs[0].hash).await?;
         let built = timelines.iter().find(|(_, timeline)| timeline.stages.begun.is_some());
-        let (&builder, built) = built.context("no member reports that it built the block")?;
+        let (&builder, built) = built.context(
+            "cannot time the measured block: no member's transaction timeline shows \
+             that it began building the block",
+        )?;
         let mut sample = Sample {
             block_ms: self.block_us(built, &timelines) as f64 / 1e3,
             leader_cpu_ms: cpu.get(&builder).copied(),

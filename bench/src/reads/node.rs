@@ -113,7 +113,7 @@ impl Node {
         node.pid = child_processes(node.process.pid())?
             .into_iter()
             .find(is_leader)
-            .context("the leader's process was not found")?;
+            .context("cannot find the leader among the devnet's child processes")?;
         Ok(node)
     }
 
@@ -132,11 +132,10 @@ impl Node {
         let mut client = Client::new(Endpoint::local(port));
         process.wait_until_it_answers(client.endpoint(), "eth_chainId").await?;
         let pid = child_processes(process.pid())?.pop().unwrap_or_else(|| process.pid());
-        let user = client
-            .call::<Vec<Address>>("eth_accounts", json!([]))
-            .await?
-            .pop()
-            .context("the node has no accounts")?;
+        let user =
+            client.call::<Vec<Address>>("eth_accounts", json!([])).await?.pop().context(
+                "the benchmark needs a development account, but eth_accounts returned none",
+            )?;
         Ok(Self { name, client, user, process, pid, port, datadir: datadir.to_owned() })
     }
 
@@ -269,11 +268,9 @@ impl Node {
             self.call("evm_mine", json!([])).await?;
             if is_notified {
                 for (_, subscription) in &mut subscribers {
-                    timeout(REQUEST_TIMEOUT, subscription.next())
-                        .await
-                        .ok()
-                        .flatten()
-                        .context("a subscriber did not receive the expected notification")??;
+                    timeout(REQUEST_TIMEOUT, subscription.next()).await.ok().flatten().context(
+                        "a subscription ended or timed out before it reported the new block",
+                    )??;
                 }
             }
             // Subscribers that a block does not concern give no sign of completion.
@@ -308,7 +305,9 @@ impl Node {
                 return Ok(());
             }
         }
-        bail!("timed out waiting for the node to become idle")
+        bail!(
+            "timed out waiting for the node to become idle: its background CPU usage would distort the measurement"
+        )
     }
 
     async fn call(&mut self, method: &str, params: Value) -> anyhow::Result<Value> {

@@ -55,7 +55,11 @@ struct TransferLog {
 /// Returns the rows that read a recent state.
 pub(super) async fn of_state(node: &mut Node, blocks: &[Block]) -> anyhow::Result<Vec<Row>> {
     let logs: Vec<TransferLog> = node.client.call("eth_getLogs", all_transfers(&blocks[0])).await?;
-    ensure!(!logs.is_empty(), "the first block has no token transfer");
+    ensure!(
+        !logs.is_empty(),
+        "cannot prepare the state read benchmarks: eth_getLogs returned no ERC-20 Transfer event for the first block \
+         mined for them"
+    );
     let (token, sender) = (logs[0].address, Address::from_word(logs[0].topics[1]));
     let balance = |log: &TransferLog| {
         balanceOfCall { holder: Address::from_word(log.topics[2]) }.abi_encode().into()

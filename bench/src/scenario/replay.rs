@@ -22,7 +22,9 @@ pub(crate) fn replay(datadir: &Path) -> anyhow::Result<u64> {
     trie.push(&allocation)?;
     let head = store.head().number;
     for number in 1..=head {
-        let block = store.block(number)?.with_context(|| format!("block {number} is missing"))?;
+        let block = store.block(number)?.with_context(|| {
+            format!("cannot replay the chain: block {number} is missing from the data directory")
+        })?;
         let withdrawals = block.withdrawals.as_deref().map_or(&[][..], |w| w.as_slice());
         let executed = execute_block(
             &genesis.spec,

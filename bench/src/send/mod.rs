@@ -98,7 +98,9 @@ pub(crate) async fn drive(
     let client: String = node.client().call("web3_clientVersion", json!([])).await?;
     check_nonces(&mut node, &workload).await?;
     let unthrottled = SendOptions { tps: None, ..options.clone() };
-    let setup = run_phase(workload.setup, endpoints, &unthrottled, &[]).await.context("setup")?;
+    let setup = run_phase(workload.setup, endpoints, &unthrottled, &[])
+        .await
+        .context("cannot send the workload's setup transactions")?;
     ensure!(setup.is_clean(), "the workload's setup transactions did not succeed:\n{setup}");
     let mut report = run_phase(workload.measured, endpoints, options, pids).await?;
     report.client = client;

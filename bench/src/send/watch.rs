@@ -210,7 +210,10 @@ impl Receipts {
         params: Vec<serde_json::Value>,
     ) -> anyhow::Result<()> {
         let blocks: Vec<Vec<Receipt>> =
-            node.client().batch("eth_getBlockReceipts", params).await.context("receipts")?;
+            node.client()
+                .batch("eth_getBlockReceipts", params)
+                .await
+                .context("cannot fetch receipts with eth_getBlockReceipts")?;
         for receipt in blocks.into_iter().flatten() {
             if self.by_hash.insert(receipt.transaction_hash, receipt).is_some() {
                 self.duplicates.push(receipt.transaction_hash);

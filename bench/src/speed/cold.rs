@@ -135,7 +135,11 @@ impl Bench<'_> {
         let filled = self.filled()?;
         let is_complete = saved["block"].as_u64() >= Some(filled.head)
             && fs::metadata(&file)?.len() >= filled.keys();
-        ensure!(is_complete, "the backup is incomplete: {saved}");
+        ensure!(
+            is_complete,
+            "the backup is incomplete: it ends before the test chain's head, or is too small to hold its state; \
+             `blockraft snapshot save` reported {saved}"
+        );
         if program.role == Role::Tested && !filled.is_verified {
             let mut verify = Command::new(&program.path);
             verify.args(["snapshot", "verify"]).arg(&file);

@@ -153,6 +153,6 @@ async fn check_balance(client: &mut Client, expected: u64) -> anyhow::Result<()>
 
 async fn revert(client: &mut Client, snapshot: Value) -> anyhow::Result<()> {
     let is_reverted: bool = client.call("evm_revert", json!([snapshot])).await?;
-    ensure!(is_reverted, "the revert to snapshot {snapshot} was refused");
+    ensure!(is_reverted, "evm_revert returned false for snapshot {snapshot}");
     Ok(())
 }

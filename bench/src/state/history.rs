@@ -61,7 +61,10 @@ fn build(chain: &mut BenchChain, blocks: u64) -> anyhow::Result<()> {
             chain.store.persist()?;
         }
     }
-    anyhow::ensure!(chain.store.backlog().blocks == 0, "some blocks were not persisted to disk");
+    anyhow::ensure!(
+        chain.store.backlog().blocks == 0,
+        "cannot prepare the history benchmark: some generated blocks were not persisted to disk"
+    );
     Ok(())
 }
 
