@@ -165,7 +165,9 @@ fn parse_besu(text: &str) -> anyhow::Result<Vec<Address>> {
         BESU_KEYS.iter().find_map(find).context("the file has no `accounts-allowlist` key")?;
     let parse = |item: &toml::Value| match item.as_str() {
         Some(text) => parse_address(text).map_err(|error| anyhow!("`{key}`: {error}")),
-        None => Err(anyhow!("`{key}` has an item that is not an address in quotes")),
+        None => {
+            Err(anyhow!("`{key}` has an item that is not a string: put each address in quotes"))
+        }
     };
     list.as_array().with_context(|| format!("`{key}` is not an array"))?.iter().map(parse).collect()
 }

@@ -71,7 +71,8 @@ fn decide(members: &BTreeMap<NodeId, Option<MemberState>>) -> anyhow::Result<Str
     // A cluster of one or two voters pauses for every restart, so only a voter that is down makes it worse.
     anyhow::ensure!(
         down.is_empty() || ready_count > voters.len() / 2 + 1,
-        "voters {down:?} are not ready, and restarting another one would leave no majority: bring them back first"
+        "voters {down:?} are not ready, and restarting another one would leave no majority: start or repair them \
+         before upgrading"
     );
     Ok(format!("{ready_count} of {} voters are ready", voters.len()))
 }

@@ -23,7 +23,10 @@ pub(crate) fn run(args: ForwardArgs) -> anyhow::Result<ExitCode> {
         let listener = listener.with_context(|| {
             format!("{address} is not free; choose another port with --cluster-port")
         })?;
-        tracing::info!(address = %listener.local_addr()?, members = ?args.members, "forwarding");
+        tracing::info!(
+            address = %listener.local_addr()?, members = ?args.members,
+            "forwarding JSON-RPC requests from the cluster address to the members"
+        );
         tokio::select! {
             stop = stop => stop?,
             never = blockraft_rpc::forward(listener, args.members) => match never {},

@@ -58,7 +58,10 @@ fn local_addresses() -> anyhow::Result<Vec<SocketAddr>> {
     for command in ["node", "dev"] {
         addresses.extend(rpc_addresses(vec!["blockraft".into(), command.into()])?);
     }
-    anyhow::ensure!(!addresses.is_empty(), "no node was found: specify its address with --rpc");
+    anyhow::ensure!(
+        !addresses.is_empty(),
+        "no node was found in the local processes or environment variables: specify its address with --rpc"
+    );
     Ok(addresses)
 }
 

@@ -118,7 +118,7 @@ fn set_of(args: &ReplayArgs, config: ChainConfig) -> anyhow::Result<Set> {
     };
     Ok(Set {
         spec: chain::spec(config)?,
-        pool: pool.build().context("threads")?,
+        pool: pool.build().context("cannot start the worker threads for the replay")?,
         cluster,
         executors: args.executors,
         threads,

@@ -87,7 +87,7 @@ fn list(all: &[Retired], datadir: &Path) -> (Value, String) {
 fn save(entry: &Retired, file: &Path) -> anyhow::Result<(Value, String)> {
     anyhow::ensure!(
         file != Path::new("-"),
-        "this command does not write to standard output: specify a file"
+        "the backup of a retired chain cannot be written to standard output: specify a file"
     );
     interrupt::discard_pending_files_on_signal()?;
     let mut progress = copy_progress("saved");
@@ -100,8 +100,8 @@ fn save(entry: &Retired, file: &Path) -> anyhow::Result<(Value, String)> {
             (saved.block, saved.bytes, log_error.map(|error| error.to_string()))
         }
         RetiredKind::Blocks => anyhow::bail!(
-            "this file contains blocks but no state. Copy {}, and pass it to `blockraft \
-             import` after an export of the preceding blocks",
+            "this retired chain has blocks but no state, so it cannot be saved as a backup. Copy {}, and pass it to \
+             `blockraft import` after an export of the preceding blocks",
             shell_word(&entry.path)
         ),
         RetiredKind::Backup => {

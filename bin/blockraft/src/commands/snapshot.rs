@@ -128,7 +128,10 @@ fn restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
     let (backup, name) = open(&file)?;
     let genesis = choose_genesis(&backup, genesis.as_deref())?.with_context(|| {
         let name = name.display();
-        format!("{name} has no genesis, because an earlier release saved it: specify the chain's genesis file with --genesis")
+        format!(
+            "cannot restore {name}: the backup has no genesis, because the release that saved it did not include \
+             one; specify the chain's genesis file with --genesis"
+        )
     })?;
     let identity = init::identity(&genesis, member.id, &cluster_name)?;
     let MemberArg { raft_addr, rpc_addr, .. } = member;

@@ -40,9 +40,10 @@ fn parse_header(spec: &ChainSpec, bytes: &[u8]) -> anyhow::Result<Header> {
     if let Ok(header) = alloy_rlp::decode_exact(bytes) {
         return Ok(header);
     }
-    let text = decode_text(bytes)
-        .ok()
-        .context("the header file is neither an RLP-encoded header nor text")?;
+    let text = decode_text(bytes).ok().context(
+        "the header file is neither an RLP-encoded header nor text: supply the block header as binary RLP, \
+         hex-encoded RLP or JSON",
+    )?;
     let mut json = match text.trim() {
         json if json.starts_with(['{', '"']) => serde_json::from_str(json)?,
         digits => Value::from(digits),

@@ -164,7 +164,10 @@ fn trust_file(file: &Path) -> anyhow::Result<ClientConfig> {
     for certificate in CertificateDer::pem_slice_iter(text_file::read(file)?.as_bytes()) {
         roots.add(certificate?)?;
     }
-    ensure!(!roots.is_empty(), "the file contains no certificate in PEM format");
+    ensure!(
+        !roots.is_empty(),
+        "the file of trusted certificate authorities contains no certificate in PEM format"
+    );
     Ok(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth())
 }
 

@@ -99,7 +99,11 @@ impl Session {
             return Ok(wei);
         }
         let least = FUNDER_WEI_MIN / ETHER;
-        ensure!(funder.is_none(), "the account of --private-key has less than {least} ETH");
+        ensure!(
+            funder.is_none(),
+            "the account of --private-key has less than {least} ETH, which the load generator needs: fund it, or use \
+             another key"
+        );
         let (user, wei) = (self.workload.user(0).0, U256::from(1_000_000 * ETHER));
         if members.call::<IgnoredAny>("anvil_setBalance", (user, wei)).await.is_ok() {
             return Ok(wei);
@@ -188,7 +192,11 @@ async fn check_pending(
     (address, nonce): (Address, u64),
 ) -> anyhow::Result<()> {
     let pending = transaction_count(members, address, "pending").await?;
-    ensure!(pending >= nonce, "some of the load generator's transactions were reverted or dropped");
+    ensure!(
+        pending >= nonce,
+        "some of the load generator's transactions were reverted or dropped after the node had accepted them, for \
+         example by evm_revert"
+    );
     Ok(())
 }
 

@@ -95,7 +95,7 @@ pub(super) fn with_forks(
 ) -> anyhow::Result<ChainConfig> {
     let mut json = to_json(config);
     forks.iter().for_each(|(key, at)| json[key] = json!(at));
-    parse(json).context("--fork")
+    parse(json).context("cannot apply --fork to the chain configuration")
 }
 
 /// Returns the rules of a config, with the options of a chain of this program.

@@ -60,7 +60,8 @@ impl Cluster {
         // A piece that is sent twice would not fit the upload.
         let options =
             UpstreamOptions { retries: 0, uses_proxy: false, ..UpstreamOptions::default() };
-        let member = Upstream::new(vec![url.parse().context("--cluster")?], options)?;
+        let member =
+            Upstream::new(vec![url.parse().context("--cluster is not a valid URL")?], options)?;
         let genesis = json!({ "config": chain::to_json(config), "gasLimit": 0 })
             .to_string()
             .into_bytes()

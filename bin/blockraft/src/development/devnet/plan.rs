@@ -79,7 +79,8 @@ impl Plan {
         anyhow::ensure!(
             !args.follow.is_on()
                 || (args.load.is_none() && !args.fork.upstream.has_url() && !args.authrpc.is_on()),
-            "--follow takes all blocks from the upstream: remove --load, --fork-url and --authrpc.*"
+            "with --follow, the devnet imports all blocks from the upstream and builds none: remove --load, \
+             --fork-url and --authrpc.*"
         );
         if args.follow.follow_lag.is_some() && !args.follow.is_on() {
             output::warning("--follow-lag is ignored without --follow");

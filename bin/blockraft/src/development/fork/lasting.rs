@@ -72,7 +72,8 @@ impl LastingFork {
         let holder = if is_new { "the genesis".to_owned() } else { place.to_string() };
         ensure!(
             has_url || !is_new,
-            "{holder} holds a fork of chain {chain_id} at block {number}: give --fork-url"
+            "{holder} holds a fork of chain {chain_id} at block {number}: give --fork-url with an RPC endpoint of \
+             that chain"
         );
         if !has_url {
             return Ok(Self { genesis, options: ForkOptions::default() });
