@@ -65,7 +65,11 @@ impl Chain {
     fn log_allowlists(&self) {
         let lists = self.store.settings().effective_allowlists();
         let (senders, deployers) = (describe(&lists.senders), describe(&lists.deployers));
-        tracing::info!(senders, deployers, "allowlists");
+        tracing::info!(
+            senders,
+            deployers,
+            "allowlists in effect for transaction senders and contract deployers"
+        );
     }
 
     /// Logs the settings in force and any differences from this node's genesis file and flags.
@@ -78,7 +82,7 @@ impl Chain {
             block_time_ms = self.timing().block_time_ms,
             empty_block_time_ms = holds.empty_block_time_ms,
             min_priority_fee = holds.min_priority_fee,
-            "settings"
+            "chain settings in effect for the next block"
         );
         if !settings.effective_allowlists().is_open() {
             self.log_allowlists();

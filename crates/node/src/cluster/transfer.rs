@@ -352,7 +352,7 @@ impl TransferTask {
         let position = download.pull(&mut source, &mut show)?;
         let staged = download.finish(&position)?;
         let block = staged.store().head().number;
-        tracing::info!(block, "state downloaded; checking its root");
+        tracing::info!(block, "state downloaded from another member; verifying its state root");
         if !run.attempts.lock().is_disk_full {
             self.report(Some(TransferStatus::Running { percent: 99, seconds_left: None }));
         }
@@ -422,7 +422,10 @@ impl TransferTask {
         let own = self.store().genesis();
         if own.options.fork.is_some() && genesis != Some(own.hash()) {
             let (donor, _) = *ranked.iter().find(|(_, it)| it.head >= base).ok_or_else(no_donor)?;
-            tracing::info!("the fork was reset to another block: downloading the new genesis");
+            tracing::info!(
+                "the cluster's fork was reset to another block of the upstream chain: downloading the new genesis \
+                 from another member"
+            );
             *run.meter.lock() = Meter::default();
             let download = self.store().begin_download_after_reset(&mut self.source(donor), base);
             return Ok((donor, download.inspect_err(|_| refused(donor))?));

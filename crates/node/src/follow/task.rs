@@ -181,7 +181,8 @@ impl FollowTask {
         if is_alone && let Err(error) = tokio::task::block_in_place(|| chain.store.persist()) {
             tracing::warn!(
                 %error,
-                "failed to persist the follow mode to the database; it remains recorded in the Raft log"
+                "failed to record in the database whether this node follows another chain; the setting remains in the \
+                 Raft log. Check the disk"
             );
         }
     }

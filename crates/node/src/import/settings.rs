@@ -77,7 +77,8 @@ fn breaks_genesis_rules(store: &Store, blocks: &RangeInclusive<u64>) -> Result<b
         if (number - first).is_multiple_of(PROGRESS_BLOCK_COUNT) {
             tracing::info!(
                 number,
-                "checking whether the exported blocks depend on the cluster's settings"
+                "checking whether the exported blocks depend on changes made with `blockraft settings set`, which the \
+                 file must then include"
             );
         }
         let header = store.header(number)?.ok_or(StateError::UnknownBlock(number))?;

@@ -51,7 +51,10 @@ pub enum SourceError {
         format: &'static str,
     },
     /// The settings at the start of the file cannot be decoded.
-    #[error("the settings in the file are damaged, or a newer release wrote them: {0}")]
+    #[error(
+        "cannot decode the chain settings at the start of the chain file ({0}): they are damaged, or a newer release \
+         wrote them. Export the chain again, or import it with the release that exported it"
+    )]
     Settings(serde_json::Error),
     /// The era1 file is malformed.
     #[error("byte {offset}: era1: {problem}")]

@@ -105,8 +105,8 @@ fn check_source(config: &NodeConfig, store: &Store) -> Result<(), NodeError> {
     if was_driven && !has_upstream && mode.builds_blocks() {
         tracing::warn!(
             head = head.number,
-            "the last block came from a consensus client, but this node now makes its own blocks: to stay on the \
-             client's chain, restart the node with --authrpc.*"
+            "the last block came from a consensus client, but this node was started without the Engine API and builds \
+             its own blocks: to stay on the client's chain, restart the node with --authrpc.*"
         );
     }
     Ok(())

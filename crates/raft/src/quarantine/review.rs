@@ -62,7 +62,8 @@ impl Review {
         if let Ok(Err(error)) = &written {
             tracing::warn!(
                 %error,
-                "failed to persist this member's quarantine status, will retry; check the disk"
+                "failed to record on disk whether this member is quarantined (barred from voting after a log \
+                 conflict), will retry; check the disk"
             );
         }
         matches!(written, Ok(Ok(())))
@@ -97,8 +98,9 @@ impl Review {
                 "a majority has confirmed this member's log; voting and replication have resumed"
             ),
             (false, true) => tracing::error!(
-                "TWO CHAINS: a majority no longer confirms this member's log, so it has stopped voting and \
-                 acknowledging entries; compare the members with `blockraft status`"
+                "TWO CHAINS: a majority no longer confirms this member's log, which may have diverged from the other \
+                 members' logs, so this member has stopped voting and acknowledging entries; compare the members with \
+                 `blockraft status`"
             ),
             _ => {}
         }

@@ -101,7 +101,9 @@ impl DataDir {
             if is_recorded {
                 return Ok(());
             }
-            tracing::info!("verifying the accounts of genesis.json");
+            tracing::info!(
+                "verifying that the accounts in genesis.json match this chain's genesis block"
+            );
         }
         match self.read_checked_genesis(rules.hash()) {
             Ok(_) if is_recorded => Ok(()),

@@ -196,7 +196,10 @@ impl TrieMaintenance {
         metrics::counter!("blockraft_trie_reads_total").absolute(self.disk.read_count());
         metrics::gauge!("blockraft_trie_memory_bytes").set(bytes as f64);
         if !std::mem::replace(&mut self.is_above_limit, bytes > bytes_max) && bytes > bytes_max {
-            tracing::warn!(bytes, "the state trie is above its memory limit: raise --trie-memory");
+            tracing::warn!(
+                bytes,
+                "the state trie is above its memory limit even after evicting cached nodes: raise --trie-memory"
+            );
         }
         Ok(())
     }
