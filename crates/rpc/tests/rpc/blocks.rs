@@ -167,7 +167,7 @@ async fn receipt_logs_include_their_block_positions() {
 }
 
 #[tokio::test]
-async fn block_count_methods_return_correct_counts() {
+async fn transaction_and_uncle_counts_match_the_block_by_number_or_hash() {
     let node = node().await;
     let block = node.append(&[transfer(0, 1), transfer(1, 1)]);
     let rows = [
