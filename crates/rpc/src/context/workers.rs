@@ -1,5 +1,6 @@
 //! The threads on which methods read MDBX and run the EVM. Only reads of microseconds stay on the async threads.
 
+mod permits;
 mod pool;
 
 pub(crate) use pool::{CancelToken, read_timeout_error};
@@ -8,7 +9,8 @@ use crate::error::{RpcError, RpcResult};
 use blockraft_primitives::limits::{
     RPC_EVM_TIMEOUT_MS, RPC_READ_TIMEOUT_MS, RPC_STARTED_COUNT_MAX, RPC_THREAD_WAIT_MS,
 };
-use pool::{Pool, panic_error, shutdown_error};
+use permits::Permits;
+use pool::{Pool, panic_error};
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
@@ -46,9 +48,9 @@ pub(crate) struct Workers {
     reads: [Arc<Pool>; 4],
     calls: Arc<Pool>,
     /// Limits the calls that may run as long as a trace, so that others can always start.
-    traces: Arc<Semaphore>,
+    traces: Arc<Permits>,
     /// Limits the processes that run scripts, because they keep running while their job yields.
-    script_hosts: Arc<Semaphore>,
+    script_hosts: Arc<Permits>,
     /// Whether calls have the longer time limit of reads, as on a node for tests.
     pub(crate) has_long_calls: bool,
 }
@@ -61,16 +63,17 @@ impl Workers {
             reads: std::array::from_fn(|_| Pool::new(&runtime, read_count)),
             calls: Pool::new(&runtime, call_count),
             runtime,
-            traces: Arc::new(Semaphore::new(RPC_STARTED_COUNT_MAX / 2)),
-            script_hosts: Arc::new(Semaphore::new(call_count.max(1))),
+            traces: Arc::new(Permits::new(RPC_STARTED_COUNT_MAX / 2)),
+            script_hosts: Arc::new(Permits::new(call_count)),
             has_long_calls: false,
         }
     }
 
-    /// Returns whether a read or a call waits for a thread, or a further trace or script would have to wait for its permit.
+    /// Returns whether any job waits for a thread or for another permit.
     pub(crate) fn is_contended(&self) -> bool {
-        self.reads.iter().chain([&self.calls]).any(|pool| pool.is_contended())
-            || [&self.traces, &self.script_hosts].iter().any(|it| it.available_permits() == 0)
+        let pools = self.reads.iter().chain([&self.calls]);
+        let permits = pools.flat_map(|pool| [&pool.threads, &pool.may_start]);
+        permits.chain([&*self.traces, &*self.script_hosts]).any(Permits::is_contended)
     }
 
     /// Runs a read of microseconds on the caller's thread, because moving it to a worker would take longer.
@@ -136,9 +139,8 @@ impl Workers {
         &self,
         cancel: &CancelToken,
     ) -> RpcResult<OwnedSemaphorePermit> {
-        let wait = || self.runtime.block_on(self.script_hosts.clone().acquire_owned());
-        let permit = self.script_hosts.clone().try_acquire_owned();
-        permit.or_else(|_| cancel.without_thread(wait)).map_err(|_| shutdown_error())
+        let hosts = &self.script_hosts;
+        hosts.try_acquire().map_or_else(|| cancel.block_on(hosts.acquire()), Ok)
     }
 }
 

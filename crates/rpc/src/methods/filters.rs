@@ -208,7 +208,7 @@ impl Filters {
         cancel: &CancelToken,
     ) -> RpcResult<(Box<RawValue>, Checkpoint)> {
         let filter = self.filter(id)?;
-        let mut filter = cancel.lock(&filter);
+        let mut filter = cancel.lock(&filter)?;
         filter.used_at = Instant::now();
         let Kind::Logs(wanted) = &filter.kind else { return Err(not_found()) };
         Ok((raw_json(&api.logs(wanted, cancel)?)?, filter.progress.checkpoint(api)))
@@ -224,7 +224,7 @@ impl Filters {
         cancel: &CancelToken,
     ) -> RpcResult<(Box<RawValue>, Checkpoint)> {
         let filter = self.filter(id)?;
-        let mut filter = cancel.lock(&filter);
+        let mut filter = cancel.lock(&filter)?;
         filter.used_at = Instant::now();
         let InstalledFilter { kind, progress, .. } = &mut *filter;
         if repeats {

@@ -1,5 +1,6 @@
 //! A bounded pool of threads, whose jobs are time-sliced and can be cancelled.
 
+use super::permits::Permits;
 use crate::error::{RpcError, RpcResult, UNAVAILABLE};
 use blockraft_primitives::limits::{RPC_STARTED_COUNT_MAX, RPC_THREAD_WAIT_MS};
 use parking_lot::{Mutex, MutexGuard};
@@ -7,7 +8,7 @@ use std::{
     any::Any,
     sync::{
         Arc,
-        atomic::{AtomicU8, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicU8, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -17,6 +18,7 @@ use tokio::{
     task::JoinError,
     time::{sleep, timeout},
 };
+use tokio_util::sync::CancellationToken;
 
 /// How long a job may keep its thread while other jobs wait.
 pub(super) const TIME_SLICE: Duration = Duration::from_millis(25);
@@ -25,11 +27,11 @@ pub(super) const TIME_SLICE: Duration = Duration::from_millis(25);
 #[derive(Debug)]
 pub(super) struct Pool {
     runtime: Handle,
-    free: Arc<Semaphore>,
-    /// Work that waits for a thread.
-    waiting_count: AtomicUsize,
-    /// Limits the jobs that are started but unfinished, because a job that waits for its next time slice keeps its memory.
-    pub(super) may_start: Semaphore,
+    /// A job needs one of these to run.
+    pub(super) threads: Permits,
+    /// Limits the jobs that are started but unfinished, including cancelled ones. Each keeps its memory and one of the runtime's
+    /// blocking threads; if those ran out, queued jobs would hold the permits that the others need to finish.
+    pub(super) may_start: Permits,
     /// Admits one job that has yielded to the queue for a thread, so that a new job waits behind at most one of them.
     may_resume: Semaphore,
 }
@@ -41,6 +43,8 @@ pub(crate) struct CancelToken(Option<Arc<JobControl>>);
 #[derive(Debug)]
 struct JobControl {
     signal: AtomicU8,
+    /// Ends the job's waits when `signal` becomes [`STOP`].
+    stopped: CancellationToken,
     pool: Arc<Pool>,
     /// The job's permit to run; `None` while it waits for its next time slice.
     thread: Mutex<Option<OwnedSemaphorePermit>>,
@@ -115,12 +119,27 @@ impl CancelToken {
     }
 
     /// Locks a mutex that another job may hold while it yields. Waiting with a thread permit could keep that job from resuming.
-    pub(crate) fn lock<'a, T>(&self, mutex: &'a Mutex<T>) -> MutexGuard<'a, T> {
-        mutex.try_lock().unwrap_or_else(|| self.without_thread(|| mutex.lock()))
+    /// Fails if this job is cancelled first.
+    pub(crate) fn lock<'a, T>(&self, mutex: &'a Mutex<T>) -> RpcResult<MutexGuard<'a, T>> {
+        let is_stopped = || self.0.as_ref().is_some_and(|job| job.stopped.is_cancelled());
+        let wait = || loop {
+            let guard = mutex.try_lock_for(TIME_SLICE);
+            if guard.is_some() || is_stopped() {
+                return guard;
+            }
+        };
+        mutex.try_lock().or_else(|| self.without_thread(wait)).ok_or_else(read_timeout_error)
+    }
+
+    /// Blocks until `future` completes, while other jobs may use this job's thread permit. Fails if this job is cancelled first.
+    pub(super) fn block_on<T>(&self, future: impl Future<Output = T>) -> RpcResult<T> {
+        let stopped = self.0.as_ref().map(|job| job.stopped.clone()).unwrap_or_default();
+        let wait = || futures::executor::block_on(stopped.run_until_cancelled(future));
+        self.without_thread(wait).ok_or_else(read_timeout_error)
     }
 
     /// Runs a blocking wait, during which other jobs may use this job's thread permit.
-    pub(super) fn without_thread<T>(&self, wait: impl FnOnce() -> T) -> T {
+    fn without_thread<T>(&self, wait: impl FnOnce() -> T) -> T {
         match &self.0 {
             Some(job) => job.without_thread(wait),
             None => wait(),
@@ -134,8 +153,7 @@ impl JobControl {
         drop(self.thread.lock().take());
         let result = wait();
         let thread = self.pool.runtime.block_on(self.pool.resume());
-        // A closed semaphore grants no permit, which means that the node is stopping.
-        *self.thread.lock() = thread;
+        *self.thread.lock() = Some(thread);
         let _stopped = self.signal.compare_exchange(YIELD, CONTINUE, Relaxed, Relaxed);
         result
     }
@@ -149,31 +167,21 @@ impl Pool {
     pub(super) fn new(runtime: &Handle, count: usize) -> Arc<Self> {
         Arc::new(Self {
             runtime: runtime.clone(),
-            free: Arc::new(Semaphore::new(count.max(1))),
-            waiting_count: AtomicUsize::new(0),
-            may_start: Semaphore::new(RPC_STARTED_COUNT_MAX.max(count)),
+            threads: Permits::new(count),
+            may_start: Permits::new(RPC_STARTED_COUNT_MAX.max(count)),
             may_resume: Semaphore::new(1),
         })
     }
 
-    /// Waits for a thread, behind those that wait already.
-    pub(super) async fn wait(&self) -> Option<OwnedSemaphorePermit> {
-        if let Ok(thread) = self.free.clone().try_acquire_owned() {
-            return Some(thread);
-        }
-        let _waiting = WaiterGuard::new(&self.waiting_count);
-        self.free.clone().acquire_owned().await.ok()
-    }
-
     /// Waits for the next time slice of a job that has yielded.
-    async fn resume(&self) -> Option<OwnedSemaphorePermit> {
-        let _first = self.may_resume.acquire().await.ok()?;
-        self.wait().await
+    async fn resume(&self) -> OwnedSemaphorePermit {
+        let _first = self.may_resume.acquire().await;
+        self.threads.acquire().await
     }
 
     /// Returns whether a job waits for a thread.
-    pub(super) fn is_contended(&self) -> bool {
-        self.waiting_count.load(Relaxed) > 0
+    fn is_contended(&self) -> bool {
+        self.threads.is_contended()
     }
 
     /// Runs `work` for at most `running_ms`. Time spent waiting for a thread does not count, but has a limit of its own.
@@ -196,19 +204,20 @@ impl Pool {
         timeout_error: fn() -> RpcError,
     ) -> RpcResult<Box<dyn Any + Send>> {
         let wait = Duration::from_millis(RPC_THREAD_WAIT_MS);
-        let begin = async { (self.may_start.acquire().await.ok(), self.wait().await) };
-        let (_started, thread) = timeout(wait, begin).await.map_err(|_| read_timeout_error())?;
+        let begin = async { (self.may_start.acquire().await, self.threads.acquire().await) };
+        let (started, thread) = timeout(wait, begin).await.map_err(|_| read_timeout_error())?;
         let job = Arc::new(JobControl {
             signal: AtomicU8::new(CONTINUE),
+            stopped: CancellationToken::new(),
             pool: self.clone(),
-            thread: Mutex::new(Some(thread.ok_or_else(shutdown_error)?)),
+            thread: Mutex::new(Some(thread)),
             clock: Mutex::default(),
         });
         let _guard = CancelGuard(job.clone());
         let current = job.clone();
-        // The thread is free when the work has ended, not when its caller stops waiting.
+        // Both permits are released when the work has ended, not when its caller stops waiting.
         let mut task = self.runtime.spawn_blocking(move || {
-            let _free = ThreadGuard(&job);
+            let _permits = (started, ThreadGuard(&job));
             work(&CancelToken(Some(job.clone())))
         });
         let mut waited = Duration::ZERO;
@@ -232,28 +241,13 @@ impl Pool {
     }
 }
 
-/// Increments a counter until it is dropped.
-struct WaiterGuard<'a>(&'a AtomicUsize);
-
-impl<'a> WaiterGuard<'a> {
-    fn new(count: &'a AtomicUsize) -> Self {
-        count.fetch_add(1, Relaxed);
-        Self(count)
-    }
-}
-
-impl Drop for WaiterGuard<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Relaxed);
-    }
-}
-
 /// Stops the work when the waiting side is dropped.
 struct CancelGuard(Arc<JobControl>);
 
 impl Drop for CancelGuard {
     fn drop(&mut self) {
         self.0.signal.store(STOP, Relaxed);
+        self.0.stopped.cancel();
     }
 }
 
@@ -274,16 +268,12 @@ fn join_error(error: JoinError) -> RpcError {
         tracing::error!(%error, "an RPC method panicked; please report this as a bug");
         return panic_error();
     }
-    shutdown_error()
+    RpcError::internal("the node is shutting down")
 }
 
 /// The panic itself is on standard error.
 pub(super) fn panic_error() -> RpcError {
     RpcError::internal("method handler crashed")
-}
-
-pub(super) fn shutdown_error() -> RpcError {
-    RpcError::internal("the node is shutting down")
 }
 
 /// geth's code and text for a request that took too long.
@@ -299,9 +289,9 @@ mod tests {
     #[tokio::test]
     async fn new_job_waits_behind_at_most_one_job_that_has_yielded() {
         let pool = Pool::new(&Handle::current(), 1);
-        let running = pool.wait().await;
+        let running = pool.threads.acquire().await;
         let [mut first, mut second] = [(); 2].map(|()| Box::pin(pool.resume()));
-        let mut new = Box::pin(pool.wait());
+        let mut new = Box::pin(pool.threads.acquire());
         assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending());
         assert!(poll!(&mut new).is_pending());
         drop(running);

@@ -34,31 +34,69 @@ async fn call_is_cancelled_when_its_caller_is_dropped() {
 #[tokio::test]
 async fn read_is_not_blocked_by_the_workers_of_costlier_classes() {
     let workers = Workers::new(Handle::current(), 1, 1);
-    let mut busy = vec![workers.calls.wait().await];
+    let mut busy = vec![workers.calls.threads.acquire().await];
     for class in [ReadClass::Bulk, ReadClass::General, ReadClass::Excerpt, ReadClass::Lookup] {
         assert_eq!(workers.read_as(class, |_| Ok(7)).await.ok(), Some(7));
-        busy.push(workers.reads[class as usize].wait().await);
+        busy.push(workers.reads[class as usize].threads.acquire().await);
     }
 }
 
 #[tokio::test]
-async fn exhausted_script_hosts_count_as_contention() {
+async fn exhausted_script_hosts_count_as_contention_only_while_a_job_waits() {
     let workers = Workers::new(Handle::current(), 1, 1);
-    assert!(!workers.is_contended());
     let _only_permit = workers.script_host_permit(&CancelToken::NEVER).expect("none is taken");
-    assert!(workers.is_contended());
+    assert!(!workers.is_contended());
+    let mut waiter = Box::pin(workers.script_hosts.acquire());
+    assert!(futures::poll!(&mut waiter).is_pending() && workers.is_contended());
+    drop(waiter);
+    assert!(!workers.is_contended());
+}
+
+#[tokio::test]
+async fn cancelled_job_counts_as_started_until_its_thread_is_free() {
+    let workers = Workers::new(Handle::current(), 1, 1);
+    let (release, released) = oneshot::channel::<()>();
+    let mut call = Box::pin(workers.call(|_| Ok(released.blocking_recv())));
+    assert!(futures::poll!(&mut call).is_pending());
+    drop(call);
+    assert_eq!(workers.calls.may_start.free_count(), RPC_STARTED_COUNT_MAX - 1);
+    drop(release);
+}
+
+#[tokio::test]
+async fn cancelled_jobs_stop_waiting_for_a_script_host_or_a_lock() {
+    let workers = Workers::new(Handle::current(), 1, 1);
+    let _only_permit = workers.script_host_permit(&CancelToken::NEVER).expect("none is taken");
+    let mutex = Arc::new(Mutex::new(()));
+    std::mem::forget(mutex.lock());
+    for waits_for_host in [true, false] {
+        let (same, mutex, (ended, result)) = (workers.clone(), mutex.clone(), oneshot::channel());
+        let mut call = Box::pin(workers.call(move |cancel| {
+            let waited = match waits_for_host {
+                true => same.script_host_permit(cancel).map(drop),
+                false => cancel.lock(&mutex).map(drop),
+            };
+            Ok(ended.send(waited))
+        }));
+        assert!(futures::poll!(&mut call).is_pending());
+        // The only thread becomes free when the job begins to wait.
+        drop(workers.calls.threads.acquire().await);
+        drop(call);
+        assert!(result.await.expect("the work ends").is_err());
+        drop(workers.calls.threads.acquire().await);
+    }
 }
 
 #[tokio::test]
 async fn queued_traces_leave_room_for_a_call_to_start() {
     let workers = Workers::new(Handle::current(), 1, 1);
-    let _busy = workers.calls.wait().await;
+    let _busy = workers.calls.threads.acquire().await;
     let traces = (0..2 * RPC_STARTED_COUNT_MAX).map(|_| Box::pin(workers.trace(spin)));
     let mut traces: Vec<_> = traces.collect();
     for trace in &mut traces {
         assert!(futures::poll!(tokio::task::unconstrained(trace)).is_pending());
     }
-    assert_eq!(workers.calls.may_start.available_permits(), RPC_STARTED_COUNT_MAX / 2);
+    assert_eq!(workers.calls.may_start.free_count(), RPC_STARTED_COUNT_MAX / 2);
 }
 
 #[tokio::test]
@@ -82,7 +120,7 @@ async fn job_that_waits_for_a_lock_lets_the_yielding_holder_resume() {
         let (mutex, started) = (mutex.clone(), started.clone());
         workers.read_as(ReadClass::General, move |cancel| {
             started.fetch_add(1, Relaxed);
-            let _guard = cancel.lock(&mutex);
+            let _guard = cancel.lock(&mutex)?;
             // With one thread, the other jobs can start only while the holder has yielded.
             while started.load(Relaxed) < 3 && !cancel.is_set() {
                 std::hint::spin_loop();
