@@ -20,12 +20,12 @@ use serde::Serialize;
 use serde_json::{Value, value::RawValue};
 
 pub(crate) fn register(module: &mut Module) {
-    let (short, whole) = (Run::ShortReadIf(is_short), Run::Bulk(is_short));
-    module.add(whole, "eth_getBlockByNumber", get_block_by_number);
-    module.add(whole, "eth_getBlockByHash", get_block_by_hash);
+    let (short, block) = (Run::ShortReadIf(is_short), Run::Bulk(is_short_or_head_hashes));
+    module.add(block, "eth_getBlockByNumber", get_block_by_number);
+    module.add(block, "eth_getBlockByHash", get_block_by_hash);
     module.add(short, "eth_getHeaderByNumber", get_header_by_number);
     module.add(short, "eth_getHeaderByHash", get_header_by_hash);
-    module.add(whole, "eth_getBlockReceipts", get_block_receipts);
+    module.add(Run::Bulk(is_short), "eth_getBlockReceipts", get_block_receipts);
     let names = ["eth_getBlockTransactionCountByNumber", "eth_getBlockTransactionCountByHash"];
     module.add(short, names, transaction_count);
     let names = ["eth_getUncleCountByBlockNumber", "eth_getUncleCountByBlockHash"];
@@ -40,6 +40,17 @@ pub(crate) fn register(module: &mut Module) {
 /// Whether the block that the first argument names is read in microseconds.
 fn is_short(api: &Api, params: &Params<'_>) -> bool {
     params::first(params).is_ok_and(|id| api.is_short(id))
+}
+
+/// As [`is_short`], but also holds for the head with only its transaction hashes, which wallets poll and which is cached.
+fn is_short_or_head_hashes(api: &Api, params: &Params<'_>) -> bool {
+    params::parse(params).is_ok_and(|(id, full): (BlockId, Option<bool>)| {
+        let is_head = || {
+            let header = api.header(id).ok().flatten();
+            !id.is_pending() && header.is_some_and(|it| it.number == api.store.head_number())
+        };
+        (full != Some(true) && is_head()) || api.is_short(id)
+    })
 }
 
 #[derive(Serialize)]
