@@ -41,6 +41,7 @@ struct Expected {
     receipts: Value,
     replays: Value,
     calls: Value,
+    prestates: Value,
 }
 
 impl Generator {
@@ -153,6 +154,10 @@ fn items(list: &Value) -> &[Value] {
     list.as_array().expect("a list")
 }
 
+fn prestate_tracer() -> Value {
+    json!({"tracer": "prestateTracer"})
+}
+
 impl Expected {
     async fn of(node: &Node, number: u64) -> Self {
         let (client, id) = (&node.client, U64::from(number));
@@ -166,6 +171,9 @@ impl Expected {
                 .result("trace_replayBlockTransactions", json!([id, ["trace", "stateDiff"]]))
                 .await,
             calls: client.result("trace_block", json!([id])).await,
+            prestates: client
+                .result("debug_traceBlockByNumber", json!([id, prestate_tracer()]))
+                .await,
         }
     }
 
@@ -209,6 +217,11 @@ async fn check_transaction(node: &Node, expected: &Expected, index: usize) {
     assert_eq!(client.result("eth_getTransactionByHash", json!([hash])).await, *tx);
     let sender_and_nonce = json!([sent.signer(), U64::from(sent.nonce())]);
     assert_eq!(client.result("eth_getTransactionBySenderAndNonce", sender_and_nonce).await, *tx);
+    let sender_and_nonce = json!([sent.signer(), sent.nonce()]);
+    assert_eq!(
+        client.result("ots_getTransactionBySenderAndNonce", sender_and_nonce).await,
+        tx["hash"]
+    );
     assert_eq!(
         client.result("eth_getRawTransactionByHash", json!([hash])).await,
         crate::fixture::raw(sent)
@@ -221,9 +234,26 @@ async fn check_transaction(node: &Node, expected: &Expected, index: usize) {
         client.call("trace_replayTransaction", json!([hash, ["trace", "stateDiff"]])).await;
     if expected.block.number() > node.store.oldest_state() {
         assert_eq!(replay["result"], expected.replays[index]);
+        let calls = items(&expected.calls).iter().filter(|it| it["transactionHash"] == tx["hash"]);
+        assert_eq!(
+            client.result("trace_transaction", json!([hash])).await,
+            calls.cloned().collect::<Value>()
+        );
+        let prestate =
+            client.result("debug_traceTransaction", json!([hash, prestate_tracer()])).await;
+        assert_eq!(prestate, expected.prestates[index]["result"]);
     } else {
         assert!(replay["error"].is_object(), "the state is pruned");
     }
+}
+
+/// Compares the code that a call loads, which is cached, with the stored code.
+async fn check_code(node: &Node, account: Address, block: U64) {
+    // Returns the code of the account in word 0.
+    let reader = json!({NOBODY.to_string(): {"code": "0x5f353b805f5f5f353c5ff3"}});
+    let call = json!([{"to": NOBODY, "input": account.into_word()}, block, reader]);
+    let stored = node.client.result("eth_getCode", json!([account, block])).await;
+    assert_eq!(node.client.result("eth_call", call).await, stored, "{account} at {block}");
 }
 
 async fn check_range(node: &Node, generator: &mut Generator, blocks: &[Expected]) {
@@ -244,6 +274,9 @@ async fn check_range(node: &Node, generator: &mut Generator, blocks: &[Expected]
     assert_eq!(history["reward"], json!(rewards));
 
     if first.block.number() > node.store.oldest_state() {
+        for account in [generator.alice, generator.pick(&generator.contracts.clone())] {
+            check_code(node, account, first.id()).await;
+        }
         let senders: Vec<_> =
             (0..generator.pick(&[1, 1, 2])).map(|_| json!(generator.account())).collect();
         let (after, count) = generator.pick(&[(0, 1000), (0, 1000), (1, 3)]);
@@ -311,16 +344,23 @@ async fn rpc_reads_match_the_model_across_sealing_pruning_reverts_and_restarts()
 }
 
 #[tokio::test]
-async fn log_subscriptions_match_a_full_scan() {
+async fn log_subscriptions_match_a_full_scan_across_reverts() {
     let node = node().await;
     let (mut generator, client) = (Generator::new(&node), connect(&node).await);
     let mut subscriptions = Vec::new();
     for _ in 0..20 {
         let filter = generator.log_filter();
         subscriptions.push((subscribe(&client, vec![json!("logs"), filter.clone()]).await, filter));
-        let expected = generator.append(&node).await;
+        let (expected, is_reverted) =
+            (generator.append(&node).await, generator.rng.random_ratio(1, 3));
+        if is_reverted {
+            node.unwind_block();
+        }
         for (subscription, filter) in &mut subscriptions {
-            for log in expected.logs(filter) {
+            let added = expected.logs(filter);
+            let mut removed: Vec<_> = added.iter().rev().filter(|_| is_reverted).cloned().collect();
+            removed.iter_mut().for_each(|log| log["removed"] = true.into());
+            for log in added.into_iter().chain(removed) {
                 assert_eq!(next(subscription).await, log, "{filter}");
             }
         }
