@@ -15,6 +15,8 @@ use tokio::time::{Instant, timeout};
 /// How long a vote or a heartbeat on a new connection waits for a probe of its sender. Over a longer round trip only the periodic
 /// probes are used, so that elections stay quick.
 const CHECK_WAIT: Duration = Duration::from_millis(50);
+/// How long the startup request of an unsupported release waits for that probe. Its sender waits one second for the response.
+const STARTUP_CHECK_WAIT: Duration = Duration::from_millis(500);
 
 /// The transport's handler. It passes the requests that it does not refuse to `inner`.
 pub(crate) struct ProgramGate {
@@ -34,14 +36,21 @@ impl Handler for ProgramGate {
             self.monitor.mark_unsupported(peer, Instant::now());
             return ready(Err(HandlerError(unsupported::refusal(peer)))).boxed();
         }
+        if unsupported::is_startup_request(plane, kind, &payload)
+            && needs_check(&self.monitor, peer)
+        {
+            let (monitor, inner) = (self.monitor.clone(), self.inner.clone());
+            return async move {
+                check(&monitor, peer, STARTUP_CHECK_WAIT).await;
+                // After a refusal, the peer would assume that no member has a log, and found a cluster.
+                inner.handle(peer, plane, kind, payload).await
+            }
+            .boxed();
+        }
         if plane == Plane::Control && needs_check(&self.monitor, peer) {
             let (monitor, inner) = (self.monitor.clone(), self.inner.clone());
             return async move {
-                let sent_at = Instant::now();
-                // The result is in the table.
-                let _ = timeout(CHECK_WAIT, monitor.probe(peer, Probe::default())).await;
-                // Later messages on this connection do not wait again, even if the peer was silent.
-                monitor.table().row(peer).probed_at = Some(sent_at);
+                check(&monitor, peer, CHECK_WAIT).await;
                 admit(&monitor, peer, plane, kind)?;
                 inner.handle(peer, plane, kind, payload).await
             }
@@ -60,6 +69,14 @@ fn needs_check(monitor: &PeerMonitor, peer: NodeId) -> bool {
     let dialled = monitor.peers.transport.silence_of_callers(|id| id == peer);
     let probed_at = monitor.table().rows.get(&peer).and_then(|row| row.probed_at);
     probed_at.is_none_or(|at| dialled.is_some_and(|dialled| dialled < at.elapsed()))
+}
+
+/// Probes a peer for at most `wait`. The result is in the table.
+async fn check(monitor: &PeerMonitor, peer: NodeId, wait: Duration) {
+    let sent_at = Instant::now();
+    let _ = timeout(wait, monitor.probe(peer, Probe::default())).await;
+    // Later messages on this connection do not wait again, even if the peer was silent.
+    monitor.table().row(peer).probed_at = Some(sent_at);
 }
 
 fn admit(monitor: &PeerMonitor, peer: NodeId, plane: Plane, kind: u8) -> Result<(), HandlerError> {

@@ -5,6 +5,7 @@
 
 use crate::peers::{Kind, pull::PullError};
 use blockraft_primitives::{NodeId, node_number};
+use blockraft_protocol::Request;
 use blockraft_raft::{Plane, TransportError};
 
 /// The kinds on the data plane that fetched a snapshot file and asked for the read index.
@@ -20,6 +21,12 @@ pub(crate) fn is_retired_request(plane: Plane, kind: u8, payload: &[u8]) -> bool
         }
         Plane::Control | Plane::Replication | Plane::Execution => false,
     }
+}
+
+/// Returns whether this is the request with which 850412d starts from an empty directory. That release exits at the first entry that
+/// it cannot read, so it can be recognised only while it waits for the response.
+pub(crate) fn is_startup_request(plane: Plane, kind: u8, payload: &[u8]) -> bool {
+    plane == Plane::Data && kind == Kind::Protocol as u8 && *payload == *Request::Status.encode()
 }
 
 /// Returns the reason for which a member is refused, with the two ways to upgrade it.
