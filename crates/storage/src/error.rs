@@ -103,7 +103,7 @@ pub enum StorageError {
         expected: B256,
     },
     /// The directory belongs to another member.
-    #[error("data directory {} belongs to node {got}, not {expected}: check --node-id and --datadir", datadir.display())]
+    #[error("data directory {} belongs to node {got}, not {expected}: use that node id, or another --datadir", datadir.display())]
     AnotherMember {
         /// The data directory.
         datadir: PathBuf,

@@ -210,7 +210,7 @@ pub(crate) enum SnapshotCommand {
 pub(crate) struct SnapshotRestoreArgs {
     /// A file or folder that `snapshot save` wrote, or `-` for standard input.
     pub(crate) file: PathBuf,
-    /// A genesis file that the backup must match. Only a backup of an earlier release needs it.
+    /// A genesis file that the backup must match. Needed only for a backup that contains no genesis.
     #[arg(long, env = "BLOCKRAFT_GENESIS")]
     pub(crate) genesis: Option<PathBuf>,
     /// Data directory to make.

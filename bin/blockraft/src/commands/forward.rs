@@ -3,9 +3,12 @@
 use crate::{
     cli::ForwardArgs,
     commands::node::{standalone_runtime, start_logging},
-    system::{ports::reachable, signals},
+    system::{
+        ports::{bind_error, reachable},
+        signals,
+    },
 };
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use std::{net::SocketAddr, process::ExitCode};
 use tokio::net::TcpListener;
 
@@ -20,9 +23,7 @@ pub(crate) fn run(args: ForwardArgs) -> anyhow::Result<ExitCode> {
     standalone_runtime()?.block_on(async {
         let stop = signals::stop_requested(false);
         let listener = TcpListener::bind(address).await;
-        let listener = listener.with_context(|| {
-            format!("{address} is not free; choose another port with --cluster-port")
-        })?;
+        let listener = listener.map_err(|error| bind_error(error, address, "--cluster-port"))?;
         tracing::info!(
             address = %listener.local_addr()?, members = ?args.members,
             "forwarding JSON-RPC requests from the cluster address to the members"

@@ -92,7 +92,7 @@ fn verify(file: &Path, genesis: Option<&Path>) -> anyhow::Result<(Value, String)
     let genesis = choose_genesis(&backup, genesis)?;
     let verified = backup.verify(genesis.as_ref(), &mut copy_progress("verified"));
     let Verified { genesis: genesis_hash, first_block, head: (block, hash), state_root_block } =
-        verified.with_context(|| format!("the backup {} cannot be restored", name.display()))?;
+        verified.with_context(|| format!("the verification of {} failed", name.display()))?;
     let done = json!({
         "file": file,
         "block": block,

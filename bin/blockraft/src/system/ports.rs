@@ -2,7 +2,10 @@
 
 use anyhow::Context;
 use nix::errno::Errno;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener},
+};
 
 /// The loopback address at `base + offset`.
 pub(crate) fn loopback(base: u16, offset: u16) -> anyhow::Result<SocketAddr> {
@@ -14,9 +17,18 @@ pub(crate) fn loopback(base: u16, offset: u16) -> anyhow::Result<SocketAddr> {
 
 /// Fails if an address is in use, and names the flag to change.
 pub(crate) fn check_free(address: SocketAddr, flag: &str) -> anyhow::Result<()> {
-    TcpListener::bind(address)
-        .map(drop)
-        .with_context(|| format!("{address} is not free; choose another port with {flag}"))
+    TcpListener::bind(address).map(drop).map_err(|error| bind_error(error, address, flag))
+}
+
+/// Explains a failure to listen. `flag` sets the port.
+pub(crate) fn bind_error(error: io::Error, address: SocketAddr, flag: &str) -> anyhow::Error {
+    let context = match error.kind() {
+        io::ErrorKind::AddrInUse => {
+            format!("{address} is not free; choose another port with {flag}")
+        }
+        _ => format!("cannot listen on {address}; check the host address, and {flag}"),
+    };
+    anyhow::Error::new(error).context(context)
 }
 
 /// A free loopback address whose port is none of `chosen`, which are not bound yet. Tools find those in the same way.

@@ -519,6 +519,14 @@ fn only_adapter_modules_match_on_error_message_strings() {
 }
 
 #[test]
+fn node_still_logs_the_phrase_by_which_chaos_counts_abandoned_chains() {
+    let report = read("bench/src/chaos/report.rs");
+    let phrase =
+        report.split_once("const ABANDONED: &str = \"").unwrap().1.split('"').next().unwrap();
+    assert!(read("crates/node/src/error.rs").contains(phrase), "update ABANDONED: {phrase}");
+}
+
+#[test]
 fn code_has_no_ignored_tests_stubs_or_debug_macros() {
     // Spelled in halves, so that this file does not accuse itself.
     let left = ["#[ign", "tod", "unimplem", "db"].into_iter();

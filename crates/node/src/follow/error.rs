@@ -25,7 +25,7 @@ pub(crate) enum TakeOverFailure {
         "{gap}. If the old chain has stopped at block {number}, take over regardless with --at {hash}"
     )]
     Unconfirmed { gap: String, number: u64, hash: B256 },
-    #[error("cannot take over at block {at}: the head is block {number} ({hash}); check --at")]
+    #[error("the head is block {number} ({hash}), not {at}: check --at")]
     OtherHead { number: u64, hash: B256, at: B256 },
     #[error("the head of {host} is block {number} ({hash}), not block {} ({}): stop the old chain's block producers, and \
          wait until this cluster and all URLs have its last block",

@@ -216,7 +216,7 @@ impl FollowTask {
         term.follower.on_outcome(now, &**chain, command, outcome);
         if let Some(fault) = term.follower.fault(index).filter(|it| Some(*it) != before.as_ref()) {
             tracing::error!(
-                "cannot import further blocks from the upstream: {}",
+                "stopped importing blocks from an upstream URL: {}",
                 describe(&sources.blocks[index].host(), fault)
             );
         }
