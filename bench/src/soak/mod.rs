@@ -35,7 +35,7 @@ const SAMPLES_PER_LINE: u32 = 10;
 /// Runs a cluster under a light load for long, and looks whether its processes grow.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SoakArgs {
-    /// How long. Caches fill up in the first half hour, so a shorter run may show them growing.
+    /// How long. Caches fill during the first 500,000 transactions, so a run of fewer than a million reports growth.
     #[arg(long, default_value_t = 60.0)]
     minutes: f64,
     /// Transactions a second.
