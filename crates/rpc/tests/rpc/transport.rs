@@ -349,6 +349,7 @@ async fn post_and_close(address: SocketAddr, header: &str, body: &str) -> (Strin
 }
 
 /// Returns the node's own address, and a cluster address in front of it.
+#[expect(clippy::disallowed_methods, reason = "the forwarder ends with the test's runtime")]
 async fn direct_and_forwarded(node: &Node) -> [SocketAddr; 2] {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
     let addresses = [node.running.local_addr(), listener.local_addr().expect("an address")];
