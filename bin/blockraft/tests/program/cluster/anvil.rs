@@ -6,9 +6,9 @@ mod flags;
 mod reads;
 mod suites;
 
-use crate::cluster::harness::{blockraft, call, client, free_ports, quantity, run};
+use crate::cluster::harness::{blockraft, call, client, client_with, free_ports, quantity, run};
 use alloy_primitives::hex;
-use blockraft_test_support::NodeProcess;
+use blockraft_test_support::{NodeProcess, TIMEOUT};
 use jsonrpsee::{core::ClientError, http_client::HttpClient};
 use serde_json::{Value, json};
 use std::{process::Command, time::Duration};
@@ -35,7 +35,9 @@ impl Anvil {
         let mut process =
             NodeProcess::spawn(command.args(["-o", "json", "--port", &port.to_string()]));
         let config = process.wait_for_banner().unwrap();
-        Self { process, port, client: client(&format!("http://127.0.0.1:{port}")), config }
+        // The first blob loads the KZG setup, which takes seconds of CPU time.
+        let client = client_with(&format!("http://127.0.0.1:{port}"), TIMEOUT);
+        Self { process, port, client, config }
     }
 
     async fn ask(&self, method: &str, params: Value) -> Value {
