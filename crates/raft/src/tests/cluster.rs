@@ -256,18 +256,12 @@ async fn all_members_restart_and_nothing_acknowledged_is_lost() {
 #[tokio::test(flavor = "multi_thread")]
 async fn follower_rejects_proposals_with_a_leader_hint() {
     let nodes = cluster(3, config()).await;
-    for _ in 0..10 {
-        let leader = leader(&nodes).await;
-        let follower = nodes.values().find(|node| node.id != leader).unwrap();
-        let term = follower.raft.status().borrow().term;
-        let response = follower.raft.propose(item(0)).await.map(drop);
-        if response == Err(ProposeError::NotLeader { leader: Some(leader) }) {
-            return;
-        }
-        // Only an election, which a busy machine can cause at any time, excuses another response.
-        follower.until(|now| now.term > term || now.leader != Some(leader)).await;
-    }
-    panic!("no follower named its leader");
+    let leader = leader(&nodes).await;
+    let follower = nodes.values().find(|node| node.id != leader).unwrap();
+    // A heartbeat can arrive before the membership entry, and openraft's hint needs both.
+    follower.until(|status| status.members.len() == 3).await;
+    let refused = follower.raft.propose(item(0)).await;
+    assert_eq!(refused.map(drop), Err(ProposeError::NotLeader { leader: Some(leader) }));
 }
 
 #[tokio::test(flavor = "multi_thread")]
