@@ -28,7 +28,7 @@ pub enum RaftError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// The proposal was not accepted: this node does not lead, or may not take writes at the moment. Safe to retry.
-    #[error("this node is not the leader; the current leader is {:?}", leader.map(node_number))]
+    #[error("{}", not_leader(*leader))]
     NotLeader {
         /// The leader; `None` while none is known (retry soon).
         leader: Option<NodeId>,
@@ -45,7 +45,7 @@ pub enum ProposeError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BarrierError {
     /// Only the leader can confirm a read index.
-    #[error("this node is not the leader; the current leader is {:?}", leader.map(node_number))]
+    #[error("{}", not_leader(*leader))]
     NotLeader {
         /// The leader; `None` while none is known.
         leader: Option<NodeId>,
@@ -62,7 +62,7 @@ pub enum BarrierError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
     /// There is nothing to hand over.
-    #[error("this node is not the leader; the current leader is {:?}", leader.map(node_number))]
+    #[error("{}", not_leader(*leader))]
     NotLeader {
         /// The leader, if one is known.
         leader: Option<NodeId>,
@@ -88,7 +88,7 @@ pub enum TransferError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipChangeError {
     /// Only the leader changes the membership.
-    #[error("this node is not the leader; the current leader is {:?}", leader.map(node_number))]
+    #[error("{}", not_leader(*leader))]
     NotLeader {
         /// The leader, if one is known.
         leader: Option<NodeId>,
@@ -114,4 +114,23 @@ pub enum MembershipChangeError {
     /// The node has stopped.
     #[error("raft has stopped")]
     Fatal,
+}
+
+fn not_leader(leader: Option<NodeId>) -> String {
+    match leader {
+        Some(id) => format!("this node is not the leader; the leader is node {}", node_number(id)),
+        None => "this node is not the leader, and no leader is known yet".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn not_leader_error_names_the_leader_if_it_is_known() {
+        let text = |leader| ProposeError::NotLeader { leader }.to_string();
+        assert_eq!(text(Some(2)), "this node is not the leader; the leader is node 2");
+        assert_eq!(text(None), "this node is not the leader, and no leader is known yet");
+    }
 }
