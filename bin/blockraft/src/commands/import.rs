@@ -79,13 +79,15 @@ pub(crate) fn run(args: ImportArgs, format: OutputFormat) -> anyhow::Result<Exit
             output::shell_word(&args.datadir)
         ));
     }
-    match imported.failure {
-        None => Ok(ExitCode::SUCCESS),
-        Some(failure) => Err(failure).context(format!(
-            "cannot import all of {} (earlier blocks are kept; fix the cause, and run the command again to continue)",
-            args.chain.display()
-        )),
-    }
+    let Some(failure) = imported.failure else { return Ok(ExitCode::SUCCESS) };
+    let source = if args.chain == Path::new("-") {
+        "standard input".to_owned()
+    } else {
+        args.chain.display().to_string()
+    };
+    Err(failure).context(format!(
+        "cannot import all blocks from {source} (earlier blocks are kept; fix the cause, and run the command again to continue)"
+    ))
 }
 
 /// Opens the chain file, and returns its block count too if that is cheap to determine.

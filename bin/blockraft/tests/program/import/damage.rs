@@ -66,6 +66,9 @@ fn invalid_chain_file_imports_no_blocks_and_reports_the_cause() {
     }
     let output = chain.import(&dir.path().join("nowhere"), &dir.path().join("data"), &[]);
     assert!(errors(&output).contains("cannot read chain file"), "{}", errors(&output));
+    let mut piped = import_command(&chain.genesis(), "-".as_ref(), &dir.path().join("data"));
+    let text = errors(&piped.stdin(fs::File::open(&file).unwrap()).output().unwrap());
+    assert!(text.contains("cannot import all blocks from standard input"), "{text}");
 }
 
 #[test]
