@@ -4,7 +4,7 @@ use crate::{
     cli::StatusArgs,
     commands::node::runtime,
     system::{
-        client::{Endpoint, RESPONSE_TIMEOUT},
+        client::{Endpoint, RESPONSE_TIMEOUT, request_error},
         output::{self, OutputFormat, alarm, bold, dim, printable, styled},
     },
 };
@@ -18,26 +18,27 @@ const EXIT_UNREACHABLE: u8 = 2;
 const EXIT_UNHEALTHY: u8 = 5;
 
 pub(crate) fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
-    Ok(match runtime()?.block_on(report(&args, format)) {
+    let runtime = runtime()?;
+    let outcome = Endpoint::new(&args.rpc, args.cacert.as_deref()).and_then(|node| {
+        let outcome = runtime.block_on(report(node, &args, format));
+        outcome.map_err(|error| request_error(error, &args.rpc))
+    });
+    Ok(match outcome {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(EXIT_UNHEALTHY),
         Err(error) => {
-            let advice = format!(
-                "no response from {}: use --rpc to specify a running node whose --http.api includes `blockraft`",
-                // Omit the URL's path, which may be a test key.
-                args.rpc
-                    .parse::<blockraft_fork::EndpointUrl>()
-                    .map_or_else(|_| args.rpc.clone(), |url| url.to_string())
-            );
-            output::error(&error.context(advice), format);
+            output::error(&error, format);
             ExitCode::from(EXIT_UNREACHABLE)
         }
     })
 }
 
 /// Prints the node's status and returns whether it is healthy.
-async fn report(args: &StatusArgs, format: OutputFormat) -> anyhow::Result<bool> {
-    let mut node = Endpoint::new(&args.rpc, args.cacert.as_deref())?;
+async fn report(
+    mut node: Endpoint,
+    args: &StatusArgs,
+    format: OutputFormat,
+) -> anyhow::Result<bool> {
     let readiness = match args.ready {
         true => node.readiness().await?,
         false => timeout(RESPONSE_TIMEOUT, node.detect_tls()).await.map(|()| None)?,

@@ -4,7 +4,7 @@ use crate::{
     cli::transactions::{TxArgs, TxTarget},
     commands::node::runtime,
     system::{
-        client::Endpoint,
+        client::{Endpoint, request_error},
         output::{self, OutputFormat},
     },
 };
@@ -61,16 +61,12 @@ pub(crate) fn run(args: &TxArgs, format: OutputFormat) -> anyhow::Result<ExitCod
 }
 
 async fn fetch(args: &TxArgs) -> anyhow::Result<TxPath> {
-    let no_response = || {
-        format!(
-            "no response from {}: use --rpc to specify a running node whose --http.api includes `blockraft`",
-            args.rpc
-        )
-    };
     let mut node = Endpoint::new(&args.rpc, args.cacert.as_deref())?;
-    tokio::time::timeout(REQUEST_TIMEOUT, node.detect_tls()).await.with_context(no_response)?;
+    let detected = tokio::time::timeout(REQUEST_TIMEOUT, node.detect_tls()).await;
+    detected.map_err(|error| request_error(error, &args.rpc))?;
     let client = node.client(REQUEST_TIMEOUT)?;
-    let member_count = client.status().await.with_context(no_response)?.cluster.members.len();
+    let status = client.status().await.map_err(|error| request_error(error, &args.rpc))?;
+    let member_count = status.cluster.members.len();
     let hash = match args.target {
         TxTarget::Hash(hash) => hash,
         TxTarget::Sender(sender) => latest_of(&client, sender).await?,

@@ -2,6 +2,7 @@
 
 use super::text_file;
 use anyhow::{Context, ensure};
+use blockraft_fork::EndpointUrl;
 use blockraft_primitives::NodeId;
 use jsonrpsee::http_client::{HttpClient, HttpClientBuilder, HttpRequest};
 use reqwest::redirect::Policy;
@@ -63,7 +64,10 @@ impl Endpoint {
         let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
         let is_loopback = host == "localhost" || address.is_ok_and(|address| address.is_loopback());
         let trust = match authority {
-            Some(file) => Some(trust_file(file).with_context(|| file.display().to_string())?),
+            Some(file) => Some(
+                trust_file(file)
+                    .with_context(|| format!("cannot use --cacert {}", file.display()))?,
+            ),
             None => is_loopback.then(trust_any),
         };
         let login = uri.authority().and_then(|authority| authority.as_str().rsplit_once('@'));
@@ -156,6 +160,31 @@ impl Endpoint {
     /// Returns the path below which a reverse proxy serves the node's pages.
     fn path_prefix(&self) -> &str {
         self.path.split('?').next().unwrap_or_default().trim_end_matches('/')
+    }
+}
+
+/// Adds advice to the error of a request to the node at `url`.
+pub(crate) fn request_error(error: impl Into<anyhow::Error>, url: &str) -> anyhow::Error {
+    let error = error.into();
+    // Omit the URL's path, which may be a test key.
+    let url = url.parse::<EndpointUrl>().map_or_else(|_| url.to_owned(), |url| url.to_string());
+    let advice = if error.chain().any(is_certificate_error) {
+        format!(
+            "the certificate of {url} was rejected: use --cacert to specify its authority, and a host name from it in --rpc"
+        )
+    } else {
+        format!(
+            "no response from {url}: use --rpc to specify a running node whose --http.api includes `blockraft`"
+        )
+    };
+    error.context(advice)
+}
+
+fn is_certificate_error(error: &(dyn std::error::Error + 'static)) -> bool {
+    // `io::Error::source` skips the error that it wraps.
+    match error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
+        Some(inner) => is_certificate_error(inner),
+        None => matches!(error.downcast_ref(), Some(Error::InvalidCertificate(_))),
     }
 }
 

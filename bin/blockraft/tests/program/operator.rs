@@ -136,9 +136,14 @@ fn status_and_top_commands_connect_over_tls() {
         let (ok, text) = run(dir.path(), &format!("{command} --rpc https://localhost:{port}"));
         assert!(ok && !text.contains('\u{1b}'), "{text}");
     }
-    let (ok, text) =
-        run(dir.path(), &format!("status --rpc https://localhost:{port} --cacert ca.pem"));
-    assert!(!ok && text.contains("not valid for name"), "{text}");
+    for command in ["status", "status --ready", &format!("tx {RICH}")] {
+        let line = format!("{command} --rpc https://localhost:{port} --cacert");
+        let (ok, text) = run(dir.path(), &format!("{line} ca.pem"));
+        assert!(!ok && text.contains("not valid for name"), "{text}");
+        assert!(text.contains("was rejected: use --cacert"), "{text}");
+        let (ok, text) = run(dir.path(), &format!("{line} absent.pem"));
+        assert!(!ok && text.starts_with("error: cannot use --cacert absent.pem"), "{text}");
+    }
 }
 
 #[test]
