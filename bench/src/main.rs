@@ -109,9 +109,40 @@ enum Command {
     Paper(paper::PaperArgs),
 }
 
+impl Command {
+    /// Returns whether the command times code that is compiled into this program.
+    fn measures_own_process(&self) -> bool {
+        matches!(
+            self,
+            Self::Floors(_)
+                | Self::State(_)
+                | Self::Engine(_)
+                | Self::Recovery(_)
+                | Self::Import(_)
+                | Self::Report(_)
+                | Self::Paper(_)
+        )
+    }
+}
+
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    let result = match &cli.command {
+    match run(&cli) {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => {
+            cli.output.note(format_args!("error: {error:#}"));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Runs the command, and returns whether its checks passed.
+fn run(cli: &Cli) -> anyhow::Result<bool> {
+    if cli.command.measures_own_process() {
+        process::require_optimised_self()?;
+    }
+    match &cli.command {
         Command::Genesis(args) => genesis::run(args, cli.output).map(|()| true),
         Command::Gen(args) => generate::run(args, cli.output).map(|()| true),
         Command::Send(args) => block_on(send::run(args, cli.output)),
@@ -135,14 +166,6 @@ fn main() -> ExitCode {
         Command::CompareAnvil(args) => block_on(compare::run(args, cli.output)),
         Command::Report(args) => block_on(report::run(args, cli.output)),
         Command::Paper(args) => block_on(paper::run(args, cli.output)).map(|()| true),
-    };
-    match result {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            cli.output.note(format_args!("error: {error:#}"));
-            ExitCode::FAILURE
-        }
     }
 }
 

@@ -170,13 +170,25 @@ pub(crate) fn blockraft_binary(told: Option<&Path>) -> anyhow::Result<PathBuf> {
         "{} does not exist: build it (`cargo build --release`) or specify the binary with --bin",
         path.display()
     );
-    ensure!(
-        std::env::var_os("BLOCKRAFT_ALLOW_UNOPTIMISED").is_some()
-            || !program_version(&path)?.ends_with("(unoptimised)"),
-        "{} is not optimised: build it with `cargo build --release`, or set BLOCKRAFT_ALLOW_UNOPTIMISED=1 if times do not matter",
-        path.display()
-    );
+    require_optimised(&path, || Ok(!program_version(&path)?.ends_with("(unoptimised)")))?;
     Ok(path)
+}
+
+/// Refuses a development build of this program, for the benchmarks that measure code in their own process.
+pub(crate) fn require_optimised_self() -> anyhow::Result<()> {
+    require_optimised(&std::env::current_exe()?, || Ok(!cfg!(debug_assertions)))
+}
+
+fn require_optimised(
+    program: &Path,
+    is_optimised: impl FnOnce() -> anyhow::Result<bool>,
+) -> anyhow::Result<()> {
+    ensure!(
+        std::env::var_os("BLOCKRAFT_ALLOW_UNOPTIMISED").is_some() || is_optimised()?,
+        "{} is not optimised: build it with `cargo build --release`, or set BLOCKRAFT_ALLOW_UNOPTIMISED=1 if times do not matter",
+        program.display()
+    );
+    Ok(())
 }
 
 /// Returns the output of a program's `--version`.
