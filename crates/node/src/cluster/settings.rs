@@ -305,7 +305,7 @@ impl SettingsService {
             Ok(Ok(reply)) => reply,
             Ok(Err(ProposeError::NotLeader { .. })) => Reply::NotLeader,
             Ok(Err(_)) | Err(_) => Reply::Refused(
-                "not committed yet, and may still be: look at the settings before you ask again"
+                "the change has not been committed, but may still take effect; check the settings before retrying"
                     .to_owned(),
             ),
         }
