@@ -57,7 +57,8 @@ async fn settings_replicate_to_all_members_and_survive_restart() {
     let tip = call(&clients[0], "eth_maxPriorityFeePerGas", vec![]).await.unwrap();
     assert!(quantity(&tip) >= 1000, "{tip}");
 
-    // Ten block times without a block.
+    // Ten block times without a block, once this member has applied the last one.
+    receipt(&clients[0], hash).await;
     let before = block_number(&clients[0]).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(block_number(&clients[0]).await, before);
