@@ -6,7 +6,7 @@ use crate::{
     cli::TopArgs,
     commands::node::runtime,
     system::{
-        client::Endpoint,
+        client::{Endpoint, redacted, request_error},
         output::{self, OutputFormat},
     },
 };
@@ -38,12 +38,9 @@ const PIPE_SIZE: (u16, u16) = (110, 36);
 pub(crate) fn run(args: &TopArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let runtime = runtime()?;
     let mut watched = WatchState { cacert: args.cacert.clone(), ..WatchState::new(&args.rpc) };
-    runtime.block_on(watched.ask()).with_context(|| {
-        format!(
-            "cannot get the cluster status from {}: specify a running node with --rpc",
-            watched.rpc
-        )
-    })?;
+    // An invalid address or --cacert is not a failure of the node.
+    watched.endpoint()?;
+    runtime.block_on(watched.ask()).map_err(|error| request_error(error, &args.rpc))?;
     if format == OutputFormat::Json {
         output::print_json(&watched.report);
     } else if io::stdout().is_terminal() {
@@ -85,8 +82,12 @@ impl WatchState {
         }
     }
 
+    fn endpoint(&self) -> anyhow::Result<Endpoint> {
+        Endpoint::new(&self.rpc, self.cacert.as_deref())
+    }
+
     async fn ask(&mut self) -> anyhow::Result<()> {
-        let mut node = Endpoint::new(&self.rpc, self.cacert.as_deref())?;
+        let mut node = self.endpoint()?;
         timeout(ANSWER_TIMEOUT, node.detect_tls()).await?;
         let client = node.client(ANSWER_TIMEOUT)?;
         let known = self.report.blocks.last().map_or(0, |block| block.sequence);
@@ -110,7 +111,7 @@ impl WatchState {
     /// Polls the node again. If it does not respond, the next poll goes to another member.
     async fn follow(&mut self) {
         let Err(error) = self.ask().await else { return };
-        self.lost = Some(format!("{} does not respond: {error:#}", self.rpc));
+        self.lost = Some(format!("{} does not respond: {error:#}", redacted(&self.rpc)));
         self.rpc = self.next_address();
         // Each node counts its blocks for itself.
         self.report.blocks.clear();

@@ -4,7 +4,7 @@ use crate::{
     cli::transactions::{TxArgs, TxTarget},
     commands::node::runtime,
     system::{
-        client::{Endpoint, request_error},
+        client::{Endpoint, redacted, request_error},
         output::{self, OutputFormat},
     },
 };
@@ -79,7 +79,7 @@ async fn fetch(args: &TxArgs) -> anyhow::Result<TxPath> {
             if status == TxStatus::Unknown && timelines.is_empty() {
                 bail!(
                     "{} does not know the transaction {hash}: check the hash and --rpc",
-                    args.rpc
+                    redacted(&args.rpc)
                 );
             }
             return Ok(TxPath::new(hash, status, &timelines, member_count));

@@ -53,7 +53,8 @@ impl Endpoint {
     /// Parses an address, whose scheme defaults to HTTP. `authority` is a PEM file with the certificates to trust. Without it, any
     /// certificate is accepted on loopback: a node's certificate has its public name, and no other machine can answer there.
     pub(crate) fn new(url: &str, authority: Option<&Path>) -> anyhow::Result<Self> {
-        let wrong = || format!("{url} is not an HTTP address such as http://127.0.0.1:8545");
+        let wrong =
+            || format!("{} is not an HTTP address such as http://127.0.0.1:8545", redacted(url));
         let scheme = if url.contains("://") { "" } else { "http://" };
         let request =
             HttpRequest::get(format!("{scheme}{}", url.trim())).body(()).with_context(wrong)?;
@@ -61,6 +62,10 @@ impl Endpoint {
         let is_tls = uri.scheme_str() == Some("https");
         let host = uri.host().filter(|_| is_tls || uri.scheme_str() == Some("http"));
         let host = host.with_context(wrong)?;
+        // `Uri` treats a port that is out of range as absent.
+        let ends_with_host =
+            uri.authority().is_some_and(|it| it.as_str().trim_end_matches(':').ends_with(host));
+        ensure!(uri.port().is_some() || ends_with_host, wrong());
         let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
         let is_loopback = host == "localhost" || address.is_ok_and(|address| address.is_loopback());
         let trust = match authority {
@@ -163,21 +168,30 @@ impl Endpoint {
     }
 }
 
+/// Returns an address for messages, without the credentials and the path, which may hold a key.
+pub(crate) fn redacted(url: &str) -> String {
+    url.parse::<EndpointUrl>().map_or_else(|_| url.to_owned(), |url| url.to_string())
+}
+
 /// Adds advice to the error of a request to the node at `url`.
 pub(crate) fn request_error(error: impl Into<anyhow::Error>, url: &str) -> anyhow::Error {
-    let error = error.into();
-    // Omit the URL's path, which may be a test key.
-    let url = url.parse::<EndpointUrl>().map_or_else(|_| url.to_owned(), |url| url.to_string());
-    let advice = if error.chain().any(is_certificate_error) {
-        format!(
-            "the certificate of {url} was rejected: use --cacert to specify its authority, and a host name from it in --rpc"
+    let advice = format!(
+        "no response from {}: use --rpc to specify a running node whose --http.api includes `blockraft`",
+        redacted(url)
+    );
+    with_advice(error.into(), advice)
+}
+
+/// Adds `advice` to the error of a request, or other advice if the node's certificate was the cause.
+pub(crate) fn with_advice(error: anyhow::Error, advice: String) -> anyhow::Error {
+    if error.chain().any(is_certificate_error) {
+        error.context(
+            "the node's certificate was rejected: it must be within its validity period, name the host in --rpc, and be issued by \
+             the authority in --cacert",
         )
     } else {
-        format!(
-            "no response from {url}: use --rpc to specify a running node whose --http.api includes `blockraft`"
-        )
-    };
-    error.context(advice)
+        error.context(advice)
+    }
 }
 
 fn is_certificate_error(error: &(dyn std::error::Error + 'static)) -> bool {
@@ -243,5 +257,24 @@ impl ServerCertVerifier for AnyCertificate {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.0.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn port_defaults_only_when_it_is_absent() {
+        for (url, expected) in [
+            ("node:8545", Some("node:8545")),
+            ("https://me:pw@node/key", Some("node:443")),
+            ("http://[::1]", Some("[::1]:80")),
+            ("http://node:99999", None),
+            ("http://node:85x5", None),
+        ] {
+            let authority = Endpoint::new(url, None).ok().map(|node| node.authority());
+            assert_eq!(authority.as_deref(), expected, "{url}");
+        }
     }
 }

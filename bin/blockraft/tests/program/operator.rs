@@ -136,13 +136,27 @@ fn status_and_top_commands_connect_over_tls() {
         let (ok, text) = run(dir.path(), &format!("{command} --rpc https://localhost:{port}"));
         assert!(ok && !text.contains('\u{1b}'), "{text}");
     }
-    for command in ["status", "status --ready", &format!("tx {RICH}")] {
+    for command in ["status", "status --ready", "top", &format!("tx {RICH}")] {
         let line = format!("{command} --rpc https://localhost:{port} --cacert");
         let (ok, text) = run(dir.path(), &format!("{line} ca.pem"));
         assert!(!ok && text.contains("not valid for name"), "{text}");
-        assert!(text.contains("was rejected: use --cacert"), "{text}");
+        assert!(text.contains("certificate was rejected"), "{text}");
         let (ok, text) = run(dir.path(), &format!("{line} absent.pem"));
         assert!(!ok && text.starts_with("error: cannot use --cacert absent.pem"), "{text}");
+    }
+}
+
+#[test]
+fn errors_of_client_commands_omit_the_secrets_in_a_url() {
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_ports(1);
+    for command in ["status", "status --ready", "top", &format!("tx {RICH}")] {
+        for scheme in ["http", "ws"] {
+            let line = format!("{command} --rpc {scheme}://me:SECRET@127.0.0.1:{port}/SECRET");
+            let (ok, text) = run(dir.path(), &line);
+            assert!(!ok && text.contains(&format!("127.0.0.1:{port}")), "{line}: {text}");
+            assert!(!text.contains("SECRET"), "{line}: {text}");
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! The load generator's JSON-RPC client, which uses the members round-robin and avoids unresponsive ones.
 
-use crate::system::client::Endpoint;
+use crate::system::client::{Endpoint, with_advice};
 use alloy_primitives::{B256, Bytes};
 use anyhow::anyhow;
 use jsonrpsee::{
@@ -107,7 +107,8 @@ impl Members {
                 Err(anyhow!("the response to {method} is malformed: {error}"))
             }
             Err(error) if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) => {
-                Err(anyhow!(error).context("no member responds: specify running nodes with --rpc"))
+                let advice = "no member responds: specify running nodes with --rpc";
+                Err(with_advice(error.into(), advice.to_owned()))
             }
             Err(_) => {
                 self.clients[self.current].1 = Some(Instant::now());
