@@ -119,6 +119,7 @@ impl Command {
                 | Self::Engine(_)
                 | Self::Recovery(_)
                 | Self::Import(_)
+                | Self::CompareAnvil(_)
                 | Self::Report(_)
                 | Self::Paper(_)
         )
