@@ -225,9 +225,7 @@ impl SettingsService {
                 let leader = self.peers.raft.status().borrow().leader;
                 Reply::Refused(old_release_reason(leader.map_or(0, node_number), "these settings"))
             }
-            Err(error) => {
-                Reply::Refused(format!("{error}: look at the settings before you ask again"))
-            }
+            Err(error) => Reply::Refused(format!("{error}; check the settings before retrying")),
         }
     }
 
@@ -370,8 +368,7 @@ impl SettingsService {
                 return Ok(Reply::Done(Box::new(self.settings(members))));
             }
             if store.settings().record().index == after {
-                let reason =
-                    "the chain has moved on meanwhile: look at the settings, and ask again";
+                let reason = "the change was not applied because the chain advanced meanwhile; check the settings and retry";
                 return Ok(Reply::Refused(reason.to_owned()));
             }
         }
