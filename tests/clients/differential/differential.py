@@ -8,6 +8,7 @@ A difference is allowed only through `kept`, which must name a row of docs/use/a
 """
 
 import json
+import math
 import re
 import sys
 from contextlib import ExitStack
@@ -45,6 +46,11 @@ NAMES = {
     **dict.fromkeys(["evm_snapshot", "anvil_snapshot"], "snapshot"),
     **dict.fromkeys(["eth_newFilter", "eth_newBlockFilter"], "filter"),
     "eth_signTransaction": "raw",
+}
+# The methods that return the suggested tip, or fill it in.
+USE_SUGGESTED_TIP = {
+    *("eth_gasPrice", "eth_maxPriorityFeePerGas"),
+    *("eth_sendTransaction", "eth_sendUnsignedTransaction", "eth_signTransaction"),
 }
 
 
@@ -124,6 +130,8 @@ class Pair:
         if method == "batch":
             return self.batch(params)
         resolved = [self.resolve(node, params) for node in self.nodes]
+        if method in USE_SUGGESTED_TIP and kept("the suggested tip"):
+            until("anvil's fee history of its last block", self.is_fee_history_current, interval=0.002)
         responses = [node.outcome(method, own) for node, own in zip(self.nodes, resolved, strict=True)]
         kind = NAMES.get(method)
         if kind and all("result" in response for response in responses):
@@ -158,6 +166,17 @@ class Pair:
         """Compares a batch with the same calls made one by one on anvil, which does not order all calls of a batch."""
         assert kept("calls in one batch")
         self.compare(json.dumps(calls), "", [self.anvil.outcome(*call) for call in calls], self.ours.batch_outcomes(calls))
+
+    def is_fee_history_current(self) -> bool:
+        """Returns whether anvil has cached its last block's fees. A background task does so, and the suggested tip comes from there."""
+        head = self.head()
+        if quantity(head["number"]) == self.first:
+            return True
+        history = self.anvil.call("eth_feeHistory", "0x1", head["number"], [])
+        # After an unwind, the cache still has the entry of the former block with this number.
+        ratio = quantity(head["gasUsed"]) / quantity(head["gasLimit"])
+        is_same_ratio = any(math.isclose(cached, ratio) for cached in history["gasUsedRatio"])
+        return is_same_ratio and history["baseFeePerGas"][0] == head.get("baseFeePerGas", "0x0")
 
     def would_anvil_lose_one(self) -> bool:
         """Returns whether a transaction in the pool fills a block, or offers more than its sender's one before."""
