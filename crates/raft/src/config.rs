@@ -19,8 +19,8 @@ pub(crate) const LOG_WRITE_QUEUE_LEN_MAX: usize = 4096;
 /// Bytes that one durable write of the log merges, unless a single append is longer.
 pub(crate) const LOG_WRITE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// The longest deadline of a heartbeat: openraft checks its timers only five times in this span.
-const HEARTBEAT_DEADLINE_MS_MAX: u64 = 2000;
+/// The longest wait for the response to a heartbeat. No other is sent to that member meanwhile.
+const HEARTBEAT_TIMEOUT_MS_MAX: u64 = 2000;
 
 /// Proposals and messages of other members that wait for Raft's core.
 const PROPOSAL_QUEUE_LEN_MAX: u64 = 8192;
@@ -84,16 +84,17 @@ impl RaftConfig {
         Duration::from_millis(self.election_min_ms * 3 / 5)
     }
 
-    /// How long a heartbeat may wait for its response. openraft wants it below the election timeout.
-    fn heartbeat_deadline_ms(&self) -> u64 {
-        (self.election_min_ms * 9 / 10).min(HEARTBEAT_DEADLINE_MS_MAX).max(self.heartbeat_ms)
+    /// How long a heartbeat may wait for its response. It is below the election timeout, so that the
+    /// next heartbeat can still prevent an election.
+    pub(crate) fn heartbeat_timeout(&self) -> Duration {
+        let timeout_ms = (self.election_min_ms * 9 / 10).min(HEARTBEAT_TIMEOUT_MS_MAX);
+        Duration::from_millis(timeout_ms.max(self.heartbeat_ms))
     }
 
     pub(crate) fn to_openraft(&self) -> Result<Arc<openraft::Config>, RaftError> {
         let config = openraft::Config {
             cluster_name: "blockraft".to_owned(),
-            // Heartbeats are sent by `node/health.rs`: for openraft this is the deadline of their responses, too.
-            heartbeat_interval: self.heartbeat_deadline_ms(),
+            heartbeat_interval: self.heartbeat_ms,
             election_timeout_min: self.election_min_ms,
             election_timeout_max: self.election_max_ms,
             max_payload_entries: self.append_entry_count_max,
@@ -108,7 +109,7 @@ impl RaftConfig {
             enable_leader_restore: Some(false),
             // A member whose disk was restored from an older image keeps its id, and has a shorter log than it acknowledged.
             allow_log_reversion: Some(true),
-            backoff: "50ms 100ms 200ms ...1s".to_owned(),
+            backoff: Some("50ms 100ms 200ms ...1s".to_owned()),
             ..openraft::Config::default()
         };
         Ok(Arc::new(config.validate()?))

@@ -33,7 +33,7 @@ use openraft::{
     async_runtime::watch::WatchReceiver,
     errors::{Fatal, InitializeError, RaftError as OpenraftError},
 };
-use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 use tokio::sync::{Mutex, watch as tokio_watch};
 use tokio_util::task::TaskTracker;
 
@@ -106,13 +106,18 @@ impl RaftNode {
             commits: commits.clone(),
             transport: transport.clone(),
             append_timeout: config.append_timeout(),
+            heartbeat_timeout: config.heartbeat_timeout(),
             holds: Arc::clone(&holds),
             transfers: Arc::clone(&transfers),
             quarantine: Arc::clone(&quarantine),
         };
-        let raft = Raft::new(id, openraft_config, network, store, machine)
-            .await
-            .map_err(|error| failure.or(error))?;
+        let raft =
+            Raft::new(id, openraft_config, network, store, machine).await.map_err(|error| {
+                match error {
+                    OpenraftError::APIError(error) => error.into(),
+                    OpenraftError::Fatal(error) => failure.or(error),
+                }
+            })?;
         // Answered when openraft has published the state that it starts with: the first status is a true one.
         raft.is_initialized().await.map_err(|error| failure.or(error))?;
         let contact = Arc::new(Contact::new());
@@ -203,6 +208,9 @@ impl RaftNode {
             Err(OpenraftError::APIError(InitializeError::NotInMembers(_))) => {
                 Err(MembershipChangeError::NotAmongMembers)
             }
+            Err(OpenraftError::APIError(InitializeError::InvalidMembership(_))) => {
+                Err(MembershipChangeError::NoVoters)
+            }
             Err(OpenraftError::Fatal(_)) => Err(MembershipChangeError::Fatal),
         }
     }
@@ -249,8 +257,8 @@ impl RaftNode {
     /// Stops Raft and waits until it has. Proposals that are on their way end as unknown. Leadership
     /// is not handed over: see [`Self::transfer_leadership`].
     pub async fn shutdown(&self) -> Result<(), RaftError> {
-        let stopped = self.raft.shutdown().await;
-        stopped.map_err(|error| RaftError::Stopped(io::Error::other(error).to_string()))
+        let stopped = self.raft.try_shutdown().await;
+        stopped.map_err(|error| RaftError::Stopped(error.to_string()))
     }
 }
 

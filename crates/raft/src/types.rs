@@ -22,13 +22,14 @@ openraft::declare_raft_types!(
 
 pub(crate) type CommittedLeaderId = leader_id_std::CommittedLeaderId<u64>;
 pub(crate) type LogId = openraft::LogId<CommittedLeaderId>;
-pub(crate) type EntryPayload = openraft::EntryPayload<EntryData, NodeId, Member>;
+pub(crate) type Membership = openraft::Membership<NodeId, Member>;
+pub(crate) type EntryPayload = openraft::EntryPayload<EntryData, Membership>;
 pub(crate) type Entry = openraft::Entry<CommittedLeaderId, EntryPayload>;
 pub(crate) type Vote = openraft::Vote<leader_id_std::LeaderId<u64, NodeId>>;
-pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, NodeId, Member>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, NodeId, Member>;
+pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, Membership>;
 pub(crate) type Snapshot =
-    openraft::Snapshot<CommittedLeaderId, NodeId, Member, crate::state_machine::SnapshotData>;
+    openraft::Snapshot<CommittedLeaderId, Membership, crate::state_machine::SnapshotData>;
 
 /// The bytes of one application entry: opaque here, encoded once by the proposer.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 use super::{
     commit::{CommitAnnouncer, CommitFilter},
     message::{APPEND, PRE_VOTE, TRANSFER, VOTE, encode_append},
-    wire::Wire,
+    wire::{AppendOutcome, VoteMessage, Wire},
 };
 use crate::{
     Member, Plane, Transport, TransportError,
@@ -29,14 +29,13 @@ use openraft::{
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable},
     network::RPCOption,
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-        TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+        AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+        TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
-use parking_lot::Mutex;
 use std::{
-    collections::VecDeque,
     future::{Future, ready},
+    io,
     sync::Arc,
     time::Duration,
 };
@@ -50,6 +49,8 @@ pub(crate) struct NetworkFactory {
     pub(crate) transport: Transport,
     /// The timeout of requests on the replication plane.
     pub(crate) append_timeout: Duration,
+    /// The timeout of heartbeats, which go over the control plane.
+    pub(crate) heartbeat_timeout: Duration,
     pub(crate) holds: Arc<Holds>,
     pub(crate) transfers: Arc<Transfers>,
     pub(crate) quarantine: Arc<Quarantine>,
@@ -115,7 +116,7 @@ impl Network {
         if self.factory.quarantine.is_active() {
             return Err(RPCError::Unreachable(Unreachable::new(&refusal())));
         }
-        let payload = request.into_bytes();
+        let payload = VoteMessage::new(&request).into_bytes();
         self.ask(RPCTypes::Vote, Plane::Control, kind, payload, option.hard_ttl()).await
     }
 
@@ -125,18 +126,26 @@ impl Network {
         plane: Plane,
         request: AppendEntriesRequest<TypeConfig>,
         deadline: Duration,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, Error> {
+    ) -> Result<AppendResult<TypeConfig>, Error> {
+        let prev = request.prev_log_id;
+        let last = request.entries.last().map(|entry| entry.log_id).or(prev);
         let payload = encode_append(&request);
-        ask(&transport, target, RPCTypes::AppendEntries, plane, APPEND, payload, deadline).await
+        let action = RPCTypes::AppendEntries;
+        let outcome: AppendOutcome =
+            ask(&transport, target, action, plane, APPEND, payload, deadline).await?;
+        outcome.into_result(prev, last).ok_or_else(|| {
+            let error = io::Error::other("the member reported a conflict before the first entry");
+            RPCError::Network(NetworkError::new(&error))
+        })
     }
 
-    /// Returns the deadline of an append. openraft's budget is that of a heartbeat, but entries must reach the disk, which may take
-    /// longer, and an empty request queues behind them.
-    fn append_deadline(&self, option: &RPCOption) -> Duration {
+    /// Returns the deadline of an append or a heartbeat. openraft suggests one heartbeat interval,
+    /// which neither a flush nor a distant member can meet, and accepts later responses.
+    fn append_deadline(&self) -> Duration {
         if self.plane == Plane::Replication {
-            self.factory.append_timeout.max(option.hard_ttl())
+            self.factory.append_timeout
         } else {
-            option.hard_ttl()
+            self.factory.heartbeat_timeout
         }
     }
 }
@@ -188,32 +197,24 @@ impl RaftNetworkV2<TypeConfig> for Network {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, Error> {
-        let deadline = self.append_deadline(&option);
+        _option: RPCOption,
+    ) -> Result<AppendResult<TypeConfig>, Error> {
+        let deadline = self.append_deadline();
         Self::append(self.transport().clone(), self.target, self.plane, rpc, deadline).await
     }
 
     /// Pipelines append requests; responses are returned in request order. A deferred request that is superseded has no response.
-    ///
-    /// openraft treats a success as the response to every request that ends at the same entry, including a later empty one, and as
-    /// confirming its leadership at that later time. A read barrier in between could then pass on a deposed leader. While a barrier
-    /// is in progress such a success is dropped: the later request's own response carries the same information.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, Error>>, Error>>
+        _option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<TypeConfig>, Error>>, Error>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        let barriers = self.factory.barriers.clone();
         // Heartbeats use this method too, on the control plane.
         let mut commits = (self.plane == Plane::Replication)
             .then(|| self.factory.commits.open_stream(self.target));
-        // The last entry of each request that has no response yet.
-        let ends = Arc::new(Mutex::new(VecDeque::new()));
-        let sent_ends = Arc::clone(&ends);
         let answers = input
             .map(Some)
             .chain(stream::iter([None]))
@@ -225,9 +226,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
                 };
                 let may_defer = self.factory.barriers.is_empty();
                 let deferral = commits.as_mut().and_then(|it| it.defer(&request, may_defer));
-                let (prev, deadline) = (request.prev_log_id, self.append_deadline(&option));
-                let last = request.entries.last().map(|entry| entry.log_id).or(prev);
-                sent_ends.lock().push_back(last);
+                let deadline = self.append_deadline();
                 let (transport, target, plane) =
                     (self.transport().clone(), self.target, self.plane);
                 ready(Some(async move {
@@ -236,18 +235,11 @@ impl RaftNetworkV2<TypeConfig> for Network {
                     {
                         return None;
                     }
-                    let answer = Self::append(transport, target, plane, request, deadline).await;
-                    Some(answer.map(|answer| answer.into_stream_result(prev, last)))
+                    Some(Self::append(transport, target, plane, request, deadline).await)
                 }))
             })
             .buffered(APPEND_PIPELINE_LEN)
-            .filter_map(move |answer| {
-                let mut ends = ends.lock();
-                ends.pop_front();
-                let is_ambiguous =
-                    matches!(&answer, Some(Ok(Ok(end))) if ends.front() == Some(end));
-                ready(answer.filter(|_| !is_ambiguous || barriers.is_empty()))
-            })
+            .filter_map(ready)
             .boxed();
         async move { Ok(answers) }.boxed()
     }

@@ -3,7 +3,7 @@
 use super::{
     Contact, Probes,
     message::{APPEND, COMPARE, HOLD, OFFER, PRE_VOTE, PROBE, PULL, TRANSFER, VOTE, decode_append},
-    wire::Wire,
+    wire::{AppendOutcome, VoteMessage, Wire},
 };
 use crate::{
     Application, Handler, HandlerError, Plane, Spawner, StateTransfer,
@@ -18,7 +18,7 @@ use blockraft_cluster::{Admission, EntryId};
 use blockraft_primitives::NodeId;
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
-use openraft::{Raft, raft::AppendEntriesResponse};
+use openraft::{Raft, async_runtime::watch::WatchReceiver};
 use serde::Serialize;
 use std::{fmt::Display, future::ready, sync::Arc};
 
@@ -87,8 +87,8 @@ async fn append(
         Admission::Ignore => return Err(refusal()),
     }
     let leader = request.vote.leader_id().voted_for;
-    let response = raft.append_entries(request).await;
-    if !matches!(response, Err(_) | Ok(AppendEntriesResponse::HigherVote(_))) {
+    let response = raft.append_entries(request).await.map(AppendOutcome::new);
+    if !matches!(response, Err(_) | Ok(AppendOutcome::HigherVote(_))) {
         contact.hear(leader);
         if admission == Admission::Observe {
             return Err(refusal());
@@ -107,8 +107,16 @@ async fn election_request(
     match kind {
         VOTE | PRE_VOTE if !quarantine.may_vote_for(peer) => Err(refusal()),
         TRANSFER if quarantine.is_active() => Err(refusal()),
-        VOTE => respond(raft.vote(Wire::from_bytes(&payload).map_err(refused)?).await),
-        PRE_VOTE => respond(raft.pre_vote(Wire::from_bytes(&payload).map_err(refused)?).await),
+        VOTE | PRE_VOTE => {
+            let own_vote = raft.metrics().borrow_watched().vote;
+            let request =
+                VoteMessage::from_bytes(&payload).map_err(refused)?.into_request(own_vote);
+            if kind == VOTE {
+                respond(raft.vote(request).await)
+            } else {
+                respond(raft.pre_vote(request).await)
+            }
+        }
         TRANSFER => {
             respond(raft.handle_transfer_leader(Wire::from_bytes(&payload).map_err(refused)?).await)
         }

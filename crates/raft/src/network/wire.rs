@@ -8,7 +8,7 @@ use crate::{
 use blockraft_primitives::NodeId;
 use bytes::Bytes;
 use openraft::raft::{
-    AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
+    AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -30,15 +30,37 @@ pub(super) trait Wire: Sized {
     }
 }
 
-impl Wire for VoteRequest<TypeConfig> {
-    type Form = (Vote, Option<LogId>, bool);
+/// A request for a vote or a pre-vote.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct VoteMessage {
+    vote: Vote,
+    last_log_id: Option<LogId>,
+    /// Whether the leader of the preceding term has asked the candidate to take over.
+    is_leadership_transfer: bool,
+}
 
-    fn into_form(self) -> Self::Form {
-        (self.vote, self.last_log_id, self.leadership_transfer)
+impl VoteMessage {
+    pub(super) fn new(request: &VoteRequest<TypeConfig>) -> Self {
+        Self {
+            vote: request.vote,
+            last_log_id: request.last_log_id,
+            is_leadership_transfer: request.leadership_transfer_from.is_some(),
+        }
     }
 
-    fn from_form((vote, last_log_id, leadership_transfer): Self::Form) -> Self {
-        Self { vote, last_log_id, leadership_transfer }
+    /// Converts the message for a voter whose own vote is `own_vote`.
+    ///
+    /// The message does not name the leader that transfers its leadership. The candidate campaigns
+    /// in the term after that leader's, and a term has one leader, so the term identifies it.
+    pub(super) fn into_request(self, own_vote: Vote) -> VoteRequest<TypeConfig> {
+        let is_next_term =
+            own_vote.leader_id().term.checked_add(1) == Some(self.vote.leader_id().term);
+        let is_authorized = self.is_leadership_transfer && own_vote.committed && is_next_term;
+        VoteRequest {
+            vote: self.vote,
+            last_log_id: self.last_log_id,
+            leadership_transfer_from: is_authorized.then_some(own_vote),
+        }
     }
 }
 
@@ -99,36 +121,59 @@ impl Wire for TransferLeaderResponse<TypeConfig> {
     }
 }
 
-/// The response to an append or a heartbeat.
-#[derive(Serialize, Deserialize)]
+/// The response to an append or a heartbeat. It omits the log ids that the request implies.
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) enum AppendOutcome {
     Success,
+    /// No member sends this, but it fixes the tags of the variants below.
     PartialSuccess(Option<LogId>),
     Conflict,
     HigherVote(Vote),
 }
 
-impl Wire for AppendEntriesResponse<TypeConfig> {
-    type Form = AppendOutcome;
-
-    fn into_form(self) -> Self::Form {
-        match self {
-            Self::Success => AppendOutcome::Success,
-            Self::PartialSuccess(matched) => AppendOutcome::PartialSuccess(matched),
-            Self::Conflict => AppendOutcome::Conflict,
-            Self::HigherVote(vote) => AppendOutcome::HigherVote(vote),
+impl AppendOutcome {
+    pub(super) fn new(result: AppendResult<TypeConfig>) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { log_id: _, hint: _ }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
         }
     }
 
-    fn from_form(form: Self::Form) -> Self {
-        match form {
-            AppendOutcome::Success => Self::Success,
-            AppendOutcome::PartialSuccess(matched) => Self::PartialSuccess(matched),
-            AppendOutcome::Conflict => Self::Conflict,
-            AppendOutcome::HigherVote(vote) => Self::HigherVote(vote),
-        }
+    /// Converts the response to a request whose entries follow `prev` and end at `last`. Returns
+    /// `None` for a conflict with the start of the log, which a correct member never reports.
+    pub(super) fn into_result(
+        self,
+        prev: Option<LogId>,
+        last: Option<LogId>,
+    ) -> Option<AppendResult<TypeConfig>> {
+        Some(match self {
+            Self::Success => Ok(last),
+            Self::PartialSuccess(matched) => Ok(matched),
+            Self::Conflict => Err(AppendError::Conflict { log_id: prev?, hint: None }),
+            Self::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        })
     }
 }
+
+/// Implements [`Wire`] for types that are their own wire form.
+macro_rules! impl_wire_as_self {
+    ($($message:ty),*) => {$(
+        impl Wire for $message {
+            type Form = Self;
+
+            fn into_form(self) -> Self {
+                self
+            }
+
+            fn from_form(form: Self) -> Self {
+                form
+            }
+        }
+    )*};
+}
+
+impl_wire_as_self!(VoteMessage, AppendOutcome);
 
 #[cfg(test)]
 mod tests {
@@ -148,11 +193,10 @@ mod tests {
     #[test]
     fn raft_message_encoding_matches_released_versions() {
         let (vote, last) = (Vote::new(3, 2), Some(LogId::new(CommittedLeaderId::new(2), 9)));
-        check(
-            VoteRequest { vote, last_log_id: last, leadership_transfer: true },
-            "0301020001020901",
-        );
-        check(VoteRequest { vote, last_log_id: None, leadership_transfer: false }, "030102000000");
+        let leadership_transfer_from = Some(Vote::new_committed(2, 1));
+        let transfer = VoteRequest { vote, last_log_id: last, leadership_transfer_from };
+        check(VoteMessage::new(&transfer), "0301020001020901");
+        check(VoteMessage::new(&VoteRequest::new(vote, None)), "030102000000");
         check(VoteResponse { vote, vote_granted: true, last_log_id: last }, "0301020001010209");
         check(TransferLeaderRequest::new(vote, 5, last), "0301020005010209");
         check(Ok(()), "00");
@@ -164,10 +208,29 @@ mod tests {
             Err(TransferLeaderError::LogNotFlushed { expected: last, actual: None }),
             "010101020900",
         );
-        check(AppendEntriesResponse::Success, "00");
-        check(AppendEntriesResponse::PartialSuccess(last), "01010209");
-        check(AppendEntriesResponse::Conflict, "02");
-        check(AppendEntriesResponse::HigherVote(vote), "0303010200");
+        check(AppendOutcome::new(Ok(last)), "00");
+        check(AppendOutcome::PartialSuccess(last), "01010209");
+        let conflict = AppendError::Conflict { log_id: last.unwrap(), hint: None };
+        check(AppendOutcome::new(Err(conflict)), "02");
+        check(AppendOutcome::new(Err(AppendError::HigherVote(vote))), "0303010200");
+    }
+
+    #[test]
+    fn leadership_transfer_overrides_only_the_lease_of_the_preceding_term() {
+        let leader = Vote::new_committed(2, 1);
+        let rows = [
+            (Some(leader), leader, Some(leader)),
+            (None, leader, None),
+            (Some(leader), Vote::new(2, 4), None),
+            (Some(leader), Vote::new_committed(1, 4), None),
+            (Some(leader), Vote::new_committed(3, 4), None),
+        ];
+        for (leadership_transfer_from, own_vote, expected) in rows {
+            let vote = Vote::new(3, 2);
+            let sent = VoteRequest { vote, last_log_id: None, leadership_transfer_from };
+            let received = VoteMessage::new(&sent).into_request(own_vote);
+            assert_eq!(received.leadership_transfer_from, expected, "{own_vote}");
+        }
     }
 
     #[test]

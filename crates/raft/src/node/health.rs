@@ -9,7 +9,7 @@ use crate::{
     runtime::{Activity, sleep, timeout},
 };
 use blockraft_primitives::{NodeId, node_number};
-use futures::future::{join_all, join3};
+use futures::future::{join, join_all};
 use std::{collections::BTreeMap, fmt, time::Duration};
 
 /// Interval between worker checks and between rounds of probes. Faults are timed by counting checks, so a pause of the whole
@@ -26,7 +26,7 @@ const REMINDER_LOOKS: u32 = 120;
 /// The deadline of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The task that sends heartbeats and probes, and watches the workers.
+/// The task that sends probes and watches the workers.
 pub(super) struct Health {
     pub(super) node: RaftNode,
     pub(super) log_writer: Activity,
@@ -50,23 +50,7 @@ struct Stopwatch {
 impl Health {
     /// Runs until it is dropped.
     pub(super) async fn run(self) {
-        join3(self.send_heartbeats(), self.probe_voters(), self.watch()).await;
-    }
-
-    /// Sends heartbeats at the configured rate. openraft's own interval doubles as its response deadline, so it is set too long for
-    /// that.
-    async fn send_heartbeats(&self) {
-        loop {
-            sleep(Duration::from_millis(self.node.config.heartbeat_ms)).await;
-            let is_due = {
-                let status = self.node.status.borrow();
-                status.is_leader() && status.members.len() > 1
-            };
-            if is_due {
-                // The status task reports a Raft that has stopped.
-                let _ = self.node.raft.trigger().heartbeat().await;
-            }
-        }
+        join(self.probe_voters(), self.watch()).await;
     }
 
     /// Probes the other voters periodically. Probes also keep the control connections open, so an election waits for no handshake.

@@ -128,8 +128,11 @@ fn refusal(error: ClientWriteError<TypeConfig>) -> MembershipChangeError {
                 MembershipChangeError::UnknownMember(missing.node_id)
             }
             ChangeMembershipError::UncommittedLeaderLog(_) => MembershipChangeError::InProgress,
-            // Both belong to a way of changing the membership that is not used here.
+            // These belong to kinds of membership and of change that are not used here.
             ChangeMembershipError::UnsupportedMembershipTransition(_)
+            | ChangeMembershipError::UnprovenReadWriteIntersection(_)
+            | ChangeMembershipError::WriteVoterWithoutReceiveLogs(_)
+            | ChangeMembershipError::UserDefined(_)
             | ChangeMembershipError::NodeMetadataChanged(_) => MembershipChangeError::Unsupported,
         },
         // The second step found another membership than the first one had left.
