@@ -16,11 +16,13 @@ pub enum ClusterVersion {
     V3,
     /// Transactions without blobs may fill the nonce gap before a blob transaction.
     V4,
+    /// The rules and the messages between members that release 0.4.0 introduced.
+    V5,
 }
 
 impl ClusterVersion {
     /// The newest version that this program has.
-    pub const LATEST: Self = Self::V4;
+    pub const LATEST: Self = Self::V5;
 
     /// Returns whether this is the first version, which is omitted when serialized.
     pub(crate) fn is_first(&self) -> bool {

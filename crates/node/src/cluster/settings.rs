@@ -278,6 +278,7 @@ impl SettingsService {
             Some(ClusterVersion::V2),
             has_instant_blocks.then_some(ClusterVersion::V3),
             Some(ClusterVersion::V4),
+            Some(ClusterVersion::V5),
         ];
         let missing = wanted.into_iter().flatten().filter(|version| *version > settings.version());
         missing.map(SettingsContent::Version).collect()

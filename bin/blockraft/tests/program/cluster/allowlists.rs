@@ -97,9 +97,9 @@ async fn allowlist_rejects_unlisted_accounts_on_every_path_without_a_log_entry()
     let net = Devnet::start(&dir.path().join("chain"), &flags);
     // The leader writes settings entries in the background. None is left once the version is raised and a change has returned.
     let leader = &net.nodes[net.leader as usize - 1];
-    eventually("cluster version 4", PATIENCE, async || {
+    eventually("cluster version 5", PATIENCE, async || {
         let log = fs::read_to_string(leader.datadir.join("node.log")).ok()?;
-        log.contains("cluster version raised version=V4").then_some(())
+        log.contains("cluster version raised version=V5").then_some(())
     })
     .await;
     set(&leader.datadir, &["--allow-deployer", &Address::repeat_byte(7).to_string()]).unwrap();
