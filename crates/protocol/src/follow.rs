@@ -4,7 +4,8 @@
 //! reports the result with [`Follower::on_outcome`]. A *source* is one URL of the upstream, identified by its index.
 //!
 //! **Invariants**: no import replaces the finalized block, or more than [`ENGINE_REORG_BLOCK_COUNT_MAX`] blocks. A source whose
-//! head is on the local chain never causes a command. A source's fault never keeps another source from being used.
+//! head is on the local chain, or at a pruned height, never causes a command.
+//! A source's fault never keeps another source from being used.
 
 mod finality;
 #[cfg(test)]
@@ -108,6 +109,37 @@ pub enum SourceFault {
         /// Whether the local block is finalized. Otherwise it is too far below the head.
         is_final: bool,
     },
+    /// The upstream's head is at a height that the local chain has pruned. It may be syncing, or
+    /// have another chain.
+    Unverifiable {
+        /// The source's head.
+        block: BlockNumHash,
+    },
+}
+
+/// The relation of another node's block to the local chain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BlockRelation {
+    /// The local chain has this block.
+    OnChain,
+    /// The local chain has another block at this height, or ends below it.
+    OffChain,
+    /// The local chain has pruned this height.
+    Unknown,
+}
+
+impl BlockRelation {
+    /// Compares a block with the local chain.
+    pub fn of(block: BlockNumHash, chain: &impl LocalChain) -> Self {
+        if block.number > chain.head().number {
+            return Self::OffChain;
+        }
+        match chain.hash_at(block.number) {
+            Some(hash) if hash == block.hash => Self::OnChain,
+            Some(_) => Self::OffChain,
+            None => Self::Unknown,
+        }
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -118,6 +150,21 @@ struct Source {
     fault: Option<SourceFault>,
     failures: u32,
     paused_until: Tick,
+}
+
+impl Source {
+    /// Updates the fault from the relation of the head to the local chain.
+    fn compare_head(&mut self, chain: &impl LocalChain) {
+        let Some(head) = self.head else { return };
+        self.fault.take_if(|fault| matches!(fault, SourceFault::Unverifiable { .. }));
+        match BlockRelation::of(head, chain) {
+            BlockRelation::OnChain => self.fault = None,
+            BlockRelation::OffChain => {}
+            BlockRelation::Unknown => {
+                self.fault.get_or_insert(SourceFault::Unverifiable { block: head });
+            }
+        }
+    }
 }
 
 /// A binary search for the last block that a source shares with the local chain.
@@ -154,9 +201,7 @@ impl Follower {
     /// Returns the next command, or `None` if nothing is to be done before a head changes or a pause ends.
     pub fn next(&mut self, now: Tick, chain: &impl LocalChain) -> Option<FollowCommand> {
         for source in &mut self.sources {
-            if source.head.is_some_and(|head| is_on_chain(head, chain)) {
-                source.fault = None;
-            }
+            source.compare_head(chain);
         }
         if self.search.is_none() {
             let (source, head) = self.choose(now, chain)?;
@@ -262,15 +307,17 @@ impl Follower {
     /// has left, so only the source in use counts, and only if no other source supports the local chain up to that height.
     /// A head that contradicts a final block always counts, because its search ends in a fault.
     fn has_reorganised(&self, index: usize, head: BlockNumHash, chain: &impl LocalChain) -> bool {
-        let is_support =
-            |other: BlockNumHash| other.number >= head.number && is_on_chain(other, chain);
+        let is_support = |other: BlockNumHash| {
+            other.number >= head.number && BlockRelation::of(other, chain) == BlockRelation::OnChain
+        };
         let has_diverged =
             |source: usize| matches!(self.fault(source), Some(SourceFault::Diverged { .. }));
         let is_decisive =
             self.current.is_none_or(|current| current == index || has_diverged(current))
                 && self.sources.iter().all(|source| source.has_reported)
                 && !self.responding().any(|(_, other)| is_support(other));
-        !is_on_chain(head, chain) && (is_decisive || head.number <= chain.finalized())
+        BlockRelation::of(head, chain) == BlockRelation::OffChain
+            && (is_decisive || head.number <= chain.finalized())
     }
 
     fn on_hash(&mut self, now: Tick, chain: &impl LocalChain, block: BlockNumHash) {
@@ -312,12 +359,6 @@ impl Follower {
         source.failures = source.failures.saturating_add(1);
         source.paused_until = now.after(pause_ms.max(requested_ms));
     }
-}
-
-/// Returns whether a block is on the local chain. A block that was pruned here counts as being on it.
-pub fn is_on_chain(block: BlockNumHash, chain: &impl LocalChain) -> bool {
-    block.number <= chain.head().number
-        && chain.hash_at(block.number).is_none_or(|hash| hash == block.hash)
 }
 
 /// Returns the lowest block that the chain may be unwound to.

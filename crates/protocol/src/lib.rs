@@ -41,9 +41,9 @@ pub use clock_probes::{ClockCheck, ClockProbes, ClockSample};
 pub use clocks::ClockVerdict;
 pub use error::{PoolError, Refusal};
 pub use follow::{
-    ConfiguredPauses, FINALITY_DEPTH, FinalityTag, FinalityTags, FollowCommand, FollowOutcome,
-    Follower, ImportOrder, LagTimer, LocalChain, PollTimer, SourceFault, final_height, is_on_chain,
-    next_finality, standstill_ms,
+    BlockRelation, ConfiguredPauses, FINALITY_DEPTH, FinalityTag, FinalityTags, FollowCommand,
+    FollowOutcome, Follower, ImportOrder, LagTimer, LocalChain, PollTimer, SourceFault,
+    final_height, next_finality, standstill_ms,
 };
 pub use intrinsic::{
     IntrinsicInput, IntrinsicRules, Recipient, amsterdam_gas, floor_gas, intrinsic_gas,

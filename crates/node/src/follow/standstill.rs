@@ -4,7 +4,7 @@ use super::{error::TakeOverFailure, service::FollowService};
 use crate::clock;
 use alloy_eips::{BlockNumHash, BlockNumberOrTag};
 use alloy_primitives::B256;
-use blockraft_protocol::{ConfiguredPauses, LocalChain, is_on_chain, standstill_ms};
+use blockraft_protocol::{BlockRelation, ConfiguredPauses, LocalChain, standstill_ms};
 use blockraft_replica::Origin;
 use futures::future::join_all;
 use std::time::Duration;
@@ -106,7 +106,7 @@ impl FollowService {
             let host = source.host();
             match head.map(|head| head.id()) {
                 Ok(head) if head == own => {}
-                Ok(head) if head.number < own.number && is_on_chain(head, &*self.chain) => {
+                Ok(head) if BlockRelation::of(head, &*self.chain) != BlockRelation::OffChain => {
                     gaps.push(format!(
                         "{host} is behind, so it does not show that the old chain has stopped"
                     ));

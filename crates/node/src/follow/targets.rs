@@ -5,7 +5,7 @@ use super::{
     source::{RemoteHeader, Source},
 };
 use alloy_eips::BlockNumberOrTag;
-use blockraft_protocol::{LocalChain, is_on_chain};
+use blockraft_protocol::{BlockRelation, LocalChain};
 use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -26,7 +26,7 @@ pub(super) enum TargetState {
     Current,
     /// The URL lacks the last few blocks. It gets transactions only if no current URL takes them.
     Lagging,
-    /// The URL is stuck, or has another chain or a rejected branch.
+    /// The URL is stuck, or has another chain, a rejected branch or a head at a pruned height.
     Unusable,
 }
 
@@ -75,10 +75,10 @@ impl FollowService {
         let head = self.chain.store.head();
         let is_near = head.number.saturating_sub(block.id().number) <= LAG_BLOCK_COUNT_MAX
             || head.timestamp.saturating_sub(block.timestamp.to()) <= LAG_SECONDS_MAX;
-        match is_on_chain(block.id(), &*self.chain) {
+        match BlockRelation::of(block.id(), &*self.chain) {
             // The forwarder has no alternative, and may be a relay that lags by design.
-            true if self.sources.forwarder.is_some() => TargetState::Current,
-            true if is_near => TargetState::Lagging,
+            BlockRelation::OnChain if self.sources.forwarder.is_some() => TargetState::Current,
+            BlockRelation::OnChain if is_near => TargetState::Lagging,
             _ => TargetState::Unusable,
         }
     }

@@ -259,6 +259,13 @@ impl FollowTask {
 fn describe(host: &str, fault: &SourceFault) -> String {
     let (block, rule) = match fault {
         SourceFault::Invalid { block, rule } => (block, rule.clone()),
+        SourceFault::Unverifiable { block } => {
+            return format!(
+                "{host} is at block {}, which this node has pruned, so the two chains cannot be compared. Wait \
+                 if it is syncing; if the network was reset, follow it in a new data directory",
+                block.number
+            );
+        }
         SourceFault::Diverged { block, is_final: true } => {
             (block, "it is on a branch that forks off below the finalized block, which is never replaced. Check --follow; if the network was reset, follow it in a new data directory".to_owned())
         }

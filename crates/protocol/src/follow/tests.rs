@@ -7,10 +7,12 @@ struct Chain {
     fork: u64,
     branch: u8,
     finalized: u64,
+    /// The lowest block that is not pruned.
+    first: u64,
 }
 
 fn trunk(head: u64) -> Chain {
-    Chain { head, fork: u64::MAX, branch: 0, finalized: 0 }
+    Chain { head, fork: u64::MAX, branch: 0, finalized: 0, first: 0 }
 }
 
 fn branch(fork: u64, head: u64) -> Chain {
@@ -31,7 +33,7 @@ impl LocalChain for Chain {
     }
 
     fn hash_at(&self, number: u64) -> Option<B256> {
-        (number <= self.head).then(|| self.block(number).hash)
+        (self.first..=self.head).contains(&number).then(|| self.block(number).hash)
     }
 
     fn finalized(&self) -> u64 {
@@ -67,6 +69,7 @@ fn decide(local: Chain, sources: &[Chain]) -> String {
         Some((_, SourceFault::Diverged { block, is_final })) => {
             format!("diverged at {}, final: {is_final}", block.number)
         }
+        Some((_, SourceFault::Unverifiable { block })) => format!("unknown at {}", block.number),
         _ => "idle".to_owned(),
     }
 }
@@ -89,6 +92,35 @@ fn upstream_sync_chooses_the_next_block_to_import_from_the_local_and_upstream_he
         (with_final, vec![branch(95, 110), trunk(101)], "1: after 100, 101 to 101"),
     ] {
         assert_eq!(decide(local, &sources), expected, "{local:?} {sources:?}");
+    }
+}
+
+#[test]
+fn upstream_at_a_pruned_height_neither_confirms_nor_contradicts_the_local_chain() {
+    let local = Chain { first: 80, finalized: 100, ..trunk(100) };
+    for unknown in [trunk(5), branch(0, 5)] {
+        for (sources, expected) in [
+            (vec![unknown], "unknown at 5"),
+            (vec![unknown, unknown], "unknown at 5"),
+            (vec![unknown, trunk(100)], "idle"),
+            (vec![unknown, trunk(101)], "1: after 100, 101 to 101"),
+        ] {
+            assert_eq!(decide(local, &sources), expected, "{sources:?}");
+        }
+    }
+}
+
+#[test]
+fn upstream_at_a_pruned_height_counts_again_once_it_can_be_compared() {
+    let local = Chain { first: 80, finalized: 100, ..trunk(100) };
+    for (later, has_command) in [(trunk(80), false), (trunk(101), true), (branch(0, 80), true)] {
+        let mut follower = Follower::new(1);
+        follower.on_head(0, Some(trunk(5).head()));
+        assert_eq!(follower.next(Tick(0), &local), None);
+        assert_eq!(follower.best_source(), None);
+        follower.on_head(0, Some(later.head()));
+        assert_eq!(follower.next(Tick(0), &local).is_some(), has_command, "{later:?}");
+        assert_eq!(follower.fault(0), None, "{later:?}");
     }
 }
 
