@@ -110,3 +110,22 @@ async fn failed_or_slow_first_dns_lookup_is_reported_and_its_late_result_is_used
     names.set(Record::Address(address));
     until(&transport, |result| result.is_ok()).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn peer_that_has_connected_is_reached_although_its_name_is_stale() {
+    let serve = async |transport: &Transport| {
+        let socket = Transport::bind("127.0.0.1:0").await.unwrap();
+        transport.serve(socket, Arc::new(Echo)).unwrap()
+    };
+    // Another member has the address that the name server still returns.
+    let third = Transport::new(identity(3), TransportConfig::default(), Spawner::default());
+    let (first, _names) = dialler(Record::Address(serve(&third).await), PATIENCE);
+    let second = Transport::new(identity(2), TransportConfig::default(), Spawner::default());
+    let name = format!("node2.test:{}", serve(&second).await.port());
+    first.set_address(2, &name);
+    assert!(matches!(ask(&first, Plane::Control).await, Err(TransportError::Rejected { .. })));
+
+    second.set_address(1, &serve(&first).await.to_string());
+    second.request(1, Plane::Control, 1, Bytes::new(), PATIENCE).await.unwrap();
+    until(&first, |result| result.is_ok()).await;
+}

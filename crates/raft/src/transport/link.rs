@@ -102,6 +102,9 @@ impl Link {
     async fn dial(&self, address: &str) -> Result<secure::Channel, TransportError> {
         let peer = self.peer;
         let (resolver, deadline) = (&self.config.resolver, self.config.handshake_timeout);
+        if let Some(ip) = self.callers.last_ip(node_number(peer)) {
+            resolver.suggest(address, ip);
+        }
         let dialled = resolver.dial(address, deadline, |address| self.handshake(address)).await;
         dialled.map_err(|error| match error {
             HandshakeError::Rejected(rejection) => TransportError::Rejected { peer, rejection },

@@ -1,7 +1,8 @@
 //! Host names of members, resolved in the background so that no reconnection or election waits for a name server.
 //!
 //! Only the first connection to a name waits for a lookup. Later ones use the last result and the last address that worked, and
-//! start a lookup whose result serves the next attempt.
+//! start a lookup whose result serves the next attempt. They also try the IP address from which the
+//! member has last connected, because a name server may cache its former address for a long time.
 
 use super::hello::HandshakeError;
 use crate::runtime::{Instant, sleep, system::spawn_detached, timeout};
@@ -10,7 +11,7 @@ use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     fmt, io,
-    net::{SocketAddr, ToSocketAddrs},
+    net::{IpAddr, SocketAddr, ToSocketAddrs},
     sync::Arc,
     time::Duration,
 };
@@ -39,6 +40,8 @@ struct Name {
     /// The result of the last lookup that succeeded.
     resolved: Vec<SocketAddr>,
     last_reached: Option<SocketAddr>,
+    /// See [`Resolver::suggest`].
+    suggested: Option<SocketAddr>,
     /// The error of the last lookup, if it failed.
     error: Option<String>,
     /// The start of the last lookup.
@@ -95,6 +98,16 @@ impl Resolver {
         Err(HandshakeError::Io(error))
     }
 
+    /// Adds `ip` as the last candidate for a host name, at the name's port. The handshake decides
+    /// whether the member is there.
+    pub(super) fn suggest(&self, address: &str, ip: IpAddr) {
+        let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+        if let Some(port) = port.filter(|_| address.parse::<SocketAddr>().is_err()) {
+            let suggested = SocketAddr::new(ip.to_canonical(), port);
+            self.refresh(address).send_modify(|name| name.suggested = Some(suggested));
+        }
+    }
+
     /// Returns the entry of a name, and starts a lookup unless one is pending or recent.
     fn refresh(&self, address: &str) -> watch::Sender<Name> {
         let name = {
@@ -143,7 +156,11 @@ impl Name {
     fn candidates(&self) -> Vec<SocketAddr> {
         let mut candidates = self.resolved.clone();
         candidates.sort_by_key(|address| Some(*address) != self.last_reached);
-        candidates.extend(self.last_reached.filter(|last| !self.resolved.contains(last)));
+        for fallback in self.suggested.into_iter().chain(self.last_reached) {
+            if !candidates.contains(&fallback) {
+                candidates.push(fallback);
+            }
+        }
         candidates
     }
 

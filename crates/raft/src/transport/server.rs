@@ -52,10 +52,10 @@ pub trait Handler: Send + Sync + 'static {
 #[error("{0}")]
 pub struct HandlerError(pub String);
 
-/// The members that have connected to this node, with the time of each one's last connection.
+/// The members that have connected to this node, with the time and the source of each one's last connection.
 #[derive(Debug)]
 pub(super) struct Callers {
-    last_calls: Mutex<BTreeMap<NodeId, Instant>>,
+    last_calls: Mutex<BTreeMap<NodeId, (Instant, IpAddr)>>,
     /// Gets a member's id when a control connection from it has ended.
     pub(super) hang_ups: broadcast::Sender<NodeId>,
     /// Gets a member's id when it has dialled this node.
@@ -70,12 +70,12 @@ impl Default for Callers {
 }
 
 impl Callers {
-    fn note(&self, id: NodeId) {
+    fn note(&self, id: NodeId, ip: IpAddr) {
         let mut callers = self.last_calls.lock();
         if callers.len() >= CALLER_COUNT_MAX && !callers.contains_key(&id) {
             callers.pop_first();
         }
-        callers.insert(id, Instant::now());
+        callers.insert(id, (Instant::now(), ip));
         // There are receivers only while links are backing off.
         let _ = self.arrivals.send(id);
     }
@@ -83,7 +83,14 @@ impl Callers {
     /// Returns the time since the last call from any member for which `counts` holds.
     pub(super) fn silence(&self, counts: impl Fn(NodeId) -> bool) -> Option<Duration> {
         let callers = self.last_calls.lock();
-        callers.iter().filter(|(id, _)| counts(**id)).map(|(_, at)| at.elapsed()).min()
+        callers.iter().filter(|(id, _)| counts(**id)).map(|(_, (at, _))| at.elapsed()).min()
+    }
+
+    /// Returns the source of the last connection from the node with this number, under any Raft id.
+    pub(super) fn last_ip(&self, number: u64) -> Option<IpAddr> {
+        let callers = self.last_calls.lock();
+        let calls = callers.iter().filter(|(id, _)| node_number(**id) == number);
+        calls.map(|(_, call)| *call).max().map(|(_, ip)| ip)
     }
 }
 
@@ -166,6 +173,7 @@ impl Server {
                 return;
             }
         };
+        self.callers.note(peer, from.ip());
         let served = self.converse(stream, peer, plane).await;
         if plane == Plane::Control {
             // A transport without Raft has no receiver.
@@ -202,7 +210,6 @@ impl Server {
             Err(_) => return Err(HandshakeError::Rejected(Rejection::Deadline(limit))),
         };
         let (peer, plane) = hello::accept(&mut stream, self.identity, limit).await?;
-        self.callers.note(peer);
         Ok((stream, peer, plane))
     }
 
