@@ -668,6 +668,7 @@ schemas:
             matched: {type: [integer, 'null']}
             answers: {type: [boolean, 'null']}
       fault: {type: string}
+      warning: {type: string}
       follow:
         type: object
         required: [host, upstreamUp, startingBlock, highestBlock, lagBlocks, lagMs]

@@ -63,6 +63,9 @@ pub struct ClusterStatus {
     /// This node's own fault, if it has one; it then does not lead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
+    /// A risk in this node's configuration. It does not affect readiness.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
     /// The range of blocks still to be synced; `None` while this node is in sync with its leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub syncing: Option<SyncRange>,

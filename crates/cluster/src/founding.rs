@@ -16,7 +16,8 @@ pub enum FoundingStep {
     Wait(String),
 }
 
-/// The responses of the other initial members, by node number. An error is the text for the operator.
+/// The responses of the other initial members and of the nodes in `--peers`, by node number.
+/// An error is the text for the operator.
 pub type Introductions = BTreeMap<u64, Result<Introduction, String>>;
 
 /// The founding policy of a node.
@@ -50,6 +51,12 @@ impl Founder {
         for (expected, answer) in answers {
             match answer {
                 Err(_) if self.mutant == Some(Mutant::SilentFoundersIgnored) => {}
+                Err(reason) if !own.founders.contains(expected) => {
+                    return FoundingStep::Wait(format!(
+                        "node {expected} of --peers may belong to an existing cluster, and is not available: {reason}"
+                    ));
+                }
+                Ok(_) if !own.founders.contains(expected) => {}
                 Err(reason) => {
                     return FoundingStep::Wait(format!(
                         "founding a cluster requires all nodes of --members, and node {expected} is not available: {reason}"
@@ -79,9 +86,10 @@ impl Founder {
             Some(first) if *first != number => {
                 FoundingStep::Wait(format!("waiting for node {first} to found the cluster"))
             }
-            _ => FoundingStep::Found(
-                answers.values().flatten().map(|other| other.id).chain([own.id]).collect(),
-            ),
+            _ => {
+                let others = own.founders.iter().filter_map(|it| answers.get(it)?.as_ref().ok());
+                FoundingStep::Found(others.map(|other| other.id).chain([own.id]).collect())
+            }
         }
     }
 }
@@ -158,6 +166,31 @@ mod tests {
                 "--members names node 3, but node 1 responds at its address: correct --members or --node-id",
             ),
         );
+    }
+
+    #[test]
+    fn sole_founder_bootstraps_only_after_every_peer_has_reported_no_log() {
+        let own = newcomer(1, &[1]);
+        let members = BTreeMap::from([(id(3), "c:1".to_owned())]);
+        let states = |number| {
+            let with_log = Introduction { members: members.clone(), ..newcomer(3, &[1]) };
+            [Ok(newcomer(number, &[])), Err("timed out".to_owned()), Ok(with_log)]
+        };
+        for second in states(2) {
+            for third in states(3) {
+                let answers = BTreeMap::from([(2, second.clone()), (3, third)]);
+                let has_cluster = answers.values().flatten().any(|it| !it.members.is_empty());
+                let silent = answers.iter().find(|(_, answer)| answer.is_err());
+                let expected = match silent {
+                    _ if has_cluster => FoundingStep::Join("c:1".to_owned()),
+                    Some((number, _)) => wait(&format!(
+                        "node {number} of --peers may belong to an existing cluster, and is not available: timed out"
+                    )),
+                    None => FoundingStep::Found([id(1)].into()),
+                };
+                assert_eq!(plan(&own, &answers, true, false), expected, "{answers:?}");
+            }
+        }
     }
 
     #[test]

@@ -117,6 +117,8 @@ pub struct RaftOptions {
     pub security: Security,
     /// The members that the cluster starts with, by their numbers.
     pub members: Vec<(u64, Member)>,
+    /// Further nodes, which must all report that they have no log before a cluster is founded.
+    pub peers: Vec<(u64, Member)>,
     /// Founds the cluster of `members` if none of them has a log.
     pub bootstrap: bool,
     /// No earlier cluster can know this node, so a sole member founds its own without listening for one.
@@ -134,12 +136,23 @@ pub struct RaftOptions {
 }
 
 impl RaftOptions {
+    /// Returns whether the node with this number would found a cluster on an empty data directory
+    /// without asking any other node.
+    pub(crate) fn founds_unasked(&self, number: u64) -> bool {
+        let mut known = self.members.iter().chain(&self.peers);
+        self.bootstrap
+            && !self.is_standalone
+            && !self.members.is_empty()
+            && known.all(|(other, _)| *other == number)
+    }
+
     /// The defaults for a member that listens at `listen`.
     pub fn new(listen: SocketAddr, members: Vec<(u64, Member)>) -> Self {
         Self {
             listen,
             security: Security::default(),
             members,
+            peers: Vec::new(),
             bootstrap: true,
             is_standalone: false,
             flushes_in_place: false,

@@ -61,6 +61,10 @@ pub(crate) struct NodeArgs {
     /// separated. It founds a cluster and nothing else: where there is one, its own log names the members.
     #[arg(long, env = "BLOCKRAFT_MEMBERS", value_delimiter = ',', value_parser = parse_member)]
     pub(crate) members: Option<Vec<MemberArg>>,
+    /// Further nodes that may already belong to the cluster, in the format of `members`. A founder asks them first: it joins their
+    /// cluster if they have one, and waits while one of them does not respond.
+    #[arg(long, env = "BLOCKRAFT_PEERS", value_delimiter = ',', value_parser = parse_member)]
+    pub(crate) peers: Option<Vec<MemberArg>>,
     /// Found the cluster of `members` if none of them has a log; `false` waits until a cluster takes this node in.
     #[arg(long, env = "BLOCKRAFT_BOOTSTRAP", value_parser = BoolishValueParser::new())]
     pub(crate) bootstrap: Option<bool>,
@@ -250,6 +254,7 @@ impl NodeArgs {
             host: self.host.or(file.host),
             development: self.development.or(file.development),
             members: self.members.or(file.members),
+            peers: self.peers.or(file.peers),
             bootstrap: self.bootstrap.or(file.bootstrap),
             block_time: self.block_time.or(file.block_time),
             fee_recipient: self.fee_recipient.or(file.fee_recipient),

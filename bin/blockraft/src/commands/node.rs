@@ -310,14 +310,13 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             member.id
         );
     }
-    let members = members
-        .into_iter()
-        .map(|m| (m.id, Member { raft_addr: m.raft_addr, rpc_addr: m.rpc_addr }));
-    let defaults = RaftOptions::new(raft_addr, members.collect());
+    let by_number = |m: MemberArg| (m.id, Member { raft_addr: m.raft_addr, rpc_addr: m.rpc_addr });
+    let defaults = RaftOptions::new(raft_addr, members.into_iter().map(by_number).collect());
     Ok(NodeConfig {
         node_id: args.node_id,
         raft: RaftOptions {
             security: args.raft_tls.security()?,
+            peers: args.peers.into_iter().flatten().map(by_number).collect(),
             bootstrap: args.bootstrap.unwrap_or(true),
             // A devnet's nodes are known to each other alone.
             is_standalone: args.exit_with_parent || alone.is_some(),

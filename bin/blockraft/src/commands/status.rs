@@ -122,6 +122,9 @@ fn write_table(out: &mut String, status: &NodeStatus) -> std::fmt::Result {
     for reason in cluster.unready_reasons() {
         writeln!(out, "Not ready  {}", styled(&printable(&reason), alarm))?;
     }
+    if let Some(warning) = &cluster.warning {
+        writeln!(out, "Warning    {}", styled(&printable(warning), alarm))?;
+    }
     writeln!(out, "Block      {}  {}", status.block_number, status.block_hash)?;
     writeln!(
         out,

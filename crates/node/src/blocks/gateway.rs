@@ -13,6 +13,7 @@
 use crate::{
     blocks::producer::ProducerHandle,
     chain::Chain,
+    cluster::faults::{Fault, Faults},
     peers::{Peers, PendingVerdicts},
     sharing::senders::{CorePermit, Recovery, Results},
 };
@@ -51,6 +52,7 @@ pub(crate) struct Gateway {
     pub(crate) raft: watch::Receiver<RaftStatus>,
     pub(crate) producer: ProducerHandle,
     pub(crate) peers: Peers,
+    pub(crate) faults: Faults,
     pub(crate) submission: SubmissionRules,
     pub(crate) recovery: Arc<Recovery>,
 }
@@ -212,6 +214,11 @@ impl Gateway {
         self.finish_all(self.offer(decoded).await).await;
     }
 
+    /// Returns whether the cluster does not have this member, so that waiting for a leader is useless.
+    fn is_removed(&self) -> bool {
+        self.faults.has(Fault::NotMember)
+    }
+
     fn no_leader(&self) -> SubmitError {
         let status = self.raft.borrow();
         SubmitError::NoLeader {
@@ -255,7 +262,7 @@ impl Gateway {
 
     /// Sends the batch to the leader that this node knows of, in the order of these calls. The verdicts arrive later.
     async fn start(&self, transactions: &[Transaction]) -> PendingVerdicts {
-        let leader = self.raft.borrow().leader;
+        let leader = self.raft.borrow().leader.filter(|_| !self.is_removed());
         let not_proposed = || futures::future::ready(Err(Refusal::NotLeader { leader })).boxed();
         match leader {
             None => not_proposed(),
@@ -286,9 +293,9 @@ impl Gateway {
             // A leader that has lost its majority may hold a batch for as long as that lasts.
             let response = timeout_at(deadline, pending).await;
             let response = response.unwrap_or(Err(Refusal::OutcomeUnknown));
-            let (chain, is_late) = (&*self.chain, Instant::now() >= deadline);
+            let is_late = Instant::now() >= deadline || self.is_removed();
             if let Some(results) =
-                forwarding.on_response(chain, &part.transactions, response, is_late)
+                forwarding.on_response(&*self.chain, &part.transactions, response, is_late)
             {
                 return self.respond(part, results, deadline).await;
             }

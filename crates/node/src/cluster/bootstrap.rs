@@ -1,5 +1,5 @@
-//! A node without a log. It founds a cluster with the other initial members once all respond and none has a log;
-//! otherwise it waits until a cluster adds it ([`crate::cluster::reconcile`]).
+//! A node without a log. It founds a cluster with the other initial members once they and the nodes of `--peers`
+//! all respond and none has a log; otherwise it waits until a cluster adds it ([`crate::cluster::reconcile`]).
 
 use crate::{
     cluster::{
@@ -116,6 +116,8 @@ pub(crate) struct FoundingTask {
     pub(crate) transport: Transport,
     pub(crate) introducer: Arc<Introducer>,
     pub(crate) faults: Faults,
+    /// The nodes of `--peers`, by their numbers.
+    pub(crate) peers: BTreeMap<u64, Member>,
     /// Whether this node may found a cluster.
     pub(crate) is_founder: bool,
     /// No earlier cluster can know it, so it need not listen for one.
@@ -146,7 +148,8 @@ impl FoundingTask {
         let mut told = String::new();
         while self.raft.status().borrow().last_log_index.is_none() {
             let own = self.introducer.own();
-            let others = self.introducer.configured_members().iter();
+            // A founder that is also a peer is asked at its address in `--members`, which comes last.
+            let others = self.peers.iter().chain(self.introducer.configured_members());
             let others = others.filter(|(number, _)| **number != node_number(own.id));
             let answers = others.map(async |(number, member)| {
                 (*number, self.introducer.ask(&member.raft_addr).await.map_err(|e| e.to_string()))

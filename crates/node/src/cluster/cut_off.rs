@@ -7,38 +7,52 @@ use super::{
 };
 use blockraft_cluster::Introduction;
 use blockraft_primitives::node_number;
-use blockraft_raft::RaftStatus;
+use blockraft_raft::RaftNode;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
-use tokio::{sync::watch, time::sleep};
+use tokio::time::sleep;
 
-/// Pause between two rounds of introductions.
-const PAUSE: Duration = Duration::from_secs(1);
+/// The interval at which the member checks whether its leader has fallen silent.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The additional pause after a round of introductions.
+const ROUND_PAUSE: Duration = Duration::from_millis(750);
 
 /// The task of every member; it acts while the member is cut off.
 pub(crate) struct CutOffTask {
-    pub(crate) raft: watch::Receiver<RaftStatus>,
+    pub(crate) raft: RaftNode,
     pub(crate) introducer: Arc<Introducer>,
     pub(crate) faults: Faults,
+    /// The silence of the leader after which the member looks for it. A leader does not notify a
+    /// member that it removes.
+    pub(crate) silence_max: Duration,
 }
 
 impl CutOffTask {
     /// Runs until it is dropped.
     pub(crate) async fn run(self) {
         loop {
-            sleep(PAUSE).await;
-            let status = self.raft.borrow().clone();
-            if status.last_log_index.is_none() {
+            sleep(CHECK_INTERVAL).await;
+            if self.raft.last_log_index().is_none() {
                 continue;
             }
-            if !status.is_cut_off {
+            if !self.has_lost_contact() {
                 self.faults.set(Fault::NotMember, None);
-            } else if let Some(leader) = self.find_leader().await {
+                continue;
+            }
+            if let Some(leader) = self.find_leader().await {
                 let removal = removal(&self.introducer.own(), &leader);
                 if self.faults.set(Fault::NotMember, removal.clone()) {
                     tracing::error!("{}", removal.unwrap_or_default());
                 }
             }
+            sleep(ROUND_PAUSE).await;
         }
+    }
+
+    fn has_lost_contact(&self) -> bool {
+        let status = self.raft.status().borrow().clone();
+        let leader = status.leader.filter(|leader| *leader != status.id);
+        let silence = leader.and_then(|leader| self.raft.silences().remove(&leader));
+        status.is_cut_off || silence.is_some_and(|silence| silence > self.silence_max)
     }
 
     /// Introduces this node at all addresses that it knows, and then to the leader that those nodes name. Returns the leader's

@@ -155,6 +155,8 @@ pub(crate) struct StatusTask {
     pub(crate) published: watch::Sender<ClusterStatus>,
     /// The time by which a followed chain may be ahead while this member is ready.
     pub(crate) follow_lag_max: Duration,
+    /// Whether this node would found a cluster on an empty directory without asking another node.
+    pub(crate) founds_unasked: bool,
 }
 
 impl StatusTask {
@@ -195,6 +197,7 @@ impl StatusTask {
         let fault = self.faults.first().or_else(stall).or_else(|| missing_vote(raft));
         status.fault = fault.or(status.fault);
         status.follow = self.follow_status();
+        status.warning = self.founds_unasked.then(|| founding_warning(&status)).flatten();
         let awaits_upstream =
             self.chain.store.settings().expects_foreign_blocks(self.monitor.has_upstream);
         if awaits_upstream
@@ -247,6 +250,17 @@ impl StatusTask {
     }
 }
 
+/// Returns the warning for a sole founder whose cluster has gained other members.
+fn founding_warning(status: &ClusterStatus) -> Option<String> {
+    status.members.iter().any(|member| member.id != status.node_id).then(|| {
+        format!(
+            "node {} is alone in its --members, so it could found a second chain after losing its disk: restart it with \
+             --bootstrap false",
+            status.node_id
+        )
+    })
+}
+
 /// Returns the fault of a voter that has lost its log, while its former id still holds its vote. An operator who waits for
 /// readiness before stopping the next member would otherwise lose the majority.
 fn missing_vote(raft: &RaftStatus) -> Option<String> {
@@ -296,6 +310,7 @@ pub(crate) fn cluster_status(raft: &RaftStatus) -> ClusterStatus {
             })
             .collect(),
         fault: None,
+        warning: None,
         syncing: None,
         transfers: raft.transfers.iter().map(|(id, status)| transfer(*id, *status)).collect(),
         follow: None,

@@ -200,6 +200,7 @@ impl Launcher<'_> {
             transport: transport.clone(),
             introducer: introducer.clone(),
             faults: self.faults.clone(),
+            peers: options.peers.iter().cloned().collect(),
             is_founder: options.bootstrap,
             is_standalone: options.is_standalone || self.mode == ChainMode::ReadOnly,
         };
@@ -207,9 +208,10 @@ impl Launcher<'_> {
         let reconcile = MembershipTask::new(raft.clone(), transport.clone(), introducer.clone());
         spawn_guarded(self.spawner, "membership task", reconcile.run());
         let cut_off = CutOffTask {
-            raft: raft.status(),
+            raft: raft.clone(),
             introducer: introducer.clone(),
             faults: self.faults.clone(),
+            silence_max: Duration::from_millis(2 * options.election_ms),
         };
         spawn_guarded(self.spawner, "leader discovery task", cut_off.run());
 
@@ -293,6 +295,7 @@ impl Launcher<'_> {
             monitor: self.monitor.clone(),
             published,
             follow_lag_max: self.config.follow.lag_max,
+            founds_unasked: self.config.raft.founds_unasked(node_number(self.peers.own_id())),
         };
         self.spawner.spawn_critical("status task", status.run());
         cluster
@@ -389,6 +392,7 @@ impl Launcher<'_> {
             raft: peers.raft.status(),
             producer: producer.clone(),
             peers: peers.clone(),
+            faults: self.faults.clone(),
             submission: options.submission,
             recovery: Arc::new(recovery),
         };

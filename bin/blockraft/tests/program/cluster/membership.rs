@@ -10,6 +10,7 @@ use crate::cluster::{
 };
 use alloy_primitives::{Address, B256};
 use blockraft_node::operator::AskError;
+use blockraft_test_support::TIMEOUT;
 use serde_json::{Value, json};
 use std::{
     io::{BufRead, BufReader, Write},
@@ -179,6 +180,40 @@ async fn wiped_member_that_starts_first_rejoins_its_cluster() {
     .await;
     assert_eq!(receipt(&clients[2], next).await["status"], "0x1");
     assert_same_chain(&[clients[0].clone(), clients[2].clone()]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wiped_sole_founder_waits_for_its_peers_and_warns_while_it_has_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut net, hash) = stopped_without_a_disk(dir.path()).await;
+    let entry = |node: &Node| {
+        format!("{}={}/{}", node.id, node.raft, node.url.trim_start_matches("http://"))
+    };
+    let entries: Vec<_> = net.nodes.iter().map(entry).collect();
+    let client = net.node(1).client();
+    let status = async || call(&client, "blockraft_status", vec![]).await.ok();
+
+    net.node(1).set("BLOCKRAFT_MEMBERS", entries[0].clone());
+    net.node(1).set("BLOCKRAFT_PEERS", entries.join(","));
+    net.node(1).restart();
+    eventually("it waits for its peers", TIMEOUT, async || {
+        status().await?["fault"].as_str()?.contains("node 2 of --peers").then_some(())
+    })
+    .await;
+    net.node(2).restart();
+    net.node(3).restart();
+    assert_eq!(receipt(&client, hash).await["status"], "0x1");
+
+    let all_peers = entries.join(",");
+    for (peers, bootstrap, has_warning) in
+        [(&all_peers, true, false), (&entries[0], true, true), (&entries[0], false, false)]
+    {
+        net.node(1).set("BLOCKRAFT_PEERS", peers.clone());
+        net.node(1).set("BLOCKRAFT_BOOTSTRAP", bootstrap.to_string());
+        net.node(1).replace().await;
+        let status = status().await.unwrap();
+        assert_eq!(status["warning"].is_string(), has_warning, "{peers} {bootstrap}: {status}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
