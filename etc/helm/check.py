@@ -63,6 +63,9 @@ assert "*.test-members.chain.svc.cluster.local" in environment(plain)["BLOCKRAFT
 secure = render({"env": {"BLOCKRAFT_HTTP_TLS_CERT": "/certificates/rpc.pem"}})["StatefulSet", "test"]
 assert secure["spec"]["template"]["spec"]["containers"][0]["readinessProbe"]["httpGet"]["scheme"] == "HTTPS"
 
+assert "BLOCKRAFT_PEERS" not in environment(plain), "several founders ask each other"
+assert environment(render({"founders": 1}))["BLOCKRAFT_PEERS"].split(",") == members, "a sole founder asks every pod"
+
 genesis = (HERE / "../../genesis/devnet-3.json").read_text()
 more = render({"replicas": 5, "genesis": genesis, "hosts": ["rpc.example.org"], "env": {"BLOCKRAFT_HISTORY": "full"}, "certificates": "pems"})
 assert environment(more)["BLOCKRAFT_MEMBERS"] == environment(plain)["BLOCKRAFT_MEMBERS"], "only founders are listed"

@@ -32,7 +32,7 @@ env: {}
 # Whole Secrets and ConfigMaps as variables: [{ secretRef: { name: options } }].
 envFrom: []
 
-# Refuse an upgrade that would leave the voters without a majority.
+# Refuse an upgrade that would leave the voters without a majority, or that changes the genesis, the founders or the name.
 upgradeCheck: true
 
 # Only for `helm template --show-only templates/maintenance.yaml`: a pod that runs `command` on the disk of the stopped `member`.

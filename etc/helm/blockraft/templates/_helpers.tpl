@@ -13,10 +13,10 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end -}}
 
-{{/* id=host:port/host:port of every founder. */}}
+{{/* id=host:port/host:port of the pods from 1 to `count`. */}}
 {{- define "blockraft.members" -}}
-{{- $name := include "blockraft.name" . -}}
-{{- range $i := untilStep 1 (int (add1 .Values.founders)) 1 -}}
+{{- $name := include "blockraft.name" .root -}}
+{{- range $i := untilStep 1 (int (add1 .count)) 1 -}}
 {{- $host := printf "%s-%d.%s-members" $name $i $name -}}
 {{- if gt $i 1 }},{{ end }}{{ $i }}={{ $host }}:8645/{{ $host }}:8545
 {{- end -}}
@@ -57,12 +57,16 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
   "BLOCKRAFT_GENESIS" (ternary "/genesis/devnet-3.json" "/etc/blockraft/genesis.json" (empty .Values.genesis))
   "BLOCKRAFT_RPC_ADDR" "[::]:8545"
   "BLOCKRAFT_RAFT_ADDR" "[::]:8645"
-  "BLOCKRAFT_MEMBERS" (include "blockraft.members" .)
+  "BLOCKRAFT_MEMBERS" (include "blockraft.members" (dict "root" . "count" .Values.founders))
   "BLOCKRAFT_HTTP_VHOSTS" (include "blockraft.hosts" .)
   "BLOCKRAFT_RAFT_TLS_CA" "/certificates/ca.pem"
   "BLOCKRAFT_RAFT_TLS_CERT" "/certificates/node-$(BLOCKRAFT_NODE_ID).pem"
   "BLOCKRAFT_RAFT_TLS_KEY" "/certificates/node-$(BLOCKRAFT_NODE_ID).key"
 -}}
+{{- /* Several founders ask each other. A sole one cannot tell its first start from a lost volume, unless it asks the other pods. */ -}}
+{{- if and (eq (int .Values.founders) 1) (gt (int .Values.replicas) 1) -}}
+{{- $_ := set $env "BLOCKRAFT_PEERS" (include "blockraft.members" (dict "root" . "count" .Values.replicas)) -}}
+{{- end -}}
 {{- if hasKey .Values.env "BLOCKRAFT_NODE_ID" }}{{ fail "env.BLOCKRAFT_NODE_ID cannot be set: it is the ordinal of the pod" }}{{ end -}}
 {{- range $name, $value := .Values.env }}{{ $_ := set $env $name $value }}{{ end -}}
 - name: BLOCKRAFT_NODE_ID

@@ -1,0 +1,240 @@
+#!/usr/bin/env python3
+"""Tests the Helm chart on the cluster that KUBECONFIG names. Usage: run.py IMAGE:TAG"""
+
+import json
+import secrets
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from contextlib import contextmanager, suppress
+from datetime import datetime
+from http.client import HTTPException
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+sys.path.insert(0, str(ROOT / "tests"))
+from support import Process, RpcClient, free_ports, rpc_request, until  # noqa: E402
+
+CHART = ROOT / "etc/helm/blockraft"
+NAMESPACE = f"blockraft-test-{secrets.token_hex(4)}"
+WAIT_SECONDS = 300
+TRANSFER_COUNT_MAX = 5000
+
+
+def run(program, *args, stdin=b""):
+    """Returns the output of kubectl or helm. A failure is an OSError, so that `until` repeats the command."""
+    done = subprocess.run([program, "--namespace", NAMESPACE, *map(str, args)], input=stdin, capture_output=True, check=False)
+    if done.returncode:
+        raise OSError(f"{program} {' '.join(map(str, args))}: {done.stderr.decode()}")
+    return done.stdout
+
+
+def get(*names):
+    return json.loads(run("kubectl", "get", *names, "--output", "json"))
+
+
+def wait_for(what, probe):
+    return until(what, probe, WAIT_SECONDS, interval=0.5)
+
+
+class Release:
+    """A release of the chart, and the transactions that it has given receipts for."""
+
+    def __init__(self, name, values, proxy):
+        self.name = name
+        self.values = values
+        self.proxy = proxy
+        self.receipts = []
+
+    def install(self, settings):
+        run("helm", "install", self.name, CHART, "--values", self.values, "--set", settings)
+
+    def upgrade(self, settings):
+        run("helm", "upgrade", self.name, CHART, "--reset-then-reuse-values", "--set", settings)
+        self.wait_for_rollout()
+
+    def wait_for_rollout(self):
+        run("kubectl", "rollout", "status", f"statefulset/{self.name}", f"--timeout={WAIT_SECONDS}s")
+
+    def expect_refusal(self, settings, reason):
+        before = get("statefulset", self.name)["spec"]
+        try:
+            self.upgrade(settings)
+        except OSError as error:
+            assert reason in str(error), error
+        else:
+            raise AssertionError(f"{settings} was accepted")
+        assert get("statefulset", self.name)["spec"] == before, settings
+
+    def call(self, pod, method, *params):
+        """Calls a pod, or the Service if `pod` is None, through the API server."""
+        target = f"services/{self.name}:rpc" if pod is None else f"pods/{self.name}-{pod}:8545"
+        path = f"/api/v1/namespaces/{NAMESPACE}/{target}/proxy/"
+        status, text = self.proxy.request(path, json.dumps(rpc_request(method, *params)).encode())
+        if status != 200 or "result" not in json.loads(text):
+            raise OSError(f"{method} at {target}: {status} {text}")
+        return json.loads(text)["result"]
+
+    def execute(self, pod, *args):
+        return run("kubectl", "exec", f"{self.name}-{pod}", "--", "/blockraft", *args)
+
+    def address(self, pod):
+        host = f"{self.name}-{pod}.{self.name}-members"
+        return f"{pod}={host}:8645/{host}:8545"
+
+    def ready_condition(self, pod):
+        conditions = get("pod", f"{self.name}-{pod}")["status"].get("conditions", [])
+        return next((it for it in conditions if (it["type"], it["status"]) == ("Ready", "True")), None)
+
+    def wait_until_ready(self, *pods):
+        wait_for(f"pods {pods} of {self.name}", lambda: all(map(self.ready_condition, pods)))
+
+    def add_voters(self, *pods):
+        self.wait_until_ready(1)
+        for pod in pods:
+            wait_for(f"the addition of {pod}", lambda pod=pod: self.execute(1, "member", "add", self.address(pod)))
+        self.wait_until_ready(*pods)
+        wait_for(f"the promotion of {pods}", lambda: self.execute(1, "member", "promote", *pods))
+
+    def lose_volume(self, pod):
+        run("kubectl", "delete", "pvc", f"data-{self.name}-{pod}", "--wait=false")
+        run("kubectl", "delete", "pod", f"{self.name}-{pod}")
+
+    def pay(self):
+        sender = self.call(None, "eth_accounts")[0]
+        receipt = self.call(None, "eth_sendTransactionSync", {"from": sender, "to": "0x" + "c0" * 20, "value": "0x1"})
+        self.receipts.append(receipt["transactionHash"])
+        return True
+
+    @contextmanager
+    def under_load(self, step, voter_count=3):
+        """Sends transfers during a step, and then checks the voters and their receipts."""
+        print(f"kubernetes: {step}", flush=True)
+        stop = threading.Event()
+
+        def send():
+            for _ in range(TRANSFER_COUNT_MAX):
+                # A request fails when its pod stops.
+                with suppress(OSError, HTTPException):
+                    self.pay()
+                if stop.wait(0.2):
+                    return
+
+        sender = threading.Thread(target=send)
+        sender.start()
+        try:
+            yield
+            pods = list(range(1, voter_count + 1))
+            self.wait_until_ready(*pods)
+        finally:
+            stop.set()
+            sender.join()
+        wait_for("a transfer", self.pay)
+        wait_for(f"the voters {pods}", lambda: [it["id"] for it in self.call(1, "blockraft_status")["members"] if it["voter"]] == pods)
+        for pod in pods:
+            wait_for("the last receipt", lambda pod=pod: self.call(pod, "eth_getTransactionReceipt", self.receipts[-1]))
+            lost = [tx for tx in self.receipts if not self.call(pod, "eth_getTransactionReceipt", tx)]
+            assert not lost, f"pod {pod} lacks {lost}"
+        print(f"kubernetes: all {voter_count} pods have all {len(self.receipts)} receipts", flush=True)
+
+    def uninstall(self):
+        run("helm", "uninstall", self.name)
+
+
+def test_life_cycle(chain):
+    with chain.under_load("install"):
+        chain.install("founders=3")
+    with chain.under_load("upgrade"):
+        chain.expect_refusal("genesis=", "the genesis differs")
+        chain.expect_refusal("founders=1", "the founders differ")
+        chain.expect_refusal("env.BLOCKRAFT_CLUSTER_NAME=other", "BLOCKRAFT_CLUSTER_NAME differs")
+        chain.upgrade("podAnnotations.revision=second")
+    with chain.under_load("restart"):
+        run("kubectl", "delete", "pod", f"{chain.name}-2")
+        ready = wait_for("pod 2", lambda: chain.ready_condition(2))["lastTransitionTime"]
+        started = get("pod", f"{chain.name}-2")["status"]["containerStatuses"][0]["state"]["running"]["startedAt"]
+        print(f"kubernetes: ready {(datetime.fromisoformat(ready) - datetime.fromisoformat(started)).seconds} s after its start")
+    with chain.under_load("lost volume"):
+        chain.lose_volume(1)
+    with chain.under_load("scaling up", voter_count=5):
+        run("helm", "upgrade", chain.name, CHART, "--reset-then-reuse-values", "--set", "replicas=5")
+        chain.add_voters(4, 5)
+    with chain.under_load("scaling down"):
+        chain.expect_refusal("replicas=3", "pre-upgrade hooks failed")
+        for pod in (5, 4):
+            chain.execute(1, "member", "remove", pod)
+        chain.upgrade("replicas=3")
+
+
+def test_restore(restored, backup):
+    """Follows the steps of docs/operate/kubernetes.md."""
+    name = restored.name
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": f"data-{name}-1"}, "spec": spec}
+    run("kubectl", "apply", "--filename", "-", stdin=json.dumps(claim).encode())
+    command = f"maintenance.command=snapshot restore - --cluster-name {name} --member {restored.address(1)}"
+    pod = run("helm", "template", name, CHART, "--values", restored.values, "--show-only", "templates/maintenance.yaml", "--set-literal", command)
+    run("kubectl", "apply", "--filename", "-", stdin=pod)
+    run("kubectl", "wait", "--for", "condition=Ready", f"pod/{name}-maintenance", f"--timeout={WAIT_SECONDS}s")
+    run("kubectl", "attach", "--stdin", f"{name}-maintenance", stdin=backup)
+    run("kubectl", "delete", "pod", f"{name}-maintenance")
+    with restored.under_load("restore"):
+        restored.install(f"founders=1,env.BLOCKRAFT_CLUSTER_NAME={name},env.BLOCKRAFT_BOOTSTRAP=false")
+        restored.add_voters(2, 3)
+    with restored.under_load("lost volume of a restored release"):
+        restored.lose_volume(1)
+
+
+def test_sole_founder(grown):
+    with grown.under_load("sole founder", voter_count=1):
+        grown.install("founders=1,replicas=1")
+    with grown.under_load("growth of a sole founder"):
+        run("helm", "upgrade", grown.name, CHART, "--reset-then-reuse-values", "--set", "replicas=3")
+        grown.add_voters(2, 3)
+        grown.wait_for_rollout()
+    with grown.under_load("lost volume of a sole founder"):
+        run("kubectl", "scale", "statefulset", grown.name, "--replicas=1")
+        run("kubectl", "wait", "--for", "delete", f"pod/{grown.name}-2", f"pod/{grown.name}-3", f"--timeout={WAIT_SECONDS}s")
+        grown.lose_volume(1)
+        wait_for("pod 1 to wait for its peers", lambda: "of --peers" in grown.call(1, "blockraft_status").get("fault", ""))
+        # A founder that ignores its peers founds after three seconds.
+        time.sleep(6)
+        assert not grown.call(1, "blockraft_status")["members"]
+        run("kubectl", "scale", "statefulset", grown.name, "--replicas=3")
+
+
+def main(image):
+    repository, tag = image.rsplit(":", 1)
+    genesis = json.loads((ROOT / "genesis/devnet-3.json").read_text())
+    values = {
+        "image": {"repository": repository, "tag": tag},
+        "genesis": json.dumps(genesis),
+        "env": {"BLOCKRAFT_DEVELOPMENT": True},
+        "storage": {"size": "1Gi"},
+        "resources": {"requests": {"cpu": "50m", "memory": "128Mi"}},
+    }
+    proxy = RpcClient(free_ports())
+    run("kubectl", "create", "namespace", NAMESPACE)
+    try:
+        with tempfile.NamedTemporaryFile("w") as file, Process(["kubectl", "proxy", "--port", proxy.port], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL):
+            json.dump(values, file)
+            file.flush()
+            chain, restored, grown = (Release(name, file.name, proxy) for name in ("chain", "restored", "grown"))
+            test_life_cycle(chain)
+            backup = chain.execute(1, "snapshot", "save", "-")
+            chain.uninstall()
+            restored.receipts = chain.receipts
+            test_restore(restored, backup)
+            restored.uninstall()
+            test_sole_founder(grown)
+    finally:
+        run("kubectl", "delete", "namespace", NAMESPACE)
+    print("3 passed, 0 failed")
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 2:
+        sys.exit(__doc__)
+    main(sys.argv[1])
