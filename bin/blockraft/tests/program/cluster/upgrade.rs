@@ -17,8 +17,10 @@ use std::{
     time::Duration,
 };
 
-/// The commit of the previous release, 0.3.0.
-pub(super) const PREVIOUS: &str = "dfeb786";
+/// The commit of the previous release, which reports 0.3.0.
+pub(super) const PREVIOUS: &str = "507ed04";
+/// The commit of the first release that reports 0.3.0.
+pub(super) const BEFORE_PREVIOUS: &str = "dfeb786";
 /// The commit of 0.2.0, the oldest release whose members can share a cluster with this version.
 pub(super) const OLDEST_MEMBER: &str = "aead74f";
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -99,6 +101,11 @@ async fn every_member_leads_once(net: &mut Devnet) {
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_upgrade_and_tls_rollout_keep_the_cluster_available() {
     upgrade_under_load(PREVIOUS).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rolling_upgrade_from_the_release_before_the_previous_keeps_the_cluster_available() {
+    upgrade_under_load(BEFORE_PREVIOUS).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
