@@ -34,6 +34,20 @@ jobs:
           rustup component add clippy rustfmt
           .ci/run ${{ matrix.stage }}
 
+  # The chart, on a Kubernetes cluster of one node.
+  kubernetes:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - uses: helm/kind-action@v1
+        with:
+          cluster_name: test
+      - run: |
+          docker build --build-arg BLOCKRAFT_COMMIT="$GITHUB_SHA" --tag blockraft:test .
+          kind load docker-image blockraft:test --name test
+          BLOCKRAFT_IMAGE=blockraft:test .ci/run kubernetes
+
   # The README's two commands, on the systems that use the portable fallbacks.
   quick-start:
     strategy:
