@@ -384,6 +384,12 @@ pub const UI_WATCHER_COUNT_MAX: usize = 64;
 pub const RPC_BLOCK_WAIT_MS: u64 = 5_000;
 /// How long the cluster address retries a request that no member serves, milliseconds. Refuses.
 pub const FORWARDER_RETRY_MS: u64 = 10_000;
+/// How long a request can still enter the log after the cluster address has given up on it, milliseconds. Refuses.
+pub const FORWARDER_DEADLINE_MS: u64 = 3_000;
+/// Changes of the head from which a subscription at the cluster address continues; the oldest go first. Evicts.
+pub const HEAD_HISTORY_LEN_MAX: usize = 4096;
+/// Unwound blocks that are kept for those subscriptions, bytes; the oldest go first. Evicts.
+pub const HEAD_HISTORY_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Filters that one node owns; the least recently polled goes first. Evicts.
 pub const RPC_FILTER_COUNT_MAX: usize = 1000;
 /// Logs that a filter keeps, to report them as removed after a reorganisation, bytes; the oldest blocks go first. Evicts.
