@@ -32,19 +32,22 @@ struct Row<'a> {
 pub(super) fn run(args: DbRetiredArgs, format: OutputFormat) -> anyhow::Result<()> {
     let datadir = args.datadir.context("specify the data directory with --datadir")?;
     let all = list_retired(&datadir)?;
-    let find = |name: &str| {
-        all.iter().find(|entry| entry.name == name).with_context(|| {
-            let datadir = shell_word(&datadir);
-            format!("no retired generation is named {name:?}: `blockraft db retired --datadir {datadir}` lists the names")
-        })
+    let unknown = |name: &str| {
+        let datadir = shell_word(&datadir);
+        format!(
+            "no retired generation is named {name:?}: `blockraft db retired --datadir {datadir}` lists the names"
+        )
     };
+    let find =
+        |name: &str| all.iter().find(|entry| entry.name == name).with_context(|| unknown(name));
     let (result, text) = match args.command.unwrap_or(RetiredCommand::List) {
         RetiredCommand::List => list(&all, &datadir),
         RetiredCommand::Save { name, file } => save(find(&name)?, &file)
             .with_context(|| format!("cannot back up the retired chain {name}"))?,
         RetiredCommand::Remove { name } => {
-            remove_retired(&datadir, find(&name)?)
+            let is_removed = remove_retired(&datadir, &name)
                 .with_context(|| format!("cannot remove the retired chain {name}"))?;
+            anyhow::ensure!(is_removed, unknown(&name));
             (json!({ "removed": name }), format!("removed {name}"))
         }
     };

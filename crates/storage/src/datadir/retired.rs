@@ -2,11 +2,13 @@
 //!
 //! A retired generation, `retired/chain-N/`, is a complete data directory. Data on another volume stays there, in a folder
 //! `retired-K` that the generation links to.
+//!
+//! **Invariant:** no `N` is issued twice, and no `K` while a link names it. A repeated removal therefore never finds another chain.
 
 use super::{
     DataDir, DirLock, Layout,
     layout::{OwnEntry, number_after},
-    list, remove_file, remove_folder, sync_dir, volumes,
+    list, read_if_there, remove_file, remove_folder, sync_dir, volumes, write_file,
 };
 use crate::StorageError;
 use alloy_primitives::B256;
@@ -19,6 +21,8 @@ use std::{
 
 /// The file of a retired generation that holds its [`RetiredChain`]. It is written after all data has been moved.
 pub(crate) const DESCRIPTION: &str = "retired.json";
+/// The file of a data directory that holds the highest number of a retired generation, including removed ones.
+const LAST_RETIRED: &str = "LAST_RETIRED";
 const GENERATION_PREFIX: &str = "chain-";
 const VOLUME_PREFIX: &str = "retired-";
 
@@ -74,20 +78,9 @@ impl Retired {
         Ok(!links(&self.path, Layout::Directory)?.is_empty())
     }
 
-    /// Deletes the entry. An interrupted call can be repeated.
-    pub(crate) fn remove(&self) -> Result<(), StorageError> {
-        if self.kind != RetiredKind::Generation {
-            return remove_file(&self.path);
-        }
-        let _lock = DirLock::take(&self.path)?;
-        for (link, layout) in links(&self.path, Layout::Directory)? {
-            if let Ok(target) = link.canonicalize()
-                && number_after(VOLUME_PREFIX, &target).is_some()
-            {
-                remove_folder(&target, layout)?;
-            }
-        }
-        remove_folder(&self.path, Layout::Directory)
+    /// Returns the number of a generation.
+    fn number(&self) -> Option<u64> {
+        number_after(GENERATION_PREFIX, &self.path)
     }
 }
 
@@ -100,11 +93,81 @@ impl DataDir {
         Self { root: self.retired_folder().join(format!("{GENERATION_PREFIX}{number}")) }
     }
 
-    /// Returns a number above that of every retired generation.
-    pub(crate) fn next_retired_number(&self) -> Result<u64, StorageError> {
+    /// Durably reserves a number that no retired generation of this directory has had.
+    pub(crate) fn issue_retired_number(&self) -> Result<u64, StorageError> {
         let paths = self.retired_paths()?;
-        let last = paths.iter().filter_map(|path| number_after(GENERATION_PREFIX, path)).max();
-        Ok(last.map_or(1, |last| last.saturating_add(1)))
+        let existing = paths.iter().filter_map(|path| number_after(GENERATION_PREFIX, path));
+        let number = existing.fold(self.last_retired_number()?, u64::max).saturating_add(1);
+        self.record_retired_number(number)?;
+        Ok(number)
+    }
+
+    /// Returns whether `name` is that of a generation which this directory has had.
+    pub(crate) fn has_issued(&self, name: &str) -> Result<bool, StorageError> {
+        let number = number_after(GENERATION_PREFIX, Path::new(name));
+        let last = self.last_retired_number()?;
+        Ok(number.is_some_and(|it| it <= last && name == format!("{GENERATION_PREFIX}{it}")))
+    }
+
+    fn last_retired_number(&self) -> Result<u64, StorageError> {
+        let text = read_if_there(&self.root.join(LAST_RETIRED))?;
+        Ok(text.and_then(|text| text.trim().parse().ok()).unwrap_or(0))
+    }
+
+    fn record_retired_number(&self, number: u64) -> Result<(), StorageError> {
+        if number <= self.last_retired_number()? {
+            return Ok(());
+        }
+        write_file(&self.root.join(LAST_RETIRED), format!("{number}\n").as_bytes())
+    }
+
+    /// Deletes an entry durably. An interrupted call can be repeated.
+    pub(crate) fn remove_retired(&self, entry: &Retired) -> Result<(), StorageError> {
+        let Some(number) = entry.number() else {
+            remove_file(&entry.path)?;
+            return sync_dir(&self.retired_folder());
+        };
+        // Earlier releases did not record the number. A full disk must not prevent the removal that frees it.
+        let recorded = self.record_retired_number(number);
+        if recorded.as_ref().is_err_and(|error| !error.is_full()) {
+            return recorded;
+        }
+        let _lock = DirLock::take(&entry.path)?;
+        // Earlier releases gave the folder of a partly removed generation to a later one.
+        let later = self.retired_links(|other| other > number)?;
+        let reused: Vec<_> = later.iter().filter_map(|link| link.canonicalize().ok()).collect();
+        for (link, layout) in links(&entry.path, Layout::Directory)? {
+            if let Ok(target) = link.canonicalize()
+                && number_after(VOLUME_PREFIX, &target).is_some()
+                && !reused.contains(&target)
+            {
+                remove_folder(&target, layout)?;
+                sync_dir(target.parent().unwrap_or(&target))?;
+            }
+        }
+        remove_folder(&entry.path, Layout::Directory)?;
+        sync_dir(&self.retired_folder())?;
+        recorded.or_else(|_| self.record_retired_number(number))
+    }
+
+    /// Returns the lowest `K` that generation `number` may use on a volume. No other generation links to it or to a higher one,
+    /// not even with a dangling link.
+    pub(crate) fn first_volume_number(&self, number: u64) -> Result<u64, StorageError> {
+        let others = self.retired_links(|other| other != number)?;
+        let targets = others.iter().filter_map(|link| link.read_link().ok());
+        let taken = targets.filter_map(|target| number_after(VOLUME_PREFIX, &target));
+        Ok(taken.map(|taken| taken.saturating_add(1)).fold(number, u64::max))
+    }
+
+    /// Returns the links of the generations whose numbers `is_wanted` accepts.
+    fn retired_links(&self, is_wanted: impl Fn(u64) -> bool) -> Result<Vec<PathBuf>, StorageError> {
+        let mut found = Vec::new();
+        for path in self.retired_paths()? {
+            if number_after(GENERATION_PREFIX, &path).is_some_and(&is_wanted) {
+                found.extend(links(&path, Layout::Directory)?.into_iter().map(|link| link.0));
+            }
+        }
+        Ok(found)
     }
 
     /// Returns the files by name, followed by the generations from oldest to newest.
@@ -133,11 +196,12 @@ impl DataDir {
 }
 
 /// Moves a file, or the node's files in a folder, into `parent`, except those at the paths in `kept`. It only renames, and an
-/// interrupted call can be repeated.
+/// interrupted call can be repeated. `first_number` is the result of [`DataDir::first_volume_number`].
 pub(crate) fn move_into(
     entry: &OwnEntry,
     parent: &Path,
     kept: &[PathBuf],
+    first_number: u64,
 ) -> Result<(), StorageError> {
     let (from, to) = (&entry.path, entry.path_in(parent));
     fail::fail_point!("retire-step", |_| Err(StorageError::Injected { point: "retire-step" }));
@@ -146,14 +210,14 @@ pub(crate) fn move_into(
     };
     if to.symlink_metadata().is_err() {
         let created = match from.is_symlink() || !volumes::can_rename(from, parent) {
-            true => symlink(create_on_volume(entry, parent)?, &to),
+            true => symlink(create_on_volume(entry, parent, first_number)?, &to),
             false => fs::create_dir(&to),
         };
         created.map_err(|error| StorageError::io(&to, error))?;
     }
     sync_dir(parent)?;
     for inner in layout.entries(from)?.iter().filter(|inner| !kept.contains(&inner.path)) {
-        move_into(inner, &to, kept)?;
+        move_into(inner, &to, kept, first_number)?;
     }
     sync_dir(&to)?;
     sync_dir(from)
@@ -161,7 +225,11 @@ pub(crate) fn move_into(
 
 /// Creates a new folder on the volume of `folder`, and returns its path for a link in `parent`. The path is relative if possible,
 /// so that it stays valid when the data directory or the volume is moved.
-fn create_on_volume(folder: &OwnEntry, parent: &Path) -> Result<PathBuf, StorageError> {
+fn create_on_volume(
+    folder: &OwnEntry,
+    parent: &Path,
+    first_number: u64,
+) -> Result<PathBuf, StorageError> {
     let own = folder.path.canonicalize().map_err(|error| StorageError::io(&folder.path, error))?;
     let relative = folder.path_in(Path::new("../.."));
     let is_same_volume =
@@ -172,7 +240,7 @@ fn create_on_volume(folder: &OwnEntry, parent: &Path) -> Result<PathBuf, Storage
         own
     };
     let mut candidates =
-        (1..u64::MAX).map(|number| volume.join(format!("{VOLUME_PREFIX}{number}")));
+        (first_number..=u64::MAX).map(|number| volume.join(format!("{VOLUME_PREFIX}{number}")));
     let target = candidates
         .find(|path| parent.join(path).symlink_metadata().is_err())
         .expect("a folder has fewer entries");

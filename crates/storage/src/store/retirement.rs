@@ -79,7 +79,7 @@ impl Store {
         let (block, block_hash) = self.database().durable.read().head;
         let retirement = Retirement {
             generation: self.database().generation.number,
-            number: dir.next_retired_number()?,
+            number: dir.issue_retired_number()?,
             genesis_hash: self.genesis().hash(),
             chain: RetiredChain { block, block_hash, reason: reason.to_owned() },
         };
@@ -119,15 +119,22 @@ pub fn list_retired(datadir: &Path) -> Result<Vec<Retired>, StorageError> {
     dir.retired()
 }
 
-/// Deletes an entry that [`list_retired`] has returned for this directory.
-pub fn remove_retired(datadir: &Path, retired: &Retired) -> Result<(), StorageError> {
-    retired.remove()?;
-    match DirLock::take(datadir) {
-        Ok(_lock) => update_fence(&DataDir::new(datadir), StoreOptions::default()),
-        // The node updates the fence at its next start.
-        Err(StorageError::Locked { .. }) => Ok(()),
-        Err(error) => Err(error),
+/// Deletes the entry of [`list_retired`] with this name. Returns `false` if there is none, unless it was a generation that an
+/// earlier call has removed.
+pub fn remove_retired(datadir: &Path, name: &str) -> Result<bool, StorageError> {
+    let dir = DataDir::new(datadir);
+    match list_retired(datadir)?.iter().find(|entry| entry.name == name) {
+        Some(entry) => dir.remove_retired(entry)?,
+        None if dir.has_issued(name)? => {}
+        None => return Ok(false),
     }
+    match DirLock::take(datadir) {
+        Ok(_lock) => update_fence(&dir, StoreOptions::default())?,
+        // The node updates the fence at its next start.
+        Err(StorageError::Locked { .. }) => {}
+        Err(error) => return Err(error),
+    }
+    Ok(true)
 }
 
 /// Finishes an interrupted retirement, if there is one. The caller holds the lock.
@@ -186,8 +193,9 @@ impl Retirement {
         datadir::sync_dir(dir.root())?;
         // The environment in the log's folder holds only the directory's format.
         let kept = MDBX_FILES.map(|name| dir.log().join(name));
+        let first_number = dir.first_volume_number(self.number)?;
         for folder in folders(dir, &dir.generation(self.generation))? {
-            move_into(&folder, root, &kept)?;
+            move_into(&folder, root, &kept, first_number)?;
         }
         for name in CHAIN_MARKERS {
             if let Some(text) = datadir::read_if_there(&dir.root().join(name))? {

@@ -103,12 +103,40 @@ fn archived_diverged_chains_count_towards_the_archive_limit_until_deleted() {
             assert_eq!(retired.chain().unwrap().block_hash, chain.blocks[4].hash());
             chain.check_store(&open(&retired.path), 0);
             let file = retired.path.join("chain/mdbx.dat").canonicalize().unwrap();
-            remove_retired(&datadir, &retired).unwrap();
+            assert!(remove_retired(&datadir, &retired.name).unwrap());
             assert!(!file.exists());
             store.check_retirement().unwrap();
         }
         assert_eq!(list_retired(&datadir).unwrap(), []);
         foreign.check().and_then(|()| later_foreign.check()).unwrap();
+    }
+}
+
+#[test]
+fn repeated_removal_never_deletes_a_later_generation() {
+    for progress in ["volume emptied", "volume reused by an earlier release", "complete"] {
+        let root = TempDir::new().unwrap();
+        let (chain, datadir) = fill(root.path(), 5, &["chain"]);
+        let link = open(&datadir).retire_chain("test").unwrap().join("chain");
+        if progress == "complete" {
+            // Earlier releases did not write this file.
+            fs::remove_file(datadir.join("LAST_RETIRED")).unwrap();
+            assert!(remove_retired(&datadir, "chain-1").unwrap());
+        } else {
+            fs::remove_dir_all(link.canonicalize().unwrap()).unwrap();
+        }
+        transfer(&datadir);
+        let later = open(&datadir).retire_chain("test").unwrap();
+        assert!(!link.exists(), "{progress}");
+        if progress == "volume reused by an earlier release" {
+            fs::remove_file(&link).unwrap();
+            symlink(later.join("chain").canonicalize().unwrap(), &link).unwrap();
+        }
+
+        assert!(remove_retired(&datadir, "chain-1").unwrap(), "{progress}");
+        assert!(!remove_retired(&datadir, "chain-3").unwrap(), "{progress}");
+        assert_eq!(open(&datadir).retired_generations(), ["chain-2"], "{progress}");
+        chain.check_store(&open(&later), 0);
     }
 }
 

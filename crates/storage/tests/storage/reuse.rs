@@ -178,7 +178,7 @@ fn state_sync_takes_a_full_backup_each_time_it_replaces_a_diverged_dev_chain() {
     let retired = list_retired(dir.path()).unwrap();
     let kinds: Vec<_> = retired.iter().map(|it| it.kind).collect();
     assert_eq!(kinds, [RetiredKind::Backup; 5]);
-    retired.iter().for_each(|it| remove_retired(dir.path(), it).unwrap());
+    retired.iter().for_each(|it| assert!(remove_retired(dir.path(), &it.name).unwrap()));
     assert_eq!(list_retired(dir.path()).unwrap(), []);
 }
 
