@@ -18,10 +18,11 @@ use std::{
 
 type Change = ChangeMembers<NodeId, Member>;
 
-/// The time that the addition of a learner waits for a cluster that has just been founded, or for an earlier change.
-const ADD_WAIT: Duration = Duration::from_secs(4);
-/// The pause before the addition of a learner is tried again.
-const ADD_RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// The time that a change waits for a new leader's first commit. The addition of a learner also waits
+/// for an earlier change.
+const CHANGE_WAIT: Duration = Duration::from_secs(4);
+/// The pause before a change is tried again.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 impl RaftNode {
     /// Adds a learner and removes the learners in `instead_of`. Does not wait until it has caught up: see
@@ -37,14 +38,14 @@ impl RaftNode {
             (Change::Batch(vec![Change::RemoveNodes(instead_of), add]), Instant::now());
         if self.config.has_unlogged_state {
             // Until the log has lost its first entry, a learner would replay it on the wrong state instead of pulling the state.
-            let wait = self.raft.wait(Some(ADD_WAIT));
+            let wait = self.raft.wait(Some(CHANGE_WAIT));
             let cut = wait.metrics(|now| now.purged.is_some(), "the first cut").await;
             cut.map_err(|_| MembershipChangeError::InProgress)?;
         }
         loop {
             match self.change(change.clone()).await {
-                Err(MembershipChangeError::InProgress) if started.elapsed() < ADD_WAIT => {
-                    sleep(ADD_RETRY_PAUSE).await
+                Err(MembershipChangeError::InProgress) if started.elapsed() < CHANGE_WAIT => {
+                    sleep(RETRY_PAUSE).await
                 }
                 result => return result,
             }
@@ -106,12 +107,19 @@ impl RaftNode {
 
     async fn change(&self, change: Change) -> Result<(), MembershipChangeError> {
         let _turn = self.change.lock().await;
-        // Not retained: a voter that is removed does not stay on as a learner.
-        let changed = self.raft.change_membership(change, false).await;
-        changed.map(|_| ()).map_err(|error| match error {
-            OpenraftError::APIError(error) => refusal(error),
-            OpenraftError::Fatal(_) => MembershipChangeError::Fatal,
-        })
+        let started = Instant::now();
+        loop {
+            // Not retained: a voter that is removed does not stay on as a learner.
+            match self.raft.change_membership(change.clone(), false).await {
+                Ok(_) => return Ok(()),
+                // A new leader accepts changes once an entry of its own term is committed.
+                Err(OpenraftError::APIError(ClientWriteError::ChangeMembershipError(
+                    ChangeMembershipError::UncommittedLeaderLog(_),
+                ))) if started.elapsed() < CHANGE_WAIT => sleep(RETRY_PAUSE).await,
+                Err(OpenraftError::APIError(error)) => return Err(refusal(error)),
+                Err(OpenraftError::Fatal(_)) => return Err(MembershipChangeError::Fatal),
+            }
+        }
     }
 }
 
