@@ -7,16 +7,24 @@ use alloy_chains::Chain;
 use alloy_eips::eip7840::BlobParams;
 use alloy_hardforks::EthereumHardfork;
 use alloy_primitives::{Address, U64, U256};
+use blockraft_primitives::Hardfork;
 use serde::Deserialize;
 use serde_json::Value;
 
+// A new hard fork's header fields, system contracts and precompiles belong in the lists below and
+// in `fork_of_config`.
+const _: () = Hardfork::Amsterdam.assert_newest();
+
+/// The least rules of a chain with neither a built-in schedule nor a config. Every later hard fork
+/// shows in a header, so it is not assumed even when mainnet has it.
+const UNKNOWN_CHAIN_HARDFORK: Hardfork = Hardfork::Bpo2;
 /// The header fields that forks after Paris added.
-const FORK_FIELDS: [(&str, EthereumHardfork); 5] = [
-    ("withdrawalsRoot", EthereumHardfork::Shanghai),
-    ("parentBeaconBlockRoot", EthereumHardfork::Cancun),
-    ("requestsHash", EthereumHardfork::Prague),
-    ("blockAccessListHash", EthereumHardfork::Amsterdam),
-    ("slotNumber", EthereumHardfork::Amsterdam),
+const FORK_FIELDS: [(&str, Hardfork); 5] = [
+    ("withdrawalsRoot", Hardfork::Shanghai),
+    ("parentBeaconBlockRoot", Hardfork::Cancun),
+    ("requestsHash", Hardfork::Prague),
+    ("blockAccessListHash", Hardfork::Amsterdam),
+    ("slotNumber", Hardfork::Amsterdam),
 ];
 /// The other fields that Ethereum's clients return for a block.
 const OTHER_FIELDS: &str = "author baseFeePerGas blobGasUsed blockAccessList difficulty excessBlobGas extraData gasLimit gasUsed \
@@ -34,7 +42,7 @@ const P256_PRECOMPILE: u64 = 0x100;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockRules {
     /// The newest hard fork that is active and that this release supports.
-    pub hardfork: EthereumHardfork,
+    pub hardfork: Hardfork,
     /// The blob schedule, unless it is the hard fork's default.
     pub blobs: Option<BlobParams>,
     /// The time from which `eth_config` says that these rules apply, if it covers the block.
@@ -45,18 +53,16 @@ pub struct BlockRules {
 
 impl BlockRules {
     /// Detects the rules from the results of `eth_getBlockByNumber` and `eth_config`, either of which may be `null`. A chain
-    /// with neither a built-in schedule nor a config gets at least mainnet's newest rules.
+    /// with neither a built-in schedule nor a config gets the newest rules that its header allows.
     pub fn detect(chain_id: u64, timestamp: u64, block: &Value, config: &Value) -> Self {
-        let scheduled_at = |chain, time| EthereumHardfork::from_chain_and_timestamp(chain, time);
         let chain = Chain::from_id(chain_id);
-        let scheduled = scheduled_at(chain, timestamp);
+        let scheduled = Self::scheduled_fork(chain_id, timestamp);
         let time = U64::deserialize(&config["current"]["activationTime"]).ok();
         let activation_time = time.map(|time| time.to()).filter(|time| *time <= timestamp);
         let current = activation_time.map_or(&Value::Null, |_| &config["current"]);
         let lower_bound = scheduled
             .max(activation_time.map(|_| fork_of_config(current)))
-            .or_else(|| scheduled_at(Chain::mainnet(), u64::MAX))
-            .expect("mainnet has a schedule");
+            .unwrap_or(UNKNOWN_CHAIN_HARDFORK);
         let hardfork =
             Self::fork_of_header(block).map_or(lower_bound, |fork| fork.max(lower_bound));
         let blobs = BlobParams::deserialize(&current["blobSchedule"]).ok();
@@ -68,8 +74,14 @@ impl BlockRules {
         Self { hardfork, blobs: blobs.or_else(|| blobs_of(hardfork)), activation_time, unknown }
     }
 
+    /// Returns the hard fork of a public chain at a time, by the built-in schedule.
+    pub fn scheduled_fork(chain_id: u64, timestamp: u64) -> Option<Hardfork> {
+        EthereumHardfork::from_chain_and_timestamp(chain_id.into(), timestamp)
+            .map(Hardfork::at_or_before)
+    }
+
     /// Returns the newest hard fork after Paris whose fields a header has.
-    pub fn fork_of_header(block: &Value) -> Option<EthereumHardfork> {
+    pub fn fork_of_header(block: &Value) -> Option<Hardfork> {
         let present = FORK_FIELDS.iter().filter(|(field, _)| !block[field].is_null());
         present.map(|(_, fork)| *fork).max()
     }
@@ -90,14 +102,14 @@ fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
     object.as_object().into_iter().flatten()
 }
 
-fn fork_of_config(current: &Value) -> EthereumHardfork {
+fn fork_of_config(current: &Value) -> Hardfork {
     let has = |list: &str, name: &str| entries(&current[list]).any(|(key, _)| key.contains(name));
     match () {
-        () if has("systemContracts", "BUILDER") => EthereumHardfork::Amsterdam,
-        () if has("precompiles", "P256") => EthereumHardfork::Osaka,
-        () if has("precompiles", "BLS12") => EthereumHardfork::Prague,
-        () if has("precompiles", "KZG") => EthereumHardfork::Cancun,
-        () => EthereumHardfork::Shanghai,
+        () if has("systemContracts", "BUILDER") => Hardfork::Amsterdam,
+        () if has("precompiles", "P256") => Hardfork::Osaka,
+        () if has("precompiles", "BLS12") => Hardfork::Prague,
+        () if has("precompiles", "KZG") => Hardfork::Cancun,
+        () => Hardfork::Shanghai,
     }
 }
 
@@ -123,18 +135,15 @@ fn unknown_in_header(block: &Value) -> impl Iterator<Item = String> {
 }
 
 /// Returns the blob schedule from the first fork on that changes nothing else (EIP-7892).
-fn blobs_of(fork: EthereumHardfork) -> Option<BlobParams> {
-    match fork {
-        EthereumHardfork::Bpo1 => Some(BlobParams::bpo1()),
-        fork if fork >= EthereumHardfork::Bpo2 => Some(BlobParams::bpo2()),
-        _ => None,
-    }
+fn blobs_of(fork: Hardfork) -> Option<BlobParams> {
+    let forks = Hardfork::all().filter(|earlier| (Hardfork::Bpo1..=fork).contains(earlier));
+    forks.rev().find_map(Hardfork::blob_params)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use EthereumHardfork as F;
+    use Hardfork as F;
     use serde_json::json;
 
     const LATE: u64 = 1_801_000_000;
@@ -161,6 +170,13 @@ mod tests {
             let rules = BlockRules::detect(chain_id, time, block, &config);
             assert_eq!((rules.hardfork, rules.warning()), (expected, None), "{block} {config}");
         }
+    }
+
+    #[test]
+    fn unknown_chain_is_not_assumed_to_have_a_hardfork_that_its_header_lacks() {
+        let prague = json!({ "requestsHash": "0x" });
+        let rules = BlockRules::detect(77, u64::MAX, &prague, &Value::Null);
+        assert_eq!((rules.hardfork, rules.blobs), (F::Bpo2, Some(BlobParams::bpo2())));
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Derives the rules in force at a block from a genesis file's `config`.
 
 use crate::{
-    BlobLimits, ChainRules, ClusterOptions, Deviation, ForeignRules, GenesisError, SettingsChange,
-    SignerEngine, SignerRules, Signers,
+    BlobLimits, ChainRules, ClusterOptions, Deviation, ForeignRules, GenesisError, Hardfork,
+    HardforkKind, SettingsChange, SignerEngine, SignerRules, Signers,
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::{eip1559::BaseFeeParams, eip7840::BlobParams, eip7892::BlobScheduleBlobParams};
@@ -10,34 +10,14 @@ use alloy_evm::eth::spec::EthExecutorSpec;
 use alloy_genesis::ChainConfig;
 use alloy_hardforks::{EthereumHardfork, EthereumHardforks, ForkCondition};
 use alloy_primitives::{Address, B256, U256};
+use std::sync::LazyLock;
 
 /// Forks that can begin on a running chain, by their keys of a genesis file. The suffix tells whether a height or a
 /// time follows.
-pub(crate) const FORK_KEYS: &[&str] = &[
-    "homesteadBlock",
-    "eip150Block",
-    "eip155Block",
-    "eip158Block",
-    "byzantiumBlock",
-    "constantinopleBlock",
-    "petersburgBlock",
-    "istanbulBlock",
-    "muirGlacierBlock",
-    "berlinBlock",
-    "londonBlock",
-    "arrowGlacierBlock",
-    "grayGlacierBlock",
-    "shanghaiTime",
-    "cancunTime",
-    "pragueTime",
-    "osakaTime",
-    "bpo1Time",
-    "bpo2Time",
-    "bpo3Time",
-    "bpo4Time",
-    "bpo5Time",
-    "amsterdamTime",
-];
+pub(crate) static FORK_KEYS: LazyLock<Vec<&'static str>> = LazyLock::new(|| {
+    let forks = Hardfork::all().filter(|fork| fork.is_schedulable());
+    forks.flat_map(Hardfork::keys).map(|key| key.name).collect()
+});
 
 /// The forks that can begin on a running chain, by their keys of a genesis file.
 pub fn fork_keys() -> impl Iterator<Item = &'static str> {
@@ -51,7 +31,7 @@ pub fn runs_fork(key: &str) -> bool {
 
 /// The forks that can change how many blobs a block has, by their names in a genesis file's `blobSchedule`.
 pub(crate) fn blob_forks() -> impl Iterator<Item = &'static str> {
-    fork_keys().filter_map(|key| key.strip_suffix("Time")).filter(|fork| *fork != "shanghai")
+    Hardfork::all().filter(|fork| *fork >= Hardfork::Cancun).map(Hardfork::name)
 }
 
 /// Returns the block's timestamp if the fork's key is time-based, otherwise its number.
@@ -78,7 +58,7 @@ pub struct ChainSpec {
     /// EIP-155 chain id.
     pub chain_id: u64,
     config: ChainConfig,
-    forks: Vec<(EthereumHardfork, ForkCondition)>,
+    forks: Vec<(Hardfork, ForkCondition)>,
     blobs: BlobScheduleBlobParams,
     rules: ChainRules,
     /// Limits of code size, each with its first block, in ascending order.
@@ -333,14 +313,19 @@ impl ChainSpec {
         serde_json::to_value(portable_config(&self.config)).ok()?.get(key)?.as_u64()
     }
 
+    /// Returns the condition under which a fork is active.
+    pub fn activation(&self, fork: Hardfork) -> ForkCondition {
+        self.forks[fork as usize].1
+    }
+
     /// Returns the latest fork that is active at a block.
-    pub fn fork_of(&self, header: &Header) -> EthereumHardfork {
+    pub fn fork_of(&self, header: &Header) -> Hardfork {
         let is_active = |condition: &ForkCondition| match condition {
             ForkCondition::Timestamp(time) => header.timestamp >= *time,
             condition => condition.active_at_block(header.number),
         };
         let active = self.forks.iter().rfind(|(_, condition)| is_active(condition));
-        active.map_or(EthereumHardfork::Frontier, |(fork, _)| *fork)
+        active.map_or(Hardfork::Frontier, |(fork, _)| *fork)
     }
 
     /// Blob target, maximum and fee fraction at a time; `None` before Cancun (EIP-7840, EIP-7892).
@@ -363,7 +348,8 @@ impl ChainSpec {
 
 impl EthereumHardforks for ChainSpec {
     fn ethereum_fork_activation(&self, fork: EthereumHardfork) -> ForkCondition {
-        self.forks.iter().find(|(f, _)| *f == fork).map_or(ForkCondition::Never, |(_, c)| *c)
+        // The table lists alloy's forks in alloy's order, up to the newest that this release runs.
+        self.forks.get(fork as usize).map_or(ForkCondition::Never, |(_, condition)| *condition)
     }
 }
 
@@ -382,39 +368,25 @@ fn blob_schedule(config: &ChainConfig) -> BlobScheduleBlobParams {
     config.blob_schedule_blob_params()
 }
 
-fn fork_conditions(config: &ChainConfig) -> Vec<(EthereumHardfork, ForkCondition)> {
-    use EthereumHardfork as F;
-    let at_block = |block: Option<u64>| block.map_or(ForkCondition::Never, ForkCondition::Block);
-    let at_time = |time: Option<u64>| time.map_or(ForkCondition::Never, ForkCondition::Timestamp);
-    let dao = config.dao_fork_block.filter(|_| config.dao_fork_support);
-    vec![
-        (F::Frontier, ForkCondition::Block(0)),
-        (F::Homestead, at_block(config.homestead_block)),
-        (F::Dao, at_block(dao)),
-        (F::Tangerine, at_block(config.eip150_block)),
-        (F::SpuriousDragon, at_block(config.eip158_block.or(config.eip155_block))),
-        (F::Byzantium, at_block(config.byzantium_block)),
-        (F::Constantinople, at_block(config.constantinople_block)),
+/// Returns the condition of every fork, in the order of [`Hardfork::ALL`].
+fn fork_conditions(config: &ChainConfig) -> Vec<(Hardfork, ForkCondition)> {
+    Hardfork::all().map(|fork| (fork, fork_condition(config, fork))).collect()
+}
+
+fn fork_condition(config: &ChainConfig, fork: Hardfork) -> ForkCondition {
+    let start = match fork {
+        Hardfork::Frontier => Some(0),
+        Hardfork::Dao => fork.start(config).filter(|_| config.dao_fork_support),
         // geth: a missing petersburgBlock means it came with Constantinople.
-        (F::Petersburg, at_block(config.petersburg_block.or(config.constantinople_block))),
-        (F::Istanbul, at_block(config.istanbul_block)),
-        (F::MuirGlacier, at_block(config.muir_glacier_block)),
-        (F::Berlin, at_block(config.berlin_block)),
-        (F::London, at_block(config.london_block)),
-        (F::ArrowGlacier, at_block(config.arrow_glacier_block)),
-        (F::GrayGlacier, at_block(config.gray_glacier_block)),
-        (F::Paris, paris(config)),
-        (F::Shanghai, at_time(config.shanghai_time)),
-        (F::Cancun, at_time(config.cancun_time)),
-        (F::Prague, at_time(config.prague_time)),
-        (F::Osaka, at_time(config.osaka_time)),
-        (F::Bpo1, at_time(config.bpo1_time)),
-        (F::Bpo2, at_time(config.bpo2_time)),
-        (F::Bpo3, at_time(config.bpo3_time)),
-        (F::Bpo4, at_time(config.bpo4_time)),
-        (F::Bpo5, at_time(config.bpo5_time)),
-        (F::Amsterdam, at_time(config.amsterdam_time)),
-    ]
+        Hardfork::Petersburg => fork.start(config).or(config.constantinople_block),
+        Hardfork::Paris => return paris(config),
+        _ => fork.start(config),
+    };
+    match start {
+        Some(time) if fork.begins_at_time() => ForkCondition::Timestamp(time),
+        Some(block) => ForkCondition::Block(block),
+        None => ForkCondition::Never,
+    }
 }
 
 /// A chain merges at block 0 when its terminal total difficulty is zero or known to be passed, else at
@@ -442,26 +414,13 @@ fn merged_from_genesis(config: &ChainConfig, terminal: U256) -> bool {
 /// A fork may only be set when those it builds on are, and must not begin before them. Difficulty
 /// bombs, the DAO fork and blob-parameter forks are optional. So is Paris on a chain whose own blocks have its rules anyway.
 fn check_order(
-    forks: &[(EthereumHardfork, ForkCondition)],
+    forks: &[(Hardfork, ForkCondition)],
     is_paris_optional: bool,
 ) -> Result<(), GenesisError> {
-    use EthereumHardfork as F;
-    let mut last = (F::Frontier, ForkCondition::Block(0));
+    let mut last = (Hardfork::Frontier, ForkCondition::Block(0));
     for &(fork, condition) in forks {
-        let optional = matches!(
-            fork,
-            F::Dao
-                | F::MuirGlacier
-                | F::ArrowGlacier
-                | F::GrayGlacier
-                | F::Bpo1
-                | F::Bpo2
-                | F::Bpo3
-                | F::Bpo4
-                | F::Bpo5
-        );
-        let is_left_out = fork == F::Paris && condition == ForkCondition::Never;
-        if optional || (is_left_out && is_paris_optional) {
+        let is_left_out = fork == Hardfork::Paris && condition == ForkCondition::Never;
+        if fork.kind() != HardforkKind::Rules || (is_left_out && is_paris_optional) {
             continue;
         }
         let backwards = match (last.1, condition) {

@@ -14,7 +14,8 @@ pub use difference::Difference;
 pub use foreign::{KeyEffect, KeyFinding};
 
 use crate::{
-    Allowlist, ChainSpec, Dialect, ForkedBlock, StateDiff, TextError, chain_spec::portable_config,
+    Allowlist, ChainSpec, Dialect, ForkedBlock, Hardfork, StateDiff, TextError,
+    chain_spec::portable_config,
 };
 use alloy_consensus::{
     EMPTY_OMMER_ROOT_HASH, Header, Sealable, Sealed,
@@ -24,7 +25,7 @@ use alloy_eips::{
     eip1559::INITIAL_BASE_FEE, eip7685::EMPTY_REQUESTS_HASH, eip7928::EMPTY_BLOCK_ACCESS_LIST_HASH,
 };
 use alloy_genesis::Genesis;
-use alloy_hardforks::{EthereumHardfork, EthereumHardforks};
+use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, U256};
 use file::Accounts;
 use serde::{Deserialize, Serialize};
@@ -164,6 +165,78 @@ impl Default for ClusterOptions {
     }
 }
 
+impl ClusterOptions {
+    /// Returns these options with the values that a follower takes from a BlockRaFT upstream. The
+    /// rules of development chains, the allowlists and the options of the data directory stay.
+    pub fn adopting(self, upstream: &Self) -> Self {
+        // There is no `..`, so that a new option must be classified here.
+        Self {
+            block_time_ms: upstream.block_time_ms,
+            empty_block_time_ms: upstream.empty_block_time_ms,
+            fee_recipient: upstream.fee_recipient,
+            gas_limit: upstream.gas_limit,
+            gasless: upstream.gasless,
+            min_priority_fee: upstream.min_priority_fee,
+            code_size_limit: upstream.code_size_limit,
+            shards: self.shards,
+            engine: self.engine,
+            development: self.development,
+            tx_gas_cap: self.tx_gas_cap,
+            dialect: self.dialect,
+            senders: self.senders,
+            deployers: self.deployers,
+            signers: self.signers,
+            keep_genesis_base_fee: self.keep_genesis_base_fee,
+            fork: self.fork,
+            first_header: self.first_header,
+            ignored_keys: self.ignored_keys,
+        }
+    }
+
+    /// Returns the name and value of each option that members must agree on, for messages.
+    pub fn describe(&self) -> [(&'static str, String); 9] {
+        // There is no `..`, so that a new option must be classified here.
+        let Self {
+            gas_limit,
+            block_time_ms,
+            empty_block_time_ms,
+            min_priority_fee,
+            fee_recipient,
+            code_size_limit,
+            gasless,
+            senders,
+            deployers,
+            shards: _,
+            engine: _,
+            development: _,
+            tx_gas_cap: _,
+            dialect: _,
+            signers: _,
+            keep_genesis_base_fee: _,
+            fork: _,
+            first_header: _,
+            ignored_keys: _,
+        } = self;
+        let size = |list: &Option<Allowlist>| {
+            list.as_ref()
+                .map_or_else(|| "any".to_owned(), |list| format!("a list of {}", list.len()))
+        };
+        let code_size =
+            code_size_limit.map_or_else(|| "the fork's".to_owned(), |limit| limit.to_string());
+        [
+            ("gasLimit", gas_limit.unwrap_or_default().to_string()),
+            ("blockTimeMs", block_time_ms.to_string()),
+            ("emptyBlockTimeMs", empty_block_time_ms.to_string()),
+            ("minPriorityFee", min_priority_fee.to_string()),
+            ("feeRecipient", fee_recipient.to_string()),
+            ("codeSizeLimit", code_size),
+            ("gasless", gasless.to_string()),
+            ("senders", size(senders)),
+            ("deployers", size(deployers)),
+        ]
+    }
+}
+
 fn is_zero(value: &u64) -> bool {
     *value == 0
 }
@@ -186,13 +259,16 @@ pub enum GenesisError {
     Json(#[from] serde_json::Error),
     /// The forks are out of order.
     #[error(
-        "unsupported fork ordering: {later:?} is scheduled although {earlier:?} is not, or before it"
+        "unsupported fork ordering: {later} is scheduled although {earlier} is not, or before it: \
+         set {} first, or remove {}",
+        activating_keys(*.earlier),
+        activating_keys(*.later)
     )]
     ForkOrder {
         /// The fork that should come first.
-        earlier: EthereumHardfork,
+        earlier: Hardfork,
         /// The fork that builds on it.
-        later: EthereumHardfork,
+        later: Hardfork,
     },
     /// `config.blockraft.shards` is invalid.
     #[error("config.blockraft.shards must be 1, 2, 4, 8 or 16, got {got}")]
@@ -261,6 +337,15 @@ pub enum GenesisError {
         /// The value found.
         got: u64,
     },
+}
+
+/// Returns the keys of a genesis file that activate a fork, for an error message.
+fn activating_keys(fork: Hardfork) -> String {
+    if fork == Hardfork::Paris {
+        return "`terminalTotalDifficulty`".to_owned();
+    }
+    let keys: Vec<_> = fork.keys().iter().map(|key| format!("`{}`", key.name)).collect();
+    keys.join(" and ")
 }
 
 impl ClusterGenesis {
@@ -390,14 +475,28 @@ impl ClusterGenesis {
 
     /// Returns the options with the effective gas limit filled in, as a leader writes them to the log.
     pub fn agreed_options(&self) -> ClusterOptions {
+        let own = &self.options;
+        // There is no `..`, so that a new option must be classified as replicated or local.
         ClusterOptions {
+            block_time_ms: own.block_time_ms,
+            shards: own.shards,
+            fee_recipient: own.fee_recipient,
+            gasless: own.gasless,
+            engine: own.engine,
+            empty_block_time_ms: own.empty_block_time_ms,
+            min_priority_fee: own.min_priority_fee,
+            development: own.development,
+            tx_gas_cap: own.tx_gas_cap,
+            dialect: own.dialect,
+            code_size_limit: own.code_size_limit,
+            senders: own.senders.clone(),
+            deployers: own.deployers.clone(),
             gas_limit: Some(self.block_gas_limit()),
             signers: self.has_signers_rules,
             keep_genesis_base_fee: false,
             fork: None,
             first_header: None,
             ignored_keys: Vec::new(),
-            ..self.options.clone()
         }
     }
 
@@ -434,6 +533,9 @@ impl ClusterGenesis {
         self.accounts.state(0..=u8::MAX)
     }
 }
+
+// A new hard fork may add fields to the header of block 0.
+const _: () = Hardfork::Amsterdam.assert_newest();
 
 /// Builds the header of block 0. Fields of inactive forks are absent, not zero.
 fn genesis_header(
@@ -474,5 +576,23 @@ fn genesis_header(
         block_access_list_hash: amsterdam.then_some(EMPTY_BLOCK_ACCESS_LIST_HASH),
         slot_number: amsterdam.then_some(genesis.slot_number.unwrap_or(0)),
         ..Default::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn genesis_reader_knows_every_cluster_option() {
+        // serde's error for an unknown field lists the known ones.
+        let error = serde_json::from_str::<ClusterOptions>(r#"{"?": 0}"#).unwrap_err().to_string();
+        let fields = error.split('`').skip(3).step_by(2);
+        // Only the log sets `signers`.
+        let mut fields: Vec<_> = fields.filter(|field| *field != "signers").collect();
+        let mut known = [OPTION_KEYS, OPTION_NUMBERS].concat();
+        fields.sort_unstable();
+        known.sort_unstable();
+        assert_eq!(known, fields);
     }
 }

@@ -1,67 +1,219 @@
-//! Upgrades a running chain to a named fork, together with all earlier forks that it lacks.
+//! The table of Ethereum's hard forks that this release runs.
+//!
+//! Genesis files, settings, flags and RPC methods all read this table. The steps for a new hard
+//! fork are in `docs/internals/hard-forks.md`.
 
-use crate::ChainSpec;
-use alloy_consensus::Header;
-use alloy_hardforks::{EthereumHardfork as Fork, EthereumHardforks, ForkCondition};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+mod upgrade;
 
-/// The forks that later ones build on, in order, by their keys in a genesis file.
-const REQUIRED_FORKS: [(&str, Fork); 15] = [
-    ("homesteadBlock", Fork::Homestead),
-    ("eip150Block", Fork::Tangerine),
-    ("eip155Block", Fork::SpuriousDragon),
-    ("eip158Block", Fork::SpuriousDragon),
-    ("byzantiumBlock", Fork::Byzantium),
-    ("constantinopleBlock", Fork::Constantinople),
-    ("petersburgBlock", Fork::Petersburg),
-    ("istanbulBlock", Fork::Istanbul),
-    ("berlinBlock", Fork::Berlin),
-    ("londonBlock", Fork::London),
-    ("shanghaiTime", Fork::Shanghai),
-    ("cancunTime", Fork::Cancun),
-    ("pragueTime", Fork::Prague),
-    ("osakaTime", Fork::Osaka),
-    ("amsterdamTime", Fork::Amsterdam),
-];
+pub use upgrade::HardforkUpgrade;
 
-/// A request to activate a fork with the next block. Members derive the activation points when they apply the entry, because
-/// blocks that precede it in the log move the head.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct HardforkUpgrade {
-    /// The newest fork, by its key in a genesis file.
-    pub key: String,
-    /// The earliest activation time of time-based forks, in seconds since 1970. The leader sets it from its clock.
-    pub time: u64,
+use alloy_eips::eip7840::BlobParams;
+use alloy_genesis::ChainConfig;
+use alloy_hardforks::EthereumHardfork;
+use std::fmt;
+
+/// Declares [`Hardfork`] from its rows. A variant has the name of its counterpart in alloy.
+macro_rules! hardforks {
+    ($($fork:ident: $kind:ident, $names:expr, [$($key:literal => $field:ident),*], $blobs:expr;)*) => {
+        /// A hard fork that this release runs. Variants are in the order of activation.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[expect(missing_docs, reason = "the variants are Ethereum's names")]
+        pub enum Hardfork {
+            $($fork,)*
+        }
+
+        impl Hardfork {
+            /// All hard forks, oldest first.
+            pub const ALL: &[Self] = &[$(Self::$fork,)*];
+
+            const DEFINITIONS: &[HardforkDefinition] = &[$(HardforkDefinition {
+                in_alloy: EthereumHardfork::$fork,
+                kind: HardforkKind::$kind,
+                names: &$names,
+                keys: &[$(ActivationKey {
+                    name: $key,
+                    get: |config| config.$field,
+                    set: |config, start| config.$field = start,
+                },)*],
+                blobs: $blobs,
+            },)*];
+        }
+    };
 }
 
-impl HardforkUpgrade {
-    /// Returns the keys of the forks that a chain can be upgraded to, oldest first.
-    pub fn keys() -> impl Iterator<Item = &'static str> {
-        REQUIRED_FORKS.iter().map(|(key, _)| *key)
+// Columns: kind; name and aliases; keys of a genesis file; blob limits of the public networks.
+hardforks! {
+    Frontier: Rules, ["frontier"], [], None;
+    Homestead: Rules, ["homestead"], ["homesteadBlock" => homestead_block], None;
+    Dao: StateChange, ["dao"], ["daoForkBlock" => dao_fork_block], None;
+    Tangerine: Rules, ["tangerine", "tangerinewhistle", "eip150"],
+        ["eip150Block" => eip150_block], None;
+    SpuriousDragon: Rules, ["spuriousdragon", "eip158"],
+        ["eip155Block" => eip155_block, "eip158Block" => eip158_block], None;
+    Byzantium: Rules, ["byzantium"], ["byzantiumBlock" => byzantium_block], None;
+    Constantinople: Rules, ["constantinople"],
+        ["constantinopleBlock" => constantinople_block], None;
+    Petersburg: Rules, ["petersburg", "constantinoplefix"],
+        ["petersburgBlock" => petersburg_block], None;
+    Istanbul: Rules, ["istanbul"], ["istanbulBlock" => istanbul_block], None;
+    MuirGlacier: DifficultyBomb, ["muirglacier", "eip2384"],
+        ["muirGlacierBlock" => muir_glacier_block], None;
+    Berlin: Rules, ["berlin"], ["berlinBlock" => berlin_block], None;
+    London: Rules, ["london"], ["londonBlock" => london_block], None;
+    ArrowGlacier: DifficultyBomb, ["arrowglacier"],
+        ["arrowGlacierBlock" => arrow_glacier_block], None;
+    GrayGlacier: DifficultyBomb, ["grayglacier"], ["grayGlacierBlock" => gray_glacier_block], None;
+    Paris: Rules, ["paris", "merge"], ["mergeNetsplitBlock" => merge_netsplit_block], None;
+    Shanghai: Rules, ["shanghai"], ["shanghaiTime" => shanghai_time], None;
+    Cancun: Rules, ["cancun"], ["cancunTime" => cancun_time], Some(BlobParams::cancun());
+    Prague: Rules, ["prague"], ["pragueTime" => prague_time], Some(BlobParams::prague());
+    Osaka: Rules, ["osaka"], ["osakaTime" => osaka_time], Some(BlobParams::osaka());
+    Bpo1: BlobLimits, ["bpo1"], ["bpo1Time" => bpo1_time], Some(BlobParams::bpo1());
+    Bpo2: BlobLimits, ["bpo2"], ["bpo2Time" => bpo2_time], Some(BlobParams::bpo2());
+    Bpo3: BlobLimits, ["bpo3"], ["bpo3Time" => bpo3_time], None;
+    Bpo4: BlobLimits, ["bpo4"], ["bpo4Time" => bpo4_time], None;
+    Bpo5: BlobLimits, ["bpo5"], ["bpo5Time" => bpo5_time], None;
+    Amsterdam: Rules, ["amsterdam"], ["amsterdamTime" => amsterdam_time], Some(BlobParams::bpo2());
+}
+
+/// The kind of change that a hard fork makes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HardforkKind {
+    /// Changes the rules of blocks or of the EVM. Every later hard fork requires it.
+    Rules,
+    /// Changes mainnet's state once (EIP-779).
+    StateChange,
+    /// Only delays the difficulty bomb.
+    DifficultyBomb,
+    /// Only changes the number and the price of blobs (EIP-7892).
+    BlobLimits,
+}
+
+/// A key of a genesis file's `config` that holds the height or time at which a hard fork begins.
+#[derive(Debug)]
+pub struct ActivationKey {
+    /// The key as geth spells it.
+    pub name: &'static str,
+    get: fn(&ChainConfig) -> Option<u64>,
+    set: fn(&mut ChainConfig, Option<u64>),
+}
+
+/// A row of the table.
+struct HardforkDefinition {
+    in_alloy: EthereumHardfork,
+    kind: HardforkKind,
+    names: &'static [&'static str],
+    keys: &'static [ActivationKey],
+    blobs: Option<BlobParams>,
+}
+
+impl ActivationKey {
+    /// Returns the key's value in a config.
+    pub fn value(&self, config: &ChainConfig) -> Option<u64> {
+        (self.get)(config)
+    }
+}
+
+impl Hardfork {
+    /// The newest hard fork that this release runs.
+    pub const NEWEST: Self = Self::ALL[Self::ALL.len() - 1];
+    /// The newest hard fork that mainnet has scheduled.
+    pub const MAINNET: Self = Self::Bpo2;
+    /// The newest hard fork of a new chain, unless a flag names another.
+    pub const DEFAULT: Self = Self::Osaka;
+
+    /// Marks code that needs a decision for every new hard fork. In a `const` item, it fails to
+    /// compile once the table has a hard fork after `self`.
+    pub const fn assert_newest(self) {
+        assert!(
+            self as usize == Self::NEWEST as usize,
+            "review this code for the new hard fork: see docs/internals/hard-forks.md"
+        );
     }
 
-    /// Returns whether the upgrade leads to the fork with this key, or to a later one.
-    pub fn includes(&self, key: &str) -> bool {
-        self.forks().iter().any(|(included, _)| *included == key)
+    /// Returns all hard forks, oldest first.
+    pub fn all() -> impl DoubleEndedIterator<Item = Self> + Clone {
+        Self::ALL.iter().copied()
     }
 
-    /// Returns the activation points of the forks that are not active at `head`. Forks that were scheduled for later move forward.
-    pub fn activations(&self, spec: &ChainSpec, head: &Header) -> BTreeMap<String, Option<u64>> {
-        let is_active = |fork| match spec.ethereum_fork_activation(fork) {
-            ForkCondition::Timestamp(time) => time <= head.timestamp,
-            condition => condition.active_at_block(head.number),
-        };
-        let (block, time) = (head.number + 1, self.time.max(head.timestamp + 1));
-        let missing = self.forks().iter().filter(|(_, fork)| !is_active(*fork));
-        let activation = |key: &str| Some(crate::chain_spec::place_of(key, block, time));
-        missing.map(|&(key, _)| (key.to_owned(), activation(key))).collect()
+    /// Returns the hard forks that later ones require, oldest first.
+    pub fn required() -> impl DoubleEndedIterator<Item = Self> + Clone {
+        Self::all().filter(|fork| fork.kind() == HardforkKind::Rules)
     }
 
-    /// Returns the forks up to the requested one, or none if its key is unknown.
-    fn forks(&self) -> &'static [(&'static str, Fork)] {
-        let forks: &'static [_] = &REQUIRED_FORKS;
-        &forks[..Self::keys().position(|key| key == self.key).map_or(0, |at| at + 1)]
+    /// Returns the hard fork with this name or alias. Letter case, `-` and `_` are ignored.
+    pub fn from_name(name: &str) -> Option<Self> {
+        let name = name.to_lowercase().replace(['-', '_'], "");
+        Self::all().find(|fork| fork.definition().names.contains(&name.as_str()))
+    }
+
+    /// Returns the counterpart of one of alloy's hard forks, or the newest before it if this
+    /// release does not run it.
+    pub fn at_or_before(theirs: EthereumHardfork) -> Self {
+        Self::all().rfind(|fork| EthereumHardfork::from(*fork) <= theirs).unwrap_or(Self::Frontier)
+    }
+
+    /// Returns the name in lower case, as flags and a genesis file's `blobSchedule` have it.
+    pub fn name(self) -> &'static str {
+        self.definition().names[0]
+    }
+
+    /// Returns the other names, in lower case.
+    pub fn aliases(self) -> &'static [&'static str] {
+        &self.definition().names[1..]
+    }
+
+    /// Returns the kind of change that the hard fork makes.
+    pub fn kind(self) -> HardforkKind {
+        self.definition().kind
+    }
+
+    /// Returns the keys of a genesis file that schedule the hard fork. Paris also needs
+    /// `terminalTotalDifficulty`, and the DAO fork `daoForkSupport`.
+    pub fn keys(self) -> &'static [ActivationKey] {
+        self.definition().keys
+    }
+
+    /// Returns whether the hard fork begins at a time. Otherwise it begins at a height.
+    pub fn begins_at_time(self) -> bool {
+        self >= Self::Shanghai
+    }
+
+    /// Returns whether a running chain can schedule the hard fork.
+    pub fn is_schedulable(self) -> bool {
+        !matches!(self, Self::Frontier | Self::Dao | Self::Paris)
+    }
+
+    /// Returns the blob limits that the public networks have under this hard fork, if any do.
+    pub fn blob_params(self) -> Option<BlobParams> {
+        self.definition().blobs
+    }
+
+    /// Returns the height or time that a config gives the hard fork. Of two keys, the last counts.
+    pub fn start(self, config: &ChainConfig) -> Option<u64> {
+        self.keys().iter().rev().find_map(|key| key.value(config))
+    }
+
+    /// Sets all keys of the hard fork to a height or time, or removes them.
+    pub fn set_start(self, config: &mut ChainConfig, start: Option<u64>) {
+        for key in self.keys() {
+            (key.set)(config, start);
+        }
+    }
+
+    fn definition(self) -> &'static HardforkDefinition {
+        &Self::DEFINITIONS[self as usize]
+    }
+}
+
+impl From<Hardfork> for EthereumHardfork {
+    fn from(fork: Hardfork) -> Self {
+        fork.definition().in_alloy
+    }
+}
+
+impl fmt::Display for Hardfork {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self, f)
     }
 }

@@ -60,7 +60,7 @@ pub use fork::{BaseValue, FORK_MARKS, ForkedBlock, ForkedState, localize};
 pub use genesis::{
     Allocation, ClusterGenesis, ClusterOptions, Difference, GenesisError, KeyEffect, KeyFinding,
 };
-pub use hardfork::HardforkUpgrade;
+pub use hardfork::{ActivationKey, Hardfork, HardforkKind, HardforkUpgrade};
 pub use id::{AdmissionId, AppliedPosition, LogPosition, NodeId, Tick, node_number, raft_id};
 pub use impersonation::{impersonated_sender, impersonated_signature};
 pub use network::{UnknownNetwork, network};

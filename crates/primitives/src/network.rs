@@ -1,38 +1,8 @@
 //! Chain configurations for the network names that Ethereum's public tests use.
 
+use crate::{Hardfork, HardforkKind};
 use alloy_genesis::ChainConfig;
 use alloy_primitives::U256;
-
-/// The names of forks in their order; some have two names.
-const FORKS: [&[&str]; 24] = [
-    &["Frontier"],
-    &["Homestead"],
-    &["EIP150", "TangerineWhistle"],
-    &["EIP158", "SpuriousDragon"],
-    &["Byzantium"],
-    &["Constantinople"],
-    &["ConstantinopleFix", "Petersburg"],
-    &["Istanbul"],
-    &["MuirGlacier", "EIP2384"],
-    &["Berlin"],
-    &["London"],
-    &["ArrowGlacier"],
-    &["GrayGlacier"],
-    &["Paris", "Merge"],
-    &["Shanghai"],
-    &["Cancun"],
-    &["Prague"],
-    &["Osaka"],
-    &["BPO1"],
-    &["BPO2"],
-    &["BPO3"],
-    &["BPO4"],
-    &["BPO5"],
-    &["Amsterdam"],
-];
-
-/// Forks that precede Amsterdam in the list but are not part of it.
-const BESIDE_AMSTERDAM: [&str; 3] = ["BPO3", "BPO4", "BPO5"];
 
 /// The activation point of the second fork of a transition network.
 #[derive(Clone, Copy, Debug)]
@@ -62,35 +32,27 @@ fn config_by_name(name: &str, chain_id: u64) -> Option<ChainConfig> {
         None => (name, None),
     };
     let mut chain = ChainConfig { chain_id, ..ChainConfig::default() };
-    let from = rank(from)?;
-    for fork in before(0, from) {
+    let from = Hardfork::from_name(from)?;
+    for fork in leading_to(from) {
         activate(&mut chain, fork, TransitionStart::Block(0));
     }
-    match to {
-        Some(("Dao", TransitionStart::Block(block))) => {
-            chain.dao_fork_block = Some(block);
-            chain.dao_fork_support = true;
+    if let Some((to, start)) = to {
+        for fork in leading_to(Hardfork::from_name(to)?).filter(|fork| *fork > from) {
+            activate(&mut chain, fork, start);
         }
-        Some((to, start)) => {
-            for fork in before(from + 1, rank(to)?) {
-                activate(&mut chain, fork, start);
-            }
-        }
-        None => {}
     }
     Some(chain)
 }
 
-/// Returns the forks from `first` to `last` inclusive that `last` builds on.
-fn before(first: usize, last: usize) -> impl Iterator<Item = usize> {
-    let beside = move |fork: &usize| {
-        FORKS[last][0] == "Amsterdam" && BESIDE_AMSTERDAM.contains(&FORKS[*fork][0])
+/// Returns `last` and the earlier forks that the public tests activate with it.
+fn leading_to(last: Hardfork) -> impl Iterator<Item = Hardfork> {
+    let is_included = move |fork: &Hardfork| match fork.kind() {
+        HardforkKind::Rules | HardforkKind::DifficultyBomb => true,
+        HardforkKind::StateChange => *fork == last,
+        // A later fork of another kind includes only the limits that a public network has had.
+        HardforkKind::BlobLimits => last.kind() == fork.kind() || fork.blob_params().is_some(),
     };
-    (first..=last).filter(move |fork| !beside(fork))
-}
-
-fn rank(name: &str) -> Option<usize> {
-    FORKS.iter().position(|names| names.contains(&name))
+    Hardfork::all().take_while(move |fork| *fork <= last).filter(is_included)
 }
 
 fn transition(text: &str) -> Option<(&str, TransitionStart)> {
@@ -105,53 +67,25 @@ fn transition(text: &str) -> Option<(&str, TransitionStart)> {
     Some((to, start))
 }
 
-fn activate(chain: &mut ChainConfig, fork: usize, start: TransitionStart) {
-    let block = match start {
+fn activate(chain: &mut ChainConfig, fork: Hardfork, start: TransitionStart) {
+    if fork == Hardfork::Paris {
+        chain.terminal_total_difficulty = Some(match start {
+            TransitionStart::TotalDifficulty(difficulty) => difficulty,
+            TransitionStart::Block(_) | TransitionStart::Time(_) => U256::ZERO,
+        });
+        return;
+    }
+    let point = match start {
         TransitionStart::Block(block) => Some(block),
-        TransitionStart::Time(_) | TransitionStart::TotalDifficulty(_) => None,
-    };
-    let time = match start {
-        TransitionStart::Time(time) => Some(time),
-        TransitionStart::Block(block) => Some(block),
+        TransitionStart::Time(time) => fork.begins_at_time().then_some(time),
         TransitionStart::TotalDifficulty(_) => None,
     };
-    match FORKS[fork][0] {
-        "Homestead" => chain.homestead_block = block,
-        "EIP150" => chain.eip150_block = block,
-        "EIP158" => {
-            chain.eip155_block = block;
-            chain.eip158_block = block;
-        }
-        "Byzantium" => chain.byzantium_block = block,
-        // Disable Petersburg explicitly: a config that omits it activates it together with Constantinople.
-        "Constantinople" => {
-            chain.constantinople_block = block;
-            chain.petersburg_block = Some(u64::MAX);
-        }
-        "ConstantinopleFix" => chain.petersburg_block = block,
-        "Istanbul" => chain.istanbul_block = block,
-        "MuirGlacier" => chain.muir_glacier_block = block,
-        "Berlin" => chain.berlin_block = block,
-        "London" => chain.london_block = block,
-        "ArrowGlacier" => chain.arrow_glacier_block = block,
-        "GrayGlacier" => chain.gray_glacier_block = block,
-        "Paris" => {
-            chain.terminal_total_difficulty = Some(match start {
-                TransitionStart::TotalDifficulty(difficulty) => difficulty,
-                TransitionStart::Block(_) | TransitionStart::Time(_) => U256::ZERO,
-            });
-        }
-        "Shanghai" => chain.shanghai_time = time,
-        "Cancun" => chain.cancun_time = time,
-        "Prague" => chain.prague_time = time,
-        "Osaka" => chain.osaka_time = time,
-        "BPO1" => chain.bpo1_time = time,
-        "BPO2" => chain.bpo2_time = time,
-        "BPO3" => chain.bpo3_time = time,
-        "BPO4" => chain.bpo4_time = time,
-        "BPO5" => chain.bpo5_time = time,
-        "Amsterdam" => chain.amsterdam_time = time,
-        first => debug_assert_eq!(first, "Frontier", "a fork without a field of its own"),
+    fork.set_start(chain, point);
+    match fork {
+        Hardfork::Dao => chain.dao_fork_support = true,
+        // A config that omits Petersburg activates it together with Constantinople.
+        Hardfork::Constantinople => chain.petersburg_block = Some(u64::MAX),
+        _ => {}
     }
 }
 

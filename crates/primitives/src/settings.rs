@@ -6,13 +6,15 @@
 //! **Invariant**: whether an entry takes effect depends only on the entry and the chain, never on the release that applies it. The
 //! leader has validated the rest against the settings that the entry names, and the entry takes effect only on those.
 
+mod change;
+
+pub use change::{BlobLimits, SettingsChange};
+
 use crate::{
     AllowlistChange, AllowlistError, Allowlists, BlockSource, ChainSpec, ClusterGenesis,
-    ClusterOptions, ClusterVersion, ForeignRules, GenesisError, HardforkUpgrade, SourceChange,
-    chain_spec, limits,
+    ClusterOptions, ClusterVersion, ForeignRules, GenesisError, SourceChange, chain_spec, limits,
 };
 use alloy_consensus::Header;
-use alloy_primitives::Address;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -39,70 +41,6 @@ pub enum SettingsContent {
     Version(ClusterVersion),
     /// A change of the source of blocks.
     Source(SourceChange),
-}
-
-/// A change of settings that applies from a given block on. Absent values stay unchanged.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-pub struct SettingsChange {
-    /// The first block that the values apply to; by default the next one. Forks have their own activation point.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub from_block: Option<u64>,
-    /// The target gas limit. Each block moves towards it by up to 1/1024.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub gas_limit: Option<u64>,
-    /// Milliseconds between blocks; 0 cuts a block as soon as there is a transaction.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub block_time_ms: Option<u64>,
-    /// Milliseconds between blocks while there are no transactions; 0 uses the normal block time.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub empty_block_time_ms: Option<u64>,
-    /// The minimum priority fee of a transaction, in wei per gas.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub min_priority_fee: Option<u64>,
-    /// Receives priority fees.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub fee_recipient: Option<Address>,
-    /// The maximum code size of a new contract, in bytes.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub code_size_limit: Option<u64>,
-    /// Whether the change's first block starts by installing the system contracts that the state lacks.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub install_contracts: bool,
-    /// The chain id, which applies immediately and to all blocks. Only clients of a development chain set it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub chain_id: Option<u64>,
-    /// Fork activations, by genesis file key: a time for `amsterdamTime`, a height for
-    /// `berlinBlock`. `None` cancels a fork that is not active yet.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub forks: BTreeMap<String, Option<u64>>,
-    /// Blob limits by fork, keyed as in a genesis file's `blobSchedule`.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub blob_schedule: BTreeMap<String, BlobLimits>,
-    /// The fork that the next block activates. Applying the change adds it and the missing earlier ones to `forks`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub hardfork: Option<HardforkUpgrade>,
-    /// `true` keeps the base fee at zero for ever. `false` only confirms that London may introduce one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub free_gas: Option<bool>,
-    /// A change of the accounts that may send transactions. It applies immediately.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub senders: Option<AllowlistChange>,
-    /// A change of the accounts that may deploy contracts. It applies immediately.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub deployers: Option<AllowlistChange>,
-}
-
-/// The blob limits of a fork, as in a genesis file's `blobSchedule` (EIP-7840).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct BlobLimits {
-    /// The target number of blobs per block. Above it, the blob base fee rises.
-    pub target: u64,
-    /// The maximum number of blobs per block.
-    pub max: u64,
-    /// The update fraction of the blob base fee. A higher value makes the fee change more slowly.
-    pub base_fee_update_fraction: u64,
 }
 
 /// The stored form of the settings: the result of all entries that took effect.
@@ -245,82 +183,6 @@ pub enum SettingsError {
     Forks(#[from] GenesisError),
 }
 
-impl SettingsChange {
-    fn is_empty(&self) -> bool {
-        Self { from_block: None, ..self.clone() } == Self::default()
-    }
-
-    /// Merges this change over an earlier one. This change's values win.
-    fn over(self, before: Self) -> Self {
-        let (mut forks, mut blob_schedule) = (before.forks, before.blob_schedule);
-        forks.extend(self.forks);
-        blob_schedule.extend(self.blob_schedule);
-        Self {
-            from_block: self.from_block.max(before.from_block),
-            gas_limit: self.gas_limit.or(before.gas_limit),
-            block_time_ms: self.block_time_ms.or(before.block_time_ms),
-            empty_block_time_ms: self.empty_block_time_ms.or(before.empty_block_time_ms),
-            min_priority_fee: self.min_priority_fee.or(before.min_priority_fee),
-            fee_recipient: self.fee_recipient.or(before.fee_recipient),
-            code_size_limit: self.code_size_limit.or(before.code_size_limit),
-            install_contracts: self.install_contracts,
-            chain_id: self.chain_id.or(before.chain_id),
-            forks,
-            blob_schedule,
-            hardfork: None,
-            free_gas: self.free_gas.or(before.free_gas),
-            senders: None,
-            deployers: None,
-        }
-    }
-
-    /// Returns whether the change affects an allowlist.
-    pub fn has_allowlists(&self) -> bool {
-        self.senders.is_some() || self.deployers.is_some()
-    }
-
-    /// Returns whether the change affects execution, so that re-executing old blocks needs its exact first block.
-    fn changes_execution(&self) -> bool {
-        self.code_size_limit.is_some() || self.install_contracts
-    }
-
-    fn check_ranges(&self) -> Result<(), SettingsError> {
-        const DAY_MS: u64 = 86_400_000;
-        let range = |key, value: Option<u64>, (min, max), expected| match value {
-            Some(got) if !(min..=max).contains(&got) => {
-                Err(SettingsError::Range { key, got, expected })
-            }
-            _ => Ok(()),
-        };
-        let day = "0 to 86400000 ms";
-        range(
-            "gasLimit",
-            self.gas_limit,
-            (21_000, i64::MAX as u64),
-            "21000 to 9223372036854775807",
-        )?;
-        range(
-            "codeSizeLimit",
-            self.code_size_limit,
-            (1024, u32::MAX.into()),
-            "1024 to 4294967295 bytes",
-        )?;
-        for blobs in self.blob_schedule.values() {
-            let fraction = Some(blobs.base_fee_update_fraction);
-            range("max", Some(blobs.max), (1, limits::BLOCK_BLOB_COUNT_MAX), "1 to 4096 blobs")?;
-            range(
-                "target",
-                Some(blobs.target),
-                (1, blobs.max),
-                "1 blob or more, and no more than `max`",
-            )?;
-            range("baseFeeUpdateFraction", fraction, (1, u64::MAX), "1 or more")?;
-        }
-        range("blockTimeMs", self.block_time_ms, (0, DAY_MS), day)?;
-        range("emptyBlockTimeMs", self.empty_block_time_ms, (0, DAY_MS), day)
-    }
-}
-
 impl Settings {
     /// The settings of a chain with this genesis after these entries.
     pub fn new(genesis: &ClusterGenesis, record: SettingsRecord) -> Result<Self, GenesisError> {
@@ -421,16 +283,34 @@ impl Settings {
 
     /// Returns all options in effect at `block`. The gas limit is always present.
     pub fn at(&self, block: u64) -> ClusterOptions {
-        let set = self.set_at(block);
+        // There is no `..`, so that a new setting must be classified here.
+        let SettingsChange {
+            block_time_ms,
+            empty_block_time_ms,
+            fee_recipient,
+            gas_limit,
+            min_priority_fee,
+            code_size_limit,
+            free_gas,
+            // These are in the chain specification, or in the record's allowlists.
+            from_block: _,
+            install_contracts: _,
+            chain_id: _,
+            forks: _,
+            blob_schedule: _,
+            hardfork: _,
+            senders: _,
+            deployers: _,
+        } = self.set_at(block);
         let base = &self.base;
         ClusterOptions {
-            block_time_ms: set.block_time_ms.unwrap_or(base.block_time_ms),
-            empty_block_time_ms: set.empty_block_time_ms.unwrap_or(base.empty_block_time_ms),
-            fee_recipient: set.fee_recipient.unwrap_or(base.fee_recipient),
-            gas_limit: set.gas_limit.or(base.gas_limit),
-            min_priority_fee: set.min_priority_fee.unwrap_or(base.min_priority_fee),
-            code_size_limit: set.code_size_limit.or(base.code_size_limit),
-            gasless: base.gasless || set.free_gas == Some(true),
+            block_time_ms: block_time_ms.unwrap_or(base.block_time_ms),
+            empty_block_time_ms: empty_block_time_ms.unwrap_or(base.empty_block_time_ms),
+            fee_recipient: fee_recipient.unwrap_or(base.fee_recipient),
+            gas_limit: gas_limit.or(base.gas_limit),
+            min_priority_fee: min_priority_fee.unwrap_or(base.min_priority_fee),
+            code_size_limit: code_size_limit.or(base.code_size_limit),
+            gasless: base.gasless || free_gas == Some(true),
             ..base.clone()
         }
     }

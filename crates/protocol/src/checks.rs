@@ -28,7 +28,7 @@ use alloy_eips::{
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, U256, keccak256};
 use blockraft_primitives::{
-    Allowlists, ChainRules, ChainSpec, ClusterOptions, ClusterVersion, Transaction,
+    Allowlists, ChainRules, ChainSpec, ClusterOptions, ClusterVersion, Hardfork, Transaction,
     impersonated_sender, limits, with_raw_hash,
 };
 use std::sync::Arc;
@@ -88,6 +88,9 @@ impl Default for SubmissionRules {
 
 /// The number of wei in one ether.
 const WEI_PER_ETHER: u128 = 1_000_000_000_000_000_000;
+
+// A new hard fork may change the types, the intrinsic gas or the limits of transactions.
+const _: () = Hardfork::Amsterdam.assert_newest();
 
 /// Activation flags of the forks that change the admission rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

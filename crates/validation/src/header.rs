@@ -8,7 +8,10 @@ use alloy_eips::{
 };
 use alloy_hardforks::{EthereumHardfork, EthereumHardforks, ForkCondition};
 use alloy_primitives::{B64, U256};
-use blockraft_primitives::{ChainSpec, SealError, SignerEngine, SignerRules};
+use blockraft_primitives::{ChainSpec, Hardfork, SealError, SignerEngine, SignerRules};
+
+// A new hard fork may add header fields, or rules for headers and bodies.
+const _: () = Hardfork::Amsterdam.assert_newest();
 
 /// The ways in which a cluster's own chain deviates from Ethereum's header rules.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

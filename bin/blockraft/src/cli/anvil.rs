@@ -2,9 +2,8 @@
 
 use super::{BlockTimeMs, ForkArgs, parse_seconds, parse_wei};
 use crate::accounts::{DERIVATION_PATH, DEV_MNEMONIC};
-use alloy_hardforks::EthereumHardfork;
 use alloy_primitives::{Address, U256};
-use blockraft_primitives::AnvilOptions;
+use blockraft_primitives::{AnvilOptions, Hardfork};
 use clap::{
     Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, ValueEnum, parser::ValueSource,
 };
@@ -150,20 +149,14 @@ pub(crate) enum TransactionOrder {
 
 /// The newest fork; `None` for the built-in one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct NewestFork(pub(crate) Option<EthereumHardfork>);
+pub(crate) struct NewestFork(pub(crate) Option<Hardfork>);
 
 fn parse_fork(name: &str) -> Result<NewestFork, String> {
-    let known =
-        || EthereumHardfork::VARIANTS.iter().filter(|fork| **fork <= EthereumHardfork::Amsterdam);
-    let name = match name.to_lowercase().replace(['-', '_'], "").as_str() {
-        "latest" => return Ok(NewestFork(None)),
-        "merge" => "paris".to_owned(),
-        "tangerinewhistle" => "tangerine".to_owned(),
-        name => name.to_owned(),
-    };
-    let fork = known().find(|fork| fork.name().eq_ignore_ascii_case(&name));
-    fork.map(|fork| NewestFork(Some(*fork))).ok_or_else(|| {
-        let names: Vec<String> = known().map(|fork| fork.name().to_lowercase()).collect();
+    if name.eq_ignore_ascii_case("latest") {
+        return Ok(NewestFork(None));
+    }
+    Hardfork::from_name(name).map(|fork| NewestFork(Some(fork))).ok_or_else(|| {
+        let names: Vec<_> = Hardfork::all().map(Hardfork::name).collect();
         format!("unsupported hard fork: expected one of latest, {}", names.join(", "))
     })
 }

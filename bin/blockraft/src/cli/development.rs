@@ -1,11 +1,12 @@
 //! Arguments of `blockraft dev` and `blockraft devnet`.
 
 use super::{
-    AuthRpcArgs, BlockTimeMs, FollowArgs, ForkArgs, Hardfork, History, TestKeyArg,
+    AuthRpcArgs, BlockTimeMs, FollowArgs, ForkArgs, History, TestKeyArg, hardfork_parser,
     node::DistributionArg, parse_history, parse_seconds, parse_wei, transactions::rate_parser,
 };
 use crate::system::datadir::DEVNET_NODE_COUNT_MAX;
 use alloy_primitives::U256;
+use blockraft_primitives::Hardfork;
 use clap::{Args, builder::BoolishValueParser};
 use std::{net::IpAddr, path::PathBuf};
 
@@ -16,7 +17,7 @@ pub(crate) struct ChainArgs {
     #[arg(long, env = "BLOCKRAFT_GENESIS")]
     pub(crate) genesis: Option<PathBuf>,
     /// Newest fork of the chain, from block 0 on; the genesis file's when absent.
-    #[arg(long, env = "BLOCKRAFT_HARDFORK", value_enum, ignore_case = true)]
+    #[arg(long, env = "BLOCKRAFT_HARDFORK", value_parser = hardfork_parser(), ignore_case = true)]
     pub(crate) hardfork: Option<Hardfork>,
     /// Chain id; the genesis file's when absent.
     #[arg(long, env = "BLOCKRAFT_CHAIN_ID")]

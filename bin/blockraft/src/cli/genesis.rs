@@ -1,7 +1,10 @@
 //! Arguments of `blockraft genesis`.
 
-use super::{BlockTimeMs, ForkArgs, Hardfork, allowlists::AllowlistArgs, parse_seconds, parse_wei};
+use super::{
+    BlockTimeMs, ForkArgs, allowlists::AllowlistArgs, hardfork_parser, parse_seconds, parse_wei,
+};
 use alloy_primitives::{Address, U256};
+use blockraft_primitives::Hardfork;
 use clap::{Args, value_parser};
 use std::path::PathBuf;
 
@@ -15,7 +18,7 @@ pub(crate) struct GenesisArgs {
     #[arg(long = "fund", value_name = "ADDRESS=ETHER", value_delimiter = ',', value_parser = parse_funds)]
     pub(crate) funds: Vec<(Address, U256)>,
     /// Newest fork, from block 0 on; when absent, Osaka or that of the forked block.
-    #[arg(long, value_enum, ignore_case = true)]
+    #[arg(long, value_parser = hardfork_parser(), ignore_case = true)]
     pub(crate) hardfork: Option<Hardfork>,
     /// No base fee, for ever: transactions may have a gas price of 0.
     #[arg(long)]

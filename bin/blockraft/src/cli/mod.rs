@@ -42,8 +42,11 @@ pub(crate) use terminal::{CompletionsArgs, ManArgs, TopArgs};
 
 use crate::system::output::OutputFormat;
 use alloy_primitives::{U256, utils::parse_ether};
-use blockraft_primitives::NodeId;
-use clap::{ArgMatches, Args, CommandFactory, Parser, Subcommand, ValueEnum};
+use blockraft_primitives::{Hardfork, NodeId};
+use clap::{
+    ArgMatches, Args, CommandFactory, Parser, Subcommand,
+    builder::{PossibleValue, PossibleValuesParser, TypedValueParser},
+};
 use serde::Serialize;
 use std::{
     ffi::OsString,
@@ -144,16 +147,14 @@ pub(crate) fn parse_wei(ether: &str) -> Result<U256, String> {
     parse_ether(ether).map_err(|_| format!("`{ether}` is not a valid amount of ether"))
 }
 
-/// Forks that a development chain may have for its newest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Hardfork {
-    #[value(alias = "merge")]
-    Paris,
-    Shanghai,
-    Cancun,
-    Prague,
-    Osaka,
-    Amsterdam,
+/// Parses the newest hard fork of a new chain: Paris, or a later one that changes the rules.
+fn hardfork_parser() -> impl TypedValueParser<Value = Hardfork> {
+    let offered = Hardfork::required().filter(|fork| *fork >= Hardfork::Paris);
+    let values =
+        offered.map(|fork| PossibleValue::new(fork.name()).aliases(fork.aliases().iter().copied()));
+    PossibleValuesParser::new(values).map(|name| {
+        Hardfork::from_name(&name).expect("the possible values are names of hard forks")
+    })
 }
 
 /// For how many blocks below the head the state, or the block itself, is kept. In TOML it is a number or `"full"`.

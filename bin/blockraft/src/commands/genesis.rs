@@ -1,15 +1,15 @@
 //! `blockraft genesis`: writes the genesis file of a new chain.
 
 use crate::{
-    cli::{GenesisArgs, Hardfork},
+    cli::GenesisArgs,
     commands::{
-        init::{DEV_GENESIS, set_hardfork},
+        init::{DEV_GENESIS, add_blob_limits, set_hardfork},
         settings::warn_of_allowlists,
     },
     system::output::{self, OutputFormat},
 };
 use anyhow::{Context, ensure};
-use blockraft_primitives::{Allowlists, ClusterGenesis, ClusterOptions};
+use blockraft_primitives::{Allowlists, ClusterGenesis, ClusterOptions, Hardfork};
 use std::{fs::File, io::Write as _, process::ExitCode};
 
 /// Gas of a block unless a flag or a forked block names it.
@@ -67,7 +67,9 @@ fn build(args: &GenesisArgs) -> anyhow::Result<ClusterGenesis> {
     }
     genesis.config.chain_id = args.chain_id;
     genesis.gas_limit = args.gas_limit.unwrap_or(GAS_LIMIT_DEFAULT);
-    set_hardfork(&mut genesis.config, args.hardfork.unwrap_or(Hardfork::Osaka));
+    let hardfork = args.hardfork.unwrap_or(Hardfork::DEFAULT);
+    set_hardfork(&mut genesis.config, hardfork);
+    add_blob_limits(&mut genesis.config, hardfork);
     let lists = args.allowlists.lists()?;
     warn_of_allowlists(&lists);
     let Allowlists { senders, deployers } = lists;
@@ -82,4 +84,81 @@ fn build(args: &GenesisArgs) -> anyhow::Result<ClusterGenesis> {
     };
     genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
     Ok(ClusterGenesis::new(genesis)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        cli::{Cli, Command, DEFAULT_CLUSTER_NAME},
+        commands::init::cluster_id,
+    };
+    use alloy_primitives::{B256, b256};
+    use clap::Parser;
+
+    /// The genesis hash and the cluster id of each `--hardfork`, as release 507ed04 computes them.
+    const RELEASED: [(&str, B256, B256); 6] = [
+        (
+            "paris",
+            b256!("abbd17ab3a5533b0d7a9ca653130bbca44278a9d501a9b7581d5b3d1c0bc4e78"),
+            b256!("1d959f8436519f84d1a0c0067236713a6f1420d635601f4c1a90fe40637890dd"),
+        ),
+        (
+            "shanghai",
+            b256!("5e44e7b89f9beba279f33a4496d9ad923bb7dcd471c346f40235bf0c7266dce8"),
+            b256!("315d51bd828fae0a8b3e8cb0a75a7cc40333fff3b96d1d967f9efa6883795b09"),
+        ),
+        (
+            "cancun",
+            b256!("076938d49f3fd0b05ec883745b48217a2b30ee1797f7d0c55aa9f8ff60886b21"),
+            b256!("3822f828fb9a105bb4635bd2c8c76804f15e516c3b1283ba787bb550a6596ed8"),
+        ),
+        (
+            "prague",
+            b256!("55ab844c683598e79ed1d4d7d059b7c65f492a07716866648f37e53c0ea2f10c"),
+            b256!("4222c24fe7b3966ba09dffd3586668fa1c683a22e1fd5afa9c05997e76e28f15"),
+        ),
+        (
+            "osaka",
+            b256!("55ab844c683598e79ed1d4d7d059b7c65f492a07716866648f37e53c0ea2f10c"),
+            b256!("ad1b8fa13a76ee5bfaf1f1313d2e8b872d132174339a11f0550ac8df2b3f5e47"),
+        ),
+        (
+            "amsterdam",
+            b256!("474d6801d1a4c748e8c9ad43612b1c1e035960590ca7a1741e6cec86db602fee"),
+            b256!("c4a2d9f4ec83943a57936f0d83bb6671035c4bb9a26336a6a514c3c51bd3bfad"),
+        ),
+    ];
+
+    fn genesis_of(hardfork: &str) -> ClusterGenesis {
+        let flags = ["--chain-id", "4711", "--free-gas", "--hardfork", hardfork];
+        let cli = Cli::parse_from(["blockraft", "genesis"].into_iter().chain(flags));
+        let Command::Genesis(args) = cli.command else { panic!("another command") };
+        build(&args).unwrap()
+    }
+
+    #[test]
+    fn genesis_hashes_and_cluster_ids_are_those_of_earlier_releases() {
+        for (hardfork, hash, id) in RELEASED {
+            // The files of earlier releases have no blob limits for Amsterdam.
+            let mut file = genesis_of(hardfork).to_genesis();
+            file.config.blob_schedule.remove("amsterdam");
+            let genesis =
+                ClusterGenesis::from_file(&serde_json::to_vec(&file).unwrap()[..]).unwrap();
+            let got = (genesis.hash(), cluster_id(&genesis, DEFAULT_CLUSTER_NAME));
+            assert_eq!(got, (hash, id), "{hardfork}");
+        }
+    }
+
+    #[test]
+    fn new_chain_has_the_blob_limits_of_the_public_networks() {
+        let limits = |hardfork| {
+            let params = genesis_of(hardfork).spec.blob_params(0);
+            params.map(|params| (params.target_blob_count, params.max_blob_count))
+        };
+        assert_eq!(
+            ["Merge", "cancun", "osaka", "AMSTERDAM"].map(limits),
+            [None, Some((3, 6)), Some((6, 9)), Some((14, 21))]
+        );
+    }
 }

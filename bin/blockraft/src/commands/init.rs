@@ -2,7 +2,7 @@
 
 use crate::{
     accounts::DevAccount,
-    cli::{ChainArgs, DEFAULT_CLUSTER_NAME, Hardfork, InitArgs},
+    cli::{ChainArgs, DEFAULT_CLUSTER_NAME, InitArgs},
     system::{
         datadir::when_unlocked,
         memory,
@@ -12,7 +12,7 @@ use crate::{
 use alloy_genesis::ChainConfig;
 use alloy_primitives::{B256, keccak256};
 use anyhow::Context;
-use blockraft_primitives::{ClusterGenesis, KeyEffect, KeyFinding, NodeId, Transition};
+use blockraft_primitives::{ClusterGenesis, Hardfork, KeyEffect, KeyFinding, NodeId, Transition};
 use blockraft_storage::{Identity, StorageError, has_chain};
 use std::{
     fs::{self, File},
@@ -238,6 +238,10 @@ pub(crate) fn development_genesis(
     }
     if let Some(hardfork) = args.hardfork {
         set_hardfork(&mut genesis.config, hardfork);
+        // A file keeps its blob schedule, which is part of the identity of chains made from it.
+        if args.genesis.is_none() {
+            add_blob_limits(&mut genesis.config, hardfork);
+        }
     }
     let mut options = ClusterGenesis::new(genesis.clone())?.options;
     options.development = true;
@@ -247,14 +251,20 @@ pub(crate) fn development_genesis(
     Ok(ClusterGenesis::new(genesis)?)
 }
 
-/// Activates the forks up to `newest` from block 0, and no later one.
+/// Activates the forks after Paris up to `newest` from block 0, and no later one.
 pub(crate) fn set_hardfork(config: &mut ChainConfig, newest: Hardfork) {
-    let from_genesis = |fork| (fork as u8 <= newest as u8).then_some(0);
-    config.shanghai_time = from_genesis(Hardfork::Shanghai);
-    config.cancun_time = from_genesis(Hardfork::Cancun);
-    config.prague_time = from_genesis(Hardfork::Prague);
-    config.osaka_time = from_genesis(Hardfork::Osaka);
-    config.amsterdam_time = from_genesis(Hardfork::Amsterdam);
+    for fork in Hardfork::required().filter(|fork| fork.begins_at_time()) {
+        fork.set_start(config, (fork <= newest).then_some(0));
+    }
+}
+
+/// Gives the forks up to `newest` the blob limits of the public networks, where they have none.
+pub(crate) fn add_blob_limits(config: &mut ChainConfig, newest: Hardfork) {
+    for fork in Hardfork::required().filter(|fork| *fork <= newest) {
+        if let Some(params) = fork.blob_params() {
+            config.blob_schedule.entry(fork.name().to_owned()).or_insert(params);
+        }
+    }
 }
 
 /// Fails where a directory belongs to the other one of `dev` and `devnet`.

@@ -64,31 +64,49 @@ fn text(settings: &ClusterSettings) -> String {
 
 fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Result {
     let set = &settings.set;
+    // There is no `..`, so that a new setting must be considered here.
+    let SettingsChange {
+        gas_limit,
+        block_time_ms,
+        empty_block_time_ms,
+        min_priority_fee,
+        fee_recipient,
+        code_size_limit,
+        free_gas,
+        forks,
+        blob_schedule,
+        from_block: _,
+        install_contracts: _,
+        chain_id: _,
+        hardfork: _,
+        senders: _,
+        deployers: _,
+    } = set;
     let (genesis, flag) = ("genesis file", |flag| format!("genesis file, or the leader's {flag}"));
     let rows = [
-        ("gas limit", settings.gas_limit.to_string(), set.gas_limit.is_some(), genesis.to_owned()),
+        ("gas limit", settings.gas_limit.to_string(), gas_limit.is_some(), genesis.to_owned()),
         (
             "block time",
             block_time(settings.block_time_ms),
-            set.block_time_ms.is_some(),
+            block_time_ms.is_some(),
             flag("--block-time"),
         ),
         (
             "empty block time",
             empty_block_time(settings.empty_block_time_ms),
-            set.empty_block_time_ms.is_some(),
+            empty_block_time_ms.is_some(),
             genesis.to_owned(),
         ),
         (
             "minimum priority fee",
             format!("{} wei", settings.min_priority_fee),
-            set.min_priority_fee.is_some(),
+            min_priority_fee.is_some(),
             genesis.to_owned(),
         ),
         (
             "fee recipient",
             settings.fee_recipient.to_string(),
-            set.fee_recipient.is_some(),
+            fee_recipient.is_some(),
             flag("--fee-recipient"),
         ),
         (
@@ -96,7 +114,7 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
             settings
                 .code_size_limit
                 .map_or_else(|| "the fork's".to_owned(), |limit| format!("{limit} bytes")),
-            set.code_size_limit.is_some(),
+            code_size_limit.is_some(),
             genesis.to_owned(),
         ),
     ];
@@ -106,14 +124,14 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
         writeln!(out, "  {name:<20}  {value:<42}  {source}")?;
     }
     if settings.free_gas {
-        let source = if set.free_gas == Some(true) { "set" } else { genesis };
+        let source = if *free_gas == Some(true) { "set" } else { genesis };
         writeln!(out, "  {:<20}  {:<42}  {source}", "base fee", "none: gas is free")?;
     }
     write_allowlist(out, "senders", settings.allowlists.senders.as_ref())?;
     write_allowlist(out, "deployers", settings.allowlists.deployers.as_ref())?;
     // Omit the forks that are active from genesis.
     for (key, at) in settings.forks.iter().filter(|(_, at)| **at > 0) {
-        let source = if set.forks.contains_key(key) { "set" } else { genesis };
+        let source = if forks.contains_key(key) { "set" } else { genesis };
         let date = i64::try_from(*at).ok().and_then(|at| ASN1Time::from_timestamp(at).ok());
         let at = match date.filter(|_| key.ends_with("Time")) {
             Some(date) => format!("{at} ({date})"),
@@ -121,7 +139,7 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
         };
         writeln!(out, "  {key:<20}  {at:<42}  {source}")?;
     }
-    for (fork, blobs) in &set.blob_schedule {
+    for (fork, blobs) in blob_schedule {
         let BlobLimits { target, max, base_fee_update_fraction } = blobs;
         let value = format!("{target} of {max}, fraction {base_fee_update_fraction}");
         writeln!(out, "  {:<20}  {value:<42}  set", format!("blobs of {fork}"))?;

@@ -11,13 +11,14 @@ pub(crate) use lasting::{LastingFork, for_genesis_file, options_of_stored};
 
 use crate::{cli::ForkArgs, system::output};
 use alloy_eips::eip7840::BlobParams;
-use alloy_hardforks::EthereumHardfork;
 use alloy_primitives::U64;
 use anyhow::ensure;
 use blockraft_fork::{Base, BlockRules, Call, ForkError, Origin, OriginBlock, Upstream};
+use blockraft_primitives::Hardfork;
 use cache::Cache;
 use prefix::Prefix;
 use rules::Family;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{net::SocketAddr, sync::Arc};
 
@@ -26,11 +27,13 @@ use std::{net::SocketAddr, sync::Arc};
 pub(crate) struct Fork {
     pub(crate) base: Base,
     /// The newest fork of the local blocks, unless a flag names another.
-    pub(crate) hardfork: EthereumHardfork,
+    pub(crate) hardfork: Hardfork,
     /// The transactions of the first local block, with `--fork-transaction-hash`.
     pub(crate) prefix: Option<Prefix>,
-    upstream_fork: EthereumHardfork,
+    upstream_fork: Hardfork,
     blobs: Option<BlobParams>,
+    /// The forked block's slot (EIP-7843), from which the local blocks count on.
+    slot_number: Option<u64>,
     family: Family,
 }
 
@@ -124,14 +127,15 @@ impl Fork {
             BlockRules::detect(base.origin().chain_id, base.origin().timestamp, &head, &config);
         detected.warning().iter().for_each(|warning| output::progress(warning));
         let (upstream_fork, blobs) = (detected.hardfork, detected.blobs);
-        if upstream_fork < EthereumHardfork::Paris {
+        if upstream_fork < Hardfork::Paris {
             output::progress(&format!(
                 "the forked block has the rules of {upstream_fork}; local blocks have those of Paris"
             ));
         }
         family.note().into_iter().for_each(output::progress);
-        let hardfork = upstream_fork.max(EthereumHardfork::Paris);
-        Ok(Self { base, hardfork, prefix: None, upstream_fork, blobs, family })
+        let hardfork = upstream_fork.max(Hardfork::Paris);
+        let slot_number = U64::deserialize(&head["slotNumber"]).ok().map(|slot| slot.to());
+        Ok(Self { base, hardfork, prefix: None, upstream_fork, blobs, slot_number, family })
     }
 }
 

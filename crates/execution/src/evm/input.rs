@@ -8,13 +8,17 @@ use super::{
 use crate::rwset::outcome::Outcome;
 use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_eips::eip4895::Withdrawal;
-use blockraft_primitives::{ChainSpec, Transaction};
+use blockraft_primitives::{ChainSpec, Hardfork, Transaction};
 use revm::primitives::hardfork::SpecId;
 use std::{fmt, ops::RangeInclusive};
 
 /// Forks in which blocks run in parallel. Earlier forks keep empty accounts (before EIP-161).
 pub(crate) const PARALLEL_FORKS: RangeInclusive<SpecId> =
     SpecId::SPURIOUS_DRAGON..=SpecId::AMSTERDAM;
+
+// A new hard fork runs serially and without fast paths until it is added to `PARALLEL_FORKS`. Its
+// system calls and header fields belong in `system.rs` and `env.rs`.
+const _: () = Hardfork::Amsterdam.assert_newest();
 
 /// An existing block to execute.
 #[derive(Clone, Copy, Debug)]

@@ -116,25 +116,7 @@ fn describe(list: &Option<Allowlist>) -> String {
 
 /// Describes the settings in which the chain differs from the node's configuration.
 fn differences(chain: &ClusterOptions, given: &ClusterOptions) -> String {
-    let values = |options: &ClusterOptions| {
-        [
-            ("gasLimit", options.gas_limit.unwrap_or_default().to_string()),
-            ("blockTimeMs", options.block_time_ms.to_string()),
-            ("emptyBlockTimeMs", options.empty_block_time_ms.to_string()),
-            ("minPriorityFee", options.min_priority_fee.to_string()),
-            ("feeRecipient", options.fee_recipient.to_string()),
-            (
-                "codeSizeLimit",
-                options
-                    .code_size_limit
-                    .map_or_else(|| "the fork's".to_owned(), |limit| limit.to_string()),
-            ),
-            ("gasless", options.gasless.to_string()),
-            ("senders", describe(&options.senders)),
-            ("deployers", describe(&options.deployers)),
-        ]
-    };
-    let pairs = values(chain).into_iter().zip(values(given)).filter(|(a, b)| a != b);
+    let pairs = chain.describe().into_iter().zip(given.describe()).filter(|(a, b)| a != b);
     let told = pairs.map(|((name, chain), (_, given))| format!("{name} is {chain}, not {given}"));
     told.collect::<Vec<_>>().join("; ")
 }

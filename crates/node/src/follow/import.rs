@@ -15,7 +15,7 @@ use alloy_primitives::B256;
 use blockraft_api::EngineError;
 use blockraft_fork::ForkError;
 use blockraft_primitives::{
-    ClusterOptions, SettingsRecord, SourceChange,
+    SettingsRecord, SourceChange,
     limits::{FOLLOW_BATCH_BLOCK_COUNT_MAX, FOLLOW_BATCH_BYTES, LEADER_WAIT_MS},
 };
 use blockraft_protocol::{
@@ -236,19 +236,21 @@ impl FollowService {
         let theirs: SettingsRecord =
             serde_json::from_value(json).map_err(WriteError::UnknownSettings)?;
         let taken_over_at = theirs.first_take_over();
-        let SettingsRecord { genesis, changes, .. } = theirs;
+        // There is no `..`, so that a new part of the settings must be classified here.
+        let SettingsRecord {
+            genesis,
+            changes,
+            index: _,
+            version: _,
+            source: _,
+            adopted_take_over: _,
+            foreign: _,
+            allowlists: _,
+        } = theirs;
         let settings = self.chain.store.settings();
         let record = settings.record();
-        let genesis = genesis.zip(record.genesis.clone()).map(|(theirs, own)| ClusterOptions {
-            block_time_ms: theirs.block_time_ms,
-            empty_block_time_ms: theirs.empty_block_time_ms,
-            fee_recipient: theirs.fee_recipient,
-            gas_limit: theirs.gas_limit,
-            gasless: theirs.gasless,
-            min_priority_fee: theirs.min_priority_fee,
-            code_size_limit: theirs.code_size_limit,
-            ..own
-        });
+        let genesis =
+            genesis.zip(record.genesis.clone()).map(|(theirs, own)| own.adopting(&theirs));
         if record.changes == changes
             && record.adopted_take_over == taken_over_at
             && (genesis.is_none() || record.genesis == genesis)

@@ -45,9 +45,6 @@ const CONFIG_NUMBERS: &[&str] =
 const BLOB_NUMBERS: &[&str] = &["target", "max", "baseFeeUpdateFraction"];
 const ACCOUNT: &[&str] = &["balance", "nonce", "code", "storage", "secretKey"];
 
-/// The keys of `config` that have numeric values.
-const CONFIG_NUMBER_LISTS: [&[&str]; 2] = [CONFIG_NUMBERS, FORK_KEYS];
-
 /// Whether a reader parses or skips `alloc`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Accounts {
@@ -95,14 +92,15 @@ pub(super) fn read_error(error: io::Error) -> GenesisError {
 
 fn config(raw: &RawValue) -> Result<Value, GenesisError> {
     let mut config = serde_json::Map::new();
-    for (key, raw) in fields(raw.get(), "config.", &[CONFIG, CONFIG_NUMBERS, FORK_KEYS])? {
+    let fork_keys = FORK_KEYS.as_slice();
+    for (key, raw) in fields(raw.get(), "config.", &[CONFIG, CONFIG_NUMBERS, fork_keys])? {
         match &*key {
             "blockraft" => drop(config.insert(key.into_owned(), blockraft(raw)?)),
             "clique" if raw.get() != "null" => drop(config.insert(key.into_owned(), clique(raw)?)),
             "blobSchedule" if raw.get() != "null" => {
                 config.insert(key.into_owned(), blob_schedule(raw)?);
             }
-            _ => insert(&mut config, key, raw, ("config.", &CONFIG_NUMBER_LISTS))?,
+            _ => insert(&mut config, key, raw, ("config.", &[CONFIG_NUMBERS, fork_keys]))?,
         }
     }
     if !config.contains_key("chainId") {

@@ -1,7 +1,10 @@
 //! Completes the fork schedules of Besu's and GoQuorum's genesis files, which need not name every fork.
 
 use super::values::{field, is_true, number};
-use crate::signers::{ENGINE_KEYS, Signers};
+use crate::{
+    Hardfork, HardforkKind,
+    signers::{ENGINE_KEYS, Signers},
+};
 use alloy_genesis::{ChainConfig, Genesis};
 
 /// Returns whether a config is GoQuorum's.
@@ -53,50 +56,35 @@ pub(super) fn complete(genesis: &mut Genesis) -> Vec<String> {
 
 /// Completes the forks that begin at a time, and returns the time of the first.
 fn complete_times(config: &mut ChainConfig, implied: &mut Vec<String>) -> Option<u64> {
-    let mut next = config.amsterdam_time;
-    for (key, time) in [
-        ("osakaTime", &mut config.osaka_time),
-        ("pragueTime", &mut config.prague_time),
-        ("cancunTime", &mut config.cancun_time),
-        ("shanghaiTime", &mut config.shanghai_time),
-    ] {
-        next = imply(key, time, next, implied);
-    }
-    next
+    let forks = Hardfork::required().rev().filter(|fork| fork.begins_at_time());
+    forks.fold(None, |next, fork| imply(config, fork, next, implied))
 }
 
 /// Completes the forks that begin at a height. `next` is the height of the first fork after them.
-fn complete_blocks(config: &mut ChainConfig, next: Option<u64>, implied: &mut Vec<String>) {
-    let next = config.arrow_glacier_block.or(config.gray_glacier_block).or(next);
-    let next = imply("londonBlock", &mut config.london_block, next, implied);
-    let next = imply("berlinBlock", &mut config.berlin_block, next, implied);
-    let next = config.muir_glacier_block.into_iter().chain(next).min();
-    let mut next = imply("istanbulBlock", &mut config.istanbul_block, next, implied);
-    // Without its own key, Petersburg begins with Constantinople.
-    next = config.petersburg_block.or(next);
-    next = imply("constantinopleBlock", &mut config.constantinople_block, next, implied);
-    next = imply("byzantiumBlock", &mut config.byzantium_block, next, implied);
-    next = match config.eip158_block.or(config.eip155_block) {
-        Some(block) => Some(block),
-        None => {
-            imply("eip158Block", &mut config.eip158_block, next, implied);
-            imply("eip155Block", &mut config.eip155_block, next, implied)
-        }
-    };
-    next = imply("eip150Block", &mut config.eip150_block, next, implied);
-    imply("homesteadBlock", &mut config.homestead_block, next, implied);
+fn complete_blocks(config: &mut ChainConfig, mut next: Option<u64>, implied: &mut Vec<String>) {
+    for fork in Hardfork::all().rev().filter(|fork| fork.is_schedulable() && !fork.begins_at_time())
+    {
+        let start = fork.start(config);
+        next = match fork {
+            Hardfork::MuirGlacier => start.into_iter().chain(next).min(),
+            // Without its own key, Petersburg begins with Constantinople.
+            Hardfork::Petersburg => start.or(next),
+            _ if fork.kind() == HardforkKind::Rules => imply(config, fork, next, implied),
+            _ => start.or(next),
+        };
+    }
 }
 
 /// Activates a missing fork together with the `next` one, and returns its activation point.
 fn imply(
-    key: &str,
-    start: &mut Option<u64>,
+    config: &mut ChainConfig,
+    fork: Hardfork,
     next: Option<u64>,
     implied: &mut Vec<String>,
 ) -> Option<u64> {
-    if let (None, Some(next)) = (*start, next) {
-        *start = Some(next);
-        implied.push(format!("{key} {next}"));
+    if let (None, Some(next)) = (fork.start(config), next) {
+        fork.set_start(config, Some(next));
+        implied.extend(fork.keys().iter().rev().map(|key| format!("{} {next}", key.name)));
     }
-    *start
+    fork.start(config)
 }

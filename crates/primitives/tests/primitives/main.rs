@@ -5,6 +5,7 @@
 mod allowlists;
 mod genesis;
 mod genesis_files;
+mod hardforks;
 mod log_bytes;
 mod recovery;
 mod settings;

@@ -1,11 +1,10 @@
 //! The rules of the chain that blocks are of.
 
-use alloy_eips::eip7840::BlobParams;
 use alloy_genesis::{ChainConfig, Genesis};
 use alloy_hardforks::{EthereumHardfork, ForkCondition};
 use alloy_primitives::{Address, address};
 use anyhow::Context;
-use blockraft_primitives::{ChainSpec, ClusterGenesis, Settings, SettingsRecord};
+use blockraft_primitives::{ChainSpec, ClusterGenesis, Hardfork, Settings, SettingsRecord};
 use serde_json::{Value, json};
 
 /// The chain of a pack that names none.
@@ -26,50 +25,29 @@ pub(super) fn known(chain_id: u64) -> Option<ChainConfig> {
         560_048 => (EthereumHardfork::hoodi().to_vec(), DEPOSIT_CONTRACT),
         _ => return None,
     };
-    let mut config = json!({ "chainId": chain_id, "daoForkSupport": chain_id == MAINNET });
-    let mut terminal_total_difficulty = None;
-    for (fork, condition) in schedule {
-        match condition {
-            ForkCondition::Block(block) => {
-                keys_of(fork).iter().for_each(|key| config[key] = block.into())
-            }
-            ForkCondition::Timestamp(time) => {
-                config[format!("{}Time", fork.name().to_lowercase())] = time.into()
-            }
-            ForkCondition::TTD { activation_block_number, total_difficulty, .. } => {
-                config["mergeNetsplitBlock"] = activation_block_number.into();
-                terminal_total_difficulty = Some(total_difficulty);
-            }
-            ForkCondition::Never => {}
-        }
-    }
-    let blobs = [
-        ("cancun", BlobParams::cancun()),
-        ("prague", BlobParams::prague()),
-        ("osaka", BlobParams::osaka()),
-        ("bpo1", BlobParams::bpo1()),
-        ("bpo2", BlobParams::bpo2()),
-    ];
-    Some(ChainConfig {
-        terminal_total_difficulty,
-        blob_schedule: blobs.map(|(fork, params)| (fork.to_owned(), params)).into(),
+    let mut config = ChainConfig {
+        chain_id,
+        dao_fork_support: chain_id == MAINNET,
         deposit_contract_address: Some(deposit_contract),
-        ..serde_json::from_value(config).expect("these are a config's keys")
-    })
-}
-
-/// Returns the keys of a genesis file for a fork that begins at a height.
-fn keys_of(fork: EthereumHardfork) -> Vec<String> {
-    let name = fork.name();
-    match fork {
-        EthereumHardfork::Frontier => Vec::new(),
-        EthereumHardfork::Dao => vec!["daoForkBlock".to_owned()],
-        EthereumHardfork::Tangerine => vec!["eip150Block".to_owned()],
-        EthereumHardfork::SpuriousDragon => {
-            vec!["eip155Block".to_owned(), "eip158Block".to_owned()]
+        ..ChainConfig::default()
+    };
+    for fork in Hardfork::all() {
+        let condition = schedule.iter().find(|(listed, _)| *listed == EthereumHardfork::from(fork));
+        let start = match condition.map(|(_, condition)| *condition) {
+            Some(ForkCondition::Block(start) | ForkCondition::Timestamp(start)) => Some(start),
+            Some(ForkCondition::TTD { activation_block_number, total_difficulty, .. }) => {
+                config.terminal_total_difficulty = Some(total_difficulty);
+                Some(activation_block_number)
+            }
+            Some(ForkCondition::Never) | None => None,
+        };
+        fork.set_start(&mut config, start);
+        // The limits of later forks are taken from the upstream.
+        if let Some(params) = fork.blob_params().filter(|_| fork <= Hardfork::MAINNET) {
+            config.blob_schedule.insert(fork.name().to_owned(), params);
         }
-        _ => vec![format!("{}{}Block", name[..1].to_lowercase(), &name[1..])],
     }
+    Some(config)
 }
 
 /// Reads the config of a genesis file, or a config by itself.

@@ -12,14 +12,13 @@ use super::{
 use crate::{cli::ReplaySource, system::output};
 use alloy_consensus::Transaction as _;
 use alloy_genesis::ChainConfig;
-use alloy_hardforks::EthereumHardfork;
 use alloy_primitives::{Address, U64, U256};
 use anyhow::{Context, bail, ensure};
 use blockraft_execution::{ExecutionError, execute_block};
 use blockraft_fork::{
     Base, BlockRules, ForkError, Key, Origin, OriginBlock, Record, Trial, Upstream,
 };
-use blockraft_primitives::{ChainSpec, StateReader, network};
+use blockraft_primitives::{ChainSpec, Hardfork, StateReader, network};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -93,9 +92,10 @@ pub(super) async fn chain_config(
             Ok(config) => chain::parse(config)?,
             Err(error) if error.is_unsupported() => {
                 output::progress(&format!(
-                    "the rules of chain {chain_id} are not known, so Osaka's are used: override them with --genesis"
+                    "the rules of chain {chain_id} are not known, so {}'s are used: override them with --genesis",
+                    Hardfork::DEFAULT
                 ));
-                network("Osaka", chain_id)?
+                network(Hardfork::DEFAULT.name(), chain_id)?
             }
             Err(error) => return Err(error.into()),
         },
@@ -106,8 +106,7 @@ pub(super) async fn chain_config(
         let last = pack.join(blocks.end().to_string()).join(BLOCK);
         let is_covered = last.exists()
             && (config.amsterdam_time.is_some()
-                || BlockRules::fork_of_header(&blocks::read(&last)?)
-                    < Some(EthereumHardfork::Amsterdam));
+                || BlockRules::fork_of_header(&blocks::read(&last)?) < Some(Hardfork::Amsterdam));
         if !is_covered
             || blocks.clone().any(|number| !pack.join(number.to_string()).join(BLOCK).exists())
         {

@@ -3,20 +3,22 @@
 use crate::system::output;
 use alloy_eips::eip7840::BlobParams;
 use alloy_genesis::ChainConfig;
-use alloy_hardforks::EthereumHardfork;
 use alloy_primitives::U64;
 use anyhow::ensure;
 use blockraft_fork::{BlockRules, Call, Retry, Upstream};
+use blockraft_primitives::{Hardfork, HardforkKind};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::ops::RangeInclusive;
 
+// A new hard fork must be detected as Amsterdam is, here and for the last block of a pack.
+const _: () = Hardfork::Amsterdam.assert_newest();
+
 /// Copies the forks that an earlier run has detected, and that `config` lacks, from the pack's config.
 pub(super) fn keep_detected_forks(config: &mut ChainConfig, kept: &ChainConfig) {
-    for ((_, time), (_, kept_time)) in
-        later_forks(config).into_iter().zip(later_forks(&mut kept.clone()))
-    {
-        *time = time.or(*kept_time);
+    for fork in later_forks() {
+        let start = fork.start(config).or_else(|| fork.start(kept));
+        fork.set_start(config, start);
     }
     for (name, params) in &kept.blob_schedule {
         config.blob_schedule.entry(name.clone()).or_insert(*params);
@@ -59,31 +61,24 @@ fn add_blob_schedule(config: &mut ChainConfig, (since, time): (u64, u64), blobs:
     let limits =
         |blobs: &BlobParams| (blobs.target_blob_count, blobs.max_blob_count, blobs.update_fraction);
     let name = if config.amsterdam_time.is_some_and(|at| at <= time) {
-        Some("amsterdam")
+        Some(Hardfork::Amsterdam.name())
     } else if config.bpo2_time.is_some_and(|at| at < since)
         && scheduled.is_some_and(|scheduled| limits(scheduled) != limits(&blobs))
     {
-        let free = later_forks(config)
-            .into_iter()
-            .find(|(name, at)| name.starts_with("bpo") && at.is_none());
-        free.map(|(name, at)| {
-            *at = Some(since);
-            name
-        })
+        let is_free = |fork: &Hardfork| {
+            fork.kind() == HardforkKind::BlobLimits && fork.start(config).is_none()
+        };
+        let free = later_forks().find(is_free);
+        free.inspect(|fork| fork.set_start(config, Some(since))).map(Hardfork::name)
     } else {
         None
     };
     config.blob_schedule.extend(name.map(|name| (name.to_owned(), blobs)));
 }
 
-/// Returns the name and time of each fork that the built-in schedules lack.
-fn later_forks(config: &mut ChainConfig) -> [(&'static str, &mut Option<u64>); 4] {
-    [
-        ("bpo3", &mut config.bpo3_time),
-        ("bpo4", &mut config.bpo4_time),
-        ("bpo5", &mut config.bpo5_time),
-        ("amsterdam", &mut config.amsterdam_time),
-    ]
+/// Returns the forks that a built-in schedule may lack.
+fn later_forks() -> impl Iterator<Item = Hardfork> {
+    Hardfork::all().filter(|fork| *fork > Hardfork::MAINNET)
 }
 
 /// Returns the time of the first of these blocks that has Amsterdam's header fields. The last block, at `time`, has them.
@@ -104,7 +99,7 @@ async fn first_amsterdam_time(
 }
 
 fn is_amsterdam(block: &Value) -> bool {
-    BlockRules::fork_of_header(block) >= Some(EthereumHardfork::Amsterdam)
+    BlockRules::fork_of_header(block) >= Some(Hardfork::Amsterdam)
 }
 
 /// Returns a block's timestamp and its JSON.

@@ -8,12 +8,12 @@ use crate::{
     system::text_file,
 };
 use alloy_genesis::{ChainConfig, Genesis};
-use alloy_hardforks::EthereumHardfork;
 use alloy_primitives::{Address, B256, U64, U256, address};
 use alloy_signer_local::PrivateKeySigner;
 use anyhow::Context;
 use blockraft_primitives::{
-    AnvilOptions, ClusterGenesis, ClusterOptions, Dialect, decode_text, fork_keys,
+    AnvilOptions, ClusterGenesis, ClusterOptions, Dialect, Hardfork, HardforkKind, decode_text,
+    fork_keys,
 };
 use serde::Deserialize;
 use serde_json::value::{RawValue, to_raw_value};
@@ -55,6 +55,9 @@ pub(super) async fn build_on(
     }
     genesis.timestamp = saved_timestamp.unwrap_or(genesis.timestamp);
     genesis.number = args.number.or(genesis.number);
+    if let (Some(newest), None) = (args.hardfork.0, &args.init) {
+        init::add_blob_limits(&mut genesis.config, newest);
+    }
     let newest = args.hardfork.0.or_else(|| fork.map(|fork| fork.hardfork));
     if let Some((fork, newest)) = fork.zip(newest) {
         fork.set_header(&mut genesis);
@@ -127,7 +130,7 @@ fn read(path: &Path, built_in: Genesis) -> anyhow::Result<Genesis> {
         .transpose()
         .context("invalid genesis file: cannot parse `config`")?
         .unwrap_or_default();
-    if !has(&config, "osakaTime") {
+    if !Hardfork::DEFAULT.keys().iter().all(|key| has(&config, key.name)) {
         let rules: Object = serde_json::from_str(&serde_json::to_string(&built_in.config)?)?;
         let rules = rules.into_iter().filter(|(key, _)| key != "chainId" && key != "blockraft");
         fork_keys().for_each(|key| drop(take(&mut config, key)));
@@ -199,38 +202,23 @@ fn insert_default(object: &mut Object, key: &str, value: u64) -> serde_json::Res
 }
 
 /// Activates the forks up to `newest` from block 0, and no later one. Those that change only the number of blobs count as Osaka.
-pub(crate) fn set_forks(config: &mut ChainConfig, newest: EthereumHardfork) {
-    use EthereumHardfork as F;
-    let start = |fork| (fork <= newest).then_some(0);
-    let is_merged = F::Paris <= newest;
+pub(crate) fn set_forks(config: &mut ChainConfig, newest: Hardfork) {
+    let is_merged = Hardfork::Paris <= newest;
     *config = ChainConfig {
-        homestead_block: start(F::Homestead),
-        eip150_block: start(F::Tangerine),
-        eip155_block: start(F::SpuriousDragon),
-        eip158_block: start(F::SpuriousDragon),
-        byzantium_block: start(F::Byzantium),
-        constantinople_block: start(F::Constantinople),
-        petersburg_block: start(F::Petersburg),
-        istanbul_block: start(F::Istanbul),
-        muir_glacier_block: start(F::MuirGlacier),
-        berlin_block: start(F::Berlin),
-        london_block: start(F::London),
-        arrow_glacier_block: start(F::ArrowGlacier),
-        gray_glacier_block: start(F::GrayGlacier),
-        merge_netsplit_block: start(F::Paris),
         terminal_total_difficulty: is_merged.then_some(U256::ZERO),
         terminal_total_difficulty_passed: is_merged,
-        shanghai_time: start(F::Shanghai),
-        cancun_time: start(F::Cancun),
-        prague_time: start(F::Prague),
-        osaka_time: start(F::Osaka),
-        amsterdam_time: start(F::Amsterdam),
         chain_id: config.chain_id,
         blob_schedule: std::mem::take(&mut config.blob_schedule),
         deposit_contract_address: config.deposit_contract_address,
         extra_fields: std::mem::take(&mut config.extra_fields),
         ..ChainConfig::default()
     };
+    for fork in Hardfork::all().filter(|fork| *fork <= newest) {
+        match fork.kind() {
+            HardforkKind::Rules | HardforkKind::DifficultyBomb => fork.set_start(config, Some(0)),
+            HardforkKind::StateChange | HardforkKind::BlobLimits => {}
+        }
+    }
 }
 
 #[expect(clippy::disallowed_methods, reason = "a chain for tests begins now")]
@@ -256,7 +244,7 @@ mod tests {
 
     #[test]
     fn anvil_genesis_file_gets_the_latest_hardfork_and_default_predeploys() {
-        use EthereumHardfork as F;
+        use Hardfork as F;
         let amsterdam = include_str!("../../../../../genesis/dev.json")
             .replace(r#""osakaTime": 0"#, r#""osakaTime": 0, "amsterdamTime": 0"#);
         let rows: [(&str, &[&str], _); 6] = [

@@ -12,27 +12,29 @@ use alloy_eips::{
     eip2935, eip4788, eip7002, eip7251, eip7702::constants::EIP7702_DELEGATION_DESIGNATOR, eip8282,
 };
 use alloy_genesis::{Genesis, GenesisAccount};
-use alloy_hardforks::EthereumHardfork;
 use alloy_primitives::{Address, B256, U256};
 use blockraft_fork::Key;
-use blockraft_primitives::{ClusterGenesis, FORK_MARKS, ForkedBlock, StateReader};
+use blockraft_primitives::{ClusterGenesis, FORK_MARKS, ForkedBlock, Hardfork, StateReader};
 use std::collections::BTreeMap;
 
+// A new hard fork may add system contracts, or header fields that `set_header` must copy.
+const _: () = Hardfork::Amsterdam.assert_newest();
+
 /// The contracts that blocks call, each with the fork that brings it: ring buffers first, then queues of requests.
-pub(super) const SYSTEM_CONTRACTS: [(EthereumHardfork, Address); 6] = [
-    (EthereumHardfork::Cancun, eip4788::BEACON_ROOTS_ADDRESS),
-    (EthereumHardfork::Prague, eip2935::HISTORY_STORAGE_ADDRESS),
-    (EthereumHardfork::Prague, eip7002::WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS),
-    (EthereumHardfork::Prague, eip7251::CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS),
-    (EthereumHardfork::Amsterdam, eip8282::BUILDER_DEPOSIT_CONTRACT_ADDRESS),
-    (EthereumHardfork::Amsterdam, eip8282::BUILDER_EXIT_CONTRACT_ADDRESS),
+pub(super) const SYSTEM_CONTRACTS: [(Hardfork, Address); 6] = [
+    (Hardfork::Cancun, eip4788::BEACON_ROOTS_ADDRESS),
+    (Hardfork::Prague, eip2935::HISTORY_STORAGE_ADDRESS),
+    (Hardfork::Prague, eip7002::WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS),
+    (Hardfork::Prague, eip7251::CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS),
+    (Hardfork::Amsterdam, eip8282::BUILDER_DEPOSIT_CONTRACT_ADDRESS),
+    (Hardfork::Amsterdam, eip8282::BUILDER_EXIT_CONTRACT_ADDRESS),
 ];
 const RING_BUFFER_COUNT: usize = 2;
 /// Every block reads the first slots of a queue: excess, count, head and tail (EIP-7002).
 const QUEUE_SLOT_COUNT: u64 = 4;
 
 /// Returns the keys that every block with the rules of `newest` reads.
-pub(super) fn keys_of_every_block(newest: EthereumHardfork) -> Vec<Key> {
+pub(super) fn keys_of_every_block(newest: Hardfork) -> Vec<Key> {
     let contracts = SYSTEM_CONTRACTS.into_iter().filter(|(fork, _)| *fork <= newest);
     let contracts = contracts.map(|(_, address)| address);
     let queues = contracts.clone().skip(RING_BUFFER_COUNT).flat_map(|address| {
@@ -55,9 +57,16 @@ impl Fork {
         genesis.base_fee_per_gas = origin.base_fee.map(u128::from).or(genesis.base_fee_per_gas);
         (genesis.excess_blob_gas, genesis.blob_gas_used) =
             (Some(origin.excess_blob_gas), Some(origin.blob_gas_used));
+        genesis.slot_number = self.slot_number.or(genesis.slot_number);
         if let Some(blobs) = self.blobs {
-            let name = self.hardfork.min(EthereumHardfork::Osaka).name().to_lowercase();
-            genesis.config.blob_schedule.insert(name, blobs);
+            let schedule = &mut genesis.config.blob_schedule;
+            schedule.insert(self.hardfork.min(Hardfork::Osaka).name().to_owned(), blobs);
+            // Later forks inherit Osaka's entry unless they have their own.
+            if self.hardfork >= Hardfork::Osaka {
+                for fork in Hardfork::required().filter(|fork| *fork > Hardfork::Osaka) {
+                    schedule.remove(fork.name());
+                }
+            }
         }
     }
 
@@ -84,7 +93,7 @@ impl Fork {
         &self,
         alloc: &mut BTreeMap<Address, GenesisAccount>,
         signers: &[DevAccount],
-        newest: EthereumHardfork,
+        newest: Hardfork,
     ) -> anyhow::Result<()> {
         let built_in = ClusterGenesis::from_json(DEV_GENESIS)?;
         let contracts = SYSTEM_CONTRACTS.into_iter().filter(|(fork, _)| *fork <= newest);

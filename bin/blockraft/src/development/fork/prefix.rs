@@ -2,7 +2,6 @@
 
 use crate::development::anvil::set_forks;
 use alloy_consensus::Header;
-use alloy_hardforks::EthereumHardfork;
 use alloy_primitives::{B256, U64, U256};
 use alloy_rpc_types_eth::Transaction as RpcTransaction;
 use anyhow::{Context, ensure};
@@ -10,7 +9,7 @@ use blockraft_execution::{BlockAttributes, build_block, next_header};
 use blockraft_fork::{Base, BlockRules, Trial, Upstream};
 use blockraft_primitives::{
     AccountChange, AccountDiff, AccountEdit, ChainSpec, ClusterGenesis, DiffIndex, DiffLayer,
-    LayeredState, RestoredBlock, Settings, SettingsRecord, StateReader, Transaction,
+    Hardfork, LayeredState, RestoredBlock, Settings, SettingsRecord, StateReader, Transaction,
     encode_receipts, encode_transactions,
 };
 use serde::Deserialize;
@@ -23,7 +22,7 @@ pub(crate) struct Prefix {
     pub(super) header: Header,
     transactions: Vec<Transaction>,
     /// The newest hard fork that the block is known to have on its chain.
-    hardfork: EthereumHardfork,
+    hardfork: Hardfork,
 }
 
 impl Prefix {
@@ -52,20 +51,19 @@ impl Prefix {
             header: Header::deserialize(&block)
                 .context("the header of the transaction's block is not in Ethereum's format")?,
             transactions,
-            hardfork: BlockRules::fork_of_header(&block).unwrap_or(EthereumHardfork::Frontier),
+            hardfork: BlockRules::fork_of_header(&block).unwrap_or(Hardfork::Frontier),
         })
     }
 
     /// Raises the block's hard fork to that of its parent.
-    pub(super) fn with_parent_rules(self, parent: EthereumHardfork) -> Self {
+    pub(super) fn with_parent_rules(self, parent: Hardfork) -> Self {
         Self { hardfork: self.hardfork.max(parent), ..self }
     }
 
     /// Returns the other chain's id and its rules at this block, whatever flags the fork has.
     fn rules(&self, genesis: &ClusterGenesis, chain_id: u64) -> anyhow::Result<ChainSpec> {
         // The block may be the first of a hard fork that adds no header field.
-        let scheduled =
-            EthereumHardfork::from_chain_and_timestamp(chain_id.into(), self.header.timestamp);
+        let scheduled = BlockRules::scheduled_fork(chain_id, self.header.timestamp);
         let mut theirs = genesis.to_genesis();
         theirs.config.chain_id = chain_id;
         set_forks(
@@ -141,11 +139,11 @@ impl Prefix {
 }
 
 /// Returns the reward for a block without ommers, in wei (EIP-649, EIP-1234, EIP-3675).
-fn block_reward(fork: EthereumHardfork) -> U256 {
+fn block_reward(fork: Hardfork) -> U256 {
     let ether: u64 = match fork {
-        fork if fork >= EthereumHardfork::Paris => 0,
-        fork if fork >= EthereumHardfork::Constantinople => 2,
-        EthereumHardfork::Byzantium => 3,
+        fork if fork >= Hardfork::Paris => 0,
+        fork if fork >= Hardfork::Constantinople => 2,
+        Hardfork::Byzantium => 3,
         _ => 5,
     };
     U256::from(ether * 1_000_000_000_000_000_000)

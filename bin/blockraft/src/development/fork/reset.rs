@@ -7,11 +7,10 @@ use crate::{
     development::anvil::set_forks,
 };
 use alloy_eips::eip7702::constants::EIP7702_DELEGATION_DESIGNATOR;
-use alloy_genesis::ChainConfig;
 use anyhow::{Context, ensure};
 use blockraft_api::{BackendError, ForkOpener, ForkTarget, async_trait};
 use blockraft_fork::{Base, OriginBlock, Upstream};
-use blockraft_primitives::{ClusterGenesis, ClusterOptions, ForkedBlock};
+use blockraft_primitives::{ClusterGenesis, ClusterOptions, ForkedBlock, Hardfork};
 use std::sync::Arc;
 
 /// The number of well-known development accounts that are checked for a delegation.
@@ -73,14 +72,15 @@ impl Reset {
         genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
         let mut detected = genesis.config.clone();
         set_forks(&mut detected, own.hardfork);
-        let forks = |it: &ChainConfig| {
-            [it.shanghai_time, it.cancun_time, it.prague_time, it.osaka_time, it.amsterdam_time]
+        let differs = |fork: Hardfork| {
+            fork.begins_at_time() && fork.start(&detected) != fork.start(&genesis.config)
         };
+        let has_hardfork = Hardfork::required().any(differs);
         Ok(Recipe {
             signers: accounts::derive(DEV_MNEMONIC, DERIVATION_PATH, PUBLIC_ACCOUNT_COUNT)?,
             chain_id: Some(genesis.config.chain_id),
             gas_limit: Some(genesis.gas_limit).filter(|gas| *gas != own.base.origin().gas_limit),
-            has_hardfork: forks(&detected) != forks(&genesis.config),
+            has_hardfork,
             keeps_contracts: true,
             plain: ClusterGenesis::new(genesis)?,
         })

@@ -1,11 +1,10 @@
 //! Which version of a method takes which fork's blocks, and in which shape.
 
 use super::payload::PayloadParam;
-use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{B256, Bytes};
 use alloy_rpc_types_engine::PayloadAttributes;
 use blockraft_api::EngineError;
-use blockraft_primitives::ChainSpec;
+use blockraft_primitives::{ChainSpec, Hardfork};
 use std::fmt;
 
 /// The forks that changed the Engine API.
@@ -19,6 +18,9 @@ pub(super) enum Fork {
     Amsterdam,
 }
 
+// A new hard fork that changes the Engine API needs a variant, and versions of the methods below.
+const _: () = Hardfork::Amsterdam.assert_newest();
+
 impl fmt::Display for Fork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
@@ -28,18 +30,14 @@ impl fmt::Display for Fork {
 impl Fork {
     /// The fork that is active at a time, of a chain that has merged.
     pub(super) fn at(spec: &ChainSpec, timestamp: u64) -> Self {
-        if spec.is_amsterdam_active_at_timestamp(timestamp) {
-            Self::Amsterdam
-        } else if spec.is_osaka_active_at_timestamp(timestamp) {
-            Self::Osaka
-        } else if spec.is_prague_active_at_timestamp(timestamp) {
-            Self::Prague
-        } else if spec.is_cancun_active_at_timestamp(timestamp) {
-            Self::Cancun
-        } else if spec.is_shanghai_active_at_timestamp(timestamp) {
-            Self::Shanghai
-        } else {
-            Self::Paris
+        let is_active = |fork: &Hardfork| spec.activation(*fork).active_at_timestamp(timestamp);
+        match Hardfork::required().rfind(is_active) {
+            Some(Hardfork::Amsterdam) => Self::Amsterdam,
+            Some(Hardfork::Osaka) => Self::Osaka,
+            Some(Hardfork::Prague) => Self::Prague,
+            Some(Hardfork::Cancun) => Self::Cancun,
+            Some(Hardfork::Shanghai) => Self::Shanghai,
+            _ => Self::Paris,
         }
     }
 }

@@ -6,27 +6,13 @@ use crate::{
 };
 use alloy_consensus::Header;
 use alloy_eips::{eip2124::ForkHash, eip7910::SystemContract};
-use alloy_hardforks::{EthereumHardfork as Fork, EthereumHardforks, ForkCondition};
+use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, Bytes, U64};
 use blockraft_execution::evm_env;
-use blockraft_primitives::ChainSpec;
+use blockraft_primitives::{ChainSpec, Hardfork};
 use revm::precompile::{PrecompileSpecId, Precompiles};
 use serde::Serialize;
 use std::collections::BTreeMap;
-
-/// Forks that begin at a time.
-const BY_TIME: [Fork; 10] = [
-    Fork::Shanghai,
-    Fork::Cancun,
-    Fork::Prague,
-    Fork::Osaka,
-    Fork::Bpo1,
-    Fork::Bpo2,
-    Fork::Bpo3,
-    Fork::Bpo4,
-    Fork::Bpo5,
-    Fork::Amsterdam,
-];
 
 /// The result of `eth_config`.
 #[derive(Debug, Serialize)]
@@ -76,11 +62,8 @@ fn config(api: &Api) -> Config {
 
 /// When forks begin, ascending.
 fn times(spec: &ChainSpec) -> Vec<u64> {
-    let time = |fork| match spec.ethereum_fork_activation(fork) {
-        ForkCondition::Timestamp(time) => Some(time),
-        _ => None,
-    };
-    let mut times: Vec<u64> = BY_TIME.into_iter().filter_map(time).collect();
+    let time = |fork| spec.activation(fork).as_timestamp();
+    let mut times: Vec<u64> = Hardfork::all().filter_map(time).collect();
     times.sort_unstable();
     times.dedup();
     times
@@ -108,6 +91,9 @@ fn fork_config(api: &Api, time: u64) -> ForkConfig {
     }
 }
 
+// A new hard fork may add system contracts.
+const _: () = Hardfork::Amsterdam.assert_newest();
+
 fn system_contracts(spec: &ChainSpec, time: u64) -> BTreeMap<String, Address> {
     let mut contracts = Vec::new();
     if spec.is_cancun_active_at_timestamp(time) {
@@ -125,28 +111,9 @@ fn system_contracts(spec: &ChainSpec, time: u64) -> BTreeMap<String, Address> {
 /// EIP-6122: the hash over the genesis block and every fork up to a time, each once.
 fn fork_id(api: &Api, time: u64) -> Bytes {
     let (genesis, spec) = (api.store.genesis(), api.spec());
-    let config = spec.config();
-    let mut blocks: Vec<u64> = [
-        config.homestead_block,
-        config.dao_fork_block,
-        config.eip150_block,
-        config.eip155_block,
-        config.eip158_block,
-        config.byzantium_block,
-        config.constantinople_block,
-        config.petersburg_block,
-        config.istanbul_block,
-        config.muir_glacier_block,
-        config.berlin_block,
-        config.london_block,
-        config.arrow_glacier_block,
-        config.gray_glacier_block,
-        config.merge_netsplit_block,
-    ]
-    .into_iter()
-    .flatten()
-    .filter(|block| *block > 0)
-    .collect();
+    let keys = Hardfork::all().filter(|fork| !fork.begins_at_time()).flat_map(Hardfork::keys);
+    let mut blocks: Vec<u64> =
+        keys.filter_map(|key| key.value(spec.config())).filter(|block| *block > 0).collect();
     blocks.sort_unstable();
     blocks.dedup();
     let later = |at: &u64| *at > genesis.header.timestamp && *at <= time;

@@ -1,0 +1,53 @@
+//! Upgrades a running chain to a named fork, together with all earlier forks that it lacks.
+
+use crate::{ChainSpec, Hardfork};
+use alloy_consensus::Header;
+use alloy_hardforks::ForkCondition;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// A request to activate a fork with the next block. Members derive the activation points when they apply the entry, because
+/// blocks that precede it in the log move the head.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct HardforkUpgrade {
+    /// The newest fork, by its key in a genesis file.
+    pub key: String,
+    /// The earliest activation time of time-based forks, in seconds since 1970. The leader sets it from its clock.
+    pub time: u64,
+}
+
+impl HardforkUpgrade {
+    /// Returns the keys of the forks that a chain can be upgraded to, oldest first.
+    pub fn keys() -> impl Iterator<Item = &'static str> {
+        upgrade_steps().map(|(key, _)| key)
+    }
+
+    /// Returns whether the upgrade leads to the fork with this key, or to a later one.
+    pub fn includes(&self, key: &str) -> bool {
+        self.forks().any(|(included, _)| included == key)
+    }
+
+    /// Returns the activation points of the forks that are not active at `head`. Forks that were scheduled for later move forward.
+    pub fn activations(&self, spec: &ChainSpec, head: &Header) -> BTreeMap<String, Option<u64>> {
+        let is_active = |fork| match spec.activation(fork) {
+            ForkCondition::Timestamp(time) => time <= head.timestamp,
+            condition => condition.active_at_block(head.number),
+        };
+        let (block, time) = (head.number + 1, self.time.max(head.timestamp + 1));
+        let missing = self.forks().filter(|(_, fork)| !is_active(*fork));
+        let activation = |key: &str| Some(crate::chain_spec::place_of(key, block, time));
+        missing.map(|(key, _)| (key.to_owned(), activation(key))).collect()
+    }
+
+    /// Returns the forks up to the requested one, or none if its key is unknown.
+    fn forks(&self) -> impl Iterator<Item = (&'static str, Hardfork)> {
+        upgrade_steps().take(Self::keys().position(|key| key == self.key).map_or(0, |at| at + 1))
+    }
+}
+
+/// Returns each key of the forks that later ones require and that a running chain can schedule.
+fn upgrade_steps() -> impl Iterator<Item = (&'static str, Hardfork)> {
+    let forks = Hardfork::required().filter(|fork| fork.is_schedulable());
+    forks.flat_map(|fork| fork.keys().iter().map(move |key| (key.name, fork)))
+}

@@ -1,0 +1,81 @@
+//! Checks the table of hard forks against alloy, genesis files and earlier releases.
+
+use alloy_consensus::Header;
+use alloy_genesis::ChainConfig;
+use alloy_hardforks::{EthereumHardfork, EthereumHardforks};
+use blockraft_primitives::{
+    ChainSpec, ClusterGenesis, Hardfork, HardforkUpgrade, fork_keys, network,
+};
+use serde_json::json;
+
+#[test]
+fn table_lists_the_hardforks_of_alloy_in_order() {
+    let ours: Vec<_> = Hardfork::all().map(EthereumHardfork::from).collect();
+    assert_eq!(ours, EthereumHardfork::VARIANTS[..ours.len()]);
+    for (index, theirs) in EthereumHardfork::VARIANTS.iter().enumerate() {
+        let expected = Hardfork::ALL.get(index).copied().unwrap_or(Hardfork::NEWEST);
+        assert_eq!(Hardfork::at_or_before(*theirs), expected);
+    }
+}
+
+#[test]
+fn constants_match_the_mainnet_schedule_and_the_built_in_genesis() {
+    let scheduled = EthereumHardfork::from_chain_and_timestamp(1_u64.into(), u64::MAX);
+    assert_eq!(scheduled, Some(Hardfork::MAINNET.into()));
+    let built_in = ClusterGenesis::from_json(include_str!("../../../../genesis/dev.json")).unwrap();
+    assert_eq!(built_in.spec.fork_of(&built_in.header), Hardfork::DEFAULT);
+}
+
+#[test]
+fn every_name_and_alias_selects_its_hardfork() {
+    for fork in Hardfork::all() {
+        assert_eq!(fork.name(), fork.to_string().to_lowercase());
+        for name in fork.aliases().iter().chain([&fork.name()]) {
+            assert_eq!(Hardfork::from_name(&name.to_uppercase()), Some(fork));
+        }
+        let spec = ChainSpec::new(&network(fork.name(), 1).unwrap()).unwrap();
+        assert_eq!(spec.fork_of(&Header::default()), fork);
+        assert_eq!(spec.ethereum_fork_activation(fork.into()), spec.activation(fork));
+    }
+    assert_eq!(Hardfork::from_name("Spurious-Dragon"), Some(Hardfork::SpuriousDragon));
+    assert_eq!(Hardfork::from_name("bogota"), None);
+}
+
+#[test]
+fn every_key_names_the_field_that_it_sets() {
+    for fork in Hardfork::all() {
+        let mut config = ChainConfig::default();
+        fork.set_start(&mut config, Some(7));
+        let mut expected = json!(ChainConfig::default());
+        for key in fork.keys() {
+            assert_eq!(key.name.ends_with("Time"), fork.begins_at_time());
+            expected[key.name] = json!(7);
+        }
+        assert_eq!(json!(config), expected, "{fork}");
+    }
+}
+
+/// These keys are in the log and in the capabilities that members exchange.
+#[test]
+fn schedulable_keys_are_those_of_earlier_releases() {
+    let released = "homesteadBlock eip150Block eip155Block eip158Block byzantiumBlock \
+        constantinopleBlock petersburgBlock istanbulBlock muirGlacierBlock berlinBlock londonBlock \
+        arrowGlacierBlock grayGlacierBlock shanghaiTime cancunTime pragueTime osakaTime bpo1Time \
+        bpo2Time bpo3Time bpo4Time bpo5Time amsterdamTime";
+    assert!(fork_keys().eq(released.split(' ')));
+    let is_required = |key: &&str| !key.contains("Glacier") && !key.starts_with("bpo");
+    assert!(HardforkUpgrade::keys().eq(released.split(' ').filter(is_required)));
+}
+
+#[test]
+fn fork_ordering_error_names_the_keys_of_the_file() {
+    let mut config = json!(network("Berlin", 5).unwrap());
+    config["clique"] = json!({ "period": 2, "epoch": 30_000 });
+    config["terminalTotalDifficulty"] = json!(0);
+    let file = json!({ "config": config, "gasLimit": "0x1c9c380" }).to_string();
+    assert_eq!(
+        ClusterGenesis::from_file(file.as_bytes()).unwrap_err().to_string(),
+        "unsupported fork ordering: Paris is scheduled although London is not, or before it: set \
+         `londonBlock` first, or remove `terminalTotalDifficulty`"
+    );
+}
