@@ -3,6 +3,7 @@
 //! revm has one field for both. GoQuorum has no merge, so the environment's unused `prevrandao` carries the second address to every
 //! EVM, including that of a tracer in another process.
 
+use super::{collision, constantinople};
 use alloy_evm::{Database, EthEvm};
 use alloy_primitives::{Address, B256};
 use revm::{
@@ -24,14 +25,21 @@ pub(crate) fn encode(address: Address) -> B256 {
     word
 }
 
-/// Makes an EVM's `COINBASE` return the account that [`evm_env`](crate::evm_env) has chosen. `inspect` enables its inspector.
+/// Replaces the instructions in which blocks differ from revm, so that calls and traces run as
+/// blocks do: `COINBASE` returns the account that [`evm_env`](crate::evm_env) has chosen,
+/// `EXTCODEHASH` follows EIP-7610, and `SSTORE` has Constantinople's metering in that fork.
+/// `inspect` enables the EVM's inspector.
 pub fn with_coinbase<DB: Database, I, P>(evm: EthEvm<DB, I, P>, inspect: bool) -> EthEvm<DB, I, P> {
     let mut evm = evm.into_inner();
+    let table = evm.instruction.instruction_table_mut();
+    table[usize::from(opcode::EXTCODEHASH)] = Instruction::new(collision::extcodehash);
+    if constantinople::has_prices(&evm.ctx.cfg) {
+        table[usize::from(opcode::SSTORE)] = Instruction::new(constantinople::sstore);
+    }
     if evm.ctx.cfg.spec < SpecId::MERGE
         && evm.ctx.block.prevrandao.is_some_and(|word| word.starts_with(TAG))
     {
-        evm.instruction.instruction_table_mut()[usize::from(opcode::COINBASE)] =
-            Instruction::new(coinbase);
+        table[usize::from(opcode::COINBASE)] = Instruction::new(coinbase);
     }
     EthEvm::new(evm, inspect)
 }

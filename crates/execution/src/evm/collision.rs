@@ -8,16 +8,15 @@
 //! Such accounts are from before EIP-161 (a constructor that stored something and returned no code), or
 //! from a genesis file.
 
-use super::{coinbase::with_coinbase, constantinople};
+use super::coinbase::with_coinbase;
 use alloy_evm::{Database, EthEvm, EvmEnv, eth::EthEvmBuilder, precompiles::PrecompilesMap};
 use alloy_primitives::{Address, B256, KECCAK256_EMPTY};
 use blockraft_primitives::Account;
 use revm::{
-    bytecode::opcode,
     inspector::NoOpInspector,
     interpreter::{
-        Host, Instruction, InstructionContext, InstructionExecResult, InterpreterTypes,
-        instructions::host, interpreter_types::StackTr,
+        Host, InstructionContext, InstructionExecResult, InterpreterTypes, instructions::host,
+        interpreter_types::StackTr,
     },
     primitives::hardfork::SpecId,
     state::AccountInfo,
@@ -46,18 +45,11 @@ pub(crate) fn new_evm<DB: Database>(
     db: DB,
     env: EvmEnv,
 ) -> EthEvm<DB, NoOpInspector, PrecompilesMap> {
-    let net_metering = constantinople::has_prices(&env.cfg_env);
-    let mut evm = EthEvmBuilder::new(db, env).build().into_inner();
-    let table = evm.instruction.instruction_table_mut();
-    table[usize::from(opcode::EXTCODEHASH)] = Instruction::new(extcodehash);
-    if net_metering {
-        table[usize::from(opcode::SSTORE)] = Instruction::new(constantinople::sstore);
-    }
-    with_coinbase(EthEvm::new(evm, false), false)
+    with_coinbase(EthEvmBuilder::new(db, env).build(), false)
 }
 
 /// EXTCODEHASH that returns zero only for empty accounts, and the empty code hash for the sentinel.
-fn extcodehash<W: InterpreterTypes, H: Host + ?Sized>(
+pub(super) fn extcodehash<W: InterpreterTypes, H: Host + ?Sized>(
     context: InstructionContext<'_, H, W>,
 ) -> InstructionExecResult {
     let InstructionContext { interpreter, host } = context;
