@@ -11,7 +11,7 @@ use crate::{
         eth::replay::run_again,
         module::{Module, Run},
         params::Param,
-        trace::{calls_of_block, calls_of_transaction, rewards},
+        trace::{calls_and_creations, calls_of_block, calls_of_transaction, rewards},
     },
 };
 use alloy_consensus::Transaction as _;
@@ -23,7 +23,9 @@ use alloy_rpc_types_trace::{
         BlockDetails, ContractCreator, InternalIssuance, InternalOperation, OperationType,
         OtsBlock, TraceEntry,
     },
-    parity::{Action, CallType, CreationMethod, RewardType, TransactionTrace},
+    parity::{
+        Action, CallType, CreationMethod, LocalizedTransactionTrace, RewardType, TransactionTrace,
+    },
 };
 use blockraft_api::Quantity;
 use blockraft_primitives::{
@@ -114,11 +116,32 @@ fn internal_operations(
     cancel: &CancelToken,
 ) -> RpcResult<Option<Vec<InternalOperation>>> {
     let calls = calls_of_transaction(api, &hash, cancel)?;
-    Ok(calls.map(|calls| calls.iter().filter_map(|call| operation(&call.trace)).collect()))
+    Ok(calls.map(operations))
 }
 
-pub(crate) fn operation(call: &TransactionTrace) -> Option<InternalOperation> {
-    if call.trace_address.is_empty() || call.error.is_some() {
+/// Returns the internal operations among a transaction's calls.
+pub(crate) fn operations(calls: Vec<LocalizedTransactionTrace>) -> Vec<InternalOperation> {
+    without_reverted(calls).filter_map(|call| operation(&call.trace)).collect()
+}
+
+/// Removes the calls that have failed, and all calls below them.
+fn without_reverted(
+    calls: Vec<LocalizedTransactionTrace>,
+) -> impl Iterator<Item = LocalizedTransactionTrace> {
+    let mut failed: Option<Vec<usize>> = None;
+    calls.into_iter().filter(move |call| {
+        let address = &call.trace.trace_address;
+        let is_below =
+            |failed: &Vec<usize>| address.len() > failed.len() && address.starts_with(failed);
+        if !failed.as_ref().is_some_and(is_below) {
+            failed = call.trace.error.is_some().then(|| address.clone());
+        }
+        failed.is_none()
+    })
+}
+
+fn operation(call: &TransactionTrace) -> Option<InternalOperation> {
+    if call.trace_address.is_empty() {
         return None;
     }
     let (r#type, from, to, value) = match &call.action {
@@ -163,8 +186,15 @@ fn trace_transaction(
     (hash,): (B256,),
     cancel: &CancelToken,
 ) -> RpcResult<Option<Vec<TraceEntry>>> {
-    let calls = calls_of_transaction(api, &hash, cancel)?;
-    Ok(calls.map(|calls| calls.into_iter().filter_map(|call| entry(call.trace)).collect()))
+    let Some((calls, addresses)) = calls_and_creations(api, &hash, cancel)? else {
+        return Ok(None);
+    };
+    let mut entries: Vec<_> = calls.into_iter().filter_map(entry).collect();
+    let creations = entries.iter_mut().filter(|entry| entry.r#type.starts_with("CREATE"));
+    for (creation, address) in creations.zip(addresses) {
+        creation.to = address;
+    }
+    Ok(Some(entries))
 }
 
 pub(crate) fn entry(call: TransactionTrace) -> Option<TraceEntry> {
@@ -433,7 +463,7 @@ fn contract_creator(
         call.result.as_ref().and_then(|result| result.created_contract()) == Some(address)
     };
     let calls = calls_of_block(api, &block, cancel)?;
-    let creation = calls.into_iter().find(|call| created(&call.trace));
+    let creation = without_reverted(calls).find(|call| created(&call.trace));
     Ok(creation.and_then(|call| {
         let Action::Create(action) = call.trace.action else { return None };
         Some(ContractCreator { hash: call.transaction_hash?, creator: action.from })

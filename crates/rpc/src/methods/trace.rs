@@ -1,7 +1,9 @@
 //! Re-executes transactions on their original state with a tracer: geth-style ([`geth`]) or OpenEthereum-style ([`parity`]).
 
 mod blocks;
+mod creations;
 mod erc7562;
+mod events;
 mod frames;
 mod geth;
 mod hooks;
@@ -17,6 +19,7 @@ mod timeout;
 
 pub use script::{SCRIPT_SECONDS_VARIABLE, host_scripts};
 
+pub(crate) use creations::calls_and_creations;
 pub(crate) use parity::{call as trace_call, calls_of_block, calls_of_transaction, rewards};
 
 use crate::{
@@ -35,6 +38,7 @@ use blockraft_primitives::{
     SealedBlock,
     limits::{RPC_RESPONSE_BYTES_MAX, RPC_TRACE_BYTES_MAX, RPC_TRACE_STEP_COUNT_MAX},
 };
+use events::EventCompleter;
 use revm::{
     DatabaseCommit, Inspector,
     context::{
@@ -119,7 +123,7 @@ where
     I: for<'s> Inspector<EthEvmContext<&'s mut CallState>>,
 {
     let limit = StepLimit { left: steps.as_deref().copied().unwrap_or(u64::MAX) };
-    let mut watching = (tracer, (limit, simulation.stopper()));
+    let mut watching = (EventCompleter::new(tracer), (limit, simulation.stopper()));
     let ran = simulation.run_with::<DynInspector<'_>>(tx.clone(), &mut watching);
     let (tracer, (limit, _)) = watching;
     if limit.left == 0 {
@@ -135,7 +139,7 @@ where
         RpcError::server(format!("tracing failed: {}", simulation.invalid_text(&invalid, tx)))
             .with_kind(&invalid)
     })?;
-    Ok((tracer, ran))
+    Ok((tracer.finish(simulation, tx)?, ran))
 }
 
 /// An inspector that halts execution once more steps would be recorded than fit into a response.

@@ -63,14 +63,15 @@ impl<S: Service> Fork<S> {
         let Some(calls) = decode::<Option<Vec<LocalizedTransactionTrace>>>(traced.get())? else {
             return Ok(Some(traced));
         };
-        let mut calls = calls.into_iter().map(|call| call.trace);
         match call.method.as_str() {
-            "ots_traceTransaction" => raw_json(&calls.filter_map(ots::entry).collect::<Vec<_>>()),
-            "ots_getInternalOperations" => {
-                raw_json(&calls.filter_map(|call| ots::operation(&call)).collect::<Vec<_>>())
+            "ots_traceTransaction" => {
+                let entries = calls.into_iter().filter_map(|call| ots::entry(call.trace));
+                raw_json(&entries.collect::<Vec<_>>())
             }
+            "ots_getInternalOperations" => raw_json(&ots::operations(calls)),
             _ => {
-                let failed = calls.next().filter(|top| top.error.is_some());
+                let top = calls.into_iter().next().map(|call| call.trace);
+                let failed = top.filter(|top| top.error.is_some());
                 raw_json(
                     &failed
                         .and_then(|top| top.result)

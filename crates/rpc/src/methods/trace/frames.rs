@@ -1,19 +1,33 @@
 //! The call frames of `callTracer` and `flatCallTracer`, where geth's differ from the library's.
 
-use alloy_rpc_types_trace::{geth::CallFrame, parity::LocalizedTransactionTrace};
+use alloy_rpc_types_trace::{geth::CallConfig, parity::LocalizedTransactionTrace};
 use revm::{
     precompile::{PrecompileSpecId, Precompiles},
     primitives::hardfork::SpecId,
 };
 use revm_inspectors::tracing::types::{CallKind, CallTraceNode};
 
-/// Counts logs from the block's first, not from the transaction's.
-pub(super) fn count_logs_from(frame: &mut CallFrame, first_log: u64) {
-    for index in frame.logs.iter_mut().filter_map(|log| log.index.as_mut()) {
-        *index += first_log;
+/// Removes the logs that were reverted, and gives the others the indexes that they have in the
+/// receipt. `first_log` is the number of logs that precede the transaction in its block.
+pub(super) fn keep_receipt_logs(nodes: &mut [CallTraceNode], config: &CallConfig, first_log: u64) {
+    // A parent precedes its children.
+    let mut is_reverted: Vec<bool> = Vec::with_capacity(nodes.len());
+    let mut logs = Vec::new();
+    for node in nodes {
+        let has_failed = node.trace.is_error() || node.parent.is_some_and(|at| is_reverted[at]);
+        is_reverted.push(has_failed);
+        if has_failed {
+            node.logs.clear();
+        }
+        logs.extend(&mut node.logs);
     }
-    for call in &mut frame.calls {
-        count_logs_from(call, first_log);
+    logs.sort_unstable_by_key(|log| log.index);
+    for (log, index) in logs.into_iter().zip(first_log..) {
+        log.index = index;
+        // The position counts the calls that the trace shows.
+        if config.only_top_call == Some(true) {
+            log.position = 0;
+        }
     }
 }
 

@@ -300,6 +300,9 @@ fn trace_built_in(
     if let Some(recorder) = recorder(&mut tracer) {
         room.note(recorder);
     }
+    if let DebugInspector::CallTracer(recorder, config) = &mut tracer {
+        frames::keep_receipt_logs(recorder.traces_mut().nodes_mut(), config, position.first_log);
+    }
     let mut flat = FlatCallConfig::default();
     if let DebugInspector::FlatCallTracer(recorder) = &mut tracer {
         flat = config.clone().into_flat_call_config().map_err(RpcError::invalid_params)?;
@@ -314,14 +317,9 @@ fn trace_built_in(
         .get_result(Some(position.context), tx, &env.block_env, &ran, state)
         .map_err(RpcError::server)?;
     let nodes = recorder(&mut tracer).map_or(&[][..], |recorder| recorder.traces().nodes());
-    let first_log = position.first_log;
     let trace = match trace {
         GethTrace::PreStateTracer(frame) => {
             prestate::Options::new(&config)?.complete(frame, &ran.state, state)?
-        }
-        GethTrace::CallTracer(mut frame) => {
-            frames::count_logs_from(&mut frame, first_log);
-            GethTrace::CallTracer(frame)
         }
         GethTrace::FlatCallTracer(mut calls) if flat.convert_parity_errors != Some(true) => {
             frames::use_geth_errors(&mut calls, nodes);

@@ -1,7 +1,10 @@
 //! Translates revm's inspector events into geth's tracing hooks, for the tracers that are defined by them: scripts and
 //! `erc7562Tracer`.
 
-use super::instruction::{Failure, Instruction, error_text, is_out_of_gas};
+use super::{
+    events::running_balance,
+    instruction::{Failure, Instruction, error_text, is_out_of_gas},
+};
 use alloy_evm::eth::EthEvmContext;
 use alloy_primitives::{Address, Bytes, Log, U256};
 use revm::{
@@ -107,9 +110,7 @@ impl<DB: Database, T: Hooks<DB>> Inspector<EthEvmContext<DB>> for HookInspector<
         }
         self.instruction = Instruction::next(interpreter);
         if self.instruction.op == opcode::SELFDESTRUCT {
-            let contract =
-                context.journaled_state.inner.state.get(&interpreter.input.target_address);
-            self.balance = contract.map_or(U256::ZERO, |account| account.info.balance);
+            self.balance = running_balance(interpreter, context);
         }
         self.tracer.before_step(context, interpreter, &self.instruction);
     }
@@ -207,6 +208,11 @@ impl<DB: Database, T: Hooks<DB>> Inspector<EthEvmContext<DB>> for HookInspector<
         if self.error.is_none() && outcome.result.result == InstructionResult::OutOfGas {
             let message = "contract creation code storage out of gas".to_owned();
             self.error = Some(FrameError { message, is_out_of_gas: true });
+        }
+        // revm reports a creator whose nonce cannot rise as a success without an address.
+        if outcome.result.is_ok() && outcome.address.is_none() {
+            let message = error_text(InstructionResult::NonceOverflow, "");
+            self.error = Some(FrameError { message, is_out_of_gas: false });
         }
         let result = self.frame_result(inputs.gas_limit(), &outcome.result);
         self.tracer.exit(context, result);

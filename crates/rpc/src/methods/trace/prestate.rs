@@ -4,7 +4,7 @@ use crate::{
     error::{RpcError, RpcResult},
     methods::eth::evm::CallState,
 };
-use alloy_primitives::{Address, B256, Bytes, U256, hex};
+use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, hex};
 use alloy_rpc_types_trace::geth::{AccountState, GethDebugTracerConfig, GethTrace, PreStateFrame};
 use revm::{
     DatabaseRef,
@@ -122,11 +122,8 @@ impl Options {
         if info.nonce != before.nonce {
             fields.insert("nonce".to_owned(), json!(info.nonce));
         }
-        if info.code_hash != before.code_hash
-            && !(info.is_empty_code_hash() && before.is_empty_code_hash())
-        {
-            let hash = if info.is_empty_code_hash() { B256::ZERO } else { info.code_hash };
-            fields.insert("codeHash".to_owned(), json!(hash));
+        if code_hash(info) != before.code_hash {
+            fields.insert("codeHash".to_owned(), json!(code_hash(info)));
             if !self.disable_code {
                 let code = info.code.as_ref().map(|code| code.original_bytes()).unwrap_or_default();
                 fields.insert("code".to_owned(), json!(code));
@@ -170,7 +167,13 @@ fn name(address: Address) -> String {
 
 fn info(state: &CallState, address: Address) -> RpcResult<AccountInfo> {
     let info = state.basic_ref(address).map_err(RpcError::server)?;
-    Ok(info.unwrap_or_default())
+    let info = info.unwrap_or_default();
+    Ok(AccountInfo { code_hash: code_hash(&info), ..info })
+}
+
+/// Returns an account's code hash. revm sees zero for an account that has only storage (EIP-7610).
+fn code_hash(info: &AccountInfo) -> B256 {
+    if info.code_hash.is_zero() { KECCAK256_EMPTY } else { info.code_hash }
 }
 
 fn code_of(state: &CallState, info: &AccountInfo) -> RpcResult<Bytes> {

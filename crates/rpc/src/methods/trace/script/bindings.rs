@@ -31,7 +31,6 @@ pub(super) struct Bindings<'js> {
 /// A value for a script.
 pub(super) enum Output {
     Undefined,
-    Null,
     Bool(bool),
     Number(u64),
     BigInt(U256),
@@ -181,7 +180,6 @@ impl<'js> IntoJs<'js> for Output {
     fn into_js(self, ctx: &Ctx<'js>) -> Result<Value<'js>> {
         match self {
             Self::Undefined => Ok(Value::new_undefined(ctx.clone())),
-            Self::Null => Ok(Value::new_null(ctx.clone())),
             Self::Bool(value) => value.into_js(ctx),
             Self::Number(value) => Ok(Value::new_number(ctx.clone(), value as f64)),
             Self::BigInt(value) => match u64::try_from(value) {

@@ -249,18 +249,18 @@ fn transaction_context(
     outcome: Option<(Address, Option<String>)>,
 ) -> Vec<(&'static str, Output)> {
     let Job { tx, block, .. } = job;
-    let (to, error) = match outcome {
-        Some((to, error)) => (Some(to), error),
-        // The transaction ran out of gas before its first frame.
-        None => (tx.kind.to().copied(), Some("out of gas".to_owned())),
-    };
+    // Without an outcome, the transaction ran out of gas before its first frame.
+    let (to, error) = outcome.unwrap_or_else(|| {
+        let to = tx.kind.into_to().unwrap_or_else(|| tx.caller.create(tx.nonce));
+        (to, Some("out of gas".to_owned()))
+    });
     // geth reports the effective tip under this name.
     let gas_price =
         tx.effective_gas_price(block.basefee.into()).saturating_sub(block.basefee.into());
     let mut properties = vec![
         ("type", Output::Text(if tx.kind.is_create() { "CREATE" } else { "CALL" }.to_owned())),
         ("from", Output::bytes(tx.caller)),
-        ("to", to.map_or(Output::Null, Output::bytes)),
+        ("to", Output::bytes(to)),
         ("input", Output::bytes(&tx.data)),
         ("gas", Output::Number(tx.gas_limit)),
         ("gasUsed", Output::Number(result.tx_gas_used())),
