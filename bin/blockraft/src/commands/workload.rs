@@ -4,10 +4,15 @@
 
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{Address, B256, TxKind, U256, hex, keccak256};
+use anyhow::ensure;
+use blockraft_primitives::Hardfork;
 use std::collections::BTreeMap;
 
 const TOKEN: &str = include_str!("../../contracts/Token.bin");
 const POOL: &str = include_str!("../../contracts/Pool.bin");
+
+/// The oldest fork on which the contracts run: they use `PUSH0`.
+const OLDEST_HARDFORK: Hardfork = Hardfork::Shanghai;
 
 /// Wei in one ether.
 pub(crate) const ETHER: u128 = 1_000_000_000_000_000_000;
@@ -17,13 +22,34 @@ pub(crate) const GWEI: u128 = 1_000_000_000;
 /// An unsigned transaction without chain id and fees, and the index of the user that sends it.
 pub(crate) type UserTransaction = (usize, TxEip1559);
 
-/// Generates the mix for users whose nonces begin at 0. The result depends only on the users and the pool count.
+/// Generates the mix for users whose nonces begin at 0. The result depends only on the users, the pool count
+/// and the hard fork.
 pub(crate) struct Workload {
     users: Vec<Address>,
     nonces: Vec<u64>,
     pool_count: u64,
+    gas_limits: GasLimits,
     /// Swaps so far, by pool. Their directions alternate, so that prices stay where they are.
     swap_counts: BTreeMap<Address, u64>,
+}
+
+/// The gas limit of each kind of transaction.
+struct GasLimits {
+    creation: u64,
+    transfer: u64,
+    call: u64,
+}
+
+impl GasLimits {
+    fn of(fork: Hardfork) -> Self {
+        // New accounts, slots and code cost state gas, to which the cap of 2^24 does not apply
+        // (EIP-8037).
+        if fork >= Hardfork::Amsterdam {
+            Self { creation: 25_000_000, transfer: 250_000, call: 1_000_000 }
+        } else {
+            Self { creation: 1 << 24, transfer: 21_000, call: 500_000 }
+        }
+    }
 }
 
 /// Returns an address that is derived from a number and has no known key.
@@ -32,9 +58,25 @@ pub(crate) fn numbered_address(number: u64) -> Address {
 }
 
 impl Workload {
-    /// Creates the generator for at least two users.
-    pub(crate) fn new(users: Vec<Address>, pool_count: u64) -> Self {
-        Self { nonces: vec![0; users.len()], users, pool_count, swap_counts: BTreeMap::new() }
+    /// Creates the generator for at least two users. Fails if the contracts cannot run on `fork`.
+    pub(crate) fn new(
+        users: Vec<Address>,
+        pool_count: u64,
+        fork: Hardfork,
+    ) -> anyhow::Result<Self> {
+        ensure!(
+            fork >= OLDEST_HARDFORK,
+            "the generated workload needs {OLDEST_HARDFORK} or a later hard fork, because its contracts use PUSH0: \
+             choose one with --hardfork, or upgrade a running chain with `blockraft settings set --hardfork`"
+        );
+        let nonces = vec![0; users.len()];
+        Ok(Self {
+            users,
+            nonces,
+            pool_count,
+            gas_limits: GasLimits::of(fork),
+            swap_counts: BTreeMap::new(),
+        })
     }
 
     /// Returns the transactions that must come first: user 0 deploys two tokens and the pools and mints for all, and every user
@@ -122,9 +164,9 @@ impl Workload {
         let nonce = self.nonces[user];
         self.nonces[user] += 1;
         let gas_limit = match to {
-            TxKind::Create => 1 << 24,
-            TxKind::Call(_) if input.is_empty() => 21_000,
-            TxKind::Call(_) => 500_000,
+            TxKind::Create => self.gas_limits.creation,
+            TxKind::Call(_) if input.is_empty() => self.gas_limits.transfer,
+            TxKind::Call(_) => self.gas_limits.call,
         };
         let input = input.into();
         (user, TxEip1559 { nonce, gas_limit, to, value, input, ..TxEip1559::default() })

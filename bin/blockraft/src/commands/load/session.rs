@@ -9,9 +9,11 @@ use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope};
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{Address, B256, Bytes, Signature, U64, U128, U256};
 use anyhow::{Context, ensure};
+use blockraft_primitives::Hardfork;
 use jsonrpsee::rpc_params;
 use k256::ecdsa::SigningKey;
 use serde::{Deserialize, de::IgnoredAny};
+use serde_json::json;
 use std::time::Duration;
 
 const USER_COUNT: usize = 96;
@@ -49,9 +51,9 @@ impl Session {
     pub(super) async fn start(members: &mut Members, funder: Option<B256>) -> anyhow::Result<Self> {
         let keys = (0..USER_COUNT).map(|_| accounts::signing_key(B256::random()));
         let keys = keys.collect::<anyhow::Result<Vec<_>>>()?;
-        let workload =
-            Workload::new(keys.iter().map(Address::from_private_key).collect(), POOL_COUNT);
         let terms = ChainTerms::fetch(members).await?;
+        let users = keys.iter().map(Address::from_private_key).collect();
+        let workload = Workload::new(users, POOL_COUNT, detect_hardfork(members).await)?;
         let mut session = Self { keys, workload, terms, serial: 0, last_user: 0 };
 
         // User 0 keeps half of the funds for the deployments, and divides the rest.
@@ -172,6 +174,24 @@ impl ChainTerms {
         let signature = Signature::from(key.sign_prehash_recoverable(&tx.signature_hash()[..])?);
         Ok(TxEnvelope::from(tx.into_signed(signature)).encoded_2718().into())
     }
+}
+
+/// Returns the newest of the hard forks that matter to the workload whose new instruction the chain
+/// runs. A header would not do: that of a forked block has the upstream's rules.
+async fn detect_hardfork(members: &mut Members) -> Hardfork {
+    const STOP: &str = "0x00";
+    const PUSH0: &str = "0x5f";
+    const SLOTNUM: &str = "0x4b";
+    for (code, fork) in
+        [(SLOTNUM, Hardfork::Amsterdam), (PUSH0, Hardfork::Shanghai), (STOP, Hardfork::Frontier)]
+    {
+        let call = (json!({ "data": code }), "latest");
+        if members.call::<IgnoredAny>("eth_call", call).await.is_ok() {
+            return fork;
+        }
+    }
+    // The node serves no calls.
+    Hardfork::DEFAULT
 }
 
 /// Waits until blocks hold an account's transactions below `nonce`.

@@ -6,19 +6,19 @@ use super::{
     pre_state::{PreState, Recorder},
 };
 use crate::commands::{
-    init::DEV_GENESIS,
+    init::{DEV_GENESIS, add_blob_limits, set_hardfork},
     workload::{ETHER, GWEI, UserTransaction, Workload, numbered_address},
 };
 use alloy_consensus::{
     Header, Sealable, Sealed, SignableTransaction, TxEip1559, transaction::Recovered,
 };
-use alloy_genesis::ChainConfig;
+use alloy_genesis::{ChainConfig, Genesis};
 use alloy_primitives::{Address, Signature, U256};
 use alloy_rpc_types_eth::{self as rpc, BlockTransactions, TransactionInfo};
 use anyhow::ensure;
 use blockraft_execution::{BlockAttributes, BuiltBlock, build_block};
 use blockraft_primitives::{
-    Account, ChainSpec, ClusterGenesis, MemoryState, StateReader, Transaction,
+    Account, ChainSpec, ClusterGenesis, Hardfork, MemoryState, StateReader, Transaction,
 };
 use std::{fs, path::Path, sync::Arc};
 
@@ -30,8 +30,11 @@ const BLOCK_GAS_LIMIT: u64 = 10_000_000_000;
 
 /// Returns the rules of the generated chain: those of `dev`, without its exemptions.
 pub(super) fn config() -> anyhow::Result<ChainConfig> {
+    let newest = Hardfork::DEFAULT;
     let mut config = ClusterGenesis::from_json(DEV_GENESIS)?.genesis.config;
     config.extra_fields.clear();
+    set_hardfork(&mut config, newest);
+    add_blob_limits(&mut config, newest);
     Ok(config)
 }
 
@@ -48,6 +51,10 @@ pub(super) struct Mix<'a> {
 impl<'a> Mix<'a> {
     /// Deploys tokens and pools, and gives every user ether and tokens. A `pack` must be a new or empty folder.
     pub(super) fn new(spec: &'a ChainSpec, pack: Option<&'a Path>) -> anyhow::Result<Self> {
+        let built_in = ClusterGenesis::from_json(DEV_GENESIS)?.to_genesis();
+        let genesis = ClusterGenesis::new(Genesis { config: spec.config().clone(), ..built_in })?;
+        let users: Vec<_> = (0..USER_COUNT).map(numbered_address).collect();
+        let mut workload = Workload::new(users.clone(), POOL_COUNT, spec.fork_of(&genesis.header))?;
         if let Some(pack) = pack {
             let is_used = fs::read_dir(pack).is_ok_and(|mut entries| entries.next().is_some());
             ensure!(
@@ -55,16 +62,13 @@ impl<'a> Mix<'a> {
                 "{} is not empty: choose a new directory with --pack",
                 pack.display()
             );
-            pack::save_config(pack, &config()?)?;
+            pack::save_config(pack, spec.config())?;
         }
-        let genesis = ClusterGenesis::from_json(DEV_GENESIS)?;
         let mut state = MemoryState::default();
         state.apply(&genesis.state());
         let funded = Account { balance: U256::from(1_000_000 * ETHER), ..Account::default() };
-        let users: Vec<_> = (0..USER_COUNT).map(numbered_address).collect();
         state.accounts.extend(users.iter().map(|user| (*user, funded)));
         let head = Header { gas_limit: BLOCK_GAS_LIMIT, ..genesis.header.into_inner() }.seal_slow();
-        let mut workload = Workload::new(users, POOL_COUNT);
         let set_up = workload.set_up()?;
         let mut mix = Self { spec, state, head, workload, pack };
         let set_up: Vec<_> = set_up.into_iter().map(|tx| mix.with_sender(tx)).collect();
