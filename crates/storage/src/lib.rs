@@ -10,7 +10,8 @@
 //! - A shard's marker always matches its data, because both are written in one MDBX transaction.
 //! - On disk, every shard is at the chain's head or ahead of it. Opening unwinds the shards that are ahead.
 //! - An applied step becomes visible to readers immediately and atomically. A view always refers to the same block.
-//! - Backups, generations and files are created atomically.
+//! - Backups, generations and files are created atomically. A file written through [`PendingFile`] or [`write_file`] is on disk
+//!   with its name when the call returns.
 //! - MDBX environments are never opened with a writable map.
 //!
 //! **Terms**: an *environment* is one MDBX file. A *shard* is the environment of a range of partitions, and its *marker* records
@@ -40,7 +41,8 @@ pub use chain::search::{BlockSearch, Order};
 pub use damage::Damage;
 pub use datadir::disk::{DiskSpace, disk_space};
 pub use datadir::machine::{free_disk_bytes, memory_limit_bytes, page_read_count};
-pub use datadir::pending::PendingFile;
+pub use datadir::marker::MarkerFile;
+pub use datadir::pending::{PendingFile, create_dirs, rename, sync_dir, write_file};
 pub use datadir::removal::remove_file;
 pub use datadir::retired::{Retired, RetiredChain, RetiredKind};
 pub use error::StorageError;

@@ -14,6 +14,8 @@
 //! UNLOGGED        marks a state that a replay of the log would not give: new members pull it
 //! retired/        abandoned chains, and backups of blocks and states that a transfer could not keep
 //! RETIRING        there while the chain is being moved into `retired/`
+//! INTENT          what an unfinished `recover` or `snapshot restore` is doing; JSON
+//! RESTORED        the backup that the chain was restored from, until a client has used the chain; JSON
 //! init.tmp/       an `init` that has not finished
 //! operator.sock   where a running node takes commands; not a file of this crate
 //! ```
@@ -23,6 +25,7 @@ mod generation;
 mod identity;
 pub(crate) mod layout;
 pub(crate) mod machine;
+pub(crate) mod marker;
 pub(crate) mod pending;
 pub(crate) mod removal;
 pub(crate) mod retired;
@@ -31,9 +34,10 @@ pub(crate) mod volumes;
 
 pub(crate) use generation::Generation;
 pub(crate) use layout::Layout;
+pub(crate) use pending::{create_dirs, rename, sync_dir, write_file};
 pub(crate) use removal::{clear_folder, remove_file, remove_folder, remove_if_empty};
 
-use crate::StorageError;
+use crate::{PendingFile, StorageError};
 use alloy_primitives::B256;
 use blockraft_primitives::{ClusterGenesis, GenesisError};
 use std::{
@@ -70,7 +74,7 @@ pub(crate) struct DataDir {
 impl DirLock {
     /// Takes the lock, making the directory if need be.
     pub(crate) fn take(datadir: &Path) -> Result<Self, StorageError> {
-        fs::create_dir_all(datadir).map_err(|error| StorageError::io(datadir, error))?;
+        create_dirs(datadir)?;
         let path = datadir.join(LOCK);
         let file = File::options().create(true).truncate(false).write(true).open(&path);
         let file = file.map_err(|error| StorageError::io(&path, error).at_opening())?;
@@ -175,11 +179,13 @@ impl DataDir {
     }
 
     pub(crate) fn write_genesis(&self, genesis: &ClusterGenesis) -> Result<(), StorageError> {
-        write_file_with(&self.root.join(GENESIS), |file| {
-            let mut out = BufWriter::new(file);
-            genesis.write_json(&mut out)?;
-            out.flush()
-        })
+        let path = self.root.join(GENESIS);
+        let mut file = PendingFile::create_exclusive(&path)?;
+        let mut out = BufWriter::new(&mut file);
+        let written = genesis.write_json(&mut out).and_then(|()| out.flush());
+        written.map_err(|error| StorageError::io(&path, error))?;
+        drop(out);
+        file.publish()
     }
 
     /// Creates an empty folder for `init` to build in, and removes the leftovers of a killed
@@ -205,7 +211,12 @@ impl DataDir {
         let built = self.init().root;
         let is_interrupted =
             list(&built).is_ok_and(|paths| paths.is_empty() || Layout::Directory.has_files(&built));
-        !self.has_genesis() && self.holds_chain() && !is_interrupted
+        self.is_partial() && !is_interrupted
+    }
+
+    /// Returns whether the directory holds parts of a chain, but no genesis file.
+    pub(crate) fn is_partial(&self) -> bool {
+        !self.has_genesis() && self.holds_chain()
     }
 
     /// Marks the directory as uninitialised by removing its genesis, until [`Self::adopt_init`] has replaced its contents.
@@ -266,39 +277,6 @@ impl DataDir {
     pub(crate) fn another_genesis(&self, got: B256, expected: B256) -> StorageError {
         StorageError::AnotherGenesis { datadir: self.root.clone(), got, expected }
     }
-}
-
-/// Replaces a file atomically and durably: after a crash it has either the old or the new content.
-pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<(), StorageError> {
-    write_file_with(path, |file| file.write_all(bytes))
-}
-
-fn write_file_with(
-    path: &Path,
-    content: impl FnOnce(&mut File) -> io::Result<()>,
-) -> Result<(), StorageError> {
-    let mut name = path.as_os_str().to_owned();
-    name.push(TEMPORARY);
-    let temporary = PathBuf::from(name);
-    let write = || {
-        let mut file = File::create(&temporary)?;
-        content(&mut file)?;
-        file.sync_all()
-    };
-    write().map_err(|error| StorageError::io(&temporary, error))?;
-    rename(&temporary, path)
-}
-
-/// Renames a synced file and syncs the directory.
-pub(crate) fn rename(from: &Path, to: &Path) -> Result<(), StorageError> {
-    fs::rename(from, to).map_err(|error| StorageError::io(to, error))?;
-    sync_dir(to.parent().unwrap_or(to))
-}
-
-/// Makes creations, renames and deletions in a directory durable.
-pub(crate) fn sync_dir(path: &Path) -> Result<(), StorageError> {
-    let sync = || File::open(path)?.sync_all();
-    sync().map_err(|error| StorageError::io(path, error))
 }
 
 /// The paths in a directory, sorted.

@@ -1,13 +1,18 @@
-//! Output files that appear under their name only when they are complete.
+//! Durable writes. A file appears under its name only when it is complete, and both are on disk when
+//! the call returns. Every such write ends in [`PendingFile::publish`] or its non-replacing variant.
 
-use super::{TEMPORARY, remove_file, sync_dir};
+use super::{TEMPORARY, remove_file};
 use crate::StorageError;
 use parking_lot::Mutex;
 use std::{
     fs::{self, File},
     io::{self, Write},
+    os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
 };
+
+/// The mode of a new file, before the umask is applied.
+const DEFAULT_MODE: u32 = 0o666;
 
 /// The temporary files of this process, for [`PendingFile::discard_all`].
 static TEMPORARIES: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
@@ -24,16 +29,17 @@ pub struct PendingFile {
 impl PendingFile {
     /// Creates the temporary file beside `path`.
     pub fn create(path: &Path) -> Result<Self, StorageError> {
+        Self::create_with_mode(path, DEFAULT_MODE)
+    }
+
+    /// Creates the temporary file with these permission bits, to which the umask applies. A secret
+    /// with mode `0o600` is never readable by other users.
+    pub fn create_with_mode(path: &Path, mode: u32) -> Result<Self, StorageError> {
         let mut temporaries = TEMPORARIES.lock();
         let mut attempt = 0;
         loop {
-            let mut name = path.as_os_str().to_owned();
-            if attempt > 0 {
-                name.push(format!(".{attempt}"));
-            }
-            name.push(TEMPORARY);
-            let temporary = PathBuf::from(name);
-            match File::create_new(&temporary) {
+            let temporary = temporary_name(path, attempt);
+            match File::options().write(true).create_new(true).mode(mode).open(&temporary) {
                 Ok(file) => {
                     temporaries.push(temporary.clone());
                     let path = path.to_owned();
@@ -49,6 +55,30 @@ impl PendingFile {
     pub fn create_new(path: &Path) -> Result<Self, StorageError> {
         ensure_absent(path).map_err(|error| StorageError::io(path, error))?;
         Self::create(path)
+    }
+
+    /// Creates the temporary file of a path that no other process writes. The leftover of an
+    /// interrupted write is deleted first.
+    pub(crate) fn create_exclusive(path: &Path) -> Result<Self, StorageError> {
+        let leftover = temporary_name(path, 0);
+        {
+            let temporaries = TEMPORARIES.lock();
+            if !temporaries.contains(&leftover) {
+                remove_file(&leftover)?;
+            }
+        }
+        Self::create(path)
+    }
+
+    /// Sets the permissions that the file is published with, regardless of the umask.
+    pub fn set_permissions(&self, permissions: fs::Permissions) -> Result<(), StorageError> {
+        self.file.set_permissions(permissions).map_err(|error| StorageError::io(&self.path, error))
+    }
+
+    /// Appends `bytes` to the temporary file.
+    pub fn with_content(mut self, bytes: &[u8]) -> Result<Self, StorageError> {
+        self.write_all(bytes).map_err(|error| StorageError::io(&self.path, error))?;
+        Ok(self)
     }
 
     /// The path at which the content can be read before it is published.
@@ -117,6 +147,50 @@ impl Drop for PendingFile {
     }
 }
 
+/// Replaces a file atomically and durably: after a crash it has either the old or the new content.
+/// No other process may write `path` meanwhile, as in a locked data directory.
+pub fn write_file(path: &Path, bytes: &[u8]) -> Result<(), StorageError> {
+    PendingFile::create_exclusive(path)?.with_content(bytes)?.publish()
+}
+
+/// Creates a directory and its missing parents, and makes their names durable.
+pub fn create_dirs(path: &Path) -> Result<(), StorageError> {
+    let path = std::path::absolute(path).map_err(|error| StorageError::io(path, error))?;
+    let missing_count = path.ancestors().take_while(|folder| !folder.exists()).count();
+    fs::create_dir_all(&path).map_err(|error| StorageError::io(&path, error))?;
+    path.ancestors().skip(1).take(missing_count).try_for_each(sync_dir)
+}
+
+/// Renames a synced file and syncs the directory.
+pub fn rename(from: &Path, to: &Path) -> Result<(), StorageError> {
+    let to = std::path::absolute(to).map_err(|error| StorageError::io(to, error))?;
+    fs::rename(from, &to).map_err(|error| StorageError::io(&to, error))?;
+    sync_dir(to.parent().unwrap_or(&to))
+}
+
+/// Makes creations, renames and deletions in a directory durable. A directory that cannot be synced
+/// is not an error: it may be write-only, and some shared file systems lack the operation.
+pub fn sync_dir(path: &Path) -> Result<(), StorageError> {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
+    let synced = match File::open(path) {
+        Err(error) if error.kind() == PermissionDenied => return Ok(()),
+        opened => opened.and_then(|directory| directory.sync_all()),
+    };
+    match synced {
+        Err(error) if matches!(error.kind(), InvalidInput | Unsupported) => Ok(()),
+        synced => synced.map_err(|error| StorageError::io(path, error)),
+    }
+}
+
+fn temporary_name(path: &Path, attempt: u32) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    if attempt > 0 {
+        name.push(format!(".{attempt}"));
+    }
+    name.push(TEMPORARY);
+    name.into()
+}
+
 fn ensure_absent(path: &Path) -> io::Result<()> {
     match path.symlink_metadata() {
         Ok(_) => Err(io::Error::new(io::ErrorKind::AlreadyExists, "File exists")),
@@ -139,5 +213,17 @@ mod tests {
         assert!(first.publish_new().unwrap_err().to_string().contains("File exists"));
         assert_eq!(fs::read(&path).unwrap(), b"second");
         assert_eq!(crate::datadir::list(dir.path()).unwrap(), [path]);
+    }
+
+    #[test]
+    fn write_replaces_the_leftover_of_an_interrupted_write() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = dir.path().join("a/b");
+        create_dirs(&folder).unwrap();
+        let path = folder.join("identity");
+        fs::write(temporary_name(&path, 0), "incomplete").unwrap();
+        write_file(&path, b"new").unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"new");
+        assert_eq!(crate::datadir::list(&folder).unwrap(), [path]);
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     StorageError, Store,
-    datadir::{removal::remove_file, write_file},
+    datadir::{removal::remove_file, sync_dir, write_file},
 };
 use std::{fs, path::PathBuf};
 
@@ -22,7 +22,11 @@ impl Store {
 
     /// Removes the marker, if there is one.
     pub fn clear_inherited_take_over(&self) -> Result<(), StorageError> {
-        remove_file(&self.inherited_file())
+        if !self.inherited_file().exists() {
+            return Ok(());
+        }
+        remove_file(&self.inherited_file())?;
+        sync_dir(self.dir().root())
     }
 
     /// Returns whether another cluster made the chain's take-over, and no block has been built here since.

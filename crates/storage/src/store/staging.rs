@@ -32,7 +32,7 @@ impl Staging {
         dir.check_replaceable()?;
         let path = dir.init().root().to_owned();
         let staging = Self { dir, path, is_new, _lock: lock };
-        datadir::remove_folder(&staging.path, datadir::Layout::Directory)?;
+        staging.discard()?;
         init(&staging.path, genesis, identity)?;
         Ok(staging)
     }
@@ -50,13 +50,22 @@ impl Staging {
         self.dir.adopt_init()?;
         retirement::update_fence(&self.dir, StoreOptions::default())
     }
+
+    /// Deletes the staged data. After an interrupted [`Self::adopt`] the empty folder stays, because
+    /// it shows that the parts of a chain beside it may be replaced.
+    fn discard(&self) -> Result<(), StorageError> {
+        if self.dir.is_partial() {
+            return datadir::clear_folder(&self.path, datadir::Layout::Directory);
+        }
+        datadir::remove_folder(&self.path, datadir::Layout::Directory)
+    }
 }
 
 impl Drop for Staging {
     fn drop(&mut self) {
         let is_adopted = self.dir.has_genesis();
         // Anything that cannot be removed now is removed when the directory is next opened or initialised.
-        let _ = datadir::remove_folder(&self.path, datadir::Layout::Directory);
+        let _ = self.discard();
         if self.is_new && !is_adopted {
             let _ = datadir::remove_file(&self.dir.root().join(datadir::LOCK));
             datadir::remove_if_empty(self.dir.root());

@@ -1,0 +1,45 @@
+//! Small JSON files in a data directory, whose content the node defines. Earlier releases ignore
+//! them, so each names the Raft id that it was written for.
+
+use super::{remove_file, write_file};
+use crate::StorageError;
+use serde::{Serialize, de::DeserializeOwned};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+/// A marker file of a data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MarkerFile {
+    /// Written before a command's first change and removed after its last, so that a repetition
+    /// can finish the command.
+    Intent,
+    /// Describes the backup that the chain was restored from.
+    Restored,
+}
+
+impl MarkerFile {
+    /// Returns the content, or `None` if the file is missing or does not hold a `T`.
+    pub fn read<T: DeserializeOwned>(self, datadir: &Path) -> Option<T> {
+        serde_json::from_slice(&fs::read(self.path(datadir)).ok()?).ok()
+    }
+
+    /// Replaces the content durably.
+    pub fn write(self, datadir: &Path, content: &impl Serialize) -> Result<(), StorageError> {
+        let json = serde_json::to_vec_pretty(content).expect("a marker is plain data");
+        write_file(&self.path(datadir), &json)
+    }
+
+    /// Removes the file. A power cut may bring it back, so readers must check that it still applies.
+    pub fn remove(self, datadir: &Path) -> Result<(), StorageError> {
+        remove_file(&self.path(datadir))
+    }
+
+    fn path(self, datadir: &Path) -> PathBuf {
+        datadir.join(match self {
+            Self::Intent => "INTENT",
+            Self::Restored => "RESTORED",
+        })
+    }
+}
