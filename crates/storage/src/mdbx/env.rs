@@ -4,6 +4,7 @@
 //! key and value passes [`check`]. Read transactions are pooled, because beginning one costs as much
 //! as a lookup; an MDBX commit of this process empties the pool, so none pins old pages for long.
 
+use super::meta_pages::distrust_unsynced_commits;
 use crate::{
     StorageError,
     datadir::{
@@ -110,7 +111,8 @@ pub(crate) struct TableSize {
 pub(crate) type WriteTx<'e> = Tx<'e, Rw>;
 
 impl Env {
-    /// Opens an environment and its tables, creating any that are missing.
+    /// Opens an environment and its tables, creating any that are missing. With
+    /// [`SyncMode::SafeNoSync`], commits that an earlier process did not sync are rolled back.
     pub(crate) fn open(
         path: &Path,
         tables: &[Table],
@@ -119,6 +121,10 @@ impl Env {
     ) -> Result<Self, StorageError> {
         fs::create_dir_all(path).map_err(|error| StorageError::io(path, error))?;
         allocate(&path.join(LOCK_FILE), LOCK_FILE_BYTES)?;
+        if sync == SyncMode::SafeNoSync {
+            let file = path.join(DATA_FILE);
+            distrust_unsynced_commits(&file).map_err(|error| StorageError::io(&file, error))?;
+        }
         let error = |source| mdbx_error(&path.join(DATA_FILE), "open", source);
         let map_bytes = map_bytes(disk_space(path)?.total).min(map_bytes_max);
         let environment = open_mapped(path, tables.len(), sync, map_bytes).map_err(error)?;

@@ -2,5 +2,6 @@
 
 pub(crate) mod codec;
 pub(crate) mod env;
+mod meta_pages;
 pub(crate) mod plain;
 pub(crate) mod prefetch;

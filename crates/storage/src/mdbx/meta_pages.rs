@@ -1,0 +1,94 @@
+//! Makes MDBX start from its last synced commit after every unclean shutdown.
+//!
+//! MDBX rolls unsynced commits back only if the kernel's boot id has changed, and otherwise assumes
+//! that the page cache has kept them. A volume that drops out and returns loses them without a
+//! reboot. The binding has no option for this, so the boot ids in the file are cleared instead.
+
+use super::env::PAGE_BYTES;
+use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
+
+/// The number of meta pages at the start of a file.
+const META_PAGE_COUNT: usize = 3;
+/// Identifies MDBX and version 3 of its file format, which the offsets below belong to.
+const MAGIC_AND_VERSION: u64 = 0x5965_9dbd_ef4c_1103;
+/// Offsets of fields of `meta_t`, including the page header.
+const MAGIC_OFFSET: usize = 20;
+const TXN_ID_OFFSET: usize = 28;
+const SIGN_OFFSET: usize = 188;
+const BOOT_ID_OFFSET: usize = 212;
+/// The highest signature of a commit that has not been synced.
+const SIGN_WEAK: u64 = 1;
+
+/// Clears the boot ids of a closed environment's file if its newest commit is unsynced and a synced
+/// one exists. Missing and unrecognised files are left to MDBX.
+pub(super) fn distrust_unsynced_commits(path: &Path) -> io::Result<()> {
+    let file = match File::options().read(true).write(true).open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        opened => opened?,
+    };
+    let mut pages = [0; META_PAGE_COUNT * PAGE_BYTES];
+    match file.read_exact_at(&mut pages, 0) {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
+        read => read?,
+    }
+    let field = |page: usize, offset: usize| {
+        let bytes = pages[page * PAGE_BYTES + offset..].first_chunk();
+        u64::from_ne_bytes(*bytes.expect("the offset is within a page"))
+    };
+    let valid: Vec<usize> = (0..META_PAGE_COUNT)
+        .filter(|page| field(*page, MAGIC_OFFSET) == MAGIC_AND_VERSION)
+        .collect();
+    let newest = |is_synced: bool| {
+        let pages =
+            valid.iter().filter(|page| (field(**page, SIGN_OFFSET) > SIGN_WEAK) == is_synced);
+        pages.map(|page| field(*page, TXN_ID_OFFSET)).max()
+    };
+    let synced = newest(true);
+    if synced.is_none() || newest(false) <= synced {
+        return Ok(());
+    }
+    // A synced page with the current boot id would lose against a newer unsynced one, so all are
+    // cleared. No sync is needed: if this write is lost, the next start repeats it.
+    valid.iter().try_for_each(|page| {
+        file.write_all_at(&[0; 16], (page * PAGE_BYTES + BOOT_ID_OFFSET) as u64)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{datadir::DATA_FILE, mdbx::env::Env, tables::LOG_TABLES};
+    use signet_libmdbx::SyncMode;
+    use std::{fs, path::Path};
+
+    fn open(path: &Path) -> Env {
+        Env::open(path, LOG_TABLES, SyncMode::SafeNoSync, 1 << 30).unwrap()
+    }
+
+    fn put(env: &Env, value: u8) {
+        let tx = env.write().unwrap();
+        tx.put(LOG_TABLES[0], b"key", &[value]).unwrap();
+        tx.commit().unwrap();
+    }
+
+    /// The counts move the synced and the unsynced commits through all three meta pages. This also
+    /// detects a new version of MDBX with other offsets.
+    #[test]
+    fn unclean_shutdown_rolls_back_to_the_last_synced_commit_without_a_reboot() {
+        for synced_count in 1..=3 {
+            for unsynced_count in 0..=3 {
+                let [original, copy] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+                let env = open(original.path());
+                for value in 1..=synced_count {
+                    put(&env, value);
+                    env.sync().unwrap();
+                }
+                (0..unsynced_count).for_each(|_| put(&env, u8::MAX));
+                fs::copy(original.path().join(DATA_FILE), copy.path().join(DATA_FILE)).unwrap();
+                let reopened = open(copy.path());
+                let tx = reopened.read().unwrap();
+                let value = tx.get(LOG_TABLES[0], b"key").unwrap().unwrap();
+                assert_eq!(*value, [synced_count], "{unsynced_count} unsynced commits");
+            }
+        }
+    }
+}
