@@ -11,13 +11,13 @@ use crate::{
 };
 use anyhow::{Context, ensure};
 use blockraft_primitives::NodeId;
+use blockraft_storage::{PendingFile, create_dirs};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
 };
 use std::{
-    fs::{self, File, Permissions},
-    io::Write as _,
+    fs::{self, Permissions},
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process::ExitCode,
@@ -26,6 +26,9 @@ use std::{
 
 const CA_CERT: &str = "ca.pem";
 const CA_KEY: &str = "ca.key";
+/// The authority's certificate until its key is on disk. It proves that a lone key is the leftover of
+/// an interrupted `cluster ca`.
+const CA_CERT_STAGED: &str = "ca.pem.staged";
 const DAY: Duration = Duration::from_secs(86_400);
 /// The tolerated difference between the clocks of machines.
 const CLOCK_SLACK: Duration = Duration::from_secs(3_600);
@@ -110,23 +113,35 @@ pub(crate) fn make_missing(
 }
 
 fn make_authority(dir: &Path, cluster_name: &str, days: u32) -> anyhow::Result<()> {
-    let (cert_path, key_path) = (dir.join(CA_CERT), dir.join(CA_KEY));
-    for path in [&cert_path, &key_path] {
-        ensure!(
-            !path.exists(),
+    let [cert_path, key_path, staged] = [CA_CERT, CA_KEY, CA_CERT_STAGED].map(|it| dir.join(it));
+    let leftover = interrupted_authority_key(dir);
+    let exists = |path: &Path| {
+        format!(
             "{} already exists, and members would reject certificates from a new authority: use \
              the existing one, or choose another --dir",
             path.display()
-        );
-    }
-    fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    let key = KeyPair::generate()?;
+        )
+    };
+    ensure!(!cert_path.exists(), exists(&cert_path));
+    ensure!(!key_path.exists() || leftover.is_some(), exists(&key_path));
+    create_dirs(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    let key = leftover.map_or_else(KeyPair::generate, Ok)?;
     let mut params = params(cluster_name, &format!("{cluster_name} authority"), days, vec![])?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let cert = params.self_signed(&key)?;
-    write(&key_path, &key.serialize_pem(), 0o600)?;
-    write(&cert_path, &cert.pem(), 0o644)
+    draft(&staged, &cert.pem(), 0o644)?.publish()?;
+    draft(&key_path, &key.serialize_pem(), 0o600)?.publish()?;
+    Ok(blockraft_storage::rename(&staged, &cert_path)?)
+}
+
+/// Returns the authority's key if it belongs to a certificate that is still staged.
+fn interrupted_authority_key(dir: &Path) -> Option<KeyPair> {
+    let staged = fs::read(dir.join(CA_CERT_STAGED)).ok()?;
+    let (_, pem) = x509_parser::pem::parse_x509_pem(&staged).ok()?;
+    let key = KeyPair::from_pem(&fs::read_to_string(dir.join(CA_KEY)).ok()?).ok()?;
+    let cert = pem.parse_x509().ok()?;
+    (*cert.public_key().subject_public_key.data == *key.public_key_raw()).then_some(key)
 }
 
 fn make_certificates(dir: &Path, ids: &[NodeId], days: u32) -> anyhow::Result<Vec<MemberFiles>> {
@@ -157,8 +172,11 @@ fn make_certificates(dir: &Path, ids: &[NodeId], days: u32) -> anyhow::Result<Ve
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let key = KeyPair::generate()?;
         let cert = params.signed_by(&key, &issuer)?;
-        write(&files.key, &key.serialize_pem(), 0o600)?;
-        write(&files.cert, &cert.pem(), 0o644)?;
+        // Both are written before either is replaced, so that a full disk leaves the old pair.
+        let key_file = draft(&files.key, &key.serialize_pem(), 0o600)?;
+        let cert_file = draft(&files.cert, &cert.pem(), 0o644)?;
+        key_file.publish()?;
+        cert_file.publish()?;
         made.push(files);
     }
     Ok(made)
@@ -204,15 +222,11 @@ fn check_authority(ca: &str) -> anyhow::Result<String> {
     Ok(name.unwrap_or("blockraft").to_owned())
 }
 
-/// Writes a file atomically, because a running member reloads renewed certificates on its own.
-fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
-    let temporary = path.with_extension("tmp");
-    let write = || {
-        let mut file = File::create(&temporary)?;
+/// Prepares the atomic replacement of a file: a running member reloads renewed certificates.
+fn draft(path: &Path, text: &str, mode: u32) -> anyhow::Result<PendingFile> {
+    let file = PendingFile::create_with_mode(path, mode).and_then(|file| {
         file.set_permissions(Permissions::from_mode(mode))?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)
-    };
-    write().with_context(|| format!("cannot write {}", path.display()))
+        file.with_content(text.as_bytes())
+    });
+    file.with_context(|| format!("cannot write {}", path.display()))
 }

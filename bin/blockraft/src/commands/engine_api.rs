@@ -7,6 +7,7 @@ use crate::{
 use alloy_primitives::B256;
 use anyhow::Context;
 use blockraft_node::{EngineApiConfig, JwtSecret};
+use blockraft_storage::{PendingFile, create_dirs};
 use std::{
     fs, io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -26,7 +27,14 @@ pub(crate) fn config(
     if !args.is_on() {
         return Ok(None);
     }
-    let secret = secret(&secret_file(args, datadir))?;
+    let path = secret_file(args, datadir);
+    // An earlier release did not sync the secret that it generated, so a power cut may have
+    // emptied it. A file that the user has named may be an unfilled mount, and is never replaced.
+    if args.jwtsecret.is_none() && fs::read(&path).is_ok_and(|bytes| bytes.iter().all(|b| *b == 0))
+    {
+        blockraft_storage::remove_file(&path)?;
+    }
+    let secret = secret(&path)?;
     Ok(Some(EngineApiConfig {
         listen: address(args),
         secret,
@@ -78,21 +86,14 @@ fn secret(path: &Path) -> anyhow::Result<JwtSecret> {
 
 fn make_secret(path: &Path) -> anyhow::Result<JwtSecret> {
     let secret = JwtSecret::new(B256::random().0);
-    if let Some(folder) = path.parent() {
-        fs::create_dir_all(folder)
-            .with_context(|| format!("cannot create {}", folder.display()))?;
+    if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
+        create_dirs(folder).with_context(|| format!("cannot create {}", folder.display()))?;
     }
-    write_private(path, &secret.to_hex())
+    PendingFile::create_with_mode(path, 0o600)
+        .and_then(|file| file.with_content(secret.to_hex().as_bytes())?.publish_new())
         .with_context(|| format!("cannot write the JWT secret {}", path.display()))?;
     output::progress(&format!("generated a JWT secret for the Engine API: {}", path.display()));
     Ok(secret)
-}
-
-/// Writes a new file that only its owner can read.
-fn write_private(path: &Path, text: &str) -> io::Result<()> {
-    use std::{io::Write, os::unix::fs::OpenOptionsExt};
-    let mut options = fs::OpenOptions::new();
-    options.write(true).create_new(true).mode(0o600).open(path)?.write_all(text.as_bytes())
 }
 
 #[cfg(test)]
@@ -113,6 +114,11 @@ mod tests {
 
         fs::write(&path, format!("\u{feff}{}\r\n", made.secret.to_hex())).unwrap();
         assert_eq!(config(&args, datadir.path()).unwrap().unwrap().secret, made.secret);
+
+        fs::write(&path, "").unwrap();
+        let named = AuthRpcArgs { jwtsecret: Some(path.clone()), ..args.clone() };
+        assert!(config(&named, datadir.path()).is_err());
+        assert_ne!(config(&args, datadir.path()).unwrap().unwrap().secret, made.secret);
 
         fs::write(&path, "0x12").unwrap();
         let refused = config(&args, datadir.path()).unwrap_err();

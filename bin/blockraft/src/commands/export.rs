@@ -6,21 +6,18 @@ use crate::{
     system::{
         datadir, interrupt,
         output::{self, OutputFormat},
+        output_file,
         progress::Progress,
     },
 };
 use anyhow::Context;
 use blockraft_node::import::{ExportSummary, export_chain, export_range};
-use blockraft_storage::{PendingFile, StoreOptions};
+use blockraft_storage::StoreOptions;
 use std::{
-    fs::File,
-    io::{self, BufWriter, Write},
+    io::{self, Write},
     path::Path,
     process::ExitCode,
 };
-
-/// Size of the write buffer.
-const BUFFER_BYTES: usize = 1 << 20;
 
 pub(crate) fn run(args: ExportArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     start_logging(false);
@@ -29,27 +26,28 @@ pub(crate) fn run(args: ExportArgs, format: OutputFormat) -> anyhow::Result<Exit
     let (from, to) = (*blocks.start(), *blocks.end());
     let count = to - from + 1;
     let to_stdout = args.out == Path::new("-");
-    let cannot = || format!("cannot write {}", args.out.display());
-    let mut pending = None;
-    let file: Box<dyn Write + '_> = if to_stdout {
-        Box::new(io::stdout().lock())
-    } else if args.out.symlink_metadata().is_ok_and(|metadata| !metadata.is_file()) {
-        // A device, a pipe or a link must not be replaced.
-        Box::new(File::create(&args.out).with_context(cannot)?)
-    } else {
-        interrupt::discard_pending_files_on_signal()?;
-        Box::new(pending.insert(PendingFile::create(&args.out).with_context(cannot)?))
-    };
-    let mut out = BufWriter::with_capacity(BUFFER_BYTES, file);
     let mut progress = Progress::start("exported", Some(count));
     let mut done = 0;
-    let ExportSummary { bytes, not_carried } = export_chain(&store, blocks, &mut out, &mut || {
-        done += 1;
-        progress.show(done, 0);
-    })
-    .with_context(|| args.out.display().to_string())?;
-    drop(out);
-    pending.map(PendingFile::publish).transpose().with_context(cannot)?;
+    let export = |mut out: &mut dyn Write| {
+        let summary = export_chain(&store, blocks, &mut out, &mut || {
+            done += 1;
+            progress.show(done, 0);
+        });
+        anyhow::Ok(summary?)
+    };
+    let exported = if to_stdout {
+        output_file::buffered(io::stdout().lock(), export)
+    } else if output_file::is_stream(&args.out) {
+        output_file::write_in_place(&args.out, export)
+    } else {
+        interrupt::discard_pending_files_on_signal()?;
+        output_file::write_with(&args.out, export)
+    };
+    let cannot = || format!("cannot write {}", args.out.display());
+    let ExportSummary { bytes, not_carried } = exported.with_context(cannot)?;
+    if to_stdout {
+        output_file::sync_stdout().with_context(cannot)?;
+    }
     progress.finish();
     if !not_carried.is_empty() {
         output::progress(&format!(

@@ -29,7 +29,7 @@ pub(crate) fn prepare_once(
     prepare()?;
     if let Err(error) = stamp()
         .context("the genesis file is missing or unreadable")
-        .and_then(|stamp| Ok(fs::write(&path, stamp)?))
+        .and_then(|stamp| Ok(blockraft_storage::write_file(&path, stamp.as_bytes())?))
     {
         tracing::warn!(
             %error,

@@ -2,12 +2,12 @@
 
 use crate::{
     cli::{Cli, CompletionsArgs, ManArgs},
-    system::output,
+    system::{output, output_file},
 };
 use anyhow::Context;
 use clap::CommandFactory;
 use clap_mangen::Man;
-use std::{fs, process::ExitCode};
+use std::{path::Path, process::ExitCode};
 
 pub(crate) fn completions(args: &CompletionsArgs) -> anyhow::Result<ExitCode> {
     let mut script = Vec::new();
@@ -22,8 +22,9 @@ pub(crate) fn completions(args: &CompletionsArgs) -> anyhow::Result<ExitCode> {
 
 pub(crate) fn man(args: &ManArgs) -> anyhow::Result<ExitCode> {
     if let Some(folder) = &args.folder {
-        fs::create_dir_all(folder)
-            .and_then(|()| clap_mangen::generate_to(Cli::command(), folder))
+        let mut command = Cli::command().disable_help_subcommand(true);
+        command.build();
+        write_pages(&command, folder)
             .with_context(|| format!("cannot write to {}", folder.display()))?;
         return Ok(ExitCode::SUCCESS);
     }
@@ -33,4 +34,14 @@ pub(crate) fn man(args: &ManArgs) -> anyhow::Result<ExitCode> {
         String::from_utf8(page).context("the generated manual page is not valid UTF-8")?.trim_end(),
     );
     Ok(ExitCode::SUCCESS)
+}
+
+/// Writes the pages of a command and of its visible subcommands.
+fn write_pages(command: &clap::Command, folder: &Path) -> anyhow::Result<()> {
+    blockraft_storage::create_dirs(folder)?;
+    for subcommand in command.get_subcommands().filter(|it| !it.is_hide_set()) {
+        write_pages(subcommand, folder)?;
+    }
+    let page = Man::new(command.clone());
+    output_file::write_with(&folder.join(page.get_filename()), |out| Ok(page.render(out)?))
 }

@@ -22,7 +22,7 @@ use crate::{
     commands::node::runtime,
     system::{
         output::{self, OutputFormat},
-        processors,
+        output_file, processors,
     },
 };
 use alloy_genesis::ChainConfig;
@@ -36,7 +36,6 @@ use report::{BlockReport, Status, Total};
 use run::Set;
 use serde_json::json;
 use std::{
-    fs,
     path::{Path, PathBuf},
     process::ExitCode,
     sync::Arc,
@@ -158,7 +157,7 @@ fn finish(
     }
     if let Some(file) = &args.page {
         let origin = page::Origin::now(set, args.generate.is_some());
-        fs::write(file, page::html(&origin, reports, &total))
+        output_file::write(file, page::html(&origin, reports, &total))
             .with_context(|| format!("cannot write {}", file.display()))?;
         output::progress(&format!("wrote the report page to {}", file.display()));
     }

@@ -8,6 +8,7 @@ pub(crate) mod https;
 pub(crate) mod interrupt;
 pub(crate) mod memory;
 pub(crate) mod output;
+pub(crate) mod output_file;
 pub(crate) mod ownership;
 pub(crate) mod ports;
 pub(crate) mod processors;

@@ -5,12 +5,13 @@ use super::{
     chain,
     fetch::Reads,
 };
-use crate::system::compression::decompressed;
+use crate::system::{compression::decompressed, output_file};
 use alloy_genesis::ChainConfig;
 use anyhow::{Context, ensure};
+use blockraft_storage::create_dirs;
 use serde::Serialize;
 use std::{
-    fs::{self, File},
+    fs::File,
     io::{self, Read},
     path::Path,
 };
@@ -41,7 +42,7 @@ pub(super) fn unpack(archive: &Path) -> anyhow::Result<TempDir> {
 
 /// Creates the folder of a pack, and writes the rules of its chain.
 pub(super) fn save_config(pack: &Path, config: &ChainConfig) -> anyhow::Result<()> {
-    fs::create_dir_all(pack).with_context(|| format!("cannot create {}", pack.display()))?;
+    create_dirs(pack).with_context(|| format!("cannot create {}", pack.display()))?;
     write(&pack.join(CHAIN), &chain::to_json(config))
 }
 
@@ -52,7 +53,7 @@ pub(super) fn save_block(
     reads: &Reads,
     witness: Option<&Witness>,
 ) -> anyhow::Result<()> {
-    fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
+    create_dirs(folder).with_context(|| format!("cannot create {}", folder.display()))?;
     if let Some(witness) = witness {
         write(&folder.join(WITNESS), witness)?;
     }
@@ -61,10 +62,7 @@ pub(super) fn save_block(
     write(&folder.join(BLOCK), block)
 }
 
-/// Writes a file atomically.
 fn write(path: &Path, value: &impl Serialize) -> anyhow::Result<()> {
-    let temporary = path.with_extension("tmp");
-    let written = fs::write(&temporary, serde_json::to_vec(value)?)
-        .and_then(|()| fs::rename(&temporary, path));
-    written.with_context(|| format!("cannot write {}", path.display()))
+    output_file::write(path, serde_json::to_vec(value)?)
+        .with_context(|| format!("cannot write {}", path.display()))
 }

@@ -1,19 +1,20 @@
 //! The files of `--state`, `--load-state` and `--dump-state`. They are read and written in pieces, so their size has no limit.
 
-use crate::{cli::AnvilArgs, system::output};
+use crate::{
+    cli::AnvilArgs,
+    system::{output, output_file},
+};
 use anyhow::Context;
 use blockraft_primitives::decode_text;
 use blockraft_rpc::{IndexedState, SavedStates};
 use flate2::read::GzDecoder;
 use std::{
-    fs::{self, File, OpenOptions, Permissions},
-    io::{self, BufWriter, Cursor, Read, Seek, SeekFrom, Write},
-    os::unix::fs::PermissionsExt,
+    fs::{self, File, OpenOptions},
+    io::{self, Cursor, Read, Seek, SeekFrom},
     path::{Path, PathBuf},
     sync::mpsc::{Receiver, RecvTimeoutError},
     time::Duration,
 };
-use tempfile::NamedTempFile;
 
 /// The name of a state's file in a folder.
 const STATE_FILE: &str = "state.json";
@@ -133,7 +134,7 @@ pub(super) fn keep_saved(
     stop: &Receiver<()>,
 ) -> anyhow::Result<()> {
     let save = || {
-        let saved = replace(file, |out| states.save(out));
+        let saved = output_file::write_with(file, |out| Ok(states.save(out)?));
         saved.with_context(|| format!("cannot save the state to {}", file.display()))
     };
     let mut saved_version = None;
@@ -156,51 +157,6 @@ pub(super) fn keep_saved(
     }
 }
 
-/// Replaces a file in one step, so that a kill leaves the old or the new content, and keeps its mode. A file that is mounted into
-/// a container, or lies in a folder that cannot be written, is overwritten once the new content is complete.
-fn replace(file: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
-    let file = file.canonicalize().or_else(|_| std::path::absolute(file))?;
-    let existing = fs::symlink_metadata(&file).ok();
-    let folder = file.parent().filter(|_| existing.as_ref().is_none_or(fs::Metadata::is_file));
-    let permissions = existing.map(|metadata| metadata.permissions());
-    let beside = folder.map(|folder| {
-        // The umask applies to this mode.
-        let mode = permissions.clone().unwrap_or_else(|| Permissions::from_mode(0o666));
-        tempfile::Builder::new()
-            .prefix(".state-")
-            .suffix(".tmp")
-            .permissions(mode)
-            .tempfile_in(folder)
-    });
-    let beside = match beside {
-        // Overwriting the file on a full disk would destroy it.
-        Some(Err(error))
-            if matches!(
-                error.kind(),
-                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
-            ) =>
-        {
-            return Err(error);
-        }
-        beside => beside.and_then(Result::ok),
-    };
-    let can_rename = beside.is_some();
-    let mut draft = beside.map_or_else(NamedTempFile::new, Ok)?;
-    let mut out = BufWriter::new(draft.as_file());
-    write(&mut out).and_then(|()| out.flush())?;
-    drop(out);
-    if can_rename {
-        permissions.map_or(Ok(()), |mode| draft.as_file().set_permissions(mode))?;
-        draft.as_file().sync_all()?;
-        match draft.persist(&file) {
-            Ok(_) => return Ok(()),
-            Err(error) => draft = error.file,
-        }
-    }
-    draft.rewind()?;
-    io::copy(draft.as_file_mut(), &mut File::create(&file)?).map(drop)
-}
-
 /// Returns the state's file for a path, which may name its folder.
 fn file_of(path: &Path) -> PathBuf {
     if path.is_dir() { path.join(STATE_FILE) } else { path.to_owned() }
@@ -210,24 +166,7 @@ fn file_of(path: &Path) -> PathBuf {
 mod tests {
     use super::*;
     use flate2::{Compression, write::GzEncoder};
-
-    #[test]
-    fn state_file_save_preserves_permissions_and_failure_preserves_content() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join(STATE_FILE);
-        replace(&file, |out| out.write_all(b"first")).unwrap();
-        for mode in [0o600, 0o666] {
-            fs::set_permissions(&file, Permissions::from_mode(mode)).unwrap();
-            replace(&file, |out| out.write_all(b"second")).unwrap();
-            assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, mode);
-        }
-        assert!(
-            replace(&file, |out| out.write_all(b"half").and_then(|_| Err(io::Error::other(""))))
-                .is_err()
-        );
-        assert_eq!(fs::read(&file).unwrap(), b"second");
-        assert_eq!(fs::read_dir(&folder).unwrap().count(), 1);
-    }
+    use std::io::Write;
 
     #[test]
     fn startup_writability_check_leaves_no_file() {
