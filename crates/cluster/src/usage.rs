@@ -2,12 +2,14 @@
 
 use crate::Mutant;
 use blockraft_primitives::AdmissionId;
+use serde::{Deserialize, Serialize};
 
 /// The number of blocks that one check reads. A chain with more unchecked blocks counts as used.
 const CHECKED_BLOCK_COUNT_MAX: u64 = 20_000;
 
 /// The counters of a chain that clients advance.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct UsageMark {
     /// The next admission id.
     pub next_admission: AdmissionId,

@@ -24,7 +24,8 @@ pub(crate) fn run(command: MemberCommand, format: OutputFormat) -> anyhow::Resul
             let (id, raft_addr, rpc_addr) = (member.id, member.raft_addr, member.rpc_addr);
             (Command::Add { id, raft_addr, rpc_addr }, node)
         }
-        MemberCommand::Promote { mut ids, node } => {
+        MemberCommand::Promote { ids, node } => {
+            let mut ids = remaining_promotions(ids, &node.datadir)?;
             let last = ids.pop().context("specify at least one node id to promote")?;
             // Raft changes its voters one at a time.
             for id in ids {
@@ -41,6 +42,22 @@ pub(crate) fn run(command: MemberCommand, format: OutputFormat) -> anyhow::Resul
         OutputFormat::Text => output::print(&text(&command, &cluster, &datadir)?),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Leaves out the members that an interrupted `member promote` has already promoted. If all are
+/// voters, the first one stays, so that the leader reports this.
+fn remaining_promotions(ids: Vec<u64>, datadir: &Path) -> anyhow::Result<Vec<u64>> {
+    let &[first, _, ..] = ids.as_slice() else { return Ok(ids) };
+    let cluster = runtime()?.block_on(change_members(datadir, Command::List))?;
+    // A machine that has lost its log is listed twice, and its new id does not vote yet.
+    let (voters, learners): (Vec<_>, Vec<_>) = cluster.members.iter().partition(|it| it.voter);
+    let is_promoted = |id: u64| {
+        voters.iter().any(|voter| voter.id == id) && learners.iter().all(|learner| learner.id != id)
+    };
+    let mut seen = BTreeSet::new();
+    let remaining: Vec<u64> =
+        ids.into_iter().filter(|id| !is_promoted(*id) && seen.insert(*id)).collect();
+    Ok(if remaining.is_empty() { vec![first] } else { remaining })
 }
 
 /// Selects the only devnet that runs on this machine, if no directory is named and the packaged service is not installed.

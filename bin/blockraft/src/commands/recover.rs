@@ -5,8 +5,9 @@ use crate::{
     commands::init::{cluster_id, record_cluster_name},
     system::output::{self, OutputFormat},
 };
-use blockraft_node::maintenance::{self, Maintenance, StoreOptions};
+use blockraft_node::maintenance::{self, Maintenance, Recovery, StoreOptions};
 use blockraft_primitives::node_number;
+use blockraft_storage::MarkerFile;
 use std::{collections::BTreeSet, process::ExitCode};
 
 pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
@@ -17,8 +18,9 @@ pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<Ex
     let is_only_voter = survivor.voters.iter().copied().map(node_number).eq([id]);
     let has_lost_log = maintenance::has_lost_log(&maintenance, &survivor)?;
     if *accept_log_loss {
+        let recovery = Recovery::AcceptLogLoss;
         anyhow::ensure!(
-            has_lost_log,
+            has_lost_log || recovery.is_interrupted(datadir, &maintenance, &survivor),
             "the raft log has lost no entries, so no recovery is needed: start the node"
         );
         anyhow::ensure!(
@@ -26,17 +28,21 @@ pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<Ex
             "node {id} is not the only voter: start it to fetch the lost entries from the other members. If a \
              majority is permanently lost, use --force-new-cluster"
         );
-        maintenance::accept_log_loss(&maintenance, &survivor)?;
+        recovery.run(datadir, &mut maintenance, &survivor)?;
+        MarkerFile::Intent.remove(datadir)?;
     }
     if let (true, Some(name)) = (force_new_cluster, cluster_name) {
         let cluster_id = cluster_id(maintenance.genesis(), name);
+        let recovery = Recovery::NewCluster(cluster_id);
         anyhow::ensure!(
-            cluster_id != maintenance.identity().cluster_id,
+            cluster_id != maintenance.identity().cluster_id
+                || recovery.is_interrupted(datadir, &maintenance, &survivor),
             "the cluster is already named {name}: choose a different --cluster-name, so that returning members \
              of the old cluster cannot connect to the new one"
         );
-        maintenance::found_cluster(&mut maintenance, &survivor, cluster_id)?;
+        recovery.run(datadir, &mut maintenance, &survivor)?;
         record_cluster_name(datadir, name)?;
+        MarkerFile::Intent.remove(datadir)?;
     }
     let (last, block) = (survivor.last, maintenance.head().number);
     let members: BTreeSet<u64> = survivor.members.into_keys().map(node_number).collect();

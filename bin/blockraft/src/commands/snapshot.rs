@@ -6,13 +6,17 @@ use crate::{
     system::{
         interrupt,
         output::{self, OutputFormat, shell_word},
+        output_file,
         progress::copy_progress,
     },
 };
 use anyhow::Context;
 use blockraft_node::{Member, backup::NodeSource, maintenance};
 use blockraft_primitives::{ClusterGenesis, node_number};
-use blockraft_storage::transfer::backup::{self, BackupReader, Saved, Verified};
+use blockraft_storage::{
+    MarkerFile,
+    transfer::backup::{self, BackupReader, Saved, Verified},
+};
 use serde_json::{Value, json};
 use std::{
     io::{self, BufWriter, IsTerminal},
@@ -72,6 +76,9 @@ fn save(file: &Path, is_incremental: bool, datadir: &Path) -> anyhow::Result<(Va
     };
     let Saved { first_block, has_all_blocks, block, bytes } =
         saved.with_context(|| format!("cannot write {}", name.display()))?;
+    if is_stream {
+        output_file::sync_stdout().with_context(|| format!("cannot write {STANDARD_OUTPUT}"))?;
+    }
     let done = json!({ "file": file, "block": block, "firstBlock": first_block, "bytes": bytes });
     let number = node_number(blockraft_storage::read_identity(datadir)?.node_id);
     let text = format!(
@@ -146,6 +153,7 @@ fn restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
             .with_context(|| format!("cannot restore {}", name.display()))?
             .into_inner();
     init::record_cluster_name(&datadir, &cluster_name)?;
+    MarkerFile::Intent.remove(&datadir)?;
     let lacks_blocks = first_block > genesis.header.number;
     let first_block = first_block.max(genesis.header.number + 1);
     let done = json!({ "datadir": datadir, "block": block, "firstBlock": first_block });

@@ -5,24 +5,16 @@ use crate::{
     chain::{
         Chain, application::ChainApplication, donor::DonorService, gap::Gap, persister::Persistence,
     },
-    cluster::{gate::ProgramGate, monitor::PeerMonitor, split_brain::usage_mark},
+    cluster::{gate::ProgramGate, monitor::PeerMonitor},
     error::NodeError,
     peers::Peers,
 };
-use blockraft_cluster::UsageMark;
-use blockraft_primitives::{NodeId, limits::LOG_BYTES_MAX};
-use blockraft_raft::{
-    Handler, Member, RaftConfig, RaftNode, Spawner, Transport, TransportConfig, members_at,
-};
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+use blockraft_primitives::limits::LOG_BYTES_MAX;
+use blockraft_raft::{Handler, RaftConfig, RaftNode, Spawner, Transport, TransportConfig};
+use std::{net::SocketAddr, sync::Arc};
 use tokio::{net::TcpListener, sync::watch};
 
-/// The backup that a node begins with, at its first start after a restore.
-pub(super) struct Restored {
-    /// The members of the cluster that the backup was taken in.
-    pub(super) members: BTreeMap<NodeId, Member>,
-    pub(super) usage: UsageMark,
-}
+pub(super) use crate::maintenance::Restored;
 
 /// Raft and the transport below it.
 pub(super) struct Consensus {
@@ -42,14 +34,11 @@ impl Consensus {
         spawner: &Spawner,
     ) -> Result<Self, NodeError> {
         let identity = *chain.store.identity();
-        // Raft replaces the backup's membership as soon as it runs.
         let stored = chain.store.applied();
         // Blocks of an import, or settings that were written to a stopped directory.
         let has_unlogged_state = chain.store.is_unlogged()
             || (stored.position.is_none() && chain.store.head() != chain.store.genesis().header);
-        let members = members_at(&stored)?;
-        let is_restored = !members.is_empty() && !members.contains_key(&identity.node_id);
-        let restored = is_restored.then(|| Restored { members, usage: usage_mark(&chain.store) });
+        let restored = Restored::load(&config.datadir, &chain.store)?;
         let (applied, progress) =
             watch::channel(chain.store.applied().position.map_or(0, |position| position.index));
         let application = Arc::new(ChainApplication {

@@ -21,10 +21,11 @@ pub use fetch::{SnapshotPeer, repair_from_peer};
 pub use heal::heal;
 pub use rebuild::{RepairReport, Source, locate, repair, repair_by_replay};
 pub use reset::reset_to_genesis;
+pub(crate) use restore::Restored;
 pub use restore::restore;
 pub use retired::save_retired;
 pub use scrub::{Progress, ScrubReport, scrub};
-pub use survivor::{Survivor, accept_log_loss, found_cluster, has_lost_log, survey};
+pub use survivor::{Recovery, Survivor, has_lost_log, survey};
 pub use take_over::{TakeOverError, take_over};
 
 #[cfg(test)]

@@ -1,23 +1,83 @@
 //! Restores a data directory from a backup, as the first member of a new cluster.
 
-use crate::{NodeError, chain::trie, cluster::bootstrap::give_new_id};
+use crate::{
+    NodeError,
+    chain::trie,
+    cluster::{
+        bootstrap::give_new_id,
+        split_brain::{advance_usage, usage_mark},
+    },
+};
 use alloy_consensus::Transaction as _;
-use blockraft_primitives::ClusterGenesis;
-use blockraft_raft::{Member, go_alone};
+use blockraft_cluster::UsageMark;
+use blockraft_primitives::{ClusterGenesis, NodeId};
+use blockraft_raft::{Member, go_alone, members_at};
 use blockraft_storage::{
-    Identity, Staging, StorageError, Store, has_chain,
+    Identity, MarkerFile, Staging, StorageError, Store, has_chain,
     transfer::{
         Progress,
         backup::{BackupReader, check_rules},
     },
 };
-use std::{ops::RangeInclusive, path::Path};
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeMap, ops::RangeInclusive, path::Path};
 
 /// The last blocks of a backup without a genesis that are searched for a chain id.
 const CHAIN_ID_BLOCK_COUNT_MAX: usize = 10_000;
 
+/// The backup that a chain was restored from. It is kept in [`MarkerFile::Restored`], because Raft
+/// replaces the backup's membership as soon as it runs.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Restored {
+    /// The Raft id of the restored member.
+    node_id: NodeId,
+    /// The members of the cluster that the backup was taken in.
+    pub(crate) members: BTreeMap<NodeId, Member>,
+    pub(crate) usage: UsageMark,
+}
+
+/// The record of a restore that has begun to replace the directory's content.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RestoreIntent {
+    node_id: NodeId,
+    member: Member,
+    /// The end of the log, which moves when a node runs on the directory.
+    last_log_index: Option<u64>,
+}
+
+impl Restored {
+    /// Returns the backup of a restored chain that no client has used. Deletes an outdated marker.
+    pub(crate) fn load(datadir: &Path, store: &Store) -> Result<Option<Self>, StorageError> {
+        let current = Self::of(store)?;
+        if !current.members.is_empty() && !current.members.contains_key(&current.node_id) {
+            // Raft has not run yet. Earlier releases wrote no marker.
+            return Ok(Some(current));
+        }
+        let Some(stored) = MarkerFile::Restored.read::<Self>(datadir) else { return Ok(None) };
+        match advance_usage(stored.usage, store).filter(|_| stored.node_id == current.node_id) {
+            Some(usage) => Ok(Some(Self { usage, ..stored })),
+            None => MarkerFile::Restored.remove(datadir).map(|()| None),
+        }
+    }
+
+    fn of(store: &Store) -> Result<Self, StorageError> {
+        let (node_id, members) = (store.identity().node_id, members_at(&store.applied())?);
+        Ok(Self { node_id, members, usage: usage_mark(store) })
+    }
+}
+
+impl RestoreIntent {
+    fn of(store: &Store, member: Member) -> Result<Self, StorageError> {
+        let last_log_index = store.raft_log().bounds()?.last;
+        Ok(Self { node_id: store.identity().node_id, member, last_log_index })
+    }
+}
+
 /// Makes a data directory from a backup. Its member is then the only one of a cluster. Returns the restored blocks, which begin
-/// with the genesis block if none is missing.
+/// with the genesis block if none is missing. The caller removes [`MarkerFile::Intent`] after its own
+/// last step; until then the call can be repeated.
 ///
 /// # Errors
 /// The directory holds a chain already, or the backup is damaged or does not match `genesis`. Nothing has changed then, and there
@@ -35,6 +95,16 @@ pub fn restore(
         // A directory that was initialised for this restore and never used may be replaced.
         blockraft_storage::init(datadir, genesis, identity)?;
         let store = Store::open(datadir)?;
+        let intent = RestoreIntent::of(&store, member.clone())?;
+        if MarkerFile::Intent.read(datadir) == Some(intent) {
+            // The interrupted restore has moved everything into place.
+            let (_, hash) = backup.verify(Some(genesis), progress)?.head;
+            if hash != store.head().hash() {
+                return Err(NodeError::InUse(datadir.to_owned()));
+            }
+            blockraft_storage::sync_dir(datadir)?;
+            return Ok(store.first_block()?..=store.head_number());
+        }
         if store.head().number > 0 || store.raft_log().bounds()?.last.is_some() {
             return Err(NodeError::InUse(datadir.to_owned()));
         }
@@ -50,7 +120,9 @@ pub fn restore(
         trie::build_table(staged.store())?;
         let applied = staged.store().applied();
         store.install(staged)?;
-        go_alone(&store.raft_log(), &applied, store.identity().node_id, member)?;
+        go_alone(&store.raft_log(), &applied, store.identity().node_id, member.clone())?;
+        MarkerFile::Restored.write(datadir, &Restored::of(&store)?)?;
+        MarkerFile::Intent.write(datadir, &RestoreIntent::of(&store, member)?)?;
         store.first_block()?..=store.head_number()
     };
     staging.adopt()?;

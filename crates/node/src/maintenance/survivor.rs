@@ -3,8 +3,11 @@
 use super::Maintenance;
 use crate::NodeError;
 use alloy_primitives::B256;
-use blockraft_primitives::node_number;
+use blockraft_primitives::{LogPosition, NodeId, node_number};
 use blockraft_raft::{Member, MembershipChangeError, go_alone, has_lost_entries};
+use blockraft_storage::MarkerFile;
+use serde::{Deserialize, Serialize};
+use std::path::Path;
 
 pub use blockraft_raft::Survivor;
 
@@ -13,21 +16,90 @@ pub fn survey(maintenance: &Maintenance) -> Result<Survivor, NodeError> {
     Ok(blockraft_raft::survey(maintenance.raft_log(), maintenance.applied())?)
 }
 
-/// Makes a stopped member the sole founder of a new cluster that continues the old chain. The first step isolates it from any
-/// returning members of the old cluster, so an interrupted call can safely be repeated.
-pub fn found_cluster(
-    maintenance: &mut Maintenance,
-    survivor: &Survivor,
-    cluster_id: B256,
-) -> Result<(), NodeError> {
-    let member = own_member(maintenance, survivor)?;
-    maintenance.set_cluster(cluster_id)?;
-    Ok(go_alone(
-        maintenance.raft_log(),
-        maintenance.applied(),
-        maintenance.identity().node_id,
-        member,
-    )?)
+/// A command that makes a stopped member the only one of its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Recovery {
+    /// Founds the cluster with this id, which continues the old chain.
+    NewCluster(B256),
+    /// Lets the only voter continue from its database, without the entries that its log has lost.
+    /// Replicas leave the membership, because they may have those entries.
+    AcceptLogLoss,
+}
+
+/// The record of a recovery that has begun.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RecoveryIntent {
+    recovery: Recovery,
+    node_id: NodeId,
+    /// The last entry before the recovery appended its own.
+    last: LogPosition,
+}
+
+/// How far an interrupted recovery has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Recorded,
+    MembershipAppended,
+}
+
+impl Recovery {
+    /// Returns whether this recovery was interrupted, and the log has gained no other entry since.
+    /// The checks that preceded its first change then still hold.
+    pub fn is_interrupted(
+        self,
+        datadir: &Path,
+        maintenance: &Maintenance,
+        survivor: &Survivor,
+    ) -> bool {
+        self.stage(datadir, maintenance, survivor).is_some()
+    }
+
+    /// Starts or resumes the recovery. The caller removes [`MarkerFile::Intent`] after its own last
+    /// step. A new cluster id is written first, which isolates the member from the old cluster.
+    pub fn run(
+        self,
+        datadir: &Path,
+        maintenance: &mut Maintenance,
+        survivor: &Survivor,
+    ) -> Result<(), NodeError> {
+        if self.stage(datadir, maintenance, survivor) == Some(Stage::MembershipAppended)
+            && !has_lost_log(maintenance, survivor)?
+        {
+            // This is the last step of `go_alone`.
+            return Ok(maintenance.raft_log().save_needed(0)?);
+        }
+        let (node_id, member) =
+            (maintenance.identity().node_id, own_member(maintenance, survivor)?);
+        let intent = RecoveryIntent { recovery: self, node_id, last: survivor.last };
+        MarkerFile::Intent.write(datadir, &intent)?;
+        if let Self::NewCluster(cluster_id) = self {
+            maintenance.set_cluster(cluster_id)?;
+        }
+        Ok(go_alone(maintenance.raft_log(), maintenance.applied(), node_id, member)?)
+    }
+
+    fn stage(
+        self,
+        datadir: &Path,
+        maintenance: &Maintenance,
+        survivor: &Survivor,
+    ) -> Option<Stage> {
+        let intent: RecoveryIntent = MarkerFile::Intent.read(datadir)?;
+        let identity = maintenance.identity();
+        if intent.recovery != self || intent.node_id != identity.node_id {
+            return None;
+        }
+        // Skipping a log's lost entries can move its end back.
+        if survivor.last <= intent.last {
+            return Some(Stage::Recorded);
+        }
+        let is_appended = survivor.last.index <= intent.last.index + 1
+            && survivor.members.keys().eq([&identity.node_id])
+            && (self == Self::AcceptLogLoss || self == Self::NewCluster(identity.cluster_id));
+        is_appended.then_some(Stage::MembershipAppended)
+    }
 }
 
 /// Whether the member's log has lost entries, or the member has taken a new id for that reason and does not vote yet.
@@ -36,13 +108,6 @@ pub fn has_lost_log(maintenance: &Maintenance, survivor: &Survivor) -> Result<bo
     let is_former_id = |voter: &u64| *voter != id && node_number(*voter) == node_number(id);
     Ok(survivor.voters.iter().any(is_former_id)
         || has_lost_entries(maintenance.raft_log(), maintenance.applied())?)
-}
-
-/// Lets the only voter of a cluster continue from its database, without the entries that its log has lost. Replicas leave the
-/// membership, because they may have those entries.
-pub fn accept_log_loss(maintenance: &Maintenance, survivor: &Survivor) -> Result<(), NodeError> {
-    let (id, member) = (maintenance.identity().node_id, own_member(maintenance, survivor)?);
-    Ok(go_alone(maintenance.raft_log(), maintenance.applied(), id, member)?)
 }
 
 /// Returns this machine's addresses in the membership, which may list it under an earlier id.

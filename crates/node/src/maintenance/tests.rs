@@ -364,5 +364,7 @@ fn failed_restore_leaves_no_partial_data() {
 
     assert_eq!(restored(&new, &file), Ok(0..=3));
     assert_eq!(Store::open(&new).unwrap().head(), closed.head);
+    assert_eq!(restored(&new, &file), Ok(0..=3), "the command has not finished yet");
+    blockraft_storage::MarkerFile::Intent.remove(&new).unwrap();
     assert!(restored(&new, &file).unwrap_err().contains("already contains a chain"));
 }

@@ -439,3 +439,26 @@ async fn node_restored_from_backup_keeps_its_new_blocks_when_its_former_cluster_
     until_fault(net.node(1), "belongs to: ").await;
     receipt(&net.node(1).client(), hash).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unused_restored_node_rejoins_its_former_cluster_also_after_a_crash() {
+    let (dir, mut net) = start_led_by_first().await;
+    let backup = dir.path().join("backup");
+    run(&net.node(1).datadir, &["snapshot", "save", backup.to_str().unwrap()]).unwrap();
+    for node in &mut net.nodes {
+        kill(node).await;
+    }
+    restore(net.node(1), &backup);
+    net.node(1).restart();
+    until_ready(net.node(1)).await;
+    // The database now has the new membership, and no longer shows that it was restored.
+    persist(net.node(1));
+    kill(net.node(1)).await;
+
+    net.node(2).restart();
+    net.node(3).restart();
+    until_ready(net.node(2)).await;
+    let (hash, _) = pay(&mut net, 2, 1).await;
+    net.node(1).restart();
+    receipt(&net.node(1).client(), hash).await;
+}
