@@ -1,7 +1,8 @@
-//! Small file systems in memory, one for each member's data, that can be filled. Mounting them needs root.
+//! Small file systems, one for each member's data, that can be filled. They are in memory, or in
+//! images that can also lose power. Mounting them needs root.
 
 use anyhow::{Context, ensure};
-use blockraft_storage::disk_space;
+use blockraft_storage::{disk_space, sync_dir};
 use std::{
     fs,
     io::Write as _,
@@ -13,15 +14,23 @@ const SIZE: &str = "size=2g";
 /// Space that a disk keeps when it is shrunk, bytes.
 const SPARE_BYTES: u64 = 4 << 20;
 const FILLER: &str = "filler";
+const POWER_CUT_SCRIPT: &str = include_str!("../../assets/power_cut.py");
+/// The script's exit code where it cannot mount an image.
+const EXIT_UNSUPPORTED: i32 = 77;
+/// The script's names for the unflushed data that survives a cut.
+const SURVIVING_DATA: [&str; 3] = ["nothing", "names", "pages"];
 
 /// The mounted file systems, unmounted when dropped.
 #[derive(Debug)]
-pub(crate) struct Disks(Vec<PathBuf>);
+pub(crate) struct Disks {
+    paths: Vec<PathBuf>,
+    are_images: bool,
+}
 
 impl Disks {
     /// Mounts one at each path; `None` where this process may not.
     pub(crate) fn mount(paths: &[PathBuf]) -> anyhow::Result<Option<Self>> {
-        let mut disks = Self(Vec::new());
+        let mut disks = Self { paths: Vec::new(), are_images: false };
         for path in paths {
             fs::create_dir_all(path)?;
             let mut mount = Command::new("mount");
@@ -29,18 +38,62 @@ impl Disks {
             if !mount.output().is_ok_and(|output| output.status.success()) {
                 return Ok(None);
             }
-            disks.0.push(path.clone());
+            disks.paths.push(path.clone());
         }
         Ok(Some(disks))
+    }
+
+    /// Mounts an ext4 image at each path, and checks that a cut drops its unflushed writes. Returns
+    /// `None` where this process may not mount them.
+    pub(crate) fn mount_images(paths: &[PathBuf]) -> anyhow::Result<Option<Self>> {
+        let mut disks = Self { paths: Vec::new(), are_images: true };
+        for path in paths {
+            let output = power_cut_script("create", path).output().ok();
+            let Some(output) = output.filter(|it| it.status.code() != Some(EXIT_UNSUPPORTED))
+            else {
+                return Ok(None);
+            };
+            disks.paths.push(path.clone());
+            ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        }
+        Ok(Some(disks))
+    }
+
+    /// Returns whether [`Self::cut_power`] is possible.
+    pub(crate) fn can_lose_power(&self) -> bool {
+        self.are_images
+    }
+
+    /// Drops unflushed writes from the disks of killed members. `seed` selects those that survive.
+    pub(crate) async fn cut_power(&self, ids: &[u64], seed: u64) -> anyhow::Result<()> {
+        let keep = SURVIVING_DATA[seed as usize % SURVIVING_DATA.len()];
+        let cuts = ids.iter().map(|id| {
+            let mut script = power_cut_script("cut", self.path(*id));
+            script.arg(keep).arg(seed.to_string());
+            tokio::task::spawn_blocking(move || script.output())
+        });
+        for cut in cuts.collect::<Vec<_>>() {
+            let output = cut.await??;
+            let reason = String::from_utf8_lossy(&output.stderr);
+            ensure!(output.status.success(), "cannot cut the power of a disk: {reason}");
+        }
+        Ok(())
     }
 
     /// Fills a member's disk.
     pub(crate) async fn fill(&self, id: u64) -> anyhow::Result<()> {
         let space = disk_space(self.path(id))?;
-        // Shrinking saves writing gigabytes. If it fails because the member has just used the space, filling takes longer.
-        self.resize(id, &format!("size={}", space.total - space.free + SPARE_BYTES));
         let path = self.path(id).join(FILLER);
-        let mut file = fs::File::create(&path).with_context(|| path.display().to_string())?;
+        let file = fs::File::options().create(true).append(true).open(&path);
+        let mut file = file.with_context(|| path.display().to_string())?;
+        // Allocating or shrinking saves writing gigabytes. If it fails because the member has just
+        // used the space, filling takes longer.
+        if self.are_images {
+            let length = space.free.saturating_sub(SPARE_BYTES).to_string();
+            let _ = Command::new("fallocate").args(["--length", &length]).arg(&path).output();
+        } else {
+            self.resize(id, &format!("size={}", space.total - space.free + SPARE_BYTES));
+        }
         let block = vec![7; 1 << 20];
         // The loop ends with "no space left on device".
         Ok(tokio::task::spawn_blocking(move || while file.write_all(&block).is_ok() {}).await?)
@@ -49,12 +102,14 @@ impl Disks {
     /// Frees the space that `fill` took.
     pub(crate) fn free(&self, id: u64) -> anyhow::Result<()> {
         ensure!(
-            self.resize(id, SIZE),
+            self.are_images || self.resize(id, SIZE),
             "cannot resize the test file system mounted at {}",
             self.path(id).display()
         );
         let path = self.path(id).join(FILLER);
-        fs::remove_file(&path).with_context(|| path.display().to_string())
+        fs::remove_file(&path).with_context(|| path.display().to_string())?;
+        // A power cut must not bring the file back.
+        Ok(sync_dir(self.path(id))?)
     }
 
     /// Changes the size of a disk. Returns whether that succeeded.
@@ -65,14 +120,21 @@ impl Disks {
     }
 
     fn path(&self, id: u64) -> &Path {
-        &self.0[id as usize - 1]
+        &self.paths[id as usize - 1]
     }
+}
+
+/// Returns the command for an action on the image beside a mount point.
+fn power_cut_script(action: &str, path: &Path) -> Command {
+    let mut python = Command::new("python3");
+    python.args(["-c", POWER_CUT_SCRIPT, action]).arg(path.with_extension("img")).arg(path);
+    python
 }
 
 impl Drop for Disks {
     fn drop(&mut self) {
-        for path in &self.0 {
-            // A mount that remains is only in memory, so it disappears at the next reboot.
+        for path in &self.paths {
+            // A mount that remains disappears at the next reboot.
             let _ = Command::new("umount").arg("-l").arg(path).status();
         }
     }

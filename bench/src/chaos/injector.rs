@@ -48,6 +48,7 @@ impl Injector {
     pub(crate) fn supports(&self, fault: &Fault) -> bool {
         match fault {
             Fault::FullDisk(_) => self.disks.is_some(),
+            Fault::PowerCut { .. } => self.disks.as_ref().is_some_and(Disks::can_lose_power),
             Fault::ClockJump { .. } => self.clocks.is_some(),
             Fault::SlowDisk { .. } | Fault::HangingDisk(_) => self.flushes.is_some(),
             _ => true,
@@ -84,6 +85,10 @@ impl Injector {
     async fn begin(&mut self, fault: &Fault) -> anyhow::Result<()> {
         match fault {
             Fault::Crash(ids) => ids.iter().try_for_each(|id| self.cluster.kill_member(*id)),
+            Fault::PowerCut { ids, seed } => {
+                ids.iter().try_for_each(|id| self.cluster.kill_member(*id))?;
+                self.disks().cut_power(ids, *seed).await
+            }
             Fault::Wipe(id) => {
                 self.wiped.push(*id);
                 self.cluster.wipe_member(*id)
@@ -134,7 +139,9 @@ impl Injector {
 
     fn end(&mut self, fault: &Fault) -> anyhow::Result<()> {
         match fault {
-            Fault::Crash(ids) => ids.iter().try_for_each(|id| self.cluster.start_member(*id)),
+            Fault::Crash(ids) | Fault::PowerCut { ids, .. } => {
+                ids.iter().try_for_each(|id| self.cluster.start_member(*id))
+            }
             Fault::Wipe(id) | Fault::ShortLog { id, .. } | Fault::Absence(id) => {
                 self.cluster.start_member(*id)
             }

@@ -53,6 +53,8 @@ use upstream::Upstream;
 
 /// Distance from the members' Raft ports to the ports of their proxies.
 const PROXY_PORT_OFFSET: u16 = 100;
+/// An upper estimate of the average time that a fault takes, for the length of the load.
+const FAULT_DURATION_MAX: Duration = Duration::from_secs(8);
 /// The gas limit of a call of [`LOGGER`].
 const LOGGER_GAS: u64 = 100_000;
 /// How long a step waits for the acknowledgement of that call.
@@ -66,6 +68,12 @@ pub(crate) struct ChaosArgs {
     /// How long.
     #[arg(long, default_value_t = 2.0)]
     minutes: f64,
+    /// Continues beyond `--minutes` until this many faults have been injected.
+    #[arg(long, default_value_t = 0)]
+    faults: usize,
+    /// Puts the members on ext4 images, and makes about half of the faults power cuts, which drop unflushed writes. Needs root.
+    #[arg(long)]
+    power_cuts: bool,
     /// Voters of the cluster. The seed adds one or two read replicas.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(3..=9))]
     nodes: u16,
@@ -116,7 +124,12 @@ async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos>
     let features = if may_follow { features.with_following(seed) } else { features };
     scenario.format.note(format_args!("{features}"));
     let (mut injector, upstream) = start(args, scenario, features.clone()).await?;
+    let can_lose_power = injector.disks.as_ref().is_some_and(Disks::can_lose_power);
     let omissions = [
+        (
+            !can_lose_power,
+            "power cuts: they need --power-cuts, root, python3, mkfs.ext4 and a loop device for each member",
+        ),
         (injector.disks.is_none(), "full disks: they need the right to mount a tmpfs"),
         (
             injector.clocks.is_none(),
@@ -136,13 +149,15 @@ async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos>
 
     let length = Duration::try_from_secs_f64(args.minutes * 60.0)
         .context("--minutes is not a valid duration")?;
-    let seconds = (length + SETTLED_WITHIN).as_secs_f64();
+    let longest = length.max(FAULT_DURATION_MAX.saturating_mul(args.faults.try_into()?));
+    let seconds = (longest + SETTLED_WITHIN).as_secs_f64();
     let mut load = RunningLoad::start(&injector.cluster, args.tps, seconds)?;
     let readers = Readers::start(&injector.cluster.endpoints());
     let counts = (args.nodes.into(), features.replicas.len() as u64);
     let plan = Plan::new(seed, counts, args.upgrade_from.is_some());
+    let plan = if can_lose_power { plan.with_power_cuts() } else { plan };
     let (faults, last_fault) =
-        disturb(&mut injector, plan, length, &readers, scenario.format).await?;
+        disturb(&mut injector, plan, length, args.faults, &readers, scenario.format).await?;
     let majority_ready = last_fault.elapsed() + mistakes::settle(&mut injector).await?;
     if let Some(upstream) = upstream {
         scenario.format.note(format_args!("taking over the followed chain and killing the leader"));
@@ -248,7 +263,8 @@ async fn start(
     let count = retentions.len() as u16;
     let ids = || 1..=u64::from(count);
     let datadirs: Vec<_> = ids().map(|id| scenario.dir.join(format!("node{id}"))).collect();
-    let disks = Disks::mount(&datadirs)?;
+    let images = if args.power_cuts { Disks::mount_images(&datadirs)? } else { None };
+    let disks = images.map_or_else(|| Disks::mount(&datadirs), |images| Ok(Some(images)))?;
     let clocks = Clocks::new(&scenario.dir, ids(), &binary)?;
     let flushes = Flushes::new(&scenario.dir, &binary)?;
     let env = |id| {
@@ -327,17 +343,19 @@ fn short_log(args: &ChaosArgs) -> Environment {
     short.into_iter().filter(|_| !is_set).map(|(name, value)| (name, value.into())).collect()
 }
 
-/// Runs the steps of a plan for `length`, and at least one after the upgrade. A new block has to follow every step:
+/// Runs the steps of a plan for `length`, for at least `fault_count_min` faults, and at least one after
+/// the upgrade. A new block has to follow every step:
 /// otherwise a later restart could hide a cluster that was stuck. Also returns the time at which the last fault ended.
 async fn disturb(
     injector: &mut Injector,
     mut plan: Plan,
     length: Duration,
+    fault_count_min: usize,
     readers: &Readers,
     format: Format,
 ) -> anyhow::Result<(FaultReport, Instant)> {
     let mut report = FaultReport::default();
-    let start = Instant::now();
+    let (start, mut fault_count) = (Instant::now(), 0);
     loop {
         let is_upgraded = !plan.is_upgrading();
         if is_upgraded {
@@ -363,7 +381,8 @@ async fn disturb(
             .and(block)
             .with_context(|| format!("the cluster did not recover from this fault: {step}"))?;
         report.add(&step, end.elapsed());
-        if is_upgraded && start.elapsed() + step.rest >= length {
+        fault_count += step.faults.len();
+        if is_upgraded && fault_count >= fault_count_min && start.elapsed() + step.rest >= length {
             return Ok((report, end));
         }
         tokio::time::sleep_until((end + step.rest).into()).await;

@@ -18,6 +18,8 @@ const LOG_CUT_AFTER: Duration = Duration::from_secs(5);
 pub(crate) enum Fault {
     /// Sends SIGKILL to one member or to all, and restarts them at the end of the step.
     Crash(Vec<u64>),
+    /// A crash in which the disks also lose unflushed writes. `seed` selects those that survive.
+    PowerCut { ids: Vec<u64>, seed: u64 },
     /// Sends SIGKILL and restarts the member with an empty disk. The step ends when the member votes again.
     Wipe(u64),
     /// Sends SIGTERM and restarts the member with its last log file truncated below the persisted index. The step ends when the
@@ -78,6 +80,7 @@ pub(crate) struct Plan {
     /// Faults that every second step after the upgrade begins with, so that a short run has each of them.
     opening: Vec<Fault>,
     step_count: u64,
+    has_power_cuts: bool,
 }
 
 impl Plan {
@@ -96,7 +99,12 @@ impl Plan {
             Fault::Backup(members + 1),
         ];
         opening.shuffle(&mut rng);
-        Self { rng, members, replicas, old_members, opening, step_count: 0 }
+        Self { rng, members, replicas, old_members, opening, step_count: 0, has_power_cuts: false }
+    }
+
+    /// Makes half of the drawn faults power cuts.
+    pub(crate) fn with_power_cuts(self) -> Self {
+        Self { has_power_cuts: true, ..self }
     }
 
     /// Whether a member runs the older program after the steps drawn so far.
@@ -142,6 +150,12 @@ impl Plan {
         let mut ids: Vec<u64> = (1..=self.members).collect();
         ids.shuffle(rng);
         let any = rng.random_range(1..=self.members + self.replicas);
+        if self.has_power_cuts && rng.random() {
+            if rng.random() {
+                ids.truncate(1);
+            }
+            return Fault::PowerCut { ids, seed: rng.random() };
+        }
         match rng.random_range(0..34) {
             0..3 => Fault::Crash(vec![ids[0]]),
             3..5 => Fault::Restart(ids[0]),
@@ -177,6 +191,8 @@ impl Fault {
         match self {
             Self::Crash(ids) if ids.len() > 1 => "crash of all",
             Self::Crash(_) => "crash",
+            Self::PowerCut { ids, .. } if ids.len() > 1 => "power cut of all",
+            Self::PowerCut { .. } => "power cut",
             Self::Wipe(_) => "wipe",
             Self::ShortLog { .. } => "shortened log",
             Self::Absence(_) => "absence",
@@ -219,7 +235,11 @@ impl Fault {
         self.comes_alone()
             || matches!(
                 self,
-                Self::FullDisk(_) | Self::ClockJump { .. } | Self::Compaction(_) | Self::Backup(_)
+                Self::FullDisk(_)
+                    | Self::PowerCut { .. }
+                    | Self::ClockJump { .. }
+                    | Self::Compaction(_)
+                    | Self::Backup(_)
             )
     }
 
@@ -235,7 +255,7 @@ impl Fault {
     /// Returns the members that have to be running when the fault begins.
     fn processes(&self) -> &[u64] {
         match self {
-            Self::Crash(ids) => ids,
+            Self::Crash(ids) | Self::PowerCut { ids, .. } => ids,
             Self::Wipe(id)
             | Self::ShortLog { id, .. }
             | Self::Absence(id)
@@ -260,8 +280,8 @@ impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = self.kind();
         match self {
-            Self::Crash(ids) if ids.len() > 1 => f.write_str(kind),
-            Self::Crash(ids) => write!(f, "{kind} of node {}", ids[0]),
+            Self::Crash(ids) | Self::PowerCut { ids, .. } if ids.len() > 1 => f.write_str(kind),
+            Self::Crash(ids) | Self::PowerCut { ids, .. } => write!(f, "{kind} of node {}", ids[0]),
             Self::Partition(ids) => write!(f, "{kind} of nodes {ids:?}"),
             Self::OneWay(from, to) => write!(f, "{kind} from node {from} to node {to}"),
             Self::ClockJump { id, ahead_s } => write!(f, "{kind} of node {id} by {ahead_s:+} s"),
@@ -313,6 +333,13 @@ mod tests {
         assert!(!kinds(&steps(7, false)).contains("upgrade"));
         let sizes: BTreeSet<_> = steps(7, true).iter().map(|step| step.faults.len()).collect();
         assert_eq!(sizes, [1, 2, 3].into());
+    }
+
+    #[test]
+    fn power_cuts_hit_single_members_and_the_whole_cluster() {
+        let mut plan = Plan::new(7, (3, 1), false).with_power_cuts();
+        let steps: Vec<_> = (0..30).map(|_| plan.next_step()).collect();
+        assert!(kinds(&steps).is_superset(&["power cut", "power cut of all"].into()));
     }
 
     #[test]
