@@ -3,7 +3,7 @@
 //! **Public API:** [`packs`] reads the public suites, [`skip()`] reports a skipped test, [`free_ports`] reserves ports, [`Process`]
 //! guards a child process, [`NodeProcess`] starts a node and waits for it, [`RpcClient`] and [`http_get`] send requests, [`until`]
 //! and [`eventually`] poll, and [`ForeignFiles`] detects deleted files. [`shell_lines`] and [`run_script`] run the shell blocks of
-//! a page.
+//! a page, and [`PowerDisk`] drops unflushed writes.
 //!
 //! **Invariants:** this crate is only a development dependency. It depends on no other crate of the workspace, so the tests of a
 //! low crate never wait for a higher one to compile. Functions fail the calling test by panicking.
@@ -18,6 +18,7 @@ pub mod packs;
 mod pages;
 mod poll;
 mod ports;
+mod power;
 mod process;
 mod skip;
 
@@ -27,5 +28,6 @@ pub use node::NodeProcess;
 pub use pages::{run_script, shell_lines};
 pub use poll::{TIMEOUT, eventually, until};
 pub use ports::{free_ports, has_loopback_aliases};
+pub use power::PowerDisk;
 pub use process::{Process, signal, wait_for_pid};
 pub use skip::skip;

@@ -6,6 +6,7 @@
 use crate::common::{Chain, options};
 use blockraft_primitives::AppliedPosition;
 use blockraft_storage::{LogRecord, StorageError, Store, transfer::backup::save_to_file};
+use blockraft_test_support::PowerDisk;
 use bytes::Bytes;
 use std::{
     env, fs,
@@ -128,6 +129,11 @@ fn check_whole(chain: &Chain, datadir: &Path) -> AppliedPosition {
 
 /// Dies at the first few passes of a point, each in a directory of its own.
 fn check(point: &str, hits: &[usize]) {
+    check_on(None, point, hits);
+}
+
+/// Runs [`check`] on a disk, if there is one, which loses power after the crash and after the run.
+fn check_on(disk: Option<&PowerDisk>, point: &str, hits: &[usize]) {
     if run_if_child() {
         std::process::exit(0);
     }
@@ -135,14 +141,22 @@ fn check(point: &str, hits: &[usize]) {
     let snapshot = snapshot_from_elsewhere(&elsewhere);
     let chain = chain();
     for &hit in hits {
-        let dir = TempDir::new().unwrap();
+        let dir = disk.map_or_else(TempDir::new, |disk| TempDir::new_in(disk.path())).unwrap();
         let lived = spawn(dir.path(), &snapshot, Some((point, hit)));
         assert!(!lived, "{point} is passed at least {hit} times");
+        match disk {
+            Some(disk) if hit % 2 == 0 => disk.cut_during_write_back(hit as u64),
+            Some(disk) => disk.cut(),
+            None => {}
+        }
         if dir.path().join("genesis.json").exists() {
             let first = check_whole(&chain, dir.path());
             assert_eq!(check_whole(&chain, dir.path()), first, "opening again changes nothing");
         }
         assert!(spawn(dir.path(), &snapshot, None));
+        if let Some(disk) = disk {
+            disk.cut();
+        }
         let end = check_whole(&chain, dir.path());
         assert_eq!(end, chain.steps[SNAPSHOT_BLOCKS as usize - 1].applied, "{point} {hit}");
     }
@@ -180,6 +194,19 @@ fn store_recovers_from_a_crash_during_snapshot_download_or_install() {
     check("install-loaded", &[1]);
     check("install-before-switch", &[1]);
     check("install-switched", &[1]);
+}
+
+#[test]
+fn store_recovers_from_power_cuts_without_a_reboot() {
+    if run_if_child() {
+        return;
+    }
+    let Some(disk) = PowerDisk::mount() else { return };
+    check_on(Some(&disk), "init-moved", &[4]);
+    check_on(Some(&disk), "persist-shard-written", &[2, 5, 6]);
+    check_on(Some(&disk), "persist-chain-written", &[1]);
+    check_on(Some(&disk), "download-state-written", &[2]);
+    check_on(Some(&disk), "install-switched", &[1]);
 }
 
 #[test]

@@ -11,6 +11,7 @@ mod full_disk;
 mod generations;
 mod lock;
 mod log_end;
+mod power_cuts;
 mod retirement;
 mod retry;
 mod reuse;
