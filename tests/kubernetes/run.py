@@ -205,6 +205,12 @@ def test_sole_founder(grown):
         run("kubectl", "scale", "statefulset", grown.name, "--replicas=3")
 
 
+def print_logs():
+    for pod in run("kubectl", "get", "pods", "--output", "name").decode().split():
+        with suppress(OSError):
+            print(f"{pod}:\n{run('kubectl', 'logs', pod, '--tail', 10).decode()}")
+
+
 def main(image):
     repository, tag = image.rsplit(":", 1)
     genesis = json.loads((ROOT / "genesis/devnet-3.json").read_text())
@@ -229,6 +235,9 @@ def main(image):
             test_restore(restored, backup)
             restored.uninstall()
             test_sole_founder(grown)
+    except Exception:
+        print_logs()
+        raise
     finally:
         run("kubectl", "delete", "namespace", NAMESPACE)
     print("3 passed, 0 failed")

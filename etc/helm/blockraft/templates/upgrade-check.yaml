@@ -12,7 +12,8 @@ metadata:
     helm.sh/hook: pre-upgrade
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
-  backoffLimit: 1
+  # The attempts span 30 s, for which the DNS cache may hide a pod that has just started.
+  backoffLimit: 2
   activeDeadlineSeconds: 240
   # The pod has none of the members' labels, so that no service leads to it.
   template:
