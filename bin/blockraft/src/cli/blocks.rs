@@ -1,7 +1,8 @@
 //! Arguments of the commands that read or write blocks in files: import, export, replay and the public suites.
 
-use super::{History, fork::RetryArgs, parse_history, settings::parse_fork};
+use super::{History, fork::RetryArgs, hardfork_parser, parse_history, settings::parse_fork};
 use blockraft_fork::OriginBlock;
+use blockraft_primitives::Hardfork;
 use clap::{Args, ValueEnum};
 use std::{fmt, path::PathBuf};
 
@@ -77,6 +78,10 @@ pub(crate) struct ReplayArgs {
     #[arg(long, value_name = "BLOCKS", conflicts_with_all = ["dirs", "rpc_url", "genesis", "forks"])]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) generate: Option<u32>,
+    /// Hard fork of the generated blocks; Osaka when absent.
+    #[arg(long, value_parser = hardfork_parser(), ignore_case = true, requires = "generate")]
+    #[arg(conflicts_with_all = ["dirs", "rpc_url", "genesis", "forks"])]
+    pub(crate) hardfork: Option<Hardfork>,
     /// Fetch the blocks, and what they read, from this node: a URL, an IPC path or a name of foundry.toml. May be repeated.
     #[arg(long, value_name = "URL", requires = "from", conflicts_with = "dirs")]
     #[arg(short, visible_alias = "rpc")]

@@ -30,6 +30,7 @@ use alloy_primitives::U64;
 use anyhow::{Context, ensure};
 use blockraft_execution::CodeCache;
 use blockraft_fork::{Anchor, Origin, OriginBlock, UpstreamOptions};
+use blockraft_primitives::Hardfork;
 use cluster::Cluster;
 use mix::Mix;
 use report::{BlockReport, Status, Total};
@@ -64,7 +65,7 @@ pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<Exi
     // Unpacked archives last as long as this list.
     let mut unpacked = Vec::new();
     let (folders, config) = match args.generate {
-        Some(_) => (Vec::new(), mix::config()?),
+        Some(_) => (Vec::new(), mix::config(args.hardfork.unwrap_or(Hardfork::DEFAULT))?),
         None if !args.rpc_url.is_empty() => runtime()?.block_on(fetch_pack(args, given))?,
         None => {
             let folders = blocks::find(&open_packs(&args.dirs, &mut unpacked)?)?;

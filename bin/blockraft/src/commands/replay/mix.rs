@@ -29,8 +29,7 @@ const BLOCK_TX_COUNT: u64 = 300;
 const BLOCK_GAS_LIMIT: u64 = 10_000_000_000;
 
 /// Returns the rules of the generated chain: those of `dev`, without its exemptions.
-pub(super) fn config() -> anyhow::Result<ChainConfig> {
-    let newest = Hardfork::DEFAULT;
+pub(super) fn config(newest: Hardfork) -> anyhow::Result<ChainConfig> {
     let mut config = ClusterGenesis::from_json(DEV_GENESIS)?.genesis.config;
     config.extra_fields.clear();
     set_hardfork(&mut config, newest);
