@@ -1,0 +1,116 @@
+//! The product's defaults and tools work on every hard fork that `--hardfork` offers, or name the
+//! fork that they need.
+
+use crate::cluster::harness::blockraft;
+use alloy_primitives::{Address, U64};
+use blockraft_primitives::Hardfork;
+use blockraft_test_support::{NodeProcess, RpcClient, free_ports, until};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::process::Output;
+
+/// The oldest fork on which the contracts of the generated workload run.
+const WORKLOAD_FORK: Hardfork = Hardfork::Shanghai;
+
+/// A node of `dev` or `anvil`.
+struct Node {
+    name: String,
+    port: u16,
+    client: RpcClient,
+    _process: NodeProcess,
+}
+
+impl Node {
+    fn start(command: &str, fork: Hardfork) -> Self {
+        let port = free_ports(1);
+        let flags = [command, "--silent", "--hardfork", fork.name(), "--port", &port.to_string()];
+        let mut process = NodeProcess::spawn_graceful(&mut blockraft(&flags));
+        let client = process.wait_for_rpc(port);
+        Self { name: format!("{command} --hardfork {fork}"), port, client, _process: process }
+    }
+
+    /// Sends a transaction without gas and fees, and checks that it succeeds.
+    fn check_defaults(&self, mut request: Value) {
+        request["from"] = self.client.call("eth_accounts", json!([]))[0].take();
+        let hash = self.client.try_call("eth_sendTransaction", json!([request]));
+        let hash = hash.unwrap_or_else(|error| panic!("{}: {request}: {error}", self.name));
+        let receipt = until("the receipt", || {
+            Some(self.client.call("eth_getTransactionReceipt", json!([hash])))
+                .filter(Value::is_object)
+        });
+        assert_ne!(receipt["status"], "0x0", "{}: {request}", self.name);
+    }
+
+    /// Checks that the only transaction of the head gives every percentile its tip.
+    fn check_fee_history(&self) {
+        let number = |value: &Value| Option::<U64>::deserialize(value).unwrap().unwrap_or_default();
+        let history = self.client.call("eth_feeHistory", json!(["0x1", "latest", [0, 100]]));
+        let receipts = self.client.call("eth_getBlockReceipts", json!(["latest"]));
+        let tip = number(&receipts[0]["effectiveGasPrice"]) - number(&history["baseFeePerGas"][0]);
+        assert_eq!(history["reward"], json!([[tip, tip]]), "{}", self.name);
+    }
+
+    /// Waits until the pool is empty, and checks that no transaction has failed.
+    fn check_receipts(&self) {
+        until("an empty pool", || {
+            (self.client.call("txpool_status", json!([]))["pending"] == "0x0").then_some(())
+        });
+        let head = U64::deserialize(self.client.call("eth_blockNumber", json!([]))).unwrap();
+        for number in 1..=head.to::<u64>() {
+            let receipts = self.client.call("eth_getBlockReceipts", json!([U64::from(number)]));
+            for receipt in receipts.as_array().unwrap() {
+                assert_eq!(receipt["status"], "0x1", "{}: {receipt}", self.name);
+            }
+        }
+    }
+}
+
+/// Checks that a command has succeeded, or has named the fork that it needs.
+fn check_outcome(fork: Hardfork, output: &Output) {
+    assert_eq!(output.status.success(), fork >= WORKLOAD_FORK, "{fork}: {output:?}");
+    let names_fork = String::from_utf8_lossy(&output.stderr).contains("needs Shanghai");
+    assert_eq!(names_fork, fork < WORKLOAD_FORK, "{fork}: {output:?}");
+}
+
+/// Returns the forks that `dev`, `devnet`, `genesis` and `replay` offer.
+fn forks_of_dev() -> impl Iterator<Item = Hardfork> {
+    Hardfork::required().filter(|fork| *fork >= Hardfork::Paris)
+}
+
+#[test]
+fn default_gas_and_fees_work_on_every_hardfork() {
+    let of_anvil = Hardfork::all().map(|fork| ("anvil", fork));
+    for (command, fork) in forks_of_dev().map(|fork| ("dev", fork)).chain(of_anvil) {
+        let node = Node::start(command, fork);
+        node.check_defaults(json!({ "to": Address::repeat_byte(0x51), "value": "0x1" }));
+        // Stores a slot, and returns 256 bytes of code.
+        node.check_defaults(json!({ "data": "0x60016000556101006000f3" }));
+        node.check_fee_history();
+    }
+}
+
+#[test]
+fn load_works_on_every_hardfork_or_names_the_one_it_needs() {
+    // anvil has smaller blocks, and forks without EIP-1559.
+    let of_anvil = [Hardfork::Frontier, Hardfork::NEWEST].map(|fork| ("anvil", fork));
+    for (command, fork) in forks_of_dev().map(|fork| ("dev", fork)).chain(of_anvil) {
+        let node = Node::start(command, fork);
+        let url = format!("http://127.0.0.1:{}", node.port);
+        let mut load = blockraft(&["load", "--rpc", &url, "--tps", "40", "--seconds", "1"]);
+        check_outcome(fork, &load.output().unwrap());
+        node.check_receipts();
+    }
+}
+
+#[test]
+fn generated_replay_works_on_every_hardfork_or_names_the_one_it_needs() {
+    for fork in forks_of_dev() {
+        let folder = tempfile::tempdir().unwrap();
+        let flags = ["replay", "--repeats", "1", "--generate", "1", "--hardfork", fork.name()];
+        check_outcome(fork, &blockraft(&flags).arg("--pack").arg(folder.path()).output().unwrap());
+        if fork >= WORKLOAD_FORK {
+            let saved = blockraft(&["replay", "--repeats", "1"]).arg(folder.path()).output();
+            check_outcome(fork, &saved.unwrap());
+        }
+    }
+}

@@ -1,0 +1,268 @@
+//! Generates contracts that call, create, log, fail and self-destruct, and transactions to them.
+
+use super::CHAIN_ID;
+use alloy_consensus::{SignableTransaction, Signed, TxEip7702, TxEnvelope, TxLegacy};
+use alloy_eips::{eip2718::Encodable2718, eip7702::Authorization};
+use alloy_genesis::GenesisAccount;
+use alloy_primitives::{Address, B256, Bytes, Signature, TxKind, U256, hex};
+use alloy_signer::SignerSync;
+use alloy_signer_local::PrivateKeySigner;
+use blockraft_primitives::Hardfork;
+use rand::{Rng, rngs::SmallRng, seq::IndexedRandom};
+use std::collections::BTreeMap;
+
+/// A contract of one level calls those of the next.
+const LEVEL_COUNT: u8 = 3;
+const CONTRACTS_PER_LEVEL: u8 = 12;
+const TRANSACTION_GAS: u64 = 12_000_000;
+
+/// An account whose nonce is too high for a creation.
+const EXHAUSTED: Address = Address::repeat_byte(0xe1);
+/// An account with storage and a balance, but neither code nor a nonce (EIP-7610).
+const STORAGE_ONLY: Address = Address::repeat_byte(0xe2);
+
+/// Creation code of at most 32 bytes.
+const INIT_CODES: [&[u8]; 9] = [
+    &[],
+    // Returns one byte of code, code that begins with 0xef, and too much code.
+    &hex!("60016000f3"),
+    &hex!("60ef60005360016000f3"),
+    &hex!("620200016000f3"),
+    // Logs, and then stops, reverts or fails.
+    &hex!("60006000a0"),
+    &hex!("60006000a060016000fd"),
+    &hex!("60006000a0fe"),
+    // Self-destructs in favour of itself, and of its creator.
+    &hex!("30ff"),
+    &hex!("33ff"),
+];
+
+/// The accounts of a genesis, and the signed transactions of the first block.
+pub(super) struct Scenario {
+    pub(super) accounts: BTreeMap<Address, GenesisAccount>,
+    pub(super) transactions: Vec<Bytes>,
+}
+
+/// Writes the code of one contract.
+struct Assembler<'a> {
+    code: Vec<u8>,
+    fork: Hardfork,
+    level: u8,
+    rng: &'a mut SmallRng,
+}
+
+/// Signs the transactions of one account.
+struct Sender {
+    fork: Hardfork,
+    transactions: Vec<Bytes>,
+}
+
+pub(super) fn generate(fork: Hardfork, rng: &mut SmallRng) -> Scenario {
+    let account = |code: &[u8]| GenesisAccount {
+        balance: U256::from(100),
+        code: Some(Bytes::copy_from_slice(code)),
+        ..GenesisAccount::default()
+    };
+    let mut accounts = BTreeMap::new();
+    for level in 0..LEVEL_COUNT {
+        for index in 0..CONTRACTS_PER_LEVEL {
+            let code = Assembler { code: Vec::new(), fork, level, rng }.contract();
+            accounts.insert(contract(level, index), account(&code));
+        }
+    }
+    let creator = account(&hex!("600060006000f0"));
+    accounts.insert(EXHAUSTED, creator.with_nonce(Some(u64::MAX)));
+    let storage = [(B256::ZERO, B256::with_last_byte(1))].into();
+    accounts.insert(STORAGE_ONLY, account(&[]).with_code(None).with_storage(Some(storage)));
+    accounts.insert(key(1).address(), GenesisAccount::default().with_balance(U256::from(u64::MAX)));
+
+    let mut sender = Sender { fork, transactions: Vec::new() };
+    if fork >= Hardfork::Prague {
+        sender.delegate(0, contract(2, 0), TRANSACTION_GAS);
+    }
+    for index in 0..CONTRACTS_PER_LEVEL {
+        let gas = [TRANSACTION_GAS, rng.random_range(25_000..200_000)];
+        for gas in gas {
+            sender.send(
+                contract(0, index).into(),
+                &[1, 2, 3, 4, index],
+                rng.random_range(0..2),
+                gas,
+            );
+        }
+    }
+    for code in INIT_CODES {
+        sender.send(TxKind::Create, code, rng.random_range(0..2), TRANSACTION_GAS);
+    }
+    for to in [EXHAUSTED, STORAGE_ONLY, Address::with_last_byte(4), key(2).address()] {
+        sender.send(to.into(), &[], 1, TRANSACTION_GAS);
+    }
+    // From Amsterdam on, these run out of gas before their first frame.
+    sender.send(Address::repeat_byte(0xe3).into(), &[], 5, 21_000);
+    sender.send(TxKind::Create, INIT_CODES[1], 5, 60_000);
+    if fork >= Hardfork::Prague {
+        sender.delegate(1, Address::ZERO, TRANSACTION_GAS);
+        sender.delegate(2, contract(2, 1), 50_000);
+    }
+    Scenario { accounts, transactions: sender.transactions }
+}
+
+/// Signs and encodes a transaction.
+pub(super) fn sign<T: SignableTransaction<Signature>>(tx: T, key: &PrivateKeySigner) -> Bytes
+where
+    TxEnvelope: From<Signed<T>>,
+{
+    let signature = key.sign_hash_sync(&tx.signature_hash()).unwrap();
+    TxEnvelope::from(tx.into_signed(signature)).encoded_2718().into()
+}
+
+/// Returns the key of the sender (1), or of the account that delegates (2).
+fn key(number: u8) -> PrivateKeySigner {
+    PrivateKeySigner::from_bytes(&B256::with_last_byte(number)).unwrap()
+}
+
+fn contract(level: u8, index: u8) -> Address {
+    Address::left_padding_from(&[0xc0, level, index])
+}
+
+impl Sender {
+    fn send(&mut self, to: TxKind, input: &[u8], wei: u64, gas_limit: u64) {
+        let tx = TxLegacy {
+            chain_id: (self.fork >= Hardfork::SpuriousDragon).then_some(CHAIN_ID),
+            nonce: self.transactions.len() as u64,
+            gas_price: 1,
+            gas_limit,
+            to,
+            value: U256::from(wei),
+            input: Bytes::copy_from_slice(input),
+        };
+        self.transactions.push(sign(tx, &key(1)));
+    }
+
+    /// Sends an authorization with this nonce, and calls its account.
+    fn delegate(&mut self, nonce: u64, address: Address, gas_limit: u64) {
+        let authorization = Authorization { chain_id: U256::ZERO, address, nonce };
+        let signature = key(2).sign_hash_sync(&authorization.signature_hash()).unwrap();
+        let tx = TxEip7702 {
+            chain_id: CHAIN_ID,
+            nonce: self.transactions.len() as u64,
+            gas_limit,
+            max_fee_per_gas: 1,
+            max_priority_fee_per_gas: 1,
+            to: key(2).address(),
+            authorization_list: vec![authorization.into_signed(signature)],
+            ..TxEip7702::default()
+        };
+        self.transactions.push(sign(tx, &key(1)));
+    }
+}
+
+impl Assembler<'_> {
+    fn contract(mut self) -> Vec<u8> {
+        for _ in 0..self.rng.random_range(3..8) {
+            match self.rng.random_range(0..10) {
+                0 | 1 => self.log(),
+                2 => self.store(),
+                3 => self.create(),
+                _ => self.call(),
+            }
+        }
+        self.end();
+        self.code
+    }
+
+    fn push(&mut self, bytes: &[u8]) {
+        self.code.push(0x5f + bytes.len() as u8);
+        self.code.extend(bytes);
+    }
+
+    /// Pushes no wei, one wei, or more than the contract has.
+    fn push_value(&mut self) {
+        let wei = *[0_u16, 0, 1, 1, 50_000].choose(self.rng).unwrap();
+        self.push(&wei.to_be_bytes());
+    }
+
+    /// Logs the code hash of an account, or its balance on forks without `EXTCODEHASH`.
+    fn log(&mut self) {
+        self.push(STORAGE_ONLY.as_slice());
+        self.code.push(if self.fork >= Hardfork::Constantinople { 0x3f } else { 0x31 });
+        self.code.extend(hex!("60046000a1"));
+    }
+
+    /// Writes a slot twice, so that net metering and refunds apply.
+    fn store(&mut self) {
+        for _ in 0..2 {
+            let value = self.rng.random_range(0..3);
+            self.push(&[value]);
+            self.code.extend(hex!("600055"));
+        }
+    }
+
+    fn create(&mut self) {
+        let init_code = *INIT_CODES.choose(self.rng).unwrap();
+        self.push(B256::right_padding_from(init_code).as_slice());
+        self.code.extend(hex!("600052"));
+        // All salts are equal, so a second `CREATE2` of the same code collides.
+        let has_salt = self.fork >= Hardfork::Constantinople && self.rng.random();
+        if has_salt {
+            self.push(&[0]);
+        }
+        self.push(&[init_code.len() as u8]);
+        self.push(&[0]);
+        self.push_value();
+        self.code.extend([if has_salt { 0xf5 } else { 0xf0 }, 0x50]);
+    }
+
+    fn call(&mut self) {
+        let opcodes = [
+            (0xf1, Hardfork::Frontier),
+            (0xf1, Hardfork::Frontier),
+            (0xf2, Hardfork::Frontier),
+            (0xf4, Hardfork::Homestead),
+            (0xfa, Hardfork::Byzantium),
+        ];
+        let known = opcodes.iter().filter(|(_, since)| *since <= self.fork).count();
+        let (opcode, _) = *opcodes[..known].choose(self.rng).unwrap();
+        // The ranges of output and input.
+        self.code.extend(hex!("6020600060056000"));
+        if matches!(opcode, 0xf1 | 0xf2) {
+            self.push_value();
+        }
+        let target = self.target();
+        self.push(target.as_slice());
+        let gas = if self.rng.random_ratio(1, 8) { 10_u32 } else { 1_500_000 >> (2 * self.level) };
+        self.push(&gas.to_be_bytes());
+        self.code.extend([opcode, 0x50]);
+    }
+
+    fn target(&mut self) -> Address {
+        let is_last_level = self.level + 1 == LEVEL_COUNT;
+        match self.rng.random_range(0..if is_last_level { 4 } else { 12 }) {
+            // The identity, and a pairing check that fails on this input.
+            0 => Address::with_last_byte(*[4, 8].choose(self.rng).unwrap()),
+            1 => Address::left_padding_from(&[0xf0, self.rng.random()]),
+            2 => EXHAUSTED,
+            3 => STORAGE_ONLY,
+            4 => key(2).address(),
+            _ => contract(self.level + 1, self.rng.random_range(0..CONTRACTS_PER_LEVEL)),
+        }
+    }
+
+    fn end(&mut self) {
+        let ends: [&[u8]; 9] = [
+            &hex!("00"),
+            // Returns or reverts with three bytes.
+            &hex!("60036000f3"),
+            &hex!("60036000f3"),
+            &hex!("60036000f3"),
+            &hex!("60036000fd"),
+            // Fails, and runs out of gas for memory.
+            &hex!("fe"),
+            &hex!("63ffffffff51"),
+            // Self-destructs in favour of itself, and of the caller.
+            &hex!("30ff"),
+            &hex!("33ff"),
+        ];
+        self.code.extend(*ends.choose(self.rng).unwrap());
+    }
+}

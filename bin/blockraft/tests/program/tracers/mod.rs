@@ -1,0 +1,103 @@
+//! Every tracer and trace format agrees with the receipt and has the same frames, on every hard
+//! fork. `BLOCKRAFT_TRACER_SEED=N` selects other transactions and another sample of state tests.
+
+mod agreement;
+mod frames;
+mod generator;
+mod state_tests;
+
+use crate::cluster::harness::blockraft;
+use alloy_genesis::{Genesis, GenesisAccount};
+use alloy_primitives::Address;
+use blockraft_primitives::{ClusterGenesis, Hardfork, network};
+use blockraft_test_support::{NodeProcess, RpcClient, free_ports};
+use rand::{SeedableRng, rngs::SmallRng};
+use serde_json::{Value, json};
+use std::{collections::BTreeMap, env, fs};
+use tempfile::TempDir;
+
+/// The chain id of the public state tests.
+const CHAIN_ID: u64 = 1;
+
+/// A development node that has a hard fork from block 0 on, and mines on request.
+struct Chain {
+    fork: Hardfork,
+    client: RpcClient,
+    _process: NodeProcess,
+    _folder: TempDir,
+}
+
+impl Chain {
+    fn start(fork: Hardfork, accounts: BTreeMap<Address, GenesisAccount>) -> Self {
+        let built_in = ClusterGenesis::from_json(include_str!("../../../../../genesis/dev.json"));
+        let mut genesis = Genesis {
+            config: network(fork.name(), CHAIN_ID).unwrap(),
+            gas_limit: 1_000_000_000,
+            ..built_in.unwrap().to_genesis()
+        };
+        genesis.alloc.extend(accounts);
+        let options = json!({ "gasless": true, "shards": 1 });
+        genesis.config.extra_fields.insert("blockraft".to_owned(), options);
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("genesis.json");
+        fs::write(&file, serde_json::to_vec(&genesis).unwrap()).unwrap();
+        let port = free_ports(1);
+        let mut command = blockraft(&["dev", "--silent", "--port", &port.to_string(), "--genesis"]);
+        command.arg(file).arg("--datadir").arg(folder.path().join("data"));
+        let mut process = NodeProcess::spawn(&mut command);
+        let client = process.wait_for_rpc(port);
+        client.call("evm_setAutomine", json!([false]));
+        Self { fork, client, _process: process, _folder: folder }
+    }
+
+    /// Sends calls that must succeed as batches, and returns their results.
+    fn batch(&self, calls: impl IntoIterator<Item = (&'static str, Value)>) -> Vec<Value> {
+        let request = |(method, params)| json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": params });
+        let requests: Vec<Value> = calls.into_iter().map(request).collect();
+        let mut results = Vec::new();
+        for requests in requests.chunks(50) {
+            let responses = self.client.post(&json!(requests).to_string()).unwrap();
+            assert_eq!(list(&responses).len(), requests.len(), "{responses}");
+            for (request, response) in requests.iter().zip(list(&responses)) {
+                assert!(response["error"].is_null(), "{}: {request}: {response}", self.fork);
+                results.push(response["result"].clone());
+            }
+        }
+        results
+    }
+
+    /// Mines a block, and returns it with its transactions.
+    fn mine(&self) -> Value {
+        self.client.call("evm_mine", json!([]));
+        self.client.call("eth_getBlockByNumber", json!(["latest", true]))
+    }
+}
+
+/// Returns the items of an array; none if the value is absent.
+fn list(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+#[allow(clippy::print_stdout, reason = "the test harness shows the seed with a failure")]
+fn random_generator() -> SmallRng {
+    let seed = env::var("BLOCKRAFT_TRACER_SEED").map_or(1, |seed| seed.parse().unwrap());
+    println!("BLOCKRAFT_TRACER_SEED={seed}");
+    SmallRng::seed_from_u64(seed)
+}
+
+#[test]
+fn tracers_agree_on_generated_transactions_on_every_hardfork() {
+    let mut rng = random_generator();
+    for fork in Hardfork::required() {
+        let scenario = generator::generate(fork, &mut rng);
+        let chain = Chain::start(fork, scenario.accounts);
+        let raw = scenario.transactions.iter();
+        chain.batch(raw.map(|raw| ("eth_sendRawTransaction", json!([raw]))));
+        let block = chain.mine();
+        assert_eq!(list(&block["transactions"]).len(), scenario.transactions.len(), "{fork}");
+        let frames = agreement::check_block(&chain, &block, "generated");
+        for kind in ["CALL", "CALLCODE", "CREATE", "SELFDESTRUCT"] {
+            assert!(frames.iter().any(|frame| frame.kind == kind), "{fork} has no {kind}");
+        }
+    }
+}

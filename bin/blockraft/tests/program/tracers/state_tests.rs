@@ -1,0 +1,130 @@
+//! Traces a sample of the public state tests. Only their accounts and transactions are used, so a
+//! test also runs on forks that it does not list.
+
+use super::{Chain, agreement, frames::parse, generator::sign, list, random_generator};
+use alloy_consensus::TxLegacy;
+use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
+use alloy_signer_local::PrivateKeySigner;
+use blockraft_primitives::Hardfork;
+use blockraft_test_support::packs;
+use rand::{Rng, rngs::SmallRng, seq::IteratorRandom};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+/// One file of this many is in the sample.
+const SAMPLE_INTERVAL: u8 = 12;
+/// Tests beyond these limits take seconds. Deeper trees also exceed the limit of the JSON parser.
+const FILE_BYTES_MAX: usize = 1 << 20;
+const GAS_MAX: u64 = 20_000_000;
+const DEPTH_MAX: usize = 50;
+const FRAME_COUNT_MAX: usize = 500;
+
+/// A transaction of a state test, with the accounts that it runs on.
+struct Case {
+    name: String,
+    /// A fork that the test lists, and any other.
+    forks: [Option<Hardfork>; 2],
+    accounts: Value,
+    /// The signed transaction, and the same call in the form that every fork accepts.
+    transactions: [Option<Bytes>; 2],
+}
+
+#[test]
+fn tracers_agree_on_public_state_tests_on_every_hardfork() {
+    let mut rng = random_generator();
+    let salt: u64 = rng.random();
+    let is_sampled = move |name: &str| {
+        let is_drawn = keccak256(format!("{salt}{name}"))[0].is_multiple_of(SAMPLE_INTERVAL);
+        name.contains("/state_tests/") && name.ends_with(".json") && is_drawn
+    };
+    let Some(files) = packs::files("eest-state.tar.zst", is_sampled) else { return };
+    let files = files.filter(|(_, content)| content.len() <= FILE_BYTES_MAX);
+    let mut cases: Vec<_> =
+        files.filter_map(|(name, content)| Case::draw(name, &content, &mut rng)).collect();
+    for (case, fork) in cases.iter_mut().zip(Hardfork::required().cycle()) {
+        case.forks[1] = Some(fork);
+    }
+    for fork in Hardfork::required() {
+        let chain = Chain::start(fork, BTreeMap::new());
+        let own = cases.iter().filter(|case| case.forks.contains(&Some(fork)));
+        let traced = own.filter(|case| case.run(&chain)).count();
+        assert!(traced >= 3, "{fork} has accepted only {traced} transactions of the sample");
+    }
+}
+
+impl Case {
+    /// Chooses a valid transaction of a file.
+    fn draw(name: String, content: &[u8], rng: &mut SmallRng) -> Option<Self> {
+        let tests: BTreeMap<String, Value> = serde_json::from_slice(content).unwrap();
+        let test = tests.values().choose(rng)?;
+        let (fork, cases) = test["post"].as_object()?.iter().choose(rng)?;
+        let is_usable = |case: &&Value| {
+            let index: usize = parse(&case["indexes"]["gas"]).unwrap();
+            let gas: U256 = parse(&test["transaction"]["gasLimit"][index]).unwrap();
+            case["expectException"].is_null() && gas <= U256::from(GAS_MAX)
+        };
+        let case = list(cases).iter().filter(is_usable).choose(rng)?;
+        let transactions =
+            [parse(&case["txbytes"]), as_legacy(&test["transaction"], &case["indexes"])];
+        let forks = [Hardfork::from_name(fork), None];
+        Some(Self { name, forks, accounts: test["pre"].clone(), transactions })
+    }
+
+    /// Checks the traces of the transaction. Returns `false` if the chain refuses it, or if its
+    /// trace is too large.
+    fn run(&self, chain: &Chain) -> bool {
+        let snapshot = chain.client.call("evm_snapshot", json!([]));
+        chain.batch(self.edits());
+        // A block of its own keeps the edits apart from the changes of the transaction.
+        chain.mine();
+        let send = |raw| chain.client.try_call("eth_sendRawTransaction", json!([raw])).ok();
+        let is_traced = self.transactions.iter().flatten().find_map(send).is_some_and(|hash| {
+            let block = chain.mine();
+            let calls = chain.client.call("trace_transaction", json!([hash]));
+            let is_shallow = |call: &Value| list(&call["traceAddress"]).len() <= DEPTH_MAX;
+            let fits = (1..=FRAME_COUNT_MAX).contains(&list(&calls).len())
+                && list(&calls).iter().all(is_shallow);
+            if fits {
+                agreement::check_block(chain, &block, &self.name);
+            }
+            fits
+        });
+        chain.batch([("evm_revert", json!([snapshot])), ("anvil_dropAllTransactions", json!([]))]);
+        is_traced
+    }
+
+    /// Returns the calls that create the test's accounts.
+    fn edits(&self) -> Vec<(&'static str, Value)> {
+        let number = |value: &Value| parse::<U256>(value).unwrap();
+        let mut edits = Vec::new();
+        for (address, account) in self.accounts.as_object().unwrap() {
+            edits.extend([
+                ("anvil_setBalance", json!([address, number(&account["balance"])])),
+                ("anvil_setNonce", json!([address, number(&account["nonce"])])),
+                ("anvil_setCode", json!([address, account["code"]])),
+            ]);
+            for (slot, value) in account["storage"].as_object().unwrap() {
+                let words = [number(&json!(slot)), number(value)].map(B256::from);
+                edits.push(("anvil_setStorageAt", json!([address, words[0], words[1]])));
+            }
+        }
+        edits
+    }
+}
+
+/// Signs a variant of a test's transaction as a legacy one without a chain id.
+fn as_legacy(transaction: &Value, indexes: &Value) -> Option<Bytes> {
+    let variant =
+        |key: &str, index: &str| &transaction[key][parse::<usize>(&indexes[index]).unwrap()];
+    let tx = TxLegacy {
+        chain_id: None,
+        nonce: parse::<U256>(&transaction["nonce"])?.saturating_to(),
+        gas_price: 1,
+        gas_limit: parse::<U256>(variant("gasLimit", "gas"))?.to(),
+        // A creation has an empty recipient.
+        to: transaction["to"].as_str().and_then(|to| to.parse::<Address>().ok()).into(),
+        value: parse(variant("value", "value"))?,
+        input: parse(variant("data", "data"))?,
+    };
+    Some(sign(tx, &PrivateKeySigner::from_bytes(&parse(&transaction["secretKey"])?).unwrap()))
+}
