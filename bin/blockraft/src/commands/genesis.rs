@@ -6,11 +6,15 @@ use crate::{
         init::{DEV_GENESIS, add_blob_limits, set_hardfork},
         settings::warn_of_allowlists,
     },
-    system::output::{self, OutputFormat},
+    system::{
+        output::{self, OutputFormat},
+        output_file,
+    },
 };
 use anyhow::{Context, ensure};
 use blockraft_primitives::{Allowlists, ClusterGenesis, ClusterOptions, Hardfork};
-use std::{fs::File, io::Write as _, process::ExitCode};
+use blockraft_storage::PendingFile;
+use std::process::ExitCode;
 
 /// Gas of a block unless a flag or a forked block names it.
 const GAS_LIMIT_DEFAULT: u64 = 100_000_000;
@@ -26,10 +30,12 @@ pub(crate) fn run(
     genesis.write_json(&mut text)?;
     let Some(file) = &args.out else {
         output::print(&String::from_utf8(text)?);
+        output_file::sync_stdout().context("cannot write standard output")?;
         return Ok(ExitCode::SUCCESS);
     };
     text.push(b'\n');
-    let written = File::create_new(file).and_then(|mut file| file.write_all(&text));
+    let written =
+        PendingFile::create_new(file).and_then(|file| file.with_content(&text)?.publish_new());
     written
         .with_context(|| format!("cannot write the genesis file {} (its directory must be writable, and the file must not exist yet)", file.display()))?;
     match format {

@@ -415,7 +415,8 @@ pub(crate) fn record_cluster_name(datadir: &Path, name: &str) -> anyhow::Result<
     if cluster_name(datadir) == name {
         return Ok(());
     }
-    fs::write(&path, name).with_context(|| format!("cannot write {}", path.display()))
+    blockraft_storage::write_file(&path, name.as_bytes())
+        .context("cannot record the name of the cluster")
 }
 
 /// The address to listen on for a member with this public address: all addresses of the host if that is a name.

@@ -20,6 +20,7 @@ use crate::{
     system::{
         memory,
         output::{self, OutputFormat},
+        output_file,
         ports::{self, reachable},
         signals,
     },
@@ -127,7 +128,8 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         running.admit_clients();
         if let Some(file) = &args.config_out {
             let config = serde_json::to_vec_pretty(&config(&args, &node))?;
-            fs::write(file, config).with_context(|| format!("cannot write {}", file.display()))?;
+            output_file::write(file, config)
+                .with_context(|| format!("cannot write {}", file.display()))?;
         }
         match format {
             _ if args.silent => {}

@@ -21,6 +21,7 @@ mod health;
 mod lifecycle;
 mod membership;
 mod recovery;
+mod repetition;
 mod replaced_blocks;
 mod replay;
 mod retired;

@@ -1,0 +1,344 @@
+//! Repeating an interrupted command finishes it, repeating a completed one changes nothing, and a
+//! completed one survives a power cut.
+
+use super::harness::{Devnet, blockraft, call, eventually, receipt, run, transfer};
+use alloy_primitives::Address;
+use blockraft_test_support::{PowerDisk, TIMEOUT, skip};
+use serde_json::{Value, json};
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+    process::{Command, Output},
+};
+
+/// A command is interrupted before each of its last steps, which publish its result.
+const LAST_STEP_COUNT: usize = 8;
+/// The number of interruptions that are spread over the earlier steps.
+const EARLIER_STEP_COUNT: usize = 3;
+
+/// A command that changes the files in its working directory.
+struct Case {
+    line: &'static str,
+    /// The data directory that `data` is a copy of at the start.
+    template: Option<&'static str>,
+    /// Returns everything about the result that does not depend on chance.
+    observe: fn(&Path) -> Value,
+    /// The command only creates a file. Once that has its name, a repetition is refused.
+    refusal: Option<&'static str>,
+}
+
+const fn case(
+    line: &'static str,
+    template: Option<&'static str>,
+    observe: fn(&Path) -> Value,
+) -> Case {
+    Case { line, template, observe, refusal: None }
+}
+
+const OFFLINE: [Case; 12] = [
+    Case {
+        refusal: Some("must not exist"),
+        ..case("genesis --chain-id 5 --free-gas --out out", None, output_file)
+    },
+    Case {
+        refusal: Some("ca.pem already exists"),
+        ..case("cluster ca --dir keys", None, key_pairs)
+    },
+    case("cluster cert --dir keys --node-id 1,2 --missing", None, key_pairs),
+    case(
+        "init --genesis ../member/genesis.json --cluster-name new --datadir data",
+        None,
+        directory,
+    ),
+    case(
+        "import --genesis ../member/genesis.json --chain ../chain.rlp --datadir data",
+        None,
+        directory,
+    ),
+    case(
+        "snapshot restore ../backup --cluster-name new --member 1=a:1/a:2 --datadir data",
+        None,
+        directory,
+    ),
+    case("export --out out --datadir data", Some("member"), output_file),
+    case(
+        "recover --force-new-cluster --cluster-name new --datadir data",
+        Some("member"),
+        directory,
+    ),
+    case("recover --accept-log-loss --datadir data", Some("without-log"), directory),
+    case("take-over --datadir data", Some("unused"), directory),
+    case("db compact --datadir data", Some("member"), directory),
+    case("db repair --from ../backup --datadir data", Some("without-shard"), directory),
+];
+
+/// Commands that `repeated_commands_of_a_running_cluster_change_nothing` repeats.
+const ONLINE: [&str; 6] = [
+    "member add",
+    "member promote",
+    "member remove",
+    "member move-leader",
+    "settings set",
+    "snapshot save",
+];
+
+/// Commands whose restarts and interruptions have their own tests.
+const TESTED_ELSEWHERE: [&str; 5] = ["dev", "anvil", "devnet", "node", "db retired"];
+
+/// Commands that change no data directory and no membership or setting.
+const READ_ONLY: [&str; 18] = [
+    "forward",
+    "blocktest",
+    "statetest",
+    "replay",
+    "db stats",
+    "db check",
+    "db scrub",
+    "status",
+    "top",
+    "tx",
+    "load",
+    "member list",
+    "settings show",
+    "snapshot verify",
+    "health",
+    "check-upgrade",
+    "completions",
+    "man",
+];
+
+#[test]
+fn every_command_is_classified() {
+    let words = |line: &'static str| line.split(' ');
+    let lines = OFFLINE.iter().map(|case| case.line).chain(ONLINE);
+    let lines: Vec<_> = lines.chain(TESTED_ELSEWHERE).chain(READ_ONLY).collect();
+    let mut checked_count = 0;
+    for command in subcommands(&[]) {
+        let nested = subcommands(&[&command]).into_iter().map(|name| vec![command.clone(), name]);
+        let mut paths: Vec<_> = nested.collect();
+        if paths.is_empty() {
+            paths.push(vec![command]);
+        }
+        for path in paths {
+            let is_listed = lines.iter().any(|line| words(line).take(path.len()).eq(&path));
+            assert!(is_listed, "add `{}` to one of the lists in this file", path.join(" "));
+            checked_count += 1;
+        }
+    }
+    assert!(checked_count > READ_ONLY.len(), "the help text is understood");
+}
+
+/// Returns the commands that the help text of `path` lists.
+fn subcommands(path: &[&str]) -> Vec<String> {
+    let help = String::from_utf8(blockraft(path).arg("-h").output().unwrap().stdout).unwrap();
+    let entries = help.lines().filter_map(|line| line.strip_prefix("  ")?.split_once("  "));
+    let is_name = |name: &&str| {
+        name.starts_with(|c: char| c.is_ascii_lowercase())
+            && name.chars().all(|c| c.is_ascii_lowercase() || c == '-')
+    };
+    let names = entries.map(|(name, _)| name).filter(is_name).filter(|name| *name != "help");
+    names.map(str::to_owned).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn interrupted_commands_finish_when_repeated() {
+    let (dir, disk) = (tempfile::tempdir().unwrap(), PowerDisk::mount());
+    let Some(library) = compile_interrupter(dir.path()) else {
+        return skip("`cc` on Linux with glibc", None);
+    };
+    let root = disk.as_ref().map_or_else(|| dir.path(), PowerDisk::path);
+    prepare_templates(root).await;
+    for case in &OFFLINE {
+        check(case, root, &library, disk.as_ref());
+    }
+}
+
+fn check(case: &Case, root: &Path, library: &Path, disk: Option<&PowerDisk>) {
+    let (line, folder) = (case.line, root.join("work"));
+    let run_until = |step: usize| {
+        let _ = fs::remove_dir_all(&folder);
+        fs::create_dir(&folder).unwrap();
+        if let Some(template) = case.template {
+            copy(&root.join(template), &folder.join("data"));
+        }
+        if step == 0 && disk.is_some() {
+            assert!(Command::new("sync").arg("-f").arg(root).status().unwrap().success());
+        }
+        let mut command = command_in(&folder, line);
+        command.env("LD_PRELOAD", library).env("INTERRUPT_AT", step.to_string()).output().unwrap()
+    };
+    let completed = run_until(0);
+    assert!(completed.status.success(), "{line}: {completed:?}");
+    let names = file_names(&folder);
+    if let Some(disk) = disk {
+        disk.cut();
+        assert!(file_names(&folder).is_superset(&names), "{line}, after a power cut");
+    }
+    let expected = (case.observe)(&folder);
+    let keys = key_files(&folder);
+    command_in(&folder, line).output().unwrap();
+    assert_eq!((case.observe)(&folder), expected, "{line}, repeated");
+    assert_eq!(key_files(&folder), keys, "{line}, repeated");
+
+    let step_count = stderr(&completed).matches("\nSTEP ").count();
+    assert!(step_count > 0, "{line} flushes nothing");
+    let earlier_count = step_count.saturating_sub(LAST_STEP_COUNT);
+    let earlier = (1..=EARLIER_STEP_COUNT).map(|i| i * earlier_count / EARLIER_STEP_COUNT);
+    let steps: BTreeSet<_> = earlier.chain(earlier_count + 1..=step_count).collect();
+    for step in steps.into_iter().filter(|step| *step > 0) {
+        // Threads make the number of steps vary.
+        if run_until(step).status.success() {
+            continue;
+        }
+        let context = format!("{line}, interrupted at step {step} of {step_count}");
+        let repeated = command_in(&folder, line).output().unwrap();
+        let is_refused = case.refusal.is_some_and(|text| stderr(&repeated).contains(text));
+        assert!(repeated.status.success() || is_refused, "{context}: {repeated:?}");
+        assert_eq!((case.observe)(&folder), expected, "{context}");
+    }
+}
+
+/// Creates the inputs of [`OFFLINE`] from a voter with one block and one replica.
+async fn prepare_templates(root: &Path) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net =
+        Devnet::start_many(1, dir.path(), &["--block-time", "0"], &[("BLOCKRAFT_DRAIN", "0")]);
+    let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
+    call(&net.nodes[0].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    receipt(&net.nodes[0].client(), hash).await;
+    let datadir = net.nodes[0].datadir.clone();
+    run(&datadir, &["snapshot", "save", root.join("backup").to_str().unwrap()]).unwrap();
+    let port = blockraft_test_support::free_ports(2);
+    run(&datadir, &["member", "add", &format!("2=127.0.0.1:{port}/127.0.0.1:{}", port + 1)])
+        .unwrap();
+    net.stop();
+    for template in ["member", "without-log", "without-shard"] {
+        copy(&datadir, &root.join(template));
+    }
+    fs::remove_dir_all(root.join("without-log/log")).unwrap();
+    fs::remove_dir_all(root.join("without-shard/state-00")).unwrap();
+    for line in [
+        "export --out chain.rlp --datadir member",
+        "init --genesis member/genesis.json --datadir unused",
+    ] {
+        let output = command_in(root, line).output().unwrap();
+        assert!(output.status.success(), "{line}: {output:?}");
+    }
+}
+
+fn compile_interrupter(folder: &Path) -> Option<PathBuf> {
+    let (source, library) = (folder.join("interrupt.c"), folder.join("interrupt.so"));
+    fs::write(&source, include_str!("repetition/interrupt.c")).unwrap();
+    let mut cc = Command::new("cc");
+    cc.args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).arg("-ldl");
+    let output = cc.output().ok().filter(|_| cfg!(all(target_os = "linux", target_env = "gnu")))?;
+    assert!(output.status.success(), "{output:?}");
+    Some(library)
+}
+
+fn command_in(folder: &Path, line: &str) -> Command {
+    let mut command = blockraft(&line.split(' ').collect::<Vec<_>>());
+    command.current_dir(folder);
+    command
+}
+
+fn stderr(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+fn copy(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
+}
+
+/// Returns the files below `folder` that have content, except MDBX's lock files.
+fn file_names(folder: &Path) -> BTreeSet<PathBuf> {
+    let mut names = BTreeSet::new();
+    for path in fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            names.extend(file_names(&path));
+        } else if path.metadata().unwrap().len() > 0 && !path.ends_with("mdbx.lck") {
+            names.insert(path);
+        }
+    }
+    names
+}
+
+fn key_files(folder: &Path) -> Vec<(PathBuf, String)> {
+    let keys =
+        file_names(folder).into_iter().filter(|path| path.extension() == Some("key".as_ref()));
+    keys.map(|path| (path.clone(), fs::read_to_string(path).unwrap())).collect()
+}
+
+fn output_file(folder: &Path) -> Value {
+    json!(alloy_primitives::keccak256(fs::read(folder.join("out")).unwrap()))
+}
+
+/// Returns the names of the keys, after checking that each belongs to its certificate.
+fn key_pairs(folder: &Path) -> Value {
+    let keys = key_files(folder);
+    for (path, text) in &keys {
+        let pem = fs::read(path.with_extension("pem")).unwrap();
+        let (_, pem) = x509_parser::pem::parse_x509_pem(&pem).unwrap();
+        let (cert, key) = (pem.parse_x509().unwrap(), rcgen::KeyPair::from_pem(text).unwrap());
+        assert_eq!(*cert.public_key().subject_public_key.data, *key.public_key_raw());
+    }
+    keys.iter().map(|(path, _)| json!(path)).collect()
+}
+
+fn directory(folder: &Path) -> Value {
+    let datadir = folder.join("data");
+    let (cluster_id, settings) = {
+        let store = blockraft_storage::Store::open(&datadir).unwrap();
+        (store.identity().cluster_id, format!("{:?}", store.settings().record()))
+    };
+    let mut survey = run(&datadir, &["recover"]).unwrap();
+    // Each attempt of `recover` begins a new term.
+    survey["lastLogEntry"]["term"].take();
+    let name = fs::read_to_string(datadir.join("cluster-name")).ok();
+    json!({ "survey": survey, "clusterId": cluster_id, "name": name, "settings": settings })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repeated_commands_of_a_running_cluster_change_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net =
+        Devnet::start_many(1, dir.path(), &["--block-time", "0"], &[("BLOCKRAFT_DRAIN", "0")]);
+    let datadir = net.nodes[0].datadir.clone();
+    let backup = dir.path().join("backup");
+    let observe = || {
+        let cluster = run(&datadir, &["member", "list"]).unwrap();
+        let members = cluster["members"].as_array().unwrap().iter();
+        let members: Vec<_> = members.map(|it| json!([it["id"], it["voter"]])).collect();
+        let settings = run(&datadir, &["settings", "show"]).unwrap();
+        let saved_at = backup.metadata().ok().map(|metadata| metadata.modified().unwrap());
+        (
+            members,
+            cluster["leader"].clone(),
+            [&settings["nextBlock"], &settings["gasLimit"]].map(Value::clone),
+            saved_at,
+        )
+    };
+    let twice = async |args: &[&str]| {
+        // A learner may still be catching up.
+        eventually(&args.join(" "), TIMEOUT, async || run(&datadir, args).ok()).await;
+        let expected = observe();
+        let _ = run(&datadir, args);
+        assert_eq!(observe(), expected, "{args:?}");
+    };
+    twice(&["settings", "set", "--gas-limit", "50000000"]).await;
+    twice(&["snapshot", "save", backup.to_str().unwrap()]).await;
+    for id in [2, 3] {
+        let node = net.start_stranger(id, dir.path().join(format!("stranger-{id}")));
+        let member = format!("{id}={}/{}", node.raft, node.url.trim_start_matches("http://"));
+        twice(&["member", "add", &member]).await;
+    }
+    // This leaves the cluster as an interrupted `member promote 2 3` does.
+    twice(&["member", "promote", "2"]).await;
+    twice(&["member", "promote", "2", "3"]).await;
+    assert_eq!(observe().0, [1, 2, 3].map(|id| json!([id, true])));
+    let refusal = run(&datadir, &["member", "promote", "2", "3"]).unwrap_err();
+    assert_eq!(refusal, "node 2 is already a voter");
+    twice(&["member", "move-leader", "2"]).await;
+    twice(&["member", "remove", "3"]).await;
+}
