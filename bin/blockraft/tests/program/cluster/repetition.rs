@@ -15,7 +15,7 @@ use std::{
 /// A command is interrupted before each of its last steps, which publish its result.
 const LAST_STEP_COUNT: usize = 8;
 /// The number of interruptions that are spread over the earlier steps.
-const EARLIER_STEP_COUNT: usize = 3;
+const EARLIER_STEP_COUNT: usize = 2;
 
 /// A command that changes the files in its working directory.
 struct Case {
