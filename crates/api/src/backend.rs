@@ -2,11 +2,11 @@
 
 use crate::{
     BadBlocks, ClusterReport, ClusterStatus, DevelopmentBackend, Disagreement, FollowBackend,
-    Submission, TxTimeline, async_trait,
+    HeadHistory, Submission, TxTimeline, async_trait,
 };
 use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_primitives::{
-    AccountProof, ClusterOptions, SealedBlock, StateDiff, StateError, Transaction,
+    AccountProof, ClusterOptions, NodeId, SealedBlock, StateDiff, StateError, Transaction,
 };
 use blockraft_protocol::Pool;
 use blockraft_storage::{StorageError, Store};
@@ -91,6 +91,16 @@ pub trait Backend: Send + Sync {
     /// Returns the connection to the upstream while the chain follows another one.
     fn follower(&self) -> Option<&dyn FollowBackend> {
         None
+    }
+
+    /// Returns the recent changes of the head; `None` if this node has no Raft log.
+    fn head_history(&self) -> Option<&HeadHistory> {
+        None
+    }
+
+    /// Returns the Raft id and the Raft address of each member. Unlike node numbers, the ids are unique to one cluster.
+    fn raft_members(&self) -> Vec<(NodeId, String)> {
+        Vec::new()
     }
 
     /// Collects the reports of all members.

@@ -76,7 +76,8 @@ pub enum DevelopmentError {
     NoLeader,
     /// The leader was lost after the command had gone to it.
     #[error(
-        "outcome unknown: the leader did not answer in time; look at the chain before you ask again"
+        "outcome unknown: the leader did not answer in time, and the command may still take effect; \
+         before you repeat it, check the chain with the header `x-blockraft-consistency: linearizable`"
     )]
     OutcomeUnknown,
     /// The command succeeded, but this node has not applied it yet.

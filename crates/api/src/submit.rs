@@ -1,5 +1,6 @@
 //! Raw transactions from the RPC server to the node's gateway, and the verdicts that come back.
 
+use crate::Deadline;
 use alloy_primitives::{B256, Bytes};
 use blockraft_fork::RemoteError;
 use blockraft_primitives::NodeId;
@@ -11,6 +12,8 @@ use tokio::sync::oneshot;
 pub struct Submission {
     /// EIP-2718 envelopes as the client sent them, for blobs with the sidecar.
     pub raw: Vec<Bytes>,
+    /// The time after which no leader may append them, if the request has a deadline.
+    pub deadline: Option<Deadline>,
     /// One verdict each: the hash once the transaction is in a committed entry. The receiver may be gone.
     pub reply: oneshot::Sender<Vec<Verdict>>,
 }

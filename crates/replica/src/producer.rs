@@ -257,6 +257,14 @@ impl<C> Producer<C> {
         self.proposed.len()
     }
 
+    /// Removes the batches of expired gateways that have not been proposed yet, and returns those gateways.
+    pub fn withdraw(&mut self, is_expired: impl Fn(&C) -> bool) -> Vec<C> {
+        let withdrawn = self.waiting.extract_if(.., |ticket, (client, _)| {
+            is_expired(client) && self.leader.withdraw(*ticket)
+        });
+        withdrawn.map(|(_, (client, _))| client).collect()
+    }
+
     /// Handles one input, and returns the actions that follow from it.
     pub fn step(
         &mut self,

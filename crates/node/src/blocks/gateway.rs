@@ -2,8 +2,8 @@
 //! to the leader, and responds once this member has applied them.
 //!
 //! Batches reach the leader in the order in which their transactions arrived; verdicts are awaited side by side. Only requests
-//! with blobs may be overtaken, because their proofs take up to seconds. A batch whose leader was lost is sent again: admitting is
-//! idempotent, because the pool knows each transaction by its hash.
+//! with blobs may be overtaken, because their proofs take up to seconds, and requests with a deadline, which first read the leader's
+//! clock. A batch whose leader was lost is sent again: admitting is idempotent, because the pool knows each transaction by its hash.
 //!
 //! All of this runs in one task, so that a lone transaction changes threads only where it has to.
 //!
@@ -19,7 +19,7 @@ use crate::{
 };
 use alloy_consensus::constants::EIP4844_TX_TYPE_ID;
 use alloy_primitives::Bytes;
-use blockraft_api::{Submission, SubmitError, Verdict};
+use blockraft_api::{Deadline, Submission, SubmitError, Verdict};
 use blockraft_primitives::{
     AdmitBatch, NodeId, Transaction,
     limits::{ADMIT_BYTES_MAX, ADMIT_TX_COUNT_MAX, LEADER_WAIT_MS},
@@ -68,16 +68,26 @@ struct Answer {
 struct Reply {
     answer: Arc<Mutex<Answer>>,
     place: usize,
+    /// The deadline of the submission, if it has one.
+    deadline: Option<Deadline>,
 }
 
 impl Reply {
     /// Callbacks for the verdicts, one for each transaction of a submission. If one is dropped without a verdict, the
     /// client's channel closes.
-    fn all(count: usize, reply: oneshot::Sender<Vec<Verdict>>) -> impl Iterator<Item = Self> {
+    fn all(
+        count: usize,
+        deadline: Option<Deadline>,
+        reply: oneshot::Sender<Vec<Verdict>>,
+    ) -> impl Iterator<Item = Self> {
         let verdicts = (0..count).map(|_| None).collect();
         let answer = Answer { verdicts, missing: count, reply: Some(reply) };
         let answer = Arc::new(Mutex::new(answer));
-        (0..count).map(move |place| Self { answer: answer.clone(), place })
+        (0..count).map(move |place| Self {
+            answer: answer.clone(),
+            place,
+            deadline: deadline.clone(),
+        })
     }
 
     fn send(self, verdict: Verdict) {
@@ -100,6 +110,13 @@ impl Reply {
 struct DecodedBatch {
     transactions: Vec<Transaction>,
     replies: Vec<Reply>,
+}
+
+impl DecodedBatch {
+    /// Returns the deadline of a result of [`parts`], whose transactions all have the same one.
+    fn deadline(&self) -> Option<&Deadline> {
+        self.replies.first()?.deadline.as_ref()
+    }
 }
 
 /// Raw transactions that break the rules of this node's head.
@@ -233,7 +250,7 @@ impl Gateway {
         self.answer_known(&mut decoded);
         let mut offered = Vec::new();
         for part in parts(decoded) {
-            let first_try = self.start(&part.transactions).await;
+            let first_try = self.start(&part).await;
             offered.push((part, first_try));
         }
         offered
@@ -261,13 +278,16 @@ impl Gateway {
     }
 
     /// Sends the batch to the leader that this node knows of, in the order of these calls. The verdicts arrive later.
-    async fn start(&self, transactions: &[Transaction]) -> PendingVerdicts {
+    async fn start(&self, part: &DecodedBatch) -> PendingVerdicts {
+        let transactions = &part.transactions;
+        let deadline = part.deadline().cloned();
         let leader = self.raft.borrow().leader.filter(|_| !self.is_removed());
         let not_proposed = || futures::future::ready(Err(Refusal::NotLeader { leader })).boxed();
         match leader {
             None => not_proposed(),
             Some(id) if id == self.node_id => {
-                let Some(verdicts) = self.producer.submit(transactions.to_vec()).await else {
+                let submitted = self.producer.submit_before(transactions.clone(), deadline);
+                let Some(verdicts) = submitted.await else {
                     return not_proposed();
                 };
                 verdicts.map(|v| v.unwrap_or(Err(Refusal::OutcomeUnknown))).boxed()
@@ -275,8 +295,8 @@ impl Gateway {
             Some(id) => {
                 metrics::counter!("blockraft_rpc_server_forwarded_total")
                     .increment(transactions.len() as u64);
-                let batch = AdmitBatch { transactions: transactions.to_vec() };
-                let mut pending = self.peers.submit(id, batch);
+                let batch = AdmitBatch { transactions: transactions.clone() };
+                let mut pending = self.peers.submit(id, batch, deadline);
                 match (&mut pending).now_or_never() {
                     Some(verdicts) => futures::future::ready(verdicts).boxed(),
                     None => pending,
@@ -293,14 +313,15 @@ impl Gateway {
             // A leader that has lost its majority may hold a batch for as long as that lasts.
             let response = timeout_at(deadline, pending).await;
             let response = response.unwrap_or(Err(Refusal::OutcomeUnknown));
-            let is_late = Instant::now() >= deadline || self.is_removed();
+            let is_expired = part.deadline().is_some_and(Deadline::is_expired);
+            let is_late = is_expired || Instant::now() >= deadline || self.is_removed();
             if let Some(results) =
                 forwarding.on_response(&*self.chain, &part.transactions, response, is_late)
             {
                 return self.respond(part, results, deadline).await;
             }
             tokio::time::sleep(RETRY_PAUSE).await;
-            pending = self.start(&part.transactions).await;
+            pending = self.start(&part).await;
         }
     }
 
@@ -383,8 +404,8 @@ fn answer_refusals(
     batch: Vec<Submission>,
     results: Results,
 ) -> (DecodedBatch, Vec<(Bytes, PoolError, Reply)>) {
-    let all = batch.into_iter().flat_map(|Submission { raw, reply, .. }| {
-        let replies = Reply::all(raw.len(), reply);
+    let all = batch.into_iter().flat_map(|Submission { raw, deadline, reply }| {
+        let replies = Reply::all(raw.len(), deadline, reply);
         raw.into_iter().zip(replies)
     });
     let (mut decoded, mut doubtful) = (DecodedBatch::default(), Vec::new());
@@ -401,14 +422,16 @@ fn answer_refusals(
     (decoded, doubtful)
 }
 
-/// Cuts a batch so that each part fits one `Admit` entry.
+/// Cuts a batch so that each part fits one `Admit` entry, and has one deadline or none.
 fn parts(decoded: DecodedBatch) -> Vec<DecodedBatch> {
     let mut parts: Vec<DecodedBatch> = Vec::new();
     let mut bytes = 0;
     for (tx, reply) in decoded.transactions.into_iter().zip(decoded.replies) {
         let length = alloy_eips::Encodable2718::encode_2718_len(tx.inner());
         let fits = parts.last().is_some_and(|part| {
-            bytes + length <= ADMIT_BYTES_MAX && part.transactions.len() < ADMIT_TX_COUNT_MAX
+            bytes + length <= ADMIT_BYTES_MAX
+                && part.transactions.len() < ADMIT_TX_COUNT_MAX
+                && part.deadline() == reply.deadline.as_ref()
         });
         if !fits {
             parts.push(DecodedBatch::default());

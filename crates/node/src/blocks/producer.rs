@@ -6,8 +6,10 @@ use crate::{
     clock::BlockClock,
     cluster::fitness::Fitness,
     observe::timeline::BuildStages,
+    peers::deadline::PendingWrite,
 };
 use alloy_primitives::{B256, Bytes};
+use blockraft_api::Deadline;
 use blockraft_primitives::{
     LogEntry, NodeId, Tick, Transaction, limits::SUBMISSION_QUEUE_LEN_MAX, node_number,
 };
@@ -34,9 +36,26 @@ const TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// The most transactions whose accounts are read on this task's thread, without handing its other tasks to another one.
 const INLINE_TX_COUNT_MAX: usize = 32;
 
-/// The channel on which a gateway waits for the verdicts on its batch. A send fails if the gateway has given up, which is harmless.
-type Client = oneshot::Sender<Verdicts>;
 type Input = blockraft_replica::Input<Client>;
+
+/// A gateway that waits for the verdicts on its batch.
+#[derive(Debug)]
+struct Client {
+    reply: oneshot::Sender<Verdicts>,
+    /// `None` if the batch has no deadline.
+    write: Option<PendingWrite>,
+}
+
+impl Client {
+    fn send(self, verdicts: Verdicts) {
+        // The gateway may have given up, which is harmless.
+        let _ = self.reply.send(verdicts);
+    }
+
+    fn is_expired(&self) -> bool {
+        self.write.as_ref().is_some_and(|write| write.deadline.is_expired())
+    }
+}
 
 /// Sends messages to the producer; cheap to clone.
 #[derive(Clone, Debug)]
@@ -46,7 +65,7 @@ pub(crate) struct ProducerHandle {
 
 #[derive(Debug)]
 enum Message {
-    Submit(Vec<Transaction>, Client),
+    Submit(Vec<Transaction>, Option<Deadline>, oneshot::Sender<Verdicts>),
     Built(BuildId, Option<(Proposal, BuildStages)>),
     Input(Input),
 }
@@ -69,8 +88,17 @@ impl ProducerHandle {
         &self,
         transactions: Vec<Transaction>,
     ) -> Option<oneshot::Receiver<Verdicts>> {
-        let (client, verdicts) = oneshot::channel();
-        self.messages.send(Message::Submit(transactions, client)).await.ok()?;
+        self.submit_before(transactions, None).await
+    }
+
+    /// Offers a batch like [`Self::submit`]. If its deadline passes before it is proposed, it is refused as on a follower.
+    pub(crate) async fn submit_before(
+        &self,
+        transactions: Vec<Transaction>,
+        deadline: Option<Deadline>,
+    ) -> Option<oneshot::Receiver<Verdicts>> {
+        let (reply, verdicts) = oneshot::channel();
+        self.messages.send(Message::Submit(transactions, deadline, reply)).await.ok()?;
         Some(verdicts)
     }
 
@@ -206,9 +234,15 @@ impl ProducerTask {
 
     fn on_message(&mut self, message: Message) -> Option<Input> {
         match message {
-            Message::Submit(transactions, client) => {
+            Message::Submit(transactions, deadline, reply) => {
+                let write = deadline.map(|it| self.chain.pending_writes.register(it));
+                let client = Client { reply, write };
                 let is_long = transactions.len() > INLINE_TX_COUNT_MAX;
                 match blocking_if(is_long, || self.chain.precheck(transactions)) {
+                    Ok(_) if client.is_expired() => {
+                        client.send(Err(Refusal::NotLeader { leader: None }));
+                        None
+                    }
                     Ok(batch) => {
                         let last_index = self.raft.last_log_index().unwrap_or(0);
                         Some(Input::Submitted { client, batch, last_index })
@@ -219,7 +253,7 @@ impl ProducerTask {
                             "rejected a batch of transactions because the state could not be read; if this recurs, \
                              stop the node and run `blockraft db scrub`"
                         );
-                        let _ = client.send(Err(Refusal::StateRead));
+                        client.send(Err(Refusal::StateRead));
                         None
                     }
                 }
@@ -233,6 +267,11 @@ impl ProducerTask {
     }
 
     async fn step(&mut self, input: Input) {
+        if self.chain.pending_writes.has_overdue() {
+            for client in self.producer.withdraw(Client::is_expired) {
+                client.send(Err(Refusal::NotLeader { leader: None }));
+            }
+        }
         let proposed_count = self.producer.proposed_count();
         for action in self.producer.step(&*self.chain, self.clock.now(), input) {
             match action {
@@ -241,7 +280,7 @@ impl ProducerTask {
                 Action::Build(build, order) => self.build(build, order),
                 Action::Abandon(hash) => self.abandon(hash),
                 Action::Respond(client, verdicts) => self.respond(client, verdicts),
-                Action::Refuse(client, refusal) => drop(client.send(Err(refusal))),
+                Action::Refuse(client, refusal) => client.send(Err(refusal)),
                 Action::Wake(at) => self.wake_at = Some(at),
                 Action::StepDown { term } => self.hand_over(term),
             }
@@ -283,12 +322,12 @@ impl ProducerTask {
         let needs_confirmation = verdicts.needs_confirmation(&*self.chain);
         let verdicts = blocking_if(refused > INLINE_TX_COUNT_MAX, || verdicts.merge(&*self.chain));
         if !needs_confirmation {
-            let _ = client.send(Ok(verdicts));
+            client.send(Ok(verdicts));
             return;
         }
         let raft = self.raft.clone();
         self.spawner.tasks.spawn(async move {
-            let _ = client.send(match raft.barrier().await {
+            client.send(match raft.barrier().await {
                 Ok(_) => Ok(verdicts),
                 Err(_) => Err(Refusal::NotLeader { leader: None }),
             });

@@ -5,12 +5,14 @@
 
 use super::{Chain, divergence::FailedEntry, trie::TrieUpdate};
 use crate::{clock::Stopwatch, error::NodeError, observe::serial::TimedGuard};
+use alloy_eips::BlockNumHash;
 use blockraft_api::HeadChange;
 use blockraft_primitives::{AppliedPosition, AppliedStep, LogEntry, LogPosition, SealedBlock};
 use blockraft_replica::{
     Append, Applied, ChainEvent, EntryResult, Rejection, SerialStage, Step, Transition, Unwind,
     Update,
 };
+use std::sync::Arc;
 
 /// The notification and the response that remain of a stored step.
 pub(super) type Stored = (Option<ChainEvent>, Option<EntryResult>);
@@ -64,10 +66,16 @@ impl Chain {
         // Clients see a reorganization as one change, so its notifications wait for its last step.
         let head_change = transition.is_reorganization().then(|| self.store.begin_head_change());
         let mut events = Vec::new();
+        let mut unwound_to = None;
         let result = loop {
             let step = transition.next_step(self)?;
             let appends = matches!(step, Step::Append(_) | Step::Restore(_));
+            let unwinds = matches!(step, Step::Unwind(_) | Step::Restart(_));
             let (event, result) = self.run_step(position.index, step)?;
+            if unwinds {
+                let head = self.store.shared_head();
+                unwound_to = Some(BlockNumHash::new(head.number, head.hash()));
+            }
             events.extend(event);
             if head_change.is_none() {
                 events.drain(..).for_each(|event| self.publish(event, position.index, is_own));
@@ -83,6 +91,13 @@ impl Chain {
             self.finality.send_replace(finality);
         }
         drop(head_change);
+        if let Some(head) = unwound_to {
+            let removed = events.iter().find_map(|event| match event {
+                ChainEvent::BlocksRemoved(blocks) => Some(blocks.as_slice()),
+                _ => None,
+            });
+            self.head_history.record_unwind(position.index, head, removed.unwrap_or_default());
+        }
         events.into_iter().for_each(|event| self.publish(event, position.index, is_own));
         Ok(result)
     }
@@ -190,12 +205,12 @@ impl Chain {
                      senders with nonce gaps or reduce the load"
                 );
             }
-            ChainEvent::BlockAdded(block) => drop(self.heads.send(HeadChange::Added(block))),
+            ChainEvent::BlockAdded(block) => self.publish_block(block, index),
             ChainEvent::InstantBlockAdded(block) => {
                 if self.pending.receiver_count() > 0 {
                     let _ = self.pending.send(block.transactions.as_slice().into());
                 }
-                let _ = self.heads.send(HeadChange::Added(block));
+                self.publish_block(block, index);
             }
             ChainEvent::BlocksRemoved(mut blocks) => {
                 // One message carries all blocks with logs, so that a deep unwind cannot overrun the channel.
@@ -206,6 +221,11 @@ impl Chain {
             }
             ChainEvent::SettingsChanged(content) => self.log_settings_change(&content),
         }
+    }
+
+    fn publish_block(&self, block: Arc<SealedBlock>, index: u64) {
+        self.head_history.record_block(index, &block);
+        let _ = self.heads.send(HeadChange::Added(block));
     }
 
     fn log_rejection(&self, index: u64, rejection: &Rejection) {

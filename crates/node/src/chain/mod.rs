@@ -15,9 +15,10 @@ use crate::{
     chain::own_entries::OwnEntries,
     error::NodeError,
     observe::{shared_work::SharedWorkTotals, timeline::Timelines},
+    peers::deadline::PendingWrites,
 };
 use alloy_primitives::{Address, B256, U256};
-use blockraft_api::{BadBlocks, HeadChange, TxTimeline};
+use blockraft_api::{BadBlocks, HeadChange, HeadHistory, TxTimeline};
 use blockraft_cluster::Journal;
 use blockraft_fork::Base;
 use blockraft_primitives::{AccountProof, Finality, NodeId, StateDiff, StateError, Transaction};
@@ -47,6 +48,8 @@ pub(crate) struct Chain {
     pub(crate) local: LocalOptions,
     /// Broadcasts each block that is added to or removed from the canonical chain.
     pub(crate) heads: broadcast::Sender<HeadChange>,
+    /// The recent changes of the head, for subscriptions that continue here after a failover.
+    pub(crate) head_history: HeadHistory,
     /// Sends the pool's transactions that became executable with an `Admit` entry.
     pub(crate) pending: broadcast::Sender<Arc<[Transaction]>>,
     /// The safe and final blocks that a consensus client named last.
@@ -61,6 +64,8 @@ pub(crate) struct Chain {
     pub(crate) timelines: Timelines,
     /// Entries that this node proposed as leader and has not applied yet.
     pub(crate) own_entries: OwnEntries,
+    /// Writes with a deadline that this node accepted as leader and has not applied yet.
+    pub(crate) pending_writes: PendingWrites,
     /// The heads after the most recent entries. No other lock is acquired while this one is held.
     pub(crate) journal: Mutex<Journal>,
     pub(crate) trie: HeadTrie,
@@ -87,6 +92,7 @@ pub(crate) fn open(
         pool_threads: PoolThreads::start(workers.current_num_threads())?,
         local: options.local,
         heads: broadcast::channel(1024).0,
+        head_history: HeadHistory::new(&store),
         pending: broadcast::channel(16 * 1024).0,
         shared_work: SharedWorkTotals::default(),
         finality: watch::Sender::new(store.finality()),
@@ -94,6 +100,7 @@ pub(crate) fn open(
         bad_blocks: Arc::default(),
         timelines: Timelines::new(),
         own_entries: OwnEntries::default(),
+        pending_writes: PendingWrites::default(),
         journal: Mutex::default(),
         trie,
         divergence: Divergence::new(store.clone()),
@@ -202,6 +209,7 @@ impl Chain {
         if !arrived.is_empty() {
             let _ = self.pending.send(arrived);
         }
+        self.head_history.record_transfer(&self.store, from);
         if to > from {
             let _ = self.heads.send(HeadChange::Jumped { from, to });
         }

@@ -479,7 +479,7 @@ impl SettingsService {
         content: SettingsContent,
     ) -> Result<bool, ProposeError> {
         let entry = LogEntry::Settings(Box::new(SettingsEntry { after, content })).encode();
-        let applied = self.peers.raft.propose(entry.into()).await?;
+        let applied = self.chain.pending_writes.propose(&self.peers.raft, entry.into()).await?;
         Ok(applied.downcast().is_some_and(|result: EntryResult| result.is_accepted()))
     }
 

@@ -133,7 +133,8 @@ impl DevelopmentService {
         }
         let entry = self.chain.store.development().entry(command, now_ms);
         let entry = LogEntry::Development(Box::new(entry)).encode();
-        match self.peers.raft.propose(entry.into()).await.map(Output::downcast) {
+        let output = self.chain.pending_writes.propose(&self.peers.raft, entry.into()).await;
+        match output.map(Output::downcast) {
             Ok(Some(EntryResult::Development(reply))) => Answer::Applied(reply),
             Err(ProposeError::NotLeader { .. }) => Answer::NotLeader,
             Ok(_) | Err(_) => Answer::Unknown,

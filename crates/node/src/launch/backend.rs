@@ -7,23 +7,26 @@ use crate::{
     development::DevelopmentService,
     error::NodeError,
     follow::FollowService,
-    peers::Peers,
+    peers::{LeaderError, Peers},
 };
 use alloy_primitives::{Address, B256, U256};
 use blockraft_api::{
     Backend, BackendError, BadBlocks, ClusterReport, DevelopmentBackend, DevelopmentError,
-    Disagreement, ExecutionWitness, FollowBackend, ForkOpener, ProofError, RpcContext, TxTimeline,
-    async_trait,
+    Disagreement, ExecutionWitness, FollowBackend, ForkOpener, HeadHistory, ProofError, RpcContext,
+    TxTimeline, async_trait,
 };
 use blockraft_fork::Base;
 use blockraft_primitives::{
-    AccountProof, ClusterOptions, DevelopmentCommand, DevelopmentOutcome, SealedBlock, StateDiff,
-    StateError, node_number,
+    AccountProof, ClusterOptions, DevelopmentCommand, DevelopmentOutcome, NodeId, SealedBlock,
+    StateDiff, StateError, node_number,
 };
 use blockraft_protocol::BlockTiming;
 use blockraft_storage::StorageError;
 use std::{sync::Arc, time::Duration};
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout_at},
+};
 
 /// How long a linearizable read waits for the read barrier: about one election.
 const BARRIER_WAIT: Duration = Duration::from_secs(2);
@@ -124,6 +127,16 @@ impl Backend for NodeBackend {
         self.follow.is_following().then_some(&*self.follow as &dyn FollowBackend)
     }
 
+    fn head_history(&self) -> Option<&HeadHistory> {
+        Some(&self.chain.head_history)
+    }
+
+    fn raft_members(&self) -> Vec<(NodeId, String)> {
+        let status = self.peers.raft.status();
+        let status = status.borrow();
+        status.members.iter().map(|it| (it.id, it.member.raft_addr.clone())).collect()
+    }
+
     async fn cluster_report(&self) -> Arc<ClusterReport> {
         self.reporter.report().await
     }
@@ -133,7 +146,10 @@ impl Backend for NodeBackend {
     }
 
     async fn read_barrier(&self) -> Result<(), BackendError> {
-        Ok(self.peers.read_barrier(Instant::now() + BARRIER_WAIT).await?)
+        let deadline = Instant::now() + BARRIER_WAIT;
+        self.peers.read_barrier(deadline).await?;
+        let settled = timeout_at(deadline, self.chain.pending_writes.settle()).await;
+        Ok(settled.map_err(|_| LeaderError::Behind)?)
     }
 
     fn has_unapplied_entries(&self) -> bool {

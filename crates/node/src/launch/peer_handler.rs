@@ -10,10 +10,14 @@ use crate::{
     follow::FollowService,
     maintenance::blocks,
     observe::shared_work::SharedWorkTotals,
-    peers::{Kind, Malformed, barrier_here, propose_here},
+    peers::{
+        Kind, Malformed, barrier_here,
+        deadline::{DeadlineMessage, clock_response},
+        propose_here,
+    },
     sharing::senders::recover_all,
 };
-use blockraft_api::ClusterStatus;
+use blockraft_api::{ClusterStatus, Deadline};
 use blockraft_primitives::{AdmitBatch, NodeId, node_number};
 use blockraft_protocol::{Refusal, Request, Response};
 use blockraft_raft::{Handler, HandlerError, Plane, RaftNode};
@@ -94,6 +98,13 @@ impl PeerServices {
                 async move { fork::respond_to_calls(&self.chain, &payload).await }.boxed()
             }
             Kind::Follow => async move { self.follow.respond(&payload).await }.boxed(),
+            Kind::Deadline => match DeadlineMessage::decode(payload) {
+                Ok(DeadlineMessage::ReadClock) => async { Ok(clock_response()) }.boxed(),
+                Ok(DeadlineMessage::Request { deadline, kind, payload }) => {
+                    deadline.scope(self.dispatch(peer, kind, payload)).boxed()
+                }
+                Err(malformed) => futures::future::ready(Err(malformed.into())).boxed(),
+            },
             Kind::Replay => {
                 async move { replay::respond(self.builder.clone(), payload).await }.boxed()
             }
@@ -123,7 +134,7 @@ impl PeerServices {
                 Response::Recovered(senders.map_err(refused)?)
             }
             Request::Status => previous::respond_to_status(&self.chain.store, &self.cluster()),
-            Request::Barrier => barrier_here(&self.raft).await,
+            Request::Barrier => self.barrier().await,
             Request::FetchPayload(hash) => {
                 let payload = self.chain.named.lock().get(&hash).cloned();
                 Response::Payload(payload.map(Arc::unwrap_or_clone))
@@ -132,12 +143,26 @@ impl PeerServices {
         Ok(response.encode().into())
     }
 
+    /// Serves a read barrier, whose index includes the writes that were appended in time and are committed after their deadline.
+    async fn barrier(&self) -> Response {
+        let had_overdue = self.chain.pending_writes.has_overdue();
+        match barrier_here(&self.raft).await {
+            Response::Reached { index } if had_overdue => {
+                self.chain.pending_writes.settle().await;
+                let applied = self.chain.store.applied_index().unwrap_or(0);
+                Response::Reached { index: index.max(applied) }
+            }
+            response => response,
+        }
+    }
+
     async fn submit(&self, batch: AdmitBatch) -> Response {
         // The sender has not applied the entry that began following, and no block would include its transactions.
         if self.follow.is_following() {
             return Response::Refused(Refusal::NotLeader { leader: None });
         }
-        let Some(verdicts) = self.producer.submit(batch.transactions).await else {
+        let submitted = self.producer.submit_before(batch.transactions, Deadline::current());
+        let Some(verdicts) = submitted.await else {
             return Response::Refused(Refusal::NotLeader { leader: None });
         };
         match verdicts.await {

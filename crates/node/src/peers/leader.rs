@@ -1,6 +1,7 @@
 //! Requests to whichever member leads, and the read barrier.
 
 use super::{PeerError, PeerRequest, Peers, barrier_here};
+use blockraft_api::Deadline;
 use blockraft_protocol::{Request, Response};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -42,7 +43,7 @@ pub(crate) enum LeaderError {
 
 impl Peers {
     /// Sends a request to the leader, or calls `here` if this node leads. Retries until `deadline` while no leader accepts it, and
-    /// also after an unknown outcome if the request is idempotent.
+    /// also after an unknown outcome if the request is idempotent. Any other request carries its client's [`Deadline`].
     pub(crate) async fn at_leader<R: LeaderRequest, F: Future<Output = R::Response> + Send>(
         &self,
         request: &R,
@@ -50,13 +51,17 @@ impl Peers {
         deadline: Instant,
     ) -> Result<R::Response, LeaderError> {
         let mut status = self.raft.status();
+        let client_deadline = Deadline::current().filter(|_| !R::IS_IDEMPOTENT);
         loop {
             let leader = status.borrow().leader;
             if let Some(leader) = leader {
                 let attempt = async {
                     match leader == self.own_id() {
                         true => Ok(here().await),
-                        false => self.ask(leader, request).await.map_err(LeaderError::Peer),
+                        false => self
+                            .ask_before(leader, request, client_deadline.as_ref())
+                            .await
+                            .map_err(LeaderError::Peer),
                     }
                 };
                 // A leader that is cut off may never respond.
@@ -79,7 +84,9 @@ impl Peers {
                     return outcome;
                 }
             }
-            if Instant::now() >= deadline {
+            if Instant::now() >= deadline
+                || client_deadline.as_ref().is_some_and(Deadline::is_expired)
+            {
                 return Err(LeaderError::NoLeader);
             }
             tokio::select! {

@@ -4,6 +4,7 @@
 //! `launch/peer_handler.rs` dispatches on. [`Peers::ask`] sends it to one member, [`Peers::at_leader`] to whichever leads.
 
 mod client;
+pub(crate) mod deadline;
 mod leader;
 mod protocol;
 pub(crate) mod pull;

@@ -2,6 +2,7 @@
 
 use super::{Kind, LeaderRequest, Malformed, PeerError, PeerRequest, Peers};
 use alloy_primitives::{Address, B256};
+use blockraft_api::Deadline;
 use blockraft_primitives::{
     AdmitBatch, NamedPayload, NodeId,
     limits::{LEADER_WAIT_MS, RECOVERY_WAIT_MS, RPC_READ_TIMEOUT_MS, UNIT_ANSWER_WAIT_MS},
@@ -79,11 +80,16 @@ impl PeerRequest for ClientCall {
 }
 
 impl Peers {
-    /// Sends a batch to the leader. It is queued, in order, once the future has been polled.
-    pub(crate) fn submit(&self, leader: NodeId, batch: AdmitBatch) -> PendingVerdicts {
+    /// Sends a batch to the leader. Without a deadline it is queued, in order, once the future has been polled.
+    pub(crate) fn submit(
+        &self,
+        leader: NodeId,
+        batch: AdmitBatch,
+        deadline: Option<Deadline>,
+    ) -> PendingVerdicts {
         let peers = self.clone();
         async move {
-            match peers.ask(leader, &Request::Submit(batch)).await {
+            match peers.ask_before(leader, &Request::Submit(batch), deadline.as_ref()).await {
                 Ok(Response::Verdicts(verdicts)) => Ok(verdicts),
                 Ok(Response::Refused(refusal)) => Err(refusal),
                 Err(PeerError::NotSent(_)) => Err(Refusal::NotLeader { leader: None }),

@@ -50,6 +50,8 @@ kinds! {
     Replay = 67,
     /// A request to the leader of a cluster that follows another chain.
     Follow = 68,
+    /// A request of another kind with a client's deadline, or a reading of the receiver's clock.
+    Deadline = 80,
 }
 
 impl TryFrom<u8> for Kind {

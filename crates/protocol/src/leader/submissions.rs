@@ -1,7 +1,7 @@
 //! Submitted transactions on the leader, which wait first to be proposed and then for their verdicts.
 
 use super::{
-    AdmitId, Command, ProposalFailure, ProposedSubmissions, Ticket, WaitingSubmissions,
+    AdmitId, Command, Leader, ProposalFailure, ProposedSubmissions, Ticket, WaitingSubmissions,
     encoded_len, fits_entry,
 };
 use crate::{PoolError, Refusal};
@@ -9,6 +9,19 @@ use blockraft_primitives::{AdmitBatch, Transaction, limits};
 
 /// `Admit` entries in flight at a time: one is being made durable while the next one fills.
 const ADMIT_IN_FLIGHT_MAX: usize = 2;
+
+impl Leader {
+    /// Removes a submission that has not been proposed yet, and returns whether there was one. No command refers to it afterwards.
+    pub fn withdraw(&mut self, ticket: Ticket) -> bool {
+        let Submissions { queue, waiting, .. } = &mut self.submissions;
+        let position = queue.iter().position(|(queued, ..)| *queued == ticket);
+        let Some((_, transactions, _)) = position.and_then(|at| queue.remove(at)) else {
+            return false;
+        };
+        *waiting -= transactions.len();
+        true
+    }
+}
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Submissions {

@@ -338,7 +338,7 @@ async fn admit_all(
     log_index: Arc<RwLock<u64>>,
     cluster: watch::Receiver<ClusterStatus>,
 ) {
-    while let Some(Submission { raw, reply }) = submitted.recv().await {
+    while let Some(Submission { raw, reply, .. }) = submitted.recv().await {
         let verdicts = raw.iter().map(|raw| {
             // As the gateway: the same transaction again is the same success.
             let hash = hash_of(raw);

@@ -9,7 +9,7 @@ use alloy_consensus::Transaction as _;
 use alloy_primitives::{B256, Bytes, U64};
 use alloy_rpc_types_eth::TransactionReceipt;
 use blockraft_api::{
-    HeadChange, Quantity, QueueReason, Submission, SubmitError, TxStatus, Verdict,
+    Deadline, HeadChange, Quantity, QueueReason, Submission, SubmitError, TxStatus, Verdict,
 };
 use blockraft_primitives::{
     SealedBlock,
@@ -124,7 +124,7 @@ impl Api {
         {
             return verdicts;
         }
-        match self.submissions.try_send(Submission { raw, reply }) {
+        match self.submissions.try_send(Submission { raw, deadline: Deadline::current(), reply }) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => return all(|| SubmitError::Busy),
             Err(TrySendError::Closed(_)) => return all(|| SubmitError::ShuttingDown),

@@ -1,0 +1,123 @@
+//! The deadline of a request that must not be repeated: no leader appends its log entries afterwards.
+//!
+//! Wall clocks of different machines may be far apart, so a deadline is always a time of the monotonic clock of the process that
+//! checks it. A sender converts it with a [`ClockSample`] of the receiver.
+
+use alloy_primitives::B64;
+use blockraft_primitives::limits::FORWARDER_DEADLINE_MS;
+use serde::{Deserialize, Serialize};
+use std::sync::{
+    Arc, LazyLock,
+    atomic::{AtomicU64, Ordering::Relaxed},
+};
+use tokio::time::Instant;
+
+/// A deadline that is further ahead than this was computed for the clock of another process.
+const HORIZON_MS: u64 = 2 * FORWARDER_DEADLINE_MS;
+
+tokio::task_local! {
+    static CURRENT: Deadline;
+}
+
+/// A time of one process's monotonic clock, in milliseconds. The clock starts at a random value, so a time of another process, or
+/// of an earlier run, is recognisably invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ProcessTime(pub u64);
+
+impl ProcessTime {
+    /// Reads this process's clock.
+    pub fn now() -> Self {
+        static ORIGIN: LazyLock<(u64, Instant)> =
+            LazyLock::new(|| (u64::from(B64::random()) >> 1, Instant::now()));
+        let (origin_ms, started) = *ORIGIN;
+        Self(origin_ms + started.elapsed().as_millis() as u64)
+    }
+}
+
+/// A reading of another process's clock.
+#[derive(Clone, Copy, Debug)]
+pub struct ClockSample {
+    /// The time that the other process reported.
+    pub remote: ProcessTime,
+    /// The local time after the report had arrived.
+    pub local: ProcessTime,
+}
+
+impl ClockSample {
+    /// Converts a local time for the other process. The result is early by the time that the sample was in transit, and never late.
+    pub fn to_remote(self, local: ProcessTime) -> ProcessTime {
+        ProcessTime(self.remote.0.saturating_add(local.0).saturating_sub(self.local.0))
+    }
+}
+
+/// A deadline on this process's clock. Clones share it, so they all see an extension.
+#[derive(Clone, Debug)]
+pub struct Deadline(Arc<AtomicU64>);
+
+impl Deadline {
+    /// Creates a deadline. It has already expired if `time` belongs to another process.
+    pub fn at(time: ProcessTime) -> Self {
+        let deadline = Self(Arc::default());
+        deadline.extend(time);
+        deadline
+    }
+
+    /// Returns the deadline of the request that the current task serves, if it has one.
+    pub fn current() -> Option<Self> {
+        CURRENT.try_with(Self::clone).ok()
+    }
+
+    /// Runs `request` with this deadline as the [current](Self::current) one.
+    pub fn scope<F: Future>(self, request: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(self, request)
+    }
+
+    /// Moves the deadline to `time`, if that is later.
+    pub fn extend(&self, time: ProcessTime) {
+        if time.0 <= ProcessTime::now().0 + HORIZON_MS {
+            self.0.fetch_max(time.0, Relaxed);
+        }
+    }
+
+    /// Returns the time at which the deadline expires, unless it is extended.
+    pub fn time(&self) -> ProcessTime {
+        ProcessTime(self.0.load(Relaxed))
+    }
+
+    /// Returns whether the deadline has passed.
+    pub fn is_expired(&self) -> bool {
+        ProcessTime::now() >= self.time()
+    }
+}
+
+/// Two deadlines are equal if they belong to the same request.
+impl PartialEq for Deadline {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deadline_accepts_only_later_times_of_its_own_process() {
+        let now = ProcessTime::now().0;
+        for foreign in [0, now - 1, now + 100 * HORIZON_MS, u64::MAX] {
+            assert!(Deadline::at(ProcessTime(foreign)).is_expired(), "{foreign}");
+        }
+        let deadline = Deadline::at(ProcessTime(now));
+        for time in [now + HORIZON_MS, now + 1, u64::MAX] {
+            deadline.extend(ProcessTime(time));
+            assert_eq!(deadline.time(), ProcessTime(now + HORIZON_MS));
+        }
+    }
+
+    #[test]
+    fn clock_sample_converts_earlier_and_later_times() {
+        let sample = ClockSample { remote: ProcessTime(500), local: ProcessTime(9_000) };
+        let converted = [0, 8_900, 9_100].map(|local| sample.to_remote(ProcessTime(local)).0);
+        assert_eq!(converted, [0, 400, 600]);
+    }
+}
