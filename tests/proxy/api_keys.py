@@ -8,6 +8,7 @@ import json
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -41,6 +42,11 @@ def start_nginx(work, port):
     return Process([os.environ.get("NGINX_PROGRAM", "/usr/sbin/nginx"), "-e", "stderr", "-c", work / "nginx.conf", "-g", options])
 
 
+def refuses_connections(url):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", int(url.rsplit(":", 1)[1]))) != 0
+
+
 def check(proxy, nodes):
     def post(path, body, token=None):
         data = body if isinstance(body, bytes) else json.dumps(body).encode()
@@ -70,6 +76,8 @@ def check(proxy, nodes):
     assert all(post(indexer, chain_id)[0] == 200 for _ in range(100)), "the indexer shares the wallet's limit"
 
     os.kill(nodes[0]["pid"], signal.SIGKILL)
+    # nginx does not resend a request that has reached the dying member.
+    until("the member to exit", lambda: refuses_connections(nodes[0]["rpc"]))
     assert all(post(indexer, chain_id)[0] == 200 for _ in range(6)), "a lost member is noticed by clients"
 
 
