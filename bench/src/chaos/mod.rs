@@ -343,9 +343,9 @@ fn short_log(args: &ChaosArgs) -> Environment {
     short.into_iter().filter(|_| !is_set).map(|(name, value)| (name, value.into())).collect()
 }
 
-/// Runs the steps of a plan for `length`, for at least `fault_count_min` faults, and at least one after
-/// the upgrade. A new block has to follow every step:
-/// otherwise a later restart could hide a cluster that was stuck. Also returns the time at which the last fault ended.
+/// Runs the steps of a plan for `length`, for at least `fault_count_min` faults, and at least one
+/// after the upgrade. A new block has to follow every step: otherwise a later restart could hide a
+/// cluster that was stuck. Also returns the time at which the last fault ended.
 async fn disturb(
     injector: &mut Injector,
     mut plan: Plan,

@@ -34,6 +34,8 @@ impl OwnerGuard {
         let metadata = entry.metadata()?;
         if metadata.uid() == 0 && (metadata.is_dir() || metadata.nlink() == 1) {
             fchown(entry, Some(self.user), Some(self.group))?;
+            // A power cut must not give the entry back to root. Pipes cannot be synced.
+            let _ = entry.sync_all();
         }
         if !metadata.is_dir() {
             return Ok(());

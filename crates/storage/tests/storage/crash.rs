@@ -145,7 +145,7 @@ fn check_on(disk: Option<&PowerDisk>, point: &str, hits: &[usize]) {
         let lived = spawn(dir.path(), &snapshot, Some((point, hit)));
         assert!(!lived, "{point} is passed at least {hit} times");
         match disk {
-            Some(disk) if hit % 2 == 0 => disk.cut_during_write_back(hit as u64),
+            Some(disk) if hit.is_multiple_of(2) => disk.cut_during_write_back(hit as u64),
             Some(disk) => disk.cut(),
             None => {}
         }
