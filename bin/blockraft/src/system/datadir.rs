@@ -1,7 +1,10 @@
 //! Finds and opens data directories.
 
-use blockraft_node::operator::is_running;
+use super::output;
+use blockraft_api::ClusterStatus;
+use blockraft_node::operator::{self, is_running};
 use blockraft_storage::{StorageError, Store, StoreOptions, has_chain};
+use futures::future::join_all;
 use std::{
     path::{Path, PathBuf},
     thread,
@@ -14,6 +17,8 @@ pub(crate) const DEVNET_NODE_COUNT_MAX: u16 = 16;
 const PAUSE: Duration = Duration::from_millis(50);
 /// The number of attempts. They take five seconds, which is as long as a starting node waits.
 const ATTEMPTS: u32 = 100;
+/// How long a member of a devnet may take to report its status. A paused one never does.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Opens a directory, once no other process uses it.
 pub(crate) fn open(datadir: &Path, options: StoreOptions) -> Result<Store, StorageError> {
@@ -40,8 +45,78 @@ pub(crate) fn devnet_nodes(root: &Path) -> impl Iterator<Item = (u16, PathBuf)> 
 }
 
 /// Returns the directory of a running member if `datadir` is a devnet's, and `datadir` otherwise.
+///
+/// A ready member is preferred, because a removed or lagging one has an old chain. Without one,
+/// the most advanced member is selected, with a warning.
 pub(crate) fn running_member(datadir: PathBuf) -> PathBuf {
-    let member =
-        devnet_nodes(&datadir).find(|(_, member)| !has_chain(&datadir) && is_running(member));
-    member.map_or(datadir, |(_, member)| member)
+    if has_chain(&datadir) {
+        return datadir;
+    }
+    let running: Vec<_> = devnet_nodes(&datadir).filter(|(_, path)| is_running(path)).collect();
+    if running.is_empty() {
+        return datadir;
+    }
+    let statuses = member_statuses(running.iter().map(|(_, path)| path.as_path()));
+    let index = preferred_member(&statuses);
+    let (id, path) = &running[index];
+    if let Some(reason) = unready_reason(statuses[index].as_ref()) {
+        output::warning(&format!(
+            "no member of this devnet is known to be ready; using node {id}, whose chain may be \
+             out of date ({})",
+            output::printable(&reason)
+        ));
+    }
+    path.clone()
+}
+
+/// Queries members concurrently. One that is paused or runs an earlier release has no status.
+fn member_statuses<'a>(datadirs: impl Iterator<Item = &'a Path>) -> Vec<Option<ClusterStatus>> {
+    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
+        return datadirs.map(|_| None).collect();
+    };
+    runtime.block_on(join_all(datadirs.map(|datadir| async move {
+        tokio::time::timeout(STATUS_TIMEOUT, operator::status(datadir)).await.ok()?.ok()
+    })))
+}
+
+/// Returns the index of the first ready member, or else of the one that has applied the most.
+fn preferred_member(statuses: &[Option<ClusterStatus>]) -> usize {
+    let ready = statuses.iter().position(|status| unready_reason(status.as_ref()).is_none());
+    let applied = |index: &usize| statuses[*index].as_ref().map(|status| status.applied_index);
+    ready.or_else(|| (0..statuses.len()).rev().max_by_key(applied)).unwrap_or_default()
+}
+
+fn unready_reason(status: Option<&ClusterStatus>) -> Option<String> {
+    let Some(status) = status else { return Some("it does not report its status".to_owned()) };
+    if !status.members.iter().any(|member| member.id == status.node_id) {
+        return Some("it is not a member of the cluster".to_owned());
+    }
+    status.unready_reasons().into_iter().next()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use blockraft_api::MemberStatus;
+
+    #[test]
+    fn ready_member_is_preferred_to_the_most_advanced_one() {
+        let status = |applied_index, leader, member_id| {
+            let members = vec![MemberStatus { id: member_id, ..MemberStatus::default() }];
+            Some(ClusterStatus { node_id: 1, applied_index, leader, members, ..Default::default() })
+        };
+        let ready = |applied_index| status(applied_index, Some(2), 1);
+        let leaderless = |applied_index| status(applied_index, None, 1);
+        let removed = |applied_index| status(applied_index, Some(2), 2);
+        for (statuses, expected) in [
+            ([ready(5), ready(6), ready(6)], 0),
+            ([leaderless(9), None, ready(5)], 2),
+            ([removed(5), ready(5), ready(5)], 1),
+            ([removed(2), leaderless(9), leaderless(8)], 1),
+            ([None, leaderless(0), leaderless(0)], 1),
+            ([None, None, None], 0),
+        ] {
+            assert_eq!(preferred_member(&statuses), expected, "{statuses:?}");
+        }
+    }
 }

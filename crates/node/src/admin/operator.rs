@@ -31,7 +31,7 @@ use std::{
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::{UnixListener, UnixStream},
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 /// The socket's name in the data directory.
@@ -52,6 +52,8 @@ pub(super) enum Request {
     Settings(settings::Command),
     /// End following, optionally at a given block. Answered with a [`TakeOverReport`] or the reason for a refusal.
     TakeOver(Option<B256>),
+    /// Report this member's own view of the cluster. Answered with a [`ClusterStatus`].
+    Status,
 }
 
 /// Why a node did not do what it was asked for.
@@ -128,6 +130,11 @@ pub async fn take_over(datadir: &Path, at: Option<B256>) -> Result<TakeOverRepor
     reply.map_err(AskError::Refused)
 }
 
+/// Returns the status of the node running on `datadir`. No leader is needed.
+pub async fn status(datadir: &Path) -> Result<ClusterStatus, AskError> {
+    ask(datadir, &Request::Status).await
+}
+
 /// Returns whether a node accepts commands on `datadir`.
 pub fn is_running(datadir: &Path) -> bool {
     SocketPath::new(datadir)
@@ -148,21 +155,28 @@ async fn ask<T: DeserializeOwned>(datadir: &Path, request: &Request) -> Result<T
 }
 
 /// A path to a directory's socket that fits into a socket address. A longer one leads through a temporary link.
-pub(super) struct SocketPath {
-    pub(super) path: PathBuf,
+#[derive(Debug)]
+pub struct SocketPath {
+    /// The path to bind or connect to. It is valid until this value is dropped.
+    pub path: PathBuf,
     link: Option<PathBuf>,
 }
 
 impl SocketPath {
     pub(super) fn new(datadir: &Path) -> io::Result<Self> {
-        let path = datadir.join(SOCKET);
+        Self::named(datadir, SOCKET)
+    }
+
+    /// Returns the path to the socket `name` in `datadir`.
+    pub fn named(datadir: &Path, name: &str) -> io::Result<Self> {
+        let path = datadir.join(name);
         if SocketAddr::from_pathname(&path).is_ok() {
             return Ok(Self { path, link: None });
         }
         // Avoid `TMPDIR`, whose path may also be too long.
         let link = PathBuf::from(format!("/tmp/blockraft-{:x}", B64::random()));
         symlink(std::path::absolute(datadir)?, &link)?;
-        Ok(Self { path: link.join(SOCKET), link: Some(link) })
+        Ok(Self { path: link.join(name), link: Some(link) })
     }
 }
 
@@ -230,13 +244,20 @@ impl AdminContext {
         let mut stream = BufReader::new(stream);
         let mut request = String::new();
         let mut limited = (&mut stream).take(OPERATOR_REQUEST_BYTES_MAX);
-        timeout(REQUEST_TIMEOUT, limited.read_line(&mut request)).await??;
+        // `is_running` connects without sending a request.
+        if timeout(REQUEST_TIMEOUT, limited.read_line(&mut request)).await?? == 0 {
+            return Ok(());
+        }
         let answer = match serde_json::from_str(&request)? {
             Request::Members(command) => line(&membership::carry_out(&self.peers, &command).await),
             Request::Backup => return self.backups.serve(stream).await,
             Request::Settings(command) => line(&self.settings.carry_out(&command).await),
             Request::TakeOver(at) => {
                 line(&self.follow.take_over(at).await.map_err(|error| error.to_string()))
+            }
+            Request::Status => {
+                let BackupService { cluster, store, .. } = &self.backups;
+                line(&cluster.borrow().at(Instant::now(), store.head_number()))
             }
         };
         stream.write_all(&answer).await

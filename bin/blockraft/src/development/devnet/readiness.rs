@@ -4,7 +4,7 @@ use super::plan::Plan;
 use crate::{
     commands::status,
     development::reopen,
-    system::{client::Endpoint, output},
+    system::{client::Endpoint, output, ports::reachable},
 };
 use anyhow::ensure;
 use blockraft_api::{BlockraftApiClient, ClusterStatus};
@@ -34,9 +34,16 @@ pub(super) async fn ready(plan: &Plan, obstacle: &mut String) -> anyhow::Result<
         sleep(POLL_INTERVAL).await;
     };
     for node in plan.nodes.iter().filter(|node| !members.contains(&node.id)) {
+        // `--nodes` leaves out the highest ids, so it is no remedy below a member.
+        let is_above_members = members.iter().all(|id| *id < node.id);
         output::warning(&format!(
-            "node {} is not a member of the cluster: lower --nodes, or add it with `blockraft member add`",
-            node.id
+            "node {0} is not a member of the cluster and serves no current chain: {1}add it with \
+             `blockraft member add {0}={2}/{3} --datadir {4}`",
+            node.id,
+            if is_above_members { "lower --nodes, or " } else { "stop it, or " },
+            node.raft_addr,
+            reachable(node.rpc_addr),
+            output::shell_word(&plan.root)
         ));
     }
     // The leader may have probed a node before it was up. The cluster serves either way.
