@@ -7,7 +7,8 @@ use super::{
 use crate::system::datadir::DEVNET_NODE_COUNT_MAX;
 use alloy_primitives::U256;
 use blockraft_primitives::Hardfork;
-use clap::{Args, builder::BoolishValueParser};
+use blockraft_primitives::NodeId;
+use clap::{Args, Subcommand, builder::BoolishValueParser};
 use std::{net::IpAddr, path::PathBuf};
 
 /// The chain that `dev` and `devnet` start when their data directory is new.
@@ -58,6 +59,10 @@ pub(crate) struct DevArgs {
     /// RPC port (HTTP and WebSocket).
     #[arg(short, long, env = "BLOCKRAFT_PORT", default_value_t = 8545)]
     pub(crate) port: u16,
+    /// Further host names that requests may name, comma separated, as for `node`. When absent, all
+    /// names are allowed unless `--host` is a loopback address.
+    #[arg(long, alias = "http.vhosts", env = "BLOCKRAFT_HTTP_VHOSTS", value_delimiter = ',')]
+    pub(crate) http_vhosts: Option<Vec<String>>,
     /// Print no lines for transactions and blocks.
     #[arg(long, env = "BLOCKRAFT_SILENT", value_parser = BoolishValueParser::new())]
     pub(crate) silent: bool,
@@ -77,7 +82,10 @@ pub(crate) struct DevArgs {
 
 /// `blockraft devnet`
 #[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
 pub(crate) struct DevnetArgs {
+    #[command(subcommand)]
+    pub(crate) command: Option<DevnetCommand>,
     /// Nodes to run; when absent, as many as the directory has, or 3.
     #[arg(long, env = "BLOCKRAFT_NODES", value_parser = clap::value_parser!(u16).range(1..=i64::from(DEVNET_NODE_COUNT_MAX)))]
     pub(crate) nodes: Option<u16>,
@@ -101,6 +109,10 @@ pub(crate) struct DevnetArgs {
     /// Send this many transactions a second, as `blockraft load` does, from accounts of their own.
     #[arg(long, env = "BLOCKRAFT_LOAD", value_name = "TPS", value_parser = rate_parser())]
     pub(crate) load: Option<u32>,
+    /// Further host names that requests may name, comma separated, as for `node`. When absent, all
+    /// names are allowed unless `--host` is a loopback address.
+    #[arg(long, alias = "http.vhosts", env = "BLOCKRAFT_HTTP_VHOSTS", value_delimiter = ',')]
+    pub(crate) http_vhosts: Option<Vec<String>>,
     /// Name in front of the answer of `web3_clientVersion`; Hardhat's network helpers need `anvil`.
     #[arg(long, env = "BLOCKRAFT_CLIENT_NAME")]
     pub(crate) client_name: Option<String>,
@@ -128,6 +140,23 @@ impl DevnetArgs {
     pub(crate) fn first_port(&self) -> u16 {
         self.port.unwrap_or(8545)
     }
+}
+
+/// The subcommands of `blockraft devnet`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum DevnetCommand {
+    /// Run a stopped node of a running devnet again, with all of its settings and keys.
+    Restart(DevnetRestartArgs),
+}
+
+/// `blockraft devnet restart`
+#[derive(Debug, Args)]
+pub(crate) struct DevnetRestartArgs {
+    /// The id of the node. Its directory may have been emptied.
+    pub(crate) id: NodeId,
+    /// The devnet's data directory.
+    #[arg(long, env = "BLOCKRAFT_DATADIR")]
+    pub(crate) datadir: PathBuf,
 }
 
 /// The usual port of a cluster address.

@@ -28,7 +28,10 @@ pub(crate) use cluster::{
     SnapshotCommand, SnapshotRestoreArgs, StatusArgs,
 };
 pub(crate) use db::{DbArgs, DbCommand, DbRepairArgs, DbRetiredArgs, RetiredCommand};
-pub(crate) use development::{CLUSTER_PORT_DEFAULT, ChainArgs, DevArgs, DevnetArgs, ForwardArgs};
+pub(crate) use development::{
+    CLUSTER_PORT_DEFAULT, ChainArgs, DevArgs, DevnetArgs, DevnetCommand, DevnetRestartArgs,
+    ForwardArgs,
+};
 pub(crate) use follow::FollowArgs;
 pub(crate) use fork::{
     ForkArgs, TestKeyArg, UpstreamArgs, check_not_own, connect as connect_upstream,

@@ -2,7 +2,6 @@
 
 use crate::{
     accounts::{self, DevAccount},
-    cli::NodeArgs,
     system::{output, text_file},
 };
 use alloy_primitives::B256;
@@ -35,6 +34,15 @@ impl LastRun {
             }
             Self::default()
         })
+    }
+
+    pub(crate) fn exists(root: &Path) -> bool {
+        root.join(FILE).exists()
+    }
+
+    /// Returns whether the last run had a test key, or the file that would tell is unreadable.
+    pub(crate) fn may_have_had_test_key(root: &Path) -> bool {
+        Self::parse(&root.join(FILE)).map_or_else(|_| Self::exists(root), |run| run.had_test_key)
     }
 
     fn parse(path: &Path) -> io::Result<Self> {
@@ -89,22 +97,4 @@ impl LastRun {
     fn has_secret_keys(&self) -> bool {
         self.all_accounts().next().is_some_and(|first| !accounts::are_public(&[first]))
     }
-}
-
-/// Unlocks the accounts of a devnet on a member that is started with its `node.toml`.
-pub(super) fn unlock_devnet_accounts(args: &mut NodeArgs) -> anyhow::Result<()> {
-    let Some((config, id)) = args.config.as_ref().zip(args.node_id) else { return Ok(()) };
-    let config = std::path::absolute(config)?;
-    // A following node has no pool to take the nonces of its own transactions from.
-    if args.devnet_keys.is_none()
-        && !args.follow.is_on()
-        && config.ends_with(format!("node-{id}/node.toml"))
-        && let Some(root) = config.ancestors().nth(2).filter(|root| root.join(FILE).exists())
-    {
-        let run = LastRun::read(root);
-        let accounts = run.accounts(args.key.test_key.is_some());
-        let signers = accounts.iter().take(run.unlocked_count).map(DevAccount::signer);
-        args.devnet_keys = Some(signers.collect::<Result<_, _>>()?);
-    }
-    Ok(())
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{History, MemberArg, NodeArgs, config_file},
-    commands::{engine_api, genesis_stamp, init, node_development, script_host},
+    commands::{devnet_member, engine_api, genesis_stamp, init, node_development, script_host},
     system::{
         datadir, files, https, memory, output, ownership::OwnerGuard, ports, processors, signals,
     },
@@ -31,8 +31,9 @@ pub(crate) fn run(
     args: NodeArgs,
     continue_fork: impl AsyncFnOnce(&ClusterGenesis, Arc<Upstream>) -> anyhow::Result<ForkOptions>,
 ) -> anyhow::Result<ExitCode> {
+    args.config.as_deref().map(devnet_member::check_config_exists).transpose()?;
     let mut args = config_file::merged(args)?;
-    super::last_run::unlock_devnet_accounts(&mut args)?;
+    let _devnet = devnet_member::join(&mut args)?;
     // `main` has seen the flag alone, not the file.
     let _owner = args.datadir.as_deref().and_then(OwnerGuard::of);
     start_logging(args.log_json.unwrap_or(false));

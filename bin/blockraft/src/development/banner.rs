@@ -1,5 +1,7 @@
 //! The banner of `dev` and `devnet`: accounts, addresses, and commands that work when pasted.
 
+mod compact;
+
 use crate::{
     accounts::{DEV_MNEMONIC, DevAccount, are_public},
     cli::AuthRpcArgs,
@@ -60,6 +62,11 @@ impl ClusterBanner {
         write_banner(&mut out, &self.banner, Some(self))
             .expect("writing to a string does not fail");
         out
+    }
+
+    /// Returns the banner for a terminal.
+    pub(crate) fn compact_text(&self) -> String {
+        compact::text(&self.banner, Some(self))
     }
 
     /// Returns the map by which the leader dispatches while all nodes are up, or else a description of what it does.
@@ -142,6 +149,11 @@ pub(crate) fn text(banner: &Banner) -> String {
     out
 }
 
+/// Returns the banner of a single node for a terminal.
+pub(crate) fn compact_text(banner: &Banner) -> String {
+    compact::text(banner, None)
+}
+
 fn write_banner(
     out: &mut String,
     banner: &Banner,
@@ -161,22 +173,8 @@ fn write_banner(
         )?;
     }
     if !banner.accounts.is_empty() {
-        let given = |account: &DevAccount| match account.balance {
-            balance if balance.is_zero() => "nothing from the genesis".to_owned(),
-            balance => format!("{} ETH", ether_text(balance)),
-        };
-        let first = given(&banner.accounts[0]);
-        let alike = banner.accounts.iter().all(|account| given(account) == first);
-        let each = if alike { format!("{first} each; ") } else { String::new() };
-        let keys = match are_public(&banner.accounts) {
-            true => "publicly known development keys",
-            false => "the keys of --mnemonic, keep them secret",
-        };
-        writeln!(out, "Accounts ({each}{keys})")?;
-        for (index, account) in banner.accounts.iter().enumerate() {
-            let balance = if alike { String::new() } else { format!("  {}", given(account)) };
-            let DevAccount { address, private_key, .. } = account;
-            writeln!(out, "  ({index:>2}) {address}  {private_key}{balance}")?;
+        for line in account_lines(&banner.accounts) {
+            writeln!(out, "{line}")?;
         }
         if banner.mnemonic == DEV_MNEMONIC {
             writeln!(out, "  mnemonic: {DEV_MNEMONIC}")?;
@@ -189,15 +187,7 @@ fn write_banner(
         writeln!(out, "Fork of     {fork}")?;
     }
     let engine = banner.nodes.first().and_then(|node| node.engine_api.as_ref());
-    let follows = cluster.map_or(&[][..], |cluster| &cluster.follows);
-    let block_time = match banner.block_time_ms {
-        _ if !follows.is_empty() => format!("those of {}", follows.join(", ")),
-        _ if engine.is_some() => "produced by a consensus client through the Engine API".to_owned(),
-        _ if banner.read_only => "none: this imported chain is read-only".to_owned(),
-        0 => "as soon as there is a transaction".to_owned(),
-        millis => format!("every {millis} ms"),
-    };
-    writeln!(out, "Blocks      {block_time}")?;
+    writeln!(out, "Blocks      {}", block_source(banner, cluster))?;
     if let Some(cluster) = cluster {
         writeln!(out, "Execution   {}", cluster.execution())?;
         let plural = if cluster.shards == 1 { "" } else { "s" };
@@ -223,16 +213,7 @@ fn write_banner(
     let Some(first) = banner.nodes.first() else { return Ok(()) };
     let url = cluster.map_or(&first.rpc, |cluster| &cluster.rpc);
     writeln!(out, "\nWatch it in a browser at {url}, or with: blockraft top --rpc {url}")?;
-    let map = cluster.and_then(|cluster| cluster.partition_map().ok());
-    let is_followers = |account: &&DevAccount| {
-        let partition = PartitionId::of(account.address);
-        map.as_ref().is_some_and(|map| Some(map.owner(partition)) != banner.leader)
-    };
-    let mut funded = banner.accounts.iter().filter(|account| !account.balance.is_zero());
-    let from = funded.clone().find(is_followers).or_else(|| funded.next());
-    let to =
-        banner.accounts.iter().find(|account| Some(account.address) != from.map(|a| a.address));
-    if let (Some(from), Some(to)) = (from, to) {
+    if let Some((from, to)) = suggested_transfer(banner, cluster) {
         let when = if engine.is_some() { ", while a consensus client runs" } else { "" };
         writeln!(out, "\nTry it{when}:")?;
         writeln!(
@@ -247,6 +228,56 @@ fn write_banner(
         writeln!(out, "  blockraft status --rpc {url}")?;
     }
     write!(out, "\nCtrl-C stops {}.", if banner.nodes.len() == 1 { "it" } else { "all of them" })
+}
+
+/// Returns a heading, and a line for each of the accounts, of which there is at least one.
+fn account_lines(accounts: &[DevAccount]) -> Vec<String> {
+    let given = |account: &DevAccount| match account.balance {
+        balance if balance.is_zero() => "nothing from the genesis".to_owned(),
+        balance => format!("{} ETH", ether_text(balance)),
+    };
+    let first = given(&accounts[0]);
+    let alike = accounts.iter().all(|account| given(account) == first);
+    let each = if alike { format!("{first} each; ") } else { String::new() };
+    let keys = match are_public(accounts) {
+        true => "publicly known development keys",
+        false => "the keys of --mnemonic, keep them secret",
+    };
+    let mut lines = vec![format!("Accounts ({each}{keys})")];
+    for (index, account) in accounts.iter().enumerate() {
+        let balance = if alike { String::new() } else { format!("  {}", given(account)) };
+        let DevAccount { address, private_key, .. } = account;
+        lines.push(format!("  ({index:>2}) {address}  {private_key}{balance}"));
+    }
+    lines
+}
+
+/// Describes when blocks are made, or where they come from.
+fn block_source(banner: &Banner, cluster: Option<&ClusterBanner>) -> String {
+    let has_engine = banner.nodes.first().is_some_and(|node| node.engine_api.is_some());
+    let follows = cluster.map_or(&[][..], |cluster| &cluster.follows);
+    match banner.block_time_ms {
+        _ if !follows.is_empty() => format!("those of {}", follows.join(", ")),
+        _ if has_engine => "produced by a consensus client through the Engine API".to_owned(),
+        _ if banner.read_only => "none: this imported chain is read-only".to_owned(),
+        0 => "as soon as there is a transaction".to_owned(),
+        millis => format!("every {millis} ms"),
+    }
+}
+
+/// Returns a funded sender, preferably one whose transactions a follower executes, and a recipient.
+fn suggested_transfer<'a>(
+    banner: &'a Banner,
+    cluster: Option<&ClusterBanner>,
+) -> Option<(&'a DevAccount, &'a DevAccount)> {
+    let map = cluster.and_then(|cluster| cluster.partition_map().ok());
+    let is_followers = |account: &&DevAccount| {
+        let partition = PartitionId::of(account.address);
+        map.as_ref().is_some_and(|map| Some(map.owner(partition)) != banner.leader)
+    };
+    let mut funded = banner.accounts.iter().filter(|account| !account.balance.is_zero());
+    let from = funded.clone().find(is_followers).or_else(|| funded.next())?;
+    Some((from, banner.accounts.iter().find(|account| account.address != from.address)?))
 }
 
 /// Formats wei as ether, with thousands separators and without trailing zeros.
@@ -338,6 +369,27 @@ mod tests {
             let cluster = devnet(leader, Distribution::Always);
             let key = cluster.banner.accounts[sender].private_key;
             assert!(cluster.text().contains(&format!("--private-key {key} ")), "leader {leader}");
+        }
+    }
+
+    #[test]
+    fn terminal_banner_fits_thirty_lines_with_any_number_of_nodes_and_accounts() {
+        let mut cluster = devnet(2, Distribution::Always);
+        cluster.banner.nodes[1].pid = 4711;
+        let text = cluster.compact_text();
+        assert!(text.contains("3 nodes\n") && text.contains("  kill -9 4711 "), "{text}");
+        for count in [1, 2, 3, 5, 6, 16] {
+            let banner = &mut cluster.banner;
+            let engine_api = Some(EngineEndpoint { url: String::new(), jwt_secret: "".into() });
+            let node =
+                |id| RunningNode { id, engine_api: engine_api.clone(), ..banner.nodes[0].clone() };
+            banner.nodes = (1..=count).map(node).collect();
+            banner.accounts = banner.accounts.iter().cycle().take(1_000).cloned().collect();
+            banner.fork = Some(String::new());
+            let text = cluster.compact_text();
+            // One line reports the start, and the cursor is on another.
+            assert!(text.lines().count() <= 28, "{text}");
+            assert_eq!(text.contains("kill -9"), count > 2, "{text}");
         }
     }
 

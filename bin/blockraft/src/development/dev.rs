@@ -33,6 +33,7 @@ use blockraft_node::{
 use blockraft_primitives::ClusterGenesis;
 use blockraft_rpc::{AdminKey, TestKey};
 use std::{
+    io::{self, IsTerminal},
     net::{IpAddr, SocketAddr},
     path::PathBuf,
     process::ExitCode,
@@ -67,6 +68,7 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
     let (fork_summary, LastingFork { genesis, options: fork }) = (chain.summary(), chain);
     accounts::read_balances(&genesis.accounts, &mut accounts);
     let is_silent = args.silent || format == OutputFormat::Json;
+    let is_terminal = io::stdout().is_terminal();
     let node = DevNode {
         engine_api: engine_api::config(&args.authrpc, &datadir)?,
         datadir,
@@ -78,7 +80,7 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
         blocks_kept: args.chain.blocks.map(History::blocks),
         is_temporary: false,
         cors_domains: vec!["*".to_owned()],
-        virtual_hosts: virtual_hosts(args.host),
+        virtual_hosts: virtual_hosts(args.host, args.http_vhosts.as_deref()),
         client_version: version::client_version(args.client_name.as_deref()),
         activity: if is_silent { None } else { activity::printer(true) },
         test_key: args.key.parse()?,
@@ -117,6 +119,7 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
             fork: fork_summary,
         };
         match format {
+            OutputFormat::Text if is_terminal => output::print(&banner::compact_text(&banner)),
             OutputFormat::Text => output::print(&banner::text(&banner)),
             OutputFormat::Json => output::print_json(&banner),
         }
@@ -158,7 +161,7 @@ impl DevNode {
     /// Starts the node and waits until it accepts transactions. Also returns its address for other nodes. Clients are held until
     /// the caller admits them, because scripts start as soon as the port responds.
     pub(crate) async fn start(&self) -> anyhow::Result<(Node, SocketAddr)> {
-        reopen::prepare(&self.datadir, &self.genesis, 1)?;
+        reopen::prepare(&self.datadir, &self.genesis, 1, &init::cluster_name(&self.datadir))?;
         warn_of_replays(&self.genesis, self.rpc_addr);
         let engine_addr = self.engine_api.as_ref().map_or(self.rpc_addr, |engine| engine.listen);
         let raft_addr = ports::any_free(&[self.rpc_addr.port(), engine_addr.port()])?;
@@ -225,7 +228,12 @@ impl DevNode {
     }
 }
 
-/// The names that requests may have. Containers call each other by names that the node cannot know.
-pub(super) fn virtual_hosts(host: IpAddr) -> Vec<String> {
-    if host.is_loopback() { Vec::new() } else { vec!["*".to_owned()] }
+/// Returns the host names that requests may have: those of `--http-vhosts`, or else all unless the
+/// node listens on loopback. Containers call each other by names that the node cannot know.
+pub(super) fn virtual_hosts(host: IpAddr, given: Option<&[String]>) -> Vec<String> {
+    match given {
+        Some(hosts) => hosts.to_vec(),
+        None if host.is_loopback() => Vec::new(),
+        None => vec!["*".to_owned()],
+    }
 }

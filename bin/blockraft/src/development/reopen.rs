@@ -70,8 +70,13 @@ pub(super) fn open(
 }
 
 /// Prepares a node's directory. A refusal names remedies that `dev` and `devnet` have.
-pub(super) fn prepare(datadir: &Path, genesis: &ClusterGenesis, id: NodeId) -> anyhow::Result<()> {
-    init::prepare(datadir, genesis, id, &init::cluster_name(datadir)).map_err(|error| match error.downcast_ref() {
+pub(super) fn prepare(
+    datadir: &Path,
+    genesis: &ClusterGenesis,
+    id: NodeId,
+    cluster_name: &str,
+) -> anyhow::Result<()> {
+    init::prepare(datadir, genesis, id, cluster_name).map_err(|error| match error.downcast_ref() {
         Some(StorageError::AnotherGenesis { .. } | StorageError::AnotherCluster { .. }) => anyhow::anyhow!(
             "{}\nthe data directory holds another chain: remove --genesis to continue that chain, or use a new --datadir",
             error.to_string().trim_end()

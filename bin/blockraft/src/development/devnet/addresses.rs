@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{CLUSTER_PORT_DEFAULT, DevnetArgs},
-    system::ports,
+    system::{output, ports},
 };
 use anyhow::{Context, ensure};
 use std::net::{SocketAddr, TcpListener};
@@ -42,10 +42,8 @@ pub(super) fn bind_cluster_address(
         }
         Ok(TcpListener::bind(address)?)
     };
-    if args.cluster_port.is_none()
-        && args.port.is_none()
-        && let Ok(listener) = bind(CLUSTER_PORT_DEFAULT)
-    {
+    let has_default_port = args.cluster_port.is_none() && args.port.is_none();
+    if has_default_port && let Ok(listener) = bind(CLUSTER_PORT_DEFAULT) {
         return Ok(listener);
     }
     let listener = match args.cluster_port {
@@ -58,6 +56,16 @@ pub(super) fn bind_cluster_address(
                 .with_context(|| format!("cannot listen on --host {}", args.host))?,
         },
     };
-    *recorded = Some(listener.local_addr()?.port());
+    let port = listener.local_addr()?.port();
+    let expected = if has_default_port { Some(CLUSTER_PORT_DEFAULT) } else { *recorded };
+    if args.cluster_port.is_none()
+        && let Some(expected) = expected.filter(|it| *it != port)
+    {
+        output::warning(&format!(
+            "port {expected} is not free, so the cluster address is at port {port}: point your \
+             clients there, or choose a port with --cluster-port"
+        ));
+    }
+    *recorded = Some(port);
     Ok(listener)
 }

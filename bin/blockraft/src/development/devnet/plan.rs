@@ -5,7 +5,11 @@ use crate::{
     accounts,
     cli::{AuthRpcArgs, ChainArgs, DevnetArgs, History, MemberArg},
     commands::{
-        certificates::MemberFiles, engine_api, init, last_run::LastRun, load, node::warn_of_replays,
+        certificates::{self, MemberFiles},
+        engine_api, init,
+        last_run::LastRun,
+        load,
+        node::warn_of_replays,
     },
     development::{
         dev::virtual_hosts,
@@ -21,6 +25,7 @@ use crate::{
 use anyhow::Context;
 use blockraft_node::Distribution;
 use blockraft_primitives::{ClusterGenesis, ClusterOptions, NodeId};
+use blockraft_storage::has_chain;
 use serde::Serialize;
 use std::{
     fs,
@@ -35,6 +40,8 @@ const BLOCK_TIME_DEFAULT_MS: u64 = 250;
 pub(super) struct Plan {
     pub(super) root: PathBuf,
     pub(super) genesis: ClusterGenesis,
+    /// The name of the cluster, for a node whose directory is empty.
+    cluster_name: String,
     pub(super) accounts: Vec<accounts::DevAccount>,
     pub(super) mnemonic: String,
     pub(super) nodes: Vec<PlannedNode>,
@@ -49,6 +56,7 @@ pub(super) struct Plan {
     pub(super) blocks: Option<History>,
     pub(super) distribution: Distribution,
     pub(super) client_name: Option<String>,
+    virtual_hosts: Vec<String>,
     /// The banner's line about the forked chain.
     pub(super) fork: Option<String>,
     /// Settings that hold keys, and so stay out of the nodes' files.
@@ -70,6 +78,10 @@ pub(super) struct PlannedNode {
 impl PlannedNode {
     pub(super) fn url(&self) -> String {
         format!("http://{}", reachable(self.rpc_addr))
+    }
+
+    pub(super) fn log_path(&self) -> PathBuf {
+        self.datadir.join("node.log")
     }
 }
 
@@ -119,6 +131,9 @@ impl Plan {
         let signs = !args.follow.is_on() && !keys.is_empty();
         variables.extend(signs.then(|| ("BLOCKRAFT_DEVNET_KEYS", keys.join(","))));
         variables.extend(args.follow.variables());
+        // An inherited variable would override the flag, which is in the nodes' files.
+        let hosts = args.http_vhosts.as_ref().map(|hosts| hosts.join(","));
+        variables.extend(hosts.map(|hosts| ("BLOCKRAFT_HTTP_VHOSTS", hosts)));
         let follows = args.follow.options(own)?.upstreams.iter().map(|it| it.host()).collect();
         accounts::read_balances(&genesis.accounts, &mut accounts);
         let authrpc = engine_api::shared(&args.authrpc, &root)?;
@@ -151,6 +166,7 @@ impl Plan {
             follows,
             root,
             genesis,
+            cluster_name: init::cluster_name(&first),
             accounts,
             mnemonic,
             nodes,
@@ -158,12 +174,74 @@ impl Plan {
             blocks: args.chain.blocks,
             distribution: args.distribution.map_or(default, Distribution::from),
             client_name: args.client_name.clone(),
+            virtual_hosts: virtual_hosts(args.host, args.http_vhosts.as_deref()),
             fork,
             variables,
             test_key,
             load: args.load,
             exit_with_parent: args.exit_with_parent,
         })
+    }
+
+    pub(super) fn node(&self, id: NodeId) -> Option<&PlannedNode> {
+        self.nodes.iter().find(|node| node.id == id)
+    }
+
+    /// Lists the nodes' log files, for a message.
+    pub(super) fn log_paths(&self) -> String {
+        let paths = self.nodes.iter().map(|node| node.log_path().display().to_string());
+        paths.collect::<Vec<_>>().join(", ")
+    }
+
+    /// Returns the command that starts a node without the devnet's help. Secrets are placeholders.
+    pub(super) fn manual_command(&self, node: &PlannedNode) -> String {
+        let config = output::shell_word(config_path(&node.datadir));
+        let mut command = format!("blockraft node --config {config}");
+        for (variable, flag) in [
+            ("BLOCKRAFT_TEST_KEY", " --test-key KEY"),
+            ("BLOCKRAFT_ADMIN_KEY", " --admin-key KEY"),
+            ("BLOCKRAFT_FOLLOW", " --follow URL"),
+            ("BLOCKRAFT_FORK_URL", " --fork-url URL"),
+        ] {
+            if self.variables.iter().any(|(name, _)| *name == variable) {
+                command.push_str(flag);
+            }
+        }
+        command
+    }
+
+    /// Prepares the nodes' directories, and writes the files of this run.
+    pub(super) fn write_files(&self) -> anyhow::Result<()> {
+        self.nodes.iter().try_for_each(|node| self.prepare_directory(node))?;
+        self.run.write(&self.root);
+        let ids: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
+        for (node, files) in self.nodes.iter().zip(&self.certificates(&ids)?) {
+            write_config(node, files, self)?;
+        }
+        Ok(())
+    }
+
+    /// Creates the files that a stopped node lacks. After its directory was emptied, it joins with
+    /// the genesis and downloads the chain from the others.
+    pub(super) fn restore_files(&self, node: &PlannedNode) -> anyhow::Result<()> {
+        if !has_chain(&node.datadir) {
+            self.prepare_directory(node)?;
+        }
+        let files = self.certificates(&[node.id])?;
+        if !config_path(&node.datadir).exists() {
+            write_config(node, &files[0], self)?;
+        }
+        Ok(())
+    }
+
+    fn prepare_directory(&self, node: &PlannedNode) -> anyhow::Result<()> {
+        let recorded = has_chain(&node.datadir).then(|| init::cluster_name(&node.datadir));
+        let name = recorded.as_ref().unwrap_or(&self.cluster_name);
+        reopen::prepare(&node.datadir, &self.genesis, node.id, name)
+    }
+
+    fn certificates(&self, ids: &[NodeId]) -> anyhow::Result<Vec<MemberFiles>> {
+        certificates::make_missing(&self.root.join("certificates"), ids, certificates::DAYS_LONG)
     }
 }
 
@@ -239,11 +317,7 @@ struct ConfigFile<'a> {
     authrpc: &'a AuthRpcArgs,
 }
 
-pub(super) fn write_config(
-    node: &PlannedNode,
-    files: &MemberFiles,
-    plan: &Plan,
-) -> anyhow::Result<()> {
+fn write_config(node: &PlannedNode, files: &MemberFiles, plan: &Plan) -> anyhow::Result<()> {
     let member = |n: &PlannedNode| MemberArg {
         id: n.id,
         raft_addr: n.raft_addr.to_string(),
@@ -265,7 +339,7 @@ pub(super) fn write_config(
         client_name: plan.client_name.as_deref(),
         members: plan.nodes.iter().map(member).collect(),
         http_corsdomain: ["*"],
-        http_vhosts: virtual_hosts(node.rpc_addr.ip()),
+        http_vhosts: plan.virtual_hosts.clone(),
         ui: true,
         rpc_allow_unprotected_txs: true,
         rpc_txfeecap: 0,

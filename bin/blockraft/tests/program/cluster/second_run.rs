@@ -77,6 +77,8 @@ enum Effect {
     KeyedError(&'static str, &'static str),
     /// The Engine API accepts the value as a host name, and refuses another name.
     EngineHost,
+    /// The RPC port accepts the value as a host name, and refuses another name.
+    RpcHost,
     Warning,
     /// The start is refused with this remedy.
     Refusal(&'static str),
@@ -132,7 +134,8 @@ async fn no_flag_is_silently_ignored_on_restart() {
     for (command, first) in [("dev", ""), ("devnet", "--nodes 1")] {
         let (folder, port) = (tempfile::tempdir().unwrap(), free_ports(4));
         let start = |flags: &str| Run::start(folder.path(), &format!("{command} {flags}"));
-        let help = String::from_utf8(blockraft(&[command, "-h"]).output().unwrap().stdout).unwrap();
+        let help =
+            String::from_utf8(blockraft(&[command, "--help"]).output().unwrap().stdout).unwrap();
         let lines = help.lines().filter(|line| line.trim_start().starts_with('-'));
         let flags = lines.filter_map(|line| line.split(' ').find(|word| word.starts_with("--")));
         let offered: Vec<_> = flags.collect();
@@ -209,6 +212,7 @@ async fn no_flag_is_silently_ignored_on_restart() {
                     row("--balance 3", Warning),
                     row("--accounts 21", Warning),
                     row("--host 127.0.0.2", Value),
+                    row("--http-vhosts rpc.example.org", RpcHost),
                     row(&format!("--port {port}"), Value),
                     row(&format!("--raft-port {}", port + 1), Value),
                     row(&format!("--cluster-port {}", port + 2), Value),
@@ -273,6 +277,14 @@ async fn no_flag_is_silently_ignored_on_restart() {
                         let secret = folder.path().join("shared-secret");
                         engine_accepts(port + 3, &secret, value).await
                             && !engine_accepts(port + 3, &secret, "other.example.org").await
+                    }
+                    RpcHost => {
+                        let accepts = async |host: &str| {
+                            let request = post("", &format!("host: {host}\r\n"), "eth_chainId", 0);
+                            let address = run.url().trim_start_matches("http://");
+                            exchange(address, &request).await.unwrap().0 == 200
+                        };
+                        accepts(value).await && !accepts("other.example.org").await
                     }
                     KeyedError(method, text) => {
                         call(&client(&format!("{}/{value}", run.url())), method, vec![])

@@ -1,0 +1,113 @@
+//! The part of `blockraft node` that applies only to a member of a devnet.
+//!
+//! The member attaches to its running devnet, which then reports its exit and stops it at Ctrl-C.
+//! If it lacks the devnet's test key, it refuses the methods that the key guards.
+
+use super::{
+    devnet_socket::{self, Attachment, DevnetRequest},
+    last_run::LastRun,
+};
+use crate::{cli::NodeArgs, system::output};
+use alloy_primitives::B256;
+use blockraft_primitives::NodeId;
+use std::{
+    os::unix::net::UnixStream,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+/// How long a member waits for its devnet, which may be suspended, before it starts without it.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A member's connection to its devnet. The devnet takes its end as the member's exit.
+#[derive(Default)]
+pub(super) struct DevnetConnection {
+    _stream: Option<UnixStream>,
+}
+
+/// Applies the devnet's accounts and guard to `args`, if they describe a member of a devnet.
+pub(super) fn join(args: &mut NodeArgs) -> anyhow::Result<DevnetConnection> {
+    unlock_accounts(args)?;
+    let Some((root, id)) = args.datadir.as_deref().and_then(devnet_of) else {
+        return Ok(DevnetConnection::default());
+    };
+    let attached = devnet_socket::request(&root, &DevnetRequest::Attach(id), ATTACH_TIMEOUT)
+        .unwrap_or_else(|error| {
+            output::warning(&format!("the devnet will not stop this node at Ctrl-C: {error:#}"));
+            None
+        });
+    let (attachment, stream): (Option<Attachment>, _) = attached.unzip();
+    let is_guarded = match &attachment {
+        Some(attachment) => attachment.has_test_key,
+        None => LastRun::may_have_had_test_key(&root),
+    };
+    if is_guarded && args.key.test_key.is_none() && has_test_methods(args)? {
+        output::warning(&format!(
+            "this node lacks its devnet's --test-key, so it refuses test methods and signing to \
+             every client; give --test-key, or start it with: {}",
+            restart_command(&root, id)
+        ));
+        // No client can know this key.
+        args.key.test_key = Some(format!("{:x}", B256::random()));
+    }
+    Ok(DevnetConnection { _stream: stream })
+}
+
+/// Returns the command that starts a stopped member of the devnet on `root`.
+pub(crate) fn restart_command(root: &Path, id: NodeId) -> String {
+    let root = std::path::absolute(root).unwrap_or_else(|_| root.to_owned());
+    format!("blockraft devnet restart {id} --datadir {}", output::shell_word(root))
+}
+
+/// Fails with a remedy if `config` is the `node.toml` of a devnet's emptied member.
+pub(super) fn check_config_exists(config: &Path) -> anyhow::Result<()> {
+    if !config.exists()
+        && let Some((root, id)) = config.parent().and_then(devnet_of)
+        && devnet_socket::is_devnet_running(&root)
+    {
+        anyhow::bail!(
+            "{} does not exist; the running devnet creates it again with: {}",
+            config.display(),
+            restart_command(&root, id)
+        );
+    }
+    Ok(())
+}
+
+/// Returns the devnet's directory and the member's id, if `datadir` is `node-ID` of a devnet.
+fn devnet_of(datadir: &Path) -> Option<(PathBuf, NodeId)> {
+    // The member's directory may be a link to another disk, or be reached through a link.
+    [std::path::absolute(datadir), datadir.canonicalize()].into_iter().flatten().find_map(|path| {
+        let id = path.file_name()?.to_str()?.strip_prefix("node-")?.parse().ok()?;
+        let root = path.parent()?;
+        let is_devnet = LastRun::exists(root) || root.join(devnet_socket::SOCKET_NAME).exists();
+        is_devnet.then(|| (root.to_owned(), id))
+    })
+}
+
+/// Returns whether the node will serve test methods. Other nodes refuse to start with a test key.
+fn has_test_methods(args: &NodeArgs) -> anyhow::Result<bool> {
+    if args.authrpc.is_on() || args.follow.is_on() {
+        return Ok(false);
+    }
+    let genesis = args.datadir.as_deref().map(blockraft_storage::read_genesis).transpose()?;
+    Ok(genesis.flatten().is_none_or(|it| it.options.development && !it.options.engine))
+}
+
+/// Unlocks the accounts of a devnet on a member that is started with its `node.toml`.
+fn unlock_accounts(args: &mut NodeArgs) -> anyhow::Result<()> {
+    let Some((config, id)) = args.config.as_ref().zip(args.node_id) else { return Ok(()) };
+    let config = std::path::absolute(config)?;
+    // A following node has no pool to take the nonces of its own transactions from.
+    if args.devnet_keys.is_none()
+        && !args.follow.is_on()
+        && config.ends_with(format!("node-{id}/node.toml"))
+        && let Some(root) = config.ancestors().nth(2).filter(|root| LastRun::exists(root))
+    {
+        let run = LastRun::read(root);
+        let accounts = run.accounts(args.key.test_key.is_some());
+        let signers = accounts.iter().take(run.unlocked_count).map(|account| account.signer());
+        args.devnet_keys = Some(signers.collect::<Result<_, _>>()?);
+    }
+    Ok(())
+}

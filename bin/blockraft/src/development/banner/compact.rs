@@ -1,0 +1,96 @@
+//! The banner for a terminal, which fits 30 lines. Piped output lists every account and node.
+
+use super::{Banner, ClusterBanner, account_lines, block_source, suggested_transfer};
+use crate::{accounts::DEV_MNEMONIC, system::output::shell_word, version::VERSION};
+
+const ACCOUNT_COUNT_MAX: usize = 3;
+const NODE_LINE_COUNT_MAX: usize = 5;
+
+pub(super) fn text(banner: &Banner, cluster: Option<&ClusterBanner>) -> String {
+    let first_url = banner.nodes.first().map_or("", |node| &node.rpc);
+    let url = cluster.map_or(first_url, |cluster| &cluster.rpc);
+    let plural = if banner.nodes.len() == 1 { "" } else { "s" };
+    let sections = [
+        vec![format!("BlockRaFT {VERSION}: one chain, {} node{plural}", banner.nodes.len())],
+        chain(banner, cluster, url),
+        accounts(banner),
+        cluster.map(|_| nodes(banner)).unwrap_or_default(),
+        commands(banner, cluster, url),
+    ];
+    let sections = sections.iter().filter(|lines| !lines.is_empty());
+    sections.map(|lines| lines.join("\n")).collect::<Vec<_>>().join("\n\n")
+}
+
+fn chain(banner: &Banner, cluster: Option<&ClusterBanner>, url: &str) -> Vec<String> {
+    let failover = if cluster.is_some() { "; fails over" } else { "" };
+    let mut lines = vec![
+        format!("RPC URL     {url}  (HTTP, WebSocket, live page{failover})"),
+        format!("Chain id    {} ({})", banner.chain_id, banner.hardfork),
+    ];
+    lines.extend(banner.fork.iter().map(|fork| format!("Fork of     {fork}")));
+    lines.push(format!("Blocks      {}", block_source(banner, cluster)));
+    let Some(first) = banner.nodes.first() else { return lines };
+    if let Some(engine) = &first.engine_api {
+        let others = if banner.nodes.len() > 1 { " and the next ports" } else { "" };
+        let secret = shell_word(&engine.jwt_secret);
+        lines.push(format!("Engine API  {}{others}; JWT secret {secret}", engine.url));
+    }
+    let root = cluster.and_then(|_| first.datadir.parent()).unwrap_or(&first.datadir);
+    lines.push(format!("Directory   {}", shell_word(root)));
+    lines
+}
+
+fn accounts(banner: &Banner) -> Vec<String> {
+    if banner.accounts.is_empty() {
+        return Vec::new();
+    }
+    let mut lines = account_lines(&banner.accounts);
+    lines.truncate(1 + ACCOUNT_COUNT_MAX);
+    let omitted = banner.accounts.len().saturating_sub(ACCOUNT_COUNT_MAX);
+    let mut notes = Vec::new();
+    if omitted > 0 {
+        notes.push(format!("{omitted} more with -o json"));
+    }
+    if banner.mnemonic == DEV_MNEMONIC {
+        notes.push(format!("mnemonic: {DEV_MNEMONIC}"));
+    }
+    if !notes.is_empty() {
+        lines.push(format!("  {}", notes.join("; ")));
+    }
+    lines
+}
+
+fn nodes(banner: &Banner) -> Vec<String> {
+    let lines = banner.nodes.iter().map(|node| {
+        let role = if banner.leader == Some(node.id) { "leader" } else { "follower" };
+        format!("Node {}  {}  {role:<8}  pid {}", node.id, node.rpc, node.pid)
+    });
+    let mut lines: Vec<_> = lines.collect();
+    if lines.len() > NODE_LINE_COUNT_MAX {
+        let omitted = lines.split_off(NODE_LINE_COUNT_MAX - 1).len();
+        lines.push(format!("{omitted} more nodes: `blockraft status` lists them"));
+    }
+    lines
+}
+
+fn commands(banner: &Banner, cluster: Option<&ClusterBanner>, url: &str) -> Vec<String> {
+    let has_engine = banner.nodes.iter().any(|node| node.engine_api.is_some());
+    let when = if has_engine { ", while a consensus client runs" } else { "" };
+    let mut lines = vec![format!("Try it{when}:")];
+    if let Some((from, to)) = suggested_transfer(banner, cluster) {
+        lines.push(format!(
+            "  cast send --rpc-url {url} --private-key {} {} --value 1ether",
+            from.private_key, to.address
+        ));
+    }
+    lines.push(format!("  blockraft top --rpc {url}"));
+    // A smaller cluster loses its majority with any node.
+    if banner.nodes.len() > 2
+        && let Some(leader) = banner.nodes.iter().find(|node| Some(node.id) == banner.leader)
+    {
+        lines.push(format!("  kill -9 {}  # the leader; the RPC URL keeps working", leader.pid));
+    }
+    let all = if banner.nodes.len() == 1 { "it" } else { "all of them" };
+    lines.push(format!("Ctrl-C stops {all}."));
+    lines
+}

@@ -1,0 +1,50 @@
+//! `blockraft devnet restart`: this process becomes a stopped member of a running devnet.
+
+use super::plan::config_path;
+use crate::{
+    cli::DevnetRestartArgs,
+    commands::devnet_socket::{self, DevnetRequest, MemberCommandLine},
+    system::output,
+};
+use anyhow::{Context, ensure};
+use std::{
+    os::{fd::OwnedFd, unix::process::CommandExt},
+    process::{Command, ExitCode},
+    time::Duration,
+};
+
+/// How long the devnet may take to respond. It may have to write a large genesis first.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Replaces this process by the member, so that its pid is the member's. Returns only on failure.
+pub(super) fn run(args: &DevnetRestartArgs) -> anyhow::Result<ExitCode> {
+    let DevnetRestartArgs { id, datadir } = args;
+    let request = DevnetRequest::Restart(*id);
+    let response = devnet_socket::request::<MemberCommandLine>(datadir, &request, RESPONSE_TIMEOUT);
+    let mut command = match response? {
+        Some((command_line, connection)) => {
+            let mut command = command_line.command()?;
+            // Each side notices the exit of the other when this connection is closed.
+            command.stdin(OwnedFd::from(connection));
+            command
+        }
+        None => {
+            let config = config_path(&datadir.join(format!("node-{id}")));
+            let root = output::shell_word(datadir);
+            ensure!(
+                config.exists(),
+                "no devnet is running on {root}: check --datadir, or start all nodes with \
+                 `blockraft devnet --datadir {root}`"
+            );
+            output::warning(&format!(
+                "no devnet is running on {root}: node {id} starts from its node.toml, without the \
+                 devnet's keys and upstreams"
+            ));
+            let mut command = Command::new(std::env::current_exe()?);
+            // The variable names the devnet's directory here, and would override the member's.
+            command.args(["node", "--config"]).arg(config).env_remove("BLOCKRAFT_DATADIR");
+            command
+        }
+    };
+    Err(command.exec()).with_context(|| format!("cannot start node {id}"))
+}

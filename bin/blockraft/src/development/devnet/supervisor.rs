@@ -1,0 +1,333 @@
+//! The processes of a devnet's members: starts them, reports their exits, and stops them.
+//!
+//! A member of the first start is a child process. One that is started later is a process of the
+//! user's shell, which the devnet knows through [its socket](crate::commands::devnet_socket).
+
+use super::plan::{Plan, PlannedNode, config_path};
+use crate::{
+    commands::{
+        devnet_member::restart_command,
+        devnet_socket::{self, Attachment, DevnetRequest, MemberCommandLine, SOCKET_NAME},
+    },
+    system::{output, ports::reachable},
+};
+use anyhow::{Context, ensure};
+use blockraft_node::operator::SocketPath;
+use blockraft_primitives::NodeId;
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use serde::Serialize;
+use std::{fs, io, os::unix::fs::PermissionsExt, path::Path, process::Stdio, time::Duration};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines},
+    net::{TcpStream, UnixListener, UnixStream},
+    process::{Child, Command},
+    task::{AbortHandle, JoinSet},
+    time::{Instant, sleep, timeout},
+};
+
+/// How long the devnet outlives its last node, so that a user can start one again.
+const RESTART_GRACE: Duration = Duration::from_secs(8);
+/// How long a node may take to hand over, flush and exit before it is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a restart waits for the exit of a member that has just been signalled.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a client of the socket may take to send its request or to read the response.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The interval at which running members are checked for an exit.
+const WATCH_INTERVAL: Duration = Duration::from_millis(200);
+/// The interval at which an expected exit is polled.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+type Connection = Lines<BufReader<UnixStream>>;
+
+/// Watches the processes of a devnet's members, and serves the devnet's socket.
+pub(super) struct Supervisor<'a> {
+    plan: &'a Plan,
+    /// `None` if the directory cannot hold a socket.
+    listener: Option<UnixListener>,
+    /// The processes whose exit has not been reported, oldest first.
+    processes: Vec<MemberProcess>,
+    /// A task for each open connection to the socket.
+    connections: JoinSet<()>,
+}
+
+struct MemberProcess {
+    id: NodeId,
+    pid: u32,
+    handle: ProcessHandle,
+}
+
+enum ProcessHandle {
+    Child(Child),
+    /// The task that reads the process's connection, and ends when that is closed.
+    Connection(AbortHandle),
+}
+
+impl MemberProcess {
+    /// Describes the exit of the process; `None` while it runs.
+    fn exit(&mut self) -> Option<String> {
+        match &mut self.handle {
+            ProcessHandle::Child(child) => child.try_wait().ok()?.map(|status| status.to_string()),
+            ProcessHandle::Connection(task) => {
+                task.is_finished().then(|| format!("pid {} has exited", self.pid))
+            }
+        }
+    }
+
+    fn signal(&mut self, signal: Signal) {
+        // The pid of a process that has exited may belong to another one.
+        if self.exit().is_none() {
+            let _ = kill(Pid::from_raw(self.pid.cast_signed()), signal);
+        }
+    }
+
+    /// Returns whether the process has exited by the deadline.
+    async fn wait_until(&mut self, deadline: Instant) -> bool {
+        while self.exit().is_none() && Instant::now() < deadline {
+            sleep(EXIT_POLL_INTERVAL).await;
+        }
+        self.exit().is_some()
+    }
+}
+
+impl<'a> Supervisor<'a> {
+    /// Opens the socket.
+    pub(super) fn new(plan: &'a Plan) -> Self {
+        let listener = listen(&plan.root).inspect_err(|error| {
+            output::warning(&format!(
+                "cannot create {}: {error}; members that you start again will outlive this devnet",
+                plan.root.join(SOCKET_NAME).display()
+            ));
+        });
+        Self { plan, listener: listener.ok(), processes: Vec::new(), connections: JoinSet::new() }
+    }
+
+    /// Starts a process for each node.
+    pub(super) fn spawn_all(&mut self) -> anyhow::Result<()> {
+        for node in &self.plan.nodes {
+            let child = spawn(node, self.plan)?;
+            let pid = child.id().unwrap_or_default();
+            let handle = ProcessHandle::Child(child);
+            self.processes.push(MemberProcess { id: node.id, pid, handle });
+        }
+        Ok(())
+    }
+
+    pub(super) fn pid(&self, id: NodeId) -> Option<u32> {
+        self.processes.iter().find(|process| process.id == id).map(|process| process.pid)
+    }
+
+    /// Completes when a node exits during the start, with the end of its log.
+    pub(super) async fn first_exit(&mut self) -> anyhow::Error {
+        loop {
+            let Some((node, exit)) = self.step().await else { continue };
+            let path = node.log_path();
+            let log = fs::read_to_string(&path).unwrap_or_default();
+            let lines: Vec<&str> = log.lines().collect();
+            let tail = lines[lines.len().saturating_sub(5)..].join("\n  ");
+            return anyhow::anyhow!(
+                "node {} exited ({exit}) before the cluster was ready; {}:\n  {tail}",
+                node.id,
+                path.display()
+            );
+        }
+    }
+
+    /// Reports each node that stops. Completes when all have stopped and none was started again.
+    pub(super) async fn watch(&mut self) -> anyhow::Error {
+        let mut alive_at = Instant::now();
+        while alive_at.elapsed() < RESTART_GRACE {
+            if let Some((node, exit)) = self.step().await {
+                let command = match self.listener {
+                    Some(_) => restart_command(&self.plan.root, node.id),
+                    None => self.plan.manual_command(node),
+                };
+                let id = node.id;
+                output::progress(&format!(
+                    "node {id} stopped ({exit}); start it again with: {command}"
+                ));
+            }
+            // A member of an earlier release does not connect to the socket.
+            if !self.processes.is_empty() || is_any_listening(self.plan).await {
+                alive_at = Instant::now();
+            }
+        }
+        anyhow::anyhow!(
+            "all nodes have stopped; their logs: {}; continue the chain with --datadir {}",
+            self.plan.log_paths(),
+            output::shell_word(&self.plan.root)
+        )
+    }
+
+    /// Sends SIGTERM to every node, and kills those that do not exit in time.
+    pub(super) async fn stop_all(mut self) {
+        if self.listener.take().is_some() {
+            // The next run replaces a socket that stays.
+            let _ = fs::remove_file(self.plan.root.join(SOCKET_NAME));
+        }
+        for process in &mut self.processes {
+            process.signal(Signal::SIGTERM);
+            // A paused process handles the signal only when it continues.
+            process.signal(Signal::SIGCONT);
+        }
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        for process in &mut self.processes {
+            if !process.wait_until(deadline).await {
+                output::progress("killing a node that did not shut down in time");
+                process.signal(Signal::SIGKILL);
+                process.wait_until(Instant::now() + EXIT_TIMEOUT).await;
+            }
+        }
+    }
+
+    /// Returns a node that has exited, or else serves the socket for up to one interval.
+    async fn step(&mut self) -> Option<(&'a PlannedNode, String)> {
+        while self.connections.try_join_next().is_some() {}
+        let mut processes = self.processes.iter_mut().enumerate();
+        if let Some((index, exit)) = processes.find_map(|(index, it)| Some((index, it.exit()?))) {
+            let id = self.processes.remove(index).id;
+            // A second process for a running member fails on the directory's lock.
+            let is_duplicate = self.processes[..index].iter().any(|earlier| earlier.id == id);
+            return self.plan.node(id).filter(|_| !is_duplicate).map(|node| (node, exit));
+        }
+        let accepted = match &self.listener {
+            Some(listener) => timeout(WATCH_INTERVAL, listener.accept()).await.ok()?.ok(),
+            None => None,
+        };
+        match accepted {
+            // The client reports a failed request.
+            Some((stream, _)) => drop(self.serve(stream).await),
+            None => sleep(WATCH_INTERVAL).await,
+        }
+        None
+    }
+
+    /// Responds to a request, and watches the process that sent it.
+    async fn serve(&mut self, stream: UnixStream) -> anyhow::Result<()> {
+        devnet_socket::check_user(&stream)?;
+        // A process in another pid namespace has pid 0 here, which would signal the whole group.
+        let pid = stream.peer_cred()?.pid().filter(|pid| *pid > 0).map(i32::cast_unsigned);
+        let mut connection = BufReader::new(stream).lines();
+        let line = timeout(REQUEST_TIMEOUT, connection.next_line()).await??.unwrap_or_default();
+        let request = serde_json::from_str(&line)?;
+        let (DevnetRequest::Restart(id) | DevnetRequest::Attach(id)) = request;
+        let (node, pid) = match self.identify(id, pid) {
+            Ok(member) => member,
+            Err(error) => return respond::<()>(&mut connection, Err(error)).await,
+        };
+        match request {
+            DevnetRequest::Restart(_) => {
+                let response = self.prepare_restart(node).await;
+                respond(&mut connection, response).await?;
+            }
+            DevnetRequest::Attach(_) => {
+                let has_test_key = self.plan.test_key.is_some();
+                let attachment = Attachment { has_test_key };
+                respond(&mut connection, Ok(attachment)).await?;
+            }
+        }
+        let task = self.connections.spawn(wait_until_closed(connection));
+        if !self.processes.iter().any(|process| process.pid == pid) {
+            output::progress(&format!("node {id} is starting again (pid {pid})"));
+            self.processes.push(MemberProcess { id, pid, handle: ProcessHandle::Connection(task) });
+        }
+        Ok(())
+    }
+
+    fn identify(&self, id: NodeId, pid: Option<u32>) -> anyhow::Result<(&'a PlannedNode, u32)> {
+        let count = self.plan.nodes.len();
+        let unknown = || format!("the devnet has no node {id}: its ids are 1 to {count}");
+        let node = self.plan.node(id).with_context(unknown)?;
+        Ok((node, pid.context("the devnet runs in another container: run this command there")?))
+    }
+
+    async fn prepare_restart(&mut self, node: &PlannedNode) -> anyhow::Result<MemberCommandLine> {
+        let deadline = Instant::now() + EXIT_TIMEOUT;
+        for process in self.processes.iter_mut().filter(|process| process.id == node.id) {
+            let has_exited = process.wait_until(deadline).await;
+            ensure!(has_exited, "node {} is running (pid {}): stop it first", node.id, process.pid);
+        }
+        self.plan.restore_files(node)?;
+        Ok(command_line(node, self.plan))
+    }
+}
+
+/// Sends a response. Fails if that is an error, which ends the connection.
+async fn respond<T: Serialize + Send>(
+    connection: &mut Connection,
+    response: anyhow::Result<T>,
+) -> anyhow::Result<()> {
+    let line = devnet_socket::json_line(&response.as_ref().map_err(|error| format!("{error:#}")));
+    timeout(REQUEST_TIMEOUT, connection.get_mut().write_all(&line)).await??;
+    response.map(drop)
+}
+
+async fn wait_until_closed(mut connection: Connection) {
+    while let Ok(Some(_)) = connection.next_line().await {}
+}
+
+fn listen(root: &Path) -> io::Result<UnixListener> {
+    let socket = SocketPath::named(root, SOCKET_NAME)?;
+    // A killed devnet leaves its socket. If it cannot be removed, binding fails.
+    let _ = fs::remove_file(&socket.path);
+    let listener = UnixListener::bind(&socket.path)?;
+    fs::set_permissions(&socket.path, fs::Permissions::from_mode(0o600))?;
+    Ok(listener)
+}
+
+/// Returns how a node is started. It exits when its standard input ends, which the devnet holds.
+fn command_line(node: &PlannedNode, plan: &Plan) -> MemberCommandLine {
+    // Each node has its own in its file, which a variable would override. The image sets the first.
+    const OWN_SETTINGS: [&str; 8] = [
+        "BLOCKRAFT_DATADIR",
+        "BLOCKRAFT_GENESIS",
+        "BLOCKRAFT_NODE_ID",
+        "BLOCKRAFT_MEMBERS",
+        "BLOCKRAFT_RPC_ADDR",
+        "BLOCKRAFT_RAFT_ADDR",
+        "BLOCKRAFT_AUTHRPC_PORT",
+        "BLOCKRAFT_DISTRIBUTION",
+    ];
+    let inherited =
+        std::env::vars_os().filter(|(name, _)| !OWN_SETTINGS.iter().any(|own| name == own));
+    let planned = plan.variables.iter().map(|(name, value)| (name.into(), value.into()));
+    let mut arguments = Vec::from(["node", "--exit-with-parent", "--config"].map(Into::into));
+    arguments.push(config_path(&node.datadir).into_os_string());
+    MemberCommandLine {
+        working_directory: std::env::current_dir().ok().map(Into::into),
+        arguments,
+        variables: inherited.chain(planned).collect(),
+    }
+}
+
+/// Starts a node in its own process group, so that a terminal's Ctrl-C reaches only the devnet.
+fn spawn(node: &PlannedNode, plan: &Plan) -> anyhow::Result<Child> {
+    let path = node.log_path();
+    let log = fs::OpenOptions::new().create(true).append(true).open(&path);
+    let log = log.with_context(|| format!("cannot open {}", path.display()))?;
+    // The working directory is inherited: this user may lack the permission to enter it.
+    let command_line = MemberCommandLine { working_directory: None, ..command_line(node, plan) };
+    Command::from(command_line.command()?)
+        .stdin(Stdio::piped())
+        .stdout(log.try_clone()?)
+        .stderr(log)
+        .process_group(0)
+        .kill_on_drop(true)
+        .spawn()
+        .with_context(|| format!("cannot start node {}", node.id))
+}
+
+/// Returns whether a process listens on the RPC port of a node.
+async fn is_any_listening(plan: &Plan) -> bool {
+    for node in &plan.nodes {
+        let connecting = TcpStream::connect(reachable(node.rpc_addr));
+        // A paused process with a full backlog neither accepts nor refuses.
+        if !matches!(timeout(Duration::from_secs(1), connecting).await, Ok(Err(_))) {
+            return true;
+        }
+    }
+    false
+}
