@@ -24,7 +24,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     let matches =
         cli::parse_command_line(std::env::args_os().collect()).unwrap_or_else(|error| error.exit());
-    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    commands::default_rpc::fall_back_to_cluster_address(&mut cli.command, &matches);
     let _owner = datadir(&matches).and_then(|datadir| OwnerGuard::of(datadir));
     if let Command::Dev(_) | Command::Anvil(_) | Command::Devnet(_) | Command::Node(_) = cli.command
     {

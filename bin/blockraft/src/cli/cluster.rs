@@ -14,7 +14,8 @@ use std::{net::SocketAddr, path::PathBuf};
 /// `blockraft status`
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
-    /// RPC address of any node.
+    /// RPC address of any node. If the default refuses, the cluster address at port 8544 is tried,
+    /// except with `--ready`.
     #[arg(long, env = "BLOCKRAFT_RPC", default_value = "http://127.0.0.1:8545")]
     #[arg(short, visible_alias = "rpc-url")]
     pub(crate) rpc: String,

@@ -7,7 +7,8 @@ use std::path::PathBuf;
 /// `blockraft top`
 #[derive(Debug, Args)]
 pub(crate) struct TopArgs {
-    /// RPC address of any node. If it stops answering, another member is asked.
+    /// RPC address of any node. If it stops answering, another member is asked. If the default
+    /// refuses, the cluster address at port 8544 is tried.
     #[arg(long, env = "BLOCKRAFT_RPC", default_value = "http://127.0.0.1:8545")]
     #[arg(short, visible_alias = "rpc-url")]
     pub(crate) rpc: String,

@@ -10,7 +10,7 @@ pub(crate) struct TxArgs {
     /// Hash of the transaction, or an address for the latest transaction that it sent.
     #[arg(value_name = "HASH", value_parser = parse_target)]
     pub(crate) target: TxTarget,
-    /// RPC address of any node.
+    /// RPC address of any node. If the default refuses, the cluster address at port 8544 is tried.
     #[arg(long, env = "BLOCKRAFT_RPC", default_value = "http://127.0.0.1:8545")]
     #[arg(short, visible_alias = "rpc-url")]
     pub(crate) rpc: String,
@@ -40,6 +40,8 @@ pub(crate) struct LoadArgs {
     #[arg(long, env = "BLOCKRAFT_LOAD", default_value_t = 200, value_parser = rate_parser())]
     pub(crate) tps: u32,
     /// RPC addresses of the nodes, comma separated; they take turns. Each ends in the test key, if there is one.
+    /// If the default refuses, the cluster address at port 8544 is tried, except with
+    /// `--private-key`.
     #[arg(
         long,
         env = "BLOCKRAFT_RPC",

@@ -3,6 +3,7 @@
 pub(crate) mod certificates;
 pub(crate) mod check_upgrade;
 pub(crate) mod db;
+pub(crate) mod default_rpc;
 pub(crate) mod devnet_member;
 pub(crate) mod devnet_socket;
 pub(crate) mod engine_api;

@@ -171,6 +171,7 @@ pub(crate) fn write_members(out: &mut String, cluster: &ClusterStatus) -> std::f
     writeln!(out, "{}", styled(&titles, dim))?;
     for member in &cluster.members {
         let role = match (cluster.leader == Some(member.id), member.voter) {
+            _ if member.answers == Some(false) => styled("down    ", alarm),
             (true, _) => styled("leader  ", bold),
             (false, true) => "follower".to_owned(),
             (false, false) => "learner ".to_owned(),
@@ -194,7 +195,8 @@ pub(crate) fn write_members(out: &mut String, cluster: &ClusterStatus) -> std::f
             None => String::new(),
         };
         let silence = match member.answers {
-            Some(false) => styled(", no answer", alarm),
+            Some(false) if member.voter => styled(", no answer", alarm),
+            Some(false) => styled(", no answer, has no vote", alarm),
             Some(true) | None => String::new(),
         };
         writeln!(
