@@ -1,6 +1,7 @@
-//! The layout of `--help`: examples, groups of flags, and line width.
+//! The layout of `--help`: examples, groups of commands and flags, and line width.
 
 use clap::{Arg, Command};
+use ratatui::crossterm::terminal;
 use std::io::IsTerminal;
 
 /// Examples, without the program's name. Each is shown in the help of the command that it calls.
@@ -11,6 +12,7 @@ const EXAMPLES: &[&str] = &[
     "devnet",
     "devnet --datadir net --nodes 5 --load 200",
     "devnet -p 9000 --cluster-port 8999",
+    "devnet restart 1 --datadir net",
     "forward node1:8545 node2:8545 node3:8545",
     "node --config node.toml",
     "node --genesis genesis.json --datadir replica --follow https://rpc.example.org",
@@ -36,6 +38,19 @@ const EXAMPLES: &[&str] = &[
     "health --rpc-url localhost:8545",
 ];
 
+/// The groups of commands. One that is not listed is shown in the last group.
+const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
+    ("Develop", &["dev", "devnet", "anvil", "forward", "load"]),
+    ("Inspect", &["status", "top", "tx", "health"]),
+    (
+        "Run a cluster",
+        &["node", "genesis", "init", "member", "cluster", "settings", "take-over", "check-upgrade"],
+    ),
+    ("Back up and repair", &["snapshot", "recover", "db", "import", "export"]),
+    ("Check execution", &["replay", "blocktest", "statetest"]),
+    ("Other", &["completions", "man"]),
+];
+
 /// The headings of the flags of `node`, `dev` and `devnet`, each with the prefixes of its flags.
 const HEADINGS: [(&str, &[&str]); 4] = [
     ("Engine API", &["authrpc."]),
@@ -44,18 +59,102 @@ const HEADINGS: [(&str, &[&str]); 4] = [
     ("Accepted without effect", &["trie-checkpoint", "root-sharing"]),
 ];
 
+/// The flags of `dev` and `devnet` that `-h` shows. `--help` shows all.
+const COMMON_FLAGS: [&str; 15] = [
+    "nodes",
+    "host",
+    "port",
+    "cluster-port",
+    "load",
+    "silent",
+    "genesis",
+    "chain-id",
+    "accounts",
+    "mnemonic",
+    "block-time",
+    "datadir",
+    "test-key",
+    "fork-url",
+    "fork-block-number",
+];
+
 /// Adds examples and headings. Help is wrapped only on a terminal, so that a search of piped help finds whole descriptions.
 pub(super) fn with_layout(program: Command) -> Command {
     let program = program.mut_subcommands(|command| {
         let name = command.get_name().to_owned();
-        let command = match name.as_str() {
-            "node" | "dev" | "devnet" => command.mut_args(with_heading),
+        let command = with_examples(command, |example| example.split(' ').next() == Some(&name));
+        match name.as_str() {
+            "dev" | "devnet" => with_short_help(command.mut_args(with_heading)),
+            "node" => command.mut_args(with_heading),
             _ => command,
-        };
-        with_examples(command, |example| example.split(' ').next() == Some(&name))
+        }
     });
     let program = with_examples(program, |example| !example.contains(' '));
-    if std::io::stdout().is_terminal() { program } else { program.term_width(0) }
+    if std::io::stdout().is_terminal() {
+        let width = terminal::window_size().ok().map(|size| usize::from(size.columns));
+        with_command_groups(program, width.filter(|width| *width > 0).unwrap_or(100))
+    } else {
+        with_command_groups(program, usize::MAX).term_width(0)
+    }
+}
+
+/// Lists the commands in groups, which clap cannot do. They stay one section without blank lines,
+/// because scripts read the names from it.
+fn with_command_groups(program: Command, width: usize) -> Command {
+    const NAME_WIDTH: usize = 15;
+    let header = *program.get_styles().get_header();
+    let literal = *program.get_styles().get_literal();
+    let position = |command: &Command| {
+        let mut groups = COMMAND_GROUPS.iter().enumerate();
+        let found = groups.find_map(|(group, (_, names))| {
+            Some((group, names.iter().position(|name| *name == command.get_name())?))
+        });
+        found.unwrap_or((COMMAND_GROUPS.len() - 1, usize::MAX))
+    };
+    let mut commands: Vec<_> = program.get_subcommands().filter(|it| !it.is_hide_set()).collect();
+    commands.sort_by_key(|command| position(command));
+    let mut list = String::new();
+    let row = |name: &str, about: &str| {
+        let lines = wrap(about, width.saturating_sub(2 + NAME_WIDTH));
+        let about = lines.join(&format!("\n  {:NAME_WIDTH$}", ""));
+        format!("  {literal}{name:NAME_WIDTH$}{literal:#}{about}\n")
+    };
+    for group in commands.chunk_by(|a, b| position(a).0 == position(b).0) {
+        list += &format!(" {header}{}{header:#}\n", COMMAND_GROUPS[position(group[0]).0].0);
+        for command in group {
+            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            list += &row(command.get_name(), &about);
+        }
+    }
+    list += &row("help", "Print this message or the help of a command");
+    program.help_template(format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{header}Commands:{header:#}\n{list}\n\
+         {header}Options:{header:#}\n{{options}}{{after-help}}"
+    ))
+}
+
+/// Splits text at spaces into lines of at most `width` characters. A longer word is not split.
+fn wrap(text: &str, width: usize) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split(' ') {
+        match lines.last_mut().filter(|line| line.len() + 1 + word.len() <= width) {
+            Some(line) => *line += &format!(" {word}"),
+            None => lines.push(word.to_owned()),
+        }
+    }
+    lines
+}
+
+/// Limits `-h` to the common flags.
+fn with_short_help(command: Command) -> Command {
+    let examples = command.get_after_help().cloned().unwrap_or_default();
+    command
+        .after_help(format!("{examples}\n\n--help lists all options."))
+        .after_long_help(examples)
+        .mut_args(|arg| {
+            let is_common = arg.get_long().is_some_and(|flag| COMMON_FLAGS.contains(&flag));
+            arg.hide_short_help(!is_common)
+        })
 }
 
 fn with_examples(command: Command, is_shown: impl Fn(&str) -> bool) -> Command {
@@ -85,6 +184,32 @@ mod tests {
         let parse = |example| Cli::try_parse_from(format!("blockraft {example}").split(' ')).err();
         let errors: Vec<_> = EXAMPLES.iter().filter_map(parse).map(|it| it.to_string()).collect();
         assert!(errors.is_empty(), "{}", errors.join("\n"));
+    }
+
+    #[test]
+    fn help_lists_every_command_once_under_a_group() {
+        let help = with_command_groups(Cli::command(), 80).render_help().to_string();
+        let section = help.split_once("Commands:\n").unwrap().1.split_once("\n\n").unwrap().0;
+        assert!(section.starts_with(" Develop\n  dev "), "{section}");
+        assert!(section.lines().all(|line| line.len() <= 80), "{section}");
+        for command in Cli::command().get_subcommands().filter(|it| !it.is_hide_set()) {
+            let start = format!("\n  {} ", command.get_name());
+            assert_eq!(section.matches(&start).count(), 1, "{start}");
+        }
+    }
+
+    #[test]
+    fn short_help_has_the_common_flags_and_long_help_has_all() {
+        let mut program = with_layout(Cli::command());
+        let devnet = program.find_subcommand_mut("devnet").unwrap();
+        let short = devnet.render_help().to_string();
+        let long = devnet.render_long_help().to_string();
+        assert!(COMMON_FLAGS.iter().all(|flag| short.contains(&format!("--{flag} "))), "{short}");
+        assert!(!short.contains("--authrpc.port"), "{short}");
+        for flag in devnet.get_arguments().filter(|it| !it.is_hide_set()).filter_map(Arg::get_long)
+        {
+            assert!(long.contains(&format!("--{flag}")), "{flag}");
+        }
     }
 
     #[test]
