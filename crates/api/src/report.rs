@@ -26,6 +26,10 @@ pub struct ClusterReport {
     pub members: Vec<MemberReport>,
     /// The last blocks, oldest first.
     pub blocks: Vec<BlockReport>,
+    /// The last blocks that have transactions, newest first. They may be older than `blocks`, and
+    /// have neither `build` nor `changed_partitions`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub transaction_blocks: Vec<BlockReport>,
     /// The last changes of the leader that this node saw, oldest first.
     pub elections: Vec<ElectionReport>,
     /// The map by which the leader planned its last block; `None` if it has none or does not respond.
@@ -214,12 +218,20 @@ pub struct ElectionReport {
 }
 
 impl ClusterReport {
+    /// Returns the number of the reporting node's head. Blocks above it, which an earlier report
+    /// may have listed, were unwound. `None` if the node is not a member.
+    pub fn head_number(&self) -> Option<u64> {
+        let own = self.members.iter().find(|member| member.id == self.node_id)?;
+        Some(own.node.as_ref()?.status.block_number)
+    }
+
     /// Returns a copy with only the blocks after a [sequence number](BlockReport::sequence).
     pub fn with_blocks_after(&self, sequence: u64) -> Self {
         let newer = self.blocks.partition_point(|block| block.sequence <= sequence);
         let Self { members, elections, partition_map, .. } = self;
         Self {
             blocks: self.blocks[newer..].to_vec(),
+            transaction_blocks: self.transaction_blocks.clone(),
             members: members.clone(),
             elections: elections.clone(),
             partition_map: partition_map.clone(),

@@ -38,6 +38,8 @@ use tokio::{
 const REPORT_AGE_MAX: Duration = Duration::from_millis(200);
 /// How long the figures of the process are reused; they take longer to read.
 const PROCESS_AGE_MAX: Duration = Duration::from_secs(1);
+/// The blocks with transactions that a report lists; the live page has as many rows.
+const TRANSACTION_BLOCK_COUNT_MAX: usize = 8;
 
 /// A postcard-encoded request to another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,6 +123,32 @@ pub(crate) struct LastReport {
     made_at: Option<Instant>,
     report: Arc<ClusterReport>,
     blocks: VecDeque<BlockReport>,
+    /// The sequence number of the last block that was read, which may have been unwound since.
+    sequence: u64,
+}
+
+impl LastReport {
+    /// Appends newly applied blocks, and drops those that were unwound.
+    fn add_blocks(
+        &mut self,
+        new: impl Iterator<Item = BlockReport>,
+        is_canonical: impl Fn(u64, B256) -> bool,
+    ) {
+        let mut is_consecutive = true;
+        for block in new {
+            is_consecutive &= self.blocks.back().is_none_or(|last| last.number + 1 == block.number);
+            self.blocks.truncate(self.blocks.partition_point(|old| old.number < block.number));
+            self.sequence = block.sequence;
+            self.blocks.push_back(block);
+        }
+        let surplus = self.blocks.len().saturating_sub(TIMELINE_BLOCK_COUNT_MAX);
+        self.blocks.drain(..surplus);
+        // Each check reads the store, so all blocks are checked only after a sign of an unwind.
+        let is_kept = |block: &BlockReport| is_canonical(block.number, block.hash);
+        if !is_consecutive || !self.blocks.back().is_none_or(is_kept) {
+            self.blocks.retain(is_kept);
+        }
+    }
 }
 
 /// A member's id, with its response and the round-trip time.
@@ -141,8 +169,7 @@ impl Reporter {
         }
         let raft = self.peers.raft.status().borrow().clone();
         // Read the blocks first, so that the members' responses cover how they were built.
-        let known = last.blocks.back().map_or(0, |block| block.sequence);
-        let new = self.chain.timelines.blocks_after(known);
+        let new = self.chain.timelines.blocks_after(last.sequence);
         let blocks_from = new.iter().map(|block| block.number).min().unwrap_or(u64::MAX);
         let others = raft.members.iter().map(|member| member.id);
         let others = others.filter(|id| *id != raft.id);
@@ -155,11 +182,13 @@ impl Reporter {
         nodes.insert(raft.id, (self.own_answer(blocks_from), None));
         let mut builds: BTreeMap<B256, BuildReport> =
             nodes.values_mut().flat_map(|(answer, _)| std::mem::take(&mut answer.builds)).collect();
-        last.blocks.extend(
-            new.into_iter().map(|new| BlockReport { build: builds.remove(&new.hash), ..new }),
-        );
-        let surplus = last.blocks.len().saturating_sub(TIMELINE_BLOCK_COUNT_MAX);
-        last.blocks.drain(..surplus);
+        let new = new.into_iter().map(|new| BlockReport { build: builds.remove(&new.hash), ..new });
+        last.add_blocks(new, |number, hash| self.is_canonical(number, hash));
+        let candidates = self.chain.timelines.transaction_blocks().into_iter();
+        let transaction_blocks = candidates
+            .filter(|block| self.is_canonical(block.number, block.hash))
+            .take(TRANSACTION_BLOCK_COUNT_MAX)
+            .collect();
 
         let own = self.cluster_status();
         let mut answers = nodes.values_mut().map(|(answer, _)| answer);
@@ -175,6 +204,7 @@ impl Reporter {
             term: own.term,
             members: members(&raft, own.leader, nodes),
             blocks: last.blocks.iter().cloned().collect(),
+            transaction_blocks,
             elections: self.chain.timelines.elections(),
             partition_map,
         });
@@ -216,6 +246,12 @@ impl Reporter {
         let reading = tokio::task::spawn_blocking(move || chain.timeline(transaction, number));
         let read = reading.await.map_err(|error| HandlerError(error.to_string()))?;
         read.map_err(|error| HandlerError(error.to_string()))
+    }
+
+    /// Returns whether a block is in this member's chain.
+    fn is_canonical(&self, number: u64, hash: B256) -> bool {
+        let store = &self.chain.store;
+        number <= store.head_number() && store.number_of(&hash).is_ok_and(|it| it == Some(number))
     }
 
     fn cluster_status(&self) -> ClusterStatus {
@@ -372,6 +408,31 @@ mod tests {
                 (3, Some(30), Some(900), None, false),
             ]
         );
+    }
+
+    #[test]
+    fn report_lists_only_blocks_of_the_current_chain_after_any_unwind() {
+        let hash = |branch: u8| B256::repeat_byte(branch);
+        // The chain has blocks 1 to 4 of branch 0, is unwound to `kept`, and grows by `added`.
+        for (kept, added, branch) in (0..=4)
+            .flat_map(|kept| (0..=5).flat_map(move |added| [(kept, added, 0), (kept, added, 1)]))
+        {
+            let block = |sequence, number, branch| BlockReport {
+                sequence,
+                number,
+                hash: hash(branch),
+                ..BlockReport::default()
+            };
+            let mut last = LastReport::default();
+            last.add_blocks((1..=4).map(|number| block(number, number, 0)), |_, _| true);
+            let chain: Vec<_> = (1..=kept + added)
+                .map(|number| (number, hash(if number <= kept { 0 } else { branch })))
+                .collect();
+            let new = (1..=added).map(|step| block(4 + step, kept + step, branch));
+            last.add_blocks(new, |number, hash| chain.contains(&(number, hash)));
+            let listed: Vec<_> = last.blocks.iter().map(|it| (it.number, it.hash)).collect();
+            assert_eq!((listed, last.sequence), (chain, 4 + added));
+        }
     }
 
     #[test]

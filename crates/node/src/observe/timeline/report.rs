@@ -98,6 +98,26 @@ impl Timelines {
         // Older blocks are not consecutive, because the empty ones among them are evicted.
         let first = first.max(blocks.len().saturating_sub(TIMELINE_BLOCK_COUNT_MAX));
         let report = |block: &BlockTimes| BlockReport {
+            changed_partitions: block.changed.iter().collect(),
+            ..self.block_report(block)
+        };
+        blocks.range(first..).map(report).collect()
+    }
+
+    /// Returns the kept blocks that have transactions, newest first, with each number once. Some
+    /// may have been unwound.
+    pub(crate) fn transaction_blocks(&self) -> Vec<BlockReport> {
+        let mut reports: Vec<BlockReport> = Vec::new();
+        for block in self.blocks.lock().iter().rev().filter(|block| !block.arrivals.is_empty()) {
+            if reports.last().is_none_or(|newer| block.number < newer.number) {
+                reports.push(self.block_report(block));
+            }
+        }
+        reports
+    }
+
+    fn block_report(&self, block: &BlockTimes) -> BlockReport {
+        BlockReport {
             sequence: block.sequence,
             number: block.number,
             hash: block.hash,
@@ -108,9 +128,8 @@ impl Timelines {
             gas_limit: block.gas_limit,
             builder_id: block.builder,
             build: None,
-            changed_partitions: block.changed.iter().collect(),
-        };
-        blocks.range(first..).map(report).collect()
+            changed_partitions: Vec::new(),
+        }
     }
 
     /// Returns the build reports of this node's retained blocks from `number` on.
