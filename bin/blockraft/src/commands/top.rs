@@ -1,5 +1,6 @@
 //! `blockraft top`: the cluster at work, in a terminal. Into a pipe it writes one picture.
 
+mod summary;
 mod view;
 
 use crate::{
@@ -92,10 +93,23 @@ impl WatchState {
         let client = node.client(ANSWER_TIMEOUT)?;
         let known = self.report.blocks.last().map_or(0, |block| block.sequence);
         let mut report = client.cluster_report(Some(Quantity(known))).await?;
+        if known > 0 && report.node_id != self.report.node_id {
+            // A cluster address has failed over, and each node counts its blocks for itself.
+            self.report.blocks.clear();
+            report = client.cluster_report(None).await?;
+        }
+        self.update(report);
+        Ok(())
+    }
+
+    fn update(&mut self, mut report: ClusterReport) {
         for block in &report.blocks {
-            // A consensus client may take blocks back.
+            // A block replaces those that were unwound at and above its number.
             self.blocks.truncate(self.blocks.partition_point(|old| old.number < block.number));
             self.blocks.push(block.clone());
+        }
+        if let Some(head) = report.head_number() {
+            self.blocks.truncate(self.blocks.partition_point(|old| old.number <= head));
         }
         let surplus = self.blocks.len().saturating_sub(BLOCK_COUNT_MAX);
         self.blocks.drain(..surplus);
@@ -105,7 +119,6 @@ impl WatchState {
         }
         self.report = report;
         self.lost = None;
-        Ok(())
     }
 
     /// Polls the node again. If it does not respond, the next poll goes to another member.
@@ -228,14 +241,9 @@ mod tests {
     #[test]
     fn top_command_shows_members_pipeline_stages_blocks_and_failover_time() {
         let text = picture(&watched(&[1], Some(2)), (100, 30)).unwrap();
-        for part in [
-            "Node 1 does not answer. The others carry on under node 2.",
-            "leader",
-            "no answer",
-            "1.5 ms",
-            "22 ms",
-            "803 ms",
-        ] {
+        for part in
+            ["Node 1 is unreachable.", "leader", "node 1  unreachable", "1.5 ms", "22 ms", "803 ms"]
+        {
             assert!(text.contains(part), "{part}:\n{text}");
         }
     }
@@ -249,6 +257,17 @@ mod tests {
         let text = picture(&watched, (80, 24)).unwrap();
         assert!(text.contains("node 1 → node 2, term 2: 803 ms without blocks"), "{text}");
         assert!((1..=5).all(|id| text.contains(&format!("{id}:1234"))), "{text}");
+        assert!(text.contains("q quits") && text.contains("helped: transactions"), "{text}");
+    }
+
+    #[test]
+    fn top_drops_unwound_blocks_before_a_new_one_arrives() {
+        let mut watched = watched(&[], Some(2));
+        let mut report = watched.report.clone();
+        report.members[1].node.as_mut().unwrap().status.block_number = 3;
+        watched.update(report);
+        assert_eq!(watched.blocks.iter().map(|block| block.number).collect::<Vec<_>>(), [1, 2, 3]);
+        assert!(picture(&watched, (80, 24)).unwrap().contains("block 3 "));
     }
 
     #[test]
@@ -269,17 +288,42 @@ mod tests {
 
     #[test]
     fn top_summary_describes_cluster_health() {
-        for (silent, leader, expected) in [
-            (&[][..], Some(2), "All 3 members are in step. Node 2 leads."),
-            (&[2], Some(2), "Node 2, the leader, does not answer. The others elect another one."),
-            (&[], None, "The members are electing a leader. Reads go on, writes wait."),
+        use summary::Health::{Degraded, Failing, Healthy};
+        for (silent, leader, health, expected) in [
+            (
+                &[][..],
+                Some(2),
+                Healthy,
+                "All 3 members are in sync. Node 2 is the leader. Writes survive 1 failure.",
+            ),
+            (
+                &[1],
+                Some(2),
+                Degraded,
+                "Node 1 is unreachable. One more failure stops writes. Node 2 is the leader.",
+            ),
+            (
+                &[2],
+                Some(2),
+                Failing,
+                "Node 2, the leader, is unreachable. Reads continue; writes wait for an election.",
+            ),
+            (
+                &[],
+                None,
+                Failing,
+                "The members are electing a leader. Reads continue; writes wait for an election.",
+            ),
             (
                 &[1, 3],
                 None,
-                "Only 1 of 3 members answers. Reads go on; writes wait until 2 answer.",
+                Failing,
+                "Only 1 of 3 voters is reachable. Reads continue; writes wait until 2 are.",
             ),
         ] {
-            assert_eq!(view::sentence(&watched(silent, leader).report).0, expected);
+            let summary = summary::Summary::of(&watched(silent, leader).report);
+            let text = format!("{} {}", summary.headline, summary.detail);
+            assert_eq!((summary.health, text.as_str()), (health, expected));
         }
     }
 }

@@ -1,18 +1,20 @@
 //! The picture of `blockraft top`.
 
-use super::WatchState;
+use super::{
+    WatchState,
+    summary::{Health, Summary},
+};
+use crate::system::output::printable;
 use blockraft_api::{BlockReport, ClusterReport, MemberReport, NodeReport};
 use blockraft_primitives::NodeId;
 use ratatui::{
     Frame,
     layout::{Constraint, Layout, Rect},
     style::{Color, Style, Stylize},
-    text::{Line, Span, Text},
+    text::{Line, Span},
     widgets::{Cell, Paragraph, Row, Sparkline, SparklineBar, Table},
 };
 
-/// Log entries that a member lacks in ordinary work.
-const LAG_NEAR: u64 = 64;
 /// The time span of the timeline, in milliseconds.
 const WINDOW_MS: u64 = 60_000;
 /// The window over which rates are averaged, in milliseconds.
@@ -34,106 +36,71 @@ pub(super) fn draw(frame: &mut Frame<'_>, watched: &WatchState) {
     let members = watched.report.members.len() as u16;
     let areas = Layout::vertical([
         Constraint::Length(3),
-        Constraint::Length(members + 2),
+        Constraint::Length(members + 1),
+        Constraint::Length(2),
         Constraint::Length(6),
         Constraint::Min(0),
     ]);
-    let [head, list, timeline, rest] = areas.areas(frame.area());
+    let [head, list, legend, timeline, rest] = areas.areas(frame.area());
     let [stages, blocks] =
         Layout::horizontal([Constraint::Length(29), Constraint::Min(0)]).areas(rest);
-    frame.render_widget(heading(watched), head);
+    draw_heading(frame, watched, head);
     frame.render_widget(member_table(&watched.report), list);
+    let helped = "helped: transactions executed and senders recovered for other members";
+    frame.render_widget(Line::from(helped.dim()), legend);
     draw_timeline(frame, watched, timeline);
     frame.render_widget(stage_table(&watched.report), stages);
     frame.render_widget(events(watched, blocks), blocks);
 }
 
-/// Returns a one-sentence summary of the cluster's health, and whether it reports a problem.
-pub(super) fn sentence(report: &ClusterReport) -> (String, bool) {
-    let members = &report.members;
-    let answers = |member: &&MemberReport| member.node.is_some();
-    let voters = members.iter().filter(|member| member.voter).count();
-    let answering = members.iter().filter(|member| member.voter).filter(answers).count();
-    let majority = voters / 2 + 1;
-    if answering < majority {
-        let verb = if answering == 1 { "answers" } else { "answer" };
-        let text = format!(
-            "Only {answering} of {voters} members {verb}. Reads go on; writes wait until {majority} answer."
-        );
-        return (text, true);
-    }
-    let Some(leader) = report.leader else {
-        let text = "The members are electing a leader. Reads go on, writes wait.";
-        return (text.to_owned(), true);
-    };
-    let fault = |member: &MemberReport| {
-        let fault = member.node.as_ref()?.status.cluster.fault.as_ref()?;
-        Some(format!("Node {}: {fault}", member.id))
-    };
-    if let Some(fault) = members.iter().find_map(fault) {
-        return (fault, true);
-    }
-    let leaders = members.iter().find(|member| member.id == leader).and_then(|it| it.node.as_ref());
-    let follow = leaders.and_then(|node| node.status.cluster.follow.as_ref());
-    if let Some(fault) = follow.and_then(|follow| follow.fault.as_ref()) {
-        return (format!("The cluster does not keep up with its upstream: {fault}"), true);
-    }
-    if members.iter().any(|member| member.id == leader && member.node.is_none()) {
-        let text =
-            format!("Node {leader}, the leader, does not answer. The others elect another one.");
-        return (text, true);
-    }
-    let named = |wanted: &dyn Fn(&&MemberReport) -> bool| {
-        let ids: Vec<_> = members.iter().filter(wanted).map(|m| m.id.to_string()).collect();
-        let noun = if ids.len() == 1 { "Node" } else { "Nodes" };
-        (!ids.is_empty()).then(|| (format!("{noun} {}", ids.join(", ")), ids.len() == 1))
-    };
-    if let Some((who, is_one)) = named(&|member| member.node.is_none()) {
-        let verb = if is_one { "does" } else { "do" };
-        let text = format!("{who} {verb} not answer. The others carry on under node {leader}.");
-        return (text, false);
-    }
-    if let Some((who, is_one)) = named(&|member| member.lag.is_some_and(|lag| lag > LAG_NEAR)) {
-        let verb = if is_one { "is" } else { "are" };
-        return (format!("{who} {verb} catching up. Node {leader} leads."), false);
-    }
-    if let Some(follow) = follow {
-        return (format!("The cluster {follow}."), !follow.upstream_up);
-    }
-    match members.len() {
-        1 => ("One node, and all is well.".to_owned(), false),
-        count => (format!("All {count} members are in step. Node {leader} leads."), false),
-    }
-}
-
-/// Returns a member's colour. The colours are distinguishable on both light and dark terminals.
+/// Returns a member's colour. Green, yellow and red are reserved for health.
 fn colour(id: Option<NodeId>) -> Color {
-    const COLOURS: [Color; 6] =
-        [Color::Blue, Color::Yellow, Color::Green, Color::Magenta, Color::Cyan, Color::Red];
+    const COLOURS: [Color; 6] = [
+        Color::Blue,
+        Color::Magenta,
+        Color::Cyan,
+        Color::LightBlue,
+        Color::LightMagenta,
+        Color::LightCyan,
+    ];
     id.map_or(Color::Reset, |id| COLOURS[id.saturating_sub(1) as usize % COLOURS.len()])
 }
 
-fn heading(watched: &WatchState) -> Paragraph<'static> {
+fn draw_heading(frame: &mut Frame<'_>, watched: &WatchState, area: Rect) {
+    const KEY_HINT: &str = " q quits";
     let WatchState { report, blocks, lost, .. } = watched;
-    let (text, is_bad) = match lost {
-        Some(lost) => (lost.clone(), true),
-        None => sentence(report),
+    let summary = match lost {
+        Some(lost) => Summary::new(Health::Failing, "Looking for a reachable member.", lost),
+        None => Summary::of(report),
     };
-    let text = if is_bad { text.red().bold() } else { text.bold() };
+    let style = match summary.health {
+        Health::Healthy => Style::new(),
+        Health::Degraded => Style::new().yellow(),
+        Health::Failing => Style::new().red(),
+    };
     let since = report.unix_ms.saturating_sub(RATE_WINDOW_MS);
     let recent = blocks.iter().rev().take_while(|block| block.applied_unix_ms > since);
     let (transactions, gas) = recent
         .fold((0, 0), |(txs, gas), block| (txs + block.transaction_count, gas + block.gas_used));
     let seconds = RATE_WINDOW_MS / 1000;
     let facts = format!(
-        "block {}   {} transactions/s   {} gas/s   chain {}   seen by node {}   q quits",
-        blocks.last().map_or(0, |block| block.number),
+        "block {}   {} tx/s   {} gas/s   chain {}   seen by node {}",
+        report.head_number().or_else(|| Some(blocks.last()?.number)).unwrap_or_default(),
         abbreviate(transactions / seconds),
         abbreviate(gas / seconds),
         report.chain_id,
         report.node_id,
     );
-    Paragraph::new(Text::from(vec![Line::from(text), Line::from(facts.dim())]))
+    let lines = vec![
+        Line::styled(printable(&summary.headline), style.bold()),
+        Line::styled(printable(&summary.detail), style),
+        Line::from(facts.dim()),
+    ];
+    frame.render_widget(Paragraph::new(lines), area);
+    frame.render_widget(
+        Line::from(KEY_HINT.dim()).right_aligned(),
+        Rect { height: area.height.min(1), ..area },
+    );
 }
 
 fn member_table(report: &ClusterReport) -> Table<'static> {
@@ -141,7 +108,7 @@ fn member_table(report: &ClusterReport) -> Table<'static> {
         let is_leader = report.leader == Some(member.id);
         let name = Span::styled(format!("● node {}", member.id), colour(Some(member.id)));
         let Some(node) = &member.node else {
-            return Row::new([Cell::from(name), Cell::from("no answer".red())]);
+            return Row::new([Cell::from(name), Cell::from("unreachable".red())]);
         };
         let role = match is_leader {
             true => "leader".bold(),
@@ -164,7 +131,7 @@ fn member_table(report: &ClusterReport) -> Table<'static> {
     };
     let titles = ["", "", "block", "behind", "heard", "CPU time", "memory", "waiting", "helped"];
     let titles = titles.map(|title| align_right(title.to_owned()));
-    Table::new(report.members.iter().map(row), [9, 9, 9, 7, 8, 9, 8, 7, 6])
+    Table::new(report.members.iter().map(row), [9, 11, 8, 6, 8, 8, 8, 7, 6])
         .header(Row::new(titles).dim())
 }
 

@@ -1,0 +1,101 @@
+//! The headline of `blockraft top`: the cluster's health, in the words of the live page.
+
+use blockraft_api::{ClusterReport, MemberReport};
+
+/// Log entries that a member lacks in ordinary work.
+const LAG_NEAR: u64 = 64;
+const AWAITING_ELECTION: &str = "Reads continue; writes wait for an election.";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Health {
+    Healthy,
+    /// The cluster serves, but a member is unreachable or behind.
+    Degraded,
+    /// Writes wait, or a member reports a fault.
+    Failing,
+}
+
+pub(super) struct Summary {
+    pub(super) health: Health,
+    pub(super) headline: String,
+    /// The consequence for clients; may be empty.
+    pub(super) detail: String,
+}
+
+impl Summary {
+    pub(super) fn new(health: Health, headline: impl Into<String>, detail: &str) -> Self {
+        Self { health, headline: headline.into(), detail: detail.to_owned() }
+    }
+
+    pub(super) fn of(report: &ClusterReport) -> Self {
+        use Health::{Degraded, Failing, Healthy};
+        let members = &report.members;
+        let voters = members.iter().filter(|member| member.voter);
+        let voter_count = voters.clone().count();
+        let reachable = voters.filter(|member| member.node.is_some()).count();
+        let majority = voter_count / 2 + 1;
+        let Some(spare) = reachable.checked_sub(majority) else {
+            let verb = if reachable == 1 { "is" } else { "are" };
+            return Self::new(
+                Failing,
+                format!("Only {reachable} of {voter_count} voters {verb} reachable."),
+                &format!("Reads continue; writes wait until {majority} are."),
+            );
+        };
+        let Some(leader) = report.leader else {
+            return Self::new(Failing, "The members are electing a leader.", AWAITING_ELECTION);
+        };
+        for member in members {
+            if let Some(fault) =
+                member.node.as_ref().and_then(|it| it.status.cluster.fault.as_ref())
+            {
+                return Self::new(Failing, format!("Node {} has a fault.", member.id), fault);
+            }
+        }
+        let leading = members.iter().find(|member| member.id == leader);
+        if leading.is_some_and(|member| member.node.is_none()) {
+            let headline = format!("Node {leader}, the leader, is unreachable.");
+            return Self::new(Failing, headline, AWAITING_ELECTION);
+        }
+        let follow =
+            leading.and_then(|member| member.node.as_ref()?.status.cluster.follow.as_ref());
+        if let Some(fault) = follow.and_then(|follow| follow.fault.as_ref()) {
+            return Self::new(Failing, "The cluster does not keep up with its upstream.", fault);
+        }
+        let leads = format!("Node {leader} is the leader.");
+        let tolerance = match spare {
+            0 => "One more failure stops writes.".to_owned(),
+            1 => "Writes survive 1 failure.".to_owned(),
+            count => format!("Writes survive {count} failures."),
+        };
+        if let Some(subject) = subject(members, |member| member.node.is_none()) {
+            let detail = format!("{tolerance} {leads}");
+            return Self::new(Degraded, format!("{subject} unreachable."), &detail);
+        }
+        if let Some(subject) = subject(members, |member| member.lag > Some(LAG_NEAR)) {
+            return Self::new(Degraded, format!("{subject} catching up."), &leads);
+        }
+        if let Some(follow) = follow {
+            let health = if follow.upstream_up { Healthy } else { Failing };
+            return Self::new(health, format!("The cluster {follow}."), &leads);
+        }
+        match members.len() {
+            1 => Self::new(Healthy, "The node is running.", ""),
+            count => {
+                let headline = format!("All {count} members are in sync.");
+                let detail = if spare > 0 { format!("{leads} {tolerance}") } else { leads };
+                Self::new(Healthy, headline, &detail)
+            }
+        }
+    }
+}
+
+/// Returns "Node 1 is" or "Nodes 1, 2 are" for the members that match; `None` if none does.
+fn subject(members: &[MemberReport], matches: impl Fn(&MemberReport) -> bool) -> Option<String> {
+    let ids: Vec<_> = members.iter().filter(|it| matches(it)).map(|it| it.id.to_string()).collect();
+    match ids.as_slice() {
+        [] => None,
+        [id] => Some(format!("Node {id} is")),
+        _ => Some(format!("Nodes {} are", ids.join(", "))),
+    }
+}
