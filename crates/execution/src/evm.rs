@@ -18,6 +18,7 @@ pub(crate) mod plain;
 pub(crate) mod prefetch;
 pub(crate) mod prologue;
 pub(crate) mod refusal;
+mod sender;
 pub(crate) mod signatures;
 pub(crate) mod source;
 pub(crate) mod system;

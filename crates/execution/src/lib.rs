@@ -48,7 +48,7 @@ pub use evm::{
     system::{PostBlockRules, after_transactions, before_transactions, request_contracts},
     watchdog::{Deadline, Watchdog},
 };
-pub use parallel::worker::{execute_prefix, execute_share};
+pub use parallel::worker::{execute_legacy_share, execute_prefix, execute_share};
 pub use reference::{execute_block, execute_block_with_roots, execute_transaction};
 pub use revm::context_interface::result::InvalidTransaction;
 pub use rules::gas::GasUsed;

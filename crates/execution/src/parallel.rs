@@ -22,7 +22,7 @@ use crate::{
     evm::{
         codes::CodeCache,
         database::{DatabaseError, ParentBlock},
-        executor::TxExecutor,
+        executor::{ExecutorMode, TxExecutor},
         input::account_count,
         watchdog::Watchdog,
     },
@@ -190,8 +190,7 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
         let sampled = indices.iter().step_by(SAMPLED_EVERY).map(|index| &transactions[*index]);
         // Overestimate slightly: exceeding the capacity by one entry would reallocate the whole list.
         let account_count = account_count(sampled) * SAMPLED_EVERY * 9 / 8 / workers;
-        let assigner = Assigner::new(transactions, indices, workers)
-            .with_plan(planned_threads, env.block_env.beneficiary);
+        let assigner = Assigner::new(transactions, indices, workers).with_plan(planned_threads);
         Self {
             parent,
             transactions,
@@ -220,7 +219,12 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
         // there.
         let Ok(state) = self.worker_state(worker.is_some()) else { return };
         let state = RefCell::new(state);
-        let executor = TxExecutor::new(&state, self.env.clone(), self.watchdog.clone());
+        let executor = TxExecutor::new(
+            &state,
+            ExecutorMode::Speculative,
+            self.env.clone(),
+            self.watchdog.clone(),
+        );
         let mut runner = Worker::new(executor);
         let (mut batch, mut hot, mut outcomes) = (Vec::new(), Vec::new(), Vec::new());
         let is_over = || self.is_over.load(Relaxed);

@@ -25,6 +25,10 @@ pub(crate) struct TxResult {
 pub(crate) enum Read {
     /// Balance, nonce and code hash.
     Account(Address, Option<Account>),
+    /// The transaction's sender as the EVM saw it, and the upfront cost. The nonce and the code
+    /// hash must be the same, but any balance that covers the cost will do. The written account is
+    /// relative to this one: the difference between their balances applies to the actual balance.
+    Sender(Address, Account, U256),
     /// The account exists with this code hash and at least this balance. Neither the transaction nor the payment of its fee
     /// depends on more.
     Shape(Address, B256, U256),
@@ -44,6 +48,7 @@ impl Read {
     pub(crate) fn address(&self) -> Address {
         match self {
             Self::Account(address, _)
+            | Self::Sender(address, ..)
             | Self::Shape(address, ..)
             | Self::Codeless(address, _)
             | Self::Slot(address, ..)

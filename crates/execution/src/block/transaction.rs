@@ -2,8 +2,12 @@
 
 use crate::{
     evm::{
-        database::ParentBlock, env::evm_env, error::ExecutionError, executor::TxExecutor,
-        input::PARALLEL_FORKS, source::StateSource,
+        database::ParentBlock,
+        env::evm_env,
+        error::ExecutionError,
+        executor::{ExecutorMode, TxExecutor},
+        input::PARALLEL_FORKS,
+        source::StateSource,
     },
     parallel::{
         commit::{Committer, MissingOutcome},
@@ -31,7 +35,7 @@ pub fn execute_transaction_shared(
     let (parent, transactions) = (ParentBlock::of(header), slice::from_ref(tx));
     let worker_state = RefCell::new(BlockState::new(state, parent, None, 2));
     worker_state.account(env.block_env.beneficiary)?;
-    let executor = TxExecutor::new(&worker_state, env.clone(), None);
+    let executor = TxExecutor::new(&worker_state, ExecutorMode::Speculative, env.clone(), None);
     let mut outcomes = Vec::new();
     Worker::new(executor).run(transactions, &[0], &mut outcomes, || false);
     let Some((_, Some(outcome))) = outcomes.pop() else { return Ok(None) };

@@ -125,13 +125,21 @@ impl AccessListBuilder {
             let at = self.position(*account.address(), || match account.read() {
                 Some(Read::Account(_, account)) => Ok(account),
                 Some(Read::Codeless(_, Some(account))) => Ok(Some(account)),
+                Some(Read::Sender(_, seen, _)) if !account.is_block_read() => Ok(Some(seen)),
                 // Nothing before this step changed the account.
                 _ => parent.account(*account.address()),
             })?;
             let now = match account.change() {
                 AccountChange::Unchanged => None,
                 AccountChange::Deleted => Some(Account::default()),
-                AccountChange::Set(now) => Some(now),
+                AccountChange::Set(mut now) => {
+                    if let Some(assumed) = account.assumed_sender() {
+                        let actual = self.changes.value(&self.accounts[at].balance);
+                        now.balance =
+                            actual.wrapping_add(now.balance.wrapping_sub(assumed.balance));
+                    }
+                    Some(now)
+                }
             };
             if let Some(now) = now
                 && self.set_account(at, &now)

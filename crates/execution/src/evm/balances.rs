@@ -2,8 +2,9 @@
 //!
 //! revm loads whole accounts, but most transactions do not depend on the balance: they run the code, or add
 //! ether. Such a balance is not recorded as a read, and its change is recorded as a delta, so that
-//! transactions do not conflict over it. A balance is read by BALANCE, SELFBALANCE and SELFDESTRUCT, by the
-//! sender's payment and by creations. A call that sends ether only needs a balance that is large enough.
+//! transactions do not conflict over it. A balance is read by BALANCE, SELFBALANCE and SELFDESTRUCT, and by
+//! creations. A call that sends ether only needs a balance that is large enough. The sender has [rules of
+//! its own](super::sender).
 
 use crate::rwset::{BalanceDelta, Read};
 use alloy_primitives::{Address, U256};
@@ -55,6 +56,11 @@ impl BalanceReads {
         } else {
             self.payments.push(Payment { from, wei, balance });
         }
+    }
+
+    /// Returns whether the transaction's code read the account's balance, or spent from it.
+    pub(crate) fn is_observed(&self, address: Address) -> bool {
+        self.read.contains(&address) || self.payments.iter().any(|payment| payment.from == address)
     }
 
     /// Weakens the reads of accounts whose balance was not read to [`Read::Shape`], and moves their balance changes from

@@ -4,6 +4,7 @@ use super::{
     database::DatabaseError,
     handler::{self, BlockEvm, CallPrices, EvmResult, TipPayment},
     refusal::Refusal,
+    sender::SenderRequirement,
     source::StateSource,
     transfer::{TRANSFER_GAS, Transfer, TransferRules},
     tx_database::TxDatabase,
@@ -19,7 +20,7 @@ use alloy_primitives::{Address, Log, U256};
 use blockraft_primitives::{Account, AccountChange, AccountDiff, Transaction};
 use revm::{
     context::ContextTr,
-    context_interface::{JournalTr, result::EVMError},
+    context_interface::{JournalTr, result::EVMError, transaction::AuthorizationTr},
     primitives::hardfork::SpecId,
     state::EvmState,
 };
@@ -28,9 +29,21 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
 };
 
+/// How an executor treats the state that it runs on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ExecutorMode {
+    /// The state is the committed one, so an invalid transaction is refused.
+    Committed,
+    /// The state is a worker's, and the [sender's nonce and funds](super::sender) are assumed.
+    Speculative,
+    /// See [`execute_legacy_share`](crate::execute_legacy_share).
+    Legacy,
+}
+
 /// An EVM that records the reads and writes of each transaction.
 pub(crate) struct TxExecutor<'a, S: StateSource> {
     state: &'a S,
+    mode: ExecutorMode,
     env: EvmEnv,
     watchdog: Option<Watchdog>,
     transfers: TransferRules,
@@ -39,11 +52,16 @@ pub(crate) struct TxExecutor<'a, S: StateSource> {
 }
 
 impl<'a, S: StateSource> TxExecutor<'a, S> {
-    pub(crate) fn new(state: &'a S, env: EvmEnv, watchdog: Option<Watchdog>) -> Self {
+    pub(crate) fn new(
+        state: &'a S,
+        mode: ExecutorMode,
+        env: EvmEnv,
+        watchdog: Option<Watchdog>,
+    ) -> Self {
         let transfers = TransferRules::new(&env.cfg_env, &env.block_env);
         let prices = CallPrices::new(&env.cfg_env.gas_params);
         let evm = new_evm(state, &env, watchdog.clone());
-        Self { state, env, watchdog, transfers, prices, evm }
+        Self { state, mode, env, watchdog, transfers, prices, evm }
     }
 
     pub(crate) fn fee_recipient(&self) -> Address {
@@ -59,7 +77,9 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
     pub(crate) fn run(&mut self, tx: &Transaction, output: &mut TxOutput) -> Result<(), Refusal> {
         output.writes.clear();
         output.reservation = GasReservation::of(tx);
+        let is_speculative = self.mode == ExecutorMode::Speculative;
         let database = self.database();
+        database.requirement = is_speculative.then(|| SenderRequirement::of(tx));
         database.watch.restart();
         database.balances.clear();
         database.sender = Some(tx.signer());
@@ -73,7 +93,13 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
                 Err(Refusal::Panicked)
             }
         };
-        let TxDatabase { reads, block_reads, .. } = self.database();
+        let TxDatabase { reads, block_reads, balances, requirement, .. } = self.database();
+        if let Some(requirement) = requirement
+            && !tx.is_create()
+            && !balances.is_observed(tx.signer())
+        {
+            requirement.relax(tx.signer(), reads);
+        }
         swap(reads, &mut output.reads);
         swap(block_reads, &mut output.block_reads);
         output.result = None;
@@ -117,8 +143,9 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
         state: &mut EvmState,
         writes: &mut Writes,
     ) {
-        // Keep full reads for EIP-7702 transactions: an authorization reads a nonce, possibly without any visible change.
-        if !tx.is_eip7702() {
+        let is_legacy = self.mode == ExecutorMode::Legacy;
+        if !(is_legacy && tx.is_eip7702()) {
+            self.record_authorities();
             let TxDatabase { balances, reads, .. } = self.database();
             balances.release(tx.signer(), reads, state, &mut writes.deltas);
         }
@@ -128,10 +155,23 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
             && state.get(&fee_recipient).is_some_and(|a| a.is_selfdestructed());
         self.record_new_slots(state);
         writes.add_evm(state);
+        if !is_legacy {
+            remove_empty_deletions(&self.database().reads, writes);
+        }
         let tip = self.tip(tx, gas_used);
         if !tip.is_zero() && !is_destroyed {
             writes.deltas.reserve_exact(1);
             writes.deltas.push(BalanceDelta { address: fee_recipient, wei: tip });
+        }
+    }
+
+    /// Keeps the reads of the transaction's authorities exact (EIP-7702): an authorization reads a
+    /// nonce, possibly without any visible change.
+    fn record_authorities(&mut self) {
+        let context = &mut self.evm.ctx;
+        for authority in context.tx.authorization_list.iter().filter_map(AuthorizationTr::authority)
+        {
+            context.journaled_state.database.balances.read(authority);
         }
     }
 
@@ -200,6 +240,21 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
         let burnt = if self.env.cfg_env.spec >= SpecId::LONDON { u128::from(base_fee) } else { 0 };
         U256::from(price.saturating_sub(burnt)) * U256::from(gas_used)
     }
+}
+
+/// Removes the deletions of accounts that did not exist, such as a precompile that was called. They
+/// change nothing, and the read of the absent account is still validated.
+fn remove_empty_deletions(reads: &[Read], writes: &mut Writes) {
+    let is_deletion = |write: &AccountDiff| write.change == AccountChange::Deleted;
+    if !writes.accounts.iter().any(is_deletion) {
+        return;
+    }
+    let absent = reads.iter().filter(|read| matches!(read, Read::Account(_, None)));
+    let mut absent: Vec<Address> = absent.map(Read::address).collect();
+    absent.sort_unstable();
+    writes
+        .accounts
+        .retain(|write| !is_deletion(write) || absent.binary_search(&write.address).is_err());
 }
 
 fn new_evm<'a, S: StateSource>(

@@ -6,6 +6,7 @@ use super::{
     collision::{guards_storage, is_open},
     database::{DatabaseError, account_info},
     instructions::BlockDatabase,
+    sender::SenderRequirement,
     source::StateSource,
     watchdog::Watch,
 };
@@ -28,6 +29,8 @@ pub(crate) struct TxDatabase<'a, S> {
     state: &'a S,
     /// The transaction's sender. It needs no storage collision check, because its nonce is at least one before anything is created.
     pub(crate) sender: Option<Address>,
+    /// The requirement that the sender is assumed to meet; `None` if nothing is assumed.
+    pub(crate) requirement: Option<SenderRequirement>,
     pub(crate) reads: Vec<Read>,
     /// Indices of the `reads` that returned a value written earlier in the block, ascending.
     pub(crate) block_reads: Vec<u32>,
@@ -48,6 +51,7 @@ impl<'a, S: StateSource> TxDatabase<'a, S> {
         Self {
             state,
             sender: None,
+            requirement: None,
             reads: Vec::new(),
             block_reads: Vec::new(),
             balances: BalanceReads::default(),
@@ -69,7 +73,11 @@ impl<'a, S: StateSource> TxDatabase<'a, S> {
     pub(crate) fn account(&mut self, address: Address) -> Result<Option<Account>, DatabaseError> {
         let found = self.state.account(address);
         let (account, is_from_parent) = self.note_failure(found)?;
-        self.record(Read::Account(address, account), is_from_parent);
+        let requirement = self.requirement.as_ref().filter(|_| self.sender == Some(address));
+        let assumed = requirement.and_then(|requirement| requirement.assume(account));
+        let account = assumed.or(account);
+        // An assumed account is not the parent state's, so the committer always compares it.
+        self.record(Read::Account(address, account), is_from_parent && assumed.is_none());
         Ok(account)
     }
 

@@ -26,7 +26,7 @@ const ARGUMENTS_MAX: usize = 12;
 const HINTED_QUEUE_MAX: usize = 16;
 
 /// Locations that a transaction changes, on average.
-const LOCATIONS_PER_TX: usize = 3;
+const LOCATIONS_PER_TX: usize = 2;
 
 /// Minimum gas limit of a [long](take_long) transaction, and the part of all gas limits that it must have.
 const LONG_GAS_MIN: u64 = 1_000_000;
@@ -53,8 +53,8 @@ pub(crate) fn take_long(transactions: &[Transaction], indices: &mut Vec<usize>) 
 }
 
 /// Assigns transactions to workers, roughly in block order, so that likely conflicts stay on one worker. Transactions share a
-/// worker if they have the same sender, if one pays the other's sender, or if they involve the same token holder. So do swaps of
-/// the same token pair, and calls to one contract without address arguments, unless that worker's queue is long.
+/// worker if they involve the same token holder or creator. So do swaps of the same token pair, calls to one contract without address
+/// arguments, and a sender's calls, which often build on each other, unless that worker's queue is long.
 ///
 /// These rules need no preparation. A [plan](Self::with_plan), which sees the whole block, takes precedence over them.
 #[derive(Debug)]
@@ -66,14 +66,13 @@ pub(crate) struct Assigner<'a> {
     next: usize,
     /// The worker that changes a location.
     owners: HashMap<u32, u16>,
-    /// The worker that last got a token pair, or a contract called without address arguments.
+    /// The worker that last got a token pair, a contract called without address arguments, or a sender.
     hints: HashMap<u32, u16>,
     /// Assigned transactions that the worker has not taken, each with whether it is tied to that worker by a location.
     queues: Vec<VecDeque<(usize, bool)>>,
     /// See [`Self::add_hot_contracts`].
     hot_contracts: AddressSet,
     planned_workers: &'a [Option<usize>],
-    fee_recipient: Option<Address>,
 }
 
 impl<'a> Assigner<'a> {
@@ -88,18 +87,16 @@ impl<'a> Assigner<'a> {
             indices,
             next: 0,
             owners: HashMap::with_capacity_and_hasher(capacity, Default::default()),
-            hints: HashMap::default(),
+            hints: HashMap::with_capacity_and_hasher(capacity / 2, Default::default()),
             queues: vec![VecDeque::new(); workers],
             hot_contracts: AddressSet::default(),
             planned_workers: &[],
-            fee_recipient: None,
         }
     }
 
-    /// Sets the planned worker of each transaction, and leaves the fee recipient's transactions to the committer: every tip changes
-    /// the balance that they read.
-    pub(crate) fn with_plan(self, workers: &'a [Option<usize>], fee_recipient: Address) -> Self {
-        Self { planned_workers: workers, fee_recipient: Some(fee_recipient), ..self }
+    /// Sets the planned worker of each transaction.
+    pub(crate) fn with_plan(self, workers: &'a [Option<usize>]) -> Self {
+        Self { planned_workers: workers, ..self }
     }
 
     /// Marks contracts whose calls mostly conflict with each other. Workers run no further calls to
@@ -114,7 +111,7 @@ impl<'a> Assigner<'a> {
     }
 
     /// Appends the worker's next transactions to `batch`, which stays empty if none remain. Calls
-    /// to hot contracts and the fee recipient's transactions go to `hot`, for the committer to run.
+    /// to hot contracts go to `hot`, for the committer to run.
     pub(crate) fn take(&mut self, worker: usize, batch: &mut Vec<usize>, hot: &mut Vec<usize>) {
         // Use small batches at the start, when conflicts are still unknown, and at the end, when other workers would be idle.
         let from_an_end = self.next.min(self.indices.len() - self.next);
@@ -136,7 +133,7 @@ impl<'a> Assigner<'a> {
                 }
                 break;
             };
-            if self.is_hot(index) || self.fee_recipient == Some(self.transactions[index].signer()) {
+            if self.is_hot(index) {
                 hot.push(index);
                 self.next += 1;
                 continue;
@@ -169,8 +166,10 @@ impl<'a> Assigner<'a> {
         let (sender, to) = (short_id(tx.signer()), tx.to().map(short_id));
         let contract = to.filter(|_| !tx.input().is_empty());
         let accounts = account_arguments(tx);
+        let creator = to.is_none().then_some(sender);
         let locations = [
-            Some(sender),
+            // A creation reads its sender's account exactly.
+            creator,
             contract.map(|contract| sender ^ contract),
             // The receiver of tokens, or their owner.
             contract.zip(accounts[0]).map(|(contract, holder)| contract ^ holder),
@@ -179,14 +178,16 @@ impl<'a> Assigner<'a> {
         let without_accounts = contract.filter(|_| accounts.iter().all(Option::is_none));
         // Swaps pass the two tokens as adjacent arguments, and store both reserves in one slot.
         let exchanges = accounts.windows(2).filter_map(|pair| Some(pair[0]? ^ pair[1]?));
-        let hints = without_accounts.into_iter().chain(exchanges);
+        let hints = without_accounts
+            .into_iter()
+            .chain(exchanges)
+            .chain(creator.or_else(|| contract.map(|_| sender)));
         let is_free = |owner: &&u16| self.queues[usize::from(**owner)].len() < HINTED_QUEUE_MAX;
         let known = locations.clone().find_map(|location| self.owners.get(&location));
         let hinted = || hints.clone().find_map(|hint| self.hints.get(&hint)).filter(is_free);
         let owner = known.or_else(hinted).copied().unwrap_or(worker as u16);
         let is_tied = known.is_some();
-        let paid = to.filter(|_| !tx.value().is_zero());
-        for location in locations.chain(paid) {
+        for location in locations {
             self.owners.entry(location).or_insert(owner);
         }
         self.hints.extend(hints.map(|hint| (hint, owner)));

@@ -10,8 +10,13 @@ use super::{
 };
 use crate::{
     evm::{
-        access_list::AccessListBuilder, database::DatabaseError, error::ExecutionError,
-        executor::TxExecutor, refusal::Refusal, transfer::TRANSFER_GAS, watchdog::Watchdog,
+        access_list::AccessListBuilder,
+        database::DatabaseError,
+        error::ExecutionError,
+        executor::{ExecutorMode, TxExecutor},
+        refusal::Refusal,
+        transfer::TRANSFER_GAS,
+        watchdog::Watchdog,
     },
     rules::gas::BlockGas,
     rwset::{
@@ -416,7 +421,7 @@ struct Rerun<'a> {
 impl<'a> Rerun<'a> {
     fn new(state: &'a CommitState<'a>, committer: &Committer<'_>) -> Self {
         let (env, watchdog) = (committer.env.clone(), committer.watchdog.clone());
-        let executor = TxExecutor::new(state, env, watchdog);
+        let executor = TxExecutor::new(state, ExecutorMode::Committed, env, watchdog);
         let packer = Packer::new(executor.fee_recipient());
         Self { executor, output: TxOutput::default(), packer }
     }

@@ -108,8 +108,9 @@ impl<'a, 's> Lookahead<'a, 's> {
     /// Returns the task for a stale transaction: that of the stale transactions that it depends on, a new one if there are none,
     /// and the committer's if they are in several.
     ///
-    /// A slot that a stale transaction wrote will probably get another value, so its readers count as stale. The account of that
-    /// transaction's sender usually keeps its value, so accounts are only compared.
+    /// A slot that a stale transaction wrote will probably get another value, so its readers count as stale. Accounts usually
+    /// keep their values, and are only compared. A sender's assumed nonce and funds are not: if they are wrong, the transaction
+    /// is invalid, and running it again cannot help.
     fn task_if_stale(&self, rwset: &ReadWriteSet) -> Option<usize> {
         let (mut is_stale, mut by_slot, mut by_account) = (false, None, None);
         let mut address = Address::ZERO;
@@ -206,7 +207,15 @@ impl<'a, 's> Lookahead<'a, 's> {
     fn write_account(&mut self, touched: &TouchedAccount<'_>, task: Option<usize>) {
         let address = *touched.address();
         let mut now = match touched.change() {
-            AccountChange::Set(account) => Predicted { value: Some(account), task },
+            AccountChange::Set(mut account) => {
+                if let Some(assumed) = touched.assumed_sender()
+                    && let Some(actual) = self.account(&address).and_then(|now| now.value)
+                {
+                    let wei = account.balance.wrapping_sub(assumed.balance);
+                    account.balance = predict_balance(actual.balance, wei);
+                }
+                Predicted { value: Some(account), task }
+            }
             AccountChange::Deleted => Predicted { value: None, task },
             AccountChange::Unchanged => self.account(&address).unwrap_or_else(|| {
                 // The committer reports a failed read.
@@ -216,8 +225,16 @@ impl<'a, 's> Lookahead<'a, 's> {
         };
         if let Some(wei) = touched.delta() {
             let account = now.value.get_or_insert_default();
-            account.balance = account.balance.wrapping_add(wei);
+            account.balance = predict_balance(account.balance, wei);
         }
         self.accounts.insert(address, now);
     }
+}
+
+/// Applies a balance delta, but not below zero. Pending outcomes may together spend more than an
+/// account has. A balance that wrapped would make a worker's payment to the account overflow, and
+/// no read records that dependency.
+fn predict_balance(balance: U256, wei: U256) -> U256 {
+    let is_debit = wei.bit(U256::BITS - 1);
+    if is_debit { balance.saturating_sub(wei.wrapping_neg()) } else { balance.saturating_add(wei) }
 }

@@ -6,10 +6,11 @@ use crate::{
         database::ParentBlock,
         env::evm_env,
         error::ExecutionError,
-        executor::TxExecutor,
+        executor::{ExecutorMode, TxExecutor},
         input::{BlockInput, ExecutionOptions, PARALLEL_FORKS, account_count},
         prefetch::{Prefetch, TOGETHER},
         system_calls::calls_before,
+        watchdog::Deadline,
     },
     rwset::{
         outcome::{Outcome, TxOutput},
@@ -26,19 +27,44 @@ use std::{
 };
 
 /// Runs the transactions at `indices` (ascending) of a block on the parent state, and returns their outcomes for the
-/// member that builds the block: see [`ExecutionOptions::remote_outcomes`]. A rejected transaction has no outcome.
+/// member that builds the block: see [`ExecutionOptions::remote_outcomes`]. A rejected transaction has no outcome, but
+/// one with a nonce gap or too little funds may: only the committer knows the sender's account.
 ///
-/// Only the watchdog and the code cache of `options` are used.
+/// Of `options`, the watchdog, the code cache and the deadline are used. Once the deadline
+/// has passed, the outcomes so far are returned.
 pub fn execute_share(
     input: &BlockInput<'_>,
     state: &dyn StateReader,
     indices: &[usize],
     options: ExecutionOptions,
 ) -> Result<Vec<(usize, Outcome)>, ExecutionError> {
+    run_share(input, state, indices, options, ExecutorMode::Speculative)
+}
+
+/// Like [`execute_share`], but returns the outcomes that a member of 0.3 returns, byte for byte.
+/// They read the sender's account exactly, and count every touched empty account as written.
+pub fn execute_legacy_share(
+    input: &BlockInput<'_>,
+    state: &dyn StateReader,
+    indices: &[usize],
+    options: ExecutionOptions,
+) -> Result<Vec<(usize, Outcome)>, ExecutionError> {
+    run_share(input, state, indices, options, ExecutorMode::Legacy)
+}
+
+fn run_share(
+    input: &BlockInput<'_>,
+    state: &dyn StateReader,
+    indices: &[usize],
+    options: ExecutionOptions,
+    mode: ExecutorMode,
+) -> Result<Vec<(usize, Outcome)>, ExecutionError> {
     let account_count = account_count(indices.iter().map(|index| &input.transactions[*index]));
-    with_worker(input, state, options, account_count, &mut |worker, outcomes| {
+    let deadline = options.deadline.clone();
+    let is_over = || deadline.as_ref().is_some_and(Deadline::has_passed);
+    with_worker(input, state, options, mode, account_count, &mut |worker, outcomes| {
         outcomes.reserve(indices.len());
-        worker.run(input.transactions, indices, outcomes, || false);
+        worker.run(input.transactions, indices, outcomes, is_over);
     })
 }
 
@@ -50,7 +76,7 @@ pub fn execute_prefix(
     groups: &mut dyn Iterator<Item = &[Transaction]>,
     options: ExecutionOptions,
 ) -> Result<Vec<(usize, Outcome)>, ExecutionError> {
-    with_worker(input, state, options, 0, &mut |worker, outcomes| {
+    with_worker(input, state, options, ExecutorMode::Speculative, 0, &mut |worker, outcomes| {
         for group in &mut *groups {
             let (first, indices) = (outcomes.len(), Vec::from_iter(0..group.len()));
             worker.run(group, &indices, outcomes, || false);
@@ -67,6 +93,7 @@ fn with_worker(
     input: &BlockInput<'_>,
     state: &dyn StateReader,
     options: ExecutionOptions,
+    mode: ExecutorMode,
     account_count: usize,
     run: &mut dyn FnMut(&mut Worker<'_, '_>, &mut Outcomes),
 ) -> Result<Vec<(usize, Outcome)>, ExecutionError> {
@@ -78,7 +105,7 @@ fn with_worker(
     let state = BlockState::new(state, parent, options.code_cache, account_count);
     let state = RefCell::new(state);
     calls_before(input, &env, &state, &mut None)?;
-    let executor = TxExecutor::new(&state, env, options.watchdog);
+    let executor = TxExecutor::new(&state, mode, env, options.watchdog);
     let mut outcomes = Vec::new();
     run(&mut Worker::new(executor), &mut outcomes);
     let ran = |(index, outcome): (usize, Option<Outcome>)| Some((index, outcome?));

@@ -54,7 +54,8 @@ impl TxOutput {
 }
 
 impl Outcome {
-    /// Returns the written locations: a slot, or `None` for the account itself. Balance deltas never conflict and are omitted.
+    /// Returns the written locations: a slot, or `None` for the account itself. The sender's
+    /// account is always among them. Balance deltas never conflict and are omitted.
     pub fn writes(&self) -> impl Iterator<Item = (Address, Option<U256>)> + '_ {
         let mut address = Address::ZERO;
         self.rwset.records().filter_map(move |record| match record {

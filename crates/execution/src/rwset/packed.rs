@@ -89,6 +89,8 @@ mod read_kind {
     pub(super) const FROM_BLOCK: u8 = 0x20;
     /// Numbers of the record have 32 bytes. Most are below 2^128 and have 16.
     pub(super) const WIDE: u8 = 0x40;
+    /// With [`ACCOUNT`]: the account is the sender's, and the upfront cost follows it.
+    pub(super) const SENDER: u8 = 0x80;
 }
 
 /// Flags of a record's second byte, which describes the write.

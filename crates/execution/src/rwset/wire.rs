@@ -13,10 +13,14 @@ use alloy_primitives::{Bytes, Log, keccak256};
 use alloy_rlp::{Decodable, Encodable, Error, Header, RlpEncodable};
 
 /// Version of the encoding and of the read and write sets in it.
-pub const OUTCOMES_VERSION: u8 = 8;
+pub const OUTCOMES_VERSION: u8 = 10;
 
-/// Version of outcomes that include Amsterdam's execution gas and state gas. Only these two versions are accepted.
-const OUTCOMES_VERSION_AMSTERDAM: u8 = 9;
+/// Version of outcomes that include Amsterdam's execution gas and state gas.
+const OUTCOMES_VERSION_AMSTERDAM: u8 = 11;
+
+/// Versions of outcomes that read every sender exactly. Members of 0.3 decode only these.
+const LEGACY_VERSION: u8 = 8;
+const LEGACY_VERSION_AMSTERDAM: u8 = 9;
 
 /// An error in decoding outcomes.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -32,7 +36,7 @@ pub enum OutcomesError {
     Rlp(#[from] alloy_rlp::Error),
 }
 
-/// Encodes outcomes with the indices of their transactions.
+/// Encodes outcomes with the indices of their transactions, in the oldest version that fits them.
 pub fn encode_outcomes(outcomes: &[(usize, Outcome)]) -> Vec<u8> {
     let has_sums = outcomes.iter().any(|(_, outcome)| {
         let gas_used = outcome.result.gas_used;
@@ -41,7 +45,13 @@ pub fn encode_outcomes(outcomes: &[(usize, Outcome)]) -> Vec<u8> {
     let encoded = outcomes.iter().map(|outcome| EncodedOutcome::new(outcome, has_sums));
     let encoded: Vec<EncodedOutcome<'_>> = encoded.collect();
     let mut bytes = Vec::with_capacity(1 + encoded.length());
-    bytes.push(if has_sums { OUTCOMES_VERSION_AMSTERDAM } else { OUTCOMES_VERSION });
+    let has_sender_reads = outcomes.iter().any(|(_, outcome)| outcome.rwset.has_sender_read());
+    bytes.push(match (has_sender_reads, has_sums) {
+        (false, false) => LEGACY_VERSION,
+        (false, true) => LEGACY_VERSION_AMSTERDAM,
+        (true, false) => OUTCOMES_VERSION,
+        (true, true) => OUTCOMES_VERSION_AMSTERDAM,
+    });
     encoded.encode(&mut bytes);
     bytes
 }
@@ -49,8 +59,8 @@ pub fn encode_outcomes(outcomes: &[(usize, Outcome)]) -> Vec<u8> {
 /// The inverse of [`encode_outcomes`].
 pub fn decode_outcomes(bytes: &[u8]) -> Result<Vec<(usize, Outcome)>, OutcomesError> {
     let (has_sums, mut rlp) = match bytes.split_first() {
-        Some((&OUTCOMES_VERSION, rlp)) => (false, rlp),
-        Some((&OUTCOMES_VERSION_AMSTERDAM, rlp)) => (true, rlp),
+        Some((&(LEGACY_VERSION | OUTCOMES_VERSION), rlp)) => (false, rlp),
+        Some((&(LEGACY_VERSION_AMSTERDAM | OUTCOMES_VERSION_AMSTERDAM), rlp)) => (true, rlp),
         other => return Err(OutcomesError::Version { got: other.map(|(version, _)| *version) }),
     };
     let mut list = Header::decode_bytes(&mut rlp, true)?;

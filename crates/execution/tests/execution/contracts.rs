@@ -79,8 +79,13 @@ pub(crate) const CONTRACTS: [(Address, Bytes); 21] = [
 
 /// Indices into [`CONTRACTS`].
 pub(crate) const COUNTER: usize = 0;
+pub(crate) const BALANCE_READER: usize = 2;
+pub(crate) const FORWARDER: usize = 4;
 pub(crate) const FACTORY: usize = 6;
 pub(crate) const TOKEN: usize = 10;
+pub(crate) const REVERTER: usize = 11;
+pub(crate) const DESTRUCTOR: usize = 12;
+pub(crate) const OWN_BALANCE_READER: usize = 13;
 pub(crate) const POOL: usize = 17;
 pub(crate) const PAYER: usize = 19;
 pub(crate) const EMPTY_FACTORY: usize = 20;

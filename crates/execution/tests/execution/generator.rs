@@ -3,15 +3,15 @@
 use crate::{
     chain::{CHAIN_ID, Chain, ETHER, FEE_RECIPIENT, GWEI, call, from, user},
     contracts::{
-        CHILD_CREATION_CODE, CONTRACTS, COUNTER, EMPTY_CREATION_CODE, EMPTY_FACTORY, FACTORY,
-        PAYER, POOL, TOKEN,
+        BALANCE_READER, CHILD_CREATION_CODE, CONTRACTS, COUNTER, DESTRUCTOR, EMPTY_CREATION_CODE,
+        EMPTY_FACTORY, FACTORY, FORWARDER, OWN_BALANCE_READER, PAYER, POOL, REVERTER, TOKEN,
     },
 };
-use alloy_consensus::{TxEip1559, TxEip2930, TxEip7702, TxLegacy};
+use alloy_consensus::{Transaction as _, TxEip1559, TxEip2930, TxEip7702, TxLegacy};
 use alloy_eips::{
     eip2930::{AccessList, AccessListItem},
     eip4895::Withdrawal,
-    eip7702::Authorization,
+    eip7702::{Authorization, SignedAuthorization},
 };
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, TxKind, U256, bytes};
@@ -57,11 +57,19 @@ pub(crate) enum Family {
     History,
     /// Calls that do not conflict.
     Independent,
+    /// Senders with barely enough funds, or one wei too little.
+    ScarceFunds,
+    /// A few senders pay each other, and contracts read or credit their balances.
+    ObservedSenders,
+    /// Senders get code (EIP-7702) that reads, spends or creates from their accounts.
+    DelegatedSenders,
+    /// Repeated nonces, gaps and failed transactions between a sender's valid ones.
+    Nonces,
     /// A mix of all families.
     Everything,
 }
 
-pub(crate) const FAMILIES: [Family; 17] = [
+pub(crate) const FAMILIES: [Family; 21] = [
     Family::Transfers,
     Family::Zipf,
     Family::Hubs,
@@ -79,6 +87,10 @@ pub(crate) const FAMILIES: [Family; 17] = [
     Family::History,
     Family::Independent,
     Family::Everything,
+    Family::ScarceFunds,
+    Family::ObservedSenders,
+    Family::DelegatedSenders,
+    Family::Nonces,
 ];
 
 /// Generates the transactions of one block.
@@ -113,6 +125,10 @@ impl<'a> Generator<'a> {
                 Family::Delegations => self.one_of(&[4, 5, 18], Self::delegation),
                 Family::History => self.calls(&[9, 15, 16]),
                 Family::Independent => self.calls(&[1, 8]),
+                Family::ScarceFunds => self.scarce_funds(),
+                Family::ObservedSenders => self.observed_sender(),
+                Family::DelegatedSenders => self.delegated_sender(),
+                Family::Nonces => self.wrong_nonce(),
                 Family::Everything => self.anything(),
             }
         }
@@ -120,7 +136,7 @@ impl<'a> Generator<'a> {
     }
 
     fn anything(&mut self) {
-        match self.rng.random_range(0..14) {
+        match self.rng.random_range(0..18) {
             0 => self.transfer(),
             1 => self.hub(),
             2 => self.funded_sender(),
@@ -130,6 +146,10 @@ impl<'a> Generator<'a> {
             6 => self.fee_recipient(),
             7 => self.token(),
             8 => self.failing(),
+            9 => self.scarce_funds(),
+            10 => self.observed_sender(),
+            11 => self.delegated_sender(),
+            12 => self.wrong_nonce(),
             _ => {
                 let contract = self.rng.random_range(0..CONTRACTS.len());
                 self.calls(&[contract]);
@@ -278,6 +298,82 @@ impl<'a> Generator<'a> {
         self.push(fresh, call(0, next, 5));
     }
 
+    /// Funds a new account with about the upfront cost of its first or second transaction.
+    fn scarce_funds(&mut self) {
+        let (sender, start) =
+            (user(self.rng.random_range(1_000..1_000_000)), self.transactions.len());
+        for _ in 0..2 {
+            self.push(sender, TxEip1559 { gas_limit: 21_000, ..call(0, user(51), 5) });
+        }
+        let spending = self.transactions.split_off(start);
+        let [first, second] =
+            [0, 1].map(|n| u128::from(spending[n].gas_limit()) * spending[n].max_fee_per_gas() + 5);
+        let amounts = [first - 1, first, first + second - 1, first + second, first + second];
+        let wei = amounts[self.rng.random_range(0..amounts.len())];
+        let funder = user(self.rng.random_range(1..4));
+        self.push(funder, call(0, sender, wei));
+        self.transactions.extend(spending);
+    }
+
+    fn observed_sender(&mut self) {
+        let senders = [user(1), user(2), user(3), FEE_RECIPIENT];
+        let [sender, other] = [(); 2].map(|()| senders[self.rng.random_range(0..senders.len())]);
+        let tx = match self.rng.random_range(0..8) {
+            0 => call_with(CONTRACTS[BALANCE_READER].0, other, 0),
+            1 => call_with(CONTRACTS[FORWARDER].0, other, 6),
+            2 => call(0, CONTRACTS[PAYER].0, 0),
+            3 => call(0, CONTRACTS[DESTRUCTOR].0, 2),
+            // A precompile has no account until it is paid.
+            4 => call(0, Address::with_last_byte(4), u128::from(self.rng.random_bool(0.1))),
+            5 => TxEip1559 { to: TxKind::Create, ..call(0, other, 1) },
+            _ => call(0, other, 8),
+        };
+        self.push(sender, tx);
+    }
+
+    fn delegated_sender(&mut self) {
+        let index = self.rng.random_range(0..3);
+        let sender = signer(index).address();
+        let is_prague = self.chain.spec.is_prague_active_at_timestamp(self.chain.head.timestamp);
+        self.push(user(4), call(0, sender, ETHER));
+        if is_prague && self.rng.random_bool(0.4) {
+            let delegates = [OWN_BALANCE_READER, FORWARDER, FACTORY, DESTRUCTOR, COUNTER];
+            let delegate = CONTRACTS[delegates[self.rng.random_range(0..delegates.len())]].0;
+            let sponsor = if self.rng.random_bool(0.3) { sender } else { user(5) };
+            let nonce = self.nonce(sponsor);
+            let authorization = authorization(index, delegate, self.nonce(sender));
+            self.transactions.push(from(sponsor, sponsored(nonce, authorization)));
+        }
+        let tx = match self.rng.random_range(0..3) {
+            0 => call_with(sender, user(6), 3),
+            1 => call_with(CONTRACTS[FORWARDER].0, sender, 3),
+            _ => call(0, user(6), 3),
+        };
+        self.push(sender, TxEip1559 { gas_limit: 200_000, ..tx });
+    }
+
+    fn wrong_nonce(&mut self) {
+        let sender = user(self.rng.random_range(40..48));
+        let tx = call(0, user(51), self.rng.random_range(0..1_000));
+        match self.rng.random_range(0..24) {
+            0 => {
+                self.nonce(sender);
+            }
+            1..=3 => {
+                self.push(sender, call(0, user(52), 1));
+                self.nonces.entry(sender).and_modify(|nonce| *nonce -= 1);
+            }
+            // It is dropped, so the next transaction takes its nonce.
+            4..=6 => {
+                self.push(sender, TxEip1559 { gas_limit: 2_000, ..tx.clone() });
+                self.nonces.entry(sender).and_modify(|nonce| *nonce -= 1);
+            }
+            7..=10 => self.push(sender, call(0, CONTRACTS[REVERTER].0, 4)),
+            _ => {}
+        }
+        self.push(sender, tx);
+    }
+
     fn calls(&mut self, contracts: &[usize]) {
         let sender = self.someone();
         let contract = CONTRACTS[contracts[self.rng.random_range(0..contracts.len())]].0;
@@ -393,7 +489,34 @@ pub(crate) fn attributes(rng: &mut SmallRng, chain: &Chain) -> BlockAttributes {
     }
 }
 
+/// Returns a call whose input is one address.
+pub(crate) fn call_with(to: Address, argument: Address, wei: u128) -> TxEip1559 {
+    TxEip1559 { input: argument.into_word().into(), ..call(0, to, wei) }
+}
+
+/// Returns an authorization by the [`signer`] with this index.
+pub(crate) fn authorization(index: u8, address: Address, nonce: u64) -> SignedAuthorization {
+    let authorization = Authorization { chain_id: U256::from(CHAIN_ID), address, nonce };
+    let signature = signer(index).sign_hash_sync(&authorization.signature_hash()).unwrap();
+    authorization.into_signed(signature)
+}
+
+/// Returns a transaction that carries an authorization and pays a user.
+pub(crate) fn sponsored(nonce: u64, authorization: SignedAuthorization) -> TxEip7702 {
+    TxEip7702 {
+        chain_id: CHAIN_ID,
+        nonce,
+        gas_limit: 600_000,
+        max_fee_per_gas: 10 * GWEI,
+        max_priority_fee_per_gas: GWEI,
+        to: user(6),
+        value: U256::from(1),
+        authorization_list: vec![authorization],
+        ..Default::default()
+    }
+}
+
 /// Keys of accounts that delegate (EIP-7702); they have funds on no chain.
-fn signer(index: u8) -> PrivateKeySigner {
+pub(crate) fn signer(index: u8) -> PrivateKeySigner {
     PrivateKeySigner::from_bytes(&B256::repeat_byte(0x21 + index)).unwrap()
 }

@@ -20,4 +20,5 @@ mod mainnet_tests;
 mod options_tests;
 mod parallel_tests;
 mod retry_tests;
+mod sender_tests;
 mod settings_tests;

@@ -11,12 +11,15 @@ use alloy_eips::eip6110::MAINNET_DEPOSIT_CONTRACT_ADDRESS;
 use alloy_primitives::{Address, B256, KECCAK256_EMPTY, TxKind, U256, bytes, keccak256};
 use blockraft_execution::{
     BlockInput, BuildInput, BuiltBlock, ExecutedBlock, ExecutionOptions, Outcome, build,
-    build_block, decode_outcomes, encode_outcomes, execute, execute_block, execute_prefix,
-    execute_share, next_header,
+    build_block, decode_outcomes, encode_outcomes, execute, execute_block, execute_legacy_share,
+    execute_prefix, execute_share, next_header,
 };
 use blockraft_primitives::{MemoryState, StateReader};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::{
+    collections::BTreeSet,
+    sync::atomic::{AtomicU64, Ordering},
+};
 
 /// Blocks that the test builds; `BLOCKRAFT_CONFLICT_BLOCKS` asks for more.
 fn block_count() -> usize {
@@ -109,6 +112,9 @@ pub(crate) fn shares(
                 outcomes.extend(share(input, parent, &indices[..indices.len() / 2]));
                 outcomes.extend(share(input, parent, &indices));
             }
+            // From a member of the previous release.
+            3 => outcomes
+                .extend(execute_legacy_share(input, parent, &indices, Default::default()).unwrap()),
             _ => outcomes.extend(share(input, parent, &indices)),
         }
     }
@@ -252,6 +258,22 @@ fn generated_conflict_blocks_match_serial_execution() {
         assert!(stats.again > 0 && stats.retried > 0 && stats.reverted > 0, "{stats:?}");
         assert!(stats.included * 10 > stats.candidates * 7, "{stats:?}");
         assert!(stats.included < stats.candidates, "{stats:?}");
+    }
+}
+
+#[test]
+fn generated_conflict_blocks_of_shared_senders_match_serial_execution_on_every_fork() {
+    let families =
+        [Family::ScarceFunds, Family::ObservedSenders, Family::DelegatedSenders, Family::Nonces];
+    let pool = rayon::ThreadPoolBuilder::new().num_threads(4).build().unwrap();
+    for (seed, fork) in (0..).zip(BTreeSet::from(FORKS)) {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let mut chain = Chain::new(rules_of(fork));
+        deploy(&mut chain);
+        for family in families {
+            println!("seed {seed}: {fork}, {family:?}");
+            pool.install(|| check_next(&mut rng, &mut chain, (family, 40), &mut Stats::default()));
+        }
     }
 }
 

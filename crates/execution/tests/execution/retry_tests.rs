@@ -127,3 +127,27 @@ fn early_scheduling_of_long_transactions_matches_serial_execution() {
     assert!(block.included.contains(&40) && block.included.contains(&70));
     pool().install(|| check(&mut rng, &chain.input(&block), &parent));
 }
+
+/// Two pending outcomes each spend the contract's whole balance, and a stale call then pays it.
+#[test]
+fn overspent_balance_is_not_predicted_to_wrap() {
+    let mut chain = Chain::new(osaka());
+    deploy(&mut chain);
+    // Without a value it pays the caller 400 wei, and otherwise counts the call.
+    let bank = user(200);
+    chain.deploy(bank, bytes!("34600f575f5f5f5f610190335af1005b5f546001015f5500"));
+    chain.fund(bank, 400);
+    let parent = chain.state.clone();
+    let counter = CONTRACTS[COUNTER].0;
+    let calls = [(counter, 0), (counter, 0), (bank, 0), (bank, 0), (bank, 1), (bank, 500)];
+    // The data makes the calls expensive enough for a worker.
+    let heavy = |to, wei| TxEip1559 { input: vec![1; 1_600].into(), ..call(0, to, wei) };
+    let txs: Vec<_> =
+        (1..).zip(calls).map(|(n, (to, wei))| from(user(n), heavy(to, wei))).collect();
+    let block = chain.build(&txs);
+    let input = chain.input(&block);
+    let options = with_outcomes(2, dealt(&input, &parent, txs.len()));
+    let result = pool().install(|| execute(&input, &parent, options)).unwrap();
+    assert_eq!((result.block.receipts, result.block.diff), (block.receipts, block.diff));
+    assert_eq!(result.retried_by_workers, 2);
+}

@@ -43,18 +43,33 @@ fn independent_transactions_are_assigned_round_robin() {
 }
 
 #[test]
-fn transactions_that_share_an_account_go_to_one_worker() {
-    // In order: a repeated sender, a sender that was paid, one that received tokens, and one that pays a known holder.
-    let transactions = [
-        pay(1, 2),
-        pay(9, 8),
-        pay(1, 3),
-        pay(2, 4),
-        pay_tokens(TOKEN, 3, 5),
-        pay_tokens(TOKEN, 5, 6),
-        pay_tokens(TOKEN, 7, 6),
-    ];
-    assert_eq!(assigned(&transactions), [vec![0, 2, 3, 4, 5, 6], vec![1]]);
+fn transactions_that_share_a_token_holder_go_to_one_worker() {
+    // The third sender has received tokens, and the fourth pays a known holder.
+    let transactions =
+        [(3, 5), (9, 8), (5, 6), (7, 6)].map(|(from, to)| pay_tokens(TOKEN, from, to));
+    assert_eq!(assigned(&transactions), [vec![0, 2, 3], vec![1]]);
+}
+
+#[test]
+fn payments_of_one_sender_and_of_its_recipients_are_spread_over_workers() {
+    let transactions = [pay(1, 2), pay(1, 3), pay(3, 4), pay(2, 1)];
+    assert_eq!(assigned(&transactions), [vec![0, 2], vec![1, 3]]);
+}
+
+#[test]
+fn creations_of_one_sender_go_to_one_worker() {
+    let transactions =
+        [1, 2, 1, 1].map(|sender| unsigned(Address::repeat_byte(sender), TxEip1559::default()));
+    assert_eq!(assigned(&transactions), [vec![0, 2, 3], vec![1]]);
+}
+
+#[test]
+fn calls_of_one_relayer_are_spread_over_workers() {
+    let count = 4 * HINTED_QUEUE_MAX;
+    let wallets = (0..count).map(|n| Address::repeat_byte(0x20 + n as u8));
+    let transactions: Vec<_> = wallets.map(|wallet| tx(1, wallet, 0, vec![0; 4])).collect();
+    let shares = assigned(&transactions).map(|share| share.len());
+    assert!(shares.into_iter().all(|share| share >= count / 4), "{shares:?}");
 }
 
 #[test]

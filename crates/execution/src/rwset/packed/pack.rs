@@ -115,6 +115,11 @@ impl Packer {
                 self.nonce_and_balance(account, len);
                 self.code_hash(account.code_hash);
             }
+            Some(Read::Sender(_, account, upfront_cost)) => {
+                self.nonce_and_balance(account, len);
+                self.code_hash(account.code_hash);
+                self.number(*upfront_cost, len);
+            }
             Some(Read::Shape(_, code_hash, at_least)) => {
                 self.number(*at_least, len);
                 self.code_hash(*code_hash);
@@ -172,6 +177,7 @@ fn kept_slots(write: &AccountDiff) -> &[SlotChange] {
 fn amount_of(read: &Read) -> U256 {
     match read {
         Read::Account(_, Some(account)) | Read::Codeless(_, Some(account)) => account.balance,
+        Read::Sender(_, account, upfront_cost) => account.balance.max(*upfront_cost),
         Read::Shape(_, _, at_least) => *at_least,
         _ => U256::ZERO,
     }
@@ -182,6 +188,9 @@ fn kind_of(read: &Read) -> u8 {
     match read {
         Read::Account(_, None) => read_kind::ABSENT,
         Read::Account(_, Some(account)) => with_code(read_kind::ACCOUNT, account.has_code()),
+        Read::Sender(_, account, _) => {
+            with_code(read_kind::ACCOUNT | read_kind::SENDER, account.has_code())
+        }
         Read::Shape(_, code_hash, _) => with_code(read_kind::SHAPE, *code_hash != KECCAK256_EMPTY),
         Read::Codeless(_, None) => read_kind::CODELESS,
         Read::Codeless(_, Some(_)) => read_kind::CODELESS_ACCOUNT,

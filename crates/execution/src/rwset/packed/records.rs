@@ -110,6 +110,11 @@ impl<'a> TouchedAccount<'a> {
         let address = *self.address();
         Some(match self.read_kind() & read_kind::KIND {
             read_kind::ABSENT => Read::Account(address, None),
+            read_kind::ACCOUNT if self.is_sender() => {
+                let read = self.old_and_new_values().0;
+                let upfront_cost = number(&read[read.len() - number_len(self.read_kind())..]);
+                Read::Sender(address, self.old_value(), upfront_cost)
+            }
             read_kind::ACCOUNT => Read::Account(address, Some(self.old_value())),
             read_kind::SHAPE => {
                 let was = self.old_and_new_values().0;
@@ -122,6 +127,25 @@ impl<'a> TouchedAccount<'a> {
             read_kind::STORAGE => Read::HasStorage(address, true),
             _ => return None,
         })
+    }
+
+    /// Whether the read is a [`Read::Sender`].
+    #[inline]
+    pub(crate) fn is_sender(&self) -> bool {
+        self.read_kind() & read_kind::SENDER != 0
+    }
+
+    /// Returns the account that the final value is relative to, if the read is a [`Read::Sender`].
+    #[inline]
+    pub(crate) fn assumed_sender(&self) -> Option<Account> {
+        self.is_sender().then(|| self.old_value())
+    }
+
+    /// Whether the kinds fit together: a sender's account is read and set, and keeps its storage.
+    fn is_well_formed(&self) -> bool {
+        !self.is_sender()
+            || self.read_kind() & read_kind::KIND == read_kind::ACCOUNT
+                && self.write_kind() & !(write_kind::CODE | write_kind::DELTA) == write_kind::SET
     }
 
     /// Whether [`Self::parent_account`] returns an account.
@@ -267,8 +291,9 @@ const READ_LENS: [u8; 256] = {
     while kind < lens.len() {
         let number = if kind as u8 & read_kind::WIDE == 0 { 16 } else { 32 };
         let code_hash = if kind as u8 & read_kind::CODE == 0 { 0 } else { 32 };
+        let upfront_cost = if kind as u8 & read_kind::SENDER == 0 { 0 } else { number };
         lens[kind] = match kind as u8 & read_kind::KIND {
-            read_kind::ACCOUNT => 8 + number + code_hash,
+            read_kind::ACCOUNT => 8 + number + code_hash + upfront_cost,
             read_kind::SHAPE => number + code_hash,
             read_kind::CODELESS_ACCOUNT => 8 + number,
             _ => 0,
@@ -306,7 +331,7 @@ impl ReadWriteSet {
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut records = Records(bytes.get(PREFACE_LEN..)?);
         while !records.0.is_empty() {
-            let account = records.account()?;
+            let account = records.account().filter(TouchedAccount::is_well_formed)?;
             while let Some(slot) = records.slot() {
                 // A written slot must be reflected in its account's record.
                 if slot.is_written() && !account.is_changed() {
@@ -321,6 +346,11 @@ impl ReadWriteSet {
     #[inline]
     pub(crate) fn records(&self) -> Records<'_> {
         Records(&self.0[PREFACE_LEN..])
+    }
+
+    /// Whether the set has a [`Read::Sender`].
+    pub(crate) fn has_sender_read(&self) -> bool {
+        self.records().any(|record| matches!(record, Record::Account(it) if it.is_sender()))
     }
 
     #[inline]

@@ -76,6 +76,26 @@ fn outcomes_of_amsterdam() -> Vec<(usize, Outcome)> {
     outcomes_with(false, GasUsed { paid: 30_000, execution: 27_000, state: 9_000 })
 }
 
+/// Appends the outcome of a delegated sender whose nonce and balance were assumed.
+fn with_sender_read(mut outcomes: Vec<(usize, Outcome)>) -> Vec<(usize, Outcome)> {
+    let (address, code_hash) = (Address::repeat_byte(1), keccak256("delegation"));
+    let seen = Account { nonce: 4, balance: U256::from(90_000), code_hash };
+    let change = AccountChange::Set(Account { nonce: 5, balance: U256::from(69_000), code_hash });
+    let accounts = vec![AccountDiff { address, change, storage_wiped: false, storage: vec![] }];
+    let gas_used = GasUsed::before_amsterdam(21_000);
+    let mut output = TxOutput {
+        result: Some(TxResult { success: true, gas_used, logs: vec![] }),
+        reads: vec![Read::Sender(address, seen, U256::from(50_000))],
+        block_reads: vec![0],
+        writes: Writes { accounts, ..Writes::default() },
+        ..TxOutput::default()
+    };
+    let outcome = output.pack(&mut Packer::new(Address::ZERO)).unwrap();
+    assert_eq!(outcome.rwset.records().account().unwrap().read(), Some(output.reads[0]));
+    outcomes.push((701, outcome));
+    outcomes
+}
+
 #[test]
 fn read_write_set_wire_format_is_stable() {
     let hex = |outcomes: &[_]| alloy_primitives::hex::encode(encode_outcomes(outcomes));
@@ -83,11 +103,18 @@ fn read_write_set_wire_format_is_stable() {
     assert_eq!(hex(&outcomes(false)), frozen);
     let frozen = include_str!("../../../testdata/outcomes-v9.hex").trim();
     assert_eq!(hex(&outcomes_of_amsterdam()), frozen);
+    let current = [outcomes(false), outcomes_of_amsterdam()].map(|it| hex(&with_sender_read(it)));
+    let frozen = [
+        include_str!("../../../testdata/outcomes-v10.hex").trim(),
+        include_str!("../../../testdata/outcomes-v11.hex").trim(),
+    ];
+    assert_eq!(current, frozen);
 }
 
 #[test]
 fn read_write_set_encoding_round_trips() {
-    for outcomes in [outcomes(false), outcomes_of_amsterdam()] {
+    let legacy = [outcomes(false), outcomes_of_amsterdam()];
+    for outcomes in legacy.clone().map(with_sender_read).into_iter().chain(legacy) {
         let bytes = encode_outcomes(&outcomes);
         let decoded = decode_outcomes(&bytes).unwrap();
         assert_eq!(format!("{decoded:?}"), format!("{outcomes:?}"));
@@ -111,4 +138,12 @@ fn malformed_read_write_set_is_rejected() {
     }
     let long = [&*bytes, &[0]].concat();
     assert!(decode_outcomes(&long).is_err());
+}
+
+#[test]
+fn sender_read_without_a_final_account_is_rejected() {
+    let reads = [Read::Sender(Address::ZERO, Account::default(), U256::ZERO)];
+    let mut packer = Packer::new(Address::ZERO);
+    let rwset = packer.pack(GasReservation::default(), &reads, &[], &mut Writes::default());
+    assert_eq!(ReadWriteSet::decode(rwset.as_bytes()), None);
 }

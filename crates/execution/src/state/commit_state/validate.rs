@@ -118,7 +118,7 @@ impl CommitState<'_> {
     }
 
     /// Writes an account. A balance delta needs the present account, which is read from the parent state if neither the
-    /// changes nor the record have it.
+    /// changes nor the record have it. A sender's balance changes by the same amount as on its worker.
     #[inline]
     fn apply_account(
         &self,
@@ -130,7 +130,25 @@ impl CommitState<'_> {
         if is_from_parent && account.has_delta() && !account.has_parent_account() {
             changes.load(position, self.parent_account(*account.address())?);
         }
+        if account.is_sender() && !(is_from_parent && account.is_parent_read()) {
+            return self.apply_sender(changes, position, account);
+        }
         changes.apply(position, account);
+        Ok(())
+    }
+
+    /// Writes a sender whose actual balance may differ from the one that its worker saw.
+    fn apply_sender(
+        &self,
+        changes: &mut Changes,
+        position: usize,
+        sender: &TouchedAccount<'_>,
+    ) -> Result<(), DatabaseError> {
+        let (actual, _) = self.account_now(changes, *sender.address())?;
+        let [actual, assumed] =
+            [actual, sender.assumed_sender()].map(|account| account.unwrap_or_default().balance);
+        changes.apply(position, sender);
+        changes.credit(position, None, actual.wrapping_sub(assumed));
         Ok(())
     }
 
@@ -162,6 +180,11 @@ impl CommitState<'_> {
         let mut account = || self.account_now(changes, read.address()).map(|(account, _)| account);
         Ok(match read {
             Read::Account(_, was) => account()? == was,
+            Read::Sender(_, seen, upfront_cost) => account()?.is_some_and(|account: Account| {
+                account.nonce == seen.nonce
+                    && account.code_hash == seen.code_hash
+                    && account.balance >= upfront_cost
+            }),
             Read::Shape(_, code_hash, at_least) => account()?.is_some_and(|account: Account| {
                 account.code_hash == code_hash && account.balance >= at_least && !account.is_empty()
             }),

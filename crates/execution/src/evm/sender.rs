@@ -1,0 +1,57 @@
+//! Lets the transactions of one sender run on different workers.
+//!
+//! A worker may not have run the earlier transactions of a sender, or those that fund it. It
+//! therefore assumes the transaction's own nonce and a balance that covers the upfront cost. The
+//! assumption is recorded as a [`Read::Sender`], which the committer compares with the actual
+//! account. If the transaction observes the account, the read stays exact.
+
+use crate::rwset::{Read, needs_serial};
+use alloy_consensus::{Transaction as _, TxEnvelope};
+use alloy_primitives::{Address, U256};
+use blockraft_primitives::Account;
+
+/// Maximum bit length of an assumed balance. With more ether in a worker's state, a payment could
+/// overflow the balance of its recipient, which no read records.
+const ASSUMED_BALANCE_BITS_MAX: usize = 128;
+
+/// The nonce and the funds that a transaction requires of its sender.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SenderRequirement {
+    nonce: u64,
+    /// The value, and the gas and blob gas at their fee caps, in wei.
+    upfront_cost: U256,
+}
+
+impl SenderRequirement {
+    pub(crate) fn of(tx: &TxEnvelope) -> Self {
+        let fee = U256::from(tx.gas_limit()) * U256::from(tx.max_fee_per_gas());
+        let blob_fee = U256::from(tx.blob_gas_used().unwrap_or_default())
+            * U256::from(tx.max_fee_per_blob_gas().unwrap_or_default());
+        Self { nonce: tx.nonce(), upfront_cost: tx.value().saturating_add(fee + blob_fee) }
+    }
+
+    /// Returns the sender's account with its nonce and balance raised to the requirement, or
+    /// `None` if the transaction should run on `account` as it is.
+    pub(crate) fn assume(&self, account: Option<Account>) -> Option<Account> {
+        let known = account.unwrap_or_default();
+        let nonce = known.nonce.max(self.nonce);
+        let assumed = Account { nonce, balance: known.balance.max(self.upfront_cost), ..known };
+        let is_allowed = self.upfront_cost.bit_len() <= ASSUMED_BALANCE_BITS_MAX
+            && !account.is_some_and(needs_serial);
+        (is_allowed && assumed != known).then_some(assumed)
+    }
+
+    /// Weakens the exact read of a sender that the transaction did not observe.
+    pub(crate) fn relax(&self, sender: Address, reads: &mut [Read]) {
+        for read in reads {
+            if let Read::Account(address, Some(seen)) = *read
+                && address == sender
+            {
+                if !needs_serial(seen) {
+                    *read = Read::Sender(sender, seen, self.upfront_cost);
+                }
+                return;
+            }
+        }
+    }
+}
