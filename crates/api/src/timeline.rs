@@ -55,7 +55,8 @@ pub enum LocalReason {
     Unplanned,
     /// Only the builder had the block's inputs: a fork's base values, overrides of test methods, or a parent outside the chain.
     LocalState,
-    /// The sender is the block's fee recipient, whose balance depends on all earlier transactions.
+    /// The sender is the block's fee recipient, and members of 0.3 in the cluster would read
+    /// its balance exactly.
     FeeRecipient,
     /// A reason of a later release.
     #[serde(other)]

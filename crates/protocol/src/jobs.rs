@@ -35,11 +35,11 @@ use self::{
 };
 use crate::{
     partition::PartitionMap,
-    plan::{Distribution, LocalReason, Planner, TxGroup, Worker},
+    plan::{Distribution, LocalReason, Planner, TxGroup, Worker, has_legacy_outcomes},
     units::{Fence, Unit, UnitAnswer, UnitId, UnitRefusal, UnitRefusalReply},
 };
 use alloy_primitives::{B256, Bytes};
-use blockraft_primitives::{NodeId, limits};
+use blockraft_primitives::{ClusterVersion, NodeId, limits};
 use serde::{Deserialize, Serialize};
 use speeds::{RunSample, SpeedSamples};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -70,6 +70,16 @@ pub struct JobId(pub u64);
 impl JobId {
     /// Set in the numbers of probes. Earlier releases repeat a job's number without interpreting it.
     const PROBE_BIT: u64 = 1 << 63;
+
+    /// Set in the numbers of jobs that ask for current outcomes, which leaders of 0.3 never do. The
+    /// sender decides, because members learn of a new cluster version at different times, and two
+    /// responses to one unit must be equal.
+    const CURRENT_OUTCOMES_BIT: u64 = 1 << 62;
+
+    /// Returns whether the job's outcomes must have the bytes that members of 0.3 produce.
+    pub const fn has_legacy_outcomes(self) -> bool {
+        self.0 & Self::CURRENT_OUTCOMES_BIT == 0
+    }
 
     /// Returns whether the job only measures members, so that its results are discarded.
     pub const fn is_probe(self) -> bool {
@@ -113,6 +123,9 @@ pub enum JobEvent {
         /// The other members.
         others: Vec<NodeId>,
     },
+    /// The previous leader, as long as it has not responded to this node as its successor. It has
+    /// probably failed, so it gets no work.
+    SilentPredecessor(Option<NodeId>),
     /// This node has applied a block.
     Applied {
         /// The height of the applied block.
@@ -215,6 +228,7 @@ pub(crate) struct JobTarget {
     pub(crate) term: u64,
     pub(crate) height: u64,
     pub(crate) parent: B256,
+    pub(crate) version: ClusterVersion,
 }
 
 /// The state machine that distributes the execution of blocks.
@@ -290,6 +304,7 @@ impl JobTracker {
         let mut out = Vec::new();
         match event {
             JobEvent::Role { leading, others } => self.set_role(leading, others, &mut out),
+            JobEvent::SilentPredecessor(member) => self.workers.silent_predecessor = member,
             JobEvent::Applied { height } => self.on_block_applied(now, height, &mut out),
             JobEvent::OwnDone { job, share, took_us } => {
                 self.on_own_done(now, (job, share), took_us, &mut out);
@@ -447,10 +462,11 @@ impl JobTracker {
     }
 
     fn next_id(&mut self, target: JobTarget) -> (JobId, Fence) {
-        let JobTarget { term, height, parent } = target;
+        let JobTarget { term, height, parent, version } = target;
         let epoch = self.map.as_ref().map_or(0, PartitionMap::epoch);
         let fence = Fence { cluster: self.cluster, term, leader: self.node, height, parent, epoch };
-        let id = JobId(self.next_job);
+        let format = if has_legacy_outcomes(version) { 0 } else { JobId::CURRENT_OUTCOMES_BIT };
+        let id = JobId(self.next_job | format);
         self.next_job += 1;
         (id, fence)
     }

@@ -1,12 +1,13 @@
 //! Plans a block's execution: which member or thread runs which transactions, and whether distributing them is worthwhile.
 //!
 //! The planner predicts each transaction's cost and writes, groups the transactions that will probably
-//! conflict, and places each group on the owner of one of its senders' partitions. A wrong prediction costs time, never
+//! conflict, and places each group on the owner of one of its accounts' partitions. A wrong prediction costs time, never
 //! correctness, because every outcome is validated in block order.
 //!
 //! **Terms**: a call's *kind* is its callee and selector; a *worker* is a member that may get work, this node included; a group's
-//! *anchor* is the sender whose partition determines the group's worker.
+//! *anchor* is the account whose partition determines the group's worker.
 
+mod anchors;
 mod costs;
 mod group;
 mod hints;
@@ -15,8 +16,9 @@ mod place;
 mod writes;
 
 use crate::partition::{PartitionId, PartitionMap};
-use alloy_primitives::{Address, U256, map::AddressMap};
-use blockraft_primitives::{NodeId, Transaction};
+use alloy_primitives::{Address, U256};
+use anchors::{Anchors, repeated_senders};
+use blockraft_primitives::{ClusterVersion, NodeId, Transaction};
 use costs::{Cost, CostModel};
 use place::{Placement, Placer};
 use writes::WriteModel;
@@ -33,6 +35,9 @@ const LEADER_NS: u64 = 6_000;
 const LEADER_PART: u64 = 32;
 /// Minimum time saving for distributing a block or cutting a group, in percent.
 const GAIN_PERCENT_MIN: u64 = 10;
+/// Maximum critical path of a distributed block, in percent of its execution time on the leader.
+/// The rest pays for recording reads and writes, which the leader alone would not do.
+const CRITICAL_PATH_PERCENT_MAX: u64 = 80;
 /// Minimum number of transactions for each thread of a local plan. The engine starts no thread for fewer.
 const TXS_PER_THREAD_MIN: usize = 16;
 /// Local execution time that must pass for each transaction whose writes were recorded, which bounds the overhead of learning.
@@ -128,7 +133,7 @@ impl LocalReason {
 /// The rule by which a block is distributed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlanMode {
-    /// Every group goes to the owner of one of its senders' partitions.
+    /// Every group goes to the owner of its anchor's partition.
     Binding,
     /// A group goes to another worker if its owners are much busier.
     Balanced,
@@ -147,9 +152,26 @@ pub struct PlanOptions<'a> {
     pub threads: usize,
     /// The rule for distributing the block.
     pub mode: PlanMode,
+    /// The cluster version, which selects the outcomes that the members return.
+    pub version: ClusterVersion,
 }
 
-/// The distribution of a block across members. The fee recipient's transactions are in no share and no group.
+/// Returns whether members return the outcomes of 0.3 under a cluster version.
+pub(crate) fn has_legacy_outcomes(version: ClusterVersion) -> bool {
+    version < ClusterVersion::V5
+}
+
+/// The kind of outcomes that a plan's workers return.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum OutcomeFormat {
+    /// A sender's nonce and funds are assumed, so its transactions commute.
+    Current,
+    /// Every sender's account is read exactly.
+    Legacy { fee_recipient: Address },
+}
+
+/// The distribution of a block across members. With legacy outcomes, the fee recipient's
+/// transactions are in no share and no group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     /// Non-empty shares, in the order of the workers.
@@ -172,6 +194,8 @@ pub struct TxGroup {
 pub struct LocalPlan {
     /// The thread of each transaction. The engine chooses one for a transaction without an entry.
     pub threads: Vec<Option<usize>>,
+    /// Whether the block is one chain of conflicts, so that further threads would only repeat work.
+    pub is_serial: bool,
     /// Whether the planner needs [`BlockFeedback::writes`].
     pub record_writes: bool,
 }
@@ -235,9 +259,16 @@ impl Planner {
             reserved_ns = reserved_ns.min(estimate.work_ns / threads / LEADER_PART);
         }
         let costs_ns = costs.iter().map(|cost| cost.run_ns).collect();
-        let conflicts = self.writes.conflicts(transactions, costs_ns, fee_recipient);
-        let (owners, is_binding) = (&owners(transactions, options), mode == PlanMode::Binding);
-        let placer = Placer { workers: &workers, threads, reserved_ns, owners, is_binding };
+        let format = if has_legacy_outcomes(options.version) {
+            OutcomeFormat::Legacy { fee_recipient }
+        } else {
+            OutcomeFormat::Current
+        };
+        let conflicts = self.writes.conflicts(transactions, costs_ns, format);
+        let anchors = Anchors::new(transactions, options.map, options.workers);
+        let is_binding = mode == PlanMode::Binding;
+        let placer =
+            Placer { workers: &workers, threads, reserved_ns, anchors: Some(&anchors), is_binding };
         let placement = placer.place(&conflicts);
         let is_useful = match mode {
             PlanMode::IfFaster => estimate.is_improved_by(&placement, workers[0].node),
@@ -250,8 +281,8 @@ impl Planner {
     pub(crate) fn plan_local(
         &mut self,
         transactions: &[Transaction],
-        fee_recipient: Address,
-        (distribution, threads): (Distribution, usize),
+        distribution: Distribution,
+        threads: usize,
     ) -> LocalPlan {
         let threads = threads.min(transactions.len() / TXS_PER_THREAD_MIN);
         let mut plan = LocalPlan::default();
@@ -268,7 +299,10 @@ impl Planner {
         let is_planned =
             threads > 1 && work_ns >= count * CALL_NS_MIN && costs::has_few_kinds(transactions);
         if is_planned {
-            plan.threads = self.assign_threads(transactions, fee_recipient, threads);
+            match self.assign_threads(transactions, threads) {
+                Some(assigned) => plan.threads = assigned,
+                None => plan.is_serial = true,
+            }
         }
         self.recording_pause_ns = self.recording_pause_ns.saturating_sub(work_ns);
         if self.recording_pause_ns == 0 && (is_planned || distribution == Distribution::Auto) {
@@ -277,30 +311,33 @@ impl Planner {
         plan
     }
 
-    /// Returns the threads of a divisible block's groups. Independent transactions get none, so that idle threads can take them.
+    /// Returns the thread of each transaction, or `None` if the block is not divisible. A sender's
+    /// only transaction gets no thread if it is independent, so that an idle one can take it.
     fn assign_threads(
         &self,
         transactions: &[Transaction],
-        fee_recipient: Address,
         threads: usize,
-    ) -> Vec<Option<usize>> {
+    ) -> Option<Vec<Option<usize>>> {
         let costs_ns: Vec<u64> = transactions.iter().map(|tx| self.cost_ns(tx)).collect();
         let work_ns = costs_ns.iter().sum();
         let workers = &Vec::from_iter((0..threads as u64).map(Worker::equal));
-        let placer = Placer { workers, threads: 1, reserved_ns: 0, owners: &[], is_binding: true };
+        let placer =
+            Placer { workers, threads: 1, reserved_ns: 0, anchors: None, is_binding: true };
         let Placement { plan, finish_ns, stale_ns, .. } =
-            placer.place(&self.writes.conflicts(transactions, costs_ns, fee_recipient));
+            placer.place(&self.writes.conflicts(transactions, costs_ns, OutcomeFormat::Current));
         if !is_gain(finish_ns + stale_ns, work_ns) {
-            return Vec::new();
+            return None;
         }
+        let repeated_senders = repeated_senders(transactions);
         let mut assigned = vec![None; transactions.len()];
         for Share { node, indices, .. } in plan.shares {
             for index in indices {
                 let is_grouped = plan.groups[index].is_some_and(|group| group.size > 1);
-                assigned[index] = is_grouped.then_some(node as usize);
+                let is_repeated = repeated_senders.contains(&transactions[index].signer());
+                assigned[index] = (is_grouped || is_repeated).then_some(node as usize);
             }
         }
-        assigned
+        Some(assigned)
     }
 
     /// Returns the predicted cost of a transaction, in nanoseconds.
@@ -328,19 +365,6 @@ impl Planner {
         }
         self.writes.learn(transactions, writes);
     }
-}
-
-/// Returns [`Placer::owners`].
-fn owners(
-    transactions: &[Transaction],
-    PlanOptions { map, workers, .. }: PlanOptions<'_>,
-) -> Vec<Option<(PartitionId, usize)>> {
-    let find = |sender: &Address| {
-        let partition = PartitionId::of(*sender);
-        Some((partition, workers.iter().position(|worker| worker.node == map.owner(partition))?))
-    };
-    let mut known = AddressMap::with_capacity_and_hasher(transactions.len(), Default::default());
-    transactions.iter().map(|tx| *known.entry(tx.signer()).or_insert_with_key(find)).collect()
 }
 
 /// Returns whether `duration_ns` is sufficiently shorter than `baseline_ns`.
@@ -392,7 +416,13 @@ impl Estimate {
         let parallel_ns = (own_finish_ns + remote_count * REMOTE_OUTCOME_NS).max(*finish_ns);
         let unplaced_ns = self.work_ns - shares.iter().map(|share| share.cost_ns).sum::<u64>();
         let serial_ns = unplaced_ns + self.stale_ns.max(*stale_ns);
-        shares.len() > 1 && is_gain(parallel_ns + serial_ns, self.alone_ns)
+        // The commit follows the longest share, whatever else the leader does while it waits.
+        let longest_ns = shares.iter().map(|share| share.cost_ns).max().unwrap_or_default();
+        let path_ns = longest_ns + remote_count * REMOTE_OUTCOME_NS + serial_ns;
+        let path_ns_max = (self.alone_ns - self.leader_ns) / 100 * CRITICAL_PATH_PERCENT_MAX;
+        shares.len() > 1
+            && path_ns <= path_ns_max
+            && is_gain(parallel_ns + serial_ns, self.alone_ns)
     }
 }
 

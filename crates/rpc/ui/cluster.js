@@ -206,7 +206,7 @@ export class Partitions {
     if (key === this.#drawn) return;
     this.#drawn = key;
     const owners = map?.owners ?? [];
-    const placement = map?.isBinding ? "each group runs on the owner of one of its senders" : "owners are preferred where sharing is faster";
+    const placement = map?.isBinding ? "each group runs on the owner of one of its accounts" : "owners are preferred where sharing is faster";
     put(rule, map ? `${placement}; lit where the latest block changed state` : "waiting for the leader's map");
     this.#cells.forEach((cell, partition) => {
       cell.style.setProperty("--c", colour(owners[partition]));

@@ -239,6 +239,7 @@ function path(timelines, memberCount) {
     known("admitLogIndex") && ["Admitted in", `log entry ${number(known("admitLogIndex"))}`],
     partition !== undefined && ["Partition", `0x${partitionName(partition)}, shard ${known("shard")}`],
     groupSize > 1 && ["Group", `${number(groupSize)} transactions`, anchor !== undefined && ` at partition 0x${partitionName(anchor)}`],
+    groupSize === 1 && anchor !== undefined && anchor !== partition && ["Anchored at", `partition 0x${partitionName(anchor)}`],
     executor && ["Executed by", member(executor), reason && ` (${executor === known("builderId") ? "leader: " : ""}${localReason(reason)})`],
     ran > 1 && ["Outcomes kept", `${number(kept)} of ${number(ran)} from followers in this block (${Math.floor(100 * kept / ran)} %)`],
     known("stateRoot") && ["State root", h("span", { class: "mono" }, short(known("stateRoot"))), ` in log entry ${number(known("blockLogIndex"))}, ${checked}`],

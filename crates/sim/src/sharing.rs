@@ -11,7 +11,7 @@ use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
 use blockraft_execution::{
     BlockAttributes, BlockInput, BuildInput, ExecutionOptions, Outcome, build, decode_outcomes,
-    encode_outcomes, execute_share, next_header,
+    encode_outcomes, execute_legacy_share, execute_share, next_header,
 };
 use blockraft_primitives::{MemoryState, NodeId, Settings, Transaction};
 use blockraft_protocol::{
@@ -72,12 +72,13 @@ impl Sharing {
 }
 
 impl Inputs {
-    fn execute(&self, indices: &[usize]) -> Vec<(usize, Outcome)> {
+    fn execute(&self, job: JobId, indices: &[usize]) -> Vec<(usize, Outcome)> {
         let (spec, transactions) = (self.settings.spec(), &self.transactions[..]);
         let header = &next_header(spec, &self.parent, &self.attributes);
         let input = BlockInput { spec, header, transactions, ommers: &[], withdrawals: &[] };
         let state = state_after(self.state.clone(), &self.unapplied);
-        execute_share(&input, &state, indices, ExecutionOptions::threads(1))
+        let execute = if job.has_legacy_outcomes() { execute_legacy_share } else { execute_share };
+        execute(&input, &state, indices, ExecutionOptions::threads(1))
             .expect("the state is in memory")
     }
 }
@@ -110,6 +111,7 @@ impl Node {
         let work = BlockWork {
             height: parent.number + 1,
             parent: parent.hash(),
+            version: self.chain.settings().version(),
             source,
             transactions: candidates.to_vec(),
         };
@@ -169,7 +171,7 @@ impl Node {
                 ctx.out.push(Effect::Send { to, packet: Packet::Unit(Box::new(unit)) });
             }
             (JobCommand::RunOwn { job, share, part }, Some(open)) if open.id == job => {
-                open.outcomes.insert(share, open.inputs.execute(&part));
+                open.outcomes.insert(share, open.inputs.execute(open.id, &part));
                 ctx.schedule(0..=3, NodeEvent::Job(JobEvent::OwnDone { job, share, took_us: 500 }));
             }
             (JobCommand::Keep { job, share, part, result }, Some(open)) if open.id == job => {
@@ -275,5 +277,5 @@ fn run_unit(chain: &Chain, unit: &Unit) -> Result<Vec<u8>, UnitRefusal> {
     let (settings, state) = (chain.settings(), chain.ledger.state.clone());
     let inputs =
         Inputs { settings, state, unapplied: Vec::new(), parent, attributes, transactions };
-    Ok(encode_outcomes(&inputs.execute(&Vec::from_iter(0..work.transactions.len()))))
+    Ok(encode_outcomes(&inputs.execute(unit.id.job, &Vec::from_iter(0..work.transactions.len()))))
 }

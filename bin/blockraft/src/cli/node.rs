@@ -185,7 +185,7 @@ pub(crate) enum DistributionArg {
     /// If it is predicted to save time.
     #[default]
     Auto,
-    /// Every block. Conflicting transactions are grouped, and each group is executed by the owner of one of its senders' partitions.
+    /// Every block. Conflicting transactions are grouped, and each group is executed by the owner of one of its accounts' partitions.
     Always,
 }
 

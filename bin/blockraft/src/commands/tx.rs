@@ -166,7 +166,10 @@ impl TxPath {
     }
 
     fn group(&self) -> Option<String> {
-        let size = self.group_size.filter(|size| *size > 1)?;
+        let Some(size) = self.group_size.filter(|size| *size > 1) else {
+            let anchor = self.anchor_partition.filter(|anchor| Some(*anchor) != self.partition)?;
+            return Some(format!("anchored at partition {anchor:#04x}"));
+        };
         let anchor = self.anchor_partition.map(|anchor| format!(" at partition {anchor:#04x}"));
         Some(format!("in a group of {size}{}", anchor.unwrap_or_default()))
     }
@@ -255,6 +258,8 @@ mod tests {
         assert!(text.contains("block 7 · 310 of 312 outcomes from followers kept (99 %)\n"));
         assert!(text.contains("shard 3 · in a group of 40 at partition 0x31 · executed by node 3"));
         all[0].group_size = Some(1);
+        assert!(lines(&all)[1].contains("shard 3 · anchored at partition 0x31 · executed by"));
+        all[0].anchor_partition = all.iter().find_map(|timeline| timeline.partition);
         assert_eq!(lines(&all), lines(&timelines()));
     }
 

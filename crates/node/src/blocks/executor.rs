@@ -110,8 +110,9 @@ impl Executor {
         let done = match self.wait_for_parent(&unit).await {
             Ok(()) => {
                 let builder = self.builder.clone();
-                let running =
-                    self.spawner.tasks.spawn_blocking(move || do_work(&builder, &unit, executor));
+                let raft = self.raft.clone();
+                let work = move || do_work(&builder, &unit, executor, &raft);
+                let running = self.spawner.tasks.spawn_blocking(work);
                 // A panic has been reported; the sender does the work itself.
                 running.await.unwrap_or(Err(UnitRefusal::Failed))
             }
@@ -148,9 +149,14 @@ impl Executor {
 }
 
 /// Does a unit on a worker thread.
-fn do_work(builder: &BlockBuilder, unit: &Unit, executor: NodeId) -> Result<Response, UnitRefusal> {
+fn do_work(
+    builder: &BlockBuilder,
+    unit: &Unit,
+    executor: NodeId,
+    raft: &watch::Receiver<RaftStatus>,
+) -> Result<Response, UnitRefusal> {
     let stopwatch = Stopwatch::start();
-    let result = builder.run_unit(unit)?.into();
+    let result = builder.run_unit(unit, raft)?.into();
     let answer =
         UnitAnswer { echo: unit.id, executor, run_us: stopwatch.elapsed_ns() / 1000, result };
     stopwatch.record_stage("unit");

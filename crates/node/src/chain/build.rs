@@ -387,6 +387,7 @@ impl BlockBuilder {
         let work = || BlockWork {
             height: input.header.number,
             parent: input.header.parent_hash,
+            version: self.chain.store.settings().version(),
             source: source(input.transactions.len()),
             transactions: input.transactions.to_vec(),
         };
@@ -416,13 +417,11 @@ impl BlockBuilder {
     fn planned_options(&self, input: &BlockInput<'_>, dispatch: &Dispatch) -> ExecutionOptions {
         let plan = match (self.distributor.get(), dispatch.local_reason) {
             (_, None) => LocalPlan { record_writes: true, ..LocalPlan::default() },
-            (Some(distributor), _) => {
-                distributor.plan_local(input.transactions, input.header.beneficiary)
-            }
+            (Some(distributor), _) => distributor.plan_local(input.transactions),
             (None, _) => LocalPlan::default(),
         };
         ExecutionOptions {
-            threads: self.threads(),
+            threads: if plan.is_serial { 1 } else { self.threads() },
             planned_threads: plan.threads,
             record_writes: plan.record_writes,
             ..self.code_options()

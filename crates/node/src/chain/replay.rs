@@ -111,6 +111,7 @@ impl BlockBuilder {
         let work = || BlockWork {
             height: REPLAY_HEIGHT,
             parent: hash,
+            version: self.chain.store.settings().version(),
             source: BlockSource::Payload(header.clone()),
             transactions: transactions.clone(),
         };

@@ -3,12 +3,14 @@
 use super::{BlockBuilder, Chain, replay::REPLAY_HEIGHT};
 use alloy_consensus::{Header, Sealed};
 use blockraft_execution::{
-    BlockAttributes, BlockInput, encode_outcomes, execute_share, next_header,
+    BlockAttributes, BlockInput, Deadline, ExecutionOptions, encode_outcomes, execute_legacy_share,
+    execute_share, next_header,
 };
 use blockraft_primitives::{ChainSpec, StateReader, Transaction};
 use blockraft_protocol::{ExecutorPosition, Fence, PoolWork, Unit, UnitRefusal, UnitWork};
 use blockraft_raft::RaftStatus;
 use blockraft_replica::{Origin, block_attributes};
+use tokio::sync::watch;
 
 impl Chain {
     /// This member's position, which decides which units it may do.
@@ -28,8 +30,13 @@ impl Chain {
 }
 
 impl BlockBuilder {
-    /// Runs the transactions of a unit. Returns the encoded outcomes by index in the unit.
-    pub(crate) fn run_unit(&self, unit: &Unit) -> Result<Vec<u8>, UnitRefusal> {
+    /// Runs the transactions of a unit. Returns the encoded outcomes by index in the unit. A part of a
+    /// pool block is abandoned as soon as `raft` shows that its leader's term has ended.
+    pub(crate) fn run_unit(
+        &self,
+        unit: &Unit,
+        raft: &watch::Receiver<RaftStatus>,
+    ) -> Result<Vec<u8>, UnitRefusal> {
         let failed = |error: &dyn std::fmt::Display| {
             tracing::error!(
                 %error, height = unit.id.fence.height,
@@ -44,8 +51,21 @@ impl BlockBuilder {
                    transactions: &[Transaction]| {
             let input = BlockInput { spec, header, transactions, ommers: &[], withdrawals: &[] };
             let all: Vec<usize> = (0..transactions.len()).collect();
-            let outcomes = execute_share(&input, state, &all, self.code_options());
-            let outcomes = outcomes.map_err(|e| failed(&e))?;
+            let (id, is_pool) = (unit.id, matches!(unit.work, UnitWork::Pool(_)));
+            let status = raft.clone();
+            let options = ExecutionOptions {
+                deadline: is_pool
+                    .then(|| Deadline::new(move || status.borrow().term > id.fence.term)),
+                ..self.code_options()
+            };
+            let execute =
+                if id.job.has_legacy_outcomes() { execute_legacy_share } else { execute_share };
+            let outcomes = execute(&input, state, &all, options).map_err(|e| failed(&e))?;
+            // Incomplete outcomes are not sent, because they would differ from another member's.
+            let known = raft.borrow().term;
+            if is_pool && known > fence.term {
+                return Err(UnitRefusal::Term { known });
+            }
             Ok(encode_outcomes(&outcomes))
         };
         if let (REPLAY_HEIGHT, UnitWork::Payload(work)) = (fence.height, &unit.work) {

@@ -6,7 +6,6 @@ use crate::{
     peers::Peers,
     sharing::{job_runner::JobRunner, watcher::ClusterWatcher},
 };
-use alloy_primitives::Address;
 use blockraft_api::{Disagreement, DisagreementAnswer, LocalReason};
 use blockraft_execution::{ExecutionError, Outcome, decode_outcomes};
 use blockraft_primitives::{NodeId, Receipt, Transaction};
@@ -199,12 +198,8 @@ impl Distributor {
     }
 
     /// Plans a block that this node runs alone.
-    pub(crate) fn plan_local(
-        &self,
-        transactions: &[Transaction],
-        fee_recipient: Address,
-    ) -> LocalPlan {
-        self.0.with_tracker(|tracker| tracker.plan_local(transactions, fee_recipient))
+    pub(crate) fn plan_local(&self, transactions: &[Transaction]) -> LocalPlan {
+        self.0.with_tracker(|tracker| tracker.plan_local(transactions))
     }
 
     /// Updates the planner with an executed block.

@@ -21,8 +21,17 @@ impl ClusterWatcher {
     /// Passes the present role and height to `tell`, and then every change, until the node stops.
     pub(crate) async fn follow(mut self, node_id: NodeId, tell: impl Fn(JobEvent)) {
         let (mut role, mut height) = (None, None);
+        let mut predecessor = None;
         loop {
-            let latest = Some(role_of(&self.raft.borrow_and_update(), node_id));
+            let (latest, silent) = {
+                let status = self.raft.borrow_and_update();
+                (Some(role_of(&status, node_id)), silent_predecessor(&status))
+            };
+            // This precedes the role, which lets the first block be planned.
+            if predecessor != silent {
+                predecessor = silent;
+                tell(JobEvent::SilentPredecessor(predecessor));
+            }
             if role != latest {
                 role = latest;
                 let (leading, others) = role.clone().unwrap_or_default();
@@ -48,4 +57,11 @@ impl ClusterWatcher {
 fn role_of(status: &RaftStatus, node_id: NodeId) -> (Option<u64>, Vec<NodeId>) {
     let others = status.members.iter().filter(|m| m.voter && m.id != node_id).map(|m| m.id);
     (status.is_leader().then_some(status.term), others.collect())
+}
+
+/// Returns the previous leader, if this node leads and has not had a response from it in this term.
+fn silent_predecessor(status: &RaftStatus) -> Option<NodeId> {
+    let previous = status.leader_change.filter(|_| status.is_leader())?.from?;
+    let member = status.members.iter().find(|member| member.id == previous)?;
+    member.matched_index.is_none().then_some(previous)
 }

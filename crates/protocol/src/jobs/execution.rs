@@ -15,7 +15,7 @@ use crate::{
 };
 use alloy_consensus::Header;
 use alloy_primitives::{Address, B256};
-use blockraft_primitives::{AdmissionId, NodeId, Transaction};
+use blockraft_primitives::{AdmissionId, ClusterVersion, NodeId, Transaction};
 use std::sync::Arc;
 
 /// Predicted cost of a probe on this node, nanoseconds.
@@ -30,6 +30,8 @@ pub struct BlockWork {
     pub height: u64,
     /// Hash of the parent block.
     pub parent: B256,
+    /// The cluster version, as this node knows it.
+    pub version: ClusterVersion,
     /// Where the block comes from.
     pub source: BlockSource,
     /// The transactions, in block order.
@@ -128,6 +130,7 @@ impl JobTracker {
             term: work.term().unwrap_or_default(),
             height: work.height,
             parent: work.parent,
+            version: work.version,
         };
         let shares = match self.plan(&work) {
             Ok(shares) => shares,
@@ -172,13 +175,9 @@ impl JobTracker {
     }
 
     /// Plans a block that this node runs alone.
-    pub fn plan_local(
-        &mut self,
-        transactions: &[Transaction],
-        fee_recipient: Address,
-    ) -> LocalPlan {
+    pub fn plan_local(&mut self, transactions: &[Transaction]) -> LocalPlan {
         let distribution = self.local_reason().map_or(self.distribution, |_| Distribution::Off);
-        self.planner.plan_local(transactions, fee_recipient, (distribution, self.threads))
+        self.planner.plan_local(transactions, distribution, self.threads)
     }
 
     /// Updates the planner with an executed block.
@@ -245,7 +244,13 @@ impl JobTracker {
             Distribution::Always => PlanMode::Balanced,
             Distribution::Auto | Distribution::Off => PlanMode::IfFaster,
         };
-        let options = PlanOptions { map, workers: &workers, threads: self.threads, mode };
+        let options = PlanOptions {
+            map,
+            workers: &workers,
+            threads: self.threads,
+            mode,
+            version: work.version,
+        };
         let plan = self.planner.plan(&work.transactions, work.fee_recipient(), options)?;
         self.groups = plan.groups;
         if plan.shares.iter().all(|share| share.node == self.node) {

@@ -47,6 +47,8 @@ pub(super) enum Patience {
 pub(super) struct WorkerTable {
     records: BTreeMap<NodeId, WorkerRecord>,
     pub(super) patience: Patience,
+    /// See [`JobEvent::SilentPredecessor`](super::JobEvent::SilentPredecessor).
+    pub(super) silent_predecessor: Option<NodeId>,
 }
 
 #[derive(Clone, Debug)]
@@ -80,7 +82,7 @@ impl Default for WorkerRecord {
 impl WorkerTable {
     /// Creates an empty table.
     pub(super) const fn new(patience: Patience) -> Self {
-        Self { records: BTreeMap::new(), patience }
+        Self { records: BTreeMap::new(), patience, silent_predecessor: None }
     }
 
     /// Removes the records of former members.
@@ -96,7 +98,7 @@ impl WorkerTable {
             if self.patience != Patience::Adaptive {
                 record.slowness_permille = EQUAL_PERMILLE;
             }
-            if record.is_trusted() {
+            if record.is_trusted() && self.silent_predecessor != Some(*node) {
                 workers.push(Worker {
                     node: *node,
                     slowness_permille: record.slowness_permille,
@@ -109,7 +111,8 @@ impl WorkerTable {
 
     /// Whether a member may get work now.
     pub(super) fn is_trusted(&self, node: NodeId) -> bool {
-        self.records.get(&node).is_some_and(WorkerRecord::is_trusted)
+        self.silent_predecessor != Some(node)
+            && self.records.get(&node).is_some_and(WorkerRecord::is_trusted)
     }
 
     /// Mean round trip to a member, without the run.

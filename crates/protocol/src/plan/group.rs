@@ -1,17 +1,25 @@
 //! Groups transactions that are predicted to conflict.
 
 use super::lists::Lists;
-use alloy_primitives::map::HashMap;
+use alloy_primitives::{
+    Address,
+    map::{AddressMap, HashMap},
+};
+use blockraft_primitives::Transaction;
 use std::cmp::Reverse;
 
 /// The predicted conflicts of a block: two transactions conflict if they have a key in common.
 #[derive(Debug)]
 pub(super) struct Conflicts {
-    /// The keys of each transaction, numbered from zero. The first one stands for the sender's account.
+    /// The keys of each transaction, numbered from zero.
     keys: Lists,
     /// The total cost of the transactions that have each key.
     key_costs_ns: Vec<u64>,
     costs_ns: Vec<u64>,
+    /// Pairs of transactions that are never separated.
+    inseparable: Vec<(usize, usize)>,
+    /// Ascending indices of the transactions that join no group. They have no keys.
+    unplanned: Vec<usize>,
 }
 
 /// Transactions that one thread runs.
@@ -38,30 +46,49 @@ impl Conflicts {
                 key
             }));
         }
-        Self { keys, key_costs_ns, costs_ns }
+        Self { keys, key_costs_ns, costs_ns, inseparable: Vec::new(), unplanned: Vec::new() }
     }
 
-    /// Groups the transactions that have keys, and returns the most expensive group first.
+    /// Adds the constraints of legacy outcomes. A member can run a transaction only after the
+    /// earlier ones of its sender, and only the committer knows the fee recipient's balance.
+    pub(super) fn bind_senders(&mut self, transactions: &[Transaction], fee_recipient: Address) {
+        let mut last_sent = AddressMap::default();
+        for (index, tx) in transactions.iter().enumerate() {
+            if tx.signer() == fee_recipient {
+                self.unplanned.push(index);
+            } else if let Some(previous) = last_sent.insert(tx.signer(), index) {
+                self.inseparable.push((previous, index));
+            }
+        }
+    }
+
+    /// Groups the transactions, and returns the most expensive group first.
     ///
-    /// A key joins groups only up to a cost of `bound_ns`, which cuts chains of single conflicts. A sender's transactions always stay
-    /// together, and so do those of a key that alone exceeds the bound.
+    /// A key joins groups only up to a cost of `bound_ns`, unless it alone exceeds the bound. The
+    /// most used keys join first, so that groups are cut at their rare conflicts.
     pub(super) fn groups(&self, bound_ns: u64) -> Vec<Group> {
         let len = self.costs_ns.len();
         let mut sets =
             DisjointSets { parents: (0..len).collect(), costs_ns: self.costs_ns.clone() };
-        let mut last_sent = vec![None; self.key_costs_ns.len()];
-        let mut last_used = last_sent.clone();
+        for (previous, index) in &self.inseparable {
+            sets.join(*previous, *index, u64::MAX);
+        }
+        let mut last_used = vec![None; self.key_costs_ns.len()];
+        let mut links = Vec::new();
         for (index, keys) in self.keys.iter().enumerate() {
-            let previous = keys.first().and_then(|key| last_sent[*key as usize].replace(index));
-            sets.join(previous.unwrap_or(index), index, u64::MAX);
             for key in keys.iter().map(|key| *key as usize) {
-                let Some(previous) = last_used[key].replace(index) else { continue };
-                let is_contended = self.key_costs_ns[key] > bound_ns;
-                sets.join(previous, index, if is_contended { u64::MAX } else { bound_ns });
+                let previous = last_used[key].replace(index);
+                links.extend(previous.map(|previous| (self.key_costs_ns[key], previous, index)));
             }
         }
+        if bound_ns < u64::MAX {
+            links.sort_by_key(|(key_cost_ns, ..)| Reverse(*key_cost_ns));
+        }
+        for (key_cost_ns, previous, index) in links {
+            sets.join(previous, index, if key_cost_ns > bound_ns { u64::MAX } else { bound_ns });
+        }
         let (mut groups, mut positions) = (Vec::new(), vec![None; len]);
-        for (index, _) in self.keys.iter().enumerate().filter(|(_, keys)| !keys.is_empty()) {
+        for index in (0..len).filter(|index| self.unplanned.binary_search(index).is_err()) {
             let root = sets.root(index);
             let position = *positions[root].get_or_insert_with(|| {
                 groups.push(Group { cost_ns: sets.costs_ns[root], indices: Vec::new() });

@@ -7,7 +7,7 @@
 
 use super::{costs::TRANSFER_GAS, lists::Lists};
 use alloy_consensus::Transaction as _;
-use alloy_primitives::{Address, U256, map::HashMap};
+use alloy_primitives::{Address, B256, U256, map::HashMap};
 use blockraft_primitives::Transaction;
 
 /// Number of leading argument words that are hints.
@@ -71,6 +71,14 @@ impl BlockHints {
 /// Returns the recipient of a transaction that may run the recipient's code.
 pub(super) fn callee(tx: &Transaction) -> Option<Address> {
     tx.to().filter(|_| !tx.input().is_empty() || tx.gas_limit() > TRANSFER_GAS)
+}
+
+/// Returns a transaction's recipient, and the addresses among its leading arguments.
+pub(super) fn named_accounts(tx: &Transaction) -> impl Iterator<Item = Address> {
+    let arguments = tx.input().get(4..).unwrap_or_default();
+    let words = arguments.as_chunks::<32>().0.iter().take(ARGUMENT_COUNT_MAX);
+    let addresses = words.filter(|word| is_address(word));
+    tx.to().into_iter().chain(addresses.map(|word| Address::from_word(B256::new(*word))))
 }
 
 /// Visits the hints of a transaction, beginning with the most general one.

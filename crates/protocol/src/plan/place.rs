@@ -2,10 +2,10 @@
 
 use super::{
     Plan, Share, TxGroup, Worker,
+    anchors::{Anchor, Anchors},
     group::{Conflicts, Group},
     is_gain,
 };
-use crate::partition::PartitionId;
 use blockraft_primitives::{NodeId, limits::UNIT_QUEUE_LEN_MAX};
 use std::cmp::Reverse;
 
@@ -27,8 +27,8 @@ pub(super) struct Placer<'a> {
     pub(super) threads: u64,
     /// The time that the first worker needs for other duties.
     pub(super) reserved_ns: u64,
-    /// For each transaction, the sender's partition and the position of its owner in `workers`, if the owner is there.
-    pub(super) owners: &'a [Option<(PartitionId, usize)>],
+    /// `None` if the workers are threads, which own no partitions.
+    pub(super) anchors: Option<&'a Anchors<'a>>,
     /// Whether groups stay with an owner regardless of its load.
     pub(super) is_binding: bool,
 }
@@ -62,13 +62,15 @@ impl Placer<'_> {
     }
 
     /// Gives each group, in descending order of cost, to the owner that would finish it first.
-    fn assign(&self, mut groups: Vec<Group>, tx_count: usize, equal_ns: u64) -> Placement {
+    fn assign(&self, groups: Vec<Group>, tx_count: usize, equal_ns: u64) -> Placement {
+        let with_anchors = |group: Group| {
+            let anchors = self.anchors.map(|anchors| anchors.of_group(&group.indices));
+            (group, anchors.unwrap_or_default())
+        };
+        let mut groups: Vec<(Group, Vec<Anchor>)> = groups.into_iter().map(with_anchors).collect();
         if self.is_binding {
             // Groups with a single owner go first, so that the others can even out the load.
-            groups.sort_by_cached_key(|group| {
-                let mut owners = self.owners_of(group).map(|(_, worker)| worker);
-                owners.next().is_none_or(|first| owners.any(|other| other != first))
-            });
+            groups.sort_by_key(|(_, anchors)| anchors.len() != 1);
         }
         let slack_ns = equal_ns * OWNER_SLACK_PERCENT / 100;
         let mut busy_ns: Vec<u64> = self.workers.iter().map(|worker| worker.overhead_ns).collect();
@@ -76,23 +78,21 @@ impl Placer<'_> {
         let mut assigned: Vec<Vec<Group>> = self.workers.iter().map(|_| Vec::new()).collect();
         let mut plan = Plan { shares: Vec::new(), groups: vec![None; tx_count] };
         let mut finish_ns = 0;
-        for group in groups {
+        for (group, anchors) in groups {
             let thread_ns = group.cost_ns / self.threads;
             let end_ns = |worker: usize| {
                 let slowness = self.workers[worker].slowness_permille;
                 busy_ns[worker] + thread_ns.saturating_mul(slowness) / 1000
             };
             let soonest = (0..self.workers.len()).min_by_key(|worker| end_ns(*worker)).unwrap_or(0);
-            let (anchor, owner) = self
-                .owners_of(&group)
-                .min_by_key(|(_, owner)| end_ns(*owner))
-                .filter(|(_, owner)| {
-                    self.is_binding || end_ns(*owner) <= end_ns(soonest) + slack_ns
-                })
-                .unzip();
-            let worker = owner.unwrap_or(soonest);
+            let anchor =
+                anchors.into_iter().min_by_key(|anchor| end_ns(anchor.worker)).filter(|anchor| {
+                    self.is_binding || end_ns(anchor.worker) <= end_ns(soonest) + slack_ns
+                });
+            let worker = anchor.map_or(soonest, |anchor| anchor.worker);
             busy_ns[worker] = end_ns(worker);
             finish_ns = finish_ns.max(busy_ns[worker]);
+            let anchor = anchor.map(|anchor| anchor.partition);
             let summary = TxGroup { size: group.indices.len() as u32, anchor };
             group.indices.iter().for_each(|index| plan.groups[*index] = Some(summary));
             assigned[worker].push(group);
@@ -103,10 +103,6 @@ impl Placer<'_> {
         // A share runs on one thread, however many are idle.
         let finish_ns = plan.shares.iter().map(|share| share.cost_ns).fold(finish_ns, u64::max);
         Placement { plan, finish_ns, own_finish_ns: busy_ns[0], stale_ns: 0 }
-    }
-
-    fn owners_of(&self, group: &Group) -> impl Iterator<Item = (PartitionId, usize)> {
-        group.indices.iter().filter_map(|index| *self.owners.get(*index)?)
     }
 
     /// Packs a worker's groups into shares of similar cost, the most expensive first. Shares beyond one per thread wait in a queue,

@@ -77,7 +77,13 @@ fn plan(
     workers: &[Worker],
     (mode, threads): (PlanMode, usize),
 ) -> Result<Plan, LocalReason> {
-    let options = PlanOptions { map: &map_of(workers), workers, threads, mode };
+    let options = PlanOptions {
+        map: &map_of(workers),
+        workers,
+        threads,
+        mode,
+        version: ClusterVersion::LATEST,
+    };
     planner.plan(transactions, holder(FEE_RECIPIENT), options)
 }
 
@@ -132,7 +138,7 @@ fn cpu_throttling_does_not_change_work_distribution_decisions() {
             let time = RunTime { wall_ns: cpu_ns * 1000 / cpu_permille, cpu_permille };
             let mut planner = measured(call(0, &[]), 35_000, time);
             let shared = plan(&planner, &block, &workers(3, 500_000), (PlanMode::IfFaster, 1));
-            let local = planner.plan_local(&block, Address::ZERO, (Distribution::Auto, 1));
+            let local = planner.plan_local(&block, Distribution::Auto, 1);
             assert_eq!([shared.is_ok(), local.record_writes], [is_heavy; 2], "{time:?}");
         }
     }
@@ -159,15 +165,41 @@ fn scheduler_gives_a_worker_one_task_per_thread_plus_spares_if_work_can_be_rebal
     }
 }
 
+/// Returns the size of each transaction's group, or zero if it has none.
+fn group_sizes(block: &[Transaction], version: ClusterVersion) -> Vec<u32> {
+    // With this many other transactions, no group is cut.
+    let others = (100..200).map(|from| payment(from, sender(from)));
+    let all = Vec::from_iter(block.iter().cloned().chain(others));
+    let workers = &workers(2, 0);
+    let map = &map_of(workers);
+    let options = PlanOptions { map, workers, threads: 1, mode: PlanMode::Binding, version };
+    let plan = Planner::default().plan(&all, holder(FEE_RECIPIENT), options).unwrap();
+    plan.groups[..block.len()].iter().map(|group| group.map_or(0, |it| it.size)).collect()
+}
+
 #[test]
-fn transfer_is_scheduled_with_its_recipients_own_transactions_unless_it_is_the_coinbase() {
-    let pairs =
-        [(1, 2), (2, 9), (3, 9), (FEE_RECIPIENT, 3), (4, FEE_RECIPIENT), (5, FEE_RECIPIENT)];
+fn senders_and_payments_to_them_form_groups_only_with_legacy_outcomes() {
+    let pairs = [(1, 2), (2, 9), (3, 9), (FEE_RECIPIENT, 3), (4, FEE_RECIPIENT), (5, 8), (5, 9)];
     let block = pairs.map(|(from, to)| payment(from, holder(to)));
-    let plan = plan(&Planner::default(), &block, &workers(2, 0), (PlanMode::Binding, 1)).unwrap();
-    let sizes = Vec::from_iter(plan.groups.iter().map(|group| group.map_or(0, |it| it.size)));
-    assert_eq!(sizes, [2, 2, 1, 0, 1, 1]);
-    assert!(plan.shares.iter().all(|share| !share.indices.contains(&3)));
+    assert_eq!(group_sizes(&block, ClusterVersion::V4), [2, 2, 1, 0, 1, 2, 2]);
+    assert_eq!(group_sizes(&block, ClusterVersion::V5), [1; 7]);
+}
+
+#[test]
+fn sender_that_is_observed_forms_a_group_with_the_payments_to_it() {
+    for to in [TxKind::Create, TxKind::Call(holder(1))] {
+        let input = vec![1, 2, 3, 4].into();
+        let observer = sent_by(1, TxEip1559 { to, input, gas_limit: 60_000, ..Default::default() });
+        let block = [payment(2, holder(1)), payment(1, holder(3)), observer, payment(2, holder(3))];
+        assert_eq!(group_sizes(&block, ClusterVersion::V5), [3, 3, 3, 1], "{to:?}");
+    }
+}
+
+#[test]
+fn payments_of_one_sender_are_anchored_at_their_recipients() {
+    let block = Vec::from_iter((100..400).map(|to| payment(1, holder(to))));
+    let plan = plan(&Planner::default(), &block, &workers(3, 0), (PlanMode::Binding, 1)).unwrap();
+    assert!((1..=3).all(|node| (70..=130).contains(&count_on(&plan, node))));
 }
 
 #[test]
@@ -179,7 +211,7 @@ fn conflict_prediction_is_skipped_for_local_blocks_of_cheap_or_unrelated_calls()
         (heavy_planner(), diverse, (Distribution::Off, 2)),
         (heavy_planner(), calls(300), (Distribution::Off, 1)),
     ];
-    for (mut planner, block, options) in rows {
-        assert_eq!(planner.plan_local(&block, Address::ZERO, options), LocalPlan::default());
+    for (mut planner, block, (distribution, threads)) in rows {
+        assert_eq!(planner.plan_local(&block, distribution, threads), LocalPlan::default());
     }
 }

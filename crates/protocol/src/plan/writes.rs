@@ -7,16 +7,13 @@
 //! locations.
 
 use super::{
-    Write,
+    OutcomeFormat, Write,
     group::Conflicts,
     hints::{BlockHints, Feature, callee, fingerprint},
     lists::Lists,
 };
 use alloy_consensus::Transaction as _;
-use alloy_primitives::{
-    Address,
-    map::{HashMap, HashSet},
-};
+use alloy_primitives::map::{HashMap, HashSet};
 use blockraft_primitives::{Transaction, limits::HINT_TABLE_BYTES_MAX};
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -69,32 +66,40 @@ struct Locations {
 impl WriteModel {
     /// Predicts the conflicts among a block's transactions, which have these costs.
     ///
-    /// The fee recipient's transactions get no keys and thus join no group. Every tip changes the balance that they read, so only
-    /// the committer can run them.
+    /// A sender's account is a key only if one of its transactions is expected to read it exactly.
+    /// Otherwise its transactions commute with each other, and with payments to it.
     pub(super) fn conflicts(
         &self,
         transactions: &[Transaction],
         costs_ns: Vec<u64>,
-        fee_recipient: Address,
+        format: OutcomeFormat,
     ) -> Conflicts {
         let hints = BlockHints::new(transactions.iter());
-        let senders: HashSet<u32> =
-            transactions.iter().map(|tx| fingerprint(tx.signer(), None)).collect();
+        let sender_key = |tx: &Transaction| fingerprint(tx.signer(), None);
+        let senders: HashSet<u32> = transactions.iter().map(sender_key).collect();
         let hint_keys = self.keys_by_hint(&hints, &costs_ns, &senders);
         let hint_keys: Vec<&[u32]> = hint_keys.iter().collect();
+        let is_exact = |tx: &&Transaction| match format {
+            OutcomeFormat::Current => observes_sender(tx),
+            OutcomeFormat::Legacy { fee_recipient } => tx.signer() != fee_recipient,
+        };
+        let exact: HashSet<u32> = transactions.iter().filter(is_exact).map(sender_key).collect();
         let mut keys = Lists::default();
         for (tx, own) in transactions.iter().zip(hints.by_transaction.iter()) {
-            if tx.signer() == fee_recipient {
+            if format == (OutcomeFormat::Legacy { fee_recipient: tx.signer() }) {
                 keys.push([]);
                 continue;
             }
-            // Credits commute, so a payment conflicts only with the transactions that its recipient sends.
-            let paid = tx.to().filter(|to| !tx.value().is_zero() && *to != fee_recipient);
-            let paid = paid.map(|to| fingerprint(to, None)).filter(|to| senders.contains(to));
+            let paid = tx.to().filter(|_| !tx.value().is_zero()).map(|to| fingerprint(to, None));
+            let accounts = paid.into_iter().chain([sender_key(tx)]);
             let hinted = own.iter().flat_map(|hint| hint_keys[*hint as usize]).copied();
-            keys.push(std::iter::once(fingerprint(tx.signer(), None)).chain(paid).chain(hinted));
+            keys.push(accounts.filter(|account| exact.contains(account)).chain(hinted));
         }
-        Conflicts::new(&keys, costs_ns)
+        let mut conflicts = Conflicts::new(&keys, costs_ns);
+        if let OutcomeFormat::Legacy { fee_recipient } = format {
+            conflicts.bind_senders(transactions, fee_recipient);
+        }
+        conflicts
     }
 
     /// Returns the conflict keys of each distinct hint.
@@ -155,6 +160,15 @@ impl WriteModel {
     fn record(&self, id: u64) -> Record {
         self.young.get(&id).or_else(|| self.old.get(&id)).copied().unwrap_or_default()
     }
+}
+
+/// Returns whether a transaction probably observes its sender's account: it creates a contract, runs
+/// the sender's delegated code, or has an authorization with the sender's next nonce.
+fn observes_sender(tx: &Transaction) -> bool {
+    let mut authorizations = tx.authorization_list().into_iter().flatten();
+    tx.is_create()
+        || tx.to() == Some(tx.signer()) && !tx.input().is_empty()
+        || authorizations.any(|authorization| authorization.nonce == tx.nonce().wrapping_add(1))
 }
 
 /// Returns the calls among the writers, and the locations that each wrote besides its sender's account.

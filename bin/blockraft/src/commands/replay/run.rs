@@ -20,7 +20,7 @@ use blockraft_fork::WitnessState;
 use blockraft_node::{
     BlockFeedback, PartitionMap, PlanMode, PlanOptions, Planner, Worker, gas_used_of,
 };
-use blockraft_primitives::{ChainSpec, Receipt, Transaction, Variant};
+use blockraft_primitives::{ChainSpec, ClusterVersion, Receipt, Transaction, Variant};
 use blockraft_validation::receipts_root_and_bloom;
 use nix::time::{ClockId, clock_gettime};
 use rayon::prelude::*;
@@ -269,7 +269,13 @@ impl Set {
         let nodes = Vec::from_iter(0..self.executors as u64);
         let workers = &Vec::from_iter(nodes.iter().copied().map(Worker::equal));
         let map = &PartitionMap::split_evenly(&nodes);
-        let options = PlanOptions { map, workers, threads: 1, mode: PlanMode::Balanced };
+        let options = PlanOptions {
+            map,
+            workers,
+            threads: 1,
+            mode: PlanMode::Balanced,
+            version: ClusterVersion::LATEST,
+        };
         let plan = self.planner().plan(input.transactions, input.header.beneficiary, options);
         let mut planned = vec![Vec::new(); self.executors];
         for share in plan.into_iter().flat_map(|plan| plan.shares) {

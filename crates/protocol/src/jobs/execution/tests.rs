@@ -34,9 +34,15 @@ pub(super) fn work(term: u64, height: u64, count: u64) -> BlockWork {
     BlockWork {
         height,
         parent: B256::with_last_byte(height as u8),
+        version: ClusterVersion::LATEST,
         source,
         transactions: (0..count).map(call).collect(),
     }
+}
+
+/// Returns the id of a tracker's job with this number, for a block of [`work`].
+const fn job_id(number: u64) -> JobId {
+    JobId(number | JobId::CURRENT_OUTCOMES_BIT)
 }
 
 /// Returns the transactions of `work` as a consensus client's payload.
@@ -223,7 +229,7 @@ fn leader_runs_timed_out_execution_tasks_itself_when_no_member_is_idle() {
     let (units, wake) = open(&mut tracker, Micros(0));
     assert_eq!(tracker.step(wake, JobEvent::Timer), [], "it is busy itself");
     assert_eq!(units_counted(&tracker, "given_up"), 1);
-    assert_eq!(run_all(&mut tracker, wake, JobId(0)), [0, units[&2].id.share]);
+    assert_eq!(run_all(&mut tracker, wake, job_id(0)), [0, units[&2].id.share]);
     assert_eq!(tracker.step(wake, answer(&units[&2], 2, b"x")), [], "too late");
 }
 
@@ -247,7 +253,7 @@ fn execution_task_rejected_by_a_worker_is_reassigned_immediately() {
     // Once.
     assert_eq!(tracker.step(Micros(1_600), JobEvent::Refused(refused)), []);
     let lost = JobEvent::Lost { to: 2, unit: unit.id };
-    assert_eq!(tracker.step(Micros(1_700), lost), [Close { job: JobId(0) }]);
+    assert_eq!(tracker.step(Micros(1_700), lost), [Close { job: job_id(0) }]);
 }
 
 #[test]
@@ -301,7 +307,7 @@ fn deposed_leader_cancels_distributed_execution_and_ignores_late_responses() {
     let mut tracker = tracker(&[2, 3]);
     let (units, _) = open(&mut tracker, Micros(0));
     let deposed = JobEvent::Role { leading: None, others: vec![2, 3] };
-    assert_eq!(tracker.step(Micros(500), deposed), [Close { job: JobId(0) }]);
+    assert_eq!(tracker.step(Micros(500), deposed), [Close { job: job_id(0) }]);
     assert_eq!(tracker.step(Micros(600), answer(&units[&2], 2, b"x")), []);
     // Nor when it leads again.
     tracker.step(Micros(700), role_event(6, &[2, 3]));
@@ -365,7 +371,7 @@ fn wrong_execution_time_estimate_does_not_mark_a_worker_as_slow() {
             }
         }
         let took_us = cost_us * own.len() as u64;
-        tracker.step(Micros(900), own_run(JobId(0), took_us));
+        tracker.step(Micros(900), own_run(job_id(0), took_us));
         for lane in tracker.available_workers(Some(4), 9).unwrap() {
             assert!((900..1_100).contains(&lane.slowness_permille), "{factor}: {lane:?}");
         }
@@ -380,10 +386,10 @@ fn remote_execution_deadlines_scale_with_the_leaders_execution_speed() {
         let (_, latest) = open(&mut tracker, Micros(0));
         assert!(latest >= Micros(limits::UNIT_RUN_US_MAX), "it is busy itself until then");
         let predicted_us = 200 * tracker.planner.cost_ns(&work(4, 9, 1).transactions[0]) / 1000;
-        assert_eq!(tracker.step(now, own_run(JobId(7), 20 * predicted_us)), [], "of another job");
-        let commands = tracker.step(now, own_run(JobId(0), times_longer * predicted_us));
+        assert_eq!(tracker.step(now, own_run(job_id(7), 20 * predicted_us)), [], "of another job");
+        let commands = tracker.step(now, own_run(job_id(0), times_longer * predicted_us));
         let [Wake { at }] = commands[..] else { panic!("{commands:?}") };
-        assert_eq!(tracker.step(now, own_run(JobId(0), 1)), [], "told already");
+        assert_eq!(tracker.step(now, own_run(job_id(0), 1)), [], "told already");
         (tracker, at, predicted_us)
     };
     let (_, usual, _) = deadline(1);
@@ -402,7 +408,7 @@ fn remote_execution_task_does_not_time_out_sooner_than_the_leader_could_run_it()
     let cost_us = tracker.planner.cost_ns(&work(4, 9, 1).transactions[0]) / 1000;
     let now = Micros(400_000);
     let took_us = 200 * cost_us;
-    let commands = tracker.step(now, own_run(JobId(0), took_us));
+    let commands = tracker.step(now, own_run(job_id(0), took_us));
     let [Wake { at }] = commands[..] else { panic!("{commands:?}") };
     // A third of the block took it so long; the others have the rest, and a little more than a third each.
     assert!((2 * took_us..3 * took_us).contains(&at.since(now)), "{at:?}, {took_us}");
@@ -429,7 +435,7 @@ fn remote_execution_task_does_not_time_out_before_the_leader_applies_the_parent_
     let applied = tracker.step(at, JobEvent::Applied { height: 8 });
     assert_eq!(applied, [Wake { at: at.after(patience) }]);
     assert_eq!(tracker.step(at.after(patience), JobEvent::Timer), []);
-    assert_eq!(run_all(&mut tracker, at.after(patience), JobId(1)), [0, 1]);
+    assert_eq!(run_all(&mut tracker, at.after(patience), job_id(1)), [0, 1]);
     // The next time it is known that members begin later, and the leader does more meanwhile.
     let lanes = |d: &mut JobTracker, height| d.available_workers(Some(4), height);
     tracker.step(Micros(9_000_000), answer(&units[&2], 2, b"x"));
@@ -483,7 +489,7 @@ fn stopped_worker_is_readmitted_after_a_successful_probe() {
     let mut tracker = tracker(&[2]);
     let (units, wake) = open(&mut tracker, Micros(0));
     assert_eq!(tracker.step(wake, JobEvent::Timer), []);
-    run_all(&mut tracker, wake, JobId(0));
+    run_all(&mut tracker, wake, job_id(0));
     let lost = JobEvent::Lost { to: 2, unit: units[&2].id };
     assert_eq!(tracker.step(wake, lost), []);
     let alone = |reason| RunAlone { reason };

@@ -51,6 +51,19 @@ const SOME_WITHOUT_EFFECT: Workload = |d| match d.random % 8 {
 };
 const SPARSE: Workload =
     |d| TOKEN(Draw { from: d.random % 480, peer: (d.random >> 32) % 480, ..d });
+/// One sender calls for the accounts that it names.
+const RELAYER: Workload = |d| (call(0, &[address(d.random)]), vec![d.random]);
+/// Many traders use a few pools of skewed popularity, and some of them use two.
+const TRADERS: Workload = |d| {
+    let pool = [0, 0, 0, 0, 0, 0, 1, 1, 1, 2, 2, 3, 4, 5, 6, 7][(d.random % 16) as usize];
+    let trader = 1_000 + (d.random >> 8) % 3_000;
+    (call(trader, &[address(500), address(501 + pool), address(trader)]), vec![pool])
+};
+/// Seven of eight calls change one counter.
+const MOSTLY_ONE_CHAIN: Workload = |d| match d.random % 8 {
+    0 => (call_of(1, 1_000 + (d.random >> 8), &[address(d.random)]), vec![d.random]),
+    _ => COUNTER(d),
+};
 const COUNTER: Workload = |d| (call(d.from, &[]), vec![0]);
 const OPAQUE: Workload = |d| (call(d.from, &[number(d.random)]), vec![d.group]);
 
@@ -88,14 +101,14 @@ fn validate(slots: &[Vec<u64>], share_of: &[Option<usize>]) -> Vec<bool> {
 
 /// Checks the invariants of a plan, and returns the share of each transaction.
 fn check(plan: &Plan, block: &[Transaction], map: &PartitionMap) -> Vec<Option<usize>> {
-    let (mut share_of, mut by_sender) = (vec![None; block.len()], BTreeMap::new());
+    let mut share_of = vec![None; block.len()];
     for (number, Share { node, indices, .. }) in plan.shares.iter().enumerate() {
         assert!(indices.is_sorted() && !indices.is_empty());
-        let partitions =
-            Vec::from_iter(indices.iter().map(|i| PartitionId::of(block[*i].signer())));
+        let transactions = indices.iter().map(|index| &block[*index]);
+        let accounts = transactions.flat_map(|tx| hints::named_accounts(tx).chain([tx.signer()]));
+        let partitions = Vec::from_iter(accounts.map(PartitionId::of));
         for index in indices {
             assert_eq!(share_of[*index].replace(number), None);
-            assert_eq!(*by_sender.entry(block[*index].signer()).or_insert(number), number);
             let anchor = plan.groups[*index].unwrap().anchor;
             assert!(anchor.is_none_or(|it| map.owner(it) == *node && partitions.contains(&it)));
         }
@@ -146,7 +159,7 @@ impl Chain {
             feedback.outcomes = is_kept.iter().copied().enumerate().collect();
             (is_kept, self.workers.iter().map(|worker| count_on(&plan, worker.node)).max())
         } else {
-            let mut local = self.planner.plan_local(&block, Address::ZERO, self.options);
+            let mut local = self.planner.plan_local(&block, self.options.0, self.options.1);
             if !local.record_writes {
                 feedback.writes.clear();
             }
@@ -212,4 +225,33 @@ fn scheduler_suspends_remote_execution_while_its_conflict_predictions_fail() {
     assert!(path <= 105, "{path} %");
     chain.run(MARKETS, 24);
     assert!(matches!(chain.run(MARKETS, 2), (0, ..=42)));
+}
+
+#[test]
+fn shared_senders_do_not_join_unrelated_work() {
+    for (number, workload) in [RELAYER, TRADERS].into_iter().enumerate() {
+        for distribution in [Distribution::Always, Distribution::Auto] {
+            let mut chain = Chain::new(3, distribution, 1);
+            chain.run(workload, 3);
+            let (stale, path) = chain.run(workload, 4);
+            assert!(stale == 0 && path <= 45, "{number}, {distribution:?}: {stale} %, {path} %");
+        }
+    }
+}
+
+#[test]
+fn block_that_is_mostly_one_chain_stays_on_the_leader() {
+    let mut chain = Chain::new(3, Distribution::Auto, 1);
+    chain.run(MOSTLY_ONE_CHAIN, 2);
+    assert_eq!(chain.run(MOSTLY_ONE_CHAIN, 4), (0, 100));
+}
+
+#[test]
+fn known_chain_of_conflicts_runs_on_one_thread() {
+    for (workload, is_serial) in [(COUNTER, true), (MARKETS, false)] {
+        let mut chain = Chain::new(1, Distribution::Off, 2);
+        chain.run(workload, 2);
+        let plan = chain.planner.plan_local(&generate(workload, 3).0, Distribution::Off, 2);
+        assert_eq!((plan.is_serial, plan.threads.is_empty()), (is_serial, is_serial));
+    }
 }

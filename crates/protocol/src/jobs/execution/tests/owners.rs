@@ -140,3 +140,37 @@ fn worker_that_rejects_a_health_probe_for_an_already_applied_block_keeps_its_acc
     }
     assert_eq!((units_counted(&tracker, "refused"), tracker.map().unwrap().epoch()), (6, 1));
 }
+
+#[test]
+fn predecessor_gets_no_work_until_it_responds_to_the_new_leader() {
+    for distribution in [Distribution::Always, Distribution::Auto] {
+        let mut tracker = JobTracker::new(1, CLUSTER, 1, distribution);
+        tracker.step(Micros(0), JobEvent::SilentPredecessor(Some(3)));
+        tracker.step(Micros(0), role_event(4, &[2, 3]));
+        tracker.step(Micros(0), JobEvent::Applied { height: 8 });
+        let stopped = |to, unit: &Unit| healthy(to, unit).filter(|_| to != 3);
+        let (executors, end) = run_block(&mut tracker, Micros(0), 600, stopped);
+        assert_eq!((executors.len(), end), (600, Micros(0)), "{distribution:?}");
+        assert_eq!(BTreeSet::from_iter(executors.into_values()), [1, 2].into());
+
+        tracker.step(end, JobEvent::SilentPredecessor(None));
+        let commands = tracker.begin(end, work(4, 9, 600));
+        let is_share = |unit: &Unit| !unit.id.job.is_probe();
+        assert!(commands.iter().any(|it| matches!(it, Send { to: 3, unit } if is_share(unit))));
+    }
+}
+
+#[test]
+fn units_ask_for_legacy_outcomes_until_the_cluster_version_is_raised() {
+    for (version, is_legacy) in [(ClusterVersion::V4, true), (ClusterVersion::V5, false)] {
+        // The empty block sends probes.
+        for work in [work(4, 9, 60), payload_work(9, 60), work(4, 9, 0)] {
+            let commands = leader(1).begin(Micros(0), BlockWork { version, ..work });
+            let asked = commands.iter().filter_map(|command| match command {
+                Send { unit, .. } => Some(unit.id.job.has_legacy_outcomes()),
+                _ => None,
+            });
+            assert_eq!(asked.collect::<Vec<_>>(), [is_legacy; 2], "{version:?}");
+        }
+    }
+}

@@ -1,7 +1,7 @@
 //! A leader and its executors with a network that delays, reorders, repeats and loses, on a chain that
 //! moves, under leaders that change.
 
-use super::{super::*, CLUSTER, OPEN_US_MAX, pool_work, role_event, work};
+use super::{super::*, CLUSTER, OPEN_US_MAX, job_id, pool_work, role_event, work};
 use crate::{
     jobs::{JobEvent, JobId},
     units::{ExecutorPosition, Unit, UnitAnswer, UnitDecision, UnitGuard, UnitRefusalReply},
@@ -196,7 +196,7 @@ impl World {
             open.idle_since.get_or_insert(self.now);
         }
         if let Some(share) = share {
-            self.event(JobEvent::OwnDone { job: JobId(job), share, took_us });
+            self.event(JobEvent::OwnDone { job: job_id(job), share, took_us });
         }
     }
 
