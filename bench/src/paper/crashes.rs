@@ -1,6 +1,7 @@
 //! The figure of crashes: members are killed while a block is built.
 
 use super::{
+    Plan,
     figure::{Figure, Name, Panel, Style, range},
     session::{Conditions, Lab, Session, Setup, Shape},
     sweeps::{add_busiest, add_serial, cpu_note},
@@ -14,13 +15,22 @@ use std::time::Duration;
 const DEAD_MAX: usize = 3;
 /// The fraction of an undisturbed block's time after which the kill comes. Later entries apply if the block was complete before.
 const KILL_AFTER: [f64; 3] = [0.3, 0.1, 0.0];
+/// The wait for a successor's block: a minimum, plus this many times an undisturbed block's time.
+const PATIENCE_MIN: Duration = Duration::from_secs(1);
+const PATIENCE_BLOCKS: f64 = 15.0;
 /// The series of the block with the crash and of the next block, without and with the leader among the dead.
 const SERIES: [[&str; 2]; 2] =
     [["followers die", "after followers died"], ["leader dies", "after the leader died"]];
 
+/// Returns the number of points that [`measure`] reports: one for each number and role of the dead.
+pub(super) fn point_count(plan: &Plan) -> usize {
+    let dead_max = |size: &u16| usize::from((size - 1) / 2).min(DEAD_MAX);
+    SERIES.len() * plan.members.iter().map(dead_max).sum::<usize>()
+}
+
 /// Measures each cluster size with up to three dead members, as far as a majority remains.
 pub(super) async fn measure(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
-    let (plan, format) = (lab.plan, lab.format);
+    let (plan, progress, format) = (lab.plan, lab.progress, lab.format);
     let (shape, quota) = (plan.shape(plan.heaviest()), plan.quota);
     let conditions = Conditions { variants: &[shape.variant], quota, has_crashes: true };
     let serial = lab
@@ -71,7 +81,8 @@ pub(super) async fn measure(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
                         later.push(after);
                     }
                     let [during, after] = times.clone().map(|times| number(median(times)));
-                    format.note(format_args!("{label}: {during} ms, then {after} ms"));
+                    let left = progress.finish_point();
+                    format.note(format_args!("{label}: {during} ms, then {after} ms; {left}"));
                     add(&mut panel, has_leader, count, times);
                 }
                 add_busiest(&mut panel, count, &later, quota);
@@ -100,7 +111,8 @@ async fn crash_once(
         let healthy_ms = next_block(session, shape).await?.block_ms;
         let delay = Duration::from_secs_f64(fraction * healthy_ms / 1e3);
         let (txs, _) = session.next_block(shape)?;
-        let crash = Crash { count, has_leader, delay };
+        let patience = PATIENCE_MIN + Duration::from_secs_f64(PATIENCE_BLOCKS * healthy_ms / 1e3);
+        let crash = Crash { count, has_leader, delay, patience };
         let during = session.systems[0].measure_crash(&txs, crash).await?;
         let after = next_block(session, shape).await?;
         session.systems[0].nodes.revive().await?;

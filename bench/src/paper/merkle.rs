@@ -3,6 +3,7 @@
 use super::{
     Plan,
     figure::{Figure, Name, Panel, Style, range},
+    progress::Progress,
 };
 use crate::{output::Format, report::page::number, stats::median};
 use alloy_primitives::{Address, B256, U256, keccak256};
@@ -17,6 +18,10 @@ use std::{collections::BTreeMap, hint::black_box, time::Instant};
 const VARIANTS: [&str; 3] = ["a root after each write", "one root", "one root in parallel"];
 /// The share of writes where it is not varied, percent.
 const WRITES_PERCENT: usize = 50;
+/// The shares of writes where they are varied, in percent.
+const WRITES_PERCENTS: [usize; 5] = [10, 25, 50, 75, 100];
+/// The divisors of the highest number of operations where it is varied.
+const OPERATIONS_PARTS: [usize; 5] = [100, 20, 10, 2, 1];
 
 /// A read of an account, or a write of its balance.
 type Operation = (Address, Option<U256>);
@@ -38,13 +43,22 @@ struct Tries {
     rng: SmallRng,
 }
 
+/// Returns the number of points that [`measure`] reports.
+pub(super) fn point_count(plan: &Plan) -> usize {
+    WRITES_PERCENTS.len() + OPERATIONS_PARTS.len() + plan.thread_counts().len()
+}
+
 /// Measures the variants over the share of writes, the number of operations and the threads.
-pub(super) async fn measure(plan: &Plan, format: Format) -> anyhow::Result<Figure> {
+pub(super) async fn measure(
+    plan: &Plan,
+    progress: &Progress,
+    format: Format,
+) -> anyhow::Result<Figure> {
     let most = plan.operations;
     let usual = Load { operations: most / 10, writes_percent: WRITES_PERCENT, threads: plan.cores };
-    let by_writes = [10, 25, 50, 75, 100].map(|x| (x, Load { writes_percent: x, ..usual }));
+    let by_writes = WRITES_PERCENTS.map(|x| (x, Load { writes_percent: x, ..usual }));
     let by_operations =
-        [100, 20, 10, 2, 1].map(|part| (most / part, Load { operations: most / part, ..usual }));
+        OPERATIONS_PARTS.map(|part| (most / part, Load { operations: most / part, ..usual }));
     let by_threads = plan.thread_counts().into_iter();
     let by_threads = by_threads.map(|x| (x, Load { threads: x, operations: most, ..usual }));
     let sweeps = [
@@ -71,7 +85,8 @@ pub(super) async fn measure(plan: &Plan, format: Format) -> anyhow::Result<Figur
                 panel.add((name, "ms", Style::Line(index)), x, of(index));
             }
             let [each, once, parallel] = [0, 1, 2].map(|variant| number(median(of(variant))));
-            format.note(format_args!("{label}: {each} ms, {once} ms, {parallel} ms"));
+            let left = progress.finish_point();
+            format.note(format_args!("{label}: {each} ms, {once} ms, {parallel} ms; {left}"));
         }
         panels.push(panel);
     }

@@ -11,6 +11,7 @@ mod merkle;
 mod nodes;
 mod page;
 mod plot;
+mod progress;
 mod reference;
 mod session;
 mod sweeps;
@@ -33,6 +34,7 @@ use clap::{Args, ValueEnum, value_parser};
 use figure::{Figure, Name};
 use hosts::Hosts;
 use page::{Data, Docs};
+use progress::Progress;
 use serde::Serialize;
 use session::{Lab, Shape};
 use std::{collections::BTreeSet, fmt, fs, path::PathBuf, time::Instant};
@@ -42,6 +44,9 @@ use tokio::signal::unix::{SignalKind, signal};
 const TRANSACTIONS: u32 = 800;
 /// Transactions of a block in the paper.
 const TRANSACTIONS_FULL: u32 = 4_000;
+/// The paper's levels of conflict, in percent, and those of the default run.
+const LEVELS_THOROUGH: &[u8] = &[0, 1, 2, 3, 4, 5, 20, 40, 60, 80, 100];
+const LEVELS: &[u8] = &[0, 3, 20, 100];
 /// Holders that the lowest level of conflict needs.
 const HOLDERS_MAX: usize = 4_000;
 /// Members of the cluster in the figures that do not vary them.
@@ -60,7 +65,11 @@ pub(crate) struct PaperArgs {
     /// Only these figures; all when absent.
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Name>,
-    /// Use the paper's sizes: blocks of 4,000 transactions, and each workload at each weight.
+    /// Measure both workloads in every figure, at eleven levels of conflict, with more repetitions
+    /// and cluster sizes. This takes several times as long.
+    #[arg(long)]
+    thorough: bool,
+    /// Like `--thorough`, with the paper's sizes: blocks of 4,000 transactions, and each workload at each weight.
     #[arg(long)]
     full: bool,
     /// Folder for `index.html`, `data.json` and the CSV files; it is created.
@@ -77,21 +86,22 @@ pub(crate) struct PaperArgs {
     /// quotas, blocks of light calls then grow until they last twenty quota periods.
     #[arg(long, value_parser = value_parser!(u32).range(20..=40_000))]
     transactions: Option<u32>,
-    /// Blocks that are measured for each point.
-    #[arg(long, alias = "turns", default_value_t = 5, value_parser = value_parser!(u32).range(1..=1_000))]
-    repeats: u32,
-    /// The contracts that the blocks call.
-    #[arg(long, value_enum, value_delimiter = ',', default_values = ["wallet", "voting"])]
+    /// Blocks that are measured for each point: 3, or 5 with `--thorough`.
+    #[arg(long, alias = "turns", value_parser = value_parser!(u32).range(1..=1_000))]
+    repeats: Option<u32>,
+    /// The contracts that the blocks call: wallet, or both with `--thorough`.
+    #[arg(long, value_enum, value_delimiter = ',')]
     workloads: Vec<Contract>,
-    /// Hashes that each call computes. Without `--full`, only the first workload runs at more than the first weight.
-    #[arg(long, value_delimiter = ',', default_values_t = [0, HEAVY_HASHES], value_parser = value_parser!(u64).range(..=WEIGHT_MAX))]
+    /// Hashes that each call computes: 0 and 450. Without `--full`, only the first workload runs at more than the first weight.
+    /// Without this option, `--workloads` or `--thorough`, only the figures `conflicts` and `stages` have weight 0.
+    #[arg(long, value_delimiter = ',', value_parser = value_parser!(u64).range(..=WEIGHT_MAX))]
     weight: Vec<u64>,
-    /// Cluster sizes of the figures `members` and `crashes`.
-    #[arg(long, value_delimiter = ',', default_values_t = [1, 3, 5, 7], value_parser = value_parser!(u16).range(1..=13))]
+    /// Cluster sizes of the figures `members` and `crashes`: 1, 3 and 7, and 5 too with `--thorough`.
+    #[arg(long, value_delimiter = ',', value_parser = value_parser!(u16).range(1..=13))]
     members: Vec<u16>,
-    /// Highest number of operations on the Merkle tree, and its number of accounts.
-    #[arg(long, default_value_t = 100_000, value_parser = value_parser!(u32).range(100..=10_000_000))]
-    operations: u32,
+    /// Highest number of operations on the Merkle tree, and its number of accounts: 20,000, or 100,000 with `--thorough`.
+    #[arg(long, value_parser = value_parser!(u32).range(100..=10_000_000))]
+    operations: Option<u32>,
     /// Percent of a core for each process; 0 runs without quotas. When absent: an equal share of the machine, if control groups
     /// are available.
     #[arg(long, value_parser = value_parser!(u64).range(..=100_000))]
@@ -113,6 +123,10 @@ struct Plan {
     figures: BTreeSet<Name>,
     /// One for each panel of a sweep.
     variants: Vec<Variant>,
+    /// Whether the figures of block size, threads and members have only the heaviest variant.
+    is_abridged: bool,
+    /// The levels of conflict, in percent.
+    levels: &'static [u8],
     transactions: usize,
     /// Whether the user has chosen the number of transactions.
     is_size_fixed: bool,
@@ -196,7 +210,9 @@ async fn measure_until_signal(
     };
     plan.quota = groups.as_ref().map(|_| args.quota.unwrap_or_else(|| plan.equal_share()));
     let logs = args.out.join("logs");
-    let mut lab = Lab { plan, format, groups, hosts, dir: dir.path(), logs: &logs, started: 0 };
+    let progress = &Progress::start(plan);
+    let mut lab =
+        Lab { plan, progress, format, groups, hosts, dir: dir.path(), logs: &logs, started: 0 };
     // Dropping the measurement kills its processes.
     tokio::select! {
         biased;
@@ -213,14 +229,17 @@ async fn measure(lab: &mut Lab<'_>) -> anyhow::Result<Vec<Figure>> {
         if figures.iter().any(|figure| figure.name == *name) {
             continue;
         }
-        lab.format.note(format_args!("figure {} of {}: {name}", index + 1, wanted.len()));
+        let left = lab.progress.time_left();
+        lab.format.note(format_args!("figure {} of {}: {name}; {left}", index + 1, wanted.len()));
         match name {
             Name::Conflicts | Name::Stages => figures.extend(sweeps::conflicts(lab).await?),
             Name::BlockSize => figures.push(sweeps::block_size(lab).await?),
             Name::Threads => figures.push(sweeps::threads(lab).await?),
             Name::Members => figures.push(sweeps::members(lab).await?),
             Name::Crashes => figures.push(crashes::measure(lab).await?),
-            Name::Merkle => figures.push(merkle::measure(lab.plan, lab.format).await?),
+            Name::Merkle => {
+                figures.push(merkle::measure(lab.plan, lab.progress, lab.format).await?)
+            }
         }
     }
     figures.retain(|figure| wanted.contains(&figure.name));
@@ -240,15 +259,22 @@ impl Plan {
             [] => Name::value_variants().iter().copied().filter(is_possible).collect(),
             only => only.iter().copied().collect(),
         };
-        let members = Vec::from_iter(BTreeSet::from_iter(args.members.iter().copied()));
+        let is_thorough = args.thorough || args.full;
+        let members =
+            or_default(&args.members, if is_thorough { &[1, 3, 5, 7] } else { &[1, 3, 7] });
+        let members = Vec::from_iter(BTreeSet::from_iter(members.iter().copied()));
         ensure!(
             !figures.contains(&Name::Crashes) || members.iter().any(|size| *size >= 3),
             "the `crashes` benchmark requires a cluster of at least 3 members: add a size of 3 or more to --members"
         );
         let mut variants = Vec::new();
-        for (index, &weight) in args.weight.iter().enumerate() {
-            let count = if args.full || index == 0 { args.workloads.len() } else { 1 };
-            for &contract in &args.workloads[..count] {
+        let workloads = or_default(
+            &args.workloads,
+            if is_thorough { &[Contract::Wallet, Contract::Voting] } else { &[Contract::Wallet] },
+        );
+        for (index, &weight) in or_default(&args.weight, &[0, HEAVY_HASHES]).iter().enumerate() {
+            let count = if args.full || index == 0 { workloads.len() } else { 1 };
+            for &contract in &workloads[..count] {
                 let variant = Variant { contract, weight };
                 ensure!(
                     !variants.contains(&variant),
@@ -261,11 +287,14 @@ impl Plan {
         Ok(Self {
             figures,
             variants,
+            is_abridged: !is_thorough && args.workloads.is_empty() && args.weight.is_empty(),
+            levels: if is_thorough { LEVELS_THOROUGH } else { LEVELS },
             transactions: args.transactions.unwrap_or(transactions) as usize,
             is_size_fixed: args.transactions.is_some() || args.full,
-            repeats: args.repeats as usize,
+            repeats: args.repeats.unwrap_or(if is_thorough { 5 } else { 3 }) as usize,
             members,
-            operations: args.operations as usize,
+            operations: args.operations.unwrap_or(if is_thorough { 100_000 } else { 20_000 })
+                as usize,
             quota: None,
             cores: std::thread::available_parallelism().map_or(1, usize::from),
             seed: args.seed,
@@ -302,6 +331,15 @@ impl Plan {
         let cpu_ns = PERIODS_MIN * PERIOD_US * 1_000 * percent / 100;
         let count = cpu_ns.div_ceil(CALL_NS + HASH_NS * variant.weight) as usize;
         count.next_multiple_of(100).min(TRANSACTIONS_GROWN_MAX)
+    }
+
+    /// Returns the variant of each panel of a figure.
+    fn variants_of(&self, name: Name) -> Vec<Variant> {
+        if self.is_abridged && !matches!(name, Name::Conflicts | Name::Stages) {
+            vec![self.heaviest()]
+        } else {
+            self.variants.clone()
+        }
     }
 
     /// Returns the usual block of a variant.
@@ -350,6 +388,11 @@ impl Plan {
     }
 }
 
+/// Returns the values of a list option, or its default if it is absent.
+fn or_default<'a, T>(values: &'a [T], default: &'a [T]) -> &'a [T] {
+    if values.is_empty() { default } else { values }
+}
+
 impl fmt::Display for Written {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.files.iter().try_for_each(|file| writeln!(f, "wrote {}", file.display()))?;
@@ -376,15 +419,36 @@ mod tests {
 
     #[test]
     fn full_benchmark_plan_covers_all_paper_sizes_and_variants() {
-        let (small, full) = (plan("").unwrap(), plan("--full").unwrap());
+        let (small, full) = (plan("--thorough").unwrap(), plan("--full").unwrap());
         assert_eq!([small.figures.len(), small.variants.len(), full.variants.len()], [7, 3, 4]);
         assert_eq!(full.block_sizes(full.heaviest()), [1_000, 2_000, 3_000, 4_000, 5_000]);
         assert_eq!(Plan { cores: 6, ..full }.thread_counts(), [1, 2, 4, 6]);
     }
 
     #[test]
+    fn default_plan_has_fewer_points_and_options_apply_to_every_figure() {
+        let rows = [
+            ("", (4, 3, 2, 1)),
+            ("--weight 0,450 --repeats 2", (4, 2, 2, 2)),
+            ("--thorough", (11, 5, 3, 3)),
+        ];
+        for (arguments, expected) in rows {
+            let plan = plan(arguments).unwrap();
+            let [conflicts, members] =
+                [Name::Conflicts, Name::Members].map(|name| plan.variants_of(name).len());
+            assert_eq!(
+                (plan.levels.len(), plan.repeats, conflicts, members),
+                expected,
+                "{arguments}"
+            );
+        }
+    }
+
+    #[test]
     fn cpu_limited_benchmark_defaults_to_larger_blocks_for_cheap_transactions() {
-        for (arguments, expected) in [("", [10_000, 10_000, 800]), ("--transactions 50", [50; 3])] {
+        for (arguments, expected) in
+            [("--thorough", [10_000, 10_000, 800]), ("--thorough --transactions 50", [50; 3])]
+        {
             let mut plan = Plan { cores: 2, ..plan(arguments).unwrap() };
             plan.quota = Some(plan.equal_share());
             let counts: Vec<_> = plan.variants.iter().map(|v| plan.shape(*v).count).collect();
@@ -394,7 +458,7 @@ mod tests {
 
     #[test]
     fn benchmark_plan_is_limited_to_what_remote_hosts_can_run() {
-        let mut hosts = plan("--hosts 127.0.0.1:1").unwrap();
+        let mut hosts = plan("--thorough --hosts 127.0.0.1:1").unwrap();
         assert_eq!(hosts.figures.len(), 5);
         assert!(hosts.fit(100_000_000, false).is_err());
         hosts.fit(100_000_000, true).unwrap();

@@ -4,6 +4,7 @@ use super::{
     Plan,
     hosts::Hosts,
     nodes::Nodes,
+    progress::Progress,
     reference::Reference,
     system::{Detail, Sample, System},
 };
@@ -38,6 +39,7 @@ const HOLDER_STRIDE: usize = 37;
 /// The resources that all experiments share.
 pub(super) struct Lab<'a> {
     pub(super) plan: &'a Plan,
+    pub(super) progress: &'a Progress,
     pub(super) format: Format,
     /// Absent where quotas are unavailable or unwanted.
     pub(super) groups: Option<Groups>,

@@ -9,8 +9,6 @@ use super::{
 };
 use crate::{generate::DEFAULT_CONFLICT, output::Format, report::page::number, stats::median};
 
-/// The paper's levels of conflict, percent.
-const LEVELS: [u8; 11] = [0, 1, 2, 3, 4, 5, 20, 40, 60, 80, 100];
 /// The lowest level at which a block is one connected group.
 const DENSE_LEVEL: u8 = 20;
 
@@ -24,15 +22,16 @@ type Step = (usize, usize, Shape);
 
 /// Measures the levels of conflict, and returns the figures of their block times and of the cluster's stages.
 pub(super) async fn conflicts(lab: &mut Lab<'_>) -> anyhow::Result<[Figure; 2]> {
-    let (quota, heaviest) = (lab.plan.quota, lab.plan.heaviest());
-    let steps =
-        steps(lab, |shape| LEVELS.map(|percent| (percent.into(), Shape { percent, ..shape })));
+    let (quota, heaviest, levels) = (lab.plan.quota, lab.plan.heaviest(), lab.plan.levels);
+    let steps = steps(lab, Name::Conflicts, |shape| {
+        levels.iter().map(move |&percent| (percent.into(), Shape { percent, ..shape }))
+    });
     let setups = systems(lab, MEMBERS);
     let points = sweep(lab, (Name::Conflicts, "%"), &setups, quota, &steps).await?;
-    let fixed = format!("{}; {}.", block_sizes(lab), cluster_size(lab));
-    let panels = new_panels(lab, "conflicting pairs, %", quota);
+    let fixed = format!("{}; {}.", block_sizes(lab, Name::Conflicts), cluster_size(lab));
+    let panels = new_panels(lab, Name::Conflicts, "conflicting pairs, %", quota);
     let mut figure = Figure::new(Name::Conflicts, vec![fixed.clone()], panels);
-    let mut stages = new_panels(lab, "conflicting pairs, %", quota);
+    let mut stages = new_panels(lab, Name::Conflicts, "conflicting pairs, %", quota);
     for (&(panel, x, shape), point) in steps.iter().zip(&points) {
         add_systems(&mut figure.panels[panel], x, point, quota);
         for (index, stage) in STAGES.into_iter().enumerate() {
@@ -55,12 +54,12 @@ pub(super) async fn conflicts(lab: &mut Lab<'_>) -> anyhow::Result<[Figure; 2]> 
 /// Measures five sizes of blocks.
 pub(super) async fn block_size(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
     let (plan, quota) = (lab.plan, lab.plan.quota);
-    let steps = steps(lab, |shape| {
+    let steps = steps(lab, Name::BlockSize, |shape| {
         plan.block_sizes(shape.variant).map(|count| (count, Shape { count, ..shape }))
     });
     let setups = systems(lab, MEMBERS);
     let points = sweep(lab, (Name::BlockSize, "transactions"), &setups, quota, &steps).await?;
-    let mut panels = new_panels(lab, "transactions", quota);
+    let mut panels = new_panels(lab, Name::BlockSize, "transactions", quota);
     for (&(panel, x, _), point) in steps.iter().zip(&points) {
         add_systems(&mut panels[panel], x, point, quota);
     }
@@ -76,12 +75,15 @@ pub(super) async fn threads(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
     };
     let fixed = format!(
         "{}; {DEFAULT_CONFLICT} % of conflict; {cluster}. The serial system always has one thread.",
-        block_sizes(lab)
+        block_sizes(lab, Name::Threads)
     );
-    let mut figure =
-        Figure::new(Name::Threads, vec![fixed], new_panels(lab, "threads of each node", None));
+    let mut figure = Figure::new(
+        Name::Threads,
+        vec![fixed],
+        new_panels(lab, Name::Threads, "threads of each node", None),
+    );
     for threads in lab.plan.thread_counts() {
-        let steps = steps(lab, |shape| [(threads, shape)]);
+        let steps = steps(lab, Name::Threads, |shape| [(threads, shape)]);
         let mut setups = vec![Setup::serial(), Setup::node(ONE_NODE, threads)];
         // The threads of a running cluster cannot be set.
         if lab.hosts.is_none() {
@@ -102,10 +104,12 @@ pub(super) async fn threads(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
 /// Measures clusters of several sizes. Each size has its own session and serial node, so that few idle processes run beside it.
 pub(super) async fn members(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
     let (plan, quota) = (lab.plan, lab.plan.quota);
-    let fixed = format!("{}; {DEFAULT_CONFLICT} % of conflict.", block_sizes(lab));
-    let mut figure = Figure::new(Name::Members, vec![fixed], new_panels(lab, "members", quota));
+    let fixed = format!("{}; {DEFAULT_CONFLICT} % of conflict.", block_sizes(lab, Name::Members));
+    let mut figure =
+        Figure::new(Name::Members, vec![fixed], new_panels(lab, Name::Members, "members", quota));
     for &size in &plan.members {
-        let (steps, setups) = (steps(lab, |shape| [(size.into(), shape)]), systems(lab, size));
+        let (steps, setups) =
+            (steps(lab, Name::Members, |shape| [(size.into(), shape)]), systems(lab, size));
         let points = sweep(lab, (Name::Members, "members"), &setups, quota, &steps).await?;
         for (&(panel, x, shape), point) in steps.iter().zip(&points) {
             let panel = &mut figure.panels[panel];
@@ -175,8 +179,8 @@ fn compare_clusters(point: &Point, setups: &[Setup]) -> Vec<Comparison> {
     setups.iter().filter(|setup| setup.members != Some(1)).map(compare).collect()
 }
 
-fn block_sizes(lab: &Lab<'_>) -> String {
-    let shapes = lab.plan.variants.iter().map(|variant| lab.plan.shape(*variant));
+fn block_sizes(lab: &Lab<'_>, name: Name) -> String {
+    let shapes = lab.plan.variants_of(name).into_iter().map(|variant| lab.plan.shape(variant));
     let mut sizes: Vec<_> =
         shapes.map(|shape| format!("{} at weight {}", shape.count, shape.variant.weight)).collect();
     sizes.dedup();
@@ -190,16 +194,22 @@ fn cluster_size(lab: &Lab<'_>) -> String {
     )
 }
 
-fn new_panels(lab: &Lab<'_>, x_label: &'static str, quota: Option<u64>) -> Vec<Panel> {
+fn new_panels(lab: &Lab<'_>, name: Name, x_label: &'static str, quota: Option<u64>) -> Vec<Panel> {
     let panel = |variant| Panel::new(variant, x_label, cpu_note(lab, quota));
-    lab.plan.variants.iter().map(panel).collect()
+    lab.plan.variants_of(name).into_iter().map(panel).collect()
 }
 
 /// Returns the steps of every variant. `vary` derives each `x` and its block from the variant's usual block.
-fn steps<const N: usize>(lab: &Lab<'_>, vary: impl Fn(Shape) -> [(usize, Shape); N]) -> Vec<Step> {
-    let of_variant =
-        |(panel, &variant)| vary(lab.plan.shape(variant)).map(|(x, shape)| (panel, x, shape));
-    lab.plan.variants.iter().enumerate().flat_map(of_variant).collect()
+fn steps<I: IntoIterator<Item = (usize, Shape)>>(
+    lab: &Lab<'_>,
+    name: Name,
+    vary: impl Fn(Shape) -> I,
+) -> Vec<Step> {
+    let mut steps = Vec::new();
+    for (panel, variant) in lab.plan.variants_of(name).into_iter().enumerate() {
+        steps.extend(vary(lab.plan.shape(variant)).into_iter().map(|(x, shape)| (panel, x, shape)));
+    }
+    steps
 }
 
 /// Starts the systems and measures a point for each step. `unit` is that of `x`, for the names of the points.
@@ -210,16 +220,17 @@ async fn sweep(
     quota: Option<u64>,
     steps: &[Step],
 ) -> anyhow::Result<Vec<Point>> {
-    let (plan, format) = (lab.plan, lab.format);
+    let (plan, progress, format) = (lab.plan, lab.progress, lab.format);
     let has_stages = name == Name::Conflicts && plan.figures.contains(&Name::Stages);
     let detail = if has_stages { Detail::Stages } else { Detail::Shares };
-    let conditions = Conditions { variants: &plan.variants, quota, has_crashes: false };
+    let variants = plan.variants_of(name);
+    let conditions = Conditions { variants: &variants, quota, has_crashes: false };
     lab.with_session(setups, conditions, async |session| {
         let mut points = Vec::new();
         for &(_, x, shape) in steps {
             let label = format!("{name} at {x} {unit}");
             let point = session.measure(&label, shape, plan.repeats, detail).await?;
-            print_point(format, &label, &point);
+            print_point(format, &label, &point, &progress.finish_point());
             points.push(point);
         }
         Ok(points)
@@ -227,12 +238,15 @@ async fn sweep(
     .await
 }
 
-fn print_point(format: Format, label: &str, point: &Point) {
+fn print_point(format: Format, label: &str, point: &Point, time_left: &str) {
     let time = |(name, samples): &(String, Vec<Sample>)| {
         format!("{name} {} ms", number(median(samples.iter().map(|sample| sample.block_ms))))
     };
     let times = point.samples.iter().map(time).collect::<Vec<_>>().join(", ");
-    format.note(format_args!("{label} ({}): {times}; {}", point.shape.variant, point.conflicts[0]));
+    format.note(format_args!(
+        "{label} ({}): {times}; {}; {time_left}",
+        point.shape.variant, point.conflicts[0]
+    ));
 }
 
 /// Adds the block time of each system at a point. The other measurements appear only in the data files.

@@ -1,7 +1,7 @@
 //! A system under test: it builds one block from a filled pool, and the block is timed and checked.
 
 use super::{
-    nodes::{Nodes, POLL, STEP_WITHIN},
+    nodes::{Nodes, POLL, STEP_WITHIN, Status},
     reference::Reference,
 };
 use crate::{rpc::Client, scenario::metrics, workload::SignedTx};
@@ -62,6 +62,8 @@ pub(super) struct Crash {
     pub(super) has_leader: bool,
     /// Time from the request for the block to the kill.
     pub(super) delay: Duration,
+    /// Time after an election without a block, after which the request counts as lost.
+    pub(super) patience: Duration,
 }
 
 /// The result of `blockraft_txTimeline`.
@@ -211,17 +213,34 @@ impl System {
             self.nodes.kill(&victims).map(|()| killed_us)
         });
         let killed_us = killed_us?;
-        // The request may have died with the leader. If it has not, this adds an empty block.
-        if crash.has_leader || mined.is_err() {
-            self.nodes.command("evm_mine", json!([])).await?;
-        }
+        let is_interrupted = crash.has_leader || mined.is_err();
+        let idle_us =
+            if is_interrupted { self.wait_for_successor(crash.patience).await? } else { 0 };
         let head = self.nodes.wait_for_head().await?;
         self.nodes.limit(None)?;
 
         self.check(head, txs).await?;
         let timelines = self.timelines(txs[0].hash).await?;
         let applied_us = self.of_majority(&timelines, |t| t.start_unix_micros + t.stages.applied);
-        Ok((killed_us < applied_us).then(|| (applied_us - requested_us) as f64 / 1e3))
+        Ok((killed_us < applied_us)
+            .then(|| (applied_us - requested_us).saturating_sub(idle_us) as f64 / 1e3))
+    }
+
+    /// Waits for the block of an interrupted request. A new leader builds it if the request reached
+    /// the log, and a second request would discard that build. Only a lost request is repeated;
+    /// the microseconds spent waiting for its block are returned.
+    async fn wait_for_successor(&mut self, patience: Duration) -> anyhow::Result<u64> {
+        self.nodes.leader().await?;
+        let elected = Instant::now();
+        let is_built = |all: &[Status]| all.iter().all(|status| status.pool_pending == 0);
+        let is_over =
+            |all: &[Status]| is_built(all) || elected.elapsed() >= patience.min(STEP_WITHIN);
+        if is_built(&self.nodes.wait_until("new leader's block", is_over).await?) {
+            return Ok(0);
+        }
+        let idle_us = elected.elapsed().as_micros() as u64;
+        self.nodes.command("evm_mine", json!([])).await?;
+        Ok(idle_us)
     }
 
     /// Returns the leader and the living followers.

@@ -65,6 +65,10 @@ fn paper_benchmark_writes_seven_figures_and_cleans_up() {
     let output = run.command(arguments).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     run.assert_nothing_is_left();
+    let notes = String::from_utf8_lossy(&output.stderr);
+    let estimates: Vec<_> = notes.lines().filter(|line| line.ends_with(" left")).collect();
+    assert!(estimates[0].starts_with("figure 1 of 7"), "{notes}");
+    assert!(estimates[estimates.len() - 1].ends_with("; about 0 s left"), "{notes}");
 
     let data: Value = serde_json::from_str(&run.read("paper-report/data.json")).unwrap();
     let names: Vec<_> = data["figures"].as_array().unwrap().iter().map(|f| &f["name"]).collect();
@@ -81,7 +85,7 @@ fn paper_benchmark_writes_seven_figures_and_cleans_up() {
     assert!(!without_namespace.contains("//") && !page.contains("<script"));
 
     for series in ["\"cluster\",ms", "\"auto\",ms"] {
-        assert_eq!(run.read("paper-report/conflicts.csv").matches(series).count(), 11);
+        assert_eq!(run.read("paper-report/conflicts.csv").matches(series).count(), 4);
     }
     for name in FIGURES.iter().filter(|name| **name != "merkle") {
         assert!(run.read(&format!("paper/{name}.svg")).contains(">serial<"), "{name}");
