@@ -2,6 +2,7 @@
 
 pub(crate) mod conflicts;
 pub(crate) mod contracts;
+pub(crate) mod traffic;
 
 use crate::{
     accounts::{self, DEV_ACCOUNT_COUNT},
@@ -60,7 +61,7 @@ const PRIORITY_FEE_PER_GAS: u128 = 1_000_000_000;
 /// The level of conflict where none is given, percent.
 pub(crate) const DEFAULT_CONFLICT: u8 = 3;
 /// Accounts that `stress-10k.json` funds.
-const ACCOUNT_COUNT_MAX: usize = DEV_ACCOUNT_COUNT + accounts::STRESS_ACCOUNT_COUNT;
+pub(crate) const ACCOUNT_COUNT_MAX: usize = DEV_ACCOUNT_COUNT + accounts::STRESS_ACCOUNT_COUNT;
 
 /// The kind of transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

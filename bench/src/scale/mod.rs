@@ -1,9 +1,10 @@
 //! `blockraft-bench scale`: throughput of clusters of several sizes, when each node has the same small share of a core.
 
 mod report;
+mod workloads;
 
 use crate::{
-    generate::{GenArgs, Kind, generate},
+    generate::traffic::GeneratedTraffic,
     http::Endpoint,
     output::Format,
     scenario::{
@@ -20,6 +21,7 @@ use clap::Args;
 use nix::time::ClockId;
 use report::{Calibration, Run, Scale};
 use std::path::PathBuf;
+use workloads::{WorkloadChoice, WorkloadKind};
 
 /// Number of hashes in the calibration loop, which detects changes in machine speed.
 const CALIBRATION_HASHES: u32 = 200_000;
@@ -30,13 +32,13 @@ pub(crate) struct ScaleArgs {
     /// Sizes of the clusters. The first is the baseline.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 3, 5, 7])]
     nodes: Vec<u16>,
-    /// Kinds of transactions to send.
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = [Kind::Transfer, Kind::Erc20])]
-    workloads: Vec<Kind>,
+    /// Kinds of transactions to send. With real contracts, each cluster also runs with `--distribution off`.
+    #[arg(long, value_enum, value_delimiter = ',', default_values = ["transfer", "erc20"])]
+    workloads: Vec<WorkloadChoice>,
     /// Transactions of each run of the light workloads. Heavy calls are three tenths of them.
     #[arg(long, default_value_t = 20_000)]
     count: u64,
-    /// Senders; at most one for each transaction.
+    /// Senders; in the synthetic workloads at most one for each transaction.
     #[arg(long, default_value_t = 10_000)]
     accounts: usize,
     /// Repetitions of each setup, interleaved.
@@ -70,10 +72,18 @@ pub(crate) struct ScaleArgs {
 /// One measurement: a workload, a number of nodes, and each node's share of a core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Setup {
-    kind: Kind,
+    kind: WorkloadKind,
     nodes: u16,
     /// Percent of a core a node; 0 is no quota.
     quota: u64,
+    /// Whether the cluster runs with `--distribution off`.
+    is_sharing_off: bool,
+}
+
+impl ScaleArgs {
+    fn kinds(&self) -> impl Iterator<Item = WorkloadKind> {
+        self.workloads.iter().flat_map(|choice| choice.kinds())
+    }
 }
 
 /// Runs the command. Returns false if a replay or a node differed, or a transaction was lost.
@@ -100,15 +110,18 @@ async fn measure(args: &ScaleArgs, scenario: &Scenario) -> anyhow::Result<Scale>
     Ok(Scale::of(runs, bench.calibration))
 }
 
-/// Returns the setups: each cluster size with a per-node quota, then a single node with a whole cluster's quota.
+/// Returns the setups: each cluster size with a per-node quota, the same without sharing, and then a single node with a whole cluster's quota.
 fn setups(args: &ScaleArgs) -> Vec<Setup> {
     let mut setups = Vec::new();
-    for &kind in &args.workloads {
-        let size = |&nodes: &u16| Setup { kind, nodes, quota: args.quota };
+    for kind in args.kinds() {
+        let size = |&nodes: &u16| Setup { kind, nodes, quota: args.quota, is_sharing_off: false };
         setups.extend(args.nodes.iter().map(size));
+        if matches!(kind, WorkloadKind::Real(_)) && !args.quotas.sets_distribution() {
+            let clusters = args.nodes.iter().filter(|nodes| **nodes > 1).map(size);
+            setups.extend(clusters.map(|setup| Setup { is_sharing_off: true, ..setup }));
+        }
         if !args.no_whole && args.quota > 0 {
-            let whole =
-                |nodes: &u16| Setup { kind, nodes: 1, quota: args.quota * u64::from(*nodes) };
+            let whole = |nodes: &u16| Setup { quota: args.quota * u64::from(*nodes), ..size(&1) };
             setups.extend(args.nodes.iter().filter(|nodes| **nodes > 1).map(whole));
         }
     }
@@ -120,7 +133,7 @@ struct Bench<'a> {
     scenario: &'a Scenario,
     /// The CPU quotas; `None` if the run has none.
     quotas: Option<Quotas>,
-    workloads: Vec<(Kind, Workload)>,
+    workloads: Vec<(WorkloadKind, GeneratedTraffic)>,
     calibration: Calibration,
     /// Number of the present run.
     run: u32,
@@ -129,8 +142,10 @@ struct Bench<'a> {
 impl<'a> Bench<'a> {
     fn new(args: &'a ScaleArgs, scenario: &'a Scenario) -> anyhow::Result<Self> {
         let quotas = (args.quota > 0).then(|| Quotas::new(&args.quotas)).transpose()?;
-        let sign = |kind: &Kind| Ok((*kind, workload(args, *kind)?));
-        let workloads = args.workloads.iter().map(sign).collect::<anyhow::Result<_>>()?;
+        let sign = |kind: WorkloadKind| {
+            Ok((kind, kind.generate(args.count, args.accounts, scenario.format)?))
+        };
+        let workloads = args.kinds().map(sign).collect::<anyhow::Result<_>>()?;
         let calibration = Calibration::default();
         Ok(Self { args, scenario, quotas, workloads, calibration, run: 0 })
     }
@@ -142,22 +157,33 @@ impl<'a> Bench<'a> {
         let dir = self.scenario.dir.join(format!("run{}", self.run));
         std::fs::create_dir(&dir)?;
         let size = (setup.nodes, setup.quota.div_ceil(100).max(1));
-        let (args, quotas) = (&self.args.quotas, self.quotas.as_mut());
-        let mut nodes = TestCluster::start(args, quotas, dir.clone(), size).await?;
-        let run = self.load(setup, &mut nodes).await?;
+        let traffic = self.workloads.iter().find(|(kind, _)| *kind == setup.kind);
+        let (_, traffic) =
+            traffic.context("no signed transactions were prepared for this workload")?;
+        let args = if setup.is_sharing_off {
+            &self.args.quotas.without_sharing()
+        } else {
+            &self.args.quotas
+        };
+        let quotas = self.quotas.as_mut();
+        let mut nodes =
+            TestCluster::start_with(args, quotas, dir.clone(), size, &traffic.contracts).await?;
+        let run = self.load(setup, &traffic.workload, &mut nodes).await?;
         nodes.stop_and_replay(u64::from(setup.nodes), self.quotas.as_mut())?;
         std::fs::remove_dir_all(&dir)?;
         Ok(run)
     }
 
-    async fn load(&self, setup: &Setup, nodes: &mut TestCluster) -> anyhow::Result<Run> {
+    async fn load(
+        &self,
+        setup: &Setup,
+        workload: &Workload,
+        nodes: &mut TestCluster,
+    ) -> anyhow::Result<Run> {
         let cluster = &mut nodes.cluster;
         let (leader, _) = cluster.wait_for_leader(SETTLED_WITHIN).await?;
         let endpoints = cluster.endpoints();
         let gateways = if self.args.one_gateway { &endpoints[..1] } else { &endpoints[..] };
-        let workload = self.workloads.iter().find(|(kind, _)| *kind == setup.kind);
-        let (_, workload) =
-            workload.context("no signed transactions were prepared for this workload")?;
         let options = SendOptions {
             connections: self.args.connections * gateways.len(),
             batch: self.args.batch,
@@ -197,6 +223,7 @@ impl<'a> Bench<'a> {
             workload: setup.kind.to_string(),
             nodes: setup.nodes,
             quota: setup.quota,
+            is_sharing_off: setup.is_sharing_off,
             leader,
             rate: sent.included_per_s,
             cpu_us: sent.cpu.iter().map(|cpu| cpu.ms_per_tx * 1e3).collect(),
@@ -248,12 +275,6 @@ struct Counts {
     shared: u64,
 }
 
-fn workload(args: &ScaleArgs, kind: Kind) -> anyhow::Result<Workload> {
-    let count = if kind.is_heavy() { args.count * 3 / 10 } else { args.count };
-    let accounts = args.accounts.min(count.max(1) as usize);
-    generate(&GenArgs { count, accounts, ..GenArgs::of(kind) })
-}
-
 /// The present speed of a core, in CPU time: pauses by this process's own quota do not count.
 fn hashes_per_ms() -> f64 {
     let start = seconds(ClockId::CLOCK_THREAD_CPUTIME_ID);
@@ -269,6 +290,7 @@ fn hashes_per_ms() -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::generate::Kind;
     use clap::Parser;
 
     #[derive(Parser)]
@@ -278,9 +300,26 @@ mod tests {
     }
 
     #[test]
+    fn real_traffic_also_runs_without_sharing_unless_the_distribution_is_set() {
+        for (setting, off_count) in [("threads = 1", 7), ("distribution = 'always'", 0)] {
+            let line =
+                ["scale", "--nodes", "1,3", "--workloads", "real,heavy", "--setting", setting];
+            let all = setups(&Line::parse_from(line).args);
+            let off: Vec<_> = all.iter().filter(|setup| setup.is_sharing_off).collect();
+            assert_eq!((all.len(), off.len()), (3 * 8 + off_count, off_count));
+            assert!(off.iter().all(|setup| setup.nodes == 3));
+        }
+    }
+
+    #[test]
     fn each_cluster_size_gets_a_single_node_baseline_with_equal_cpu_quota() {
         let Line { args } = Line::parse_from(["scale", "--nodes", "1,3", "--workloads", "erc20"]);
-        let setup = |nodes, quota| Setup { kind: Kind::Erc20, nodes, quota };
+        let setup = |nodes, quota| Setup {
+            kind: WorkloadKind::Synthetic(Kind::Erc20),
+            nodes,
+            quota,
+            is_sharing_off: false,
+        };
         assert_eq!(setups(&args), [setup(1, 20), setup(3, 20), setup(1, 60)]);
         let without = ScaleArgs { quota: 0, ..args };
         assert_eq!(setups(&without), [setup(1, 0), setup(3, 0)]);

@@ -15,6 +15,8 @@ pub(crate) struct Run {
     pub(crate) nodes: u16,
     /// Percent of a core that each node had; 0 is no quota.
     pub(crate) quota: u64,
+    /// Whether the cluster ran with `--distribution off`.
+    pub(crate) is_sharing_off: bool,
     pub(crate) leader: u64,
     /// Included transactions a second.
     pub(crate) rate: f64,
@@ -69,10 +71,11 @@ impl fmt::Display for Run {
         let cpu: Vec<_> = self.cpu_us.iter().map(|us| format!("{us:.0}")).collect();
         write!(
             f,
-            "{} on {} at {} %: {:.0}/s, CPU us/tx {} (leader {}: {:.0} %, loader {:.0}), throttled {:?} \
+            "{} on {}{} at {} %: {:.0}/s, CPU us/tx {} (leader {}: {:.0} %, loader {:.0}), throttled {:?} \
              (loader {}), {} blocks, {:.0} % executed by followers",
             self.workload,
             self.nodes,
+            if self.is_sharing_off { " without sharing" } else { "" },
             self.quota,
             self.rate,
             cpu.join(" "),
@@ -135,6 +138,7 @@ struct Row {
     workload: String,
     nodes: u16,
     quota: u64,
+    is_sharing_off: bool,
     rate: Spread,
     /// Rate over that of the workload's first setup.
     ratio: f64,
@@ -152,11 +156,44 @@ struct Row {
     loader_throttled: bool,
 }
 
+/// The geometric means of a cluster's ratios, over the workloads that also ran without sharing.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Mean {
+    nodes: u16,
+    ratio: f64,
+    ratio_without_sharing: f64,
+}
+
+impl Mean {
+    /// Returns the means of each cluster size.
+    fn of(rows: &[Row]) -> Vec<Self> {
+        let mut logarithms: BTreeMap<u16, Vec<[f64; 2]>> = BTreeMap::new();
+        for off in rows.iter().filter(|row| row.is_sharing_off) {
+            let is_shared = |row: &&Row| {
+                row.workload == off.workload && row.nodes == off.nodes && !row.is_sharing_off
+            };
+            let pair =
+                rows.iter().find(is_shared).map(|shared| [shared.ratio.ln(), off.ratio.ln()]);
+            logarithms.entry(off.nodes).or_default().extend(pair);
+        }
+        let mut means = Vec::new();
+        for (nodes, pairs) in logarithms {
+            let mean = |at: usize| {
+                (pairs.iter().map(|pair| pair[at]).sum::<f64>() / pairs.len() as f64).exp()
+            };
+            means.push(Self { nodes, ratio: mean(0), ratio_without_sharing: mean(1) });
+        }
+        means
+    }
+}
+
 /// The command's result.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Scale {
     rows: Vec<Row>,
+    means: Vec<Mean>,
     calibration: Calibration,
     runs: Vec<Run>,
 }
@@ -166,16 +203,17 @@ impl Scale {
     pub(crate) fn of(runs: Vec<Run>, calibration: Calibration) -> Self {
         let mut order = Vec::new();
         for run in &runs {
-            let key = (run.workload.clone(), run.nodes, run.quota);
+            let key = (run.workload.clone(), run.nodes, run.quota, run.is_sharing_off);
             if !order.contains(&key) {
                 order.push(key);
             }
         }
         let mut first_rates = BTreeMap::new();
-        let rows = order.into_iter().map(|(workload, nodes, quota)| {
+        let rows = order.into_iter().map(|(workload, nodes, quota, is_sharing_off)| {
             let of_setup: Vec<&Run> = runs
                 .iter()
                 .filter(|r| r.workload == workload && r.nodes == nodes && r.quota == quota)
+                .filter(|run| run.is_sharing_off == is_sharing_off)
                 .collect();
             let spread = |value: fn(&Run) -> f64| Spread::of(of_setup.iter().map(|run| value(run)));
             let rate = spread(|run| run.rate);
@@ -189,6 +227,7 @@ impl Scale {
                 ratio_at_equal_cpu: is_comparable.then(|| rate.median / median(whole)),
                 nodes,
                 quota,
+                is_sharing_off,
                 ratio: rate.median / first,
                 rate,
                 cpu_us: spread(Run::cpu_sum),
@@ -201,7 +240,8 @@ impl Scale {
                 workload,
             }
         });
-        Self { rows: rows.collect(), calibration, runs }
+        let rows: Vec<Row> = rows.collect();
+        Self { means: Mean::of(&rows), rows, calibration, runs }
     }
 }
 
@@ -215,7 +255,7 @@ impl fmt::Display for Scale {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "{:<10}{:>6}{:>8}{:>24}{:>8}{:>11}{:>22}{:>9}{:>9}{:>9}{:>11}  throttled",
+            "{:<16}{:>6}{:>8}{:>24}{:>8}{:>11}{:>22}{:>9}{:>9}{:>9}{:>11}  throttled",
             "workload",
             "nodes",
             "quota",
@@ -230,6 +270,7 @@ impl fmt::Display for Scale {
         )?;
         for row in &self.rows {
             let spread = |s: &Spread| format!("{:.0} ({:.0}-{:.0})", s.median, s.min, s.max);
+            let nodes = format!("{}{}", row.nodes, if row.is_sharing_off { " off" } else { "" });
             let held = if row.quota == 0 {
                 "no quota"
             } else if !row.throttled {
@@ -241,9 +282,9 @@ impl fmt::Display for Scale {
             };
             writeln!(
                 f,
-                "{:<10}{:>6}{:>7}%{:>24}{:>7.2}x{:>11}{:>22}{:>8.0}%{:>9.2}{:>9.0}{:>10.0}%  {held}",
+                "{:<16}{:>6}{:>7}%{:>24}{:>7.2}x{:>11}{:>22}{:>8.0}%{:>9.2}{:>9.0}{:>10.0}%  {held}",
                 row.workload,
-                row.nodes,
+                nodes,
                 row.quota,
                 spread(&row.rate),
                 row.ratio,
@@ -261,6 +302,12 @@ impl fmt::Display for Scale {
             "ratio: against the first row of the workload; equal CPU: against one node with the quotas of all members\n\
              followers: transactions that a follower executed and the leader kept"
         )?;
+        for Mean { nodes, ratio, ratio_without_sharing } in &self.means {
+            writeln!(
+                f,
+                "{nodes} members on real contracts, geometric mean: {ratio:.2}x, and {ratio_without_sharing:.2}x with sharing off"
+            )?;
+        }
         let drift = self.calibration.drift_percent();
         write!(
             f,
@@ -282,6 +329,7 @@ mod tests {
             workload: "transfer".to_owned(),
             nodes,
             quota: 20,
+            is_sharing_off: false,
             leader: 1,
             rate,
             cpu_us: cpu_us.to_vec(),
@@ -309,6 +357,24 @@ mod tests {
         assert_eq!(row.rate, Spread { median: 220.0, min: 210.0, max: 230.0 });
         assert!(row.throttled && scale.is_passed());
         assert_eq!(row.ratio_at_equal_cpu, None);
+    }
+
+    #[test]
+    fn ratios_with_and_without_sharing_are_averaged_over_the_workloads() {
+        let mut runs = vec![run(1, 100.0, &[70.0]), run(3, 900.0, &[40.0; 3])];
+        for (workload, shared, off) in [("safe", 100.0, 50.0), ("mix", 400.0, 200.0)] {
+            for (nodes, rate, is_sharing_off) in
+                [(1, 100.0, false), (3, shared, false), (3, off, true)]
+            {
+                runs.push(Run {
+                    workload: workload.to_owned(),
+                    is_sharing_off,
+                    ..run(nodes, rate, &[40.0])
+                });
+            }
+        }
+        let text = Scale::of(runs, Calibration::default()).to_string();
+        assert!(text.contains("geometric mean: 2.00x, and 1.00x with sharing off"), "{text}");
     }
 
     #[test]

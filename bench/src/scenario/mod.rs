@@ -13,11 +13,14 @@ use crate::{
     output::Format,
     process::blockraft_binary,
 };
+use alloy_genesis::GenesisAccount;
+use alloy_primitives::Address;
 use anyhow::{Context, bail};
 use cgroup::{Group, Groups};
 use clap::Args;
 use serde::Serialize;
 use std::{
+    collections::BTreeMap,
     fmt, fs,
     path::{Path, PathBuf},
     time::Duration,
@@ -52,6 +55,22 @@ pub(crate) struct QuotaArgs {
     /// Also writes the report as JSON to this file.
     #[arg(long)]
     report: Option<PathBuf>,
+}
+
+impl QuotaArgs {
+    /// Returns whether a `--setting` chooses the members' distribution.
+    pub(crate) fn sets_distribution(&self) -> bool {
+        self.setting
+            .iter()
+            .any(|line| line.split('=').next().map(str::trim) == Some("distribution"))
+    }
+
+    /// Returns these options with distribution switched off.
+    pub(crate) fn without_sharing(&self) -> Self {
+        let mut args = self.clone();
+        args.setting.push("distribution = \"off\"".to_owned());
+        args
+    }
 }
 
 /// The result of a scenario.
@@ -161,8 +180,20 @@ impl TestCluster {
         args: &QuotaArgs,
         quotas: Option<&mut Quotas>,
         dir: PathBuf,
-        (count, cores): (u16, u64),
+        size: (u16, u64),
     ) -> anyhow::Result<Self> {
+        Self::start_with(args, quotas, dir, size, &BTreeMap::new()).await
+    }
+
+    /// Like [`Self::start`], with further accounts in the genesis.
+    pub(crate) async fn start_with(
+        args: &QuotaArgs,
+        quotas: Option<&mut Quotas>,
+        dir: PathBuf,
+        size: (u16, u64),
+        contracts: &BTreeMap<Address, GenesisAccount>,
+    ) -> anyhow::Result<Self> {
+        let (count, cores) = size;
         let groups: Vec<Group> = match quotas {
             Some(quotas) => (1..=count)
                 .map(|node| quotas.groups.make(&format!("node{node}")))
@@ -172,7 +203,10 @@ impl TestCluster {
         // A node makes as many threads as it has cores when it starts.
         groups.iter().try_for_each(|group| group.limit(Some(100 * cores)))?;
         let genesis = dir.join("genesis.json");
-        let rules = without_blobs(include_str!("../../../genesis/stress-10k.json"));
+        let mut rules = without_blobs(include_str!("../../../genesis/stress-10k.json"));
+        for (address, account) in contracts {
+            rules["alloc"][format!("{address:#x}")] = serde_json::to_value(account)?;
+        }
         fs::write(&genesis, rules.to_string())?;
         let mut settings = format!("{SETTINGS}block-time = {:?}\n", args.block_time);
         args.setting.iter().for_each(|line| settings.extend([line.as_str(), "\n"]));

@@ -1,0 +1,266 @@
+//! The contracts that traffic calls. Each is deployed in memory when it is first needed, and the
+//! result becomes part of the genesis.
+
+use super::{
+    ETHER,
+    abi::{
+        Position, addLiquidityETHCall, approveCall, createAccountCall,
+        createAndInitializePoolIfNecessaryCall, createProxyWithNonceCall, depositToCall, mintCall,
+        setupCall,
+    },
+    artifacts::Artifact,
+};
+use crate::{generate::transferCall, genesis::CHAIN_ID, output::Format};
+use alloy_consensus::{Header, SignableTransaction, TxEip1559, transaction::Recovered};
+use alloy_genesis::GenesisAccount;
+use alloy_primitives::{
+    Address, B256, Signature, TxKind, U160, U256,
+    aliases::{I24, U24},
+};
+use alloy_sol_types::{SolCall, SolValue};
+use anyhow::ensure;
+use blockraft_execution::execute_transaction;
+use blockraft_primitives::{ChainSpec, MemoryState, Receipt, network};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+/// The account that deploys the contracts and provides their liquidity. It is not in the genesis.
+const DEPLOYER: Address = Address::repeat_byte(0xde);
+const GAS_LIMIT: u64 = 10_000_000;
+/// Each side of a pool, and each holder's tokens, in the smallest unit.
+const LIQUIDITY: u128 = 1_000_000 * ETHER;
+/// The fee tier of the V3 pools: 0.3 %.
+pub(super) const V3_FEE: U24 = U24::from_limbs([3_000]);
+/// Half the width of the V3 pools' only position, in ticks.
+const V3_TICKS: i32 = 6_000;
+
+/// The version of Uniswap.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Uniswap {
+    V2,
+    V3,
+}
+
+/// A state with the contracts that have been needed so far.
+pub(super) struct Deployment {
+    format: Format,
+    spec: ChainSpec,
+    state: MemoryState,
+    /// The addresses of contracts, by artifact and number of the instance.
+    contracts: BTreeMap<(Artifact, usize), Address>,
+    /// The tokens that have a pool.
+    pools: BTreeSet<(Uniswap, Address)>,
+    /// Pairs of a token and an account that was given some of it.
+    holdings: BTreeSet<(Address, Address)>,
+}
+
+impl Deployment {
+    pub(super) fn new(format: Format) -> anyhow::Result<Self> {
+        let mut state = MemoryState::default();
+        state.accounts.entry(DEPLOYER).or_default().balance = U256::from(u128::MAX);
+        Ok(Self {
+            format,
+            spec: ChainSpec::new(&network("Shanghai", CHAIN_ID)?)?,
+            state,
+            contracts: BTreeMap::new(),
+            pools: BTreeSet::new(),
+            holdings: BTreeSet::new(),
+        })
+    }
+
+    /// Returns the address of the first instance of a contract.
+    pub(super) fn contract(&mut self, artifact: Artifact) -> anyhow::Result<Address> {
+        self.instance(artifact, 0)
+    }
+
+    /// Returns the address of a numbered instance of a contract.
+    pub(super) fn instance(
+        &mut self,
+        artifact: Artifact,
+        number: usize,
+    ) -> anyhow::Result<Address> {
+        use Artifact::{
+            AccountFactory, EntryPoint, Safe, SafeFactory, Token, V2Factory, V2Router, V3Factory,
+            V3Positions, V3Router, Weth,
+        };
+        if let Some(address) = self.contracts.get(&(artifact, number)) {
+            return Ok(*address);
+        }
+        let arguments = match artifact {
+            Weth | V3Factory | Safe | SafeFactory | EntryPoint => Vec::new(),
+            Token => ("Token".to_owned(), "T".to_owned(), U256::from(u128::MAX), DEPLOYER)
+                .abi_encode_params(),
+            V2Factory => DEPLOYER.abi_encode(),
+            V2Router => (self.contract(V2Factory)?, self.contract(Weth)?).abi_encode_params(),
+            V3Router => (self.contract(V3Factory)?, self.contract(Weth)?).abi_encode_params(),
+            V3Positions => {
+                (self.contract(V3Factory)?, self.contract(Weth)?, Address::ZERO).abi_encode_params()
+            }
+            AccountFactory => self.contract(EntryPoint)?.abi_encode(),
+        };
+        let address = DEPLOYER.create(self.state.accounts[&DEPLOYER].nonce);
+        let input = [&artifact.creation_code(self.format)?[..], &arguments].concat();
+        self.send(DEPLOYER, TxKind::Create, input, 0)?;
+        self.contracts.insert((artifact, number), address);
+        Ok(address)
+    }
+
+    /// Returns the router through which `token` trades against ether.
+    pub(super) fn router(&mut self, version: Uniswap, token: Address) -> anyhow::Result<Address> {
+        if self.pools.insert((version, token)) {
+            match version {
+                Uniswap::V2 => self.add_v2_pool(token)?,
+                Uniswap::V3 => self.add_v3_pool(token)?,
+            }
+        }
+        self.contract(match version {
+            Uniswap::V2 => Artifact::V2Router,
+            Uniswap::V3 => Artifact::V3Router,
+        })
+    }
+
+    /// Gives an account tokens, once.
+    pub(super) fn fund(&mut self, token: Address, holder: Address) -> anyhow::Result<()> {
+        if self.holdings.insert((token, holder)) {
+            self.call(token, &transferCall { to: holder, value: U256::from(LIQUIDITY) }, 0)?;
+        }
+        Ok(())
+    }
+
+    /// Lets `spender` spend all tokens of `holder`.
+    pub(super) fn approve(
+        &mut self,
+        token: Address,
+        holder: Address,
+        spender: Address,
+    ) -> anyhow::Result<()> {
+        let input = approveCall { spender, value: U256::MAX }.abi_encode();
+        self.send(holder, token.into(), input, 0).map(drop)
+    }
+
+    /// Creates a Safe that needs two signatures, and returns its address.
+    pub(super) fn add_safe(
+        &mut self,
+        owners: Vec<Address>,
+        salt: usize,
+    ) -> anyhow::Result<Address> {
+        let setup = setupCall { owners, threshold: U256::from(2), ..Default::default() };
+        let create = createProxyWithNonceCall {
+            singleton: self.contract(Artifact::Safe)?,
+            initializer: setup.abi_encode().into(),
+            salt: U256::from(salt),
+        };
+        let factory = self.contract(Artifact::SafeFactory)?;
+        Ok(self.call(factory, &create, 0)?.logs[0].address)
+    }
+
+    /// Creates an ERC-4337 account with a deposit for its fees, and returns its address.
+    pub(super) fn add_smart_account(&mut self, owner: Address) -> anyhow::Result<Address> {
+        let factory = self.contract(Artifact::AccountFactory)?;
+        let created = self.call(factory, &createAccountCall { owner, salt: U256::ZERO }, 0)?;
+        let (account, entry_point) =
+            (created.logs[0].address, self.contract(Artifact::EntryPoint)?);
+        self.call(entry_point, &depositToCall { account }, LIQUIDITY)?;
+        Ok(account)
+    }
+
+    /// Returns the contracts as a genesis allocation. Senders are left out, so their nonces stay zero.
+    pub(super) fn into_allocation(mut self) -> BTreeMap<Address, GenesisAccount> {
+        let mut allocation = BTreeMap::new();
+        for (address, account) in self.state.accounts.iter().filter(|(_, it)| it.has_code()) {
+            let slots = self.state.storage.remove(address).unwrap_or_default().into_iter();
+            let storage = slots.map(|(slot, value)| (B256::from(slot), B256::from(value)));
+            let contract = GenesisAccount::default()
+                .with_nonce(Some(account.nonce))
+                .with_balance(account.balance)
+                .with_code(Some(self.state.codes[&account.code_hash].clone()))
+                .with_storage(Some(storage.collect()));
+            allocation.insert(*address, contract);
+        }
+        allocation
+    }
+
+    fn add_v2_pool(&mut self, token: Address) -> anyhow::Result<()> {
+        let router = self.contract(Artifact::V2Router)?;
+        self.approve(token, DEPLOYER, router)?;
+        let add = addLiquidityETHCall {
+            token,
+            amount: U256::from(LIQUIDITY),
+            tokenMin: U256::ZERO,
+            etherMin: U256::ZERO,
+            to: DEPLOYER,
+            deadline: U256::MAX,
+        };
+        self.call(router, &add, LIQUIDITY).map(drop)
+    }
+
+    fn add_v3_pool(&mut self, token: Address) -> anyhow::Result<()> {
+        let (weth, positions) =
+            (self.contract(Artifact::Weth)?, self.contract(Artifact::V3Positions)?);
+        let (token0, token1) = (token.min(weth), token.max(weth));
+        self.approve(token, DEPLOYER, positions)?;
+        // A price of one, as a square root with 96 fractional bits.
+        let create = createAndInitializePoolIfNecessaryCall {
+            token0,
+            token1,
+            fee: V3_FEE,
+            sqrtPrice: U160::from(1_u128 << 96),
+        };
+        self.call(positions, &create, 0)?;
+        let position = Position {
+            token0,
+            token1,
+            fee: V3_FEE,
+            tickLower: I24::unchecked_from(-V3_TICKS),
+            tickUpper: I24::unchecked_from(V3_TICKS),
+            amount0: U256::from(LIQUIDITY),
+            amount1: U256::from(LIQUIDITY),
+            amount0Min: U256::ZERO,
+            amount1Min: U256::ZERO,
+            recipient: DEPLOYER,
+            deadline: U256::MAX,
+        };
+        self.call(positions, &mintCall { position }, LIQUIDITY).map(drop)
+    }
+
+    fn call(&mut self, to: Address, call: &impl SolCall, wei: u128) -> anyhow::Result<Receipt> {
+        self.send(DEPLOYER, to.into(), call.abi_encode(), wei)
+    }
+
+    /// Executes an unsigned transaction without fees, and fails unless it succeeds.
+    fn send(
+        &mut self,
+        from: Address,
+        to: TxKind,
+        input: Vec<u8>,
+        wei: u128,
+    ) -> anyhow::Result<Receipt> {
+        let tx = TxEip1559 {
+            chain_id: CHAIN_ID,
+            nonce: self.state.accounts.get(&from).map_or(0, |account| account.nonce),
+            gas_limit: GAS_LIMIT,
+            to,
+            value: U256::from(wei),
+            input: input.into(),
+            ..Default::default()
+        };
+        let envelope = tx.into_signed(Signature::test_signature()).into();
+        let header = Header {
+            number: 1,
+            timestamp: 1,
+            gas_limit: GAS_LIMIT,
+            base_fee_per_gas: Some(0),
+            ..Default::default()
+        };
+        let tx = Arc::new(Recovered::new_unchecked(envelope, from));
+        let (receipt, diff) = execute_transaction(&self.spec, &self.state, &header, &tx)?;
+        ensure!(
+            receipt.status.coerce_status(),
+            "a transaction that sets up the contracts failed: {to:?}"
+        );
+        self.state.apply(&diff);
+        Ok(receipt)
+    }
+}
