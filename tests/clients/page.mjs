@@ -24,9 +24,10 @@ const shows = (selector, pattern) =>
 try {
   console.log("page: the cluster");
   await page.goto(urls[leader]);
-  await shows("#sentence", /All 3 members are in step\. Node \d leads\./);
+  await shows("#sentence", /All 3 members are in sync\. Node \d is the leader\./);
+  assert.equal(await page.textContent("#rpc-url"), urls[leader]);
 
-  await shows("#owners", /Node 1: 86 00-55Node 2: 85 56-aaNode 3: 85 ab-ff/);
+  await shows("#owners", /Node 1: 86 partitions 0x00–0x55Node 2: 85 partitions 0x56–0xaaNode 3: 85 partitions 0xab–0xff/);
   const colours = () => page.$$eval("#cells i", (cells) => cells.map((cell) => getComputedStyle(cell).backgroundColor));
   assert.deepEqual([(await colours()).length, new Set(await colours()).size], [256, 3]);
 
@@ -59,12 +60,40 @@ try {
   assert.equal(await page.title(), "BlockRaFT");
   await page.keyboard.press("Escape");
 
+  console.log("page: the first screen");
+  await shows("#transactions tbody tr", new RegExp(`${failing.hash.slice(-4)}failed`));
+  const top = (selector) => page.$eval(selector, (element) => element.getBoundingClientRect().top + scrollY);
+  assert.ok(await top("#transactions tbody tr") < 400 && await top("#blocks tr") < 860);
+  await page.goto(`${urls[leader]}/#/account/${wallet.address}`);
+  await shows("#details tbody", new RegExp(`failed.*send ETH.*1 ETH${blockNumber.toLocaleString("en-US")}(now|\\d+ s ago)`));
+  await page.keyboard.press("Escape");
+
+  console.log("page: an unwind");
+  const snapshot = await nodes[leader].send("evm_snapshot", []);
+  const unwound = await (await wallet.sendTransaction({ to: wallet.address })).wait(1, 20_000);
+  await nodes[leader].send("anvil_mine", ["0x190"]);
+  const high = await nodes[leader].getBlockNumber();
+  const listsBlock = (isAbove) => page.waitForFunction(([limit, isAbove]) =>
+    (Number(document.querySelector("#blocks a")?.textContent.replaceAll(",", "")) >= limit) === isAbove, [high, isAbove]);
+  await listsBlock(true);
+  await page.click(`#transactions a[href="#/tx/${unwound.hash}"]`);
+  await shows("#details", /Resultsucceeded/);
+  await nodes[leader].send("evm_revert", [snapshot]);
+  await listsBlock(false);
+  await shows("#details h1", /Not found/);
+  await shows("#transactions tbody tr", new RegExp(failing.hash.slice(-4)));
+  await page.keyboard.press("Escape");
+
   console.log("page: the leader is killed");
+  const mapTop = await top("#map");
   process.kill(pids[leader], "SIGKILL");
-  await shows("#sentence", new RegExp(`Node ${status.leader} does not answer\\. The others carry on under node \\d\\.`));
+  await shows("#sentence", new RegExp(`Node ${status.leader} is unreachable\\. One more failure stops writes\\.`));
+  await page.waitForSelector("#sentence.degraded");
+  await page.waitForSelector("#link.degraded");
+  assert.equal(await top("#map"), mapTop);
   await shows("#elections li[data-term]", new RegExp(`took over from node ${status.leader}.*no blocks for [\\d.]+ (ms|s)`));
   await shows(`#owners [data-node="${status.leader}"]`, /none/);
-  await shows("#partitions-rule", /each group runs on the owner/);
+  await shows("#partitions-rule", /each node executes the transactions/);
   await page.waitForFunction(() => new Set([...document.querySelectorAll("#cells i")].map((cell) => getComputedStyle(cell).backgroundColor)).size === 2);
   await shows("#link", /seen by node \d/);
   const told = await page.textContent("#elections li[data-term]");

@@ -1,3 +1,4 @@
+// @ts-nocheck: this file has no type annotations, and checked files import it.
 // Reads what contracts are called with and answer, as far as the names are known.
 
 import { errors, events, functions } from "./names.js";
@@ -124,10 +125,21 @@ function tryDecode(table, data) {
 /** `{ name, fields }` of a call's input, or null. */
 export const decodeCall = (input) => tryDecode(functions, input);
 
+/** The arguments of an unknown error that are shown. */
+const ERROR_WORDS_SHOWN = 8;
+
+/** Formats an error without a known signature as its selector and its 32-byte words. An ellipsis marks omitted words. */
+function unknownError(output) {
+  const words = output.slice(10, 10 + 64 * ERROR_WORDS_SHOWN).match(/.{1,64}/g) ?? [];
+  const shown = words.map((word) => `0x${word.replace(/^0+(?=.)/, "")}`);
+  if (output.length > 10 + 64 * ERROR_WORDS_SHOWN) shown.push("…");
+  return `custom error ${output.slice(0, 10)}(${shown.join(", ")})`;
+}
+
 /** The words for the output of a call that failed. */
 export function reason(output, error) {
   const known = tryDecode(errors, output);
-  if (!known) return output?.length > 10 ? `${error ?? "reverted"} with ${output.slice(0, 74)}` : error ?? "reverted";
+  if (!known) return output?.length >= 10 ? `${error ?? "reverted"} with ${unknownError(output)}` : error ?? "reverted";
   const [first] = known.fields;
   if (known.name === "Error") return first.value;
   if (known.name === "Panic") return PANICS[Number(first.value)] ?? `panic 0x${first.value.toString(16)}`;

@@ -13,7 +13,7 @@ const STAGES = [
   ["root", "State root", "Hashing what the block changed"],
   ["propose", "Propose", "Writing the block's log entry"],
   ["replicate", "Replicate", "Until a majority holds the block"],
-  ["apply", "Apply", "Until readers see it. Blocks are durable in the Raft log, and move to the database in batches"],
+  ["apply", "Apply", "Until readers see it. Blocks are already durable in the Raft log, and are persisted to the database in batches"],
 ];
 
 /**
@@ -37,34 +37,38 @@ const names = (ids) => {
 /** Describes a cluster that follows another chain. */
 function followSentence({ host, upstreamUp, lagBlocks }) {
   if (!host) return "The cluster follows another chain, but no member has --follow.";
-  if (!upstreamUp) return `The cluster follows ${host}, which does not answer.`;
+  if (!upstreamUp) return `The cluster follows ${host}, which is unreachable.`;
   return `The cluster follows ${host}, ${lagBlocks} ${lagBlocks === 1 ? "block" : "blocks"} behind.`;
 }
 
-/** What a person would say of the cluster, and whether it is bad news. */
-export function sentence(frame) {
+/** Returns the cluster's health (healthy, degraded or failing), a headline, and the consequence for clients. */
+export function summary(frame) {
   const { members, leader } = frame;
+  const state = (health, headline, detail = "") => ({ health, headline, detail });
+  const subject = (ids) => `${names(ids)} ${ids.length > 1 ? "are" : "is"}`;
   const voters = members.filter((member) => member.voter);
-  const answering = voters.filter((member) => member.node);
+  const reachable = voters.filter((member) => member.node).length;
   const silent = members.filter((member) => !member.node).map((member) => member.id);
   const majority = Math.floor(voters.length / 2) + 1;
-  if (answering.length < majority) {
-    return [`Only ${answering.length} of ${voters.length} members ${answering.length === 1 ? "answers" : "answer"}. Reads go on; writes wait until ${majority} answer.`, true];
+  const spare = reachable - majority;
+  const awaitingElection = "Reads continue; writes wait for an election.";
+  if (spare < 0) {
+    return state("failing", `Only ${reachable} of ${voters.length} voters ${reachable === 1 ? "is" : "are"} reachable.`, `Reads continue; writes wait until ${majority} are.`);
   }
-  if (leader === null) return ["The members are electing a leader. Reads go on, writes wait.", true];
+  if (leader === null) return state("failing", "The members are electing a leader.", awaitingElection);
   const faulty = members.find((member) => member.node?.fault);
-  if (faulty) return [`Node ${faulty.id}: ${faulty.node.fault}`, true];
+  if (faulty) return state("failing", `Node ${faulty.id} has a fault.`, faulty.node.fault);
+  if (silent.includes(leader)) return state("failing", `Node ${leader}, the leader, is unreachable.`, awaitingElection);
   const follow = members.find((member) => member.id === leader)?.node?.follow;
-  if (follow?.fault) return [`The cluster does not keep up with its upstream: ${follow.fault}`, true];
-  if (silent.includes(leader)) return [`Node ${leader}, the leader, does not answer. The others elect another one.`, true];
-  if (silent.length) {
-    return [`${names(silent)} ${silent.length > 1 ? "do" : "does"} not answer. The others carry on under node ${leader}.`, false];
-  }
+  if (follow?.fault) return state("failing", "The cluster does not keep up with its upstream.", follow.fault);
+  const leads = `Node ${leader} is the leader.`;
+  const tolerance = spare ? `Writes survive ${plural(spare, "failure")}.` : "One more failure stops writes.";
+  if (silent.length) return state("degraded", `${subject(silent)} unreachable.`, `${tolerance} ${leads}`);
   const behind = members.filter((member) => member.lag > LAG_NEAR || transferOf(members, member.id)).map((member) => member.id);
-  if (behind.length) return [`${names(behind)} ${behind.length > 1 ? "are" : "is"} catching up. Node ${leader} leads.`, false];
-  if (follow) return [followSentence(follow), !follow.upstreamUp];
-  if (members.length === 1) return ["One node, and all is well.", false];
-  return [`All ${members.length} members are in step. Node ${leader} leads.`, false];
+  if (behind.length) return state("degraded", `${subject(behind)} catching up.`, leads);
+  if (follow) return state(follow.upstreamUp ? "healthy" : "failing", followSentence(follow), leads);
+  if (members.length === 1) return state("healthy", "The node is running.");
+  return state("healthy", `All ${members.length} members are in sync.`, spare ? `${leads} ${tolerance}` : leads);
 }
 
 /** Rates over the last seconds before `time`. */
@@ -85,12 +89,12 @@ export class Figures {
 
   constructor(list) {
     const figure = (key, name) => h("div", {}, h("dt", {}, name), (this.#values[key] = h("dd", {}, "–")));
-    fill(list, figure("block", "block"), figure("tx", "transactions/s"), figure("gas", "gas/s"), figure("pool", "waiting"));
+    fill(list, figure("block", "block"), figure("tx", "transactions/s"), figure("gas", "gas/s"), figure("pool", "pending"));
   }
 
-  update(frame, { last, transactions, gas }) {
+  update(frame, { transactions, gas }) {
     const leader = frame.members.find((member) => member.id === frame.leader) ?? frame.members.find((member) => member.node);
-    put(this.#values.block, last ? number(last.number) : "0");
+    put(this.#values.block, number(frame.head));
     put(this.#values.tx, brief(transactions));
     put(this.#values.gas, brief(gas));
     put(this.#values.pool, leader?.node ? brief(leader.node.poolPending + leader.node.poolQueued) : "–");
@@ -119,9 +123,9 @@ export class Map {
       const isBehind = member.lag > LAG_NEAR || transfer !== null;
       button.className = `member ${!member.node ? "gone" : isLeader ? "leader" : isBehind ? "behind" : ""}`;
       const role = isLeader ? "leader" : member.node?.role === "candidate" ? "candidate" : member.voter ? "follower" : "learner";
-      put(title, member.node ? role : "no answer");
+      put(title, member.node ? role : "unreachable");
       put(detail, !member.node ? `node ${member.id}` : isLeader ? `term ${frame.term}`
-        : isBehind ? transfer ?? `${number(member.lag)} entries behind` : leader === null ? `term ${member.node.term}` : "in step");
+        : isBehind ? transfer ?? `${number(member.lag)} entries behind` : leader === null ? `term ${member.node.term}` : "in sync");
     }
   }
 
@@ -172,7 +176,7 @@ function rangesOf(owners, id) {
   const starts = [...owners.keys()].filter((at) => owners[at] === id && owners[at - 1] !== id);
   return starts.map((first) => {
     const end = owners.findIndex((owner, at) => at > first && owner !== id);
-    return `${partitionName(first)}-${partitionName((end < 0 ? owners.length : end) - 1)}`;
+    return `0x${partitionName(first)}–0x${partitionName((end < 0 ? owners.length : end) - 1)}`;
   });
 }
 
@@ -206,15 +210,15 @@ export class Partitions {
     if (key === this.#drawn) return;
     this.#drawn = key;
     const owners = map?.owners ?? [];
-    const placement = map?.isBinding ? "each group runs on the owner of one of its accounts" : "owners are preferred where sharing is faster";
-    put(rule, map ? `${placement}; lit where the latest block changed state` : "waiting for the leader's map");
+    const placement = map?.isBinding ? "each node executes the transactions of its accounts" : "nodes execute for their accounts if that is faster";
+    put(rule, map ? `${placement}; bright: changed by the latest block` : "waiting for the leader's map");
     this.#cells.forEach((cell, partition) => {
       cell.style.setProperty("--c", colour(owners[partition]));
       cell.title = `Partition 0x${partitionName(partition)}${map ? `: node ${owners[partition]}` : ""}`;
     });
     fill(legend, voters.map(({ id }) => {
       const [count, ranges] = [owners.filter((owner) => owner === id).length, rangesOf(owners, id)];
-      return h("li", { "data-node": id }, h("i", { class: "dot", style: { "--c": colour(id) } }), `Node ${id}: ${count || "none"} `,
+      return h("li", { "data-node": id }, h("i", { class: "dot", style: { "--c": colour(id) } }), `Node ${id}: ${count ? plural(count, "partition") : "none"} `,
         ranges.length <= RANGES_SHOWN && h("span", { class: "mono quiet" }, ranges.join(", ")));
     }));
   }
@@ -252,8 +256,8 @@ export class Stages {
       gateway: [sum((node) => node.queues.gateway + node.queues.admission), "waiting"],
       pool: [leader?.poolPending ?? 0, "waiting"],
       execute: [sum((node) => node.queues.units), "queued"],
-      replicate: [leader?.queues.proposedBlocks ?? 0, "on the way"],
-      apply: [leader?.queues.unwrittenBlocks ?? 0, "in the log"],
+      replicate: [leader?.queues.proposedBlocks ?? 0, "in flight"],
+      apply: [leader?.queues.unwrittenBlocks ?? 0, "to persist"],
     };
     for (const row of this.#rows) {
       const found = stage(row.key);

@@ -1,3 +1,4 @@
+// @ts-nocheck: this file has no type annotations, and checked files import it.
 // Elements and text. Everything that a user or a contract has written goes through `text`, and elements are only made by
 // `h` and `s`: there is no way from a string to markup.
 

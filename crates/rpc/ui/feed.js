@@ -11,6 +11,8 @@ export class History {
   frames = [];
   blocks = [];
   elections = [];
+  /** How often known blocks were unwound. */
+  unwindCount = 0;
 
   add(report, seenAt) {
     const { blocks, elections, ...frame } = report;
@@ -18,6 +20,11 @@ export class History {
     // Clocks of nodes differ from the browser's: times of blocks are moved to it.
     const shift = seenAt - report.unixMs;
     for (const block of blocks) this.#addBlock({ ...block, at: block.appliedUnixMs + shift, via: report.nodeId });
+    frame.transactionBlocks = (report.transactionBlocks ?? []).map((block) => ({ ...block, at: block.appliedUnixMs + shift }));
+    // An unwind shows in the head before another block arrives.
+    frame.head = report.members.find((member) => member.id === report.nodeId)?.node?.blockNumber ?? this.blocks.at(-1)?.number ?? 0;
+    if (frame.head < this.frames.at(-1)?.head) this.unwindCount++;
+    this.#dropFrom(frame.head + 1);
     for (const election of elections) this.#addElection({ ...election, at: election.unixMs + shift });
     this.frames.push(frame);
     this.#thin();
@@ -29,13 +36,18 @@ export class History {
       this.blocks[known].build ??= block.build;
       return;
     }
-    // A consensus client took blocks back.
-    if (known >= 0) this.blocks.length = known;
+    this.#dropFrom(block.number);
     const last = this.blocks.at(-1);
-    if (last && block.number < last.number) return;
     if (last && block.at < last.at) block.at = last.at;
     this.blocks.push(block);
     if (this.blocks.length > BLOCK_COUNT_MAX) this.blocks.splice(0, BLOCK_COUNT_MAX / 8);
+  }
+
+  /** Drops the blocks from a number on, because they were unwound. */
+  #dropFrom(number) {
+    const kept = this.blocks.findLastIndex((block) => block.number < number) + 1;
+    if (kept < this.blocks.length) this.unwindCount++;
+    this.blocks.length = kept;
   }
 
   /** Members see an election a little differently: the first account stays, and its gap is filled in. */

@@ -2,6 +2,7 @@
 
 import { decodeCall, decodeLog, plain, reason } from "./abi.js";
 import { age, clock, colour, ether, fill, h, number, partitionName, plural, price, short, span } from "./dom.js";
+import { transactionTable } from "./transactions.js";
 
 const TX_SHOWN = 100;
 const CALLS_SHOWN = 400;
@@ -86,8 +87,10 @@ export class Lookup {
     if (!block) return ["Not found", missing(isHash ? "transaction or block with this hash" : `block ${id}`)];
     const at = int(block.number);
     const seen = this.history.blocks.findLast((one) => one.hash === block.hash);
-    const table = h("table", {}, h("tbody"));
-    const list = (count) => fill(table.firstChild, block.transactions.slice(0, count).map((tx) => this.#line(tx)));
+    const receipts = block.transactions.length ? await this.feed.call("eth_getBlockReceipts", block.hash).catch(() => null) : null;
+    const entries = block.transactions.map((tx, index) => ({ tx, receipt: receipts?.[index], at: seen?.at ?? int(block.timestamp) * 1000 }));
+    const table = h("div");
+    const list = (count) => fill(table, entries.length > 0 && transactionTable(entries.slice(0, count), Date.now()));
     list(TX_SHOWN);
     const rest = block.transactions.length - TX_SHOWN;
     const more = rest > 0 && h("button", { type: "button", onclick: () => (list(Infinity), more.remove()) }, `Show ${number(rest)} more`);
@@ -109,13 +112,6 @@ export class Lookup {
       ], seen.builderId), parts(seen)],
       h("h2", {}, block.transactions.length ? plural(block.transactions.length, "transaction") : "No transactions"), table, more,
     ]];
-  }
-
-  #line(tx) {
-    const decoded = decodeCall(tx.input);
-    const what = !tx.to ? "new contract" : decoded ? decoded.name : tx.input.length > 2 ? tx.input.slice(0, 10) : ether(BigInt(tx.value));
-    return h("tr", {}, h("td", {}, link("tx", tx.hash, short(tx.hash))), h("td", {}, what),
-      h("td", {}, link("account", tx.from, short(tx.from))), h("td", {}, tx.to ? ["→ ", link("account", tx.to, short(tx.to))] : ""));
   }
 
   async #transaction(hash) {
@@ -171,7 +167,10 @@ export class Lookup {
         creator && creator.creator !== ZERO && ["Created by", account(creator.creator), " in ", link("tx", creator.hash, short(creator.hash))],
       ]),
       h("h2", {}, found?.txs.length ? "Latest transactions" : "No transactions found"),
-      found && h("table", {}, h("tbody", {}, found.txs.map((tx) => this.#line(tx)))),
+      found?.txs.length > 0 && transactionTable(found.txs.map((tx, index) => {
+        const receipt = found.receipts[index];
+        return { tx, receipt, at: int(receipt?.timestamp) * 1000 };
+      }), Date.now()),
     ]];
   }
 
@@ -181,13 +180,13 @@ export class Lookup {
     const { node } = member;
     return [`Node ${member.id}`, [
       facts([
-        ["Role", !node ? h("span", { class: "failed" }, "does not answer") : node.role],
+        ["Role", !node ? h("span", { class: "failed" }, "unreachable") : node.role],
         ["JSON-RPC", h("span", { class: "mono" }, member.rpcAddr)],
         ["Other members", h("span", { class: "mono" }, member.rpcAddr === member.raftAddr ? "" : member.raftAddr)],
         node && ["Version", node.clientVersion],
         node && ["Last block", link("block", node.blockNumber, number(node.blockNumber))],
         node && ["Log", `applied ${number(node.appliedIndex)}, committed ${number(node.committedIndex)}, last ${number(node.lastLogIndex)}`],
-        member.roundTripUs && ["Answers in", span(member.roundTripUs)],
+        member.roundTripUs && ["Round trip", span(member.roundTripUs)],
         node && ["Pool", `${number(node.poolPending)} ready, ${number(node.poolQueued)} wait for an earlier nonce`],
         node && ["For others", `${plural(node.helped.transactions, "transaction")} run, ${plural(node.helped.senders, "sender")} recovered`],
         node?.fault && ["Fault", h("span", { class: "failed" }, node.fault)],

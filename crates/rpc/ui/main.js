@@ -1,14 +1,15 @@
 // Puts the page together: events come in, the moment that is looked at is drawn.
 
-import { Figures, Map, Members, Partitions, Stages, rates, sentence } from "./cluster.js";
+import { Figures, Map, Members, Partitions, Stages, rates, summary } from "./cluster.js";
 import { clock, fill, h, put, span } from "./dom.js";
 import { Feed, History } from "./feed.js";
 import { Lookup, blockRow, meaning } from "./lookup.js";
 import { Timeline } from "./timeline.js";
+import { LatestTransactions } from "./transactions.js";
 import { WalletBar } from "./wallet.js";
 
 const $ = (id) => document.getElementById(id);
-const BLOCKS_SHOWN = 12;
+const BLOCKS_SHOWN = 8;
 const isCalm = matchMedia("(prefers-reduced-motion: reduce)");
 
 const past = new History();
@@ -19,16 +20,18 @@ const map = new Map($("map"), pick);
 const partitions = new Partitions({ section: $("partitions"), rule: $("partitions-rule"), cells: $("cells"), legend: $("owners") });
 const stages = new Stages($("stages"));
 const members = new Members($("members"), pick);
-const timeline = new Timeline($("timeline"), past, (block) => (location.hash = `#/block/${block.number}`));
+const timeline = new Timeline($("timeline"), $("scale"), past, (block) => (location.hash = `#/block/${block.number}`));
 const moment = () => view.time ?? Date.now();
 
 const feed = new Feed(
   (report) => {
+    const { unwindCount } = past;
     past.add(report, Date.now());
+    if (past.unwindCount !== unwindCount && $("details").open) route();
     if (view.time === null) draw();
   },
   (connected) => {
-    $("link").className = connected ? "" : "lost";
+    if (!connected) $("link").className = "failing";
     if (connected) wallet.detect();
     else put($("link"), "looking for a member…");
     draw();
@@ -36,6 +39,17 @@ const feed = new Feed(
 );
 const wallet = new WalletBar($("wallet"), (method, params, key) => feed.send(method, params, key));
 const lookup = new Lookup($("details"), feed, past, () => past.frameAt(moment()));
+const transactions = new LatestTransactions($("transactions"), (...call) => feed.call(...call));
+
+// The page's own address is the one that the user can reach, and it may be the cluster address.
+put($("rpc-url"), new URL(".", location.href).href.replace(/\/$/, ""));
+$("copy").addEventListener("click", async () => {
+  getSelection().selectAllChildren($("rpc-url"));
+  // Browsers offer the clipboard only on loopback and HTTPS. Elsewhere the URL stays selected.
+  const isCopied = await navigator.clipboard?.writeText($("rpc-url").textContent).then(() => true, () => false);
+  put($("copy"), isCopied ? "Copied" : "Selected");
+  setTimeout(() => put($("copy"), "Copy"), 1500);
+});
 
 let shown = "";
 function draw() {
@@ -44,9 +58,13 @@ function draw() {
   const frame = past.frameAt(time);
   if (!frame) return;
   const isLost = view.time === null && !feed.connected;
-  const [words, isBad] = isLost ? [`Node ${frame.nodeId} does not answer. Looking for another member…`, true] : sentence(frame);
-  put($("sentence"), words);
-  $("sentence").className = isBad ? "alarm" : "";
+  const { health, headline, detail } = isLost
+    ? { health: "failing", headline: `Node ${frame.nodeId} is unreachable.`, detail: "Looking for another member…" }
+    : summary(frame);
+  put($("headline"), headline);
+  put($("detail"), detail);
+  $("sentence").className = health;
+  if (feed.connected) $("link").className = health;
   put($("chain"), `chain ${frame.chainId}`);
   if (feed.connected) put($("link"), `seen by node ${frame.nodeId}`);
   const rate = rates(past.blocks, time);
@@ -60,16 +78,19 @@ function draw() {
     members.update(frame);
   }
   shown = second;
+  if (feed.connected) transactions.update(frame.transactionBlocks, time, view.isPaused);
   drawBlocks(time, rate.last);
   drawElections(time);
   drawReplay(time);
 }
 
 let drawn = "";
+let drawnUnwindCount = 0;
 function drawBlocks(time, last) {
   const key = `${last?.hash} ${Boolean(last?.build)} ${Math.floor(time / 1000)}`;
-  // While a person reads or selects there, rows stay.
-  if (key === drawn || $("blocks").matches(":focus-within")) return;
+  // Rows stay while the keyboard is on one of them, unless they were unwound.
+  if (drawnUnwindCount === past.unwindCount && (key === drawn || $("blocks").querySelector(":focus-visible"))) return;
+  drawnUnwindCount = past.unwindCount;
   drawn = key;
   const end = past.blocks.lastIndexOf(last) + 1;
   const rows = past.blocks.slice(Math.max(0, end - BLOCKS_SHOWN), end).reverse().map((block) => blockRow(block, time));

@@ -1,3 +1,4 @@
+// @ts-nocheck: this file has no type annotations, and checked files import it.
 // Names of well-known functions, errors and events, by the first eight digits of their hashes. A test computes them again.
 
 const table = (lines) => new Map(lines.trim().split("\n").map((line) => [line.slice(0, 8), line.slice(9)]));
@@ -78,6 +79,7 @@ bce38bd7 tryAggregate(bool requireSuccess, (address target, bytes callData)[] ca
 0dfe1681 token0()
 d21220a7 token1()
 022c0d9f swap(uint256 amount0Out, uint256 amount1Out, address to, bytes data)
+5b56e038 swap(bool zeroForOne, uint256 amount, address to)
 e8e33700 addLiquidity(address tokenA, address tokenB, uint256 amountADesired, uint256 amountBDesired, uint256 amountAMin, uint256 amountBMin, address to, uint256 deadline)
 f305d719 addLiquidityETH(address token, uint256 amount, uint256 amountMin, uint256 amountETHMin, address to, uint256 deadline)
 baa2abde removeLiquidity(address tokenA, address tokenB, uint256 liquidity, uint256 amountAMin, uint256 amountBMin, address to, uint256 deadline)

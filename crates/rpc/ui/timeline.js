@@ -1,23 +1,29 @@
 // The last minute as a picture: a bar for each block at the time when it came, in the colours of the members that ran it. When the
 // leader changes there is a gap, and its length stands in it.
 
-import { plural, span } from "./dom.js";
+import { number, plural, put, span } from "./dom.js";
 
 const WINDOW = 60_000;
 /** The picture glides on by itself for so long, ms; it is drawn anew much sooner. */
 const GLIDE = 3000;
+/** How far the times of one event may differ between members, ms. */
+const CLOCK_SKEW = 1000;
 const HEIGHT = 132;
 const BASE = HEIGHT - 22;
+/** The top of the scale, where style.css draws its line. */
+const TOP = 25;
 
 export class Timeline {
   #canvas;
+  #scaleLabel;
   #history;
   #colours = {};
   #pointer = null;
   #scale = 1;
   #glide = null;
 
-  constructor(canvas, history, onpick) {
+  constructor(canvas, scaleLabel, history, onpick) {
+    this.#scaleLabel = scaleLabel;
     this.#canvas = canvas;
     this.#history = history;
     const point = (x) => {
@@ -94,8 +100,12 @@ export class Timeline {
     while (first > 0 && blocks[first - 1].at > end - WINDOW) first--;
     const shown = blocks.slice(first).filter((block) => block.at <= end);
     const most = Math.max(10, ...shown.map((block) => block.transactionCount));
-    this.#scale += (most - this.#scale) * 0.3;
-    const bar = Math.max(1, Math.min(6, (0.5 * width) / Math.max(shown.length, 60)));
+    // The top of the scale is 1, 2 or 5 times a power of ten, so that it rarely changes.
+    const power = 10 ** Math.floor(Math.log10(most));
+    this.#scale = [1, 2, 5, 10].map((factor) => factor * power).find((top) => top >= most);
+    put(this.#scaleLabel, number(this.#scale));
+    const spacing = shown.length > 1 ? (this.#x(shown.at(-1).at) - this.#x(shown[0].at)) / (shown.length - 1) : Infinity;
+    const bar = Math.max(1.5, Math.min(6, 0.65 * spacing));
     for (const block of shown) this.#bar(pen, block, bar);
     for (const election of elections) this.#gap(pen, election, shown);
     if (!shown.length) {
@@ -124,8 +134,7 @@ export class Timeline {
 
   #bar(pen, block, width) {
     const x = this.#x(block.at) - width;
-    const most = Math.max(this.#scale, block.transactionCount);
-    const height = block.transactionCount ? 5 + (BASE - 32) * (block.transactionCount / most) ** 0.8 : 2.5;
+    const height = Math.max(block.transactionCount ? 5 : 2.5, ((BASE - TOP) * block.transactionCount) / this.#scale);
     const parts = block.build?.parts?.length ? block.build.parts : [{ nodeId: block.builderId, transactionCount: 1 }];
     const all = parts.reduce((sum, part) => sum + part.transactionCount, 0);
     let y = BASE;
@@ -141,8 +150,9 @@ export class Timeline {
 
   #gap(pen, election, shown) {
     if (election.from === null || election.at > this.#end || election.at < this.#end - WINDOW) return;
-    const after = shown.find((block) => block.number > (election.lastBlock ?? Infinity));
-    const before = shown.findLast((block) => block.number <= (election.lastBlock ?? -1));
+    const after = shown.find((block) => block.number === election.lastBlock + 1 && block.at < election.at + (election.blockGapMs ?? 0) + CLOCK_SKEW);
+    // After an unwind, later blocks have the same numbers.
+    const before = shown.findLast((block) => block.number === election.lastBlock && block.at < election.at + CLOCK_SKEW);
     const [from, to] = [this.#x(before?.at ?? election.at - election.silenceMs), this.#x(after?.at ?? election.at)];
     pen.fillStyle = this.#colours.alarm;
     pen.globalAlpha = 0.13;

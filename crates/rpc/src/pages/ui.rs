@@ -57,7 +57,7 @@ macro_rules! files {
     };
 }
 
-static FILES: [File; 11] = files! {
+static FILES: [File; 12] = files! {
     "/" "index.html" "text/html; charset=utf-8",
     "/ui/style.css" "style.css" "text/css; charset=utf-8",
     "/ui/main.js" "main.js" "text/javascript; charset=utf-8",
@@ -68,6 +68,7 @@ static FILES: [File; 11] = files! {
     "/ui/lookup.js" "lookup.js" "text/javascript; charset=utf-8",
     "/ui/names.js" "names.js" "text/javascript; charset=utf-8",
     "/ui/timeline.js" "timeline.js" "text/javascript; charset=utf-8",
+    "/ui/transactions.js" "transactions.js" "text/javascript; charset=utf-8",
     "/ui/wallet.js" "wallet.js" "text/javascript; charset=utf-8",
 };
 

@@ -1,0 +1,117 @@
+// Tables of transactions: the latest ones on the first screen, and those of a block or an account.
+
+import { decodeCall } from "./abi.js";
+import { age, ether, fill, h, number, short, units } from "./dom.js";
+
+const LATEST_COUNT = 8;
+/** The shortest time between two updates of the latest transactions, ms, so that a busy chain stays readable. */
+const UPDATE_INTERVAL = 1000;
+
+/**
+ * @typedef {{hash: string, from: string, to: string | null, input: string, value: string, blockNumber: string}} Transaction
+ * @typedef {{tx: Transaction, receipt?: {status?: string} | null, at?: number}} Entry `at` is in milliseconds since 1970.
+ * @typedef {{number: number, hash: string, transactionCount: number, at: number}} Block
+ * @typedef {(method: string, ...params: unknown[]) => Promise<any>} Call
+ */
+
+/**
+ * @param {string} kind
+ * @param {string | number} id
+ * @param {string} label
+ */
+const link = (kind, id, label) => h("a", { href: `#/${kind}/${id}`, class: "mono" }, label);
+
+/**
+ * Formats a value for a narrow column, with at most four decimals.
+ * @param {bigint} wei
+ */
+function roundedEther(wei) {
+  const step = 10n ** 14n;
+  if (wei === 0n) return "–";
+  if (wei < step) return wei < 1_000_000n ? ether(wei) : "<0.0001 ETH";
+  return `${units(wei / step, 4)} ETH`;
+}
+
+/** @param {Transaction} tx */
+function action(tx) {
+  if (!tx.to) return "new contract";
+  return decodeCall(tx.input)?.name ?? (tx.input.length > 2 ? tx.input.slice(0, 10) : "send ETH");
+}
+
+/**
+ * @param {Entry[]} entries
+ * @param {number} now
+ */
+export function transactionTable(entries, now) {
+  const titles = ["Hash", "Action", "From", "To", "Value", "Block", "Age"];
+  const head = titles.map((title, index) => h("th", { scope: "col", class: index >= 4 && "n" }, title));
+  const rows = entries.map(({ tx, receipt, at }) => h("tr", {},
+    h("td", {}, link("tx", tx.hash, short(tx.hash))),
+    h("td", {}, receipt?.status === "0x0" && h("strong", { class: "failed" }, "failed "), action(tx)),
+    h("td", {}, link("account", tx.from, short(tx.from))),
+    h("td", {}, tx.to ? link("account", tx.to, short(tx.to)) : "–"),
+    h("td", { class: "n", title: ether(BigInt(tx.value)) }, roundedEther(BigInt(tx.value))),
+    h("td", { class: "n" }, link("block", Number(tx.blockNumber), number(Number(tx.blockNumber)))),
+    h("td", { class: "n quiet", title: at && new Date(at).toLocaleString() }, at ? age(now - at) : "–")));
+  const table = h("table", { class: "transactions" }, h("thead", {}, h("tr", {}, head)), h("tbody", {}, rows));
+  return h("div", { class: "transaction-list" }, table);
+}
+
+/** The latest transactions of the chain. Each is fetched once, by its block's hash, so an unwound one is never reused. */
+export class LatestTransactions {
+  /** @type {Map<string, Entry>} */
+  #known = new Map();
+  #updatedAt = -Infinity;
+  #isFetching = false;
+
+  /**
+   * @param {HTMLElement} element
+   * @param {Call} call
+   */
+  constructor(element, call) {
+    this.element = element;
+    this.call = call;
+  }
+
+  /**
+   * @param {Block[]} blocks The last blocks with transactions, newest first.
+   * @param {number} now
+   * @param {boolean} isUrgent Whether to ignore the interval, after the user has chosen another moment.
+   */
+  async update(blocks, now, isUrgent) {
+    if (this.#isFetching || (!isUrgent && performance.now() - this.#updatedAt < UPDATE_INTERVAL)) return;
+    const places = blocks.flatMap((block) => Array.from({ length: Math.min(block.transactionCount, LATEST_COUNT) }, (_, back) => {
+      const index = block.transactionCount - 1 - back;
+      return { block, index, key: `${block.hash} ${index}` };
+    })).slice(0, LATEST_COUNT);
+    this.#isFetching = true;
+    const entries = await Promise.all(places.map(({ block, index, key }) => this.#known.get(key) ?? this.#fetch(block, index)));
+    this.#isFetching = false;
+    this.#updatedAt = performance.now();
+    this.#known.clear();
+    entries.forEach((entry, at) => entry && this.#known.set(places[at].key, entry));
+    const note = places.length ? "The transactions could not be loaded." : "No transactions yet. Send one to the RPC URL above.";
+    const content = this.#known.size ? transactionTable([...this.#known.values()], now) : h("p", { class: "quiet" }, note);
+    if (content.textContent === this.element.textContent) return;
+    // The keyboard's focus stays on its link if that is still listed.
+    const focused = this.element.querySelector(":focus")?.getAttribute("href");
+    fill(this.element, content);
+    if (focused) [...this.element.querySelectorAll("a")].find((anchor) => anchor.getAttribute("href") === focused)?.focus({ preventScroll: true });
+  }
+
+  /**
+   * Returns null if the block was unwound or the node does not respond.
+   * @param {Block} block
+   * @param {number} index
+   * @returns {Promise<Entry | null>}
+   */
+  async #fetch(block, index) {
+    try {
+      const tx = await this.call("eth_getTransactionByBlockHashAndIndex", block.hash, `0x${index.toString(16)}`);
+      const receipt = tx && await this.call("eth_getTransactionReceipt", tx.hash);
+      return receipt && { tx, receipt, at: block.at };
+    } catch {
+      return null;
+    }
+  }
+}
