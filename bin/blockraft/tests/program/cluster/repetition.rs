@@ -84,7 +84,8 @@ const ONLINE: [&str; 6] = [
 ];
 
 /// Commands whose restarts and interruptions have their own tests.
-const TESTED_ELSEWHERE: [&str; 5] = ["dev", "anvil", "devnet", "node", "db retired"];
+const TESTED_ELSEWHERE: [&str; 6] =
+    ["dev", "anvil", "devnet", "devnet restart", "node", "db retired"];
 
 /// Commands that change no data directory and no membership or setting.
 const READ_ONLY: [&str; 18] = [
