@@ -3,7 +3,8 @@
 //! **Public API**: a [`Founder`] decides whether a node without a log founds a cluster or joins one, and a [`SoleMember`] whether a
 //! cluster of one yields to another cluster. [`due_change`] and [`classify`] replace members that have lost their log. A
 //! [`Comparison`] relates the other members' chains to the local [`Journal`], a [`Quarantine`] keeps a contradicted member out of
-//! Raft, and an [`Inquiry`] decides whether that member abandons its chain. A state transfer verifies the [`disputed_blocks`].
+//! Raft, and an [`Inquiry`] decides whether that member abandons its chain. A state transfer verifies the [`disputed_blocks`],
+//! and a [`PulledComparison`] decides whether it may delete the database that it replaces.
 //!
 //! **Invariants**: a member of a cluster abandons its chain only if a majority of the voters, each asked directly, holds one and the
 //! same other chain. A sole member abandons only a chain that no client has used. A lagging member, a half-applied entry and a state
@@ -22,6 +23,7 @@ mod mutant;
 mod quarantine;
 mod replacement;
 mod sole_member;
+mod transfer;
 mod usage;
 
 pub use comparison::{ChainReport, Comparison, LocalChain, Query, StateRelation};
@@ -35,4 +37,5 @@ pub use mutant::Mutant;
 pub use quarantine::{Admission, EntryId, LeaderId, LogMatch, LogView, Quarantine};
 pub use replacement::{DueChange, Verdict, classify, due_change, has_caught_up, is_missing};
 pub use sole_member::{SearchOutcome, SoleMember};
+pub use transfer::{AppliedLog, Continuity, HeadStatus, PulledComparison, RetirementCause};
 pub use usage::UsageMark;

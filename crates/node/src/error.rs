@@ -4,6 +4,7 @@ use alloy_primitives::B256;
 use blockraft_cluster::UsageMark;
 use blockraft_primitives::{NodeId, StateError};
 use blockraft_replica::ReplicaError;
+use blockraft_storage::transfer::TransferError;
 use blockraft_trie::TrieError;
 use std::{net::SocketAddr, path::PathBuf};
 
@@ -54,7 +55,7 @@ pub enum NodeError {
     Storage(#[from] blockraft_storage::StorageError),
     /// A copy of the state has stopped.
     #[error(transparent)]
-    Transfer(#[from] blockraft_storage::transfer::TransferError),
+    Transfer(#[from] TransferError),
     /// The state could not be read.
     #[error(transparent)]
     State(#[from] StateError),
@@ -267,6 +268,14 @@ impl NodeError {
     /// The way back into the cluster for a node that does not give its chain up by itself.
     pub const REJOIN_HINT: &str =
         "stop it, save and then remove its data directory, and it joins when it starts again";
+
+    /// Returns whether a write has failed for lack of disk space.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        match self {
+            Self::Storage(error) | Self::Transfer(TransferError::Storage(error)) => error.is_full(),
+            _ => false,
+        }
+    }
 
     /// Whether this node's state is not the chain's: [`crate::maintenance::heal`] may help.
     pub const fn is_wrong_state(&self) -> bool {

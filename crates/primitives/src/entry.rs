@@ -41,6 +41,7 @@ const DEVELOPMENT: Tag = [4, 7];
 const EXPIRE: Tag = [4, 8];
 const BASE_VALUES: Tag = [4, 9];
 const INSTANT_BLOCK: Tag = [4, 10];
+const LEADERSHIP: Tag = [4, 11];
 const NAMED_PAYLOAD: Tag = [4, 16];
 const NEW_HEAD: Tag = [4, 17];
 
@@ -81,6 +82,11 @@ pub enum LogEntry {
     Development(Box<DevelopmentEntry>),
     /// Upstream values of a fork. If a key appears twice, the first value in the log wins.
     BaseValues(Vec<BaseValue>),
+    /// Identifies the entries of this term's leader. From cluster version 5 on, it is a leader's first entry.
+    Leadership {
+        /// A random number.
+        id: u64,
+    },
 }
 
 /// A batch of transactions for the pool, in admission order. Every member accepts or rejects each
@@ -196,12 +202,34 @@ impl LogEntry {
             Self::MakeRoom { pool_index } => frame(MAKE_ROOM, pool_index),
             Self::Expire { below } => frame(EXPIRE, below),
             Self::BaseValues(values) => frame(BASE_VALUES, values),
+            Self::Leadership { id } => frame(LEADERSHIP, id),
             Self::NamedPayload(payload) => frame(NAMED_PAYLOAD, &**payload),
             Self::NewHead(head) => frame(NEW_HEAD, &WireNewHead::from(&**head)),
             Self::Development(entry) => {
                 let json = serde_json::to_vec(entry).expect("commands are plain data");
                 [&DEVELOPMENT[..], &json[..]].concat().into()
             }
+        }
+    }
+
+    /// Returns the transactions that the entry brings into the pool or the chain.
+    pub fn into_transactions(self) -> Vec<Transaction> {
+        match self {
+            Self::Admit(batch) => batch.transactions,
+            Self::InstantBlock(entry) => entry.batch.transactions,
+            Self::Payload(payload) => payload.transactions,
+            Self::NewHead(head) => {
+                head.payloads.iter().flat_map(|payload| &payload.transactions).cloned().collect()
+            }
+            Self::Block(_)
+            | Self::Forkchoice(_)
+            | Self::Settings(_)
+            | Self::MakeRoom { .. }
+            | Self::Expire { .. }
+            | Self::NamedPayload(_)
+            | Self::Development(_)
+            | Self::BaseValues(_)
+            | Self::Leadership { .. } => Vec::new(),
         }
     }
 
@@ -233,6 +261,7 @@ impl LogEntry {
             MAKE_ROOM => Self::MakeRoom { pool_index: u64::decode(&mut payload)? },
             EXPIRE => Self::Expire { below: AdmissionId::decode(&mut payload)? },
             BASE_VALUES => Self::BaseValues(Vec::decode(&mut payload)?),
+            LEADERSHIP => Self::Leadership { id: u64::decode(&mut payload)? },
             NAMED_PAYLOAD => Self::NamedPayload(Box::new(NamedPayload::decode(&mut payload)?)),
             NEW_HEAD => Self::NewHead(Box::new(WireNewHead::decode(&mut payload)?.try_into()?)),
             DEVELOPMENT => {
@@ -491,6 +520,9 @@ mod tests {
         let expire = LogEntry::Expire { below: AdmissionId(0x102) };
         assert_eq!(expire.encode(), [4, 8, 0x82, 1, 2][..]);
         assert_eq!(LogEntry::decode(&expire.encode()), Ok(expire));
+        let leadership = LogEntry::Leadership { id: 0x102 };
+        assert_eq!(leadership.encode(), [4, 11, 0x82, 1, 2][..]);
+        assert_eq!(LogEntry::decode(&leadership.encode()), Ok(leadership));
         let values =
             LogEntry::BaseValues(vec![BaseValue { key: B256::ZERO, bytes: vec![7].into() }]);
         assert_eq!(values.encode(), [&[4, 9, 0xe3, 0xe2, 0xa0][..], &[0; 32], &[7]].concat());

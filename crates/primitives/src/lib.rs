@@ -21,6 +21,7 @@ mod genesis;
 mod hardfork;
 mod id;
 mod impersonation;
+mod leadership;
 pub mod limits;
 mod network;
 mod partition_set;
@@ -63,6 +64,7 @@ pub use genesis::{
 pub use hardfork::{ActivationKey, Hardfork, HardforkKind, HardforkUpgrade};
 pub use id::{AdmissionId, AppliedPosition, LogPosition, NodeId, Tick, node_number, raft_id};
 pub use impersonation::{impersonated_sender, impersonated_signature};
+pub use leadership::{Leadership, Leaderships};
 pub use network::{UnknownNetwork, network};
 pub use partition_set::PartitionSet;
 pub use payload_entry::{

@@ -115,6 +115,10 @@ pub const UNIT_QUEUE_LEN_MAX: usize = 64;
 pub const CLOSED_JOB_COUNT_MAX: usize = 16;
 /// Files that a node keeps as evidence of errors in its own state.
 pub const EVIDENCE_FILE_COUNT_MAX: usize = 16;
+/// Evidence of transactions in discarded log entries. The oldest files are evicted first.
+pub const LOG_TAIL_EVIDENCE_BYTES_MAX: u64 = 64 << 20;
+/// Elections across which a returning member can prove that the cluster has its state. After more, it compares heads.
+pub const LEADERSHIP_COUNT_MAX: usize = 10_000;
 /// Retired generations in a data directory. A member that would need another one stays unready.
 pub const RETIRED_GENERATION_COUNT_MAX: usize = 3;
 /// Disagreements between executors that are kept.

@@ -12,7 +12,8 @@ pub use change::{BlobLimits, SettingsChange};
 
 use crate::{
     AllowlistChange, AllowlistError, Allowlists, BlockSource, ChainSpec, ClusterGenesis,
-    ClusterOptions, ClusterVersion, ForeignRules, GenesisError, SourceChange, chain_spec, limits,
+    ClusterOptions, ClusterVersion, ForeignRules, GenesisError, Leaderships, SourceChange,
+    chain_spec, limits,
 };
 use alloy_consensus::Header;
 use serde::{Deserialize, Serialize};
@@ -69,6 +70,9 @@ pub struct SettingsRecord {
     /// The agreed allowlists. Neither `genesis` nor `changes` repeats them.
     #[serde(default, skip_serializing_if = "Allowlists::is_open")]
     pub allowlists: Allowlists,
+    /// The leaders that the log has had. They are no setting, but are stored and transferred with the settings.
+    #[serde(default, skip_serializing_if = "Leaderships::is_empty")]
+    pub leaderships: Leaderships,
 }
 
 /// The settings in force, with the rules that follow from them.

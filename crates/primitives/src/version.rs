@@ -16,7 +16,7 @@ pub enum ClusterVersion {
     V3,
     /// Transactions without blobs may fill the nonce gap before a blob transaction.
     V4,
-    /// The rules and the messages between members that release 0.4.0 introduced.
+    /// The rules and the messages between members that release 0.4.0 introduced. Every leader logs a random id.
     V5,
 }
 

@@ -201,6 +201,7 @@ impl Request {
                 | LogEntry::MakeRoom { .. }
                 | LogEntry::Expire { .. }
                 | LogEntry::BaseValues(_)
+                | LogEntry::Leadership { .. }
                 | LogEntry::Development(_) => Err(WireError::Entry),
             },
             (KIND_EXECUTE, payload) => {

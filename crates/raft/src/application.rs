@@ -29,6 +29,11 @@ pub trait Application: Send + Sync + 'static {
         false
     }
 
+    /// Returns the content of this member's first entry as a leader, which is blank otherwise. This method must not block.
+    fn first_entry(&self) -> Option<Bytes> {
+        None
+    }
+
     /// Returns the position of the state on disk, which survives a restart. The log may be purged up to it.
     fn persisted(&self) -> AppliedPosition;
 
@@ -54,7 +59,7 @@ pub struct AppliedEntry {
 /// The content of an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// A new leader's first entry. Only the position moves.
+    /// A new leader's first entry, without an [`Application::first_entry`]. Only the position moves.
     Blank,
     /// The cluster's members changed: the bytes to keep as [`AppliedPosition::membership`].
     Membership(Vec<u8>),

@@ -55,7 +55,7 @@ pub use codec::{application_entry, application_part};
 pub use config::RaftConfig;
 pub use error::{BarrierError, MembershipChangeError, ProposeError, RaftError, TransferError};
 pub use identity::{has_lost_entries, needs_new_id, skip_lost_entries};
-pub use log::LogDevice;
+pub use log::{LogDevice, logged_entries};
 pub use node::{Proposal, RaftNode};
 pub use state_transfer::{
     TransferStatus,

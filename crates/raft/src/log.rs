@@ -6,12 +6,14 @@
 
 mod cache;
 mod device;
+mod discarded;
 mod reader;
 mod store;
 mod writer;
 
 pub(crate) use cache::LogCache;
 pub use device::LogDevice;
+pub use discarded::logged_entries;
 #[cfg(test)]
 pub(crate) use store::open_cache_with_terms;
 pub(crate) use store::{LogStore, corrupt, open_cache, read_log_id};

@@ -85,6 +85,7 @@ impl RaftNode {
             let opened = runtime::run_blocking(&spawner.tasks, open);
             opened.await.map_err(|error| RaftError::Stopped(error.to_string()))??
         };
+        let store = store.with_first_entries(id, application.clone());
         let hold_lifetime = Duration::from_millis(config.hold_ms);
         let (holds, transfers) = (Arc::new(Holds::new(hold_lifetime)), Arc::<Transfers>::default());
         let machine = StateMachine::start(

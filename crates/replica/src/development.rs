@@ -248,6 +248,7 @@ impl<C: ChainView> Context<'_, C> {
         settings.set_genesis(genesis.agreed_options());
         // The operator's lists outlast every test method.
         settings.allowlists = before.record().allowlists.clone();
+        settings.leaderships = before.record().leaderships.clone();
         let after = self.before.after_restart(index, self.now_ms, &genesis.header);
         let update = Update { settings: Some(Arc::new(settings)), ..self.done(after) };
         Step::Restart(Box::new(Restart { genesis, update }))

@@ -64,6 +64,12 @@ impl Transition {
                 Self::of(position, [instant::step(chain, position, entry)?])
             }
             LogEntry::Settings(entry) => Self::of(position, [settings(chain, position, *entry)]),
+            LogEntry::Leadership { id } => {
+                // The record keeps its index, so that blocks and settings in flight stay valid.
+                let mut record = chain.settings().record().clone();
+                record.leaderships.record(chain.applied().position, position, id);
+                Self::of(position, [Update { settings: Some(Arc::new(record)), ..accepted() }])
+            }
             LogEntry::BaseValues(values) => Self::base_values(position, values),
             LogEntry::NamedPayload(payload) => {
                 Self::of(position, [Step::Payload(payload), accepted().into()])

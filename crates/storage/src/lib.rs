@@ -44,7 +44,7 @@ pub use datadir::machine::{free_disk_bytes, memory_limit_bytes, page_read_count}
 pub use datadir::marker::MarkerFile;
 pub use datadir::pending::{PendingFile, create_dirs, rename, sync_dir, write_file};
 pub use datadir::removal::remove_file;
-pub use datadir::retired::{Retired, RetiredChain, RetiredKind};
+pub use datadir::retired::{Retired, RetiredChain, RetiredCopy, RetiredKind};
 pub use error::StorageError;
 pub use log::RaftLog;
 pub use mdbx::plain::PlainTables;

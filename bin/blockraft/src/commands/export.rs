@@ -12,7 +12,7 @@ use crate::{
 };
 use anyhow::Context;
 use blockraft_node::import::{ExportSummary, export_chain, export_range};
-use blockraft_storage::StoreOptions;
+use blockraft_storage::{RetiredCopy, Store, StoreOptions};
 use std::{
     io::{self, Write},
     path::Path,
@@ -21,7 +21,7 @@ use std::{
 
 pub(crate) fn run(args: ExportArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     start_logging(false);
-    let store = datadir::open(&args.datadir, StoreOptions::default())?;
+    let (_copy, store) = open(&args)?;
     let blocks = export_range(&store, args.from, args.to)?;
     let (from, to) = (*blocks.start(), *blocks.end());
     let count = to - from + 1;
@@ -70,4 +70,20 @@ pub(crate) fn run(args: ExportArgs, format: OutputFormat) -> anyhow::Result<Exit
         })),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Opens the directory, or a temporary copy of a retired generation whose disk is full.
+fn open(args: &ExportArgs) -> anyhow::Result<(Option<RetiredCopy>, Store)> {
+    let error = match datadir::open(&args.datadir, StoreOptions::default()) {
+        Err(error) if error.is_full() => error,
+        opened => return Ok((None, opened?)),
+    };
+    let beside = if args.out == Path::new("-") || output_file::is_stream(&args.out) {
+        std::env::temp_dir().join(format!("blockraft-export-{}", std::process::id()))
+    } else {
+        args.out.clone()
+    };
+    let copy = RetiredCopy::create(&args.datadir, &beside)?.ok_or(error)?;
+    let store = Store::open(copy.path())?;
+    Ok((Some(copy), store))
 }

@@ -94,13 +94,16 @@ fn save(entry: &Retired, file: &Path) -> anyhow::Result<(Value, String)> {
     );
     interrupt::discard_pending_files_on_signal()?;
     let mut progress = copy_progress("saved");
+    let mut last_entry = None;
     let (block, bytes, log_error) = match entry.kind {
         RetiredKind::Generation => {
             let runtime = runtime()?;
             let _context = runtime.enter();
-            let (saved, log_error) = save_retired(&entry.path, file, &mut progress)
+            let saved = save_retired(&entry.path, file, &mut progress)
                 .map_err(|error| explain(error, &entry.path))?;
-            (saved.block, saved.bytes, log_error.map(|error| error.to_string()))
+            last_entry = Some(saved.last_entry);
+            let log_error = saved.log_error.map(|error| error.to_string());
+            (saved.backup.block, saved.backup.bytes, log_error)
         }
         RetiredKind::Blocks => anyhow::bail!(
             "this retired chain has blocks but no state, so it cannot be saved as a backup. Copy {}, and pass it to \
@@ -121,14 +124,24 @@ fn save(entry: &Retired, file: &Path) -> anyhow::Result<(Value, String)> {
             "warning: the backup lacks the last entries of the log: {error}"
         ));
     }
+    let position = last_entry.map_or_else(String::new, |last| {
+        format!("its last log entry has term {} and index {}\n", last.term, last.index)
+    });
     let text = format!(
-        "{file} has the chain up to block {block}, {bytes} bytes were written\n\n\
+        "{file} has the chain up to block {block}, {bytes} bytes were written\n{position}\n\
          to start a new cluster from it:\n  \
          blockraft snapshot restore {file} --datadir NEW-DATADIR \\\n    \
          --cluster-name NEW-NAME --member 1=RAFT-HOST:PORT/RPC-HOST:PORT",
         file = shell_word(file),
     );
-    Ok((json!({ "file": file, "block": block, "bytes": bytes, "logError": log_error }), text))
+    let result = json!({
+        "file": file,
+        "block": block,
+        "bytes": bytes,
+        "lastEntry": last_entry.map(|last| json!({ "term": last.term, "index": last.index })),
+        "logError": log_error,
+    });
+    Ok((result, text))
 }
 
 /// Replaces the advice for a wrong root, which assumes that other members have the same chain.

@@ -1,5 +1,9 @@
 //! Connects the chain to Raft.
 
+mod replacement;
+
+pub(crate) use replacement::Replacement;
+
 use crate::{
     chain::{
         Chain,
@@ -9,14 +13,14 @@ use crate::{
     },
     error::NodeError,
 };
+use alloy_primitives::B64;
 use blockraft_primitives::{
-    AppliedPosition, DevelopmentCommand, LogEntry, NodeId, is_admit, is_development,
-    limits::OVERLAY_BLOCK_COUNT_MAX,
+    AppliedPosition, ClusterVersion, DevelopmentCommand, LogEntry, NodeId, is_admit,
+    is_development, limits::OVERLAY_BLOCK_COUNT_MAX,
 };
 use blockraft_raft::{
     Application, ApplicationError, AppliedEntry, HandlerError, Output, Payload, members_at,
 };
-use blockraft_storage::transfer::Staged;
 use bytes::Bytes;
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
@@ -41,9 +45,9 @@ pub(crate) struct ChainApplication {
 
 impl ChainApplication {
     /// Replaces the state by another member's, at the position from which Raft continues.
-    pub(crate) fn install(&self, staged: Staged) -> Result<(), ApplicationError> {
+    pub(crate) fn install(&self, state: Replacement) -> Result<(), ApplicationError> {
         let _applying = self.gap.lock();
-        let installed = self.replace_state(staged);
+        let installed = self.replace_state(state);
         installed.map(drop).map_err(|e| {
             ApplicationError::new("install a state snapshot received from another member", e)
         })
@@ -52,7 +56,7 @@ impl ChainApplication {
     /// Installs state whose position lies within the gap, then applies the skipped entries after it. Blocking.
     pub(crate) fn close_gap(
         &self,
-        staged: Staged,
+        state: Replacement,
         stop: &CancellationToken,
     ) -> Result<(), NodeError> {
         let _applying = self.gap.lock();
@@ -65,7 +69,7 @@ impl ChainApplication {
             }
             std::thread::sleep(LOG_PAUSE);
         }
-        let mut index = self.replace_state(staged)? + 1;
+        let mut index = self.replace_state(state)? + 1;
         while index <= skipped.last {
             if stop.is_cancelled() {
                 // No later entry may be applied before these.
@@ -89,7 +93,8 @@ impl ChainApplication {
     }
 
     /// Installs state, and returns its log index.
-    fn replace_state(&self, staged: Staged) -> Result<u64, NodeError> {
+    fn replace_state(&self, state: Replacement) -> Result<u64, NodeError> {
+        let staged = state.prepare(&self.chain)?;
         let index = staged.store().applied().position.map_or(0, |position| position.index);
         self.chain.install(staged)?;
         self.gap.close();
@@ -101,7 +106,7 @@ impl ChainApplication {
     fn apply_or_skip(&self, entry: AppliedEntry) -> Result<Output, NodeError> {
         let (store, position) = (&self.chain.store, entry.position);
         let index = position.index;
-        if self.gap.skipped().is_some() {
+        if self.gap.skipped().is_some() || self.is_of_another_genesis(&entry)? {
             self.gap.skip(index);
             return Ok(Output::default());
         }
@@ -133,6 +138,18 @@ impl ChainApplication {
         self.gap.note_applied(index);
         self.progress.send_replace(index);
         Ok(response)
+    }
+
+    /// Returns whether `entry` begins a log that may not fit this member's genesis. That genesis stems from the reset of a fork,
+    /// which a retired chain may have made alone. Only a founder knows that the log began on it.
+    fn is_of_another_genesis(&self, entry: &AppliedEntry) -> Result<bool, NodeError> {
+        let store = &self.chain.store;
+        let Payload::Membership(membership) = &entry.payload else { return Ok(false) };
+        if store.applied_index().is_some() || !store.was_fork_reset() {
+            return Ok(false);
+        }
+        let founding = AppliedPosition { membership: membership.clone(), ..store.applied() };
+        Ok(!members_at(&founding)?.contains_key(&store.identity().node_id))
     }
 
     /// Returns the length of an entry that is cheap to apply if it is short: an admission, an instant block that this node has
@@ -218,6 +235,11 @@ impl Application for ChainApplication {
 
     fn may_defer_commit(&self, entry: &[u8]) -> bool {
         is_admit(entry)
+    }
+
+    fn first_entry(&self) -> Option<Bytes> {
+        (self.chain.store.settings().version() >= ClusterVersion::V5)
+            .then(|| LogEntry::Leadership { id: B64::random().into() }.encode().into())
     }
 
     fn persisted(&self) -> AppliedPosition {

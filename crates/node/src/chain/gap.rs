@@ -1,4 +1,5 @@
-//! Tracks the committed entries that a member skips because it has pruned the block to which one of them unwinds.
+//! Tracks the committed entries that a member skips because it has pruned the block to which one of them unwinds, or because
+//! its genesis may not be the one on which the log began.
 //!
 //! The member keeps storing the log, so the cluster keeps its majority. Its state stays at the entry before the gap until a
 //! transfer brings a later one. The entries after that state are then applied from the log.

@@ -10,6 +10,7 @@ mod free_gas;
 pub(crate) mod gate;
 pub(crate) mod history;
 pub(crate) mod introduction;
+pub(crate) mod leadership;
 pub mod membership;
 pub(crate) mod monitor;
 pub(crate) mod outvoted;

@@ -1,9 +1,10 @@
 //! Compares a pulled chain with those of the voters and with this member's, before it is installed.
 
 use super::{monitor::PeerMonitor, probe::Probe};
+use alloy_primitives::B256;
 use blockraft_cluster::disputed_blocks;
 use blockraft_primitives::{NodeId, node_number};
-use blockraft_storage::{Store, transfer::HeadStatus};
+use blockraft_storage::Store;
 use futures::future::join_all;
 use std::collections::BTreeSet;
 
@@ -30,18 +31,12 @@ impl PeerMonitor {
         self.update(|table| table.comparison.refute(donor, number, index));
     }
 
-    /// Determines why the state that this member has pulled from `donor` may lack its head.
-    pub(super) async fn head_status(&self, donor: NodeId) -> HeadStatus {
+    /// Returns this member's head if `donor` has it, or had it at the same log index.
+    pub(super) async fn confirmed_head(&self, donor: NodeId) -> Option<B256> {
         let point = self.point();
-        match self.probe(donor, Probe::at(&point)).await {
-            Ok((_, details))
-                if details.block_hash == Some(point.hash)
-                    || details.report().has_passed(&point) =>
-            {
-                HeadStatus::Continued
-            }
-            _ if self.can_unwind() => HeadStatus::Unverified,
-            _ => HeadStatus::Final,
-        }
+        let (_, details) = self.probe(donor, Probe::at(&point)).await.ok()?;
+        let is_confirmed =
+            details.block_hash == Some(point.hash) || details.report().has_passed(&point);
+        is_confirmed.then_some(point.hash)
     }
 }

@@ -18,10 +18,7 @@ pub(super) async fn is_possible(store: &Store, faults: &Faults, cause: &str) -> 
         Ok(Err(error)) => error.without_directories().to_string(),
         Err(error) => error.to_string(),
     };
-    let text = format!(
-        "{cause}. This member cannot set its chain aside: {obstacle}. It rejoins once there is room: `blockraft db retired` \
-         lists, saves and removes retired generations"
-    );
+    let text = obstacle_text(cause, &obstacle);
     if faults.set(Fault::Retirement, Some(text.clone())) {
         tracing::error!("{text}");
     }
@@ -33,4 +30,12 @@ pub(super) async fn wait_until_possible(store: &Store, faults: &Faults, cause: &
     while !is_possible(store, faults, cause).await {
         tokio::time::sleep(PAUSE).await;
     }
+}
+
+/// Returns the fault of a member that must retire its chain and cannot.
+pub(super) fn obstacle_text(cause: &str, obstacle: &str) -> String {
+    format!(
+        "{cause}. This member cannot set its chain aside: {obstacle}. It rejoins once there is room: `blockraft db retired` \
+         lists, saves and removes retired generations"
+    )
 }

@@ -4,9 +4,13 @@
 use super::{
     faults::{Fault, Faults},
     monitor::PeerMonitor,
+    retirement::obstacle_text,
 };
 use crate::{
-    chain::{application::ChainApplication, trie},
+    chain::{
+        application::{ChainApplication, Replacement},
+        trie,
+    },
     error::NodeError,
     peers::pull::{PeerSource, fetch},
 };
@@ -16,8 +20,8 @@ use blockraft_raft::{PulledState, RaftStatus, Spawner, StateTransfer, TransferSt
 use blockraft_storage::{
     StorageError, Store,
     transfer::{
-        Download, DownloadPlan, HeadStatus, Part, Progress, Request, Reuse, Source, Staged,
-        Summary, TransferError,
+        Download, DownloadPlan, Part, Progress, Request, Reuse, Source, Staged, Summary,
+        TransferError,
     },
 };
 use futures::future::{join, join_all};
@@ -236,11 +240,11 @@ impl TransferTask {
         while self.is_needed() {
             let (donors, shared) = (self.summaries().await, run.clone());
             let attempt = self.on_worker(move |task| task.attempt(&donors, &shared)).await?;
-            let is_full = attempt.as_ref().is_err_and(is_disk_full);
+            let is_full = attempt.as_ref().is_err_and(NodeError::is_disk_full);
             run.attempts.lock().is_disk_full = is_full;
             match attempt {
-                Ok(staged) => {
-                    if self.install(staged).await? {
+                Ok(state) => {
+                    if self.install(state).await? {
                         break;
                     }
                     tracing::info!(
@@ -261,8 +265,8 @@ impl TransferTask {
     }
 
     /// Installs state with the leader's next offer, or in the place of skipped entries. Returns `false` if it was dropped.
-    async fn install(&self, staged: Staged) -> Result<bool, NodeError> {
-        let applied = staged.store().applied();
+    async fn install(&self, state: Replacement) -> Result<bool, NodeError> {
+        let applied = state.staged.store().applied();
         while !self.transfer.is_needed() {
             let Some(skipped) = self.application.gap.skipped() else { return Ok(false) };
             let Some(position) = applied.position.filter(|at| at.index >= skipped.first) else {
@@ -270,13 +274,13 @@ impl TransferTask {
             };
             // The state must not get ahead of this member's log.
             if position.index <= skipped.last {
-                let close = |task: &Self| task.application.close_gap(staged, &task.spawner.stop);
+                let close = |task: &Self| task.application.close_gap(state, &task.spawner.stop);
                 return self.on_worker(close).await?.map(|()| true);
             }
             sleep(LOG_PAUSE).await;
         }
         let application = self.application.clone();
-        let install = Box::new(move || application.install(staged));
+        let install = Box::new(move || application.install(state));
         Ok(self.transfer.deliver(PulledState { applied, install }).await)
     }
 
@@ -293,12 +297,12 @@ impl TransferTask {
         done.await.map_err(|_| NodeError::TaskEnded(NAME))
     }
 
-    /// Pulls and verifies the state, and saves the local history that it would replace. Blocking.
-    fn attempt(&self, donors: &[(NodeId, Summary)], run: &Run) -> Result<Staged, NodeError> {
+    /// Pulls and verifies the state, and waits until it may replace this member's. Blocking.
+    fn attempt(&self, donors: &[(NodeId, Summary)], run: &Run) -> Result<Replacement, NodeError> {
         let (donor, staged) = match self.download(donors, run) {
             Ok(pulled) => pulled,
             Err(error @ NodeError::Transfer(TransferError::Unavailable(_))) => return Err(error),
-            Err(error) if is_disk_full(&error) => return Err(error),
+            Err(error) if error.is_disk_full() => return Err(error),
             Err(error) => {
                 let is_corrupt = !matches!(error, NodeError::Transfer(TransferError::Diverged(_)));
                 run.attempts.lock().corrupt_count += u32::from(is_corrupt);
@@ -306,26 +310,34 @@ impl TransferTask {
                 return Err(error);
             }
         };
-        let status = match self.application.gap.skipped() {
+        let confirmed_head = match self.application.gap.skipped() {
             // This member's own log orders the unwind.
-            Some(_) => HeadStatus::Continued,
-            None => self.wait_for(self.monitor.head_status(donor))?,
+            Some(_) => Some(self.store().head().hash()),
+            None => self.wait_for(self.monitor.confirmed_head(donor))?,
         };
-        let retired = self.store().retire_for(&staged, status).inspect_err(|error| {
-            let fault = format!(
-                "the transfer would delete old blocks or states, and they cannot be saved: {error}. To give them up, {}",
-                NodeError::REJOIN_HINT
-            );
-            self.faults.set(Fault::Transfer, Some(fault));
-        });
-        if let Some(file) = retired? {
-            tracing::warn!(
-                "the downloaded chain lacks some of this member's blocks or states, so they are saved in {}. Use \
-                 `blockraft db retired` to list or remove such files",
-                file.display()
-            );
+        let state = Replacement { staged, confirmed_head, can_unwind: self.monitor.can_unwind() };
+        self.wait_for_retirement(&state)?;
+        Ok(state)
+    }
+
+    /// Waits while `state` would retire this member's database, and there are too many retired generations. Blocking.
+    fn wait_for_retirement(&self, state: &Replacement) -> Result<(), NodeError> {
+        let mut is_reported = false;
+        while self.is_needed()
+            && self.store().applied_index() < state.staged.store().applied_index()
+            && let Some(cause) = state.retirement_cause(self.store())?
+            && let Err(error) = self.store().check_retired_count()
+        {
+            let cause = format!("the database must be retired, because {}", cause.reason());
+            let text = obstacle_text(&cause, &error.to_string());
+            if !std::mem::replace(&mut is_reported, true) {
+                tracing::error!("{text}");
+            }
+            self.faults.set(Fault::Transfer, Some(text));
+            self.wait_for(async { sleep(PAUSE).await })?;
         }
-        Ok(staged)
+        self.faults.set(Fault::Transfer, self.gap_fault());
+        Ok(())
     }
 
     /// Pulls the missing parts from one donor, and checks the state roots. Returns the donor with its state.
@@ -420,11 +432,11 @@ impl TransferTask {
         let no_donor = || unavailable("no member serves the state");
         let base = choose_base(&summaries, self.store().history_blocks()).ok_or_else(no_donor)?;
         let own = self.store().genesis();
-        if own.options.fork.is_some() && genesis != Some(own.hash()) {
+        if own.options.fork.is_some() && (genesis != Some(own.hash()) || self.doubts_genesis()) {
             let (donor, _) = *ranked.iter().find(|(_, it)| it.head >= base).ok_or_else(no_donor)?;
             tracing::info!(
-                "the cluster's fork was reset to another block of the upstream chain: downloading the new genesis \
-                 from another member"
+                "the fork was reset to another block of the upstream chain: downloading the cluster's genesis from \
+                 another member"
             );
             *run.meter.lock() = Meter::default();
             let download = self.store().begin_download_after_reset(&mut self.source(donor), base);
@@ -484,8 +496,17 @@ impl TransferTask {
 
     /// Returns the fault that prevents readiness and leadership while entries are being skipped.
     fn gap_fault(&self) -> Option<String> {
-        let reason = "the chain was unwound below this member's history: it pulls the state";
+        let reason = if self.doubts_genesis() {
+            "the cluster's log may have begun on another genesis: this member pulls the state"
+        } else {
+            "the chain was unwound below this member's history: it pulls the state"
+        };
         self.application.gap.skipped().map(|_| reason.to_owned())
+    }
+
+    /// Returns whether this member has nothing but the genesis of a fork's reset, which the cluster may never have made.
+    fn doubts_genesis(&self) -> bool {
+        self.store().was_fork_reset() && self.store().applied_index().is_none()
     }
 
     fn report(&self, status: Option<TransferStatus>) {
@@ -516,15 +537,6 @@ impl TransferTask {
 
 fn stopping() -> TransferError {
     TransferError::Unavailable("the node is stopping".to_owned())
-}
-
-fn is_disk_full(error: &NodeError) -> bool {
-    match error {
-        NodeError::Storage(error) | NodeError::Transfer(TransferError::Storage(error)) => {
-            error.is_full()
-        }
-        _ => false,
-    }
 }
 
 /// The block whose state is pulled: the start of this member's history, or of the longest one among up-to-date donors.

@@ -246,6 +246,7 @@ impl FollowService {
             adopted_take_over: _,
             foreign: _,
             allowlists: _,
+            leaderships: _,
         } = theirs;
         let settings = self.chain.store.settings();
         let record = settings.record();

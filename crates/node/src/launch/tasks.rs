@@ -26,6 +26,7 @@ use crate::{
         faults::Faults,
         fitness::Fitness,
         introduction::Introducer,
+        leadership::record_leaderships,
         monitor::PeerMonitor,
         outvoted::OutvotedTask,
         reconcile::MembershipTask,
@@ -172,7 +173,8 @@ impl Tasks {
 }
 
 impl Launcher<'_> {
-    /// Starts the task that pulls the state when the leader's log does not reach back to this member.
+    /// Starts the task that pulls the state when the leader's log does not reach back to this member, and the one that
+    /// lets such a member prove its position.
     fn start_transfers(&self, consensus: &Consensus, cluster: &watch::Receiver<ClusterStatus>) {
         let task = TransferTask {
             application: consensus.application.clone(),
@@ -184,6 +186,8 @@ impl Launcher<'_> {
             monitor: self.monitor.clone(),
         };
         self.spawner.spawn_critical("transfer task", task.run(cluster.clone()));
+        let recording = record_leaderships(consensus.application.clone(), self.peers.raft.clone());
+        spawn_guarded(self.spawner, "leadership task", recording);
     }
 
     /// Starts the tasks that found a cluster, reconcile its membership and find a lost leader. Also returns the task that looks

@@ -251,6 +251,7 @@ fn blocks_in(index: u64, record: &bytes::Bytes) -> Result<Vec<(Header, StateDiff
         | LogEntry::Development(_)
         | LogEntry::Expire { .. }
         | LogEntry::BaseValues(_)
+        | LogEntry::Leadership { .. }
         | LogEntry::MakeRoom { .. } => Vec::new(),
     })
 }

@@ -5,11 +5,11 @@ use crate::{
     chain::{self, BlockOptions, Chain, persister::has_room, trie},
     development::fork::BaseMaintenance,
 };
-use blockraft_primitives::LogEntry;
-use blockraft_raft::{AppliedEntry, Payload, committed_index};
+use blockraft_primitives::{LogEntry, LogPosition};
+use blockraft_raft::{AppliedEntry, Payload, committed_index, survey};
 use blockraft_replica::{LocalOptions, Transition};
 use blockraft_storage::{
-    Store, StoreOptions,
+    RetiredCopy, Store, StoreOptions,
     transfer::{
         Progress,
         backup::{Saved, save_to_file},
@@ -20,17 +20,50 @@ use std::{path::Path, sync::Arc};
 /// Bytes of entries that are read from the log at once.
 const READ_BYTES_MAX: usize = 4 << 20;
 
-/// Writes a backup of the retired generation in `folder`. Also returns the error that kept the end of its log out of the backup,
-/// if there was one. A fork needs a tokio runtime.
+/// The backup of a retired generation.
+#[derive(Debug)]
+pub struct SavedRetired {
+    /// The file's last block and size.
+    pub backup: Saved,
+    /// The last entry of the generation's log. Among several members, the greatest position has the most complete chain.
+    pub last_entry: LogPosition,
+    /// The error that kept the end of the log out of the backup, if there was one.
+    pub log_error: Option<NodeError>,
+}
+
+/// Writes a backup of the retired generation in `folder`. If its disk is full, the work is done on a copy beside `file`. A fork
+/// needs a tokio runtime.
 pub fn save_retired(
     folder: &Path,
     file: &Path,
     progress: &mut dyn FnMut(Progress),
-) -> Result<(Saved, Option<NodeError>), NodeError> {
+) -> Result<SavedRetired, NodeError> {
+    match save_in_place(folder, file, progress) {
+        Err(error) if error.is_disk_full() => {
+            let copy = RetiredCopy::create(folder, file)?.ok_or(error)?;
+            save_in_place(copy.path(), file, progress)
+        }
+        result => result,
+    }
+}
+
+fn save_in_place(
+    folder: &Path,
+    file: &Path,
+    progress: &mut dyn FnMut(Progress),
+) -> Result<SavedRetired, NodeError> {
     let options = StoreOptions { history_blocks: u64::MAX, ..StoreOptions::default() };
     let store = Store::open_with(folder, options)?;
-    let log_error = apply_log(&store).err();
-    Ok((save_to_file(&mut store.donor().for_backup(), file, progress)?, log_error))
+    let log_error = match apply_log(&store) {
+        Err(error) if error.is_disk_full() => return Err(error),
+        result => result.err(),
+    };
+    let applied = store.applied();
+    // A damaged log is reported as `log_error`.
+    let last_entry = survey(&store.raft_log(), &applied)
+        .map_or_else(|_| applied.position.unwrap_or_default(), |survivor| survivor.last);
+    let backup = save_to_file(&mut store.donor().for_backup(), file, progress)?;
+    Ok(SavedRetired { backup, last_entry, log_error })
 }
 
 /// Applies the entries that the database lacks. The stored commit index lags behind acknowledgements, so later entries are

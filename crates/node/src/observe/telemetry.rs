@@ -102,7 +102,7 @@ blockraft_snapshot_waits_for_space 1 while there is too little room for the stat
 blockraft_state_damaged 1 when this member found its own state to be wrong.
 blockraft_storage_backlog_blocks Applied blocks that are not on disk yet.
 blockraft_storage_free_bytes Free space of the disks that hold the Raft log and the state.
-blockraft_storage_retired_generations Chains that this member has abandoned and keeps until `blockraft db retired remove`.
+blockraft_storage_retired_generations Databases and files that this member has set aside and keeps until `blockraft db retired remove`.
 blockraft_storage_full 1 while the disk is too full to persist blocks.
 blockraft_storage_read_ahead_keys_total Accounts and slots that were read before they were needed, because pages of the state came from disk.
 blockraft_sync_lag_blocks Blocks that the leader has and this member lacks, at the leader's last answer.

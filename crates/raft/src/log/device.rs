@@ -1,5 +1,6 @@
 //! The storage interface for the Raft log.
 
+use super::logged_entries;
 use blockraft_storage::{LogBounds, LogRecord, RaftLog, StorageError};
 use std::ops::Range;
 
@@ -16,7 +17,7 @@ pub trait LogDevice: Send + Sync + 'static {
     /// Index of the first and the last record.
     fn bounds(&self) -> Result<LogBounds, StorageError>;
 
-    /// Drops the record at `index` and all after it.
+    /// Drops the record at `index` and all after it. [`RaftLog`] first saves their transactions as evidence.
     fn truncate_from(&self, index: u64) -> Result<(), StorageError>;
 
     /// Drops the record at `index` and all before it, and stores `mark` for [`Self::purged`]. An index beyond the last record
@@ -94,6 +95,8 @@ impl LogDevice for RaftLog {
     }
 
     fn truncate_from(&self, index: u64) -> Result<(), StorageError> {
+        let entries = logged_entries(self, index..=u64::MAX);
+        self.keep_discarded(entries.flat_map(|entry| entry.1.into_transactions()))?;
         self.truncate_from(index)
     }
 

@@ -7,14 +7,15 @@ use super::{
     writer::{Job, Writer, report},
 };
 use crate::{
-    Spawner,
+    Application, Spawner,
     codec::{CodecError, decode, decode_entry, encode, encode_entry},
     config::LOG_WRITE_QUEUE_LEN_MAX,
     metric,
     node::Failure,
     runtime::{self, Activity, Instant},
-    types::{Entry, LogId, TypeConfig, Vote},
+    types::{Entry, EntryData, EntryPayload, LogId, TypeConfig, Vote},
 };
+use blockraft_primitives::NodeId;
 use blockraft_storage::{LogRecord, StorageError};
 use openraft::{
     OptionalSend,
@@ -41,6 +42,8 @@ pub(crate) struct LogStore {
     pub(crate) activity: Activity,
     /// The commit mark that the next append takes to the disk.
     unsaved_committed: Option<LogId>,
+    /// This member's id, and the source of its first entries as a leader.
+    author: Option<(NodeId, Arc<dyn Application>)>,
 }
 
 impl fmt::Debug for LogStore {
@@ -84,7 +87,27 @@ impl LogStore {
             flushes_in_place,
             activity,
             unsaved_committed: None,
+            author: None,
         })
+    }
+
+    /// Fills the first entry of each term that member `id` leads with [`Application::first_entry`].
+    pub(crate) fn with_first_entries(self, id: NodeId, application: Arc<dyn Application>) -> Self {
+        Self { author: Some((id, application)), ..self }
+    }
+
+    /// Returns the payload that replaces `entry`'s, if it is the blank entry with which this member begins to lead. openraft has
+    /// no hook for that, but replicates and applies only what it reads back from the log.
+    fn first_payload(&self, entry: &Entry, vote: Option<Vote>) -> Option<EntryPayload> {
+        let (id, application) = self.author.as_ref()?;
+        let leader = vote?.leader_id;
+        let is_own_blank = matches!(entry.payload, EntryPayload::Blank)
+            && leader.voted_for == *id
+            && leader.term == **entry.log_id.committed_leader_id();
+        if !is_own_blank {
+            return None;
+        }
+        Some(EntryPayload::Normal(EntryData(application.first_entry()?)))
     }
 
     /// Writes a few records without waking the writer, if the device waits for no disk or the core may wait for it. Returns
@@ -228,7 +251,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let records = {
             let mut cache = self.cache.lock();
             let mut records = Vec::new();
-            for entry in entries {
+            for mut entry in entries {
+                if let Some(payload) = self.first_payload(&entry, cache.vote) {
+                    entry.payload = payload;
+                }
                 let bytes = encode_entry(&entry);
                 records.push(LogRecord { index: entry.log_id.index, bytes });
                 cache.push(entry);

@@ -106,10 +106,11 @@ impl BlockraftApiServer for Blockraft {
         let record = self.0.store.settings().record().clone();
         // Followers of 0.3.0 cannot parse a later version, and no follower uses it.
         let version = record.version.min(ClusterVersion::V3);
-        // The allowlists are not public. A follower finds the rules of foreign blocks itself.
+        // The allowlists are not public. A follower finds the rules of foreign blocks itself, and has its own log.
         Ok(SettingsRecord {
             allowlists: Default::default(),
             foreign: Default::default(),
+            leaderships: Default::default(),
             version,
             ..record
         })

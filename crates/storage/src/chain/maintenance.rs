@@ -41,11 +41,13 @@ pub(super) struct MaintenanceState {
     merge: Option<Merge>,
     /// Whether unlisted files, other than the current merge's output, have been deleted.
     is_swept: bool,
+    /// Whether the files have been handed over to a retired generation, so that their paths are void.
+    is_frozen: bool,
 }
 
 impl MaintenanceState {
     pub(super) fn new(next_file: u64) -> Self {
-        Self { next_file, merge: None, is_swept: false }
+        Self { next_file, merge: None, is_swept: false, is_frozen: false }
     }
 
     /// Abandons the merge in progress, because its input runs are about to change.
@@ -64,6 +66,9 @@ impl MaintenanceState {
 impl Blocks {
     /// Does one step of background work; blocks below `keep_from` may be deleted. Returns whether there was any to do.
     pub(crate) fn maintain(&self, sealing: Sealing, keep_from: u64) -> Result<bool, StorageError> {
+        if self.maintenance.lock().is_frozen {
+            return Ok(false);
+        }
         self.with_maintenance_lock(|state| {
             if !state.is_swept {
                 self.sweep(state)?;
@@ -127,12 +132,23 @@ impl Blocks {
         })
     }
 
+    /// Waits for the work that is writing files, and refuses all further work.
+    pub(crate) fn freeze(&self) {
+        let mut state = self.maintenance.lock();
+        state.abandon_merge();
+        state.is_frozen = true;
+    }
+
     /// Runs work that writes files. Its files are deleted after a failure, because the disk may be full.
     pub(super) fn with_maintenance_lock<T>(
         &self,
         work: impl FnOnce(&mut MaintenanceState) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
         let mut state = self.maintenance.lock();
+        if state.is_frozen {
+            let cause = std::io::Error::other("the database has been retired");
+            return Err(StorageError::io(self.env.path(), cause));
+        }
         work(&mut state).inspect_err(|error| {
             state.abandon_merge();
             state.is_swept = false;

@@ -160,6 +160,9 @@ impl Chain {
         let finality = *self.finality.lock();
         if finality != Finality::default() {
             tx.put(CHAIN_META, FINALITY, &[finality.safe.0, finality.finalized.0].concat())?;
+        } else {
+            // A download may have copied the value from a chain that is being abandoned.
+            tx.delete(CHAIN_META, FINALITY)?;
         }
         tx.put(CHAIN_META, STATE, &meta.encode())
     }

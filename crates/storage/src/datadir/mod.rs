@@ -12,8 +12,10 @@
 //! generation-G/genesis.json        the genesis after a fork's reset, until it has replaced the one above
 //! HOLD            there while another member pulls the state: a restart keeps the history for it
 //! UNLOGGED        marks a state that a replay of the log would not give: new members pull it
-//! retired/        abandoned chains, and backups of blocks and states that a transfer could not keep
+//! retired/        databases that the cluster is not proven to continue, or whose history a transfer could not keep
 //! RETIRING        there while the chain is being moved into `retired/`
+//! LAST_RETIRED    the highest number that a retired generation has had
+//! evidence/       transactions of discarded log entries and of other chains, and reports of a wrong state
 //! INTENT          what an unfinished `recover` or `snapshot restore` is doing; JSON
 //! RESTORED        the backup that the chain was restored from, until a client has used the chain; JSON
 //! init.tmp/       an `init` that has not finished

@@ -1,4 +1,4 @@
-//! The folder `retired/`: chains that the node has abandoned, and backups of data that a transfer has replaced.
+//! The folder `retired/`: databases that the node has set aside, and the files that transfers of earlier releases saved.
 //!
 //! A retired generation, `retired/chain-N/`, is a complete data directory. Data on another volume stays there, in a folder
 //! `retired-K` that the generation links to.
@@ -6,15 +6,16 @@
 //! **Invariant:** no `N` is issued twice, and no `K` while a link names it. A repeated removal therefore never finds another chain.
 
 use super::{
-    DataDir, DirLock, Layout,
-    layout::{OwnEntry, number_after},
+    DataDir, DirLock, GENESIS, IDENTITY, Layout,
+    layout::{CHAIN_MARKERS, OwnEntry, number_after},
     list, read_if_there, remove_file, remove_folder, sync_dir, volumes, write_file,
 };
-use crate::StorageError;
+use crate::{PendingFile, StorageError};
 use alloy_primitives::B256;
 use serde::{Deserialize, Serialize};
 use std::{
-    fs,
+    fs::{self, File},
+    io,
     os::unix::fs::symlink,
     path::{Path, PathBuf},
 };
@@ -43,9 +44,9 @@ pub struct Retired {
 pub enum RetiredKind {
     /// A data directory with a database and a log.
     Generation,
-    /// A backup file.
+    /// A backup file that an earlier release has saved.
     Backup,
-    /// A file of blocks, in the format of an export.
+    /// A file of blocks that an earlier release has saved, in the format of an export.
     Blocks,
 }
 
@@ -57,8 +58,45 @@ pub struct RetiredChain {
     pub block: u64,
     /// The hash of that block.
     pub block_hash: B256,
-    /// The reason why the node abandoned the chain.
+    /// The reason why the node set the chain aside.
     pub reason: String,
+}
+
+/// A temporary copy of a retired generation. Opening a database writes to it, which a full disk prevents. Dropping the copy
+/// deletes it.
+#[derive(Debug)]
+pub struct RetiredCopy {
+    path: PathBuf,
+}
+
+impl RetiredCopy {
+    /// Copies the directory `source` into a folder beside the file `output`. Returns `None` unless it is a retired generation.
+    pub fn create(source: &Path, output: &Path) -> Result<Option<Self>, StorageError> {
+        if !source.join(DESCRIPTION).exists() {
+            return Ok(None);
+        }
+        let mut name = output.as_os_str().to_owned();
+        name.push(".retired.tmp");
+        let _lock = DirLock::take(source)?;
+        let copy = Self { path: name.into() };
+        // An interrupted command leaves its copy behind.
+        remove_folder(&copy.path, Layout::Directory)?;
+        copy_folder(source, &copy.path, Layout::Directory)?;
+        Ok(Some(copy))
+    }
+
+    /// Returns the data directory of the copy.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl Drop for RetiredCopy {
+    fn drop(&mut self) {
+        if let Err(error) = remove_folder(&self.path, Layout::Directory) {
+            tracing::warn!(%error, "failed to remove the temporary copy of a retired generation");
+        }
+    }
 }
 
 impl Retired {
@@ -91,6 +129,23 @@ impl DataDir {
 
     pub(crate) fn retired_generation(&self, number: u64) -> Self {
         Self { root: self.retired_folder().join(format!("{GENERATION_PREFIX}{number}")) }
+    }
+
+    /// Creates the folder of a retired generation, with copies of the files that describe the current chain.
+    pub(crate) fn create_retired_generation(&self, number: u64) -> Result<Self, StorageError> {
+        let target = self.retired_generation(number);
+        fs::create_dir_all(&target.root).map_err(|error| StorageError::io(&target.root, error))?;
+        sync_dir(&self.retired_folder())?;
+        sync_dir(&self.root)?;
+        for name in CHAIN_MARKERS.into_iter().chain([IDENTITY, GENESIS]) {
+            let path = self.root.join(name);
+            match fs::read(&path) {
+                Ok(bytes) => write_file(&target.root.join(name), &bytes)?,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(StorageError::io(&path, error)),
+            }
+        }
+        Ok(target)
     }
 
     /// Durably reserves a number that no retired generation of this directory has had.
@@ -248,6 +303,24 @@ fn create_on_volume(
     fs::create_dir(&path).map_err(|error| StorageError::io(&path, error))?;
     sync_dir(&parent.join(&volume))?;
     Ok(target)
+}
+
+/// Copies the node's files in a folder, following links.
+fn copy_folder(from: &Path, to: &Path, layout: Layout) -> Result<(), StorageError> {
+    fs::create_dir_all(to).map_err(|error| StorageError::io(to, error))?;
+    for entry in layout.entries(from)? {
+        let target = entry.path_in(to);
+        if let Some(layout) = entry.layout {
+            copy_folder(&entry.path, &target, layout)?;
+            continue;
+        }
+        let source = File::open(&entry.path);
+        let mut source = source.map_err(|error| StorageError::io(&entry.path, error))?;
+        let mut copy = PendingFile::create(&target)?;
+        io::copy(&mut source, &mut copy).map_err(|error| StorageError::io(&target, error))?;
+        copy.publish()?;
+    }
+    Ok(())
 }
 
 /// Returns the node's folders below `folder` that are links, innermost first.

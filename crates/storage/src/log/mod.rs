@@ -1,6 +1,7 @@
 //! The Raft log, appended to numbered files (decision 0017). An acknowledgement rests on it, so every write is on disk when
 //! it returns.
 
+pub(crate) mod evidence;
 pub(crate) mod files;
 pub(crate) mod format;
 pub(crate) mod frame;

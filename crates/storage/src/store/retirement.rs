@@ -1,15 +1,15 @@
-//! Sets a chain aside as a retired generation, and returns its data directory to the genesis.
+//! Sets a chain aside as a retired generation. Its data directory returns to the genesis, or switches to a transferred state.
 //!
-//! Writing the file `RETIRING` commits the retirement. Every later step can be repeated, and a process that opens the directory
-//! finishes them first.
+//! Writing the file `RETIRING` commits a return to the genesis; a switch is committed by `CURRENT`. Every later step can be
+//! repeated, and a process that opens the directory finishes them first.
 //!
 //! **Invariant:** only [`remove_retired`] deletes a retired generation.
 
 use crate::{
-    Retired, RetiredChain, RetiredKind, StorageError, Store, StoreOptions,
+    RaftLog, Retired, RetiredChain, RetiredKind, StorageError, Store, StoreOptions,
     datadir::{
         self, DataDir, DirLock, Generation, Layout, disk,
-        layout::{CHAIN_MARKERS, MDBX_FILES, OwnEntry},
+        layout::{MDBX_FILES, OwnEntry},
         retired::{DESCRIPTION, move_into},
     },
     log::format,
@@ -23,22 +23,26 @@ use blockraft_primitives::{
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
-    fs,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
 const RETIRING: &str = "RETIRING";
+/// Bytes of log entries that are copied at once.
+const COPY_BYTES_MAX: usize = 4 << 20;
 
 /// A retirement in progress: the content of the file [`RETIRING`], as JSON.
 #[derive(Debug, Serialize, Deserialize)]
-struct Retirement {
+pub(super) struct Retirement {
     /// The number of the generation that was in use.
     generation: u64,
     /// The number that it gets in `retired/`.
     number: u64,
     genesis_hash: B256,
     chain: RetiredChain,
+    /// The transferred generation that replaces it, if there is one. The log then stays in use.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    successor: Option<u64>,
 }
 
 impl Store {
@@ -47,10 +51,9 @@ impl Store {
         self.dir().root().join(DESCRIPTION).exists()
     }
 
-    /// Returns the names of the directory's retired generations, oldest first. An unreadable folder has none.
+    /// Returns the names of everything that [`list_retired`] lists. An unreadable folder has none.
     pub fn retired_generations(&self) -> Vec<String> {
-        let retired = self.dir().retired().into_iter().flatten();
-        retired.filter(|it| it.kind == RetiredKind::Generation).map(|it| it.name).collect()
+        self.dir().retired().into_iter().flatten().map(|it| it.name).collect()
     }
 
     /// Checks that the chain can be retired, and that every volume has room for another chain of its size.
@@ -76,31 +79,88 @@ impl Store {
         self.check_retired_count()?;
         let (dir, options, _lock) =
             (self.dir().clone(), self.inner.options, self.inner.lock.clone());
-        let (block, block_hash) = self.database().durable.read().head;
-        let retirement = Retirement {
-            generation: self.database().generation.number,
-            number: dir.issue_retired_number()?,
-            genesis_hash: self.genesis().hash(),
-            chain: RetiredChain { block, block_hash, reason: reason.to_owned() },
-        };
+        let retirement = self.plan_retirement(reason, None)?;
         drop(self);
         let genesis = dir.read_checked_genesis(retirement.genesis_hash)?;
-        format::set_fenced(&dir.log(), options, true)?;
-        write_json(&dir.root().join(RETIRING), &retirement)?;
+        retirement.begin(&dir, options)?;
         retirement.finish(&dir, &genesis, options)?;
         Ok(dir.retired_generation(retirement.number).root().to_owned())
     }
 
-    fn check_retired_count(&self) -> Result<(), StorageError> {
-        let count = self.retired_generations().len();
+    /// Checks that the directory may have another retired generation. The files of earlier releases do not count.
+    ///
+    /// # Errors
+    /// [`StorageError::RetiredLimit`].
+    pub fn check_retired_count(&self) -> Result<(), StorageError> {
+        let retired = self.dir().retired().into_iter().flatten();
+        let count = retired.filter(|it| it.kind == RetiredKind::Generation).count();
         if count >= RETIRED_GENERATION_COUNT_MAX {
             return Err(StorageError::RetiredLimit { count });
         }
         Ok(())
     }
+
+    /// Prepares the retirement of the generation in use, before the switch to `successor`. The caller holds its writer lock.
+    pub(super) fn begin_retirement_for(
+        &self,
+        successor: &Generation,
+        reason: &str,
+    ) -> Result<Retirement, StorageError> {
+        let database = self.database();
+        while !database.live.read().queue.is_empty() {
+            database.persist_locked()?;
+        }
+        database.chain.blocks.freeze();
+        let retirement = self.plan_retirement(reason, Some(successor.number))?;
+        retirement.begin(self.dir(), self.inner.options)?;
+        let target = self.dir().create_retired_generation(retirement.number)?;
+        self.copy_log_tail(&target)?;
+        datadir::sync_dir(target.root())?;
+        Ok(retirement)
+    }
+
+    fn plan_retirement(
+        &self,
+        reason: &str,
+        successor: Option<u64>,
+    ) -> Result<Retirement, StorageError> {
+        let (block, block_hash) = self.database().durable.read().head;
+        Ok(Retirement {
+            generation: self.database().generation.number,
+            number: self.dir().issue_retired_number()?,
+            genesis_hash: self.genesis().hash(),
+            chain: RetiredChain { block, block_hash, reason: reason.to_owned() },
+            successor,
+        })
+    }
+
+    /// Copies the log from the applied entry on. The copy ends early at a damaged entry, or if the disk is nearly full.
+    fn copy_log_tail(&self, target: &DataDir) -> Result<(), StorageError> {
+        let log = self.raft_log();
+        let applied = self.applied_index().unwrap_or(0);
+        let copy = RaftLog::open(&target.log(), self.inner.options, self.inner.lock.clone())?;
+        if let Some(committed) = log.read_committed() {
+            copy.save_committed(&committed)?;
+        }
+        if let Some(mark) = log.purged().filter(|_| log.purged_index() == Some(applied)) {
+            copy.purge_to(applied, &mark)?;
+        }
+        let mut next = applied;
+        loop {
+            let read = disk::require(target.root(), LEADER_DISK_BYTES_MIN)
+                .and_then(|()| log.read(next..u64::MAX, COPY_BYTES_MAX));
+            let records = read.unwrap_or_else(|error| {
+                tracing::warn!(%error, "the retired generation lacks the log from entry {next} on");
+                Vec::new()
+            });
+            let Some(last) = records.last() else { return Ok(()) };
+            next = last.index + 1;
+            copy.append(&records)?;
+        }
+    }
 }
 
-/// Returns the retired generations and backups of a directory, in which a node may be running.
+/// Returns the retired generations and files of a directory, in which a node may be running.
 ///
 /// # Errors
 /// [`StorageError::Locked`] while that node is retiring its chain.
@@ -144,7 +204,19 @@ pub(super) fn resume(dir: &DataDir, options: StoreOptions) -> Result<(), Storage
     let retirement: Retirement = serde_json::from_str(&text).map_err(|error| {
         StorageError::beyond_repair(path.display().to_string(), error.to_string())
     })?;
-    retirement.finish(dir, &dir.read_checked_genesis(retirement.genesis_hash)?, options)
+    let Some(successor) = retirement.successor else {
+        let genesis = dir.read_checked_genesis(retirement.genesis_hash)?;
+        return retirement.finish(dir, &genesis, options);
+    };
+    if dir.current()?.number == successor {
+        return retirement.finish_switch(dir, options);
+    }
+    // The generation is still in use, and the folder holds only copies.
+    datadir::remove_folder(dir.retired_generation(retirement.number).root(), Layout::Directory)?;
+    if dir.retired_folder().exists() {
+        datadir::sync_dir(&dir.retired_folder())?;
+    }
+    end(dir, options)
 }
 
 /// Makes earlier releases refuse the directory exactly while they could delete retired data: they empty linked volumes.
@@ -156,17 +228,21 @@ pub(super) fn update_fence(dir: &DataDir, options: StoreOptions) -> Result<(), S
 }
 
 impl Retirement {
+    fn begin(&self, dir: &DataDir, options: StoreOptions) -> Result<(), StorageError> {
+        format::set_fenced(&dir.log(), options, true)?;
+        write_json(&dir.root().join(RETIRING), self)
+    }
+
+    /// Moves the database and the log, and creates the genesis state in their place.
     fn finish(
         &self,
         dir: &DataDir,
         genesis: &ClusterGenesis,
         options: StoreOptions,
     ) -> Result<(), StorageError> {
-        let target = dir.retired_generation(self.number);
-        let description = target.root().join(DESCRIPTION);
-        if !description.exists() {
-            self.move_chain(dir, &target, genesis)?;
-            write_json(&description, &self.chain)?;
+        if !self.is_moved(dir) {
+            dir.create_retired_generation(self.number)?;
+            self.move_folders(dir, &folders(dir, &dir.generation(self.generation))?)?;
         }
         fail::fail_point!("retire-step", |_| Err(StorageError::Injected { point: "retire-step" }));
         dir.remove_chain_records()?;
@@ -175,42 +251,63 @@ impl Retirement {
         Database::create(&first, genesis, options)?;
         folders(dir, &first)?.iter().try_for_each(|folder| datadir::sync_dir(&folder.path))?;
         datadir::sync_dir(dir.root())?;
-        fail::fail_point!("retire-step", |_| Err(StorageError::Injected { point: "retire-step" }));
-        datadir::remove_file(&dir.root().join(RETIRING))?;
-        datadir::sync_dir(dir.root())?;
-        update_fence(dir, options)
+        end(dir, options)
     }
 
-    fn move_chain(
+    /// Moves the database after the switch to its successor.
+    pub(super) fn finish_switch(
         &self,
         dir: &DataDir,
-        target: &DataDir,
-        genesis: &ClusterGenesis,
+        options: StoreOptions,
     ) -> Result<(), StorageError> {
-        let root = target.root();
-        fs::create_dir_all(root).map_err(|error| StorageError::io(root, error))?;
-        datadir::sync_dir(&dir.retired_folder())?;
-        datadir::sync_dir(dir.root())?;
+        if !self.is_moved(dir) {
+            self.move_folders(dir, &database_folders(&dir.generation(self.generation))?)?;
+        }
+        end(dir, options)?;
+        tracing::warn!(
+            "a state transfer has replaced this member's database, which is kept in {} because {}. Back it up or remove \
+             it with `blockraft db retired`",
+            dir.retired_generation(self.number).root().display(),
+            self.chain.reason
+        );
+        Ok(())
+    }
+
+    fn is_moved(&self, dir: &DataDir) -> bool {
+        dir.retired_generation(self.number).root().join(DESCRIPTION).exists()
+    }
+
+    /// Moves folders into the retired generation, and then writes its description.
+    fn move_folders(&self, dir: &DataDir, folders: &[OwnEntry]) -> Result<(), StorageError> {
+        let target = dir.retired_generation(self.number);
         // The environment in the log's folder holds only the directory's format.
         let kept = MDBX_FILES.map(|name| dir.log().join(name));
         let first_number = dir.first_volume_number(self.number)?;
-        for folder in folders(dir, &dir.generation(self.generation))? {
-            move_into(&folder, root, &kept, first_number)?;
+        for folder in folders {
+            move_into(folder, target.root(), &kept, first_number)?;
         }
-        for name in CHAIN_MARKERS {
-            if let Some(text) = datadir::read_if_there(&dir.root().join(name))? {
-                datadir::write_file(&root.join(name), text.as_bytes())?;
-            }
-        }
-        target.bind(&dir.read_identity()?, genesis)?;
-        target.write_genesis(genesis)
+        write_json(&target.root().join(DESCRIPTION), &self.chain)
     }
 }
 
-/// Returns the folders of a generation's chain and shards, and that of the log.
-fn folders(dir: &DataDir, generation: &Generation) -> Result<Vec<OwnEntry>, StorageError> {
+/// Removes the marker of a retirement.
+fn end(dir: &DataDir, options: StoreOptions) -> Result<(), StorageError> {
+    fail::fail_point!("retire-step", |_| Err(StorageError::Injected { point: "retire-step" }));
+    datadir::remove_file(&dir.root().join(RETIRING))?;
+    datadir::sync_dir(dir.root())?;
+    update_fence(dir, options)
+}
+
+/// Returns the folders of a generation's chain and shards.
+fn database_folders(generation: &Generation) -> Result<Vec<OwnEntry>, StorageError> {
     let mut folders = Layout::Directory.entries(&generation.root)?;
     folders.retain(|entry| entry.layout == Some(Layout::Environment));
+    Ok(folders)
+}
+
+/// Returns the folders of a generation's database, and that of the log.
+fn folders(dir: &DataDir, generation: &Generation) -> Result<Vec<OwnEntry>, StorageError> {
+    let mut folders = database_folders(generation)?;
     folders.push(OwnEntry { path: dir.log(), layout: Some(Layout::Log) });
     Ok(folders)
 }

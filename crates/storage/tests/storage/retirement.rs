@@ -3,10 +3,7 @@
 use crate::common::{Chain, IDENTITY, options, passes_in_own_process};
 use blockraft_storage::{
     LogRecord, Sealing, Staging, StorageError, Store, list_retired, remove_retired,
-    transfer::{
-        HeadStatus::{Continued, Final},
-        backup::save_to_file,
-    },
+    transfer::backup::save_to_file,
 };
 use blockraft_test_support::ForeignFiles;
 use std::{
@@ -141,14 +138,70 @@ fn repeated_removal_never_deletes_a_later_generation() {
 }
 
 #[test]
-fn state_transfer_conflicting_with_a_finalized_block_saves_a_backup() {
-    let [own, other] = [(); 2].map(|()| TempDir::new().unwrap());
-    let (_, datadir) = fill(own.path(), 3, &[]);
-    fill(other.path(), 4, &[]);
-    let store = open(&datadir);
-    for (source, status, count) in [(&own, Final, 0), (&other, Continued, 0), (&other, Final, 1)] {
-        let staged = store.stage_backup(&source.path().join("backup"), &mut |_| {}).unwrap();
-        store.retire_for(&staged, status).unwrap();
-        assert_eq!(list_retired(&datadir).unwrap().len(), count);
+fn interrupted_retirement_in_a_transfer_keeps_the_old_database_in_exactly_one_place() {
+    if passes_in_own_process() {
+        return;
     }
+    for (linked, is_first) in [(&[][..], true), (&["log", "chain"], true), (&["chain"], false)] {
+        let source = TempDir::new().unwrap();
+        let (theirs, _) = fill(source.path(), 4, &[]);
+        // Returns whether the installation has reached the crash point.
+        let crashes_at = |point: &str, step: usize| {
+            let root = TempDir::new().unwrap();
+            let (mut own, datadir) = fill(root.path(), 3, linked);
+            if !is_first {
+                transfer(&datadir);
+            }
+            let store = open(&datadir);
+            // This block is only in memory.
+            store.apply(own.extend());
+            let applied = store.applied_index().unwrap();
+            let record = |index| LogRecord { index, bytes: b"an entry"[..].into() };
+            let records: Vec<_> = (1..=applied + 2).map(record).collect();
+            store.raft_log().append(&records[1..]).unwrap();
+            let staged = store.stage_backup(&source.path().join("backup"), &mut |_| {}).unwrap();
+            fail::cfg(point, &format!("{step}*off->1*return")).unwrap();
+            let result = store.install(staged.retiring("test"));
+            fail::remove(point);
+            drop(store);
+
+            let store = open(&datadir);
+            assert_eq!(store.raft_log().read(0..99, usize::MAX).unwrap(), records);
+            if point == "install-before-switch" {
+                own.check_store(&store, 0);
+                assert_eq!(list_retired(&datadir).unwrap(), []);
+            } else {
+                theirs.check_store(&store, 0);
+                assert_eq!(store.retired_generations(), ["chain-1"]);
+                let retired = open(&datadir.join("retired/chain-1"));
+                own.check_store(&retired, 0);
+                let tail = retired.raft_log().read(0..99, usize::MAX).unwrap();
+                assert_eq!(tail, records[records.len() - 3..]);
+            }
+            match result {
+                Err(StorageError::Injected { .. }) => true,
+                result => result.map(|()| false).unwrap(),
+            }
+        };
+        assert!(crashes_at("install-before-switch", 0) && crashes_at("install-switched", 0));
+        assert!((0..).take_while(|step| crashes_at("retire-step", *step)).count() > 5);
+    }
+}
+
+#[test]
+fn files_of_earlier_releases_are_reported_but_do_not_count_towards_the_limit() {
+    let root = TempDir::new().unwrap();
+    let (_, datadir) = fill(root.path(), 6, &[]);
+    let names = ["block-1-0a1b2c3d.backup", "block-2-0a1b2c3d.backup", "blocks-3-4-0a1b2c3d.rlp"];
+    fs::create_dir(datadir.join("retired")).unwrap();
+    for name in names {
+        fs::write(datadir.join("retired").join(name), "").unwrap();
+    }
+    let store = open(&datadir);
+    assert_eq!(store.retired_generations(), names);
+    store.check_retirement().unwrap();
+    for name in names {
+        assert!(remove_retired(&datadir, name).unwrap());
+    }
+    assert_eq!(list_retired(&datadir).unwrap(), []);
 }

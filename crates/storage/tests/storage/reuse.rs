@@ -1,12 +1,10 @@
 //! Downloads that start from the member's own database.
 
 use crate::common::{Chain, options};
-use blockraft_primitives::Development;
 use blockraft_storage::{
-    RetiredKind, Sealing, Store, StoreOptions, list_retired, remove_retired,
-    transfer::{Donor, HeadStatus, Part, Request, Reuse, Source, TransferError},
+    Sealing, Store, StoreOptions,
+    transfer::{Donor, Part, Request, Reuse, Source, TransferError},
 };
-use std::{fs, path::PathBuf, sync::Arc};
 use tempfile::TempDir;
 
 const SEED: u64 = 41;
@@ -50,15 +48,19 @@ fn store_of(chain: &Chain, options: StoreOptions) -> (TempDir, Store) {
     (dir, store)
 }
 
-/// Runs a transfer that is interrupted after its local copy. Returns the reuse mode, the requests, and the retired file.
-fn transfer(store: &Store, donor: &Store) -> (Reuse, Vec<Request>, Option<PathBuf>) {
+/// Runs a transfer that is interrupted after its local copy. Returns the reuse mode, the requests, and whether the database
+/// was retired for its history.
+fn transfer(store: &Store, donor: &Store) -> (Reuse, Vec<Request>, bool) {
     let mut source = Recording { donor: donor.donor(), requests: Vec::new() };
     let (head, plan) = (store.head(), store.plan_download(&mut source, 0, Reuse::State).unwrap());
     drop(store.begin_planned_download(plan, &|| Ok(())).unwrap());
     let mut download = store.resume_download().unwrap().unwrap();
     let position = download.pull(&mut source, &mut |_| {}).unwrap();
-    let staged = download.finish(&position).unwrap();
-    let retired = store.retire_for(&staged, HeadStatus::Continued).unwrap();
+    let mut staged = download.finish(&position).unwrap();
+    let retired = staged.lacks_history_of(store).unwrap();
+    if retired {
+        staged = staged.retiring("test");
+    }
     assert_eq!(store.head(), head, "nothing counts before the switch");
     store.install(staged).unwrap();
     (plan.reuse, source.requests, retired)
@@ -93,7 +95,7 @@ fn state_sync_reuses_local_data_that_matches_the_peers_chain() {
         });
         let kept = if pulls_state { common.min(oldest) } else { common };
         assert_eq!(first_fetched, Some(kept + 1));
-        assert_eq!(retired.is_some(), reuse == Reuse::Blocks && own_history == u64::MAX);
+        assert_eq!(retired, reuse == Reuse::Blocks && own_history == u64::MAX);
 
         drop(store);
         let store = Store::open_with(dir.path(), options(own_history)).unwrap();
@@ -105,16 +107,13 @@ fn state_sync_reuses_local_data_that_matches_the_peers_chain() {
 }
 
 #[test]
-fn state_sync_backs_up_local_blocks_that_no_peer_has_before_replacing_them() {
+fn state_sync_retires_local_blocks_that_no_peer_has() {
     let (theirs, own) = (chain(20, 340, false), chain(20, 20, false));
     let (_donor_dir, donor) = store_of(&theirs, StoreOptions { blocks_kept: 10, ..options(10) });
-    let (_dir, store) = store_of(&own, options(u64::MAX));
+    let (dir, store) = store_of(&own, options(u64::MAX));
     let (reuse, _, retired) = transfer(&store, &donor);
-    assert_eq!((reuse, store.head_number()), (Reuse::Nothing, 340));
-
-    let (_restored_dir, restored) = store_of(&chain(0, 0, false), options(u64::MAX));
-    restored.install(restored.stage_backup(&retired.unwrap(), &mut |_| {}).unwrap()).unwrap();
-    own.check_store(&restored, 0);
+    assert_eq!((reuse, retired, store.head_number()), (Reuse::Nothing, true, 340));
+    own.check_store(&Store::open(&dir.path().join("retired/chain-1")).unwrap(), 0);
 }
 
 #[test]
@@ -127,99 +126,4 @@ fn state_sync_interrupted_while_copying_local_data_leaves_no_partial_database() 
     assert_eq!(store.begin_planned_download(plan, &stop).unwrap_err().to_string(), "stopped");
     assert!(!dir.path().join("generation-1").exists());
     own.check_store(&store, 0);
-}
-
-#[test]
-fn state_sync_saves_the_local_head_unless_the_downloaded_chain_contains_it() {
-    for (common, own_head, is_saved) in
-        [(20, 20, false), (20, 25, true), (20, 35, true), (30, 35, true)]
-    {
-        let (_donor_dir, donor) = store_of(&chain(common, 30, false), options(100));
-        let (_dir, store) = store_of(&chain(common, own_head, true), options(100));
-        let mut source = donor.donor();
-        let plan = store.plan_download(&mut source, 0, Reuse::State).unwrap();
-        let mut download = store.begin_planned_download(plan, &|| Ok(())).unwrap();
-        let mut position = download.pull(&mut source, &mut |_| {}).unwrap();
-        // The donor has applied further entries without blocks.
-        position.applied.position.as_mut().unwrap().index += 1000;
-        let staged = download.finish(&position).unwrap();
-        let blocks = store.retire_for(&staged, HeadStatus::Unverified).unwrap();
-        let replaced =
-            (common + 1..=own_head).flat_map(|number| store.block(number).unwrap().unwrap().rlp());
-        assert_eq!(
-            blocks.map(|file| fs::read(file).unwrap()),
-            is_saved.then(|| replaced.collect())
-        );
-        assert_eq!(
-            store.retire_for(&staged, HeadStatus::Final).unwrap().is_some(),
-            is_saved,
-            "{common} {own_head}"
-        );
-    }
-}
-
-#[test]
-fn state_sync_takes_a_full_backup_each_time_it_replaces_a_diverged_dev_chain() {
-    let (_donor_dir, donor) = store_of(&chain(2, 9, false), options(100));
-    let mut own = chain(2, 3, true);
-    let (dir, store) = store_of(&own, options(100));
-    let mut source = donor.donor();
-    let plan = store.plan_download(&mut source, 0, Reuse::State).unwrap();
-    let mut download = store.begin_planned_download(plan, &|| Ok(())).unwrap();
-    let position = download.pull(&mut source, &mut |_| {}).unwrap();
-    let staged = download.finish(&position).unwrap();
-    for _ in 0..5 {
-        let (mut step, mut development) = (own.extend(), Development::default());
-        development.index = 1;
-        step.development = Some(Arc::new(development));
-        store.apply(step);
-        store.retire_for(&staged, HeadStatus::Unverified).unwrap();
-    }
-    let retired = list_retired(dir.path()).unwrap();
-    let kinds: Vec<_> = retired.iter().map(|it| it.kind).collect();
-    assert_eq!(kinds, [RetiredKind::Backup; 5]);
-    retired.iter().for_each(|it| assert!(remove_retired(dir.path(), &it.name).unwrap()));
-    assert_eq!(list_retired(dir.path()).unwrap(), []);
-}
-
-#[test]
-fn state_sync_takes_a_full_backup_before_replacing_a_pruned_nodes_diverged_blocks() {
-    let (_donor_dir, donor) = store_of(&chain(20, 30, false), options(100));
-    let (dir, store) =
-        store_of(&chain(20, 22, true), StoreOptions { blocks_kept: 10, ..options(10) });
-    let mut source = donor.donor();
-    let plan = store.plan_download(&mut source, 20, Reuse::State).unwrap();
-    let mut download = store.begin_planned_download(plan, &|| Ok(())).unwrap();
-    let position = download.pull(&mut source, &mut |_| {}).unwrap();
-    store.retire_for(&download.finish(&position).unwrap(), HeadStatus::Unverified).unwrap();
-    let kinds: Vec<_> = list_retired(dir.path()).unwrap().iter().map(|it| it.kind).collect();
-    assert_eq!(kinds, [RetiredKind::Backup]);
-}
-
-#[test]
-fn a_head_below_the_pulled_blocks_is_saved_unless_the_donor_has_confirmed_it() {
-    let pruning = || StoreOptions { blocks_kept: 10, ..options(10) };
-    let (_donor_dir, donor) = store_of(&chain(20, 320, false), pruning());
-    let (dir, store) = store_of(&chain(20, 22, true), pruning());
-    let mut source = donor.donor();
-    let plan = store.plan_download(&mut source, 320, Reuse::Nothing).unwrap();
-    let mut download = store.begin_planned_download(plan, &|| Ok(())).unwrap();
-    let position = download.pull(&mut source, &mut |_| {}).unwrap();
-    let staged = download.finish(&position).unwrap();
-    assert!(staged.store().first_block().unwrap() > store.head_number());
-    assert_eq!(store.retire_for(&staged, HeadStatus::Continued).unwrap(), None);
-
-    let folder = dir.path().join("retired");
-    fs::create_dir(&folder).unwrap();
-    let files = ["block-7-0a1b2c3d.backup.tmp", "block-notes.backup.tmp"].map(|it| folder.join(it));
-    files.iter().for_each(|file| fs::write(file, "").unwrap());
-    for status in [HeadStatus::Unverified, HeadStatus::Final] {
-        let saved = store.retire_for(&staged, status).unwrap().unwrap();
-        assert_eq!(saved.extension().unwrap(), "backup");
-    }
-    assert_eq!(
-        files.map(|file| file.exists()),
-        [false, true],
-        "only the node's leftover is removed"
-    );
 }

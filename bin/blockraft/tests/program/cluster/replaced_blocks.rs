@@ -3,6 +3,7 @@
 use crate::cluster::{
     distributed::metric,
     harness::{Devnet, Node, assert_same_chain, call, eventually, receipt, run, transfer},
+    two_chains::{copy_while_running, kill, pay},
 };
 use alloy_primitives::Address;
 use serde_json::{Value, json};
@@ -70,28 +71,92 @@ fn retired(node: &Node) -> Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn state_sync_backs_up_the_replaced_head_unless_the_peer_is_known_to_have_reverted_it() {
-    for has_journal in [true, false] {
+async fn member_whose_head_was_reverted_during_its_absence_saves_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = start_with_short_log(dir.path());
+    let snapshot = request(net.node(1), "evm_snapshot", vec![]).await;
+    let (hash, raw) = transfer(&net.keys[0], 0, Address::ZERO);
+    request(net.node(1), "eth_sendRawTransaction", vec![raw.into()]).await;
+    receipt(&net.node(3).client(), hash).await;
+    net.node(3).stop().await;
+    assert_eq!(request(net.node(1), "evm_revert", vec![snapshot]).await, true);
+    cut_logs(&mut net).await;
+    // Restarts empty the journals, so that only the leaderships can show that the log has unwound the head.
+    net.node(2).replace().await;
+    net.node(1).replace().await;
+    net.node(3).restart();
+    until_same_head(&net.nodes[2], &net.nodes[0]).await;
+    let node = net.node(3);
+    assert!(log(node).contains("needs a state transfer"), "{}", log(node));
+    assert_eq!(retired(node), Vec::<Value>::new(), "{}", log(node));
+    assert!(!node.datadir.join("evidence").exists(), "{}", log(node));
+}
+
+/// Gets a receipt from member 3, and lets the other members continue without it after a rollback. Member 3 stops cleanly, or
+/// crashes before it has stored that the entry is committed. Returns the raw transaction.
+async fn lose_last_receipt(net: &mut Devnet, stops_cleanly: bool) -> String {
+    pay(net, 1, 0).await;
+    lead(net, 3).await;
+    // These receipts show that both followers have the entries of this term.
+    pay(net, 1, 1).await;
+    pay(net, 2, 2).await;
+    kill(net.node(1)).await;
+    let image = net.node(2).datadir.with_extension("image");
+    copy_while_running(net.node(2), &image);
+    let (_, raw) = pay(net, 3, 3).await;
+    if stops_cleanly {
+        kill(net.node(2)).await;
+        net.node(3).stop().await;
+    } else {
+        kill(net.node(3)).await;
+        kill(net.node(2)).await;
+    }
+    fs::remove_dir_all(&net.node(2).datadir).unwrap();
+    fs::rename(&image, &net.node(2).datadir).unwrap();
+    net.node(1).restart();
+    net.node(2).restart();
+    lead(net, 1).await;
+    pay(net, 1, 4).await;
+    raw
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn receipt_of_a_leader_that_crashed_at_once_is_saved_from_a_truncated_or_purged_log() {
+    for is_cut in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let mut net = start_with_short_log(dir.path());
-        let snapshot = request(net.node(1), "evm_snapshot", vec![]).await;
-        let (hash, raw) = transfer(&net.keys[0], 0, Address::ZERO);
-        request(net.node(1), "eth_sendRawTransaction", vec![raw.into()]).await;
-        receipt(&net.node(3).client(), hash).await;
-        let replaced = head(net.node(3)).await;
-        net.node(3).stop().await;
-        assert_eq!(request(net.node(1), "evm_revert", vec![snapshot]).await, true);
-        cut_logs(&mut net).await;
-        if !has_journal {
-            net.node(2).replace().await;
-            net.node(1).replace().await;
+        let raw = lose_last_receipt(&mut net, false).await;
+        if is_cut {
+            cut_logs(&mut net).await;
         }
         net.node(3).restart();
         until_same_head(&net.nodes[2], &net.nodes[0]).await;
-        let names: Vec<_> = retired(net.node(3)).iter().map(|it| it["name"].clone()).collect();
-        let backup = json!(format!("block-1-{}.backup", &replaced.as_str().unwrap()[2..10]));
-        assert_eq!(names, Vec::from_iter((!has_journal).then_some(backup)), "{}", log(net.node(3)));
+        let node = net.node(3);
+        let evidence = fs::read_to_string(node.datadir.join("evidence/log-tail-1.txt"));
+        // The member may have persisted the block just before the crash.
+        let is_saved = evidence.is_ok_and(|text| text.contains(&raw))
+            || node.datadir.join("retired/chain-1").exists();
+        assert!(is_saved, "{}", log(node));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transfer_retires_a_database_with_an_entry_that_the_cluster_has_lost() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = start_with_short_log(dir.path());
+    lose_last_receipt(&mut net, true).await;
+    cut_logs(&mut net).await;
+    net.node(3).restart();
+    until_same_head(&net.nodes[2], &net.nodes[0]).await;
+    let node = &*net.node(3);
+    let listed = eventually("it is retired", PATIENCE, async || retired(node).pop()).await;
+    assert_eq!(listed["reason"], "the cluster continued with another chain");
+    let status = request(node, "blockraft_status", vec![]).await;
+    assert_eq!(status["retiredGenerations"], json!(["chain-1"]));
+    let backup = dir.path().join("backup");
+    let save = ["db", "retired", "save", "chain-1", backup.to_str().unwrap()];
+    let saved = run(&node.datadir, &save).unwrap();
+    assert_eq!((&saved["block"], saved["lastEntry"]["term"].is_u64()), (&json!(4), true));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -75,6 +75,26 @@ fn archiving_a_diverged_chain_keeps_it_on_the_same_volume_and_needs_free_space_t
 }
 
 #[test]
+fn retired_generation_on_a_full_disk_is_saved_and_exported_to_another_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let datadir = dir.path().join("data");
+    let Some(_disks) = Disks::mount(vec![datadir.clone()]) else {
+        return blockraft_test_support::skip("the right to mount", None);
+    };
+    call_on(&datadir, "anvil_mine");
+    let retired = Store::open(&datadir).unwrap().retire_chain("test").unwrap();
+    fill(&datadir);
+    let blocks = dir.path().join("blocks.rlp");
+    let exported = run(&retired, &["export", "--out", blocks.to_str().unwrap()]).unwrap();
+    assert_eq!(exported["to"], 2);
+    save_and_remove(&datadir);
+    let mut names: Vec<_> =
+        fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    names.sort();
+    assert_eq!(names, ["blocks.rlp", "data", "data.backup"]);
+}
+
+#[test]
 fn node_refuses_to_start_from_the_archive_directory_of_an_abandoned_chain() {
     let dir = tempfile::tempdir().unwrap();
     let datadir = dir.path().join("data");

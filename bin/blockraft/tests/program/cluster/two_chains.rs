@@ -51,7 +51,7 @@ async fn until_fault(node: &Node, text: &str) {
 }
 
 /// Kills a node and waits until its port has closed.
-async fn kill(node: &mut Node) {
+pub(super) async fn kill(node: &mut Node) {
     node.kill();
     eventually("it has ended", PATIENCE, async || status(node).await.is_none().then_some(())).await;
 }
@@ -63,7 +63,7 @@ async fn lead(net: &mut Devnet, id: u64) {
 }
 
 /// Sends the first transfer of a key, and waits for its receipt.
-async fn pay(net: &mut Devnet, id: u64, key: usize) -> (B256, String) {
+pub(super) async fn pay(net: &mut Devnet, id: u64, key: usize) -> (B256, String) {
     let (hash, raw) = transfer(&net.keys[key], 0, Address::repeat_byte(1));
     let client = net.node(id).client();
     call(&client, "eth_sendRawTransaction", vec![raw.clone().into()]).await.unwrap();
@@ -81,7 +81,7 @@ fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
 }
 
-fn copy_while_running(node: &Node, image: &Path) {
+pub(super) fn copy_while_running(node: &Node, image: &Path) {
     signal(node.pid, "STOP");
     copy(&node.datadir, image);
     signal(node.pid, "CONT");

@@ -3,10 +3,8 @@
 //! A state range is synced before the cursor is advanced past it, and writing a range is idempotent. Diffs are synced before their
 //! blocks, and the chain's last block is the cursor for both. A download can therefore resume after any crash.
 
-mod replaced;
 mod reuse;
 
-pub use replaced::HeadStatus;
 pub use reuse::{DownloadPlan, Reuse};
 
 use super::{
@@ -58,7 +56,11 @@ struct Cursor {
 
 /// A whole generation that is not in use. Its state is not checked against the header's root yet.
 #[derive(Debug)]
-pub struct Staged(Store);
+pub struct Staged {
+    store: Store,
+    /// The reason for retiring the generation that this one replaces. Without one, that generation is deleted.
+    retirement_reason: Option<String>,
+}
 
 impl Store {
     /// Begins a download, in the place of an earlier one.
@@ -138,10 +140,14 @@ impl Store {
 
     /// Replaces the chain, state and pool with those of `staged`, atomically even across a crash. Existing views keep working. Only
     /// the thread that calls [`Self::apply`] may call this.
-    pub fn install(&self, Staged(staged): Staged) -> Result<(), StorageError> {
+    pub fn install(&self, staged: Staged) -> Result<(), StorageError> {
+        let Staged { store: staged, retirement_reason } = staged;
         let (inner, old, new) = (&self.inner, self.database(), staged.database());
         // Block all further writes to the old generation.
         let _writer = old.writer.lock();
+        let retirement = retirement_reason
+            .map(|reason| self.begin_retirement_for(&new.generation, &reason))
+            .transpose()?;
         datadir::sync_dir(&new.generation.root)?;
         datadir::sync_dir(inner.dir.root())?;
         fail::fail_point!("install-before-switch", |_| Err(StorageError::Injected {
@@ -163,6 +169,9 @@ impl Store {
         // A persist that waits for the lock above finds nothing to do.
         old.live.write().queue.clear();
         inner.dir.adopt_staged_genesis()?;
+        if let Some(retirement) = retirement {
+            retirement.finish_switch(&inner.dir, inner.options)?;
+        }
         // Removal is best effort, because opening the directory removes any leftovers.
         let removed = datadir::remove_file(&cursor);
         if let Err(error) = removed.and_then(|()| old.generation.remove()) {
@@ -200,7 +209,7 @@ impl Store {
             lock: inner.lock.clone(),
             head_changes: Default::default(),
         };
-        Ok(Staged(Self { inner: Arc::new(inner) }))
+        Ok(Staged { store: Self { inner: Arc::new(inner) }, retirement_reason: None })
     }
 
     pub(crate) fn next_generation(&self) -> Generation {
@@ -426,7 +435,27 @@ impl Download {
 impl Staged {
     /// The generation as a store of its own, to read it.
     pub fn store(&self) -> &Store {
-        &self.0
+        &self.store
+    }
+
+    /// Makes [`Store::install`] retire the replaced generation instead of deleting it. The caller checks
+    /// [`Store::check_retired_count`] beforehand.
+    pub fn retiring(self, reason: &str) -> Self {
+        Self { retirement_reason: Some(reason.to_owned()), ..self }
+    }
+
+    /// Returns whether `own` keeps all blocks or all states, and has some that are older than those of this generation.
+    pub fn lacks_history_of(&self, own: &Store) -> Result<bool, StorageError> {
+        let stored = own.database().chain.blocks.range()?;
+        // The reset of a fork discards the history.
+        if stored.is_empty() || self.store.genesis().hash() != own.genesis().hash() {
+            return Ok(false);
+        }
+        let first_block = self.store.database().chain.blocks.range()?.start;
+        let lacks_blocks = own.blocks_kept() == u64::MAX && stored.start < first_block;
+        let lacks_states =
+            own.history_blocks() == u64::MAX && own.oldest_state() < self.store.oldest_state();
+        Ok(lacks_blocks || lacks_states)
     }
 }
 

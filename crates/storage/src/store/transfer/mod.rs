@@ -15,7 +15,7 @@ pub(crate) mod part;
 pub(crate) mod part_file;
 
 pub use donor::{Donor, HistoryHold};
-pub use download::{Download, DownloadPlan, HeadStatus, Reuse, Staged};
+pub use download::{Download, DownloadPlan, Reuse, Staged};
 pub use part::{
     BaseValueRange, BlockId, BlockRange, Part, Plan, Position, Request, StateCursor, StateRange,
     Summary,

@@ -1,0 +1,193 @@
+//! Decides whether a state transfer may delete the database that it replaces.
+//!
+//! A leader's entries form one sequence, and its [`Leadership`](blockraft_primitives::Leadership) has a random id. Two states that
+//! have applied entries of one leadership therefore come from the same log, up to the lower of their positions in it.
+
+use blockraft_primitives::{Leaderships, LogPosition};
+
+/// The part of the log that a state has applied.
+#[derive(Clone, Copy, Debug)]
+pub struct AppliedLog<'a> {
+    /// The leaderships up to `position`.
+    pub leaderships: &'a Leaderships,
+    /// The last applied entry.
+    pub position: Option<LogPosition>,
+}
+
+/// Whether a pulled state has applied all entries that a member has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Continuity {
+    /// It has.
+    Proven,
+    /// It comes from a log that lacks some of them.
+    Broken,
+    /// The leaderships do not show it, usually because the member's position is from before they were recorded.
+    Unknown,
+}
+
+/// A member's head in relation to a pulled chain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HeadStatus {
+    /// The pulled chain has it, or is known to have had it.
+    Continued,
+    /// The pulled chain has another block at its height, or is shorter.
+    Replaced,
+    /// The pulled chain has no blocks as old as it.
+    Unknown,
+}
+
+/// The comparison of a member's state with the pulled state that is to replace it.
+#[derive(Clone, Copy, Debug)]
+pub struct PulledComparison {
+    /// The comparison of the logs.
+    pub continuity: Continuity,
+    /// The comparison of the heads.
+    pub head: HeadStatus,
+    /// Whether a log entry may unwind blocks of the chain.
+    pub can_unwind: bool,
+    /// Whether the member keeps all blocks or all states, and the pulled state lacks old ones.
+    pub lacks_history: bool,
+}
+
+/// The reason why a state transfer retires the database that it replaces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RetirementCause {
+    /// The cluster has continued without some of the member's entries or blocks.
+    Diverged,
+    /// Neither the logs nor the heads show that the cluster has the member's state.
+    Unproven,
+    /// The cluster has the member's state, but not its old blocks or states.
+    History,
+}
+
+impl AppliedLog<'_> {
+    /// Returns whether this log, which is that of a pulled state, continues `own`.
+    pub fn continuity_with(&self, own: AppliedLog<'_>) -> Continuity {
+        let (Some(end), Some(position)) = (self.position, own.position) else {
+            return Continuity::Unknown;
+        };
+        let Some(latest) = own.leaderships.last().filter(|_| position.index <= end.index) else {
+            return Continuity::Unknown;
+        };
+        let Some(shared) = self.leaderships.of_term(latest.term).filter(|it| it.id == latest.id)
+        else {
+            let is_evicted = self.leaderships.may_have_evicted(latest.term);
+            return if is_evicted { Continuity::Unknown } else { Continuity::Broken };
+        };
+        if position.term != shared.term {
+            return Continuity::Unknown;
+        }
+        let last_index = if end.term == shared.term { Some(end.index) } else { shared.last_index };
+        if position.index <= last_index.unwrap_or(shared.first_index) {
+            Continuity::Proven
+        } else if last_index.is_some() {
+            Continuity::Broken
+        } else {
+            Continuity::Unknown
+        }
+    }
+}
+
+impl PulledComparison {
+    /// Returns the reason to retire the member's database, or `None` if it may be deleted.
+    pub fn retirement_cause(&self) -> Option<RetirementCause> {
+        match (self.continuity, self.head) {
+            (Continuity::Broken, _) => Some(RetirementCause::Diverged),
+            // Equal logs give different chains if a leader has applied its own invalid block.
+            (_, HeadStatus::Replaced) if !self.can_unwind => Some(RetirementCause::Diverged),
+            (Continuity::Proven, _) | (_, HeadStatus::Continued) => {
+                self.lacks_history.then_some(RetirementCause::History)
+            }
+            (Continuity::Unknown, _) => Some(RetirementCause::Unproven),
+        }
+    }
+}
+
+impl RetirementCause {
+    /// Returns the text for the operator.
+    pub fn reason(self) -> &'static str {
+        match self {
+            Self::Diverged => "the cluster continued with another chain",
+            Self::Unproven => "the cluster's chain could not be shown to continue it",
+            Self::History => "its donor had pruned its old blocks or states; this is no divergence",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use blockraft_primitives::limits::LEADERSHIP_COUNT_MAX;
+
+    /// Applies a log in which a digit is the first entry of the next term, with that id. A `-` is such an entry without an id,
+    /// a letter records an id within a term, and a `.` is any other entry.
+    fn apply(log: &str) -> (Leaderships, Option<LogPosition>) {
+        let mut leaderships = Leaderships::default();
+        let mut applied = None::<LogPosition>;
+        for (index, entry) in (0..).zip(log.bytes()) {
+            let is_election = entry == b'-' || entry.is_ascii_digit();
+            let term = applied.map_or(0, |it| it.term) + u64::from(is_election);
+            let position = LogPosition { term, leader: 0, index };
+            if entry.is_ascii_alphanumeric() {
+                leaderships.record(applied, position, entry.into());
+            }
+            applied = Some(position);
+        }
+        (leaderships, applied)
+    }
+
+    fn continuity(own: &str, pulled: &str) -> Continuity {
+        let (own, pulled) = (apply(own), apply(pulled));
+        AppliedLog { leaderships: &pulled.0, position: pulled.1 }
+            .continuity_with(AppliedLog { leaderships: &own.0, position: own.1 })
+    }
+
+    #[test]
+    fn continuity_is_proven_only_for_a_prefix_of_the_pulled_log() {
+        use Continuity::{Broken, Proven, Unknown};
+        for (claim, own, pulled, expected) in [
+            ("the same leadership", "1..", "1....", Proven),
+            ("the end of an earlier leadership", "1..", "1..2.3.", Proven),
+            ("a leader's first entry", "1.2", "1.23.", Proven),
+            ("an id that was recorded after an upgrade", "-.a.", "-.a..2.", Proven),
+            ("lost entries", "1...", "1..2...", Broken),
+            ("a reused term that begins at the same index", "1.2.", "1.3...", Broken),
+            ("a lost leadership", "1.2-", "1.....", Broken),
+            ("a lost upgrade", "-.a.", "-.-....", Broken),
+            ("an empty member", "", "1..", Unknown),
+            ("a position before the upgrade", "-.", "-.a..", Unknown),
+            ("a leader without an id", "1.-.", "1.-..2", Unknown),
+            ("a leadership whose end is not recorded", "1..", "1.-..2", Unknown),
+            ("a pulled state that is behind", "1.2.", "1.", Unknown),
+        ] {
+            assert_eq!(continuity(own, pulled), expected, "{claim}");
+        }
+        assert_eq!(continuity("1", &"1".repeat(LEADERSHIP_COUNT_MAX)), Proven);
+        assert_eq!(continuity("1", &"1".repeat(LEADERSHIP_COUNT_MAX + 1)), Unknown);
+    }
+
+    #[test]
+    fn database_is_deleted_only_if_the_cluster_has_all_of_it() {
+        use RetirementCause::{Diverged, History, Unproven};
+        // The causes on a chain that only grows, and on one that can unwind.
+        for (continuity, head, causes) in [
+            (Continuity::Proven, HeadStatus::Continued, [None, None]),
+            (Continuity::Proven, HeadStatus::Unknown, [None, None]),
+            (Continuity::Proven, HeadStatus::Replaced, [Some(Diverged), None]),
+            (Continuity::Unknown, HeadStatus::Continued, [None, None]),
+            (Continuity::Unknown, HeadStatus::Unknown, [Some(Unproven); 2]),
+            (Continuity::Unknown, HeadStatus::Replaced, [Some(Diverged), Some(Unproven)]),
+            (Continuity::Broken, HeadStatus::Continued, [Some(Diverged); 2]),
+            (Continuity::Broken, HeadStatus::Unknown, [Some(Diverged); 2]),
+            (Continuity::Broken, HeadStatus::Replaced, [Some(Diverged); 2]),
+        ] {
+            for (can_unwind, cause) in [false, true].into_iter().zip(causes) {
+                let pruning =
+                    PulledComparison { continuity, head, can_unwind, lacks_history: false };
+                assert_eq!(pruning.retirement_cause(), cause, "{pruning:?}");
+                let archive = PulledComparison { lacks_history: true, ..pruning };
+                assert_eq!(archive.retirement_cause(), cause.or(Some(History)), "{archive:?}");
+            }
+        }
+    }
+}

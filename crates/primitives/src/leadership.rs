@@ -1,0 +1,80 @@
+//! The table of leaderships, by which a member proves that a transferred state continues its own.
+//!
+//! Disks that were rolled back can elect two leaders in one term, so a term does not identify a leader's entries. From cluster
+//! version 5 on, every leader therefore logs a random id.
+
+use crate::{LogPosition, limits::LEADERSHIP_COUNT_MAX};
+use serde::{Deserialize, Serialize};
+
+/// The entries of one leader in one term.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Leadership {
+    /// The term.
+    pub term: u64,
+    /// The random number that the leader has logged.
+    pub id: u64,
+    /// The index of the entry with that number.
+    pub first_index: u64,
+    /// The index of the term's last entry. It is known only if the next leader's first entry holds an id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_index: Option<u64>,
+}
+
+/// The most recent leaderships of a log, by ascending term. The table outlives log cuts and pruning.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Leaderships(Vec<Leadership>);
+
+impl Leaderships {
+    /// Records the id in the entry at `position`, which follows the entry `previous`. The first id of a term stands.
+    pub fn record(&mut self, previous: Option<LogPosition>, position: LogPosition, id: u64) {
+        if let Some(last) = self.0.last_mut() {
+            if last.term >= position.term {
+                return;
+            }
+            last.last_index = previous.filter(|it| it.term == last.term).map(|it| it.index);
+        }
+        if self.0.len() >= LEADERSHIP_COUNT_MAX {
+            self.0.remove(0);
+        }
+        let LogPosition { term, index, .. } = position;
+        self.0.push(Leadership { term, id, first_index: index, last_index: None });
+    }
+
+    /// Returns the most recent leadership.
+    pub fn last(&self) -> Option<&Leadership> {
+        self.0.last()
+    }
+
+    /// Returns the leadership of a term, if it is recorded.
+    pub fn of_term(&self, term: u64) -> Option<&Leadership> {
+        self.0.binary_search_by_key(&term, |it| it.term).ok().map(|at| &self.0[at])
+    }
+
+    /// Returns whether the table is full, and begins after `term`.
+    pub fn may_have_evicted(&self, term: u64) -> bool {
+        self.0.len() >= LEADERSHIP_COUNT_MAX && self.0[0].term > term
+    }
+
+    /// Returns whether no leadership is recorded.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_form_of_leaderships_is_stable() {
+        let at = |term, index| LogPosition { term, leader: 0, index };
+        let mut table = Leaderships::default();
+        table.record(None, at(1, 3), 70);
+        table.record(Some(at(1, 3)), at(1, 4), 71);
+        table.record(Some(at(1, 8)), at(4, 9), 72);
+        let json = r#"[{"term":1,"id":70,"firstIndex":3,"lastIndex":8},{"term":4,"id":72,"firstIndex":9}]"#;
+        assert_eq!(serde_json::to_string(&table).unwrap(), json);
+        assert_eq!(serde_json::from_str::<Leaderships>(json).unwrap(), table);
+    }
+}

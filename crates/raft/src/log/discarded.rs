@@ -1,0 +1,33 @@
+//! Reads the entries that are about to be discarded, so that their transactions can be saved.
+
+use super::LogDevice;
+use crate::{AppliedEntry, Payload};
+use blockraft_primitives::{LogEntry, LogPosition};
+use std::{error::Error, ops::RangeInclusive};
+
+/// Returns the application's entries at those of `indexes` that the log has. A damaged entry is skipped with a warning, because it
+/// must not keep the member from replacing it.
+pub fn logged_entries(
+    log: &dyn LogDevice,
+    indexes: RangeInclusive<u64>,
+) -> impl Iterator<Item = (LogPosition, LogEntry)> {
+    let bounds = log.bounds().unwrap_or_default();
+    let first = bounds.first.unwrap_or(0).max(*indexes.start());
+    let end = bounds.last.map_or(0, |last| last.min(*indexes.end()) + 1);
+    (first..end).filter_map(move |index| {
+        read_entry(log, index).unwrap_or_else(|error| {
+            tracing::warn!(index, %error, "cannot save the transactions of a discarded log entry");
+            None
+        })
+    })
+}
+
+fn read_entry(
+    log: &dyn LogDevice,
+    index: u64,
+) -> Result<Option<(LogPosition, LogEntry)>, Box<dyn Error>> {
+    let Some(record) = log.read(index..index + 1, usize::MAX)?.pop() else { return Ok(None) };
+    let entry = AppliedEntry::decode(index, &record.bytes)?;
+    let Payload::Entry(bytes) = entry.payload else { return Ok(None) };
+    Ok(Some((entry.position, LogEntry::decode(&bytes)?)))
+}
