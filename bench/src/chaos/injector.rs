@@ -16,6 +16,7 @@ use crate::{
     scenario::SETTLED_WITHIN,
 };
 use anyhow::Context;
+use blockraft_storage::{list_retired, remove_retired};
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
 /// The time that a member with an empty disk has to pull the state and to get its vote back.
@@ -57,6 +58,7 @@ impl Injector {
 
     /// Injects the faults of a step in order, waits for the step's duration, and then heals them. All faults must be supported.
     pub(crate) async fn run(&mut self, step: &Step) -> anyhow::Result<()> {
+        self.remove_retired_archives()?;
         let members = self.cluster.running();
         let mut ended = self.cluster.pids();
         let mut network = Conditions::default();
@@ -78,6 +80,21 @@ impl Injector {
         step.faults.iter().try_for_each(|fault| self.end(fault))?;
         if let [Fault::Wipe(id) | Fault::ShortLog { id, .. }] = step.faults[..] {
             self.cluster.wait_until_it_votes(id, REJOINED_WITHIN).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the databases that archives have retired for their history, as their operator would. They would otherwise reach
+    /// the limit, and stay unready.
+    pub(crate) fn remove_retired_archives(&self) -> anyhow::Result<()> {
+        for datadir in self.cluster.running().into_iter().map(|id| self.datadir(id)) {
+            // The listing fails while a member initialises its directory or retires a database.
+            let listed = list_retired(&datadir).unwrap_or_default();
+            for retired in listed {
+                if retired.chain().is_some_and(|chain| chain.reason.ends_with("no divergence")) {
+                    remove_retired(&datadir, &retired.name)?;
+                }
+            }
         }
         Ok(())
     }

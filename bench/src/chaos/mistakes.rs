@@ -115,6 +115,7 @@ pub(crate) async fn run(
     let has_reverts = injector.features.has_reverts;
     let mut mistakes = Mistakes::new(injector, seed);
     for round in 1..=rounds {
+        mistakes.injector.remove_retired_archives()?;
         for _ in (0..REVERT_COUNT).filter(|_| has_reverts) {
             format.note(format_args!("round {round}: reverting the chain"));
             mistakes.revert().await.context("the chain revert scenario failed")?;
