@@ -9,6 +9,7 @@ mod containers;
 mod damage;
 mod damage_matrix;
 mod development;
+mod devnet_members;
 pub(crate) mod distributed;
 mod driven_chains;
 mod engine_api;
