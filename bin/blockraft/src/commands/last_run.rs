@@ -5,8 +5,9 @@ use crate::{
     system::{output, text_file},
 };
 use alloy_primitives::B256;
+use blockraft_storage::PendingFile;
 use serde::{Deserialize, Serialize};
-use std::{io, io::Write, path::Path};
+use std::{io, path::Path};
 
 const FILE: &str = "last-run.json";
 
@@ -53,15 +54,13 @@ impl LastRun {
     /// the keys.
     pub(crate) fn write(&self, root: &Path) {
         let path = root.join(FILE);
-        let write = || -> io::Result<()> {
+        let write = || -> anyhow::Result<()> {
             let stored = path.exists().then(|| Self::parse(&path)).transpose()?;
             if stored.as_ref() == Some(self) {
                 return Ok(());
             }
-            let mut file = tempfile::NamedTempFile::new_in(root)?;
-            file.write_all(&serde_json::to_vec_pretty(self)?)?;
-            file.as_file().sync_data()?;
-            file.persist(&path)?;
+            let content = serde_json::to_vec_pretty(self)?;
+            PendingFile::create_with_mode(&path, 0o600)?.with_content(&content)?.publish()?;
             if stored.is_none_or(|stored| stored.keys != self.keys) && self.has_secret_keys() {
                 output::progress(&format!(
                     "the private keys of --mnemonic are stored in {}; leave it out of copies that you share",

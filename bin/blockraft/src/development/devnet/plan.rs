@@ -28,7 +28,6 @@ use blockraft_primitives::{ClusterGenesis, ClusterOptions, NodeId};
 use blockraft_storage::has_chain;
 use serde::Serialize;
 use std::{
-    fs,
     net::SocketAddr,
     path::{Path, PathBuf},
 };
@@ -348,7 +347,8 @@ fn write_config(node: &PlannedNode, files: &MemberFiles, plan: &Plan) -> anyhow:
     };
     let path = config_path(&node.datadir);
     let text = toml::to_string(&config).context("cannot serialise a node's configuration")?;
-    fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))
+    blockraft_storage::write_file(&path, text.as_bytes())
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 pub(super) fn config_path(datadir: &Path) -> PathBuf {
