@@ -6,6 +6,7 @@
 //! **Invariants**: this crate holds no logic of a node or a server, so neither depends on the other's internals. The JSON
 //! of its types is a public format: fields are added, never renamed.
 
+mod activity;
 mod allowlists;
 mod backend;
 mod bad_blocks;
@@ -24,6 +25,7 @@ mod submit;
 mod timeline;
 mod tx_status;
 
+pub use activity::{ActivityKind, ActivityLine};
 pub use allowlists::{AllowlistBackend, AllowlistChangeError};
 pub use alloy_rpc_types_engine::{
     ForkchoiceState, ForkchoiceUpdated, PayloadId, PayloadStatus, PayloadStatusEnum,

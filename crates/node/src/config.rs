@@ -3,6 +3,7 @@
 use crate::Member;
 use alloy_primitives::Address;
 use alloy_signer_local::PrivateKeySigner;
+use blockraft_api::ActivityLine;
 use blockraft_fork::{EndpointUrl, ForkError, Upstream, UpstreamOptions};
 use blockraft_primitives::{BaseValue, limits};
 use blockraft_protocol::{Distribution, RecoveryPolicy, SubmissionRules};
@@ -195,6 +196,8 @@ pub struct RpcOptions {
     pub trace_timeout: Option<Duration>,
     /// How long `/readyz` reports that the node is stopping, before it stops.
     pub drain: Drain,
+    /// Receives a line for each transaction and block, for the terminal.
+    pub activity: Option<mpsc::Sender<ActivityLine>>,
     /// The runtime that serves clients.
     pub runtime: RpcRuntime,
 }
@@ -225,6 +228,7 @@ impl RpcOptions {
             signers: Vec::new(),
             test_key: None,
             admin_key: None,
+            activity: None,
             certificate: None,
             script_host: None,
             trace_timeout: None,
@@ -300,8 +304,6 @@ pub struct EngineApiConfig {
 /// [`Node::admit_clients`](crate::Node::admit_clients).
 #[derive(Clone, Debug, Default)]
 pub struct DevelopmentOptions {
-    /// Receives a line for each transaction and block, for the terminal.
-    pub activity: Option<mpsc::Sender<String>>,
     /// The state of the chain that a temporary fork continues; its values stay out of the log.
     pub base: Option<blockraft_fork::Base>,
     /// Opens the chains that a reset can change to; only for a temporary chain.

@@ -2,7 +2,7 @@
 
 use crate::{AdminKey, CertificateSource, JwtSecret};
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_api::{AllowlistBackend, EngineCall};
+use blockraft_api::{ActivityLine, AllowlistBackend, EngineCall};
 use blockraft_primitives::{
     Finality,
     limits::{
@@ -67,7 +67,7 @@ pub struct RpcConfig {
     /// The time limit of a `debug_trace*` request. The default depends on the kind of chain.
     pub trace_timeout: Option<Duration>,
     /// Receives a line for each transaction and block, see [`RunningRpc::tell_activity`](crate::RunningRpc::tell_activity).
-    pub activity: Option<mpsc::Sender<String>>,
+    pub activity: Option<mpsc::Sender<ActivityLine>>,
     /// Clients of the public port wait until [`RunningRpc::admit_clients`](crate::RunningRpc::admit_clients).
     pub holds_clients: bool,
     /// The Engine API on a port of its own; `None` serves none.

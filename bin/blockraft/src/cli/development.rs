@@ -109,6 +109,9 @@ pub(crate) struct DevnetArgs {
     /// Send this many transactions a second, as `blockraft load` does, from accounts of their own.
     #[arg(long, env = "BLOCKRAFT_LOAD", value_name = "TPS", value_parser = rate_parser())]
     pub(crate) load: Option<u32>,
+    /// Print neither `console.log` nor revert reasons on a terminal.
+    #[arg(long, env = "BLOCKRAFT_SILENT", value_parser = BoolishValueParser::new())]
+    pub(crate) silent: bool,
     /// Further host names that requests may name, comma separated, as for `node`. When absent, all
     /// names are allowed unless `--host` is a loopback address.
     #[arg(long, alias = "http.vhosts", env = "BLOCKRAFT_HTTP_VHOSTS", value_delimiter = ',')]

@@ -9,20 +9,27 @@ use super::{
 };
 use crate::{cli::NodeArgs, system::output};
 use alloy_primitives::B256;
+use blockraft_api::ActivityLine;
 use blockraft_primitives::NodeId;
 use std::{
+    io::Write,
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
     time::Duration,
 };
+use tokio::sync::mpsc;
 
 /// How long a member waits for its devnet, which may be suspended, before it starts without it.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Lines that wait for the devnet's terminal; more are dropped.
+const ACTIVITY_QUEUE_LEN_MAX: usize = 1_024;
 
 /// A member's connection to its devnet. The devnet takes its end as the member's exit.
 #[derive(Default)]
 pub(super) struct DevnetConnection {
     _stream: Option<UnixStream>,
+    /// Sends lines to the devnet's terminal, if it has one.
+    pub(super) activity: Option<mpsc::Sender<ActivityLine>>,
 }
 
 /// Applies the devnet's accounts and guard to `args`, if they describe a member of a devnet.
@@ -50,7 +57,13 @@ pub(super) fn join(args: &mut NodeArgs) -> anyhow::Result<DevnetConnection> {
         // No client can know this key.
         args.key.test_key = Some(format!("{:x}", B256::random()));
     }
-    Ok(DevnetConnection { _stream: stream })
+    let activity = match &stream {
+        Some(stream) if attachment.is_some_and(|attachment| attachment.prints_activity) => {
+            Some(send_activity(stream.try_clone()?)?)
+        }
+        _ => None,
+    };
+    Ok(DevnetConnection { _stream: stream, activity })
 }
 
 /// Returns the command that starts a stopped member of the devnet on `root`.
@@ -110,4 +123,20 @@ fn unlock_accounts(args: &mut NodeArgs) -> anyhow::Result<()> {
         args.devnet_keys = Some(signers.collect::<Result<_, _>>()?);
     }
     Ok(())
+}
+
+/// Starts a thread that writes lines to the devnet, so that a slow terminal cannot stall the node.
+fn send_activity(mut stream: UnixStream) -> std::io::Result<mpsc::Sender<ActivityLine>> {
+    let (lines, mut queue) = mpsc::channel::<ActivityLine>(ACTIVITY_QUEUE_LEN_MAX);
+    std::thread::Builder::new().name("activity".to_owned()).spawn(move || {
+        while let Some(line) = queue.blocking_recv() {
+            // Timed blocks and `--load` would bury the lines of a user's contracts.
+            if line.kind.is_diagnostic()
+                && stream.write_all(&devnet_socket::json_line(&line)).is_err()
+            {
+                return;
+            }
+        }
+    })?;
+    Ok(lines)
 }

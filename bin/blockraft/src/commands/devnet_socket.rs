@@ -54,6 +54,8 @@ impl MemberCommandLine {
 #[serde(default)]
 pub(crate) struct Attachment {
     pub(crate) has_test_key: bool,
+    /// Whether the devnet prints the lines that the member writes to the connection.
+    pub(crate) prints_activity: bool,
 }
 
 /// Returns whether a devnet is running on `root`.

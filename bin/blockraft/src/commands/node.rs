@@ -33,13 +33,14 @@ pub(crate) fn run(
 ) -> anyhow::Result<ExitCode> {
     args.config.as_deref().map(devnet_member::check_config_exists).transpose()?;
     let mut args = config_file::merged(args)?;
-    let _devnet = devnet_member::join(&mut args)?;
+    let mut devnet = devnet_member::join(&mut args)?;
     // `main` has seen the flag alone, not the file.
     let _owner = args.datadir.as_deref().and_then(OwnerGuard::of);
     start_logging(args.log_json.unwrap_or(false));
     memory::use_small_pages();
     let exit_with_parent = args.exit_with_parent;
     let mut config = node_config(args)?;
+    config.rpc.activity = devnet.activity.take();
     warn_of_open_port(&config);
     let (rpc_runtime, runtime) =
         (start_runtime(Builder::new_multi_thread(), "blockraft-rpc")?, runtime()?);
@@ -344,6 +345,7 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             script_host: script_host::program(),
             trace_timeout: args.rpc_trace_timeout.map(|seconds| Duration::from_secs(seconds.get())),
             drain: args.drain.map_or(Drain::Noticed, Drain::For),
+            activity: None,
             runtime: RpcRuntime::Shared,
         },
         storage: StorageOptions {

@@ -1,23 +1,97 @@
 //! Prints the lines of a development node's transactions and blocks.
+//!
+//! Printers have their own threads, so that a blocked output cannot stall the node.
 
 use crate::system::output;
-use tokio::sync::mpsc;
+use blockraft_api::{ActivityKind, ActivityLine};
+use std::time::Duration;
+use tokio::{
+    sync::mpsc,
+    time::{Instant, timeout_at},
+};
 
 /// Lines that wait for the terminal; more are left out.
 const QUEUE_LEN_MAX: usize = 4_096;
+/// The period to which the rate limit of a terminal applies.
+const RATE_PERIOD: Duration = Duration::from_secs(1);
+/// The diagnostic lines that a terminal shows in one period, and also the other lines.
+const PERIOD_LINE_COUNT_MAX: usize = 100;
 
-/// Starts a thread that prints the lines sent to it, including `console.log` lines if `with_console` is set. The separate thread
-/// keeps a blocked output from stalling the node.
-pub(crate) fn printer(with_console: bool) -> Option<mpsc::Sender<String>> {
-    let (lines, mut queue) = mpsc::channel::<String>(QUEUE_LEN_MAX);
-    let print = move || {
+/// Starts a printer of every transaction and block, and of `console.log` if `with_console` is set.
+pub(crate) fn printer(with_console: bool) -> Option<mpsc::Sender<ActivityLine>> {
+    spawn(move |mut queue| {
         while let Some(line) = queue.blocking_recv() {
-            let is_wanted = with_console || !line.starts_with("console.log");
-            if is_wanted && !output::line(&line) {
+            let is_wanted = with_console || line.kind != ActivityKind::Console;
+            if is_wanted && !output::line(&line.text) {
                 return;
             }
         }
-    };
-    let printing = std::thread::Builder::new().name("activity".to_owned()).spawn(print);
-    printing.ok().map(|_| lines)
+    })
+}
+
+/// Starts a printer for a terminal. It limits the rate of lines.
+pub(crate) fn terminal_printer() -> Option<mpsc::Sender<ActivityLine>> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().ok()?;
+    spawn(move |queue| runtime.block_on(print_limited(queue, output::line)))
+}
+
+fn spawn(
+    print: impl FnOnce(mpsc::Receiver<ActivityLine>) + Send + 'static,
+) -> Option<mpsc::Sender<ActivityLine>> {
+    let (lines, queue) = mpsc::channel(QUEUE_LEN_MAX);
+    let thread = std::thread::Builder::new().name("activity".to_owned());
+    thread.spawn(move || print(queue)).ok().map(|_| lines)
+}
+
+/// Prints lines until the queue is closed or `print` fails. Diagnostic lines have their own
+/// allowance, so that a flood of transfers cannot hide a revert.
+async fn print_limited(
+    mut queue: mpsc::Receiver<ActivityLine>,
+    mut print: impl FnMut(&str) -> bool + Send,
+) {
+    while let Some(first) = queue.recv().await {
+        let period_end = Instant::now() + RATE_PERIOD;
+        let mut counts = [0_usize; 2];
+        let mut next = Some(first);
+        while let Some(line) = next {
+            let count = &mut counts[usize::from(line.kind.is_diagnostic())];
+            *count += 1;
+            if *count <= PERIOD_LINE_COUNT_MAX && !print(&output::printable(&line.text)) {
+                return;
+            }
+            // A timeout never elapses while the queue has lines.
+            if Instant::now() >= period_end {
+                break;
+            }
+            next = timeout_at(period_end, queue.recv()).await.ok().flatten();
+        }
+        let omitted: usize =
+            counts.iter().map(|count| count.saturating_sub(PERIOD_LINE_COUNT_MAX)).sum();
+        if omitted > 0 {
+            print(&format!("... lines omitted in the last second: {omitted}"));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn flood_of_lines_is_summarised_and_does_not_hide_an_escaped_diagnostic() {
+        let (lines, queue) = mpsc::channel(QUEUE_LEN_MAX);
+        for _ in 0..PERIOD_LINE_COUNT_MAX + 7 {
+            lines.try_send(ActivityKind::Summary.line("transfer".to_owned())).unwrap();
+        }
+        lines.try_send(ActivityKind::Console.line("a\u{1b}[2J".to_owned())).unwrap();
+        drop(lines);
+        let mut printed = Vec::new();
+        print_limited(queue, |line| {
+            printed.push(line.to_owned());
+            true
+        })
+        .await;
+        let expected = ["transfer", r"a\u{1b}[2J", "... lines omitted in the last second: 7"];
+        assert_eq!(printed[PERIOD_LINE_COUNT_MAX - 1..], expected);
+    }
 }

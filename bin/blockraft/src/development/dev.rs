@@ -5,7 +5,10 @@ use crate::{
     cli::{DevArgs, History},
     commands::{
         engine_api, init,
-        node::{runtime, serve_started, standalone_runtime, start_logging, warn_of_replays},
+        node::{
+            runtime, serve_started, standalone_runtime, start_logging, start_quiet_logging,
+            warn_of_replays,
+        },
         script_host,
     },
     development::{
@@ -24,7 +27,7 @@ use crate::{
     version,
 };
 use anyhow::Context;
-use blockraft_api::ForkOpener;
+use blockraft_api::{ActivityLine, ForkOpener};
 use blockraft_fork::Base;
 use blockraft_node::{
     BlocksOptions, DevelopmentOptions, EngineApiConfig, ForkOptions, Member, Node, NodeConfig,
@@ -42,7 +45,13 @@ use std::{
 use tokio::{runtime::Handle, sync::mpsc};
 
 pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
-    start_logging(false);
+    let is_terminal = io::stdout().is_terminal();
+    if is_terminal && io::stderr().is_terminal() {
+        // The log of the start would push the banner off the screen.
+        start_quiet_logging();
+    } else {
+        start_logging(false);
+    }
     let history = History::within(args.chain.history, args.chain.blocks, History::Full)?;
     memory::use_small_pages();
     let rpc_addr = SocketAddr::new(args.host, args.port);
@@ -68,7 +77,6 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
     let (fork_summary, LastingFork { genesis, options: fork }) = (chain.summary(), chain);
     accounts::read_balances(&genesis.accounts, &mut accounts);
     let is_silent = args.silent || format == OutputFormat::Json;
-    let is_terminal = io::stdout().is_terminal();
     let node = DevNode {
         engine_api: engine_api::config(&args.authrpc, &datadir)?,
         datadir,
@@ -82,7 +90,13 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
         cors_domains: vec!["*".to_owned()],
         virtual_hosts: virtual_hosts(args.host, args.http_vhosts.as_deref()),
         client_version: version::client_version(args.client_name.as_deref()),
-        activity: if is_silent { None } else { activity::printer(true) },
+        activity: if is_silent {
+            None
+        } else if is_terminal {
+            activity::terminal_printer()
+        } else {
+            activity::printer(true)
+        },
         test_key: args.key.parse()?,
         admin_key: args.key.parse_admin_key()?,
         fork,
@@ -145,7 +159,7 @@ pub(crate) struct DevNode {
     pub(crate) virtual_hosts: Vec<String>,
     pub(crate) engine_api: Option<EngineApiConfig>,
     pub(crate) client_version: String,
-    pub(crate) activity: Option<mpsc::Sender<String>>,
+    pub(crate) activity: Option<mpsc::Sender<ActivityLine>>,
     pub(crate) test_key: Option<TestKey>,
     pub(crate) admin_key: Option<AdminKey>,
     /// Used if the genesis is that of a fork, and there is no `base`.
@@ -196,6 +210,7 @@ impl DevNode {
                 admin_key: self.admin_key,
                 cors_domains: self.cors_domains.clone(),
                 virtual_hosts: self.virtual_hosts.clone(),
+                activity: self.activity.clone(),
                 script_host: script_host::program(),
                 runtime: blockraft_node::RpcRuntime::Overflow(self.rpc_runtime.clone()),
                 ..RpcOptions::new(rpc_addr, self.client_version.clone())
@@ -220,7 +235,6 @@ impl DevNode {
             follow: Default::default(),
             fork: self.fork.clone(),
             development: Some(DevelopmentOptions {
-                activity: self.activity.clone(),
                 base: self.base.clone(),
                 fork_opener: self.fork_opener.clone(),
             }),

@@ -69,7 +69,9 @@ pub(crate) fn run(args: DevnetArgs, format: OutputFormat) -> anyhow::Result<Exit
     plan.write_files()?;
     runtime.block_on(async {
         let listener = TcpListener::from_std(listener)?;
-        let mut supervisor = Supervisor::new(&plan);
+        let prints_activity =
+            !args.silent && format == OutputFormat::Text && io::stdout().is_terminal();
+        let mut supervisor = Supervisor::new(&plan, prints_activity);
         let outcome = supervise(&plan, &directory, listener, &mut supervisor, format).await;
         output::progress("stopping all nodes ...");
         supervisor.stop_all().await;

@@ -59,7 +59,7 @@ pub(super) async fn start(
         builds_test_blocks: config.development.is_some(),
         script_host: config.rpc.script_host.clone(),
         trace_timeout: config.rpc.trace_timeout,
-        activity: development.activity.clone(),
+        activity: config.rpc.activity.clone(),
         holds_clients: config.development.is_some(),
         metrics: Some(Arc::new(move || telemetry::page(&metrics, &store, &codes))),
         finality: driven.then(|| chain.finality.subscribe()),
@@ -80,7 +80,7 @@ pub(super) async fn start(
         .map_err(|_| NodeError::TaskEnded("RPC server startup task"))??;
     // Nothing else sets it.
     let _ = tasks.calls.set(rpc.member_calls());
-    if development.activity.is_some() {
+    if config.rpc.activity.is_some() {
         let stop = spawner.stop.clone();
         let telling = rpc.tell_activity();
         spawner.tasks.spawn_on(async move { stop.run_until_cancelled(telling).await }, &runtime);

@@ -14,7 +14,9 @@ use crate::{
     error::{RpcError, RpcResult},
 };
 use alloy_primitives::{Address, B256};
-use blockraft_api::{ClusterStatus, DevelopmentBackend, HeadChange, RpcContext};
+use blockraft_api::{
+    ActivityKind, ActivityLine, ClusterStatus, DevelopmentBackend, HeadChange, RpcContext,
+};
 use blockraft_primitives::{
     ChainSpec, ClusterOptions, Finality, Transaction, limits::SUBMISSION_QUEUE_LEN_MAX,
 };
@@ -50,7 +52,7 @@ pub(crate) struct Api {
     /// The time limit of a `debug_trace*` request. The default depends on the kind of chain.
     pub(crate) trace_timeout: Option<Duration>,
     /// The terminal of a development node.
-    pub(crate) activity: Option<mpsc::Sender<String>>,
+    pub(crate) activity: Option<mpsc::Sender<ActivityLine>>,
     /// Cache of the suggested tip, by the hash of the head.
     pub(crate) tip_at: Mutex<Option<(B256, u128)>>,
     /// Cache of the upstream's fee suggestions by method, each with the hash of the head.
@@ -181,8 +183,13 @@ impl Api {
         accounts
     }
 
+    /// Prints the lines of a call's `console.log`.
+    pub(crate) fn print(&self, console: Vec<String>) {
+        self.print_lines(console.into_iter().map(|text| ActivityKind::Console.line(text)));
+    }
+
     /// Sends lines to the terminal, and drops those that it has no room for.
-    pub(crate) fn print(&self, lines: Vec<String>) {
+    pub(crate) fn print_lines(&self, lines: impl IntoIterator<Item = ActivityLine>) {
         if let Some(terminal) = &self.activity {
             lines.into_iter().for_each(|line| drop(terminal.try_send(line)));
         }

@@ -12,7 +12,7 @@ use crate::{
 };
 use alloy_consensus::Transaction as _;
 use alloy_primitives::Selector;
-use blockraft_api::HeadChange;
+use blockraft_api::{ActivityKind, ActivityLine, HeadChange, Role};
 use blockraft_primitives::SealedBlock;
 use revm::context::result::ExecutionResult;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ use tokio::sync::broadcast::error::RecvError;
 const TRANSACTION_LINES_MAX: usize = 100;
 
 impl Api {
-    /// Prints every block from now on, until the node stops.
+    /// Prints every block from now on, until the node stops. In a cluster only the leader prints,
+    /// so a block appears once, and a member that catches up repeats none.
     pub(crate) async fn tell_activity(self: Arc<Self>) {
         let mut heads = self.heads.subscribe();
         loop {
@@ -34,30 +35,44 @@ impl Api {
                 }
                 Err(RecvError::Closed) => return,
             };
+            if self.is_follower() {
+                continue;
+            }
             let reader = self.clone();
             let described =
                 self.workers.call(move |cancel| describe(&reader, &block, cancel)).await;
             match described {
-                Ok(lines) => self.print(lines),
+                Ok(lines) => self.print_lines(lines),
                 Err(error) => tracing::debug!(?error, "failed to print the summary of a block"),
             }
         }
     }
+
+    fn is_follower(&self) -> bool {
+        let cluster = self.cluster.borrow();
+        cluster.members.len() > 1 && cluster.role != Role::Leader
+    }
 }
 
 /// The lines of a block.
-fn describe(api: &Api, block: &Arc<SealedBlock>, cancel: &CancelToken) -> RpcResult<Vec<String>> {
+fn describe(
+    api: &Api,
+    block: &Arc<SealedBlock>,
+    cancel: &CancelToken,
+) -> RpcResult<Vec<ActivityLine>> {
     let (count, mut lines) = (block.transactions.len(), Vec::new());
     let is_call = |index: usize| {
         let tx = &block.transactions[index];
         tx.is_create() || !tx.input().is_empty() || block.gas_used_by(index) > 21_000
     };
     if count > TRANSACTION_LINES_MAX {
-        lines.push(format!("{count} transactions"));
+        lines.push(ActivityKind::Summary.line(format!("{count} transactions")));
     } else if (0..count).any(is_call) {
         let mut index = 0;
         watch_block(api, block, cancel, ConsoleLogs::default, |console, result| {
-            lines.extend(console.into_lines());
+            lines.extend(
+                console.into_lines().into_iter().map(|text| ActivityKind::Console.line(text)),
+            );
             lines.push(transaction_line(block, index, Some(result)));
             index += 1;
         })?;
@@ -66,12 +81,17 @@ fn describe(api: &Api, block: &Arc<SealedBlock>, cancel: &CancelToken) -> RpcRes
     }
     let (number, hash, gas) = (block.number(), block.hash(), block.header.gas_used);
     let noun = if count == 1 { "transaction" } else { "transactions" };
-    lines.push(format!("block {number} {hash} {count} {noun} gas {gas}"));
+    let summary = format!("block {number} {hash} {count} {noun} gas {gas}");
+    lines.push(ActivityKind::Summary.line(summary));
     Ok(lines)
 }
 
 /// Formats a transaction as `transfer(address,uint256) 0x… gas 51234`, followed by its failure, if any.
-fn transaction_line(block: &SealedBlock, index: usize, ran: Option<&ExecutionResult>) -> String {
+fn transaction_line(
+    block: &SealedBlock,
+    index: usize,
+    ran: Option<&ExecutionResult>,
+) -> ActivityLine {
     let tx = &block.transactions[index];
     let method = match (tx.is_create(), tx.input().first_chunk::<4>()) {
         (true, _) => format!("creation of {}", tx.signer().create(tx.nonce())),
@@ -86,5 +106,7 @@ fn transaction_line(block: &SealedBlock, index: usize, ran: Option<&ExecutionRes
         Some(ExecutionResult::Halt { reason, .. }) => format!(" failed: {}", halt_text(reason)),
         Some(ExecutionResult::Success { .. }) | None => String::new(),
     };
-    format!("{method} {} gas {}{failure}", tx.tx_hash(), block.gas_used_by(index))
+    let kind =
+        if failure.is_empty() { ActivityKind::Summary } else { ActivityKind::FailedTransaction };
+    kind.line(format!("{method} {} gas {}{failure}", tx.tx_hash(), block.gas_used_by(index)))
 }

@@ -9,9 +9,11 @@ use crate::{
         devnet_member::restart_command,
         devnet_socket::{self, Attachment, DevnetRequest, MemberCommandLine, SOCKET_NAME},
     },
+    development::activity,
     system::{output, ports::reachable},
 };
 use anyhow::{Context, ensure};
+use blockraft_api::ActivityLine;
 use blockraft_node::operator::SocketPath;
 use blockraft_primitives::NodeId;
 use nix::{
@@ -19,11 +21,19 @@ use nix::{
     unistd::Pid,
 };
 use serde::Serialize;
-use std::{fs, io, os::unix::fs::PermissionsExt, path::Path, process::Stdio, time::Duration};
+use std::{
+    fs, io,
+    os::unix::fs::PermissionsExt,
+    path::Path,
+    process::Stdio,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines},
     net::{TcpStream, UnixListener, UnixStream},
     process::{Child, Command},
+    sync::mpsc,
     task::{AbortHandle, JoinSet},
     time::{Instant, sleep, timeout},
 };
@@ -52,6 +62,9 @@ pub(super) struct Supervisor<'a> {
     processes: Vec<MemberProcess>,
     /// A task for each open connection to the socket.
     connections: JoinSet<()>,
+    prints_activity: bool,
+    /// The printer of members' lines. It is set after the banner, and earlier lines are dropped.
+    terminal: Arc<OnceLock<mpsc::Sender<ActivityLine>>>,
 }
 
 struct MemberProcess {
@@ -94,15 +107,22 @@ impl MemberProcess {
 }
 
 impl<'a> Supervisor<'a> {
-    /// Opens the socket.
-    pub(super) fn new(plan: &'a Plan) -> Self {
+    /// Opens the socket. With `prints_activity`, members send `console.log` and revert reasons.
+    pub(super) fn new(plan: &'a Plan, prints_activity: bool) -> Self {
         let listener = listen(&plan.root).inspect_err(|error| {
             output::warning(&format!(
                 "cannot create {}: {error}; members that you start again will outlive this devnet",
                 plan.root.join(SOCKET_NAME).display()
             ));
         });
-        Self { plan, listener: listener.ok(), processes: Vec::new(), connections: JoinSet::new() }
+        Self {
+            plan,
+            listener: listener.ok(),
+            processes: Vec::new(),
+            connections: JoinSet::new(),
+            prints_activity,
+            terminal: Arc::default(),
+        }
     }
 
     /// Starts a process for each node.
@@ -138,6 +158,11 @@ impl<'a> Supervisor<'a> {
 
     /// Reports each node that stops. Completes when all have stopped and none was started again.
     pub(super) async fn watch(&mut self) -> anyhow::Error {
+        if self.prints_activity
+            && let Some(printer) = activity::terminal_printer()
+        {
+            self.terminal.get_or_init(|| printer);
+        }
         let mut alive_at = Instant::now();
         while alive_at.elapsed() < RESTART_GRACE {
             if let Some((node, exit)) = self.step().await {
@@ -225,11 +250,11 @@ impl<'a> Supervisor<'a> {
             }
             DevnetRequest::Attach(_) => {
                 let has_test_key = self.plan.test_key.is_some();
-                let attachment = Attachment { has_test_key };
+                let attachment = Attachment { has_test_key, prints_activity: self.prints_activity };
                 respond(&mut connection, Ok(attachment)).await?;
             }
         }
-        let task = self.connections.spawn(wait_until_closed(connection));
+        let task = self.connections.spawn(relay_activity(connection, self.terminal.clone()));
         if !self.processes.iter().any(|process| process.pid == pid) {
             output::progress(&format!("node {id} is starting again (pid {pid})"));
             self.processes.push(MemberProcess { id, pid, handle: ProcessHandle::Connection(task) });
@@ -265,8 +290,17 @@ async fn respond<T: Serialize + Send>(
     response.map(drop)
 }
 
-async fn wait_until_closed(mut connection: Connection) {
-    while let Ok(Some(_)) = connection.next_line().await {}
+/// Passes a member's lines to the terminal until its connection is closed.
+async fn relay_activity(
+    mut connection: Connection,
+    terminal: Arc<OnceLock<mpsc::Sender<ActivityLine>>>,
+) {
+    while let Ok(Some(line)) = connection.next_line().await {
+        if let (Some(terminal), Ok(line)) = (terminal.get(), serde_json::from_str(&line)) {
+            // A terminal that is behind loses lines.
+            let _ = terminal.try_send(line);
+        }
+    }
 }
 
 fn listen(root: &Path) -> io::Result<UnixListener> {
@@ -304,6 +338,7 @@ fn command_line(node: &PlannedNode, plan: &Plan) -> MemberCommandLine {
 }
 
 /// Starts a node in its own process group, so that a terminal's Ctrl-C reaches only the devnet.
+#[allow(clippy::disallowed_methods, reason = "a log is appended to, and need not be durable")]
 fn spawn(node: &PlannedNode, plan: &Plan) -> anyhow::Result<Child> {
     let path = node.log_path();
     let log = fs::OpenOptions::new().create(true).append(true).open(&path);
