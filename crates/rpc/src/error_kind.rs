@@ -37,6 +37,8 @@ pub(crate) enum ErrorKind {
     /// A call's gas limit is below the calldata floor (EIP-7623).
     CallGasBelowFloor,
     GasAboveBlockLimit,
+    /// An estimate succeeds only with more gas than a block has.
+    NeedsLargerBlock,
     /// The gas limit exceeds the cap for one transaction (EIP-7825).
     GasAboveTxCap,
     /// The node has no key for the account.

@@ -1,7 +1,8 @@
 //! Ethereum JSON-RPC over HTTP and WebSocket, on one port.
 //!
-//! **Public API**: [`RpcServer::start`] starts the servers for the node that is given as an [`RpcContext`](blockraft_api::RpcContext).
-//! [`forward`] serves one address in front of several such nodes.
+//! **Public API**: [`RpcServer::start`] starts the servers for the node that is given as an
+//! [`RpcContext`](blockraft_api::RpcContext). [`forward`] serves one address in front of several
+//! such nodes. [`declared_methods`] lists the methods with their properties.
 //!
 //! **Invariants**: nothing here decides. Reads come from committed blocks and the replicated pool; writes go to the node's
 //! gateway as a [`Submission`](blockraft_api::Submission) and wait for its verdict. The EVM, and all but the shortest reads, run
@@ -25,7 +26,14 @@ pub use config::{AdminConfig, EngineConfig, MetricsSource, RpcConfig, Timeouts, 
 pub use context::{admin_key::AdminKey, guests::TestKey};
 pub use dispatch::MemberCalls;
 pub use methods::{
+    DeclaredMethod,
+    declaration::{
+        Access, BlockParam, Declaration, Effect, ExplorerBlock, ExplorerTrace, FollowerRoute,
+        ForkRoute, PoolRead, RangeRoute, ResponseLimit, SearchDirection,
+    },
+    declared_methods,
     development::{state_files::SavedStates, state_index::IndexedState},
+    lists::ListLimit,
     trace::{SCRIPT_SECONDS_VARIABLE, host_scripts},
 };
 pub use pages::drain::Drain;

@@ -1,8 +1,9 @@
 //! Resolves a client's block id to a block of the chain.
 //!
-//! All methods follow one rule: a committed block is final, so `latest`, `safe` and `finalized` are the last visible block. The
-//! exception is a chain with a consensus client or an upstream, which sets the safe and finalized blocks. `pending` is the last visible block
-//! plus the pool: it has the same state but later nonces.
+//! All methods follow one rule: a committed block is final, so `latest`, `safe` and `finalized` are
+//! the last visible block. The exception is a chain with a consensus client or an upstream, which
+//! sets the safe and finalized blocks. `pending` is the block that would be built next. It is not
+//! stored, so the functions that read only the store resolve it to the head.
 
 use crate::{
     context::{api::Api, fork::in_trial},
@@ -22,6 +23,14 @@ pub(crate) const SHORT_BLOCK_GAS_MAX: u64 = 256 * 21_000;
 pub(crate) struct BlockState {
     pub(crate) header: Sealed<Header>,
     pub(crate) view: StateView,
+}
+
+/// Fails for `pending`, on behalf of a method that needs the state trie of its block.
+pub(crate) fn refuse_pending(id: BlockId) -> RpcResult<()> {
+    if id.is_pending() {
+        return Err(RpcError::server("the pending block has no state root"));
+    }
+    Ok(())
 }
 
 impl Api {
@@ -74,16 +83,27 @@ impl Api {
         }
     }
 
-    /// The block; `None` where there is no such block.
+    /// The block; `None` where there is no such block. Blocking for `pending`.
     pub(crate) fn block(&self, id: BlockId) -> RpcResult<Option<Arc<SealedBlock>>> {
+        if id.is_pending() {
+            return self.pending_block().map(Some);
+        }
         match self.known_number(id)? {
             Some(number) => Ok(self.store.block(number)?),
             None => Ok(None),
         }
     }
 
-    /// The header; `None` where there is no such block.
+    /// The header; `None` where there is no such block. Blocking for `pending`.
     pub(crate) fn header(&self, id: BlockId) -> RpcResult<Option<Sealed<Header>>> {
+        if id.is_pending() {
+            return Ok(Some(self.pending_block()?.header.clone()));
+        }
+        self.stored_header(id)
+    }
+
+    /// As [`Self::header`], but `pending` is the head.
+    pub(crate) fn stored_header(&self, id: BlockId) -> RpcResult<Option<Sealed<Header>>> {
         match self.known_number(id)? {
             Some(number) => Ok(self.store.header(number)?),
             None => Ok(None),
@@ -92,13 +112,14 @@ impl Api {
 
     /// Returns whether the block is cheap to read. Also true if it does not exist.
     pub(crate) fn is_short(&self, id: BlockId) -> bool {
-        let gas_used = self.header(id).map(|header| header.map_or(0, |header| header.gas_used));
+        let gas_used =
+            self.stored_header(id).map(|header| header.map_or(0, |header| header.gas_used));
         id != BlockId::pending() && gas_used.is_ok_and(|gas| gas <= SHORT_BLOCK_GAS_MAX)
     }
 
     /// Returns the state at block `id`, or geth's error if it is unavailable.
     pub(crate) fn state(&self, id: BlockId) -> RpcResult<BlockState> {
-        let Some(header) = self.header(id)? else {
+        let Some(header) = self.stored_header(id)? else {
             return Err(match id {
                 BlockId::Hash(_) => RpcError::server("header for hash not found")
                     .with_kind(ErrorKind::UnknownBlockHash),

@@ -87,6 +87,14 @@ pub(crate) fn pending_transaction(tx: &Transaction) -> RpcTransaction {
     }
 }
 
+/// Returns a transaction of the pending block, with the price that it pays there.
+pub(crate) fn pending_block_transaction(block: &SealedBlock, index: usize) -> RpcTransaction {
+    RpcTransaction {
+        effective_gas_price: Some(block.effective_gas_price(index)),
+        ..pending_transaction(&block.transactions[index])
+    }
+}
+
 /// The receipt of one transaction. `first_log` is the index in the block of its first log.
 pub(crate) fn receipt(
     spec: &ChainSpec,

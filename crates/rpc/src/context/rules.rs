@@ -21,6 +21,8 @@ pub(crate) struct RpcRules {
     pub(crate) request_bytes_max: u32,
     /// The largest response on the public port, in bytes.
     pub(crate) response_bytes_max: u32,
+    /// Bytes, addresses and hashes in parameters must begin with `0x`.
+    pub(crate) requires_hex_prefix: bool,
     /// Accepts further forms of parameters.
     pub(crate) normalize_params: Option<NormalizeParams>,
     /// Replaces the standard defaults of a transaction that the node signs.
@@ -35,7 +37,8 @@ pub(crate) struct RpcRules {
     pub(crate) seals_pending_block: bool,
     /// `newHeads` sends the block with its transaction hashes instead of the header.
     pub(crate) new_heads_are_blocks: bool,
-    /// A range of logs may have any length, and ends at the head if it reaches beyond it.
+    /// A range of logs may have any length, and ends at the head if it reaches beyond it. `pending`
+    /// names the head.
     pub(crate) clamps_log_ranges: bool,
     /// The first poll of a filter includes the past logs from its `fromBlock` on.
     pub(crate) first_poll_has_past_logs: bool,
@@ -80,6 +83,7 @@ impl RpcRules {
         },
         request_bytes_max: RPC_REQUEST_BYTES_MAX,
         response_bytes_max: RPC_RESPONSE_BYTES_MAX,
+        requires_hex_prefix: true,
         normalize_params: None,
         complete_request: None,
         rejects_known_transactions: false,

@@ -34,6 +34,8 @@ pub(crate) enum ReadClass {
     Excerpt,
     /// A read that is short, or that yields.
     General,
+    /// A search with few results, while the pool of general reads is busy.
+    SmallSearch,
     /// A whole block or the whole mempool, whose encoding cannot yield.
     Bulk,
 }
@@ -45,7 +47,7 @@ pub(crate) struct Workers {
     /// Has one permit less than the runtime has threads, so that reads that wait for the disk cannot occupy all of them.
     short_reads: Arc<Semaphore>,
     /// One pool for each [`ReadClass`].
-    reads: [Arc<Pool>; 4],
+    reads: [Arc<Pool>; 5],
     calls: Arc<Pool>,
     /// Limits the calls that may run as long as a trace, so that others can always start.
     traces: Arc<Permits>,
@@ -74,6 +76,12 @@ impl Workers {
         let pools = self.reads.iter().chain([&self.calls]);
         let permits = pools.flat_map(|pool| [&pool.threads, &pool.may_start]);
         permits.chain([&*self.traces, &*self.script_hosts]).any(Permits::is_contended)
+    }
+
+    /// Returns whether a new read of this class would wait for a thread.
+    pub(crate) fn is_busy(&self, class: ReadClass) -> bool {
+        let pool = &self.reads[class as usize];
+        pool.threads.free_count() == 0 || pool.may_start.free_count() == 0
     }
 
     /// Runs a read of microseconds on the caller's thread, because moving it to a worker would take longer.

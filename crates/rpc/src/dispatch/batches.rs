@@ -1,13 +1,16 @@
 //! Middleware that runs a batch in its order, within its limits of time and size.
 
-use super::{Entry, Service, as_call, ids::into_text, reject};
+use super::{Entry, Service, as_call, ids::into_text, reject, routes::Routes};
 use crate::{
     context::{
         connections::{Connection, MemoryReservation},
         workers::read_timeout_error,
     },
     error::{RESPONSE_TOO_LARGE, RpcError, RpcResult},
-    methods::eth::submit::SEND_RAW,
+    methods::{
+        declaration::{Access, Effect},
+        eth::submit::SEND_RAW,
+    },
 };
 use blockraft_primitives::limits::RPC_WAITING_BYTES_MAX;
 use futures::{StreamExt, stream};
@@ -16,7 +19,7 @@ use jsonrpsee::{
     core::middleware::{Batch, BatchEntry, BatchEntryErr, Notification, RpcServiceT},
     types::{ErrorObjectOwned, Id, Request},
 };
-use std::{collections::BTreeSet, iter, sync::Arc, time::Duration};
+use std::{iter, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
 /// Reads of one batch that run at the same time. More would only hold more responses in memory.
@@ -25,8 +28,7 @@ const READ_WIDTH: usize = 4;
 /// The outermost layer.
 pub(super) struct Batches<S> {
     inner: S,
-    /// Methods that may run concurrently with their neighbours.
-    public: Arc<BTreeSet<&'static str>>,
+    routes: Arc<Routes>,
     response_bytes_max: usize,
     timeout: Duration,
 }
@@ -34,11 +36,11 @@ pub(super) struct Batches<S> {
 impl<S> Batches<S> {
     pub(super) fn new(
         inner: S,
-        public: Arc<BTreeSet<&'static str>>,
+        routes: Arc<Routes>,
         response_bytes_max: usize,
         timeout: Duration,
     ) -> Self {
-        Self { inner, public, response_bytes_max, timeout }
+        Self { inner, routes, response_bytes_max, timeout }
     }
 }
 
@@ -64,9 +66,9 @@ impl<S: Service> RpcServiceT for Batches<S> {
         let connection = batch.extensions().get::<Arc<Connection>>().cloned();
         let (ids, entries) = batch.into_iter().map(with_response_id).unzip();
         let mut responses = Responses::new(ids, self.response_bytes_max, connection);
-        let (inner, public, time) = (self.inner.clone(), self.public.clone(), self.timeout);
+        let (inner, routes, time) = (self.inner.clone(), self.routes.clone(), self.timeout);
         async move {
-            let ran = timeout(time, run(&inner, &public, entries, &mut responses)).await;
+            let ran = timeout(time, run(&inner, &routes, entries, &mut responses)).await;
             if let Err(error) = ran.unwrap_or_else(|_| Err(read_timeout_error())) {
                 responses.fail_rest(&error.into());
             }
@@ -99,11 +101,12 @@ enum Kind {
 }
 
 impl Kind {
-    fn of(entry: &Entry<'_>, public: &BTreeSet<&'static str>) -> Self {
-        match method(entry) {
-            method if method.starts_with(SEND_RAW) => Self::Send,
-            method if public.contains(method) => Self::Read,
-            _ => Self::Exclusive,
+    fn of(entry: &Entry<'_>, routes: &Routes) -> Self {
+        let Some(route) = routes.get(method(entry)) else { return Self::Exclusive };
+        match route.declaration.effect {
+            Effect::Submit => Self::Send,
+            Effect::Read if route.declaration.access == Access::Public => Self::Read,
+            Effect::Read | Effect::Change => Self::Exclusive,
         }
     }
 }
@@ -111,14 +114,14 @@ impl Kind {
 /// Runs entries until the response is full. A call sees the effects of the calls before it.
 async fn run(
     inner: &impl Service,
-    public: &BTreeSet<&'static str>,
+    routes: &Routes,
     entries: Vec<Entry<'_>>,
     responses: &mut Responses<'_>,
 ) -> RpcResult<()> {
     let mut entries = entries.into_iter().peekable();
-    while let Some(kind) = entries.peek().map(|entry| Kind::of(entry, public)) {
+    while let Some(kind) = entries.peek().map(|entry| Kind::of(entry, routes)) {
         let group: Vec<_> =
-            iter::from_fn(|| entries.next_if(|entry| Kind::of(entry, public) == kind)).collect();
+            iter::from_fn(|| entries.next_if(|entry| Kind::of(entry, routes) == kind)).collect();
         if group.iter().all(|entry| method(entry) == SEND_RAW) {
             for response in inner.batch(Batch::from(group)).await {
                 responses.push(response)?;

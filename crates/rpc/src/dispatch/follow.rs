@@ -1,6 +1,9 @@
 //! Completes the local response of a following node with data that only its upstream has: the pool and the fee suggestions.
 
-use crate::{context::api::Api, methods::module::Responder};
+use crate::{
+    context::api::Api,
+    methods::{declaration::FollowerRoute, module::Responder},
+};
 use alloy_primitives::U64;
 use blockraft_api::FollowBackend;
 use blockraft_fork::Call;
@@ -9,31 +12,16 @@ use serde::Deserialize;
 use serde_json::Value;
 use std::sync::Arc;
 
-/// The part of a method's result that comes from the upstream.
-#[derive(Clone, Copy)]
-pub(super) enum Route {
-    /// The nonce at `pending`.
-    Nonce,
-    /// A transaction that is unknown here.
-    Transaction,
-    /// A suggested fee.
-    Fee,
-}
-
-/// Returns the route of a method that may need the upstream.
-pub(super) fn route_of(method: &str) -> Option<Route> {
-    match method {
-        "eth_getTransactionCount" => Some(Route::Nonce),
-        "eth_getTransactionByHash" | "eth_getRawTransactionByHash" => Some(Route::Transaction),
-        "eth_gasPrice" | "eth_maxPriorityFeePerGas" => Some(Route::Fee),
-        _ => None,
-    }
+/// Returns whether a method's result may come from the upstream. The gateway forwards submissions.
+pub(super) fn may_ask_upstream(route: FollowerRoute) -> bool {
+    !matches!(route, FollowerRoute::Local | FollowerRoute::Submission)
 }
 
 /// Returns the upstream's result where the route calls for it and the upstream responds, and the local response otherwise.
 pub(super) async fn respond(
     api: Arc<Api>,
-    (route, call): (Route, Call),
+    route: FollowerRoute,
+    call: Call,
     local: impl Future<Output = MethodResponse>,
     responder: Responder<'static>,
 ) -> MethodResponse {
@@ -43,10 +31,17 @@ pub(super) async fn respond(
     };
     let own = serde_json::from_str::<Value>(local.as_ref()).unwrap_or_default()["result"].take();
     let result = match route {
-        Route::Nonce if call.params[1] == "pending" => pending_nonce(follower, call, &own).await,
-        Route::Transaction if own.is_null() => follower.ask(call).await.map(as_pending),
-        Route::Fee => fee(&api, follower, call).await,
-        Route::Nonce | Route::Transaction => None,
+        FollowerRoute::PendingNonce if call.params[1] == "pending" => {
+            pending_nonce(follower, call, &own).await
+        }
+        FollowerRoute::UnknownTransaction if own.is_null() => {
+            follower.ask(call).await.map(as_pending)
+        }
+        FollowerRoute::Fee => fee(&api, follower, call).await,
+        FollowerRoute::PendingNonce
+        | FollowerRoute::UnknownTransaction
+        | FollowerRoute::Local
+        | FollowerRoute::Submission => None,
     };
     result.map_or(local, |result| responder.respond(Ok(result)))
 }

@@ -1,20 +1,28 @@
 //! Middleware that sends a fork's reads of the other chain's blocks to the upstream.
 //!
-//! Only the methods of [`route_of`] are forwarded, and all are read-only. Tags are resolved to numbers first. Upstream data above
-//! the fork block is never returned, because the upstream chain has advanced since.
+//! Each method declares its [`ForkRoute`], and only reads have one. Tags are resolved to numbers
+//! first. Upstream data above the fork block is never returned, because the upstream chain has
+//! advanced since.
 
 mod otterscan;
 mod ranges;
 mod search;
 
-use super::{Service, as_call};
+use super::{Service, as_call, routes::Routes};
 use crate::{
     context::api::Api,
     error::{RpcError, RpcResult},
-    methods::module::Responder,
+    methods::{
+        declaration::{BlockParam, Declaration, ForkRoute},
+        lists::is_too_dense,
+        module::Responder,
+        params::is_bare_bytes,
+    },
 };
+use alloy_consensus::Header;
 use alloy_eips::{BlockId, BlockNumberOrTag};
-use alloy_primitives::{B256, U64};
+use alloy_primitives::{B256, Bytes, U64};
+use alloy_rlp::Decodable;
 use blockraft_fork::{Base, Call, Retry};
 use futures::{FutureExt, future::Either};
 use jsonrpsee::{
@@ -27,66 +35,11 @@ use serde::Deserialize;
 use serde_json::{Value, json, value::RawValue};
 use std::sync::Arc;
 
-/// The part of a call that decides whether it goes to the upstream.
-#[derive(Clone, Copy)]
-enum Route {
-    /// The parameter at this index names a state. Those before the forked block's are the upstream's.
-    State(usize),
-    /// The parameter at this index names a state whose true trie is needed, which exists up to the forked block.
-    Proof(usize),
-    /// The first parameter names a block.
-    Block,
-    /// The first parameter is a transaction's hash.
-    Transaction,
-    /// The method covers several blocks, see `ranges.rs`.
-    Range,
-    /// An explorer's method that names a block, see `otterscan.rs`.
-    ExplorerBlock,
-    /// An explorer's method that names a transaction.
-    ExplorerTrace,
-    /// An explorer's search for the transactions of an address.
-    ExplorerSearch,
-    /// The method would have to enumerate the upstream's state.
-    Listing,
-}
-
-#[rustfmt::skip]
-fn route_of(method: &str) -> Option<Route> {
-    Some(match method {
-        "eth_getBalance" | "eth_getTransactionCount" | "eth_getCode" | "eth_getAccountInfo" | "eth_getStorageValues"
-        | "eth_call" | "eth_estimateGas" | "eth_createAccessList" | "eth_simulateV1" | "debug_traceCall"
-        | "trace_callMany" => Route::State(1),
-        "eth_getStorageAt" | "trace_call" => Route::State(2),
-        "debug_executionWitness" => Route::Proof(0),
-        "eth_getAccount" => Route::Proof(1),
-        "eth_getProof" => Route::Proof(2),
-        "eth_getBlockByNumber" | "eth_getBlockByHash" | "eth_getHeaderByNumber" | "eth_getHeaderByHash"
-        | "eth_getBlockReceipts" | "eth_getBlockAccessList"
-        | "eth_getBlockTransactionCountByNumber" | "eth_getBlockTransactionCountByHash"
-        | "eth_getUncleCountByBlockNumber" | "eth_getUncleCountByBlockHash"
-        | "eth_getUncleByBlockNumberAndIndex" | "eth_getUncleByBlockHashAndIndex"
-        | "eth_getTransactionByBlockNumberAndIndex" | "eth_getTransactionByBlockHashAndIndex"
-        | "eth_getRawTransactionByBlockNumberAndIndex" | "eth_getRawTransactionByBlockHashAndIndex"
-        | "debug_getRawHeader" | "debug_getRawBlock" | "debug_getRawReceipts" | "debug_getRawBlockAccessList"
-        | "debug_traceBlockByNumber" | "debug_traceBlockByHash" | "trace_block"
-        | "trace_replayBlockTransactions" => Route::Block,
-        "eth_getTransactionByHash" | "eth_getTransactionReceipt" | "eth_getRawTransactionByHash" | "debug_getRawTransaction"
-        | "debug_traceTransaction" | "trace_transaction" | "trace_replayTransaction" | "trace_get" => Route::Transaction,
-        "eth_getLogs" | "trace_filter" | "eth_feeHistory" | "eth_newFilter" | "eth_getFilterLogs"
-        | "eth_getFilterChanges" => Route::Range,
-        "erigon_getHeaderByNumber" | "ots_hasCode" | "ots_getBlockDetails" | "ots_getBlockDetailsByHash"
-        | "ots_getBlockTransactions" => Route::ExplorerBlock,
-        "ots_traceTransaction" | "ots_getInternalOperations" | "ots_getTransactionError" => Route::ExplorerTrace,
-        "ots_searchTransactionsBefore" | "ots_searchTransactionsAfter" => Route::ExplorerSearch,
-        "debug_accountRange" | "debug_storageRangeAt" => Route::Listing,
-        _ => return None,
-    })
-}
-
 #[derive(Clone)]
 pub(super) struct Fork<S> {
     inner: S,
     api: Arc<Api>,
+    routes: Arc<Routes>,
     old_filters: Arc<OldFilters>,
     response_bytes_max: usize,
 }
@@ -95,50 +48,93 @@ pub(super) struct Fork<S> {
 type Routed = RpcResult<Option<Box<RawValue>>>;
 
 impl<S: Service> Fork<S> {
-    /// `inner` must serve only methods that `api` enables.
-    pub(super) fn new(inner: S, api: Arc<Api>, response_bytes_max: usize) -> Self {
-        Self { inner, api, old_filters: Arc::default(), response_bytes_max }
+    pub(super) fn new(
+        inner: S,
+        api: Arc<Api>,
+        routes: Arc<Routes>,
+        response_bytes_max: usize,
+    ) -> Self {
+        Self { inner, api, routes, old_filters: Arc::default(), response_bytes_max }
     }
 
     /// Parameters that do not parse are left to the local method, which has the error's text.
-    async fn route(&self, base: &Base, route: Route, mut call: Call) -> Routed {
+    async fn route(&self, base: &Base, declaration: Declaration, mut call: Call) -> Routed {
+        let Declaration { block, fork: route, .. } = declaration;
         let forked = base.origin().number;
-        let (index, last) = match route {
-            Route::State(index) => (index, forked.checked_sub(1)),
-            Route::Proof(index) => (index, Some(forked)),
-            Route::Block => (0, Some(forked)),
-            Route::Transaction => return self.route_transaction(base, call).await,
-            Route::Range => return self.route_range(base, call).await,
-            Route::ExplorerBlock => return self.route_explorer_block(base, call).await,
-            Route::ExplorerTrace => return self.route_explorer_trace(base, call).await,
-            Route::ExplorerSearch => return self.route_explorer_search(base, call).await,
-            Route::Listing => {
-                return Err(RpcError::server(
-                    "a fork cannot list the state of the chain that it continues",
-                ));
+        // The last block for which the upstream serves the call.
+        let last = match route {
+            ForkRoute::Local => return Ok(None),
+            ForkRoute::StateOrPosition(index, key) if is_position(&call.params[index][key]) => {
+                Some(forked)
+            }
+            ForkRoute::State | ForkRoute::StateOrPosition(..) | ForkRoute::Listing => {
+                forked.checked_sub(1)
+            }
+            ForkRoute::Block | ForkRoute::Proof => Some(forked),
+            ForkRoute::BlockAs(standard) => {
+                call.method = standard.to_owned();
+                Some(forked)
+            }
+            ForkRoute::EncodedBlock => return route_encoded_block(base, call).await,
+            ForkRoute::BlockPair => return self.route_block_pair(base, call).await,
+            ForkRoute::Transaction => return self.route_transaction(base, call, false).await,
+            ForkRoute::Receipt => return self.route_transaction(base, call, true).await,
+            ForkRoute::Range(range) => return self.route_range(base, range, call).await,
+            ForkRoute::ExplorerBlock(result) => {
+                return self.route_explorer_block(base, result, call).await;
+            }
+            ForkRoute::ExplorerTrace(result) => {
+                return self.route_explorer_trace(base, result, call).await;
+            }
+            ForkRoute::ExplorerSearch(direction) => {
+                return self.route_explorer_search(base, direction, call).await;
             }
         };
-        let Some(params) = call.params.as_array_mut().filter(|params| params.len() >= index) else {
-            return Ok(None);
-        };
-        let Ok(id) = params.get(index).map_or(Ok(None), Option::<BlockId>::deserialize) else {
-            return Ok(None);
-        };
+        let Some(named) = block_value(&mut call.params, block) else { return Ok(None) };
+        let Ok(id) = Option::<BlockId>::deserialize(&*named) else { return Ok(None) };
         let id = id.unwrap_or_default();
         let number = self.number_of(base, id).await?;
         let Some(number) = number.filter(|number| Some(*number) <= last) else {
             return match route {
-                Route::Proof(_) => Err(RpcError::server(format!(
+                ForkRoute::Proof => Err(RpcError::server(format!(
                     "a fork has no proofs above block {forked}, at which it begins"
                 ))),
+                ForkRoute::Listing => Err(RpcError::server(
+                    "a fork cannot list the state of the chain that it continues",
+                )),
                 _ => Ok(None),
             };
         };
         if let BlockId::Number(_) = id {
-            params.resize(params.len().max(index + 1), Value::Null);
-            params[index] = json!(U64::from(number));
+            *named = json!(U64::from(number));
         }
         Ok(Some(base.call_cached(call, |_| true).await?))
+    }
+
+    /// Routes a method whose first two parameters are the ends of a range. The second is optional.
+    async fn route_block_pair(&self, base: &Base, mut call: Call) -> Routed {
+        let mut numbers = Vec::new();
+        let ends = call.params.as_array_mut().into_iter().flatten().take(2);
+        for named in ends.filter(|named| !named.is_null()) {
+            let id =
+                named.as_u64().map(BlockId::from).or_else(|| BlockId::deserialize(&*named).ok());
+            let Some(id) = id else { return Ok(None) };
+            let Some(number) = self.number_of(base, id).await? else { return Ok(None) };
+            if let BlockId::Number(_) = id {
+                *named = json!(number);
+            }
+            numbers.push(number);
+        }
+        let forked = base.origin().number;
+        match numbers[..] {
+            [last] | [_, last] if last <= forked => {
+                Ok(Some(base.call_cached(call, |_| true).await?))
+            }
+            [first, _] if first < forked => Err(RpcError::invalid_params(format!(
+                "the range cannot span block {forked}, at which this fork begins"
+            ))),
+            _ => Ok(None),
+        }
     }
 
     /// Returns the number of a block; `None` for the pending one, and for a hash that is neither local nor up to the forked block.
@@ -164,18 +160,15 @@ impl<S: Service> Fork<S> {
         }
     }
 
-    async fn route_transaction(&self, base: &Base, call: Call) -> Routed {
+    /// `names_its_block` holds if the result of the call has a `blockNumber`, which saves a
+    /// request.
+    async fn route_transaction(&self, base: &Base, call: Call, names_its_block: bool) -> Routed {
         let Ok(hash) = B256::deserialize(&call.params[0]) else { return Ok(None) };
         let is_pooled = self.api.pool.read().by_hash(&hash).is_some();
         if is_pooled || self.api.store.transaction(&hash)?.is_some() {
             return Ok(None);
         }
-        // A receipt names its block, too, and saves a request.
-        let locator = if call.method == "eth_getTransactionReceipt" {
-            &call.method
-        } else {
-            "eth_getTransactionByHash"
-        };
+        let locator = if names_its_block { &call.method } else { "eth_getTransactionByHash" };
         let is_old = |found: &str| old_number(base, found, "blockNumber").is_some();
         // A transaction that a revert has removed is unknown, with or without the upstream.
         let is_local = base.is_local_transaction(&hash);
@@ -193,6 +186,52 @@ impl<S: Service> Fork<S> {
     }
 }
 
+async fn route_encoded_block(base: &Base, call: Call) -> Routed {
+    let number = Bytes::deserialize(&call.params[0]).ok().and_then(|rlp| {
+        let mut fields = alloy_rlp::Header::decode_bytes(&mut &rlp[..], true).ok()?;
+        Some(Header::decode(&mut fields).ok()?.number)
+    });
+    if number.is_none_or(|number| number > base.origin().number) {
+        return Ok(None);
+    }
+    Ok(Some(base.call_cached(call, |_| true).await?))
+}
+
+/// Returns the value that names a call's block, and inserts `null` where the call omits it. Returns
+/// `None` if the parameters have another shape.
+fn block_value(params: &mut Value, block: BlockParam) -> Option<&mut Value> {
+    let (index, key) = match block {
+        BlockParam::At(index) => (index, None),
+        BlockParam::Field(index, key) => (index, Some(key)),
+        BlockParam::None | BlockParam::Range(_) => return None,
+    };
+    let params = params.as_array_mut().filter(|params| params.len() >= index)?;
+    params.resize(params.len().max(index + 1), Value::Null);
+    let param = &mut params[index];
+    match key {
+        None => Some(param),
+        Some(key) => (param.is_null() || param.is_object()).then(|| &mut param[key]),
+    }
+}
+
+/// Returns whether a value is the index of a transaction. -1 stands for the end of the block.
+fn is_position(value: &Value) -> bool {
+    U64::deserialize(value).is_ok()
+}
+
+/// Adds `0x` to bytes that lack it, because the upstream may require it.
+fn add_hex_prefixes(value: &mut Value) {
+    match value {
+        Value::String(text) if is_bare_bytes(text) => text.insert_str(0, "0x"),
+        Value::Array(items) => items.iter_mut().for_each(add_hex_prefixes),
+        Value::Object(fields) => {
+            let typed = fields.iter_mut().filter(|(key, _)| *key != "tracerConfig");
+            typed.for_each(|(_, field)| add_hex_prefixes(field));
+        }
+        _ => {}
+    }
+}
+
 /// Returns a number in the upstream's JSON, unless it lies above the forked block.
 fn old_number(base: &Base, json: &str, key: &str) -> Option<u64> {
     let number = U64::deserialize(serde_json::from_str::<Value>(json).ok()?.get(key)?).ok()?;
@@ -207,21 +246,26 @@ impl<S: Service> RpcServiceT for Fork<S> {
     type BatchResponse = Vec<MethodResponse>;
 
     fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
-        let is_served =
-            |_: &_| self.api.serves(request.method.split('_').next().unwrap_or_default());
-        let routed = self
-            .api
-            .fork()
-            .filter(is_served)
-            .and_then(|base| Some((base, route_of(&request.method)?)));
+        let routed = self.api.fork().and_then(|base| {
+            let route = self.routes.get(&*request.method)?;
+            // The local method refuses a call without its key, or with too many items.
+            let is_routed = route.declaration.fork != ForkRoute::Local
+                && route.check(&request).is_ok()
+                && !request.params.as_ref().is_some_and(|params| is_too_dense(params.get()));
+            is_routed.then_some((base, route))
+        });
         let Some((base, route)) = routed else { return Either::Left(self.inner.call(request)) };
-        let fork = self.clone();
+        let (fork, declaration) = (self.clone(), route.declaration);
+        let bytes_max = route.response_bytes_max;
         Either::Right(Box::pin(async move {
             let params =
                 request.params.as_ref().and_then(|params| serde_json::from_str(params.get()).ok());
-            let call = Call::new(&request.method, params.unwrap_or_else(|| json!([])));
-            match fork.route(&base, route, call).await.transpose() {
-                Some(result) => Responder::new(request.id, fork.response_bytes_max).respond(result),
+            let mut call = Call::new(&request.method, params.unwrap_or_else(|| json!([])));
+            if !fork.api.rules.requires_hex_prefix {
+                add_hex_prefixes(&mut call.params);
+            }
+            match fork.route(&base, declaration, call).await.transpose() {
+                Some(result) => Responder::new(request.id, bytes_max).respond(result),
                 None => fork.inner.call(request).await,
             }
         }))

@@ -1,10 +1,10 @@
 //! Middleware that counts and times calls by method.
 
-use super::{Service, as_call};
+use super::{Service, as_call, routes::Routes};
 use alloy_primitives::map::HashMap;
 use futures::FutureExt;
 use jsonrpsee::{
-    MethodResponse, Methods,
+    MethodResponse,
     core::middleware::{Batch, Notification, RpcServiceT},
     types::Request,
 };
@@ -28,8 +28,8 @@ struct Series {
 }
 
 impl<S> Metrics<S> {
-    pub(super) fn new(inner: S, methods: &Methods) -> Self {
-        let methods = methods.method_names().map(|name| (name, OnceLock::new())).collect();
+    pub(super) fn new(inner: S, routes: &Routes) -> Self {
+        let methods = routes.keys().map(|name| (*name, OnceLock::new())).collect();
         Self { inner, methods: Arc::new(methods) }
     }
 

@@ -3,8 +3,10 @@
 //! Every call passes a stack of jsonrpsee middleware:
 //!
 //! ```text
-//! parse -> Batches -> Metrics -> ReadPermits -> Fork -> MethodService -> jsonrpsee's Methods
+//! parse -> Batches -> Metrics -> ReadPermits -> Fork -> MethodService -> the method's callback
 //! ```
+//!
+//! No layer matches on the name of a method: each reads the method's declaration.
 
 mod batches;
 mod follow;
@@ -16,6 +18,7 @@ mod parse;
 mod pool_reads;
 mod read_permits;
 pub(crate) mod repeatable;
+mod routes;
 mod service;
 
 pub use members::MemberCalls;
@@ -36,6 +39,7 @@ use jsonrpsee::{
 };
 use parse::Parsed;
 use read_permits::ReadPermits;
+use routes::Routes;
 use service::MethodService;
 use std::{sync::Arc, time::Duration};
 
@@ -59,18 +63,18 @@ trait Service:
 pub(crate) struct Dispatcher {
     service: Batches<Metrics<ReadPermits<Fork<MethodService>>>>,
     api: Arc<Api>,
+    routes: Arc<Routes>,
 }
 
 impl Dispatcher {
     pub(crate) fn new(module: Module, response_bytes_max: usize, batch_timeout: Duration) -> Self {
-        let Module { api, methods, reads, public } = module;
-        let public = Arc::new(public);
-        let service =
-            MethodService::new(api.clone(), methods.clone(), public.clone(), response_bytes_max);
-        let service = ReadPermits::new(Fork::new(service, api.clone(), response_bytes_max), reads);
-        let service = Metrics::new(service, &methods);
-        let service = Batches::new(service, public, response_bytes_max, batch_timeout);
-        Self { service, api }
+        let api = module.api().clone();
+        let routes = Arc::new(routes::routes(&module, response_bytes_max));
+        let service = MethodService::new(api.clone(), routes.clone(), response_bytes_max);
+        let service = Fork::new(service, api.clone(), routes.clone(), response_bytes_max);
+        let service = Metrics::new(ReadPermits::new(service, routes.clone()), &routes);
+        let service = Batches::new(service, routes.clone(), response_bytes_max, batch_timeout);
+        Self { service, api, routes }
     }
 
     /// Returns the response to a call or batch; `None` if there are only notifications.
@@ -86,7 +90,7 @@ impl Dispatcher {
         if let Some(normalize) = self.api.rules.normalize_params {
             parsed.normalize(normalize);
         }
-        if pool_reads::must_catch_up(&self.api, &parsed) {
+        if pool_reads::must_catch_up(&self.api, &self.routes, &parsed) {
             self.api.backend.apply_logged_entries().await;
         }
         match parsed {

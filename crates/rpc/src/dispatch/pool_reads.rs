@@ -3,40 +3,32 @@
 //! A leader does not announce the commit of an `Admit` entry until its next append or heartbeat. Without this wait, a wallet behind
 //! a load balancer would get a stale `pending` nonce directly after a send.
 
-use super::parse::Parsed;
-use crate::{context::api::Api, methods::params};
+use super::{parse::Parsed, routes::Routes};
+use crate::{
+    context::api::Api,
+    methods::{declaration::PoolRead, params},
+};
 use alloy_primitives::B256;
 use jsonrpsee::{core::middleware::BatchEntry, types::Params};
 
 /// Returns whether the request reads the pool, and this member's pool may lack an acknowledged transaction. A member that
 /// is not ready may be cut off or far behind, so it does not wait.
-pub(super) fn must_catch_up(api: &Api, request: &Parsed<'_>) -> bool {
+pub(super) fn must_catch_up(api: &Api, routes: &Routes, request: &Parsed<'_>) -> bool {
     api.backend.has_unapplied_entries()
-        && request.entries().iter().flatten().any(|entry| reads_pool(api, entry))
+        && request.entries().iter().flatten().any(|entry| reads_pool(api, routes, entry))
         && api.cluster.borrow().unready_reasons().is_empty()
 }
 
-fn reads_pool(api: &Api, entry: &BatchEntry<'_>) -> bool {
+fn reads_pool(api: &Api, routes: &Routes, entry: &BatchEntry<'_>) -> bool {
+    let Some(route) = routes.get(entry.method_name()) else { return false };
     let params = entry.params().map(|params| params.get());
-    match entry.method_name() {
-        "eth_getTransactionByHash"
-        | "eth_getRawTransactionByHash"
-        | "debug_getRawTransaction"
-        | "blockraft_txStatus" => {
+    match route.declaration.pool {
+        PoolRead::Never => false,
+        PoolRead::AtPending => params.is_some_and(|params| params.contains("\"pending\"")),
+        PoolRead::UnknownHash => {
             params::first(&Params::new(params)).is_ok_and(|hash| is_unknown(api, &hash))
         }
-        "eth_getTransactionBySenderAndNonce"
-        | "eth_pendingTransactions"
-        | "eth_fillTransaction"
-        | "eth_resend"
-        | "eth_sendTransaction"
-        | "eth_sendTransactionSync"
-        | "eth_sendUnsignedTransaction"
-        | "eth_signTransaction" => true,
-        method => {
-            method.starts_with("txpool_")
-                || params.is_some_and(|params| params.contains("\"pending\""))
-        }
+        PoolRead::Always => true,
     }
 }
 

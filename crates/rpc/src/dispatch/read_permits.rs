@@ -1,7 +1,7 @@
 //! Middleware that makes reads over a WebSocket wait for a permit. A client can send many calls without reading a response, so the
 //! permits bound the memory that it holds.
 
-use super::{Service, as_call};
+use super::{Service, as_call, routes::Routes};
 use crate::context::session::Message;
 use futures::{FutureExt, future::Either};
 use jsonrpsee::{
@@ -9,18 +9,17 @@ use jsonrpsee::{
     core::middleware::{Batch, Notification, RpcServiceT},
     types::Request,
 };
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
 #[derive(Clone)]
 pub(super) struct ReadPermits<S> {
     inner: S,
-    /// Methods whose responses may be long.
-    reads: Arc<BTreeSet<&'static str>>,
+    routes: Arc<Routes>,
 }
 
 impl<S> ReadPermits<S> {
-    pub(super) fn new(inner: S, reads: BTreeSet<&'static str>) -> Self {
-        Self { inner, reads: Arc::new(reads) }
+    pub(super) fn new(inner: S, routes: Arc<Routes>) -> Self {
+        Self { inner, routes }
     }
 }
 
@@ -33,8 +32,8 @@ impl<S: Service> RpcServiceT for ReadPermits<S> {
 
     fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
         let message = request.extensions.get::<Arc<Message>>();
-        let Some(message) = message.filter(|_| self.reads.contains(&*request.method)).cloned()
-        else {
+        let needs_permit = || self.routes.get(&*request.method).is_some_and(|it| it.needs_permit);
+        let Some(message) = message.filter(|_| needs_permit()).cloned() else {
             return Either::Left(self.inner.call(request));
         };
         let inner = self.inner.clone();

@@ -1,4 +1,5 @@
-//! Decides which requests the forwarder may send twice. It uses the members' parser, so both see the same methods.
+//! Decides which requests the forwarder may send twice. It uses the members' parser and
+//! declarations, so both see the same methods.
 
 use super::{
     ids::into_text,
@@ -7,35 +8,16 @@ use super::{
 };
 use crate::{
     error::{RpcError, UNAVAILABLE},
-    methods::{PUBLIC_TEST_METHODS, net::OPENRPC},
+    methods::ALL_METHODS,
 };
 use jsonrpsee::{MethodResponse, core::middleware::BatchEntry};
-use serde::Deserialize;
-use std::{collections::BTreeSet, sync::LazyLock};
-
-/// The methods of a node without test methods. They read, or submit a signed transaction.
-static PUBLIC_METHODS: LazyLock<BTreeSet<&str>> = LazyLock::new(|| {
-    #[derive(Deserialize)]
-    struct Specification<'a> {
-        #[serde(borrow)]
-        methods: Vec<Method<'a>>,
-    }
-    #[derive(Deserialize)]
-    struct Method<'a> {
-        name: &'a str,
-    }
-    let spec: Specification<'_> =
-        serde_json::from_str(OPENRPC).expect("the built-in specification is valid");
-    spec.methods.iter().map(|method| method.name).chain(PUBLIC_TEST_METHODS).collect()
-});
 
 /// Returns whether executing a request twice changes the chain no more than executing it once.
 pub(crate) fn is_repeatable(text: &[u8]) -> bool {
     parse(text, None).entries().iter().flatten().all(|entry| {
-        let method = entry.method_name();
-        PUBLIC_METHODS.contains(method)
-            || method.starts_with("eth_sign")
-            || method == "personal_sign"
+        ALL_METHODS
+            .get(entry.method_name())
+            .is_some_and(|method| method.declaration.is_repeatable())
     })
 }
 
@@ -66,6 +48,8 @@ mod tests {
             ("eth_call", true),
             ("eth_sendRawTransactionSync", true),
             ("eth_getFilterChanges", true),
+            ("eth_signTypedData_v4", true),
+            ("anvil_nodeInfo", true),
             ("eth_sendTransaction", false),
             (r"eth_\u0073endTransaction", false),
             ("evm_mine", false),

@@ -2,15 +2,20 @@
 
 use crate::{
     context::api::Api,
-    methods::module::{Module, Run},
+    methods::{
+        declaration::LOCAL_READ,
+        module::{Module, Run},
+    },
 };
 use blockraft_api::MemberStatus;
 use serde_json::{Value, json};
 
 pub(crate) fn register(module: &mut Module) {
-    module.add(Run::Inline, "admin_nodeInfo", |api, ()| Ok(node_info(api)));
-    module.add(Run::Inline, "admin_peers", |api, ()| Ok(peers(api)));
-    module.add(Run::Inline, "debug_chainConfig", |api, ()| Ok(api.spec().config().clone()));
+    module.add(Run::Inline, "admin_nodeInfo", LOCAL_READ, |api, ()| Ok(node_info(api)));
+    module.add(Run::Inline, "admin_peers", LOCAL_READ, |api, ()| Ok(peers(api)));
+    module.add(Run::Inline, "debug_chainConfig", LOCAL_READ, |api, ()| {
+        Ok(api.spec().config().clone())
+    });
 }
 
 /// There is no peer-to-peer network, hence no `enode` and no port of discovery.

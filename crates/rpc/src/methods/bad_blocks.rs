@@ -2,7 +2,10 @@
 
 use crate::{
     context::{convert, senders},
-    methods::module::{Module, Run},
+    methods::{
+        declaration::LOCAL_READ,
+        module::{Module, Run},
+    },
 };
 use alloy_consensus::{Block, TxEnvelope};
 use alloy_primitives::{B256, Bytes};
@@ -10,7 +13,7 @@ use blockraft_primitives::{ChainSpec, SealedBlock};
 use serde::Serialize;
 
 pub(crate) fn register(module: &mut Module) {
-    module.add(Run::Call, "debug_getBadBlocks", |api, ()| {
+    module.add(Run::Call, "debug_getBadBlocks", LOCAL_READ, |api, ()| {
         Ok(api
             .backend
             .bad_blocks()

@@ -1,6 +1,7 @@
 //! The server of the `blockraft` namespace.
 
 use super::{
+    declaration::{Declaration, LOCAL_READ, PoolRead},
     module::Module,
     params::{self, FromParams},
 };
@@ -20,45 +21,45 @@ use std::sync::Arc;
 
 /// The generated server accepts surplus parameters and does not name a wrong one, so geth's checks come first.
 pub(crate) fn register(module: &mut Module) {
-    let server = Blockraft(module.api.clone()).into_rpc().into();
-    add_checked(module, &server, "blockraft_status", check::<()>);
-    add_checked(module, &server, "blockraft_clusterReport", check::<(Option<Quantity>,)>);
-    add_checked(module, &server, "blockraft_txStatus", check::<(B256,)>);
-    add_checked(module, &server, "blockraft_txTimeline", check::<(B256,)>);
-    add_checked(module, &server, "blockraft_txTimelines", check::<(B256,)>);
-    add_checked(module, &server, "blockraft_settings", check::<()>);
-    add_checked(module, &server, "blockraft_evidence", check::<()>);
+    let status = Declaration { pool: PoolRead::UnknownHash, ..LOCAL_READ };
+    add_checked::<()>(module, "blockraft_status", LOCAL_READ);
+    add_checked::<(Option<Quantity>,)>(module, "blockraft_clusterReport", LOCAL_READ);
+    add_checked::<(B256,)>(module, "blockraft_txStatus", status);
+    add_checked::<(B256,)>(module, "blockraft_txTimeline", LOCAL_READ);
+    add_checked::<(B256,)>(module, "blockraft_txTimelines", LOCAL_READ);
+    add_checked::<()>(module, "blockraft_settings", LOCAL_READ);
+    add_checked::<()>(module, "blockraft_evidence", LOCAL_READ);
 }
 
 fn check<P: FromParams>(params: &Params<'_>) -> RpcResult<()> {
     params::parse::<P>(params).map(drop)
 }
 
-fn add_checked(
-    module: &mut Module,
-    server: &Methods,
-    name: &'static str,
-    check: fn(&Params<'_>) -> RpcResult<()>,
-) {
+fn add_checked<P: FromParams>(module: &mut Module, name: &'static str, declaration: Declaration) {
+    let check: fn(&Params<'_>) -> RpcResult<()> = check::<P>;
+    module.add_callback::<P>(name, declaration, move |services| bind(services.api(), name, check));
+}
+
+/// Returns the generated server's method behind a check of its parameters.
+fn bind(api: &Arc<Api>, name: &str, check: fn(&Params<'_>) -> RpcResult<()>) -> MethodCallback {
+    let server: Methods = Blockraft(api.clone()).into_rpc().into();
     let method = server.method(name).expect("the trait has this method").clone();
-    let checked =
-        MethodCallback::Async(Arc::new(move |id, params, connection, bytes_max, extensions| {
-            // The generated decoding takes `[ ]` for a malformed parameter.
-            let is_empty =
-                params.as_str().is_some_and(|json| json.trim_matches(['[', ']']).trim().is_empty());
-            match (check(&params), &method) {
-                (Err(error), _) => ready(MethodResponse::error(id, error)).boxed(),
-                (Ok(()), MethodCallback::Sync(call)) => {
-                    ready(call(id, params, bytes_max, extensions)).boxed()
-                }
-                (Ok(()), MethodCallback::Async(call)) => {
-                    let params = if is_empty { Params::new(None) } else { params };
-                    call(id, params, connection, bytes_max, extensions)
-                }
-                (Ok(()), _) => unreachable!("the trait has no subscriptions"),
+    MethodCallback::Async(Arc::new(move |id, params, connection, bytes_max, extensions| {
+        // The generated decoding takes `[ ]` for a malformed parameter.
+        let is_empty =
+            params.as_str().is_some_and(|json| json.trim_matches(['[', ']']).trim().is_empty());
+        match (check(&params), &method) {
+            (Err(error), _) => ready(MethodResponse::error(id, error)).boxed(),
+            (Ok(()), MethodCallback::Sync(call)) => {
+                ready(call(id, params, bytes_max, extensions)).boxed()
             }
-        }));
-    module.insert(&[name], &checked);
+            (Ok(()), MethodCallback::Async(call)) => {
+                let params = if is_empty { Params::new(None) } else { params };
+                call(id, params, connection, bytes_max, extensions)
+            }
+            (Ok(()), _) => unreachable!("the trait has no subscriptions"),
+        }
+    }))
 }
 
 struct Blockraft(Arc<Api>);

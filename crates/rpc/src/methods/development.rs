@@ -18,14 +18,14 @@ use crate::{
     context::{api::Api, convert},
     error::{ErrorKind, RpcError, RpcResult, UNAVAILABLE},
     methods::{
+        declaration::{NODE_SIGNED_SUBMISSION, TEST_COMMAND, TEST_READ},
         eth::state::parse_slot,
         module::{Module, Names, Run},
         params::{FreeText, FromParams, Ignored, Param},
+        request::TransactionArgs,
     },
 };
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
-use alloy_rpc_types_anvil::TransactionData;
-use alloy_rpc_types_eth::TransactionRequest;
 use blockraft_api::{DevelopmentError, Quantity};
 use blockraft_primitives::{
     AccountEdit, Control, DevelopmentCommand as Command, DevelopmentOutcome as Outcome,
@@ -40,10 +40,13 @@ pub(crate) fn register(module: &mut Module) {
     register_time(module);
     register_pool(module);
     node::register(module);
-    module.add(Run::Scan, ["anvil_dumpState", "hardhat_dumpState"], |api, _: (Ignored,)| {
-        dump::dump(api)
-    });
-    module.add_async(["anvil_loadState", "hardhat_loadState"], load::load);
+    module.add(
+        Run::Scan,
+        ["anvil_dumpState", "hardhat_dumpState"],
+        TEST_READ,
+        |api, _: (Ignored,)| dump::dump(api),
+    );
+    module.add_async(["anvil_loadState", "hardhat_loadState"], TEST_COMMAND, load::load);
     tenderly::register(module);
     tokens::register(module);
     register_replay(module);
@@ -56,7 +59,7 @@ impl Module {
         names: impl Names,
         control: fn(P) -> Control,
     ) {
-        self.add_async(names, move |api, params| set_control(api, control(params)));
+        self.add_async(names, TEST_COMMAND, move |api, params| set_control(api, control(params)));
     }
 }
 
@@ -64,63 +67,86 @@ fn register_replay(module: &mut Module) {
     module.add(
         Run::Scan,
         "blockraft_replayUpload",
+        TEST_COMMAND,
         |api, (Quantity(offset), piece): (Quantity, Bytes)| {
             api.development()?.upload_replay(offset as usize, &piece).map_err(RpcError::server)
         },
     );
-    module.add_async("blockraft_replayBlock", |api, (hash,): (B256,)| async move {
+    module.add_async("blockraft_replayBlock", TEST_COMMAND, |api, (hash,): (B256,)| async move {
         api.development()?.replay(hash).await.map_err(RpcError::server)
     });
 }
 
 fn register_accounts(module: &mut Module) {
     let names = ["anvil_setBalance", "hardhat_setBalance", "evm_setAccountBalance"];
-    module.add_async(names, |api, (addresses, balance): (Addresses, FreeText<U256>)| async move {
-        let edit =
-            |address| AccountEdit { address, balance: Some(balance.0), ..AccountEdit::default() };
-        api.edit(addresses.0.into_iter().map(edit).collect()).await
-    });
+    module.add_async(
+        names,
+        TEST_COMMAND,
+        |api, (addresses, balance): (Addresses, FreeText<U256>)| async move {
+            let edit = |address| AccountEdit {
+                address,
+                balance: Some(balance.0),
+                ..AccountEdit::default()
+            };
+            api.edit(addresses.0.into_iter().map(edit).collect()).await
+        },
+    );
     let names = ["anvil_addBalance", "hardhat_addBalance"];
-    module.add_async(names, |api, (addresses, amount): (Addresses, FreeText<U256>)| async move {
-        let edit = |address| AccountEdit { address, earned: amount.0, ..AccountEdit::default() };
-        api.edit(addresses.0.into_iter().map(edit).collect()).await
-    });
+    module.add_async(
+        names,
+        TEST_COMMAND,
+        |api, (addresses, amount): (Addresses, FreeText<U256>)| async move {
+            let edit =
+                |address| AccountEdit { address, earned: amount.0, ..AccountEdit::default() };
+            api.edit(addresses.0.into_iter().map(edit).collect()).await
+        },
+    );
     let names = ["anvil_setNonce", "hardhat_setNonce", "evm_setAccountNonce"];
-    module.add_async(names, |api, (address, Quantity(nonce)): (Address, Quantity)| async move {
-        api.edit(vec![AccountEdit { address, nonce: Some(nonce), ..AccountEdit::default() }]).await
-    });
+    module.add_async(
+        names,
+        TEST_COMMAND,
+        |api, (address, Quantity(nonce)): (Address, Quantity)| async move {
+            api.edit(vec![AccountEdit { address, nonce: Some(nonce), ..AccountEdit::default() }])
+                .await
+        },
+    );
     let names = ["anvil_setCode", "hardhat_setCode", "evm_setAccountCode"];
-    module.add_async(names, |api, (address, code): (Address, String)| async move {
+    module.add_async(names, TEST_COMMAND, |api, (address, code): (Address, String)| async move {
         let code = code.parse::<Bytes>().map_err(|error| RpcError::invalid_argument(1, error))?;
         api.edit(vec![AccountEdit { address, code: Some(code), ..AccountEdit::default() }]).await
     });
     let names = ["anvil_setStorageAt", "hardhat_setStorageAt", "evm_setAccountStorageAt"];
-    module.add_async(names, |api, (address, slot, value): (Address, U256, U256)| async move {
-        let storage = vec![(slot, value)];
-        api.edit(vec![AccountEdit { address, storage, ..AccountEdit::default() }]).await?;
-        Ok(true)
-    });
+    module.add_async(
+        names,
+        TEST_COMMAND,
+        |api, (address, slot, value): (Address, U256, U256)| async move {
+            let storage = vec![(slot, value)];
+            api.edit(vec![AccountEdit { address, storage, ..AccountEdit::default() }]).await?;
+            Ok(true)
+        },
+    );
     let names = ["anvil_impersonateAccount", "hardhat_impersonateAccount"];
     module.add_control(names, |(address,): (Address,)| Control::Impersonation(address, true));
     let names = ["anvil_stopImpersonatingAccount", "hardhat_stopImpersonatingAccount"];
     module.add_control(names, |(address,): (Address,)| Control::Impersonation(address, false));
     module.add_async(
         "eth_sendUnsignedTransaction",
-        |api, (request,): (TransactionRequest,)| async move { api.send(request, true).await },
+        NODE_SIGNED_SUBMISSION,
+        |api, (request,): (TransactionArgs,)| async move { api.send(request, true).await },
     );
     let names = ["anvil_autoImpersonateAccount", "hardhat_autoImpersonateAccount"];
     module.add_control(names, |(enabled,): (bool,)| Control::ImpersonateAll(enabled));
 }
 
 fn register_blocks(module: &mut Module) {
-    module.add_async("evm_mine", |api, (options,): (MineOptions,)| async move {
+    module.add_async("evm_mine", TEST_COMMAND, |api, (options,): (MineOptions,)| async move {
         match api.mine_with(options).await {
             Ok(_) => Ok("0x0"),
             Err(error) => Err(explain_standstill(api, error).await),
         }
     });
     let names = ["anvil_mine_detailed", "evm_mine_detailed"];
-    module.add_async(names, |api, (options,): (MineOptions,)| async move {
+    module.add_async(names, TEST_COMMAND, |api, (options,): (MineOptions,)| async move {
         let numbers = api.mine_with(options).await?;
         let reader = api.clone();
         let block = move |number: u64| {
@@ -128,18 +154,22 @@ fn register_blocks(module: &mut Module) {
         };
         api.workers.read(move || numbers.map(block).collect::<RpcResult<Vec<_>>>()).await
     });
-    module.add_async("anvil_mine", mine_at_intervals);
-    module.add_async("hardhat_mine", |api, (blocks, interval): MineParams| async move {
-        let (blocks, interval) = (blocks.map_or(1, u64::from), interval.map_or(1, u64::from));
-        // On Hardhat the first block is later than its parent, too.
-        let behind =
-            api.store.head().timestamp.saturating_add(1).saturating_sub(api.chain_seconds()?);
-        if behind > 0 && blocks > 0 && interval > 0 {
-            api.set(Control::IncreaseTime(behind)).await?;
-        }
-        api.mine(blocks, (interval > 0).then_some(interval)).await.map(drop)
-    });
-    module.add_async(["evm_snapshot", "anvil_snapshot"], |api, ()| async move {
+    module.add_async("anvil_mine", TEST_COMMAND, mine_at_intervals);
+    module.add_async(
+        "hardhat_mine",
+        TEST_COMMAND,
+        |api, (blocks, interval): MineParams| async move {
+            let (blocks, interval) = (blocks.map_or(1, u64::from), interval.map_or(1, u64::from));
+            // On Hardhat the first block is later than its parent, too.
+            let behind =
+                api.store.head().timestamp.saturating_add(1).saturating_sub(api.chain_seconds()?);
+            if behind > 0 && blocks > 0 && interval > 0 {
+                api.set(Control::IncreaseTime(behind)).await?;
+            }
+            api.mine(blocks, (interval > 0).then_some(interval)).await.map(drop)
+        },
+    );
+    module.add_async(["evm_snapshot", "anvil_snapshot"], TEST_COMMAND, |api, ()| async move {
         match api.develop(Command::Snapshot).await? {
             Outcome::Snapshot(id) => Ok(U64::from(id)),
             other => Err(outcome_error(&other)),
@@ -147,52 +177,66 @@ fn register_blocks(module: &mut Module) {
     });
     module.add_async(
         ["evm_revert", "anvil_revert"],
+        TEST_COMMAND,
         |api, (Quantity(id),): (Quantity,)| async move {
             Ok(api.develop(Command::Revert(id)).await? != Outcome::NoSnapshot)
         },
     );
     let names = ["anvil_rollback", "hardhat_rollback"];
-    module.add_async(names, |api, (depth,): (Option<Quantity>,)| async move {
+    module.add_async(names, TEST_COMMAND, |api, (depth,): (Option<Quantity>,)| async move {
         api.develop(Command::Rollback { depth: depth.map_or(1, u64::from) }).await.map(drop)
     });
-    module.add_async("debug_setHead", |api, (Quantity(number),): (Quantity,)| async move {
-        let unwind = async {
-            // A follower may lack the last blocks.
-            api.backend
-                .read_barrier()
-                .await
-                .map_err(|error| RpcError::new(UNAVAILABLE, error.to_string()))?;
-            let depth = api.store.head_number().checked_sub(number);
-            let depth =
-                depth.ok_or_else(|| RpcError::server("not allowed to rewind to a future block"))?;
-            api.develop(Command::Rollback { depth }).await.map(drop)
-        };
-        api.without_intervals(unwind).await
-    });
-    module.add_async(["anvil_reorg", "hardhat_reorg"], reorganise);
+    module.add_async(
+        "debug_setHead",
+        TEST_COMMAND,
+        |api, (Quantity(number),): (Quantity,)| async move {
+            let unwind = async {
+                // A follower may lack the last blocks.
+                api.backend
+                    .read_barrier()
+                    .await
+                    .map_err(|error| RpcError::new(UNAVAILABLE, error.to_string()))?;
+                let depth = api.store.head_number().checked_sub(number);
+                let depth = depth
+                    .ok_or_else(|| RpcError::server("not allowed to rewind to a future block"))?;
+                api.develop(Command::Rollback { depth }).await.map(drop)
+            };
+            api.without_intervals(unwind).await
+        },
+    );
+    module.add_async(["anvil_reorg", "hardhat_reorg"], TEST_COMMAND, reorganise);
     fork::register(module);
     module.add_control("blockraft_orderByTip", |(enabled,): (bool,)| Control::OrderByTip(enabled));
-    module.add_async("blockraft_markStart", |api, ()| async move {
+    module.add_async("blockraft_markStart", TEST_COMMAND, |api, ()| async move {
         api.develop(Command::MarkStart).await.map(drop)
     });
     let names = ["evm_setAutomine", "anvil_setAutomine"];
     module.add_control(names, |(enabled,): (bool,)| Control::Automine(enabled));
-    module.add_async("anvil_setIntervalMining", |api, (IntervalSeconds(ms),)| async move {
-        api.mine_by_the_clock(ms).await
-    });
-    module.add_async("evm_setIntervalMining", |api, (IntervalMs(ms),): (IntervalMs,)| async move {
-        api.mine_by_the_clock(ms).await
-    });
+    module.add_async(
+        "anvil_setIntervalMining",
+        TEST_COMMAND,
+        |api, (IntervalSeconds(ms),)| async move { api.mine_by_the_clock(ms).await },
+    );
+    module.add_async(
+        "evm_setIntervalMining",
+        TEST_COMMAND,
+        |api, (IntervalMs(ms),): (IntervalMs,)| async move { api.mine_by_the_clock(ms).await },
+    );
     let names = ["anvil_getAutomine", "hardhat_getAutomine"];
-    module.add(Run::Inline, names, |api, ()| Ok(api.makes_instant_blocks()));
-    module.add(Run::Inline, ["anvil_getIntervalMining", "hardhat_getIntervalMining"], |api, ()| {
-        let block_time_ms = api.development()?.timing().block_time_ms;
-        Ok((block_time_ms > 0).then(|| block_time_ms.div_ceil(1000)))
-    });
+    module.add(Run::Inline, names, TEST_READ, |api, ()| Ok(api.makes_instant_blocks()));
+    module.add(
+        Run::Inline,
+        ["anvil_getIntervalMining", "hardhat_getIntervalMining"],
+        TEST_READ,
+        |api, ()| {
+            let block_time_ms = api.development()?.timing().block_time_ms;
+            Ok((block_time_ms > 0).then(|| block_time_ms.div_ceil(1000)))
+        },
+    );
     let names = ["anvil_setNextBlockBaseFeePerGas", "hardhat_setNextBlockBaseFeePerGas"];
     module.add_control(names, |(Quantity(base_fee),): (Quantity,)| Control::NextBaseFee(base_fee));
     let names = ["anvil_setPrevRandao", "hardhat_setPrevRandao", "anvil_setNextBlockPrevRandao"];
-    module.add_async(names, |api, (value,): (String,)| async move {
+    module.add_async(names, TEST_COMMAND, |api, (value,): (String,)| async move {
         api.set(Control::NextPrevRandao(parse_slot(&value)?.into())).await
     });
     module.add_control("anvil_setNextBlockParentBeaconBlockRoot", |(root,): (B256,)| {
@@ -201,7 +245,7 @@ fn register_blocks(module: &mut Module) {
     let names = ["anvil_setCoinbase", "hardhat_setCoinbase"];
     module.add_control(names, |(address,): (Address,)| Control::FeeRecipient(address));
     let names = ["evm_setBlockGasLimit", "anvil_setBlockGasLimit"];
-    module.add_async(names, |api, (Quantity(gas),): (Quantity,)| async move {
+    module.add_async(names, TEST_COMMAND, |api, (Quantity(gas),): (Quantity,)| async move {
         api.set(Control::GasLimit(gas)).await?;
         Ok(true)
     });
@@ -209,7 +253,7 @@ fn register_blocks(module: &mut Module) {
 
 fn register_time(module: &mut Module) {
     let names = ["evm_increaseTime", "anvil_increaseTime"];
-    module.add_async(names, |api, (Quantity(seconds),): (Quantity,)| async move {
+    module.add_async(names, TEST_COMMAND, |api, (Quantity(seconds),): (Quantity,)| async move {
         api.set(Control::IncreaseTime(seconds)).await?;
         Ok((api.store.development().controls.time_offset_ms + 500).div_euclid(1000))
     });
@@ -218,7 +262,7 @@ fn register_time(module: &mut Module) {
         Control::NextTimestamp(timestamp)
     });
     let names = ["evm_setTime", "anvil_setTime"];
-    module.add_async(names, |api, (Quantity(time),): (Quantity,)| async move {
+    module.add_async(names, TEST_COMMAND, |api, (Quantity(time),): (Quantity,)| async move {
         /// A later time is in milliseconds, as Ganache has it.
         const SECONDS_MAX: u64 = 100_000_000_000;
         let time = if time > SECONDS_MAX { time / 1000 } else { time };
@@ -233,29 +277,29 @@ fn register_time(module: &mut Module) {
     module.add_control("anvil_setBlockTimestampInterval", |(seconds,): (Quantity,)| {
         Control::TimestampInterval(Some(seconds.0))
     });
-    module.add_async("anvil_removeBlockTimestampInterval", |api, ()| async move {
+    module.add_async("anvil_removeBlockTimestampInterval", TEST_COMMAND, |api, ()| async move {
         let had_one = api.store.development().controls.timestamp_interval.is_some();
         api.set(Control::TimestampInterval(None)).await?;
         Ok(had_one)
     });
-    module.add(Run::Read, "anvil_getGenesisTime", |api, ()| {
+    module.add(Run::Read, "anvil_getGenesisTime", TEST_READ, |api, ()| {
         Ok(Some(api.store.genesis().header.timestamp))
     });
 }
 
 fn register_pool(module: &mut Module) {
-    module.add_async("anvil_dropTransaction", |api, (hash,): (B256,)| async move {
+    module.add_async("anvil_dropTransaction", TEST_COMMAND, |api, (hash,): (B256,)| async move {
         Ok(api.drop_pooled(Command::DropTransaction(hash)).await?.pop())
     });
-    module.add_async("hardhat_dropTransaction", |api, (hash,): (B256,)| async move {
+    module.add_async("hardhat_dropTransaction", TEST_COMMAND, |api, (hash,): (B256,)| async move {
         Ok(!api.drop_pooled(Command::DropTransaction(hash)).await?.is_empty())
     });
     let names = ["anvil_dropAllTransactions", "hardhat_dropAllTransactions", "debug_clearTxpool"];
-    module.add_async(names, |api, ()| async move {
+    module.add_async(names, TEST_COMMAND, |api, ()| async move {
         api.drop_pooled(Command::DropTransactions(None)).await.map(drop)
     });
     let names = ["anvil_removePoolTransactions", "hardhat_removePoolTransactions"];
-    module.add_async(names, |api, (sender,): (Address,)| async move {
+    module.add_async(names, TEST_COMMAND, |api, (sender,): (Address,)| async move {
         api.drop_pooled(Command::DropTransactions(Some(sender))).await.map(drop)
     });
 }
@@ -439,6 +483,14 @@ impl Param for ReorgOptions {
     }
 }
 
+/// A transaction of a reorg: a request, or a signed one.
+#[derive(Clone, Deserialize)]
+#[serde(untagged, expecting = "a transaction request or a signed transaction")]
+enum ReorgTransaction {
+    Request(Box<TransactionArgs>),
+    Raw(Bytes),
+}
+
 /// Unwinds the last blocks and mines the same number of replacements. The parameters are the depth and a list of pairs: a
 /// transaction and the zero-based index of the new block that includes it.
 async fn reorganise(
@@ -447,7 +499,7 @@ async fn reorganise(
 ) -> RpcResult<()> {
     let (depth, transactions) =
         (options.depth, options.transactions.or(transactions).unwrap_or(json!([])));
-    let pairs: Vec<(TransactionData, u64)> = serde_json::from_value(transactions)
+    let pairs: Vec<(ReorgTransaction, u64)> = serde_json::from_value(transactions)
         .map_err(|error| RpcError::invalid_argument(1, error))?;
     if let Some((_, block)) = pairs.iter().find(|(_, block)| *block >= depth) {
         let text = format!("block {block} is not among the {depth} new ones, counted from 0");
@@ -462,11 +514,13 @@ async fn reorganise(
         for block in 0..depth {
             for (transaction, _) in pairs.iter().filter(|(_, at)| *at == block) {
                 match transaction.clone() {
-                    TransactionData::Raw(raw) => api.submit(raw).await?,
-                    TransactionData::JSON(request) => {
-                        let lacks_key =
-                            request.from.is_some_and(|from| api.wallet.signer(from).is_err());
-                        api.send(request, lacks_key).await?
+                    ReorgTransaction::Raw(raw) => api.submit(raw).await?,
+                    ReorgTransaction::Request(request) => {
+                        let lacks_key = request
+                            .fields()
+                            .from
+                            .is_some_and(|from| api.wallet.signer(from).is_err());
+                        api.send(*request, lacks_key).await?
                     }
                 };
             }

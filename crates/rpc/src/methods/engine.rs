@@ -14,5 +14,5 @@ mod payload;
 mod reth;
 mod rules;
 
-pub(crate) use methods::register;
+pub(crate) use methods::{register, register_methods};
 pub(crate) use payload::newest_answer;

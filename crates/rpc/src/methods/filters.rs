@@ -12,6 +12,9 @@ use crate::{
     context::{api::Api, convert, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
+        declaration::{
+            BlockParam, Declaration, ForkRoute, LOCAL_READ, RangeRoute, ResponseLimit, read_of,
+        },
         eth::logs::LogFilter,
         module::{Module, raw_json},
     },
@@ -58,19 +61,41 @@ impl FilterMethod {
     }
 }
 
-pub(crate) fn register(module: &mut Module, filters: &Arc<ClusterFilters>) {
-    let [logs, blocks, pending] = [(); 3].map(|()| filters.clone());
-    module.add_async("eth_newFilter", move |_, (filter,): (LogFilter,)| {
-        let logs = logs.clone();
-        async move { logs.install(Kind::Logs(Arc::new(filter.checked()?))).await }
+pub(crate) fn register(module: &mut Module) {
+    type Filters = Arc<ClusterFilters>;
+    let new_filter = read_of(BlockParam::Range(0), ForkRoute::Range(RangeRoute::NewFilter));
+    module.add_async_with(
+        "eth_newFilter",
+        new_filter,
+        |_, filters: Filters, (filter,): (LogFilter,)| async move {
+            filters.install(Kind::Logs(Arc::new(filter.checked()?))).await
+        },
+    );
+    module.add_async_with("eth_newBlockFilter", LOCAL_READ, |_, filters: Filters, ()| {
+        filters.install(Kind::Blocks)
     });
-    module.add_async("eth_newBlockFilter", move |_, ()| blocks.clone().install(Kind::Blocks));
-    module.add_async("eth_newPendingTransactionFilter", move |_, (full,): (Option<bool>,)| {
-        pending.clone().install(Kind::Pending { position: 0, full: full.unwrap_or(false) })
-    });
-    for method in [FilterMethod::Changes, FilterMethod::Logs, FilterMethod::Uninstall] {
-        let filters = filters.clone();
-        module.add_async(method.name(), move |_, (id,): (U128,)| filters.clone().call(id, method));
+    module.add_async_with(
+        "eth_newPendingTransactionFilter",
+        LOCAL_READ,
+        |_, filters: Filters, (full,): (Option<bool>,)| {
+            filters.install(Kind::Pending { position: 0, full: full.unwrap_or(false) })
+        },
+    );
+    for (method, fork, response) in [
+        (
+            FilterMethod::Changes,
+            ForkRoute::Range(RangeRoute::FilterChanges),
+            ResponseLimit::WholeBlock,
+        ),
+        (FilterMethod::Logs, ForkRoute::Range(RangeRoute::FilterLogs), ResponseLimit::WholeBlock),
+        (FilterMethod::Uninstall, ForkRoute::Local, ResponseLimit::Standard),
+    ] {
+        let declaration = Declaration { fork, response, ..LOCAL_READ };
+        module.add_async_with(
+            method.name(),
+            declaration,
+            move |_, filters: Filters, (id,): (U128,)| filters.call(id, method),
+        );
     }
 }
 

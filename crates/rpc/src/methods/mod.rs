@@ -6,16 +6,19 @@ pub(crate) mod anvil;
 pub(crate) mod bad_blocks;
 pub(crate) mod blockraft;
 mod console;
+pub(crate) mod declaration;
 pub(crate) mod development;
 pub(crate) mod engine;
 pub(crate) mod eth;
 pub(crate) mod filters;
+pub(crate) mod lists;
 pub(crate) mod module;
 pub(crate) mod net;
 pub(crate) mod ots;
 pub(crate) mod params;
 pub(crate) mod perm;
 pub(crate) mod pubsub;
+pub(crate) mod request;
 pub(crate) mod testing;
 pub(crate) mod trace;
 pub(crate) mod txpool;
@@ -24,13 +27,44 @@ pub(crate) mod witness;
 
 use crate::RpcConfig;
 use crate::context::api::Api;
+use declaration::Declaration;
 use filters::ClusterFilters;
-use module::Module;
-use std::sync::Arc;
+use module::{MethodTable, Module};
+use std::sync::{Arc, LazyLock};
 
-/// The test methods that need no key, because wallets and indexers use them to find the fork block.
-pub(crate) const PUBLIC_TEST_METHODS: [&str; 3] =
-    ["anvil_nodeInfo", "anvil_metadata", "hardhat_metadata"];
+/// Every method that any kind of node serves.
+pub(crate) static ALL_METHODS: LazyLock<MethodTable> = LazyLock::new(|| {
+    let mut module = Module::default();
+    register_standard(&mut module);
+    wallet::register(&mut module);
+    testing::register(&mut module);
+    development::register(&mut module);
+    anvil::register_public(&mut module);
+    anvil::register_test_methods(&mut module);
+    perm::register_methods(&mut module);
+    engine::register_methods(&mut module);
+    module.methods
+});
+
+/// A method that some kind of node serves.
+#[derive(Clone, Copy, Debug)]
+pub struct DeclaredMethod {
+    /// The name by which clients call it.
+    pub name: &'static str,
+    /// Its properties.
+    pub declaration: Declaration,
+    /// The Rust type of its parameters, as the compiler prints it.
+    pub params_type: &'static str,
+}
+
+/// Returns every method, sorted by name.
+pub fn declared_methods() -> impl Iterator<Item = DeclaredMethod> {
+    ALL_METHODS.iter().map(|(name, method)| DeclaredMethod {
+        name,
+        declaration: method.declaration,
+        params_type: method.params_type,
+    })
+}
 
 /// Returns every method but those of the Engine API and of `perm_`, which have their own keys.
 pub(crate) fn register(api: Arc<Api>, filters: &Arc<ClusterFilters>, config: &RpcConfig) -> Module {
@@ -39,7 +73,10 @@ pub(crate) fn register(api: Arc<Api>, filters: &Arc<ClusterFilters>, config: &Rp
     // A development chain that is read-only or follows a consensus client has no other test methods.
     let builds_test_blocks =
         config.builds_test_blocks || has_test_methods || api.store.settings().is_development();
-    let mut module = Module::new(api);
+    let mut module = Module::default();
+    module.provide(api);
+    module.provide(filters.clone());
+    register_standard(&mut module);
     if has_keys {
         wallet::register(&mut module);
     }
@@ -49,13 +86,11 @@ pub(crate) fn register(api: Arc<Api>, filters: &Arc<ClusterFilters>, config: &Rp
     if has_test_methods {
         development::register(&mut module);
     }
-    module.public.extend(PUBLIC_TEST_METHODS);
-    module.add_public(|module| register_public(module, filters));
     module
 }
 
-/// Adds the methods that need no test key.
-fn register_public(module: &mut Module, filters: &Arc<ClusterFilters>) {
+/// Adds the methods that every node serves.
+fn register_standard(module: &mut Module) {
     wallet::register_filling(module);
     admin::register(module);
     bad_blocks::register(module);
@@ -76,11 +111,73 @@ fn register_public(module: &mut Module, filters: &Arc<ClusterFilters>) {
     eth::state::register(module);
     eth::submit::register(module);
     eth::transactions::register(module);
-    filters::register(module, filters);
+    filters::register(module);
     net::register(module);
     ots::register(module);
     pubsub::register(module);
     trace::register(module);
     txpool::register(module);
     witness::register(module);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        declaration::{Access, BlockParam, Effect, ForkRoute},
+        *,
+    };
+
+    /// Returns the types of a method's parameters.
+    fn param_types(method: &DeclaredMethod) -> Vec<&'static str> {
+        let mut depth = 0;
+        let is_separator = |c| {
+            depth += i32::from("(<".contains(c)) - i32::from(")>".contains(c));
+            c == ',' && depth == 1
+        };
+        method.params_type.split(is_separator).collect()
+    }
+
+    #[test]
+    fn every_block_parameter_is_declared_and_has_a_route_on_forks() {
+        let mut count = 0;
+        for method in declared_methods() {
+            let DeclaredMethod { name, declaration, .. } = method;
+            let declared = match declaration.block {
+                BlockParam::None => None,
+                BlockParam::At(index) | BlockParam::Field(index, _) | BlockParam::Range(index) => {
+                    Some(index)
+                }
+            };
+            let block_types = ["::BlockId", "NumberOr", "::StateContext", "Filter"];
+            let names_block = |param: &&str| block_types.iter().any(|part| param.contains(part));
+            if let Some(index) = param_types(&method).iter().position(names_block) {
+                assert_eq!(declared, Some(index), "{name}");
+                count += 1;
+            }
+            assert!(declared.is_none() || declaration.fork != ForkRoute::Local, "{name}");
+        }
+        assert!(count > 40, "types are recognised");
+    }
+
+    #[test]
+    fn methods_that_change_the_chain_need_a_key_and_never_reach_an_upstream() {
+        for DeclaredMethod { name, declaration, .. } in declared_methods() {
+            let Declaration { access, effect, fork, .. } = declaration;
+            assert!(effect != Effect::Change || access != Access::Public, "{name}");
+            assert!(effect == Effect::Read || fork == ForkRoute::Local, "{name}");
+            if let ForkRoute::BlockAs(standard) = fork {
+                assert!(ALL_METHODS.get(standard).is_some(), "{name}");
+            }
+        }
+    }
+
+    #[test]
+    fn standard_methods_are_public_and_repeatable() {
+        let mut module = Module::default();
+        register_standard(&mut module);
+        for (name, method) in module.methods.iter() {
+            assert_eq!(method.declaration.access, Access::Public, "{name}");
+            assert!(method.declaration.is_repeatable(), "{name}");
+        }
+    }
 }

@@ -1,9 +1,13 @@
-//! Registers typed functions as jsonrpsee methods.
+//! Registers typed functions as jsonrpsee methods, each with its [`Declaration`].
 //!
-//! A method takes the [`Api`] and a tuple of its parameters (see [`params`]). Only decoding and encoding are generic; the code
-//! that runs a method is compiled once.
+//! A method takes the [`Api`] and a tuple of its parameters (see [`params`]). Only decoding and
+//! encoding are generic; the code that runs a method is compiled once. A registration holds nothing
+//! of a node until it is bound, so the forwarder and the reference read the same table as a server.
 
-use super::params::{self, FromParams};
+use super::{
+    declaration::Declaration,
+    params::{self, FromParams},
+};
 use crate::{
     context::{
         abandonment::unless_abandoned,
@@ -18,13 +22,18 @@ use futures::{
     FutureExt,
     future::{BoxFuture, ready},
 };
+use http::Extensions;
 use jsonrpsee::{
-    MethodCallback, MethodResponse, Methods, ResponsePayload,
+    MethodCallback, MethodResponse, ResponsePayload,
     types::{Id, Params, error::OVERSIZED_RESPONSE_CODE},
 };
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    any::type_name,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 /// Where a synchronous method runs. Its result is encoded on the same thread.
 #[derive(Clone, Copy)]
@@ -43,6 +52,10 @@ pub(crate) enum Run {
     Read,
     /// On a read worker, once. For reads of many blocks, which check their [`CancelToken`].
     Scan,
+    /// As [`Self::Scan`]. While the read workers are busy, a call for which the predicate holds
+    /// runs on a worker for small searches. The predicate runs there too, so its cost must be
+    /// bounded.
+    Search(fn(&Api, &Params<'_>, &CancelToken) -> bool),
     /// On a call worker, within the time limit of `eth_call`. For the EVM and the trie.
     Call,
     /// As [`Self::Call`], for methods that obey `timeout`. Fewer of them are started at once.
@@ -71,35 +84,93 @@ impl<const N: usize> Names for [&'static str; N] {
     }
 }
 
-/// The methods of a port.
+/// The declaration of a method that is added.
+#[derive(Clone, Copy)]
+pub(crate) enum Declared {
+    New(Declaration),
+    /// The method takes the place and the declaration of a registered one.
+    Replacement,
+}
+
+impl From<Declaration> for Declared {
+    fn from(declaration: Declaration) -> Self {
+        Self::New(declaration)
+    }
+}
+
+/// The parts of a running node that methods use, by their type.
+#[derive(Clone, Default)]
+pub(crate) struct Services(Extensions);
+
+impl Services {
+    pub(crate) fn api(&self) -> &Arc<Api> {
+        self.get()
+    }
+
+    pub(crate) fn get<S: Send + Sync + 'static>(&self) -> &S {
+        self.0.get().expect("a service is provided before its methods are bound")
+    }
+}
+
+/// Creates the callback of a method for one node.
+type Binder = dyn Fn(&Services) -> MethodCallback + Send + Sync;
+
+/// A row of the [`MethodTable`].
+#[derive(Clone)]
+pub(crate) struct Registration {
+    pub(crate) declaration: Declaration,
+    /// The Rust type of the parameters, with which tests check the declaration.
+    pub(crate) params_type: &'static str,
+    pub(crate) has_long_responses: bool,
+    bind: Arc<Binder>,
+}
+
+/// The registered methods by name.
+#[derive(Clone, Default)]
+pub(crate) struct MethodTable(BTreeMap<&'static str, Registration>);
+
+impl MethodTable {
+    pub(crate) fn get(&self, name: &str) -> Option<&Registration> {
+        self.0.get(name)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&'static str, &Registration)> {
+        self.0.iter().map(|(name, method)| (*name, method))
+    }
+
+    pub(crate) fn method_names(&self) -> impl Iterator<Item = &'static str> {
+        self.0.keys().copied()
+    }
+}
+
+/// The methods of a port, and the services that they use.
+#[derive(Clone, Default)]
 pub(crate) struct Module {
-    pub(crate) api: Arc<Api>,
-    pub(crate) methods: Methods,
-    /// Methods whose responses may be large. Over a WebSocket they wait for a permit.
-    pub(crate) reads: BTreeSet<&'static str>,
-    /// Methods that every client may call: they read, or submit a signed transaction. Any other method is privileged: it needs
-    /// the test key where there is one, and runs alone in a batch.
-    pub(crate) public: BTreeSet<&'static str>,
+    pub(crate) methods: MethodTable,
+    services: Services,
 }
 
 /// A synchronous method with its decoding and encoding.
 type Handler =
-    dyn Fn(&Api, &Params<'_>, &CancelToken, &Responder<'_>) -> MethodResponse + Send + Sync;
+    dyn Fn(&Method, &Params<'_>, &CancelToken, &Responder<'_>) -> MethodResponse + Send + Sync;
 /// An asynchronous method with its decoding and encoding. The error is that of its parameters.
-type AsyncHandler = dyn Fn(Arc<Api>, &Params<'_>, Responder<'static>) -> RpcResult<BoxFuture<'static, MethodResponse>>
+type AsyncHandler = dyn Fn(
+        &Services,
+        Arc<Api>,
+        &Params<'_>,
+        Responder<'static>,
+    ) -> RpcResult<BoxFuture<'static, MethodResponse>>
     + Send
     + Sync;
 
 impl Module {
-    pub(crate) fn new(api: Arc<Api>) -> Self {
-        Self { api, methods: Methods::new(), reads: BTreeSet::new(), public: BTreeSet::new() }
+    pub(crate) fn api(&self) -> &Arc<Api> {
+        self.services.api()
     }
 
-    /// Makes public the methods that `register` adds.
-    pub(crate) fn add_public(&mut self, register: impl FnOnce(&mut Self)) {
-        let before: BTreeSet<_> = self.methods.method_names().collect();
-        register(self);
-        self.public.extend(self.methods.method_names().filter(|name| !before.contains(name)));
+    /// Makes a service available to the methods that take its type.
+    pub(crate) fn provide<S: Clone + Send + Sync + 'static>(&mut self, service: S) {
+        self.services.0.insert(service);
     }
 
     /// Adds a synchronous method.
@@ -107,9 +178,23 @@ impl Module {
         &mut self,
         run: Run,
         names: impl Names,
+        declared: impl Into<Declared>,
         method: impl Fn(&Api, P) -> RpcResult<T> + Send + Sync + 'static,
     ) {
-        self.add_cancellable(run, names, move |api, params, _| method(api, params));
+        self.add_typed(run, names, declared, move |bound, params, _| method(&bound.api, params));
+    }
+
+    /// Adds a synchronous method that uses a service.
+    pub(crate) fn add_with<S: Send + Sync + 'static, P: FromParams, T: Serialize>(
+        &mut self,
+        run: Run,
+        names: impl Names,
+        declared: impl Into<Declared>,
+        method: impl Fn(&S, &Api, P) -> RpcResult<T> + Send + Sync + 'static,
+    ) {
+        self.add_typed(run, names, declared, move |bound, params, _| {
+            method(bound.services.get(), &bound.api, params)
+        });
     }
 
     /// Adds a synchronous method that may run long, and checks its [`CancelToken`].
@@ -117,105 +202,190 @@ impl Module {
         &mut self,
         run: Run,
         names: impl Names,
+        declared: impl Into<Declared>,
         method: impl Fn(&Api, P, &CancelToken) -> RpcResult<T> + Send + Sync + 'static,
     ) {
-        let handler: Box<Handler> = Box::new(move |api, params, cancel, responder| {
-            responder.respond(match params::parse(params) {
-                Ok(params) => method(api, params, cancel),
-                Err(error) => Err(error),
-            })
+        self.add_typed(run, names, declared, move |bound, params, cancel| {
+            method(&bound.api, params, cancel)
         });
-        self.add_handler(run, names.names(), handler);
     }
 
     /// Adds a method that waits. It runs on the connection's task, so it must not block.
     pub(crate) fn add_async<P: FromParams, T: Serialize, F>(
         &mut self,
         names: impl Names,
+        declared: impl Into<Declared>,
         method: impl Fn(Arc<Api>, P) -> F + Send + Sync + 'static,
     ) where
         F: Future<Output = RpcResult<T>> + Send + 'static,
     {
-        let handler: Box<AsyncHandler> = Box::new(move |api, params, responder| {
-            let result = method(api, params::parse(params)?);
-            Ok(Box::pin(async move { responder.respond(result.await) }))
-        });
-        self.add_async_handler(names.names(), handler);
+        self.add_typed_async(names, declared, move |_, api, params| method(api, params));
     }
 
-    /// Adds a callback as jsonrpsee has it.
-    pub(crate) fn insert(&mut self, names: &[&'static str], callback: &MethodCallback) {
-        for name in names {
-            self.methods
-                .verify_and_insert(name, callback.clone())
-                .expect("method names are unique");
+    /// Adds a method that waits and uses a service.
+    pub(crate) fn add_async_with<S, P: FromParams, T: Serialize, F>(
+        &mut self,
+        names: impl Names,
+        declared: impl Into<Declared>,
+        method: impl Fn(Arc<Api>, S, P) -> F + Send + Sync + 'static,
+    ) where
+        S: Clone + Send + Sync + 'static,
+        F: Future<Output = RpcResult<T>> + Send + 'static,
+    {
+        self.add_typed_async(names, declared, move |services, api, params| {
+            method(api, services.get::<S>().clone(), params)
+        });
+    }
+
+    /// Adds a method whose callback decodes its own parameters, of type `P`.
+    pub(crate) fn add_callback<P>(
+        &mut self,
+        name: &'static str,
+        declaration: Declaration,
+        bind: impl Fn(&Services) -> MethodCallback + Send + Sync + 'static,
+    ) {
+        self.insert(&[name], declaration.into(), type_name::<P>(), false, Arc::new(bind));
+    }
+
+    /// Passes the callback of every method through `wrap` when it is bound.
+    pub(crate) fn wrap_all(&mut self, wrap: fn(&Arc<Api>, &str, MethodCallback) -> MethodCallback) {
+        for (&name, method) in &mut self.methods.0 {
+            let inner = method.bind.clone();
+            method.bind = Arc::new(move |services| wrap(services.api(), name, inner(services)));
         }
+    }
+
+    /// Returns each method with its callback for this node.
+    pub(crate) fn bind(
+        &self,
+    ) -> impl Iterator<Item = (&'static str, &Registration, MethodCallback)> {
+        self.methods.iter().map(|(name, method)| (name, method, (method.bind)(&self.services)))
     }
 
     /// Returns the methods of the namespaces that the configuration enables.
     pub(crate) fn served(&self) -> Self {
+        let api = self.api();
         let namespace = |method: &'static str| method.split(['_', '.']).next().unwrap_or_default();
         let known: BTreeSet<&str> = self.methods.method_names().map(namespace).collect();
-        for unknown in self.api.namespaces.iter().filter(|name| !known.contains(name.as_str())) {
+        for unknown in api.namespaces.iter().filter(|name| !known.contains(name.as_str())) {
             tracing::warn!(%unknown, ?known, "ignoring an unknown RPC namespace; check --http.api");
         }
-        let mut served = Self {
-            reads: self.reads.clone(),
-            public: self.public.clone(),
-            ..Self::new(self.api.clone())
-        };
-        for name in self.methods.method_names().filter(|name| self.api.serves(namespace(name))) {
-            served
-                .insert(&[name], self.methods.method(name).expect("the name is from this module"));
-        }
+        let mut served = self.clone();
+        served.methods.0.retain(|name, _| api.serves(namespace(name)));
         served
     }
 
-    fn add_handler(&mut self, run: Run, names: &[&'static str], handler: Box<Handler>) {
-        if !matches!(run, Run::Inline | Run::ShortRead) {
-            self.reads.extend(names);
+    fn add_typed<P: FromParams, T: Serialize>(
+        &mut self,
+        run: Run,
+        names: impl Names,
+        declared: impl Into<Declared>,
+        method: impl Fn(&Method, P, &CancelToken) -> RpcResult<T> + Send + Sync + 'static,
+    ) {
+        let handler: Arc<Handler> = Arc::new(move |bound, params, cancel, responder| {
+            responder.respond(match params::parse_for(&bound.api, params) {
+                Ok(params) => method(bound, params, cancel),
+                Err(error) => Err(error),
+            })
+        });
+        let is_long = !matches!(run, Run::Inline | Run::ShortRead);
+        self.insert(
+            names.names(),
+            declared.into(),
+            type_name::<P>(),
+            is_long,
+            binder(run, handler),
+        );
+    }
+
+    fn add_typed_async<P: FromParams, T: Serialize, F>(
+        &mut self,
+        names: impl Names,
+        declared: impl Into<Declared>,
+        method: impl Fn(&Services, Arc<Api>, P) -> F + Send + Sync + 'static,
+    ) where
+        F: Future<Output = RpcResult<T>> + Send + 'static,
+    {
+        let handler: Arc<AsyncHandler> = Arc::new(move |services, api, params, responder| {
+            let params = params::parse_for(&api, params)?;
+            let result = method(services, api, params);
+            Ok(Box::pin(async move { responder.respond(result.await) }))
+        });
+        self.insert(names.names(), declared.into(), type_name::<P>(), false, async_binder(handler));
+    }
+
+    fn insert(
+        &mut self,
+        names: &[&'static str],
+        declared: Declared,
+        params_type: &'static str,
+        has_long_responses: bool,
+        bind: Arc<Binder>,
+    ) {
+        for name in names {
+            let declaration = match (declared, self.methods.get(name)) {
+                (Declared::New(declaration), None) => declaration,
+                (Declared::Replacement, Some(replaced)) => replaced.declaration,
+                (Declared::New(_), Some(_)) => panic!("{name} is declared twice"),
+                (Declared::Replacement, None) => panic!("{name} replaces no method"),
+            };
+            let bind = bind.clone();
+            let method = Registration { declaration, params_type, has_long_responses, bind };
+            self.methods.0.insert(name, method);
         }
-        let method = Arc::new(Method { api: self.api.clone(), run, handler });
-        let callback = match run {
+    }
+}
+
+fn binder(run: Run, handler: Arc<Handler>) -> Arc<Binder> {
+    Arc::new(move |services| {
+        let api = services.api().clone();
+        let method =
+            Arc::new(Method { api, services: services.clone(), run, handler: handler.clone() });
+        match run {
             Run::Inline => MethodCallback::Sync(Arc::new(move |id, params, bytes_max, _| {
-                (method.handler)(
-                    &method.api,
-                    &params,
-                    &CancelToken::NEVER,
-                    &Responder::new(id, bytes_max),
-                )
+                method.handle(&params, &CancelToken::NEVER, &Responder::new(id, bytes_max))
             })),
             _ => MethodCallback::Async(Arc::new(move |id, params, _, bytes_max, _| {
                 method.clone().call(params, Responder::new(id, bytes_max)).boxed()
             })),
-        };
-        self.insert(names, &callback);
-    }
-
-    fn add_async_handler(&mut self, names: &[&'static str], handler: Box<AsyncHandler>) {
-        let api = self.api.clone();
-        let callback = MethodCallback::Async(Arc::new(move |id, params, _, bytes_max, _| {
-            handler(api.clone(), &params, Responder::new(id.clone(), bytes_max))
-                .unwrap_or_else(|error| ready(error.into_response(id)).boxed())
-        }));
-        self.insert(names, &callback);
-    }
+        }
+    })
 }
 
-/// A synchronous method.
+fn async_binder(handler: Arc<AsyncHandler>) -> Arc<Binder> {
+    Arc::new(move |services| {
+        let (api, services, handler) = (services.api().clone(), services.clone(), handler.clone());
+        MethodCallback::Async(Arc::new(move |id, params, _, bytes_max, _| {
+            handler(&services, api.clone(), &params, Responder::new(id.clone(), bytes_max))
+                .unwrap_or_else(|error| ready(error.into_response(id)).boxed())
+        }))
+    })
+}
+
+/// A synchronous method that is bound to a node.
 struct Method {
     api: Arc<Api>,
+    services: Services,
     run: Run,
-    handler: Box<Handler>,
+    handler: Arc<Handler>,
 }
 
 impl Method {
+    fn handle(
+        &self,
+        params: &Params<'_>,
+        cancel: &CancelToken,
+        responder: &Responder<'_>,
+    ) -> MethodResponse {
+        (self.handler)(self, params, cancel, responder)
+    }
+
     async fn call(
         self: Arc<Self>,
         params: Params<'static>,
         responder: Responder<'static>,
     ) -> MethodResponse {
-        let Self { api, run, handler } = &*self;
+        let Self { api, run, .. } = &*self;
         if let Some(base) = api.fork() {
             let id = responder.id.clone();
             let run = |trial| {
@@ -230,14 +400,14 @@ impl Method {
             Run::ShortReadIf(is_short) | Run::Excerpt(is_short) | Run::Bulk(is_short) => {
                 is_short(api, &params)
             }
-            Run::Read | Run::Scan | Run::Call | Run::Trace => false,
+            Run::Read | Run::Scan | Run::Search(_) | Run::Call | Run::Trace => false,
         };
         if is_short {
             // Do not block here during a multi-step head change. Only a worker thread may wait for it.
             let read = || {
                 Ok(api
                     .store
-                    .try_read_stable(|| handler(api, &params, &CancelToken::NEVER, &responder)))
+                    .try_read_stable(|| self.handle(&params, &CancelToken::NEVER, &responder)))
             };
             match api.workers.short_read(read).await {
                 Ok(Some(response)) => return response,
@@ -257,17 +427,29 @@ impl Method {
         trial: Option<Arc<Trial>>,
         is_short: bool,
     ) -> RpcResult<MethodResponse> {
+        let workers = &self.api.workers;
+        if let Run::Search(is_small) = self.run
+            && workers.is_busy(ReadClass::General)
+        {
+            let (method, params, responder) = (self.clone(), params.clone(), responder.clone());
+            let search = workers.read_as(ReadClass::SmallSearch, move |cancel| {
+                let is_small = is_small(&method.api, &params, cancel);
+                Ok(is_small.then(|| method.handle(&params, cancel, &responder)))
+            });
+            if let Some(response) = Box::pin(unless_abandoned(workers, search)).await? {
+                return Ok(response);
+            }
+        }
         let method = self.clone();
         let work = move |cancel: &CancelToken| {
             let _scope = trial.map(TrialScope::enter);
-            let call = || (method.handler)(&method.api, &params, cancel, &responder);
-            Ok(if matches!(method.run, Run::Scan) {
+            let call = || method.handle(&params, cancel, &responder);
+            Ok(if matches!(method.run, Run::Scan | Run::Search(_)) {
                 call()
             } else {
                 method.api.store.read_stable(call)
             })
         };
-        let workers = &self.api.workers;
         let response = async {
             let class = match self.run {
                 Run::Call => return workers.call(work).await,
@@ -284,6 +466,7 @@ impl Method {
 }
 
 /// Encodes the response to one call.
+#[derive(Clone)]
 pub(crate) struct Responder<'a> {
     id: Id<'a>,
     bytes_max: usize,

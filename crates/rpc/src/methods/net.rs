@@ -1,6 +1,9 @@
 //! The `net`, `web3` and `rpc` namespaces.
 
-use crate::methods::module::{Module, Run};
+use crate::methods::{
+    declaration::LOCAL_READ,
+    module::{Module, Run},
+};
 use alloy_primitives::{Bytes, U64, keccak256};
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
@@ -24,19 +27,22 @@ const NAMESPACES: [&str; 11] = [
 ];
 
 pub(crate) fn register(module: &mut Module) {
-    module.add(Run::Inline, "net_version", |api, ()| Ok(api.spec().chain_id.to_string()));
-    module.add(Run::Inline, "net_listening", |_, ()| Ok(true));
+    module
+        .add(Run::Inline, "net_version", LOCAL_READ, |api, ()| Ok(api.spec().chain_id.to_string()));
+    module.add(Run::Inline, "net_listening", LOCAL_READ, |_, ()| Ok(true));
     // The other members of the cluster.
-    module.add(Run::Inline, "net_peerCount", |api, ()| {
+    module.add(Run::Inline, "net_peerCount", LOCAL_READ, |api, ()| {
         Ok(U64::from(api.cluster.borrow().members.len().saturating_sub(1)))
     });
-    module.add(Run::Inline, "web3_clientVersion", |api, ()| Ok(api.client_version.clone()));
-    module.add(Run::Inline, "web3_sha3", |_, (data,): (Bytes,)| Ok(keccak256(data)));
-    module.add(Run::Inline, "rpc_modules", |api, ()| {
+    module.add(Run::Inline, "web3_clientVersion", LOCAL_READ, |api, ()| {
+        Ok(api.client_version.clone())
+    });
+    module.add(Run::Inline, "web3_sha3", LOCAL_READ, |_, (data,): (Bytes,)| Ok(keccak256(data)));
+    module.add(Run::Inline, "rpc_modules", LOCAL_READ, |api, ()| {
         let served = NAMESPACES.into_iter().filter(|name| api.serves(name));
         Ok(served.map(|name| (name, "1.0")).collect::<BTreeMap<_, _>>())
     });
-    module.add(Run::Inline, "rpc.discover", |_, ()| {
+    module.add(Run::Inline, "rpc.discover", LOCAL_READ, |_, ()| {
         Ok(RawValue::from_string(OPENRPC.trim().to_owned()).expect("a test parses the document"))
     });
 }

@@ -8,6 +8,10 @@ use crate::{
     },
     error::{RpcError, RpcResult},
     methods::{
+        declaration::{
+            BlockParam, Declaration, ExplorerBlock, ExplorerTrace, ForkRoute, LOCAL_READ,
+            MINED_TRANSACTION, SearchDirection, read_of,
+        },
         eth::replay::run_again,
         module::{Module, Run},
         params::Param,
@@ -47,23 +51,69 @@ const SEARCH_TIME: Duration = Duration::from_millis(RPC_EVM_TIMEOUT_MS / 2);
 const CREATION_BLOCK_COUNT_MAX: usize = 64;
 
 pub(crate) fn register(module: &mut Module) {
-    module.add(Run::Inline, "ots_getApiLevel", |_, ()| Ok(API_LEVEL));
-    module.add(Run::Read, "erigon_getHeaderByNumber", header_by_number);
-    module.add(Run::Read, "ots_hasCode", has_code);
-    module.add_cancellable(Run::Call, "ots_getInternalOperations", internal_operations);
-    module.add_cancellable(Run::Call, "ots_getTransactionError", transaction_error);
-    module.add_cancellable(Run::Call, "ots_traceTransaction", trace_transaction);
-    module.add(Run::BULK, "ots_getBlockDetails", |api, (block,): (NumberOrTag,)| {
-        details(api, block.0)
-    });
-    module.add(Run::BULK, "ots_getBlockDetailsByHash", |api, (hash,): (B256,)| {
-        details(api, hash.into())
-    });
-    module.add(Run::BULK, "ots_getBlockTransactions", block_transactions);
-    module.add_cancellable(Run::Call, "ots_searchTransactionsBefore", search_before);
-    module.add_cancellable(Run::Call, "ots_searchTransactionsAfter", search_after);
-    module.add(Run::Read, "ots_getTransactionBySenderAndNonce", by_sender_and_nonce);
-    module.add_cancellable(Run::Call, "ots_getContractCreator", contract_creator);
+    let block = |index, result| read_of(BlockParam::At(index), ForkRoute::ExplorerBlock(result));
+    let trace =
+        |result| Declaration { fork: ForkRoute::ExplorerTrace(result), ..MINED_TRANSACTION };
+    let search =
+        |direction| Declaration { fork: ForkRoute::ExplorerSearch(direction), ..LOCAL_READ };
+    module.add(Run::Inline, "ots_getApiLevel", LOCAL_READ, |_, ()| Ok(API_LEVEL));
+    module.add(
+        Run::Read,
+        "erigon_getHeaderByNumber",
+        block(0, ExplorerBlock::Header),
+        header_by_number,
+    );
+    module.add(Run::Read, "ots_hasCode", block(1, ExplorerBlock::HasCode), has_code);
+    module.add_cancellable(
+        Run::Call,
+        "ots_getInternalOperations",
+        trace(ExplorerTrace::Operations),
+        internal_operations,
+    );
+    module.add_cancellable(
+        Run::Call,
+        "ots_getTransactionError",
+        trace(ExplorerTrace::Error),
+        transaction_error,
+    );
+    module.add_cancellable(
+        Run::Call,
+        "ots_traceTransaction",
+        trace(ExplorerTrace::Calls),
+        trace_transaction,
+    );
+    module.add(
+        Run::BULK,
+        "ots_getBlockDetails",
+        block(0, ExplorerBlock::Details),
+        |api, (block,): (NumberOrTag,)| details(api, block.0),
+    );
+    module.add(
+        Run::BULK,
+        "ots_getBlockDetailsByHash",
+        block(0, ExplorerBlock::Details),
+        |api, (hash,): (B256,)| details(api, hash.into()),
+    );
+    module.add(
+        Run::BULK,
+        "ots_getBlockTransactions",
+        block(0, ExplorerBlock::Transactions),
+        block_transactions,
+    );
+    module.add_cancellable(
+        Run::Call,
+        "ots_searchTransactionsBefore",
+        search(SearchDirection::Before),
+        search_before,
+    );
+    module.add_cancellable(
+        Run::Call,
+        "ots_searchTransactionsAfter",
+        search(SearchDirection::After),
+        search_after,
+    );
+    module.add(Run::Read, "ots_getTransactionBySenderAndNonce", LOCAL_READ, by_sender_and_nonce);
+    module.add_cancellable(Run::Call, "ots_getContractCreator", LOCAL_READ, contract_creator);
 }
 
 /// A block as the explorer names it: a decimal number, or a tag.
@@ -105,8 +155,7 @@ fn header_by_number(api: &Api, (NumberOrTag(id),): (NumberOrTag,)) -> RpcResult<
 }
 
 fn has_code(api: &Api, (address, block): (Address, NumberOrId)) -> RpcResult<bool> {
-    let state = api.state(block.0)?;
-    Ok(state.view.account(address)?.is_some_and(|account| account.has_code()))
+    Ok(api.view(Some(block.0))?.account(address)?.is_some_and(|account| account.has_code()))
 }
 
 /// Ether that moved below the top call, and contracts created and destroyed there.

@@ -2,7 +2,11 @@
 //!
 //! The tuple's length is the method's arity. An `Option` may be absent or `null`; any other type is required.
 
-use crate::error::{RpcError, RpcResult};
+use super::lists::is_too_dense;
+use crate::{
+    context::api::Api,
+    error::{RpcError, RpcResult},
+};
 use alloy_consensus::{
     TxEnvelope,
     transaction::{Recovered, SignerRecoverable},
@@ -13,17 +17,22 @@ use blockraft_primitives::Transaction;
 use jsonrpsee::types::Params;
 use serde::{
     Deserializer as _,
-    de::{DeserializeOwned, SeqAccess, Visitor},
+    de::{DeserializeOwned, Error as _, SeqAccess, Visitor},
 };
-use serde_json::{Map, Value, value::RawValue};
-use std::{fmt, marker::PhantomData, sync::Arc};
+use serde_json::value::RawValue;
+use std::{collections::BTreeMap, fmt, marker::PhantomData, sync::Arc};
 
 /// The longest tuple of parameters.
 const COUNT_MAX: usize = 6;
 
-/// Decodes the parameters of a call.
+/// Decodes the parameters of a call by geth's rules.
 pub(crate) fn parse<P: FromParams>(params: &Params<'_>) -> RpcResult<P> {
-    P::from_params(params)
+    P::from_params(params, true)
+}
+
+/// Decodes the parameters of a call by the rules of a server.
+pub(crate) fn parse_for<P: FromParams>(api: &Api, params: &Params<'_>) -> RpcResult<P> {
+    P::from_params(params, api.rules.requires_hex_prefix)
 }
 
 /// Decodes only the first parameter.
@@ -33,11 +42,14 @@ pub(crate) fn first<T: Param>(params: &Params<'_>) -> RpcResult<T> {
 
 /// The parameters of a method: a tuple of [`Param`]s.
 pub(crate) trait FromParams: Sized {
-    fn from_params(params: &Params<'_>) -> RpcResult<Self>;
+    fn from_params(params: &Params<'_>, requires_prefix: bool) -> RpcResult<Self>;
 }
 
 /// One parameter.
 pub(crate) trait Param: Sized {
+    /// Whether strings that look like bytes without `0x` are accepted under all rules.
+    const IS_FREE_TEXT: bool = false;
+
     /// Decodes the parameter at `index`. `json` is `null` for one that is absent.
     fn decode(index: usize, json: &str) -> RpcResult<Self>;
 }
@@ -49,56 +61,119 @@ pub(crate) struct FreeText<T>(pub(crate) T);
 pub(crate) struct Ignored;
 
 /// Parameters that an asynchronous method decodes on a worker thread, because they are large.
-pub(crate) struct Deferred<P>(Params<'static>, PhantomData<fn() -> P>);
+pub(crate) struct Deferred<P> {
+    params: Params<'static>,
+    requires_prefix: bool,
+    decoded: PhantomData<fn() -> P>,
+}
+
+/// A list whose items are decoded one at a time, so that its length needs no limit.
+pub(crate) struct LazyList<T> {
+    index: usize,
+    json: String,
+    items: PhantomData<fn() -> T>,
+}
 
 impl<T: DeserializeOwned> Param for T {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
-        if lacks_prefix(json) {
-            return Err(RpcError::invalid_argument(index, "hex string without 0x prefix"));
+        if is_too_dense(json) {
+            return Err(RpcError::invalid_argument(index, "too many items"));
         }
-        Ok(FreeText::<T>::decode(index, json)?.0)
+        serde_json::from_str(json).map_err(|error| decode_error(index, json, &error))
     }
 }
 
 impl<T: DeserializeOwned> Param for FreeText<T> {
+    const IS_FREE_TEXT: bool = true;
+
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
-        match serde_json::from_str(json) {
-            Ok(value) => Ok(Self(value)),
-            Err(error) => Err(decode_error(index, json, &error)),
-        }
+        T::decode(index, json).map(Self)
     }
 }
 
 impl Param for Ignored {
+    const IS_FREE_TEXT: bool = true;
+
     fn decode(_: usize, _: &str) -> RpcResult<Self> {
         Ok(Self)
     }
 }
 
+impl<T: DeserializeOwned> Param for LazyList<T> {
+    /// Decodes and drops every item, so that a malformed one is refused before any is used.
+    fn decode(index: usize, json: &str) -> RpcResult<Self> {
+        let list = Self { index, json: json.to_owned(), items: PhantomData };
+        list.try_for_each(|_| Ok(()))?;
+        Ok(list)
+    }
+}
+
+impl<T: DeserializeOwned> LazyList<T> {
+    /// Passes each item to `visit`, and stops at the first error.
+    pub(crate) fn try_for_each(&self, mut visit: impl FnMut(T) -> RpcResult<()>) -> RpcResult<()> {
+        let mut failure = None;
+        let mut visit_json = |json: &str| {
+            failure = T::decode(self.index, json).and_then(&mut visit).err();
+            failure.is_none()
+        };
+        let mut deserializer = serde_json::Deserializer::from_str(&self.json);
+        deserializer.deserialize_seq(EachElement(&mut visit_json)).map_err(|error| {
+            failure.unwrap_or_else(|| decode_error(self.index, &self.json, &error))
+        })
+    }
+}
+
+/// Passes the JSON of each element of an array to a function, and fails when that returns `false`.
+struct EachElement<'f>(&'f mut dyn FnMut(&str) -> bool);
+
+impl<'de> Visitor<'de> for EachElement<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a sequence")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<(), A::Error> {
+        while let Some(element) = elements.next_element::<&RawValue>()? {
+            if !(self.0)(element.get()) {
+                return Err(A::Error::custom("an element is refused"));
+            }
+        }
+        Ok(())
+    }
+}
+
 impl<P> FromParams for Deferred<P> {
-    fn from_params(params: &Params<'_>) -> RpcResult<Self> {
-        Ok(Self(params.clone().into_owned(), PhantomData))
+    fn from_params(params: &Params<'_>, requires_prefix: bool) -> RpcResult<Self> {
+        Ok(Self { params: params.clone().into_owned(), requires_prefix, decoded: PhantomData })
     }
 }
 
 impl<P: FromParams> Deferred<P> {
     pub(crate) fn parse(&self) -> RpcResult<P> {
-        parse(&self.0)
+        P::from_params(&self.params, self.requires_prefix)
     }
 }
 
 impl FromParams for () {
-    fn from_params(params: &Params<'_>) -> RpcResult<Self> {
+    fn from_params(params: &Params<'_>, _: bool) -> RpcResult<Self> {
         split(params, 0).map(drop)
     }
+}
+
+fn decode_param<T: Param>(index: usize, json: &str, requires_prefix: bool) -> RpcResult<T> {
+    if requires_prefix && !T::IS_FREE_TEXT && lacks_prefix(json) {
+        return Err(RpcError::invalid_argument(index, "hex string without 0x prefix"));
+    }
+    T::decode(index, json)
 }
 
 macro_rules! tuples {
     ($($count:literal: $($index:literal $type:ident),+;)+) => {$(
         impl<$($type: Param),+> FromParams for ($($type,)+) {
-            fn from_params(params: &Params<'_>) -> RpcResult<Self> {
+            fn from_params(params: &Params<'_>, requires_prefix: bool) -> RpcResult<Self> {
                 let values = split(params, $count)?;
-                Ok(($($type::decode($index, values[$index])?,)+))
+                Ok(($(decode_param::<$type>($index, values[$index], requires_prefix)?,)+))
             }
         }
     )+};
@@ -158,21 +233,24 @@ pub(crate) fn decode_transaction(raw: &Bytes) -> RpcResult<Transaction> {
 /// Whether an address, a hash or other bytes of an argument have no `0x` in front. A tracer's settings are free text.
 fn lacks_prefix(json: &str) -> bool {
     // Only an argument that would be refused is parsed twice.
-    has_bare_bytes(json)
-        && serde_json::from_str(json).map_or(true, |mut fields: Map<String, Value>| {
-            fields.remove("tracerConfig");
-            has_bare_bytes(&Value::Object(fields).to_string())
-        })
+    if !has_bare_bytes(json) || is_too_dense(json) {
+        return false;
+    }
+    serde_json::from_str(json).map_or(true, |mut fields: BTreeMap<String, &RawValue>| {
+        fields.remove("tracerConfig");
+        fields.iter().any(|(key, value)| is_bare_bytes(key) || has_bare_bytes(value.get()))
+    })
 }
 
-/// Whether a string in `json` is bytes in hex without `0x`. Decimal numbers need none.
 fn has_bare_bytes(json: &str) -> bool {
-    let are_bytes = |text: &str| {
-        let is_number = !matches!(text.len(), 40 | 64) && text.bytes().all(|c| c.is_ascii_digit());
-        let is_hex = text.len() >= 8 && text.bytes().all(|c| c.is_ascii_hexdigit());
-        is_hex && text.len().is_multiple_of(2) && !is_number
-    };
-    json.split('"').any(are_bytes)
+    json.split('"').any(is_bare_bytes)
+}
+
+/// Whether a string is bytes in hex without `0x`. Decimal numbers need none.
+pub(crate) fn is_bare_bytes(text: &str) -> bool {
+    let is_number = !matches!(text.len(), 40 | 64) && text.bytes().all(|c| c.is_ascii_digit());
+    let is_hex = text.len() >= 8 && text.bytes().all(|c| c.is_ascii_hexdigit());
+    is_hex && text.len().is_multiple_of(2) && !is_number
 }
 
 /// Drops the position from serde_json's text: it refers to a fragment that the client never sent alone.
@@ -191,6 +269,7 @@ fn decode_error(index: usize, json: &str, error: &serde_json::Error) -> RpcError
 mod tests {
     use super::*;
     use alloy_primitives::{Address, B256};
+    use serde_json::Value;
 
     fn error<P: FromParams>(json: &str) -> String {
         let error = parse::<P>(&Params::new(Some(json))).err().expect(json);

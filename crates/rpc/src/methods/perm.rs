@@ -1,6 +1,10 @@
 //! Besu's `perm_` methods for the allowlist of senders. They exist only on a node with an admin key.
 
-use super::{module::Module, params::FreeText};
+use super::{
+    declaration::{Access, Declaration, Effect, LOCAL_READ},
+    module::Module,
+    params::FreeText,
+};
 use crate::{
     context::api::Api,
     error::{RpcError, RpcResult, UNAVAILABLE},
@@ -11,8 +15,10 @@ use blockraft_primitives::{Allowlist, AllowlistChange, AllowlistError};
 use serde_json::Value;
 use std::sync::Arc;
 
-/// The prefix of the methods that require the admin key.
-pub(crate) const PREFIX: &str = "perm_";
+/// The declaration of a method that reads the allowlist.
+const ADMIN_READ: Declaration = Declaration { access: Access::AdminKey, ..LOCAL_READ };
+/// The declaration of a method that changes the allowlist.
+const ADMIN_COMMAND: Declaration = Declaration { effect: Effect::Change, ..ADMIN_READ };
 
 /// An array of addresses. Its items are checked here, to report Besu's errors.
 type Accounts = (FreeText<Option<Vec<Value>>>,);
@@ -20,15 +26,19 @@ type Accounts = (FreeText<Option<Vec<Value>>>,);
 type Edit = fn(Vec<Address>) -> AllowlistChange;
 
 pub(crate) fn register(module: &mut Module, backend: &Arc<dyn AllowlistBackend>) {
-    module.add_async("perm_getAccountsAllowlist", get_accounts);
+    module.provide(backend.clone());
+    register_methods(module);
+}
+
+pub(super) fn register_methods(module: &mut Module) {
+    module.add_async("perm_getAccountsAllowlist", ADMIN_READ, get_accounts);
     let add: Edit = |add| AllowlistChange::Edit { add, remove: Vec::new() };
     let remove: Edit = |remove| AllowlistChange::Edit { add: Vec::new(), remove };
     for (name, edit) in
         [("perm_addAccountsToAllowlist", add), ("perm_removeAccountsFromAllowlist", remove)]
     {
-        let backend = backend.clone();
-        module.add_async(name, move |api, accounts: Accounts| {
-            change_accounts(api, backend.clone(), edit, accounts)
+        module.add_async_with(name, ADMIN_COMMAND, move |api, backend, accounts: Accounts| {
+            change_accounts(api, backend, edit, accounts)
         });
     }
 }

@@ -11,6 +11,7 @@ use crate::{
     },
     error::{METHOD_NOT_FOUND, RpcError, RpcResult},
     methods::{
+        declaration::LOCAL_READ,
         eth::{chain::SyncProgress, logs::LogFilter},
         module::{Module, Responder},
         params::{self, Ignored},
@@ -32,7 +33,7 @@ const PLAIN_BYTES: usize = 2048;
 
 pub(crate) fn register(module: &mut Module) {
     add_for_sockets(module, "eth_subscribe", |api, message, params| {
-        let kind = Kind::parse(params)?;
+        let kind = Kind::parse(api, params)?;
         message.subscribe(|subscriber| follow(api.clone(), subscriber, kind))
     });
     add_for_sockets(module, "eth_unsubscribe", |_, message, params| {
@@ -46,13 +47,14 @@ fn add_for_sockets<T: Serialize + 'static>(
     name: &'static str,
     method: fn(&Arc<Api>, &Message, &Params<'_>) -> RpcResult<T>,
 ) {
-    let api = module.api.clone();
-    let callback = MethodCallback::Sync(Arc::new(move |id, params, bytes_max, extensions| {
-        let message = extensions.get::<Arc<Message>>().ok_or_else(RpcError::no_notifications);
-        Responder::new(id, bytes_max)
-            .respond(message.and_then(|message| method(&api, message, &params)))
-    }));
-    module.insert(&[name], &callback);
+    module.add_callback::<Params<'static>>(name, LOCAL_READ, move |services| {
+        let api = services.api().clone();
+        MethodCallback::Sync(Arc::new(move |id, params, bytes_max, extensions| {
+            let message = extensions.get::<Arc<Message>>().ok_or_else(RpcError::no_notifications);
+            Responder::new(id, bytes_max)
+                .respond(message.and_then(|message| method(&api, message, &params)))
+        }))
+    });
 }
 
 /// The kinds of subscriptions.
@@ -65,12 +67,12 @@ enum Kind {
 
 impl Kind {
     /// Decodes the parameters of `eth_subscribe`. The type of the second depends on the first.
-    fn parse(params: &Params<'_>) -> RpcResult<Self> {
+    fn parse(api: &Api, params: &Params<'_>) -> RpcResult<Self> {
         let (name, _): (String, Ignored) = params::parse(params)?;
         match name.as_str() {
             "newHeads" => Ok(Self::NewHeads),
             "logs" => {
-                let (_, filter): (Ignored, Option<LogFilter>) = params::parse(params)?;
+                let (_, filter): (Ignored, Option<LogFilter>) = params::parse_for(api, params)?;
                 Ok(Self::Logs(Box::new(filter.unwrap_or_default().checked()?)))
             }
             "newPendingTransactions" => {

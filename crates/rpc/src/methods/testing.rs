@@ -4,6 +4,7 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
+        declaration::{Access, Declaration, PoolRead, state_at},
         engine::newest_answer,
         module::{Module, Run},
         params::decode_transaction,
@@ -19,7 +20,9 @@ use serde_json::value::RawValue;
 
 /// Registers the method. It is only for development nodes, because it lets any caller make the node build blocks.
 pub(crate) fn register(module: &mut Module) {
-    module.add_cancellable(Run::Call, "testing_buildBlockV1", build);
+    let declaration =
+        Declaration { access: Access::TestKey, pool: PoolRead::Always, ..state_at(0) };
+    module.add_cancellable(Run::Call, "testing_buildBlockV1", declaration, build);
 }
 
 fn build(

@@ -2,7 +2,10 @@
 
 use crate::{
     context::convert,
-    methods::module::{Module, Run},
+    methods::{
+        declaration::POOL_READ,
+        module::{Module, Run},
+    },
 };
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, U64};
@@ -12,15 +15,15 @@ use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 
 pub(crate) fn register(module: &mut Module) {
-    module.add(Run::Inline, "txpool_status", |api, ()| {
+    module.add(Run::Inline, "txpool_status", POOL_READ, |api, ()| {
         let (pending, queued) = api.pool.read().status();
         Ok(TxPoolContent { pending: U64::from(pending), queued: U64::from(queued) })
     });
-    module.add(Run::BULK, "txpool_content", |api, ()| {
+    module.add(Run::BULK, "txpool_content", POOL_READ, |api, ()| {
         let content = api.pool.read().content();
         Ok(WholePool { content, show: convert::pending_transaction })
     });
-    module.add(Run::BULK, "txpool_inspect", |api, ()| {
+    module.add(Run::BULK, "txpool_inspect", POOL_READ, |api, ()| {
         let content = api.pool.read().content();
         let held = api.fork().map(|base| base.held()).unwrap_or_default();
         let show = move |tx: &Transaction| match held.get(&tx.signer()) {
@@ -29,7 +32,7 @@ pub(crate) fn register(module: &mut Module) {
         };
         Ok(WholePool { content, show })
     });
-    module.add(Run::Read, "txpool_contentFrom", |api, (sender,): (Address,)| {
+    module.add(Run::Read, "txpool_contentFrom", POOL_READ, |api, (sender,): (Address,)| {
         Ok(SenderTransactions(api.pool.read().content_from(sender)))
     });
 }

@@ -5,17 +5,20 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::{ErrorKind, RpcError, RpcResult},
     methods::{
+        declaration::{Declaration, NODE_SIGNED_SUBMISSION, POOL_READ, PoolRead, TEST_READ},
         eth::{
             estimate::estimate_gas,
             submit::{receipt_within, sync_timeout_ms},
         },
         module::{Module, Run},
         params::{FreeText, Ignored},
+        request::{TransactionArgs, check_compatible_fields},
     },
 };
 use alloy_consensus::{SignableTransaction, Transaction as _, TxEnvelope};
 use alloy_dyn_abi::TypedData;
 use alloy_eips::eip2718::Encodable2718;
+use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, Signature, TxKind, U256};
 use alloy_rpc_types_eth::TransactionRequest;
 use alloy_signer::SignerSync;
@@ -26,17 +29,17 @@ use std::sync::Arc;
 
 /// Adds `eth_fillTransaction`. It needs no signing key, so every node serves it.
 pub(crate) fn register_filling(module: &mut Module) {
-    module.add_cancellable(Run::Call, "eth_fillTransaction", fill_transaction);
+    module.add_cancellable(Run::Call, "eth_fillTransaction", POOL_READ, fill_transaction);
 }
 
 /// Fills in the missing fields of a request and returns it with its encoding for a signer. As in geth, the encoding is that of the
 /// transaction with a zero signature.
 fn fill_transaction(
     api: &Api,
-    (request,): (TransactionRequest,),
+    (request,): (TransactionArgs,),
     cancel: &CancelToken,
 ) -> RpcResult<Value> {
-    let request = complete(api, request, cancel)?;
+    let request = complete(api, request.resolve()?, cancel)?;
     let tx = request.build_consensus_tx().map_err(|error| RpcError::server(error.error))?;
     let tx = TxEnvelope::new_unhashed(tx, Signature::new(U256::ZERO, U256::ZERO, false));
     Ok(json!({ "raw": Bytes::from(tx.encoded_2718()), "tx": tx }))
@@ -44,44 +47,58 @@ fn fill_transaction(
 
 /// Registers the signing methods, which exist only on nodes that hold keys.
 pub(crate) fn register(module: &mut Module) {
-    module.add_async("eth_sendTransaction", |api, (request,): (TransactionRequest,)| async move {
-        api.send(request, false).await
-    });
+    let signing = Declaration { pool: PoolRead::Always, ..TEST_READ };
+    module.add_async(
+        "eth_sendTransaction",
+        NODE_SIGNED_SUBMISSION,
+        |api, (request,): (TransactionArgs,)| async move { api.send(request, false).await },
+    );
     module.add_async(
         "eth_sendTransactionSync",
-        |api, (request, timeout): (TransactionRequest, Option<Quantity>)| async move {
+        NODE_SIGNED_SUBMISSION,
+        |api, (request, timeout): (TransactionArgs, Option<Quantity>)| async move {
             let hash = api.send(request, false).await?;
             receipt_within(&api, hash, sync_timeout_ms(timeout)).await
         },
     );
-    module.add_async("eth_signTransaction", |api, (request,): (TransactionRequest,)| async move {
-        let tx = sign_transaction(&api, request, false).await?;
-        Ok(json!({ "raw": Bytes::from(tx.encoded_2718()), "tx": tx }))
-    });
+    module.add_async(
+        "eth_signTransaction",
+        signing,
+        |api, (request,): (TransactionArgs,)| async move {
+            let tx = sign_transaction(&api, request, false).await?;
+            Ok(json!({ "raw": Bytes::from(tx.encoded_2718()), "tx": tx }))
+        },
+    );
     // Browser wallets ask their user here; this node agrees at once.
-    module.add(Run::Inline, "eth_requestAccounts", |api, ()| Ok(api.accounts()));
-    module.add(Run::Inline, "eth_sign", |api, (address, message): (Address, Bytes)| {
+    module.add(Run::Inline, "eth_requestAccounts", TEST_READ, |api, ()| Ok(api.accounts()));
+    module.add(Run::Inline, "eth_sign", TEST_READ, |api, (address, message): (Address, Bytes)| {
         api.wallet.sign_message(address, &message)
     });
     // The third parameter is a password.
     module.add(
         Run::Inline,
         "personal_sign",
+        TEST_READ,
         |api, (message, address, _): (Bytes, Address, Ignored)| {
             api.wallet.sign_message(address, &message)
         },
     );
     let names = ["eth_signTypedData", "eth_signTypedData_v3", "eth_signTypedData_v4"];
-    module.add(Run::Inline, names, |api, (address, data): (Address, FreeText<TypedData>)| {
-        api.wallet.sign_typed_data(address, &data.0)
-    });
+    module.add(
+        Run::Inline,
+        names,
+        TEST_READ,
+        |api, (address, data): (Address, FreeText<TypedData>)| {
+            api.wallet.sign_typed_data(address, &data.0)
+        },
+    );
 }
 
 impl Api {
     /// Signs a transaction and sends it. One that is `unsigned` needs no key.
     pub(crate) async fn send(
         self: &Arc<Self>,
-        request: TransactionRequest,
+        request: TransactionArgs,
         unsigned: bool,
     ) -> RpcResult<B256> {
         let sending = self.wallet.sending.lock().await;
@@ -118,12 +135,13 @@ pub(super) fn refuse_known(api: &Api, hash: &B256) -> RpcResult<()> {
 /// Signs a transaction request, filling in missing fields as a wallet would.
 pub(super) async fn sign_transaction(
     api: &Arc<Api>,
-    mut request: TransactionRequest,
+    request: TransactionArgs,
     unsigned: bool,
 ) -> RpcResult<TxEnvelope> {
     let signing = api.clone();
     api.workers
         .call(move |cancel| {
+            let mut request = request.resolve()?;
             if signing.has_test_methods() {
                 request.from = request.from.or_else(|| signing.wallet.addresses().first().copied());
             }
@@ -162,10 +180,19 @@ fn complete(
         let text = format!("chainId does not match node's (have={have}, want={chain_id})");
         return Err(RpcError::server(text));
     }
-    if request.gas.is_none() {
-        request.gas = Some(estimate_gas(api, (request.clone(), None, None, None), cancel)?.to());
+    check_compatible_fields(&request, api.next_base_fee().is_some())?;
+    if request.has_eip4844_blob_data() {
+        request.max_fee_per_blob_gas.get_or_insert_with(|| api.blob_base_fee().saturating_mul(2));
+    } else if request.max_fee_per_blob_gas.is_some() {
+        return Err(RpcError::server("blob transaction missing blob hashes"));
     }
-    request.chain_id = Some(chain_id);
+    if request.gas.is_none() {
+        request.gas =
+            Some(estimate_gas(api, (request.clone().into(), None, None, None), cancel)?.to());
+    }
+    if api.spec().is_spurious_dragon_active_at_block(api.store.head_number() + 1) {
+        request.chain_id = Some(chain_id);
+    }
     request.to.get_or_insert(TxKind::Create);
     if request.nonce.is_none() {
         request.nonce = Some(api.pending_nonce(request.from.unwrap_or_default())?);
@@ -175,7 +202,7 @@ fn complete(
         match api.next_base_fee() {
             Some(base_fee) => {
                 let tip = *request.max_priority_fee_per_gas.get_or_insert(tip);
-                let fee_cap = 2 * u128::from(base_fee) + tip;
+                let fee_cap = tip.saturating_add(2 * u128::from(base_fee));
                 request.max_fee_per_gas.get_or_insert(fee_cap);
             }
             None => request.gas_price = Some(tip),

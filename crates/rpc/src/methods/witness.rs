@@ -1,9 +1,12 @@
 //! `debug_executionWitness`: the input with which a client without state executes a block and computes its state root.
 
 use crate::{
-    context::{api::Api, workers::CancelToken},
+    context::{api::Api, block_id::refuse_pending, workers::CancelToken},
     error::{RpcError, RpcResult},
-    methods::module::{Module, Run},
+    methods::{
+        declaration::proof_at,
+        module::{Module, Run},
+    },
 };
 use alloy_eips::BlockId;
 use blockraft_api::ExecutionWitness;
@@ -12,6 +15,7 @@ pub(crate) fn register(module: &mut Module) {
     module.add_cancellable(
         Run::Call,
         ["debug_executionWitness", "debug_executionWitnessByBlockHash"],
+        proof_at(0),
         execution_witness,
     );
 }
@@ -21,6 +25,7 @@ fn execution_witness(
     (id,): (BlockId,),
     cancel: &CancelToken,
 ) -> RpcResult<ExecutionWitness> {
+    refuse_pending(id)?;
     let block = api.block(id)?.ok_or_else(|| RpcError::server("block not found"))?;
     let parent = block.number().checked_sub(1);
     let parent = parent.ok_or_else(|| RpcError::server("genesis has no witness"))?;

@@ -315,7 +315,9 @@ async fn answer_calls(
             Err(reason) => return body_error_response(&reason, request_bytes_max),
         };
     connection.has_unread_body.store(false, Relaxed);
-    if !matches!(text.bytes.trim_ascii_start().first(), Some(b'{' | b'[')) {
+    if !matches!(text.bytes.trim_ascii_start().first(), Some(b'{' | b'['))
+        && serde_json::from_slice::<serde::de::IgnoredAny>(&text.bytes).is_err()
+    {
         return failure(StatusCode::BAD_REQUEST, RpcError::new(PARSE_ERROR, "parse error"));
     }
     let _busy = connection.begin_call();

@@ -6,7 +6,7 @@ use alloy_primitives::Signature;
 use blockraft_primitives::ClusterGenesis;
 use blockraft_rpc::RpcConfig;
 use serde_json::{Value, json};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 #[tokio::test]
 async fn gas_price_combines_next_base_fee_and_recent_tips() {
@@ -200,4 +200,30 @@ async fn tip_suggestion_ignores_a_single_outlier() {
         assert_eq!(node.append(&[tx.into()]).transactions.len(), 1);
         assert_eq!(node.client.result("eth_maxPriorityFeePerGas", json!([])).await, "0x1");
     }
+}
+
+#[tokio::test]
+async fn small_log_search_is_served_while_the_read_workers_are_busy() {
+    let node = node_with(|config| config.read_worker_count = 1).await;
+    let store = node.deploy(0, STORE);
+    node.append(&[call(1, store, &[1; 32])]);
+    // A read of the pool keeps the only worker for as long as the pool is locked.
+    let (locked, is_locked) = oneshot::channel();
+    let (unlock, may_unlock) = oneshot::channel::<()>();
+    let pool = node.pool.clone();
+    let holder = tokio::task::spawn_blocking(move || {
+        let _guard = pool.write();
+        locked.send(()).unwrap();
+        let _ = may_unlock.blocking_recv();
+    });
+    is_locked.await.unwrap();
+    let searches = async {
+        for _ in 0..20 {
+            let logs = node.client.result("eth_getLogs", json!([{ "fromBlock": "0x0" }])).await;
+            assert_eq!(logs.as_array().unwrap().len(), 1);
+        }
+        drop(unlock);
+    };
+    tokio::join!(node.client.result("txpool_contentFrom", json!([NOBODY])), searches);
+    holder.await.unwrap();
 }

@@ -25,6 +25,8 @@ async fn malformed_requests_return_standard_error_codes() {
         ("[1,2", json!({"id": null, "code": -32700})),
         (r#"{"id":1}"#, json!({"id": 1, "code": -32600})),
         ("[]", json!({"id": null, "code": -32600})),
+        ("1", json!({"id": null, "code": -32600})),
+        ("1 2", json!({"id": null, "code": -32700})),
     ];
     for (body, expected) in rows {
         let answer = node.client.post(body).await.json();

@@ -38,7 +38,6 @@ impl Permits {
         self.waiting_count.load(Relaxed) > 0
     }
 
-    #[cfg(test)]
     pub(super) fn free_count(&self) -> usize {
         self.semaphore.available_permits()
     }

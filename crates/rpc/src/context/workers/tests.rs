@@ -35,9 +35,12 @@ async fn call_is_cancelled_when_its_caller_is_dropped() {
 async fn read_is_not_blocked_by_the_workers_of_costlier_classes() {
     let workers = Workers::new(Handle::current(), 1, 1);
     let mut busy = vec![workers.calls.threads.acquire().await];
-    for class in [ReadClass::Bulk, ReadClass::General, ReadClass::Excerpt, ReadClass::Lookup] {
+    use ReadClass::{Bulk, Excerpt, General, Lookup, SmallSearch};
+    for class in [Bulk, General, SmallSearch, Excerpt, Lookup] {
+        assert!(!workers.is_busy(class));
         assert_eq!(workers.read_as(class, |_| Ok(7)).await.ok(), Some(7));
         busy.push(workers.reads[class as usize].threads.acquire().await);
+        assert!(workers.is_busy(class));
     }
 }
 

@@ -4,7 +4,11 @@
 use super::{Fork, Routed, Service, ranges::decode};
 use crate::{
     error::RpcResult,
-    methods::{module::raw_json, ots},
+    methods::{
+        declaration::{ExplorerBlock, ExplorerTrace},
+        module::raw_json,
+        ots,
+    },
 };
 use alloy_eips::BlockId;
 use alloy_primitives::{U64, U256};
@@ -20,9 +24,14 @@ const SELECTOR_TEXT_LEN: usize = 10;
 
 impl<S: Service> Fork<S> {
     /// Serves the methods that name a block.
-    pub(super) async fn route_explorer_block(&self, base: &Base, call: Call) -> Routed {
-        let (method, forked) = (call.method.as_str(), base.origin().number);
-        let named = &call.params[usize::from(method == "ots_hasCode")];
+    pub(super) async fn route_explorer_block(
+        &self,
+        base: &Base,
+        wanted: ExplorerBlock,
+        call: Call,
+    ) -> Routed {
+        let forked = base.origin().number;
+        let named = &call.params[usize::from(wanted == ExplorerBlock::HasCode)];
         let id = BlockId::deserialize(named)
             .or_else(|_| Quantity::deserialize(named).map(|number| number.0.into()));
         let Ok(id) = id else { return Ok(None) };
@@ -33,43 +42,49 @@ impl<S: Service> Fork<S> {
         let block = |is_full: bool| {
             fetch(base, "eth_getBlockByNumber", json!([U64::from(number), is_full]))
         };
-        let result = match method {
+        let result = match wanted {
             // The state at the forked block is this chain's.
-            "ots_hasCode" if number == forked => return Ok(None),
-            "ots_hasCode" => {
+            ExplorerBlock::HasCode if number == forked => return Ok(None),
+            ExplorerBlock::HasCode => {
                 json!(
                     fetch(base, "eth_getCode", json!([call.params[0], U64::from(number)])).await?
                         != "0x"
                 )
             }
-            "erigon_getHeaderByNumber" => {
+            ExplorerBlock::Header => {
                 without(block(false).await?, &["transactions", "uncles", "withdrawals"])
             }
-            "ots_getBlockTransactions" => {
+            ExplorerBlock::Transactions => {
                 let paging = [1, 2].map(|at| Quantity::deserialize(&call.params[at]).ok());
                 let [Some(page), Some(size)] = paging else { return Ok(None) };
                 transactions_page(base, block(true).await?, page.0, size.0).await?
             }
-            _ => details(base, block(true).await?).await?,
+            ExplorerBlock::Details => details(base, block(true).await?).await?,
         };
         raw_json(&result).map(Some)
     }
 
     /// Serves the methods that name a transaction, from its `trace_transaction`.
-    pub(super) async fn route_explorer_trace(&self, base: &Base, call: Call) -> Routed {
-        let traced =
-            self.route_transaction(base, Call::new("trace_transaction", call.params)).await?;
+    pub(super) async fn route_explorer_trace(
+        &self,
+        base: &Base,
+        wanted: ExplorerTrace,
+        call: Call,
+    ) -> Routed {
+        let traced = self
+            .route_transaction(base, Call::new("trace_transaction", call.params), false)
+            .await?;
         let Some(traced) = traced else { return Ok(None) };
         let Some(calls) = decode::<Option<Vec<LocalizedTransactionTrace>>>(traced.get())? else {
             return Ok(Some(traced));
         };
-        match call.method.as_str() {
-            "ots_traceTransaction" => {
+        match wanted {
+            ExplorerTrace::Calls => {
                 let entries = calls.into_iter().filter_map(|call| ots::entry(call.trace));
                 raw_json(&entries.collect::<Vec<_>>())
             }
-            "ots_getInternalOperations" => raw_json(&ots::operations(calls)),
-            _ => {
+            ExplorerTrace::Operations => raw_json(&ots::operations(calls)),
+            ExplorerTrace::Error => {
                 let top = calls.into_iter().next().map(|call| call.trace);
                 let failed = top.filter(|top| top.error.is_some());
                 raw_json(

@@ -4,7 +4,7 @@
 use super::{Fork, Routed, Service};
 use crate::{
     error::{RpcError, RpcResult},
-    methods::module::raw_json,
+    methods::{declaration::RangeRoute, module::raw_json},
 };
 use alloy_eips::{BlockId, BlockNumberOrTag};
 use alloy_primitives::{B256, U64};
@@ -27,12 +27,12 @@ pub(super) struct OldFilter {
 }
 
 impl<S: Service> Fork<S> {
-    pub(super) async fn route_range(&self, base: &Base, call: Call) -> Routed {
+    pub(super) async fn route_range(&self, base: &Base, route: RangeRoute, call: Call) -> Routed {
         let first = call.params[0].clone();
-        match call.method.as_str() {
-            "eth_feeHistory" => self.fee_history(base, call).await,
-            "eth_newFilter" => self.new_filter(base, first).await,
-            "eth_getFilterLogs" => {
+        match route {
+            RangeRoute::FeeHistory => self.fee_history(base, call).await,
+            RangeRoute::NewFilter => self.new_filter(base, first).await,
+            RangeRoute::FilterLogs => {
                 let Some(OldFilter { criteria, .. }) = self.old_filter(&first) else {
                     return Ok(None);
                 };
@@ -40,8 +40,8 @@ impl<S: Service> Fork<S> {
                 self.local::<Box<RawValue>>(call).await?;
                 self.join_lists(base, "eth_getLogs", criteria).await
             }
-            "eth_getFilterChanges" => self.first_poll(base, call).await,
-            method => self.join_lists(base, method, first).await,
+            RangeRoute::FilterChanges => self.first_poll(base, call).await,
+            RangeRoute::Matches => self.join_lists(base, &call.method, first).await,
         }
     }
 
@@ -107,21 +107,23 @@ impl<S: Service> Fork<S> {
         let bound = |key| {
             Some(self.number_of_tag(Option::deserialize(&filter[key]).ok()?.unwrap_or_default()))
         };
+        if filter["fromBlock"] == "pending" && !self.api.rules.clamps_log_ranges {
+            return None;
+        }
         let (from, to) = (bound("fromBlock")?, bound("toBlock")?);
         (filter.is_object() && from <= to.min(base.origin().number)).then_some((from, to))
     }
 
     /// The local filter covers only local blocks, so it begins at the forked block.
     async fn new_filter(&self, base: &Base, criteria: Value) -> Routed {
-        let is_tag =
-            BlockNumberOrTag::deserialize(&criteria["fromBlock"]).is_ok_and(|tag| tag.is_latest());
-        let Some((_, to)) =
-            self.old_range(base, &criteria).filter(|_| !is_tag && !criteria["fromBlock"].is_null())
-        else {
-            return Ok(None);
-        };
+        let Some((_, to)) = self.old_range(base, &criteria) else { return Ok(None) };
         let (mut local, forked) = (criteria.clone(), base.origin().number);
-        local["fromBlock"] = json!(U64::from(forked));
+        // Such a filter has the forked block's logs only while that is the head, and never in a
+        // poll.
+        let begins_at_head = criteria["fromBlock"].is_null() || criteria["fromBlock"] == "latest";
+        if !begins_at_head {
+            local["fromBlock"] = json!(U64::from(forked));
+        }
         if to < forked {
             local["toBlock"] = local["fromBlock"].clone();
         }
@@ -130,7 +132,7 @@ impl<S: Service> Fork<S> {
         if filters.len() == FORK_FILTER_COUNT_MAX {
             filters.pop_front();
         }
-        filters.push_back(OldFilter { id: id.clone(), criteria, is_polled: false });
+        filters.push_back(OldFilter { id: id.clone(), criteria, is_polled: begins_at_head });
         raw_json(&id).map(Some)
     }
 

@@ -2,7 +2,10 @@
 //! the older part is available only if the upstream has Otterscan's methods.
 
 use super::{Fork, Routed, Service, old_number, ranges::decode};
-use crate::{error::RpcResult, methods::module::raw_json};
+use crate::{
+    error::RpcResult,
+    methods::{declaration::SearchDirection, module::raw_json},
+};
 use alloy_primitives::Address;
 use blockraft_api::Quantity;
 use blockraft_fork::{Base, Call};
@@ -30,7 +33,12 @@ impl Page {
 }
 
 impl<S: Service> Fork<S> {
-    pub(super) async fn route_explorer_search(&self, base: &Base, call: Call) -> Routed {
+    pub(super) async fn route_explorer_search(
+        &self,
+        base: &Base,
+        direction: SearchDirection,
+        call: Call,
+    ) -> Routed {
         let Ok((address, Quantity(block), Quantity(size))) =
             <(Address, Quantity, Quantity)>::deserialize(&call.params)
         else {
@@ -41,7 +49,7 @@ impl<S: Service> Fork<S> {
             Call::new(&call.method, json!([address, block, size.saturating_sub(found as u64)]))
         };
         let is_full = |page: &Page| page.txs.len() as u64 >= size;
-        if call.method == "ots_searchTransactionsBefore" {
+        if direction == SearchDirection::Before {
             let newer: Page = self.local(search(block, 0)).await?;
             if !newer.last_page {
                 return raw_json(&newer).map(Some);

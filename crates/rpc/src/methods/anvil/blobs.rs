@@ -3,7 +3,10 @@
 use crate::{
     context::api::Api,
     error::RpcResult,
-    methods::module::{Module, Run},
+    methods::{
+        declaration::LOCAL_READ,
+        module::{Module, Run},
+    },
 };
 use alloy_consensus::Transaction as _;
 use alloy_eips::eip4844::{BYTES_PER_BLOB, Blob};
@@ -27,18 +30,28 @@ struct Kept {
     bytes: usize,
 }
 
-pub(super) fn register(module: &mut Module, blobs: &Arc<Blobs>) {
-    let [by_hash, by_transaction] = [(); 2].map(|()| blobs.clone());
-    module.add(Run::Read, "anvil_getBlobByHash", move |api, (hash,): (B256,)| {
-        let place = |tx: &Transaction| tx.blob_versioned_hashes()?.iter().position(|h| *h == hash);
-        let found = by_hash.find(api, |tx| place(tx).is_some())?;
-        Ok(found.and_then(|tx| {
-            Some(Bytes::copy_from_slice(blobs_of(&tx).get(place(&tx)?)?.as_slice()))
-        }))
-    });
-    module.add(Run::Read, "anvil_getBlobsByTransactionHash", move |api, (hash,): (B256,)| {
-        Ok(api.store.transaction(&hash)?.and_then(|_| by_transaction.of_transaction(&hash)))
-    });
+pub(super) fn register(module: &mut Module) {
+    module.add_with(
+        Run::Read,
+        "anvil_getBlobByHash",
+        LOCAL_READ,
+        |blobs: &Arc<Blobs>, api, (hash,): (B256,)| {
+            let place =
+                |tx: &Transaction| tx.blob_versioned_hashes()?.iter().position(|h| *h == hash);
+            let found = blobs.find(api, |tx| place(tx).is_some())?;
+            Ok(found.and_then(|tx| {
+                Some(Bytes::copy_from_slice(blobs_of(&tx).get(place(&tx)?)?.as_slice()))
+            }))
+        },
+    );
+    module.add_with(
+        Run::Read,
+        "anvil_getBlobsByTransactionHash",
+        LOCAL_READ,
+        |blobs: &Arc<Blobs>, api, (hash,): (B256,)| {
+            Ok(api.store.transaction(&hash)?.and_then(|_| blobs.of_transaction(&hash)))
+        },
+    );
 }
 
 impl Blobs {

@@ -4,7 +4,9 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
+        declaration::{BlockParam, Declaration, ForkRoute, read_of},
         eth::evm::Simulation,
+        lists::{ListLimit, Scope, Step},
         module::{Module, Run},
         params::decode_transaction,
     },
@@ -36,17 +38,29 @@ struct Bundle {
     base_fee: Option<Quantity>,
 }
 
+/// The limit on the transactions of a bundle.
+const TRANSACTION_LIMIT: ListLimit = ListLimit {
+    items: "transactions",
+    count_max: RPC_SIMULATED_CALL_COUNT_MAX,
+    path: &[Step::Index(0), Step::Field("txs")],
+    scope: Scope::EachList,
+    error: |_| {
+        let text = format!("a bundle has at most {RPC_SIMULATED_CALL_COUNT_MAX} transactions");
+        RpcError::invalid_params(text)
+    },
+};
+
 pub(super) fn register(module: &mut Module) {
-    module.add_cancellable(Run::Call, "eth_callBundle", call_bundle);
+    let declaration = Declaration {
+        lists: &[TRANSACTION_LIMIT],
+        ..read_of(BlockParam::Field(0, "stateBlockNumber"), ForkRoute::State)
+    };
+    module.add_cancellable(Run::Call, "eth_callBundle", declaration, call_bundle);
 }
 
 fn call_bundle(api: &Api, (bundle,): (Bundle,), cancel: &CancelToken) -> RpcResult<Value> {
     if bundle.txs.is_empty() {
         return Err(RpcError::invalid_params("bundle missing txs"));
-    }
-    if bundle.txs.len() > RPC_SIMULATED_CALL_COUNT_MAX {
-        let text = format!("a bundle has at most {RPC_SIMULATED_CALL_COUNT_MAX} transactions");
-        return Err(RpcError::invalid_params(text));
     }
     let base = api.state(bundle.state_block_number.unwrap_or_default())?;
     let header = bundle.header(&base.header)?;

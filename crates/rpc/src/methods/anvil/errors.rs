@@ -1,7 +1,11 @@
 //! anvil's codes and texts for each kind of error. Test suites compare them.
 
-use crate::error::{ErrorKind, INVALID_PARAMS, RESOURCE_NOT_FOUND, REVERT, RpcError, SERVER};
+use crate::{
+    context::api::Api,
+    error::{ErrorKind, INVALID_PARAMS, RESOURCE_NOT_FOUND, REVERT, RpcError, SERVER},
+};
 use alloy_consensus::TxType;
+use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::hex;
 use alloy_sol_types::{Panic, Revert, SolError, SolValue};
 use revm::context::result::HaltReason;
@@ -10,9 +14,12 @@ use revm::context::result::HaltReason;
 pub(super) const REJECTED: i32 = -32003;
 
 /// Returns anvil's error for a cause; `None` where geth's is used.
-pub(super) fn render(kind: &ErrorKind) -> Option<RpcError> {
+pub(super) fn render(api: &Api, kind: &ErrorKind) -> Option<RpcError> {
     let (code, text) = match kind {
-        ErrorKind::Other | ErrorKind::NotApplied | ErrorKind::InactiveType(TxType::Legacy) => {
+        ErrorKind::Other
+        | ErrorKind::NotApplied
+        | ErrorKind::NeedsLargerBlock
+        | ErrorKind::InactiveType(TxType::Legacy) => {
             return None;
         }
         ErrorKind::Revert(output) => {
@@ -46,6 +53,15 @@ pub(super) fn render(kind: &ErrorKind) -> Option<RpcError> {
             (SERVER, "intrinsic gas too high -- GasFloorMoreThanGasLimit")
         }
         ErrorKind::TxGasBelowIntrinsic => (SERVER, "intrinsic gas too low"),
+        // State gas makes ordinary deployments larger than anvil's default block.
+        ErrorKind::GasAboveBlockLimit
+            if api.spec().is_amsterdam_active_at_timestamp(api.store.head().timestamp) =>
+        {
+            (
+                SERVER,
+                "intrinsic gas too high -- tx.gas_limit > env.block.gas_limit; raise --gas-limit",
+            )
+        }
         ErrorKind::GasAboveBlockLimit => {
             (SERVER, "intrinsic gas too high -- tx.gas_limit > env.block.gas_limit")
         }
@@ -78,9 +94,9 @@ pub(super) fn render(kind: &ErrorKind) -> Option<RpcError> {
 fn halt_name(reason: &HaltReason) -> Option<&'static str> {
     Some(match reason {
         HaltReason::OutOfGas(_) => "OutOfGas",
-        HaltReason::OpcodeNotFound | HaltReason::InvalidFEOpcode | HaltReason::NotActivated => {
-            "InvalidFEOpcode"
-        }
+        HaltReason::OpcodeNotFound => "OpcodeNotFound",
+        HaltReason::InvalidFEOpcode => "InvalidFEOpcode",
+        HaltReason::NotActivated => "NotActivated",
         HaltReason::InvalidJump => "InvalidJump",
         HaltReason::StackUnderflow => "StackUnderflow",
         HaltReason::StackOverflow => "StackOverflow",

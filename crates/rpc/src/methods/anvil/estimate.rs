@@ -6,7 +6,7 @@ use crate::{
     error::{RpcError, RpcResult},
     methods::eth::{
         self,
-        evm::{CallParams, Simulation, fee_cap, halt_error},
+        evm::{CallParams, Simulation, fee_cap},
     },
 };
 use alloy_eips::BlockId;
@@ -31,6 +31,7 @@ const PRECOMPILE_MAX: Address = Address::new({
 
 pub(super) fn estimate_gas(api: &Api, params: CallParams, cancel: &CancelToken) -> RpcResult<U64> {
     let (request, block, state, block_overrides) = params;
+    let request = request.resolve()?;
     let block = block.unwrap_or(BlockId::pending());
     let mut simulation =
         Simulation::at(api, block, (state.clone(), block_overrides.clone()), cancel)?;
@@ -39,7 +40,7 @@ pub(super) fn estimate_gas(api: &Api, params: CallParams, cancel: &CancelToken) 
         let block = if block.is_latest() { BlockId::pending() } else { block };
         return eth::estimate::estimate_gas(
             api,
-            (request, Some(block), state, block_overrides),
+            (request.into(), Some(block), state, block_overrides),
             cancel,
         );
     }
@@ -49,10 +50,10 @@ pub(super) fn estimate_gas(api: &Api, params: CallParams, cancel: &CancelToken) 
     let allowance = allowance(&mut simulation, &request);
     let tx = simulation.transaction(request)?;
     let mut high = tx.gas_limit.min(allowance?);
-    let mut run = |gas_limit| simulation.run(TxEnv { gas_limit, ..tx.clone() });
+    let with_gas = |gas_limit| TxEnv { gas_limit, ..tx.clone() };
     let out_of_gas =
         || RpcError::new(REJECTED, format!("Out of gas: gas required exceeds allowance: {high}"));
-    let peak = match run(high)? {
+    let peak = match simulation.run(with_gas(high))? {
         Ok(ExecutionResult::Success { gas, .. }) => gas.total_gas_spent().max(gas.floor_gas()),
         Ok(ExecutionResult::Revert { output, .. }) => return Err(RpcError::revert(&output)),
         Ok(ExecutionResult::Halt { reason: HaltReason::OutOfGas(_), .. })
@@ -61,7 +62,7 @@ pub(super) fn estimate_gas(api: &Api, params: CallParams, cancel: &CancelToken) 
             | InvalidTransaction::GasFloorMoreThanGasLimit { .. },
         ) => return Err(out_of_gas()),
         Ok(ExecutionResult::Halt { reason, .. }) => {
-            return Err(halt_error(&reason));
+            return Err(simulation.halt_error(&reason));
         }
         Err(invalid) => {
             return Err(
@@ -74,7 +75,7 @@ pub(super) fn estimate_gas(api: &Api, params: CallParams, cancel: &CancelToken) 
     let mut low = peak.saturating_sub(1);
     while low + 1 < high {
         let gas = guesses.next().filter(|gas| *gas < high).unwrap_or_else(|| low.midpoint(high));
-        match run(gas)? {
+        match simulation.run(with_gas(gas))? {
             Ok(ExecutionResult::Success { .. }) => high = gas,
             _ => low = gas,
         }

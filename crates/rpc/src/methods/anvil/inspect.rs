@@ -4,7 +4,11 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::{RESOURCE_NOT_FOUND, RpcError, RpcResult},
     methods::{
-        eth::{block_access_list::access_list_rlp, replay::state_inside_block},
+        declaration::{BlockParam, ForkRoute, LOCAL_READ, MINED_TRANSACTION, block_at, read_of},
+        eth::{
+            block_access_list::{access_list_rlp, get as get_access_list},
+            replay::state_inside_block,
+        },
         module::{Module, Run},
         trace::watch_block,
     },
@@ -19,16 +23,27 @@ use revm::Database;
 use revm_inspectors::opcode::OpcodeGasInspector;
 
 pub(super) fn register(module: &mut Module) {
-    module.add(Run::BULK, "debug_getRawTransactions", raw_transactions);
-    module.add(Run::Read, "debug_dbGet", db_get);
-    module.add(Run::BULK, "eth_getBlockAccessListRaw", |api, (id,): (BlockId,)| {
-        access_list_rlp(api, id)
-    });
+    module.add(Run::BULK, "debug_getRawTransactions", block_at(0), raw_transactions);
+    module.add(Run::Read, "debug_dbGet", LOCAL_READ, db_get);
+    let alias_of = |standard| read_of(BlockParam::At(0), ForkRoute::BlockAs(standard));
+    let names = ["eth_getBlockAccessListByBlockHash", "eth_getBlockAccessListByBlockNumber"];
+    module.add(Run::BULK, names, alias_of("eth_getBlockAccessList"), get_access_list);
+    module.add(
+        Run::BULK,
+        "eth_getBlockAccessListRaw",
+        alias_of("debug_getRawBlockAccessList"),
+        |api, (id,): (BlockId,)| access_list_rlp(api, id),
+    );
     // There is no garbage collector to run, as in anvil.
-    module.add(Run::Inline, "debug_freeOSMemory", |_, ()| Ok(()));
-    module.add_cancellable(Run::Call, "debug_accountInfoAt", account_info_at);
-    module.add_cancellable(Run::Call, "trace_transactionOpcodeGas", transaction_opcode_gas);
-    module.add_cancellable(Run::Call, "trace_blockOpcodeGas", block_opcode_gas);
+    module.add(Run::Inline, "debug_freeOSMemory", LOCAL_READ, |_, ()| Ok(()));
+    module.add_cancellable(Run::Call, "debug_accountInfoAt", block_at(0), account_info_at);
+    module.add_cancellable(
+        Run::Call,
+        "trace_transactionOpcodeGas",
+        MINED_TRANSACTION,
+        transaction_opcode_gas,
+    );
+    module.add_cancellable(Run::Call, "trace_blockOpcodeGas", block_at(0), block_opcode_gas);
 }
 
 fn raw_transactions(api: &Api, (id,): (BlockId,)) -> RpcResult<Vec<Bytes>> {

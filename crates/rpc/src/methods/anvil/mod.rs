@@ -21,9 +21,10 @@ use crate::{
     context::api::Api,
     error::{RpcError, RpcResult},
     methods::{
+        declaration::{LOCAL_READ, TEST_COMMAND},
         development::{IntervalSeconds, mine_at_intervals, node_info, reset, set_rpc_url},
-        eth::logs::LogFilter,
-        module::{Module, Run},
+        eth::logs::{LogFilter, is_small_search},
+        module::{Declared::Replacement, Module, Run},
     },
 };
 use alloy_consensus::Transaction as _;
@@ -43,80 +44,75 @@ pub(crate) type Recorders = (Arc<Blobs>, Arc<WallTime>);
 
 /// Converts the methods to anvil's dialect, if the chain uses it.
 pub(crate) fn install(module: &mut Module) -> Option<Recorders> {
-    options(&module.api.store)?;
-    let recorders = (Arc::new(Blobs::new(&module.api)), Arc::default());
-    *module = over(module, &recorders);
-    Some(recorders)
-}
-
-/// Returns the methods of `base` in anvil's dialect.
-fn over(base: &Module, (blobs, wall_time): &Recorders) -> Module {
-    let mut own = Module::new(base.api.clone());
-    own.add_public(|module| {
-        blobs::register(module, blobs);
-        bundle::register(module);
-        inspect::register(module);
-        wall_time::register(module, wall_time);
-        wallet::register_public(module);
-        register_reads(module);
-        let access_list = base.methods.method("eth_getBlockAccessList").expect("a standard method");
-        let names = ["eth_getBlockAccessListByBlockHash", "eth_getBlockAccessListByBlockNumber"];
-        module.insert(&names, access_list);
-        module.reads.extend(names);
-    });
-    wallet::register(&mut own);
-    register_test_methods(&mut own);
-    let mut all = Module::new(base.api.clone());
-    // A method that replaces a public one is public.
-    all.public = &base.public | &own.public;
-    for module in [&own, base] {
-        for name in module.methods.method_names() {
-            if let (None, Some(method)) = (all.methods.method(name), module.methods.method(name)) {
-                all.insert(&[name], &responses::translated(&base.api, name, method));
-                all.reads.extend(module.reads.get(name));
-            }
-        }
+    let api = module.api().clone();
+    options(&api.store)?;
+    let (blobs, wall_time): Recorders = (Arc::new(Blobs::new(&api)), Arc::default());
+    module.provide(blobs.clone());
+    module.provide(wall_time.clone());
+    register_public(module);
+    if api.has_test_methods() {
+        register_test_methods(module);
     }
-    all
+    module.wrap_all(responses::translated);
+    Some((blobs, wall_time))
 }
 
-fn register_reads(module: &mut Module) {
-    module.add(Run::ShortRead, "eth_gasPrice", |api, ()| gas_price(api).map(U256::from));
-    module.add(Run::Read, "anvil_nodeInfo", |api, ()| node_info(api, gas_price(api)?));
-    module.add(Run::ShortRead, "eth_maxPriorityFeePerGas", |api, ()| tip(api).map(U256::from));
-    module.add_cancellable(Run::Call, "eth_estimateGas", estimate::estimate_gas);
-    module.add_cancellable(Run::Scan, "eth_getLogs", |api, (filter,): (LogFilter,), cancel| {
-        // The number of addresses and topics is not limited.
-        api.logs(&filter, cancel)
+/// Adds and replaces the methods that every node of this dialect serves.
+pub(super) fn register_public(module: &mut Module) {
+    blobs::register(module);
+    bundle::register(module);
+    inspect::register(module);
+    wall_time::register(module);
+    wallet::register_public(module);
+    module
+        .add(Run::ShortRead, "eth_gasPrice", Replacement, |api, ()| gas_price(api).map(U256::from));
+    module.add(Run::ShortRead, "eth_maxPriorityFeePerGas", Replacement, |api, ()| {
+        tip(api).map(U256::from)
     });
-    module.add(Run::Inline, "eth_networkId", |api, ()| Ok(api.spec().chain_id.to_string()));
-    module.add(Run::Inline, "eth_hashrate", |_, ()| Ok(U256::ZERO));
-    module.add(Run::Inline, "eth_protocolVersion", |_, ()| Ok(1));
+    module.add_cancellable(Run::Call, "eth_estimateGas", Replacement, estimate::estimate_gas);
+    module.add_cancellable(
+        Run::Search(is_small_search),
+        "eth_getLogs",
+        Replacement,
+        |api, (filter,): (LogFilter,), cancel| {
+            // The number of addresses and topics is not limited.
+            api.logs(&filter, cancel)
+        },
+    );
+    module.add(Run::Inline, "eth_networkId", LOCAL_READ, |api, ()| {
+        Ok(api.spec().chain_id.to_string())
+    });
+    module.add(Run::Inline, "eth_hashrate", LOCAL_READ, |_, ()| Ok(U256::ZERO));
+    module.add(Run::Inline, "eth_protocolVersion", Replacement, |_, ()| Ok(1));
 }
 
 /// The test methods that anvil reads in another way than Hardhat, and those that only this dialect allows.
-fn register_test_methods(module: &mut Module) {
-    module.add_async("hardhat_mine", mine_at_intervals);
-    module.add_async("evm_setIntervalMining", |api, (IntervalSeconds(ms),)| async move {
-        api.mine_by_the_clock(ms).await
-    });
-    module.add_async("hardhat_reset", |api, (options,): (Value,)| {
+pub(super) fn register_test_methods(module: &mut Module) {
+    wallet::register(module);
+    module.add(Run::Read, "anvil_nodeInfo", Replacement, |api, ()| node_info(api, gas_price(api)?));
+    module.add_async("hardhat_mine", Replacement, mine_at_intervals);
+    module.add_async(
+        "evm_setIntervalMining",
+        Replacement,
+        |api, (IntervalSeconds(ms),)| async move { api.mine_by_the_clock(ms).await },
+    );
+    module.add_async("hardhat_reset", Replacement, |api, (options,): (Value,)| {
         reset(api, options, Command::ResetChain)
     });
-    module.add_async("hardhat_dropTransaction", |api, (hash,): (B256,)| async move {
+    module.add_async("hardhat_dropTransaction", Replacement, |api, (hash,): (B256,)| async move {
         Ok(api.drop_pooled(Command::DropTransaction(hash)).await?.pop())
     });
     let names = ["anvil_setRpcUrl", "hardhat_setRpcUrl"];
-    module.add_async(names, |api, url: (String,)| async move {
+    module.add_async(names, Replacement, |api, url: (String,)| async move {
         // Without a fork the URL is ignored.
         if api.fork().is_none() { Ok(()) } else { set_rpc_url(api, url).await }
     });
     let names = ["anvil_setChainId", "hardhat_setChainId"];
-    module.add_async(names, |api, (Quantity(id),): (Quantity,)| async move {
+    module.add_async(names, Replacement, |api, (Quantity(id),): (Quantity,)| async move {
         api.develop(Command::SetChainId(id)).await.map(drop)
     });
     let names = ["anvil_setMinGasPrice", "hardhat_setMinGasPrice"];
-    module.add_async(names, |api, (Quantity(price),): (Quantity,)| async move {
+    module.add_async(names, Replacement, |api, (Quantity(price),): (Quantity,)| async move {
         if api.next_base_fee().is_some() {
             let text = "anvil_setMinGasPrice is not supported when EIP-1559 is active";
             return Err(RpcError::invalid_params(text));
@@ -126,6 +122,7 @@ fn register_test_methods(module: &mut Module) {
     module.add(
         Run::Inline,
         "anvil_impersonateSignature",
+        TEST_COMMAND,
         |_, _: (Value, Value)| -> RpcResult<()> {
             Err(RpcError::invalid_params(
                 "signatures cannot be impersonated: use anvil_impersonateAccount",

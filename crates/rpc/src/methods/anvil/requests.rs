@@ -1,24 +1,34 @@
 //! Rewrites parameters that only anvil accepts into their standard form.
 
+use crate::methods::lists::is_too_dense;
 use alloy_primitives::U64;
 use serde_json::{
     Value, json,
     value::{RawValue, to_raw_value},
 };
 
+/// Changes one parameter in place; returns `None` if it needs no change.
+type Rewrite = fn(&mut Value) -> Option<()>;
+
+/// The methods with a parameter to rewrite, each with the index of that parameter.
+const REWRITES: [(&str, usize, Rewrite); 9] = [
+    ("eth_getBlockByNumber", 0, number_as_quantity),
+    ("eth_getHeaderByNumber", 0, number_as_quantity),
+    ("eth_getBlockTransactionCountByNumber", 0, number_as_quantity),
+    ("eth_getUncleCountByBlockNumber", 0, number_as_quantity),
+    ("eth_getBlockAccessListByBlockNumber", 0, number_as_quantity),
+    ("trace_block", 0, number_as_quantity),
+    ("eth_getLogs", 0, trim_topics),
+    ("eth_newFilter", 0, trim_topics),
+    ("eth_subscribe", 1, trim_topics),
+];
+
 /// Returns the standard form of a call's parameters; `None` if they need no change.
 pub(super) fn normalize(method: &str, params: &RawValue) -> Option<Box<RawValue>> {
-    let (index, rewrite): (usize, fn(&mut Value) -> Option<()>) = match method {
-        "eth_getBlockByNumber"
-        | "eth_getHeaderByNumber"
-        | "eth_getBlockTransactionCountByNumber"
-        | "eth_getUncleCountByBlockNumber"
-        | "eth_getBlockAccessListByBlockNumber"
-        | "trace_block" => (0, number_as_quantity),
-        "eth_getLogs" | "eth_newFilter" => (0, trim_topics),
-        "eth_subscribe" => (1, trim_topics),
-        _ => return None,
-    };
+    let &(_, index, rewrite) = REWRITES.iter().find(|(name, ..)| *name == method)?;
+    if is_too_dense(params.get()) {
+        return None;
+    }
     let mut params: Vec<Value> = serde_json::from_str(params.get()).ok()?;
     rewrite(params.get_mut(index)?)?;
     to_raw_value(&params).ok()
@@ -43,6 +53,14 @@ fn trim_topics(filter: &mut Value) -> Option<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::methods::ALL_METHODS;
+
+    #[test]
+    fn parameter_rewrites_name_registered_methods() {
+        for (name, ..) in REWRITES {
+            assert!(ALL_METHODS.get(name).is_some(), "{name}");
+        }
+    }
 
     #[test]
     fn only_anvil_specific_parameter_forms_are_rewritten() {

@@ -23,20 +23,24 @@ const BLOCK_FIELDS: &str = "hash parentHash sha3Uncles miner stateRoot transacti
     gasLimit gasUsed timestamp extraData mixHash nonce baseFeePerGas withdrawalsRoot blobGasUsed excessBlobGas \
     parentBeaconBlockRoot requestsHash blockAccessListHash slotNumber totalDifficulty size uncles transactions withdrawals";
 
+/// The methods whose results differ in anvil.
+const AMENDMENTS: [(&str, Amend); 9] = [
+    ("eth_getTransactionReceipt", receipts),
+    ("eth_getBlockReceipts", receipts),
+    ("eth_sendTransactionSync", receipts),
+    ("eth_sendRawTransactionSync", receipts),
+    ("eth_getBlockByNumber", block),
+    ("eth_getBlockByHash", block),
+    ("eth_getTransactionByHash", pooled_price),
+    ("txpool_content", pool),
+    ("txpool_inspect", pool),
+];
+
 /// Returns the method with anvil's errors, and with the fields that anvil adds to its result.
-pub(super) fn translated(api: &Arc<Api>, name: &str, method: &MethodCallback) -> MethodCallback {
-    let amend: Option<Amend> = match name {
-        "eth_getTransactionReceipt"
-        | "eth_getBlockReceipts"
-        | "eth_sendTransactionSync"
-        | "eth_sendRawTransactionSync" => Some(receipts),
-        "eth_getBlockByNumber" | "eth_getBlockByHash" => Some(block),
-        "eth_getTransactionByHash" => Some(pooled_price),
-        "txpool_content" | "txpool_inspect" => Some(pool),
-        _ => None,
-    };
+pub(super) fn translated(api: &Arc<Api>, name: &str, method: MethodCallback) -> MethodCallback {
+    let amend = AMENDMENTS.iter().find(|(amended, _)| *amended == name).map(|(_, amend)| *amend);
     let api = api.clone();
-    match method.clone() {
+    match method {
         MethodCallback::Sync(call) => {
             MethodCallback::Sync(Arc::new(move |id, params, bytes_max, extensions| {
                 let response = call(id.clone(), params, bytes_max, extensions);
@@ -66,7 +70,8 @@ fn translate(
         result: Option<&'a RawValue>,
     }
     if response.is_error() {
-        let error = response.extensions().get::<ErrorKind>().and_then(errors::render);
+        let error =
+            response.extensions().get::<ErrorKind>().and_then(|kind| errors::render(api, kind));
         return error.map_or(response, |error| MethodResponse::error(id, error));
     }
     let amended = amend.and_then(|amend| {
@@ -95,9 +100,11 @@ fn receipts(api: &Api, result: &str) -> Option<Box<RawValue>> {
         true => serde_json::from_str(result).ok()?,
         false => vec![serde_json::from_str(result).ok()?],
     };
-    let hash: B256 = field(receipts.first()?, "blockHash")?;
-    // The block may have been unwound since.
-    let header = api.header(hash.into()).ok()??;
+    let header = match field::<B256>(receipts.first()?, "blockHash") {
+        // The block may have been unwound since.
+        Some(hash) => api.header(hash.into()).ok()??.into_inner(),
+        None => api.next_header(&api.store.head()),
+    };
     let blob_fee =
         api.spec().blob_params(header.timestamp).and_then(|params| header.blob_fee(params));
     for receipt in &mut receipts {
@@ -146,4 +153,17 @@ fn pool(_: &Api, result: &str) -> Option<Box<RawValue>> {
         }
     }
     to_raw_value(&pool).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::methods::ALL_METHODS;
+
+    #[test]
+    fn result_amendments_name_registered_methods() {
+        for (name, _) in AMENDMENTS {
+            assert!(ALL_METHODS.get(name).is_some(), "{name}");
+        }
+    }
 }

@@ -20,6 +20,7 @@ const ANVIL: RpcRules = RpcRules {
     },
     request_bytes_max: DEVELOPMENT_MESSAGE_BYTES_MAX,
     response_bytes_max: DEVELOPMENT_MESSAGE_BYTES_MAX,
+    requires_hex_prefix: false,
     normalize_params: Some(requests::normalize),
     complete_request: Some(wallet::complete),
     rejects_known_transactions: true,

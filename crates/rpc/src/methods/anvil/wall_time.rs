@@ -3,7 +3,10 @@
 use crate::{
     context::api::Api,
     error::RpcResult,
-    methods::module::{Module, Run},
+    methods::{
+        declaration::LOCAL_READ,
+        module::{Module, Run},
+    },
 };
 use alloy_primitives::B256;
 use parking_lot::Mutex;
@@ -14,9 +17,13 @@ use tokio::sync::broadcast::error::RecvError;
 #[derive(Debug, Default)]
 pub(crate) struct WallTime(Mutex<(B256, u64)>);
 
-pub(super) fn register(module: &mut Module, time: &Arc<WallTime>) {
-    let time = time.clone();
-    module.add(Run::Inline, "anvil_getLastBlockWallTime", move |api, ()| time.observe(api));
+pub(super) fn register(module: &mut Module) {
+    module.add_with(
+        Run::Inline,
+        "anvil_getLastBlockWallTime",
+        LOCAL_READ,
+        |time: &Arc<WallTime>, api, ()| time.observe(api),
+    );
 }
 
 impl WallTime {

@@ -3,11 +3,14 @@
 use super::{TIP_DEFAULT, estimate::estimate_gas, gas_price};
 use crate::{
     context::{api::Api, convert, workers::CancelToken},
-    error::{RESOURCE_NOT_FOUND, RpcError, RpcResult},
+    error::{ErrorKind, RESOURCE_NOT_FOUND, RpcError, RpcResult},
     methods::{
+        declaration::{NODE_SIGNED_SUBMISSION, SUBMISSION},
+        eth::evm::TX_GAS_MAX_AMSTERDAM,
         eth::submit::{SEND_RAW, SEND_RAW_SYNC, receipt_within},
-        module::{Module, Run},
+        module::{Declared::Replacement, Module, Run},
         params::Ignored,
+        request::TransactionArgs,
         wallet::{refuse_known, sign_transaction},
     },
 };
@@ -24,58 +27,69 @@ use std::sync::Arc;
 
 /// Adds the methods that need no test key.
 pub(super) fn register_public(module: &mut Module) {
+    module.add_cancellable(Run::Call, "eth_fillTransaction", Replacement, fill_transaction);
+    module.add_async(SEND_RAW, Replacement, |api, (raw,): (Bytes,)| async move {
+        send_raw(&api, raw).await
+    });
+    module.add_async(
+        SEND_RAW_SYNC,
+        Replacement,
+        |api, (raw, wait): (Bytes, Option<Quantity>)| async move {
+            receipt_within(&api, send_raw(&api, raw).await?, wait_ms(wait)).await
+        },
+    );
     // anvil does not check the conditions either.
     module.add_async(
         "eth_sendRawTransactionConditional",
+        SUBMISSION,
         |api, (raw, _): (Bytes, Ignored)| async move { send_raw(&api, raw).await },
     );
 }
 
 pub(super) fn register(module: &mut Module) {
-    module.add_async("eth_resend", resend);
-    module.add_cancellable(Run::Call, "eth_fillTransaction", fill_transaction);
-    module.add_async("eth_signTransaction", |api, (request,): (TransactionRequest,)| async move {
-        let own = api.spec().chain_id;
-        if let Some(id) = request.chain_id.filter(|id| *id != own) {
-            let text = format!(
-                "transaction-provided chain ID ({id}) does not match the signer's chain ID ({own})"
-            );
-            return Err(RpcError::invalid_params(text));
-        }
-        Ok(Bytes::from(sign_transaction(&api, request, false).await?.encoded_2718()))
-    });
-    module.add_async(SEND_RAW, |api, (raw,): (Bytes,)| async move { send_raw(&api, raw).await });
-    module.add_async(SEND_RAW_SYNC, |api, (raw, wait): (Bytes, Option<Quantity>)| async move {
-        receipt_within(&api, send_raw(&api, raw).await?, wait_ms(wait)).await
-    });
+    module.add_async("eth_resend", NODE_SIGNED_SUBMISSION, resend);
+    module.add_async("eth_signTransaction", Replacement, sign_and_encode);
     module.add_async(
         "eth_sendTransactionSync",
-        |api, (request, wait): (TransactionRequest, Option<Quantity>)| async move {
+        Replacement,
+        |api, (request, wait): (TransactionArgs, Option<Quantity>)| async move {
             receipt_within(&api, api.send(request, false).await?, wait_ms(wait)).await
         },
     );
 }
 
+async fn sign_and_encode(api: Arc<Api>, (request,): (TransactionArgs,)) -> RpcResult<Bytes> {
+    let own = api.spec().chain_id;
+    if let Some(id) = request.fields().chain_id.filter(|id| *id != own) {
+        let text = format!(
+            "transaction-provided chain ID ({id}) does not match the signer's chain ID ({own})"
+        );
+        return Err(RpcError::invalid_params(text));
+    }
+    Ok(sign_transaction(&api, request, false).await?.encoded_2718().into())
+}
+
 /// Replaces a pooled transaction with one at another price or gas limit. Zero keeps the request's value.
 async fn resend(
     api: Arc<Api>,
-    (mut request, price, gas): (TransactionRequest, Option<U256>, Option<Quantity>),
+    (mut request, price, gas): (TransactionArgs, Option<U256>, Option<Quantity>),
 ) -> RpcResult<B256> {
+    let fields = request.fields_mut();
     let missing = || RpcError::invalid_params("missing transaction nonce in transaction spec");
-    let nonce = request.nonce.ok_or_else(missing)?;
-    let from = request.from.or_else(|| api.accounts().first().copied()).unwrap_or_default();
+    let nonce = fields.nonce.ok_or_else(missing)?;
+    let from = fields.from.or_else(|| api.accounts().first().copied()).unwrap_or_default();
     let pooled = api.pool.read().content_from(from);
     if !pooled.executable.iter().chain(&pooled.queued).any(|tx| tx.nonce() == nonce) {
         return Err(RpcError::new(RESOURCE_NOT_FOUND, "transaction not found"));
     }
     if let Some(price) = price.filter(|price| !price.is_zero()) {
-        let field = match request.max_fee_per_gas {
-            Some(_) => &mut request.max_fee_per_gas,
-            None => &mut request.gas_price,
+        let field = match fields.max_fee_per_gas {
+            Some(_) => &mut fields.max_fee_per_gas,
+            None => &mut fields.gas_price,
         };
         *field = Some(price.saturating_to());
     }
-    request.gas = gas.map(u64::from).filter(|gas| *gas > 0).or(request.gas);
+    fields.gas = gas.map(u64::from).filter(|gas| *gas > 0).or(fields.gas);
     api.send(request, false).await
 }
 
@@ -95,11 +109,13 @@ async fn send_raw(api: &Arc<Api>, raw: Bytes) -> RpcResult<B256> {
 
 fn fill_transaction(
     api: &Api,
-    (mut request,): (TransactionRequest,),
+    (request,): (TransactionArgs,),
     cancel: &CancelToken,
 ) -> RpcResult<Value> {
+    let mut request = request.resolve()?;
     if request.gas.is_none() {
-        request.gas = Some(estimate_gas(api, (request.clone(), None, None, None), cancel)?.to());
+        request.gas =
+            Some(estimate_gas(api, (request.clone().into(), None, None, None), cancel)?.to());
     }
     let from = request.from.or_else(|| api.accounts().first().copied());
     let from = from.ok_or_else(RpcError::unknown_account)?;
@@ -119,18 +135,21 @@ pub(super) fn complete(
 ) -> RpcResult<TransactionRequest> {
     let (spec, next) = (api.spec(), api.next_header(&api.store.head()));
     request.to.get_or_insert(TxKind::Create);
-    request.populate_blob_hashes();
     if request.gas.is_none() {
         // Unlike its `eth_estimateGas`, anvil ignores the pool here.
-        let params = (request.clone(), Some(BlockId::latest()), None, None);
-        let estimate = estimate_gas(api, params, cancel);
-        let cap = match spec.rules().any_gas_limit
-            || !spec.is_osaka_active_at_timestamp(next.timestamp)
-        {
-            true => u64::MAX,
-            false => alloy_eips::eip7825::MAX_TX_GAS_LIMIT_OSAKA,
+        let params = (request.clone().into(), Some(BlockId::latest()), None, None);
+        let cap = if spec.is_amsterdam_active_at_timestamp(next.timestamp) {
+            TX_GAS_MAX_AMSTERDAM
+        } else if spec.is_osaka_active_at_timestamp(next.timestamp) && !spec.rules().any_gas_limit {
+            alloy_eips::eip7825::MAX_TX_GAS_LIMIT_OSAKA
+        } else {
+            u64::MAX
         };
-        request.gas = Some(estimate.map_or_else(|_| next.gas_limit.min(cap), |gas| gas.to()));
+        request.gas = Some(match estimate_gas(api, params, cancel) {
+            Ok(gas) => gas.to(),
+            Err(error) if *error.kind() == ErrorKind::NeedsLargerBlock => return Err(error),
+            Err(_) => next.gas_limit.min(cap),
+        });
     }
     if spec.is_spurious_dragon_active_at_block(next.number) {
         request.chain_id.get_or_insert(spec.chain_id);

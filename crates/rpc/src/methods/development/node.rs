@@ -4,6 +4,7 @@ use crate::{
     context::api::Api,
     error::{RpcError, RpcResult},
     methods::{
+        declaration::{LOCAL_READ, TEST_COMMAND},
         module::{Module, Run},
         params::Ignored,
     },
@@ -13,21 +14,23 @@ use alloy_rpc_types_anvil::{ForkedNetwork, Metadata, NodeEnvironment, NodeForkCo
 use blockraft_api::Quantity;
 
 pub(super) fn register(module: &mut Module) {
-    module.add(Run::Read, "anvil_nodeInfo", |api, ()| {
+    module.add(Run::Read, "anvil_nodeInfo", LOCAL_READ, |api, ()| {
         node_info(api, u128::from(api.next_base_fee().unwrap_or(0)) + api.suggested_tip()?)
     });
-    module.add(Run::Inline, ["anvil_metadata", "hardhat_metadata"], |api, ()| metadata(api));
+    module.add(Run::Inline, ["anvil_metadata", "hardhat_metadata"], LOCAL_READ, |api, ()| {
+        metadata(api)
+    });
     // The node's log is its operator's.
     let names = ["anvil_setLoggingEnabled", "hardhat_setLoggingEnabled"];
-    module.add(Run::Inline, names, |_, _: (bool,)| Ok(()));
+    module.add(Run::Inline, names, TEST_COMMAND, |_, _: (bool,)| Ok(()));
     for name in ["anvil_setMinGasPrice", "hardhat_setMinGasPrice"] {
-        module.add(Run::Inline, name, move |_, _: (Ignored,)| -> RpcResult<()> {
+        module.add(Run::Inline, name, TEST_COMMAND, move |_, _: (Ignored,)| -> RpcResult<()> {
             let text = format!("{name} is not supported when EIP-1559 is active");
             Err(RpcError::invalid_params(text))
         });
     }
     let names = ["anvil_setChainId", "hardhat_setChainId"];
-    module.add(Run::Inline, names, |api, (Quantity(id),): (Quantity,)| {
+    module.add(Run::Inline, names, TEST_COMMAND, |api, (Quantity(id),): (Quantity,)| {
         let text = "the chain id is part of the genesis: start the node with --chain-id";
         if id == api.spec().chain_id { Ok(()) } else { Err(RpcError::invalid_params(text)) }
     });

@@ -10,7 +10,8 @@ use blockraft_primitives::{
     AccountEdit, Receipt, RestoredBlock, Transaction, encode_receipts, encode_transactions,
     impersonated_signature, without_sidecar,
 };
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
+use serde_json::{Map, Value};
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 /// The fork block on which the saved changes are based. anvil neither writes nor reads this.
@@ -66,8 +67,28 @@ pub(super) struct SavedBlock {
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 pub(super) enum SavedTransaction {
-    WithSender { transaction: TxEnvelope, impersonated_sender: Option<Address> },
-    Plain(TxEnvelope),
+    WithSender {
+        #[serde(deserialize_with = "deserialize_envelope")]
+        transaction: TxEnvelope,
+        impersonated_sender: Option<Address>,
+    },
+    Plain(#[serde(deserialize_with = "deserialize_envelope")] TxEnvelope),
+}
+
+/// Reads a transaction with a field `type`, or below the name of its type, as earlier versions of
+/// anvil wrote it.
+fn deserialize_envelope<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<TxEnvelope, D::Error> {
+    const TYPE_NAMES: [&str; 5] = ["Legacy", "EIP2930", "EIP1559", "EIP4844", "EIP7702"];
+    let mut fields = Map::deserialize(deserializer)?;
+    for (tx_type, name) in TYPE_NAMES.into_iter().enumerate() {
+        if let Some(Value::Object(tagged)) = fields.remove(name) {
+            fields = tagged;
+            fields.insert("type".to_owned(), format!("{tx_type:#x}").into());
+        }
+    }
+    TxEnvelope::deserialize(Value::Object(fields)).map_err(D::Error::custom)
 }
 
 /// The outcome of a transaction in a block.
@@ -85,7 +106,7 @@ pub(super) struct SavedInfo {
     pub(super) from: Address,
     /// Fields that anvil requires. This node derives them, so they are written but not read.
     #[serde(flatten, skip_deserializing)]
-    pub(super) derived: serde_json::Map<String, serde_json::Value>,
+    pub(super) derived: Map<String, Value>,
 }
 
 impl SavedBlock {
@@ -134,5 +155,36 @@ impl SavedTransaction {
         };
         let tx = TxEnvelope::new_unhashed(transaction.into_typed_transaction(), signature);
         without_sidecar(&Arc::new(Recovered::new_unchecked(tx, sender)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloy_consensus::{TxEip1559, TxEip2930, TxEip4844, TxEip7702, TxLegacy, TypedTransaction};
+    use alloy_primitives::Signature;
+    use serde_json::json;
+
+    #[test]
+    fn transaction_below_the_name_of_its_type_reads_as_with_a_type_field() {
+        let transactions: [(&str, TypedTransaction); 5] = [
+            ("Legacy", TxLegacy { chain_id: Some(1), ..Default::default() }.into()),
+            ("EIP2930", TxEip2930::default().into()),
+            ("EIP1559", TxEip1559::default().into()),
+            ("EIP4844", TxEip4844::default().into()),
+            ("EIP7702", TxEip7702::default().into()),
+        ];
+        for (name, tx) in transactions {
+            let tx = TxEnvelope::new_unhashed(tx, Signature::test_signature());
+            let mut fields = json!(tx);
+            fields.as_object_mut().unwrap().remove("type");
+            for form in [json!(tx), json!({ name: fields })] {
+                for saved in [json!({ "transaction": form, "impersonated_sender": null }), form] {
+                    let read =
+                        SavedTransaction::deserialize(&saved).unwrap().sent_by(Address::ZERO);
+                    assert_eq!(read.tx_hash(), tx.tx_hash(), "{saved}");
+                }
+            }
+        }
     }
 }

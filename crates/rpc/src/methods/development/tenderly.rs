@@ -5,16 +5,19 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        eth::{call::invalid_call, evm::Simulation},
+        declaration::{Access, Declaration, TEST_COMMAND, TEST_READ, state_at},
+        eth::{
+            call::invalid_call,
+            evm::{CallParams, Simulation},
+        },
         module::{Module, Run},
         ots,
         params::FreeText,
         trace::trace_call,
     },
 };
-use alloy_eips::BlockId;
 use alloy_primitives::{Address, B256, Bytes, U64, U256, address, logs_bloom};
-use alloy_rpc_types_eth::{BlockOverrides, TransactionRequest, state::StateOverride};
+use alloy_rpc_types_eth::TransactionRequest;
 use alloy_rpc_types_trace::parity::{Action, TraceType, TransactionTrace};
 use blockraft_api::Quantity;
 use blockraft_primitives::{AccountEdit, Control};
@@ -32,30 +35,37 @@ const RECORDER: Address = address!("0xffffffffffffffffffffffff74656e6465726c79")
 static ADDITIONS: Mutex<()> = Mutex::const_new(());
 
 pub(super) fn register(module: &mut Module) {
+    let simulation = Declaration { access: Access::TestKey, ..state_at(1) };
     register_accounts(module);
     register_tokens(module);
-    module.add_async("evm_increaseBlocks", |api, (Quantity(blocks),): (Quantity,)| async move {
-        api.mine(blocks, None).await?;
-        Ok(api.store.head().hash())
-    });
+    module.add_async(
+        "evm_increaseBlocks",
+        TEST_COMMAND,
+        |api, (Quantity(blocks),): (Quantity,)| async move {
+            api.mine(blocks, None).await?;
+            Ok(api.store.head().hash())
+        },
+    );
     module.add_async(
         "tenderly_setNextBlockTimestamp",
+        TEST_COMMAND,
         |api, (Quantity(time),): (Quantity,)| async move {
             api.set(Control::NextTimestamp(time)).await?;
             Ok(time)
         },
     );
-    module.add(Run::Read, "evm_getLatest", |api, ()| {
+    module.add(Run::Read, "evm_getLatest", TEST_READ, |api, ()| {
         let head = api.store.head();
         let last = api.store.block(head.number)?.and_then(|block| Some(*block.transactions.last()?.tx_hash()));
         Ok(json!({ "blockNumber": U64::from(head.number), "blockHash": head.hash(), "transactionHash": last }))
     });
-    module.add_cancellable(Run::Call, "tenderly_simulateTransaction", simulate);
+    module.add_cancellable(Run::Call, "tenderly_simulateTransaction", simulation, simulate);
 }
 
 fn register_accounts(module: &mut Module) {
     module.add_async(
         "tenderly_setBalance",
+        TEST_COMMAND,
         |api, (addresses, wei): (Addresses, FreeText<U256>)| {
             edit_each(
                 api,
@@ -66,15 +76,21 @@ fn register_accounts(module: &mut Module) {
     );
     module.add_async(
         "tenderly_addBalance",
+        TEST_COMMAND,
         |api, (addresses, wei): (Addresses, FreeText<U256>)| {
             edit_each(api, addresses, AccountEdit { earned: wei.0, ..AccountEdit::default() })
         },
     );
-    module.add_async("tenderly_setCode", |api, (addresses, code): (Addresses, Bytes)| {
-        edit_each(api, addresses, AccountEdit { code: Some(code), ..AccountEdit::default() })
-    });
+    module.add_async(
+        "tenderly_setCode",
+        TEST_COMMAND,
+        |api, (addresses, code): (Addresses, Bytes)| {
+            edit_each(api, addresses, AccountEdit { code: Some(code), ..AccountEdit::default() })
+        },
+    );
     module.add_async(
         "tenderly_setStorageAt",
+        TEST_COMMAND,
         |api, (addresses, slot, value): (Addresses, U256, U256)| {
             edit_each(
                 api,
@@ -88,6 +104,7 @@ fn register_accounts(module: &mut Module) {
 fn register_tokens(module: &mut Module) {
     module.add_async(
         "tenderly_setErc20Balance",
+        TEST_COMMAND,
         |api, (token, holders, amount): (Address, Addresses, U256)| async move {
             for holder in holders.0 {
                 api.set_token_balance(token, holder, amount).await?;
@@ -97,6 +114,7 @@ fn register_tokens(module: &mut Module) {
     );
     module.add_async(
         "tenderly_addErc20Balance",
+        TEST_COMMAND,
         |api, (token, holders, amount): (Address, Addresses, U256)| async move {
             let _guard = ADDITIONS.lock().await;
             for holder in holders.0 {
@@ -110,6 +128,7 @@ fn register_tokens(module: &mut Module) {
     );
     module.add_async(
         "tenderly_setMaxErc20Balance",
+        TEST_COMMAND,
         |api, (token, holders): (Address, Addresses)| async move {
             for holder in holders.0 {
                 let amounts = BALANCE_WIDTHS.map(|bits| U256::MAX >> (256 - bits));
@@ -131,25 +150,23 @@ async fn record_change(api: &Arc<Api>) -> RpcResult<B256> {
     let funds = Some(U256::from(u128::MAX));
     api.edit(vec![AccountEdit { address: RECORDER, balance: funds, ..AccountEdit::default() }])
         .await?;
-    api.send(TransactionRequest::default().from(RECORDER).to(RECORDER), true).await
+    api.send(TransactionRequest::default().from(RECORDER).to(RECORDER).into(), true).await
 }
-
-type SimulationParams =
-    (TransactionRequest, Option<BlockId>, Option<StateOverride>, Option<BlockOverrides>);
 
 /// Runs a transaction without sending it. Logs and calls are not decoded, because the node has no ABIs.
 fn simulate(
     api: &Api,
-    (request, block, state, header): SimulationParams,
+    (request, block, state, header): CallParams,
     cancel: &CancelToken,
 ) -> RpcResult<Value> {
     let overrides = (state.clone(), header.clone());
     let mut simulation = Simulation::at(api, block.unwrap_or_default(), overrides, cancel)?;
+    let request = request.resolve()?;
     let tx = simulation.transaction(request.clone())?;
     let result =
         simulation.run(tx.clone())?.map_err(|invalid| invalid_call(&simulation, &invalid, &tx))?;
     let types = [TraceType::Trace].into_iter().collect();
-    let calls = trace_call(api, (request, types, block, state, header), cancel)?.trace;
+    let calls = trace_call(api, (request.into(), types, block, state, header), cancel)?.trace;
     let logs = result
         .logs()
         .iter()

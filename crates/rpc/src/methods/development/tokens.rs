@@ -4,6 +4,7 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
+        declaration::TEST_COMMAND,
         eth::evm::{DynInspector, Simulation},
         module::Module,
     },
@@ -26,12 +27,17 @@ const ALLOWANCE: [u8; 4] = hex!("dd62ed3e");
 
 pub(super) fn register(module: &mut Module) {
     let names = ["anvil_dealERC20", "hardhat_dealERC20", "anvil_setERC20Balance"];
-    module.add_async(names, |api, (holder, token, amount): (Address, Address, U256)| async move {
-        api.set_token_balance(token, holder, amount).await
-    });
+    module.add_async(
+        names,
+        TEST_COMMAND,
+        |api, (holder, token, amount): (Address, Address, U256)| async move {
+            api.set_token_balance(token, holder, amount).await
+        },
+    );
     let names = ["anvil_setERC20Allowance", "hardhat_setERC20Allowance"];
     module.add_async(
         names,
+        TEST_COMMAND,
         |api, (owner, spender, token, amount): (Address, Address, Address, U256)| async move {
             api.set_answer(token, call(ALLOWANCE, &[owner, spender]), vec![amount]).await
         },

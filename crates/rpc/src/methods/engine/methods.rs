@@ -11,6 +11,7 @@ use crate::{
     context::api::Api,
     error::{RpcError, RpcResult},
     methods::{
+        declaration::{ENGINE_COMMAND, ENGINE_READ},
         module::{Module, Run},
         params::{Deferred, Ignored},
     },
@@ -24,7 +25,7 @@ use alloy_rpc_types_engine::{
 use blockraft_api::{EngineCall, EngineError, EngineReply, Quantity};
 use blockraft_primitives::{PayloadRequest, SealedBlock, limits::ENGINE_ANSWER_WAIT_MS};
 use serde::Serialize;
-use serde_json::{json, value::RawValue};
+use serde_json::{Value, json, value::RawValue};
 use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::mpsc,
@@ -63,35 +64,53 @@ const CAPABILITIES: [&str; 24] = [
 #[derive(Clone)]
 pub(super) struct Engine(mpsc::Sender<EngineCall>);
 
+/// The result of `engine_getClientVersionV1`.
+#[derive(Clone)]
+struct ClientVersion(Value);
+
 /// The payload, its blobs' versioned hashes, the parent's beacon block root, and the execution requests.
 type NewPayloadParams = (PayloadParam, Option<Vec<B256>>, Option<B256>, Option<Vec<Bytes>>);
 
 /// Adds the methods of the namespace.
 pub(crate) fn register(module: &mut Module, config: &EngineConfig) {
-    module.add(Run::Inline, "engine_exchangeCapabilities", |_, _: (Vec<String>,)| Ok(CAPABILITIES));
-    let commit = config.commit.clone();
-    module.add(Run::Inline, "engine_getClientVersionV1", move |_, _: (Ignored,)| {
-        // The specification asks for two letters that no other client has.
-        Ok(json!([{
-            "code": "BR",
-            "name": "BlockRaFT",
-            "version": concat!("v", env!("CARGO_PKG_VERSION")),
-            "commit": commit,
-        }]))
+    module.provide(Engine(config.calls.clone()));
+    // The specification asks for two letters that no other client has.
+    module.provide(ClientVersion(json!([{
+        "code": "BR",
+        "name": "BlockRaFT",
+        "version": concat!("v", env!("CARGO_PKG_VERSION")),
+        "commit": config.commit,
+    }])));
+    register_methods(module);
+}
+
+/// Adds the methods without the services that they use.
+pub(crate) fn register_methods(module: &mut Module) {
+    module.add(Run::Inline, "engine_exchangeCapabilities", ENGINE_READ, |_, _: (Vec<String>,)| {
+        Ok(CAPABILITIES)
     });
-    register_chain(module, &Engine(config.calls.clone()));
-    module.add(Run::Read, "engine_getBlobsV1", |api, (hashes,): (Vec<B256>,)| {
+    module.add_with(
+        Run::Inline,
+        "engine_getClientVersionV1",
+        ENGINE_READ,
+        |version: &ClientVersion, _, _: (Ignored,)| Ok(version.0.clone()),
+    );
+    register_chain(module);
+    module.add(Run::Read, "engine_getBlobsV1", ENGINE_READ, |api, (hashes,): (Vec<B256>,)| {
         blobs::v1(api, &hashes)
     });
-    module.add(Run::Read, "engine_getBlobsV2", |api, (hashes,): (Vec<B256>,)| {
+    module.add(Run::Read, "engine_getBlobsV2", ENGINE_READ, |api, (hashes,): (Vec<B256>,)| {
         blobs::v2(api, &hashes)
     });
-    module.add(Run::Read, "engine_getBlobsV3", |api, (hashes,): (Vec<B256>,)| {
+    module.add(Run::Read, "engine_getBlobsV3", ENGINE_READ, |api, (hashes,): (Vec<B256>,)| {
         blobs::v3(api, &hashes)
     });
-    module.add(Run::Read, "engine_getBlobsV4", |api, (hashes, cells): (Vec<B256>, B128)| {
-        blobs::v4(api, &hashes, BlobCellMask::new(cells))
-    });
+    module.add(
+        Run::Read,
+        "engine_getBlobsV4",
+        ENGINE_READ,
+        |api, (hashes, cells): (Vec<B256>, B128)| blobs::v4(api, &hashes, BlobCellMask::new(cells)),
+    );
     let names = ["engine_getPayloadBodiesByHashV1", "engine_getPayloadBodiesByRangeV1"];
     register_bodies(module, names, bodies::v1);
     let names = ["engine_getPayloadBodiesByHashV2", "engine_getPayloadBodiesByRangeV2"];
@@ -99,29 +118,33 @@ pub(crate) fn register(module: &mut Module, config: &EngineConfig) {
 }
 
 /// Adds the methods that the node's engine task carries out.
-fn register_chain(module: &mut Module, engine: &Engine) {
-    reth::register(module, engine);
+fn register_chain(module: &mut Module) {
+    reth::register(module);
     for (version, name) in versions("engine_newPayloadV") {
-        let engine = engine.clone();
-        module
-            .add_async(name, move |api, params| new_payload(api, engine.clone(), version, params));
+        module.add_async_with(name, ENGINE_COMMAND, move |api, engine, params| {
+            new_payload(api, engine, version, params)
+        });
     }
     for (version, name) in versions("engine_forkchoiceUpdatedV") {
-        let engine = engine.clone();
-        let update = move |api, params| forkchoice_updated(api, engine.clone(), version, params);
+        let update =
+            move |api, engine: Engine, params| forkchoice_updated(api, engine, version, params);
         if version < 4 {
-            module.add_async(name, update);
+            module.add_async_with(name, ENGINE_COMMAND, update);
         } else {
             // This node keeps no columns of blobs, so the consensus client's custody changes nothing.
-            module.add_async(name, move |api, (state, attributes, _): (_, _, Option<B128>)| {
-                update(api, (state, attributes))
-            });
+            module.add_async_with(
+                name,
+                ENGINE_COMMAND,
+                move |api, engine, (state, attributes, _): (_, _, Option<B128>)| {
+                    update(api, engine, (state, attributes))
+                },
+            );
         }
     }
     for (version, name) in versions("engine_getPayloadV") {
-        let engine = engine.clone();
-        module
-            .add_async(name, move |api, params| get_payload(api, engine.clone(), version, params));
+        module.add_async_with(name, ENGINE_READ, move |api, engine, params| {
+            get_payload(api, engine, version, params)
+        });
     }
 }
 
@@ -131,12 +154,17 @@ fn register_bodies<T: Serialize + 'static>(
     [by_hash, by_range]: [&'static str; 2],
     body: fn(&Api, &SealedBlock) -> RpcResult<T>,
 ) {
-    module.add(Run::Read, by_hash, move |api, (hashes,): (Vec<B256>,)| {
+    module.add(Run::Read, by_hash, ENGINE_READ, move |api, (hashes,): (Vec<B256>,)| {
         bodies::by_hash(api, &hashes, body)
     });
-    module.add(Run::Read, by_range, move |api, (start, count): (Quantity, Quantity)| {
-        bodies::by_range(api, start.0, count.0, body)
-    });
+    module.add(
+        Run::Read,
+        by_range,
+        ENGINE_READ,
+        move |api, (start, count): (Quantity, Quantity)| {
+            bodies::by_range(api, start.0, count.0, body)
+        },
+    );
 }
 
 /// Returns the versions of a method, counted from 1, with their names.

@@ -7,7 +7,7 @@ use super::{
 use crate::{
     context::api::Api,
     error::{RpcError, RpcResult},
-    methods::{module::Module, params::Deferred},
+    methods::{declaration::ENGINE_COMMAND, module::Module, params::Deferred},
 };
 use alloy_consensus::{Block, TxEnvelope, proofs::calculate_transaction_root};
 use alloy_eips::eip7928::BlockAccessList;
@@ -47,14 +47,15 @@ struct TimedStatus {
     persistence_wait_us: u64,
 }
 
-pub(super) fn register(module: &mut Module, engine: &Engine) {
-    let own = engine.clone();
-    module.add_async("reth_newPayload", move |api, params| new_payload(api, own.clone(), params));
-    let engine = engine.clone();
-    module.add_async("reth_forkchoiceUpdated", move |_, (state,): (ForkchoiceState,)| {
-        let engine = engine.clone();
-        async move { engine.ask(|reply| EngineCall::Forkchoice { state, build: None, reply }).await }
-    });
+pub(super) fn register(module: &mut Module) {
+    module.add_async_with("reth_newPayload", ENGINE_COMMAND, new_payload);
+    module.add_async_with(
+        "reth_forkchoiceUpdated",
+        ENGINE_COMMAND,
+        |_, engine: Engine, (state,): (ForkchoiceState,)| async move {
+            engine.ask(|reply| EngineCall::Forkchoice { state, build: None, reply }).await
+        },
+    );
 }
 
 async fn new_payload(

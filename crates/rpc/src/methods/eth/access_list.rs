@@ -4,9 +4,10 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
+        declaration::state_at,
         eth::{
             call::invalid_call,
-            evm::{CallParams, DynInspector, Simulation, halt_error, halt_text},
+            evm::{CallParams, DynInspector, Simulation},
         },
         module::{Module, Run},
     },
@@ -21,7 +22,7 @@ use revm_inspectors::access_list::AccessListInspector;
 const ROUND_COUNT_MAX: usize = 16;
 
 pub(crate) fn register(module: &mut Module) {
-    module.add_cancellable(Run::Call, "eth_createAccessList", create_access_list);
+    module.add_cancellable(Run::Call, "eth_createAccessList", state_at(1), create_access_list);
 }
 
 /// Reruns the call with the previous run's access list until the list converges. A failing call returns its list along with the
@@ -33,6 +34,7 @@ fn create_access_list(
 ) -> RpcResult<AccessListResult> {
     let overrides = (state_overrides, block_overrides);
     let mut simulation = Simulation::at(api, block.unwrap_or_default(), overrides, cancel)?;
+    let request = request.resolve()?;
     let mut tx = simulation.transaction(request.clone())?;
     if request.nonce.is_none() {
         // The address of a contract to be created follows from it.
@@ -50,8 +52,8 @@ fn create_access_list(
         if list == tx.access_list || rounds == ROUND_COUNT_MAX {
             return match (&result, api.rules.calls.access_list_needs_success) {
                 (ExecutionResult::Revert { output, .. }, true) => Err(RpcError::revert(output)),
-                (ExecutionResult::Halt { reason, .. }, true) => Err(halt_error(reason)),
-                _ => Ok(answer(list, &result)),
+                (ExecutionResult::Halt { reason, .. }, true) => Err(simulation.halt_error(reason)),
+                _ => Ok(answer(&simulation, list, &result)),
             };
         }
         tx.access_list = list;
@@ -62,11 +64,15 @@ fn create_access_list(
     }
 }
 
-fn answer(access_list: AccessList, result: &ExecutionResult) -> AccessListResult {
+fn answer(
+    simulation: &Simulation<'_>,
+    access_list: AccessList,
+    result: &ExecutionResult,
+) -> AccessListResult {
     let error = match result {
         ExecutionResult::Success { .. } => None,
         ExecutionResult::Revert { .. } => Some("execution reverted".to_owned()),
-        ExecutionResult::Halt { reason, .. } => Some(halt_text(reason)),
+        ExecutionResult::Halt { reason, .. } => Some(simulation.halt_text(reason)),
     };
     AccessListResult { access_list, gas_used: U256::from(result.tx_gas_used()), error }
 }

@@ -3,7 +3,10 @@
 use crate::{
     context::api::Api,
     error::{PRUNED_HISTORY, RESOURCE_NOT_FOUND, RpcError, RpcResult},
-    methods::module::{Module, Run},
+    methods::{
+        declaration::block_at,
+        module::{Module, Run},
+    },
 };
 use alloy_eips::{
     BlockId,
@@ -14,14 +17,14 @@ use alloy_rlp::Decodable;
 use serde::Serialize;
 
 pub(crate) fn register(module: &mut Module) {
-    module.add(Run::BULK, "eth_getBlockAccessList", get);
-    module.add(Run::BULK, "debug_getRawBlockAccessList", get_raw);
+    module.add(Run::BULK, "eth_getBlockAccessList", block_at(0), get);
+    module.add(Run::BULK, "debug_getRawBlockAccessList", block_at(0), get_raw);
 }
 
 /// An account as `eth_getBlockAccessList` has it.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct AccountAccesses {
+pub(crate) struct AccountAccesses {
     address: Address,
     storage_changes: Vec<SlotChanges>,
     storage_reads: Vec<B256>,
@@ -49,7 +52,7 @@ struct CodeChange {
     code: Bytes,
 }
 
-fn get(api: &Api, (id,): (BlockId,)) -> RpcResult<Option<Vec<AccountAccesses>>> {
+pub(crate) fn get(api: &Api, (id,): (BlockId,)) -> RpcResult<Option<Vec<AccountAccesses>>> {
     let Some(bytes) = access_list_rlp(api, id)? else { return Ok(None) };
     let list = BlockAccessList::decode(&mut bytes.as_ref())
         .map_err(|error| RpcError::server(format!("stored block access list: {error}")))?;

@@ -4,37 +4,37 @@ use crate::{
     context::{api::Api, convert},
     error::{RpcError, RpcResult},
     methods::{
+        declaration::{Declaration, ResponseLimit, block_at},
         module::{Module, Run, raw_json},
         params::{self},
     },
 };
-use alloy_consensus::Transaction as _;
 use alloy_eips::{BlockId, BlockNumberOrTag, eip2718::Encodable2718};
 use alloy_primitives::{B256, Bytes, U64};
-use alloy_rpc_types_eth::{Block, Transaction as RpcTransaction, TransactionReceipt};
+use alloy_rpc_types_eth::{Block, TransactionReceipt};
 use blockraft_api::Quantity;
-use blockraft_primitives::Transaction;
 use blockraft_storage::Selector;
 use jsonrpsee::types::Params;
 use serde::Serialize;
 use serde_json::{Value, value::RawValue};
 
 pub(crate) fn register(module: &mut Module) {
+    let whole = Declaration { response: ResponseLimit::WholeBlock, ..block_at(0) };
     let (short, block) = (Run::ShortReadIf(is_short), Run::Bulk(is_short_or_head_hashes));
-    module.add(block, "eth_getBlockByNumber", get_block_by_number);
-    module.add(block, "eth_getBlockByHash", get_block_by_hash);
-    module.add(short, "eth_getHeaderByNumber", get_header_by_number);
-    module.add(short, "eth_getHeaderByHash", get_header_by_hash);
-    module.add(Run::Bulk(is_short), "eth_getBlockReceipts", get_block_receipts);
+    module.add(block, "eth_getBlockByNumber", whole, get_block_by_number);
+    module.add(block, "eth_getBlockByHash", whole, get_block_by_hash);
+    module.add(short, "eth_getHeaderByNumber", block_at(0), get_header_by_number);
+    module.add(short, "eth_getHeaderByHash", block_at(0), get_header_by_hash);
+    module.add(Run::Bulk(is_short), "eth_getBlockReceipts", whole, get_block_receipts);
     let names = ["eth_getBlockTransactionCountByNumber", "eth_getBlockTransactionCountByHash"];
-    module.add(short, names, transaction_count);
+    module.add(short, names, block_at(0), transaction_count);
     let names = ["eth_getUncleCountByBlockNumber", "eth_getUncleCountByBlockHash"];
-    module.add(Run::BULK, names, uncle_count);
+    module.add(Run::BULK, names, block_at(0), uncle_count);
     let names = ["eth_getUncleByBlockNumberAndIndex", "eth_getUncleByBlockHashAndIndex"];
-    module.add(Run::BULK, names, get_uncle);
-    module.add(Run::Read, "debug_getRawHeader", raw_header);
-    module.add(Run::BULK, "debug_getRawBlock", raw_block);
-    module.add(Run::BULK, "debug_getRawReceipts", raw_receipts);
+    module.add(Run::BULK, names, block_at(0), get_uncle);
+    module.add(Run::Read, "debug_getRawHeader", block_at(0), raw_header);
+    module.add(Run::BULK, "debug_getRawBlock", whole, raw_block);
+    module.add(Run::BULK, "debug_getRawReceipts", whole, raw_receipts);
 }
 
 /// Whether the block that the first argument names is read in microseconds.
@@ -46,7 +46,7 @@ fn is_short(api: &Api, params: &Params<'_>) -> bool {
 fn is_short_or_head_hashes(api: &Api, params: &Params<'_>) -> bool {
     params::parse(params).is_ok_and(|(id, full): (BlockId, Option<bool>)| {
         let is_head = || {
-            let header = api.header(id).ok().flatten();
+            let header = api.stored_header(id).ok().flatten();
             !id.is_pending() && header.is_some_and(|it| it.number == api.store.head_number())
         };
         (full != Some(true) && is_head()) || api.is_short(id)
@@ -114,10 +114,12 @@ fn get_header_by_hash(api: &Api, (hash,): (B256,)) -> RpcResult<Option<Value>> {
 }
 
 fn get_block_receipts(api: &Api, (id,): (BlockId,)) -> RpcResult<Option<Vec<TransactionReceipt>>> {
-    if id == BlockId::pending() {
-        return Ok(Some(Vec::new()));
+    let Some(block) = api.block(id)? else { return Ok(None) };
+    let mut receipts = convert::receipts(&api.spec(), &block);
+    if id.is_pending() {
+        receipts.iter_mut().for_each(|receipt| receipt.block_hash = None);
     }
-    Ok(api.block(id)?.map(|block| convert::receipts(&api.spec(), &block)))
+    Ok(Some(receipts))
 }
 
 fn transaction_count(api: &Api, (id,): (BlockId,)) -> RpcResult<Option<U64>> {
@@ -147,7 +149,6 @@ fn get_uncle(api: &Api, (id, Quantity(index)): (BlockId, Quantity)) -> RpcResult
 /// Returns the JSON of the pending block. As in geth, hash, nonce and miner are `null`, unless the rules seal it.
 fn pending_block(api: &Api, full: bool) -> RpcResult<Value> {
     let block = &api.pending_block()?;
-    let base_fee = block.header.base_fee_per_gas;
     let mut value = json(&convert::block(block, false))?;
     if let Some(fields) = value.as_object_mut() {
         if api.rules.seals_pending_block {
@@ -156,11 +157,9 @@ fn pending_block(api: &Api, full: bool) -> RpcResult<Value> {
             fields.extend(["hash", "nonce", "miner"].map(|name| (name.to_owned(), Value::Null)));
         }
         if full {
-            let show = |tx: &Transaction| RpcTransaction {
-                effective_gas_price: Some(tx.effective_gas_price(base_fee)),
-                ..convert::pending_transaction(tx)
-            };
-            let pending: Vec<_> = block.transactions.iter().map(show).collect();
+            let indices = 0..block.transactions.len();
+            let pending: Vec<_> =
+                indices.map(|index| convert::pending_block_transaction(block, index)).collect();
             fields.insert("transactions".to_owned(), json(&pending)?);
         }
     }

@@ -5,7 +5,8 @@ use crate::{
     error::{ErrorKind, RpcError, RpcResult},
     methods::{
         console::ConsoleLogs,
-        eth::evm::{CallParams, Simulation, halt_error},
+        declaration::state_at,
+        eth::evm::{CallParams, Simulation},
         module::{Module, Run},
     },
 };
@@ -16,7 +17,7 @@ use revm::context::{
 };
 
 pub(crate) fn register(module: &mut Module) {
-    module.add_cancellable(Run::Call, "eth_call", call);
+    module.add_cancellable(Run::Call, "eth_call", state_at(1), call);
 }
 
 fn call(
@@ -26,7 +27,7 @@ fn call(
 ) -> RpcResult<Bytes> {
     let overrides = (state_overrides, block_overrides);
     let mut simulation = Simulation::at(api, block.unwrap_or_default(), overrides, cancel)?;
-    let tx = simulation.transaction(request)?;
+    let tx = simulation.transaction(request.resolve()?)?;
     let mut watching = (ConsoleLogs::default(), simulation.stopper());
     let ran = match api.activity.is_some() {
         true => simulation.run_with(tx.clone(), &mut watching).map(|ran| ran.map(|ran| ran.result)),
@@ -38,7 +39,7 @@ fn call(
     match ran? {
         Ok(ExecutionResult::Success { output, .. }) => Ok(output.into_data()),
         Ok(ExecutionResult::Revert { output, .. }) => Err(RpcError::revert(&output)),
-        Ok(ExecutionResult::Halt { reason, .. }) => Err(halt_error(&reason)),
+        Ok(ExecutionResult::Halt { reason, .. }) => Err(simulation.halt_error(&reason)),
         Err(invalid) => Err(invalid_call(&simulation, &invalid, &tx)),
     }
 }

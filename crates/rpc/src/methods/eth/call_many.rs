@@ -4,47 +4,72 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::{REQUEST_TOO_LARGE, RpcError, RpcResult, revert_text},
     methods::{
-        eth::{
-            evm::{Simulation, halt_text},
-            replay::state_inside_block,
-        },
+        declaration::{BlockParam, Declaration, ForkRoute, read_of},
+        eth::{evm::Simulation, replay::state_inside_block},
+        lists::{ListLimit, Scope, Step},
         module::{Module, Run},
-        params::Ignored,
+        params::{Ignored, LazyList},
+        request::TransactionArgs,
     },
 };
 use alloy_rpc_types_eth::{
-    BlockOverrides, Bundle, EthCallResponse, StateContext, TransactionIndex, TransactionRequest,
-    state::StateOverride,
+    BlockOverrides, Bundle, EthCallResponse, StateContext, TransactionIndex, state::StateOverride,
 };
 use blockraft_primitives::limits::RPC_SIMULATED_CALL_COUNT_MAX;
 use revm::context::{TxEnv, result::ExecutionResult};
 
+/// The bundles of a request. Their calls are limited, but any number of them may be empty.
+pub(crate) type BundleList = LazyList<Bundle<TransactionArgs>>;
+
+/// The declaration of a method that takes a [`BundleList`] and a [`StateContext`].
+pub(crate) const BUNDLES: Declaration = Declaration {
+    lists: &[call_limit(&[Step::Index(0), Step::Each, Step::Field("transactions")])],
+    ..read_of(
+        BlockParam::Field(1, "blockNumber"),
+        ForkRoute::StateOrPosition(1, "transactionIndex"),
+    )
+};
+
+/// Returns the limit on all calls of a request, which are in the lists at `path`.
+pub(crate) const fn call_limit(path: &'static [Step]) -> ListLimit {
+    ListLimit {
+        items: "calls",
+        count_max: RPC_SIMULATED_CALL_COUNT_MAX,
+        path,
+        scope: Scope::AllLists,
+        error: |count| {
+            let text = format!("too many calls: {count} > {RPC_SIMULATED_CALL_COUNT_MAX}");
+            RpcError::new(REQUEST_TOO_LARGE, text)
+        },
+    }
+}
+
 pub(crate) fn register(module: &mut Module) {
-    module.add_cancellable(Run::Call, "eth_callMany", call_many);
+    module.add_cancellable(Run::Call, "eth_callMany", BUNDLES, call_many);
 }
 
 /// Bundles of calls, and the state that they begin with.
 pub(crate) struct Bundles<'a> {
     simulation: Simulation<'a>,
-    bundles: Vec<Bundle>,
+    bundles: BundleList,
 }
 
 impl<'a> Bundles<'a> {
     /// `context` names the block and the position in it; the default is after its last transaction.
     pub(crate) fn prepare(
         api: &Api,
-        bundles: Vec<Bundle>,
+        bundles: BundleList,
         context: Option<StateContext>,
         overrides: (Option<StateOverride>, Option<BlockOverrides>),
         cancel: &'a CancelToken,
     ) -> RpcResult<Self> {
-        let count: usize = bundles.iter().map(|bundle| bundle.transactions.len()).sum();
-        if count == 0 {
+        let mut is_empty = true;
+        bundles.try_for_each(|bundle| {
+            is_empty &= bundle.transactions.is_empty();
+            Ok(())
+        })?;
+        if is_empty {
             return Err(RpcError::invalid_params("bundles are empty."));
-        }
-        if count > RPC_SIMULATED_CALL_COUNT_MAX {
-            let text = format!("too many calls: {count} > {RPC_SIMULATED_CALL_COUNT_MAX}");
-            return Err(RpcError::new(REQUEST_TOO_LARGE, text));
         }
         let context = context.unwrap_or_default();
         let block = context.block_number.unwrap_or_default();
@@ -64,19 +89,20 @@ impl<'a> Bundles<'a> {
     ) -> RpcResult<Vec<Vec<T>>> {
         let Self { mut simulation, bundles } = self;
         let env = simulation.env.clone();
-        let mut results = Vec::with_capacity(bundles.len());
-        for Bundle { transactions, block_override } in bundles {
+        let mut results = Vec::new();
+        bundles.try_for_each(|Bundle { transactions, block_override }| {
             simulation.env = env.clone();
             simulation.override_block(block_override);
             let env = simulation.env.clone();
-            let mut run_one = |request: TransactionRequest| {
+            let mut run_one = |request: TransactionArgs| {
                 // Restore the environment, because a call without a gas price sets the base fee to zero.
                 simulation.env = env.clone();
-                let tx = simulation.transaction(request)?;
+                let tx = simulation.transaction(request.resolve()?)?;
                 run(&mut simulation, tx)
             };
             results.push(transactions.into_iter().map(&mut run_one).collect::<RpcResult<_>>()?);
-        }
+            Ok(())
+        })?;
         Ok(results)
     }
 }
@@ -84,7 +110,7 @@ impl<'a> Bundles<'a> {
 fn call_many(
     api: &Api,
     (bundles, context, overrides, _): (
-        Vec<Bundle>,
+        BundleList,
         Option<StateContext>,
         Option<StateOverride>,
         Ignored,
@@ -102,7 +128,7 @@ fn call_many(
                 EthCallResponse { value: Some(output.into_data()), error: None }
             }
             ExecutionResult::Revert { output, .. } => failed(revert_text(&output)),
-            ExecutionResult::Halt { reason, .. } => failed(halt_text(&reason)),
+            ExecutionResult::Halt { reason, .. } => failed(simulation.halt_text(&reason)),
         })
     })
 }

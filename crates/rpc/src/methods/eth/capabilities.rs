@@ -3,13 +3,16 @@
 use crate::{
     context::api::Api,
     error::RpcResult,
-    methods::module::{Module, Run},
+    methods::{
+        declaration::LOCAL_READ,
+        module::{Module, Run},
+    },
 };
 use alloy_primitives::{B256, U64};
 use serde::Serialize;
 
 pub(crate) fn register(module: &mut Module) {
-    module.add(Run::Inline, "eth_capabilities", |api, ()| capabilities(api));
+    module.add(Run::Inline, "eth_capabilities", LOCAL_READ, |api, ()| capabilities(api));
 }
 
 #[derive(Debug, Serialize)]

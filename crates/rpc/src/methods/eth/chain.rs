@@ -2,7 +2,10 @@
 
 use crate::{
     context::api::Api,
-    methods::module::{Module, Run},
+    methods::{
+        declaration::LOCAL_READ,
+        module::{Module, Run},
+    },
 };
 use alloy_primitives::U64;
 use blockraft_api::SyncRange;
@@ -10,23 +13,26 @@ use serde::Serialize;
 use serde_json::json;
 
 pub(crate) fn register(module: &mut Module) {
-    module.add(Run::Inline, "eth_chainId", |api, ()| Ok(U64::from(api.spec().chain_id)));
-    module.add(Run::Inline, "eth_blockNumber", |api, ()| {
+    module
+        .add(Run::Inline, "eth_chainId", LOCAL_READ, |api, ()| Ok(U64::from(api.spec().chain_id)));
+    module.add(Run::Inline, "eth_blockNumber", LOCAL_READ, |api, ()| {
         Ok(U64::from(api.store.settled_head_number()))
     });
-    module.add(Run::Inline, "eth_syncing", |api, ()| {
+    module.add(Run::Inline, "eth_syncing", LOCAL_READ, |api, ()| {
         Ok(SyncProgress::of(api).map_or_else(|| json!(false), |progress| json!(progress)))
     });
     // Clients keep their keys, except for those of a development chain.
-    module.add(Run::Inline, "eth_accounts", |api, ()| Ok(api.accounts()));
-    module.add(Run::Inline, "eth_coinbase", |api, ()| Ok(api.next_options().fee_recipient));
+    module.add(Run::Inline, "eth_accounts", LOCAL_READ, |api, ()| Ok(api.accounts()));
+    module.add(Run::Inline, "eth_coinbase", LOCAL_READ, |api, ()| {
+        Ok(api.next_options().fee_recipient)
+    });
     // Libraries that read `false` never wait for a receipt.
-    module.add(Run::Inline, "eth_mining", |api, ()| {
+    module.add(Run::Inline, "eth_mining", LOCAL_READ, |api, ()| {
         let is_driven = api.store.genesis().options.engine || api.backend.follower().is_some();
         Ok(!is_driven && api.cluster.borrow().leader.is_some())
     });
     // eth/68, the last version of the wire protocol that has receipts and headers as here.
-    module.add(Run::Inline, "eth_protocolVersion", |_, ()| Ok(U64::from(68)));
+    module.add(Run::Inline, "eth_protocolVersion", LOCAL_READ, |_, ()| Ok(U64::from(68)));
 }
 
 /// The result of `eth_syncing` while this node may lack blocks.

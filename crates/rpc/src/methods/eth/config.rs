@@ -2,7 +2,10 @@
 
 use crate::{
     context::api::Api,
-    methods::module::{Module, Run},
+    methods::{
+        declaration::LOCAL_READ,
+        module::{Module, Run},
+    },
 };
 use alloy_consensus::Header;
 use alloy_eips::{eip2124::ForkHash, eip7910::SystemContract};
@@ -45,7 +48,7 @@ struct BlobSchedule {
 }
 
 pub(crate) fn register(module: &mut Module) {
-    module.add(Run::Inline, "eth_config", |api, ()| Ok(config(api)));
+    module.add(Run::Inline, "eth_config", LOCAL_READ, |api, ()| Ok(config(api)));
 }
 
 fn config(api: &Api) -> Config {

@@ -2,13 +2,14 @@
 
 use crate::{
     context::{api::Api, workers::CancelToken},
-    error::{RpcError, RpcResult},
+    error::{ErrorKind, RpcError, RpcResult},
     methods::{
-        eth::evm::{CallParams, Simulation, fee_cap, halt_error},
+        declaration::state_at,
+        eth::evm::{CallParams, Simulation, TX_GAS_MAX_AMSTERDAM, fee_cap},
         module::{Module, Run},
     },
 };
-use alloy_eips::eip7825::MAX_TX_GAS_LIMIT_OSAKA;
+use alloy_eips::{eip4844::DATA_GAS_PER_BLOB, eip7825::MAX_TX_GAS_LIMIT_OSAKA};
 use alloy_primitives::{TxKind, U64, U256};
 use alloy_rpc_types_eth::TransactionRequest;
 use revm::{
@@ -27,7 +28,7 @@ const TX_GAS_MIN_AMSTERDAM: u64 = 12_000;
 const CALL_STIPEND: u64 = 2_300;
 
 pub(crate) fn register(module: &mut Module) {
-    module.add_cancellable(Run::Call, "eth_estimateGas", estimate_gas);
+    module.add_cancellable(Run::Call, "eth_estimateGas", state_at(1), estimate_gas);
 }
 
 pub(crate) fn estimate_gas(
@@ -35,6 +36,7 @@ pub(crate) fn estimate_gas(
     (request, block, state_overrides, block_overrides): CallParams,
     cancel: &CancelToken,
 ) -> RpcResult<U64> {
+    let request = request.resolve()?;
     let overrides = (state_overrides, block_overrides);
     let mut simulation = match block.unwrap_or_default() {
         id if !id.is_latest() => Simulation::at(api, id, overrides, cancel)?,
@@ -60,6 +62,7 @@ pub(crate) fn estimate_gas(
     if amsterdam {
         // A transaction's gas beyond the cap is for state gas alone (EIP-8037), as in a block.
         simulation.env.cfg_env.tx_gas_limit_cap = None;
+        high = high.min(TX_GAS_MAX_AMSTERDAM);
     } else if simulation.env.cfg_env.spec >= SpecId::OSAKA && !api.spec().rules().any_gas_limit {
         high = high.min(MAX_TX_GAS_LIMIT_OSAKA);
     }
@@ -87,7 +90,11 @@ fn gas_allowance(simulation: &mut Simulation<'_>, request: &TransactionRequest) 
     if request.value.is_some_and(|value| value >= balance) {
         return Err(RpcError::unaffordable_transfer());
     }
-    let available = balance - request.value.unwrap_or_default();
+    let blob_count = request.blob_versioned_hashes.as_ref().map_or(0, Vec::len) as u64;
+    let blob_cost = U256::from(blob_count * DATA_GAS_PER_BLOB)
+        * U256::from(request.max_fee_per_blob_gas.unwrap_or(0));
+    let available = (balance - request.value.unwrap_or_default()).checked_sub(blob_cost);
+    let available = available.ok_or_else(RpcError::unaffordable_transfer)?;
     Ok((available / fee_cap).saturating_to())
 }
 
@@ -110,7 +117,7 @@ impl Search<'_> {
     fn attempt(&mut self, gas_limit: u64) -> RpcResult<Attempt> {
         let tx = TxEnv { gas_limit, ..self.tx.clone() };
         match self.simulation.run(tx.clone())? {
-            Ok(result) => Ok(attempt(&result)),
+            Ok(result) => Ok(attempt(&self.simulation, &result)),
             Err(
                 InvalidTransaction::CallGasCostMoreThanGasLimit { .. }
                 | InvalidTransaction::GasFloorMoreThanGasLimit { .. },
@@ -146,10 +153,7 @@ impl Search<'_> {
         let (used, peak) = match self.attempt(high)? {
             Attempt::Ok { used, peak } => (used, peak),
             Attempt::Failed(error) => return Err(error),
-            Attempt::OutOfGas => {
-                let text = format!("gas required exceeds allowance ({high})");
-                return Err(RpcError::server(text));
-            }
+            Attempt::OutOfGas => return Err(self.allowance_error(high)?),
         };
         let mut low = used.saturating_sub(1);
         // The usual result: the peak, and the 1/64 that each call holds back (EIP-150).
@@ -168,6 +172,21 @@ impl Search<'_> {
         Ok(high)
     }
 
+    /// Returns the error for a transaction that runs out of gas with the highest limit. State gas
+    /// makes ordinary deployments exceed a block, so that cause is named.
+    fn allowance_error(&mut self, high: u64) -> RpcResult<RpcError> {
+        let text = format!("gas required exceeds allowance ({high})");
+        let env = &self.simulation.env;
+        if env.cfg_env.spec >= SpecId::AMSTERDAM
+            && high == env.block_env.gas_limit
+            && let Attempt::Ok { peak, .. } = self.attempt(TX_GAS_MAX_AMSTERDAM)?
+        {
+            let text = format!("{text}: the transaction needs {peak} gas; raise --gas-limit");
+            return Ok(RpcError::server(text).with_kind(ErrorKind::NeedsLargerBlock));
+        }
+        Ok(RpcError::server(text))
+    }
+
     fn narrow(&mut self, gas: u64, low: &mut u64, high: &mut u64) -> RpcResult<()> {
         match self.attempt(gas)? {
             Attempt::Ok { .. } => *high = gas,
@@ -177,7 +196,7 @@ impl Search<'_> {
     }
 }
 
-fn attempt(result: &ExecutionResult) -> Attempt {
+fn attempt(simulation: &Simulation<'_>, result: &ExecutionResult) -> Attempt {
     match result {
         ExecutionResult::Success { gas, .. } => {
             let peak = gas.total_gas_spent().max(gas.floor_gas());
@@ -185,6 +204,6 @@ fn attempt(result: &ExecutionResult) -> Attempt {
         }
         ExecutionResult::Revert { output, .. } => Attempt::Failed(RpcError::revert(output)),
         ExecutionResult::Halt { reason: HaltReason::OutOfGas(_), .. } => Attempt::OutOfGas,
-        ExecutionResult::Halt { reason, .. } => Attempt::Failed(halt_error(reason)),
+        ExecutionResult::Halt { reason, .. } => Attempt::Failed(simulation.halt_error(reason)),
     }
 }

@@ -9,6 +9,7 @@ use crate::{
         workers::{CancelToken, timeout_error},
     },
     error::{ErrorKind, RpcError, RpcResult},
+    methods::request::TransactionArgs,
 };
 use alloy_consensus::Header;
 use alloy_eips::BlockId;
@@ -25,25 +26,31 @@ use alloy_rpc_types_eth::{
     state::{AccountOverride, StateOverride},
 };
 use blockraft_execution::evm_env;
+use blockraft_primitives::ChainSpec;
 use blockraft_storage::StateView;
 use revm::{
     Database, DatabaseCommit, Inspector,
+    bytecode::opcode::OpCode,
     context::{
         JournalTr, TxEnv,
         result::{EVMError, ExecutionResult, HaltReason, InvalidTransaction, ResultAndState},
     },
     database::CacheDB,
-    interpreter::{InstructionResult, Interpreter},
+    interpreter::{InstructionResult, Interpreter, interpreter_types::Jumps},
     primitives::hardfork::SpecId,
     state::AccountInfo,
 };
+use std::sync::Arc;
+
+/// The highest gas limit of a transaction from Amsterdam on.
+pub(crate) const TX_GAS_MAX_AMSTERDAM: u64 = u32::MAX as u64;
 
 /// The state that calls run on, with a cache of their reads.
 pub(crate) type CallState = CacheDB<CallDatabase>;
 
 /// The parameters of `eth_call` and similar methods: the call, its block, and overrides of the state and of the block.
 pub(crate) type CallParams =
-    (TransactionRequest, Option<BlockId>, Option<StateOverride>, Option<BlockOverrides>);
+    (TransactionArgs, Option<BlockId>, Option<StateOverride>, Option<BlockOverrides>);
 
 /// A state, a block environment and the overrides of one request.
 pub(crate) struct Simulation<'a> {
@@ -51,6 +58,11 @@ pub(crate) struct Simulation<'a> {
     pub(crate) env: EvmEnv,
     /// The overridden accounts, each with the address to which its precompile is moved, if any.
     pub(crate) overridden: Vec<(Address, Option<Address>)>,
+    spec: Arc<ChainSpec>,
+    /// The header from which `env` was derived, without overrides.
+    header: Header,
+    /// The opcode at which the last run halted, if it is not an instruction under its rules.
+    unknown_opcode: Option<u8>,
     rules: CallRules,
     cancel: &'a CancelToken,
 }
@@ -85,15 +97,30 @@ impl<'a> Simulation<'a> {
         api: &Api,
         view: StateView,
         header: &Header,
-        (state_overrides, block_overrides): (Option<StateOverride>, Option<BlockOverrides>),
+        overrides: (Option<StateOverride>, Option<BlockOverrides>),
         cancel: &'a CancelToken,
     ) -> RpcResult<Self> {
         let mut simulation = Self::new(api, view, header, cancel);
-        simulation.env.cfg_env.disable_base_fee = simulation.rules.waives_base_fee;
-        simulation.relax_checks();
-        simulation.override_block(block_overrides);
-        simulation.override_state(state_overrides.unwrap_or_default())?;
+        simulation.prepare_calls(overrides.0, overrides.1)?;
         Ok(simulation)
+    }
+
+    /// Switches from the rules of a block's transactions to those of calls, and applies overrides.
+    pub(crate) fn prepare_calls(
+        &mut self,
+        state_overrides: Option<StateOverride>,
+        block_overrides: Option<BlockOverrides>,
+    ) -> RpcResult<()> {
+        self.env.cfg_env.disable_base_fee = self.rules.waives_base_fee;
+        self.relax_checks();
+        self.override_block(block_overrides);
+        self.override_state(state_overrides.unwrap_or_default())
+    }
+
+    /// Replaces the environment with that of a block.
+    pub(crate) fn enter_block(&mut self, header: &Header) {
+        self.env = evm_env(&self.spec, header);
+        self.header = header.clone();
     }
 
     /// Creates a simulation of a state as it is, in the environment of a header.
@@ -103,9 +130,19 @@ impl<'a> Simulation<'a> {
         header: &Header,
         cancel: &'a CancelToken,
     ) -> Self {
-        let env = evm_env(&api.spec(), header);
+        let spec = api.spec();
+        let env = evm_env(&spec, header);
         let state = CallState::new(CallDatabase::new(api, view, env.cfg_env.spec));
-        Self { state, env, overridden: Vec::new(), rules: api.rules.calls, cancel }
+        Self {
+            state,
+            env,
+            overridden: Vec::new(),
+            spec,
+            header: header.clone(),
+            unknown_opcode: None,
+            rules: api.rules.calls,
+            cancel,
+        }
     }
 
     /// Disables the checks that only apply to transactions in a block: of the nonce, the sender's code and the gas limit.
@@ -133,10 +170,45 @@ impl<'a> Simulation<'a> {
         }
     }
 
-    /// Applies overrides to the block environment that calls see.
+    /// Applies overrides to the block environment that calls see. The rules follow its number and
+    /// time.
     pub(crate) fn override_block(&mut self, overrides: Option<BlockOverrides>) {
-        if let Some(overrides) = overrides {
-            apply_block_overrides(overrides, &mut self.state, &mut self.env.block_env);
+        let Some(overrides) = overrides else { return };
+        if overrides.number.is_some() || overrides.time.is_some() {
+            let block = &self.env.block_env;
+            let number = overrides.number.unwrap_or(block.number).saturating_to();
+            let timestamp = overrides.time.unwrap_or_else(|| block.timestamp.saturating_to());
+            self.adopt_rules_at(number, timestamp);
+        }
+        apply_block_overrides(overrides, &mut self.state, &mut self.env.block_env);
+    }
+
+    /// Switches to the rules of another block, and adds the fields of the environment that they
+    /// need.
+    fn adopt_rules_at(&mut self, number: u64, timestamp: u64) {
+        let excess_blob_gas = Some(self.header.excess_blob_gas.unwrap_or(0));
+        let header = Header { number, timestamp, excess_blob_gas, ..self.header.clone() };
+        let EvmEnv { cfg_env, block_env: derived } = evm_env(&self.spec, &header);
+        let block = &mut self.env.block_env;
+        if self.env.cfg_env.spec < SpecId::MERGE && cfg_env.spec >= SpecId::MERGE {
+            block.prevrandao = derived.prevrandao;
+        }
+        let blob_params = self.spec.blob_params(block.timestamp.saturating_to());
+        if blob_params != self.spec.blob_params(timestamp) {
+            block.blob_excess_gas_and_price = derived.blob_excess_gas_and_price;
+        }
+        self.env.cfg_env = cfg_env;
+        self.env.cfg_env.disable_base_fee = self.rules.waives_base_fee;
+        self.relax_checks();
+    }
+
+    /// Sets the blob base fee to zero for a blob transaction that offers nothing for its blobs.
+    pub(crate) fn waive_unpriced_blobs(&mut self, tx: &TxEnv) {
+        if !tx.blob_hashes.is_empty()
+            && tx.max_fee_per_blob_gas == 0
+            && let Some(blobs) = &mut self.env.block_env.blob_excess_gas_and_price
+        {
+            blobs.blob_gasprice = 0;
         }
     }
 
@@ -166,7 +238,7 @@ impl<'a> Simulation<'a> {
     }
 
     /// Converts a request to an EVM transaction. As in geth, the gas limit defaults to the cap, and a request without a gas price
-    /// pays nothing and sees a base fee of zero.
+    /// pays nothing and sees a base fee of zero. The same holds for blobs.
     pub(crate) fn transaction(&mut self, request: TransactionRequest) -> RpcResult<TxEnv> {
         let is_tip_above = |cap| request.max_priority_fee_per_gas > Some(cap);
         if self.rules.charges_fee_cap && request.max_fee_per_gas.is_some_and(is_tip_above) {
@@ -186,10 +258,20 @@ impl<'a> Simulation<'a> {
         let (cap, tip) = (request.max_fee_per_gas, request.max_priority_fee_per_gas);
         let short = cap.filter(|fee| (1..base_fee).contains(fee));
         request.max_fee_per_gas = short.map(|_| base_fee).or(cap);
+        // The conversion refuses a blob fee together with `gasPrice`.
+        let has_blobs = request.blob_versioned_hashes.is_some();
+        let blob_fee_cap = request.max_fee_per_blob_gas.take_if(|_| has_blobs);
         let mut tx: TxEnv = request
             .try_into_tx_env(&self.env)
             .map_err(|error| RpcError::server(&error).with_kind(&error))?;
         tx.gas_price = short.unwrap_or(tx.gas_price);
+        tx.max_fee_per_blob_gas = blob_fee_cap.unwrap_or(0);
+        self.waive_unpriced_blobs(&tx);
+        if tx.kind.is_create() && self.env.cfg_env.spec >= SpecId::AMSTERDAM {
+            // The contract's address follows from the sender's nonce in the state, but revm uses
+            // this one to decide whether the new account costs state gas.
+            tx.nonce = self.account(tx.caller)?.nonce;
+        }
         if let Some(cap) = cap.filter(|_| self.rules.charges_fee_cap) {
             (tx.gas_price, tx.gas_priority_fee) = (cap, tip);
         }
@@ -219,6 +301,23 @@ impl<'a> Simulation<'a> {
     where
         I: for<'s> Inspector<EthEvmContext<&'s mut CallState>> + ?Sized,
     {
+        let ran = self.transact(tx.clone(), inspector)?;
+        self.unknown_opcode = None;
+        if let Ok(ResultAndState { result: ExecutionResult::Halt { reason, .. }, .. }) = &ran
+            && matches!(reason, HaltReason::OpcodeNotFound | HaltReason::NotActivated)
+        {
+            // revm does not report the opcode. A second run finds it, at no cost to other calls.
+            let mut recorder = (LastOpcode(None), self.stopper());
+            let _same_outcome = self.transact::<DynInspector<'_>>(tx, &mut recorder)?;
+            self.unknown_opcode = recorder.0.0;
+        }
+        Ok(ran)
+    }
+
+    fn transact<I>(&mut self, tx: TxEnv, inspector: &mut I) -> RunResult<ResultAndState>
+    where
+        I: for<'s> Inspector<EthEvmContext<&'s mut CallState>> + ?Sized,
+    {
         let env = self.env.clone();
         let factory = EthEvmFactory::default();
         let evm = factory.create_evm_with_inspector(&mut self.state, env, inspector);
@@ -238,6 +337,21 @@ impl<'a> Simulation<'a> {
             Err(EVMError::Custom(text)) => Err(RpcError::server(text)),
             Err(error) => Err(RpcError::internal(error)),
         }
+    }
+
+    /// Returns geth's text for the reason why the last run halted.
+    pub(crate) fn halt_text(&self, reason: &HaltReason) -> String {
+        let text = halt_text(reason);
+        match self.unknown_opcode.map(|byte| (byte, OpCode::new(byte))) {
+            Some((_, Some(opcode))) => format!("{text}: {}", opcode.as_str()),
+            Some((byte, None)) => format!("{text}: opcode {byte:#x} not defined"),
+            None => text,
+        }
+    }
+
+    /// Returns the error for the reason why the last run halted.
+    pub(crate) fn halt_error(&self, reason: &HaltReason) -> RpcError {
+        RpcError::server(self.halt_text(reason)).with_kind(ErrorKind::Halt(reason.clone()))
     }
 
     /// geth's words for a transaction that no block could include.
@@ -331,18 +445,22 @@ impl<CTX> Inspector<CTX> for CancelInspector {
     }
 }
 
-/// Returns the error for a call that halted exceptionally.
-pub(crate) fn halt_error(reason: &HaltReason) -> RpcError {
-    RpcError::server(halt_text(reason)).with_kind(ErrorKind::Halt(reason.clone()))
+/// An inspector that records the opcode of the last step.
+struct LastOpcode(Option<u8>);
+
+impl<CTX> Inspector<CTX> for LastOpcode {
+    fn step(&mut self, interpreter: &mut Interpreter, _: &mut CTX) {
+        self.0 = Some(interpreter.bytecode.opcode());
+    }
 }
 
 /// geth's words for a run that used up its gas without reverting (`core/vm/errors.go`).
+/// [`Simulation::halt_text`] adds the opcode.
 pub(crate) fn halt_text(reason: &HaltReason) -> String {
     match reason {
         HaltReason::OutOfGas(_) => "out of gas",
-        HaltReason::OpcodeNotFound | HaltReason::InvalidFEOpcode | HaltReason::NotActivated => {
-            "invalid opcode: INVALID"
-        }
+        HaltReason::OpcodeNotFound | HaltReason::NotActivated => "invalid opcode",
+        HaltReason::InvalidFEOpcode => "invalid opcode: INVALID",
         HaltReason::InvalidJump => "invalid jump destination",
         HaltReason::StackUnderflow => "stack underflow",
         HaltReason::StackOverflow => "stack limit reached 1024 (1023)",

@@ -7,6 +7,10 @@ use crate::{
     },
     error::{RpcError, RpcResult},
     methods::{
+        declaration::{
+            BlockParam, Declaration, FollowerRoute, ForkRoute, LOCAL_READ, RangeRoute, read_of,
+        },
+        lists::{ListLimit, Scope, Step},
         module::{Module, Run},
         params,
     },
@@ -36,20 +40,48 @@ const SHORT_HISTORY_BLOCK_COUNT_MAX: u64 = 32;
 
 type HistoryParams = (Quantity, BlockNumberOrTag, Option<Vec<f64>>);
 
+/// The limit of `eth_feeHistory`.
+const PERCENTILE_LIMIT: ListLimit = ListLimit {
+    items: "percentiles",
+    count_max: RPC_FEE_HISTORY_PERCENTILE_COUNT_MAX,
+    path: &[Step::Index(2)],
+    scope: Scope::EachList,
+    error: |_| {
+        RpcError::server(format!(
+            "invalid reward percentile: over the query limit {RPC_FEE_HISTORY_PERCENTILE_COUNT_MAX}"
+        ))
+    },
+};
+
 pub(crate) fn register(module: &mut Module) {
+    let suggestion = Declaration { follower: FollowerRoute::Fee, ..LOCAL_READ };
+    let history = Declaration {
+        lists: &[PERCENTILE_LIMIT],
+        ..read_of(BlockParam::At(1), ForkRoute::Range(RangeRoute::FeeHistory))
+    };
     let if_known = Run::ShortReadIf(|api, _| {
         let head = api.store.shared_head().hash();
         api.finality().is_none() || api.tip_at.lock().is_some_and(|(hash, _)| hash == head)
     });
-    module.add(if_known, "eth_gasPrice", |api, ()| {
+    module.add(if_known, "eth_gasPrice", suggestion, |api, ()| {
         let base_fee = u128::from(api.next_base_fee().unwrap_or(0));
         Ok(U256::from(base_fee + api.suggested_tip()?))
     });
-    module
-        .add(if_known, "eth_maxPriorityFeePerGas", |api, ()| Ok(U256::from(api.suggested_tip()?)));
-    module.add(Run::Inline, "eth_baseFee", |api, ()| Ok(api.next_base_fee().map(U256::from)));
-    module.add(Run::Inline, "eth_blobBaseFee", |api, ()| Ok(U256::from(api.blob_base_fee())));
-    module.add_cancellable(Run::ShortReadIf(is_short_history), "eth_feeHistory", fee_history);
+    module.add(if_known, "eth_maxPriorityFeePerGas", suggestion, |api, ()| {
+        Ok(U256::from(api.suggested_tip()?))
+    });
+    module.add(Run::Inline, "eth_baseFee", LOCAL_READ, |api, ()| {
+        Ok(api.next_base_fee().map(U256::from))
+    });
+    module.add(Run::Inline, "eth_blobBaseFee", LOCAL_READ, |api, ()| {
+        Ok(U256::from(api.blob_base_fee()))
+    });
+    module.add_cancellable(
+        Run::ShortReadIf(is_short_history),
+        "eth_feeHistory",
+        history,
+        fee_history,
+    );
 }
 
 impl Api {
@@ -180,12 +212,6 @@ fn fee_history(
 }
 
 fn check_percentiles(percentiles: &[f64]) -> RpcResult<()> {
-    if percentiles.len() > RPC_FEE_HISTORY_PERCENTILE_COUNT_MAX {
-        let text = format!(
-            "invalid reward percentile: over the query limit {RPC_FEE_HISTORY_PERCENTILE_COUNT_MAX}"
-        );
-        return Err(RpcError::server(text));
-    }
     for (index, percentile) in percentiles.iter().enumerate() {
         if !(0.0..=100.0).contains(percentile) {
             let text = format!("invalid reward percentile: {percentile}");
@@ -222,8 +248,10 @@ fn block_rewards(api: &Api, header: &Sealed<Header>, percentiles: &[f64]) -> Rpc
     let key = (header.hash(), percentiles.iter().copied().map(f64::to_bits).collect());
     let rewards = api.caches.rewards.get_or_load(key, || {
         let tips = api.caches.tips.get_or_load(header.hash(), || load_tips(api, header))?;
+        // From Amsterdam on, the header's `gasUsed` is not the sum of the receipts.
+        let paid_gas = tips.last().map_or(0, |(_, gas)| *gas);
         let reward = |percentile: &f64| {
-            let threshold = (header.gas_used as f64 * percentile / 100.0) as u64;
+            let threshold = (paid_gas as f64 * percentile / 100.0) as u64;
             let reached = tips.get(tips.partition_point(|(_, gas)| *gas < threshold));
             reached.or_else(|| tips.last()).map_or(0, |(tip, _)| *tip)
         };

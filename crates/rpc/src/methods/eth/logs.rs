@@ -8,8 +8,13 @@ use crate::{
         workers::{CancelToken, read_timeout_error},
     },
     error::{RpcError, RpcResult},
-    methods::module::{Module, Run},
+    methods::{
+        declaration::{BlockParam, Declaration, ForkRoute, RangeRoute, ResponseLimit, read_of},
+        module::{Module, Run},
+        params,
+    },
 };
+use alloy_eips::BlockNumberOrTag;
 use alloy_primitives::{Address, B256};
 use alloy_rpc_types_eth::{Filter, FilterBlockOption, Log};
 use blockraft_primitives::{
@@ -20,6 +25,7 @@ use blockraft_primitives::{
     },
 };
 use blockraft_storage::{BlockExcerpt, LogMatcher, LogQuery, Selector};
+use jsonrpsee::types::Params;
 use serde::{Deserialize, Deserializer, de::Error as _};
 use serde_json::Value;
 use std::ops::RangeInclusive;
@@ -30,11 +36,53 @@ const LOG_BYTES: usize = 900;
 const LOG_BYTES_MIN: usize = 400;
 /// A search with this many results yields before they are encoded, which takes milliseconds and cannot yield.
 const YIELDING_LOG_COUNT_MIN: usize = 1000;
+/// The most blocks that a small search reads.
+const SMALL_SEARCH_BLOCK_COUNT_MAX: usize = 64;
 
 pub(crate) fn register(module: &mut Module) {
-    module.add_cancellable(Run::Scan, "eth_getLogs", |api, (filter,): (LogFilter,), cancel| {
-        api.logs(&filter.checked()?, cancel)
-    });
+    let range = read_of(BlockParam::Range(0), ForkRoute::Range(RangeRoute::Matches));
+    let declaration = Declaration { response: ResponseLimit::WholeBlock, ..range };
+    module.add_cancellable(
+        Run::Search(is_small_search),
+        "eth_getLogs",
+        declaration,
+        |api, (filter,): (LogFilter,), cancel| api.logs(&filter.checked()?, cancel),
+    );
+}
+
+/// Returns whether a search reads few blocks and finds few logs. A call that will fail is small
+/// too.
+pub(crate) fn is_small_search(api: &Api, params: &Params<'_>, cancel: &CancelToken) -> bool {
+    let check = || -> RpcResult<bool> {
+        let (filter,): (LogFilter,) = params::parse_for(api, params)?;
+        let head = api.store.head_number();
+        let (from, to) = match filter.blocks() {
+            FilterBlockOption::AtBlockHash(hash) => {
+                let Some(number) = api.store.number_of(&hash)? else { return Ok(true) };
+                (number, number)
+            }
+            FilterBlockOption::Range { from_block, to_block } => {
+                let number = |tag: Option<_>| api.number(tag.unwrap_or_default(), head).min(head);
+                (number(from_block), number(to_block))
+            }
+        };
+        if from > to {
+            return Ok(true);
+        }
+        let mut candidates = api.store.blocks_with_logs(&filter.query(from, to))?;
+        if candidates.nth(SMALL_SEARCH_BLOCK_COUNT_MAX).is_some() {
+            return Ok(false);
+        }
+        let mut count = 0;
+        for found in api.logs_by_block(&filter, from, to, cancel)? {
+            count += found?.1.len();
+            if count >= YIELDING_LOG_COUNT_MIN {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    };
+    check().unwrap_or(true)
 }
 
 /// The logs that a client wants. An empty topic position still requires a topic there, which alloy's filter does not
@@ -162,6 +210,11 @@ impl Api {
                     return self.logs_up_to_head(filter, from..=to, head, cancel);
                 }
                 check_range(from, to, head)?;
+                if from_block == Some(BlockNumberOrTag::Pending) {
+                    let block = self.pending_block()?;
+                    let logs = filter.matching_logs(&block);
+                    return Ok(logs.map(|log| Log { block_hash: None, ..log }).collect());
+                }
                 self.logs_between(filter, from, to, cancel)
             }
         }

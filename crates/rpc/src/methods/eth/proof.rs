@@ -4,7 +4,9 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
+        declaration::{Declaration, proof_at},
         eth::state::parse_slot,
+        lists::{ListLimit, Scope, Step},
         module::{Module, Run},
         params::FreeText,
     },
@@ -15,8 +17,18 @@ use alloy_rpc_types_eth::{EIP1186AccountProofResponse, EIP1186StorageProof};
 use alloy_serde::JsonStorageKey;
 use blockraft_primitives::limits::RPC_PROOF_KEY_COUNT_MAX;
 
+/// The limit on the keys of one proof.
+const KEY_LIMIT: ListLimit = ListLimit {
+    items: "slots",
+    count_max: RPC_PROOF_KEY_COUNT_MAX,
+    path: &[Step::Index(1)],
+    scope: Scope::EachList,
+    error: |_| RpcError::invalid_params(format!("too many slots (max {RPC_PROOF_KEY_COUNT_MAX})")),
+};
+
 pub(crate) fn register(module: &mut Module) {
-    module.add_cancellable(Run::Call, "eth_getProof", get_proof);
+    let declaration = Declaration { lists: &[KEY_LIMIT], ..proof_at(2) };
+    module.add_cancellable(Run::Call, "eth_getProof", declaration, get_proof);
 }
 
 fn get_proof(
@@ -24,13 +36,11 @@ fn get_proof(
     (address, FreeText(texts), block): (Address, FreeText<Vec<String>>, Option<BlockId>),
     cancel: &CancelToken,
 ) -> RpcResult<EIP1186AccountProofResponse> {
-    if texts.len() > RPC_PROOF_KEY_COUNT_MAX {
-        let text = format!("too many slots (max {RPC_PROOF_KEY_COUNT_MAX})");
-        return Err(RpcError::invalid_params(text));
-    }
     let slots: Vec<U256> = texts.iter().map(|text| parse_slot(text)).collect::<RpcResult<_>>()?;
-    let block =
-        api.header(block.unwrap_or_default())?.ok_or_else(RpcError::header_not_found)?.number;
+    let block = api
+        .stored_header(block.unwrap_or_default())?
+        .ok_or_else(RpcError::header_not_found)?
+        .number;
     let proof = api.backend.prove(block, address, &slots, &|| cancel.is_set())?;
     let account = proof.account.unwrap_or_default();
     let storage_proof = proof

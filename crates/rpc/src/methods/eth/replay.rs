@@ -10,7 +10,7 @@ use alloy_eips::BlockId;
 use alloy_evm::{EvmFactory, ToTxEnv, eth::EthEvmFactory};
 use alloy_primitives::U256;
 use alloy_rpc_types_eth::{BlockOverrides, state::StateOverride};
-use blockraft_execution::{before_transactions, evm_env, overwritten_slots};
+use blockraft_execution::{before_transactions, overwritten_slots};
 use blockraft_primitives::{Transaction, limits::RPC_REPLAY_CACHE_BYTES_MAX};
 use blockraft_storage::{IncludedTransaction, Selector};
 use parking_lot::RwLock;
@@ -37,7 +37,7 @@ pub(crate) fn state_before_block<'a>(
             set.map_err(RpcError::server)?;
         }
     }
-    simulation.env = evm_env(&api.spec(), header);
+    simulation.enter_block(header);
     let env = simulation.env.clone();
     let mut evm = EthEvmFactory::default().create_evm(&mut simulation.state, env);
     before_transactions(&api.spec(), &mut evm, header).map_err(RpcError::server)?;
@@ -86,7 +86,7 @@ pub(crate) fn state_before_transaction<'a>(
     replayed.map(|()| simulation)
 }
 
-/// Like [`state_before_transaction`], but every change of the block is in the simulation's own cache, where it can be listed.
+/// Returns the state before a transaction without the cache of earlier replays.
 fn replay_from_start<'a>(
     api: &Api,
     header: &Sealed<Header>,
@@ -113,6 +113,7 @@ fn transactions(
 }
 
 /// The state inside a block, before its transaction at `index`, for a call that is in no block.
+/// Every change of the block is in the simulation's own cache, where it can be listed.
 pub(crate) fn state_inside_block<'a>(
     api: &Api,
     id: BlockId,
@@ -126,10 +127,11 @@ pub(crate) fn state_inside_block<'a>(
         let text = format!("transaction index {index} out of range: the block has {count}");
         return Err(RpcError::server(text));
     }
-    let mut simulation = replay_from_start(api, &found.header, index, cancel)?;
-    simulation.relax_checks();
-    simulation.override_block(block);
-    simulation.override_state(state.unwrap_or_default())?;
+    let mut simulation = state_before_block(api, &found.header, cancel)?;
+    for earlier in &found.transactions[..index] {
+        simulation.commit(env_of(earlier))?.map_err(RpcError::server)?;
+    }
+    simulation.prepare_calls(state, block)?;
     Ok(simulation)
 }
 

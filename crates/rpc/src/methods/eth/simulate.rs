@@ -10,22 +10,52 @@ mod simulator;
 use crate::{
     context::{api::Api, workers::CancelToken},
     error::{REQUEST_TOO_LARGE, RpcError, RpcResult},
-    methods::module::{Module, Run},
+    methods::{
+        declaration::{Declaration, state_at},
+        eth::call_many::call_limit,
+        lists::{ListLimit, Scope, Step},
+        module::{Module, Run},
+        request::TransactionArgs,
+    },
 };
 use alloy_eips::{BlockId, eip4895::Withdrawals};
-use alloy_rpc_types_eth::{
-    BlockOverrides, TransactionRequest, simulate::SimulatedBlock, state::StateOverride,
-};
+use alloy_rpc_types_eth::{BlockOverrides, simulate::SimulatedBlock, state::StateOverride};
 use blockraft_primitives::limits::{
-    RPC_SIMULATED_BLOCK_CALL_COUNT_MAX, RPC_SIMULATED_BLOCK_COUNT_MAX, RPC_SIMULATED_CALL_COUNT_MAX,
+    RPC_SIMULATED_BLOCK_CALL_COUNT_MAX, RPC_SIMULATED_BLOCK_COUNT_MAX,
 };
 use serde::Deserialize;
 use simulator::Simulator;
 
 pub(crate) use changes::changes;
 
+/// The path to the calls of each block.
+const CALLS: &[Step] =
+    &[Step::Index(0), Step::Field("blockStateCalls"), Step::Each, Step::Field("calls")];
+
+const LIST_LIMITS: [ListLimit; 3] = [
+    ListLimit {
+        items: "blocks",
+        count_max: RPC_SIMULATED_BLOCK_COUNT_MAX as usize,
+        path: &[Step::Index(0), Step::Field("blockStateCalls")],
+        scope: Scope::EachList,
+        error: |_| RpcError::new(REQUEST_TOO_LARGE, "too many blocks"),
+    },
+    ListLimit {
+        items: "calls in a block",
+        count_max: RPC_SIMULATED_BLOCK_CALL_COUNT_MAX,
+        path: CALLS,
+        scope: Scope::EachList,
+        error: |count| {
+            let limit = RPC_SIMULATED_BLOCK_CALL_COUNT_MAX;
+            RpcError::new(REQUEST_TOO_LARGE, format!("too many calls in block: {count} > {limit}"))
+        },
+    },
+    call_limit(CALLS),
+];
+
 pub(crate) fn register(module: &mut Module) {
-    module.add_cancellable(Run::Call, "eth_simulateV1", simulate);
+    let declaration = Declaration { lists: &LIST_LIMITS, ..state_at(1) };
+    module.add_cancellable(Run::Call, "eth_simulateV1", declaration, simulate);
 }
 
 /// The parameters of `eth_simulateV1`.
@@ -54,7 +84,7 @@ struct BlockCalls {
     block_overrides: Option<HeaderOverrides>,
     /// Written before the block runs.
     state_overrides: Option<StateOverride>,
-    calls: Vec<TransactionRequest>,
+    calls: Vec<TransactionArgs>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -70,30 +100,11 @@ fn simulate(
     cancel: &CancelToken,
 ) -> RpcResult<Vec<SimulatedBlock>> {
     let Payload { block_state_calls: blocks, options } = payload;
-    check_size(&blocks)?;
+    if blocks.is_empty() {
+        return Err(RpcError::invalid_params("empty input"));
+    }
     let base = api.state(block.unwrap_or_default())?;
     let blocks = plan::plan(&base.header, blocks)?;
     let mut simulator = Simulator::new(api, base, options, cancel);
     blocks.into_iter().map(|block| simulator.run(block)).collect()
-}
-
-fn check_size(blocks: &[BlockCalls]) -> RpcResult<()> {
-    if blocks.is_empty() {
-        return Err(RpcError::invalid_params("empty input"));
-    }
-    let too_large = |text: String| Err(RpcError::new(REQUEST_TOO_LARGE, text));
-    if blocks.len() > RPC_SIMULATED_BLOCK_COUNT_MAX as usize {
-        return too_large("too many blocks".to_owned());
-    }
-    let most = blocks.iter().map(|block| block.calls.len()).max().unwrap_or_default();
-    if most > RPC_SIMULATED_BLOCK_CALL_COUNT_MAX {
-        let text =
-            format!("too many calls in block: {most} > {RPC_SIMULATED_BLOCK_CALL_COUNT_MAX}");
-        return too_large(text);
-    }
-    let all: usize = blocks.iter().map(|block| block.calls.len()).sum();
-    match all > RPC_SIMULATED_CALL_COUNT_MAX {
-        true => too_large(format!("too many calls: {all} > {RPC_SIMULATED_CALL_COUNT_MAX}")),
-        false => Ok(()),
-    }
 }

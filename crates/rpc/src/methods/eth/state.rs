@@ -4,6 +4,8 @@ use crate::{
     context::{api::Api, fork::in_trial, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
+        declaration::{Declaration, FollowerRoute, proof_at, state_at},
+        lists::{ListLimit, Scope, Step},
         module::{Module, Run},
         params::FreeText,
     },
@@ -19,14 +21,27 @@ use blockraft_storage::StateView;
 use jsonrpsee::types::Params;
 use std::collections::BTreeMap;
 
+/// The limit of `eth_getStorageValues`.
+const SLOT_LIMIT: ListLimit = ListLimit {
+    items: "slots",
+    count_max: RPC_STORAGE_VALUE_COUNT_MAX,
+    path: &[Step::Index(0), Step::Each],
+    scope: Scope::AllLists,
+    error: |_| {
+        RpcError::invalid_params(format!("too many slots (max {RPC_STORAGE_VALUE_COUNT_MAX})"))
+    },
+};
+
 pub(crate) fn register(module: &mut Module) {
-    module.add(Run::ShortReadIf(is_short), "eth_getBalance", get_balance);
-    module.add(Run::ShortRead, "eth_getTransactionCount", get_transaction_count);
-    module.add(Run::ShortReadIf(is_short), "eth_getCode", get_code);
-    module.add(Run::ShortReadIf(is_short), "eth_getStorageAt", get_storage_at);
-    module.add(Run::Read, "eth_getStorageValues", get_storage_values);
-    module.add_cancellable(Run::Read, "eth_getAccount", get_account);
-    module.add(Run::Read, "eth_getAccountInfo", get_account_info);
+    let nonce = Declaration { follower: FollowerRoute::PendingNonce, ..state_at(1) };
+    let values = Declaration { lists: &[SLOT_LIMIT], ..state_at(1) };
+    module.add(Run::ShortReadIf(is_short), "eth_getBalance", state_at(1), get_balance);
+    module.add(Run::ShortRead, "eth_getTransactionCount", nonce, get_transaction_count);
+    module.add(Run::ShortReadIf(is_short), "eth_getCode", state_at(1), get_code);
+    module.add(Run::ShortReadIf(is_short), "eth_getStorageAt", state_at(2), get_storage_at);
+    module.add(Run::Read, "eth_getStorageValues", values, get_storage_values);
+    module.add_cancellable(Run::Read, "eth_getAccount", proof_at(1), get_account);
+    module.add(Run::Read, "eth_getAccountInfo", state_at(1), get_account_info);
 }
 
 /// Returns whether the request is sure not to run the pool's transactions.
@@ -67,7 +82,7 @@ impl Api {
     }
 
     /// Returns the state at a block; at `pending`, with the pool applied.
-    fn view(&self, block: Option<BlockId>) -> RpcResult<StateView> {
+    pub(crate) fn view(&self, block: Option<BlockId>) -> RpcResult<StateView> {
         match block.unwrap_or_default() {
             id if id.is_pending() && self.pool.read().status().0 > 0 => {
                 Ok(in_trial(self.pending_state()?.0))
@@ -124,13 +139,8 @@ fn get_storage_values(
     api: &Api,
     (FreeText(request), block): (FreeText<BTreeMap<Address, Vec<String>>>, Option<BlockId>),
 ) -> RpcResult<BTreeMap<Address, Vec<B256>>> {
-    let slot_count: usize = request.values().map(Vec::len).sum();
-    if slot_count == 0 {
+    if request.values().all(Vec::is_empty) {
         return Err(RpcError::invalid_params("empty request"));
-    }
-    if slot_count > RPC_STORAGE_VALUE_COUNT_MAX {
-        let text = format!("too many slots (max {RPC_STORAGE_VALUE_COUNT_MAX})");
-        return Err(RpcError::invalid_params(text));
     }
     let view = api.view(block)?;
     let mut values = BTreeMap::new();

@@ -3,7 +3,7 @@
 use crate::{
     context::{api::Api, convert, head_event::HeadEvent, workers::ReadClass},
     error::{RpcError, RpcResult, SYNC_NOT_READY, SYNC_TIMEOUT},
-    methods::module::Module,
+    methods::{declaration::SUBMISSION, module::Module},
 };
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{B256, Bytes, U64};
@@ -26,8 +26,10 @@ pub(crate) const SEND_RAW: &str = "eth_sendRawTransaction";
 pub(crate) const SEND_RAW_SYNC: &str = "eth_sendRawTransactionSync";
 
 pub(crate) fn register(module: &mut Module) {
-    module.add_async(SEND_RAW, |api, (raw,): (Bytes,)| async move { Ok(api.submit(raw).await?) });
-    module.add_async(SEND_RAW_SYNC, send_sync);
+    module.add_async(SEND_RAW, SUBMISSION, |api, (raw,): (Bytes,)| async move {
+        Ok(api.submit(raw).await?)
+    });
+    module.add_async(SEND_RAW_SYNC, SUBMISSION, send_sync);
 }
 
 impl Api {

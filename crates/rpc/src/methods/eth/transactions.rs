@@ -4,6 +4,10 @@ use crate::{
     context::{api::Api, block_id::SHORT_BLOCK_GAS_MAX, convert, search::Located},
     error::RpcResult,
     methods::{
+        declaration::{
+            Declaration, FollowerRoute, ForkRoute, MINED_TRANSACTION, POOL_READ, PoolRead,
+            ResponseLimit, block_at,
+        },
         module::{Module, Run},
         params::{self},
     },
@@ -16,20 +20,34 @@ use blockraft_api::Quantity;
 use jsonrpsee::types::Params;
 
 pub(crate) fn register(module: &mut Module) {
+    let lookup = Declaration {
+        follower: FollowerRoute::UnknownTransaction,
+        pool: PoolRead::UnknownHash,
+        ..MINED_TRANSACTION
+    };
+    let receipt = Declaration {
+        fork: ForkRoute::Receipt,
+        response: ResponseLimit::WholeBlock,
+        ..MINED_TRANSACTION
+    };
     let (short, stored) = (Run::Excerpt(is_short), Run::Excerpt(|_, _| false));
-    module.add(short, "eth_getTransactionByHash", |api, (hash,): (B256,)| {
+    module.add(short, "eth_getTransactionByHash", lookup, |api, (hash,): (B256,)| {
         api.transaction_by_hash(&hash)
     });
-    module.add(short, "eth_getTransactionReceipt", |api, (hash,): (B256,)| api.receipt(&hash));
+    module.add(short, "eth_getTransactionReceipt", receipt, |api, (hash,): (B256,)| {
+        api.receipt(&hash)
+    });
     let names =
         ["eth_getTransactionByBlockHashAndIndex", "eth_getTransactionByBlockNumberAndIndex"];
-    module.add(stored, names, by_index);
-    module.add(Run::Read, "eth_getTransactionBySenderAndNonce", by_sender_and_nonce);
-    module.add(Run::BULK, "eth_pendingTransactions", |api, ()| Ok(pending_transactions(api)));
-    module.add(stored, ["eth_getRawTransactionByHash", "debug_getRawTransaction"], raw);
+    module.add(stored, names, block_at(0), by_index);
+    module.add(Run::Read, "eth_getTransactionBySenderAndNonce", POOL_READ, by_sender_and_nonce);
+    module.add(Run::BULK, "eth_pendingTransactions", POOL_READ, |api, ()| {
+        Ok(pending_transactions(api))
+    });
+    module.add(stored, ["eth_getRawTransactionByHash", "debug_getRawTransaction"], lookup, raw);
     let names =
         ["eth_getRawTransactionByBlockHashAndIndex", "eth_getRawTransactionByBlockNumberAndIndex"];
-    module.add(stored, names, raw_at);
+    module.add(stored, names, block_at(0), raw_at);
 }
 
 /// Returns whether the transaction named by the first parameter is pooled, or is a small one of a block in memory.
@@ -60,9 +78,15 @@ impl Api {
 }
 
 /// Returns the transaction at an index of a block, if there is one.
-fn at(api: &Api, (block, Quantity(index)): (BlockId, Quantity)) -> RpcResult<Option<Located>> {
+fn at(api: &Api, block: BlockId, index: Quantity) -> RpcResult<Option<RpcTransaction>> {
+    let index = usize::try_from(index.0).unwrap_or(usize::MAX);
+    if block.is_pending() {
+        let pending = api.pending_block()?;
+        let exists = index < pending.transactions.len();
+        return Ok(exists.then(|| convert::pending_block_transaction(&pending, index)));
+    }
     let Some(number) = api.known_number(block)? else { return Ok(None) };
-    api.locate_at(number, usize::try_from(index).unwrap_or(usize::MAX))
+    Ok(api.locate_at(number, index)?.map(to_json))
 }
 
 fn to_json((header, included): Located) -> RpcTransaction {
@@ -73,8 +97,8 @@ fn to_raw((_, included): Located) -> Bytes {
     included.transaction.encoded_2718().into()
 }
 
-fn by_index(api: &Api, position: (BlockId, Quantity)) -> RpcResult<Option<RpcTransaction>> {
-    Ok(at(api, position)?.map(to_json))
+fn by_index(api: &Api, (block, index): (BlockId, Quantity)) -> RpcResult<Option<RpcTransaction>> {
+    at(api, block, index)
 }
 
 fn by_sender_and_nonce(
@@ -101,6 +125,6 @@ fn raw(api: &Api, (hash,): (B256,)) -> RpcResult<Option<Bytes>> {
     Ok(api.locate(&hash)?.map(to_raw).or(pooled))
 }
 
-fn raw_at(api: &Api, position: (BlockId, Quantity)) -> RpcResult<Option<Bytes>> {
-    Ok(at(api, position)?.map(to_raw))
+fn raw_at(api: &Api, (block, index): (BlockId, Quantity)) -> RpcResult<Option<Bytes>> {
+    Ok(at(api, block, index)?.map(|tx| tx.inner.encoded_2718().into()))
 }

@@ -8,11 +8,13 @@ use super::{
 use crate::{
     context::{
         api::Api,
+        block_id::refuse_pending,
         senders,
         workers::{CancelToken, timeout_error},
     },
     error::{RpcError, RpcResult},
     methods::{
+        declaration::{BlockParam, ForkRoute, block_at, read_of},
         eth::simulate::changes,
         module::{Module, Run},
         params::Ignored,
@@ -24,17 +26,19 @@ use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes};
 use alloy_rlp::Decodable;
 use alloy_rpc_types_trace::geth::GethDebugTracingOptions;
-use blockraft_execution::execute_block;
+use blockraft_execution::{BlockAttributes, BuildInput, RingBuffers, execute_block};
 use blockraft_primitives::{SealedBlock, limits::RPC_TRACE_FILTER_COUNT_MAX};
 use serde::{Deserialize, Deserializer, de::Error as _};
 use serde_json::Value;
 use std::{collections::BTreeSet, sync::Arc};
 
 pub(super) fn register(module: &mut Module) {
-    module.add_cancellable(Run::Trace, "debug_traceBlock", trace_given_block);
-    module.add_cancellable(Run::Call, "debug_intermediateRoots", intermediate_roots);
+    let given = read_of(BlockParam::At(0), ForkRoute::EncodedBlock);
+    let pair = read_of(BlockParam::At(0), ForkRoute::BlockPair);
+    module.add_cancellable(Run::Trace, "debug_traceBlock", given, trace_given_block);
+    module.add_cancellable(Run::Call, "debug_intermediateRoots", block_at(0), intermediate_roots);
     let names = ["debug_getModifiedAccountsByNumber", "debug_getModifiedAccountsByHash"];
-    module.add_cancellable(Run::Call, names, modified_accounts);
+    module.add_cancellable(Run::Call, names, pair, modified_accounts);
 }
 
 /// A block's RLP; its parent must be in the chain.
@@ -113,6 +117,7 @@ fn modified_accounts(
     cancel: &CancelToken,
 ) -> RpcResult<BTreeSet<Address>> {
     let number = |index: usize, NumberOrId(id)| {
+        refuse_pending(id)?;
         let number = api.known_number(id)?;
         number.ok_or_else(|| RpcError::server(format!("block {index} not found")))
     };
@@ -134,10 +139,18 @@ fn modified_accounts(
         }
         let SealedBlock { header, transactions, ommers, withdrawals, .. } = &*block;
         let withdrawals = withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
-        let parent = api.state((number - 1).into())?.view;
-        let executed =
-            execute_block(&api.spec(), &parent, header, transactions, ommers, withdrawals)
-                .map_err(RpcError::server)?;
+        let (spec, parent) = (api.spec(), api.state((number - 1).into())?);
+        // As when the block was built: a fork does not fetch the old values of the ring buffers.
+        let attributes = BlockAttributes { timestamp: header.timestamp, ..Default::default() };
+        let input = BuildInput {
+            spec: &spec,
+            parent: &parent.header,
+            attributes: &attributes,
+            candidates: &[],
+        };
+        let state = RingBuffers::new(parent.view, api.fork().is_some().then_some(&input));
+        let executed = execute_block(&spec, &state, header, transactions, ommers, withdrawals)
+            .map_err(RpcError::server)?;
         modified.extend(executed.diff.accounts.iter().map(|account| account.address));
         if modified.len() > RPC_TRACE_FILTER_COUNT_MAX {
             let text =

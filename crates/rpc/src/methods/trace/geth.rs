@@ -12,13 +12,18 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        eth::{call_many::Bundles, evm::Simulation},
+        declaration::{BlockParam, ForkRoute, MINED_TRANSACTION, block_at, read_of},
+        eth::{
+            call_many::{BUNDLES, BundleList, Bundles},
+            evm::Simulation,
+        },
         module::{Module, Run, raw_json},
+        request::TransactionArgs,
     },
 };
 use alloy_eips::BlockId;
 use alloy_primitives::B256;
-use alloy_rpc_types_eth::{Bundle, StateContext, TransactionRequest};
+use alloy_rpc_types_eth::StateContext;
 use alloy_rpc_types_trace::geth::{
     FlatCallConfig, GethDebugBuiltInTracerType as BuiltIn, GethDebugTracerType,
     GethDebugTracingCallOptions, GethDebugTracingOptions, GethTrace,
@@ -35,14 +40,21 @@ use serde_json::value::RawValue;
 use std::{collections::BTreeMap, sync::Arc};
 
 pub(super) fn register(module: &mut Module) {
-    module.add_cancellable(Run::Trace, "debug_traceTransaction", trace_transaction);
+    let call = read_of(BlockParam::At(1), ForkRoute::StateOrPosition(2, "txIndex"));
+    module.add_cancellable(
+        Run::Trace,
+        "debug_traceTransaction",
+        MINED_TRANSACTION,
+        trace_transaction,
+    );
     module.add_cancellable(
         Run::Trace,
         ["debug_traceBlockByNumber", "debug_traceBlockByHash"],
+        block_at(0),
         trace_block,
     );
-    module.add_cancellable(Run::Trace, "debug_traceCall", trace_call);
-    module.add_cancellable(Run::Trace, "debug_traceCallMany", trace_call_many);
+    module.add_cancellable(Run::Trace, "debug_traceCall", call, trace_call);
+    module.add_cancellable(Run::Trace, "debug_traceCallMany", BUNDLES, trace_call_many);
 }
 
 /// A trace as its client gets it.
@@ -133,7 +145,7 @@ pub(super) fn trace_transactions(
 fn trace_call(
     api: &Api,
     (request, block, options): (
-        TransactionRequest,
+        TransactionArgs,
         Option<BlockId>,
         Option<GethDebugTracingCallOptions>,
     ),
@@ -147,7 +159,7 @@ fn trace_call(
         Some(index) => state_inside_block(api, block, index as usize, overrides, cancel)?,
         None => Simulation::at(api, block, overrides, cancel)?,
     };
-    let tx = simulation.transaction(request)?;
+    let tx = simulation.transaction(request.resolve()?)?;
     let options = options.tracing_options;
     trace(&mut simulation, tx, TxPosition::default(), options, &mut session)?
         .0
@@ -158,7 +170,7 @@ fn trace_call(
 fn trace_call_many(
     api: &Api,
     (bundles, context, options): (
-        Vec<Bundle>,
+        BundleList,
         Option<StateContext>,
         Option<GethDebugTracingCallOptions>,
     ),

@@ -9,18 +9,22 @@ use crate::{
         search::Located,
         workers::{CancelToken, timeout_error},
     },
-    error::{RpcError, RpcResult},
+    error::{REQUEST_TOO_LARGE, RpcError, RpcResult},
     methods::{
+        declaration::{
+            BlockParam, ForkRoute, MINED_TRANSACTION, RangeRoute, block_at, read_of, state_at,
+        },
         eth::{evm::Simulation, logs::check_range},
-        module::{Module, Run},
-        params::decode_transaction,
+        module::{Module, Run, raw_json},
+        params::{LazyList, decode_transaction},
+        request::TransactionArgs,
     },
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::{BlockId, BlockNumHash, BlockNumberOrTag};
 use alloy_evm::block::calc::{base_block_reward, block_reward, ommer_reward};
 use alloy_primitives::{Address, B256, Bytes, U256, map::HashSet};
-use alloy_rpc_types_eth::{BlockOverrides, Index, TransactionRequest, state::StateOverride};
+use alloy_rpc_types_eth::{BlockOverrides, Index, state::StateOverride};
 use alloy_rpc_types_trace::{
     filter::{TraceFilter, TraceFilterMode},
     parity::{
@@ -34,24 +38,39 @@ use blockraft_primitives::{
 use revm::{DatabaseCommit, context::TxEnv, state::EvmState};
 use revm_inspectors::tracing::{TracingInspector, TracingInspectorConfig};
 use serde::Deserialize;
+use serde_json::value::RawValue;
 
 type Types = HashSet<TraceType>;
 
 pub(super) fn register(module: &mut Module) {
-    module.add_cancellable(Run::Call, "trace_transaction", |api, (hash,): (B256,), cancel| {
-        calls_of_transaction(api, &hash, cancel)
-    });
-    module.add_cancellable(Run::Call, "trace_get", get);
-    module.add_cancellable(Run::Call, "trace_block", |api, (id,): (BlockId,), cancel| {
-        let block = api.block(id)?;
-        block.map(|block| calls_of_block(api, &block, cancel)).transpose()
-    });
-    module.add_cancellable(Run::Call, "trace_filter", filter);
-    module.add_cancellable(Run::Call, "trace_replayTransaction", replay_transaction);
-    module.add_cancellable(Run::Call, "trace_replayBlockTransactions", replay_block);
-    module.add_cancellable(Run::Call, "trace_call", call);
-    module.add_cancellable(Run::Call, "trace_callMany", call_many);
-    module.add_cancellable(Run::Call, "trace_rawTransaction", raw_transaction);
+    let range = read_of(BlockParam::Range(0), ForkRoute::Range(RangeRoute::Matches));
+    module.add_cancellable(
+        Run::Call,
+        "trace_transaction",
+        MINED_TRANSACTION,
+        |api, (hash,): (B256,), cancel| calls_of_transaction(api, &hash, cancel),
+    );
+    module.add_cancellable(Run::Call, "trace_get", MINED_TRANSACTION, get);
+    module.add_cancellable(
+        Run::Call,
+        "trace_block",
+        block_at(0),
+        |api, (id,): (BlockId,), cancel| {
+            let block = api.block(id)?;
+            block.map(|block| calls_of_block(api, &block, cancel)).transpose()
+        },
+    );
+    module.add_cancellable(Run::Call, "trace_filter", range, filter);
+    module.add_cancellable(
+        Run::Call,
+        "trace_replayTransaction",
+        MINED_TRANSACTION,
+        replay_transaction,
+    );
+    module.add_cancellable(Run::Call, "trace_replayBlockTransactions", block_at(0), replay_block);
+    module.add_cancellable(Run::Call, "trace_call", state_at(2), call);
+    module.add_cancellable(Run::Call, "trace_callMany", state_at(1), call_many);
+    module.add_cancellable(Run::Call, "trace_rawTransaction", state_at(2), raw_transaction);
 }
 
 /// The calls of a transaction; `None` if no block includes it.
@@ -116,6 +135,11 @@ fn filter(
     let matcher = filter.matcher();
     let mut left_out = filter.after.unwrap_or(0) as usize;
     let count = filter.count.map_or(usize::MAX, |count| count as usize);
+    if matches!(from_block, Some(NumberOrTag::Tag(BlockNumberOrTag::Pending))) {
+        let calls = calls_of_block(api, &*api.pending_block()?, cancel)?.into_iter();
+        let matching = calls.filter(|call| matcher.matches(&call.trace));
+        return Ok(matching.skip(left_out).take(count).collect());
+    }
     let mut found = Vec::new();
     let needs_sender = !filter.from_address.is_empty()
         && (filter.to_address.is_empty() || filter.mode == TraceFilterMode::Intersection);
@@ -179,7 +203,7 @@ fn replay_block(
 pub(crate) fn call(
     api: &Api,
     (request, types, block, state_overrides, block_overrides): (
-        TransactionRequest,
+        TransactionArgs,
         Types,
         Option<BlockId>,
         Option<StateOverride>,
@@ -189,28 +213,56 @@ pub(crate) fn call(
 ) -> RpcResult<TraceResults> {
     let overrides = (state_overrides, block_overrides);
     let mut simulation = Simulation::at(api, block.unwrap_or_default(), overrides, cancel)?;
-    let tx = simulation.transaction(request)?;
+    let tx = simulation.transaction(request.resolve()?)?;
     Ok(trace(&mut simulation, &tx, &types, &mut TraceBudget::default())?.0)
 }
 
-/// Traces calls in sequence, each on the state left by the previous ones.
+/// Traces calls in sequence, each on the state left by the previous ones. Only the size of the
+/// response limits their number.
 fn call_many(
     api: &Api,
-    (calls, block): (Vec<(TransactionRequest, Types)>, Option<BlockId>),
+    (calls, block): (LazyList<(TransactionArgs, Types)>, Option<BlockId>),
     cancel: &CancelToken,
-) -> RpcResult<Vec<TraceResults>> {
+) -> RpcResult<Vec<Box<RawValue>>> {
+    let bytes_max = api.rules.response_bytes_max as usize;
+    let mut bytes_min = 0;
+    calls.try_for_each(|call| {
+        bytes_min += result_bytes_min(&call.1);
+        if bytes_min > bytes_max {
+            let text = format!("too many calls: their results take more than {bytes_max} bytes");
+            return Err(RpcError::new(REQUEST_TOO_LARGE, text));
+        }
+        Ok(())
+    })?;
     let mut simulation = Simulation::at(api, block.unwrap_or_default(), (None, None), cancel)?;
     let (mut traces, mut room) = (Vec::new(), TraceBudget::default());
     let env = simulation.env.clone();
-    for (request, types) in calls {
+    let mut bytes = 0;
+    calls.try_for_each(|call| {
+        let (request, types) = call;
         // Restore the environment, because a call without a gas price sets the base fee to zero.
         simulation.env = env.clone();
-        let tx = simulation.transaction(request)?;
+        let tx = simulation.transaction(request.resolve()?)?;
         let (results, changed) = trace(&mut simulation, &tx, &types, &mut room)?;
         simulation.state.commit(changed);
-        traces.push(results);
-    }
+        let encoded = raw_json(&results)?;
+        bytes += encoded.get().len();
+        if bytes > bytes_max {
+            return Err(RpcError::response_too_large(bytes_max));
+        }
+        traces.push(encoded);
+        Ok(())
+    })?;
     Ok(traces)
+}
+
+/// Returns a lower bound on the size of the JSON of one call's results.
+fn result_bytes_min(types: &Types) -> usize {
+    const EMPTY_BYTES: usize =
+        r#"{"output":"0x","stateDiff":null,"trace":[],"vmTrace":null}"#.len();
+    /// A frame names its sender, gas, value and input, and a state diff the nonce of the sender.
+    const PART_BYTES: usize = 100;
+    EMPTY_BYTES + PART_BYTES * types.iter().filter(|kind| **kind != TraceType::VmTrace).count()
 }
 
 /// A signed transaction that is not sent.

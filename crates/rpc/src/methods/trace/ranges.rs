@@ -4,10 +4,12 @@ use super::state_inside_block;
 use crate::{
     context::{
         api::Api,
+        block_id::refuse_pending,
         workers::{CancelToken, timeout_error},
     },
     error::{RpcError, RpcResult},
     methods::{
+        declaration::{BlockParam, ForkRoute, LOCAL_READ, read_of},
         module::{Module, Run},
         params::Ignored,
     },
@@ -27,9 +29,10 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 pub(super) fn register(module: &mut Module) {
-    module.add_cancellable(Run::Call, "debug_storageRangeAt", storage_range_at);
-    module.add_cancellable(Run::Call, "debug_accountRange", account_range);
-    module.add(Run::Read, "debug_codeByHash", |api, (hash, _): (B256, Ignored)| {
+    let listing = read_of(BlockParam::At(0), ForkRoute::Listing);
+    module.add_cancellable(Run::Call, "debug_storageRangeAt", listing, storage_range_at);
+    module.add_cancellable(Run::Call, "debug_accountRange", listing, account_range);
+    module.add(Run::Read, "debug_codeByHash", LOCAL_READ, |api, (hash, _): (B256, Ignored)| {
         Ok(api.store.code(&hash)?)
     });
 }
@@ -103,7 +106,10 @@ fn account_range(
     (id, start, most, no_code, no_storage, _): AccountRangeParams,
     cancel: &CancelToken,
 ) -> RpcResult<Value> {
-    let header = api.header(id)?.ok_or_else(|| RpcError::server("block not found"))?;
+    if api.pool.read().status().0 > 0 {
+        refuse_pending(id)?;
+    }
+    let header = api.stored_header(id)?.ok_or_else(|| RpcError::server("block not found"))?;
     let from = first_key(&start.unwrap_or_default());
     let most = match most.map(u64::from) {
         None | Some(0) => RPC_ACCOUNT_RANGE_COUNT_MAX,

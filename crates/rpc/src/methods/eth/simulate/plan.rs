@@ -1,11 +1,14 @@
 //! Which blocks a simulation has: their numbers, times and headers before they run.
 
 use super::{BlockCalls, HeaderOverrides};
-use crate::error::{BLOCK_NUMBER_ORDER, BLOCK_TIME_ORDER, REQUEST_TOO_LARGE, RpcError, RpcResult};
+use crate::{
+    error::{BLOCK_NUMBER_ORDER, BLOCK_TIME_ORDER, REQUEST_TOO_LARGE, RpcError, RpcResult},
+    methods::request::TransactionArgs,
+};
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip4895::Withdrawals;
 use alloy_primitives::{U256, aliases::U64};
-use alloy_rpc_types_eth::{BlockOverrides, TransactionRequest, state::StateOverride};
+use alloy_rpc_types_eth::{BlockOverrides, state::StateOverride};
 use blockraft_execution::{BlockAttributes, next_header};
 use blockraft_primitives::{ChainSpec, limits::RPC_SIMULATED_BLOCK_COUNT_MAX};
 
@@ -19,7 +22,7 @@ pub(super) struct PlannedBlock {
     pub(super) overrides: BlockOverrides,
     pub(super) withdrawals: Withdrawals,
     pub(super) state_overrides: Option<StateOverride>,
-    pub(super) calls: Vec<TransactionRequest>,
+    pub(super) calls: Vec<TransactionArgs>,
 }
 
 /// Gives every block its place after `base`. Numbers that are left out become empty blocks.

@@ -11,10 +11,13 @@ use crate::{
     context::{api::Api, block_id::BlockState, convert, workers::CancelToken},
     error::{
         BASE_FEE_TOO_LOW, BLOCK_GAS_LIMIT, INIT_CODE_SIZE, INSUFFICIENT_FUNDS, INTERNAL,
-        INTRINSIC_GAS, INVALID_PARAMS, NONCE_TOO_HIGH, NONCE_TOO_LOW, REVERT, RpcError, RpcResult,
-        VM_ERROR, revert_text,
+        INTRINSIC_GAS, INVALID_PARAMS, NONCE_TOO_HIGH, NONCE_TOO_LOW, REQUEST_TOO_LARGE, REVERT,
+        RpcError, RpcResult, VM_ERROR, revert_text,
     },
-    methods::eth::evm::{CallState, DynInspector, Simulation, halt_text},
+    methods::{
+        eth::evm::{CallState, DynInspector, Simulation},
+        request::check_compatible_fields,
+    },
 };
 use alloy_consensus::{
     Eip658Value, Header, Sealable, Sealed, Transaction as _, proofs::calculate_transaction_root,
@@ -33,7 +36,7 @@ use alloy_rpc_types_eth::{
     simulate::{SimCallResult, SimulateError, SimulatedBlock},
 };
 use blockraft_execution::{
-    AccessListBuilder, GasUsed, PostBlockRules, after_transactions, before_transactions, evm_env,
+    AccessListBuilder, GasUsed, PostBlockRules, after_transactions, before_transactions,
 };
 use blockraft_primitives::{Receipt, SealedBlock, Transaction};
 use blockraft_validation::receipts_root_and_bloom;
@@ -56,7 +59,7 @@ pub(super) struct Simulator<'a> {
     /// Number of the block on which the simulation is based.
     base: u64,
     parent: Sealed<Header>,
-    /// Gas that the request may still use.
+    /// Execution gas that the request may still use.
     gas_left: u64,
 }
 
@@ -124,7 +127,7 @@ impl<'a> Simulator<'a> {
         let mut ran = BlockResults { accesses, ..BlockResults::default() };
         self.begin_block(&header, &mut ran)?;
         for call in calls {
-            self.call(&header, call, &mut ran)?;
+            self.call(&header, call.resolve()?, &mut ran)?;
         }
         let requests = self.end_block(&header, &mut ran, &withdrawals)?;
 
@@ -147,7 +150,7 @@ impl<'a> Simulator<'a> {
     /// The environment of a block's calls.
     fn prepare(&mut self, header: &Header, block: &PlannedBlock) {
         let simulation = &mut self.simulation;
-        simulation.env = evm_env(&self.api.spec(), header);
+        simulation.enter_block(header);
         simulation.relax_checks();
         simulation.env.cfg_env.disable_nonce_check = !self.options.validation;
         if header.block_access_list_hash.is_some() {
@@ -208,8 +211,8 @@ impl<'a> Simulator<'a> {
         let (result, logs) = self.transact(&tx, ran)?;
         let gas_used = GasUsed::of(result.gas(), self.simulation.env.cfg_env.spec);
         ran.gas_used += gas_used;
-        self.gas_left = self.gas_left.saturating_sub(gas_used.paid);
-        ran.results.push((call_result(&result), logs));
+        self.gas_left = self.gas_left.saturating_sub(gas_used.execution);
+        ran.results.push((call_result(&self.simulation, &result), logs));
         ran.receipts.push(Receipt {
             status: self.status(header.number, result.is_success())?,
             cumulative_gas_used: ran.gas_used.paid,
@@ -241,7 +244,12 @@ impl<'a> Simulator<'a> {
         // From Amsterdam on the EVM itself logs them (EIP-7708).
         let trace_transfers = trace_transfers && block.accesses.is_none();
         let mut inspector = (CallLogs::new(trace_transfers), self.simulation.stopper());
+        let blob_price = self.simulation.env.block_env.blob_excess_gas_and_price;
+        if !validation {
+            self.simulation.waive_unpriced_blobs(&env);
+        }
         let ran = self.simulation.run_with::<DynInspector<'_>>(env.clone(), &mut inspector)?;
+        self.simulation.env.block_env.blob_excess_gas_and_price = blob_price;
         let mut ran = ran.map_err(|invalid| self.refusal(&invalid, &env))?;
         if last_nonce && let Some(sender) = ran.state.get_mut(&env.caller) {
             sender.info.nonce = 0;
@@ -284,6 +292,19 @@ impl<'a> Simulator<'a> {
             let text = format!("chainId does not match node's (have={have}, want={want})");
             return Err(RpcError::server(text));
         }
+        if !call.has_eip1559_fields()
+            && header.base_fee_per_gas.is_some()
+            && (call.authorization_list.is_some() || call.has_eip4844_blob_data())
+            && let Some(price) = call.gas_price.take()
+        {
+            // These types have no `gasPrice`. The same fee cap and tip give the same price, as in a
+            // call.
+            call.max_fee_per_gas = Some(price);
+            call.max_priority_fee_per_gas = Some(price);
+        }
+        check_compatible_fields(&call, header.base_fee_per_gas.is_some())?;
+        // A block has no sidecars.
+        call.sidecar = None;
         let required = call.gas.unwrap_or_else(|| header.gas_limit - gas_used.in_header());
         let cfg = &self.simulation.env.cfg_env;
         let cap = (cfg.spec >= SpecId::AMSTERDAM).then(|| cfg.tx_gas_limit_cap());
@@ -297,7 +318,14 @@ impl<'a> Simulator<'a> {
             let account = account.map_err(RpcError::internal)?;
             call.nonce = Some(account.unwrap_or_default().nonce);
         }
-        call.gas = Some(required.min(self.gas_left));
+        if cap.is_some() && self.gas_left == 0 {
+            let limit = self.simulation.execution_gas_cap();
+            let text = format!("the calls of one request may execute at most {limit} gas");
+            return Err(RpcError::new(REQUEST_TOO_LARGE, text));
+        }
+        // From Amsterdam on the cap bounds a call's execution, and the rest of its gas is state
+        // gas.
+        call.gas = Some(if cap.is_some() { required } else { required.min(self.gas_left) });
         call.chain_id = Some(chain_id);
         call.to.get_or_insert(TxKind::Create);
         if header.base_fee_per_gas.is_none() {
@@ -315,7 +343,7 @@ impl<'a> Simulator<'a> {
 }
 
 /// The result of a call without its logs, which name the block that it is in.
-fn call_result(ran: &ExecutionResult) -> SimCallResult {
+fn call_result(simulation: &Simulation<'_>, ran: &ExecutionResult) -> SimCallResult {
     let error = match ran {
         ExecutionResult::Success { .. } => None,
         ExecutionResult::Revert { output, .. } => Some(SimulateError {
@@ -323,9 +351,11 @@ fn call_result(ran: &ExecutionResult) -> SimCallResult {
             message: revert_text(output),
             data: Some(output.clone()),
         }),
-        ExecutionResult::Halt { reason, .. } => {
-            Some(SimulateError { code: VM_ERROR, message: halt_text(reason), data: None })
-        }
+        ExecutionResult::Halt { reason, .. } => Some(SimulateError {
+            code: VM_ERROR,
+            message: simulation.halt_text(reason),
+            data: None,
+        }),
     };
     let output = if ran.is_success() { ran.output().cloned() } else { None };
     let gas = ran.gas();

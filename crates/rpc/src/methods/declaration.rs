@@ -1,0 +1,259 @@
+//! The declaration of a method: the properties that the middleware, the forwarder and the reference
+//! read.
+//!
+//! No property has a default. A registration names one of the kinds below, each of which states
+//! every property, and replaces the properties in which its method differs.
+
+use super::lists::ListLimit;
+
+/// The properties of a method, apart from the thread on which it runs.
+#[derive(Clone, Copy, Debug)]
+pub struct Declaration {
+    /// The credential that a caller needs.
+    pub access: Access,
+    /// The effect on the chain.
+    pub effect: Effect,
+    /// The parameter that names a block.
+    pub block: BlockParam,
+    /// The source of the result on a fork of another chain.
+    pub fork: ForkRoute,
+    /// The source of the result on a node that follows another chain.
+    pub follower: FollowerRoute,
+    /// The calls that read the pool.
+    pub pool: PoolRead,
+    /// The limit on the size of a response.
+    pub response: ResponseLimit,
+    /// The limits that are checked before the parameters are decoded.
+    pub lists: &'static [ListLimit],
+}
+
+impl Declaration {
+    /// Returns whether two executions of a call change the chain no more than one does.
+    pub fn is_repeatable(&self) -> bool {
+        self.effect != Effect::Change
+    }
+}
+
+/// The credential that a method requires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// None.
+    Public,
+    /// The test key, on a node that has one.
+    TestKey,
+    /// The admin key.
+    AdminKey,
+    /// A token of the Engine API, which its port checks.
+    EngineToken,
+}
+
+/// The effect of a call on the chain. It decides retries, and the order within a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effect {
+    /// The call changes nothing. Public reads of one batch run concurrently.
+    Read,
+    /// The call submits a signed transaction. Neighbours in a batch are submitted together.
+    Submit,
+    /// Each execution may change the chain. The call runs alone in a batch, and is never retried.
+    Change,
+}
+
+/// The place in the parameters that names a block. Indexes count from zero.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BlockParam {
+    /// The method names no block.
+    None,
+    /// The parameter at this index.
+    At(usize),
+    /// A field of the object at this index.
+    Field(usize, &'static str),
+    /// `fromBlock` and `toBlock` of the object at this index.
+    Range(usize),
+}
+
+/// The route of a method on a fork.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ForkRoute {
+    /// The fork serves every call itself.
+    Local,
+    /// The upstream serves the states below the forked block.
+    State,
+    /// As [`Self::State`]. The upstream also serves the states inside the forked block, which a
+    /// transaction index in this field of this parameter selects.
+    StateOrPosition(usize, &'static str),
+    /// The upstream serves the forked block and those below it.
+    Block,
+    /// As [`Self::Block`], for an alias that the upstream may know only by this name.
+    BlockAs(&'static str),
+    /// As [`Self::Block`], for a block that the first parameter contains as RLP.
+    EncodedBlock,
+    /// As [`Self::Block`], for a range whose optional end follows its start.
+    BlockPair,
+    /// As [`Self::Block`]. Later blocks are refused, because they have no state trie.
+    Proof,
+    /// As [`Self::State`]. Later states are refused, because a fork cannot enumerate them.
+    Listing,
+    /// The upstream serves the transactions of its blocks. The first parameter is the hash.
+    Transaction,
+    /// As [`Self::Transaction`], for a result that has the number of its block.
+    Receipt,
+    /// The range is divided at the forked block, and the results are joined.
+    Range(RangeRoute),
+    /// The result for an old block is composed from the upstream's standard methods.
+    ExplorerBlock(ExplorerBlock),
+    /// The result for an old transaction is composed from the upstream's `trace_transaction`.
+    ExplorerTrace(ExplorerTrace),
+    /// A search for an account's transactions continues across the forked block.
+    ExplorerSearch(SearchDirection),
+}
+
+/// A method whose range of blocks may span the forked block.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RangeRoute {
+    /// Returns the items that match a filter.
+    Matches,
+    /// Returns a fee history.
+    FeeHistory,
+    /// Installs a log filter.
+    NewFilter,
+    /// Returns all logs of an installed filter.
+    FilterLogs,
+    /// Polls an installed filter.
+    FilterChanges,
+}
+
+/// The result of an explorer's method that names a block.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExplorerBlock {
+    /// The header.
+    Header,
+    /// Whether an account has code.
+    HasCode,
+    /// The block with its fees.
+    Details,
+    /// A page of the transactions.
+    Transactions,
+}
+
+/// The result of an explorer's method that names a transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExplorerTrace {
+    /// All calls.
+    Calls,
+    /// Internal transfers, creations and destructions.
+    Operations,
+    /// The revert data.
+    Error,
+}
+
+/// The direction of an explorer's search.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SearchDirection {
+    /// Towards the genesis.
+    Before,
+    /// Towards the head.
+    After,
+}
+
+/// The part of a result that a following node takes from its upstream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FollowerRoute {
+    /// None.
+    Local,
+    /// The nonce at `pending`.
+    PendingNonce,
+    /// A transaction that the follower does not know.
+    UnknownTransaction,
+    /// A suggested fee.
+    Fee,
+    /// The verdict on a transaction, which the gateway forwards.
+    Submission,
+}
+
+/// The calls of a method that read the pool. A member applies its logged admissions before them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PoolRead {
+    /// None.
+    Never,
+    /// Those that name the `pending` block.
+    AtPending,
+    /// Those whose first parameter is the hash of a transaction that is not in memory.
+    UnknownHash,
+    /// All.
+    Always,
+}
+
+/// The limit on the size of a method's response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResponseLimit {
+    /// The limit of the port.
+    Standard,
+    /// The higher limit for the transactions, receipts or logs of a block, because a client cannot
+    /// ask for less than one block.
+    WholeBlock,
+}
+
+/// A public read that names no block, and that every node serves from its own data.
+pub(crate) const LOCAL_READ: Declaration = Declaration {
+    access: Access::Public,
+    effect: Effect::Read,
+    block: BlockParam::None,
+    fork: ForkRoute::Local,
+    follower: FollowerRoute::Local,
+    pool: PoolRead::Never,
+    response: ResponseLimit::Standard,
+    lists: &[],
+};
+
+/// A public read of the pool.
+pub(crate) const POOL_READ: Declaration = Declaration { pool: PoolRead::Always, ..LOCAL_READ };
+
+/// A public read of a mined transaction, whose hash is the first parameter.
+pub(crate) const MINED_TRANSACTION: Declaration =
+    Declaration { fork: ForkRoute::Transaction, ..LOCAL_READ };
+
+/// The submission of a signed transaction.
+pub(crate) const SUBMISSION: Declaration =
+    Declaration { effect: Effect::Submit, follower: FollowerRoute::Submission, ..LOCAL_READ };
+
+/// The submission of a transaction that the node completes, each time with the next nonce.
+pub(crate) const NODE_SIGNED_SUBMISSION: Declaration = Declaration {
+    access: Access::TestKey,
+    effect: Effect::Change,
+    pool: PoolRead::Always,
+    ..SUBMISSION
+};
+
+/// A test method or a signature, which changes nothing.
+pub(crate) const TEST_READ: Declaration = Declaration { access: Access::TestKey, ..LOCAL_READ };
+
+/// A test method that changes the chain or its controls.
+pub(crate) const TEST_COMMAND: Declaration = Declaration { effect: Effect::Change, ..TEST_READ };
+
+/// A read of the Engine API.
+pub(crate) const ENGINE_READ: Declaration =
+    Declaration { access: Access::EngineToken, ..LOCAL_READ };
+
+/// A method of the Engine API that imports, selects or builds a block.
+pub(crate) const ENGINE_COMMAND: Declaration =
+    Declaration { effect: Effect::Change, ..ENGINE_READ };
+
+/// Declares a public read that names a block.
+pub(crate) const fn read_of(block: BlockParam, fork: ForkRoute) -> Declaration {
+    Declaration { block, fork, pool: PoolRead::AtPending, ..LOCAL_READ }
+}
+
+/// Declares a public read of the state after the block that the parameter at `index` names.
+pub(crate) const fn state_at(index: usize) -> Declaration {
+    read_of(BlockParam::At(index), ForkRoute::State)
+}
+
+/// Declares a public read of the contents of the block that the parameter at `index` names.
+pub(crate) const fn block_at(index: usize) -> Declaration {
+    read_of(BlockParam::At(index), ForkRoute::Block)
+}
+
+/// Declares a public read of the state trie at the block that the parameter at `index` names.
+pub(crate) const fn proof_at(index: usize) -> Declaration {
+    read_of(BlockParam::At(index), ForkRoute::Proof)
+}
