@@ -131,7 +131,7 @@ methods:
       - {name: Transaction, required: true, schema: {$ref: '#/components/schemas/GenericTransaction'}}
       - {name: Block, required: false, schema: {$ref: '#/components/schemas/BlockNumberOrTagOrHash'}}
       - {name: Tracer and overrides, required: false, schema: {title: As in geth, type: object}}
-    result: {name: Trace, schema: {title: What the tracer gives, type: object}}
+    result: {name: Trace, schema: {title: What the tracer gives}}
   - name: debug_traceTransaction
     summary: Returns the trace of a transaction, which runs again for it.
     description: >-
@@ -139,7 +139,7 @@ methods:
     params:
       - {name: Transaction hash, required: true, schema: {$ref: '#/components/schemas/hash32'}}
       - {name: Tracer, required: false, schema: {title: As in geth, type: object}}
-    result: {name: Trace, schema: {title: What the tracer gives, type: object}}
+    result: {name: Trace, schema: {title: What the tracer gives}}
   - name: eth_config
     summary: Returns the rules of the current fork, of the next one and of the last one that is scheduled (EIP-7910).
     description: >-
@@ -308,7 +308,7 @@ methods:
     params:
       - {name: Transaction hash, required: true, schema: {$ref: '#/components/schemas/hash32'}}
       - {name: Traces asked for, required: true, schema: {type: array, items: {type: string, enum: [trace, vmTrace, stateDiff]}}}
-    result: {name: Traces, schema: {title: As in OpenEthereum, type: object}}
+    result: {name: Traces, schema: {title: As in OpenEthereum, type: [object, 'null']}}
   - name: trace_transaction
     summary: Returns all calls of a transaction, or null.
     params:
@@ -765,3 +765,16 @@ parameters:
     - {name: Block overrides, required: false, schema: {$ref: '#/components/schemas/BlockOverrides'}}
   eth_createAccessList: *overrides
   eth_estimateGas: *overrides
+
+# Results that the specification's schemas forbid: an unknown transaction, no base fee before London, a history of no blocks.
+results:
+  debug_getRawTransaction: {$ref: '#/components/schemas/BytesOrNull'}
+  eth_baseFee: {$ref: '#/components/schemas/UintOrNull'}
+  eth_feeHistory: {required: [oldestBlock, gasUsedRatio]}
+
+# Fields of the specification's schemas that are null in the pending block and in the pool.
+nullable:
+  Block: [hash, miner, nonce]
+  Log: [blockHash]
+  ReceiptInfo: [blockHash]
+  TransactionInfo: [blockHash, blockNumber, blockTimestamp, transactionIndex]

@@ -58,6 +58,16 @@ def main(checkout):
     for name, added in own["parameters"].items():
         names = {param["name"] for param in added}
         upstream[name]["params"] = [param for param in upstream[name]["params"] if param["name"] not in names] + added
+    for name, keys in own["nullable"].items():
+        for part in schemas[name].get("allOf", [schemas[name]]):
+            for key, schema in part.get("properties", {}).items():
+                if key in keys and "oneOf" not in schema:
+                    part["properties"][key] = {"oneOf": [schema, {"type": "null"}]}
+    for name, keywords in own["results"].items():
+        schema = upstream[name]["result"]["schema"]
+        if "$ref" in keywords:
+            schema.clear()
+        schema.update(keywords)
 
     methods = own["methods"] + [upstream[name] for name in own["served"]]
     for method in methods:
