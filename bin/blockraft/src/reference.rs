@@ -1,6 +1,7 @@
 //! The pages of `docs/reference/`, made from the code that they describe. A page that is not current fails the test below, whose
 //! message has the command that writes them again.
 
+mod method_properties;
 mod test_methods;
 
 use crate::cli::Cli;
@@ -159,7 +160,11 @@ fn methods(documents: [String; 3]) -> String {
     let introduction = "HTTP and WebSocket on one port. Every member serves every method, and forwards writes to the leader. Parameters in brackets may be\n\
         left out. Schemas of parameters and results are in [openrpc.json](../../rpc-spec/openrpc.json), [perm.json](../../rpc-spec/perm.json) and\n\
         [engine.json](../../rpc-spec/engine.json). Subscriptions (`eth_subscribe`) need a WebSocket.";
-    let mut text = page("JSON-RPC", "`rpc-spec/`", introduction);
+    let mut text = page(
+        "JSON-RPC",
+        "`rpc-spec/` and the declarations in `crates/rpc/src/methods/`",
+        introduction,
+    );
     let mut namespace = String::new();
     for document in &documents {
         let document: Value = serde_json::from_str(document).unwrap();
@@ -185,7 +190,7 @@ fn methods(documents: [String; 3]) -> String {
             writeln!(text, "| `{name}` | {} | {summary} |", cell(&parameters)).unwrap();
         }
     }
-    text
+    text + &method_properties::section()
 }
 
 fn metrics(source: &str) -> String {

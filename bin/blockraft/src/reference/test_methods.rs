@@ -45,19 +45,6 @@ pub(super) fn page(source: &str) -> String {
     text
 }
 
-/// Adds the names of test methods that the sources below `path` have as whole strings.
-fn collect_names(path: &Path, names: &mut BTreeSet<String>) {
-    if path.is_dir() {
-        let entries = fs::read_dir(path).unwrap();
-        return entries.for_each(|entry| collect_names(&entry.unwrap().path(), names));
-    }
-    let source = fs::read_to_string(path).unwrap();
-    let is_name = |text: &&str| text.bytes().all(|c| c == b'_' || c.is_ascii_alphanumeric());
-    names.extend(
-        source.split('"').filter(is_name).filter(|name| is_of_tests(name)).map(str::to_owned),
-    );
-}
-
 fn is_of_tests(name: &str) -> bool {
     NAMESPACES.iter().any(|namespace| name.starts_with(namespace))
 }
@@ -69,8 +56,8 @@ fn documented_dev_rpc_methods_match_the_implementation() {
     let groups = toml::from_str::<Document>(&source).unwrap().group;
     let names = groups.into_iter().flat_map(|group| group.method).flat_map(|method| method.names);
     let documented: BTreeSet<String> = names.filter(|name| is_of_tests(name)).collect();
-    let mut registered = BTreeSet::new();
-    collect_names(&root.join("crates/rpc/src/methods"), &mut registered);
+    let declared = blockraft_rpc::declared_methods().map(|method| method.name.to_owned());
+    let registered: BTreeSet<String> = declared.filter(|name| is_of_tests(name)).collect();
     let in_one: Vec<_> = documented.symmetric_difference(&registered).collect();
     assert!(in_one.is_empty(), "documented or registered, and not both: {in_one:?}");
 }

@@ -1,0 +1,76 @@
+//! The section of the JSON-RPC reference that shows the declarations of the methods.
+
+use super::group_digits;
+use blockraft_rpc::{
+    Access, BlockParam, Declaration, FollowerRoute, ForkRoute, ResponseLimit, declared_methods,
+};
+use std::{collections::BTreeMap, fmt::Write};
+
+/// Returns a table with one row for each set of methods that have the same properties.
+pub(super) fn section() -> String {
+    let mut rows = BTreeMap::<String, Vec<&str>>::new();
+    for method in declared_methods() {
+        rows.entry(cells(&method.declaration)).or_default().push(method.name);
+    }
+    let mut text = "\n## Properties\n\n\
+        The table includes the [test methods](test-methods.md). The cluster address sends a request again only if all of its methods are\n\
+        repeatable. Parameters count from 0. *Old* blocks of a [fork](../use/forks.md) are the forked block and those below it.\n\n\
+        | methods | needs | repeatable | block | on a fork, the upstream serves | on a follower, the upstream serves | limits |\n\
+        |---|---|---|---|---|---|---|\n"
+        .to_owned();
+    let mut rows: Vec<_> = rows.into_iter().map(|(cells, names)| (names, cells)).collect();
+    rows.sort_unstable();
+    for (names, cells) in rows {
+        writeln!(text, "| `{}` | {cells} |", names.join("`, `")).unwrap();
+    }
+    text
+}
+
+fn cells(declaration: &Declaration) -> String {
+    let access = match declaration.access {
+        Access::Public => "",
+        Access::TestKey => "test key",
+        Access::AdminKey => "admin key",
+        Access::EngineToken => "Engine API token",
+    };
+    let repeatable = if declaration.is_repeatable() { "yes" } else { "no" };
+    let block = match declaration.block {
+        BlockParam::None => String::new(),
+        BlockParam::At(index) => format!("parameter {index}"),
+        BlockParam::Field(index, key) => format!("`{key}` of parameter {index}"),
+        BlockParam::Range(index) => format!("`fromBlock` and `toBlock` of parameter {index}"),
+    };
+    let follower = match declaration.follower {
+        FollowerRoute::Local => "",
+        FollowerRoute::PendingNonce => "the nonce at `pending`",
+        FollowerRoute::UnknownTransaction => "unknown transactions",
+        FollowerRoute::Fee => "the suggestion",
+        FollowerRoute::Submission => "the submission",
+    };
+    let lists = declaration.lists.iter();
+    let mut limits: Vec<_> = lists
+        .map(|list| format!("{} {}", group_digits(list.count_max as u64), list.items))
+        .collect();
+    if declaration.response == ResponseLimit::WholeBlock {
+        limits.push("the response may hold a whole block".to_owned());
+    }
+    [access, repeatable, &block, fork_route(declaration.fork), follower, &limits.join("; ")]
+        .join(" | ")
+}
+
+fn fork_route(route: ForkRoute) -> &'static str {
+    match route {
+        ForkRoute::Local => "",
+        ForkRoute::State => "states below the forked block",
+        ForkRoute::StateOrPosition(..) => "states below and inside the forked block",
+        ForkRoute::Listing => "states below the forked block; later ones fail",
+        ForkRoute::Block | ForkRoute::BlockAs(_) | ForkRoute::EncodedBlock => "old blocks",
+        ForkRoute::BlockPair => "ranges of old blocks",
+        ForkRoute::Proof => "old blocks; later ones fail",
+        ForkRoute::Transaction | ForkRoute::Receipt => "transactions of old blocks",
+        ForkRoute::Range(_) | ForkRoute::ExplorerSearch(_) => "the old part of the range",
+        ForkRoute::ExplorerBlock(_) | ForkRoute::ExplorerTrace(_) => {
+            "old blocks, by standard methods"
+        }
+    }
+}
