@@ -10,6 +10,7 @@ mod errors;
 mod fork;
 mod hardforks;
 mod import;
+mod methods;
 mod operator;
 mod probes;
 mod replay;

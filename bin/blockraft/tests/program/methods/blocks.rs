@@ -1,0 +1,361 @@
+//! Every method that names a block, by number, hash and tag, on every kind of node.
+
+use super::harness::{ALICE, COUNTER, Node, assert_no_failures, hex};
+use crate::cluster::harness::{quantity, run};
+use alloy_primitives::B256;
+use blockraft_rpc::{BlockParam, DeclaredMethod, ForkRoute, declared_methods};
+use blockraft_test_support::until;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+const TAGS: [&str; 4] = ["earliest", "latest", "safe", "finalized"];
+/// The methods that only `blockraft anvil` serves.
+const ANVIL_ONLY: [&str; 7] = [
+    "debug_accountInfoAt",
+    "debug_getRawTransactions",
+    "eth_callBundle",
+    "eth_getBlockAccessListByBlockHash",
+    "eth_getBlockAccessListByBlockNumber",
+    "eth_getBlockAccessListRaw",
+    "trace_blockOpcodeGas",
+];
+/// The methods for which `pending` is `latest`, as `docs/use/blocks.md` says.
+const PENDING_IS_LATEST: [&str; 5] =
+    ["eth_callBundle", "eth_feeHistory", "eth_getAccount", "eth_getProof", "eth_simulateV1"];
+/// The fields that a block gets only when it is sealed, and those that only anvil adds.
+const SEALED_FIELDS: &str = "hash blockHash blockNumber blockTimestamp transactionIndex \
+    miner nonce extraData mixHash stateRoot parentBeaconBlockRoot blockAccessListHash size \
+    totalDifficulty blobGasPrice";
+
+type Outcome = Result<Value, String>;
+
+/// A chain whose block 1 deploys a counter. Each later block calls it, so no two are alike.
+struct Chain {
+    node: Node,
+    home: TempDir,
+    counter: Value,
+    /// A signed call of the counter by an account that sends nothing else.
+    signed: Value,
+    is_anvil: bool,
+}
+
+impl Chain {
+    fn start(command: &str) -> Self {
+        let home = tempfile::tempdir().unwrap();
+        let node = Node::start(home.path(), &format!("{command} --hardfork amsterdam"));
+        let counter = node.deploy(COUNTER);
+        let request = json!({ "from": node.call("eth_accounts", json!([]))[2], "to": counter, "gas": "0x80000", "gasPrice": hex(1 << 34) });
+        let signed = node.call("eth_signTransaction", json!([request]));
+        let signed = signed.get("raw").unwrap_or(&signed).clone();
+        let chain = Self { node, home, counter, signed, is_anvil: command == "anvil" };
+        (0..3).for_each(|_| chain.count(&chain.node));
+        chain
+    }
+
+    fn count(&self, node: &Node) {
+        node.transact(&json!({ "to": self.counter, "value": "0x1" }));
+    }
+
+    fn methods(&self) -> impl Iterator<Item = DeclaredMethod> {
+        declared_methods().filter(|method| {
+            method.declaration.block != BlockParam::None
+                && (self.is_anvil || !ANVIL_ONLY.contains(&method.name))
+        })
+    }
+
+    /// Returns the parameters of a method, with `block` at the place that its declaration names.
+    fn params(&self, method: &DeclaredMethod, block: Value) -> Value {
+        let (counter, call) = (&self.counter, json!({ "to": self.counter, "gas": "0x80000" }));
+        let tracer = json!({ "tracer": "callTracer" });
+        let bundles = json!([{ "transactions": [call] }]);
+        let mut params = match method.name {
+            "eth_getTransactionCount" => json!([ALICE, null]),
+            "eth_getBalance" | "eth_getCode" | "eth_getAccount" | "eth_getAccountInfo"
+            | "ots_hasCode" => {
+                json!([counter, null])
+            }
+            "eth_getStorageAt" => json!([counter, "0x0", null]),
+            "eth_getProof" => json!([counter, ["0x0"], null]),
+            "eth_getStorageValues" => json!([{ counter.as_str().unwrap(): ["0x0"] }, null]),
+            "eth_call"
+            | "eth_estimateGas"
+            | "eth_createAccessList"
+            | "tenderly_simulateTransaction" => {
+                json!([call, null])
+            }
+            "debug_traceCall" => json!([call, null, tracer]),
+            "trace_call" => json!([call, ["trace"], null]),
+            "trace_callMany" => json!([[[call, ["trace"]]], null]),
+            "trace_rawTransaction" => json!([self.signed, ["trace"], null]),
+            "eth_callMany" => json!([bundles, {}]),
+            "debug_traceCallMany" => json!([bundles, {}, tracer]),
+            "eth_callBundle" => json!([{ "txs": [self.signed], "blockNumber": "0x99" }]),
+            "eth_simulateV1" => json!([{ "blockStateCalls": [{ "calls": [call] }] }, null]),
+            "eth_feeHistory" => json!(["0x1", null, [50]]),
+            "eth_getLogs" | "eth_newFilter" | "trace_filter" => json!([{}]),
+            "debug_traceBlock" | "debug_traceBlockByHash" | "debug_traceBlockByNumber" => {
+                json!([null, tracer])
+            }
+            "trace_replayBlockTransactions" => json!([null, ["trace"]]),
+            "debug_accountInfoAt" => json!([null, "0x0", counter]),
+            "debug_accountRange" => json!([null, "0x", 2, true, true]),
+            "debug_storageRangeAt" => json!([null, 0, counter, "0x", 9]),
+            "ots_getBlockTransactions" => json!([null, 0, 9]),
+            "testing_buildBlockV1" => {
+                let attributes = json!({
+                    "timestamp": hex(1 << 33), "prevRandao": B256::ZERO, "suggestedFeeRecipient": ALICE,
+                    "withdrawals": [], "parentBeaconBlockRoot": B256::ZERO, "slotNumber": "0x999",
+                });
+                json!([null, attributes, []])
+            }
+            name if name.ends_with("AndIndex") => json!([null, "0x0"]),
+            _ => json!([null]),
+        };
+        match method.declaration.block {
+            BlockParam::None => unreachable!("{} names a block", method.name),
+            BlockParam::At(index) => params[index] = block,
+            BlockParam::Field(index, key) => params[index][key] = block,
+            BlockParam::Range(index) => {
+                params[index] = json!({ "fromBlock": block, "toBlock": block })
+            }
+        }
+        params
+    }
+
+    fn ask(&self, node: &Node, method: &DeclaredMethod, block: Value) -> Outcome {
+        let result = node.try_call(method.name, self.params(method, block))?;
+        if method.name == "eth_newFilter" {
+            return node.try_call("eth_getFilterLogs", json!([result]));
+        }
+        Ok(result)
+    }
+
+    /// Compares each name of a block on `node` with its first name on `source`.
+    fn compare(
+        &self,
+        node: &Node,
+        source: &Node,
+        number: u64,
+        is_acceptable: impl Fn(&DeclaredMethod, &Outcome, &Outcome) -> bool,
+    ) -> Vec<String> {
+        let tags = TAGS.into_iter().filter(|tag| node.block(tag)["number"] == hex(number));
+        let tags: Vec<Value> = tags.map(Value::from).collect();
+        let hash = source.block(&hex(number))["hash"].take();
+        let mut failures = Vec::new();
+        for method in self.methods() {
+            let mut names = Vec::new();
+            if method.declaration.fork == ForkRoute::EncodedBlock {
+                names.push(source.call("debug_getRawBlock", json!([hash])));
+            } else {
+                if takes_number(&method) {
+                    names.push(hex(number).into());
+                    names.extend(tags.clone());
+                }
+                names.extend(takes_hash(&method).then(|| hash.clone()));
+            }
+            let expected = self.ask(source, &method, names[0].clone());
+            for name in names {
+                let outcome = self.ask(node, &method, name.clone());
+                if !is_acceptable(&method, &outcome, &expected) {
+                    failures.push(format!(
+                        "{} at {number} as {name:.12}: {}",
+                        method.name,
+                        difference(&outcome, &expected)
+                    ));
+                }
+            }
+        }
+        failures
+    }
+}
+
+fn takes_number(method: &DeclaredMethod) -> bool {
+    let by_hash = ["debug_intermediateRoots", "debug_storageRangeAt", "testing_buildBlockV1"];
+    !method.name.contains("Hash")
+        && !by_hash.contains(&method.name)
+        && method.declaration.fork != ForkRoute::EncodedBlock
+}
+
+fn takes_hash(method: &DeclaredMethod) -> bool {
+    let by_number = ["eth_feeHistory", "ots_getBlockDetails", "ots_getBlockTransactions"];
+    !method.name.contains("Number")
+        && !by_number.contains(&method.name)
+        && !matches!(method.declaration.block, BlockParam::Range(_))
+}
+
+/// Returns the texts of two outcomes around their first difference.
+fn difference(got: &Outcome, expected: &Outcome) -> String {
+    let texts = [got, expected].map(|it| it.as_ref().map_or_else(Clone::clone, Value::to_string));
+    let common = texts[0].bytes().zip(texts[1].bytes()).take_while(|(a, b)| a == b).count();
+    let [got, expected] = texts
+        .map(|text| text.chars().skip(common.saturating_sub(40)).take(160).collect::<String>());
+    format!("got {got}, expected {expected}")
+}
+
+fn without_sealed_fields(value: &Value) -> Value {
+    match value {
+        Value::Array(items) => items.iter().map(without_sealed_fields).collect(),
+        Value::Object(fields) => {
+            let kept =
+                fields.iter().filter(|(key, _)| !SEALED_FIELDS.split(' ').any(|it| it == *key));
+            kept.map(|(key, field)| (key.clone(), without_sealed_fields(field))).collect()
+        }
+        other => other.clone(),
+    }
+}
+
+fn is_similar(first: &Outcome, second: &Outcome) -> bool {
+    matches!((first, second), (Ok(a), Ok(b)) if without_sealed_fields(a) == without_sealed_fields(b))
+}
+
+fn fails_with(outcome: &Outcome, texts: &[&str]) -> bool {
+    outcome.as_ref().is_err_and(|error| texts.iter().any(|text| error.contains(text)))
+}
+
+fn is_same_result(_: &DeclaredMethod, got: &Outcome, expected: &Outcome) -> bool {
+    got.is_ok() && got == expected
+}
+
+#[test]
+fn number_hash_and_tags_name_the_same_block_in_every_method() {
+    for command in ["dev --datadir data", "anvil"] {
+        let chain = Chain::start(command);
+        let node = &chain.node;
+        let mut failures = chain.compare(node, node, 0, |_, got, expected| {
+            // The genesis has no transactions to run, so some methods fail there.
+            got == expected
+        });
+        for number in [3, 4] {
+            failures.extend(chain.compare(node, node, number, is_same_result));
+        }
+        assert_no_failures(&failures);
+    }
+}
+
+#[test]
+fn pending_names_the_next_block_in_every_method() {
+    for command in ["dev --datadir data", "anvil"] {
+        let chain = Chain::start(command);
+        let node = &chain.node;
+        node.call("evm_setAutomine", json!([false]));
+        node.call("evm_setNextBlockTimestamp", json!([1u64 << 32]));
+        node.call(
+            "eth_sendTransaction",
+            json!([{ "from": ALICE, "to": chain.counter, "value": "0x1" }]),
+        );
+        let ask_all = |tag: &str| -> Vec<Outcome> {
+            let methods = chain.methods().filter(takes_number);
+            methods.map(|method| chain.ask(node, &method, tag.into())).collect()
+        };
+        let (pending, latest) = (ask_all("pending"), ask_all("latest"));
+        node.call("evm_mine", json!([]));
+        let mined = ask_all("0x5");
+        let mut failures = Vec::new();
+        for (index, method) in chain.methods().filter(takes_number).enumerate() {
+            let (got, name) = (&pending[index], method.name);
+            let is_log_range = name == "eth_getLogs" || name == "eth_newFilter";
+            let is_right = if PENDING_IS_LATEST.contains(&name) || (chain.is_anvil && is_log_range)
+            {
+                got.is_ok() && *got == latest[index]
+            } else if name.contains("AccessList") && name != "eth_createAccessList" {
+                *got == Ok(Value::Null) || fails_with(got, &["block not found"])
+            } else if name == "debug_getRawHeader" || name == "debug_getRawBlock" {
+                // The encoding includes the state root, so only the parent is compared.
+                let parent = node.block("0x4")["hash"].take();
+                got.as_ref()
+                    .is_ok_and(|rlp| rlp.to_string().contains(&parent.as_str().unwrap()[2..]))
+            } else {
+                is_similar(got, &mined[index])
+                    || fails_with(got, &["pending block has no state root"])
+            };
+            if !is_right {
+                let [got, mined] =
+                    [got, &mined[index]].map(|it| it.clone().map(|it| without_sealed_fields(&it)));
+                failures.push(format!("{command}: {name}: {}", difference(&got, &mined)));
+            }
+        }
+        assert_no_failures(&failures);
+    }
+}
+
+#[test]
+fn fork_responds_as_its_upstream_up_to_the_forked_block_and_serves_later_ones() {
+    for (upstream, command) in [("dev --datadir data", "dev --datadir fork"), ("anvil", "anvil")] {
+        let chain = Chain::start(upstream);
+        let line = format!("{command} --fork-url {} --fork-block-number 3", chain.node.url);
+        let fork = Node::start(chain.home.path(), &line);
+        // Otterscan's results are composed from other methods, and agree in the common fields.
+        let agrees = |method: &DeclaredMethod, got: &Outcome, expected: &Outcome| {
+            let is_composed = matches!(method.declaration.fork, ForkRoute::ExplorerBlock(_));
+            is_same_result(method, got, expected) || (is_composed && is_similar(got, expected))
+        };
+        let mut failures = chain.compare(&fork, &chain.node, 2, agrees);
+        failures.extend(chain.compare(&fork, &chain.node, 3, |method, got, expected| {
+            match method.name {
+                // The result has a state root, which is not Ethereum's on a fork.
+                "eth_simulateV1" => is_similar(got, expected),
+                "testing_buildBlockV1" => got.is_ok(),
+                _ if method.declaration.fork == ForkRoute::Listing => {
+                    fails_with(got, &["a fork cannot list"])
+                }
+                _ => agrees(method, got, expected),
+            }
+        }));
+        let inside =
+            json!([[{ "transactions": [{ "to": chain.counter }] }], { "transactionIndex": 0 }]);
+        let counted = fork.call("eth_callMany", inside)[0][0]["value"].take();
+        assert_eq!(counted, json!(B256::with_last_byte(2)), "a call inside the forked block");
+
+        chain.count(&fork);
+        failures.extend(chain.compare(&fork, &fork, 4, |method, got, expected| {
+            match method.declaration.fork {
+                ForkRoute::Proof => fails_with(got, &["a fork has no proofs above block 3"]),
+                ForkRoute::Listing => fails_with(got, &["a fork cannot list"]),
+                _ => is_same_result(method, got, expected),
+            }
+        }));
+        assert_no_failures(&failures);
+    }
+}
+
+#[test]
+fn follower_responds_as_its_upstream_or_reports_what_it_has_pruned() {
+    let chain = Chain::start("dev --datadir data");
+    let (upstream, home) = (&chain.node, chain.home.path());
+    let follow = |flags: &str| {
+        let line = format!(
+            "node --datadir copy --genesis data/genesis.json --follow {} {flags}",
+            upstream.url
+        );
+        let follower = Node::start(home, &line);
+        until("the follower has the head", || (follower.head() == upstream.head()).then_some(()));
+        follower
+    };
+    let is_test_method =
+        |got: &Outcome| fails_with(got, &["tenderly_simulateTransaction does not exist"]);
+    let agrees = |method: &DeclaredMethod, got: &Outcome, expected: &Outcome| {
+        is_same_result(method, got, expected) || is_test_method(got)
+    };
+    let mut follower = follow("");
+    let mut failures = chain.compare(&follower, upstream, 3, agrees);
+    failures.extend(chain.compare(&follower, upstream, 4, agrees));
+
+    // Only blocks in a segment are pruned.
+    follower.process.stop("TERM");
+    run(&home.join("copy"), &["db", "compact"]).unwrap();
+    let pruned = follow("--blocks 2");
+    until("the first blocks are pruned", || {
+        upstream.call("anvil_mine", json!([20]));
+        (quantity(&pruned.block("earliest")["number"]) > 3).then_some(())
+    });
+    chain.count(upstream);
+    let head = upstream.head();
+    until("the follower has the head", || (pruned.head() == head).then_some(()));
+    failures.extend(chain.compare(&pruned, upstream, head, agrees));
+    failures.extend(chain.compare(&pruned, upstream, 3, |_, got, expected| {
+        // Recent headers outlast their blocks, and the hashes of older ones are not kept.
+        let errors = ["pruned history unavailable", "is not available", "not found"];
+        got == expected || *got == Ok(Value::Null) || fails_with(got, &errors)
+    }));
+    assert_no_failures(&failures);
+}

@@ -1,0 +1,246 @@
+//! Every way to run a call agrees with the others, and with mining it.
+
+use super::harness::{ALICE, BOB, COUNTER, Node, assert_no_failures, hex, init_code, merged};
+use crate::cluster::harness::{blockraft, quantity};
+use alloy_eips::eip7702::Authorization;
+use alloy_primitives::{B256, U256};
+use alloy_signer::SignerSync;
+use alloy_signer_local::PrivateKeySigner;
+use blockraft_rpc::{BlockParam, declared_methods};
+use serde_json::{Value, json};
+use std::fs;
+
+/// An account whose code is overridden in calls, and set before mining.
+const OVERRIDDEN: &str = "0x00000000000000000000000000000000000c0de1";
+/// Returns `BLOBHASH(0) + GASPRICE + TIMESTAMP + NUMBER + BASEFEE`.
+const ENVIRONMENT: &str = "0x6000493a0142014301480160005260206000f3";
+const BLOB_HASH: &str = "0x01000000000000000000000000000000000000000000000000000000000000aa";
+
+/// The parts of a call's outcome that a method reports.
+#[derive(Debug)]
+struct Outcome {
+    is_success: bool,
+    output: Option<Value>,
+    gas_used: Option<u64>,
+    gas_estimate: Option<u64>,
+    /// The response, with any error message.
+    text: String,
+}
+
+/// Returns the methods that run a transaction request at a block.
+fn call_methods() -> Vec<&'static str> {
+    let takes_request =
+        |types: &str| types.contains("TransactionArgs") || types.contains("simulate::Payload");
+    let methods = declared_methods().filter(|it| it.declaration.block != BlockParam::None);
+    methods.filter(|it| takes_request(it.params_type)).map(|it| it.name).collect()
+}
+
+/// Runs a call on the pending block. Returns `None` if the method cannot take the overrides.
+fn run(node: &Node, method: &str, call: &Value, state: &Value, block: &Value) -> Option<Outcome> {
+    let tracing =
+        json!({ "tracer": "callTracer", "stateOverrides": state, "blockOverrides": block });
+    let bundles = json!([{ "transactions": [call], "blockOverride": block }]);
+    let context = json!({ "blockNumber": "pending" });
+    let (params, pointer) = match method {
+        "eth_call"
+        | "eth_estimateGas"
+        | "eth_createAccessList"
+        | "tenderly_simulateTransaction" => (json!([call, "pending", state, block]), ""),
+        "eth_callMany" => (json!([bundles, context, state]), "/0/0"),
+        "debug_traceCall" => (json!([call, "pending", tracing]), ""),
+        "debug_traceCallMany" => (json!([bundles, context, tracing]), "/0/0"),
+        "trace_call" => (json!([call, ["trace"], "pending", state, block]), ""),
+        "trace_callMany" if !state.is_null() || !block.is_null() => return None,
+        "trace_callMany" => (json!([[[call, ["trace"]]], "pending"]), "/0"),
+        "eth_simulateV1" => {
+            let time = json!({ "time": node.block("pending")["timestamp"] });
+            let block = if block.is_null() { &time } else { block };
+            let blocks =
+                json!([{ "calls": [call], "stateOverrides": state, "blockOverrides": block }]);
+            let validation = call.get("maxFeePerGas").is_some();
+            (json!([{ "blockStateCalls": blocks, "validation": validation }]), "/0/calls/0")
+        }
+        _ => panic!("this test has no parameters for {method}"),
+    };
+    let result = match node.try_call(method, params) {
+        Ok(result) => result.pointer(pointer).unwrap().clone(),
+        Err(text) => {
+            return Some(Outcome {
+                is_success: false,
+                output: None,
+                gas_used: None,
+                gas_estimate: None,
+                text,
+            });
+        }
+    };
+    let is_success = result["error"].is_null() && result["trace"][0]["error"].is_null();
+    let output = match method {
+        "eth_call" => Some(&result),
+        "eth_callMany" => result.get("value"),
+        _ => result.get("returnData").or_else(|| result.get("output")),
+    };
+    // An access list changes the gas.
+    let gas_used = result.get("gasUsed").filter(|_| method != "eth_createAccessList").map(quantity);
+    let output = output.filter(|_| is_success).cloned();
+    let gas_estimate = (method == "eth_estimateGas").then(|| quantity(&result));
+    Some(Outcome { is_success, output, gas_used, gas_estimate, text: result.to_string() })
+}
+
+/// Returns the fields of each call, with the code of [`OVERRIDDEN`] if it has any.
+fn scenarios(node: &Node) -> Vec<(Value, Option<&'static str>)> {
+    let counter = node.deploy(COUNTER);
+    let authority = PrivateKeySigner::from_bytes(&B256::repeat_byte(7)).unwrap();
+    let authorization = Authorization {
+        chain_id: U256::ZERO,
+        address: counter.as_str().unwrap().parse().unwrap(),
+        nonce: 0,
+    };
+    let signature = authority.sign_hash_sync(&authorization.signature_hash()).unwrap();
+    let access_list = json!([{ "address": counter, "storageKeys": [B256::ZERO] }]);
+    vec![
+        (json!({ "to": BOB, "value": "0x1" }), None),
+        (json!({ "to": "0x00000000000000000000000000000000000f4e54", "value": "0x1" }), None),
+        (json!({ "to": counter }), None),
+        (json!({ "to": counter, "accessList": access_list }), None),
+        (json!({ "data": init_code(COUNTER) }), None),
+        (json!({ "data": "0x60006000fd" }), None),
+        (json!({ "data": "0x0c" }), None),
+        (
+            json!({ "to": authority.address(), "authorizationList": [authorization.into_signed(signature)] }),
+            None,
+        ),
+        (json!({ "to": OVERRIDDEN }), Some(ENVIRONMENT)),
+        (
+            json!({ "to": OVERRIDDEN, "blobVersionedHashes": [BLOB_HASH], "maxFeePerBlobGas": "0x9" }),
+            Some(ENVIRONMENT),
+        ),
+    ]
+}
+
+#[test]
+fn every_way_to_run_a_call_agrees_with_mining_it() {
+    let mut failures = Vec::new();
+    for command in ["dev --datadir data", "anvil"] {
+        for hardfork in ["osaka", "amsterdam"] {
+            let home = tempfile::tempdir().unwrap();
+            let node = Node::start(home.path(), &format!("{command} --hardfork {hardfork}"));
+            let common = json!({ "from": ALICE, "gas": hex(900_000), "maxFeePerGas": hex(1 << 34), "maxPriorityFeePerGas": "0x7" });
+            for (time, (fields, code)) in (1u64 << 32..).step_by(99).zip(scenarios(&node)) {
+                // Only anvil mines a blob transaction without its blobs.
+                if command != "anvil" && fields.get("blobVersionedHashes").is_some() {
+                    continue;
+                }
+                node.call("evm_setNextBlockTimestamp", json!([time]));
+                let call = merged(&common, &fields);
+                let state = json!(code.map(|code| json!({ OVERRIDDEN: { "code": code } })));
+                let outcomes: Vec<_> = call_methods()
+                    .into_iter()
+                    .filter_map(|method| {
+                        Some((method, run(&node, method, &call, &state, &Value::Null)?))
+                    })
+                    .collect();
+                if let Some(code) = code {
+                    node.call("anvil_setCode", json!([OVERRIDDEN, code]));
+                }
+                let hash = node.call("eth_sendUnsignedTransaction", json!([call]));
+                let receipt = node.receipt(&hash);
+                let trace = node.call("trace_replayTransaction", json!([hash, ["trace"]]));
+                let gas_used = quantity(&receipt["gasUsed"]);
+                for (method, outcome) in outcomes {
+                    if outcome.is_success != (receipt["status"] == "0x1")
+                        || outcome.output.as_ref().is_some_and(|output| *output != trace["output"])
+                        || outcome.gas_used.is_some_and(|gas| gas != gas_used)
+                        || outcome.gas_estimate.is_some_and(|gas| gas < gas_used)
+                    {
+                        let mined = format!("{gas_used} gas, {}", trace["output"]);
+                        failures.push(format!(
+                            "{command} {hardfork} {method} {fields}: mined {mined}; {outcome:?}"
+                        ));
+                    }
+                }
+            }
+        }
+    }
+    assert_no_failures(&failures);
+}
+
+#[test]
+fn every_way_to_run_a_call_follows_the_rules_at_its_time_and_names_a_missing_opcode() {
+    const OSAKA_TIME: u64 = 1 << 33;
+    let home = tempfile::tempdir().unwrap();
+    let file = home.path().join("genesis.json");
+    let mut command = blockraft(&["genesis", "--chain-id", "4711", "--hardfork", "osaka", "--out"]);
+    command.arg(&file).args(["--fund", &format!("{ALICE}=1000")]);
+    assert!(command.output().unwrap().status.success());
+    let mut genesis: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    genesis["config"]["osakaTime"] = json!(OSAKA_TIME);
+    genesis["config"]["blockraft"]["development"] = json!(true);
+    fs::write(&file, genesis.to_string()).unwrap();
+    let node = Node::start(home.path(), "dev --datadir data --genesis genesis.json");
+
+    // Runs CLZ, which Osaka introduces.
+    let call = json!({ "data": "0x60011e" });
+    let later = json!({ "time": hex(OSAKA_TIME) });
+    // A call without prices pays nothing for its blobs either.
+    let unpriced = json!({ "to": BOB, "blobVersionedHashes": [BLOB_HASH] });
+    let none = Value::Null;
+    for method in call_methods() {
+        let before = run(&node, method, &call, &none, &none).unwrap();
+        assert!(!before.is_success, "{method}: {before:?}");
+        assert!(
+            !method.starts_with("eth_") || before.text.contains("invalid opcode: CLZ"),
+            "{method}: {before:?}"
+        );
+        let after = run(&node, method, &call, &none, &later);
+        assert!(after.as_ref().is_none_or(|it| it.is_success), "{method}: {after:?}");
+        let with_blobs = run(&node, method, &unpriced, &none, &none).unwrap();
+        assert!(with_blobs.is_success, "{method}: {with_blobs:?}");
+    }
+}
+
+#[test]
+fn deployment_with_much_state_gas_runs_everywhere_or_names_the_gas_limit() {
+    let home = tempfile::tempdir().unwrap();
+    // Deploys 40,000 bytes.
+    let call = json!({ "from": ALICE, "data": "0x62009c406000f3" });
+    let dev = Node::start(home.path(), "dev --datadir data --hardfork amsterdam");
+    for method in call_methods() {
+        let outcome = run(&dev, method, &call, &Value::Null, &Value::Null).unwrap();
+        assert!(outcome.is_success, "{method}: {:.200}", outcome.text);
+    }
+    let anvil = Node::start(home.path(), "anvil --hardfork amsterdam");
+    let with_gas = merged(&call, &json!({ "gas": hex(70_000_000) }));
+    for (method, request) in [
+        ("eth_estimateGas", &call),
+        ("eth_sendTransaction", &call),
+        ("eth_sendTransaction", &with_gas),
+    ] {
+        let error = anvil.try_call(method, json!([request])).unwrap_err();
+        assert!(error.contains("--gas-limit"), "{method}: {error}");
+    }
+    anvil.call("evm_setBlockGasLimit", json!([10_000_000_000u64]));
+    assert_eq!(anvil.transact(&call)["status"], "0x1");
+    assert_eq!(anvil.transact(&json!({ "data": "0x60006000fd" }))["status"], "0x0");
+}
+
+#[test]
+fn fee_history_weighs_tips_by_the_gas_of_receipts() {
+    let home = tempfile::tempdir().unwrap();
+    let node = Node::start(home.path(), "dev --datadir data --hardfork amsterdam");
+    node.call("evm_setAutomine", json!([false]));
+    // The payments to new accounts have state gas, and the lowest tips.
+    for (tip, to) in (1..).zip([
+        format!("0x{:040x}", 0xa001),
+        format!("0x{:040x}", 0xa002),
+        BOB.into(),
+        BOB.into(),
+    ]) {
+        let request =
+            json!({ "from": ALICE, "to": to, "value": "0x1", "maxPriorityFeePerGas": hex(tip) });
+        node.call("eth_sendTransaction", json!([request]));
+    }
+    node.call("evm_mine", json!([]));
+    let history = node.call("eth_feeHistory", json!(["0x1", "latest", [0, 50, 100]]));
+    assert_eq!(history["reward"], json!([["0x1", "0x2", "0x4"]]));
+}

@@ -1,0 +1,145 @@
+//! Every field of geth's transaction request is obeyed or refused, alone and in pairs.
+
+use super::harness::{ALICE, BOB, COUNTER, Node, assert_no_failures, hex, merged};
+use alloy_eips::eip4844::{BYTES_PER_BLOB, kzg_to_versioned_hash};
+use alloy_primitives::{B256, hex::decode};
+use serde_json::{Value, json};
+use std::fs;
+
+/// The commitment and the proof of a blob of zeros: the point at infinity.
+fn infinity() -> String {
+    format!("0xc0{}", "00".repeat(47))
+}
+
+fn empty_blob() -> String {
+    format!("0x{}", "00".repeat(BYTES_PER_BLOB))
+}
+
+fn empty_blob_hash() -> B256 {
+    kzg_to_versioned_hash(&decode(infinity()).unwrap())
+}
+
+/// Returns each field as a part of a request, with the fields of a transaction that obeys it.
+fn fields(chain_id: &Value) -> Vec<(Value, Value)> {
+    let authorization = json!({ "chainId": "0x0", "address": BOB, "nonce": "0x0", "yParity": "0x0", "r": "0x1", "s": "0x1" });
+    let copied = [
+        json!({ "to": ALICE }),
+        json!({ "gas": "0x77777" }),
+        json!({ "gasPrice": hex(1 << 34) }),
+        json!({ "maxFeePerGas": hex(1 << 35) }),
+        json!({ "maxPriorityFeePerGas": "0x0" }),
+        json!({ "value": "0x5" }),
+        json!({ "nonce": "0x9" }),
+        json!({ "input": "0x01" }),
+        json!({ "chainId": chain_id }),
+        json!({ "chainId": "0x7777" }),
+        json!({ "accessList": [{ "address": BOB, "storageKeys": [] }] }),
+        json!({ "authorizationList": [authorization] }),
+        json!({ "maxFeePerBlobGas": "0x99" }),
+        json!({ "blobVersionedHashes": [format!("0x01{:062}", 1)] }),
+    ];
+    let with_blob = json!({ "blobVersionedHashes": [empty_blob_hash()] });
+    let sidecar =
+        json!({ "blobs": [empty_blob()], "commitments": [infinity()], "proofs": [infinity()] });
+    let mut fields = vec![
+        (json!({ "data": "0x02" }), json!({ "input": "0x02" })),
+        (sidecar, with_blob.clone()),
+        (json!({ "commitments": [infinity()] }), with_blob.clone()),
+        (json!({ "proofs": [infinity()] }), with_blob),
+    ];
+    fields.extend(copied.map(|field| (field.clone(), field)));
+    fields
+}
+
+fn keys(object: &Value) -> Vec<&String> {
+    object.as_object().unwrap().keys().collect()
+}
+
+#[test]
+fn signed_transaction_has_every_field_of_its_request_or_is_refused() {
+    // The fields that are refused without any other, from London on and before it.
+    let incomplete = "chainId commitments proofs maxFeePerBlobGas";
+    let after_berlin = format!(
+        "{incomplete} maxFeePerGas maxPriorityFeePerGas authorizationList blobs blobVersionedHashes"
+    );
+    let config = json!({
+        "chainId": 4711, "homesteadBlock": 0, "eip150Block": 0, "eip155Block": 0, "eip158Block": 0,
+        "byzantiumBlock": 0, "constantinopleBlock": 0, "petersburgBlock": 0, "istanbulBlock": 0,
+        "berlinBlock": 0, "blockraft": { "development": true },
+    });
+    let berlin = json!({ "config": config, "gasLimit": "0x1c9c380", "alloc": {} });
+    let mut failures = Vec::new();
+    for (rules, refused) in
+        [("--hardfork osaka", incomplete), ("--genesis berlin.json", &after_berlin)]
+    {
+        let home = tempfile::tempdir().unwrap();
+        fs::write(home.path().join("berlin.json"), berlin.to_string()).unwrap();
+        let node = Node::start(home.path(), &format!("dev --datadir data {rules}"));
+        let fields = fields(&node.call("eth_chainId", json!([])));
+        // With a gas limit there is no estimate, which would refuse some requests by itself.
+        let base = json!({ "from": ALICE, "to": BOB, "gas": "0x88888", "unknownKey": [{}] });
+        for (index, (first, first_effect)) in fields.iter().enumerate() {
+            for (second, second_effect) in &fields[index..] {
+                let is_alone = first == second;
+                if !is_alone && keys(first).iter().any(|key| second.get(key).is_some()) {
+                    continue;
+                }
+                let request = merged(&merged(&base, first), second);
+                let case = format!("{rules} {:?} {:?}", keys(first), keys(second));
+                match node.try_call("eth_signTransaction", json!([request])) {
+                    Ok(signed) => {
+                        let effects = [first_effect, second_effect].into_iter();
+                        let mut effects = effects.flat_map(|effect| effect.as_object().unwrap());
+                        if let Some((key, _)) =
+                            effects.find(|(key, value)| signed["tx"][key] != **value)
+                        {
+                            failures.push(format!("{case}: {key} is {}", signed["tx"][key]));
+                        }
+                    }
+                    Err(error)
+                        if is_alone && !refused.split(' ').any(|key| first.get(key).is_some()) =>
+                    {
+                        failures.push(format!("{case}: {error}"));
+                    }
+                    Err(_) => {}
+                }
+            }
+        }
+    }
+    assert_no_failures(&failures);
+}
+
+#[test]
+fn blobs_without_commitments_are_called_and_mined_as_blobs() {
+    let home = tempfile::tempdir().unwrap();
+    let node = Node::start(home.path(), "dev --datadir data --hardfork prague");
+    // Returns the first blob hash.
+    let request = json!({ "to": node.deploy("60004960005260206000f3"), "blobs": [empty_blob()] });
+    // Admission has no time limit, so the trusted setup is loaded when this transaction is mined.
+    let proven = merged(&request, &json!({ "commitments": [infinity()], "proofs": [infinity()] }));
+    for request in [proven, request] {
+        assert_eq!(node.call("eth_call", json!([request])), json!(empty_blob_hash()));
+        assert_eq!(node.transact(&request)["type"], "0x3");
+    }
+}
+
+#[test]
+fn only_anvil_takes_bytes_without_their_prefix() {
+    let home = tempfile::tempdir().unwrap();
+    let dev = Node::start(home.path(), "dev --datadir data");
+    let counter = dev.deploy(COUNTER);
+    let sent = dev.transact(&json!({ "to": counter }))["transactionHash"].take();
+    let fork = Node::start(home.path(), &format!("anvil --fork-url {}", dev.url));
+    let [address, hash] = [&counter, &sent].map(|text| text.as_str().unwrap());
+    for (method, params) in [
+        ("eth_getCode", json!([address, "latest"])),
+        ("eth_call", json!([{ "to": address, "data": "0xa9059cbb" }, "0x1"])),
+        ("eth_getLogs", json!([{ "fromBlock": "earliest", "address": address }])),
+        ("eth_getTransactionByHash", json!([hash])),
+    ] {
+        let bare = params.to_string().replace(address, &address[2..]).replace(hash, &hash[2..]);
+        let bare: Value = serde_json::from_str(&bare.replace("0xa9", "a9")).unwrap();
+        assert!(dev.try_call(method, bare.clone()).unwrap_err().contains("without 0x prefix"));
+        assert_eq!(fork.call(method, bare), dev.call(method, params), "{method}");
+    }
+}

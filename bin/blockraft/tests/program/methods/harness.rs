@@ -1,0 +1,90 @@
+//! Development nodes and the contract that these tests share.
+
+use crate::cluster::harness::{blockraft, free_ports, quantity};
+use blockraft_test_support::{NodeProcess, RpcClient, until};
+use serde_json::{Value, json};
+use std::{ops::Deref, path::Path};
+
+pub(super) const ALICE: &str = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266";
+pub(super) const BOB: &str = "0x70997970c51812dc3a010c7d01b50e0d17dc79c8";
+/// Increments slot 0, and logs and returns its new value.
+pub(super) const COUNTER: &str = "6000546001018060005560005260206000a060206000f3";
+
+/// A node that is killed on drop.
+pub(super) struct Node {
+    client: RpcClient,
+    pub(super) url: String,
+    pub(super) process: NodeProcess,
+}
+
+impl Deref for Node {
+    type Target = RpcClient;
+
+    fn deref(&self) -> &RpcClient {
+        &self.client
+    }
+}
+
+impl Node {
+    /// Starts `blockraft` with the arguments in `line`, with `home` as working and home directory.
+    pub(super) fn start(home: &Path, line: &str) -> Self {
+        let port = free_ports(1);
+        let mut command = blockraft(&line.split_whitespace().collect::<Vec<_>>());
+        if line.starts_with("node") {
+            command.args(["--rpc-addr", &format!("127.0.0.1:{port}")]);
+        } else {
+            command.args(["--silent", "--port", &port.to_string()]);
+        }
+        let mut process =
+            NodeProcess::spawn(command.current_dir(home).env("HOME", home).env("TMPDIR", home));
+        let client = process.wait_for_rpc(port);
+        Self { client, url: format!("http://127.0.0.1:{port}"), process }
+    }
+
+    pub(super) fn block(&self, tag: &str) -> Value {
+        self.call("eth_getBlockByNumber", json!([tag, false]))
+    }
+
+    pub(super) fn head(&self) -> u64 {
+        quantity(&self.call("eth_blockNumber", json!([])))
+    }
+
+    pub(super) fn receipt(&self, hash: &Value) -> Value {
+        until("a receipt", || {
+            Some(self.call("eth_getTransactionReceipt", json!([hash]))).filter(Value::is_object)
+        })
+    }
+
+    /// Sends a transaction of Alice's, and returns its receipt.
+    pub(super) fn transact(&self, request: &Value) -> Value {
+        let request = merged(request, &json!({ "from": ALICE }));
+        self.receipt(&self.call("eth_sendTransaction", json!([request])))
+    }
+
+    /// Deploys code, and returns its address.
+    pub(super) fn deploy(&self, code: &str) -> Value {
+        self.transact(&json!({ "data": init_code(code) }))["contractAddress"].take()
+    }
+}
+
+/// Returns the code that deploys `code`.
+pub(super) fn init_code(code: &str) -> String {
+    format!("0x60{:02x}80600b6000396000f3{code}", code.len() / 2)
+}
+
+/// Returns an object with the fields of both. Those of `second` take precedence.
+pub(super) fn merged(first: &Value, second: &Value) -> Value {
+    let fields = [first, second].into_iter().flat_map(|object| object.as_object().unwrap().clone());
+    Value::Object(fields.collect())
+}
+
+pub(super) fn hex(number: u64) -> String {
+    format!("{number:#x}")
+}
+
+/// Fails with all failures at once.
+#[track_caller]
+pub(super) fn assert_no_failures(failures: &[String]) {
+    let lines: Vec<String> = failures.iter().map(|it| it.chars().take(700).collect()).collect();
+    assert!(lines.is_empty(), "{} failures:\n{}", lines.len(), lines.join("\n"));
+}

@@ -1,0 +1,149 @@
+//! Every list in a request is refused before its items are built, if it has too many.
+
+use super::harness::{ALICE, Node, assert_no_failures};
+use blockraft_rpc::{Access, declared_methods};
+use std::fs;
+
+/// Items in a flood. Each takes two to four bytes of text.
+const FLOOD_LEN: usize = 200_000;
+/// Parts of the name of a parameter's type that show a list in it.
+const LIST_TYPES: [&str; 9] =
+    ["Vec<", "Set<", "Map<", "List<", "Args", "Filter", "Payload", "Bundle", "Options"];
+
+/// Returns the parameters in which a method has lists, with `LIST` in place of the items, and an
+/// item.
+fn lists(method: &str) -> Vec<(String, &'static str)> {
+    let hash = format!(r#""0x{:064}""#, 1);
+    let in_request = |before: &str, after: &str| {
+        let access_list = format!(r#"[{before}{{"accessList":[LIST]}}{after}]"#);
+        vec![(access_list, "{}")]
+    };
+    let one =
+        |params: &str, item| vec![(params.replace("HASH", &hash).replace("ALICE", ALICE), item)];
+    match method {
+        "eth_call" => {
+            let keys = [
+                "accessList",
+                "authorizationList",
+                "blobVersionedHashes",
+                "blobs",
+                "commitments",
+                "proofs",
+                "unknown",
+            ];
+            let in_fields = keys.map(|key| (format!(r#"[{{"{key}":[LIST]}}]"#), r#""""#));
+            in_fields
+                .into_iter()
+                .chain(one(r#"[{},"latest",{"ALICE":{"state":[LIST]}}]"#, "0"))
+                .collect()
+        }
+        "eth_simulateV1" => [
+            one(r#"[{"blockStateCalls":[LIST]}]"#, "{}"),
+            one(r#"[{"blockStateCalls":[{"calls":[LIST]}]}]"#, "{}"),
+            one(r#"[{"blockStateCalls":[{"blockOverrides":{"withdrawals":[LIST]}}]}]"#, "{}"),
+        ]
+        .concat(),
+        "eth_callMany" | "debug_traceCallMany" => one(r#"[[{"transactions":[LIST]}]]"#, "{}"),
+        "trace_callMany" => in_request("[[", ",[]]]"),
+        "eth_callBundle" => one(r#"[{"txs":[LIST]}]"#, r#""""#),
+        "eth_feeHistory" => one(r#"["0x1","latest",[LIST]]"#, "0"),
+        "eth_getProof" => one(r#"["ALICE",[LIST]]"#, r#""""#),
+        "eth_getStorageValues" => one(r#"[{"ALICE":[LIST]}]"#, r#""""#),
+        "eth_getLogs" | "eth_newFilter" => one(r#"[{"topics":[[LIST]]}]"#, "{}"),
+        "trace_filter" => one(r#"[{"fromAddress":[LIST]}]"#, "{}"),
+        "trace_get" | "trace_replayTransaction" | "trace_replayBlockTransactions" => {
+            one("[HASH,[LIST]]", "0")
+        }
+        "trace_rawTransaction" => one(r#"["0x",[LIST]]"#, "0"),
+        "debug_traceTransaction"
+        | "debug_traceBlock"
+        | "debug_traceBlockByHash"
+        | "debug_traceBlockByNumber" => one(r#"[HASH,{"tracerConfig":[LIST]}]"#, "{}"),
+        "testing_buildBlockV1" => one(r#"[HASH,{"withdrawals":[LIST]}]"#, "{}"),
+        "anvil_reorg" | "hardhat_reorg" => one("[1,[LIST]]", "{}"),
+        "evm_mine" | "evm_mine_detailed" | "anvil_mine_detailed" => {
+            one(r#"[{"blocks":[LIST]}]"#, "0")
+        }
+        // A transaction request is the first parameter of all others.
+        _ => in_request("", ""),
+    }
+}
+
+/// Returns the peak of a node's resident memory in bytes; zero on systems without `/proc`.
+fn peak_memory(node: &Node) -> usize {
+    let status =
+        fs::read_to_string(format!("/proc/{}/status", node.process.id())).unwrap_or_default();
+    let peak =
+        status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
+    peak.map_or(0, |kib| kib.parse::<usize>().unwrap() * 1024)
+}
+
+fn error_of(node: &Node, method: &str, params: &str) -> String {
+    let body = format!(r#"{{"jsonrpc":"2.0","id":1,"method":"{method}","params":{params}}}"#);
+    node.post(&body).unwrap()["error"]["message"].as_str().unwrap_or_default().to_owned()
+}
+
+fn is_refusal(error: &str) -> bool {
+    ["too many", "at most", "over the query limit"].iter().any(|text| error.contains(text))
+}
+
+#[test]
+fn flood_of_items_is_refused_in_bounded_memory_by_every_method_with_a_list() {
+    let home = tempfile::tempdir().unwrap();
+    // A fork of this dialect has every method, and every layer that reads parameters.
+    let upstream = Node::start(home.path(), "anvil");
+    let node = Node::start(home.path(), &format!("anvil --fork-url {}", upstream.url));
+    let methods = declared_methods().filter(|method| {
+        matches!(method.declaration.access, Access::Public | Access::TestKey)
+            && LIST_TYPES.iter().any(|name| method.params_type.contains(name))
+    });
+    let (mut failures, mut count) = (Vec::new(), 0);
+    for method in methods {
+        for (template, item) in lists(method.name) {
+            let params = template.replace("LIST", &vec![item; FLOOD_LEN].join(","));
+            let before = peak_memory(&node);
+            let error = error_of(&node, method.name, &params);
+            let growth = peak_memory(&node).saturating_sub(before);
+            if !is_refusal(&error) || growth > (16 << 20) + 10 * params.len() {
+                failures.push(format!("{} {template}: {growth} bytes: {error}", method.name));
+            }
+            count += 1;
+        }
+    }
+    assert_no_failures(&failures);
+    assert!(count > 30, "types are recognised");
+}
+
+#[test]
+fn declared_list_limit_admits_its_count_and_refuses_one_more() {
+    let home = tempfile::tempdir().unwrap();
+    let node = Node::start(home.path(), "anvil");
+    for method in declared_methods() {
+        // A limit on all lists together is above that on each of them.
+        for (limit, (template, _)) in
+            method.declaration.lists.iter().take(2).zip(lists(method.name))
+        {
+            for count in [limit.count_max, limit.count_max + 1] {
+                // Items that do not decode keep the method from running.
+                let params = template.replace("LIST", &vec!["true"; count].join(","));
+                let error = error_of(&node, method.name, &params);
+                assert_eq!(is_refusal(&error), count > limit.count_max, "{}: {error}", method.name);
+            }
+        }
+    }
+    let full_block = format!(r#"{{"calls":[{}]}}"#, ["{}"; 4000].join(","));
+    let params = format!(r#"[{{"blockStateCalls":[{full_block},{full_block},{full_block}]}}]"#);
+    assert_eq!(error_of(&node, "eth_simulateV1", &params), "too many calls: 12000 > 10000");
+}
+
+#[test]
+fn traced_calls_are_limited_only_by_the_size_of_their_results() {
+    let home = tempfile::tempdir().unwrap();
+    let node = Node::start(home.path(), "dev --datadir data");
+    let calls = |call: &str, count| format!("[[{}]]", vec![call; count].join(","));
+    let too_many = calls(r#"[{},["trace","stateDiff"]]"#, 102_000);
+    assert!(is_refusal(&error_of(&node, "trace_callMany", &too_many)));
+    // The first call fails, which shows that the list is admitted.
+    let admitted = calls(r#"[{"gas":"0x1"},[]]"#, 30_000);
+    assert!(error_of(&node, "trace_callMany", &admitted).contains("intrinsic gas too low"));
+}
