@@ -294,6 +294,10 @@ pub const RPC_REQUEST_BYTES_MAX: u32 = 5 * 1024 * 1024;
 pub const RPC_RESPONSE_BYTES_MAX: u32 = 25 * 1024 * 1024;
 /// Body of a response with the transactions, receipts or logs of one block, bytes (reth: 160 MB). Refuses.
 pub const RPC_BLOCK_RESPONSE_BYTES_MAX: usize = 224 * 1024 * 1024;
+/// Values in one parameter of any size; an array counts twice and an object three times. Refuses.
+pub const RPC_PARAM_VALUE_COUNT_BASE: usize = 128 * 1024;
+/// Text that a parameter needs for each value beyond those, bytes. Refuses.
+pub const RPC_PARAM_BYTES_PER_VALUE_MIN: usize = 16;
 /// Calls in a batch (geth: 1000). Refuses.
 pub const RPC_BATCH_LEN_MAX: u32 = 1000;
 /// Time for a batch as a whole, milliseconds. Refuses.

@@ -5,13 +5,9 @@
 //! text.
 
 use crate::error::{RpcError, RpcResult};
+use blockraft_primitives::limits::{RPC_PARAM_BYTES_PER_VALUE_MIN, RPC_PARAM_VALUE_COUNT_BASE};
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use std::fmt;
-
-/// Values in one parameter of any size.
-const RPC_PARAM_VALUE_COUNT_BASE: usize = 128 * 1024;
-/// Bytes that a parameter needs for each value beyond those.
-const RPC_PARAM_BYTES_PER_VALUE_MIN: usize = 16;
 
 /// A limit on the items of the lists at one place in a method's parameters.
 #[derive(Debug)]

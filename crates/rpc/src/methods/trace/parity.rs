@@ -136,7 +136,8 @@ fn filter(
     let mut left_out = filter.after.unwrap_or(0) as usize;
     let count = filter.count.map_or(usize::MAX, |count| count as usize);
     if matches!(from_block, Some(NumberOrTag::Tag(BlockNumberOrTag::Pending))) {
-        let calls = calls_of_block(api, &*api.pending_block()?, cancel)?.into_iter();
+        let block = api.pending_block()?;
+        let calls = calls_of_block(api, &block, cancel)?.into_iter();
         let matching = calls.filter(|call| matcher.matches(&call.trace));
         return Ok(matching.skip(left_out).take(count).collect());
     }
