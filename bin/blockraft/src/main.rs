@@ -2,6 +2,7 @@
 //!
 //! The one binary. `cli/` defines the command line, and each command is a file of `commands/`, `development/` or
 //! `conformance/`. Only `system/output.rs` prints.
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests write their own files"))]
 
 mod accounts;
 mod cli;

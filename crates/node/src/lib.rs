@@ -11,6 +11,7 @@
 //! behind the Engine API; the *executor* is the task that does units of work for other members, and the *distributor* sends them
 //! such units; the *data plane* carries messages between nodes beside Raft; an *operator* changes the membership and takes
 //! snapshots; the *scrub* looks for damage of the state on disk.
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests write their own files"))]
 
 mod admin;
 mod blocks;

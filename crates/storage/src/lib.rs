@@ -19,6 +19,7 @@
 //! values of keys before each block, and a *history index* lists the blocks at which a key changed. A *tombstone* is the record of
 //! a deleted key that has history. A *generation* is one set of chain and shards, which a transfer replaces as a whole. For the
 //! on-disk layout, see `tables.rs` and `datadir/mod.rs`.
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests write their own files"))]
 
 mod chain;
 mod damage;

@@ -50,6 +50,7 @@ pub(crate) fn is_stream(path: &Path) -> bool {
 }
 
 /// Writes directly to `path`, without a draft. A regular file is synced with its name.
+#[expect(clippy::disallowed_methods, reason = "the path cannot be replaced by a rename")]
 pub(crate) fn write_in_place<T>(
     path: &Path,
     content: impl FnOnce(&mut dyn Write) -> anyhow::Result<T>,

@@ -1,5 +1,6 @@
 //! The program as its users run it, and the house rules of the tree.
 
+#![allow(clippy::disallowed_methods, reason = "tests write their own files")]
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]
 
 mod clients;

@@ -14,6 +14,7 @@ use blockraft_protocol::{
 use std::{collections::BTreeMap, fmt::Write as _, fs, path::PathBuf, sync::Arc};
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "UPDATE_EXPECT rewrites the golden files")]
 fn scripted_protocol_scenarios_produce_the_expected_output() {
     let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../testdata/protocol");
     let mut paths: Vec<_> =

@@ -34,6 +34,7 @@ const CONTRACT: Address = address!("5fbdb2315678afecb367f032d93f642f64180aa3");
 const WORD: B256 = b256!("00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff");
 
 #[track_caller]
+#[expect(clippy::disallowed_methods, reason = "UPDATE_EXPECT rewrites the golden files")]
 fn golden(name: &str, bytes: &[u8]) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("../../testdata/wire")

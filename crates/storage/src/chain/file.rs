@@ -27,6 +27,10 @@ pub(super) struct FileWriter {
 }
 
 impl FileWriter {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a segment is synced before the catalog lists it"
+    )]
     pub(super) fn create(path: PathBuf) -> Result<Self, StorageError> {
         let file = File::create(&path).map_err(|error| StorageError::io(&path, error))?;
         Ok(Self { path, file: BufWriter::with_capacity(BUFFER_BYTES, file), len: 0 })

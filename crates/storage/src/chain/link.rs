@@ -30,6 +30,7 @@ impl Blocks {
 }
 
 /// Creates a hard link, or a synced copy where the file system allows no link.
+#[expect(clippy::disallowed_methods, reason = "the caller syncs the folder once for all files")]
 fn link_or_copy(file: &Path, link: &Path) -> io::Result<()> {
     if fs::hard_link(file, link).is_ok() {
         return Ok(());

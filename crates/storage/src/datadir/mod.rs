@@ -75,6 +75,7 @@ pub(crate) struct DataDir {
 
 impl DirLock {
     /// Takes the lock, making the directory if need be.
+    #[expect(clippy::disallowed_methods, reason = "the lock file has no content")]
     pub(crate) fn take(datadir: &Path) -> Result<Self, StorageError> {
         create_dirs(datadir)?;
         let path = datadir.join(LOCK);

@@ -1,5 +1,6 @@
 //! Durable writes. A file appears under its name only when it is complete, and both are on disk when
 //! the call returns. Every such write ends in [`PendingFile::publish`] or its non-replacing variant.
+#![expect(clippy::disallowed_methods, reason = "all durable writes go through this module")]
 
 use super::{TEMPORARY, remove_file};
 use crate::StorageError;

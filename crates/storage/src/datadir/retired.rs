@@ -252,6 +252,7 @@ impl DataDir {
 
 /// Moves a file, or the node's files in a folder, into `parent`, except those at the paths in `kept`. It only renames, and an
 /// interrupted call can be repeated. `first_number` is the result of [`DataDir::first_volume_number`].
+#[expect(clippy::disallowed_methods, reason = "the caller syncs each folder once")]
 pub(crate) fn move_into(
     entry: &OwnEntry,
     parent: &Path,

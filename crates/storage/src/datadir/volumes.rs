@@ -1,4 +1,5 @@
 //! Handles subdirectories of a data directory that are on separate volumes: mount points and symbolic links.
+#![expect(clippy::disallowed_methods, reason = "moved files are synced once for each folder")]
 
 use super::{
     TEMPORARY, clear_folder, layout::OwnEntry, remove_file, remove_if_empty, rename, sync_dir,

@@ -71,6 +71,7 @@ impl Folder {
     }
 
     /// Opens a file for writing, and makes it and its name durable.
+    #[expect(clippy::disallowed_methods, reason = "the log syncs its own files")]
     fn open(&self, number: u32) -> Result<File, StorageError> {
         let path = self.file(number);
         let file = File::options().write(true).create(true).truncate(false).open(&path);

@@ -21,6 +21,7 @@ const SIGN_WEAK: u64 = 1;
 
 /// Clears the boot ids of a closed environment's file if its newest commit is unsynced and a synced
 /// one exists. Missing and unrecognised files are left to MDBX.
+#[expect(clippy::disallowed_methods, reason = "this changes a file of MDBX in place")]
 pub(super) fn distrust_unsynced_commits(path: &Path) -> io::Result<()> {
     let file = match File::options().read(true).write(true).open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

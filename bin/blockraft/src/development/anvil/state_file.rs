@@ -114,6 +114,7 @@ pub(super) fn target(args: &AnvilArgs) -> anyhow::Result<Option<PathBuf>> {
     target.as_deref().map_or(Ok(()), check_writable).map(|()| target)
 }
 
+#[expect(clippy::disallowed_methods, reason = "the check writes no content")]
 fn check_writable(file: &Path) -> anyhow::Result<()> {
     let checked = match fs::metadata(file) {
         // Opening a pipe would wait for its reader.

@@ -338,7 +338,7 @@ fn command_line(node: &PlannedNode, plan: &Plan) -> MemberCommandLine {
 }
 
 /// Starts a node in its own process group, so that a terminal's Ctrl-C reaches only the devnet.
-#[allow(clippy::disallowed_methods, reason = "a log is appended to, and need not be durable")]
+#[expect(clippy::disallowed_methods, reason = "a log is appended to without syncing")]
 fn spawn(node: &PlannedNode, plan: &Plan) -> anyhow::Result<Child> {
     let path = node.log_path();
     let log = fs::OpenOptions::new().create(true).append(true).open(&path);

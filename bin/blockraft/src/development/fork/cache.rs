@@ -66,7 +66,10 @@ impl Cache {
     }
 
     /// Returns the records of an origin, and the journal that adds to them.
-    #[expect(clippy::disallowed_methods, reason = "the file that was used longest ago is evicted")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a cache is not synced, and evicts by time of use"
+    )]
     pub(super) fn open(
         &self,
         origin: &Origin,
