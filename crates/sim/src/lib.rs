@@ -40,7 +40,9 @@ mod world;
 
 pub use blockraft_replica::Mutant;
 pub use follow::{FollowSummary, run_following, run_upstream_reset};
-pub use recovery::{Mistake, RecoveryOutcome, RecoverySummary, run_recovery};
+pub use recovery::{
+    Mistake, RecoveryOutcome, RecoverySummary, Safeguard, run_recovery, run_recovery_without,
+};
 use world::World;
 
 /// The options of a run.

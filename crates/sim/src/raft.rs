@@ -112,6 +112,10 @@ pub(crate) struct Raft {
     election_at: u64,
     heartbeat_at: u64,
     pub(crate) out: Vec<Output>,
+    /// The payload of this member's first entry as a leader.
+    pub(crate) first_entry: Bytes,
+    /// The entries that conflicts have removed from the log.
+    pub(crate) truncated: Vec<Entry>,
 }
 
 impl fmt::Display for Raft {
@@ -153,6 +157,8 @@ impl Raft {
             election_at: 0,
             heartbeat_at: 0,
             out: Vec::new(),
+            first_entry: Bytes::new(),
+            truncated: Vec::new(),
         };
         raft.read_members();
         raft
@@ -346,7 +352,7 @@ impl Raft {
         (self.next, self.matched) = Default::default();
         self.heard_at = self.peers().map(|peer| (peer, now)).collect();
         self.heartbeat_at = now + HEARTBEAT_MS;
-        self.append(Bytes::new());
+        self.append(self.first_entry.clone());
         self.out.push(Output::Role);
     }
 
@@ -507,7 +513,7 @@ impl Raft {
                 _ if index <= self.base.0 => continue,
                 Some(term) if term == entry.term => continue,
                 Some(_) => {
-                    self.entries.truncate((index - self.base.0 - 1) as usize);
+                    self.truncated.extend(self.entries.drain((index - self.base.0 - 1) as usize..));
                     self.synced = self.synced.min(index - 1);
                 }
                 None => {}
@@ -546,6 +552,11 @@ impl Raft {
         if self.term_at(index) == Some(term) {
             self.compact(index);
         } else {
+            // Like openraft, it truncates a log that conflicts with the snapshot, and purges a shorter one.
+            if index <= self.last_index() {
+                let committed = self.commit.saturating_sub(self.base.0) as usize;
+                self.truncated.extend(self.entries.iter().skip(committed).cloned());
+            }
             self.entries.clear();
             self.base = (index, term);
             self.base_members = members;

@@ -1,7 +1,7 @@
 //! A member's simulated storage: the chain in memory, and the older version of it that is on disk.
 
 use alloy_consensus::{Header, Sealed};
-use alloy_primitives::{Address, B256};
+use alloy_primitives::{Address, B256, keccak256};
 use blockraft_cluster::ChainPoint;
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, AdmissionId, AppliedPosition, AppliedStep, ClusterGenesis,
@@ -36,6 +36,8 @@ pub(crate) struct Ledger {
     pub(crate) appended_count: u64,
     /// The point after each entry, from the first one on.
     pub(crate) points: Vec<ChainPoint>,
+    /// Every admitted transaction's hash and every settings change's hash, in order. Points show neither.
+    pub(crate) effects: Vec<B256>,
 }
 
 impl Ledger {
@@ -56,6 +58,7 @@ impl Ledger {
             development: Arc::default(),
             appended_count: 0,
             points: Vec::new(),
+            effects: Vec::new(),
         }
     }
 
@@ -109,6 +112,15 @@ impl Ledger {
             != self.applied.position
         {
             self.points.push(self.point());
+        }
+        for change in &step.pool {
+            if let PoolChange::Put(record) = change {
+                self.effects.push(*record.transaction.tx_hash());
+            }
+        }
+        if let Some(settings) = step.settings.as_ref().filter(|it| it.index != self.settings.index)
+        {
+            self.effects.push(keccak256(format!("{:?}", settings.changes)));
         }
         self.settings = step.settings.as_ref().unwrap_or(&self.settings).clone();
         self.development = step.development.as_ref().unwrap_or(&self.development).clone();

@@ -6,9 +6,17 @@ use crate::{
     workload::next_transaction,
 };
 use blockraft_primitives::{
-    AdmitBatch, DevelopmentCommand, LogEntry, SettingsContent, SettingsEntry, node_number,
+    AdmitBatch, DevelopmentCommand, LogEntry, SettingsChange, SettingsContent, SettingsEntry,
+    node_number,
 };
 use blockraft_replica::{ChainView, Origin};
+
+/// A kind of entry that leaves the head as it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum EntryKind {
+    Admission,
+    Settings,
+}
 
 impl Machine {
     /// Proposes a random entry, if this member may lead and has applied its log.
@@ -39,6 +47,20 @@ impl Machine {
             let entry = chain.block_entry(origin, None, Some(Corruption::StateRoot))?;
             (env.wrong_block, env.summary.mistake) = (chain.own_block, Some(Mistake::WrongRoot));
             return Ok(entry);
+        }
+        match env.only_kind {
+            Some(EntryKind::Admission) => {
+                let transactions = vec![next_transaction(chain, &mut env.rng)?];
+                return Ok(LogEntry::Admit(AdmitBatch { transactions }));
+            }
+            Some(EntryKind::Settings) => {
+                let empty_block_time_ms = Some(env.rng.within(1..=60_000));
+                let change = SettingsChange { empty_block_time_ms, ..SettingsChange::default() };
+                let content = SettingsContent::Change(change);
+                let after = chain.ledger.settings.index;
+                return Ok(LogEntry::Settings(Box::new(SettingsEntry { after, content })));
+            }
+            None => {}
         }
         // A consensus client's chain is never yielded, and its payloads never have a wrong root.
         let reorganises = self.restored_at.is_none() && !env.is_tainted(&chain.ledger.points);

@@ -13,7 +13,7 @@ use crate::{
 use blockraft_cluster::{
     Admission, ChainPoint, Comparison, Journal, LeaderId, Quarantine, SoleMember, UsageMark,
 };
-use blockraft_primitives::{LogPosition, NodeId, raft_id};
+use blockraft_primitives::{LogEntry, LogPosition, NodeId, raft_id};
 use blockraft_replica::ChainView;
 use std::rc::Rc;
 
@@ -105,8 +105,9 @@ impl Machine {
         if self.open(self.chain.disk.clone(), env).is_err() {
             env.note(
                 self.id(),
-                "has a wrong root on disk, and is emptied by its operator".to_owned(),
+                "has a wrong root on disk, and is saved and emptied by its operator".to_owned(),
             );
+            self.retire(env);
             return self.wipe(env);
         }
         env.note(self.id(), format!("starts at {:?}", self.chain.ledger.position()));
@@ -126,11 +127,16 @@ impl Machine {
 
     /// Opens a disk. Fails if its state does not have its head's root.
     fn open(&mut self, disk: Disk, env: &mut Environment) -> Result<(), Failure> {
-        self.chain = Chain::open(self.chain.config.clone(), disk)?;
+        let chain = Chain::open(self.chain.config.clone(), disk)?;
+        self.adopt(chain, env);
+        Ok(())
+    }
+
+    fn adopt(&mut self, chain: Chain, env: &mut Environment) {
+        self.chain = chain;
         let ledger = &self.chain.ledger;
         env.summary.half_applied +=
             u64::from(ledger.points.last().is_some_and(|last| *last != ledger.point()));
-        Ok(())
     }
 
     pub(super) fn usage_mark(&self) -> UsageMark {
@@ -143,6 +149,8 @@ impl Machine {
 
     /// Advances Raft, the state machine and the disk.
     pub(super) fn tick(&mut self, env: &mut Environment) -> Result<(), Failure> {
+        env.leadership_id += 1;
+        self.raft.first_entry = LogEntry::Leadership { id: env.leadership_id }.encode();
         self.raft.tick(env.now, &mut env.rng);
         if env.is_faulty && env.rng.chance(if self.raft.is_leader() { 5 } else { 25 }) {
             self.process.stalled_until = env.now + env.rng.within(50..=600);
@@ -152,12 +160,14 @@ impl Machine {
             && env.rng.chance(800)
         {
             let index = self.chain.index() + 1;
+            let before = self.applied_transactions();
             let entry = self.raft.entry(index).ok_or("a committed entry is not in the log")?;
             let position = LogPosition { term: entry.term, leader: 0, index };
             match entry.payload.is_empty() {
                 true => self.chain.apply_blank(position)?,
                 false => drop(self.chain.apply(position, &entry.payload)?),
             }
+            env.transactions.note_entry(&before, &self.applied_transactions());
             self.process.journal.record(self.chain.ledger.point());
         }
         if env.rng.chance(150) {
@@ -169,7 +179,9 @@ impl Machine {
 
     /// Persists some of the applied steps, which may end within an entry.
     fn persist(&mut self, env: &mut Environment) {
-        self.chain.persist(self.chain.backlog_len().saturating_sub(env.rng.index(4)));
+        if env.is_persisting {
+            self.chain.persist(self.chain.backlog_len().saturating_sub(env.rng.index(4)));
+        }
     }
 
     pub(super) fn receive(&mut self, from: NodeId, packet: Packet, env: &mut Environment) {
@@ -193,8 +205,10 @@ impl Machine {
                 if position.0 > self.raft.apply_limit()
                     && self.raft.leader() == Some(from)
                     && position.1 <= self.raft.term()
-                    && self.open(Disk::clone(&disk), env).is_ok()
+                    && let Ok(chain) = Chain::open(self.chain.config.clone(), Disk::clone(&disk))
                 {
+                    self.prepare_transfer(&disk.ledger, env);
+                    self.adopt(chain, env);
                     env.note(self.id(), format!("installs a transfer at {position:?}"));
                     env.summary.transfers += 1;
                     self.raft.on_snapshot(position, members);
@@ -238,6 +252,7 @@ impl Machine {
 
     /// Carries out Raft's outputs. The log is synced immediately.
     pub(super) fn flush(&mut self, env: &mut Environment) {
+        self.save_truncated(env);
         if self.raft.out.iter().any(|output| matches!(output, Output::Sync)) {
             self.raft.on_sync();
         }

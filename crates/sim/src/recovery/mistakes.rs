@@ -68,10 +68,15 @@ impl World {
         let image = (imaged.raft.clone(), imaged.chain.disk.clone());
         let length_ms = self.env.rng.within(300..=1500);
         absent.iter().for_each(|at| self.machines[*at].crash(length_ms + 200, &mut self.env));
+        self.env.only_kind = self.env.lost_kind;
+        self.env.is_persisting = !self.env.loses_log_tail;
         self.run_for(length_ms)?;
+        self.env.only_kind = None;
         for at in holders {
-            self.machines[*at].crash(self.env.rng.within(200..=2500), &mut self.env);
+            let down_ms = self.env.rng.within(200..=2500) + self.env.absence_ms;
+            self.machines[*at].crash(down_ms, &mut self.env);
         }
+        self.env.is_persisting = true;
         let imaged = &mut self.machines[order[0]];
         imaged.crash(200, &mut self.env);
         (imaged.raft, imaged.chain.disk) = image;

@@ -8,6 +8,7 @@ mod disputes;
 mod invariants;
 mod machine;
 mod mistakes;
+mod preservation;
 mod rounds;
 mod world;
 
@@ -26,6 +27,17 @@ pub enum Mistake {
     Restore,
 }
 
+/// A way to preserve discarded state. A run can omit one, to show that the invariants notice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Safeguard {
+    /// The evidence of entries that Raft truncates.
+    TruncatedTail,
+    /// The evidence of entries that a state transfer purges.
+    PurgedTail,
+    /// The retirement of a database that a state transfer does not continue.
+    Retirement,
+}
+
 /// Counts of events in a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecoverySummary {
@@ -41,6 +53,10 @@ pub struct RecoverySummary {
     pub half_applied: u64,
     /// Installed state transfers.
     pub transfers: u64,
+    /// State transfers that retired the replaced database.
+    pub retired_by_transfers: u64,
+    /// State transfers that deleted a database which they did not continue.
+    pub lost_states: u64,
     /// State transfers that were refused because of a wrong root below their head.
     pub refused_transfers: u64,
     /// Whether a bare majority had to elect a leader and commit an entry.
@@ -62,8 +78,18 @@ pub struct RecoveryOutcome {
 
 /// Runs one seed, optionally with a planted bug.
 pub fn run_recovery(seed: u64, mutant: Option<Mutant>) -> RecoveryOutcome {
-    let mut world = world::World::new(seed, mutant);
-    let violation = world.run().err();
+    run(world::World::new(seed, mutant))
+}
+
+/// Runs one seed without a safeguard.
+pub fn run_recovery_without(seed: u64, safeguard: Safeguard) -> RecoveryOutcome {
+    let mut world = world::World::new(seed, None);
+    world.env.omitted = Some(safeguard);
+    run(world)
+}
+
+fn run(mut world: world::World) -> RecoveryOutcome {
+    let violation = world.run().and_then(|()| world.check_preservation()).err();
     world.trace_machines();
     let world::Environment { trace, summary, .. } = world.env;
     RecoveryOutcome { violation, trace: trace.lines.into(), summary }

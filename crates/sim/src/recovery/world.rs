@@ -1,9 +1,11 @@
 //! The phases of a recovery run, its clock and its network.
 
 use super::{
-    Mistake, RecoverySummary,
+    Mistake, RecoverySummary, Safeguard,
+    clients::EntryKind,
     invariants::Violation,
     machine::{Machine, Packet},
+    preservation::Transactions,
     rounds::Decision,
 };
 use crate::{
@@ -29,6 +31,22 @@ pub(super) struct Environment {
     pub(super) machine_count: u64,
     /// The number of entries that a log retains before the persisted position.
     pub(super) log_kept: u64,
+    /// The number of blocks that a pulled chain has.
+    pub(super) blocks_kept: usize,
+    /// The only kind of entry that leaders propose at present, if there is one.
+    pub(super) only_kind: Option<EntryKind>,
+    /// The only kind of the entries that a rollback loses, if there is one.
+    pub(super) lost_kind: Option<EntryKind>,
+    /// Whether the entries that a rollback loses are only in logs, and in no database.
+    pub(super) loses_log_tail: bool,
+    /// The additional time for which the machines that keep those entries are down, so that they need a transfer.
+    pub(super) absence_ms: u64,
+    /// Whether machines write their applied steps to their databases at present.
+    pub(super) is_persisting: bool,
+    /// The last id that was prepared for a leadership. The counter stands for a random number.
+    pub(super) leadership_id: u64,
+    pub(super) transactions: Transactions,
+    pub(super) omitted: Option<Safeguard>,
     pub(super) can_unwind: bool,
     /// Whether some transactions are admitted. Otherwise all are in instant blocks.
     pub(super) uses_pool: bool,
@@ -88,11 +106,27 @@ impl World {
         let config = ChainConfig { genesis, pool_capacity: POOL_TX_COUNT_MAX, mutant: None };
         let machine = |number| Machine::new(number, config.clone(), disk.clone(), rng.below(400));
         let machines = (0..machine_count).map(machine).collect();
+        let prunes = !(seed / 20).is_multiple_of(2);
+        let rollback_kind = seed / 5 % 4;
+        let returns_late = mistake == Some(Mistake::Rollback) && rollback_kind > 0 && prunes;
         let env = Environment {
             now: 0,
             network: Network::new(&mut rng),
             machine_count,
-            log_kept: if mistake.is_none() || rng.chance(500) { 1 } else { 2000 },
+            log_kept: if mistake.is_none() || returns_late || rng.chance(500) { 1 } else { 2000 },
+            blocks_kept: if prunes { 2 } else { usize::MAX },
+            only_kind: None,
+            lost_kind: match rollback_kind {
+                1 => Some(EntryKind::Admission),
+                2 => Some(EntryKind::Settings),
+                _ => None,
+            },
+            loses_log_tail: rollback_kind == 3,
+            absence_ms: if returns_late { 3000 } else { 0 },
+            is_persisting: true,
+            leadership_id: 0,
+            transactions: Transactions::default(),
+            omitted: None,
             can_unwind,
             uses_pool: rng.chance(500),
             reverts_to: [0, 0, 8][rng.index(3)],
@@ -114,9 +148,10 @@ impl World {
         self.run_for(if self.mistake.is_some() { 1000 } else { 4000 })?;
         if let Some(mistake) = self.mistake {
             self.make_mistake(mistake)?;
+            self.excuse_destroyed_transactions();
         }
         let length_ms = self.env.rng.within(200..=3000);
-        self.run_for(length_ms)?;
+        self.run_for(length_ms + self.env.absence_ms)?;
 
         self.env.note(9, "faults stop".to_owned());
         (self.env.is_faulty, self.env.corrupts_next_block) = (false, false);
@@ -253,10 +288,12 @@ impl World {
             }
             Decision::Yield => {
                 env.summary.yielded += 1;
+                machine.retire(env);
                 machine.wipe(env);
             }
             Decision::Abandon => {
                 env.summary.condemned += 1;
+                machine.retire(env);
                 machine.wipe(env);
             }
         }

@@ -2,7 +2,9 @@
 
 use crate::seeds::number;
 use blockraft_cluster::Mutant;
-use blockraft_sim::{Mistake, RecoveryOutcome, RecoverySummary, run_recovery};
+use blockraft_sim::{
+    Mistake, RecoveryOutcome, RecoverySummary, Safeguard, run_recovery, run_recovery_without,
+};
 
 #[test]
 fn every_invariant_holds_after_faults_outside_the_raft_model() {
@@ -43,6 +45,9 @@ fn every_invariant_holds_after_faults_outside_the_raft_model() {
     assert!(failed.is_empty(), "replay these with BLOCKRAFT_SIM_SEED: {failed:?}");
     // Check that the runs actually exercised the decisions.
     assert!(events.iter().all(|(_, total)| *total >= count / 50) && undecidable <= count / 100);
+    // Only three seeds of 40 combine a rollback with a long absence.
+    let retired = sum(|it| it.retired_by_transfers);
+    assert!(retired >= count / 100, "transfers have retired only {retired} databases");
 }
 
 #[test]
@@ -65,6 +70,23 @@ fn recovery_simulator_detects_every_planted_bug() {
             .unwrap_or_else(|| panic!("{mutant:?} is not found"));
         eprintln!("| {mutant:?} | {seed} | {expected} |");
         assert_eq!(run_recovery(seed, None).violation, None, "seed {seed} fails without the bug");
+    }
+}
+
+#[test]
+fn acknowledged_transactions_are_lost_without_any_one_safeguard() {
+    // A seed modulo 40 selects the kind of rollback.
+    for (safeguard, first) in
+        [(Safeguard::TruncatedTail, 17), (Safeguard::PurgedTail, 37), (Safeguard::Retirement, 27)]
+    {
+        let loses = |seed: &u64| {
+            let violation = run_recovery_without(*seed, safeguard).violation;
+            violation.is_some_and(|it| it.0 == "acknowledged_is_kept")
+        };
+        let seed = (first..4000).step_by(40).find(loses);
+        let seed = seed.unwrap_or_else(|| panic!("{safeguard:?} is not needed"));
+        eprintln!("| {safeguard:?} | {seed} |");
+        assert_eq!(run_recovery(seed, None).violation, None, "seed {seed} fails with it");
     }
 }
 

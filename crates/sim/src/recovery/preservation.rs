@@ -1,0 +1,159 @@
+//! The ways in which a machine preserves the state that it discards, and the invariants that check them.
+
+use super::{
+    Mistake, Safeguard,
+    invariants::Violation,
+    machine::Machine,
+    world::{Environment, World},
+};
+use crate::{raft::Entry, store::Ledger};
+use alloy_primitives::B256;
+use blockraft_cluster::{AppliedLog, Continuity, HeadStatus, PulledComparison};
+use blockraft_primitives::{LogEntry, LogPosition, PoolRecord};
+use blockraft_replica::ChainView;
+use std::collections::BTreeSet;
+
+/// The fate of the transactions of a run.
+#[derive(Debug, Default)]
+pub(super) struct Transactions {
+    /// Those that a member has applied, and that neither an entry nor a mistake has removed since.
+    acknowledged: BTreeSet<B256>,
+    /// Those that an entry has removed from a chain or a pool.
+    dropped: BTreeSet<B256>,
+    /// Those in some machine's evidence or retired generations.
+    saved: BTreeSet<B256>,
+}
+
+impl Transactions {
+    /// Records the transactions that a member has before and after an entry.
+    pub(super) fn note_entry(&mut self, before: &BTreeSet<B256>, after: &BTreeSet<B256>) {
+        self.acknowledged.extend(after.difference(before));
+        self.dropped.extend(before.difference(after));
+    }
+}
+
+impl Machine {
+    /// Returns the transactions in the chain and in the pool.
+    pub(super) fn applied_transactions(&self) -> BTreeSet<B256> {
+        let mut hashes: BTreeSet<B256> = self.chain.ledger.heights.keys().copied().collect();
+        hashes.extend(self.chain.pool().transactions().map(|tx| *tx.tx_hash()));
+        hashes
+    }
+
+    /// Returns the transactions in the database on disk, and in the log entries after it.
+    fn stored_transactions(&self) -> BTreeSet<B256> {
+        let disk = &self.chain.disk;
+        let pool = disk.records.values().flat_map(|bytes| PoolRecord::decode(bytes));
+        let pool = pool.map(|record| *record.transaction.tx_hash());
+        let indexes = disk.ledger.position().0 + 1..=self.raft.last_index();
+        let logged = indexes.filter_map(|index| self.raft.entry(index)).flat_map(transactions_of);
+        disk.ledger.heights.keys().copied().chain(pool).chain(logged).collect()
+    }
+
+    /// Keeps the database and the log as a retired generation.
+    pub(super) fn retire(&self, env: &mut Environment) {
+        env.transactions.saved.extend(self.stored_transactions());
+    }
+
+    /// Writes the entries that Raft has truncated to the evidence.
+    pub(super) fn save_truncated(&mut self, env: &mut Environment) {
+        let truncated = std::mem::take(&mut self.raft.truncated);
+        if env.omitted != Some(Safeguard::TruncatedTail) {
+            env.transactions.saved.extend(truncated.iter().flat_map(transactions_of));
+        }
+    }
+
+    /// Preserves the data that `pulled` is about to replace, as the node does.
+    pub(super) fn prepare_transfer(&self, pulled: &Ledger, env: &mut Environment) {
+        let own = &self.chain.ledger;
+        let comparison = PulledComparison {
+            continuity: applied_log(pulled).continuity_with(applied_log(own)),
+            head: head_status(own, pulled, env.blocks_kept),
+            can_unwind: env.can_unwind,
+            lacks_history: false,
+        };
+        if env.omitted != Some(Safeguard::PurgedTail) {
+            env.transactions.saved.extend(self.unproven_log_tail(pulled));
+        }
+        let cause = comparison.retirement_cause();
+        if cause.is_some() && env.omitted != Some(Safeguard::Retirement) {
+            env.note(self.id(), format!("retires its database: {comparison:?}"));
+            env.summary.retired_by_transfers += 1;
+            return self.retire(env);
+        }
+        // A leader with a wrong root has the cluster's log, and another chain.
+        let is_continued =
+            pulled.effects.starts_with(&own.effects) && pulled.points.starts_with(&own.points);
+        if !is_continued && !env.is_tainted(&own.points) && !env.is_tainted(&pulled.points) {
+            env.note(self.id(), format!("deletes a state that is not continued: {comparison:?}"));
+            env.summary.lost_states += 1;
+        }
+    }
+
+    fn unproven_log_tail(&self, pulled: &Ledger) -> Vec<B256> {
+        let mut leaderships = self.chain.ledger.settings.leaderships.clone();
+        let mut unproven = Vec::new();
+        for index in self.chain.index() + 1..=pulled.position().0 {
+            let Some(entry) = self.raft.entry(index) else { break };
+            let position = LogPosition { term: entry.term, leader: 0, index };
+            if let Ok(LogEntry::Leadership { id }) = LogEntry::decode(&entry.payload) {
+                leaderships.record(None, position, id);
+            }
+            let logged = AppliedLog { leaderships: &leaderships, position: Some(position) };
+            if applied_log(pulled).continuity_with(logged) != Continuity::Proven {
+                unproven.extend(transactions_of(entry));
+            }
+        }
+        unproven
+    }
+}
+
+impl World {
+    /// Forgets the transactions whose last copy a mistake has destroyed.
+    pub(super) fn excuse_destroyed_transactions(&mut self) {
+        let stored = self.stored_transactions();
+        self.env.transactions.acknowledged.retain(|hash| stored.contains(hash));
+    }
+
+    /// Checks at the end of a run that no member has discarded anything unsaved, or retired a chain without a cause.
+    pub(super) fn check_preservation(&self) -> Result<(), Violation> {
+        let Transactions { acknowledged, dropped, saved } = &self.env.transactions;
+        let stored = self.stored_transactions();
+        let is_kept = |hash: &B256| [&stored, dropped, saved].iter().any(|it| it.contains(hash));
+        if let Some(lost) = acknowledged.iter().find(|hash| !is_kept(hash)) {
+            return Err(("acknowledged_is_kept", format!("{lost} is nowhere")));
+        }
+        let summary = self.env.summary;
+        if summary.lost_states > 0 {
+            return Err(("deleted_state_is_continued", "see the trace".to_owned()));
+        }
+        let has_cause = matches!(summary.mistake, Some(Mistake::Rollback | Mistake::WrongRoot));
+        if summary.retired_by_transfers > 0 && !has_cause {
+            return Err(("absence_retires_nothing", "see the trace".to_owned()));
+        }
+        Ok(())
+    }
+
+    fn stored_transactions(&self) -> BTreeSet<B256> {
+        self.machines.iter().flat_map(Machine::stored_transactions).collect()
+    }
+}
+
+fn applied_log(ledger: &Ledger) -> AppliedLog<'_> {
+    AppliedLog { leaderships: &ledger.settings.leaderships, position: ledger.applied.position }
+}
+
+/// Relates a head to a pulled chain, of which only the last `blocks_kept` blocks are visible.
+fn head_status(own: &Ledger, pulled: &Ledger, blocks_kept: usize) -> HeadStatus {
+    let Some(at) = own.blocks.len().checked_sub(1) else { return HeadStatus::Continued };
+    match pulled.blocks.get(at) {
+        Some(_) if pulled.blocks.len() - at > blocks_kept => HeadStatus::Unknown,
+        Some(block) if block.hash() == own.head().hash() => HeadStatus::Continued,
+        _ => HeadStatus::Replaced,
+    }
+}
+
+fn transactions_of(entry: &Entry) -> Vec<B256> {
+    let transactions = LogEntry::decode(&entry.payload).map(LogEntry::into_transactions);
+    transactions.iter().flatten().map(|tx| *tx.tx_hash()).collect()
+}
