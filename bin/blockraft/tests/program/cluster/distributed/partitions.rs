@@ -4,9 +4,10 @@ use crate::cluster::{
     distributed::{TOKEN, call_data, deployment, metric},
     harness::{
         CHAIN_ID, Devnet, block_number, blockraft, call, client, eventually, free_ports, quantity,
-        receipt, signal, signed, transfer,
+        receipt, run, signal, signed, transfer,
     },
     replay,
+    upgrade::{BEFORE_PREVIOUS, PREVIOUS, release},
 };
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{Address, B256, Bytes, TxKind, keccak256};
@@ -260,6 +261,66 @@ async fn adaptive_scheduling_runs_transfers_on_the_leader_and_counts_no_probes_a
     assert_eq!(sum("blockraft_execution_seeds_kept_total"), 0);
     let members = client.cluster_report(None).await.unwrap().members;
     assert!(members.iter().flat_map(|m| &m.node).all(|node| node.helped.transactions == 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn outcomes_are_kept_during_an_upgrade_from_the_previous_release() {
+    share_during_upgrade(PREVIOUS).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn outcomes_are_kept_during_an_upgrade_from_the_release_before_the_previous() {
+    share_during_upgrade(BEFORE_PREVIOUS).await;
+}
+
+/// Lets an old and a new member lead a mixed cluster. Once all are upgraded, the payments of one
+/// sender are spread over the members.
+async fn share_during_upgrade(commit: &str) {
+    let Some(program) = release(commit) else { return };
+    let dir = tempfile::tempdir().unwrap();
+    let variables = [("BLOCKRAFT_DISTRIBUTION", "always")];
+    let mut net =
+        Devnet::start_program(&program, 3, dir.path(), &["--block-time", "0.1"], &variables);
+    let mut nonces = vec![0; net.keys.len()];
+    net.node(2).replace().await;
+    for leader in [1, 2] {
+        pay_until_all_members_execute(&net, leader, &mut nonces, 3).await;
+    }
+    net.node(1).replace().await;
+    net.node(3).replace().await;
+    pay_until_all_members_execute(&net, 3, &mut nonces[..1], 30).await;
+    net.stop();
+    assert_eq!(replay::serially(&net.node(3).datadir).transactions, nonces.iter().sum::<u64>());
+}
+
+/// Sends rounds of `count` payments from each sender with a nonce, until `leader` has kept outcomes
+/// of every member. No outcome may be stale or disputed.
+async fn pay_until_all_members_execute(net: &Devnet, leader: u64, nonces: &mut [u64], count: u64) {
+    let node = &net.nodes[leader as usize - 1];
+    let client = node.client();
+    eventually("every member's outcomes are kept", PATIENCE, async || {
+        if client.status().await.ok()?.cluster.leader != Some(leader) {
+            // It is refused until the members know a leader.
+            let _ = run(&node.datadir, &["member", "move-leader", &leader.to_string()]);
+            return None;
+        }
+        let mut payments = Vec::new();
+        for (key, next) in net.keys.iter().zip(&mut *nonces) {
+            let recipient = |nonce| key.address().create(nonce);
+            payments
+                .extend((*next..*next + count).map(|nonce| transfer(key, nonce, recipient(nonce))));
+            *next += count;
+        }
+        send_all(&client, payments).await;
+        let kept = |id| format!("blockraft_execution_outcomes_kept_total{{member=\"{id}\"}}");
+        (1..=3).all(|id: u64| metric(&node.url, &kept(id)) > 0).then_some(())
+    })
+    .await;
+    assert_eq!(metric(&node.url, "blockraft_execution_executed_again_txs_total"), 0);
+    assert_eq!(
+        call(&client, "blockraft_evidence", vec![]).await.unwrap(),
+        Value::Array(Vec::new())
+    );
 }
 
 /// Waits until exactly these members own partitions and have run parts of a new block.
