@@ -45,7 +45,7 @@ pub struct PartitionMapReport {
     pub epoch: u64,
     /// The owner of each partition.
     pub owners: Vec<NodeId>,
-    /// Whether every group of transactions goes to the owner of one of its senders' partitions. Otherwise owners are only preferred.
+    /// Whether every group of transactions goes to the owner of one of its accounts' partitions. Otherwise owners are only preferred.
     pub is_binding: bool,
 }
 

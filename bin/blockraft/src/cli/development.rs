@@ -103,7 +103,7 @@ pub(crate) struct DevnetArgs {
     #[arg(long, env = "BLOCKRAFT_RAFT_PORT")]
     pub(crate) raft_port: Option<u16>,
     /// Whether the leader dispatches transactions to other nodes. When absent, `always` with a block time, which sends each
-    /// group of conflicting transactions to the owner of a sender's partition, and `auto` with `--block-time 0`.
+    /// group of conflicting transactions to the owner of one of its accounts, and `auto` with `--block-time 0`.
     #[arg(long, env = "BLOCKRAFT_DISTRIBUTION", ignore_case = true)]
     pub(crate) distribution: Option<DistributionArg>,
     /// Send this many transactions a second, as `blockraft load` does, from accounts of their own.

@@ -64,7 +64,7 @@ pub struct ExecutionOptions {
     pub record_writes: bool,
     /// Aborts transactions that run for too long.
     pub watchdog: Option<Watchdog>,
-    /// Stops adding transactions to a block being built.
+    /// Stops adding transactions to a block being built, and ends a share early.
     pub deadline: Option<Deadline>,
     /// Analysed codes of earlier blocks.
     pub code_cache: Option<CodeCache>,
