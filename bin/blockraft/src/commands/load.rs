@@ -85,6 +85,7 @@ impl Load {
 
     /// Sends transactions until the total is reached. Fails if no session can be started.
     pub(crate) async fn run(&mut self) -> anyhow::Result<()> {
+        super::workload::check_hardfork(session::detect_hardfork(&mut self.members).await)?;
         let mut attempts = 0;
         loop {
             output::progress("load: funding accounts and deploying contracts ...");

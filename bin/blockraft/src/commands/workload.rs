@@ -52,6 +52,16 @@ impl GasLimits {
     }
 }
 
+/// Fails if the contracts cannot run on a hard fork.
+pub(crate) fn check_hardfork(fork: Hardfork) -> anyhow::Result<()> {
+    ensure!(
+        fork >= OLDEST_HARDFORK,
+        "the generated workload needs {OLDEST_HARDFORK} or a later hard fork, because its contracts use PUSH0: \
+         choose one with --hardfork, or upgrade a running chain with `blockraft settings set --hardfork`"
+    );
+    Ok(())
+}
+
 /// Returns an address that is derived from a number and has no known key.
 pub(crate) fn numbered_address(number: u64) -> Address {
     Address::from_word(keccak256(number.to_be_bytes()))
@@ -64,11 +74,7 @@ impl Workload {
         pool_count: u64,
         fork: Hardfork,
     ) -> anyhow::Result<Self> {
-        ensure!(
-            fork >= OLDEST_HARDFORK,
-            "the generated workload needs {OLDEST_HARDFORK} or a later hard fork, because its contracts use PUSH0: \
-             choose one with --hardfork, or upgrade a running chain with `blockraft settings set --hardfork`"
-        );
+        check_hardfork(fork)?;
         let nonces = vec![0; users.len()];
         Ok(Self {
             users,

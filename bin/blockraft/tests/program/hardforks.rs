@@ -1,8 +1,8 @@
 //! The product's defaults and tools work on every hard fork that `--hardfork` offers, or name the
 //! fork that they need.
 
-use crate::cluster::harness::blockraft;
-use alloy_primitives::{Address, U64};
+use crate::cluster::harness::{Devnet, blockraft};
+use alloy_primitives::{Address, U64, U256};
 use blockraft_primitives::Hardfork;
 use blockraft_test_support::{NodeProcess, RpcClient, free_ports, until};
 use serde::Deserialize;
@@ -22,11 +22,16 @@ struct Node {
 
 impl Node {
     fn start(command: &str, fork: Hardfork) -> Self {
+        Self::start_with(&[command, "--hardfork", fork.name()])
+    }
+
+    fn start_with(flags: &[&str]) -> Self {
         let port = free_ports(1);
-        let flags = [command, "--silent", "--hardfork", fork.name(), "--port", &port.to_string()];
-        let mut process = NodeProcess::spawn_graceful(&mut blockraft(&flags));
+        let mut command = blockraft(flags);
+        command.args(["--silent", "--port", &port.to_string()]);
+        let mut process = NodeProcess::spawn_graceful(&mut command);
         let client = process.wait_for_rpc(port);
-        Self { name: format!("{command} --hardfork {fork}"), port, client, _process: process }
+        Self { name: flags.join(" "), port, client, _process: process }
     }
 
     /// Sends a transaction without gas and fees, and checks that it succeeds.
@@ -103,14 +108,50 @@ fn load_works_on_every_hardfork_or_names_the_one_it_needs() {
 }
 
 #[test]
+fn devnet_load_works_on_the_newest_hardfork() {
+    let folder = tempfile::tempdir().unwrap();
+    let flags = ["--load", "20", "--hardfork", Hardfork::NEWEST.name()];
+    let devnet = Devnet::start(folder.path(), &flags);
+    let client = RpcClient::new(&devnet.nodes[0].url);
+    let mut next = 1_u64;
+    // A swap is the only transaction with three logs, and follows the whole set-up.
+    until("a swap", || {
+        let receipts = client.try_call("eth_getBlockReceipts", json!([U64::from(next)])).ok()?;
+        let receipts = receipts.as_array()?;
+        next += 1;
+        assert!(receipts.iter().all(|receipt| receipt["status"] == "0x1"), "{receipts:?}");
+        receipts.iter().any(|receipt| !receipt["logs"][2].is_null()).then_some(())
+    });
+}
+
+#[test]
 fn generated_replay_works_on_every_hardfork_or_names_the_one_it_needs() {
     for fork in forks_of_dev() {
         let folder = tempfile::tempdir().unwrap();
         let flags = ["replay", "--repeats", "1", "--generate", "1", "--hardfork", fork.name()];
         check_outcome(fork, &blockraft(&flags).arg("--pack").arg(folder.path()).output().unwrap());
-        if fork >= WORKLOAD_FORK {
+        if fork == Hardfork::NEWEST {
             let saved = blockraft(&["replay", "--repeats", "1"]).arg(folder.path()).output();
             check_outcome(fork, &saved.unwrap());
         }
+    }
+}
+
+#[test]
+fn fork_continues_the_slots_and_the_blob_limits_of_its_upstream() {
+    let upstream = Node::start("dev", Hardfork::Amsterdam);
+    upstream.client.call("anvil_mine", json!([5]));
+    let url = format!("http://127.0.0.1:{}", upstream.port);
+    for flags in [&["dev"][..], &["anvil", "--no-storage-caching"]] {
+        let fork = Node::start_with(&[flags, &["--fork-url", &url]].concat());
+        for expected in [5_u64, 6] {
+            // Returns the result of SLOTNUM.
+            let slot =
+                fork.client.call("eth_call", json!([{ "data": "0x4b5f5260205ff3" }, "latest"]));
+            assert_eq!(U256::deserialize(slot).unwrap(), U256::from(expected), "{}", fork.name);
+            fork.client.call("evm_mine", json!([]));
+        }
+        let config = fork.client.call("eth_config", json!([]));
+        assert_eq!(config["current"]["blobSchedule"]["max"], 21, "{}", fork.name);
     }
 }

@@ -178,7 +178,7 @@ impl ChainTerms {
 
 /// Returns the newest of the hard forks that matter to the workload whose new instruction the chain
 /// runs. A header would not do: that of a forked block has the upstream's rules.
-async fn detect_hardfork(members: &mut Members) -> Hardfork {
+pub(super) async fn detect_hardfork(members: &mut Members) -> Hardfork {
     const STOP: &str = "0x00";
     const PUSH0: &str = "0x5f";
     const SLOTNUM: &str = "0x4b";

@@ -268,7 +268,8 @@ fn check_state(chain: &Chain, block: &Value, traces: &[Traces], origin: &str) {
     let (before, after) = (read(number - U256::ONE), read(number));
     for (index, key) in keys.iter().enumerate() {
         for (name, state) in [("prestateTracer", &geth), ("stateDiff", &parity)] {
-            let got = state.get(key).unwrap_or(&before[index]);
+            let unchanged = &before[index];
+            let got = state.get(key).unwrap_or(unchanged);
             assert_eq!(got, &after[index], "{}, {origin}: {key:?} in {name}", chain.fork);
         }
     }

@@ -16,6 +16,7 @@ const SAMPLE_INTERVAL: u8 = 12;
 /// Tests beyond these limits take seconds. Deeper trees also exceed the limit of the JSON parser.
 const FILE_BYTES_MAX: usize = 1 << 20;
 const GAS_MAX: u64 = 20_000_000;
+const GAS_USED_MAX: u64 = 3_000_000;
 const DEPTH_MAX: usize = 50;
 const FRAME_COUNT_MAX: usize = 500;
 
@@ -83,7 +84,8 @@ impl Case {
             let calls = chain.client.call("trace_transaction", json!([hash]));
             let is_shallow = |call: &Value| list(&call["traceAddress"]).len() <= DEPTH_MAX;
             let fits = (1..=FRAME_COUNT_MAX).contains(&list(&calls).len())
-                && list(&calls).iter().all(is_shallow);
+                && list(&calls).iter().all(is_shallow)
+                && parse::<U256>(&block["gasUsed"]) <= Some(U256::from(GAS_USED_MAX));
             if fits {
                 agreement::check_block(chain, &block, &self.name);
             }

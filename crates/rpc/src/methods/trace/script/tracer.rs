@@ -15,10 +15,7 @@ use alloy_evm::eth::EthEvmContext;
 use alloy_primitives::Address;
 use revm::{
     Database,
-    context::{
-        JournalEntry, JournalTr, Transaction,
-        result::{ExecutionResult, ResultAndState},
-    },
+    context::{JournalEntry, JournalTr, Transaction, result::ResultAndState},
     context_interface::context::SStoreResult,
     interpreter::Interpreter,
     primitives::hardfork::SpecId,
@@ -104,7 +101,7 @@ impl<'js> ScriptTracer<'js> {
             return Err(error);
         }
         let context = Object::new(self.ctx.clone())?;
-        for (name, value) in transaction_context(job, &executed.result, self.outcome) {
+        for (name, value) in transaction_context(job, &executed, self.outcome) {
             context.set(name, value)?;
         }
         for account in executed.state.values_mut().filter(|account| account.is_selfdestructed()) {
@@ -245,13 +242,17 @@ impl<DB: Database> Hooks<DB> for ScriptTracer<'_> {
 /// Returns the properties of `ctx`, the first argument of `result`.
 fn transaction_context(
     job: &Job,
-    result: &ExecutionResult,
+    executed: &ResultAndState,
     outcome: Option<(Address, Option<String>)>,
 ) -> Vec<(&'static str, Output)> {
     let Job { tx, block, .. } = job;
+    let result = &executed.result;
     // Without an outcome, the transaction ran out of gas before its first frame.
     let (to, error) = outcome.unwrap_or_else(|| {
-        let to = tx.kind.into_to().unwrap_or_else(|| tx.caller.create(tx.nonce));
+        // A call need not name its nonce, so it is taken from the sender's account.
+        let sender = executed.state.get(&tx.caller);
+        let nonce = sender.map_or(tx.nonce, |sender| sender.info.nonce.saturating_sub(1));
+        let to = tx.kind.into_to().unwrap_or_else(|| tx.caller.create(nonce));
         (to, Some("out of gas".to_owned()))
     });
     // geth reports the effective tip under this name.
