@@ -39,7 +39,7 @@ pub use block::{
 pub use evm::{
     access_list::AccessListBuilder,
     codes::CodeCache,
-    coinbase::with_coinbase,
+    coinbase::with_block_instructions,
     database::{DatabaseError, StateDatabase},
     env::{BlockAttributes, evm_env, next_header},
     error::{ExecutionError, HeaderMismatch},

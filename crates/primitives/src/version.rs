@@ -16,7 +16,8 @@ pub enum ClusterVersion {
     V3,
     /// Transactions without blobs may fill the nonce gap before a blob transaction.
     V4,
-    /// The rules and the messages between members that release 0.4.0 introduced. Every leader logs a random id.
+    /// Every leader logs a random id, and members return outcomes in which the transactions of one
+    /// sender commute.
     V5,
 }
 

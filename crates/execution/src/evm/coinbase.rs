@@ -29,7 +29,10 @@ pub(crate) fn encode(address: Address) -> B256 {
 /// blocks do: `COINBASE` returns the account that [`evm_env`](crate::evm_env) has chosen,
 /// `EXTCODEHASH` follows EIP-7610, and `SSTORE` has Constantinople's metering in that fork.
 /// `inspect` enables the EVM's inspector.
-pub fn with_coinbase<DB: Database, I, P>(evm: EthEvm<DB, I, P>, inspect: bool) -> EthEvm<DB, I, P> {
+pub fn with_block_instructions<DB: Database, I, P>(
+    evm: EthEvm<DB, I, P>,
+    inspect: bool,
+) -> EthEvm<DB, I, P> {
     let mut evm = evm.into_inner();
     let table = evm.instruction.instruction_table_mut();
     table[usize::from(opcode::EXTCODEHASH)] = Instruction::new(collision::extcodehash);

@@ -8,7 +8,7 @@
 //! Such accounts are from before EIP-161 (a constructor that stored something and returned no code), or
 //! from a genesis file.
 
-use super::coinbase::with_coinbase;
+use super::coinbase::with_block_instructions;
 use alloy_evm::{Database, EthEvm, EvmEnv, eth::EthEvmBuilder, precompiles::PrecompilesMap};
 use alloy_primitives::{Address, B256, KECCAK256_EMPTY};
 use blockraft_primitives::Account;
@@ -45,7 +45,7 @@ pub(crate) fn new_evm<DB: Database>(
     db: DB,
     env: EvmEnv,
 ) -> EthEvm<DB, NoOpInspector, PrecompilesMap> {
-    with_coinbase(EthEvmBuilder::new(db, env).build(), false)
+    with_block_instructions(EthEvmBuilder::new(db, env).build(), false)
 }
 
 /// EXTCODEHASH that returns zero only for empty accounts, and the empty code hash for the sentinel.

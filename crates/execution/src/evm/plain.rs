@@ -1,7 +1,7 @@
 //! The benchmark baseline: serial revm over its own in-memory database. It makes no system calls,
 //! pays no rewards and checks no header.
 
-use super::{coinbase::with_coinbase, error::ExecutionError};
+use super::{coinbase::with_block_instructions, error::ExecutionError};
 use alloy_consensus::Eip658Value;
 use alloy_evm::{EvmEnv, ToTxEnv, eth::EthEvmBuilder};
 use alloy_primitives::{Address, KECCAK256_EMPTY, U256};
@@ -97,7 +97,8 @@ impl PlainState {
         mut note: impl FnMut(&EvmState),
     ) -> Result<Vec<Receipt>, ExecutionError> {
         let mut evm =
-            with_coinbase(EthEvmBuilder::new(&mut self.0, env.clone()).build(), false).into_inner();
+            with_block_instructions(EthEvmBuilder::new(&mut self.0, env.clone()).build(), false)
+                .into_inner();
         let mut receipts = Vec::with_capacity(transactions.len());
         let mut cumulative_gas_used = 0;
         for (index, tx) in transactions.iter().enumerate() {

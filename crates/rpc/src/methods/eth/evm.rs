@@ -321,7 +321,7 @@ impl<'a> Simulation<'a> {
         let env = self.env.clone();
         let factory = EthEvmFactory::default();
         let evm = factory.create_evm_with_inspector(&mut self.state, env, inspector);
-        let mut evm = blockraft_execution::with_coinbase(evm, true);
+        let mut evm = blockraft_execution::with_block_instructions(evm, true);
         if !self.overridden.is_empty() {
             // As in geth, the usual addresses are warm whatever runs there, and one that a precompile moves to is cold.
             let usual = evm.precompiles().addresses().copied().collect();

@@ -66,7 +66,7 @@ fn trace(ctx: &Ctx<'_>, node: &Node, job: &Job) -> Result<String, ScriptError> {
     let env = EvmEnv { cfg_env: job.rules.clone(), block_env: job.block.clone() };
     let state = CacheDB::new(node.clone());
     let evm = EthEvmFactory::default().create_evm_with_inspector(state, env, &mut inspector);
-    let mut evm = blockraft_execution::with_coinbase(evm, true);
+    let mut evm = blockraft_execution::with_block_instructions(evm, true);
     // The node has already validated the overrides.
     let _ = replace_precompiles(evm.precompiles_mut(), &job.overridden);
     let executed = evm.transact_raw(job.tx.clone()).map_err(ScriptError::failed)?;
