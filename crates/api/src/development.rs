@@ -75,10 +75,7 @@ pub enum DevelopmentError {
     #[error("no leader")]
     NoLeader,
     /// The leader was lost after the command had gone to it.
-    #[error(
-        "outcome unknown: the leader did not answer in time, and the command may still take effect; \
-         before you repeat it, check the chain with the header `x-blockraft-consistency: linearizable`"
-    )]
+    #[error("outcome unknown: the leader did not answer in time")]
     OutcomeUnknown,
     /// The command succeeded, but this node has not applied it yet.
     #[error("this node has not applied the command in time")]

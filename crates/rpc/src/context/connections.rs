@@ -73,6 +73,8 @@ pub(crate) struct Connection {
     pub(crate) has_key: AtomicBool,
     /// Whether the last request, or the handshake of a WebSocket, had the admin key.
     pub(crate) has_admin_key: AtomicBool,
+    /// Whether its WebSocket handshake has agreed on the protocol of [`super::session::resumption`].
+    pub(crate) is_resumable: AtomicBool,
     /// The pending upgrade, after a WebSocket handshake.
     pub(crate) upgrade: Mutex<Option<OnUpgrade>>,
 }
@@ -133,6 +135,7 @@ impl Connections {
             input_closed_at: OnceLock::new(),
             has_key: AtomicBool::new(false),
             has_admin_key: AtomicBool::new(false),
+            is_resumable: AtomicBool::new(false),
             upgrade: Mutex::default(),
         });
         open.by_id.insert(id, connection.clone());

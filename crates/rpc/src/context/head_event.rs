@@ -1,12 +1,16 @@
 //! A change of the head, with the work that all its subscribers share.
 
+use super::relay::Relay;
 use alloy_primitives::{B256, map::B256Map};
-use blockraft_api::HeadChange;
+use blockraft_api::{HeadChange, HeadCursor, HeadHistory, HeadUpdate};
 use blockraft_primitives::SealedBlock;
 use std::sync::{Arc, OnceLock};
+use tokio::sync::broadcast;
 
 /// The fields of a log that a filter may constrain: its address, and four topics.
 const FIELD_COUNT: usize = 5;
+/// Changes that may wait for one resumable subscription. After more, it continues from the history.
+const CURSOR_QUEUE_LEN_MAX: usize = 256;
 
 /// The values that a filter allows in each field, with addresses padded to words. An empty list allows all.
 pub(crate) type AllowedValues = [Vec<B256>; FIELD_COUNT];
@@ -18,6 +22,28 @@ pub(crate) struct HeadEvent {
     pub(crate) header_json: OnceLock<String>,
     /// For each field, the logs of an added block by their value there.
     by_field: [OnceLock<B256Map<Vec<LogPosition>>>; FIELD_COUNT],
+}
+
+/// A change of the head with the cursor after it, for subscriptions that can continue on another member.
+#[derive(Clone)]
+pub(crate) struct CursorEvent {
+    pub(crate) event: Arc<HeadEvent>,
+    pub(crate) cursor: HeadCursor,
+}
+
+/// The source of resumable subscriptions to blocks and logs.
+pub(crate) type CursorRelay = Relay<HeadUpdate, CursorEvent>;
+
+impl CursorRelay {
+    /// Creates the relay of a history's updates. Without a history it has no events.
+    pub(crate) fn of(history: Option<&HeadHistory>) -> Self {
+        let updates = history.map_or_else(|| broadcast::Sender::new(1), |it| it.updates.clone());
+        let prepare = |update: HeadUpdate| CursorEvent {
+            event: HeadEvent::new(update.change),
+            cursor: update.cursor,
+        };
+        Self::new(updates, prepare, CURSOR_QUEUE_LEN_MAX)
+    }
 }
 
 /// The position of a log in its block.

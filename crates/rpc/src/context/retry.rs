@@ -1,5 +1,7 @@
 //! Marks the calls of a request that a proxy sends again because it lost the response.
 
+pub(crate) mod stamp;
+
 use http::HeaderName;
 
 /// The request header with which a proxy marks a retry.

@@ -1,11 +1,18 @@
 //! The state of one WebSocket that its calls and subscriptions share.
 
-use super::connections::{Connection, MemoryReservation};
+pub(crate) mod resumption;
+
+use super::{
+    connections::{Connection, MemoryReservation},
+    head_event::CursorRelay,
+};
 use crate::error::{RpcError, RpcResult, TOO_MANY_SUBSCRIPTIONS};
 use alloy_primitives::{B128, U128};
+use blockraft_api::HeadCursor;
 use blockraft_primitives::limits::{RPC_SOCKET_READ_COUNT_MAX, RPC_SUBSCRIPTION_COUNT_MAX};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use resumption::{LINE_BYTES_MAX, NewSubscription, SubscriptionChanges, ToForwarder, encode};
 use std::{collections::BTreeMap, mem::take, sync::Arc, time::Duration};
 use tokio::{
     sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc},
@@ -32,6 +39,8 @@ pub(crate) struct Session {
     pub(crate) connection: Arc<Connection>,
     /// The connection's task holds the receiver, and writes the frames.
     pub(crate) queue: mpsc::Sender<ServerMessage>,
+    /// The source of subscriptions if the client is a forwarder, with which the member speaks the protocol of [`resumption`].
+    cursor_relay: Option<Arc<CursorRelay>>,
     /// One permit for each message that may read at a time. A message keeps it until its response is queued.
     permits: Arc<Semaphore>,
     subscriptions: Mutex<BTreeMap<U128, CancellationToken>>,
@@ -43,6 +52,8 @@ pub(crate) struct Message {
     permit: OnceCell<OwnedSemaphorePermit>,
     /// Tasks of new subscriptions. They start after the response, so that the client knows their ids.
     accepted: Mutex<Vec<BoxFuture<'static, ()>>>,
+    /// The changes that a forwarder gets with the response.
+    changes: Mutex<SubscriptionChanges>,
 }
 
 /// The sending side of a subscription.
@@ -58,14 +69,19 @@ pub(crate) enum EndReason {
     Gone,
     /// The client did not keep up.
     TooSlow,
-    /// A snapshot brought too many blocks to notify one by one.
+    /// A snapshot brought too many blocks to notify one by one, or the changes since a failover are not known.
     Missed,
 }
 
 impl Session {
     pub(crate) fn new(connection: Arc<Connection>, queue: mpsc::Sender<ServerMessage>) -> Self {
         let permits = Arc::new(Semaphore::new(RPC_SOCKET_READ_COUNT_MAX));
-        Self { connection, queue, permits, subscriptions: Mutex::default() }
+        Self { connection, queue, cursor_relay: None, permits, subscriptions: Mutex::default() }
+    }
+
+    /// Makes this the session of a forwarder.
+    pub(crate) fn resumable(self, relay: Arc<CursorRelay>) -> Self {
+        Self { cursor_relay: Some(relay), ..self }
     }
 
     /// Queues a response. Without memory for it the connection is closed, or the client would wait for ever.
@@ -80,7 +96,17 @@ impl Session {
 
 impl Message {
     pub(crate) fn new(session: Arc<Session>) -> Self {
-        Self { session, permit: OnceCell::new(), accepted: Mutex::default() }
+        Self {
+            session,
+            permit: OnceCell::new(),
+            accepted: Mutex::default(),
+            changes: Mutex::default(),
+        }
+    }
+
+    /// Returns whether the message came from a forwarder, on a resumable WebSocket.
+    pub(crate) fn is_resumable(&self) -> bool {
+        self.session.cursor_relay.is_some()
     }
 
     /// Waits for a permit to read, and until the client has read enough of its earlier responses.
@@ -100,7 +126,17 @@ impl Message {
         &self,
         follow: impl FnOnce(Subscriber) -> BoxFuture<'static, ()>,
     ) -> RpcResult<U128> {
-        let (id, ended) = (U128::from_be_bytes(B128::random().0), CancellationToken::new());
+        let id = U128::from_be_bytes(B128::random().0);
+        self.subscribe_as(id, follow).map(|()| id)
+    }
+
+    /// Adds a subscription under a given id.
+    pub(crate) fn subscribe_as(
+        &self,
+        id: U128,
+        follow: impl FnOnce(Subscriber) -> BoxFuture<'static, ()>,
+    ) -> RpcResult<()> {
+        let ended = CancellationToken::new();
         let mut subscriptions = self.session.subscriptions.lock();
         if subscriptions.len() >= RPC_SUBSCRIPTION_COUNT_MAX {
             let text = format!(
@@ -108,15 +144,29 @@ impl Message {
             );
             return Err(RpcError::new(TOO_MANY_SUBSCRIPTIONS, text));
         }
+        if subscriptions.contains_key(&id) {
+            return Err(RpcError::server("the subscription already exists"));
+        }
         subscriptions.insert(id, ended.clone());
         self.session.connection.set_has_subscriptions(true);
         self.accepted.lock().push(follow(Subscriber { session: self.session.clone(), id, ended }));
-        Ok(id)
+        Ok(())
+    }
+
+    /// Adds a subscription to the result of [`Self::take_changes`].
+    pub(crate) fn record_subscription(&self, subscription: NewSubscription) {
+        self.changes.lock().added.push(subscription);
+    }
+
+    /// Returns the subscriptions that this message has added and removed.
+    pub(crate) fn take_changes(&self) -> SubscriptionChanges {
+        take(&mut self.changes.lock())
     }
 
     /// Ends a subscription; returns whether it existed.
     pub(crate) fn unsubscribe(&self, id: &U128) -> bool {
         let ended = self.session.subscriptions.lock().remove(id);
+        self.changes.lock().removed.push(*id);
         ended.inspect(CancellationToken::cancel).is_some()
     }
 
@@ -127,6 +177,11 @@ impl Message {
 }
 
 impl Subscriber {
+    /// Returns the source of head changes, if the WebSocket is resumable.
+    pub(crate) fn cursor_relay(&self) -> Option<&CursorRelay> {
+        self.session.cursor_relay.as_deref()
+    }
+
     /// Completes when the client has unsubscribed or left.
     pub(crate) async fn wait_for_close(&self) {
         tokio::select! {
@@ -141,6 +196,32 @@ impl Subscriber {
         bytes: usize,
         result: impl FnOnce() -> String,
     ) -> Result<(), EndReason> {
+        let held = self.reserve(bytes).await?;
+        let mut text = self.notification("result", &result());
+        if self.session.cursor_relay.is_some() {
+            text = encode(&ToForwarder::Notification(self.id), text);
+        }
+        self.send(text, held).await
+    }
+
+    /// Tells a forwarder that all notifications up to `cursor` have been sent.
+    pub(crate) async fn checkpoint(&self, cursor: HeadCursor) -> Result<(), EndReason> {
+        let held = self.reserve(LINE_BYTES_MAX).await?;
+        let line = ToForwarder::Checkpoint { id: self.id, cursor };
+        self.send(encode(&line, String::new()), held).await
+    }
+
+    /// Sends a last notification with the reason why the subscription ends.
+    pub(crate) async fn end(self, reason: &str) {
+        let text = self.notification("error", &format!("{reason:?}"));
+        if self.session.cursor_relay.is_some() {
+            self.session.send(encode(&ToForwarder::End { reason: reason.to_owned() }, text)).await;
+        } else if let Some(held) = self.session.connection.hold(reason.len()) {
+            let _gone = self.send(text, held).await;
+        }
+    }
+
+    async fn reserve(&self, bytes: usize) -> Result<MemoryReservation, EndReason> {
         let connection = &self.session.connection;
         let room = async {
             loop {
@@ -152,27 +233,17 @@ impl Subscriber {
                 sleep(ROOM_RETRY).await;
             }
         };
-        let held = timeout(NOTIFICATION_WAIT, room).await.map_err(|_| EndReason::TooSlow)?;
-        self.send(held, "result", &result()).await
+        timeout(NOTIFICATION_WAIT, room).await.map_err(|_| EndReason::TooSlow)
     }
 
-    /// Sends a last notification with the reason why the subscription ends.
-    pub(crate) async fn end(self, reason: &str) {
-        if let Some(held) = self.session.connection.hold(reason.len()) {
-            let _gone = self.send(held, "error", &format!("{reason:?}")).await;
-        }
-    }
-
-    async fn send(
-        &self,
-        mut held: MemoryReservation,
-        field: &str,
-        value: &str,
-    ) -> Result<(), EndReason> {
-        let text = format!(
+    fn notification(&self, field: &str, value: &str) -> String {
+        format!(
             r#"{{"jsonrpc":"2.0","method":"eth_subscription","params":{{"subscription":"{:#x}","{field}":{value}}}}}"#,
             self.id
-        );
+        )
+    }
+
+    async fn send(&self, text: String, mut held: MemoryReservation) -> Result<(), EndReason> {
         held.shrink_to(text.len());
         let sent =
             self.session.queue.send_timeout(ServerMessage::Text(text, held), NOTIFICATION_WAIT);

@@ -15,7 +15,7 @@ pub(super) use fork::{reset, set_rpc_url};
 pub(super) use node::node_info;
 
 use crate::{
-    context::{api::Api, convert},
+    context::{api::Api, convert, retry::stamp::current_advice},
     error::{ErrorKind, RpcError, RpcResult, UNAVAILABLE},
     methods::{
         declaration::{NODE_SIGNED_SUBMISSION, TEST_COMMAND, TEST_READ},
@@ -578,8 +578,10 @@ impl From<DevelopmentError> for RpcError {
     fn from(error: DevelopmentError) -> Self {
         let text = error.to_string();
         match error {
-            DevelopmentError::NoLeader | DevelopmentError::OutcomeUnknown => {
-                Self::new(UNAVAILABLE, text)
+            DevelopmentError::NoLeader => Self::new(UNAVAILABLE, text),
+            DevelopmentError::OutcomeUnknown => {
+                let advice = current_advice();
+                Self::new(UNAVAILABLE, format!("{text}; {advice}"))
             }
             DevelopmentError::Behind => {
                 Self::new(UNAVAILABLE, text).with_kind(ErrorKind::NotApplied)

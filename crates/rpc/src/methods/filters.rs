@@ -3,13 +3,14 @@
 
 mod arrivals;
 mod cluster;
+mod deliveries;
 mod progress;
 mod records;
 
 pub(crate) use cluster::ClusterFilters;
 
 use crate::{
-    context::{api::Api, convert, workers::CancelToken},
+    context::{api::Api, convert, retry::stamp::RequestId, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         declaration::{
@@ -25,6 +26,7 @@ use blockraft_primitives::{
     Transaction,
     limits::{RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_MS, RPC_RESPONSE_BYTES_MAX},
 };
+use deliveries::DeliveryRecord;
 use parking_lot::Mutex;
 use progress::Progress;
 use records::{Checkpoint, Process, Record};
@@ -147,6 +149,27 @@ struct InstalledFilter {
     kind: Kind,
     progress: Progress,
     used_at: Instant,
+    /// The number of [`Position`]s that were taken.
+    sequence: u64,
+}
+
+/// The state of a filter after a call, for its record.
+struct Position {
+    sequence: u64,
+    checkpoint: Checkpoint,
+    delivered: Option<DeliveryRecord>,
+}
+
+impl InstalledFilter {
+    fn position(&mut self, api: &Api) -> Position {
+        self.sequence += 1;
+        let checkpoint = self.progress.checkpoint(api);
+        Position {
+            sequence: self.sequence,
+            checkpoint,
+            delivered: self.progress.delivery_record(api),
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -173,17 +196,26 @@ impl Filters {
         Ok((id, checkpoint))
     }
 
-    /// Installs the filter of a failed owner.
+    /// Installs the filter of a failed owner. It continues after the last response if the forwarder of `request` has tracked that.
     fn adopt(
         &self,
         api: &Api,
         record: Record,
         unwind_count: usize,
+        request: Option<RequestId>,
         cancel: &CancelToken,
     ) -> RpcResult<()> {
-        let Record { id, criteria, checkpoint, .. } = record;
-        let progress =
-            Progress::resume(api, checkpoint, unwind_count, criteria.as_deref(), cancel)?;
+        let Record { id, criteria, checkpoint, delivered, .. } = record;
+        let wanted = criteria.as_deref();
+        let progress = if let (Some(delivered), Some(request)) = (delivered, request)
+            && delivered.deliveries.are_tracked_by(request)
+            && let Some(progress) =
+                Progress::resume_after(api, delivered, unwind_count, wanted, cancel)?
+        {
+            progress
+        } else {
+            Progress::resume(api, checkpoint, unwind_count, wanted, cancel)?
+        };
         self.insert(api, id, criteria.map_or(Kind::Blocks, Kind::Logs), progress);
         Ok(())
     }
@@ -203,8 +235,12 @@ impl Filters {
                 filters.remove(&id);
             }
         }
-        let filter =
-            Arc::new(Mutex::new(InstalledFilter { kind, progress, used_at: Instant::now() }));
+        let filter = Arc::new(Mutex::new(InstalledFilter {
+            kind,
+            progress,
+            used_at: Instant::now(),
+            sequence: 0,
+        }));
         filters.entry(id).or_insert(Slot { filter, last_gateway: None });
     }
 
@@ -231,29 +267,30 @@ impl Filters {
         api: &Api,
         id: U128,
         cancel: &CancelToken,
-    ) -> RpcResult<(Box<RawValue>, Checkpoint)> {
+    ) -> RpcResult<(Box<RawValue>, Position)> {
         let filter = self.filter(id)?;
         let mut filter = cancel.lock(&filter)?;
         filter.used_at = Instant::now();
         let Kind::Logs(wanted) = &filter.kind else { return Err(not_found()) };
-        Ok((raw_json(&api.logs(wanted, cancel)?)?, filter.progress.checkpoint(api)))
+        Ok((raw_json(&api.logs(wanted, cancel)?)?, filter.position(api)))
     }
 
-    /// Returns the changes since a filter's last poll. With `repeats`, the logs or blocks of that poll are included.
+    /// Returns the changes since a filter's last poll. See [`Progress::begin_poll`] for the events that are repeated.
     fn changes(
         &self,
         api: &Api,
         id: U128,
         gateway: Process,
+        request: Option<RequestId>,
         repeats: bool,
         cancel: &CancelToken,
-    ) -> RpcResult<(Box<RawValue>, Checkpoint)> {
+    ) -> RpcResult<(Box<RawValue>, Position)> {
         let filter = self.filter(id)?;
         let mut filter = cancel.lock(&filter)?;
         filter.used_at = Instant::now();
         let InstalledFilter { kind, progress, .. } = &mut *filter;
-        if repeats {
-            progress.repeat(api)?;
+        if !progress.begin_poll(api, request, repeats)? {
+            return Ok((raw_json(&[(); 0])?, filter.position(api)));
         }
         let response = match kind {
             Kind::Logs(wanted) => raw_json(&progress.logs(api, wanted, cancel)?)?,
@@ -265,13 +302,19 @@ impl Filters {
                 raw_json(&transactions)?
             }
         };
-        let checkpoint = progress.checkpoint(api);
+        let has_events = has_events(&response);
+        progress.end_poll(request, has_events);
+        let position = filter.position(api);
         drop(filter);
         if let Some(slot) = self.installed.lock().get_mut(&id) {
-            slot.last_gateway = (response.get() != "[]").then_some(gateway);
+            slot.last_gateway = has_events.then_some(gateway);
         }
-        Ok((response, checkpoint))
+        Ok((response, position))
     }
+}
+
+fn has_events(response: &RawValue) -> bool {
+    response.get() != "[]"
 }
 
 /// The first transactions or their hashes, as many as fit into a poll and at least one.
@@ -315,7 +358,7 @@ mod tests {
         let kind =
             Kind::Pending { position: filters.arrivals.lock().subscribe(&pending), full: false };
         let used_at = Instant::now();
-        let filter = InstalledFilter { kind, progress: Progress::default(), used_at };
+        let filter = InstalledFilter { kind, progress: Progress::default(), used_at, sequence: 0 };
         filters
             .installed
             .lock()

@@ -1,6 +1,10 @@
 //! `eth_subscribe` over WebSocket. One task for each subscription; a client that does not keep up is cut off rather than
 //! buffered for.
 
+mod resumable;
+
+pub(crate) use resumable::resume;
+
 use crate::{
     context::{
         api::Api,
@@ -30,9 +34,14 @@ use tokio::sync::{mpsc, watch};
 
 /// More than the JSON of a header, or of a log or transaction without its data.
 const PLAIN_BYTES: usize = 2048;
+/// The reason that a client gets for [`EndReason::TooSlow`].
+const TOO_SLOW: &str = "subscriber is too slow";
 
 pub(crate) fn register(module: &mut Module) {
     add_for_sockets(module, "eth_subscribe", |api, message, params| {
+        if message.is_resumable() {
+            return resumable::subscribe(api, message, params);
+        }
         let kind = Kind::parse(api, params)?;
         message.subscribe(|subscriber| follow(api.clone(), subscriber, kind))
     });
@@ -93,12 +102,9 @@ fn follow(api: Arc<Api>, subscriber: Subscriber, kind: Kind) -> BoxFuture<'stati
     let source = match kind {
         Kind::NewHeads => Source::Heads(api.head_relay.subscribe(|_| true), None),
         Kind::Logs(filter) => {
-            let logs =
-                Arc::new(LogSubscription { allowed: filter.allowed_values(), filter: *filter });
+            let logs = LogSubscription::new(*filter);
             let wanted = logs.clone();
-            let events = api.head_relay.subscribe(move |event| {
-                event.candidates(&wanted.allowed).is_none_or(|lists| !lists.is_empty())
-            });
+            let events = api.head_relay.subscribe(move |event| wanted.may_match(event));
             Source::Heads(events, Some(logs))
         }
         Kind::NewPendingTransactions { full } => {
@@ -119,7 +125,7 @@ fn follow(api: Arc<Api>, subscriber: Subscriber, kind: Kind) -> BoxFuture<'stati
         let Err(end) = ended;
         let reason = match end {
             EndReason::Gone => return,
-            EndReason::TooSlow => "subscriber is too slow",
+            EndReason::TooSlow => TOO_SLOW,
             EndReason::Missed => {
                 "this node got many blocks at once: subscribe again, and read what is missing"
             }
@@ -140,6 +146,17 @@ enum Source {
 struct LogSubscription {
     filter: LogFilter,
     allowed: AllowedValues,
+}
+
+impl LogSubscription {
+    fn new(filter: LogFilter) -> Arc<Self> {
+        Arc::new(Self { allowed: filter.allowed_values(), filter })
+    }
+
+    /// Returns `false` only for an added block that has no matching log.
+    fn may_match(&self, event: &HeadEvent) -> bool {
+        event.candidates(&self.allowed).is_none_or(|lists| !lists.is_empty())
+    }
 }
 
 /// Notifies of every block, also of those that came with a snapshot: its header, or its logs that match.

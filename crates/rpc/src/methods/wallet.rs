@@ -2,8 +2,8 @@
 //! Hardhat does.
 
 use crate::{
-    context::{api::Api, workers::CancelToken},
-    error::{ErrorKind, RpcError, RpcResult},
+    context::{api::Api, retry::stamp::current_advice, workers::CancelToken},
+    error::{ErrorKind, RpcError, RpcResult, UNAVAILABLE},
     methods::{
         declaration::{Declaration, NODE_SIGNED_SUBMISSION, POOL_READ, PoolRead, TEST_READ},
         eth::{
@@ -109,11 +109,15 @@ impl Api {
         let submitted = self.admit_all(vec![tx.encoded_2718().into()]).await;
         // The next one takes its nonce from this member's pool, which has this one now.
         drop(sending);
-        Ok(self
-            .wait_for_inclusion(submitted)
-            .await
-            .pop()
-            .unwrap_or(Err(SubmitError::ShuttingDown))?)
+        match self.wait_for_inclusion(submitted).await.pop() {
+            // The usual advice is to send the transaction again, but a second call would sign another one.
+            Some(Err(SubmitError::OutcomeUnknown { hash })) => {
+                let advice = current_advice();
+                let text = format!("outcome unknown: the leader did not answer in time; {advice}");
+                Err(RpcError::new(UNAVAILABLE, text).with_data(&json!({ "hash": hash })))
+            }
+            verdict => Ok(verdict.unwrap_or(Err(SubmitError::ShuttingDown))?),
+        }
     }
 }
 

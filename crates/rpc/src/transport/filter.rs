@@ -1,9 +1,19 @@
 //! HTTP below JSON-RPC: access checks, probes, and the headers that say which state a response comes from.
 
-use super::hosts::{is_allowed_host, is_allowed_origin, is_same_host};
+use super::{
+    forwarder::{MEMBERSHIP, membership_header},
+    hosts::{is_allowed_host, is_allowed_origin, is_same_host},
+};
 use crate::{
     config::MetricsSource,
-    context::api::Api,
+    context::{
+        api::Api,
+        head_event::CursorRelay,
+        retry::stamp::{
+            CLOCK, ClockReport, Deadlines, EXTENSION, are_deadlines_enforced, from_header,
+            to_header,
+        },
+    },
     pages::{
         drain::Probes,
         health,
@@ -11,8 +21,9 @@ use crate::{
         ui::Ui,
     },
 };
+use blockraft_api::ProcessTime;
 use http::{
-    HeaderName, HeaderValue, Method, StatusCode,
+    HeaderMap, HeaderName, HeaderValue, Method, StatusCode,
     header::{ACCESS_CONTROL_ALLOW_ORIGIN, HOST, ORIGIN, VARY},
 };
 use soketto::handshake::http::is_upgrade_request;
@@ -36,6 +47,10 @@ pub(crate) struct HttpFilter {
     pub(crate) metrics: Option<Arc<MetricsSource>>,
     /// The live page.
     pub(crate) ui: Option<Ui>,
+    /// The deadlines of the requests that came through the cluster address, whose probes extend them.
+    pub(crate) deadlines: Deadlines,
+    /// The source of subscriptions that came through the cluster address.
+    pub(crate) cursor_relay: Arc<CursorRelay>,
 }
 
 impl HttpFilter {
@@ -84,9 +99,7 @@ impl HttpFilter {
                 };
                 let body = serde_json::to_string(&health).expect("plain fields serialise");
                 let mut response = page(status, "application/json", body);
-                response
-                    .headers_mut()
-                    .insert(REQUEST_LIMIT, self.api.rules.request_bytes_max.into());
+                self.serve_forwarder(request.headers(), response.headers_mut());
                 Some(response)
             }
             "/metrics" => {
@@ -98,6 +111,21 @@ impl HttpFilter {
             }
             _ => None,
         }
+    }
+
+    /// Serves the part of a probe that only the cluster address uses.
+    fn serve_forwarder(&self, request: &HeaderMap, response: &mut HeaderMap) {
+        if let Some(extension) = from_header(request, EXTENSION) {
+            self.deadlines.extend(&extension);
+        }
+        response.insert(REQUEST_LIMIT, self.api.rules.request_bytes_max.into());
+        let members = self.api.backend.raft_members();
+        if !members.is_empty() {
+            response.insert(MEMBERSHIP, membership_header(&members));
+        }
+        let are_deadlines_enforced = are_deadlines_enforced(&self.api.store);
+        let clock = ClockReport { now: ProcessTime::now(), are_deadlines_enforced };
+        response.insert(CLOCK, to_header(&clock));
     }
 
     /// Returns the refusal of a request whose host is not allowed. Browsers do not apply CORS to WebSockets, so the origin of an

@@ -56,6 +56,8 @@ pub(crate) struct FrameReader<R> {
     reader: R,
     connection: Arc<Connection>,
     message_bytes_max: usize,
+    /// Whether the other side is a client, which must mask its frames.
+    is_peer_client: bool,
     codec: Codec,
     buffer: BytesMut,
     /// The frame that is being read.
@@ -81,12 +83,18 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             reader,
             connection,
             message_bytes_max,
+            is_peer_client: true,
             codec,
             buffer: BytesMut::new(),
             frame: None,
             message: None,
             is_text: false,
         }
+    }
+
+    /// Creates the reader of a member's messages. Only the port's memory budget limits their size.
+    pub(crate) fn of_server(reader: R, connection: Arc<Connection>) -> Self {
+        Self { is_peer_client: false, ..Self::new(reader, connection, usize::MAX) }
     }
 
     /// The next message or control frame; `None` when the client has closed the connection. Cancelling this loses nothing.
@@ -124,7 +132,9 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 return Ok(None);
             }
             let mut payload = self.buffer.split_to(lacking.min(self.buffer.len()));
-            unmask(&frame.header, frame.read, &mut payload);
+            if frame.header.mask() != 0 {
+                unmask(&frame.header, frame.read, &mut payload);
+            }
             frame.read += payload.len();
             if is_control {
                 return Ok(Some(control(frame.header.opcode(), &payload)));
@@ -149,7 +159,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Checks that a frame may come now.
     fn begin(&mut self, header: &Header) -> Result<(), FrameError> {
         let continues = header.opcode() == OpCode::Continue;
-        if !header.is_masked() {
+        if self.is_peer_client && !header.is_masked() {
             return Err(FrameError::Protocol("the client sent an unmasked WebSocket frame"));
         }
         if header.opcode().is_control() {

@@ -3,6 +3,7 @@
 mod auth;
 mod body;
 mod filter;
+mod forwarded;
 mod forwarder;
 mod frames;
 mod freshness;
@@ -20,7 +21,10 @@ pub use tls::{Certificate, CertificateError, CertificateSource};
 
 use crate::{
     config::{RpcConfig, Timeouts},
-    context::{admin_key::AdminKey, api::Api, connections::Connections, guests::Guests},
+    context::{
+        admin_key::AdminKey, api::Api, connections::Connections, guests::Guests,
+        head_event::CursorRelay, retry::stamp::Deadlines,
+    },
     dispatch::{Dispatcher, MemberCalls},
     methods::{
         self,
@@ -103,6 +107,7 @@ impl RpcServer {
         if let Some(admin) = &config.admin {
             methods::perm::register(&mut module, &admin.allowlists);
         }
+        let cursor_relay = Arc::new(CursorRelay::of(api.backend.head_history()));
         let public = PortServer::start(PortConfig {
             listen: config.listen,
             filter: HttpFilter {
@@ -112,6 +117,8 @@ impl RpcServer {
                 origins: config.cors_origins,
                 metrics: config.metrics,
                 ui: config.ui.then(|| Ui::new(api.clone())),
+                deadlines: Deadlines::default(),
+                cursor_relay: cursor_relay.clone(),
             },
             cors: Some(cors),
             auth: None,
@@ -136,6 +143,8 @@ impl RpcServer {
             public.tasks.spawn(public.stop.close_after(blobs.keep_current()));
         }
         public.tasks.spawn(public.stop.close_after(api.clone().run_relays()));
+        let relay = cursor_relay.clone();
+        public.tasks.spawn(public.stop.close_after(async move { relay.run().await }));
         let Some(config) = config.engine else {
             return Ok(RunningRpc { api, probes, public, engine: None });
         };
@@ -150,6 +159,8 @@ impl RpcServer {
                 origins: Vec::new(),
                 metrics: None,
                 ui: None,
+                deadlines: Deadlines::default(),
+                cursor_relay: cursor_relay.clone(),
             },
             cors: None,
             auth: Some(TokenCheck { secret: config.secret, clock: config.clock }),

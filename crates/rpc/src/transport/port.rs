@@ -17,7 +17,10 @@ use crate::{
         admin_key::{AdminKey, run_as_admin},
         connections::{Connection, ConnectionPermit, Connections, LONG_BYTES},
         guests::Guests,
-        retry::{RETRY, run_as_retry},
+        retry::{
+            RETRY, run_as_retry,
+            stamp::{STAMP, from_header},
+        },
         session::Message,
         workers::ReadClass,
     },
@@ -306,6 +309,7 @@ async fn answer_calls(
         return page(StatusCode::UNSUPPORTED_MEDIA_TYPE, "text/plain", text);
     }
     let is_retry = request.headers().contains_key(RETRY);
+    let stamp = from_header(request.headers(), STAMP);
     let compresses = port.compresses && accepts_gzip(request.headers());
     let text =
         match RequestText::read(request, request_bytes_max, port.timeouts.request_body, connection)
@@ -321,8 +325,13 @@ async fn answer_calls(
         return failure(StatusCode::BAD_REQUEST, RpcError::new(PARSE_ERROR, "parse error"));
     }
     let _busy = connection.begin_call();
-    let calls =
-        || abandonment::run_for(connection.clone(), port.respond(&text.bytes, connection, None));
+    let respond = || match stamp {
+        Some(stamp) => {
+            port.respond_stamped(stamp, &text.bytes, connection, None).boxed().left_future()
+        }
+        None => port.respond(&text.bytes, connection, None).right_future(),
+    };
+    let calls = || abandonment::run_for(connection.clone(), respond());
     let response = if is_retry { Box::pin(run_as_retry(calls())).await } else { calls().await };
     let response = response.unwrap_or_default();
     drop(text);

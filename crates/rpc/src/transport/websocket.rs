@@ -2,12 +2,14 @@
 
 use super::{
     body::{HttpRequest, RequestText},
+    forwarded,
     frames::{ClientMessage, FrameError, FrameReader},
     port::Port,
 };
 use crate::{
     context::{
         connections::Connection,
+        session::resumption::{LINE_BYTES_MAX, RESUMABLE},
         session::{Message, ROOM_RETRY, ServerMessage, Session},
     },
     dispatch::error_response,
@@ -15,11 +17,17 @@ use crate::{
     pages::response::{HttpResponse, ResponseBody, page},
 };
 use blockraft_primitives::limits::RPC_SOCKET_MESSAGE_COUNT_MAX;
-use http::StatusCode;
+use futures::FutureExt;
+use http::{HeaderValue, StatusCode};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use soketto::base::{Codec, Header, OpCode};
-use std::{io, pin::pin, sync::Arc, time::Duration};
+use std::{
+    io,
+    pin::pin,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 use tokio::{
     io::{AsyncWrite, AsyncWriteExt, BufWriter},
     sync::mpsc,
@@ -31,13 +39,36 @@ use tokio::{
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// How long running calls may delay the close frame, and how long the client may then take to close.
 const CLOSE_TIME: Duration = Duration::from_secs(1);
-/// Close code 1012: the service restarts, and the client should connect again.
-const SERVICE_RESTART: [u8; 2] = 1012_u16.to_be_bytes();
+/// The most that fits into a close frame beside its code (RFC 6455, 5.5).
+const REASON_BYTES_MAX: usize = 123;
+
+/// The close code for a client that is refused.
+pub(super) const POLICY_VIOLATION: u16 = 1008;
+/// The close code for a fault of the server.
+pub(super) const INTERNAL_ERROR: u16 = 1011;
+/// The close code that asks a client to connect again.
+pub(super) const SERVICE_RESTART: u16 = 1012;
+/// The close code for a temporary condition.
+pub(super) const TRY_AGAIN_LATER: u16 = 1013;
+
+/// The payload of a close frame.
+pub(super) struct CloseFrame(Vec<u8>);
+
+impl CloseFrame {
+    pub(super) fn new(code: u16, reason: &str) -> Self {
+        let reason = &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)];
+        Self([&code.to_be_bytes(), reason.as_bytes()].concat())
+    }
+}
 
 /// Responds to a WebSocket handshake. The connection's task then continues with [`serve`].
 pub(crate) fn upgrade(connection: &Connection, mut request: HttpRequest) -> HttpResponse {
     match soketto::handshake::http::Server::new().receive_request(&request) {
-        Ok(response) => {
+        Ok(mut response) => {
+            if request.headers().contains_key(RESUMABLE) {
+                connection.is_resumable.store(true, Relaxed);
+                response.headers_mut().insert(RESUMABLE, HeaderValue::from_static("1"));
+            }
             *connection.upgrade.lock() = Some(hyper::upgrade::on(&mut request));
             response.map(|()| ResponseBody::default())
         }
@@ -50,10 +81,39 @@ pub(crate) fn upgrade(connection: &Connection, mut request: HttpRequest) -> Http
 
 /// Serves a WebSocket until one of the two sides ends it.
 pub(crate) async fn serve(port: Arc<Port>, socket: Upgraded, connection: Arc<Connection>) {
-    let (reader, writer) = tokio::io::split(TokioIo::new(socket));
     let (queue, queued) = mpsc::channel(RPC_SOCKET_MESSAGE_COUNT_MAX);
-    let session = Arc::new(Session::new(connection.clone(), queue));
-    let mut frames = FrameReader::new(reader, connection.clone(), port.request_bytes_max);
+    let is_resumable = connection.is_resumable.load(Relaxed);
+    let mut session = Session::new(connection, queue);
+    if is_resumable {
+        session = session.resumable(port.filter.cursor_relay.clone());
+    }
+    let session = Arc::new(session);
+    let bytes_max = port.request_bytes_max + if is_resumable { LINE_BYTES_MAX } else { 0 };
+    let closing = port.stop.sockets.cancelled().map(|()| CloseFrame::new(SERVICE_RESTART, ""));
+    let on_message = |text| {
+        if is_resumable {
+            forwarded::accept(&port, &session, text).left_future()
+        } else {
+            answer(port.clone(), session.clone(), text).right_future()
+        }
+    };
+    run(socket, &session, queued, bytes_max, closing, on_message).await;
+}
+
+/// Reads a client's messages and writes those in `queued`, until the client leaves or `closing` completes. `on_message` returns the
+/// task that responds to a message; the number of such tasks is limited.
+pub(super) async fn run<F: Future<Output = ()> + Send + 'static>(
+    socket: Upgraded,
+    session: &Arc<Session>,
+    queued: mpsc::Receiver<ServerMessage>,
+    message_bytes_max: usize,
+    closing: impl Future<Output = CloseFrame> + Send,
+    mut on_message: impl FnMut(RequestText) -> F + Send,
+) {
+    let connection = &session.connection;
+    let (reader, writer) = tokio::io::split(TokioIo::new(socket));
+    let mut frames = FrameReader::new(reader, connection.clone(), message_bytes_max);
+    let mut closing = pin!(closing);
     let mut writing = pin!(write(BufWriter::new(writer), queued));
     let mut running = JoinSet::new();
     let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
@@ -64,7 +124,7 @@ pub(crate) async fn serve(port: Arc<Port>, socket: Upgraded, connection: Arc<Con
         let incoming = tokio::select! {
             // The client has disconnected or stopped reading.
             _ = &mut writing => return,
-            () = port.stop.sockets.cancelled() => break SERVICE_RESTART.to_vec(),
+            close = &mut closing => break close.0,
             Some(_) = running.join_next() => continue,
             () = sleep(ROOM_RETRY), if !may_ask => continue,
             _ = pings.tick() => {
@@ -81,7 +141,7 @@ pub(crate) async fn serve(port: Arc<Port>, socket: Upgraded, connection: Arc<Con
         match incoming {
             Ok(Some(ClientMessage::Message(text))) => {
                 connection.record_request();
-                running.spawn(answer(port.clone(), session.clone(), text));
+                running.spawn(on_message(text));
             }
             Ok(Some(ClientMessage::Ping(payload))) => {
                 let _full_or_gone = session.queue.try_send(ServerMessage::Pong(payload));
@@ -98,7 +158,7 @@ pub(crate) async fn serve(port: Arc<Port>, socket: Upgraded, connection: Arc<Con
                         (session.clone(), error_response(RpcError::request_too_big(bytes_max)));
                     running.spawn(async move { session.send(text).await });
                 }
-                break [&code.to_be_bytes(), error.to_string().as_bytes()].concat();
+                break CloseFrame::new(code, &error.to_string()).0;
             }
         }
     };

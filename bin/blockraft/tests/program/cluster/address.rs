@@ -1,22 +1,24 @@
 //! The cluster address, and filters whose member fails.
 
+mod deadlines;
+mod sockets;
+
 use super::harness::{
     Devnet, blockraft, call, client, client_with, eventually, quantity, receipt, run, signal,
     transfer,
 };
 use alloy_primitives::Address;
 use blockraft_primitives::limits::{DEVELOPMENT_MESSAGE_BYTES_MAX, RPC_REQUEST_BYTES_MAX};
-use blockraft_test_support::http_get;
+use blockraft_test_support::{Process, http_get};
 use jsonrpsee::{
     core::client::ClientT, http_client::HttpClient, rpc_params, ws_client::WsClientBuilder,
 };
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use std::{sync::Arc, time::Duration};
+use std::{path::Path, process::Stdio, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
-    time::timeout,
 };
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -77,6 +79,50 @@ async fn ready(url: &str) {
     eventually("a ready member", PATIENCE, probe).await;
 }
 
+fn request(method: &str, params: Value) -> Value {
+    json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": params })
+}
+
+/// Waits until the member at `url` is ready, with a leader other than `failed`.
+async fn wait_for_leader(url: &str, failed: u64) {
+    eventually("another leader", PATIENCE, async || {
+        let (status, body) = http_get(&format!("{url}/readyz")).ok()?;
+        let report: Value = serde_json::from_str(&body).ok()?;
+        (status == 200 && report["leader"] != failed).then_some(())
+    })
+    .await;
+}
+
+/// Starts a cluster address in front of these URLs, and returns its own.
+async fn forwarder(members: &[&str]) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let addresses = members.iter().map(|url| url.replace("http://", "")).collect();
+    tokio::spawn(blockraft_rpc::forward(listener, addresses));
+    url
+}
+
+/// Starts a cluster address that loses the next response to the method in the returned slot.
+async fn lossy_forwarder(member: &str) -> (String, Arc<Mutex<Option<&'static str>>>) {
+    let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = forwarder(&[&relay.local_addr().unwrap().to_string()]).await;
+    let member = member.replace("http://", "");
+    let lose = Arc::new(Mutex::new(None));
+    let shared = lose.clone();
+    tokio::spawn(async move {
+        while let Ok((socket, _)) = relay.accept().await {
+            tokio::spawn(lossy_relay(socket, member.clone(), shared.clone()));
+        }
+    });
+    (url, lose)
+}
+
+/// Starts `blockraft dev` on the port of `url`.
+fn start_stranger(url: &str, datadir: &Path) -> Process {
+    let mut command = blockraft(&["dev", "--port", url.rsplit(':').next().unwrap(), "--datadir"]);
+    Process::spawn(command.arg(datadir).stdout(Stdio::null()).stderr(Stdio::null()))
+}
+
 async fn serving_member(client: &HttpClient) -> u64 {
     ask(client, "blockraft_status", json!([])).await["nodeId"].as_u64().unwrap()
 }
@@ -97,7 +143,8 @@ async fn shared_rpc_endpoint_survives_member_crash_hang_and_quorum_loss() {
         ask(&cluster, "evm_revert", json!([snapshot])).await;
         signal(failed.pid, fault);
         assert_eq!(ask(&cluster, "eth_blockNumber", json!([])).await, head, "{fault}");
-        timeout(PATIENCE, socket.on_disconnect()).await.unwrap();
+        let number: Value = socket.request("eth_blockNumber", rpc_params![]).await.unwrap();
+        assert_eq!(number, head, "{fault}");
         emit(&cluster).await;
         match fault {
             "KILL" => failed.restart(),
@@ -168,6 +215,22 @@ async fn filter_poll_is_retried_when_the_proxying_node_or_the_node_holding_the_f
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn cluster_address_does_not_serve_another_chain_that_has_taken_a_members_port() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(&dir.path().join("net"), &["--block-time", "0"]);
+    let cluster = client_with(net.cluster_url.as_ref().unwrap(), PATIENCE);
+    emit(&cluster).await;
+    net.nodes[0].kill();
+    let _stranger = start_stranger(&net.nodes[0].url, &dir.path().join("stranger"));
+    ready(&net.nodes[0].url).await;
+    // The stranger is now the only process that is ready.
+    assert_eq!(ask(&cluster, "eth_blockNumber", json!([])).await, "0x1");
+    let serving = serving_member(&cluster).await;
+    net.node(serving).kill();
+    assert_eq!(serving_member(&cluster).await, 5 - serving);
+}
+
 /// Relays one connection, and closes it instead of passing on the response to the method in `lose`.
 async fn lossy_relay(
     mut client: TcpStream,
@@ -194,17 +257,8 @@ async fn lossy_relay(
 async fn rpc_proxy_retries_after_a_lost_response_only_if_the_request_is_idempotent() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start_many(1, dir.path(), &["--block-time", "0"], &[]);
-    let (member, lose) = (net.nodes[0].url.replace("http://", ""), Arc::new(Mutex::new(None)));
-    let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (relay, front, shared) = (bind().await, bind().await, lose.clone());
-    let url = format!("http://{}", front.local_addr().unwrap());
+    let (url, lose) = lossy_forwarder(&net.nodes[0].url).await;
     let cluster = client(&url);
-    tokio::spawn(blockraft_rpc::forward(front, vec![relay.local_addr().unwrap().to_string()]));
-    tokio::spawn(async move {
-        while let Ok((socket, _)) = relay.accept().await {
-            tokio::spawn(lossy_relay(socket, member.clone(), shared.clone()));
-        }
-    });
     let lose_response = async |method: &'static str, params| {
         *lose.lock() = Some(method);
         let result = call(&cluster, method, params).await;

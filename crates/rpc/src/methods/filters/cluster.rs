@@ -2,13 +2,20 @@
 //!
 //! One member owns a filter, and the others relay calls to it. The owner publishes a [`Record`] with the position before its last
 //! poll, whose response may never reach the client. A member that cannot reach the owner continues the filter from that record.
+//! `deliveries.rs` avoids that repetition for polls through the cluster address.
 
 use super::{
-    FilterMethod, Filters, Kind, not_found,
-    records::{Checkpoint, Process, Record, Records},
+    FilterMethod, Filters, Kind, Position, has_events, not_found,
+    records::{Process, Record, Records},
 };
 use crate::{
-    context::{abandonment::unless_abandoned, api::Api, workers::ReadClass},
+    context::{
+        abandonment::unless_abandoned,
+        api::Api,
+        retry::is_retry,
+        retry::stamp::{RequestId, request_id},
+        workers::ReadClass,
+    },
     error::{RpcError, RpcResult},
     methods::module::raw_json,
 };
@@ -66,6 +73,9 @@ struct Call {
     /// The process that has the client's connection.
     gateway: Process,
     is_retry: bool,
+    /// The id that the cluster address gave the request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    request: Option<RequestId>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -151,8 +161,17 @@ impl ClusterFilters {
         };
         let (id, checkpoint) = self.local.install(&self.api, kind)?;
         let owner = self.process();
-        self.publish(Record { id, criteria, owner, epoch: 0, sequence: 0, checkpoint, age_ms: 0 })
-            .await;
+        self.publish(Record {
+            id,
+            criteria,
+            owner,
+            epoch: 0,
+            sequence: 0,
+            checkpoint,
+            delivered: None,
+            age_ms: 0,
+        })
+        .await;
         Ok(id)
     }
 
@@ -163,7 +182,10 @@ impl ClusterFilters {
         method: FilterMethod,
     ) -> RpcResult<Box<RawValue>> {
         let own = self.process();
-        let call = Call { id, method, gateway: own, is_retry: crate::context::retry::is_retry() };
+        let is_retry = is_retry();
+        // The forwarder cannot track a response that a proxy in front of it has lost.
+        let request = request_id().filter(|request| request.attempt > 0 || !is_retry);
+        let call = Call { id, method, gateway: own, is_retry, request };
         for _ in 0..ATTEMPT_COUNT_MAX {
             if self.may_be_abandoned(method) {
                 return raw_json(&[(); 0]);
@@ -192,7 +214,7 @@ impl ClusterFilters {
                 continue;
             };
             if responder != Some(owner) {
-                self.take_over(record).await?;
+                self.take_over(record, request).await?;
             } else if !self.local.has(id) {
                 // The owner is running, and has evicted or uninstalled the filter.
                 break;
@@ -211,7 +233,7 @@ impl ClusterFilters {
 
     /// Executes a call here; `None` unless this member owns the filter.
     async fn serve(&self, call: Call) -> Option<RpcResult<Box<RawValue>>> {
-        let Call { id, method, gateway, .. } = call;
+        let Call { id, method, gateway, request, .. } = call;
         let last_gateway = self.local.last_gateway(id)?;
         if method == FilterMethod::Uninstall {
             self.remove(id);
@@ -225,41 +247,50 @@ impl ClusterFilters {
         };
         let (api, local) = (self.api.clone(), self.local.clone());
         let read = self.api.workers.read_as(ReadClass::General, move |cancel| match is_poll {
-            true => local.changes(&api, id, gateway, repeats, cancel),
+            true => local.changes(&api, id, gateway, request, repeats, cancel),
             false => local.logs(&api, id, cancel),
         });
         // A poll advances its filter, so it is never cancelled.
         let result =
             if is_poll { read.await } else { unless_abandoned(&self.api.workers, read).await };
-        if let Ok((_, checkpoint)) = &result {
-            let has_events = last_gateway.or_else(|| self.local.last_gateway(id)?).is_some();
-            self.refresh(id, *checkpoint, has_events).await;
-        }
+        let result = match result {
+            Ok((response, position)) => {
+                let has_events = last_gateway.is_some() || (is_poll && has_events(&response));
+                self.refresh(id, position, has_events).await;
+                Ok(response)
+            }
+            Err(error) => Err(error),
+        };
         // The publication may have revealed a newer owner.
-        self.local.has(id).then(|| result.map(|(response, _)| response))
+        self.local.has(id).then_some(result)
     }
 
     /// Publishes a filter's checkpoint if one of its last two polls had events, or if its record is old.
-    async fn refresh(&self, id: U128, checkpoint: Checkpoint, has_events: bool) {
+    async fn refresh(&self, id: U128, position: Position, has_events: bool) {
+        let Position { sequence, checkpoint, delivered } = position;
         if let Some(record) = self.record(id).filter(|record| record.owner == self.process())
             && (has_events || Duration::from_millis(record.age_ms) >= REFRESH_INTERVAL)
         {
-            self.publish(Record { sequence: record.sequence + 1, checkpoint, age_ms: 0, ..record })
-                .await;
+            self.publish(Record { sequence, checkpoint, delivered, age_ms: 0, ..record }).await;
         }
     }
 
-    async fn take_over(&self, record: Record) -> RpcResult<()> {
+    async fn take_over(&self, record: Record, request: Option<RequestId>) -> RpcResult<()> {
+        // The owner may have reported blocks that this member has not applied yet. Without a leader, they are reported again.
+        let head = self.api.store.head_number();
+        if record.delivered.as_ref().is_some_and(|it| it.end.next_block > head + 1) {
+            let _no_leader = self.api.backend.read_barrier().await;
+        }
         let unwind_count = self.records.lock().unwind_count(record.id).ok_or_else(not_found)?;
         let (api, local, adopted) = (self.api.clone(), self.local.clone(), record.clone());
         self.api
             .workers
             .read_as(ReadClass::General, move |cancel| {
-                local.adopt(&api, adopted, unwind_count, cancel)
+                local.adopt(&api, adopted, unwind_count, request, cancel)
             })
             .await?;
         let (id, failed, owner) = (record.id, record.owner.member, self.process());
-        let record = Record { owner, epoch: record.epoch + 1, age_ms: 0, ..record };
+        let record = Record { owner, epoch: record.epoch + 1, sequence: 0, age_ms: 0, ..record };
         if self.store(record.clone()) {
             self.broadcast(&Message::Store(record), Some(failed), PUBLISH_TIMEOUT).await;
         } else if self.record(id).is_none_or(|newer| newer.owner != owner) {

@@ -1,11 +1,12 @@
 //! The position of a log or block filter in a chain that may be unwound.
 
 use super::{
+    deliveries::{Deliveries, DeliveryRecord, PollStart},
     not_found,
     records::{Checkpoint, parent_hash},
 };
 use crate::{
-    context::{api::Api, workers::CancelToken},
+    context::{api::Api, retry::stamp::RequestId, workers::CancelToken},
     error::RpcResult,
     methods::eth::logs::LogFilter,
 };
@@ -26,6 +27,7 @@ pub(super) struct Progress {
     unconfirmed_block: u64,
     /// The removed logs of the last response.
     unconfirmed_removed: Vec<Log>,
+    deliveries: Deliveries,
     next_block: u64,
     /// The store's count of unwinds at the last poll.
     unwind_count: usize,
@@ -86,16 +88,76 @@ impl Progress {
         })
     }
 
-    /// Returns the position from which another member would continue.
+    /// Continues after another member's last response, like [`Self::resume`]. Returns `None` if this member cannot tell which of the
+    /// reported blocks are still in the chain.
+    pub(super) fn resume_after(
+        api: &Api,
+        record: DeliveryRecord,
+        unwind_count: usize,
+        wanted: Option<&LogFilter>,
+        cancel: &CancelToken,
+    ) -> RpcResult<Option<Self>> {
+        let DeliveryRecord { end, mut deliveries } = record;
+        let is_unwound =
+            api.store.unwound_since(unwind_count).is_some_and(|to| to + 1 < end.next_block);
+        if !is_unwound && parent_hash(api, end.next_block) != end.parent {
+            return Ok(None);
+        }
+        let progress = Self::resume(api, end, unwind_count, wanted, cancel)?;
+        deliveries.unwind(progress.next_block);
+        Ok(Some(Self { deliveries, ..progress }))
+    }
+
+    /// Returns the position from which another member continues if the last response may have been lost.
     pub(super) fn checkpoint(&self, api: &Api) -> Checkpoint {
-        let next_block = self.unconfirmed_block;
+        self.checkpoint_at(api, self.unconfirmed_block)
+    }
+
+    /// Returns the data with which another member continues after the last response, if that went through the cluster address.
+    pub(super) fn delivery_record(&self, api: &Api) -> Option<DeliveryRecord> {
+        self.deliveries.to_record(|| self.checkpoint_at(api, self.next_block))
+    }
+
+    /// Prepares a poll, and returns `false` if its response will be discarded. `may_be_lost` decides whether the last response is
+    /// repeated, unless the forwarder of `request` has tracked it.
+    pub(super) fn begin_poll(
+        &mut self,
+        api: &Api,
+        request: Option<RequestId>,
+        may_be_lost: bool,
+    ) -> RpcResult<bool> {
+        match request.map_or(PollStart::Untracked, |request| self.deliveries.begin_poll(request)) {
+            PollStart::Untracked if may_be_lost => self.repeat(api)?,
+            PollStart::Untracked | PollStart::Continue => {}
+            PollStart::Repeat { first_block, removed } => {
+                self.unconfirmed_block = first_block;
+                self.unconfirmed_removed = removed;
+                self.repeat(api)?;
+            }
+            PollStart::Superseded => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    /// Records the response to a poll.
+    pub(super) fn end_poll(&mut self, request: Option<RequestId>, has_events: bool) {
+        if has_events {
+            self.deliveries.record(request, self.unconfirmed_block, &self.unconfirmed_removed);
+        }
+        // The polls of one batch share a response.
+        if let Some(first_block) = request.and_then(|it| self.deliveries.first_block_of(it)) {
+            self.unconfirmed_block = first_block;
+        }
+    }
+
+    fn checkpoint_at(&self, api: &Api, next_block: u64) -> Checkpoint {
         let reported = self.reported.iter().rfind(|block| block.number + 1 == next_block);
         let parent = reported.map(|block| block.hash).or_else(|| parent_hash(api, next_block));
         Checkpoint { first_block: self.first_block, next_block, parent }
     }
 
     /// Makes the next poll include the events of the last response.
-    pub(super) fn repeat(&mut self, api: &Api) -> RpcResult<()> {
+    fn repeat(&mut self, api: &Api) -> RpcResult<()> {
         self.removed.splice(..0, take(&mut self.unconfirmed_removed));
         self.rewind(api)?;
         self.move_back(self.unconfirmed_block);
@@ -178,6 +240,7 @@ impl Progress {
         self.next_block = self.next_block.min(first_replaced).min(store.head_number() + 1);
         self.first_block = self.first_block.min(self.next_block);
         self.unconfirmed_block = self.unconfirmed_block.min(self.next_block);
+        self.deliveries.unwind(self.next_block);
         self.unwind_count = count;
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! The records from which any member can continue a log or block filter. They are kept in memory, outside the Raft log.
 
+use super::deliveries::DeliveryRecord;
 use crate::{context::api::Api, methods::eth::logs::LogFilter};
 use alloy_primitives::{B64, B256, U128};
 use blockraft_primitives::limits::{RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_MS};
@@ -36,9 +37,12 @@ pub(super) struct Record {
     pub(super) owner: Process,
     /// The number of changes of owner.
     pub(super) epoch: u64,
-    /// The number of publications.
+    /// Orders the publications of one owner.
     pub(super) sequence: u64,
     pub(super) checkpoint: Checkpoint,
+    /// `None` unless the last events went through the cluster address. Members of earlier releases drop it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) delivered: Option<DeliveryRecord>,
     /// The age of the publication when this record was sent.
     pub(super) age_ms: u64,
 }

@@ -1,7 +1,7 @@
-//! The forwarder's connections to the members, and their probes.
+//! The forwarder's connections to the members.
 
-use super::routing::{Health, Routing};
-use crate::transport::{filter::REQUEST_LIMIT, freshness::CONSISTENCY};
+use super::{routing::Routing, stamps::Stamps};
+use crate::transport::freshness::CONSISTENCY;
 use blockraft_primitives::limits::RPC_REQUEST_BYTES_MAX;
 use bytes::Bytes;
 use http::{
@@ -13,7 +13,6 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use serde_json::Value;
 use std::{
     future::pending,
     net::Shutdown,
@@ -22,19 +21,14 @@ use std::{
         Arc,
         atomic::{AtomicU32, Ordering::Relaxed},
     },
-    time::Duration,
 };
 use tokio::{
     net::TcpStream,
     sync::{Notify, watch},
-    time::{Instant, sleep, timeout},
+    time::Instant,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-/// Pause between two probes of a member.
-const PROBE_INTERVAL: Duration = Duration::from_millis(200);
-/// A member that does not respond to a probe within this time hangs.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Maximum size of the response to one of the forwarder's own requests.
 const PROBE_BYTES_MAX: usize = 64 * 1024;
 /// Unused connections that are kept for each member.
@@ -44,18 +38,19 @@ const BARRIER_CALL: &str = r#"{"jsonrpc":"2.0","id":0,"method":"web3_clientVersi
 
 /// The members behind a forwarder.
 pub(super) struct Members {
-    members: Vec<Member>,
+    pub(super) members: Vec<Member>,
     /// The limit that the last probe reported. It depends on the chain, so all members have the same.
-    request_bytes_max: AtomicU32,
+    pub(super) request_bytes_max: AtomicU32,
     pub(super) routing: watch::Sender<Routing>,
+    pub(super) stamps: Stamps,
     pub(super) tasks: TaskTracker,
 }
 
-struct Member {
-    address: String,
+pub(super) struct Member {
+    pub(super) address: String,
     idle: Mutex<Vec<Link>>,
     /// Notified after a failed request, to probe at once.
-    suspected: Notify,
+    pub(super) suspected: Notify,
 }
 
 /// A connection to a member.
@@ -65,6 +60,8 @@ pub(super) struct Link {
     socket: Option<std::net::TcpStream>,
     /// The routing's epoch at this connection's last read barrier. A new connection has none, because the member may have restarted.
     synced_epoch: Option<u64>,
+    /// The generation of the cluster in which its last probe recognised the member.
+    pub(super) generation: Option<u64>,
 }
 
 impl Members {
@@ -73,6 +70,7 @@ impl Members {
         let member = |address| Member { address, idle: Mutex::default(), suspected: Notify::new() };
         let this = Arc::new(Self {
             routing: watch::Sender::new(Routing::new(addresses.len(), Instant::now())),
+            stamps: Stamps::new(addresses.len()),
             members: addresses.into_iter().map(member).collect(),
             request_bytes_max: AtomicU32::new(RPC_REQUEST_BYTES_MAX),
             tasks: TaskTracker::new(),
@@ -97,14 +95,14 @@ impl Members {
 
     /// Returns whether a member responds and is not stopping.
     pub(super) async fn is_alive(&self, member: usize) -> bool {
-        let Some(mut link) = self.connect(member).await else { return false };
-        link.is_alive().await
+        self.connect(member).await.is_some()
     }
 
     /// Returns an unused connection to a member, or opens one.
     pub(super) async fn link(&self, member: usize) -> Option<Link> {
+        let generation = Some(self.routing.borrow().identity.generation);
         let idle = std::iter::from_fn(|| self.members[member].idle.lock().pop())
-            .find(|link| !link.sender.is_closed());
+            .find(|link| !link.sender.is_closed() && link.generation == generation);
         if idle.is_some() { idle } else { self.connect(member).await }
     }
 
@@ -122,6 +120,13 @@ impl Members {
         self.members[member].suspected.notify_one();
     }
 
+    /// Notes that a member may have committed a write. If it is a former one, the current member's last barrier may precede that.
+    pub(super) fn note_write_at(&self, member: usize) {
+        if self.routing.borrow().current != member {
+            self.routing.send_modify(|routing| routing.epoch += 1);
+        }
+    }
+
     /// Returns a connection on which a member has all writes that clients have seen acknowledged. Without a leader, the member's
     /// state is served as it is.
     pub(super) async fn synced_link(&self, member: usize) -> Option<Link> {
@@ -130,9 +135,7 @@ impl Members {
         if link.synced_epoch == epoch || self.routing.borrow().is_leaderless {
             return Some(link);
         }
-        let barrier = Request::post("/")
-            .header(CONTENT_TYPE, "application/json")
-            .header(CONSISTENCY, "linearizable");
+        let barrier = own_call().header(CONSISTENCY, "linearizable");
         let response = tokio::select! {
             response = link.fetch(barrier, BARRIER_CALL) => response?,
             () = self.until(|routing| routing.is_leaderless) => return None,
@@ -141,66 +144,22 @@ impl Members {
         is_serving(&response).then_some(link)
     }
 
+    /// Opens a connection, and verifies that it leads to a member of the cluster. Another process may have taken the port since the
+    /// last probe.
     async fn connect(&self, member: usize) -> Option<Link> {
+        let mut link = self.open(member).await?;
+        self.probe(member, &mut link).await?.then_some(link)
+    }
+
+    /// Opens a connection to whichever process has a member's address.
+    pub(super) async fn open(&self, member: usize) -> Option<Link> {
         let socket = TcpStream::connect(&self.members[member].address).await.ok()?;
         socket.set_nodelay(true).ok()?;
         let socket = socket.into_std().ok()?;
         let stream = TcpStream::from_std(socket.try_clone().ok()?).ok()?;
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.ok()?;
         self.tasks.spawn(connection.with_upgrades());
-        Some(Link { sender, socket: Some(socket), synced_epoch: None })
-    }
-
-    async fn keep_probing(self: Arc<Self>, member: usize) {
-        let mut kept = None;
-        loop {
-            let probed = timeout(PROBE_TIMEOUT, self.probe(member, kept.take())).await;
-            let (health, link) = probed.ok().flatten().unzip();
-            kept = link;
-            self.routing.send_if_modified(|routing| {
-                let before = routing.current;
-                let changed =
-                    routing.record(member, health.unwrap_or(Health::Down), Instant::now());
-                if routing.current != before {
-                    let [from, to] = [before, routing.current].map(|it| &self.members[it].address);
-                    tracing::info!(
-                        %from, %to, reason = ?routing.health[before],
-                        "the cluster address now forwards requests to a different member"
-                    );
-                }
-                changed
-            });
-            tokio::select! {
-                () = sleep(PROBE_INTERVAL) => {}
-                () = self.members[member].suspected.notified() => {}
-            }
-        }
-    }
-
-    async fn probe(&self, member: usize, kept: Option<Link>) -> Option<(Health, Link)> {
-        if let Some(mut link) = kept
-            && let Some(health) = self.health(&mut link).await
-        {
-            return Some((health, link));
-        }
-        let mut link = self.connect(member).await?;
-        Some((self.health(&mut link).await?, link))
-    }
-
-    async fn health(&self, link: &mut Link) -> Option<Health> {
-        let response = link.fetch(Request::get("/readyz"), "").await?;
-        let limit = response.headers().get(REQUEST_LIMIT);
-        if let Some(limit) = limit.and_then(|limit| limit.to_str().ok()?.parse().ok()) {
-            self.request_bytes_max.store(limit, Relaxed);
-        }
-        Some(if response.status() == StatusCode::OK {
-            Health::Ready
-        } else if is_closing(response.headers()) {
-            Health::Stopping
-        } else {
-            let report: Value = serde_json::from_slice(response.body()).ok()?;
-            Health::Unready { block: report["block"].as_u64()? }
-        })
+        Some(Link { sender, socket: Some(socket), synced_epoch: None, generation: None })
     }
 }
 
@@ -229,12 +188,21 @@ impl Link {
     }
 
     /// Sends one of the forwarder's own requests, and reads its response.
-    async fn fetch(&mut self, request: Builder, body: &'static str) -> Option<Response<Bytes>> {
+    pub(super) async fn fetch(
+        &mut self,
+        request: Builder,
+        body: &'static str,
+    ) -> Option<Response<Bytes>> {
         let request = request.header(HOST, "localhost").body(body.into()).ok()?;
         let (head, body) = self.send(request, pending()).await?.into_parts();
         let body = Limited::new(body, PROBE_BYTES_MAX).collect().await.ok()?;
         Some(Response::from_parts(head, body.to_bytes()))
     }
+}
+
+/// Returns the head of one of the forwarder's own JSON-RPC calls.
+pub(super) fn own_call() -> Builder {
+    Request::post("/").header(CONTENT_TYPE, "application/json")
 }
 
 /// Returns whether a response is the last of its connection. A stopping member marks all its responses in this way.

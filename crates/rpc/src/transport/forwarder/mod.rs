@@ -1,12 +1,21 @@
-//! The cluster address of `devnet` and Compose: an HTTP proxy that stays with one member, and changes when that member fails
+//! The cluster address of `devnet` and Compose: a proxy for HTTP and WebSockets that stays with one member, and changes when that member fails
 //! (decision 0030).
 //!
 //! Requests keep their path and headers, so the member checks host, origin and keys. The forwarder buffers requests and responses
 //! in order to retry, within the limits of a member's port.
 
+mod bridge;
+mod headers;
+mod identity;
 mod members;
+mod probes;
 mod relay;
 mod routing;
+mod stamps;
+mod subscriptions;
+mod upstream;
+
+pub(super) use identity::{MEMBERSHIP, membership_header};
 
 use super::{
     port::{ACCEPT_PAUSE, ALL_BUSY},
@@ -75,6 +84,6 @@ async fn serve(members: Arc<Members>, socket: TcpStream, permit: ConnectionPermi
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
     if http.await.is_ok() {
-        relay.run_tunnel().await;
+        relay.serve_websocket().await;
     }
 }

@@ -1,8 +1,12 @@
 //! Relays the requests of one client, and retries them where that is safe.
 
 use super::{
+    bridge,
+    headers::{head_for_member, remove_hop_by_hop},
     members::{Link, Members, is_closing},
     routing::{Health, Routing},
+    stamps::outcome_unknown,
+    upstream::Upstream,
 };
 use crate::{
     config::Timeouts,
@@ -10,8 +14,10 @@ use crate::{
         abandonment::CHECK_INTERVAL,
         connections::{Connection, LONG_BYTES},
         retry::RETRY,
+        retry::stamp::{RequestId, STAMP, to_header},
+        session::resumption::RESUMABLE,
     },
-    dispatch::repeatable::{fail_calls, is_repeatable},
+    dispatch::repeatable::is_repeatable,
     error::{RpcError, UNAVAILABLE},
     pages::response::{HttpResponse, ResponseBody, page, with_close},
     transport::{
@@ -23,16 +29,12 @@ use blockraft_primitives::limits::FORWARDER_RETRY_MS;
 use bytes::Bytes;
 use futures::{StreamExt, future::ready};
 use http::{
-    HeaderValue, Method, Request, Response, StatusCode,
-    header::{
-        ACCESS_CONTROL_ALLOW_ORIGIN, CONNECTION, CONTENT_LENGTH, EXPECT, TE, TRANSFER_ENCODING,
-        UPGRADE,
-    },
+    HeaderValue, Method, Request, Response, StatusCode, header::ACCESS_CONTROL_ALLOW_ORIGIN,
 };
 use http_body_util::{BodyExt, Full};
 use hyper::{
     body::{Body, Incoming},
-    upgrade::OnUpgrade,
+    upgrade::{OnUpgrade, Upgraded},
 };
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -45,26 +47,41 @@ use std::{
 use tokio::time::{Instant, sleep, timeout};
 
 /// Pause before another attempt at the same member.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// How long a request or a WebSocket waits for a member after its first failure.
+pub(super) const RETRY_TIME: Duration = Duration::from_millis(FORWARDER_RETRY_MS);
+/// The error after that time.
+pub(super) const NO_MEMBER: &str = "no member of the cluster is available";
 
 /// The forwarder's side of a client's connection.
 pub(super) struct Relay {
     members: Arc<Members>,
     client: Arc<Connection>,
-    /// The member that accepted a WebSocket handshake, and its pending upgrade.
-    tunnel: Mutex<Option<(usize, OnUpgrade)>>,
+    websocket: Mutex<Option<AcceptedHandshake>>,
+}
+
+/// A WebSocket handshake that a member has accepted.
+struct AcceptedHandshake {
+    request: Request<()>,
+    member: usize,
+    generation: Option<u64>,
+    upgrade: OnUpgrade,
+    /// `false` if the member runs an earlier release.
+    is_resumable: bool,
 }
 
 /// Why an attempt has no response.
 enum AttemptError {
     NotSent,
     /// The member may have executed the request.
-    OutcomeUnknown,
+    OutcomeUnknown {
+        has_enforced_deadline: bool,
+    },
 }
 
 impl Relay {
     pub(super) fn new(members: Arc<Members>, client: Arc<Connection>) -> Self {
-        Self { members, client, tunnel: Mutex::default() }
+        Self { members, client, websocket: Mutex::default() }
     }
 
     /// Reads a request, and returns a member's response.
@@ -88,11 +105,23 @@ impl Relay {
         self.deliver(head.map(|()| take(&mut text.bytes).into())).await
     }
 
-    /// Copies the bytes of an accepted WebSocket in both directions, until one side closes or the member changes.
-    pub(super) async fn run_tunnel(&self) {
-        let upgrades = (self.client.upgrade.lock().take(), self.tunnel.lock().take());
-        let (Some(client), Some((member, server))) = upgrades else { return };
-        let (Ok(client), Ok(server)) = (client.await, server.await) else { return };
+    /// Serves the client's WebSocket, if a member has accepted one.
+    pub(super) async fn serve_websocket(&self) {
+        let upgrades = (self.client.upgrade.lock().take(), self.websocket.lock().take());
+        let (Some(client), Some(accepted)) = upgrades else { return };
+        let AcceptedHandshake { request, member, generation, upgrade, is_resumable } = accepted;
+        let (Ok(client), Ok(socket)) = (client.await, upgrade.await) else { return };
+        if is_resumable {
+            let upstream = Upstream { member, generation, socket };
+            bridge::serve(self.members.clone(), self.client.clone(), client, request, upstream)
+                .await;
+        } else {
+            self.tunnel(member, client, socket).await;
+        }
+    }
+
+    /// Copies the bytes of a WebSocket to a member of an earlier release and back, until one side closes or the member changes.
+    async fn tunnel(&self, member: usize, client: Upgraded, server: Upgraded) {
         // Frames are not parsed, so any WebSocket may be a subscriber, which is evicted last.
         self.client.set_has_subscriptions(true);
         let (mut client, mut server) = (TokioIo::new(client), TokioIo::new(server));
@@ -105,27 +134,37 @@ impl Relay {
     async fn deliver(&self, mut request: Request<Bytes>) -> HttpResponse {
         let is_call = request.method() == Method::POST;
         let may_repeat = !is_call || is_repeatable(request.body());
+        let mut id = self.members.stamps.next_id();
         let mut failing_since = None;
         loop {
             let member = self.members.routing.borrow().current;
-            let error = match self.attempt(member, &request, may_repeat).await {
+            let error = match self.attempt(member, &request, id, may_repeat).await {
                 Ok(response) => return response,
                 Err(error) => error,
             };
             self.members.suspect(member);
             match error {
                 AttemptError::NotSent => {}
-                AttemptError::OutcomeUnknown if may_repeat => {
+                AttemptError::OutcomeUnknown { .. } if may_repeat => {
+                    id.attempt += 1;
                     request.headers_mut().insert(RETRY, HeaderValue::from_static("1"));
                 }
-                AttemptError::OutcomeUnknown => return outcome_unknown(request.body()),
+                AttemptError::OutcomeUnknown { has_enforced_deadline } => {
+                    self.members.stamps.record_loss(request.body());
+                    let errors = outcome_unknown(request.body(), has_enforced_deadline);
+                    // The status is 200, because clients repeat a request after 502 or 503.
+                    return for_any_origin(page(StatusCode::OK, JSON, errors));
+                }
             }
             let waited = failing_since.get_or_insert_with(Instant::now).elapsed();
             let are_all_down =
-                self.members.routing.borrow().health.iter().all(|it| *it == Health::Down);
+                self.members.routing.borrow().health.iter().all(|it| *it <= Health::Stopping);
             // Health checks and pages do not wait for a restart.
-            if waited > Duration::from_millis(FORWARDER_RETRY_MS) || (are_all_down && !is_call) {
-                let error = RpcError::new(UNAVAILABLE, "no member of the cluster is available");
+            if waited > RETRY_TIME || (are_all_down && !is_call) {
+                if id.attempt > 0 {
+                    self.members.stamps.record_loss(request.body());
+                }
+                let error = RpcError::new(UNAVAILABLE, NO_MEMBER);
                 return for_any_origin(failure(StatusCode::SERVICE_UNAVAILABLE, error));
             }
             let changed = self.members.until(|routing| routing.current != member);
@@ -137,6 +176,7 @@ impl Relay {
         &self,
         member: usize,
         request: &Request<Bytes>,
+        id: RequestId,
         may_repeat: bool,
     ) -> Result<HttpResponse, AttemptError> {
         let link = async {
@@ -152,10 +192,16 @@ impl Relay {
             link = link => link.ok_or(AttemptError::NotSent)?,
             () = self.members.until(|routing| routing.current != member) => return Err(AttemptError::NotSent),
         };
+        let (stamp, lease) = self.members.stamps.stamp(member, id, may_repeat);
         let exchange = async {
-            let response = link
-                .send(request.clone().map(Full::new), self.input_closed(request.body()))
-                .await?;
+            let mut stamped = request.clone().map(Full::new);
+            if request.method() == Method::POST {
+                stamped.headers_mut().insert(STAMP, to_header(&stamp));
+            }
+            let response = link.send(stamped, self.input_closed(request.body())).await?;
+            if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                return Some(self.accept_handshake(member, &link, request, response));
+            }
             // A stopping member fails the calls that wait for its cluster. A running one also closes the connection
             // when it refuses a request without reading its body.
             let may_be_stopping =
@@ -177,11 +223,27 @@ impl Relay {
             response = exchange => response,
             () = self.members.until(is_abandoned) => None,
         };
-        if self.members.routing.borrow().current != member {
-            // The former member may have committed a write after the current member's last barrier.
-            self.members.routing.send_modify(|routing| routing.epoch += 1);
-        }
-        response.ok_or(AttemptError::OutcomeUnknown)
+        self.members.note_write_at(member);
+        let has_enforced_deadline = lease.is_some_and(|lease| lease.is_enforced);
+        response.ok_or(AttemptError::OutcomeUnknown { has_enforced_deadline })
+    }
+
+    /// Keeps a member's side of a new WebSocket, and returns the response that completes the client's handshake.
+    fn accept_handshake(
+        &self,
+        member: usize,
+        link: &Link,
+        request: &Request<Bytes>,
+        mut response: Response<Incoming>,
+    ) -> HttpResponse {
+        *self.websocket.lock() = Some(AcceptedHandshake {
+            request: request.clone().map(drop),
+            member,
+            generation: link.generation,
+            upgrade: hyper::upgrade::on(&mut response),
+            is_resumable: response.headers_mut().remove(RESUMABLE).is_some(),
+        });
+        response.map(|_| ResponseBody::default())
     }
 
     /// Completes when the client has closed its sending side, and the whole `body` has been sent to the member.
@@ -197,16 +259,11 @@ impl Relay {
         &self,
         member: usize,
         link: Link,
-        mut response: Response<Incoming>,
+        response: Response<Incoming>,
     ) -> Option<HttpResponse> {
-        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            *self.tunnel.lock() = Some((member, hyper::upgrade::on(&mut response)));
-            return Some(response.map(|_| ResponseBody::default()));
-        }
         let (mut head, body) = response.into_parts();
         let is_reusable = !is_closing(&head.headers);
-        head.headers.remove(CONNECTION);
-        head.headers.remove(TRANSFER_ENCODING);
+        remove_hop_by_hop(&mut head.headers);
         let Some(length) = body.size_hint().exact() else {
             // Only the live page's event stream has no length.
             let members = self.members.clone();
@@ -230,28 +287,6 @@ impl Relay {
         }
         Some(Response::from_parts(head, body))
     }
-}
-
-/// Returns a request's head without the headers that describe the client's connection.
-fn head_for_member(request: &HttpRequest) -> Request<()> {
-    let mut head = Request::new(());
-    *head.method_mut() = request.method().clone();
-    *head.uri_mut() = request.uri().clone();
-    *head.headers_mut() = request.headers().clone();
-    for name in [CONTENT_LENGTH, EXPECT, TE, TRANSFER_ENCODING] {
-        head.headers_mut().remove(name);
-    }
-    if !is_upgrade_request(request) {
-        head.headers_mut().remove(CONNECTION);
-        head.headers_mut().remove(UPGRADE);
-    }
-    head
-}
-
-/// Fails each call of a request that must not run twice. The status is 200, because clients repeat a request after 502 or 503.
-fn outcome_unknown(text: &[u8]) -> HttpResponse {
-    let message = "the member failed before it responded, and the outcome is unknown: check the chain before repeating the request";
-    for_any_origin(page(StatusCode::OK, JSON, fail_calls(text, message)))
 }
 
 /// Lets browsers read one of the forwarder's own errors, which contain no chain data. A page would otherwise see a network failure,

@@ -1,5 +1,6 @@
 //! Chooses the forwarder's member from the results of probes. Time is an argument.
 
+use super::identity::{ClusterIdentity, Membership};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -11,7 +12,7 @@ const ELECTION_WAIT: Duration = Duration::from_secs(5);
 /// The result of a probe, from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Health {
-    /// The member is dead or hangs.
+    /// The member is dead or hangs, or another process has its address.
     Down,
     Stopping,
     Unready {
@@ -29,6 +30,9 @@ pub(super) struct Routing {
     /// Whether the cluster has no leader and is not about to elect one, so that a read barrier cannot succeed.
     pub(super) is_leaderless: bool,
     pub(super) health: Vec<Health>,
+    pub(super) identity: ClusterIdentity,
+    /// The health that the process at each address reports, whether or not it is a member.
+    reported: Vec<Option<Health>>,
     /// When each member was last ready; `None` if it has been down since.
     ready_at: Vec<Option<Instant>>,
     /// Since when a majority has been running without a ready member.
@@ -43,13 +47,45 @@ impl Routing {
             epoch: 0,
             is_leaderless: false,
             health: vec![Health::Unready { block: 0 }; count],
+            identity: ClusterIdentity::new(count),
+            reported: vec![None; count],
             ready_at: vec![Some(now); count],
             electing_since: None,
         }
     }
 
     /// Records a probe, and returns whether waiting requests must check the routing again.
-    pub(super) fn record(&mut self, member: usize, health: Health, now: Instant) -> bool {
+    pub(super) fn record_probe(
+        &mut self,
+        member: usize,
+        health: Health,
+        membership: Option<Membership>,
+        now: Instant,
+    ) -> bool {
+        let generation = self.identity.generation;
+        self.reported[member] = Some(health);
+        self.identity.record(member, membership, health == Health::Ready);
+        let mut changed = self.identity.generation != generation;
+        // The choice of a cluster also decides on the processes that were probed earlier.
+        for index in 0..self.health.len() {
+            if let (Some(reported), Some(is_member)) =
+                (self.reported[index], self.identity.recognizes(index))
+            {
+                let health = if is_member { reported } else { Health::Down };
+                if index == member || health != self.health[index] {
+                    changed |= self.record(index, health, now);
+                }
+            }
+        }
+        changed
+    }
+
+    /// Returns whether a process that is not a member claims to be ready at a member's address.
+    pub(super) fn is_foreign(&self, member: usize) -> bool {
+        self.reported[member] == Some(Health::Ready) && self.health[member] == Health::Down
+    }
+
+    fn record(&mut self, member: usize, health: Health, now: Instant) -> bool {
         let before = (self.epoch, self.is_leaderless, self.health[member]);
         self.health[member] = health;
         match health {

@@ -1,0 +1,160 @@
+//! The identity and the deadline that the cluster address gives each request (decision 0030).
+//!
+//! A request that must not be repeated has a short deadline. The forwarder extends it with each probe for as long as it waits for
+//! the response, so a slow request succeeds, and an abandoned one soon becomes unable to write.
+
+use blockraft_api::{Deadline, ProcessTime};
+use blockraft_primitives::{ClusterVersion, limits::FORWARDER_DEADLINE_MS};
+use blockraft_storage::Store;
+use http::{HeaderMap, HeaderName, HeaderValue};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::{collections::BTreeMap, time::Duration};
+use tokio::time::{Instant, sleep};
+
+/// The request header with a [`RequestStamp`].
+pub(crate) const STAMP: HeaderName = HeaderName::from_static("x-blockraft-stamp");
+/// The header of a probe with a [`DeadlineExtension`].
+pub(crate) const EXTENSION: HeaderName = HeaderName::from_static("x-blockraft-extension");
+/// The header of `/readyz` with a [`ClockReport`].
+pub(crate) const CLOCK: HeaderName = HeaderName::from_static("x-blockraft-clock");
+
+/// How long a request that arrives after its deadline, such as a large one, waits for the next probe to extend it.
+const EXTENSION_WAIT: Duration = Duration::from_millis(500);
+/// Pause between two checks of that deadline.
+const EXTENSION_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+tokio::task_local! {
+    static REQUEST: RunningRequest;
+}
+
+/// Identifies one attempt of a client's request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RequestId {
+    /// A random number that identifies one run of a forwarder.
+    pub(crate) forwarder: u64,
+    pub(crate) sequence: u64,
+    /// The number of earlier attempts that may have reached a member.
+    pub(crate) attempt: u32,
+    /// The number of requests with polls of filters that the forwarder had given up on before this one.
+    pub(crate) lost_poll_count: u64,
+}
+
+/// The data that a forwarder adds to a request.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct RequestStamp {
+    pub(crate) id: RequestId,
+    /// The deadline on the member's clock; `None` if the request may be repeated.
+    pub(crate) deadline: Option<ProcessTime>,
+}
+
+/// Moves the deadlines of the requests for which a forwarder still waits.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct DeadlineExtension {
+    pub(crate) forwarder: u64,
+    pub(crate) sequences: Vec<u64>,
+    pub(crate) until: ProcessTime,
+}
+
+/// A member's clock, from which a forwarder computes deadlines.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct ClockReport {
+    pub(crate) now: ProcessTime,
+    /// The result of [`are_deadlines_enforced`].
+    pub(crate) are_deadlines_enforced: bool,
+}
+
+#[derive(Clone, Copy)]
+struct RunningRequest {
+    id: RequestId,
+    has_enforced_deadline: bool,
+}
+
+/// The deadlines of a port's running requests, by forwarder and sequence number.
+#[derive(Debug, Default)]
+pub(crate) struct Deadlines(Mutex<BTreeMap<(u64, u64), Deadline>>);
+
+/// Removes a deadline from [`Deadlines`] when it is dropped.
+struct Registration<'a> {
+    deadlines: &'a Deadlines,
+    key: (u64, u64),
+}
+
+impl Deadlines {
+    /// Runs the calls of a stamped request, which must not leave this task. Returns `None`, and runs nothing, if its deadline has
+    /// passed.
+    pub(crate) async fn run<T>(
+        &self,
+        store: &Store,
+        stamp: RequestStamp,
+        calls: impl Future<Output = T> + Send,
+    ) -> Option<T> {
+        let RequestStamp { id, deadline } = stamp;
+        let has_enforced_deadline = deadline.is_some() && are_deadlines_enforced(store);
+        let calls = REQUEST.scope(RunningRequest { id, has_enforced_deadline }, calls);
+        let Some(deadline) = deadline.map(Deadline::at) else { return Some(calls.await) };
+        let registration = Registration { deadlines: self, key: (id.forwarder, id.sequence) };
+        self.0.lock().insert(registration.key, deadline.clone());
+        let arrived_at = Instant::now();
+        while deadline.is_expired() {
+            if arrived_at.elapsed() > EXTENSION_WAIT {
+                return None;
+            }
+            sleep(EXTENSION_CHECK_INTERVAL).await;
+        }
+        Some(deadline.scope(calls).await)
+    }
+
+    pub(crate) fn extend(&self, extension: &DeadlineExtension) {
+        let deadlines = self.0.lock();
+        for sequence in &extension.sequences {
+            if let Some(deadline) = deadlines.get(&(extension.forwarder, *sequence)) {
+                deadline.extend(extension.until);
+            }
+        }
+    }
+}
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        self.deadlines.0.lock().remove(&self.key);
+    }
+}
+
+/// Returns the id of the running request, if it came through the cluster address.
+pub(crate) fn request_id() -> Option<RequestId> {
+    REQUEST.try_with(|request| request.id).ok()
+}
+
+/// Returns whether every member that can become the leader checks deadlines.
+pub(crate) fn are_deadlines_enforced(store: &Store) -> bool {
+    store.settings().version() >= ClusterVersion::V5
+}
+
+/// Returns the advice for a request that must not run twice and whose outcome is unknown.
+pub(crate) fn unknown_outcome_advice(has_enforced_deadline: bool) -> String {
+    let check =
+        "check the chain with a read that has the header `x-blockraft-consistency: linearizable`";
+    if has_enforced_deadline {
+        let seconds = FORWARDER_DEADLINE_MS.div_ceil(1000);
+        format!("wait {seconds} s for the request's deadline, then {check} before repeating it")
+    } else {
+        format!("the request may still take effect later, so {check} before repeating it")
+    }
+}
+
+/// Returns the [`unknown_outcome_advice`] for the running request.
+pub(crate) fn current_advice() -> String {
+    unknown_outcome_advice(REQUEST.try_with(|it| it.has_enforced_deadline).unwrap_or(false))
+}
+
+/// Encodes the value of one of this module's headers.
+pub(crate) fn to_header(value: &impl Serialize) -> HeaderValue {
+    let json = serde_json::to_string(value).expect("plain fields serialise");
+    HeaderValue::try_from(json).expect("JSON without text is printable ASCII")
+}
+
+/// Decodes one of this module's headers; `None` if it is missing or malformed.
+pub(crate) fn from_header<T: DeserializeOwned>(headers: &HeaderMap, name: HeaderName) -> Option<T> {
+    serde_json::from_slice(headers.get(name)?.as_bytes()).ok()
+}

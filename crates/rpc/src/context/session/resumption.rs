@@ -1,0 +1,83 @@
+//! The protocol of a resumable WebSocket, which connects the cluster address to a member (decision 0030).
+//!
+//! Both sides agree on it with the header [`RESUMABLE`] in the handshake. Each message is then one line of JSON, followed by a body.
+//! The lines carry the ids and cursors with which the forwarder continues on another member, so it never interprets calls.
+
+use crate::context::retry::stamp::RequestStamp;
+use alloy_primitives::U128;
+use blockraft_api::HeadCursor;
+use http::HeaderName;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+/// The header that asks for this protocol, and confirms it. An incompatible change needs another name.
+pub(crate) const RESUMABLE: HeaderName = HeaderName::from_static("x-blockraft-resumable");
+/// More than the first line of any [`ToMember`], bytes.
+pub(crate) const LINE_BYTES_MAX: usize = 1024;
+
+/// The first line of a forwarder's message.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum ToMember {
+    /// The body is a client's message.
+    Request(RequestStamp),
+    /// Continues a subscription of another member. The body holds the parameters of its `eth_subscribe`.
+    Resume { id: U128, cursor: Option<HeadCursor> },
+    /// Asks for [`ToForwarder::Pong`], optionally after a read barrier.
+    Ping { barrier: bool },
+}
+
+/// The first line of a member's message.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum ToForwarder {
+    /// The body is the response to a request, and is empty if that had only notifications.
+    Response {
+        sequence: u64,
+        changes: SubscriptionChanges,
+    },
+    /// The body is a notification of this subscription.
+    Notification(U128),
+    /// All notifications of a subscription up to this cursor have been sent.
+    Checkpoint {
+        id: U128,
+        cursor: HeadCursor,
+    },
+    /// The subscription cannot continue. The body is its last notification.
+    End {
+        reason: String,
+    },
+    Pong {
+        passed_barrier: bool,
+    },
+}
+
+/// The subscriptions that a request has added and removed. They travel with its response, so the forwarder and its client learn
+/// of them together or not at all.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct SubscriptionChanges {
+    pub(crate) added: Vec<NewSubscription>,
+    pub(crate) removed: Vec<U128>,
+}
+
+/// The data from which any member can continue a subscription.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct NewSubscription {
+    pub(crate) id: U128,
+    /// The JSON of the parameters of `eth_subscribe`.
+    pub(crate) params: String,
+    /// `None` unless the subscription follows the head.
+    pub(crate) cursor: Option<HeadCursor>,
+}
+
+/// Returns a message with this first line and this body.
+pub(crate) fn encode(line: &impl Serialize, mut body: String) -> String {
+    let line = serde_json::to_string(line).expect("plain fields serialise") + "\n";
+    body.insert_str(0, &line);
+    body
+}
+
+/// Removes the first line from a message, and returns it decoded.
+pub(crate) fn take_line<T: DeserializeOwned>(message: &mut Vec<u8>) -> Option<T> {
+    let end = message.iter().position(|byte| *byte == b'\n')?;
+    let line = serde_json::from_slice(&message[..end]).ok()?;
+    message.drain(..=end);
+    Some(line)
+}

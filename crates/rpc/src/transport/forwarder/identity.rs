@@ -1,0 +1,237 @@
+//! Decides which of the processes at the configured addresses belong to the forwarder's cluster.
+//!
+//! A port proves nothing, and neither does the cluster id, which all chains with one genesis share. Raft ids are random, so two
+//! memberships that share one have the same founding.
+
+use alloy_primitives::keccak256;
+use blockraft_primitives::{NodeId, node_number};
+use http::{HeaderName, HeaderValue};
+
+/// The header of `/readyz` that lists the Raft id and a hash of the Raft address of each member.
+pub(in crate::transport) const MEMBERSHIP: HeaderName =
+    HeaderName::from_static("x-blockraft-membership");
+
+/// A process's own report of its cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Membership {
+    /// The node number of the reporting process.
+    own_number: u64,
+    members: Vec<MemberId>,
+}
+
+/// A member, as far as the reporting release identifies it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct MemberId {
+    number: u64,
+    raft_id: Option<NodeId>,
+    /// It distinguishes the clusters of release 850412d, whose Raft ids are plain numbers.
+    address_hash: Option<u64>,
+}
+
+/// The cluster that a forwarder serves.
+#[derive(Debug)]
+pub(super) struct ClusterIdentity {
+    /// The latest membership of the cluster; `None` until one is chosen.
+    known: Option<Membership>,
+    /// The last report from each configured address.
+    reports: Vec<Option<Membership>>,
+    is_probed: Vec<bool>,
+    /// The number of times that another cluster has taken its place.
+    pub(super) generation: u64,
+}
+
+/// Encodes the value of [`MEMBERSHIP`] from Raft ids and addresses.
+pub(in crate::transport) fn membership_header(members: &[(NodeId, String)]) -> HeaderValue {
+    let items = members.iter().map(|(id, address)| format!("{id:x}-{:x}", hash(address)));
+    HeaderValue::try_from(items.collect::<Vec<_>>().join(",")).expect("hex digits are printable")
+}
+
+impl Membership {
+    /// Decodes the value of [`MEMBERSHIP`].
+    pub(super) fn from_header(own_number: u64, value: &HeaderValue) -> Option<Self> {
+        let parse = |item: &str| {
+            let (id, address) = item.split_once('-')?;
+            let raft_id = u64::from_str_radix(id, 16).ok()?;
+            let address_hash = Some(u64::from_str_radix(address, 16).ok()?);
+            Some(MemberId { number: node_number(raft_id), raft_id: Some(raft_id), address_hash })
+        };
+        let members = value.to_str().ok()?.split(',').map(parse).collect::<Option<_>>()?;
+        Some(Self { own_number, members })
+    }
+
+    /// Returns the membership of a release that reports no Raft ids, from node numbers and any Raft addresses.
+    pub(super) fn without_ids<'a>(
+        own_number: u64,
+        members: impl Iterator<Item = (u64, Option<&'a str>)>,
+    ) -> Option<Self> {
+        let mut list = Vec::new();
+        for (number, address) in members {
+            list.push(MemberId { number, raft_id: None, address_hash: address.map(hash) });
+        }
+        (!list.is_empty()).then_some(Self { own_number, members: list })
+    }
+
+    fn has_ids(&self) -> bool {
+        self.members.iter().all(|member| member.raft_id.is_some())
+    }
+
+    /// Returns whether the reporting process belongs to the cluster with the membership `other`.
+    fn belongs_to(&self, other: &Self) -> bool {
+        let is_shared = |it: &&MemberId| self.members.iter().any(|own| own.matches(it));
+        let shared: Vec<_> = other.members.iter().filter(is_shared).collect();
+        if self.has_ids() && other.has_ids() {
+            return !shared.is_empty();
+        }
+        2 * shared.len() > other.members.len()
+            && shared.iter().any(|member| member.number == self.own_number)
+    }
+}
+
+impl MemberId {
+    fn matches(&self, other: &Self) -> bool {
+        let agree = |a: Option<u64>, b: Option<u64>| a.is_none() || b.is_none() || a == b;
+        self.number == other.number
+            && agree(self.raft_id, other.raft_id)
+            && agree(self.address_hash, other.address_hash)
+    }
+}
+
+impl ClusterIdentity {
+    pub(super) fn new(address_count: usize) -> Self {
+        Self {
+            known: None,
+            reports: vec![None; address_count],
+            is_probed: vec![false; address_count],
+            generation: 0,
+        }
+    }
+
+    /// Records the report from an address, or its absence.
+    ///
+    /// The cluster that a majority of the addresses report is always chosen. A forwarder that starts without such a majority takes
+    /// the one with the most reports, once it has probed every address.
+    pub(super) fn record(&mut self, address: usize, report: Option<Membership>, is_ready: bool) {
+        self.reports[address] = report;
+        self.is_probed[address] = true;
+        if let (Some(known), Some(report)) = (&self.known, &self.reports[address])
+            && report.belongs_to(known)
+        {
+            if is_ready && (report.has_ids() || !known.has_ids()) {
+                self.known = Some(report.clone());
+            }
+            return;
+        }
+        let reports = || self.reports.iter().flatten();
+        let support = |it: &Membership| reports().filter(|other| other.belongs_to(it)).count();
+        let best = reports().max_by_key(|it| (support(it), it.members.len(), it.has_ids()));
+        let Some(best) = best else { return };
+        let has_majority = 2 * support(best) > self.reports.len();
+        let is_chosen = match &self.known {
+            Some(known) => has_majority && !best.belongs_to(known),
+            None => has_majority || !self.is_probed.contains(&false),
+        };
+        if is_chosen {
+            self.generation += u64::from(self.known.is_some());
+            self.known = Some(best.clone());
+        }
+    }
+
+    /// Returns whether the process at an address belongs to the cluster; `None` while that is undecided.
+    pub(super) fn recognizes(&self, address: usize) -> Option<bool> {
+        // A single address is always a majority.
+        if self.reports.len() == 1 {
+            return Some(true);
+        }
+        let Some(report) = &self.reports[address] else { return Some(false) };
+        Some(report.belongs_to(self.known.as_ref()?))
+    }
+}
+
+fn hash(address: &str) -> u64 {
+    u64::from_be_bytes(*keccak256(address).first_chunk().expect("a hash has 32 bytes"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the report of node `own` in a cluster whose node n has the n-th of these random parts in its Raft id.
+    fn current(own: u64, random: &[u64]) -> Option<Membership> {
+        let ids = (1..).zip(random).map(|(number, random)| number | random << 32);
+        let members: Vec<_> = ids.map(|id| (id, format!("host:{}", node_number(id)))).collect();
+        Membership::from_header(own, &membership_header(&members))
+    }
+
+    fn earlier(own: u64, addresses: &[Option<&str>]) -> Option<Membership> {
+        Membership::without_ids(own, (1..).zip(addresses.iter().copied()))
+    }
+
+    fn founded() -> ClusterIdentity {
+        let mut identity = ClusterIdentity::new(3);
+        for address in 0..3 {
+            identity.record(address, current(address as u64 + 1, &[1, 1, 1]), true);
+        }
+        identity
+    }
+
+    #[test]
+    fn process_on_a_members_port_is_recognized_only_if_it_belongs_to_the_cluster() {
+        let listed = [Some("host:1"), Some("host:2"), Some("host:3")];
+        for (claim, report, expected) in [
+            ("the member", current(1, &[1, 1, 1]), true),
+            ("the member with a new log", current(1, &[2, 1, 1]), true),
+            ("a single node on the same ports", current(1, &[2]), false),
+            ("another cluster on the same ports", current(1, &[2, 2, 2]), false),
+            ("no node", None, false),
+            ("the member on an earlier release", earlier(1, &listed), true),
+            ("the same without `blockraft_status`", earlier(1, &[None; 3]), true),
+            ("a single node of that release", earlier(1, &listed[..1]), false),
+            (
+                "another cluster of that release",
+                earlier(1, &[listed[0], Some("a"), Some("b")]),
+                false,
+            ),
+        ] {
+            let mut identity = founded();
+            identity.record(0, report, true);
+            // Being the only process that responds does not change the result.
+            identity.record(1, None, false);
+            identity.record(2, None, false);
+            assert_eq!(
+                (identity.recognizes(0), identity.generation),
+                (Some(expected), 0),
+                "{claim}"
+            );
+        }
+    }
+
+    #[test]
+    fn another_cluster_is_followed_once_a_majority_of_the_addresses_report_it() {
+        let mut identity = founded();
+        identity.record(0, current(1, &[2, 2, 2]), true);
+        identity.record(1, current(1, &[3]), true);
+        assert_eq!([0, 1, 2].map(|it| identity.recognizes(it)), [false, false, true].map(Some));
+        identity.record(1, current(2, &[2, 2, 2]), true);
+        assert_eq!([0, 1, 2].map(|it| identity.recognizes(it)), [true, true, false].map(Some));
+        assert_eq!(identity.generation, 1);
+    }
+
+    #[test]
+    fn replacing_every_member_in_turn_keeps_the_cluster() {
+        let mut identity = founded();
+        for (address, random) in [[2, 1, 1], [2, 2, 1], [2, 2, 2]].iter().enumerate() {
+            identity.record(address, current(address as u64 + 1, random), true);
+            assert_eq!((identity.recognizes(address), identity.generation), (Some(true), 0));
+        }
+    }
+
+    #[test]
+    fn start_without_a_majority_waits_for_all_probes_and_prefers_the_larger_cluster() {
+        let mut identity = ClusterIdentity::new(3);
+        identity.record(0, current(1, &[2]), true);
+        identity.record(1, current(2, &[1, 1, 1]), false);
+        assert_eq!(identity.recognizes(0), None);
+        identity.record(2, None, false);
+        assert_eq!([0, 1].map(|it| identity.recognizes(it)), [false, true].map(Some));
+    }
+}

@@ -1,0 +1,88 @@
+//! A [resumable](crate::context::session::resumption) WebSocket to a member: the forwarder's side of its handshake and its frames.
+
+use super::members::Members;
+use crate::context::session::resumption::{RESUMABLE, ToMember, encode};
+use bytes::Bytes;
+use http::{Request, StatusCode};
+use http_body_util::Full;
+use hyper::upgrade::Upgraded;
+use soketto::base::{Codec, Header, OpCode};
+use std::{future::pending, io};
+use tokio::{
+    io::{AsyncWrite, AsyncWriteExt},
+    sync::mpsc,
+};
+
+/// An open WebSocket to a member, which belongs to one client.
+pub(super) struct Upstream {
+    pub(super) member: usize,
+    /// The generation of the member's cluster.
+    pub(super) generation: Option<u64>,
+    pub(super) socket: Upgraded,
+}
+
+/// Why a member has not accepted a handshake.
+pub(super) enum HandshakeError {
+    /// The member is down or busy, so another attempt may succeed.
+    Unavailable,
+    /// The member's access rules refuse the client.
+    Refused(StatusCode),
+    /// The member runs an earlier release.
+    NotResumable,
+}
+
+/// A frame for a member.
+pub(super) enum UpstreamFrame {
+    Message(ToMember, Bytes),
+    Pong(Vec<u8>),
+}
+
+impl Upstream {
+    /// Repeats a client's handshake at a member.
+    pub(super) async fn open(
+        members: &Members,
+        member: usize,
+        handshake: &Request<()>,
+    ) -> Result<Self, HandshakeError> {
+        let mut link = members.link(member).await.ok_or(HandshakeError::Unavailable)?;
+        let response = link.send(handshake.clone().map(|()| Full::default()), pending()).await;
+        let response = response.ok_or(HandshakeError::Unavailable)?;
+        match response.status() {
+            StatusCode::SWITCHING_PROTOCOLS if response.headers().contains_key(RESUMABLE) => {
+                let socket = hyper::upgrade::on(response).await;
+                let socket = socket.map_err(|_| HandshakeError::Unavailable)?;
+                Ok(Self { member, generation: link.generation, socket })
+            }
+            StatusCode::SWITCHING_PROTOCOLS => Err(HandshakeError::NotResumable),
+            status if status.is_client_error() => Err(HandshakeError::Refused(status)),
+            _ => Err(HandshakeError::Unavailable),
+        }
+    }
+}
+
+/// Writes queued frames to a member.
+pub(super) async fn write(
+    mut writer: impl AsyncWrite + Send + Unpin,
+    mut queued: mpsc::UnboundedReceiver<UpstreamFrame>,
+) -> io::Result<()> {
+    let mut codec = Codec::new();
+    while let Some(frame) = queued.recv().await {
+        // Messages are binary, because a client's may be.
+        let (opcode, line, body) = match frame {
+            UpstreamFrame::Message(line, body) => {
+                (OpCode::Binary, encode(&line, String::new()), body)
+            }
+            UpstreamFrame::Pong(payload) => (OpCode::Pong, String::new(), payload.into()),
+        };
+        // The mask is zero, which spares a copy. Masking protects caching proxies, and this connection passes none.
+        let mut header = Header::new(opcode);
+        header.set_masked(true).set_payload_len(line.len() + body.len());
+        writer.write_all(codec.encode_header(&header)).await?;
+        writer.write_all(line.as_bytes()).await?;
+        writer.write_all(&body).await?;
+        if queued.is_empty() {
+            writer.flush().await?;
+        }
+    }
+    Ok(())
+}
