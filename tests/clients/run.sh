@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Real clients against a real cluster: cast and forge, viem, ethers, web3.py, the examples, the live page in a browser, and web3.py's
 # published provider suite; and `blockraft anvil` beside anvil.
-# Usage: run.sh PATH-TO-BLOCKRAFT [STEP..] with STEP of foundry viem ethers web3py examples page failover suite anvil providers follow.
+# Usage: run.sh PATH-TO-BLOCKRAFT [STEP..] with STEP of foundry viem ethers web3py examples page failover listeners suite anvil providers follow.
 #
 # Packages are pinned by package-lock.json and requirements.txt and kept in the user's cache. Where they
 # cannot be had the test says so and succeeds, except with CI=true, where that is a failure.
@@ -18,7 +18,7 @@ binary="${1:?usage: run.sh PATH-TO-BLOCKRAFT [STEP..]}"
 shift
 steps=("$@")
 # bin/blockraft/tests/program/clients.rs names each of these steps, too.
-[ ${#steps[@]} -gt 0 ] || steps=(foundry viem ethers web3py examples page failover suite anvil providers follow)
+[ ${#steps[@]} -gt 0 ] || steps=(foundry viem ethers web3py examples page failover listeners suite anvil providers follow)
 work="$(mktemp -d "${TMPDIR:-/tmp}/blockraft-clients-XXXXXX")"
 started=()
 failed=()
@@ -208,6 +208,13 @@ if wants failover; then
         [ "${CI:-}" != true ] || failed+=("failover: no chromium or haproxy")
         skipped "the failover test with real clients needs chromium and haproxy"
     fi
+fi
+
+if wants listeners; then
+    rm -f "$work/devnet.json"
+    launch devnet devnet --port "$port" --block-time 0 --datadir "$work/listeners"
+    run_step listeners 0 node listeners.mjs "$binary" "$work/devnet.json" "$python"
+    stop "$launched" || failed+=("stopping the devnet")
 fi
 
 # A part of web3.py's suite on a chain of its own: its log tests want a fresh one.

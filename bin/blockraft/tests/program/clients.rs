@@ -20,6 +20,11 @@ fn ethereum_client_libraries_work_against_any_member() {
 }
 
 #[test]
+fn listeners_at_the_cluster_address_get_each_event_once_while_members_fail() {
+    run_steps(&["listeners"]);
+}
+
+#[test]
 fn responses_match_anvil_on_local_and_forked_chains() {
     run_steps(&["anvil", "providers"]);
 }
