@@ -1,4 +1,5 @@
-//! `blockraft-bench address`: the latency that the cluster address adds, and the wait of a request when its member fails.
+//! `blockraft-bench address`: the latency that the cluster address adds, and the wait of a request and of a subscription when its
+//! member fails.
 
 use crate::{
     cluster::{Cluster, ClusterPlan},
@@ -9,27 +10,37 @@ use crate::{
     scenario::{SETTLED_WITHIN, Scenario, ScenarioReport},
     stats::median,
 };
-use alloy_primitives::Address;
-use anyhow::Context;
+use alloy_primitives::{Address, U64};
+use anyhow::{Context, ensure};
 use clap::{Args, value_parser};
-use serde::Serialize;
+use jsonrpsee::{
+    core::client::{Subscription, SubscriptionClientT},
+    rpc_params,
+    ws_client::WsClientBuilder,
+};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::{
     fmt,
     path::{Path, PathBuf},
     process::Command,
-    time::Instant,
+    time::{Duration, Instant},
 };
+use tokio::time::timeout;
 
 /// The limits of a passing run, in milliseconds.
 const ADDED_MS_MAX: f64 = 0.3;
 const KILLED_MS_MAX: f64 = 1000.0;
 const PAUSED_MS_MAX: f64 = 3000.0;
+/// The time between blocks, which is the resolution of a subscription's pause.
+const BLOCK_TIME_MS: u64 = 50;
+/// How long a subscription is watched after its longest pause.
+const WATCH_TIME: Duration = Duration::from_secs(1);
 
 /// Options of the measurement.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct AddressArgs {
-    /// Rounds, each with one SIGKILL and one SIGSTOP of the member behind the address.
+    /// Rounds, in each of which the member behind the address gets SIGKILL and SIGSTOP, under a request and under a subscription.
     #[arg(long, default_value_t = 6, value_parser = value_parser!(u32).range(1..))]
     rounds: u32,
     /// Reads through the address, which alternate with as many at its member.
@@ -51,13 +62,29 @@ struct Report {
     /// The longest wait of a request after each fault.
     killed_ms: Vec<f64>,
     paused_ms: Vec<f64>,
+    /// The longest time between two notifications of `newHeads` after each fault.
+    subscription_killed_ms: Vec<f64>,
+    subscription_paused_ms: Vec<f64>,
+}
+
+#[derive(Deserialize)]
+struct Head {
+    number: U64,
 }
 
 impl ScenarioReport for Report {
     fn is_passed(&self) -> bool {
         self.forwarded_ms - self.direct_ms <= ADDED_MS_MAX
-            && self.killed_ms.iter().all(|ms| *ms <= KILLED_MS_MAX)
-            && self.paused_ms.iter().all(|ms| *ms <= PAUSED_MS_MAX)
+            && self
+                .killed_ms
+                .iter()
+                .chain(&self.subscription_killed_ms)
+                .all(|ms| *ms <= KILLED_MS_MAX)
+            && self
+                .paused_ms
+                .iter()
+                .chain(&self.subscription_paused_ms)
+                .all(|ms| *ms <= PAUSED_MS_MAX)
     }
 }
 
@@ -73,10 +100,20 @@ impl fmt::Display for Report {
             "longest wait after each SIGKILL: {:.0?} ms (limit {KILLED_MS_MAX})",
             self.killed_ms
         )?;
-        write!(
+        writeln!(
             f,
             "longest wait after each SIGSTOP: {:.0?} ms (limit {PAUSED_MS_MAX})",
             self.paused_ms
+        )?;
+        writeln!(
+            f,
+            "longest pause of a subscription after each SIGKILL: {:.0?} ms (limit {KILLED_MS_MAX})",
+            self.subscription_killed_ms
+        )?;
+        write!(
+            f,
+            "longest pause of a subscription after each SIGSTOP: {:.0?} ms (limit {PAUSED_MS_MAX})",
+            self.subscription_paused_ms
         )
     }
 }
@@ -91,7 +128,9 @@ pub(crate) async fn run(args: &AddressArgs, format: Format) -> anyhow::Result<bo
 async fn measure(args: &AddressArgs, dir: &Path, format: Format) -> anyhow::Result<Report> {
     ensure_free(args.port)?;
     let (binary, genesis) = (blockraft_binary(args.bin.as_deref())?, dir.join("genesis.json"));
-    std::fs::write(&genesis, include_str!("../../genesis/devnet-3.json"))?;
+    let mut chain: Value = serde_json::from_str(include_str!("../../genesis/devnet-3.json"))?;
+    chain["config"]["blockraft"]["blockTimeMs"] = BLOCK_TIME_MS.into();
+    std::fs::write(&genesis, chain.to_string())?;
     let mut cluster = Cluster::start(&ClusterPlan {
         binary: &binary,
         genesis: &genesis,
@@ -124,6 +163,15 @@ async fn measure(args: &AddressArgs, dir: &Path, format: Format) -> anyhow::Resu
         for (signal, waits) in [("KILL", &mut report.killed_ms), ("STOP", &mut report.paused_ms)] {
             waits.push(fail_member(&mut cluster, &mut client, signal, format).await?);
         }
+        for (signal, pauses) in [
+            ("KILL", &mut report.subscription_killed_ms),
+            ("STOP", &mut report.subscription_paused_ms),
+        ] {
+            pauses.push(
+                interrupt_subscription(&mut cluster, &mut client, args.port, signal, format)
+                    .await?,
+            );
+        }
     }
     forwarder.terminate()?;
     cluster.terminate()?;
@@ -149,11 +197,62 @@ async fn fail_member(
     format.note(format_args!(
         "SIG{signal} to node {failed} while node {leader} led: {longest_ms:.0} ms"
     ));
-    cluster.kill_member(failed)?;
-    let height = cluster.highest_head().await;
-    cluster.start_member(failed)?;
-    cluster.wait_for_member(failed, height + 1, SETTLED_WITHIN).await?;
+    restart(cluster, failed).await?;
     Ok(longest_ms)
+}
+
+/// Signals the serving member, and returns the longest time between two heads of a subscription. Fails on a gap or a repeat.
+async fn interrupt_subscription(
+    cluster: &mut Cluster,
+    client: &mut Client,
+    port: u16,
+    signal: &str,
+    format: Format,
+) -> anyhow::Result<f64> {
+    let (leader, _) = cluster.wait_for_leader(SETTLED_WITHIN).await?;
+    let socket = WsClientBuilder::default().build(format!("ws://127.0.0.1:{port}")).await?;
+    let mut heads: Subscription<Head> =
+        socket.subscribe("eth_subscribe", rpc_params!["newHeads"], "eth_unsubscribe").await?;
+    let failed = serving(client).await?;
+    let mut last_number = next_number(&mut heads).await?;
+    let mut last_at = Instant::now();
+    cluster.signal_member(failed, signal)?;
+    let mut longest = Duration::ZERO;
+    let mut longest_ended_at = last_at;
+    while longest_ended_at.elapsed() < WATCH_TIME {
+        let number = next_number(&mut heads).await?;
+        ensure!(
+            number == last_number + 1,
+            "block {number} was announced after block {last_number}"
+        );
+        let now = Instant::now();
+        if now - last_at > longest {
+            longest = now - last_at;
+            longest_ended_at = now;
+        }
+        last_number = number;
+        last_at = now;
+    }
+    let longest_ms = longest.as_secs_f64() * 1e3;
+    format.note(format_args!(
+        "SIG{signal} to node {failed} while node {leader} led: the subscription paused for {longest_ms:.0} ms"
+    ));
+    restart(cluster, failed).await?;
+    Ok(longest_ms)
+}
+
+async fn next_number(heads: &mut Subscription<Head>) -> anyhow::Result<u64> {
+    let head = timeout(SETTLED_WITHIN, heads.next()).await.context("the subscription is silent")?;
+    Ok(head.context("the subscription ended")??.number.to())
+}
+
+/// Kills a member if it still runs, starts it again, and waits until it has caught up.
+async fn restart(cluster: &mut Cluster, member: u64) -> anyhow::Result<()> {
+    cluster.kill_member(member)?;
+    let height = cluster.highest_head().await;
+    cluster.start_member(member)?;
+    cluster.wait_for_member(member, height + 1, SETTLED_WITHIN).await?;
+    Ok(())
 }
 
 async fn serving(client: &mut Client) -> anyhow::Result<u64> {
