@@ -117,7 +117,7 @@ async fn subscriptions_and_filters_get_each_event_once_when_the_chain_unwinds_du
     let stable_url = &urls[2];
     let cluster = client_with(&url, PATIENCE);
     let stable = client_with(&format!("{stable_url}/the-test-key"), PATIENCE);
-    // With a fixed interval, a block that is mined again has the same hash.
+    // With a fixed interval, a block that the same leader mines again has the same hash.
     ask(&stable, "anvil_setBlockTimestampInterval", json!([1])).await;
     let mut socket = Socket::connect(&url, "/the-test-key").await;
     let mut guest = Socket::connect(&url, "/").await;
@@ -148,8 +148,7 @@ async fn subscriptions_and_filters_get_each_event_once_when_the_chain_unwinds_du
         if unwinds {
             ask(&stable, "evm_revert", json!([snapshot])).await;
             emit(&stable).await;
-            assert_eq!(head(&stable).await["hash"], first);
-            expected.push(first);
+            expected.push(head(&stable).await["hash"].clone());
         }
         pass_barrier(&urls[2 - failed.id as usize]).await;
         // The socket keeps its key. A request that must not be repeated is not spent on the failed member.
