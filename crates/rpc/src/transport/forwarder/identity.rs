@@ -154,10 +154,11 @@ fn hash(address: &str) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use blockraft_primitives::raft_id;
 
     /// Returns the report of node `own` in a cluster whose node n has the n-th of these random parts in its Raft id.
     fn current(own: u64, random: &[u64]) -> Option<Membership> {
-        let ids = (1..).zip(random).map(|(number, random)| number | random << 32);
+        let ids = (1..).zip(random).map(|(number, random)| raft_id(number, *random).unwrap());
         let members: Vec<_> = ids.map(|id| (id, format!("host:{}", node_number(id)))).collect();
         Membership::from_header(own, &membership_header(&members))
     }
