@@ -26,6 +26,7 @@ const COMMANDS: &[(&str, Treatment)] = &[
     ("kill $!; wait", Run("")),
     ("blockraft-bench gen ", Run("")),
     ("blockraft-bench send ", Run("--rpc-url $BLOCKRAFT_RPC")),
+    ("sudo target/release/blockraft-bench scale --workloads real ", Parse("needs the network")),
     (
         "sudo target/release/blockraft-bench scale ",
         Run("--port $BLOCKRAFT_PORT --quota 0 --count 100 --repeats 1 --dir ."),
