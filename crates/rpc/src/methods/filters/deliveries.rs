@@ -6,6 +6,7 @@
 use super::records::Checkpoint;
 use crate::context::retry::stamp::RequestId;
 use alloy_rpc_types_eth::Log;
+use blockraft_api::HeadCursor;
 use serde::{Deserialize, Serialize};
 
 /// Responses with events that are remembered. A client rarely has more than one poll of a filter in flight.
@@ -30,6 +31,8 @@ struct Delivery {
 pub(super) struct DeliveryRecord {
     /// The position after the last response.
     pub(super) end: Checkpoint,
+    /// A change of the head up to which that response has taken unwinds into account.
+    pub(super) cursor: Option<HeadCursor>,
     pub(super) deliveries: Deliveries,
 }
 
@@ -106,10 +109,14 @@ impl Deliveries {
     }
 
     /// Returns the record that other members need; `None` if no response is tracked.
-    pub(super) fn to_record(&self, end: impl FnOnce() -> Checkpoint) -> Option<DeliveryRecord> {
+    pub(super) fn to_record(
+        &self,
+        cursor: Option<HeadCursor>,
+        end: impl FnOnce() -> Checkpoint,
+    ) -> Option<DeliveryRecord> {
         let copy = |it: &Delivery| Delivery { removed: Vec::new(), ..*it };
         let deliveries = Self(self.0.iter().map(copy).collect());
-        (!self.0.is_empty()).then(|| DeliveryRecord { end: end(), deliveries })
+        (!self.0.is_empty()).then(|| DeliveryRecord { end: end(), cursor, deliveries })
     }
 }
 

@@ -12,6 +12,7 @@ use crate::{
 };
 use alloy_primitives::B256;
 use alloy_rpc_types_eth::{FilterBlockOption, Log};
+use blockraft_api::{HeadCursor, HeadHistory};
 use blockraft_primitives::{
     limits::{ENGINE_REORG_BLOCK_COUNT_MAX, RPC_FILTER_REPORTED_BYTES_MAX, RPC_LOGS_COUNT_MAX},
     log_memory_bytes,
@@ -31,6 +32,8 @@ pub(super) struct Progress {
     next_block: u64,
     /// The store's count of unwinds at the last poll.
     unwind_count: usize,
+    /// The last change of the head before the last poll.
+    cursor: Option<HeadCursor>,
     /// The last blocks that were reported, on a chain that may go back.
     reported: VecDeque<ReportedBlock>,
     /// Logs of blocks that were unwound, newest first. They stay until a poll succeeds.
@@ -97,15 +100,21 @@ impl Progress {
         wanted: Option<&LogFilter>,
         cancel: &CancelToken,
     ) -> RpcResult<Option<Self>> {
-        let DeliveryRecord { end, mut deliveries } = record;
-        let is_unwound =
-            api.store.unwound_since(unwind_count).is_some_and(|to| to + 1 < end.next_block);
-        if !is_unwound && parent_hash(api, end.next_block) != end.parent {
+        let DeliveryRecord { mut end, cursor, mut deliveries } = record;
+        let current_count = api.store.unwind_count();
+        // `unwind_count` is too low if the record arrived before this member had applied an earlier unwind.
+        let first_replaced = cursor
+            .and_then(|cursor| first_replaced_after(api, cursor))
+            .or_else(|| api.store.unwound_since(unwind_count).map(|to| to + 1))
+            .unwrap_or(u64::MAX);
+        if first_replaced < end.next_block {
+            end.next_block = first_replaced;
+        } else if parent_hash(api, end.next_block) != end.parent {
             return Ok(None);
         }
-        let progress = Self::resume(api, end, unwind_count, wanted, cancel)?;
+        let progress = Self::resume(api, end, current_count, wanted, cancel)?;
         deliveries.unwind(progress.next_block);
-        Ok(Some(Self { deliveries, ..progress }))
+        Ok(Some(Self { deliveries, cursor, ..progress }))
     }
 
     /// Returns the position from which another member continues if the last response may have been lost.
@@ -115,7 +124,7 @@ impl Progress {
 
     /// Returns the data with which another member continues after the last response, if that went through the cluster address.
     pub(super) fn delivery_record(&self, api: &Api) -> Option<DeliveryRecord> {
-        self.deliveries.to_record(|| self.checkpoint_at(api, self.next_block))
+        self.deliveries.to_record(self.cursor, || self.checkpoint_at(api, self.next_block))
     }
 
     /// Prepares a poll, and returns `false` if its response will be discarded. `may_be_lost` decides whether the last response is
@@ -224,6 +233,7 @@ impl Progress {
     /// Rewinds the filter to the last reported block that is still in the chain. Logs reported above it are marked as removed.
     fn rewind(&mut self, api: &Api) -> RpcResult<()> {
         let store = &api.store;
+        self.cursor = api.backend.head_history().map(HeadHistory::latest);
         let (count, unwound_to) =
             store.read_stable(|| (store.unwind_count(), store.unwound_since(self.unwind_count)));
         let first_replaced = unwound_to.map_or(u64::MAX, |to| to + 1);
@@ -284,4 +294,19 @@ impl Progress {
         self.reported.drain(..surplus);
         Ok(())
     }
+}
+
+/// Returns the lowest block that was unwound after `cursor`, or `u64::MAX` if none was. Returns `None` if that is not known.
+fn first_replaced_after(api: &Api, mut cursor: HeadCursor) -> Option<u64> {
+    let history = api.backend.head_history()?;
+    let mut first = u64::MAX;
+    while cursor.position < history.latest().position {
+        for record in history.replay(&api.store, cursor)? {
+            cursor = record.cursor;
+            if record.removed.is_some_and(|blocks| !blocks.is_empty()) {
+                first = first.min(cursor.head.number + 1);
+            }
+        }
+    }
+    Some(first)
 }

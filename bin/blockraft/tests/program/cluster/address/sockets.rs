@@ -103,6 +103,15 @@ async fn head(client: &HttpClient) -> Value {
     ask(client, "eth_getBlockByNumber", json!(["latest", false])).await
 }
 
+/// Returns the next poll with events. A member that has just resumed from a pause responds to polls without any.
+async fn next_changes(client: &HttpClient, filter: &Value) -> Value {
+    eventually("the filter reports", PATIENCE, async || {
+        Some(ask(client, "eth_getFilterChanges", filter.clone()).await)
+            .filter(|it| *it != json!([]))
+    })
+    .await
+}
+
 fn numbers(heads: &[Value]) -> Vec<u64> {
     heads.iter().map(|head| quantity(&head["number"])).collect()
 }
@@ -111,7 +120,8 @@ fn numbers(heads: &[Value]) -> Vec<u64> {
 #[tokio::test(flavor = "multi_thread")]
 async fn subscriptions_and_filters_get_each_event_once_when_the_chain_unwinds_during_a_failover() {
     let dir = tempfile::tempdir().unwrap();
-    let mut net = Devnet::start(dir.path(), &["--block-time", "0", "--test-key", "the-test-key"]);
+    let key = [("BLOCKRAFT_TEST_KEY", "the-test-key")];
+    let mut net = Devnet::start_with(dir.path(), &["--block-time", "0"], &key);
     let urls: Vec<_> = net.nodes.iter().map(|node| node.url.clone()).collect();
     let url = forwarder(&[&urls[0], &urls[1]]).await;
     let stable_url = &urls[2];
@@ -137,7 +147,7 @@ async fn subscriptions_and_filters_get_each_event_once_when_the_chain_unwinds_du
         emit(&stable).await;
         let first = head(&stable).await["hash"].clone();
         pass_barrier(&url).await;
-        assert_eq!(ask(&cluster, "eth_getFilterChanges", filter.clone()).await, json!([first]));
+        assert_eq!(next_changes(&cluster, &filter).await, json!([first]));
         let failed = net.node(serving_member(&cluster).await);
         match fault {
             "KILL" => failed.kill(),
@@ -165,8 +175,8 @@ async fn subscriptions_and_filters_get_each_event_once_when_the_chain_unwinds_du
         }
         socket.events_until(&pending, "hash", &sent).await;
         expected.push(last);
-        let polled = ask(&cluster, "eth_getFilterChanges", filter.clone()).await;
-        assert_eq!(polled, json!(expected), "{fault}");
+        let polled = next_changes(&cluster, &filter).await;
+        assert_eq!(polled, json!(expected), "{fault}, unwinds: {unwinds}");
         let refusal = guest.exchange(request("evm_mine", json!([]))).await;
         assert!(refusal.to_string().contains("test key"), "{refusal}");
         match fault {
