@@ -15,7 +15,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "tests"))
-from support import Process, RpcClient, free_ports, rpc_request, until  # noqa: E402
+from support import Process, RpcClient, free_ports, rpc_request, until
 
 CHART = ROOT / "etc/helm/blockraft"
 NAMESPACE = f"blockraft-test-{secrets.token_hex(4)}"
