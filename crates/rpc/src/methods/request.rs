@@ -16,7 +16,8 @@ use serde::Deserialize;
 
 /// A decoded request. alloy's own decoder drops blobs that come without commitments and proofs.
 ///
-/// Such blobs are kept in a sidecar without commitments, which [`Self::resolve`] completes.
+/// Such blobs are kept in a sidecar without commitments, which [`Self::resolve`] or
+/// [`Self::resolve_with_sidecar`] completes.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(try_from = "Fields")]
 pub(crate) struct TransactionArgs(TransactionRequest);
@@ -37,8 +38,23 @@ impl TransactionArgs {
         &mut self.0
     }
 
+    /// Returns the request of a call, with the hashes of its blobs. Blocking.
+    ///
+    /// A call reads only the hashes. If the request has one for each blob, as viem's estimates do,
+    /// no commitment is computed: the first one takes seconds, which count against the call.
+    pub(crate) fn resolve(mut self) -> RpcResult<TransactionRequest> {
+        let hash_count = self.0.blob_versioned_hashes.as_ref().map(Vec::len);
+        if let Some(BlobTransactionSidecarVariant::Eip4844(bare)) = &self.0.sidecar
+            && bare.commitments.is_empty()
+            && hash_count == Some(bare.blobs.len())
+        {
+            self.0.sidecar = None;
+        }
+        self.resolve_with_sidecar()
+    }
+
     /// Returns the request with the commitments, proofs and hashes of its blobs. Blocking.
-    pub(crate) fn resolve(self) -> RpcResult<TransactionRequest> {
+    pub(crate) fn resolve_with_sidecar(self) -> RpcResult<TransactionRequest> {
         let mut request = self.0;
         if request.authorization_list.is_some() && request.has_eip4844_blob_data() {
             return Err(RpcError::server("both authorizationList and blobs specified"));

@@ -39,7 +39,7 @@ fn fill_transaction(
     (request,): (TransactionArgs,),
     cancel: &CancelToken,
 ) -> RpcResult<Value> {
-    let request = complete(api, request.resolve()?, cancel)?;
+    let request = complete(api, request.resolve_with_sidecar()?, cancel)?;
     let tx = request.build_consensus_tx().map_err(|error| RpcError::server(error.error))?;
     let tx = TxEnvelope::new_unhashed(tx, Signature::new(U256::ZERO, U256::ZERO, false));
     Ok(json!({ "raw": Bytes::from(tx.encoded_2718()), "tx": tx }))
@@ -145,7 +145,7 @@ pub(super) async fn sign_transaction(
     let signing = api.clone();
     api.workers
         .call(move |cancel| {
-            let mut request = request.resolve()?;
+            let mut request = request.resolve_with_sidecar()?;
             if signing.has_test_methods() {
                 request.from = request.from.or_else(|| signing.wallet.addresses().first().copied());
             }

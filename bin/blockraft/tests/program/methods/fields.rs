@@ -124,6 +124,17 @@ fn blobs_without_commitments_are_called_and_mined_as_blobs() {
 }
 
 #[test]
+fn call_with_blob_hashes_computes_no_commitments() {
+    let home = tempfile::tempdir().unwrap();
+    let node = Node::start(home.path(), "anvil");
+    // Its elements lie outside the field, so this blob has no commitment.
+    let blob = format!("0x{}", "ff".repeat(BYTES_PER_BLOB));
+    let request = json!({ "from": ALICE, "to": BOB, "blobs": [blob], "blobVersionedHashes": [empty_blob_hash()] });
+    assert_eq!(node.call("eth_call", json!([request])), "0x");
+    assert_eq!(node.call("eth_estimateGas", json!([request])), "0x5208");
+}
+
+#[test]
 fn only_anvil_takes_bytes_without_their_prefix() {
     let home = tempfile::tempdir().unwrap();
     let dev = Node::start(home.path(), "dev --datadir data");

@@ -112,7 +112,7 @@ fn fill_transaction(
     (request,): (TransactionArgs,),
     cancel: &CancelToken,
 ) -> RpcResult<Value> {
-    let mut request = request.resolve()?;
+    let mut request = request.resolve_with_sidecar()?;
     if request.gas.is_none() {
         request.gas =
             Some(estimate_gas(api, (request.clone().into(), None, None, None), cancel)?.to());
