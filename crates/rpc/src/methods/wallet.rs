@@ -185,10 +185,11 @@ fn complete(
         return Err(RpcError::server(text));
     }
     check_compatible_fields(&request, api.next_base_fee().is_some())?;
+    if request.blob_versioned_hashes.as_ref().is_some_and(Vec::is_empty) {
+        return Err(RpcError::server("need at least 1 blob for a blob transaction"));
+    }
     if request.has_eip4844_blob_data() {
         request.max_fee_per_blob_gas.get_or_insert_with(|| api.blob_base_fee().saturating_mul(2));
-    } else if request.max_fee_per_blob_gas.is_some() {
-        return Err(RpcError::server("blob transaction missing blob hashes"));
     }
     if request.gas.is_none() {
         request.gas =

@@ -58,7 +58,7 @@ fn keys(object: &Value) -> Vec<&String> {
 #[test]
 fn signed_transaction_has_every_field_of_its_request_or_is_refused() {
     // The fields that are refused without any other, from London on and before it.
-    let incomplete = "chainId commitments proofs maxFeePerBlobGas";
+    let incomplete = "chainId commitments proofs";
     let after_berlin = format!(
         "{incomplete} maxFeePerGas maxPriorityFeePerGas authorizationList blobs blobVersionedHashes"
     );
@@ -90,9 +90,12 @@ fn signed_transaction_has_every_field_of_its_request_or_is_refused() {
                     Ok(signed) => {
                         let effects = [first_effect, second_effect].into_iter();
                         let mut effects = effects.flat_map(|effect| effect.as_object().unwrap());
-                        if let Some((key, _)) =
-                            effects.find(|(key, value)| signed["tx"][key] != **value)
-                        {
+                        // A transaction without blobs stays below any cap on their fee.
+                        let has_blobs = signed["tx"]["type"] == "0x3";
+                        if let Some((key, _)) = effects.find(|(key, value)| {
+                            signed["tx"][key] != **value
+                                && (has_blobs || *key != "maxFeePerBlobGas")
+                        }) {
                             failures.push(format!("{case}: {key} is {}", signed["tx"][key]));
                         }
                     }
@@ -132,6 +135,16 @@ fn call_with_blob_hashes_computes_no_commitments() {
     let request = json!({ "from": ALICE, "to": BOB, "blobs": [blob], "blobVersionedHashes": [empty_blob_hash()] });
     assert_eq!(node.call("eth_call", json!([request])), "0x");
     assert_eq!(node.call("eth_estimateGas", json!([request])), "0x5208");
+}
+
+#[test]
+fn blob_fee_needs_no_blobs_but_a_list_of_hashes_does() {
+    let home = tempfile::tempdir().unwrap();
+    let node = Node::start(home.path(), "dev --datadir data");
+    assert_eq!(node.transact(&json!({ "to": BOB, "maxFeePerBlobGas": "0x9" }))["type"], "0x2");
+    let request = json!({ "from": ALICE, "to": BOB, "gas": "0x5208", "blobVersionedHashes": [] });
+    let error = node.try_call("eth_signTransaction", json!([request])).unwrap_err();
+    assert!(error.contains("need at least 1 blob"), "{error}");
 }
 
 #[test]

@@ -258,9 +258,9 @@ impl<'a> Simulation<'a> {
         let (cap, tip) = (request.max_fee_per_gas, request.max_priority_fee_per_gas);
         let short = cap.filter(|fee| (1..base_fee).contains(fee));
         request.max_fee_per_gas = short.map(|_| base_fee).or(cap);
-        // The conversion refuses a blob fee together with `gasPrice`.
+        // The conversion refuses a blob fee together with `gasPrice`, or without blobs.
         let has_blobs = request.blob_versioned_hashes.is_some();
-        let blob_fee_cap = request.max_fee_per_blob_gas.take_if(|_| has_blobs);
+        let blob_fee_cap = request.max_fee_per_blob_gas.take().filter(|_| has_blobs);
         let mut tx: TxEnv = request
             .try_into_tx_env(&self.env)
             .map_err(|error| RpcError::server(&error).with_kind(&error))?;
