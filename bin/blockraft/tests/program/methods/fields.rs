@@ -148,6 +148,16 @@ fn blob_fee_needs_no_blobs_but_a_list_of_hashes_does() {
 }
 
 #[test]
+fn anvil_simulates_a_call_with_both_prices() {
+    let home = tempfile::tempdir().unwrap();
+    let node = Node::start(home.path(), "anvil");
+    let price = hex(1 << 34);
+    let call = json!({ "from": ALICE, "to": BOB, "gasPrice": price, "maxFeePerGas": price });
+    let blocks = node.call("eth_simulateV1", json!([{ "blockStateCalls": [{ "calls": [call] }] }]));
+    assert_eq!(blocks[0]["calls"][0]["status"], "0x1");
+}
+
+#[test]
 fn only_anvil_takes_bytes_without_their_prefix() {
     let home = tempfile::tempdir().unwrap();
     let dev = Node::start(home.path(), "dev --datadir data");

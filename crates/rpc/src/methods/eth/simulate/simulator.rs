@@ -302,6 +302,10 @@ impl<'a> Simulator<'a> {
             call.max_fee_per_gas = Some(price);
             call.max_priority_fee_per_gas = Some(price);
         }
+        if self.api.rules.calls.charges_fee_cap && call.max_fee_per_gas.is_some() {
+            // As in a call, the fee cap overrides the price.
+            call.gas_price = None;
+        }
         check_compatible_fields(&call, header.base_fee_per_gas.is_some())?;
         // A block has no sidecars.
         call.sidecar = None;
