@@ -110,8 +110,10 @@ pub enum ForkRoute {
 /// A method whose range of blocks may span the forked block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RangeRoute {
-    /// Returns the items that match a filter.
-    Matches,
+    /// Returns the logs that match a filter.
+    Logs,
+    /// Returns the traces that match a filter.
+    Traces,
     /// Returns a fee history.
     FeeHistory,
     /// Installs a log filter.

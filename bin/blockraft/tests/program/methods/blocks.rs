@@ -305,6 +305,8 @@ fn fork_responds_as_its_upstream_up_to_the_forked_block_and_serves_later_ones() 
             json!([[{ "transactions": [{ "to": chain.counter }] }], { "transactionIndex": 0 }]);
         let counted = fork.call("eth_callMany", inside)[0][0]["value"].take();
         assert_eq!(counted, json!(B256::with_last_byte(2)), "a call inside the forked block");
+        let pending = json!([{ "fromBlock": "pending", "toBlock": "pending" }]);
+        assert_eq!(fork.call("trace_filter", pending), json!([]), "the pool is empty");
 
         chain.count(&fork);
         failures.extend(chain.compare(&fork, &fork, 4, |method, got, expected| {

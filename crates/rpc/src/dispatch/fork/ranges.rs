@@ -41,7 +41,11 @@ impl<S: Service> Fork<S> {
                 self.join_lists(base, "eth_getLogs", criteria).await
             }
             RangeRoute::FilterChanges => self.first_poll(base, call).await,
-            RangeRoute::Matches => self.join_lists(base, &call.method, first).await,
+            // Only for logs may `pending` name the head.
+            RangeRoute::Traces if first["fromBlock"] == "pending" => Ok(None),
+            RangeRoute::Logs | RangeRoute::Traces => {
+                self.join_lists(base, &call.method, first).await
+            }
         }
     }
 

@@ -40,7 +40,7 @@ const YIELDING_LOG_COUNT_MIN: usize = 1000;
 const SMALL_SEARCH_BLOCK_COUNT_MAX: usize = 64;
 
 pub(crate) fn register(module: &mut Module) {
-    let range = read_of(BlockParam::Range(0), ForkRoute::Range(RangeRoute::Matches));
+    let range = read_of(BlockParam::Range(0), ForkRoute::Range(RangeRoute::Logs));
     let declaration = Declaration { response: ResponseLimit::WholeBlock, ..range };
     module.add_cancellable(
         Run::Search(is_small_search),

@@ -43,7 +43,7 @@ use serde_json::value::RawValue;
 type Types = HashSet<TraceType>;
 
 pub(super) fn register(module: &mut Module) {
-    let range = read_of(BlockParam::Range(0), ForkRoute::Range(RangeRoute::Matches));
+    let range = read_of(BlockParam::Range(0), ForkRoute::Range(RangeRoute::Traces));
     module.add_cancellable(
         Run::Call,
         "trace_transaction",
