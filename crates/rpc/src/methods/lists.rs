@@ -44,7 +44,8 @@ pub(crate) enum Scope {
 }
 
 impl ListLimit {
-    /// Fails if `params` has too many items. Malformed parameters are left to the method's decoder.
+    /// Fails if `params` has too many items, or a value that keeps them from being counted.
+    /// Parameters of another shape are left to the method's decoder.
     pub(crate) fn check(&self, params: &str) -> RpcResult<()> {
         // An item and its separator take at least two bytes.
         if params.len() / 2 <= self.count_max {
@@ -53,7 +54,8 @@ impl ListLimit {
         let counter = ItemCounter { path: self.path, scope: self.scope };
         match counter.deserialize(&mut serde_json::Deserializer::from_str(params)) {
             Ok(count) if count > self.count_max => Err((self.error)(count)),
-            _ => Ok(()),
+            Ok(_) => Ok(()),
+            Err(error) => Err(RpcError::invalid_params(error)),
         }
     }
 }
@@ -181,6 +183,20 @@ mod tests {
                 assert_eq!(count, expected, "{params} {scope:?}");
             }
         }
+    }
+
+    #[test]
+    fn list_that_cannot_be_counted_is_refused() {
+        let error = |count: usize| RpcError::server(count);
+        let limit = ListLimit {
+            items: "",
+            count_max: 2,
+            path: &[Step::Each],
+            scope: Scope::EachList,
+            error,
+        };
+        assert!(limit.check("[[1, 2], 1]").is_ok());
+        assert!(limit.check("[[1, 2, 3], 1e999]").is_err());
     }
 
     #[test]
