@@ -244,3 +244,14 @@ fn fee_history_weighs_tips_by_the_gas_of_receipts() {
     let history = node.call("eth_feeHistory", json!(["0x1", "latest", [0, 50, 100]]));
     assert_eq!(history["reward"], json!([["0x1", "0x2", "0x4"]]));
 }
+
+#[test]
+fn creation_that_cannot_pay_for_its_account_has_one_error_in_both_call_tracers() {
+    let home = tempfile::tempdir().unwrap();
+    let node = Node::start(home.path(), "dev --datadir data --hardfork amsterdam");
+    let hash = node.transact(&json!({ "data": "0x00", "gas": "0x8000" }))["transactionHash"].take();
+    for tracer in ["callTracer", "erc7562Tracer"] {
+        let frame = node.call("debug_traceTransaction", json!([hash, { "tracer": tracer }]));
+        assert_eq!(frame["error"], "out of gas", "{tracer}");
+    }
+}

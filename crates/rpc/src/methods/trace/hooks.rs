@@ -76,12 +76,21 @@ pub(super) struct HookInspector<T> {
     error: Option<FrameError>,
     /// Whether the innermost frame has empty init code, for which revm runs a `STOP` and geth runs nothing.
     is_code_empty: bool,
+    /// Whether the innermost frame is a creation that has not run an instruction yet.
+    is_before_init_code: bool,
 }
 
 impl<T> HookInspector<T> {
     pub(super) fn new(tracer: T) -> Self {
         let instruction = Instruction::default();
-        Self { tracer, instruction, balance: U256::ZERO, error: None, is_code_empty: false }
+        Self {
+            tracer,
+            instruction,
+            balance: U256::ZERO,
+            error: None,
+            is_code_empty: false,
+            is_before_init_code: false,
+        }
     }
 
     fn frame_result(&mut self, gas: u64, ended: &InterpreterResult) -> FrameResult {
@@ -105,6 +114,7 @@ impl<T> HookInspector<T> {
 
 impl<DB: Database, T: Hooks<DB>> Inspector<EthEvmContext<DB>> for HookInspector<T> {
     fn step(&mut self, interpreter: &mut Interpreter, context: &mut EthEvmContext<DB>) {
+        self.is_before_init_code = false;
         if self.is_code_empty {
             return;
         }
@@ -194,6 +204,7 @@ impl<DB: Database, T: Hooks<DB>> Inspector<EthEvmContext<DB>> for HookInspector<
             gas: inputs.gas_limit(),
         };
         self.is_code_empty = frame.input.is_empty();
+        self.is_before_init_code = true;
         self.tracer.enter(context, frame);
         None
     }
@@ -205,7 +216,8 @@ impl<DB: Database, T: Hooks<DB>> Inspector<EthEvmContext<DB>> for HookInspector<
         outcome: &mut CreateOutcome,
     ) {
         self.is_code_empty = false;
-        if self.error.is_none() && outcome.result.result == InstructionResult::OutOfGas {
+        let has_run = !std::mem::take(&mut self.is_before_init_code);
+        if has_run && self.error.is_none() && outcome.result.result == InstructionResult::OutOfGas {
             let message = "contract creation code storage out of gas".to_owned();
             self.error = Some(FrameError { message, is_out_of_gas: true });
         }
