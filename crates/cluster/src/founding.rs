@@ -56,7 +56,6 @@ impl Founder {
                         "node {expected} of --peers may belong to an existing cluster, and is not available: {reason}"
                     ));
                 }
-                Ok(_) if !own.founders.contains(expected) => {}
                 Err(reason) => {
                     return FoundingStep::Wait(format!(
                         "founding a cluster requires all nodes of --members, and node {expected} is not available: {reason}"
@@ -64,10 +63,13 @@ impl Founder {
                 }
                 Ok(other) if node_number(other.id) != *expected => {
                     let got = node_number(other.id);
+                    let flag =
+                        if own.founders.contains(expected) { "--members" } else { "--peers" };
                     return FoundingStep::Wait(format!(
-                        "--members names node {expected}, but node {got} responds at its address: correct --members or --node-id"
+                        "{flag} names node {expected}, but node {got} responds at its address: correct {flag} or --node-id"
                     ));
                 }
+                Ok(_) if !own.founders.contains(expected) => {}
                 Ok(other) if other.founders != own.founders => {
                     return FoundingStep::Wait(format!(
                         "--members names the nodes {:?} here and {:?} at node {expected}: make them equal",
@@ -190,6 +192,18 @@ mod tests {
                 };
                 assert_eq!(plan(&own, &answers, true, false), expected, "{answers:?}");
             }
+        }
+    }
+
+    #[test]
+    fn sole_founder_waits_while_another_node_responds_at_the_address_of_a_peer() {
+        let own = newcomer(1, &[1]);
+        for got in [1, 3] {
+            let answers = BTreeMap::from([(2, Ok(newcomer(got, &[1])))]);
+            let expected = wait(&format!(
+                "--peers names node 2, but node {got} responds at its address: correct --peers or --node-id"
+            ));
+            assert_eq!(plan(&own, &answers, true, false), expected);
         }
     }
 
