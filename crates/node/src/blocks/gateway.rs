@@ -375,9 +375,19 @@ impl Gateway {
             // snapshot leaves no trace. The leader's index settles both.
             let has_left = self.chain.pool.read().departure(missing.tx_hash()).is_some();
             if has_left || !matches!(timeout_at(ask_at, progress.changed()).await, Ok(Ok(()))) {
-                return self.peers.read_barrier(deadline).await.is_ok();
+                return tokio::select! {
+                    barrier = self.peers.read_barrier(deadline) => barrier.is_ok(),
+                    () = self.wait_until_removed() => false,
+                };
             }
         }
+    }
+
+    /// Completes once this member knows of its removal, after which it receives no entries.
+    async fn wait_until_removed(&self) {
+        let mut faults = self.faults.subscribe();
+        // The wait cannot fail, because `self` holds the sender.
+        let _ = faults.wait_for(|all| all.contains_key(&Fault::NotMember)).await;
     }
 }
 
