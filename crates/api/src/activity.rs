@@ -20,6 +20,8 @@ pub enum ActivityKind {
     FailedTransaction,
     /// A contract's `console.log`.
     Console,
+    /// A call or a gas estimate that reverted, or the `console.log` of such an estimate.
+    RevertedCall,
 }
 
 impl ActivityKind {

@@ -21,7 +21,12 @@ const PERIOD_LINE_COUNT_MAX: usize = 100;
 pub(crate) fn printer(with_console: bool) -> Option<mpsc::Sender<ActivityLine>> {
     spawn(move |mut queue| {
         while let Some(line) = queue.blocking_recv() {
-            let is_wanted = with_console || line.kind != ActivityKind::Console;
+            let is_wanted = match line.kind {
+                ActivityKind::Summary | ActivityKind::FailedTransaction => true,
+                ActivityKind::Console => with_console,
+                // Scripts may parse this output, so it keeps its lines.
+                ActivityKind::RevertedCall => false,
+            };
             if is_wanted && !output::line(&line.text) {
                 return;
             }

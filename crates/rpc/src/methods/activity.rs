@@ -5,7 +5,7 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::RpcResult,
     methods::{
-        console::{ConsoleLogs, function_name, revert_reason},
+        console::{ConsoleLogs, function_text, revert_reason},
         eth::evm::halt_text,
         trace::watch_block,
     },
@@ -96,10 +96,7 @@ fn transaction_line(
     let method = match (tx.is_create(), tx.input().first_chunk::<4>()) {
         (true, _) => format!("creation of {}", tx.signer().create(tx.nonce())),
         (false, None) => "transfer".to_owned(),
-        (false, Some(selector)) => {
-            let selector = Selector::from(*selector);
-            function_name(selector).map_or_else(|| selector.to_string(), str::to_owned)
-        }
+        (false, Some(selector)) => function_text(Selector::from(*selector)),
     };
     let failure = match ran {
         Some(ExecutionResult::Revert { output, .. }) => format!(" {}", revert_reason(output)),

@@ -3,11 +3,31 @@
 mod abi;
 mod logs;
 
-pub(super) use abi::{function_name, revert_reason};
+pub(super) use abi::revert_reason;
 pub(super) use logs::ConsoleLogs;
+
+use alloy_primitives::{Selector, TxKind};
+use revm::context::TxEnv;
 
 /// Characters of a text that a contract or its caller chose.
 const TEXT_LEN_MAX: usize = 1_000;
+
+/// Formats a call as `eth_call deposit() to 0x… execution reverted: reason`.
+pub(super) fn reverted_call_text(method: &str, tx: &TxEnv, output: &[u8]) -> String {
+    let action = match (tx.kind, tx.data.first_chunk::<4>()) {
+        (TxKind::Create, _) => "creation".to_owned(),
+        (TxKind::Call(to), None) => format!("transfer to {to}"),
+        (TxKind::Call(to), Some(selector)) => {
+            format!("{} to {to}", function_text(Selector::from(*selector)))
+        }
+    };
+    format!("{method} {action} {}", revert_reason(output))
+}
+
+/// Returns the signature of a common function, and the selector of any other.
+pub(super) fn function_text(selector: Selector) -> String {
+    abi::function_name(selector).map_or_else(|| selector.to_string(), str::to_owned)
+}
 
 /// Sanitizes on-chain text for a terminal by escaping control and text-direction characters.
 fn sanitize(text: &str) -> String {
@@ -29,6 +49,23 @@ fn sanitize(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use alloy_primitives::{Address, Bytes};
+
+    #[test]
+    fn reverted_call_is_described_by_its_method_function_target_and_reason() {
+        let to = Address::ZERO;
+        let deposit = abi::selector("deposit()");
+        for (kind, data, action) in [
+            (TxKind::Call(to), deposit.to_vec(), format!("deposit() to {to}")),
+            (TxKind::Call(to), vec![1, 2, 3, 4, 5], format!("0x01020304 to {to}")),
+            (TxKind::Call(to), Vec::new(), format!("transfer to {to}")),
+            (TxKind::Create, deposit.to_vec(), "creation".to_owned()),
+        ] {
+            let tx = TxEnv { kind, data: Bytes::from(data), ..TxEnv::default() };
+            let text = reverted_call_text("eth_call", &tx, &[0xab; 4]);
+            assert_eq!(text, format!("eth_call {action} execution reverted: 0xabababab"));
+        }
+    }
 
     #[test]
     fn console_output_neutralises_control_and_bidi_characters() {

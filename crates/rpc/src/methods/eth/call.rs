@@ -4,13 +4,14 @@ use crate::{
     context::{api::Api, fork, workers::CancelToken},
     error::{ErrorKind, RpcError, RpcResult},
     methods::{
-        console::ConsoleLogs,
+        console::{ConsoleLogs, reverted_call_text},
         declaration::state_at,
         eth::evm::{CallParams, Simulation},
         module::{Module, Run},
     },
 };
 use alloy_primitives::Bytes;
+use blockraft_api::ActivityKind;
 use revm::context::{
     TxEnv,
     result::{ExecutionResult, InvalidTransaction},
@@ -33,8 +34,12 @@ fn call(
         true => simulation.run_with(tx.clone(), &mut watching).map(|ran| ran.map(|ran| ran.result)),
         false => simulation.run(tx.clone()),
     };
-    if !fork::has_guessed() {
+    if api.activity.is_some() && !fork::has_guessed() {
         api.print(watching.0.into_lines());
+        if let Ok(Ok(ExecutionResult::Revert { output, .. })) = &ran {
+            let text = reverted_call_text("eth_call", &tx, output);
+            api.print_lines([ActivityKind::RevertedCall.line(text)]);
+        }
     }
     match ran? {
         Ok(ExecutionResult::Success { output, .. }) => Ok(output.into_data()),

@@ -1,9 +1,10 @@
 //! `eth_estimateGas`: geth's binary search for the lowest gas limit that a call succeeds with.
 
 use crate::{
-    context::{api::Api, workers::CancelToken},
+    context::{api::Api, fork, workers::CancelToken},
     error::{ErrorKind, RpcError, RpcResult},
     methods::{
+        console::{ConsoleLogs, reverted_call_text},
         declaration::state_at,
         eth::evm::{CallParams, Simulation, TX_GAS_MAX_AMSTERDAM, fee_cap},
         module::{Module, Run},
@@ -12,6 +13,7 @@ use crate::{
 use alloy_eips::{eip4844::DATA_GAS_PER_BLOB, eip7825::MAX_TX_GAS_LIMIT_OSAKA};
 use alloy_primitives::{TxKind, U64, U256};
 use alloy_rpc_types_eth::TransactionRequest;
+use blockraft_api::ActivityKind;
 use revm::{
     context::{
         TxEnv,
@@ -75,7 +77,14 @@ pub(crate) fn estimate_gas(
     {
         return Ok(U64::from(gas));
     }
-    search.bisect(high).map(U64::from)
+    let estimate = search.bisect(high);
+    if api.activity.is_some()
+        && let Err(error) = &estimate
+        && let ErrorKind::Revert(output) = error.kind()
+    {
+        search.print_revert(api, high, output);
+    }
+    estimate.map(U64::from)
 }
 
 /// The most gas that the sender can pay for.
@@ -185,6 +194,18 @@ impl Search<'_> {
             return Ok(RpcError::server(text).with_kind(ErrorKind::NeedsLargerBlock));
         }
         Ok(RpcError::server(text))
+    }
+
+    /// Prints why the transaction reverts, after its `console.log`. Clients do not send a
+    /// transaction whose estimate fails, so no block will print these lines.
+    fn print_revert(&mut self, api: &Api, gas_limit: u64, output: &[u8]) {
+        let tx = TxEnv { gas_limit, ..self.tx.clone() };
+        let mut watching = (ConsoleLogs::default(), self.simulation.stopper());
+        if self.simulation.run_with(tx, &mut watching).is_ok() && !fork::has_guessed() {
+            let mut lines = watching.0.into_lines();
+            lines.push(reverted_call_text("eth_estimateGas", &self.tx, output));
+            api.print_lines(lines.into_iter().map(|text| ActivityKind::RevertedCall.line(text)));
+        }
     }
 
     fn narrow(&mut self, gas: u64, low: &mut u64, high: &mut u64) -> RpcResult<()> {
