@@ -6,6 +6,8 @@ import { age, ether, fill, h, number, short, units } from "./dom.js";
 const LATEST_COUNT = 8;
 /** The shortest time between two updates of the latest transactions, ms, so that a busy chain stays readable. */
 const UPDATE_INTERVAL = 1000;
+/** How long an update waits for a transaction, ms. A member that is paused or cut off never responds. */
+const FETCH_TIMEOUT = 3000;
 
 /**
  * @typedef {{hash: string, from: string, to: string | null, input: string, value: string, blockNumber: string}} Transaction
@@ -85,7 +87,8 @@ export class LatestTransactions {
       return { block, index, key: `${block.hash} ${index}` };
     })).slice(0, LATEST_COUNT);
     this.#isFetching = true;
-    const entries = await Promise.all(places.map(({ block, index, key }) => this.#known.get(key) ?? this.#fetch(block, index)));
+    const timeout = new Promise((resolve) => setTimeout(resolve, FETCH_TIMEOUT, null));
+    const entries = await Promise.all(places.map(({ block, index, key }) => this.#known.get(key) ?? Promise.race([this.#fetch(block, index), timeout])));
     this.#isFetching = false;
     this.#updatedAt = performance.now();
     this.#known.clear();
