@@ -22,6 +22,7 @@ use nix::{
 };
 use serde::Serialize;
 use std::{
+    collections::BTreeSet,
     fs, io,
     os::unix::fs::PermissionsExt,
     path::Path,
@@ -71,6 +72,8 @@ struct MemberProcess {
     id: NodeId,
     pid: u32,
     handle: ProcessHandle,
+    /// Whether the user has been told of its start.
+    is_announced: bool,
 }
 
 enum ProcessHandle {
@@ -131,7 +134,7 @@ impl<'a> Supervisor<'a> {
             let child = spawn(node, self.plan)?;
             let pid = child.id().unwrap_or_default();
             let handle = ProcessHandle::Child(child);
-            self.processes.push(MemberProcess { id: node.id, pid, handle });
+            self.processes.push(MemberProcess { id: node.id, pid, handle, is_announced: true });
         }
         Ok(())
     }
@@ -218,6 +221,7 @@ impl<'a> Supervisor<'a> {
             let is_duplicate = self.processes[..index].iter().any(|earlier| earlier.id == id);
             return self.plan.node(id).filter(|_| !is_duplicate).map(|node| (node, exit));
         }
+        self.announce_starts();
         let accepted = match &self.listener {
             Some(listener) => timeout(WATCH_INTERVAL, listener.accept()).await.ok()?.ok(),
             None => None,
@@ -228,6 +232,18 @@ impl<'a> Supervisor<'a> {
             None => sleep(WATCH_INTERVAL).await,
         }
         None
+    }
+
+    /// Reports each new process, once the exit of its member's previous process has been reported.
+    fn announce_starts(&mut self) {
+        let mut seen = BTreeSet::new();
+        for process in &mut self.processes {
+            let (id, pid) = (process.id, process.pid);
+            if seen.insert(id) && !process.is_announced {
+                process.is_announced = true;
+                output::progress(&format!("node {id} is starting again (pid {pid})"));
+            }
+        }
     }
 
     /// Responds to a request, and watches the process that sent it.
@@ -256,8 +272,8 @@ impl<'a> Supervisor<'a> {
         }
         let task = self.connections.spawn(relay_activity(connection, self.terminal.clone()));
         if !self.processes.iter().any(|process| process.pid == pid) {
-            output::progress(&format!("node {id} is starting again (pid {pid})"));
-            self.processes.push(MemberProcess { id, pid, handle: ProcessHandle::Connection(task) });
+            let handle = ProcessHandle::Connection(task);
+            self.processes.push(MemberProcess { id, pid, handle, is_announced: false });
         }
         Ok(())
     }
