@@ -80,11 +80,20 @@ impl AppliedLog<'_> {
         let last_index = if end.term == shared.term { Some(end.index) } else { shared.last_index };
         if position.index <= last_index.unwrap_or(shared.first_index) {
             Continuity::Proven
-        } else if last_index.is_some() {
+        } else if last_index.is_some() || self.has_left_term_at(shared.term, position.index) {
             Continuity::Broken
         } else {
             Continuity::Unknown
         }
+    }
+
+    /// Returns whether the entry at `index` is known to be of a later term than `term`, whose end
+    /// is not recorded. The entry before the next recorded leadership then has a later term, like
+    /// the one that a recovery or a restore appends.
+    fn has_left_term_at(&self, term: u64, index: u64) -> bool {
+        let last_term = self.leaderships.last().map_or(term, |it| it.term);
+        let next = (term + 1..=last_term).find_map(|later| self.leaderships.of_term(later));
+        next.is_some_and(|next| index + 1 >= next.first_index)
     }
 }
 
@@ -152,12 +161,14 @@ mod tests {
             ("an id that was recorded after an upgrade", "-.a.", "-.a..2.", Proven),
             ("lost entries", "1...", "1..2...", Broken),
             ("a reused term that begins at the same index", "1.2.", "1.3...", Broken),
+            ("an entry that a recovery has lost", "1..", "1.-2.", Broken),
+            ("the last entry before a recovery", "1.", "1.-2.", Unknown),
             ("a lost leadership", "1.2-", "1.....", Broken),
             ("a lost upgrade", "-.a.", "-.-....", Broken),
             ("an empty member", "", "1..", Unknown),
             ("a position before the upgrade", "-.", "-.a..", Unknown),
             ("a leader without an id", "1.-.", "1.-..2", Unknown),
-            ("a leadership whose end is not recorded", "1..", "1.-..2", Unknown),
+            ("a leadership whose end is not recorded", "1..", "1..-..2", Unknown),
             ("a pulled state that is behind", "1.2.", "1.", Unknown),
         ] {
             assert_eq!(continuity(own, pulled), expected, "{claim}");
