@@ -121,7 +121,8 @@ impl HttpFilter {
         response.insert(REQUEST_LIMIT, self.api.rules.request_bytes_max.into());
         let members = self.api.backend.raft_members();
         if !members.is_empty() {
-            response.insert(MEMBERSHIP, membership_header(&members));
+            let cluster_id = self.api.store.identity().cluster_id;
+            response.insert(MEMBERSHIP, membership_header(cluster_id, &members));
         }
         let are_deadlines_enforced = are_deadlines_enforced(&self.api.store);
         let clock = ClockReport { now: ProcessTime::now(), are_deadlines_enforced };

@@ -1,13 +1,14 @@
 //! Decides which of the processes at the configured addresses belong to the forwarder's cluster.
 //!
 //! A port proves nothing, and neither does the cluster id, which all chains with one genesis share. Raft ids are random, so two
-//! memberships that share one have the same founding.
+//! memberships that share one have the same founding. Only `recover --force-new-cluster` takes a
+//! Raft id into another cluster, and it always changes the cluster id.
 
-use alloy_primitives::keccak256;
+use alloy_primitives::{B256, keccak256};
 use blockraft_primitives::{NodeId, node_number};
 use http::{HeaderName, HeaderValue};
 
-/// The header of `/readyz` that lists the Raft id and a hash of the Raft address of each member.
+/// The header of `/readyz` with the cluster id, and each member's Raft id and hashed Raft address.
 pub(in crate::transport) const MEMBERSHIP: HeaderName =
     HeaderName::from_static("x-blockraft-membership");
 
@@ -16,6 +17,8 @@ pub(in crate::transport) const MEMBERSHIP: HeaderName =
 pub(super) struct Membership {
     /// The node number of the reporting process.
     own_number: u64,
+    /// `None` for an earlier release.
+    cluster_id: Option<B256>,
     members: Vec<MemberId>,
 }
 
@@ -40,10 +43,14 @@ pub(super) struct ClusterIdentity {
     pub(super) generation: u64,
 }
 
-/// Encodes the value of [`MEMBERSHIP`] from Raft ids and addresses.
-pub(in crate::transport) fn membership_header(members: &[(NodeId, String)]) -> HeaderValue {
+/// Encodes the value of [`MEMBERSHIP`] from a cluster id, Raft ids and addresses.
+pub(in crate::transport) fn membership_header(
+    cluster_id: B256,
+    members: &[(NodeId, String)],
+) -> HeaderValue {
     let items = members.iter().map(|(id, address)| format!("{id:x}-{:x}", hash(address)));
-    HeaderValue::try_from(items.collect::<Vec<_>>().join(",")).expect("hex digits are printable")
+    let items = items.collect::<Vec<_>>().join(",");
+    HeaderValue::try_from(format!("{cluster_id};{items}")).expect("hex digits are printable")
 }
 
 impl Membership {
@@ -55,8 +62,10 @@ impl Membership {
             let address_hash = Some(u64::from_str_radix(address, 16).ok()?);
             Some(MemberId { number: node_number(raft_id), raft_id: Some(raft_id), address_hash })
         };
-        let members = value.to_str().ok()?.split(',').map(parse).collect::<Option<_>>()?;
-        Some(Self { own_number, members })
+        let (cluster_id, items) = value.to_str().ok()?.split_once(';')?;
+        let cluster_id = cluster_id.parse::<B256>().ok()?;
+        let members = items.split(',').map(parse).collect::<Option<_>>()?;
+        Some(Self { own_number, cluster_id: Some(cluster_id), members })
     }
 
     /// Returns the membership of a release that reports no Raft ids, from node numbers and any Raft addresses.
@@ -68,7 +77,7 @@ impl Membership {
         for (number, address) in members {
             list.push(MemberId { number, raft_id: None, address_hash: address.map(hash) });
         }
-        (!list.is_empty()).then_some(Self { own_number, members: list })
+        (!list.is_empty()).then_some(Self { own_number, cluster_id: None, members: list })
     }
 
     fn has_ids(&self) -> bool {
@@ -80,7 +89,7 @@ impl Membership {
         let is_shared = |it: &&MemberId| self.members.iter().any(|own| own.matches(it));
         let shared: Vec<_> = other.members.iter().filter(is_shared).collect();
         if self.has_ids() && other.has_ids() {
-            return !shared.is_empty();
+            return self.cluster_id == other.cluster_id && !shared.is_empty();
         }
         2 * shared.len() > other.members.len()
             && shared.iter().any(|member| member.number == self.own_number)
@@ -158,9 +167,13 @@ mod tests {
 
     /// Returns the report of node `own` in a cluster whose node n has the n-th of these random parts in its Raft id.
     fn current(own: u64, random: &[u64]) -> Option<Membership> {
+        in_cluster(B256::ZERO, own, random)
+    }
+
+    fn in_cluster(cluster_id: B256, own: u64, random: &[u64]) -> Option<Membership> {
         let ids = (1..).zip(random).map(|(number, random)| raft_id(number, *random).unwrap());
         let members: Vec<_> = ids.map(|id| (id, format!("host:{}", node_number(id)))).collect();
-        Membership::from_header(own, &membership_header(&members))
+        Membership::from_header(own, &membership_header(cluster_id, &members))
     }
 
     fn earlier(own: u64, addresses: &[Option<&str>]) -> Option<Membership> {
@@ -183,6 +196,7 @@ mod tests {
             ("the member with a new log", current(1, &[2, 1, 1]), true),
             ("a single node on the same ports", current(1, &[2]), false),
             ("another cluster on the same ports", current(1, &[2, 2, 2]), false),
+            ("the member after a recovery", in_cluster(B256::repeat_byte(1), 1, &[1]), false),
             ("no node", None, false),
             ("the member on an earlier release", earlier(1, &listed), true),
             ("the same without `blockraft_status`", earlier(1, &[None; 3]), true),
