@@ -133,13 +133,15 @@ pub(crate) fn are_deadlines_enforced(store: &Store) -> bool {
 
 /// Returns the advice for a request that must not run twice and whose outcome is unknown.
 pub(crate) fn unknown_outcome_advice(has_enforced_deadline: bool) -> String {
-    let check =
-        "check the chain with a read that has the header `x-blockraft-consistency: linearizable`";
+    // An admitted transaction is invisible at `latest` until a block includes it.
+    let check = "check the chain with a read that has the header `x-blockraft-consistency: linearizable` \
+                 before repeating it. A transaction may still be in the pool, so read its sender's \
+                 `pending` nonce";
     if has_enforced_deadline {
         let seconds = FORWARDER_DEADLINE_MS.div_ceil(1000);
-        format!("wait {seconds} s for the request's deadline, then {check} before repeating it")
+        format!("wait {seconds} s for the request's deadline, then {check}")
     } else {
-        format!("the request may still take effect later, so {check} before repeating it")
+        format!("the request may still take effect later, so {check}")
     }
 }
 
