@@ -376,7 +376,9 @@ async fn long_response(
     let body = if text.len() < LONG_BYTES {
         ResponseBody::short(encode(text))
     } else {
-        let Some(mut held) = connection.hold_answer(text.len()).await else { return no_room() };
+        let Some(mut held) = connection.hold_answer(text.len()).await else {
+            return response_dropped();
+        };
         let class =
             if text.len() < GZIP_BULK_BYTES_MIN { ReadClass::General } else { ReadClass::Bulk };
         let bytes = match compresses {
@@ -423,8 +425,15 @@ pub(super) fn body_error_response(reason: &BodyError, bytes_max: usize) -> HttpR
     }
 }
 
-pub(super) fn no_room() -> HttpResponse {
+fn no_room() -> HttpResponse {
     let text = "too much waits for slow clients: try again";
+    failure(StatusCode::SERVICE_UNAVAILABLE, RpcError::new(UNAVAILABLE, text))
+}
+
+/// Returns the error for a request that has run, and whose response exceeds the free memory.
+pub(super) fn response_dropped() -> HttpResponse {
+    let text = "too much waits for slow clients: the request has run, but its response was dropped. Try again \
+                only if it does not change the chain";
     failure(StatusCode::SERVICE_UNAVAILABLE, RpcError::new(UNAVAILABLE, text))
 }
 

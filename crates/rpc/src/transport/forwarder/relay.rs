@@ -22,7 +22,7 @@ use crate::{
     pages::response::{HttpResponse, ResponseBody, page, with_close},
     transport::{
         body::{HttpRequest, RequestText},
-        port::{JSON, body_error_response, failure, no_room},
+        port::{JSON, body_error_response, failure, response_dropped},
     },
 };
 use blockraft_primitives::limits::FORWARDER_RETRY_MS;
@@ -278,7 +278,7 @@ impl Relay {
             ResponseBody::short(body.collect().await.ok()?.to_bytes())
         } else {
             let Some(held) = self.client.hold_answer(length as usize).await else {
-                return Some(for_any_origin(no_room()));
+                return Some(for_any_origin(response_dropped()));
             };
             ResponseBody::long(body.collect().await.ok()?.to_bytes(), held)
         };
