@@ -106,7 +106,10 @@ impl FollowService {
             let host = source.host();
             match head.map(|head| head.id()) {
                 Ok(head) if head == own => {}
-                Ok(head) if BlockRelation::of(head, &*self.chain) != BlockRelation::OffChain => {
+                Ok(head)
+                    if head.number < own.number
+                        && BlockRelation::of(head, &*self.chain) != BlockRelation::OffChain =>
+                {
                     gaps.push(format!(
                         "{host} is behind, so it does not show that the old chain has stopped"
                     ));
