@@ -81,7 +81,16 @@ fn member_statuses<'a>(datadirs: impl Iterator<Item = &'a Path>) -> Vec<Option<C
 
 /// Returns the index of the first ready member, or else of the one that has applied the most.
 fn preferred_member(statuses: &[Option<ClusterStatus>]) -> usize {
-    let ready = statuses.iter().position(|status| unready_reason(status.as_ref()).is_none());
+    // A removed member stays ready for a moment, but the more advanced ones no longer list it.
+    let is_removed = |own: &ClusterStatus| {
+        statuses.iter().flatten().any(|other| {
+            other.applied_index > own.applied_index
+                && other.members.iter().all(|member| member.id != own.node_id)
+        })
+    };
+    let ready = statuses.iter().position(|status| {
+        unready_reason(status.as_ref()).is_none() && !status.as_ref().is_some_and(is_removed)
+    });
     let applied = |index: &usize| statuses[*index].as_ref().map(|status| status.applied_index);
     ready.or_else(|| (0..statuses.len()).rev().max_by_key(applied)).unwrap_or_default()
 }
@@ -112,6 +121,7 @@ mod tests {
             ([ready(5), ready(6), ready(6)], 0),
             ([leaderless(9), None, ready(5)], 2),
             ([removed(5), ready(5), ready(5)], 1),
+            ([ready(5), removed(6), ready(6)], 2),
             ([removed(2), leaderless(9), leaderless(8)], 1),
             ([None, leaderless(0), leaderless(0)], 1),
             ([None, None, None], 0),

@@ -92,8 +92,6 @@ fn commands_on_a_devnets_directory_avoid_a_removed_member() {
     let mut devnet = start(folder, &line);
     let banner = devnet.wait_for_banner().unwrap();
     run(&root, &["member", "remove", "1"]).unwrap();
-    let removed_url = format!("http://127.0.0.1:{port}/readyz");
-    until("node 1 is not ready", || http_get(&removed_url).ok().filter(|it| it.0 != 200));
     let second = RpcClient::local(port + 1);
     until("a block without node 1", || second.try_call("anvil_mine", json!(["0x3"])).ok());
     let save = |name: &str| {
