@@ -41,7 +41,8 @@ pages() { # folder
     mkdir -p "$1"
     # With everything that they link to, in the same places.
     tar -c --exclude=node_modules ./*.md LICENSE-* docs examples genesis bench/README.md rpc-spec/*.json etc/balancers \
-        etc/package/node.toml tests/suites/README.md tests/suites/manifest.toml tests/compat/README.md | tar -x --no-same-owner -C "$1"
+        etc/package/node.toml tests/suites/README.md tests/suites/manifest.toml tests/compat/README.md \
+        tests/kubernetes/README.md | tar -x --no-same-owner -C "$1"
 }
 
 echo "package: tarball"
