@@ -66,11 +66,10 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
     }
     let chain = TemporaryChain::new(&std::env::temp_dir())?;
     let mut accounts = accounts::derive(&args.mnemonic, &args.derivation_path, args.accounts)?;
-    let saved_timestamp = state.as_ref().and_then(StateFile::genesis_timestamp);
+    let saved = state.as_ref().map(StateFile::state);
     let (rpc_runtime, runtime) = (runtime()?, standalone_runtime()?);
     let fork = runtime.block_on(Fork::from_flags(&args.fork, address))?;
-    let genesis =
-        runtime.block_on(genesis::build_on(&args, &accounts, saved_timestamp, fork.as_ref()))?;
+    let genesis = runtime.block_on(genesis::build_on(&args, &accounts, saved, fork.as_ref()))?;
     let (base, prefix) = fork.map(|fork| (fork.base, fork.prefix)).unzip();
     let prefix = prefix
         .flatten()

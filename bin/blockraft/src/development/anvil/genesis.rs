@@ -15,6 +15,7 @@ use blockraft_primitives::{
     AnvilOptions, ClusterGenesis, ClusterOptions, Dialect, Hardfork, HardforkKind, decode_text,
     fork_keys,
 };
+use blockraft_rpc::IndexedState;
 use serde::Deserialize;
 use serde_json::value::{RawValue, to_raw_value};
 use std::{collections::BTreeMap, fs, path::Path, time::SystemTime};
@@ -29,12 +30,12 @@ const CREATE2_DEPLOYER: Address = address!("4e59b44847b379578588920ca78fbf26c0b4
 /// A JSON object whose values keep their text: a balance may be too long for a number of `serde_json`.
 type Object = BTreeMap<String, Box<RawValue>>;
 
-/// Returns the genesis. `saved_timestamp` is the time of block 0 in a saved state: with the same block 0,
-/// the saved blocks keep their hashes.
+/// Returns the genesis. It has the time of block 0 in the `saved` state, so that the saved blocks
+/// keep their hashes.
 pub(super) async fn build_on(
     args: &AnvilArgs,
     accounts: &[DevAccount],
-    saved_timestamp: Option<u64>,
+    saved: Option<&IndexedState>,
     fork: Option<&Fork>,
 ) -> anyhow::Result<ClusterGenesis> {
     let mut built_in = built_in()?;
@@ -53,10 +54,18 @@ pub(super) async fn build_on(
     for (address, balance) in &args.fund_accounts {
         genesis.alloc.entry(*address).or_default().balance = *balance;
     }
-    genesis.timestamp = saved_timestamp.unwrap_or(genesis.timestamp);
+    genesis.timestamp =
+        saved.and_then(IndexedState::genesis_timestamp).unwrap_or(genesis.timestamp);
     genesis.number = args.number.or(genesis.number);
     if let (Some(newest), None) = (args.hardfork.0, &args.init) {
-        init::add_blob_limits(&mut genesis.config, newest);
+        // Earlier releases gave Amsterdam the limits of Osaka. Their chains keep them, because the
+        // blob prices in receipts are derived from the limits.
+        let has_earlier_limits = saved
+            .zip(newest.blob_params())
+            .is_some_and(|(state, blobs)| state.has_lower_blob_target(blobs));
+        if !has_earlier_limits {
+            init::add_blob_limits(&mut genesis.config, newest);
+        }
     }
     let newest = args.hardfork.0.or_else(|| fork.map(|fork| fork.hardfork));
     if let Some((fork, newest)) = fork.zip(newest) {

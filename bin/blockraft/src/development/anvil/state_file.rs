@@ -44,9 +44,9 @@ impl StateFile {
         self.state.forked_block()
     }
 
-    /// Returns the time of the state's first block, if it has that block.
-    pub(super) fn genesis_timestamp(&self) -> Option<u64> {
-        self.state.genesis_timestamp()
+    /// Returns the indexed content of the file.
+    pub(super) fn state(&self) -> &IndexedState {
+        &self.state
     }
 
     /// Loads the state into the chain. If the chain cannot hold all of it, `target` is moved away from this file.

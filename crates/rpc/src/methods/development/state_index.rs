@@ -4,6 +4,7 @@
 //! and are read again when the chain takes them.
 
 use super::saved_state::{SavedAccount, SavedBlock, SavedFork, SavedHead};
+use alloy_eips::eip7840::BlobParams;
 use alloy_primitives::{Address, B256, U64, U256};
 use blockraft_primitives::{BaseValue, RestoredBlock};
 use serde::{
@@ -25,9 +26,9 @@ use std::{
 const BUFFER_BYTES: usize = 1 << 20;
 
 /// The JSON of a state.
-trait Source: Read + Seek + Send {}
+trait Source: Read + Seek + Send + Sync {}
 
-impl<T: Read + Seek + Send> Source for T {}
+impl<T: Read + Seek + Send + Sync> Source for T {}
 
 /// A state in anvil's format, ready to be loaded. Its memory grows with the accounts, and by some bytes for each transaction.
 pub struct IndexedState {
@@ -51,11 +52,14 @@ pub(super) struct Index {
     /// transactions without an outcome.
     pub(super) has_other_history: bool,
     genesis_timestamp: Option<u64>,
+    /// The most blob gas that one block has used.
+    blob_gas_max: u64,
+    has_excess_blob_gas: bool,
 }
 
 impl IndexedState {
     /// Indexes the UTF-8 JSON that begins at the source's position. Blocking.
-    pub fn read(mut source: impl Read + Seek + Send + 'static) -> io::Result<Self> {
+    pub fn read(mut source: impl Read + Seek + Send + Sync + 'static) -> io::Result<Self> {
         let position = Cell::new(source.stream_position()?);
         let index = index(&mut source, &position)?;
         Ok(Self { source: Box::new(source), index })
@@ -69,6 +73,16 @@ impl IndexedState {
     /// Returns the time of the state's first block, if it has that block.
     pub fn genesis_timestamp(&self) -> Option<u64> {
         self.index.genesis_timestamp
+    }
+
+    /// Returns whether the saved blocks were made with a lower target than that of `blobs`. A chain
+    /// has no excess blob gas until one of its blocks has reached the target.
+    pub fn has_lower_blob_target(&self, blobs: BlobParams) -> bool {
+        let index = &self.index;
+        let is_whole_chain = index.fork.is_none() && index.genesis_timestamp.is_some();
+        is_whole_chain
+            && index.has_excess_blob_gas
+            && index.blob_gas_max < blobs.target_blob_gas_per_block()
     }
 
     /// Reads an indexed block, and returns it with the number of its transactions. Blocking.
@@ -204,11 +218,15 @@ impl Index {
             number: U64,
             parent_hash: B256,
             timestamp: U64,
+            blob_gas_used: Option<U64>,
+            excess_blob_gas: Option<U64>,
         }
         let Block { header } = serde_json::from_str(json)?;
         if header.parent_hash.is_zero() {
             self.genesis_timestamp.get_or_insert_with(|| header.timestamp.to());
         }
+        self.blob_gas_max = self.blob_gas_max.max(header.blob_gas_used.unwrap_or_default().to());
+        self.has_excess_blob_gas |= header.excess_blob_gas.is_some_and(|gas| !gas.is_zero());
         self.blocks.insert(header.number.to(), range);
         Ok(())
     }
@@ -233,6 +251,7 @@ impl Index {
 mod tests {
     use super::*;
     use alloy_consensus::Header;
+    use alloy_eips::eip4844::DATA_GAS_PER_BLOB;
     use serde_json::json;
 
     #[test]
@@ -249,6 +268,24 @@ mod tests {
             for number in [1, 2] {
                 assert_eq!(state.block(number).unwrap().0.header, header(number));
             }
+        }
+    }
+
+    #[test]
+    fn excess_blob_gas_shows_the_target_of_a_saved_chain() {
+        let (old, new) = (BlobParams::osaka(), BlobParams::bpo2());
+        for (limits, blob_count, expected) in [(old, 9, true), (old, 5, false), (new, 21, false)] {
+            let used = blob_count * DATA_GAS_PER_BLOB;
+            let excess = limits.next_block_excess_blob_gas_osaka(0, used, 0);
+            let headers = [
+                Header { blob_gas_used: Some(used), ..Header::default() },
+                Header { number: 1, excess_blob_gas: Some(excess), ..Header::default() },
+            ];
+            let blocks = headers.map(|header| json!({ "header": header }));
+            let text = json!({ "blocks": blocks, "accounts": {} }).to_string();
+            let state = IndexedState::read(io::Cursor::new(text)).unwrap();
+            assert_eq!(state.has_lower_blob_target(new), expected, "{blob_count} blobs");
+            assert!(!state.has_lower_blob_target(limits));
         }
     }
 
