@@ -14,9 +14,9 @@ use crate::{
     error::{RpcError, RpcResult},
     methods::{
         declaration::{BlockParam, Declaration, ForkRoute},
-        lists::is_too_dense,
+        lists::{TOO_MANY_ITEMS, Weights},
         module::Responder,
-        params::is_bare_bytes,
+        params::{is_bare_bytes, json_at, json_field},
     },
 };
 use alloy_consensus::Header;
@@ -58,13 +58,20 @@ impl<S: Service> Fork<S> {
     }
 
     /// Parameters that do not parse are left to the local method, which has the error's text.
-    async fn route(&self, base: &Base, declaration: Declaration, mut call: Call) -> Routed {
+    async fn route(
+        &self,
+        base: &Base,
+        declaration: Declaration,
+        mut method: &str,
+        params: &str,
+    ) -> Routed {
         let Declaration { block, fork: route, .. } = declaration;
         let forked = base.origin().number;
+        let call = || self.decode_call(method, params, Weights::FREE_FORM);
         // The last block for which the upstream serves the call.
         let last = match route {
             ForkRoute::Local => return Ok(None),
-            ForkRoute::StateOrPosition(index, key) if is_position(&call.params[index][key]) => {
+            ForkRoute::StateOrPosition(index, key) if has_position(params, index, key) => {
                 Some(forked)
             }
             ForkRoute::State | ForkRoute::StateOrPosition(..) | ForkRoute::Listing => {
@@ -72,27 +79,26 @@ impl<S: Service> Fork<S> {
             }
             ForkRoute::Block | ForkRoute::Proof => Some(forked),
             ForkRoute::BlockAs(standard) => {
-                call.method = standard.to_owned();
+                method = standard;
                 Some(forked)
             }
-            ForkRoute::EncodedBlock => return route_encoded_block(base, call).await,
-            ForkRoute::BlockPair => return self.route_block_pair(base, call).await,
-            ForkRoute::Transaction => return self.route_transaction(base, call, false).await,
-            ForkRoute::Receipt => return self.route_transaction(base, call, true).await,
-            ForkRoute::Range(range) => return self.route_range(base, range, call).await,
+            ForkRoute::EncodedBlock => return route_encoded_block(base, call()?).await,
+            ForkRoute::BlockPair => return self.route_block_pair(base, call()?).await,
+            ForkRoute::Transaction => return self.route_transaction(base, call()?, false).await,
+            ForkRoute::Receipt => return self.route_transaction(base, call()?, true).await,
+            ForkRoute::Range(range) => return self.route_range(base, range, call()?).await,
             ForkRoute::ExplorerBlock(result) => {
-                return self.route_explorer_block(base, result, call).await;
+                return self.route_explorer_block(base, result, call()?).await;
             }
             ForkRoute::ExplorerTrace(result) => {
-                return self.route_explorer_trace(base, result, call).await;
+                return self.route_explorer_trace(base, result, call()?).await;
             }
             ForkRoute::ExplorerSearch(direction) => {
-                return self.route_explorer_search(base, direction, call).await;
+                return self.route_explorer_search(base, direction, call()?).await;
             }
         };
-        let Some(named) = block_value(&mut call.params, block) else { return Ok(None) };
-        let Ok(id) = Option::<BlockId>::deserialize(&*named) else { return Ok(None) };
-        let id = id.unwrap_or_default();
+        // The other parameters may be large, and are decoded here only for the upstream.
+        let Some(id) = self.named_block(params, block) else { return Ok(None) };
         let number = self.number_of(base, id).await?;
         let Some(number) = number.filter(|number| Some(*number) <= last) else {
             return match route {
@@ -105,10 +111,41 @@ impl<S: Service> Fork<S> {
                 _ => Ok(None),
             };
         };
-        if let BlockId::Number(_) = id {
+        let mut call = self.decode_call(method, params, Weights::FORWARDED)?;
+        if let (BlockId::Number(_), Some(named)) = (id, block_value(&mut call.params, block)) {
             *named = json!(U64::from(number));
         }
         Ok(Some(base.call_cached(call, |_| true).await?))
+    }
+
+    /// Returns a call in the form that the upstream takes.
+    fn decode_call(&self, method: &str, params: &str, weights: Weights) -> RpcResult<Call> {
+        if weights.is_too_dense(params) {
+            return Err(RpcError::invalid_params(TOO_MANY_ITEMS));
+        }
+        Ok(Call::new(method, self.decode_value(params).unwrap_or_else(|| json!([]))))
+    }
+
+    /// Returns the block that a call names; `None` if its parameters have another shape.
+    fn named_block(&self, params: &str, block: BlockParam) -> Option<BlockId> {
+        let json = match block {
+            BlockParam::At(index) => json_at(params, index)?,
+            BlockParam::Field(index, key) => json_field(json_at(params, index)?, key)?,
+            BlockParam::None | BlockParam::Range(_) => return None,
+        };
+        if Weights::FREE_FORM.is_too_dense(json) {
+            return None;
+        }
+        let id = Option::<BlockId>::deserialize(self.decode_value(json)?).ok()?;
+        Some(id.unwrap_or_default())
+    }
+
+    fn decode_value(&self, json: &str) -> Option<Value> {
+        let mut value = serde_json::from_str(json).ok()?;
+        if !self.api.rules.requires_hex_prefix {
+            add_hex_prefixes(&mut value);
+        }
+        Some(value)
     }
 
     /// Routes a method whose first two parameters are the ends of a range. The second is optional.
@@ -214,9 +251,11 @@ fn block_value(params: &mut Value, block: BlockParam) -> Option<&mut Value> {
     }
 }
 
-/// Returns whether a value is the index of a transaction. -1 stands for the end of the block.
-fn is_position(value: &Value) -> bool {
-    U64::deserialize(value).is_ok()
+/// Returns whether a field of a parameter is the index of a transaction. -1 stands for the end of
+/// the block.
+fn has_position(params: &str, index: usize, key: &str) -> bool {
+    let json = json_at(params, index).and_then(|param| json_field(param, key));
+    json.is_some_and(|json| serde_json::from_str::<U64>(json).is_ok())
 }
 
 /// Adds `0x` to bytes that lack it, because the upstream may require it.
@@ -249,22 +288,17 @@ impl<S: Service> RpcServiceT for Fork<S> {
         let routed = self.api.fork().and_then(|base| {
             let route = self.routes.get(&*request.method)?;
             // The local method refuses a call without its key, or with too many items.
-            let is_routed = route.declaration.fork != ForkRoute::Local
-                && route.check(&request).is_ok()
-                && !request.params.as_ref().is_some_and(|params| is_too_dense(params.get()));
+            let is_routed =
+                route.declaration.fork != ForkRoute::Local && route.check(&request).is_ok();
             is_routed.then_some((base, route))
         });
         let Some((base, route)) = routed else { return Either::Left(self.inner.call(request)) };
         let (fork, declaration) = (self.clone(), route.declaration);
         let bytes_max = route.response_bytes_max;
         Either::Right(Box::pin(async move {
-            let params =
-                request.params.as_ref().and_then(|params| serde_json::from_str(params.get()).ok());
-            let mut call = Call::new(&request.method, params.unwrap_or_else(|| json!([])));
-            if !fork.api.rules.requires_hex_prefix {
-                add_hex_prefixes(&mut call.params);
-            }
-            match fork.route(&base, declaration, call).await.transpose() {
+            let params = request.params.as_deref().map_or("[]", RawValue::get);
+            let routed = fork.route(&base, declaration, &request.method, params).await;
+            match routed.transpose() {
                 Some(result) => Responder::new(request.id, bytes_max).respond(result),
                 None => fork.inner.call(request).await,
             }

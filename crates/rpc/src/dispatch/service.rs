@@ -9,7 +9,7 @@ use super::{
 use crate::{
     context::api::Api,
     error::{RpcError, RpcResult},
-    methods::{eth::submit::SEND_RAW, lists::is_too_dense, module::Responder, params},
+    methods::{eth::submit::SEND_RAW, lists::Weights, module::Responder, params},
 };
 use alloy_primitives::Bytes;
 use blockraft_api::SubmitError;
@@ -88,7 +88,7 @@ impl RpcServiceT for MethodService {
                 let follower_route = route.declaration.follower;
                 let may_forward = follow::may_ask_upstream(follower_route)
                     && self.api.backend.follower().is_some()
-                    && !params.as_str().is_some_and(is_too_dense);
+                    && !params.as_str().is_some_and(|json| Weights::FREE_FORM.is_too_dense(json));
                 let forwarded = may_forward.then(|| {
                     let params = params.parse::<Vec<_>>().unwrap_or_default();
                     let call = Call::new(&method, serde_json::Value::Array(params));

@@ -21,7 +21,7 @@ use crate::{
         declaration::{NODE_SIGNED_SUBMISSION, TEST_COMMAND, TEST_READ},
         eth::state::parse_slot,
         module::{Module, Names, Run},
-        params::{FreeText, FromParams, Ignored, Param},
+        params::{FreeForm, FreeText, FromParams, Ignored, Param},
         request::TransactionArgs,
     },
 };
@@ -30,8 +30,8 @@ use blockraft_api::{DevelopmentError, Quantity};
 use blockraft_primitives::{
     AccountEdit, Control, DevelopmentCommand as Command, DevelopmentOutcome as Outcome,
 };
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Deserializer, de::Error as _};
+use serde_json::{Value, value::RawValue};
 use std::sync::Arc;
 
 pub(crate) fn register(module: &mut Module) {
@@ -466,7 +466,7 @@ impl Param for Addresses {
 /// The depth of a reorg, or an object with that and the transactions of the new blocks.
 struct ReorgOptions {
     depth: u64,
-    transactions: Option<Value>,
+    transactions: Option<ReorgPairs>,
 }
 
 impl Param for ReorgOptions {
@@ -474,33 +474,45 @@ impl Param for ReorgOptions {
         if !json.starts_with('{') {
             return Ok(Self { depth: Quantity::decode(index, json)?.0, transactions: None });
         }
-        let mut options = Value::decode(index, json)?;
-        let depth = Option::<Quantity>::decode(index, &options["depth"].to_string())?;
-        let transactions = ["txBlockPairs", "tx_block_pairs"]
-            .into_iter()
-            .find_map(|name| options.get_mut(name).map(Value::take));
+        #[derive(Deserialize)]
+        struct Fields {
+            depth: Option<Quantity>,
+            #[serde(rename = "txBlockPairs", alias = "tx_block_pairs")]
+            transactions: Option<ReorgPairs>,
+        }
+        let Fields { depth, transactions } = Param::decode(index, json)?;
         Ok(Self { depth: depth.map_or(1, u64::from), transactions })
     }
 }
 
 /// A transaction of a reorg: a request, or a signed one.
-#[derive(Clone, Deserialize)]
-#[serde(untagged, expecting = "a transaction request or a signed transaction")]
+#[derive(Clone)]
 enum ReorgTransaction {
     Request(Box<TransactionArgs>),
     Raw(Bytes),
+}
+
+/// The transactions of a reorg, each with the index of its block.
+type ReorgPairs = Vec<(ReorgTransaction, u64)>;
+
+impl<'de> Deserialize<'de> for ReorgTransaction {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let json = Box::<RawValue>::deserialize(deserializer)?;
+        let request = serde_json::from_str(json.get()).map(Self::Request);
+        request
+            .or_else(|_| serde_json::from_str(json.get()).map(Self::Raw))
+            .map_err(|_| D::Error::custom("a transaction request or a signed transaction"))
+    }
 }
 
 /// Unwinds the last blocks and mines the same number of replacements. The parameters are the depth and a list of pairs: a
 /// transaction and the zero-based index of the new block that includes it.
 async fn reorganise(
     api: Arc<Api>,
-    (options, transactions): (ReorgOptions, Option<Value>),
+    (options, transactions): (ReorgOptions, Option<ReorgPairs>),
 ) -> RpcResult<()> {
-    let (depth, transactions) =
-        (options.depth, options.transactions.or(transactions).unwrap_or(json!([])));
-    let pairs: Vec<(ReorgTransaction, u64)> = serde_json::from_value(transactions)
-        .map_err(|error| RpcError::invalid_argument(1, error))?;
+    let depth = options.depth;
+    let pairs = options.transactions.or(transactions).unwrap_or_default();
     if let Some((_, block)) = pairs.iter().find(|(_, block)| *block >= depth) {
         let text = format!("block {block} is not among the {depth} new ones, counted from 0");
         return Err(RpcError::invalid_params(text));
@@ -560,7 +572,8 @@ impl Param for IntervalMs {
         const SECONDS_MAX: u64 = 100;
         if json.starts_with('[') {
             // Hardhat chooses a time between the two.
-            let longest = Vec::<Value>::decode(index, json)?.iter().filter_map(Value::as_u64).max();
+            let FreeForm(range) = FreeForm::<Vec<Value>>::decode(index, json)?;
+            let longest = range.iter().filter_map(Value::as_u64).max();
             return longest
                 .map(Self)
                 .ok_or_else(|| RpcError::invalid_argument(index, "not a range of numbers"));
@@ -594,6 +607,7 @@ impl From<DevelopmentError> for RpcError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     #[test]
     fn mining_intervals_parse_as_seconds_or_milliseconds() {

@@ -1,13 +1,15 @@
 //! Bounds the lists in a request before their items are built.
 //!
 //! An item of two bytes can take hundreds in memory. A method therefore declares a [`ListLimit`]
-//! for each list of large items, and [`is_too_dense`] bounds every other list by the size of its
-//! text.
+//! for each list of large items, and [`Weights`] bound every other list by the size of its text.
 
 use crate::error::{RpcError, RpcResult};
 use blockraft_primitives::limits::{RPC_PARAM_BYTES_PER_VALUE_MIN, RPC_PARAM_VALUE_COUNT_BASE};
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use std::fmt;
+
+/// The reason for refusing a text that is too dense.
+pub(crate) const TOO_MANY_ITEMS: &str = "too many items";
 
 /// A limit on the items of the lists at one place in a method's parameters.
 #[derive(Debug)]
@@ -139,28 +141,73 @@ impl<'de> Visitor<'de> for ItemCounter {
     }
 }
 
-/// Returns whether decoding `json` would take memory out of proportion to its size.
-pub(crate) fn is_too_dense(json: &str) -> bool {
-    /// An array and an object count as this many values, because they allocate.
-    const ARRAY_WEIGHT: usize = 2;
-    const OBJECT_WEIGHT: usize = 3;
-    if json.len() * OBJECT_WEIGHT <= RPC_PARAM_VALUE_COUNT_BASE {
-        return false;
-    }
-    let (mut count, mut is_in_string) = (0, false);
-    let mut bytes = json.bytes();
-    while let Some(byte) = bytes.next() {
-        match byte {
-            b'"' => is_in_string = !is_in_string,
-            b'\\' => _ = bytes.next(),
-            _ if is_in_string => {}
-            b',' => count += 1,
-            b'[' => count += ARRAY_WEIGHT,
-            b'{' => count += OBJECT_WEIGHT,
-            _ => {}
+/// The number of values that each part of a JSON text counts as, by the memory that it takes in one
+/// kind of decoding. A text may have [`RPC_PARAM_VALUE_COUNT_BASE`] values, and one more for every
+/// [`RPC_PARAM_BYTES_PER_VALUE_MIN`] bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Weights {
+    item: usize,
+    array: usize,
+    object: usize,
+}
+
+impl Weights {
+    /// For a type that serde buffers at most once, as `flatten` and `untagged` do.
+    pub(crate) const TYPED: Self = Self { item: 1, array: 2, object: 3 };
+    /// For a [`serde_json::Value`] that is only sent on. Its smallest object takes 640 bytes.
+    pub(crate) const FORWARDED: Self = Self { item: 2, array: 2, object: 12 };
+    /// For a [`serde_json::Value`] of which a few copies exist at once.
+    pub(crate) const FREE_FORM: Self = Self { item: 6, array: 8, object: 40 };
+
+    /// Returns whether decoding `json` would take memory out of proportion to its size.
+    pub(crate) fn is_too_dense(self, json: &str) -> bool {
+        if json.len() * self.object <= RPC_PARAM_VALUE_COUNT_BASE {
+            return false;
         }
+        // This also counts within strings, but passes over long ones much faster.
+        let parts = [(',', self.item), ('[', self.array), ('{', self.object)];
+        let upper_bound = parts.map(|(part, weight)| json.matches(part).count() * weight);
+        if upper_bound.iter().sum::<usize>() <= value_count_max(json.len()) {
+            return false;
+        }
+        let (mut count, mut is_in_string) = (0, false);
+        let mut bytes = json.bytes();
+        while let Some(byte) = bytes.next() {
+            match byte {
+                b'"' => is_in_string = !is_in_string,
+                b'\\' => _ = bytes.next(),
+                _ if is_in_string => {}
+                b',' => count += self.item,
+                b'[' => count += self.array,
+                b'{' => count += self.object,
+                _ => {}
+            }
+        }
+        count > value_count_max(json.len())
     }
-    count > RPC_PARAM_VALUE_COUNT_BASE + json.len() / RPC_PARAM_BYTES_PER_VALUE_MIN
+
+    /// Fails if `json`, which is the parameter at `index` or a part of it, is too dense.
+    pub(crate) fn check(self, index: usize, json: &str) -> RpcResult<()> {
+        if self.is_too_dense(json) {
+            return Err(RpcError::invalid_argument(index, TOO_MANY_ITEMS));
+        }
+        Ok(())
+    }
+}
+
+/// Fails if decoding `count` transactions from the RLP of the parameter at `index` would take
+/// memory out of proportion to its `bytes`. The shortest encoding has a tenth of a transfer's size.
+pub(crate) fn check_transaction_count(index: usize, count: usize, bytes: usize) -> RpcResult<()> {
+    const TRANSACTION_WEIGHT: usize = 18;
+    const HEX_DIGITS_PER_BYTE: usize = 2;
+    if count * TRANSACTION_WEIGHT > value_count_max(bytes * HEX_DIGITS_PER_BYTE) {
+        return Err(RpcError::invalid_argument(index, TOO_MANY_ITEMS));
+    }
+    Ok(())
+}
+
+fn value_count_max(text_bytes: usize) -> usize {
+    RPC_PARAM_VALUE_COUNT_BASE + text_bytes / RPC_PARAM_BYTES_PER_VALUE_MIN
 }
 
 #[cfg(test)]
@@ -202,6 +249,7 @@ mod tests {
     #[test]
     fn only_long_lists_of_tiny_values_are_too_dense() {
         let list = |item: &str, count| format!("[{}]", vec![item; count].join(","));
+        let is_too_dense = |json: &str| Weights::TYPED.is_too_dense(json);
         let address = format!(r#""0x{:040}""#, 1);
         let state_override = format!(r#"{address}:{{"balance":"0x1"}}"#);
         assert!(!is_too_dense(&list(&address, 100_000)));
@@ -209,5 +257,12 @@ mod tests {
         assert!(!is_too_dense(&format!(r#""\"{}""#, list("{}", 100_000))));
         assert!(!is_too_dense(&list("{}", 30_000)));
         assert!(is_too_dense(&list("{}", 100_000)) && is_too_dense(&list("0", 200_000)));
+
+        let transfer = format!(r#"{{"from":{address},"to":{address},"value":"0x1"}}"#);
+        assert!(!Weights::FORWARDED.is_too_dense(&list(&transfer, 10_000)));
+        assert!(!Weights::FREE_FORM.is_too_dense(&list(&address, 40_000)));
+        assert!(!Weights::FREE_FORM.is_too_dense(&list(&transfer, 2_500)));
+        assert!(check_transaction_count(0, 24_000, 24_000 * 108).is_ok());
+        assert!(check_transaction_count(0, 24_000, 24_000 * 10).is_err());
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The tuple's length is the method's arity. An `Option` may be absent or `null`; any other type is required.
 
-use super::lists::is_too_dense;
+use super::lists::Weights;
 use crate::{
     context::api::Api,
     error::{RpcError, RpcResult},
@@ -17,7 +17,7 @@ use blockraft_primitives::Transaction;
 use jsonrpsee::types::Params;
 use serde::{
     Deserializer as _,
-    de::{DeserializeOwned, Error as _, SeqAccess, Visitor},
+    de::{DeserializeOwned, Error as _, MapAccess, SeqAccess, Visitor},
 };
 use serde_json::value::RawValue;
 use std::{collections::BTreeMap, fmt, marker::PhantomData, sync::Arc};
@@ -40,6 +40,23 @@ pub(crate) fn first<T: Param>(params: &Params<'_>) -> RpcResult<T> {
     T::decode(0, split(params, COUNT_MAX)?[0])
 }
 
+/// Returns the JSON of the parameter at `index`, which is `null` if it is the first absent one.
+/// Returns `None` if more are absent, or the parameters are no array.
+pub(crate) fn json_at(params: &str, index: usize) -> Option<&str> {
+    let mut values = ["null"; COUNT_MAX];
+    let count = serde_json::Deserializer::from_str(params).deserialize_seq(Split(&mut values));
+    (count.ok()? >= index).then_some(values[index])
+}
+
+/// Returns the JSON of a field, which is `null` if it is absent. Returns `None` unless `json` is an
+/// object or `null`.
+pub(crate) fn json_field<'a>(json: &'a str, key: &str) -> Option<&'a str> {
+    if json == "null" {
+        return Some(json);
+    }
+    serde_json::Deserializer::from_str(json).deserialize_map(Field(key)).ok()
+}
+
 /// The parameters of a method: a tuple of [`Param`]s.
 pub(crate) trait FromParams: Sized {
     fn from_params(params: &Params<'_>, requires_prefix: bool) -> RpcResult<Self>;
@@ -56,6 +73,10 @@ pub(crate) trait Param: Sized {
 
 /// A parameter whose strings may look like bytes without `0x`. Storage slots are such, as in geth.
 pub(crate) struct FreeText<T>(pub(crate) T);
+
+/// A parameter that is decoded into a [`serde_json::Value`], or through one. It may have fewer
+/// items than others.
+pub(crate) struct FreeForm<T>(pub(crate) T);
 
 /// An optional parameter that has no effect.
 pub(crate) struct Ignored;
@@ -76,14 +97,19 @@ pub(crate) struct LazyList<T> {
 
 impl<T: DeserializeOwned> Param for T {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
-        if is_too_dense(json) {
-            return Err(RpcError::invalid_argument(index, "too many items"));
-        }
+        Weights::TYPED.check(index, json)?;
         serde_json::from_str(json).map_err(|error| decode_error(index, json, &error))
     }
 }
 
-impl<T: DeserializeOwned> Param for FreeText<T> {
+impl<T: DeserializeOwned> Param for FreeForm<T> {
+    fn decode(index: usize, json: &str) -> RpcResult<Self> {
+        Weights::FREE_FORM.check(index, json)?;
+        T::decode(index, json).map(Self)
+    }
+}
+
+impl<T: Param> Param for FreeText<T> {
     const IS_FREE_TEXT: bool = true;
 
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
@@ -223,6 +249,27 @@ impl<'a> Visitor<'a> for Split<'_, 'a> {
     }
 }
 
+/// Finds the last value of a key, and skips all others.
+struct Field<'k>(&'k str);
+
+impl<'a> Visitor<'a> for Field<'_> {
+    type Value = &'a str;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'a>>(self, mut fields: A) -> Result<&'a str, A::Error> {
+        let mut found = "null";
+        while let Some((key, value)) = fields.next_entry::<String, &RawValue>()? {
+            if key == self.0 {
+                found = value.get();
+            }
+        }
+        Ok(found)
+    }
+}
+
 /// A signed transaction as it is sent (EIP-2718), with its sender.
 pub(crate) fn decode_transaction(raw: &Bytes) -> RpcResult<Transaction> {
     let tx = TxEnvelope::decode_2718_exact(raw).map_err(RpcError::invalid_params)?;
@@ -233,7 +280,7 @@ pub(crate) fn decode_transaction(raw: &Bytes) -> RpcResult<Transaction> {
 /// Whether an address, a hash or other bytes of an argument have no `0x` in front. A tracer's settings are free text.
 fn lacks_prefix(json: &str) -> bool {
     // Only an argument that would be refused is parsed twice.
-    if !has_bare_bytes(json) || is_too_dense(json) {
+    if !has_bare_bytes(json) || Weights::TYPED.is_too_dense(json) {
         return false;
     }
     serde_json::from_str(json).map_or(true, |mut fields: BTreeMap<String, &RawValue>| {
@@ -292,6 +339,16 @@ mod tests {
         for json in ["[1]", "[ 1 , null ]"] {
             assert_eq!(parse(&Params::new(Some(json))).ok(), Some((1, None::<Address>)));
         }
+    }
+
+    #[test]
+    fn parts_of_the_parameters_are_found_without_decoding() {
+        let params = r#"[ 1, {"a": [2], "\u0062": {"a": 3} } ]"#;
+        let found = [0, 2, 3].map(|index| json_at(params, index));
+        assert_eq!(found, [Some("1"), Some("null"), None]);
+        let found = ["a", "b", "c"].map(|key| json_field(json_at(params, 1)?, key));
+        assert_eq!(found, [Some("[2]"), Some(r#"{"a": 3}"#), Some("null")]);
+        assert_eq!((json_at("{}", 0), json_field("[]", "a")), (None, None));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::{
 use alloy_primitives::Address;
 use blockraft_api::{AllowlistBackend, AllowlistChangeError};
 use blockraft_primitives::{Allowlist, AllowlistChange, AllowlistError};
-use serde_json::Value;
+use serde_json::value::RawValue;
 use std::sync::Arc;
 
 /// The declaration of a method that reads the allowlist.
@@ -21,7 +21,7 @@ const ADMIN_READ: Declaration = Declaration { access: Access::AdminKey, ..LOCAL_
 const ADMIN_COMMAND: Declaration = Declaration { effect: Effect::Change, ..ADMIN_READ };
 
 /// An array of addresses. Its items are checked here, to report Besu's errors.
-type Accounts = (FreeText<Option<Vec<Value>>>,);
+type Accounts = (FreeText<Option<Vec<Box<RawValue>>>>,);
 /// Makes the change of a method from its accounts.
 type Edit = fn(Vec<Address>) -> AllowlistChange;
 
@@ -58,7 +58,8 @@ async fn change_accounts(
     edit: Edit,
     (FreeText(accounts),): Accounts,
 ) -> RpcResult<&'static str> {
-    let accounts: Option<Vec<Address>> = accounts.iter().flatten().map(parse_account).collect();
+    let accounts: Option<Vec<Address>> =
+        accounts.iter().flatten().map(|account| parse_account(account)).collect();
     let Some(accounts) = accounts else {
         // Besu reports a missing list first.
         get_accounts(api, ()).await?;
@@ -73,6 +74,7 @@ async fn change_accounts(
     }
 }
 
-fn parse_account(account: &Value) -> Option<Address> {
-    account.as_str().filter(|text| text.starts_with("0x"))?.parse().ok()
+fn parse_account(account: &RawValue) -> Option<Address> {
+    let text: String = serde_json::from_str(account.get()).ok()?;
+    text.parse().ok().filter(|_| text.starts_with("0x"))
 }

@@ -6,6 +6,7 @@ use crate::{
     methods::{
         declaration::{Access, Declaration, PoolRead, state_at},
         engine::newest_answer,
+        lists::check_transaction_count,
         module::{Module, Run},
         params::decode_transaction,
     },
@@ -52,7 +53,10 @@ fn build(
     };
     let (spec, withdrawals) = (api.spec(), &attributes.withdrawals);
     let candidates = match &given {
-        Some(raw) => raw.iter().map(decode_transaction).collect::<RpcResult<_>>()?,
+        Some(raw) => {
+            check_transaction_count(2, raw.len(), raw.iter().map(|tx| tx.len()).sum())?;
+            raw.iter().map(decode_transaction).collect::<RpcResult<_>>()?
+        }
         None => pool_candidates(api),
     };
     let mut built = build_block(&spec, &parent.view, &parent.header, &attributes, &candidates)

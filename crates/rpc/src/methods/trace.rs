@@ -9,6 +9,7 @@ mod geth;
 mod hooks;
 mod instruction;
 mod live_state;
+mod options;
 mod parity;
 mod prestate;
 mod ranges;

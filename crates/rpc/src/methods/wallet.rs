@@ -10,8 +10,9 @@ use crate::{
             estimate::estimate_gas,
             submit::{receipt_within, sync_timeout_ms},
         },
+        lists::Weights,
         module::{Module, Run},
-        params::{FreeText, Ignored},
+        params::{FreeForm, FreeText, Ignored, Param},
         request::{TransactionArgs, check_compatible_fields},
     },
 };
@@ -88,10 +89,22 @@ pub(crate) fn register(module: &mut Module) {
         Run::Inline,
         names,
         TEST_READ,
-        |api, (address, data): (Address, FreeText<TypedData>)| {
+        |api, (address, FreeText(data)): (Address, FreeText<TypedDataParam>)| {
             api.wallet.sign_typed_data(address, &data.0)
         },
     );
+}
+
+/// The data of EIP-712, as an object or as a string with its JSON.
+struct TypedDataParam(TypedData);
+
+impl Param for TypedDataParam {
+    fn decode(index: usize, json: &str) -> RpcResult<Self> {
+        if json.starts_with('"') {
+            Weights::FREE_FORM.check(index, &String::decode(index, json)?)?;
+        }
+        FreeForm::decode(index, json).map(|data| Self(data.0))
+    }
 }
 
 impl Api {

@@ -28,8 +28,14 @@ impl Deref for Node {
 impl Node {
     /// Starts `blockraft` with the arguments in `line`, with `home` as working and home directory.
     pub(super) fn start(home: &Path, line: &str) -> Self {
+        Self::start_with(home, line, &[])
+    }
+
+    /// As [`Self::start`], with additional environment variables.
+    pub(super) fn start_with(home: &Path, line: &str, variables: &[(&str, &str)]) -> Self {
         let port = free_ports(1);
         let mut command = blockraft(&line.split_whitespace().collect::<Vec<_>>());
+        command.envs(variables.iter().copied());
         if line.starts_with("node") {
             command.args(["--rpc-addr", &format!("127.0.0.1:{port}")]);
         } else {

@@ -1,8 +1,9 @@
 //! Every list in a request is refused before its items are built, if it has too many.
 
-use super::harness::{ALICE, Node, assert_no_failures};
-use blockraft_rpc::{Access, declared_methods};
-use std::fs;
+use super::harness::{ALICE, COUNTER, Node, assert_no_failures};
+use alloy_primitives::B256;
+use blockraft_rpc::{Access, DeclaredMethod, declared_methods};
+use serde_json::json;
 
 /// Items in a flood. Each takes two to four bytes of text.
 const FLOOD_LEN: usize = 200_000;
@@ -12,7 +13,7 @@ const LIST_TYPES: [&str; 9] =
 
 /// Returns the parameters in which a method has lists, with `LIST` in place of the items, and an
 /// item.
-fn lists(method: &str) -> Vec<(String, &'static str)> {
+pub(super) fn lists(method: &str) -> Vec<(String, &'static str)> {
     let hash = format!(r#""0x{:064}""#, 1);
     let in_request = |before: &str, after: &str| {
         let access_list = format!(r#"[{before}{{"accessList":[LIST]}}{after}]"#);
@@ -69,43 +70,36 @@ fn lists(method: &str) -> Vec<(String, &'static str)> {
     }
 }
 
-/// Returns the peak of a node's resident memory in bytes; zero on systems without `/proc`.
-fn peak_memory(node: &Node) -> usize {
-    let status =
-        fs::read_to_string(format!("/proc/{}/status", node.process.id())).unwrap_or_default();
-    let peak =
-        status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
-    peak.map_or(0, |kib| kib.parse::<usize>().unwrap() * 1024)
+/// Returns the methods of the public port that have a list in their parameters.
+pub(super) fn methods_with_lists() -> impl Iterator<Item = DeclaredMethod> {
+    declared_methods().filter(|method| {
+        matches!(method.declaration.access, Access::Public | Access::TestKey)
+            && LIST_TYPES.iter().any(|name| method.params_type.contains(name))
+    })
 }
 
-fn error_of(node: &Node, method: &str, params: &str) -> String {
+pub(super) fn error_of(node: &Node, method: &str, params: &str) -> String {
     let body = format!(r#"{{"jsonrpc":"2.0","id":1,"method":"{method}","params":{params}}}"#);
     node.post(&body).unwrap()["error"]["message"].as_str().unwrap_or_default().to_owned()
 }
 
-fn is_refusal(error: &str) -> bool {
+pub(super) fn is_refusal(error: &str) -> bool {
     ["too many", "at most", "over the query limit"].iter().any(|text| error.contains(text))
 }
 
 #[test]
-fn flood_of_items_is_refused_in_bounded_memory_by_every_method_with_a_list() {
+fn flood_of_items_is_refused_by_every_method_with_a_list() {
     let home = tempfile::tempdir().unwrap();
     // A fork of this dialect has every method, and every layer that reads parameters.
     let upstream = Node::start(home.path(), "anvil");
     let node = Node::start(home.path(), &format!("anvil --fork-url {}", upstream.url));
-    let methods = declared_methods().filter(|method| {
-        matches!(method.declaration.access, Access::Public | Access::TestKey)
-            && LIST_TYPES.iter().any(|name| method.params_type.contains(name))
-    });
     let (mut failures, mut count) = (Vec::new(), 0);
-    for method in methods {
+    for method in methods_with_lists() {
         for (template, item) in lists(method.name) {
             let params = template.replace("LIST", &vec![item; FLOOD_LEN].join(","));
-            let before = peak_memory(&node);
             let error = error_of(&node, method.name, &params);
-            let growth = peak_memory(&node).saturating_sub(before);
-            if !is_refusal(&error) || growth > (16 << 20) + 10 * params.len() {
-                failures.push(format!("{} {template}: {growth} bytes: {error}", method.name));
+            if !is_refusal(&error) {
+                failures.push(format!("{} {template}: {error}", method.name));
             }
             count += 1;
         }
@@ -134,6 +128,24 @@ fn declared_list_limit_admits_its_count_and_refuses_one_more() {
     let full_block = format!(r#"{{"calls":[{}]}}"#, ["{}"; 4000].join(","));
     let params = format!(r#"[{{"blockStateCalls":[{full_block},{full_block},{full_block}]}}]"#);
     assert_eq!(error_of(&node, "eth_simulateV1", &params), "too many calls: 12000 > 10000");
+}
+
+#[test]
+fn fork_routes_a_call_with_long_lists_by_its_block() {
+    let home = tempfile::tempdir().unwrap();
+    let upstream = Node::start(home.path(), "anvil");
+    let counter = upstream.deploy(COUNTER);
+    upstream.transact(&json!({ "to": counter }));
+    let fork = Node::start(home.path(), &format!("anvil --fork-url {}", upstream.url));
+    let count_at = |block: &str, bundle_count| {
+        let mut bundles = vec![json!({ "transactions": [] }); bundle_count];
+        bundles[0] = json!({ "transactions": [{ "to": counter }] });
+        let results = fork.try_call("eth_callMany", json!([bundles, { "blockNumber": block }]));
+        results.map(|mut results| results[0][0]["value"].take())
+    };
+    assert_eq!(count_at("0x1", 5_000), Ok(json!(B256::with_last_byte(1))));
+    assert_eq!(count_at("latest", 30_000), Ok(json!(B256::with_last_byte(2))));
+    assert!(count_at("0x1", 30_000).is_err_and(|error| is_refusal(&error)));
 }
 
 #[test]

@@ -6,3 +6,5 @@ mod calls;
 mod fields;
 mod harness;
 mod lists;
+#[cfg(target_os = "linux")]
+mod memory;

@@ -37,6 +37,7 @@ pub(super) fn estimate_gas(api: &Api, params: CallParams, cancel: &CancelToken) 
         Simulation::at(api, block, (state.clone(), block_overrides.clone()), cancel)?;
     if simulation.env.cfg_env.spec >= SpecId::AMSTERDAM {
         // Even a transfer has no fixed price there.
+        drop(simulation);
         let block = if block.is_latest() { BlockId::pending() } else { block };
         return eth::estimate::estimate_gas(
             api,

@@ -25,6 +25,7 @@ use crate::{
         development::{IntervalSeconds, mine_at_intervals, node_info, reset, set_rpc_url},
         eth::logs::{LogFilter, is_small_search},
         module::{Declared::Replacement, Module, Run},
+        params::{FreeForm, Ignored},
     },
 };
 use alloy_consensus::Transaction as _;
@@ -96,9 +97,11 @@ pub(super) fn register_test_methods(module: &mut Module) {
         Replacement,
         |api, (IntervalSeconds(ms),)| async move { api.mine_by_the_clock(ms).await },
     );
-    module.add_async("hardhat_reset", Replacement, |api, (options,): (Value,)| {
-        reset(api, options, Command::ResetChain)
-    });
+    module.add_async(
+        "hardhat_reset",
+        Replacement,
+        |api, (FreeForm(options),): (FreeForm<Value>,)| reset(api, options, Command::ResetChain),
+    );
     module.add_async("hardhat_dropTransaction", Replacement, |api, (hash,): (B256,)| async move {
         Ok(api.drop_pooled(Command::DropTransaction(hash)).await?.pop())
     });
@@ -123,7 +126,7 @@ pub(super) fn register_test_methods(module: &mut Module) {
         Run::Inline,
         "anvil_impersonateSignature",
         TEST_COMMAND,
-        |_, _: (Value, Value)| -> RpcResult<()> {
+        |_, _: (Ignored, Ignored)| -> RpcResult<()> {
             Err(RpcError::invalid_params(
                 "signatures cannot be impersonated: use anvil_impersonateAccount",
             ))

@@ -1,6 +1,6 @@
 //! Rewrites parameters that only anvil accepts into their standard form.
 
-use crate::methods::lists::is_too_dense;
+use crate::methods::lists::Weights;
 use alloy_primitives::U64;
 use serde_json::{
     Value, json,
@@ -26,7 +26,7 @@ const REWRITES: [(&str, usize, Rewrite); 9] = [
 /// Returns the standard form of a call's parameters; `None` if they need no change.
 pub(super) fn normalize(method: &str, params: &RawValue) -> Option<Box<RawValue>> {
     let &(_, index, rewrite) = REWRITES.iter().find(|(name, ..)| *name == method)?;
-    if is_too_dense(params.get()) {
+    if Weights::FREE_FORM.is_too_dense(params.get()) {
         return None;
     }
     let mut params: Vec<Value> = serde_json::from_str(params.get()).ok()?;

@@ -3,7 +3,7 @@
 use crate::{
     context::api::Api,
     error::{RpcError, RpcResult},
-    methods::{declaration::TEST_COMMAND, module::Module},
+    methods::{declaration::TEST_COMMAND, module::Module, params::FreeForm},
 };
 use alloy_primitives::U64;
 use blockraft_api::{ForkOpener, ForkTarget};
@@ -14,14 +14,20 @@ use serde_json::{Value, json};
 use std::{error::Error, iter::successors, sync::Arc};
 
 pub(super) fn register(module: &mut Module) {
-    module.add_async("anvil_reset", TEST_COMMAND, |api, (options,): (Value,)| {
-        reset(api, options, Command::ResetChain)
-    });
-    module.add_async("hardhat_reset", TEST_COMMAND, |api, (options,): (Value,)| {
-        // On Hardhat an empty object leaves the fork; on anvil it forks the head again.
-        let options = if options == json!({}) { Value::Null } else { options };
-        reset(api, options, Command::Reset)
-    });
+    module.add_async(
+        "anvil_reset",
+        TEST_COMMAND,
+        |api, (FreeForm(options),): (FreeForm<Value>,)| reset(api, options, Command::ResetChain),
+    );
+    module.add_async(
+        "hardhat_reset",
+        TEST_COMMAND,
+        |api, (FreeForm(options),): (FreeForm<Value>,)| {
+            // On Hardhat an empty object leaves the fork; on anvil it forks the head again.
+            let options = if options == json!({}) { Value::Null } else { options };
+            reset(api, options, Command::Reset)
+        },
+    );
     module.add_async(["anvil_setRpcUrl", "hardhat_setRpcUrl"], TEST_COMMAND, set_rpc_url);
 }
 

@@ -165,6 +165,9 @@ fn simulate(
     let tx = simulation.transaction(request.clone())?;
     let result =
         simulation.run(tx.clone())?.map_err(|invalid| invalid_call(&simulation, &invalid, &tx))?;
+    let block_number = simulation.env.block_env.number;
+    // The trace builds the overridden state again.
+    drop(simulation);
     let types = [TraceType::Trace].into_iter().collect();
     let calls = trace_call(api, (request.into(), types, block, state, header), cancel)?.trace;
     let logs = result
@@ -176,7 +179,7 @@ fn simulate(
         "status": result.is_success(),
         "gasUsed": gas_used,
         "cumulativeGasUsed": gas_used,
-        "blockNumber": simulation.env.block_env.number,
+        "blockNumber": block_number,
         "type": U64::from(tx.tx_type),
         "logsBloom": logs_bloom(result.logs()),
         "logs": logs.collect::<Vec<_>>(),

@@ -5,16 +5,16 @@ use crate::{
     error::{RpcError, RpcResult},
     methods::{
         declaration::TEST_COMMAND,
-        eth::evm::{DynInspector, Simulation},
+        eth::{
+            evm::{DynInspector, Simulation},
+            overrides::StateOverrides,
+        },
         module::Module,
     },
 };
 use alloy_eips::BlockId;
 use alloy_primitives::{Address, B256, Bytes, U256, hex, map::B256Map};
-use alloy_rpc_types_eth::{
-    TransactionRequest,
-    state::{AccountOverride, StateOverride},
-};
+use alloy_rpc_types_eth::{TransactionRequest, state::AccountOverride};
 use blockraft_primitives::AccountEdit;
 use revm::context::result::ExecutionResult;
 use revm_inspectors::access_list::AccessListInspector;
@@ -123,7 +123,7 @@ fn find_slot(
     let request = || TransactionRequest::default().to(token).input(call.clone().into());
     let simulate =
         |overrides| Simulation::at(api, BlockId::latest(), (Some(overrides), None), cancel);
-    let mut simulation = simulate(StateOverride::default())?;
+    let mut simulation = simulate(StateOverrides::default())?;
     let tx = simulation.transaction(request())?;
     let mut watching = (AccessListInspector::new(Default::default()), simulation.stopper());
     // A call that fails reads nothing that could be changed.
@@ -132,7 +132,7 @@ fn find_slot(
         for slot in item.storage_keys {
             let state_diff = Some(B256Map::from_iter([(slot, B256::from(answer))]));
             let account = AccountOverride { state_diff, ..AccountOverride::default() };
-            let mut simulation = simulate(StateOverride::from_iter([(item.address, account)]))?;
+            let mut simulation = simulate(StateOverrides::of_account(item.address, &account))?;
             let tx = simulation.transaction(request())?;
             if let Ok(Ok(ExecutionResult::Success { output, .. })) = simulation.run(tx)
                 && output.data().as_ref() == answer.to_be_bytes::<32>()

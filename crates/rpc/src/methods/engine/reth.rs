@@ -7,7 +7,11 @@ use super::{
 use crate::{
     context::api::Api,
     error::{RpcError, RpcResult},
-    methods::{declaration::ENGINE_COMMAND, module::Module, params::Deferred},
+    methods::{
+        declaration::ENGINE_COMMAND,
+        module::Module,
+        params::{Deferred, Param},
+    },
 };
 use alloy_consensus::{Block, TxEnvelope, proofs::calculate_transaction_root};
 use alloy_eips::eip7928::BlockAccessList;
@@ -21,15 +25,35 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 /// A block's RLP, alone or with that of its access list, or alloy's `ExecutionData`.
-#[derive(Deserialize)]
-#[serde(
-    untagged,
-    expecting = "a block's RLP, or an object with `block` and `bal` or with `payload` and `sidecar`"
-)]
 enum BlockParam {
     Alone(Bytes),
     WithList { block: Bytes, bal: Option<Bytes> },
     ExecutionData { payload: Box<PayloadParam>, sidecar: ExecutionPayloadSidecar },
+}
+
+impl Param for BlockParam {
+    fn decode(index: usize, json: &str) -> RpcResult<Self> {
+        #[derive(Deserialize)]
+        struct Fields {
+            block: Option<Bytes>,
+            bal: Option<Bytes>,
+            payload: Option<Box<PayloadParam>>,
+            sidecar: Option<ExecutionPayloadSidecar>,
+        }
+        if !json.starts_with('{') {
+            return Param::decode(index, json).map(Self::Alone);
+        }
+        match Param::decode(index, json)? {
+            Fields { block: Some(block), bal, .. } => Ok(Self::WithList { block, bal }),
+            Fields { payload: Some(payload), sidecar: Some(sidecar), .. } => {
+                Ok(Self::ExecutionData { payload, sidecar })
+            }
+            _ => Err(RpcError::invalid_argument(
+                index,
+                "expected an object with `block` and `bal`, or with `payload` and `sidecar`",
+            )),
+        }
+    }
 }
 
 /// A block with its hash and its access list, or the reason why it is invalid.

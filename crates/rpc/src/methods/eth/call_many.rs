@@ -5,7 +5,7 @@ use crate::{
     error::{REQUEST_TOO_LARGE, RpcError, RpcResult, revert_text},
     methods::{
         declaration::{BlockParam, Declaration, ForkRoute, read_of},
-        eth::{evm::Simulation, replay::state_inside_block},
+        eth::{evm::Simulation, overrides::StateOverrides, replay::state_inside_block},
         lists::{ListLimit, Scope, Step},
         module::{Module, Run},
         params::{Ignored, LazyList},
@@ -13,7 +13,7 @@ use crate::{
     },
 };
 use alloy_rpc_types_eth::{
-    BlockOverrides, Bundle, EthCallResponse, StateContext, TransactionIndex, state::StateOverride,
+    BlockOverrides, Bundle, EthCallResponse, StateContext, TransactionIndex,
 };
 use blockraft_primitives::limits::RPC_SIMULATED_CALL_COUNT_MAX;
 use revm::context::{TxEnv, result::ExecutionResult};
@@ -60,7 +60,7 @@ impl<'a> Bundles<'a> {
         api: &Api,
         bundles: BundleList,
         context: Option<StateContext>,
-        overrides: (Option<StateOverride>, Option<BlockOverrides>),
+        overrides: (Option<StateOverrides>, Option<BlockOverrides>),
         cancel: &'a CancelToken,
     ) -> RpcResult<Self> {
         let mut is_empty = true;
@@ -112,7 +112,7 @@ fn call_many(
     (bundles, context, overrides, _): (
         BundleList,
         Option<StateContext>,
-        Option<StateOverride>,
+        Option<StateOverrides>,
         Ignored,
     ),
     cancel: &CancelToken,

@@ -9,7 +9,7 @@ use crate::{
         workers::{CancelToken, timeout_error},
     },
     error::{ErrorKind, RpcError, RpcResult},
-    methods::request::TransactionArgs,
+    methods::{eth::overrides::StateOverrides, request::TransactionArgs},
 };
 use alloy_consensus::Header;
 use alloy_eips::BlockId;
@@ -21,10 +21,7 @@ use alloy_evm::{
     rpc::TryIntoTxEnv,
 };
 use alloy_primitives::{Address, U256};
-use alloy_rpc_types_eth::{
-    BlockOverrides, TransactionRequest,
-    state::{AccountOverride, StateOverride},
-};
+use alloy_rpc_types_eth::{BlockOverrides, TransactionRequest, state::StateOverride};
 use blockraft_execution::evm_env;
 use blockraft_primitives::ChainSpec;
 use blockraft_storage::StateView;
@@ -50,7 +47,7 @@ pub(crate) type CallState = CacheDB<CallDatabase>;
 
 /// The parameters of `eth_call` and similar methods: the call, its block, and overrides of the state and of the block.
 pub(crate) type CallParams =
-    (TransactionArgs, Option<BlockId>, Option<StateOverride>, Option<BlockOverrides>);
+    (TransactionArgs, Option<BlockId>, Option<StateOverrides>, Option<BlockOverrides>);
 
 /// A state, a block environment and the overrides of one request.
 pub(crate) struct Simulation<'a> {
@@ -79,7 +76,7 @@ impl<'a> Simulation<'a> {
     pub(crate) fn at(
         api: &Api,
         id: BlockId,
-        overrides: (Option<StateOverride>, Option<BlockOverrides>),
+        overrides: (Option<StateOverrides>, Option<BlockOverrides>),
         cancel: &'a CancelToken,
     ) -> RpcResult<Self> {
         if id.is_pending() && api.pool.read().status().0 > 0 {
@@ -97,7 +94,7 @@ impl<'a> Simulation<'a> {
         api: &Api,
         view: StateView,
         header: &Header,
-        overrides: (Option<StateOverride>, Option<BlockOverrides>),
+        overrides: (Option<StateOverrides>, Option<BlockOverrides>),
         cancel: &'a CancelToken,
     ) -> RpcResult<Self> {
         let mut simulation = Self::new(api, view, header, cancel);
@@ -108,7 +105,7 @@ impl<'a> Simulation<'a> {
     /// Switches from the rules of a block's transactions to those of calls, and applies overrides.
     pub(crate) fn prepare_calls(
         &mut self,
-        state_overrides: Option<StateOverride>,
+        state_overrides: Option<StateOverrides>,
         block_overrides: Option<BlockOverrides>,
     ) -> RpcResult<()> {
         self.env.cfg_env.disable_base_fee = self.rules.waives_base_fee;
@@ -213,18 +210,20 @@ impl<'a> Simulation<'a> {
     }
 
     /// Applies overrides to accounts. Precompiles that earlier overrides moved return to their addresses.
-    pub(crate) fn override_state(&mut self, overrides: StateOverride) -> RpcResult<()> {
-        let moved = |(address, account): (&Address, &AccountOverride)| {
-            (*address, account.move_precompile_to)
-        };
-        self.overridden = overrides.iter().map(moved).collect();
+    pub(crate) fn override_state(&mut self, overrides: StateOverrides) -> RpcResult<()> {
+        self.overridden = overrides.moves();
         if !self.overridden.is_empty() {
             // This only validates the overrides, because each run creates its own precompiles.
             let env = self.env.clone();
             let mut evm = EthEvmFactory::default().create_evm(&mut self.state, env);
             replace_precompiles(evm.precompiles_mut(), &self.overridden)?;
         }
-        apply_state_overrides(overrides, &mut self.state).map_err(RpcError::server)
+        // A table that grows holds its old and its new entries at once.
+        self.state.cache.accounts.reserve(self.overridden.len());
+        overrides.into_accounts().try_for_each(|account| {
+            apply_state_overrides(StateOverride::from_iter([account]), &mut self.state)
+                .map_err(RpcError::server)
+        })
     }
 
     /// Returns an account of the state; a missing one is empty.

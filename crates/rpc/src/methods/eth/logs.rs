@@ -26,8 +26,11 @@ use blockraft_primitives::{
 };
 use blockraft_storage::{BlockExcerpt, LogMatcher, LogQuery, Selector};
 use jsonrpsee::types::Params;
-use serde::{Deserialize, Deserializer, de::Error as _};
-use serde_json::Value;
+use serde::{
+    Deserialize, Deserializer,
+    de::{Error as _, IgnoredAny},
+};
+use serde_json::{Value, value::RawValue};
 use std::ops::RangeInclusive;
 
 /// Maximum size of a log in a response, in bytes, excluding its data.
@@ -95,9 +98,14 @@ pub(crate) struct LogFilter {
 
 impl<'de> Deserialize<'de> for LogFilter {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let value = Value::deserialize(deserializer)?;
-        let topic_count = value.get("topics").and_then(Value::as_array).map_or(0, Vec::len);
-        let filter = Filter::deserialize(value).map_err(D::Error::custom)?;
+        #[derive(Deserialize)]
+        struct Positions {
+            topics: Option<Vec<IgnoredAny>>,
+        }
+        let json = Box::<RawValue>::deserialize(deserializer)?;
+        let filter = serde_json::from_str(json.get()).map_err(D::Error::custom)?;
+        let Positions { topics } = serde_json::from_str(json.get()).map_err(D::Error::custom)?;
+        let topic_count = topics.map_or(0, |topics| topics.len());
         Ok(Self { filter, topic_count })
     }
 }

@@ -12,6 +12,7 @@ pub(crate) mod estimate;
 pub(crate) mod evm;
 pub(crate) mod fees;
 pub(crate) mod logs;
+pub(crate) mod overrides;
 pub(crate) mod prefetch;
 pub(crate) mod proof;
 pub(crate) mod replay;

@@ -2,14 +2,17 @@
 
 use super::evm::Simulation;
 use crate::{
-    context::{api::Api, call_database::BlockWrites, search::Located, workers::CancelToken},
-    error::{RpcError, RpcResult},
+    methods::eth::overrides::StateOverrides,
+    {
+        context::{api::Api, call_database::BlockWrites, search::Located, workers::CancelToken},
+        error::{RpcError, RpcResult},
+    },
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::BlockId;
 use alloy_evm::{EvmFactory, ToTxEnv, eth::EthEvmFactory};
 use alloy_primitives::U256;
-use alloy_rpc_types_eth::{BlockOverrides, state::StateOverride};
+use alloy_rpc_types_eth::BlockOverrides;
 use blockraft_execution::{before_transactions, overwritten_slots};
 use blockraft_primitives::{Transaction, limits::RPC_REPLAY_CACHE_BYTES_MAX};
 use blockraft_storage::{IncludedTransaction, Selector};
@@ -118,7 +121,7 @@ pub(crate) fn state_inside_block<'a>(
     api: &Api,
     id: BlockId,
     index: usize,
-    (state, block): (Option<StateOverride>, Option<BlockOverrides>),
+    (state, block): (Option<StateOverrides>, Option<BlockOverrides>),
     cancel: &'a CancelToken,
 ) -> RpcResult<Simulation<'a>> {
     let found = api.block(id)?.ok_or_else(|| RpcError::server("block not found"))?;

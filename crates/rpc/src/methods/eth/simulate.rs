@@ -12,14 +12,14 @@ use crate::{
     error::{REQUEST_TOO_LARGE, RpcError, RpcResult},
     methods::{
         declaration::{Declaration, state_at},
-        eth::call_many::call_limit,
+        eth::{call_many::call_limit, overrides::StateOverrides},
         lists::{ListLimit, Scope, Step},
         module::{Module, Run},
         request::TransactionArgs,
     },
 };
 use alloy_eips::{BlockId, eip4895::Withdrawals};
-use alloy_rpc_types_eth::{BlockOverrides, simulate::SimulatedBlock, state::StateOverride};
+use alloy_rpc_types_eth::{BlockOverrides, simulate::SimulatedBlock};
 use blockraft_primitives::limits::{
     RPC_SIMULATED_BLOCK_CALL_COUNT_MAX, RPC_SIMULATED_BLOCK_COUNT_MAX,
 };
@@ -83,7 +83,7 @@ struct Options {
 struct BlockCalls {
     block_overrides: Option<HeaderOverrides>,
     /// Written before the block runs.
-    state_overrides: Option<StateOverride>,
+    state_overrides: Option<StateOverrides>,
     calls: Vec<TransactionArgs>,
 }
 

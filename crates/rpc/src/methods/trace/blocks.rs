@@ -3,6 +3,7 @@
 use super::{
     env_of,
     geth::{NamedTrace, trace_transactions},
+    options::TracerOptions,
     state_before_block,
 };
 use crate::{
@@ -16,6 +17,7 @@ use crate::{
     methods::{
         declaration::{BlockParam, ForkRoute, block_at, read_of},
         eth::simulate::changes,
+        lists::check_transaction_count,
         module::{Module, Run},
         params::Ignored,
     },
@@ -24,12 +26,11 @@ use alloy_consensus::{Block, TxEnvelope};
 use alloy_eips::BlockId;
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes};
-use alloy_rlp::Decodable;
-use alloy_rpc_types_trace::geth::GethDebugTracingOptions;
+use alloy_rlp::{Decodable, Header};
 use blockraft_execution::{BlockAttributes, BuildInput, RingBuffers, execute_block};
 use blockraft_primitives::{SealedBlock, limits::RPC_TRACE_FILTER_COUNT_MAX};
 use serde::{Deserialize, Deserializer, de::Error as _};
-use serde_json::Value;
+use serde_json::value::RawValue;
 use std::{collections::BTreeSet, sync::Arc};
 
 pub(super) fn register(module: &mut Module) {
@@ -44,12 +45,14 @@ pub(super) fn register(module: &mut Module) {
 /// A block's RLP; its parent must be in the chain.
 fn trace_given_block(
     api: &Api,
-    (raw, options): (Bytes, Option<GethDebugTracingOptions>),
+    (raw, TracerOptions(options)): (Bytes, TracerOptions),
     cancel: &CancelToken,
 ) -> RpcResult<Vec<NamedTrace>> {
     let invalid = |error: &dyn std::fmt::Display| {
         RpcError::server(format!("could not decode block: {error}"))
     };
+    let count = transaction_count(&raw).map_err(|error| invalid(&error))?;
+    check_transaction_count(0, count, raw.len())?;
     let block = Block::<TxEnvelope>::decode(&mut raw.as_ref()).map_err(|error| invalid(&error))?;
     let signers: Option<Vec<_>> = senders::recover(&block.body.transactions).into_iter().collect();
     let signers = signers.ok_or_else(|| invalid(&"invalid transaction v, r, s values"))?;
@@ -65,7 +68,21 @@ fn trace_given_block(
         ommers: block.body.ommers,
         withdrawals: block.body.withdrawals,
     };
-    trace_transactions(api, &Arc::new(block), options.unwrap_or_default(), cancel)
+    trace_transactions(api, &Arc::new(block), options, cancel)
+}
+
+/// Counts the transactions in a block's RLP, without decoding them.
+fn transaction_count(mut block: &[u8]) -> alloy_rlp::Result<usize> {
+    let mut fields = Header::decode_bytes(&mut block, true)?;
+    let _header = Header::decode_bytes(&mut fields, true)?;
+    let mut transactions = Header::decode_bytes(&mut fields, true)?;
+    let mut count = 0;
+    while !transactions.is_empty() {
+        let length = Header::decode(&mut transactions)?.payload_length;
+        transactions = transactions.get(length..).ok_or(alloy_rlp::Error::InputTooShort)?;
+        count += 1;
+    }
+    Ok(count)
 }
 
 /// The state root after each transaction.
@@ -101,10 +118,11 @@ struct NumberOrId(BlockId);
 
 impl<'de> Deserialize<'de> for NumberOrId {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let value = Value::deserialize(deserializer)?;
-        let id = value
-            .as_u64()
-            .map_or_else(|| BlockId::deserialize(value.clone()), |number| Ok(number.into()));
+        let json = Box::<RawValue>::deserialize(deserializer)?;
+        let id = match json.get().parse::<u64>() {
+            Ok(number) => Ok(number.into()),
+            Err(_) => serde_json::from_str(json.get()),
+        };
         id.map(Self).map_err(D::Error::custom)
     }
 }

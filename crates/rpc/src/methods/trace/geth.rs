@@ -1,7 +1,9 @@
 //! `debug_trace…`: one of geth's tracers watches.
 
 use super::{
-    TraceBudget, env_of, erc7562, frames, prestate,
+    TraceBudget, env_of, erc7562, frames,
+    options::{TracedCallOptions, TracerOptions},
+    prestate,
     script::{ScriptError, Scripts},
     state_before_block, state_before_transaction, state_inside_block,
     struct_logs::StructLogs,
@@ -26,7 +28,7 @@ use alloy_primitives::B256;
 use alloy_rpc_types_eth::StateContext;
 use alloy_rpc_types_trace::geth::{
     FlatCallConfig, GethDebugBuiltInTracerType as BuiltIn, GethDebugTracerType,
-    GethDebugTracingCallOptions, GethDebugTracingOptions, GethTrace,
+    GethDebugTracingOptions, GethTrace,
 };
 use blockraft_primitives::{SealedBlock, Transaction};
 use revm::{
@@ -92,12 +94,11 @@ impl Session {
 
 fn trace_transaction(
     api: &Api,
-    (hash, options): (B256, Option<GethDebugTracingOptions>),
+    (hash, TracerOptions(options)): (B256, TracerOptions),
     cancel: &CancelToken,
 ) -> RpcResult<Trace> {
     let located = api.locate(&hash)?;
     let (header, included) = located.ok_or_else(|| RpcError::server("transaction not found"))?;
-    let options = options.unwrap_or_default();
     let mut session = Session::start(api, &options, cancel)?;
     let mut simulation = state_before_transaction(api, &header, included.index, cancel)?;
     let position = TxPosition::new(
@@ -112,11 +113,11 @@ fn trace_transaction(
 
 fn trace_block(
     api: &Api,
-    (id, options): (BlockId, Option<GethDebugTracingOptions>),
+    (id, TracerOptions(options)): (BlockId, TracerOptions),
     cancel: &CancelToken,
 ) -> RpcResult<Vec<NamedTrace>> {
     let block = api.block(id)?.ok_or_else(|| RpcError::server("block not found"))?;
-    trace_transactions(api, &block, options.unwrap_or_default(), cancel)
+    trace_transactions(api, &block, options, cancel)
 }
 
 /// A trace for each transaction of a block, which need not be in the chain: its parent is.
@@ -144,23 +145,18 @@ pub(super) fn trace_transactions(
 
 fn trace_call(
     api: &Api,
-    (request, block, options): (
-        TransactionArgs,
-        Option<BlockId>,
-        Option<GethDebugTracingCallOptions>,
-    ),
+    (request, block, options): (TransactionArgs, Option<BlockId>, TracedCallOptions),
     cancel: &CancelToken,
 ) -> RpcResult<Trace> {
-    let options = options.unwrap_or_default();
-    let overrides = (options.state_overrides, options.block_overrides);
-    let mut session = Session::start(api, &options.tracing_options, cancel)?;
+    let TracedCallOptions { tracer: options, environment } = options;
+    let overrides = (environment.state_overrides, environment.block_overrides);
+    let mut session = Session::start(api, &options, cancel)?;
     let block = block.unwrap_or_default();
-    let mut simulation = match options.tx_index {
+    let mut simulation = match environment.tx_index {
         Some(index) => state_inside_block(api, block, index as usize, overrides, cancel)?,
         None => Simulation::at(api, block, overrides, cancel)?,
     };
     let tx = simulation.transaction(request.resolve()?)?;
-    let options = options.tracing_options;
     trace(&mut simulation, tx, TxPosition::default(), options, &mut session)?
         .0
         .map_err(RpcError::server)
@@ -169,18 +165,14 @@ fn trace_call(
 /// Traces calls in sequence, each on the state left by the previous ones. Returns one list of traces for each bundle.
 fn trace_call_many(
     api: &Api,
-    (bundles, context, options): (
-        BundleList,
-        Option<StateContext>,
-        Option<GethDebugTracingCallOptions>,
-    ),
+    (bundles, context, options): (BundleList, Option<StateContext>, TracedCallOptions),
     cancel: &CancelToken,
 ) -> RpcResult<Vec<Vec<Trace>>> {
-    let options = options.unwrap_or_default();
-    let overrides = (options.state_overrides, options.block_overrides);
-    let mut session = Session::start(api, &options.tracing_options, cancel)?;
+    let TracedCallOptions { tracer: options, environment } = options;
+    let overrides = (environment.state_overrides, environment.block_overrides);
+    let mut session = Session::start(api, &options, cancel)?;
     Bundles::prepare(api, bundles, context, overrides, cancel)?.run(|simulation, tx| {
-        let options = options.tracing_options.clone();
+        let options = options.clone();
         let (trace, ran) = trace(simulation, tx, TxPosition::default(), options, &mut session)?;
         simulation.state.commit(ran.state);
         trace.map_err(RpcError::server)

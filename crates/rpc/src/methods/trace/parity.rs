@@ -14,7 +14,7 @@ use crate::{
         declaration::{
             BlockParam, ForkRoute, MINED_TRANSACTION, RangeRoute, block_at, read_of, state_at,
         },
-        eth::{evm::Simulation, logs::check_range},
+        eth::{evm::Simulation, logs::check_range, overrides::StateOverrides},
         module::{Module, Run, raw_json},
         params::{LazyList, decode_transaction},
         request::TransactionArgs,
@@ -24,7 +24,7 @@ use alloy_consensus::{Header, Sealed};
 use alloy_eips::{BlockId, BlockNumHash, BlockNumberOrTag};
 use alloy_evm::block::calc::{base_block_reward, block_reward, ommer_reward};
 use alloy_primitives::{Address, B256, Bytes, U256, map::HashSet};
-use alloy_rpc_types_eth::{BlockOverrides, Index, state::StateOverride};
+use alloy_rpc_types_eth::{BlockOverrides, Index};
 use alloy_rpc_types_trace::{
     filter::{TraceFilter, TraceFilterMode},
     parity::{
@@ -207,7 +207,7 @@ pub(crate) fn call(
         TransactionArgs,
         Types,
         Option<BlockId>,
-        Option<StateOverride>,
+        Option<StateOverrides>,
         Option<BlockOverrides>,
     ),
     cancel: &CancelToken,

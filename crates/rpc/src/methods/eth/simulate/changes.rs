@@ -10,7 +10,8 @@ use revm::database::{AccountState, DbAccount};
 pub(crate) fn changes(state: &CallState, keeps_empty: bool) -> StateDiff {
     let changed =
         |(address, account): (&Address, &DbAccount)| change(*address, account, keeps_empty);
-    let mut accounts: Vec<AccountDiff> = state.cache.accounts.iter().filter_map(changed).collect();
+    let mut accounts = Vec::with_capacity(state.cache.accounts.len());
+    accounts.extend(state.cache.accounts.iter().filter_map(changed));
     accounts.sort_unstable_by_key(|account| account.address);
     StateDiff { accounts, codes: Vec::new() }
 }

@@ -2,13 +2,16 @@
 
 use super::{BlockCalls, HeaderOverrides};
 use crate::{
-    error::{BLOCK_NUMBER_ORDER, BLOCK_TIME_ORDER, REQUEST_TOO_LARGE, RpcError, RpcResult},
-    methods::request::TransactionArgs,
+    methods::eth::overrides::StateOverrides,
+    {
+        error::{BLOCK_NUMBER_ORDER, BLOCK_TIME_ORDER, REQUEST_TOO_LARGE, RpcError, RpcResult},
+        methods::request::TransactionArgs,
+    },
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip4895::Withdrawals;
 use alloy_primitives::{U256, aliases::U64};
-use alloy_rpc_types_eth::{BlockOverrides, state::StateOverride};
+use alloy_rpc_types_eth::BlockOverrides;
 use blockraft_execution::{BlockAttributes, next_header};
 use blockraft_primitives::{ChainSpec, limits::RPC_SIMULATED_BLOCK_COUNT_MAX};
 
@@ -21,7 +24,7 @@ pub(super) struct PlannedBlock {
     time: u64,
     pub(super) overrides: BlockOverrides,
     pub(super) withdrawals: Withdrawals,
-    pub(super) state_overrides: Option<StateOverride>,
+    pub(super) state_overrides: Option<StateOverrides>,
     pub(super) calls: Vec<TransactionArgs>,
 }
 

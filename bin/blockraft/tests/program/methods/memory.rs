@@ -1,0 +1,233 @@
+//! A request takes at most 16 MiB plus ten times its size. The worst requests lie just under a
+//! limit, so each list is tried there, and far above.
+
+use super::{
+    harness::{ALICE, Node, assert_no_failures},
+    lists::{error_of, is_refusal, lists, methods_with_lists},
+};
+use alloy_consensus::Header;
+use alloy_primitives::{B256, Bytes};
+use blockraft_primitives::limits::{
+    RPC_PARAM_BYTES_PER_VALUE_MIN, RPC_PARAM_VALUE_COUNT_BASE, RPC_SIMULATED_CALL_COUNT_MAX,
+};
+use blockraft_rpc::{Access, declared_methods};
+use std::{collections::BTreeSet, fs, path::Path};
+
+/// The weights of an item, an array and an object, as in `crates/rpc/src/methods/lists.rs`.
+type Weights = [usize; 3];
+const TYPED: Weights = [1, 2, 3];
+const FORWARDED: Weights = [2, 2, 12];
+const FREE_FORM: Weights = [6, 8, 40];
+
+/// The item that takes the most memory as a `serde_json::Value`.
+const OBJECT: &str = r#"{"":0}"#;
+
+/// Places of lists that [`lists`] lacks: unknown keys, free-form values, and the ways to the
+/// upstream. Block 0 lies below the forked block.
+const OTHER_PLACES: [(&str, &str); 19] = [
+    ("eth_call", r#"[{"unknown":[LIST]},"0x0"]"#),
+    ("eth_call", r#"[{"authorizationList":[{"unknown":[LIST]}]}]"#),
+    ("eth_call", r#"[{},[LIST]]"#),
+    ("eth_simulateV1", r#"[{"blockStateCalls":[],"unknown":[LIST]}]"#),
+    ("eth_simulateV1", r#"[{"blockStateCalls":[{"blockOverrides":{"unknown":[LIST]}}]}]"#),
+    ("eth_getLogs", r#"[{"fromBlock":"0x0","topics":[[LIST],null]}]"#),
+    ("eth_subscribe", r#"["logs",{"topics":[[LIST],null]}]"#),
+    ("trace_filter", r#"[{"fromBlock":[LIST]}]"#),
+    ("debug_traceCall", r#"[{},"latest",{"tracer":"callTracer","tracerConfig":{"a":[LIST]}}]"#),
+    ("debug_traceCall", r#"[{},"0x0",{"tracer":"callTracer","tracerConfig":{"a":[LIST]}}]"#),
+    ("debug_traceCall", r#"[{},"latest",{"tracer":[LIST]}]"#),
+    ("debug_traceCall", r#"[{},"latest",{"unknown":[LIST]}]"#),
+    (
+        "debug_traceBlockByNumber",
+        r#"["0x2",{"tracer":"prestateTracer","tracerConfig":{"a":[LIST]}}]"#,
+    ),
+    ("anvil_reorg", r#"[{"txBlockPairs":[[{"unknown":[LIST]},1]]}]"#),
+    ("anvil_reset", r#"[{"forking":[LIST]}]"#),
+    ("anvil_impersonateSignature", "[[LIST],[LIST]]"),
+    ("eth_signTypedData_v4", r#"["ALICE",{"types":{},"primaryType":"A","message":[LIST]}]"#),
+    ("eth_feeHistory", r#"["0x9","latest",[[LIST]]]"#),
+    ("eth_getBalance", r#"["ALICE",{"unknown":[LIST]}]"#),
+];
+
+/// A node whose memory is measured.
+struct Probe {
+    node: Node,
+    failures: Vec<String>,
+}
+
+impl Probe {
+    fn start(home: &Path, line: &str) -> Self {
+        // Memory that an earlier request has freed would hide the growth of a later one.
+        let node = Node::start_with(home, line, &[("MIMALLOC_PURGE_DELAY", "0")]);
+        Self { node, failures: Vec::new() }
+    }
+
+    fn peak_bytes(&self) -> usize {
+        let path = format!("/proc/{}/status", self.node.process.id());
+        let status = fs::read_to_string(path).unwrap();
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+        peak.split_whitespace().next().unwrap().parse::<usize>().unwrap() * 1024
+    }
+
+    /// Makes a call, records a failure if it takes too much memory, and returns its error.
+    fn check(&mut self, method: &str, params: &str) -> String {
+        // This resets the peak to the present size.
+        fs::write(format!("/proc/{}/clear_refs", self.node.process.id()), "5").unwrap();
+        let before = self.peak_bytes();
+        let error = error_of(&self.node, method, params);
+        let growth = self.peak_bytes().saturating_sub(before);
+        if growth > (16 << 20) + 10 * params.len() {
+            let size = params.len();
+            self.failures.push(format!("{growth} bytes for {size}: {method} {params:.120}"));
+        }
+        error
+    }
+
+    /// Tries the lists that just pass each limit in place of `LIST`, and a list that passes none.
+    fn check_limits(&mut self, method: &str, template: &str) {
+        let lists = [
+            longest_list(OBJECT, FREE_FORM),
+            longest_list(OBJECT, FORWARDED),
+            longest_list(OBJECT, TYPED),
+            longest_list("0", TYPED),
+            repeated("{}", 200_000),
+        ];
+        for list in lists {
+            self.check(method, &template.replace("ALICE", ALICE).replace("LIST", &list));
+        }
+    }
+}
+
+fn repeated(item: &str, count: usize) -> String {
+    vec![item; count].join(",")
+}
+
+/// Returns as many items as `weights` admit, less a margin for the parameter around them.
+fn longest_list(item: &str, weights: Weights) -> String {
+    const MARGIN: usize = 400;
+    let text = format!("{item},");
+    let parts = [',', '[', '{'].into_iter().zip(weights);
+    let weight: usize = parts.map(|(part, weight)| text.matches(part).count() * weight).sum();
+    let unpaid_bytes = weight * RPC_PARAM_BYTES_PER_VALUE_MIN - text.len();
+    let free_bytes = (RPC_PARAM_VALUE_COUNT_BASE - MARGIN) * RPC_PARAM_BYTES_PER_VALUE_MIN;
+    repeated(item, free_bytes / unpaid_bytes)
+}
+
+/// Starts a fork of anvil's dialect, which has every method and every layer that reads parameters.
+fn start_fork(home: &Path) -> (Node, Probe) {
+    let upstream = Node::start(home, "anvil");
+    upstream.deploy("00");
+    let fork = Probe::start(home, &format!("anvil --fork-url {}", upstream.url));
+    fork.node.deploy("00");
+    (upstream, fork)
+}
+
+#[test]
+fn lists_just_under_each_limit_take_bounded_memory() {
+    let home = tempfile::tempdir().unwrap();
+    let (_upstream, mut fork) = start_fork(home.path());
+    let mut tried = BTreeSet::new();
+    for method in methods_with_lists() {
+        for (template, _) in lists(method.name) {
+            if tried.insert((template.clone(), format!("{:?}", method.declaration.fork))) {
+                fork.check_limits(method.name, &template);
+            }
+        }
+    }
+    for (method, template) in OTHER_PLACES {
+        fork.check_limits(method, template);
+    }
+    assert_no_failures(&fork.failures);
+
+    // These lists are indeed the longest that pass.
+    for (weights, template) in [
+        (TYPED, r#"[{},"latest",{"unknown":[LIST]}]"#),
+        (FORWARDED, r#"[{},"0x0",{"unknown":[LIST]}]"#),
+        (FREE_FORM, r#"[{},"latest",{"tracerConfig":[LIST]}]"#),
+    ] {
+        let list = longest_list(OBJECT, weights);
+        let mut call = |list: &str| fork.check("debug_traceCall", &template.replace("LIST", list));
+        assert_eq!(call(&list), "", "{template}");
+        assert!(is_refusal(&call(&format!("{list},{}", repeated(OBJECT, 200)))), "{template}");
+    }
+}
+
+#[test]
+fn list_in_place_of_any_type_of_parameter_takes_bounded_memory() {
+    let home = tempfile::tempdir().unwrap();
+    let (_upstream, mut fork) = start_fork(home.path());
+    let params = format!("[[{}]]", longest_list(OBJECT, TYPED));
+    let mut tried = BTreeSet::new();
+    for method in declared_methods() {
+        let types = method.params_type.replace("FreeForm<serde_json::value::Value>", "");
+        assert!(!types.contains("value::Value"), "{} needs `FreeForm`", method.name);
+        let first_type = types.split(',').next().unwrap().to_owned();
+        let is_served = matches!(method.declaration.access, Access::Public | Access::TestKey);
+        if is_served && tried.insert(first_type) {
+            fork.check(method.name, &params);
+        }
+    }
+    assert_no_failures(&fork.failures);
+}
+
+#[test]
+fn follower_reads_parameters_in_bounded_memory() {
+    let home = tempfile::tempdir().unwrap();
+    let upstream = Node::start(home.path(), "dev --datadir data");
+    let line = format!("node --datadir copy --genesis data/genesis.json --follow {}", upstream.url);
+    let mut follower = Probe::start(home.path(), &line);
+    follower.check_limits("eth_getTransactionCount", r#"["ALICE",[LIST]]"#);
+    assert_no_failures(&follower.failures);
+}
+
+#[test]
+fn valid_items_that_are_large_when_decoded_take_bounded_memory() {
+    let home = tempfile::tempdir().unwrap();
+    let mut probe = Probe::start(home.path(), "dev --datadir data");
+    // One more than fills a hash table of 65,536 entries.
+    let accounts = (1..=57_345).map(|number| format!(r#""0x1{number:039x}":{{}}"#));
+    let overrides = format!("{{{}}}", accounts.collect::<Vec<_>>().join(","));
+    for (method, template) in [
+        ("eth_call", r#"[{},"latest",STATE]"#),
+        ("eth_estimateGas", r#"[{},"latest",STATE]"#),
+        ("debug_traceCall", r#"[{},"latest",{"stateOverrides":STATE}]"#),
+        ("eth_callMany", r#"[[{"transactions":[{}]}],{},STATE]"#),
+    ] {
+        assert_eq!(probe.check(method, &template.replace("STATE", &overrides)), "", "{method}");
+    }
+
+    // Each of these fails after its items are decoded.
+    let calls = repeated("{}", RPC_SIMULATED_CALL_COUNT_MAX);
+    probe.check(
+        "eth_callMany",
+        &format!(r#"[[{{"transactions":[{calls}]}}],{{"blockNumber":"0x9"}}]"#),
+    );
+    let block = format!(r#"{{"calls":[{}]}}"#, repeated("{}", RPC_SIMULATED_CALL_COUNT_MAX / 2));
+    probe.check("eth_simulateV1", &format!(r#"[{{"blockStateCalls":[{block},{block}]}},"0x9"]"#));
+    probe.check("anvil_reorg", &format!("[1,[{}]]", longest_list("[{},1]", TYPED)));
+    for weights in [FREE_FORM, TYPED] {
+        let data = format!(
+            r#"{{"types":{{}},"primaryType":"A","message":[{}]}}"#,
+            longest_list(OBJECT, weights)
+        );
+        probe.check("eth_signTypedData_v4", &format!(r#"["{ALICE}",{data:?}]"#));
+    }
+    // The shortest transaction, with a signature of 1 and 1.
+    let transaction = [0xc9, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x1b, 0x01, 0x01];
+    for (count, is_refused) in [(7_500, false), (100_000, true)] {
+        let transactions = rlp_list(&transaction.repeat(count));
+        let block =
+            rlp_list(&[alloy_rlp::encode(Header::default()), transactions, vec![0xc0]].concat());
+        let error = probe.check("debug_traceBlock", &format!(r#"["{}"]"#, Bytes::from(block)));
+        assert_eq!(is_refusal(&error), is_refused, "{error}");
+        assert!(is_refused || error.contains(&B256::ZERO.to_string()), "{error}");
+    }
+    assert_no_failures(&probe.failures);
+}
+
+fn rlp_list(payload: &[u8]) -> Vec<u8> {
+    let mut list = Vec::new();
+    alloy_rlp::Header { list: true, payload_length: payload.len() }.encode(&mut list);
+    list.extend_from_slice(payload);
+    list
+}
