@@ -29,6 +29,15 @@ const SEALED_FIELDS: &str = "hash blockHash blockNumber blockTimestamp transacti
 
 type Outcome = Result<Value, String>;
 
+/// The outcomes of all methods that take a tag, while `parent` is the head.
+struct PendingOutcomes {
+    parent: Value,
+    pending: Vec<Outcome>,
+    latest: Vec<Outcome>,
+    /// The outcomes for the block that `pending` should describe.
+    next: Vec<Outcome>,
+}
+
 /// A chain whose block 1 deploys a counter. Each later block calls it, so no two are alike.
 struct Chain {
     node: Node,
@@ -130,6 +139,78 @@ impl Chain {
         Ok(result)
     }
 
+    /// Returns the outcome of each method that takes a tag.
+    fn ask_all(&self, node: &Node, tag: &str) -> Vec<Outcome> {
+        let methods = self.methods().filter(takes_number);
+        methods.map(|method| self.ask(node, &method, tag.into())).collect()
+    }
+
+    /// Pools a transaction, and compares `pending` with the block that then includes it.
+    fn check_pending(
+        &self,
+        node: &Node,
+        is_exempt: impl Fn(&DeclaredMethod, &Outcome) -> bool,
+    ) -> Vec<String> {
+        let (number, parent) = (node.head() + 1, node.block("latest"));
+        node.call("evm_setAutomine", json!([false]));
+        node.call("evm_setNextBlockTimestamp", json!([(1 << 32) + number]));
+        let request = json!({ "from": ALICE, "to": self.counter, "value": "0x1" });
+        node.call("eth_sendTransaction", json!([request]));
+        let (pending, latest) = (self.ask_all(node, "pending"), self.ask_all(node, "latest"));
+        node.call("evm_mine", json!([]));
+        let next = self.ask_all(node, &hex(number));
+        self.compare_pending(&PendingOutcomes { parent, pending, latest, next }, is_exempt)
+    }
+
+    fn compare_pending(
+        &self,
+        outcomes: &PendingOutcomes,
+        is_exempt: impl Fn(&DeclaredMethod, &Outcome) -> bool,
+    ) -> Vec<String> {
+        let PendingOutcomes { parent, pending, latest, next } = outcomes;
+        let mut failures = Vec::new();
+        for (index, method) in self.methods().filter(takes_number).enumerate() {
+            let (got, name) = (&pending[index], method.name);
+            let is_log_range = name == "eth_getLogs" || name == "eth_newFilter";
+            let is_latest = PENDING_IS_LATEST.contains(&name) || (self.is_anvil && is_log_range);
+            let expected = if is_latest { &latest[index] } else { &next[index] };
+            let is_right = if is_latest {
+                got.is_ok() && got == expected
+            } else if name.contains("AccessList") && name != "eth_createAccessList" {
+                *got == Ok(Value::Null) || fails_with(got, &["block not found"])
+            } else if name == "debug_getRawHeader" || name == "debug_getRawBlock" {
+                // The encoding includes the state root, so only the parent is compared.
+                let parent = &parent["hash"].as_str().unwrap()[2..];
+                got.as_ref().is_ok_and(|rlp| rlp.to_string().contains(parent))
+            } else {
+                is_similar(got, expected) || fails_with(got, &["pending block has no state root"])
+            };
+            if !is_right && !is_exempt(&method, got) {
+                let [got, expected] =
+                    [got, expected].map(|it| it.clone().map(|it| without_sealed_fields(&it)));
+                let place = format!("after {} (anvil: {})", parent["number"], self.is_anvil);
+                failures.push(format!("{name} {place}: {}", difference(&got, &expected)));
+            }
+        }
+        failures
+    }
+
+    /// Compares `pending` on a follower, whose pool is empty, with `pending` on its idle upstream.
+    fn check_follower_pending(&self, follower: &Node) -> Vec<String> {
+        // Each node takes the time from its own clock.
+        let without_times = |outcomes: Vec<Outcome>| -> Vec<Outcome> {
+            let strip = |value| without_fields(&value, "timestamp");
+            outcomes.into_iter().map(|outcome| outcome.map(strip)).collect()
+        };
+        let outcomes = PendingOutcomes {
+            parent: self.node.block("latest"),
+            pending: without_times(self.ask_all(follower, "pending")),
+            latest: without_times(self.ask_all(&self.node, "latest")),
+            next: without_times(self.ask_all(&self.node, "pending")),
+        };
+        self.compare_pending(&outcomes, |_, got| is_test_method(got))
+    }
+
     /// Compares each name of a block on `node` with its first name on `source`.
     fn compare(
         &self,
@@ -193,15 +274,23 @@ fn difference(got: &Outcome, expected: &Outcome) -> String {
 }
 
 fn without_sealed_fields(value: &Value) -> Value {
+    without_fields(value, SEALED_FIELDS)
+}
+
+/// Removes the fields at any depth whose names are among the words of `names`.
+fn without_fields(value: &Value, names: &str) -> Value {
     match value {
-        Value::Array(items) => items.iter().map(without_sealed_fields).collect(),
+        Value::Array(items) => items.iter().map(|item| without_fields(item, names)).collect(),
         Value::Object(fields) => {
-            let kept =
-                fields.iter().filter(|(key, _)| !SEALED_FIELDS.split(' ').any(|it| it == *key));
-            kept.map(|(key, field)| (key.clone(), without_sealed_fields(field))).collect()
+            let kept = fields.iter().filter(|(key, _)| !names.split(' ').any(|it| it == *key));
+            kept.map(|(key, field)| (key.clone(), without_fields(field, names))).collect()
         }
         other => other.clone(),
     }
+}
+
+fn is_test_method(outcome: &Outcome) -> bool {
+    fails_with(outcome, &["tenderly_simulateTransaction does not exist"])
 }
 
 fn is_similar(first: &Outcome, second: &Outcome) -> bool {
@@ -236,46 +325,49 @@ fn number_hash_and_tags_name_the_same_block_in_every_method() {
 fn pending_names_the_next_block_in_every_method() {
     for command in ["dev --datadir data", "anvil"] {
         let chain = Chain::start(command);
-        let node = &chain.node;
-        node.call("evm_setAutomine", json!([false]));
-        node.call("evm_setNextBlockTimestamp", json!([1u64 << 32]));
-        node.call(
-            "eth_sendTransaction",
-            json!([{ "from": ALICE, "to": chain.counter, "value": "0x1" }]),
-        );
-        let ask_all = |tag: &str| -> Vec<Outcome> {
-            let methods = chain.methods().filter(takes_number);
-            methods.map(|method| chain.ask(node, &method, tag.into())).collect()
-        };
-        let (pending, latest) = (ask_all("pending"), ask_all("latest"));
-        node.call("evm_mine", json!([]));
-        let mined = ask_all("0x5");
-        let mut failures = Vec::new();
-        for (index, method) in chain.methods().filter(takes_number).enumerate() {
-            let (got, name) = (&pending[index], method.name);
-            let is_log_range = name == "eth_getLogs" || name == "eth_newFilter";
-            let is_right = if PENDING_IS_LATEST.contains(&name) || (chain.is_anvil && is_log_range)
-            {
-                got.is_ok() && *got == latest[index]
-            } else if name.contains("AccessList") && name != "eth_createAccessList" {
-                *got == Ok(Value::Null) || fails_with(got, &["block not found"])
-            } else if name == "debug_getRawHeader" || name == "debug_getRawBlock" {
-                // The encoding includes the state root, so only the parent is compared.
-                let parent = node.block("0x4")["hash"].take();
-                got.as_ref()
-                    .is_ok_and(|rlp| rlp.to_string().contains(&parent.as_str().unwrap()[2..]))
-            } else {
-                is_similar(got, &mined[index])
-                    || fails_with(got, &["pending block has no state root"])
-            };
-            if !is_right {
-                let [got, mined] =
-                    [got, &mined[index]].map(|it| it.clone().map(|it| without_sealed_fields(&it)));
-                failures.push(format!("{command}: {name}: {}", difference(&got, &mined)));
-            }
-        }
-        assert_no_failures(&failures);
+        assert_no_failures(&chain.check_pending(&chain.node, |_, _| false));
     }
+}
+
+#[test]
+fn pending_names_the_next_block_on_a_fork() {
+    for (upstream, command) in [("dev --datadir data", "dev --datadir fork"), ("anvil", "anvil")] {
+        let chain = Chain::start(upstream);
+        let line = format!("{command} --fork-url {} --fork-block-number 3", chain.node.url);
+        let fork = Node::start(chain.home.path(), &line);
+        let is_documented = |method: &DeclaredMethod, got: &Outcome| match method.declaration.fork {
+            ForkRoute::Proof => fails_with(got, &["a fork has no proofs above block 3"]),
+            ForkRoute::Listing => fails_with(got, &["a fork cannot list"]),
+            _ => false,
+        };
+        // The head is first the forked block, and then a block above it.
+        for head in [3, 4] {
+            assert_eq!(fork.head(), head);
+            for from in (2..=head).map(hex) {
+                for method in ["eth_getLogs", "trace_filter"] {
+                    let range =
+                        |to| fork.call(method, json!([{ "fromBlock": from, "toBlock": to }]));
+                    assert_eq!(range("pending"), range("latest"), "{method} from {from}");
+                }
+            }
+            assert_no_failures(&chain.check_pending(&fork, is_documented));
+        }
+    }
+}
+
+#[test]
+fn pending_names_the_next_block_on_a_pruned_node() {
+    let mut chain = Chain::start("dev --datadir data");
+    // Only blocks in a segment are pruned.
+    chain.node.process.stop("TERM");
+    run(&chain.home.path().join("data"), &["db", "compact"]).unwrap();
+    chain.node = Node::start(chain.home.path(), "dev --datadir data --blocks 2");
+    until("the first blocks are pruned", || {
+        chain.node.call("anvil_mine", json!([20]));
+        (quantity(&chain.node.block("earliest")["number"]) > 3).then_some(())
+    });
+    chain.count(&chain.node);
+    assert_no_failures(&chain.check_pending(&chain.node, |_, _| false));
 }
 
 #[test]
@@ -333,14 +425,13 @@ fn follower_responds_as_its_upstream_or_reports_what_it_has_pruned() {
         until("the follower has the head", || (follower.head() == upstream.head()).then_some(()));
         follower
     };
-    let is_test_method =
-        |got: &Outcome| fails_with(got, &["tenderly_simulateTransaction does not exist"]);
     let agrees = |method: &DeclaredMethod, got: &Outcome, expected: &Outcome| {
         is_same_result(method, got, expected) || is_test_method(got)
     };
     let mut follower = follow("");
     let mut failures = chain.compare(&follower, upstream, 3, agrees);
     failures.extend(chain.compare(&follower, upstream, 4, agrees));
+    failures.extend(chain.check_follower_pending(&follower));
 
     // Only blocks in a segment are pruned.
     follower.process.stop("TERM");
@@ -354,10 +445,16 @@ fn follower_responds_as_its_upstream_or_reports_what_it_has_pruned() {
     let head = upstream.head();
     until("the follower has the head", || (pruned.head() == head).then_some(()));
     failures.extend(chain.compare(&pruned, upstream, head, agrees));
+    failures.extend(chain.check_follower_pending(&pruned));
     failures.extend(chain.compare(&pruned, upstream, 3, |_, got, expected| {
         // Recent headers outlast their blocks, and the hashes of older ones are not kept.
         let errors = ["pruned history unavailable", "is not available", "not found"];
         got == expected || *got == Ok(Value::Null) || fails_with(got, &errors)
     }));
+    // Only the nonce reflects the upstream's pool.
+    upstream.call("evm_setAutomine", json!([false]));
+    upstream.call("eth_sendTransaction", json!([{ "from": ALICE, "to": ALICE }]));
+    let nonce = |tag| quantity(&pruned.call("eth_getTransactionCount", json!([ALICE, tag])));
+    assert_eq!(nonce("pending"), nonce("latest") + 1);
     assert_no_failures(&failures);
 }

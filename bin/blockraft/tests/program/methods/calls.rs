@@ -103,6 +103,10 @@ fn scenarios(node: &Node) -> Vec<(Value, Option<&'static str>)> {
         (json!({ "to": "0x00000000000000000000000000000000000f4e54", "value": "0x1" }), None),
         (json!({ "to": counter }), None),
         (json!({ "to": counter, "accessList": access_list }), None),
+        (
+            json!({ "to": counter, "gasPrice": hex(1 << 34), "maxFeePerGas": null, "maxPriorityFeePerGas": null }),
+            None,
+        ),
         (json!({ "data": init_code(COUNTER) }), None),
         (json!({ "data": "0x60006000fd" }), None),
         (json!({ "data": "0x0c" }), None),
@@ -159,6 +163,38 @@ fn every_way_to_run_a_call_agrees_with_mining_it() {
                         ));
                     }
                 }
+            }
+        }
+    }
+    assert_no_failures(&failures);
+}
+
+#[test]
+fn every_way_to_run_a_call_refuses_fields_that_it_cannot_obey() {
+    let home = tempfile::tempdir().unwrap();
+    let node = Node::start(home.path(), "dev --datadir data");
+    let common = json!({ "from": ALICE, "to": BOB, "unknownKey": [{}] });
+    let mut failures = Vec::new();
+    for (fields, is_valid) in [
+        (json!({ "data": "0x01", "input": "0x01" }), true),
+        (json!({ "data": "0x01", "input": "0x02" }), false),
+        (json!({ "chainId": node.call("eth_chainId", json!([])) }), true),
+        (json!({ "chainId": "0x7777" }), false),
+        (json!({ "gas": "0x1" }), false),
+        (json!({ "value": U256::MAX }), false),
+        (json!({ "gasPrice": hex(1 << 34), "maxFeePerGas": hex(1 << 34) }), false),
+        (json!({ "maxFeePerGas": hex(1 << 34), "maxPriorityFeePerGas": hex(1 << 35) }), false),
+        (json!({ "authorizationList": [] }), false),
+    ] {
+        for method in call_methods() {
+            // As in geth, an estimate ignores a gas limit below that of a transfer.
+            if method == "eth_estimateGas" && fields.get("gas").is_some() {
+                continue;
+            }
+            let call = merged(&common, &fields);
+            let outcome = run(&node, method, &call, &Value::Null, &Value::Null).unwrap();
+            if outcome.is_success != is_valid {
+                failures.push(format!("{method} {fields}: {:.100}", outcome.text));
             }
         }
     }

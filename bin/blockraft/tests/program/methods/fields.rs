@@ -55,6 +55,12 @@ fn keys(object: &Value) -> Vec<&String> {
     object.as_object().unwrap().keys().collect()
 }
 
+/// Returns the transaction of a result without its signature; `None` for a refusal.
+fn unsigned_fields(result: &Result<Value, String>) -> Option<Value> {
+    let signature = json!({ "r": null, "s": null, "v": null, "yParity": null, "hash": null });
+    result.as_ref().ok().map(|result| merged(&result["tx"], &signature))
+}
+
 #[test]
 fn signed_transaction_has_every_field_of_its_request_or_is_refused() {
     // The fields that are refused without any other, from London on and before it.
@@ -86,7 +92,12 @@ fn signed_transaction_has_every_field_of_its_request_or_is_refused() {
                 }
                 let request = merged(&merged(&base, first), second);
                 let case = format!("{rules} {:?} {:?}", keys(first), keys(second));
-                match node.try_call("eth_signTransaction", json!([request])) {
+                let signed = node.try_call("eth_signTransaction", json!([request]));
+                let filled = node.try_call("eth_fillTransaction", json!([request]));
+                if unsigned_fields(&filled) != unsigned_fields(&signed) {
+                    failures.push(format!("{case}: eth_fillTransaction differs"));
+                }
+                match signed {
                     Ok(signed) => {
                         let effects = [first_effect, second_effect].into_iter();
                         let mut effects = effects.flat_map(|effect| effect.as_object().unwrap());

@@ -68,6 +68,19 @@ fn fetch(chain: &Chain, block: &Value) -> Vec<Traces> {
     let of_block = chain.client.call("trace_block", json!([number]));
     let types = ["trace", "stateDiff"];
     let replays = chain.client.call("trace_replayBlockTransactions", json!([number, types]));
+    let range = json!([{ "fromBlock": number, "toBlock": number }]);
+    assert_eq!(chain.client.call("trace_filter", range), of_block, "{}", chain.fork);
+    let alone =
+        transactions.iter().map(|tx| ("trace_replayTransaction", json!([tx["hash"], types])));
+    for (alone, in_block) in chain.batch(alone).iter().zip(list(&replays)) {
+        for key in ["output", "trace", "stateDiff"] {
+            assert_eq!(
+                alone[key], in_block[key],
+                "{}: {}",
+                chain.fork, in_block["transactionHash"]
+            );
+        }
+    }
     for (index, traces) in traces.iter_mut().enumerate() {
         let own = list(&of_block).iter().filter(|trace| trace["transactionPosition"] == index);
         traces.insert("trace_block", own.cloned().collect());
