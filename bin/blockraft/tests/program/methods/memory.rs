@@ -185,15 +185,21 @@ fn valid_items_that_are_large_when_decoded_take_bounded_memory() {
     let home = tempfile::tempdir().unwrap();
     let mut probe = Probe::start(home.path(), "dev --datadir data");
     // One more than fills a hash table of 65,536 entries.
-    let accounts = (1..=57_345).map(|number| format!(r#""0x1{number:039x}":{{}}"#));
-    let overrides = format!("{{{}}}", accounts.collect::<Vec<_>>().join(","));
-    for (method, template) in [
-        ("eth_call", r#"[{},"latest",STATE]"#),
-        ("eth_estimateGas", r#"[{},"latest",STATE]"#),
-        ("debug_traceCall", r#"[{},"latest",{"stateOverrides":STATE}]"#),
-        ("eth_callMany", r#"[[{"transactions":[{}]}],{},STATE]"#),
+    let overrides = |account: &str| {
+        let accounts = (1..=57_345).map(|number| format!(r#""0x1{number:039x}":{account}"#));
+        format!("{{{}}}", accounts.collect::<Vec<_>>().join(","))
+    };
+    let (empty, funded) = (overrides("{}"), overrides(r#"{"balance":"0x1"}"#));
+    for (method, template, state) in [
+        ("eth_call", r#"[{},"latest",STATE]"#, &empty),
+        ("eth_call", r#"[{},"latest",STATE]"#, &funded),
+        ("eth_estimateGas", r#"[{},"latest",STATE]"#, &funded),
+        ("debug_traceCall", r#"[{},"latest",{"stateOverrides":STATE}]"#, &funded),
+        ("eth_callMany", r#"[[{"transactions":[{}]}],{},STATE]"#, &funded),
+        // The state root takes more for each account that changes.
+        ("eth_simulateV1", r#"[{"blockStateCalls":[{"stateOverrides":STATE}]}]"#, &empty),
     ] {
-        assert_eq!(probe.check(method, &template.replace("STATE", &overrides)), "", "{method}");
+        assert_eq!(probe.check(method, &template.replace("STATE", state)), "", "{method}");
     }
 
     // Each of these fails after its items are decoded.

@@ -32,10 +32,12 @@ impl StateOverrides {
         self.0.iter().map(|(address, account)| (*address, account.move_precompile_to)).collect()
     }
 
-    /// Decodes the overrides one at a time.
+    /// Decodes the overrides one at a time, and skips those that change nothing.
     pub(crate) fn into_accounts(self) -> impl Iterator<Item = (Address, AccountOverride)> {
-        self.0.into_iter().map(|(address, account)| {
-            (address, serde_json::from_str(account.json.get()).expect("it was decoded before"))
+        self.0.into_iter().filter_map(|(address, encoded)| {
+            let account: AccountOverride =
+                serde_json::from_str(encoded.json.get()).expect("it was decoded before");
+            (account != AccountOverride::default()).then_some((address, account))
         })
     }
 }
