@@ -26,7 +26,14 @@ use blockraft_storage::{
 };
 use futures::future::{join, join_all};
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 use tokio::{
     runtime::Handle,
     sync::watch,
@@ -59,9 +66,12 @@ pub(crate) struct TransferTask {
 }
 
 /// The state that the attempts of one transfer share.
+#[derive(Default)]
 struct Run {
     /// The position that is being pulled, once there is one.
     position: watch::Sender<Option<LogPosition>>,
+    /// Whether the pulled state waits until an operator removes a retired generation.
+    awaits_operator: AtomicBool,
     attempts: Mutex<Attempts>,
     meter: Mutex<Meter>,
 }
@@ -140,12 +150,11 @@ impl TransferTask {
                 "the leader's Raft log no longer has the entries that this member lacks".to_owned()
             });
             tracing::info!("this member needs a state transfer from another member: {reason}");
-            let (position, attempts) = (watch::Sender::new(None), Mutex::default());
-            let run = Arc::new(Run { position, attempts, meter: Mutex::default() });
+            let run = Arc::new(Run::default());
             self.report(Some(TransferStatus::Running { percent: 0, seconds_left: None }));
             tokio::select! {
                 pulled = self.pull(&run) => if let Err(error) = pulled { return error },
-                () = self.renew_holds(run.position.subscribe()) => {}
+                () = self.renew_holds(&run) => {}
             }
             self.application.donor.set_suspended(false);
             self.report(None);
@@ -205,11 +214,17 @@ impl TransferTask {
     }
 
     /// Has all members keep their history and, once there is a position, their log. Meanwhile this member is no donor.
-    async fn renew_holds(&self, mut position: watch::Receiver<Option<LogPosition>>) {
+    async fn renew_holds(&self, run: &Run) {
+        let mut position = run.position.subscribe();
         loop {
             // An offer outlives its need if another leader's log has brought this member up to date.
             let own = self.store().applied().position;
             self.application.donor.set_suspended(!own.is_some_and(|own| self.is_of_use(own)));
+            // That wait has no bound, so the holds lapse and the other members can prune.
+            if run.awaits_operator.load(Ordering::Relaxed) {
+                sleep(PAUSE).await;
+                continue;
+            }
             let held = *position.borrow_and_update();
             let log = async {
                 if let Some(held) = held {
@@ -316,13 +331,13 @@ impl TransferTask {
             None => self.wait_for(self.monitor.confirmed_head(donor))?,
         };
         let state = Replacement { staged, confirmed_head, can_unwind: self.monitor.can_unwind() };
-        self.wait_for_retirement(&state)?;
-        Ok(state)
+        let waited = self.wait_for_retirement(&state, run);
+        run.awaits_operator.store(false, Ordering::Relaxed);
+        waited.map(|()| state)
     }
 
     /// Waits while `state` would retire this member's database, and there are too many retired generations. Blocking.
-    fn wait_for_retirement(&self, state: &Replacement) -> Result<(), NodeError> {
-        let mut is_reported = false;
+    fn wait_for_retirement(&self, state: &Replacement, run: &Run) -> Result<(), NodeError> {
         while self.is_needed()
             && self.store().applied_index() < state.staged.store().applied_index()
             && let Some(cause) = state.retirement_cause(self.store())?
@@ -330,7 +345,7 @@ impl TransferTask {
         {
             let cause = format!("the database must be retired, because {}", cause.reason());
             let text = obstacle_text(&cause, &error.to_string());
-            if !std::mem::replace(&mut is_reported, true) {
+            if !run.awaits_operator.swap(true, Ordering::Relaxed) {
                 tracing::error!("{text}");
             }
             self.faults.set(Fault::Transfer, Some(text));
@@ -444,11 +459,12 @@ impl TransferTask {
         }
         let limit = run.attempts.lock().reuse_limit();
         // The best donor lets this member keep the most, and then has the longest history.
-        let mut best: Option<((Reuse, bool), NodeId, DownloadPlan)> = None;
+        let mut best: Option<((Reuse, bool, bool), NodeId, DownloadPlan)> = None;
         for (donor, summary) in ranked.iter().filter(|(_, summary)| summary.head >= base) {
             let plan = self.store().plan_download(&mut self.source(*donor), base, limit);
             let plan = plan.inspect_err(|_| refused(*donor))?;
-            let merit = (plan.reuse, plan.reuse == Reuse::State || summary.oldest_state <= base);
+            let has_history = plan.reuse == Reuse::State || summary.oldest_state <= base;
+            let merit = (plan.reuse, !plan.shortens_chain, has_history);
             if best.is_none_or(|(most, ..)| merit > most) {
                 best = Some((merit, *donor, plan));
             }

@@ -187,12 +187,15 @@ impl BlockKeeper {
         loop {
             let missing = self.store.missing_blocks().unwrap_or_default();
             metrics::gauge!("blockraft_blocks_missing").set((missing.end - missing.start) as f64);
-            if missing.is_empty() {
+            if missing.is_empty() || self.is_pulling_state() {
                 failures = 0;
                 sleep(IDLE_PAUSE).await;
                 continue;
             }
             let records = self.fetch_last(missing.clone()).await;
+            if self.is_pulling_state() {
+                continue;
+            }
             let is_fetched = !records.is_empty();
             match self.on_store(move |store| store.write_older_blocks(&records)).await {
                 Ok(()) if is_fetched => {
@@ -217,6 +220,14 @@ impl BlockKeeper {
             }
             sleep(if failures < BACKFILL_ATTEMPTS { IDLE_PAUSE } else { RETRY_PAUSE }).await;
         }
+    }
+
+    /// Returns whether a state transfer is running. Its copy would lack the blocks that are
+    /// backfilled meanwhile, so that the database would be retired for them.
+    fn is_pulling_state(&self) -> bool {
+        let status = self.peers.raft.status();
+        let status = status.borrow();
+        status.transfers.contains_key(&status.id)
     }
 
     async fn fetch_last(&self, blocks: Range<u64>) -> Vec<BlockRecord> {

@@ -127,3 +127,26 @@ fn state_sync_interrupted_while_copying_local_data_leaves_no_partial_database() 
     assert!(!dir.path().join("generation-1").exists());
     own.check_store(&store, 0);
 }
+
+#[test]
+fn state_sync_after_a_missed_unwind_retires_only_history_that_the_chain_still_has() {
+    const FULL: u64 = u64::MAX;
+    let theirs = chain(0, 290, false);
+    let (_full_dir, full) = store_of(&theirs, options(10));
+    let (_pruned_dir, pruned) = store_of(&theirs, StoreOptions { blocks_kept: 10, ..options(10) });
+    // Expected: whether the database is retired, and the first block afterwards.
+    for (claim, common, own_history, donor, expected) in [
+        ("a reset", 0, 5, &full, (false, 0)),
+        ("a revert", 3, 5, &full, (false, 0)),
+        ("a reset, with all states", 0, FULL, &full, (false, 0)),
+        ("a revert, with all states", 3, FULL, &full, (true, 0)),
+        ("a donor that cannot show the reset", 0, 5, &pruned, (true, 24)),
+    ] {
+        let (_dir, store) = store_of(&chain(common, 12, true), options(own_history));
+        let plan = store.plan_download(&mut donor.donor(), 0, Reuse::State).unwrap();
+        assert_eq!(plan.shortens_chain, expected.1 > 0, "{claim}");
+        let (_, _, is_retired) = transfer(&store, donor);
+        assert_eq!((is_retired, store.first_block().unwrap()), expected, "{claim}");
+        assert_eq!(store.head(), donor.head(), "{claim}");
+    }
+}

@@ -445,6 +445,7 @@ impl Staged {
     }
 
     /// Returns whether `own` keeps all blocks or all states, and has some that are older than those of this generation.
+    /// The states of blocks that this generation has replaced do not count.
     pub fn lacks_history_of(&self, own: &Store) -> Result<bool, StorageError> {
         let stored = own.database().chain.blocks.range()?;
         // The reset of a fork discards the history.
@@ -453,9 +454,22 @@ impl Staged {
         }
         let first_block = self.store.database().chain.blocks.range()?.start;
         let lacks_blocks = own.blocks_kept() == u64::MAX && stored.start < first_block;
-        let lacks_states =
-            own.history_blocks() == u64::MAX && own.oldest_state() < self.store.oldest_state();
+        // The genesis file has the first state.
+        let oldest = own.oldest_state().max(own.genesis().header.number + 1);
+        let lacks_states = own.history_blocks() == u64::MAX
+            && own.oldest_state() < self.store.oldest_state()
+            && !self.replaces_block_of(own, oldest)?;
         Ok(lacks_blocks || lacks_states)
+    }
+
+    /// Returns whether this generation and `own` both store a block `number`, and the two differ.
+    fn replaces_block_of(&self, own: &Store, number: u64) -> Result<bool, StorageError> {
+        let stored_hash = |store: &Store| match store.database().chain.hash(number) {
+            Err(StorageError::BlockPruned { .. }) => Ok(None),
+            hash => hash,
+        };
+        let hashes = stored_hash(own)?.zip(stored_hash(&self.store)?);
+        Ok(hashes.is_some_and(|(old, new)| old != new))
     }
 }
 

@@ -30,6 +30,8 @@ pub enum Reuse {
 pub struct DownloadPlan {
     /// The part that is kept.
     pub reuse: Reuse,
+    /// Whether this store keeps all blocks, and the source cannot supply the oldest of them.
+    pub shortens_chain: bool,
     plan: Plan,
     /// The last block that is kept.
     kept: BlockId,
@@ -50,7 +52,18 @@ impl Store {
         // Older blocks are fetched after the transfer.
         let first_block = base.0.saturating_sub(BLOCK_HASH_WINDOW).max(genesis.0 + 1);
         let plan = Plan { first_block, ..Plan::new(&summary, base) };
-        let whole = DownloadPlan { reuse: Reuse::Nothing, plan, kept: genesis };
+        let mut whole =
+            DownloadPlan { reuse: Reuse::Nothing, shortens_chain: false, plan, kept: genesis };
+        let stored = self.database().chain.blocks.range()?;
+        let has_blocks = self.head_number() > genesis.0;
+        // A store that keeps all blocks is deleted only for a copy that reaches as far back.
+        if self.blocks_kept() == u64::MAX && has_blocks && stored.start < first_block {
+            if source.block_hash(stored.start)?.is_some() {
+                whole.plan.first_block = stored.start;
+            } else {
+                whole.shortens_chain = true;
+            }
+        }
         if limit == Reuse::Nothing {
             return Ok(whole);
         }
@@ -59,21 +72,26 @@ impl Store {
         // A new member skips the diffs below its history.
         if limit == Reuse::State && is_in_both_histories && (common != genesis || base == genesis) {
             let plan = Plan { base: common, first_block: common.0 + 1, keys: 0, ..plan };
-            return Ok(DownloadPlan { reuse: Reuse::State, plan, kept: common });
+            return Ok(DownloadPlan {
+                reuse: Reuse::State,
+                shortens_chain: false,
+                plan,
+                kept: common,
+            });
         }
-        let (kept, stored) = (common.min(base), self.database().chain.blocks.range()?);
+        let kept = common.min(base);
         let is_retained = kept.0.saturating_add(self.blocks_kept()) >= first_block;
         if !is_retained || !stored.contains(&kept.0) || stored.start > first_block {
             return Ok(whole);
         }
         let plan = Plan { first_block: kept.0 + 1, ..plan };
-        Ok(DownloadPlan { reuse: Reuse::Blocks, plan, kept })
+        Ok(DownloadPlan { reuse: Reuse::Blocks, shortens_chain: false, plan, kept })
     }
 
     /// Begins a planned download, in the place of an earlier one. An error of `proceed` interrupts the local copy.
     pub fn begin_planned_download(
         &self,
-        DownloadPlan { reuse, plan, kept }: DownloadPlan,
+        DownloadPlan { reuse, plan, kept, .. }: DownloadPlan,
         proceed: &dyn Fn() -> Result<(), TransferError>,
     ) -> Result<Download, TransferError> {
         if reuse == Reuse::Nothing {
