@@ -7,7 +7,7 @@
 //! - While any voter has another chain, a member leads only if a majority is compatible with its own.
 //! - If a leader contradicts a member in two consecutive rounds, an [`Inquiry`] decides whether the member abandons its chain.
 
-use crate::{ChainPoint, Inquiry, Journal, MembershipView, Mutant};
+use crate::{ChainPoint, Inquiry, Journal, LeadershipDigest, MembershipView, Mutant};
 use alloy_primitives::B256;
 use blockraft_primitives::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,6 +61,8 @@ pub struct ChainReport {
     pub can_unwind: bool,
     /// Whether it keeps a journal. Releases up to 0.3.0 do not, and report the heads of half-applied entries as exact.
     pub has_journal: bool,
+    /// The digest of its leaderships, if it has recorded any.
+    pub leaderships: Option<LeadershipDigest>,
 }
 
 impl ChainReport {
@@ -81,6 +83,8 @@ pub struct LocalChain<'a> {
     pub hash_at_peer_head: Option<B256>,
     /// Whether the chain can unwind blocks.
     pub can_unwind: bool,
+    /// The digest of the leaderships, if any are recorded.
+    pub leaderships: Option<LeadershipDigest>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -288,6 +292,11 @@ fn relate(
     }
     let only_grows = !own.can_unwind && !report.can_unwind;
     let differs = Relation::Differs { number: theirs.number.min(now.number) };
+
+    // The entries of a reused term may differ in a setting or in the pool, which points omit.
+    if own.leaderships.zip(report.leaderships).is_some_and(|(own, other)| own.contradicts(other)) {
+        return differs;
+    }
 
     // Two exact points of one index decide on every kind of chain.
     let is_exact = theirs.exact.is_some() && (report.has_journal || only_grows || is_idle);

@@ -18,6 +18,13 @@ pub(crate) struct Write {
     pub(crate) step: AppliedStep,
 }
 
+/// A change that a member's point does not show, with a hash of its content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Effect {
+    Admission(B256),
+    Settings(B256),
+}
+
 /// The blocks and the state, as of one step.
 #[derive(Clone, Debug)]
 pub(crate) struct Ledger {
@@ -36,8 +43,8 @@ pub(crate) struct Ledger {
     pub(crate) appended_count: u64,
     /// The point after each entry, from the first one on.
     pub(crate) points: Vec<ChainPoint>,
-    /// Every admitted transaction's hash and every settings change's hash, in order. Points show neither.
-    pub(crate) effects: Vec<B256>,
+    /// Every admission and every change of the settings, in order.
+    pub(crate) effects: Vec<Effect>,
 }
 
 impl Ledger {
@@ -78,6 +85,20 @@ impl Ledger {
         self.blocks.last().map_or(&self.genesis, |block| &block.header)
     }
 
+    /// Returns whether this ledger has applied the entries of `earlier`, from the same leaders.
+    pub(crate) fn continues(&self, earlier: &Self) -> bool {
+        let last_term = earlier.settings.leaderships.last().map_or(0, |it| it.term);
+        let id = |ledger: &Self, term| ledger.settings.leaderships.of_term(term).map(|it| it.id);
+        self.points.starts_with(&earlier.points)
+            && (0..=last_term).all(|term| id(self, term) == id(earlier, term))
+    }
+
+    /// Returns the effects from the first one on that `other` lacks.
+    pub(crate) fn effects_missing_in(&self, other: &Self) -> &[Effect] {
+        let pairs = self.effects.iter().zip(&other.effects);
+        &self.effects[pairs.take_while(|(own, other)| own == other).count()..]
+    }
+
     /// Returns the state after a block. An earlier one is replayed from the genesis.
     pub(crate) fn state_at(&self, number: u64) -> Arc<MemoryState> {
         if number == self.head().number {
@@ -115,12 +136,12 @@ impl Ledger {
         }
         for change in &step.pool {
             if let PoolChange::Put(record) = change {
-                self.effects.push(*record.transaction.tx_hash());
+                self.effects.push(Effect::Admission(*record.transaction.tx_hash()));
             }
         }
         if let Some(settings) = step.settings.as_ref().filter(|it| it.index != self.settings.index)
         {
-            self.effects.push(keccak256(format!("{:?}", settings.changes)));
+            self.effects.push(Effect::Settings(keccak256(format!("{:?}", settings.changes))));
         }
         self.settings = step.settings.as_ref().unwrap_or(&self.settings).clone();
         self.development = step.development.as_ref().unwrap_or(&self.development).clone();

@@ -3,6 +3,7 @@
 use super::*;
 use crate::{LogMatch, Member, MemberStatus, Quarantine, disputed_blocks};
 use StateRelation::{Differs, Invalid, Same, Unknown};
+use blockraft_primitives::{Leaderships, LogPosition};
 
 /// A member of a chain on which every entry is a block. All chains share the first five blocks.
 #[derive(Clone, Copy, Debug)]
@@ -51,6 +52,7 @@ impl Replica {
             is_confirmed: true,
             can_unwind,
             has_journal: true,
+            leaderships: None,
         }
     }
 
@@ -65,7 +67,7 @@ impl Replica {
         let query = comparison.query(journal.current(stored, can_unwind));
         let report = respond(&query.point);
         let hash_at_peer_head = self.hash(report.point.number);
-        let own = LocalChain { journal, stored, hash_at_peer_head, can_unwind };
+        let own = LocalChain { journal, stored, hash_at_peer_head, can_unwind, leaderships: None };
         comparison.observe(&view(&[]), peer, query, report, own);
     }
 }
@@ -140,12 +142,52 @@ fn peer_on_an_older_release_is_checked_for_divergence_only_while_idle() {
 }
 
 #[test]
+fn members_with_equal_points_differ_if_a_term_had_two_leaders() {
+    // A character is the id of the next term's leadership, and `-` is a term without one.
+    let digest = |ids: &str| {
+        let mut leaderships = Leaderships::default();
+        for (term, id) in (1..).zip(ids.bytes()).filter(|(_, id)| *id != b'-') {
+            leaderships.record(None, LogPosition { term, leader: 0, index: term }, id.into());
+        }
+        LeadershipDigest::of(&leaderships)
+    };
+    for (claim, own, other, expected) in [
+        ("equal", "ab", "ab", Same),
+        ("lagging", "a", "ab", Same),
+        ("before the upgrade", "", "ab", Same),
+        ("a reused term", "ab", "ac", Differs),
+        ("a reused term before the current one", "abd", "acd", Differs),
+        ("a lost leadership", "abd", "a-d", Differs),
+    ] {
+        let (replica, mut comparison) = (running(b'a', 9), Comparison::default());
+        let stored = replica.point(9);
+        let query = comparison.query(stored);
+        let report = ChainReport { leaderships: digest(other), ..replica.report(&stored, false) };
+        let chain = LocalChain {
+            journal: &mut replica.journal(),
+            stored,
+            hash_at_peer_head: Some(stored.hash),
+            can_unwind: false,
+            leaderships: digest(own),
+        };
+        comparison.observe(&view(&[]), 3, query, report, chain);
+        assert_eq!(comparison.state_relations()[&3], expected, "{claim}");
+    }
+}
+
+#[test]
 fn divergence_check_ignores_an_out_of_order_peer_response() {
     let (own, mut comparison) = (running(b'a', 9), Comparison::default());
     let (journal, stored) = (&mut own.journal(), own.point(9));
     let old = comparison.query(stored);
     own.probe(&mut comparison, 3, false, |at| own.report(at, false));
-    let chain = LocalChain { journal, stored, hash_at_peer_head: None, can_unwind: false };
+    let chain = LocalChain {
+        journal,
+        stored,
+        hash_at_peer_head: None,
+        can_unwind: false,
+        leaderships: None,
+    };
     comparison.observe(&view(&[]), 3, old, running(b'b', 9).report(&stored, false), chain);
     assert_eq!(comparison.state_relations()[&3], Same);
 }

@@ -4,7 +4,9 @@ use super::{
     faults::Fault, monitor::PeerMonitor, peer_table::PeerTable, probe::Probe, status::Answer,
 };
 use alloy_primitives::B256;
-use blockraft_cluster::{ChainPoint, ChainReport, Comparison, Inquiry, LocalChain, Query};
+use blockraft_cluster::{
+    ChainPoint, ChainReport, Comparison, Inquiry, LeadershipDigest, LocalChain, Query,
+};
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_raft::RaftStatus;
 use blockraft_storage::Store;
@@ -24,6 +26,11 @@ impl PeerMonitor {
     /// Returns the hash of this member's block at a height.
     pub(super) fn block_hash(&self, number: u64) -> Option<B256> {
         Some(self.chain.store.header(number).ok()??.hash())
+    }
+
+    /// Returns the digest of the leaderships that this member has applied.
+    pub(super) fn leadership_digest(&self) -> Option<LeadershipDigest> {
+        LeadershipDigest::of(&self.chain.store.settings().record().leaderships)
     }
 
     /// Begins a probe that compares chains.
@@ -52,9 +59,10 @@ impl PeerMonitor {
             };
             table.sync.add_answer(answer, own.into());
         }
+        let leaderships = self.leadership_digest();
         let (hash_at_peer_head, raft) = (self.block_hash(report.point.number), self.raft.borrow());
         let journal = &mut *self.chain.journal.lock();
-        let own = LocalChain { journal, stored, hash_at_peer_head, can_unwind };
+        let own = LocalChain { journal, stored, hash_at_peer_head, can_unwind, leaderships };
         table.comparison.observe(&raft.view(), peer, query, report, own);
     }
 

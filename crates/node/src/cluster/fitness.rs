@@ -181,6 +181,7 @@ impl Fitness {
             is_confirmed,
             leads: Some(cluster.at(Instant::now(), point.number).leader == Some(cluster.node_id)),
             history: Some(History::of(store)),
+            leaderships: self.monitor.leadership_digest(),
             has_upstream: self.monitor.has_upstream,
             follow,
             block_hash: probe.block.and_then(|number| self.monitor.block_hash(number)),

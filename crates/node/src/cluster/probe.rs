@@ -7,7 +7,7 @@ use super::{capabilities::Capabilities, history::History};
 use crate::peers::{Kind, Malformed, PeerRequest, wire};
 use alloy_primitives::B256;
 use blockraft_api::FollowStatus;
-use blockraft_cluster::{ChainPoint, ChainReport};
+use blockraft_cluster::{ChainPoint, ChainReport, LeadershipDigest};
 use blockraft_primitives::limits::PEER_ANSWER_WAIT_MS;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -71,6 +71,9 @@ pub(crate) struct Details {
     /// The states that the member keeps. Releases up to 0.3.0 omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) history: Option<History>,
+    /// The digest of the member's leaderships, which are recorded from cluster version 5 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) leaderships: Option<LeadershipDigest>,
     /// Whether the member has a URL to follow.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_upstream: bool,
@@ -92,6 +95,7 @@ impl Details {
             is_confirmed: self.is_confirmed,
             can_unwind: self.can_unwind == Some(true),
             has_journal: self.can_unwind.is_some(),
+            leaderships: self.leaderships,
         }
     }
 }
@@ -154,6 +158,7 @@ mod tests {
             can_unwind: None,
             leads: None,
             history: None,
+            leaderships: None,
             has_upstream: false,
             follow: None,
         });

@@ -28,9 +28,7 @@ impl World {
             }
             Decision::Abandon => {
                 let agrees = |other: &Machine| match self.env.summary.mistake {
-                    Some(Mistake::Rollback) => {
-                        other.chain.ledger.points.starts_with(&ledger.points)
-                    }
+                    Some(Mistake::Rollback) => other.chain.ledger.continues(ledger),
                     _ => self.is_intact(machine) && self.is_intact(other),
                 };
                 ("majority_keeps_its_chain", !self.is_majority(agrees))
@@ -63,13 +61,11 @@ impl World {
     /// Returns whether the histories of a majority of the machines are prefixes of one of them.
     pub(super) fn has_agreeing_majority(&self) -> bool {
         self.machines.iter().any(|longest| {
-            self.is_majority(|other| {
-                longest.chain.ledger.points.starts_with(&other.chain.ledger.points)
-            })
+            self.is_majority(|other| longest.chain.ledger.continues(&other.chain.ledger))
         })
     }
 
-    /// Returns whether all machines vote and are at a leader's point, except one that keeps a restored chain.
+    /// Returns whether all machines vote and have a leader's point, pool and settings, except one that keeps a restored chain.
     pub(super) fn has_converged(&self) -> bool {
         let keeps_chain = |it: &Machine| it.process.is_yielding && it.process.unused_at.is_none();
         let members = || self.machines.iter().filter(|machine| !keeps_chain(machine));
@@ -79,6 +75,7 @@ impl World {
                     && !machine.process.quarantine.needs_review()
                     && leader.raft.members().voters.iter().all(|ids| ids.contains(&machine.id()))
                     && machine.chain.ledger.point() == leader.chain.ledger.point()
+                    && machine.chain.ledger.effects == leader.chain.ledger.effects
             })
         })
     }

@@ -168,6 +168,10 @@ impl Machine {
                 false => drop(self.chain.apply(position, &entry.payload)?),
             }
             env.transactions.note_entry(&before, &self.applied_transactions());
+            if let Some(last) = self.chain.ledger.settings.leaderships.last() {
+                let first_id = *env.applied_ids.entry(last.term).or_insert(last.id);
+                env.summary.has_reused_term |= first_id != last.id;
+            }
             self.process.journal.record(self.chain.ledger.point());
         }
         if env.rng.chance(150) {

@@ -70,8 +70,12 @@ impl World {
         absent.iter().for_each(|at| self.machines[*at].crash(length_ms + 200, &mut self.env));
         self.env.only_kind = self.env.lost_kind;
         self.env.is_persisting = !self.env.loses_log_tail;
-        self.run_for(length_ms)?;
+        let later_ms = if self.env.loses_later_blocks { length_ms / 2 } else { 0 };
+        self.run_for(length_ms - later_ms)?;
         self.env.only_kind = None;
+        self.run_for(later_ms)?;
+        let imaged = &self.machines[order[0]];
+        self.env.summary.rolled_back_leaders += u64::from(imaged.leads(self.env.now));
         for at in holders {
             let down_ms = self.env.rng.within(200..=2500) + self.env.absence_ms;
             self.machines[*at].crash(down_ms, &mut self.env);

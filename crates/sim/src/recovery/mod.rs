@@ -34,7 +34,8 @@ pub enum Safeguard {
     TruncatedTail,
     /// The evidence of entries that a state transfer purges.
     PurgedTail,
-    /// The retirement of a database that a state transfer does not continue.
+    /// The retirement of a database that a state transfer does not continue. Without it only the
+    /// blocks are saved, and those cannot be imported if their branch has changed a setting.
     Retirement,
 }
 
@@ -53,6 +54,20 @@ pub struct RecoverySummary {
     pub half_applied: u64,
     /// Installed state transfers.
     pub transfers: u64,
+    /// State transfers whose donor had pruned the member's head.
+    pub pruned_heads: u64,
+    /// Rollbacks of the disk of a leader.
+    pub rolled_back_leaders: u64,
+    /// Whether members have applied the entries of two leaders of one term.
+    pub has_reused_term: bool,
+    /// Retired databases that differed from the cluster's state only in the pool.
+    pub pool_differences: u64,
+    /// Retired databases that differed from the cluster's state only in the settings.
+    pub settings_differences: u64,
+    /// Transactions that were saved from truncated log entries.
+    pub truncated_transactions: u64,
+    /// Transactions that were saved from the log entries that a state transfer purged.
+    pub purged_transactions: u64,
     /// State transfers that retired the replaced database.
     pub retired_by_transfers: u64,
     /// State transfers that deleted a database which they did not continue.

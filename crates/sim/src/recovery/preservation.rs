@@ -6,7 +6,10 @@ use super::{
     machine::Machine,
     world::{Environment, World},
 };
-use crate::{raft::Entry, store::Ledger};
+use crate::{
+    raft::Entry,
+    store::{Effect, Ledger},
+};
 use alloy_primitives::B256;
 use blockraft_cluster::{AppliedLog, Continuity, HeadStatus, PulledComparison};
 use blockraft_primitives::{LogEntry, LogPosition, PoolRecord};
@@ -59,7 +62,9 @@ impl Machine {
     pub(super) fn save_truncated(&mut self, env: &mut Environment) {
         let truncated = std::mem::take(&mut self.raft.truncated);
         if env.omitted != Some(Safeguard::TruncatedTail) {
-            env.transactions.saved.extend(truncated.iter().flat_map(transactions_of));
+            let hashes: Vec<_> = truncated.iter().flat_map(transactions_of).collect();
+            env.summary.truncated_transactions += hashes.len() as u64;
+            env.transactions.saved.extend(hashes);
         }
     }
 
@@ -72,14 +77,22 @@ impl Machine {
             can_unwind: env.can_unwind,
             lacks_history: false,
         };
+        env.summary.pruned_heads += u64::from(comparison.head == HeadStatus::Unknown);
         if env.omitted != Some(Safeguard::PurgedTail) {
-            env.transactions.saved.extend(self.unproven_log_tail(pulled));
+            let hashes = self.unproven_log_tail(pulled);
+            env.summary.purged_transactions += hashes.len() as u64;
+            env.transactions.saved.extend(hashes);
         }
-        let cause = comparison.retirement_cause();
-        if cause.is_some() && env.omitted != Some(Safeguard::Retirement) {
-            env.note(self.id(), format!("retires its database: {comparison:?}"));
-            env.summary.retired_by_transfers += 1;
-            return self.retire(env);
+        if comparison.retirement_cause().is_some() {
+            if env.omitted != Some(Safeguard::Retirement) {
+                env.note(self.id(), format!("retires its database: {comparison:?}"));
+                env.summary.retired_by_transfers += 1;
+                self.count_difference(pulled, env);
+                return self.retire(env);
+            }
+            if !own.effects_missing_in(pulled).iter().any(is_settings) {
+                env.transactions.saved.extend(own.heights.keys());
+            }
         }
         // A leader with a wrong root has the cluster's log, and another chain.
         let is_continued =
@@ -88,6 +101,17 @@ impl Machine {
             env.note(self.id(), format!("deletes a state that is not continued: {comparison:?}"));
             env.summary.lost_states += 1;
         }
+    }
+
+    /// Counts a database whose blocks `successor` has, and which differs in one kind of effect.
+    pub(super) fn count_difference(&self, successor: &Ledger, env: &mut Environment) {
+        let own = &self.chain.ledger;
+        let missing = own.effects_missing_in(successor);
+        if missing.is_empty() || head_status(own, successor, usize::MAX) != HeadStatus::Continued {
+            return;
+        }
+        env.summary.settings_differences += u64::from(missing.iter().all(is_settings));
+        env.summary.pool_differences += u64::from(!missing.iter().any(is_settings));
     }
 
     fn unproven_log_tail(&self, pulled: &Ledger) -> Vec<B256> {
@@ -137,6 +161,10 @@ impl World {
     fn stored_transactions(&self) -> BTreeSet<B256> {
         self.machines.iter().flat_map(Machine::stored_transactions).collect()
     }
+}
+
+fn is_settings(effect: &Effect) -> bool {
+    matches!(effect, Effect::Settings(_))
 }
 
 fn applied_log(ledger: &Ledger) -> AppliedLog<'_> {

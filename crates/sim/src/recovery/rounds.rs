@@ -7,8 +7,8 @@ use super::{
 };
 use alloy_primitives::B256;
 use blockraft_cluster::{
-    ChainPoint, ChainReport, EntryId, Founder, FoundingStep, Inquiry, Introduction, LocalChain,
-    LogMatch, LogView, Query, SearchOutcome, Usage, UsageMark,
+    ChainPoint, ChainReport, EntryId, Founder, FoundingStep, Inquiry, Introduction,
+    LeadershipDigest, LocalChain, LogMatch, LogView, Query, SearchOutcome, Usage, UsageMark,
 };
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_replica::ChainView;
@@ -107,6 +107,7 @@ impl Machine {
                     stored: self.chain.ledger.point(),
                     hash_at_peer_head: self.block_hash(report.point.number),
                     can_unwind: env.can_unwind,
+                    leaderships: LeadershipDigest::of(&self.chain.ledger.settings.leaderships),
                     journal: &mut self.process.journal,
                 };
                 let members = self.raft.statuses(env.now);
@@ -212,6 +213,7 @@ impl Machine {
             is_confirmed: self.process.comparison.is_confirmed(&self.raft.view(&members)),
             can_unwind: env.can_unwind,
             has_journal: true,
+            leaderships: LeadershipDigest::of(&self.chain.ledger.settings.leaderships),
         }
     }
 

@@ -37,6 +37,8 @@ pub(super) struct Environment {
     pub(super) only_kind: Option<EntryKind>,
     /// The only kind of the entries that a rollback loses, if there is one.
     pub(super) lost_kind: Option<EntryKind>,
+    /// Whether entries of all kinds follow those of that kind, and are lost with them.
+    pub(super) loses_later_blocks: bool,
     /// Whether the entries that a rollback loses are only in logs, and in no database.
     pub(super) loses_log_tail: bool,
     /// The additional time for which the machines that keep those entries are down, so that they need a transfer.
@@ -45,6 +47,8 @@ pub(super) struct Environment {
     pub(super) is_persisting: bool,
     /// The last id that was prepared for a leadership. The counter stands for a random number.
     pub(super) leadership_id: u64,
+    /// The first id that any machine has applied for each term.
+    pub(super) applied_ids: BTreeMap<u64, u64>,
     pub(super) transactions: Transactions,
     pub(super) omitted: Option<Safeguard>,
     pub(super) can_unwind: bool,
@@ -121,10 +125,12 @@ impl World {
                 2 => Some(EntryKind::Settings),
                 _ => None,
             },
+            loses_later_blocks: rollback_kind == 2 && seed / 40 % 3 == 2,
             loses_log_tail: rollback_kind == 3,
             absence_ms: if returns_late { 3000 } else { 0 },
             is_persisting: true,
             leadership_id: 0,
+            applied_ids: BTreeMap::new(),
             transactions: Transactions::default(),
             omitted: None,
             can_unwind,
@@ -280,6 +286,11 @@ impl World {
 
     fn carry_out(&mut self, at: usize, decision: Decision) -> Result<(), Violation> {
         self.check_decision(&self.machines[at], &decision)?;
+        if matches!(decision, Decision::Abandon)
+            && let Some(leader) = self.machines.iter().find(|it| it.leads(self.env.now))
+        {
+            self.machines[at].count_difference(&leader.chain.ledger, &mut self.env);
+        }
         let (machine, env) = (&mut self.machines[at], &mut self.env);
         env.note(machine.id(), format!("decides {decision:?}"));
         match decision {

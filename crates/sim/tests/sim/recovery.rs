@@ -37,17 +37,32 @@ fn every_invariant_holds_after_faults_outside_the_raft_model() {
         ("chains yielded", sum(|it| it.yielded)),
         ("chains kept", sum(|it| it.kept)),
         ("half-applied entries", sum(|it| it.half_applied)),
-        ("transfers", sum(|it| it.transfers)),
+        ("transfers after a cut of the log", sum(|it| it.transfers)),
+        ("heads that the donor had pruned", sum(|it| it.pruned_heads)),
         ("bare majorities", sum(|it| it.ran_bare_majority.into())),
     ];
+    let discards = [
+        ("rolled-back leaders", sum(|it| it.rolled_back_leaders)),
+        (
+            "reused terms",
+            sum(|it| (it.has_reused_term && it.mistake == Some(Mistake::Rollback)).into()),
+        ),
+        ("differences in the pool alone", sum(|it| it.pool_differences)),
+        ("differences in the settings alone", sum(|it| it.settings_differences)),
+        ("transactions in truncated entries", sum(|it| it.truncated_transactions)),
+        ("transactions in purged entries", sum(|it| it.purged_transactions)),
+        ("databases retired by transfers", sum(|it| it.retired_by_transfers)),
+    ];
     let undecidable = sum(|it| it.is_undecidable.into());
-    eprintln!("{count} seeds: {events:?}, {undecidable} without a majority for any chain");
+    eprintln!(
+        "{count} seeds: {events:?}, {discards:?}, {undecidable} without a majority for any chain"
+    );
     assert!(failed.is_empty(), "replay these with BLOCKRAFT_SIM_SEED: {failed:?}");
     // Check that the runs actually exercised the decisions.
     assert!(events.iter().all(|(_, total)| *total >= count / 50) && undecidable <= count / 100);
-    // Only three seeds of 40 combine a rollback with a long absence.
-    let retired = sum(|it| it.retired_by_transfers);
-    assert!(retired >= count / 100, "transfers have retired only {retired} databases");
+    // Only a fifth of the seeds has a rollback, and there are eight kinds of it.
+    assert!(sum(|it| it.retired_by_transfers) >= count / 100, "{discards:?}");
+    assert!(discards.iter().all(|(_, total)| *total >= count / 200), "{discards:?}");
 }
 
 #[test]
@@ -75,17 +90,21 @@ fn recovery_simulator_detects_every_planted_bug() {
 
 #[test]
 fn acknowledged_transactions_are_lost_without_any_one_safeguard() {
-    // A seed modulo 40 selects the kind of rollback.
-    for (safeguard, first) in
-        [(Safeguard::TruncatedTail, 17), (Safeguard::PurgedTail, 37), (Safeguard::Retirement, 27)]
-    {
+    // A seed modulo 40 selects the kind of rollback, and modulo 120 whether blocks follow a lost
+    // setting. Each search begins at a seed that has shown the loss.
+    for (loss, safeguard, first, step) in [
+        ("a crashed member's last receipt", Safeguard::TruncatedTail, 857, 40),
+        ("the same after a cut of the log", Safeguard::PurgedTail, 157, 40),
+        ("a branch that has changed a setting", Safeguard::Retirement, 6832, 120),
+        ("a pool", Safeguard::Retirement, 27, 40),
+    ] {
         let loses = |seed: &u64| {
             let violation = run_recovery_without(*seed, safeguard).violation;
             violation.is_some_and(|it| it.0 == "acknowledged_is_kept")
         };
-        let seed = (first..4000).step_by(40).find(loses);
-        let seed = seed.unwrap_or_else(|| panic!("{safeguard:?} is not needed"));
-        eprintln!("| {safeguard:?} | {seed} |");
+        let seed = (first..).step_by(step).take(100).find(loses);
+        let seed = seed.unwrap_or_else(|| panic!("{safeguard:?} is not needed for {loss}"));
+        eprintln!("| {safeguard:?} | {seed} | {loss} |");
         assert_eq!(run_recovery(seed, None).violation, None, "seed {seed} fails with it");
     }
 }
