@@ -269,7 +269,7 @@ impl PeerMonitor {
         // Before the first settings entry, the allowlists of this member's genesis file are required as well.
         if table.needed.0 != settings.record().index || settings.record().index == 0 {
             let needed = Capabilities::needed_by(settings.record());
-            table.needed = (settings.record().index, needed.with(&settings.effective_allowlists()));
+            table.require(settings.record().index, needed.with(&settings.effective_allowlists()));
             let fault = Capabilities::own().lacks(&table.needed.1).map(|missing| {
                 format!("the chain needs a program with {missing}: install a newer release")
             });

@@ -69,6 +69,22 @@ impl PeerTable {
         });
     }
 
+    /// Sets the features that the log requires as of the settings entry at `index`.
+    ///
+    /// The leader checks all programs before it requires a feature. A row that lacks only the new
+    /// features therefore predates an upgrade, and is reset so that the peer is probed again.
+    pub(super) fn require(&mut self, index: u64, needed: Capabilities) {
+        for row in self.rows.values_mut() {
+            if let Some(Program::Supported(features)) = &row.program
+                && features.lacks(&self.needed.1).is_none()
+                && features.lacks(&needed).is_some()
+            {
+                *row = Row::default();
+            }
+        }
+        self.needed = (index, needed);
+    }
+
     /// Returns the peers that get no vote and no entries because of their program, each with the reason.
     pub(super) fn exclusions(&self) -> BTreeMap<NodeId, String> {
         let reason = |id: NodeId, row: &Row| {
@@ -166,6 +182,20 @@ mod tests {
             assert_eq!(table.refusal().is_some(), program == old, "{claim}");
             assert_eq!(table.successor(&raft()), Some(successor), "{claim}");
         }
+    }
+
+    #[test]
+    fn new_requirement_excludes_a_peer_only_after_another_probe() {
+        let features = |names: &str| serde_json::from_str(names).unwrap();
+        let mut table = PeerTable::default();
+        table.require(1, features(r#"["settings"]"#));
+        table.row(2).program = supported(r#"["settings"]"#);
+        table.row(3).program = supported("[]");
+        table.require(2, features(r#"["settings","later"]"#));
+        assert!(table.exclusions().keys().eq(&[3]));
+        table.row(2).program = supported(r#"["settings"]"#);
+        table.require(3, features(r#"["settings","later"]"#));
+        assert!(table.exclusions().keys().eq(&[2, 3]));
     }
 
     #[test]
