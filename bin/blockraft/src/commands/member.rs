@@ -24,12 +24,15 @@ pub(crate) fn run(command: MemberCommand, format: OutputFormat) -> anyhow::Resul
             let (id, raft_addr, rpc_addr) = (member.id, member.raft_addr, member.rpc_addr);
             (Command::Add { id, raft_addr, rpc_addr }, node)
         }
-        MemberCommand::Promote { ids, node } => {
-            let mut ids = remaining_promotions(ids, &node.datadir)?;
+        MemberCommand::Promote { mut ids, node } => {
             let last = ids.pop().context("specify at least one node id to promote")?;
             // Raft changes its voters one at a time.
             for id in ids {
-                runtime()?.block_on(change_members(&node.datadir, Command::Promote { id }))?;
+                let promotion = change_members(&node.datadir, Command::Promote { id });
+                let cluster = runtime()?.block_on(promotion)?;
+                if let (Some(warning), OutputFormat::Text) = (cluster.warning, format) {
+                    output::print(&warning);
+                }
             }
             (Command::Promote { id: last }, node)
         }
@@ -42,22 +45,6 @@ pub(crate) fn run(command: MemberCommand, format: OutputFormat) -> anyhow::Resul
         OutputFormat::Text => output::print(&text(&command, &cluster, &datadir)?),
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Leaves out the members that an interrupted `member promote` has already promoted. If all are
-/// voters, the first one stays, so that the leader reports this.
-fn remaining_promotions(ids: Vec<u64>, datadir: &Path) -> anyhow::Result<Vec<u64>> {
-    let &[first, _, ..] = ids.as_slice() else { return Ok(ids) };
-    let cluster = runtime()?.block_on(change_members(datadir, Command::List))?;
-    // A machine that has lost its log is listed twice, and its new id does not vote yet.
-    let (voters, learners): (Vec<_>, Vec<_>) = cluster.members.iter().partition(|it| it.voter);
-    let is_promoted = |id: u64| {
-        voters.iter().any(|voter| voter.id == id) && learners.iter().all(|learner| learner.id != id)
-    };
-    let mut seen = BTreeSet::new();
-    let remaining: Vec<u64> =
-        ids.into_iter().filter(|id| !is_promoted(*id) && seen.insert(*id)).collect();
-    Ok(if remaining.is_empty() { vec![first] } else { remaining })
 }
 
 /// Selects the only devnet that runs on this machine, if no directory is named and the packaged service is not installed.
@@ -79,11 +66,13 @@ fn or_local_devnet(node: RunningNodeArgs) -> RunningNodeArgs {
 
 /// Formats the member list and the suggested next step.
 fn text(command: &Command, cluster: &ClusterStatus, datadir: &Path) -> anyhow::Result<String> {
-    let mut out = String::new();
+    let mut out = cluster.warning.as_ref().map_or_else(String::new, |it| format!("{it}\n\n"));
     write_members(&mut out, cluster)?;
     out.truncate(out.trim_end().len());
     match command {
         Command::List | Command::Promote { .. } | Command::MoveLeader { .. } => {}
+        Command::Add { id, .. } if cluster.members.iter().any(|it| it.id == *id && it.voter) => {}
+        Command::Remove { .. } if cluster.warning.is_some() => {}
         Command::Add { id, raft_addr, rpc_addr } => {
             let [raft, rpc] =
                 [raft_addr, rpc_addr].map(|address| output::shell_word(listening(address)));

@@ -7,7 +7,6 @@ use crate::{
 };
 use blockraft_node::maintenance::{self, Maintenance, Recovery, StoreOptions};
 use blockraft_primitives::node_number;
-use blockraft_storage::MarkerFile;
 use std::{collections::BTreeSet, process::ExitCode};
 
 pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
@@ -17,7 +16,13 @@ pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<Ex
     let id = node_number(maintenance.identity().node_id);
     let is_only_voter = survivor.voters.iter().copied().map(node_number).eq([id]);
     let has_lost_log = maintenance::has_lost_log(&maintenance, &survivor)?;
-    if *accept_log_loss {
+    let name = cluster_name.as_ref().filter(|_| *force_new_cluster);
+    let requested = name
+        .map(|name| Recovery::NewCluster(cluster_id(maintenance.genesis(), name)))
+        .or(accept_log_loss.then_some(Recovery::AcceptLogLoss));
+    let is_complete = !has_lost_log
+        && requested.is_some_and(|recovery| recovery.is_complete(datadir, &maintenance, &survivor));
+    if *accept_log_loss && !is_complete {
         let recovery = Recovery::AcceptLogLoss;
         anyhow::ensure!(
             has_lost_log || recovery.is_interrupted(datadir, &maintenance, &survivor),
@@ -29,9 +34,9 @@ pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<Ex
              majority is permanently lost, use --force-new-cluster"
         );
         recovery.run(datadir, &mut maintenance, &survivor)?;
-        MarkerFile::Intent.remove(datadir)?;
+        recovery.complete(datadir, &maintenance)?;
     }
-    if let (true, Some(name)) = (force_new_cluster, cluster_name) {
+    if let Some(name) = name.filter(|_| !is_complete) {
         let cluster_id = cluster_id(maintenance.genesis(), name);
         let recovery = Recovery::NewCluster(cluster_id);
         anyhow::ensure!(
@@ -42,7 +47,7 @@ pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<Ex
         );
         recovery.run(datadir, &mut maintenance, &survivor)?;
         record_cluster_name(datadir, name)?;
-        MarkerFile::Intent.remove(datadir)?;
+        recovery.complete(datadir, &maintenance)?;
     }
     let (last, block) = (survivor.last, maintenance.head().number);
     let members: BTreeSet<u64> = survivor.members.into_keys().map(node_number).collect();
@@ -54,13 +59,19 @@ pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<Ex
             "blockOnDisk": block,
             "isAlone": *force_new_cluster || *accept_log_loss,
             "hasLostEntries": has_lost_log,
+            "wasComplete": is_complete,
         })),
         OutputFormat::Text => output::print(&format!(
             "Node            {id}, of the members {members:?}\n\
              Last log entry  term {}, index {}\n\
-             Block on disk   {block}\n\n{}",
+             Block on disk   {block}\n\n{}{}",
             last.term,
             last.index,
+            if is_complete {
+                "This recovery was already complete. Nothing was changed.\n"
+            } else {
+                ""
+            },
             next(args, has_lost_log && is_only_voter),
         )),
     }

@@ -13,10 +13,7 @@ use crate::{
 use anyhow::Context;
 use blockraft_node::{Member, backup::NodeSource, maintenance};
 use blockraft_primitives::{ClusterGenesis, node_number};
-use blockraft_storage::{
-    MarkerFile,
-    transfer::backup::{self, BackupReader, Saved, Verified},
-};
+use blockraft_storage::transfer::backup::{self, BackupReader, Saved, Verified};
 use serde_json::{Value, json};
 use std::{
     io::{self, BufWriter, IsTerminal},
@@ -98,8 +95,9 @@ fn verify(file: &Path, genesis: Option<&Path>) -> anyhow::Result<(Value, String)
     let has_genesis = backup.genesis().is_some();
     let genesis = choose_genesis(&backup, genesis)?;
     let verified = backup.verify(genesis.as_ref(), &mut copy_progress("verified"));
-    let Verified { genesis: genesis_hash, first_block, head: (block, hash), state_root_block } =
-        verified.with_context(|| format!("the verification of {} failed", name.display()))?;
+    let Verified {
+        genesis: genesis_hash, first_block, head: (block, hash), state_root_block, ..
+    } = verified.with_context(|| format!("the verification of {} failed", name.display()))?;
     let done = json!({
         "file": file,
         "block": block,
@@ -148,21 +146,21 @@ fn restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
         init::listening(&rpc_addr)
     );
     let (member, mut progress) = (Member { raft_addr, rpc_addr }, copy_progress("restored"));
-    let (first_block, block) =
+    let maintenance::RestoreReport { blocks, was_complete } =
         maintenance::restore(&datadir, &genesis, &identity, backup, member, &mut progress)
-            .with_context(|| format!("cannot restore {}", name.display()))?
-            .into_inner();
+            .with_context(|| format!("cannot restore {}", name.display()))?;
+    let (first_block, block) = blocks.into_inner();
     init::record_cluster_name(&datadir, &cluster_name)?;
-    MarkerFile::Intent.remove(&datadir)?;
     let lacks_blocks = first_block > genesis.header.number;
     let first_block = first_block.max(genesis.header.number + 1);
-    let done = json!({ "datadir": datadir, "block": block, "firstBlock": first_block });
+    let done = json!({ "datadir": datadir, "block": block, "firstBlock": first_block, "wasComplete": was_complete });
     let text = format!(
-        "{} has {}\n\n\
+        "{} {} {}\n\n\
          next: blockraft node --datadir {} {addresses}\n\
          with certificates, add: --raft-tls-ca, --raft-tls-cert and --raft-tls-key\n\
          add the other machines as new members instead of restoring on them: blockraft member add --help",
         datadir.display(),
+        if was_complete { "was already restored from this backup, and has" } else { "has" },
         describe_blocks(lacks_blocks.then_some(first_block), block),
         shell_word(&datadir),
     );

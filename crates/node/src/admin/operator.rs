@@ -249,7 +249,9 @@ impl AdminContext {
             return Ok(());
         }
         let answer = match serde_json::from_str(&request)? {
-            Request::Members(command) => line(&membership::carry_out(&self.peers, &command).await),
+            Request::Members(command) => {
+                line(&membership::carry_out(&self.peers, &self.backups.store, &command).await)
+            }
             Request::Backup => return self.backups.serve(stream).await,
             Request::Settings(command) => line(&self.settings.carry_out(&command).await),
             Request::TakeOver(at) => {

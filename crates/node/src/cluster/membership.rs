@@ -14,7 +14,9 @@ use blockraft_primitives::{
 };
 use blockraft_raft::{
     HandlerError, Member, MemberStatus, MembershipChangeError, RaftNode, RaftStatus, TransferError,
+    members_ever,
 };
+use blockraft_storage::Store;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, time::Duration};
@@ -55,7 +57,8 @@ pub enum Command {
 /// The answer to a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Reply {
-    /// The change is committed. Holds the leader's view of the cluster after it.
+    /// The change is committed. Holds the leader's view of the cluster after it, with a warning if
+    /// the change was already in effect.
     Done(Box<ClusterStatus>),
     /// The request was refused, for this reason.
     Refused(String),
@@ -92,9 +95,9 @@ impl LeaderRequest for Command {
 }
 
 /// Executes a command on the leader, forwarding it if necessary.
-pub(crate) async fn carry_out(peers: &Peers, command: &Command) -> Reply {
+pub(crate) async fn carry_out(peers: &Peers, store: &Store, command: &Command) -> Reply {
     let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
-    match peers.at_leader(command, || lead(&peers.raft, command), deadline).await {
+    match peers.at_leader(command, || lead(&peers.raft, store, command), deadline).await {
         Ok(reply) => reply,
         Err(LeaderError::NoLeader) => Reply::NotLeader,
         Err(error) => {
@@ -104,17 +107,24 @@ pub(crate) async fn carry_out(peers: &Peers, command: &Command) -> Reply {
 }
 
 /// Responds to a command that an operator gave another member.
-pub(crate) async fn respond(raft: &RaftNode, request: &[u8]) -> Result<Bytes, HandlerError> {
-    Ok(wire::to_json(&lead(raft, &wire::from_json(request)?).await))
+pub(crate) async fn respond(
+    raft: &RaftNode,
+    store: &Store,
+    request: &[u8],
+) -> Result<Bytes, HandlerError> {
+    Ok(wire::to_json(&lead(raft, store, &wire::from_json(request)?).await))
 }
 
 /// Carries out a command, if this node leads.
-async fn lead(raft: &RaftNode, command: &Command) -> Reply {
+async fn lead(raft: &RaftNode, store: &Store, command: &Command) -> Reply {
     let status = raft.status().borrow().clone();
     if !status.is_leader() {
         return Reply::NotLeader;
     }
     if let Err(reason) = allow(command, &status) {
+        if is_in_effect(command, &status) && !names_stranger(command, store).await {
+            return confirm(raft, command, &status, &reason).await;
+        }
         return Reply::Refused(reason.to_string());
     }
     match timeout(COMMIT_TIMEOUT, change(raft, command, &status)).await {
@@ -129,6 +139,59 @@ async fn lead(raft: &RaftNode, command: &Command) -> Reply {
             "not committed within {} s, but the change may still take effect: check `blockraft member list` before retrying",
             COMMIT_TIMEOUT.as_secs()
         )),
+    }
+}
+
+/// Returns whether the membership is already the one that a command asks for.
+fn is_in_effect(command: &Command, status: &RaftStatus) -> bool {
+    match command {
+        Command::List | Command::MoveLeader { to: None } => false,
+        Command::Add { id, raft_addr, rpc_addr } => with_number(status, *id)
+            .any(|it| it.member.raft_addr == *raft_addr && it.member.rpc_addr == *rpc_addr),
+        Command::Promote { id } => {
+            with_number(status, *id).next().is_some() && is_seen(command, status)
+        }
+        Command::Remove { .. } => is_seen(command, status),
+        Command::MoveLeader { to: Some(id) } => *id == node_number(status.id),
+    }
+}
+
+/// Returns whether a command removes a node that has never been a member, which suggests a typing
+/// error. Only a log that reaches back to the founding can show that.
+async fn names_stranger(command: &Command, store: &Store) -> bool {
+    let Command::Remove { id } = *command else { return false };
+    let log = store.raft_log();
+    let search = move || {
+        log.bounds().is_ok_and(|bounds| bounds.first == Some(0))
+            && members_ever(&log).is_ok_and(|(members, is_whole)| {
+                is_whole && members.into_iter().all(|member| node_number(member) != id)
+            })
+    };
+    tokio::task::spawn_blocking(search).await.unwrap_or(false)
+}
+
+/// Responds to a command that is in effect in `status`, once that membership is committed. The
+/// command is retried if the membership or the leader changes meanwhile.
+async fn confirm(
+    raft: &RaftNode,
+    command: &Command,
+    status: &RaftStatus,
+    reason: &Refusal,
+) -> Reply {
+    let settled = async {
+        raft.barrier().await.ok()?;
+        let is_settled = |now: &RaftStatus| {
+            now.term != status.term
+                || (!now.is_changing && now.committed_index >= status.last_log_index)
+        };
+        raft.status().wait_for(is_settled).await.ok().map(|now| now.clone())
+    };
+    match timeout(COMMIT_TIMEOUT, settled).await {
+        Ok(Some(now)) if now.term == status.term && is_in_effect(command, &now) => {
+            let warning = Some(reason.to_string());
+            Reply::Done(Box::new(ClusterStatus { warning, ..cluster_status(&now) }))
+        }
+        _ => Reply::NotLeader,
     }
 }
 
@@ -371,6 +434,30 @@ mod tests {
         alone.members.truncate(1);
         let refused = allow(&Command::Remove { id: 1 }, &alone);
         assert_eq!(refused, Err(Refusal::LastVoter(1)));
+    }
+
+    #[test]
+    fn command_is_in_effect_only_if_the_membership_matches_all_its_arguments() {
+        let add_fourth = |raft_addr: &str, rpc_addr: &str| Command::Add {
+            id: 4,
+            raft_addr: raft_addr.to_owned(),
+            rpc_addr: rpc_addr.to_owned(),
+        };
+        for (command, expected) in [
+            (add_fourth("r4:1", "r4:2"), true),
+            (add_fourth("r4:1", "new:2"), false),
+            (add_fourth("new:1", "r4:2"), false),
+            (Command::Promote { id: 2 }, true),
+            (Command::Promote { id: 4 }, false),
+            (Command::Promote { id: 5 }, false),
+            (Command::Remove { id: 5 }, true),
+            (Command::Remove { id: 2 }, false),
+            (Command::MoveLeader { to: Some(1) }, true),
+            (Command::MoveLeader { to: Some(3) }, false),
+            (Command::MoveLeader { to: None }, false),
+        ] {
+            assert_eq!(is_in_effect(&command, &cluster()), expected, "{command:?}");
+        }
     }
 
     #[test]

@@ -81,7 +81,8 @@ impl PeerServices {
             }
             .boxed(),
             Kind::Membership => {
-                async move { membership::respond(&self.raft, &payload).await }.boxed()
+                async move { membership::respond(&self.raft, &self.chain.store, &payload).await }
+                    .boxed()
             }
             Kind::Introduction => async move { self.introducer.respond(&payload) }.boxed(),
             Kind::Settings => async move { self.settings.respond(&payload).await }.boxed(),

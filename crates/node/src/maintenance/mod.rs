@@ -22,7 +22,7 @@ pub use heal::heal;
 pub use rebuild::{RepairReport, Source, locate, repair, repair_by_replay};
 pub use reset::reset_to_genesis;
 pub(crate) use restore::Restored;
-pub use restore::restore;
+pub use restore::{RestoreReport, restore};
 pub use retired::{SavedRetired, save_retired};
 pub use scrub::{Progress, ScrubReport, scrub};
 pub use survivor::{Recovery, Survivor, has_lost_log, survey};

@@ -37,7 +37,16 @@ pub(crate) struct Restored {
     pub(crate) usage: UsageMark,
 }
 
-/// The record of a restore that has begun to replace the directory's content.
+/// The result of [`restore`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RestoreReport {
+    /// The restored blocks, which begin with the genesis block if none is missing.
+    pub blocks: RangeInclusive<u64>,
+    /// Whether an earlier call had already put the backup in place.
+    pub was_complete: bool,
+}
+
+/// The record of a restore that has begun to replace the directory's content. It outlives the restore.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct RestoreIntent {
@@ -75,9 +84,8 @@ impl RestoreIntent {
     }
 }
 
-/// Makes a data directory from a backup. Its member is then the only one of a cluster. Returns the restored blocks, which begin
-/// with the genesis block if none is missing. The caller removes [`MarkerFile::Intent`] after its own
-/// last step; until then the call can be repeated.
+/// Makes a data directory from a backup. Its member is then the only one of a cluster. The call can be
+/// repeated until a node has run on the directory.
 ///
 /// # Errors
 /// The directory holds a chain already, or the backup is damaged or does not match `genesis`. Nothing has changed then, and there
@@ -89,7 +97,7 @@ pub fn restore(
     backup: BackupReader,
     member: Member,
     progress: &mut dyn FnMut(Progress),
-) -> Result<RangeInclusive<u64>, NodeError> {
+) -> Result<RestoreReport, NodeError> {
     let has_rules = backup.genesis().map(|own| check_rules(own, genesis)).transpose()?.is_some();
     if has_chain(datadir) {
         // A directory that was initialised for this restore and never used may be replaced.
@@ -97,13 +105,16 @@ pub fn restore(
         let store = Store::open(datadir)?;
         let intent = RestoreIntent::of(&store, member.clone())?;
         if MarkerFile::Intent.read(datadir) == Some(intent) {
-            // The interrupted restore has moved everything into place.
-            let (_, hash) = backup.verify(Some(genesis), progress)?.head;
-            if hash != store.head().hash() {
+            // Backups with one head may differ in the pool or the settings.
+            let verified = backup.verify(Some(genesis), progress)?;
+            if verified.head.1 != store.head().hash()
+                || verified.applied != store.applied().position
+            {
                 return Err(NodeError::InUse(datadir.to_owned()));
             }
             blockraft_storage::sync_dir(datadir)?;
-            return Ok(store.first_block()?..=store.head_number());
+            let blocks = store.first_block()?..=store.head_number();
+            return Ok(RestoreReport { blocks, was_complete: true });
         }
         if store.head().number > 0 || store.raft_log().bounds()?.last.is_some() {
             return Err(NodeError::InUse(datadir.to_owned()));
@@ -126,7 +137,7 @@ pub fn restore(
         store.first_block()?..=store.head_number()
     };
     staging.adopt()?;
-    Ok(blocks)
+    Ok(RestoreReport { blocks, was_complete: false })
 }
 
 /// Compares the chain id of the genesis with that of the newest transaction: a backup of an earlier release has no other record of

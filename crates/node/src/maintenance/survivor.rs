@@ -37,6 +37,16 @@ struct RecoveryIntent {
     last: LogPosition,
 }
 
+/// The record of a recovery that has ended. It replaces the [`RecoveryIntent`], and permits no change.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct CompletedRecovery {
+    completed: Recovery,
+    node_id: NodeId,
+    /// The entry that the recovery has appended.
+    appended: LogPosition,
+}
+
 /// How far an interrupted recovery has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
@@ -56,7 +66,28 @@ impl Recovery {
         self.stage(datadir, maintenance, survivor).is_some()
     }
 
-    /// Starts or resumes the recovery. The caller removes [`MarkerFile::Intent`] after its own last
+    /// Returns whether this recovery has ended, and the log is as it has left it.
+    pub fn is_complete(
+        self,
+        datadir: &Path,
+        maintenance: &Maintenance,
+        survivor: &Survivor,
+    ) -> bool {
+        MarkerFile::Intent.read(datadir) == Some(self.completion(maintenance, survivor))
+    }
+
+    /// Records that the recovery has ended.
+    pub fn complete(self, datadir: &Path, maintenance: &Maintenance) -> Result<(), NodeError> {
+        let completion = self.completion(maintenance, &survey(maintenance)?);
+        Ok(MarkerFile::Intent.write(datadir, &completion)?)
+    }
+
+    fn completion(self, maintenance: &Maintenance, survivor: &Survivor) -> CompletedRecovery {
+        let node_id = maintenance.identity().node_id;
+        CompletedRecovery { completed: self, node_id, appended: survivor.last }
+    }
+
+    /// Starts or resumes the recovery. The caller calls [`Self::complete`] after its own last
     /// step. A new cluster id is written first, which isolates the member from the old cluster.
     pub fn run(
         self,

@@ -351,7 +351,7 @@ fn failed_restore_leaves_no_partial_data() {
     let restored = |datadir: &Path, file: &Path| {
         let file = backup::BackupReader::open(file).unwrap();
         let restored = restore(datadir, &genesis, &identity, file, Member::default(), &mut |_| {});
-        restored.map_err(|error| error.to_string())
+        restored.map(|it| (it.blocks, it.was_complete)).map_err(|error| error.to_string())
     };
 
     let new = closed.dir.path().join("new");
@@ -362,9 +362,9 @@ fn failed_restore_leaves_no_partial_data() {
     assert!(restored(&new, &damaged).unwrap_err().contains("is corrupt"));
     assert_eq!(Store::open(&new).unwrap().head().number, 0);
 
-    assert_eq!(restored(&new, &file), Ok(0..=3));
+    assert_eq!(restored(&new, &file), Ok((0..=3, false)));
     assert_eq!(Store::open(&new).unwrap().head(), closed.head);
-    assert_eq!(restored(&new, &file), Ok(0..=3), "the command has not finished yet");
+    assert_eq!(restored(&new, &file), Ok((0..=3, true)));
     blockraft_storage::MarkerFile::Intent.remove(&new).unwrap();
     assert!(restored(&new, &file).unwrap_err().contains("already contains a chain"));
 }

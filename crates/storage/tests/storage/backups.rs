@@ -117,6 +117,7 @@ fn streamed_backup_equals_the_file_backup_and_includes_the_genesis() {
         genesis: chain.genesis.hash(),
         first_block: 1,
         head: (12, chain.blocks[12].hash()),
+        applied: store.persisted().position,
         state_root_block: Some(12),
     };
     assert_eq!(stream().verify(None, &mut |_| {}).unwrap(), expected);

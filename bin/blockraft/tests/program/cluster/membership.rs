@@ -113,7 +113,9 @@ async fn last_surviving_member_continues_alone_after_forced_recovery() {
     let found = ["recover", "--force-new-cluster", "--cluster-name"];
     let refused = run(&left, &[&found[..], &["blockraft"]].concat()).unwrap_err();
     assert!(refused.contains("is already named blockraft"), "{refused}");
-    run(&left, &[&found[..], &["phoenix"]].concat()).unwrap();
+    let recover = || run(&left, &[&found[..], &["phoenix"]].concat());
+    assert_eq!(recover().unwrap()["wasComplete"], false);
+    assert_eq!(recover().unwrap()["wasComplete"], true);
 
     // One that was believed lost comes back, and cannot reach it.
     net.nodes[0].restart();
@@ -131,6 +133,9 @@ async fn last_surviving_member_continues_alone_after_forced_recovery() {
     let other = net.nodes[1].client();
     eventually("it answers", Duration::from_secs(20), async || block_number(&other).await).await;
     assert_eq!(member(&lost, &["list"]), Err(AskError::NoLeader.to_string()));
+    net.nodes[0].kill();
+    let refused = recover().unwrap_err();
+    assert!(refused.contains("is already named phoenix"), "{refused}");
 }
 
 /// The machine of a node with another disk: prepared again as before.

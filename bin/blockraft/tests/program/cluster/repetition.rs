@@ -36,7 +36,7 @@ const fn case(
     Case { line, template, observe, refusal: None }
 }
 
-const OFFLINE: [Case; 12] = [
+const OFFLINE: [Case; 14] = [
     Case {
         refusal: Some("must not exist"),
         ..case("genesis --chain-id 5 --free-gas --out out", None, output_file)
@@ -71,6 +71,11 @@ const OFFLINE: [Case; 12] = [
     case("take-over --datadir data", Some("unused"), directory),
     case("db compact --datadir data", Some("member"), directory),
     case("db repair --from ../backup --datadir data", Some("without-shard"), directory),
+    Case {
+        refusal: Some("File exists"),
+        ..case("db retired save chain-1 out --datadir data", Some("retired"), saved_generation)
+    },
+    case("db retired remove chain-1 --datadir data", Some("retired"), retired_files),
 ];
 
 /// Commands that `repeated_commands_of_a_running_cluster_change_nothing` repeats.
@@ -84,11 +89,10 @@ const ONLINE: [&str; 6] = [
 ];
 
 /// Commands whose restarts and interruptions have their own tests.
-const TESTED_ELSEWHERE: [&str; 6] =
-    ["dev", "anvil", "devnet", "devnet restart", "node", "db retired"];
+const TESTED_ELSEWHERE: [&str; 5] = ["dev", "anvil", "devnet", "devnet restart", "node"];
 
 /// Commands that change no data directory and no membership or setting.
-const READ_ONLY: [&str; 18] = [
+const READ_ONLY: [&str; 19] = [
     "forward",
     "blocktest",
     "statetest",
@@ -96,6 +100,7 @@ const READ_ONLY: [&str; 18] = [
     "db stats",
     "db check",
     "db scrub",
+    "db retired list",
     "status",
     "top",
     "tx",
@@ -115,24 +120,23 @@ fn every_command_is_classified() {
     let lines = OFFLINE.iter().map(|case| case.line).chain(ONLINE);
     let lines: Vec<_> = lines.chain(TESTED_ELSEWHERE).chain(READ_ONLY).collect();
     let mut checked_count = 0;
-    for command in subcommands(&[]) {
-        let nested = subcommands(&[&command]).into_iter().map(|name| vec![command.clone(), name]);
-        let mut paths: Vec<_> = nested.collect();
-        if paths.is_empty() {
-            paths.push(vec![command]);
-        }
-        for path in paths {
+    let mut paths = vec![Vec::new()];
+    while let Some(path) = paths.pop() {
+        let nested = subcommands(&path);
+        if nested.is_empty() {
             let is_listed = lines.iter().any(|line| words(line).take(path.len()).eq(&path));
             assert!(is_listed, "add `{}` to one of the lists in this file", path.join(" "));
             checked_count += 1;
         }
+        paths.extend(nested.into_iter().map(|name| [path.clone(), vec![name]].concat()));
     }
     assert!(checked_count > READ_ONLY.len(), "the help text is understood");
 }
 
 /// Returns the commands that the help text of `path` lists.
-fn subcommands(path: &[&str]) -> Vec<String> {
-    let help = String::from_utf8(blockraft(path).arg("-h").output().unwrap().stdout).unwrap();
+fn subcommands(path: &[String]) -> Vec<String> {
+    let output = blockraft(&[]).args(path).arg("-h").output().unwrap();
+    let help = String::from_utf8(output.stdout).unwrap();
     let entries = help.lines().filter_map(|line| line.strip_prefix("  ")?.split_once("  "));
     let is_name = |name: &&str| {
         name.starts_with(|c: char| c.is_ascii_lowercase())
@@ -178,8 +182,13 @@ fn check(case: &Case, root: &Path, library: &Path, disk: Option<&PowerDisk>) {
     }
     let expected = (case.observe)(&folder);
     let keys = key_files(&folder);
-    command_in(&folder, line).output().unwrap();
-    assert_eq!((case.observe)(&folder), expected, "{line}, repeated");
+    let repeat = |context: &str| {
+        let repeated = command_in(&folder, line).output().unwrap();
+        let is_refused = case.refusal.is_some_and(|text| stderr(&repeated).contains(text));
+        assert!(repeated.status.success() || is_refused, "{context}: {repeated:?}");
+        assert_eq!((case.observe)(&folder), expected, "{context}");
+    };
+    repeat(&format!("{line}, repeated"));
     assert_eq!(key_files(&folder), keys, "{line}, repeated");
 
     let step_count = stderr(&completed).matches("\nSTEP ").count();
@@ -192,11 +201,7 @@ fn check(case: &Case, root: &Path, library: &Path, disk: Option<&PowerDisk>) {
         if run_until(step).status.success() {
             continue;
         }
-        let context = format!("{line}, interrupted at step {step} of {step_count}");
-        let repeated = command_in(&folder, line).output().unwrap();
-        let is_refused = case.refusal.is_some_and(|text| stderr(&repeated).contains(text));
-        assert!(repeated.status.success() || is_refused, "{context}: {repeated:?}");
-        assert_eq!((case.observe)(&folder), expected, "{context}");
+        repeat(&format!("{line}, interrupted at step {step} of {step_count}"));
     }
 }
 
@@ -214,9 +219,10 @@ async fn prepare_templates(root: &Path) {
     run(&datadir, &["member", "add", &format!("2=127.0.0.1:{port}/127.0.0.1:{}", port + 1)])
         .unwrap();
     net.stop();
-    for template in ["member", "without-log", "without-shard"] {
+    for template in ["member", "without-log", "without-shard", "retired"] {
         copy(&datadir, &root.join(template));
     }
+    blockraft_storage::Store::open(&root.join("retired")).unwrap().retire_chain("test").unwrap();
     fs::remove_dir_all(root.join("without-log/log")).unwrap();
     fs::remove_dir_all(root.join("without-shard/state-00")).unwrap();
     for line in [
@@ -275,6 +281,20 @@ fn output_file(folder: &Path) -> Value {
     json!(alloy_primitives::keccak256(fs::read(folder.join("out")).unwrap()))
 }
 
+fn saved_generation(folder: &Path) -> Value {
+    let verified = command_in(folder, "snapshot verify out -o json").output().unwrap();
+    let verified: Value = serde_json::from_slice(&verified.stdout).unwrap();
+    assert_eq!(verified["block"], 1);
+    json!([verified, retired_files(folder)["names"]])
+}
+
+fn retired_files(folder: &Path) -> Value {
+    let datadir = folder.join("data");
+    let listed = blockraft_storage::list_retired(&datadir).unwrap();
+    let names: Vec<_> = listed.into_iter().map(|entry| entry.name).collect();
+    json!({ "names": names, "files": file_names(&datadir.join("retired")) })
+}
+
 /// Returns the names of the keys, after checking that each belongs to its certificate.
 fn key_pairs(folder: &Path) -> Value {
     let keys = key_files(folder);
@@ -324,22 +344,28 @@ async fn repeated_commands_of_a_running_cluster_change_nothing() {
         // A learner may still be catching up.
         eventually(&args.join(" "), TIMEOUT, async || run(&datadir, args).ok()).await;
         let expected = observe();
-        let _ = run(&datadir, args);
+        let repeated = run(&datadir, args);
         assert_eq!(observe(), expected, "{args:?}");
+        repeated
     };
-    twice(&["settings", "set", "--gas-limit", "50000000"]).await;
-    twice(&["snapshot", "save", backup.to_str().unwrap()]).await;
+    twice(&["settings", "set", "--gas-limit", "50000000"]).await.unwrap();
+    let refusal = twice(&["snapshot", "save", backup.to_str().unwrap()]).await.unwrap_err();
+    assert!(refusal.contains("File exists"), "{refusal}");
     for id in [2, 3] {
         let node = net.start_stranger(id, dir.path().join(format!("stranger-{id}")));
         let member = format!("{id}={}/{}", node.raft, node.url.trim_start_matches("http://"));
-        twice(&["member", "add", &member]).await;
+        let repeated = twice(&["member", "add", &member]).await.unwrap();
+        assert_eq!(repeated["warning"], format!("node {id} is already a member"));
     }
-    // This leaves the cluster as an interrupted `member promote 2 3` does.
-    twice(&["member", "promote", "2"]).await;
-    twice(&["member", "promote", "2", "3"]).await;
-    assert_eq!(observe().0, [1, 2, 3].map(|id| json!([id, true])));
-    let refusal = run(&datadir, &["member", "promote", "2", "3"]).unwrap_err();
-    assert_eq!(refusal, "node 2 is already a voter");
-    twice(&["member", "move-leader", "2"]).await;
-    twice(&["member", "remove", "3"]).await;
+    for (args, warning) in [
+        // This leaves the cluster as an interrupted `member promote 2 3` does.
+        (&["member", "promote", "2"][..], "node 2 is already a voter"),
+        (&["member", "promote", "2", "3"], "node 3 is already a voter"),
+        (&["member", "move-leader", "2"], "node 2 is already the leader"),
+        (&["member", "remove", "3"], "node 3 is not a member"),
+    ] {
+        assert_eq!(twice(args).await.unwrap()["warning"], warning);
+    }
+    assert_eq!(observe().0, [1, 2].map(|id| json!([id, true])));
+    assert_eq!(run(&datadir, &["member", "remove", "9"]).unwrap_err(), "node 9 is not a member");
 }

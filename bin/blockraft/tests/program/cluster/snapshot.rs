@@ -43,10 +43,16 @@ async fn new_cluster_starts_from_the_backup_of_another_cluster() {
     let from_folder: Vec<_> =
         restore.iter().map(|word| if *word == file { folder } else { *word }).collect();
     assert_eq!(run(&dir.path().join("other"), &from_folder).unwrap()["block"], 1);
-    let again = run(&new, &restore).unwrap_err();
-    assert!(again.contains("already contains a chain"), "{again}");
+    assert_eq!(run(&new, &restore).unwrap()["wasComplete"], true);
 
-    let client = net.start_stranger(7, new).client();
+    // A later backup has the same head, and another pool.
+    let (_, raw) = transfer(&net.keys[0], 6, Address::repeat_byte(1));
+    call(&net.nodes[0].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    assert_eq!(run(&old, &["snapshot", "save", folder]).unwrap()["block"], 1);
+    let refused = run(&new, &from_folder).unwrap_err();
+    assert!(refused.contains("already contains a chain"), "{refused}");
+
+    let client = net.start_stranger(7, new.clone()).client();
     assert_eq!(receipt(&client, first).await["status"], "0x1");
     let kept = call(&client, "eth_getTransactionByHash", vec![waiting.to_string().into()]).await;
     assert_eq!(kept.unwrap()["nonce"], "0x5");
@@ -56,6 +62,9 @@ async fn new_cluster_starts_from_the_backup_of_another_cluster() {
     })
     .await;
     assert_eq!(receipt(&client, second).await["blockNumber"], "0x2");
+    net.node(7).kill();
+    let refused = run(&new, &restore).unwrap_err();
+    assert!(refused.contains("already contains a chain"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -18,7 +18,7 @@ use crate::{
 };
 use alloy_primitives::B256;
 use blockraft_primitives::{
-    ClusterGenesis, Development, PoolRecord, Settings, SettingsRecord, StateDiff,
+    ClusterGenesis, Development, LogPosition, PoolRecord, Settings, SettingsRecord, StateDiff,
 };
 use blockraft_trie::{SubtrieRoot, assemble_root};
 use std::{fmt::Display, path::Path, sync::mpsc::Receiver};
@@ -37,6 +37,8 @@ pub struct Verified {
     pub first_block: u64,
     /// The last block in it.
     pub head: BlockId,
+    /// The last log entry that its state has applied.
+    pub applied: Option<LogPosition>,
     /// The last block whose state root was recomputed. It is below the head for a large stream, which can be read only once, and
     /// `None` where the backup's format or a missing genesis allows no such check.
     pub state_root_block: Option<u64>,
@@ -49,7 +51,13 @@ impl Verified {
         genesis: Option<&ClusterGenesis>,
     ) -> Result<Self, StorageError> {
         check_genesis(meta.genesis, genesis)?;
-        Ok(Self { genesis: meta.genesis, first_block: 1, head: meta.head, state_root_block: None })
+        Ok(Self {
+            genesis: meta.genesis,
+            first_block: 1,
+            head: meta.head,
+            applied: meta.applied.position,
+            state_root_block: None,
+        })
     }
 }
 
@@ -160,6 +168,8 @@ pub(super) struct Verifier<'a> {
     changes: Changes,
     /// The head that the position names, once that has arrived.
     head: Option<BlockId>,
+    /// The log entry that the position names.
+    applied: Option<LogPosition>,
 }
 
 impl<'a> Verifier<'a> {
@@ -178,6 +188,7 @@ impl<'a> Verifier<'a> {
             last: None,
             changes: Changes::new(0, CHANGED_KEY_COUNT_MAX),
             head: None,
+            applied: None,
         })
     }
 
@@ -210,7 +221,7 @@ impl<'a> Verifier<'a> {
         let pass = self.last.filter(|_| head.0 > base.0).map(|(_, state_root)| {
             RootPass::new(self.changes, base.0, (head.0, state_root), Vec::new())
         });
-        Ok((Verified { genesis, first_block, head, state_root_block }, pass))
+        Ok((Verified { genesis, first_block, head, applied: self.applied, state_root_block }, pass))
     }
 
     fn add_blocks(&mut self, range: &BlockRange) -> Result<(), StorageError> {
@@ -254,6 +265,7 @@ impl<'a> Verifier<'a> {
             PoolRecord::decode(record).map_err(bad_position)?;
         }
         self.head = Some(position.head);
+        self.applied = position.applied.position;
         Ok(())
     }
 }
