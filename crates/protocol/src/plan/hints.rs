@@ -1,7 +1,7 @@
 //! Extracts hints: the features of a call that may determine which locations it writes.
 //!
-//! A call's hints are its kind alone, and its kind combined with each of: the sender, an argument word, and an unordered pair of
-//! adjacent address arguments. Positions are ignored, so a token holder is the same hint as payer and as payee.
+//! A call's hints are its kind alone, and its kind combined with each of: the sender, an argument word, an unordered pair of
+//! adjacent address arguments, and an address further inside the input. Positions are ignored, so a token holder is the same hint as payer and as payee.
 //!
 //! Hints and locations are identified by fingerprints. A collision only makes a prediction less accurate.
 
@@ -12,6 +12,10 @@ use blockraft_primitives::Transaction;
 
 /// Number of leading argument words that are hints.
 const ARGUMENT_COUNT_MAX: usize = 12;
+/// Maximum number of [nested addresses](nested_addresses) that are hints.
+const NESTED_COUNT_MAX: usize = 32;
+/// Number of leading argument bytes that are searched for nested addresses.
+const SEARCHED_BYTES_MAX: usize = 8 * 1024;
 
 /// The part of a call that a hint combines with the call's kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,8 +113,26 @@ fn visit_hints(tx: &Transaction, mut visit: impl FnMut(Hint)) {
             add(pair, Feature::Address(pair as u32));
         }
     }
+    for word in nested_addresses(arguments).take(NESTED_COUNT_MAX) {
+        let value = hash_word(word);
+        add(value, Feature::Address(value as u32));
+    }
     let sender = hash_address(tx.signer());
     add(sender, Feature::Address(sender as u32));
+}
+
+/// Returns the addresses that are not among the leading argument words: those of batches, and those
+/// of wrapped calls, which each selector shifts by four bytes.
+fn nested_addresses(arguments: &[u8]) -> impl Iterator<Item = &[u8; 32]> {
+    let (chunks, _) = arguments[..arguments.len().min(SEARCHED_BYTES_MAX)].as_chunks::<4>();
+    chunks.windows(8).enumerate().filter_map(|(position, word)| {
+        // A small number and the padding after it would pass `is_address` at some position.
+        let is_found = word[3] != [0; 4]
+            && word[..3] == [[0; 4]; 3]
+            && !word[4..].contains(&[0; 4])
+            && (position % 8 != 0 || position / 8 >= ARGUMENT_COUNT_MAX);
+        word.as_flattened().first_chunk().filter(|_| is_found)
+    })
 }
 
 /// Returns whether a word looks like an address. A number has the same form, but is rarely this large.

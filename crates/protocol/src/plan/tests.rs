@@ -196,6 +196,24 @@ fn sender_that_is_observed_forms_a_group_with_the_payments_to_it() {
 }
 
 #[test]
+fn calls_that_name_one_address_form_a_group_wherever_it_is_in_their_input() {
+    let passing = |from: u64, offset: usize, word: B256| {
+        let input = [&[7; 4], &vec![0; offset][..], &word.0, &[0; 32]].concat().into();
+        let to = TxKind::Call(CONTRACT);
+        sent_by(from, TxEip1559 { gas_limit: 60_000, to, input, ..TxEip1559::default() })
+    };
+    let shared = holder(50).into_word();
+    for offset in [0, 4, 11 * 32, 12 * 32, 20 * 32 + 8, 4_000] {
+        let block = [passing(1, 32, shared), passing(2, offset, shared)];
+        assert_eq!(group_sizes(&block, ClusterVersion::V5), [2, 2], "offset {offset}");
+    }
+    // An amount with the padding after it is not an address.
+    let with_amount =
+        |from: u64| call(from, &[holder(from).into_word(), number(u64::MAX), B256::ZERO]);
+    assert_eq!(group_sizes(&[1, 2].map(with_amount), ClusterVersion::V5), [1, 1]);
+}
+
+#[test]
 fn payments_of_one_sender_are_anchored_at_their_recipients() {
     let block = Vec::from_iter((100..400).map(|to| payment(1, holder(to))));
     let plan = plan(&Planner::default(), &block, &workers(3, 0), (PlanMode::Binding, 1)).unwrap();
