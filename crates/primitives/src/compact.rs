@@ -83,15 +83,12 @@ impl Writer {
             return self.trimmed(&word.0);
         }
         let next = self.places.len() as u64;
-        match self.places.get(word) {
-            Some(&place) => {
-                self.bytes.push(REPEATED);
-                self.integer(place);
-            }
-            None => {
-                self.places.insert(*word, next);
-                self.trimmed(&word.0);
-            }
+        let place = *self.places.entry(*word).or_insert(next);
+        if place == next {
+            self.trimmed(&word.0);
+        } else {
+            self.bytes.push(REPEATED);
+            self.integer(place);
         }
     }
 
@@ -102,7 +99,7 @@ impl Writer {
 }
 
 fn significant_bytes(word: &[u8; 32]) -> usize {
-    32 - word.iter().take_while(|byte| **byte == 0).count()
+    U256::from_be_bytes(*word).byte_len()
 }
 
 /// Reads what a [`Writer`] wrote.

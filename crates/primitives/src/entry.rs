@@ -14,7 +14,7 @@ use crate::{
         ForkchoiceEntry, NamedPayload, NewHeadEntry, PayloadEntry, WireNewHead, WirePayload,
     },
 };
-use alloy_consensus::{Eip658Value, Header, TxEnvelope, transaction::Recovered};
+use alloy_consensus::{Eip658Value, Header, Transaction as _, TxEnvelope, transaction::Recovered};
 use alloy_eips::eip2718::{Decodable2718, Encodable2718};
 use alloy_primitives::{Address, B256, Bytes, Log};
 use alloy_rlp::{Decodable, Encodable, RlpDecodable, RlpEncodable};
@@ -45,7 +45,7 @@ const LEADERSHIP: Tag = [4, 11];
 const NAMED_PAYLOAD: Tag = [4, 16];
 const NEW_HEAD: Tag = [4, 17];
 
-/// Initial buffer capacity per transaction in a batch and in a block entry. The buffer grows if needed.
+/// Initial buffer capacity per transaction in a batch, besides its input, and in a block entry. The buffer grows if needed.
 const TX_BYTES_EXPECTED: usize = 160;
 const BLOCK_TX_BYTES_EXPECTED: usize = 64;
 
@@ -320,7 +320,8 @@ impl AdmitBatch {
     }
 
     fn writer(&self) -> Writer {
-        Writer::with_capacity(TX_BYTES_EXPECTED * self.transactions.len())
+        let sizes = self.transactions.iter().map(|tx| TX_BYTES_EXPECTED + tx.input().len());
+        Writer::with_capacity(sizes.sum())
     }
 }
 

@@ -47,7 +47,6 @@ const CHANGE_BITS: u8 = 0b1_1111;
 pub(super) fn put_batch(batch: &AdmitBatch, out: &mut Writer) {
     let mut places = AddressMap::<u64>::default();
     out.count(batch.transactions.len());
-    let mut raw = Vec::new();
     for tx in &batch.transactions {
         let next = places.len() as u64;
         let place = *places.entry(tx.signer()).or_insert(next);
@@ -55,9 +54,8 @@ pub(super) fn put_batch(batch: &AdmitBatch, out: &mut Writer) {
         if place == next {
             out.raw(tx.signer().as_slice());
         }
-        raw.clear();
-        tx.encode_2718(&mut raw);
-        out.bytes(&raw);
+        out.count(tx.encode_2718_len());
+        tx.encode_2718(out.buffer());
     }
 }
 
@@ -321,11 +319,14 @@ fn take_receipts(input: &mut Reader<'_>) -> Result<Vec<Receipt>, EntryError> {
             gas = input.integer()?;
         }
         cumulative = cumulative.wrapping_add(gas);
-        let logs = match head >> LOG_COUNT_SHIFT {
+        let log_count = match head >> LOG_COUNT_SHIFT {
             LOGS_MANY => input.count()?,
             logs => usize::from(logs),
         };
-        let logs = (0..logs).map(|_| take_log(input, &mut room)).collect::<Result<_, _>>()?;
+        let mut logs = Vec::with_capacity(log_count.min(usize::from(LOGS_MANY)));
+        for _ in 0..log_count {
+            logs.push(take_log(input, &mut room)?);
+        }
         receipts.push(Receipt { status, cumulative_gas_used: cumulative, logs });
     }
     Ok(receipts)
@@ -333,12 +334,17 @@ fn take_receipts(input: &mut Reader<'_>) -> Result<Vec<Receipt>, EntryError> {
 
 fn take_log(input: &mut Reader<'_>, room: &mut usize) -> Result<Log, EntryError> {
     let address = input.address()?;
-    let topics = (0..input.count()?).map(|_| input.word()).collect::<Result<Vec<_>, _>>()?;
+    let topic_count = input.count()?;
+    let mut topics = Vec::with_capacity(topic_count);
+    for _ in 0..topic_count {
+        topics.push(input.word()?);
+    }
     let length = usize::try_from(input.integer()?).unwrap_or(usize::MAX);
     let needed = length.saturating_add(32 * topics.len());
     *room = room.checked_sub(needed).ok_or(EntryError::Malformed("logs too long"))?;
     let data = if length.is_multiple_of(32) {
-        let mut data = Vec::new();
+        // Each word takes at least one byte of the input.
+        let mut data = Vec::with_capacity(length.min(32 * input.buffer().len()));
         for _ in 0..length / 32 {
             data.extend_from_slice(input.word()?.as_slice());
         }
