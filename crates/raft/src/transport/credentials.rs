@@ -32,6 +32,8 @@ const DAY_SECONDS: u64 = 24 * 3600;
 const WARNING_DAYS: u64 = 28;
 /// Seconds between two lines about a certificate that peers refuse.
 const REMINDER_SECONDS: u64 = 60;
+/// Seconds for which a valid certificate is not verified again, unless it expires.
+const VERIFICATION_SECONDS: u64 = 60;
 
 /// The paths of a member's TLS files, and whether peers must have certificates.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,6 +55,8 @@ pub(super) struct Keeper {
     pub(super) options: TlsOptions,
     held: Mutex<Arc<Credentials>>,
     logged: Mutex<Logged>,
+    /// The time of the last successful verification, in seconds since 1970.
+    verified_at: Mutex<Option<u64>>,
 }
 
 /// The most recently logged messages, so that each check does not repeat them.
@@ -69,6 +73,7 @@ pub(super) struct Credentials {
     pub(super) client: Arc<ClientConfig>,
     pub(super) server: Arc<ServerConfig>,
     authorities: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
     chain: Vec<CertificateDer<'static>>,
     /// The earliest expiry of a certificate in `chain`.
     expires: ASN1Time,
@@ -79,7 +84,7 @@ pub(super) struct Credentials {
 impl Keeper {
     pub(super) fn read(options: TlsOptions) -> io::Result<Self> {
         let held = Mutex::new(Arc::new(Credentials::read(&options)?));
-        Ok(Self { options, held, logged: Mutex::default() })
+        Ok(Self { options, held, logged: Mutex::default(), verified_at: Mutex::default() })
     }
 
     pub(super) fn credentials(&self) -> Arc<Credentials> {
@@ -93,6 +98,9 @@ impl Keeper {
     /// Returns the reason why the old credentials are kept.
     pub(super) fn renew(&self, number: u64, now: UnixTime) -> Result<(), String> {
         let held = self.credentials();
+        if held.matches_files(&self.options) {
+            return Ok(());
+        }
         let read = Credentials::read(&self.options).map_err(|error| error.to_string())?;
         if (&read.authorities, &read.chain) == (&held.authorities, &held.chain) {
             return Ok(());
@@ -130,10 +138,30 @@ impl Keeper {
         self.report(number, now);
     }
 
+    /// Validates the credentials in use, unless that has succeeded recently: it takes several
+    /// signature verifications.
+    fn check_periodically(
+        &self,
+        held: &Credentials,
+        number: u64,
+        now: UnixTime,
+    ) -> Result<(), String> {
+        let seconds = now.as_secs();
+        let mut verified_at = self.verified_at.lock();
+        let is_recent =
+            verified_at.is_some_and(|at| (at..at + VERIFICATION_SECONDS).contains(&seconds));
+        if is_recent && seconds.cast_signed() < held.expires.timestamp() {
+            return Ok(());
+        }
+        let checked = held.check(number, now);
+        *verified_at = checked.is_ok().then_some(seconds);
+        checked
+    }
+
     /// Reports the validity and expiry of the current certificate in the log and the metrics.
     pub(super) fn report(&self, number: u64, now: UnixTime) {
         let (held, cert) = (self.credentials(), self.options.cert.display());
-        let (checked, expires) = (held.check(number, now), held.expires);
+        let (checked, expires) = (self.check_periodically(&held, number, now), held.expires);
         metric::certificate(expires.timestamp(), checked.is_ok());
         let mut logged = self.logged.lock();
         let days_left = held.days_left(now);
@@ -168,10 +196,7 @@ impl Credentials {
         for root in &authorities {
             roots.add(root.clone()).map_err(|error| unusable(ca, &error))?;
         }
-        let private = PrivateKeyDer::from_pem_slice(read_pem(key)?.as_bytes());
-        let private = private.map_err(|error| {
-            unusable(key, &format!("no private key found in the file: {error}"))
-        })?;
+        let private = private_key(key)?;
         let ends = chain.iter().map(|der| Ok(parse_x509_certificate(der)?.1.validity().not_after));
         let ends: Result<Vec<_>, x509_parser::error::X509Error> = ends.collect();
         let expires = ends.map_err(|error| unusable(cert, &error))?.into_iter().min();
@@ -203,7 +228,7 @@ impl Credentials {
             .map_err(io::Error::other)?
             .dangerous()
             .with_custom_certificate_verifier(of_servers.clone())
-            .with_client_auth_cert(chain.clone(), private)
+            .with_client_auth_cert(chain.clone(), private.clone_key())
             .map_err(unusable_pair)?;
         client.enable_sni = false;
         // Disable session resumption, so that every connection verifies the certificate: it may have expired, or its CA may have
@@ -213,7 +238,14 @@ impl Credentials {
         server.send_tls13_tickets = 0;
         let (client, server, verifiers) =
             (Arc::new(client), Arc::new(server), (of_servers, of_clients));
-        Ok(Self { client, server, authorities, chain, expires, verifiers })
+        Ok(Self { client, server, authorities, key: private, chain, expires, verifiers })
+    }
+
+    /// Returns whether the files still hold these credentials.
+    fn matches_files(&self, options: &TlsOptions) -> bool {
+        certificates(&options.ca).is_ok_and(|read| read == self.authorities)
+            && certificates(&options.cert).is_ok_and(|read| read == self.chain)
+            && private_key(&options.key).is_ok_and(|read| read == self.key)
     }
 
     /// Validates this member's certificate as a peer with the same CAs would. The error text
@@ -246,6 +278,11 @@ impl Credentials {
 struct UnreadableFile {
     path: PathBuf,
     source: io::Error,
+}
+
+fn private_key(path: &Path) -> io::Result<PrivateKeyDer<'static>> {
+    PrivateKeyDer::from_pem_slice(read_pem(path)?.as_bytes())
+        .map_err(|error| unusable(path, &format!("no private key found in the file: {error}")))
 }
 
 /// Reads a PEM file. Concatenated files may have a byte-order mark before each part.
