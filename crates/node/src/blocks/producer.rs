@@ -381,6 +381,7 @@ impl ProducerTask {
             });
             // Fails only when the producer has stopped.
             let _ = messages.blocking_send(Message::Built(build, built.ok()));
+            builder.learn_deferred();
         });
     }
 

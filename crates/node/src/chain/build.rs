@@ -2,7 +2,7 @@
 
 use super::{
     Chain,
-    gas_ratio::GasRatio,
+    capacity::BlockCapacity,
     prefetch::Prefetched,
     replay::{DeferredFeedback, StagedBlock},
 };
@@ -50,7 +50,7 @@ pub(crate) struct BlockBuilder {
     pub(crate) chain: Arc<Chain>,
     /// The chain's rules, and the rules of payloads that follow from them.
     payload_spec: Mutex<Option<(Arc<ChainSpec>, Arc<ChainSpec>)>>,
-    gas_ratio: GasRatio,
+    capacity: Mutex<BlockCapacity>,
     /// The threads that make blocks. Senders are recovered on others, so that neither waits for the other's queue.
     pub(super) workers: Arc<ThreadPool>,
     /// Codes that blocks ran.
@@ -122,7 +122,7 @@ impl BlockBuilder {
         Self {
             chain,
             payload_spec: Mutex::default(),
-            gas_ratio: GasRatio::default(),
+            capacity: Mutex::default(),
             workers,
             codes: CodeCache::default(),
             limits: BlockLimits::default(),
@@ -258,8 +258,9 @@ impl BlockBuilder {
         let state = state_after(view, plan.unapplied);
         // A read of a fork's state may be a request to its upstream.
         let prefetched = if base.is_none() { input.candidates } else { &[] };
-        let fitting = self.gas_ratio.fitting_count(prefetched, input.attributes.gas_limit);
-        let state = Prefetched::new(state, &prefetched[..fitting], &self.workers);
+        let fitting =
+            self.capacity.lock().fitting(prefetched, input.attributes.gas_limit, order.time_max);
+        let state = Prefetched::new(state, &prefetched[..fitting.count], &self.workers);
         let state = RingBuffers::new(state, base.as_ref().map(|_| &input));
         let mut built = self.run_candidates(&input, source, order.time_max, &state)?;
         built.diff = plan.complete_diff(&*self.chain, built.diff, &state)?;
@@ -330,34 +331,42 @@ impl BlockBuilder {
         let BuildInput { spec, parent, attributes, candidates: transactions } = *input;
         let header = &next_header(spec, parent, attributes);
         let stopwatch = Stopwatch::start();
-        let shared = &transactions[..self.gas_ratio.fitting_count(transactions, header.gas_limit)];
+        let fitting = self.capacity.lock().fitting(transactions, header.gas_limit, time_max);
+        let shared = &transactions[..fitting.count];
         let block =
             BlockInput { spec, header, transactions: shared, ommers: &[], withdrawals: &[] };
         let (remote_outcomes, samples, dispatch) = self.run_remotely(&block, source, state);
+        let is_distributed = dispatch.local_reason.is_none();
+        // The remaining candidates wait for the next block: here they would run while the other
+        // members are idle.
+        let is_cut = is_distributed && fitting.is_limited_by_time;
+        let candidates = if is_cut { shared } else { transactions };
+        let input = &BuildInput { candidates, ..*input };
         let watchdog = Some(self.watchdog.clone());
         let planned = self.planned_options(&block, &dispatch);
         // The time begins here, so that outcomes which other members have computed are not thrown away.
         let running = Stopwatch::start();
         let deadline = time_max.map(|time| Deadline::new(move || running.elapsed() >= time));
         let options = ExecutionOptions { remote_outcomes, watchdog, deadline, ..planned };
-        let (result, time) = self.on_workers(transactions, || build(input, state, options))?;
-        if dispatch.local_reason.is_none() {
+        let (result, time) = self.on_workers(candidates, || build(input, state, options))?;
+        if is_distributed {
             running.record_stage("commit");
         }
         let BlockResult { block, kept_indices: kept, executed_again, writes, .. } = result;
         let dispatch = Dispatch { kept, included: block.included.clone(), ..dispatch };
-        self.learn(transactions, &samples.into_feedback(&dispatch, &block.receipts, writes, time));
+        let feedback = samples.into_feedback(&dispatch, &block.receipts, writes, time);
+        match self.distributor.get() {
+            Some(distributor) if is_distributed => distributor.defer_learning(shared, feedback),
+            _ => self.learn(candidates, &feedback),
+        }
         self.record_run(header, dispatch, executed_again);
         let gas_limits =
             block.transactions.iter().map(|tx| tx.gas_limit()).fold(0, u64::saturating_add);
-        self.gas_ratio.record(gas_limits, block.gas_used);
-        if let Some(time_max) = time_max.filter(|time_max| stopwatch.elapsed() > *time_max) {
-            self.gas_ratio.record_overdue(
-                (gas_limits, header.gas_limit),
-                stopwatch.elapsed(),
-                time_max,
-            );
-        }
+        let mut capacity = self.capacity.lock();
+        capacity.record_gas(gas_limits, block.gas_used);
+        let took = stopwatch.elapsed();
+        let is_overdue = time_max.is_some_and(|time_max| took > time_max);
+        capacity.record_time(gas_limits, (is_cut || is_overdue).then_some(took));
         Ok(block)
     }
 
@@ -400,6 +409,9 @@ impl BlockBuilder {
     /// Records which members executed a block, and counts the transactions that ran again.
     fn record_run(&self, header: &Header, dispatch: Dispatch, executed_again: usize) {
         self.chain.timelines.record_dispatch(header.parent_hash, dispatch);
+        if let Some(distributor) = self.distributor.get() {
+            distributor.publish_metrics();
+        }
         metrics::counter!("blockraft_execution_executed_again_txs_total")
             .increment(executed_again as u64);
         // A released metric must exist before the first block is applied.
@@ -409,7 +421,14 @@ impl BlockBuilder {
     fn learn(&self, transactions: &[Transaction], feedback: &BlockFeedback) {
         if let Some(distributor) = self.distributor.get() {
             distributor.learn(transactions, feedback);
-            distributor.publish_metrics();
+        }
+    }
+
+    /// Updates the planner with the last distributed block. Call it once that block is on its way
+    /// to the other members, which are idle until it arrives.
+    pub(crate) fn learn_deferred(&self) {
+        if let Some(distributor) = self.distributor.get() {
+            distributor.learn_deferred();
         }
     }
 

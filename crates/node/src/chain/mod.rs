@@ -225,10 +225,10 @@ impl std::fmt::Debug for Chain {
 
 mod apply;
 mod build;
+mod capacity;
 mod contracts;
 mod divergence;
 mod fork;
-mod gas_ratio;
 mod journal;
 mod listed;
 mod mode;

@@ -4,7 +4,10 @@ use crate::{
     clock::{Stopwatch, measure_run},
     observe::dispatch::{Dispatch, PlannedMap},
     peers::Peers,
-    sharing::{job_runner::JobRunner, watcher::ClusterWatcher},
+    sharing::{
+        job_runner::{JobRunner, ShareResult},
+        watcher::ClusterWatcher,
+    },
 };
 use blockraft_api::{Disagreement, DisagreementAnswer, LocalReason};
 use blockraft_execution::{ExecutionError, Outcome, decode_outcomes};
@@ -14,10 +17,10 @@ use blockraft_protocol::{
     PartitionMap, RunTime, Write,
 };
 use blockraft_raft::Spawner;
-use bytes::Bytes;
+use parking_lot::Mutex;
 use rayon::{
     ThreadPool,
-    iter::{IntoParallelIterator, ParallelIterator},
+    iter::{IntoParallelIterator, ParallelExtend, ParallelIterator},
 };
 use std::sync::Arc;
 
@@ -27,10 +30,10 @@ const GAS_SAMPLE: usize = 256;
 /// The speculative outcomes of a block's transactions, computed before the block is built.
 #[derive(Debug, Default)]
 pub(crate) struct RemoteOutcomes {
-    /// Other members' results: indices in the block, and the encoded outcomes.
-    remote: Vec<(Vec<usize>, Bytes)>,
-    /// This node's outcomes.
-    own: Vec<(usize, Outcome)>,
+    /// Other members' results that arrived after this node's last share.
+    encoded: Vec<ShareResult>,
+    /// All other outcomes, by index in the block.
+    decoded: Vec<(usize, Outcome)>,
     samples: CostSamples,
 }
 
@@ -40,6 +43,14 @@ struct OwnShare {
     indices: Vec<usize>,
     outcomes: Vec<(usize, Outcome)>,
     time: RunTime,
+}
+
+/// The work that one thread of this node has done for a job.
+#[derive(Debug, Default)]
+struct ThreadWork {
+    own: Vec<OwnShare>,
+    /// The outcomes of other members' shares, by share.
+    decoded: Vec<(u32, Vec<(usize, Outcome)>)>,
 }
 
 /// Measurements for the cost model.
@@ -80,16 +91,19 @@ pub fn gas_used_of(receipts: &[Receipt]) -> impl Iterator<Item = u64> {
 impl RemoteOutcomes {
     /// Decodes the outcomes, by index in the block, on the rayon pool of the caller.
     pub(crate) fn decode(self) -> (Vec<(usize, Outcome)>, CostSamples) {
-        let Self { remote, own, samples } = self;
-        let mut outcomes = decode(remote);
-        outcomes.extend(own);
-        (outcomes, samples)
+        let Self { encoded, mut decoded, samples } = self;
+        decoded.par_extend(encoded.into_par_iter().flat_map_iter(decode_share));
+        (decoded, samples)
     }
 }
 
 /// Distributes the execution of blocks across members.
 #[derive(Clone, Debug)]
-pub(crate) struct Distributor(Arc<JobRunner>);
+pub(crate) struct Distributor {
+    runner: Arc<JobRunner>,
+    /// A block that the planner has not learned from yet.
+    deferred: Arc<Mutex<Option<(Vec<Transaction>, BlockFeedback)>>>,
+}
 
 impl Distributor {
     /// Creates the distributor of a node that runs blocks on `threads` threads. Call it within the runtime that its messages
@@ -102,24 +116,24 @@ impl Distributor {
     ) -> Self {
         let identity = peers.transport.identity();
         let tracker = JobTracker::new(identity.node_id, identity.cluster_id, threads, distribution);
-        Self(JobRunner::new(peers, spawner, tracker))
+        Self { runner: JobRunner::new(peers, spawner, tracker), deferred: Arc::default() }
     }
 
     /// Creates a distributor that has every member take part; see [`JobTracker::for_measuring`].
     pub(crate) fn for_measuring(peers: Peers, spawner: Spawner, threads: usize) -> Self {
         let identity = peers.transport.identity();
         let tracker = JobTracker::for_measuring(identity.node_id, identity.cluster_id, threads);
-        Self(JobRunner::new(peers, spawner, tracker))
+        Self { runner: JobRunner::new(peers, spawner, tracker), deferred: Arc::default() }
     }
 
     /// Follows members, leadership and applied blocks, until the node stops.
     pub(crate) async fn follow(self, watcher: ClusterWatcher) {
-        self.0.follow(watcher).await;
+        self.runner.follow(watcher).await;
     }
 
     /// Sets the voters directly, instead of through [`Self::follow`]: payloads need no leader.
     pub(crate) fn set_members(&self, others: Vec<NodeId>) {
-        self.0.event(JobEvent::Role { leading: None, others });
+        self.runner.event(JobEvent::Role { leading: None, others });
     }
 
     /// Runs a block's transactions on this node and other members, if distributing them is predicted to be faster; else returns no
@@ -131,14 +145,15 @@ impl Distributor {
         workers: &ThreadPool,
         run_own: impl Fn(&[usize]) -> Result<Vec<(usize, Outcome)>, ExecutionError> + Sync,
     ) -> (RemoteOutcomes, Dispatch) {
-        let builder = self.0.node_id;
-        if let Some(reason) = self.0.with_tracker(|tracker| tracker.decline()) {
+        let builder = self.runner.node_id;
+        if let Some(reason) = self.runner.with_tracker(|tracker| tracker.decline()) {
             return (RemoteOutcomes::default(), Dispatch::local(builder, reason.into()));
         }
+        self.learn_deferred();
         let planning = Stopwatch::start();
         let work = work();
         let mut dispatch = Dispatch { builder, ..Dispatch::default() };
-        let job = self.0.begin(|tracker, now| {
+        let job = self.runner.begin(|tracker, now| {
             let is_binding = tracker.is_by_partition(&work);
             let commands = tracker.begin(now, work);
             dispatch.map = tracker.map().map(|map| PlannedMap { map: map.clone(), is_binding });
@@ -150,43 +165,53 @@ impl Distributor {
         let Ok(job) = job else { return (RemoteOutcomes::default(), dispatch) };
 
         let mut outcomes = RemoteOutcomes::default();
+        let mut decoded = Vec::new();
         while self.wait(job) {
-            let own = workers.broadcast(|_| self.run_shares(job, &run_own));
-            for share in own.into_iter().flatten() {
-                outcomes.own.extend(share.outcomes);
-                outcomes.samples.own.push((share.indices, share.time));
+            for work in workers.broadcast(|_| self.run_shares(job, &run_own)) {
+                decoded.extend(work.decoded);
+                for share in work.own {
+                    outcomes.decoded.extend(share.outcomes);
+                    outcomes.samples.own.push((share.indices, share.time));
+                }
             }
         }
-        dispatch.parts = self.0.executors(job);
-        outcomes.remote = self.0.take_results(job);
+        outcomes.encoded = self.runner.take_results(job);
+        let executors = self.runner.finish(job);
+        // A result may have been disputed since it was decoded.
+        let undisputed = decoded.into_iter().filter(|(share, _)| executors.contains_key(share));
+        outcomes.decoded.extend(undisputed.flat_map(|(_, outcomes)| outcomes));
+        dispatch.parts = executors.into_values().collect();
         (outcomes, dispatch)
     }
 
     /// Returns the reason to report for a block that is too small to be offered to other members.
     pub(crate) fn small_block_reason(&self) -> LocalReason {
-        self.0.with_tracker(|tracker| tracker.decline()).map_or(LocalReason::Light, Into::into)
+        self.runner.with_tracker(|tracker| tracker.decline()).map_or(LocalReason::Light, Into::into)
     }
 
     /// Waits on the thread that makes the block, not on a worker.
     fn wait(&self, job: JobId) -> bool {
         let waiting = Stopwatch::start();
-        let has_own = self.0.wait(job);
+        let has_own = self.runner.wait(job);
         waiting.record_stage("gather");
         has_own
     }
 
-    /// Runs this node's shares on one thread, until none is left.
+    /// Runs this node's shares on one thread, until none is left. Results that arrive meanwhile are
+    /// decoded first, so that the other members do not wait for that later.
     fn run_shares(
         &self,
         job: JobId,
         run: &impl Fn(&[usize]) -> Result<Vec<(usize, Outcome)>, ExecutionError>,
-    ) -> Vec<OwnShare> {
-        let mut done = Vec::new();
-        while let Some((share, indices)) = self.0.next_own(job) {
+    ) -> ThreadWork {
+        let mut work = ThreadWork::default();
+        while let Some((share, indices)) = self.runner.next_own(job) {
             let (outcomes, time) = measure_run(|| run(&indices));
-            self.0.report_own_share(job, share, time.wall_ns);
+            let arrived = self.runner.take_results(job).into_iter();
+            work.decoded.extend(arrived.map(|result| (result.share, decode_share(result))));
+            self.runner.report_own_share(job, share, time.wall_ns);
             match outcomes {
-                Ok(outcomes) => done.push(OwnShare { indices, outcomes, time }),
+                Ok(outcomes) => work.own.push(OwnShare { indices, outcomes, time }),
                 // Building the block will fail in the same way and report it.
                 Err(error) => tracing::warn!(
                     %error,
@@ -194,27 +219,43 @@ impl Distributor {
                 ),
             }
         }
-        done
+        work
     }
 
     /// Plans a block that this node runs alone.
     pub(crate) fn plan_local(&self, transactions: &[Transaction]) -> LocalPlan {
-        self.0.with_tracker(|tracker| tracker.plan_local(transactions))
+        self.learn_deferred();
+        self.runner.with_tracker(|tracker| tracker.plan_local(transactions))
     }
 
     /// Updates the planner with an executed block.
     pub(crate) fn learn(&self, transactions: &[Transaction], feedback: &BlockFeedback) {
-        self.0.with_tracker(|tracker| tracker.learn(transactions, feedback));
+        self.runner.with_tracker(|tracker| tracker.learn(transactions, feedback));
+    }
+
+    /// Keeps an executed block for [`Self::learn_deferred`], which runs before the next block is
+    /// planned at the latest.
+    pub(crate) fn defer_learning(&self, transactions: &[Transaction], feedback: BlockFeedback) {
+        *self.deferred.lock() = Some((transactions.to_vec(), feedback));
+    }
+
+    /// Updates the planner with the deferred block, if there is one.
+    pub(crate) fn learn_deferred(&self) {
+        // The lock is held throughout, so that the next plan waits for the update.
+        let mut deferred = self.deferred.lock();
+        if let Some((transactions, feedback)) = deferred.take() {
+            self.learn(&transactions, &feedback);
+        }
     }
 
     /// Publishes the counters of units and decisions.
     pub(crate) fn publish_metrics(&self) {
-        self.0.with_tracker(|tracker| publish_metrics(tracker));
+        self.runner.with_tracker(|tracker| publish_metrics(tracker));
     }
 
     /// Returns the disagreements between members, oldest first.
     pub(crate) fn evidence(&self) -> Vec<Disagreement> {
-        self.0.with_tracker(|tracker| tracker.evidence().map(disagreement).collect())
+        self.runner.with_tracker(|tracker| tracker.evidence().map(disagreement).collect())
     }
 }
 
@@ -233,20 +274,18 @@ fn publish_metrics(tracker: &JobTracker) {
     metrics::gauge!("blockraft_execution_partition_map_epoch").set(epoch as f64);
 }
 
-fn decode(shares: Vec<(Vec<usize>, Bytes)>) -> Vec<(usize, Outcome)> {
-    let decoded = shares.into_par_iter().flat_map_iter(|(indices, bytes)| {
-        let outcomes = decode_outcomes(&bytes).unwrap_or_else(|error| {
-            tracing::warn!(
-                %error,
-                "a member returned malformed execution results; the leader will execute those transactions itself"
-            );
-            Vec::new()
-        });
-        outcomes
-            .into_iter()
-            .filter_map(move |(place, outcome)| Some((*indices.get(place)?, outcome)))
+/// Decodes a member's result into outcomes, by index in the block.
+fn decode_share(result: ShareResult) -> Vec<(usize, Outcome)> {
+    let outcomes = decode_outcomes(&result.bytes).unwrap_or_else(|error| {
+        tracing::warn!(
+            %error,
+            "a member returned malformed execution results; the leader will execute those transactions itself"
+        );
+        Vec::new()
     });
-    decoded.collect()
+    let in_block =
+        |(place, outcome): (usize, Outcome)| Some((*result.indices.get(place)?, outcome));
+    outcomes.into_iter().filter_map(in_block).collect()
 }
 
 fn disagreement(evidence: &Evidence) -> Disagreement {

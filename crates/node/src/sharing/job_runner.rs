@@ -40,11 +40,21 @@ struct RunningJob {
     id: JobId,
     /// This node's shares that it has not begun with.
     own: VecDeque<(u32, Vec<usize>)>,
-    /// Results of other members, by share.
-    results: BTreeMap<u32, (Vec<usize>, Bytes)>,
+    /// Results of other members that have not been taken yet.
+    results: Vec<ShareResult>,
     /// The members that have done shares, or are doing them here.
     executors: BTreeMap<u32, (NodeId, Vec<usize>)>,
     closed: bool,
+}
+
+/// Another member's result for a share.
+#[derive(Debug)]
+pub(crate) struct ShareResult {
+    pub(super) share: u32,
+    /// The indices of the share's transactions in the block.
+    pub(super) indices: Vec<usize>,
+    /// The encoded outcomes.
+    pub(super) bytes: Bytes,
 }
 
 impl fmt::Debug for JobRunner {
@@ -143,19 +153,17 @@ impl JobRunner {
         self.event(JobEvent::OwnDone { job, share, took_us });
     }
 
-    /// The parts of a job with the members that did them.
-    pub(crate) fn executors(&self, job: JobId) -> Vec<(NodeId, Vec<usize>)> {
+    /// Takes the results that other members have returned since the last call.
+    pub(crate) fn take_results(&self, job: JobId) -> Vec<ShareResult> {
         let mut state = self.state.lock();
-        state
-            .job(job)
-            .map_or_else(Vec::new, |running| running.executors.values().cloned().collect())
+        state.job(job).map_or_else(Vec::new, |running| std::mem::take(&mut running.results))
     }
 
-    /// Takes the other members' results of a closed job.
-    pub(crate) fn take_results(&self, job: JobId) -> Vec<(Vec<usize>, Bytes)> {
-        let mut state = self.state.lock();
-        let closed = state.job.take_if(|running| running.id == job);
-        closed.map_or_else(Vec::new, |running| running.results.into_values().collect())
+    /// Removes a closed job. Returns the member and the indices of each share that has an undisputed
+    /// result.
+    pub(crate) fn finish(&self, job: JobId) -> BTreeMap<u32, (NodeId, Vec<usize>)> {
+        let closed = self.state.lock().job.take_if(|running| running.id == job);
+        closed.map_or_else(BTreeMap::new, |running| running.executors)
     }
 
     /// Tells the tracker of an event.
@@ -192,7 +200,7 @@ impl JobRunner {
                         state.job = Some(RunningJob {
                             id,
                             own: VecDeque::from([(share, part)]),
-                            results: BTreeMap::new(),
+                            results: Vec::new(),
                             executors: BTreeMap::new(),
                             closed: false,
                         });
@@ -201,12 +209,16 @@ impl JobRunner {
                 JobCommand::Keep { job, share, part, result } => {
                     if let Some(running) = state.job(job) {
                         running.executors.insert(share, (sender, part.clone()));
-                        running.results.insert(share, (part, result.into()));
+                        running.results.push(ShareResult {
+                            share,
+                            indices: part,
+                            bytes: result.into(),
+                        });
                     }
                 }
                 JobCommand::Discard { job, share } => {
                     if let Some(running) = state.job(job) {
-                        running.results.remove(&share);
+                        running.results.retain(|result| result.share != share);
                         running.executors.remove(&share);
                     }
                 }

@@ -1,0 +1,126 @@
+//! An estimate of how many candidates a block will take. The leader runs candidates until the block
+//! is full or its time is over, but other members get their shares before the first has run.
+
+use alloy_consensus::Transaction as _;
+use blockraft_primitives::Transaction;
+use std::time::Duration;
+
+/// A ratio of one.
+const ONE: u64 = 1024;
+/// Upper bound of the ratio. A higher one would waste work on candidates that do not fit.
+const RATIO_MAX: u64 = 2;
+
+/// Estimates the capacity of the next block from the last one, as a sum of gas limits.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BlockCapacity {
+    /// The summed gas limits of the last block relative to its gas used, in units of [`ONE`].
+    gas_ratio: u64,
+    /// The summed gas limits that run in a second. Present only while time limits the blocks.
+    gas_per_second: Option<u64>,
+}
+
+/// The first candidates that a block will probably take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct FittingCandidates {
+    pub(super) count: usize,
+    /// Whether further candidates would fit the gas limit, but not the time limit.
+    pub(super) is_limited_by_time: bool,
+}
+
+impl Default for BlockCapacity {
+    fn default() -> Self {
+        Self { gas_ratio: ONE, gas_per_second: None }
+    }
+}
+
+impl BlockCapacity {
+    /// Returns the candidates that will probably fit a block's gas limit and time limit.
+    pub(super) fn fitting(
+        &self,
+        candidates: &[Transaction],
+        gas_limit: u64,
+        time_max: Option<Duration>,
+    ) -> FittingCandidates {
+        let by_gas = count_within(candidates, scale(gas_limit, self.gas_ratio.into(), ONE.into()));
+        let count = match self.gas_per_second.zip(time_max) {
+            Some((rate, time)) => {
+                count_within(&candidates[..by_gas], scale(rate, time.as_micros(), 1_000_000))
+            }
+            None => by_gas,
+        };
+        FittingCandidates { count, is_limited_by_time: count < by_gas }
+    }
+
+    /// Records the summed gas limits and the gas used of a block.
+    pub(super) fn record_gas(&mut self, gas_limits: u64, gas_used: u64) {
+        if gas_used > 0 {
+            let ratio = scale(gas_limits, ONE.into(), gas_used.into());
+            self.gas_ratio = ratio.clamp(ONE, ONE * RATIO_MAX);
+        }
+    }
+
+    /// Records the summed gas limits of a block, and its execution time if time has limited it.
+    pub(super) fn record_time(&mut self, gas_limits: u64, limited_after: Option<Duration>) {
+        self.gas_per_second =
+            limited_after.map(|time| scale(gas_limits, 1_000_000, time.as_micros()));
+    }
+}
+
+/// Returns how many of the first candidates have gas limits that sum to at most `gas`.
+fn count_within(candidates: &[Transaction], gas: u64) -> usize {
+    let take = |left: &mut u64, tx: &Transaction| {
+        left.checked_sub(tx.gas_limit()).map(|rest| *left = rest)
+    };
+    candidates.iter().scan(gas, take).count()
+}
+
+/// Multiplies a value by a fraction, saturating.
+fn scale(value: u64, numerator: u128, denominator: u128) -> u64 {
+    let scaled = u128::from(value).saturating_mul(numerator) / denominator.max(1);
+    scaled.try_into().unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloy_consensus::{SignableTransaction, TxEip1559, transaction::Recovered};
+    use alloy_primitives::{Address, Signature};
+    use std::sync::Arc;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Returns the estimate for 100 candidates with a gas limit of 1,000 each.
+    fn fitting(capacity: &BlockCapacity, gas: u64, time_max: Option<Duration>) -> (usize, bool) {
+        let tx = TxEip1559 { gas_limit: 1_000, ..TxEip1559::default() };
+        let tx = tx.into_signed(Signature::test_signature()).into();
+        let candidates = vec![Arc::new(Recovered::new_unchecked(tx, Address::ZERO)); 100];
+        let fitting = capacity.fitting(&candidates, gas, time_max);
+        (fitting.count, fitting.is_limited_by_time)
+    }
+
+    #[test]
+    fn capacity_follows_the_ratio_of_declared_to_used_gas() {
+        let mut capacity = BlockCapacity::default();
+        assert_eq!(fitting(&capacity, 20_000, None), (20, false));
+        for (gas_limits, gas_used, count) in
+            [(60_000, 40_000, 30), (0, 0, 30), (u64::MAX, 1, 40), (21_000, 21_000, 20)]
+        {
+            capacity.record_gas(gas_limits, gas_used);
+            assert_eq!(fitting(&capacity, 20_000, None), (count, false), "{gas_limits}");
+            assert_eq!(fitting(&capacity, u64::MAX, None), (100, false));
+        }
+    }
+
+    #[test]
+    fn time_limits_only_timed_blocks_after_one_that_it_has_limited() {
+        let mut capacity = BlockCapacity::default();
+        capacity.record_time(50_000, Some(2 * SECOND));
+        assert_eq!(fitting(&capacity, 80_000, Some(SECOND)), (25, true));
+        assert_eq!(fitting(&capacity, 10_000, Some(SECOND)), (10, false));
+        assert_eq!(fitting(&capacity, 80_000, None), (80, false));
+        capacity.record_time(25_000, Some(SECOND / 2));
+        assert_eq!(fitting(&capacity, 80_000, Some(SECOND)), (50, true));
+        capacity.record_time(1_000, None);
+        assert_eq!(fitting(&capacity, 80_000, Some(SECOND)), (80, false));
+    }
+}
