@@ -50,7 +50,7 @@ pub(crate) struct BlockBuilder {
     pub(crate) chain: Arc<Chain>,
     /// The chain's rules, and the rules of payloads that follow from them.
     payload_spec: Mutex<Option<(Arc<ChainSpec>, Arc<ChainSpec>)>>,
-    capacity: Mutex<BlockCapacity>,
+    pub(super) capacity: Mutex<BlockCapacity>,
     /// The threads that make blocks. Senders are recovered on others, so that neither waits for the other's queue.
     pub(super) workers: Arc<ThreadPool>,
     /// Codes that blocks ran.
@@ -262,7 +262,8 @@ impl BlockBuilder {
             self.capacity.lock().fitting(prefetched, input.attributes.gas_limit, order.time_max);
         let state = Prefetched::new(state, &prefetched[..fitting.count], &self.workers);
         let state = RingBuffers::new(state, base.as_ref().map(|_| &input));
-        let mut built = self.run_candidates(&input, source, order.time_max, &state)?;
+        let distribute = |block: &BlockInput<'_>| self.run_remotely(block, source, &state);
+        let mut built = self.run_candidates(&input, distribute, order.time_max, &state)?;
         built.diff = plan.complete_diff(&*self.chain, built.diff, &state)?;
         base.as_ref().map_or(Ok(()), |base| base.block_until_logged())?;
         Ok(built)
@@ -283,7 +284,7 @@ impl BlockBuilder {
         let source = shared_if(access == ParentAccess::Everywhere, &source);
         self.run_candidates(
             &input,
-            source,
+            |block| self.run_remotely(block, source, state),
             Some(Duration::from_millis(ENGINE_BUILD_RUN_MS_MAX)),
             state,
         )
@@ -319,12 +320,12 @@ impl BlockBuilder {
         Ok(result.block)
     }
 
-    /// Runs candidates on the parent's state until the block is full or `time_max` has passed. Without a `source`, this node
-    /// runs all.
-    fn run_candidates(
+    /// Runs candidates on the parent's state until the block is full or `time_max` has passed.
+    /// `distribute` gets those that will probably fit, and may have other members run them.
+    pub(super) fn run_candidates(
         &self,
         input: &BuildInput<'_>,
-        source: Result<SourceOf<'_>, LocalReason>,
+        distribute: impl FnOnce(&BlockInput<'_>) -> (Vec<(usize, Outcome)>, CostSamples, Dispatch),
         time_max: Option<Duration>,
         state: &impl StateReader,
     ) -> Result<BuiltBlock, ExecutionError> {
@@ -335,7 +336,7 @@ impl BlockBuilder {
         let shared = &transactions[..fitting.count];
         let block =
             BlockInput { spec, header, transactions: shared, ommers: &[], withdrawals: &[] };
-        let (remote_outcomes, samples, dispatch) = self.run_remotely(&block, source, state);
+        let (remote_outcomes, samples, dispatch) = distribute(&block);
         let is_distributed = dispatch.local_reason.is_none();
         // The remaining candidates wait for the next block: here they would run while the other
         // members are idle.
