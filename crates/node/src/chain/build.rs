@@ -357,7 +357,7 @@ impl BlockBuilder {
         let dispatch = Dispatch { kept, included: block.included.clone(), ..dispatch };
         let feedback = samples.into_feedback(&dispatch, &block.receipts, writes, time);
         match self.distributor.get() {
-            Some(distributor) if is_distributed => distributor.defer_learning(shared, feedback),
+            Some(distributor) if is_distributed => distributor.defer_learning(candidates, feedback),
             _ => self.learn(candidates, &feedback),
         }
         self.record_run(header, dispatch, executed_again);
