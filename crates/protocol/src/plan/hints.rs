@@ -24,10 +24,18 @@ pub(super) enum Feature {
     Callee,
     /// The sender, an address argument or a pair of them, with its fingerprint.
     Address(u32),
+    /// A [nested address](nested_addresses), with the id of the hint for its call's kind alone.
+    NestedAddress(u64),
     /// Any other argument, such as an amount or an identifier, with the id of the parameter in which it first occurs.
     Number(u64),
     /// A feature that implies no conflict until one has been observed.
     Other,
+}
+
+impl Feature {
+    pub(super) const fn is_address(self) -> bool {
+        matches!(self, Self::Address(_) | Self::NestedAddress(_))
+    }
 }
 
 /// A hint that occurs in a block.
@@ -114,8 +122,7 @@ fn visit_hints(tx: &Transaction, mut visit: impl FnMut(Hint)) {
         }
     }
     for word in nested_addresses(arguments).take(NESTED_COUNT_MAX) {
-        let value = hash_word(word);
-        add(value, Feature::Address(value as u32));
+        add(hash_word(word), Feature::NestedAddress(mix(kind, 0)));
     }
     let sender = hash_address(tx.signer());
     add(sender, Feature::Address(sender as u32));

@@ -167,13 +167,17 @@ fn scheduler_gives_a_worker_one_task_per_thread_plus_spares_if_work_can_be_rebal
 
 /// Returns the size of each transaction's group, or zero if it has none.
 fn group_sizes(block: &[Transaction], version: ClusterVersion) -> Vec<u32> {
+    group_sizes_by(&Planner::default(), block, version)
+}
+
+fn group_sizes_by(planner: &Planner, block: &[Transaction], version: ClusterVersion) -> Vec<u32> {
     // With this many other transactions, no group is cut.
     let others = (100..200).map(|from| payment(from, sender(from)));
     let all = Vec::from_iter(block.iter().cloned().chain(others));
     let workers = &workers(2, 0);
     let map = &map_of(workers);
     let options = PlanOptions { map, workers, threads: 1, mode: PlanMode::Binding, version };
-    let plan = Planner::default().plan(&all, holder(FEE_RECIPIENT), options).unwrap();
+    let plan = planner.plan(&all, holder(FEE_RECIPIENT), options).unwrap();
     plan.groups[..block.len()].iter().map(|group| group.map_or(0, |it| it.size)).collect()
 }
 
@@ -211,6 +215,23 @@ fn calls_that_name_one_address_form_a_group_wherever_it_is_in_their_input() {
     let with_amount =
         |from: u64| call(from, &[holder(from).into_word(), number(u64::MAX), B256::ZERO]);
     assert_eq!(group_sizes(&[1, 2].map(with_amount), ClusterVersion::V5), [1, 1]);
+}
+
+#[test]
+fn nested_addresses_are_assumed_to_conflict_only_after_their_kind_was_observed() {
+    let batch = |from: u64, nested: u64| {
+        let mut words = [B256::ZERO; 14];
+        (words[0], words[13]) = (holder(from).into_word(), holder(nested).into_word());
+        call(from, &words)
+    };
+    let block = [batch(1, 50), batch(2, 50), batch(3, 51), batch(4, 51)];
+    let mut planner = Planner::default();
+    assert_eq!(group_sizes_by(&planner, &block, ClusterVersion::V5), [1; 4]);
+    // Calls that name 51 turn out to be independent; 50 has not been seen.
+    let observed = [5, 6, 7].map(|from| batch(from, 51));
+    let writes = (0..3).map(|index| (index, CONTRACT, Some(U256::from(index)))).collect();
+    planner.learn(&observed, &BlockFeedback { writes, ..BlockFeedback::default() });
+    assert_eq!(group_sizes_by(&planner, &block, ClusterVersion::V5), [2, 2, 1, 1]);
 }
 
 #[test]

@@ -117,12 +117,16 @@ impl WriteModel {
             let has_key = match (prediction, hint.feature) {
                 (Prediction::Unknown, Feature::Callee) => is_minor,
                 (Prediction::Unknown, Feature::Address(it)) => is_minor || senders.contains(&it),
+                // In the first block of a kind, the tokens in batches would join most of them.
+                (Prediction::Unknown, Feature::NestedAddress(kind)) if is_minor => {
+                    !matches!(self.record(kind).prediction, Prediction::Unknown)
+                }
                 (Prediction::Unknown, Feature::Number(parameter)) if hint.call_count > 1 => {
                     is_minor
                         && matches!(self.record(parameter).prediction, Prediction::KeyParameter)
                 }
                 // The key links these calls to the callee's other kinds, which may still be unknown.
-                (Prediction::Writes(_), Feature::Address(_)) => true,
+                (Prediction::Writes(_), feature) => feature.is_address(),
                 _ => false,
             };
             let locations = match &prediction {
@@ -245,7 +249,7 @@ impl Record {
         self.call_count += 1;
         match &mut self.common {
             // A call without effect, such as a transfer of zero tokens, does not make a holder's other calls independent.
-            _ if written.is_empty() && matches!(feature, Feature::Address(_)) => {}
+            _ if written.is_empty() && feature.is_address() => {}
             Some(common) => common.retain(|location| written.contains(location)),
             None => self.common = Some(Locations::new(written.iter())),
         }
