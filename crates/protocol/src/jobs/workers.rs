@@ -28,6 +28,9 @@ const EXCLUSION_DOUBLINGS_MAX: u32 = 7;
 const OWNER_EXCLUSION_DOUBLINGS_MAX: u32 = 2;
 /// A slower member gets no work: the little that it would do is not worth the wait.
 const SLOWNESS_PERMILLE_MAX: u64 = 8_000;
+/// The factor by which one probe can raise a member's slowness. The cost of a probe is only a guess
+/// if this node has never run its kind of call.
+const PROBE_SLOWDOWN_MAX: u64 = 4;
 /// Time without a unit after which a member is probed.
 const PROBE_INTERVAL_US: u64 = 1_000_000;
 
@@ -199,9 +202,10 @@ impl WorkerTable {
         }
         record.add_round_trip(overhead_us);
         record.overhead_us = record.overhead_us.midpoint(overhead_us);
+        let known = record.slowness_permille;
         record.slowness_permille = match slowness_permille(run_us, cost_us) {
-            Some(slowness) => record.slowness_permille.midpoint(slowness),
-            None => record.slowness_permille.min(smooth(record.slowness_permille, EQUAL_PERMILLE)),
+            Some(slowness) => known.midpoint(slowness).min(known * PROBE_SLOWDOWN_MAX),
+            None => known.min(smooth(known, EQUAL_PERMILLE)),
         };
     }
 
@@ -374,6 +378,15 @@ mod tests {
         let later = PROBE_INTERVAL_US + EXCLUSION_US * 5;
         assert_eq!(due(&mut workers, PROBE_INTERVAL_US + EXCLUSION_US * 2 - 1), [0; 0]);
         assert_eq!(due(&mut workers, later), [2, 3]);
+    }
+
+    #[test]
+    fn one_slow_probe_does_not_exclude_a_member_but_two_do() {
+        let mut workers = table();
+        workers.record_probe(2, 101_000, 100_000, 2_000);
+        assert_eq!(nodes(&mut workers), [1, 2, 3]);
+        workers.record_probe(2, 101_000, 100_000, 2_000);
+        assert_eq!(nodes(&mut workers), [1, 3]);
     }
 
     #[test]
