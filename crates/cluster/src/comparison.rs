@@ -215,7 +215,8 @@ impl Comparison {
         if is_undecided && rounds >= OUTLASTING_ROUND_COUNT && point.index > now.index {
             self.tolerated = self.peers[&leader].report.leads.then_some(leader);
         }
-        Some(Inquiry { leader, point, witnesses, mutant: self.mutant })
+        let leaderships = self.peers[&leader].report.leaderships;
+        Some(Inquiry { leader, point, witnesses, leaderships, mutant: self.mutant })
     }
 
     /// Returns the relations on which the quarantine and Raft's votes are based.

@@ -1,6 +1,6 @@
 //! The only decision that makes a member of a cluster abandon its chain.
 
-use crate::{ChainPoint, ChainReport, MembershipView, Mutant};
+use crate::{ChainPoint, ChainReport, LeadershipDigest, MembershipView, Mutant};
 use blockraft_primitives::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +13,9 @@ pub struct Inquiry {
     pub point: ChainPoint,
     /// The members to ask.
     pub witnesses: BTreeSet<NodeId>,
+    /// The leader's digest. A witness that contradicts it holds a third chain, even if its point is
+    /// the leader's.
+    pub(crate) leaderships: Option<LeadershipDigest>,
     pub(crate) mutant: Option<Mutant>,
 }
 
@@ -32,6 +35,10 @@ impl Inquiry {
     }
 
     fn is_held_by(&self, report: &ChainReport) -> bool {
+        if self.leaderships.zip(report.leaderships).is_some_and(|(led, held)| led.contradicts(held))
+        {
+            return false;
+        }
         match !report.has_journal && report.point.index > self.point.index {
             true => report.block_hash == Some(self.point.hash),
             false => report.point_at.unwrap_or(report.point).matches(&self.point),

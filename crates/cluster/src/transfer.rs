@@ -69,7 +69,7 @@ impl AppliedLog<'_> {
         let Some(latest) = own.leaderships.last().filter(|_| position.index <= end.index) else {
             return Continuity::Unknown;
         };
-        let Some(shared) = self.leaderships.of_term(latest.term).filter(|it| it.id == latest.id)
+        let Some(shared) = self.leaderships.of_term(latest.term).filter(|it| it.matches(latest))
         else {
             let is_evicted = self.leaderships.may_have_evicted(latest.term);
             return if is_evicted { Continuity::Unknown } else { Continuity::Broken };

@@ -2,8 +2,12 @@
 //!
 //! Disks that were rolled back can elect two leaders in one term, so a term does not identify a leader's entries. From cluster
 //! version 5 on, every leader therefore logs a random id.
+//!
+//! Raft can also append the entries of one such leader to those of the other, whose id then stands
+//! for both. Each leadership therefore begins with a checksum of the state that blocks do not show.
 
 use crate::{LogPosition, limits::LEADERSHIP_COUNT_MAX};
+use alloy_primitives::keccak256;
 use serde::{Deserialize, Serialize};
 
 /// The entries of one leader in one term.
@@ -19,6 +23,23 @@ pub struct Leadership {
     /// The index of the term's last entry. It is known only if the next leader's first entry holds an id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_index: Option<u64>,
+    /// The checksum of the state at `first_index`, which includes all earlier checksums. It is
+    /// absent for the first leadership of a log, and for one that is not applied yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checksum: Option<u64>,
+    /// The checksum of the settings entries that were applied since `first_index`, if there are
+    /// any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings_checksum: Option<u64>,
+}
+
+impl Leadership {
+    /// Returns whether two records are of one leader, and do not show that it has begun on
+    /// different states.
+    pub fn matches(&self, other: &Self) -> bool {
+        self.id == other.id
+            && self.checksum.zip(other.checksum).is_none_or(|(own, other)| own == other)
+    }
 }
 
 /// The most recent leaderships of a log, by ascending term. The table outlives log cuts and pruning.
@@ -38,7 +59,38 @@ impl Leaderships {
             self.0.remove(0);
         }
         let LogPosition { term, index, .. } = position;
-        self.0.push(Leadership { term, id, first_index: index, last_index: None });
+        self.0.push(Leadership {
+            term,
+            id,
+            first_index: index,
+            last_index: None,
+            checksum: None,
+            settings_checksum: None,
+        });
+    }
+
+    /// Completes the leadership that the entry at `index` has begun, if there is one. `state` is
+    /// the caller's checksum of its replicated state.
+    pub fn record_state(&mut self, index: u64, state: u64) {
+        if let [.., previous, last] = self.0.as_mut_slice()
+            && last.first_index == index
+        {
+            let settings =
+                combine(previous.checksum, previous.settings_checksum.unwrap_or_default(), &[]);
+            last.checksum = Some(combine(Some(settings), state, &[]));
+        }
+    }
+
+    /// Adds the encoded settings entry at `index` to the most recent leadership.
+    pub fn record_settings(&mut self, index: u64, entry: &[u8]) {
+        if let Some(last) = self.0.last_mut() {
+            last.settings_checksum = Some(combine(last.settings_checksum, index, entry));
+        }
+    }
+
+    /// Returns the oldest leadership.
+    pub fn first(&self) -> Option<&Leadership> {
+        self.0.first()
     }
 
     /// Returns the most recent leadership.
@@ -60,6 +112,13 @@ impl Leaderships {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
+}
+
+/// Extends a checksum. Members compare the results, so the function must never change.
+fn combine(checksum: Option<u64>, number: u64, bytes: &[u8]) -> u64 {
+    let checksum = checksum.unwrap_or_default().to_be_bytes();
+    let hash = keccak256([&checksum[..], &number.to_be_bytes(), bytes].concat());
+    u64::from_be_bytes(std::array::from_fn(|at| hash[at]))
 }
 
 #[cfg(test)]

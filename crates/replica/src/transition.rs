@@ -68,6 +68,7 @@ impl Transition {
                 // The record keeps its index, so that blocks and settings in flight stay valid.
                 let mut record = chain.settings().record().clone();
                 record.leaderships.record(chain.applied().position, position, id);
+                record.leaderships.record_state(position.index, state_checksum(chain));
                 Self::of(position, [Update { settings: Some(Arc::new(record)), ..accepted() }])
             }
             LogEntry::BaseValues(values) => Self::base_values(position, values),
@@ -133,6 +134,23 @@ impl Transition {
     }
 }
 
+/// Returns a checksum of the pool and of the position of the last test method. Members compare it,
+/// so it must never change.
+///
+/// It omits what precedes the oldest recorded leadership, because earlier releases may have applied
+/// that.
+fn state_checksum(chain: &impl ChainView) -> u64 {
+    let since = chain.settings().record().leaderships.first().map_or(u64::MAX, |it| it.first_index);
+    let command_index = Some(chain.development().index).filter(|index| *index > since);
+    let pool = chain.pool();
+    let records = pool.records().filter(|record| record.admitted_at > since);
+    records.fold(command_index.unwrap_or_default(), |sum, record| {
+        let hash = record.transaction.tx_hash();
+        let prefix = u64::from_be_bytes(std::array::from_fn(|at| hash[at]));
+        sum.wrapping_add(prefix.wrapping_mul((record.id.0 << 1) | 1))
+    })
+}
+
 /// Returns whether an entry may change a chain with this source of blocks.
 fn fits_source(chain: &impl ChainView, entry: &LogEntry) -> bool {
     match entry {
@@ -154,16 +172,21 @@ pub(crate) fn settings(
         return Update::rejection(position, Rejection::Settings(SettingsError::OtherHead));
     }
     match chain.settings().apply(&entry, position.index, &chain.head()) {
-        Ok(settings) => Update {
-            pool: match &settings.record().allowlists {
-                lists if lists.is_open() => PoolUpdate::None,
-                _ if chain.mutant() == Some(Mutant::DeniedStayPooled) => PoolUpdate::None,
-                lists => PoolUpdate::RemoveUnauthorized(lists.clone()),
-            },
-            settings: Some(Arc::new(settings.record().clone())),
-            event: Some(ChainEvent::SettingsChanged(Box::new(entry.content))),
-            ..Update::accepted(position)
-        },
+        Ok(settings) => {
+            let mut record = settings.record().clone();
+            let encoded = LogEntry::Settings(Box::new(entry.clone())).encode();
+            record.leaderships.record_settings(position.index, &encoded);
+            Update {
+                pool: match &record.allowlists {
+                    lists if lists.is_open() => PoolUpdate::None,
+                    _ if chain.mutant() == Some(Mutant::DeniedStayPooled) => PoolUpdate::None,
+                    lists => PoolUpdate::RemoveUnauthorized(lists.clone()),
+                },
+                settings: Some(Arc::new(record)),
+                event: Some(ChainEvent::SettingsChanged(Box::new(entry.content))),
+                ..Update::accepted(position)
+            }
+        }
         Err(reason) => Update::rejection(position, Rejection::Settings(reason)),
     }
 }

@@ -88,7 +88,9 @@ impl Ledger {
     /// Returns whether this ledger has applied the entries of `earlier`, from the same leaders.
     pub(crate) fn continues(&self, earlier: &Self) -> bool {
         let last_term = earlier.settings.leaderships.last().map_or(0, |it| it.term);
-        let id = |ledger: &Self, term| ledger.settings.leaderships.of_term(term).map(|it| it.id);
+        let id = |ledger: &Self, term| {
+            ledger.settings.leaderships.of_term(term).map(|it| (it.id, it.checksum))
+        };
         self.points.starts_with(&earlier.points)
             && (0..=last_term).all(|term| id(self, term) == id(earlier, term))
     }

@@ -176,6 +176,33 @@ fn members_with_equal_points_differ_if_a_term_had_two_leaders() {
 }
 
 #[test]
+fn witness_with_the_leaders_point_but_other_leaderships_condemns_nothing() {
+    let digest = |id| {
+        let mut leaderships = Leaderships::default();
+        leaderships.record(None, LogPosition { term: 1, leader: 0, index: 1 }, id);
+        LeadershipDigest::of(&leaderships)
+    };
+    let (own, other, members) = (running(b'a', 9), running(b'b', 9), voters());
+    for (third, expected) in [(digest(1), true), (None, true), (digest(2), false)] {
+        let respond = |id: NodeId, at: &ChainPoint| ChainReport {
+            leads: id == 2,
+            leaderships: if id == 2 { digest(1) } else { third },
+            ..other.report(at, false)
+        };
+        let mut comparison = Comparison::default();
+        let [.., inquiry] = [(); 4].map(|()| {
+            for id in [2, 3] {
+                own.probe(&mut comparison, id, false, |at| respond(id, at));
+            }
+            comparison.end_round(&view(&members), &BTreeSet::new(), own.point(9))
+        });
+        let inquiry = inquiry.unwrap();
+        let reports = [2, 3].map(|id| (id, respond(id, &inquiry.point))).into();
+        assert_eq!(inquiry.condemns(&view(&members), &reports), expected, "{third:?}");
+    }
+}
+
+#[test]
 fn divergence_check_ignores_an_out_of_order_peer_response() {
     let (own, mut comparison) = (running(b'a', 9), Comparison::default());
     let (journal, stored) = (&mut own.journal(), own.point(9));

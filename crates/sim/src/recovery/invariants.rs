@@ -75,20 +75,10 @@ impl World {
                     && !machine.process.quarantine.needs_review()
                     && leader.raft.members().voters.iter().all(|ids| ids.contains(&machine.id()))
                     && machine.chain.ledger.point() == leader.chain.ledger.point()
-                    && self.has_effects_of(machine, leader)
+                    && machine.chain.ledger.settings == leader.chain.ledger.settings
+                    && machine.chain.ledger.effects == leader.chain.ledger.effects
             })
         })
-    }
-
-    /// Returns whether a machine has its leader's leaderships, pool and settings. If a term was
-    /// reused, Raft may have joined the entries of its two leaders at different indexes in the two
-    /// logs. Members notice that only once a block differs.
-    fn has_effects_of(&self, machine: &Machine, leader: &Machine) -> bool {
-        let (own, leading) = (&machine.chain.ledger, &leader.chain.ledger);
-        let summary = &self.env.summary;
-        let may_be_spliced = summary.has_reused_term && summary.mistake == Some(Mistake::Rollback);
-        own.settings.leaderships == leading.settings.leaderships
-            && (may_be_spliced || own.effects == leading.effects)
     }
 
     pub(super) fn is_majority(&self, counts: impl Fn(&Machine) -> bool) -> bool {

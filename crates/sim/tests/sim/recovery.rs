@@ -66,6 +66,15 @@ fn every_invariant_holds_after_faults_outside_the_raft_model() {
 }
 
 #[test]
+fn members_that_joined_two_leaders_of_a_term_at_different_indexes_notice_it() {
+    let outcome = run_recovery(852, None);
+    assert!(outcome.summary.has_reused_term, "the seed no longer has this case");
+    assert_eq!(outcome.violation, None);
+    // The five members have three different states, so none may be abandoned.
+    assert!(outcome.summary.is_undecidable && outcome.summary.condemned == 0);
+}
+
+#[test]
 fn recovery_simulator_detects_every_planted_bug() {
     // A seed modulo 5 selects the mistake.
     for (mutant, first, expected) in [
