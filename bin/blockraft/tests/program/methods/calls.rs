@@ -174,6 +174,7 @@ fn every_way_to_run_a_call_refuses_fields_that_it_cannot_obey() {
     let home = tempfile::tempdir().unwrap();
     let node = Node::start(home.path(), "dev --datadir data");
     let common = json!({ "from": ALICE, "to": BOB, "unknownKey": [{}] });
+    let authorization = json!({ "chainId": "0x0", "address": BOB, "nonce": "0x0", "yParity": "0x0", "r": "0x1", "s": "0x1" });
     let mut failures = Vec::new();
     for (fields, is_valid) in [
         (json!({ "data": "0x01", "input": "0x01" }), true),
@@ -185,6 +186,10 @@ fn every_way_to_run_a_call_refuses_fields_that_it_cannot_obey() {
         (json!({ "gasPrice": hex(1 << 34), "maxFeePerGas": hex(1 << 34) }), false),
         (json!({ "maxFeePerGas": hex(1 << 34), "maxPriorityFeePerGas": hex(1 << 35) }), false),
         (json!({ "authorizationList": [] }), false),
+        (json!({ "authorizationList": [authorization] }), true),
+        (json!({ "authorizationList": [authorization], "to": null }), false),
+        (json!({ "blobVersionedHashes": [BLOB_HASH] }), true),
+        (json!({ "blobVersionedHashes": [BLOB_HASH], "to": null }), false),
     ] {
         for method in call_methods() {
             // As in geth, an estimate ignores a gas limit below that of a transfer.

@@ -263,6 +263,13 @@ impl<'a> Simulation<'a> {
         let mut tx: TxEnv = request
             .try_into_tx_env(&self.env)
             .map_err(|error| RpcError::server(&error).with_kind(&error))?;
+        // revm relies on the encoding of these types, which always has a recipient.
+        if tx.kind.is_create() && !tx.blob_hashes.is_empty() {
+            return Err(RpcError::server("blob transaction of type create"));
+        }
+        if tx.kind.is_create() && !tx.authorization_list.is_empty() {
+            return Err(RpcError::server("EIP-7702 transaction cannot be used to create contract"));
+        }
         tx.gas_price = short.unwrap_or(tx.gas_price);
         tx.max_fee_per_blob_gas = blob_fee_cap.unwrap_or(0);
         self.waive_unpriced_blobs(&tx);
