@@ -12,9 +12,9 @@ use futures::{future::BoxFuture, stream::BoxStream};
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json, value::RawValue};
-use std::{collections::VecDeque, path::PathBuf, time::Duration};
+use std::{borrow::Cow, collections::VecDeque, path::PathBuf, time::Duration};
 use tokio::time::timeout;
 use url::Url;
 
@@ -248,12 +248,23 @@ fn failure(url: &EndpointUrl, secrets: &[String], error: TransportError) -> Fork
 }
 
 fn encode(calls: &[&Call]) -> String {
-    let request = |id: usize, call: &Call| json!({ "jsonrpc": "2.0", "id": id, "method": call.method, "params": call.params });
-    match calls {
-        [call] => request(0, call),
-        _ => calls.iter().enumerate().map(|(id, call)| request(id, call)).collect(),
+    #[derive(Serialize)]
+    struct Request<'a> {
+        jsonrpc: &'static str,
+        id: usize,
+        method: &'a str,
+        params: Cow<'a, RawValue>,
     }
-    .to_string()
+    let mut requests = Vec::with_capacity(calls.len());
+    for (id, call) in calls.iter().enumerate() {
+        let params = call.params_json();
+        requests.push(Request { jsonrpc: "2.0", id, method: &call.method, params });
+    }
+    let json = match &requests[..] {
+        [request] => serde_json::to_string(request),
+        _ => serde_json::to_string(&requests),
+    };
+    json.expect("plain fields serialise")
 }
 
 /// Parses one response or an array of them.

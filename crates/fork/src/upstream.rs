@@ -15,8 +15,12 @@ use futures::{
 };
 use http::{HeaderMap, HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use serde_json::{Value, value::RawValue};
+use serde_json::{
+    Value,
+    value::{RawValue, to_raw_value},
+};
 use std::{
+    borrow::Cow,
     fmt,
     sync::{
         Arc,
@@ -39,17 +43,34 @@ pub struct Call {
     pub method: String,
     /// The call's parameters, as an array.
     pub params: Value,
+    /// JSON that is sent in place of `params`.
+    #[serde(skip)]
+    encoded_params: Option<Box<RawValue>>,
 }
 
 impl Call {
     /// Creates a call.
     pub fn new(method: &str, params: Value) -> Self {
-        Self { method: method.to_owned(), params }
+        Self { method: method.to_owned(), params, encoded_params: None }
+    }
+
+    /// Creates a call for an [`Upstream`] whose parameters are sent as they are, because they may be
+    /// too large to decode. Its `params` are `null`.
+    pub fn encoded(method: &str, params: Box<RawValue>) -> Self {
+        Self { encoded_params: Some(params), ..Self::new(method, Value::Null) }
+    }
+
+    /// Returns the parameters as they are sent.
+    pub(crate) fn params_json(&self) -> Cow<'_, RawValue> {
+        match &self.encoded_params {
+            Some(json) => Cow::Borrowed(json),
+            None => Cow::Owned(to_raw_value(&self.params).expect("a `Value` serialises")),
+        }
     }
 
     /// Returns the key of its result in a cache.
     pub(crate) fn name(&self) -> String {
-        format!("{}{}", self.method, self.params)
+        format!("{}{}", self.method, self.params_json())
     }
 }
 

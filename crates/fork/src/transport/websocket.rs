@@ -32,7 +32,7 @@ pub(crate) struct WebSocket {
 
 impl ToRpcParams for &Call {
     fn to_rpc_params(self) -> Result<Option<Box<RawValue>>, serde_json::Error> {
-        serde_json::value::to_raw_value(&self.params).map(Some)
+        Ok(Some(self.params_json().into_owned()))
     }
 }
 

@@ -16,7 +16,7 @@ use crate::{
         declaration::{BlockParam, Declaration, ForkRoute},
         lists::{TOO_MANY_ITEMS, Weights},
         module::Responder,
-        params::{is_bare_bytes, json_at, json_field},
+        params::{check_count, is_bare_bytes, json_at, json_field},
     },
 };
 use alloy_consensus::Header;
@@ -32,7 +32,10 @@ use jsonrpsee::{
 };
 use ranges::OldFilters;
 use serde::Deserialize;
-use serde_json::{Value, json, value::RawValue};
+use serde_json::{
+    Value, json,
+    value::{RawValue, to_raw_value},
+};
 use std::sync::Arc;
 
 #[derive(Clone)]
@@ -67,7 +70,7 @@ impl<S: Service> Fork<S> {
     ) -> Routed {
         let Declaration { block, fork: route, .. } = declaration;
         let forked = base.origin().number;
-        let call = || self.decode_call(method, params, Weights::FREE_FORM);
+        let call = || self.decode_call(method, params);
         // The last block for which the upstream serves the call.
         let last = match route {
             ForkRoute::Local => return Ok(None),
@@ -97,7 +100,7 @@ impl<S: Service> Fork<S> {
                 return self.route_explorer_search(base, direction, call()?).await;
             }
         };
-        // The other parameters may be large, and are decoded here only for the upstream.
+        // The other parameters may be large, and are read here only for the upstream.
         let Some(id) = self.named_block(params, block) else { return Ok(None) };
         let number = self.number_of(base, id).await?;
         let Some(number) = number.filter(|number| Some(*number) <= last) else {
@@ -111,16 +114,51 @@ impl<S: Service> Fork<S> {
                 _ => Ok(None),
             };
         };
-        let mut call = self.decode_call(method, params, Weights::FORWARDED)?;
-        if let (BlockId::Number(_), Some(named)) = (id, block_value(&mut call.params, block)) {
-            *named = json!(U64::from(number));
+        let tag_number = matches!(id, BlockId::Number(_)).then_some(number);
+        let params = self.upstream_params(params, block, tag_number)?;
+        Ok(Some(base.call_cached(Call::encoded(method, params), |_| true).await?))
+    }
+
+    /// Returns parameters in the form that the upstream takes, with `number` as their block. One
+    /// that is too dense to decode stays as it is.
+    fn upstream_params(
+        &self,
+        params: &str,
+        block: BlockParam,
+        number: Option<u64>,
+    ) -> RpcResult<Box<RawValue>> {
+        check_count(params)?;
+        let mut params: Vec<Box<RawValue>> =
+            serde_json::from_str(params).map_err(RpcError::invalid_params)?;
+        let (block_index, key) = match block {
+            BlockParam::At(index) => (index, None),
+            BlockParam::Field(index, key) => (index, Some(key)),
+            BlockParam::None | BlockParam::Range(_) => (0, None),
+        };
+        if number.is_some() && params.len() == block_index {
+            params.push(RawValue::NULL.to_owned());
         }
-        Ok(Some(base.call_cached(call, |_| true).await?))
+        for (index, param) in params.iter_mut().enumerate() {
+            let number = number.filter(|_| index == block_index);
+            if number.is_some() {
+                Weights::FREE_FORM.check(index, param.get())?;
+            } else if Weights::FREE_FORM.is_too_dense(param.get()) {
+                continue;
+            }
+            let Some(mut value) = self.decode_value(param.get()) else { continue };
+            match (number, key) {
+                (Some(number), Some(key)) => value[key] = json!(U64::from(number)),
+                (Some(number), None) => value = json!(U64::from(number)),
+                (None, _) => {}
+            }
+            *param = to_raw_value(&value).map_err(RpcError::internal)?;
+        }
+        to_raw_value(&params).map_err(RpcError::internal)
     }
 
     /// Returns a call in the form that the upstream takes.
-    fn decode_call(&self, method: &str, params: &str, weights: Weights) -> RpcResult<Call> {
-        if weights.is_too_dense(params) {
+    fn decode_call(&self, method: &str, params: &str) -> RpcResult<Call> {
+        if Weights::FREE_FORM.is_too_dense(params) {
             return Err(RpcError::invalid_params(TOO_MANY_ITEMS));
         }
         Ok(Call::new(method, self.decode_value(params).unwrap_or_else(|| json!([]))))
@@ -232,23 +270,6 @@ async fn route_encoded_block(base: &Base, call: Call) -> Routed {
         return Ok(None);
     }
     Ok(Some(base.call_cached(call, |_| true).await?))
-}
-
-/// Returns the value that names a call's block, and inserts `null` where the call omits it. Returns
-/// `None` if the parameters have another shape.
-fn block_value(params: &mut Value, block: BlockParam) -> Option<&mut Value> {
-    let (index, key) = match block {
-        BlockParam::At(index) => (index, None),
-        BlockParam::Field(index, key) => (index, Some(key)),
-        BlockParam::None | BlockParam::Range(_) => return None,
-    };
-    let params = params.as_array_mut().filter(|params| params.len() >= index)?;
-    params.resize(params.len().max(index + 1), Value::Null);
-    let param = &mut params[index];
-    match key {
-        None => Some(param),
-        Some(key) => (param.is_null() || param.is_object()).then(|| &mut param[key]),
-    }
 }
 
 /// Returns whether a field of a parameter is the index of a transaction. -1 stands for the end of

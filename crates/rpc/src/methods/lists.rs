@@ -154,8 +154,8 @@ pub(crate) struct Weights {
 impl Weights {
     /// For a type that serde buffers at most once, as `flatten` and `untagged` do.
     pub(crate) const TYPED: Self = Self { item: 1, array: 2, object: 3 };
-    /// For a [`serde_json::Value`] that is only sent on. Its smallest object takes 640 bytes.
-    pub(crate) const FORWARDED: Self = Self { item: 2, array: 2, object: 12 };
+    /// For a single [`serde_json::Value`]. Its smallest object takes 640 bytes.
+    pub(crate) const SINGLE_VALUE: Self = Self { item: 2, array: 4, object: 14 };
     /// For a [`serde_json::Value`] of which a few copies exist at once.
     pub(crate) const FREE_FORM: Self = Self { item: 6, array: 8, object: 40 };
 
@@ -259,7 +259,7 @@ mod tests {
         assert!(is_too_dense(&list("{}", 100_000)) && is_too_dense(&list("0", 200_000)));
 
         let transfer = format!(r#"{{"from":{address},"to":{address},"value":"0x1"}}"#);
-        assert!(!Weights::FORWARDED.is_too_dense(&list(&transfer, 10_000)));
+        assert!(!Weights::SINGLE_VALUE.is_too_dense(&list(&transfer, 10_000)));
         assert!(!Weights::FREE_FORM.is_too_dense(&list(&address, 40_000)));
         assert!(!Weights::FREE_FORM.is_too_dense(&list(&transfer, 2_500)));
         assert!(check_transaction_count(0, 24_000, 24_000 * 108).is_ok());

@@ -19,7 +19,7 @@ use serde::{
     Deserializer as _,
     de::{DeserializeOwned, Error as _, MapAccess, SeqAccess, Visitor},
 };
-use serde_json::value::RawValue;
+use serde_json::value::{RawValue, to_raw_value};
 use std::{collections::BTreeMap, fmt, marker::PhantomData, sync::Arc};
 
 /// The longest tuple of parameters.
@@ -40,6 +40,11 @@ pub(crate) fn first<T: Param>(params: &Params<'_>) -> RpcResult<T> {
     T::decode(0, split(params, COUNT_MAX)?[0])
 }
 
+/// Fails if there are more parameters than any method takes.
+pub(crate) fn check_count(params: &str) -> RpcResult<()> {
+    split(&Params::new(Some(params)), COUNT_MAX).map(drop)
+}
+
 /// Returns the JSON of the parameter at `index`, which is `null` if it is the first absent one.
 /// Returns `None` if more are absent, or the parameters are no array.
 pub(crate) fn json_at(params: &str, index: usize) -> Option<&str> {
@@ -55,6 +60,12 @@ pub(crate) fn json_field<'a>(json: &'a str, key: &str) -> Option<&'a str> {
         return Some(json);
     }
     serde_json::Deserializer::from_str(json).deserialize_map(Field(key)).ok()
+}
+
+/// Keeps only the last value of each key of an object, as geth does. Returns other JSON unchanged.
+pub(crate) fn without_repeated_keys(json: Box<RawValue>) -> Box<RawValue> {
+    let fields = serde_json::from_str::<BTreeMap<String, &RawValue>>(json.get());
+    fields.and_then(|fields| to_raw_value(&fields)).unwrap_or(json)
 }
 
 /// The parameters of a method: a tuple of [`Param`]s.

@@ -12,7 +12,7 @@ use crate::{
         },
         lists::Weights,
         module::{Module, Run},
-        params::{FreeForm, FreeText, Ignored, Param},
+        params::{FreeText, Ignored, Param},
         request::{TransactionArgs, check_compatible_fields},
     },
 };
@@ -101,9 +101,10 @@ struct TypedDataParam(TypedData);
 impl Param for TypedDataParam {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
         if json.starts_with('"') {
-            Weights::FREE_FORM.check(index, &String::decode(index, json)?)?;
+            Weights::SINGLE_VALUE.check(index, &String::decode(index, json)?)?;
         }
-        FreeForm::decode(index, json).map(|data| Self(data.0))
+        Weights::SINGLE_VALUE.check(index, json)?;
+        Param::decode(index, json).map(Self)
     }
 }
 

@@ -145,7 +145,34 @@ fn fork_routes_a_call_with_long_lists_by_its_block() {
     };
     assert_eq!(count_at("0x1", 5_000), Ok(json!(B256::with_last_byte(1))));
     assert_eq!(count_at("latest", 30_000), Ok(json!(B256::with_last_byte(2))));
-    assert!(count_at("0x1", 30_000).is_err_and(|error| is_refusal(&error)));
+    assert_eq!(count_at("0x1", 30_000), Ok(json!(B256::with_last_byte(1))));
+}
+
+#[test]
+fn typed_data_may_have_ten_thousand_structs() {
+    let home = tempfile::tempdir().unwrap();
+    let node = Node::start(home.path(), "anvil");
+    let data = json!({
+        "types": {
+            "Batch": [{ "name": "items", "type": "Item[]" }],
+            "Item": [{ "name": "to", "type": "address" }],
+        },
+        "primaryType": "Batch",
+        "message": { "items": vec![json!({ "to": ALICE }); 10_000] },
+    });
+    let signature = node.call("eth_signTypedData_v4", json!([ALICE, data]));
+    assert_eq!(node.call("eth_signTypedData_v4", json!([ALICE, data.to_string()])), signature);
+}
+
+#[test]
+fn log_filter_takes_the_last_value_of_a_repeated_key() {
+    let home = tempfile::tempdir().unwrap();
+    let node = Node::start(home.path(), "dev --datadir data");
+    let error_at = |first: &str, last: &str| {
+        error_of(&node, "eth_getLogs", &format!(r#"[{{"toBlock":"{first}","toBlock":"{last}"}}]"#))
+    };
+    assert_eq!(error_at("0x9", "0x0"), "");
+    assert_ne!(error_at("0x0", "0x9"), "");
 }
 
 #[test]

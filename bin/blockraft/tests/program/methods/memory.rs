@@ -16,7 +16,7 @@ use std::{collections::BTreeSet, fs, path::Path};
 /// The weights of an item, an array and an object, as in `crates/rpc/src/methods/lists.rs`.
 type Weights = [usize; 3];
 const TYPED: Weights = [1, 2, 3];
-const FORWARDED: Weights = [2, 2, 12];
+const SINGLE_VALUE: Weights = [2, 4, 14];
 const FREE_FORM: Weights = [6, 8, 40];
 
 /// The item that takes the most memory as a `serde_json::Value`.
@@ -57,8 +57,10 @@ struct Probe {
 
 impl Probe {
     fn start(home: &Path, line: &str) -> Self {
-        // Memory that an earlier request has freed would hide the growth of a later one.
-        let node = Node::start_with(home, line, &[("MIMALLOC_PURGE_DELAY", "0")]);
+        // Memory that an earlier request has freed would hide the growth of a later one. Huge
+        // pages would add megabytes to it, depending on the kernel and on the thread that runs.
+        let variables = [("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_ALLOW_THP", "0")];
+        let node = Node::start_with(home, line, &variables);
         Self { node, failures: Vec::new() }
     }
 
@@ -87,7 +89,6 @@ impl Probe {
     fn check_limits(&mut self, method: &str, template: &str) {
         let lists = [
             longest_list(OBJECT, FREE_FORM),
-            longest_list(OBJECT, FORWARDED),
             longest_list(OBJECT, TYPED),
             longest_list("0", TYPED),
             repeated("{}", 200_000),
@@ -142,7 +143,7 @@ fn lists_just_under_each_limit_take_bounded_memory() {
     // These lists are indeed the longest that pass.
     for (weights, template) in [
         (TYPED, r#"[{},"latest",{"unknown":[LIST]}]"#),
-        (FORWARDED, r#"[{},"0x0",{"unknown":[LIST]}]"#),
+        (TYPED, r#"[{},"0x0",{"unknown":[LIST]}]"#),
         (FREE_FORM, r#"[{},"latest",{"tracerConfig":[LIST]}]"#),
     ] {
         let list = longest_list(OBJECT, weights);
@@ -211,11 +212,12 @@ fn valid_items_that_are_large_when_decoded_take_bounded_memory() {
     let block = format!(r#"{{"calls":[{}]}}"#, repeated("{}", RPC_SIMULATED_CALL_COUNT_MAX / 2));
     probe.check("eth_simulateV1", &format!(r#"[{{"blockStateCalls":[{block},{block}]}},"0x9"]"#));
     probe.check("anvil_reorg", &format!("[1,[{}]]", longest_list("[{},1]", TYPED)));
-    for weights in [FREE_FORM, TYPED] {
+    for (item, weights) in [(OBJECT, SINGLE_VALUE), ("[[[0]]]", SINGLE_VALUE), (OBJECT, TYPED)] {
         let data = format!(
             r#"{{"types":{{}},"primaryType":"A","message":[{}]}}"#,
-            longest_list(OBJECT, weights)
+            longest_list(item, weights)
         );
+        probe.check("eth_signTypedData_v4", &format!(r#"["{ALICE}",{data}]"#));
         probe.check("eth_signTypedData_v4", &format!(r#"["{ALICE}",{data:?}]"#));
     }
     // The shortest transaction, with a signature of 1 and 1.

@@ -103,6 +103,7 @@ impl<'de> Deserialize<'de> for LogFilter {
             topics: Option<Vec<IgnoredAny>>,
         }
         let json = Box::<RawValue>::deserialize(deserializer)?;
+        let json = params::without_repeated_keys(json);
         let filter = serde_json::from_str(json.get()).map_err(D::Error::custom)?;
         let Positions { topics } = serde_json::from_str(json.get()).map_err(D::Error::custom)?;
         let topic_count = topics.map_or(0, |topics| topics.len());
