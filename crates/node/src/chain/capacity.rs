@@ -93,7 +93,8 @@ mod tests {
     fn fitting(capacity: &BlockCapacity, gas: u64, time_max: Option<Duration>) -> (usize, bool) {
         let tx = TxEip1559 { gas_limit: 1_000, ..TxEip1559::default() };
         let tx = tx.into_signed(Signature::test_signature()).into();
-        let candidates = vec![Arc::new(Recovered::new_unchecked(tx, Address::ZERO)); 100];
+        let tx = Arc::new(Recovered::new_unchecked(tx, Address::ZERO));
+        let candidates = vec![tx; 100];
         let fitting = capacity.fitting(&candidates, gas, time_max);
         (fitting.count, fitting.is_limited_by_time)
     }

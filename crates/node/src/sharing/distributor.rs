@@ -101,8 +101,14 @@ impl RemoteOutcomes {
 #[derive(Clone, Debug)]
 pub(crate) struct Distributor {
     runner: Arc<JobRunner>,
-    /// A block that the planner has not learned from yet.
-    deferred: Arc<Mutex<Option<(Vec<Transaction>, BlockFeedback)>>>,
+    deferred: Arc<Mutex<Option<UnlearnedBlock>>>,
+}
+
+/// An executed block that the planner has not learned from yet.
+#[derive(Debug)]
+struct UnlearnedBlock {
+    transactions: Vec<Transaction>,
+    feedback: BlockFeedback,
 }
 
 impl Distributor {
@@ -236,14 +242,15 @@ impl Distributor {
     /// Keeps an executed block for [`Self::learn_deferred`], which runs before the next block is
     /// planned at the latest.
     pub(crate) fn defer_learning(&self, transactions: &[Transaction], feedback: BlockFeedback) {
-        *self.deferred.lock() = Some((transactions.to_vec(), feedback));
+        *self.deferred.lock() =
+            Some(UnlearnedBlock { transactions: transactions.to_vec(), feedback });
     }
 
     /// Updates the planner with the deferred block, if there is one.
     pub(crate) fn learn_deferred(&self) {
         // The lock is held throughout, so that the next plan waits for the update.
         let mut deferred = self.deferred.lock();
-        if let Some((transactions, feedback)) = deferred.take() {
+        if let Some(UnlearnedBlock { transactions, feedback }) = deferred.take() {
             self.learn(&transactions, &feedback);
         }
     }
