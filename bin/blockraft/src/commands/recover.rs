@@ -19,7 +19,7 @@ pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<Ex
     let name = cluster_name.as_ref().filter(|_| *force_new_cluster);
     let requested = name
         .map(|name| Recovery::NewCluster(cluster_id(maintenance.genesis(), name)))
-        .or(accept_log_loss.then_some(Recovery::AcceptLogLoss));
+        .or_else(|| accept_log_loss.then_some(Recovery::AcceptLogLoss));
     let is_complete = !has_lost_log
         && requested.is_some_and(|recovery| recovery.is_complete(datadir, &maintenance, &survivor));
     if *accept_log_loss && !is_complete {
