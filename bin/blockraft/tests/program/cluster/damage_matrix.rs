@@ -21,6 +21,7 @@ use std::{
 /// The kinds of files in a data directory. `N` stands for a number.
 const DIRECTORY_KINDS: &[&str] = &[
     "CURRENT",
+    "INTENT",
     "LOCK",
     "cluster-name",
     "generation-N/chain/mdbx.dat",
