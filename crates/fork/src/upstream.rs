@@ -14,7 +14,7 @@ use futures::{
     stream::BoxStream,
 };
 use http::{HeaderMap, HeaderName, HeaderValue};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize, Serializer, de::DeserializeOwned, ser::SerializeStruct};
 use serde_json::{
     Value,
     value::{RawValue, to_raw_value},
@@ -37,7 +37,7 @@ use tokio::{
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// A JSON-RPC call.
-#[derive(Clone, Debug, Deserialize, Serialize)]
+#[derive(Clone, Debug, Deserialize)]
 pub struct Call {
     /// The method.
     pub method: String,
@@ -71,6 +71,16 @@ impl Call {
     /// Returns the key of its result in a cache.
     pub(crate) fn name(&self) -> String {
         format!("{}{}", self.method, self.params_json())
+    }
+}
+
+/// A member without a URL sends its calls to another in this form.
+impl Serialize for Call {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut call = serializer.serialize_struct("Call", 2)?;
+        call.serialize_field("method", &self.method)?;
+        call.serialize_field("params", &self.params_json())?;
+        call.end()
     }
 }
 
