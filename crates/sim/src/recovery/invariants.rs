@@ -2,7 +2,11 @@
 //! `docs/internals/simulators.md` lists them.
 
 use super::{Mistake, machine::Machine, rounds::Decision, world::World};
+use alloy_primitives::B256;
 use blockraft_cluster::StateRelation;
+use blockraft_primitives::AdmissionId;
+use blockraft_replica::ChainView;
+use std::collections::BTreeMap;
 
 /// The name of an invariant, and how it was violated.
 pub(super) type Violation = (&'static str, String);
@@ -76,12 +80,28 @@ impl World {
                     && leader.raft.members().voters.iter().all(|ids| ids.contains(&machine.id()))
                     && machine.chain.ledger.point() == leader.chain.ledger.point()
                     && machine.chain.ledger.settings == leader.chain.ledger.settings
-                    && machine.chain.ledger.effects == leader.chain.ledger.effects
+                    && pool_of(machine) == pool_of(leader)
+                    && self.have_same_effects(machine, leader)
             })
         })
+    }
+
+    /// Returns whether two machines have had the same admissions and changes of the settings.
+    ///
+    /// One that has applied the block with a wrong root may have admitted other transactions. Logged
+    /// unwinds can remove both the block and those transactions, which leaves no state that differs.
+    fn have_same_effects(&self, machine: &Machine, other: &Machine) -> bool {
+        let (own, other) = (&machine.chain.ledger, &other.chain.ledger);
+        own.effects == other.effects
+            || self.env.is_tainted(&own.points) != self.env.is_tainted(&other.points)
     }
 
     pub(super) fn is_majority(&self, counts: impl Fn(&Machine) -> bool) -> bool {
         2 * self.machines.iter().filter(|machine| counts(machine)).count() > self.machines.len()
     }
+}
+
+fn pool_of(machine: &Machine) -> BTreeMap<AdmissionId, B256> {
+    let pool = machine.chain.pool();
+    pool.records().map(|record| (record.id, *record.transaction.tx_hash())).collect()
 }

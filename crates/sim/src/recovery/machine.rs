@@ -211,7 +211,7 @@ impl Machine {
                     && position.1 <= self.raft.term()
                     && let Ok(chain) = Chain::open(self.chain.config.clone(), Disk::clone(&disk))
                 {
-                    self.prepare_transfer(&disk.ledger, env);
+                    self.prepare_transfer(&chain, env);
                     self.adopt(chain, env);
                     env.note(self.id(), format!("installs a transfer at {position:?}"));
                     env.summary.transfers += 1;

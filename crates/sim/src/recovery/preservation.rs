@@ -7,12 +7,14 @@ use super::{
     world::{Environment, World},
 };
 use crate::{
+    chain::Chain,
     raft::Entry,
     store::{Effect, Ledger},
 };
+use alloy_consensus::Transaction as _;
 use alloy_primitives::B256;
 use blockraft_cluster::{AppliedLog, Continuity, HeadStatus, PulledComparison};
-use blockraft_primitives::{LogEntry, LogPosition, PoolRecord};
+use blockraft_primitives::{LogEntry, LogPosition, PoolRecord, Transaction};
 use blockraft_replica::ChainView;
 use std::collections::BTreeSet;
 
@@ -68,9 +70,9 @@ impl Machine {
         }
     }
 
-    /// Preserves the data that `pulled` is about to replace, as the node does.
-    pub(super) fn prepare_transfer(&self, pulled: &Ledger, env: &mut Environment) {
-        let own = &self.chain.ledger;
+    /// Preserves the data that `successor` is about to replace, as the node does.
+    pub(super) fn prepare_transfer(&self, successor: &Chain, env: &mut Environment) {
+        let (own, pulled) = (&self.chain.ledger, &successor.ledger);
         let comparison = PulledComparison {
             continuity: applied_log(pulled).continuity_with(applied_log(own)),
             head: head_status(own, pulled, env.blocks_kept),
@@ -79,7 +81,9 @@ impl Machine {
         };
         env.summary.pruned_heads += u64::from(comparison.head == HeadStatus::Unknown);
         if env.omitted != Some(Safeguard::PurgedTail) {
-            let hashes = self.unproven_log_tail(pulled);
+            let tail = self.log_tail(pulled).into_iter();
+            let saved = tail.filter(|(continuity, tx)| is_saved(tx, *continuity, successor, env));
+            let hashes: Vec<_> = saved.map(|(_, tx)| *tx.tx_hash()).collect();
             env.summary.purged_transactions += hashes.len() as u64;
             env.transactions.saved.extend(hashes);
         }
@@ -92,6 +96,12 @@ impl Machine {
             }
             if !own.effects_missing_in(pulled).iter().any(is_settings) {
                 env.transactions.saved.extend(own.heights.keys());
+            }
+        } else {
+            for tx in self.chain.pool().transactions() {
+                if is_saved(tx, comparison.continuity, successor, env) {
+                    env.transactions.saved.insert(*tx.tx_hash());
+                }
             }
         }
         // A leader with a wrong root has the cluster's log, and another chain.
@@ -114,9 +124,10 @@ impl Machine {
         env.summary.pool_differences += u64::from(!missing.iter().any(is_settings));
     }
 
-    fn unproven_log_tail(&self, pulled: &Ledger) -> Vec<B256> {
+    /// Returns the transactions of the entries that `pulled` skips, each with its entry's proof.
+    fn log_tail(&self, pulled: &Ledger) -> Vec<(Continuity, Transaction)> {
         let mut leaderships = self.chain.ledger.settings.leaderships.clone();
-        let mut unproven = Vec::new();
+        let mut tail = Vec::new();
         for index in self.chain.index() + 1..=pulled.position().0 {
             let Some(entry) = self.raft.entry(index) else { break };
             let position = LogPosition { term: entry.term, leader: 0, index };
@@ -124,11 +135,11 @@ impl Machine {
                 leaderships.record(None, position, id);
             }
             let logged = AppliedLog { leaderships: &leaderships, position: Some(position) };
-            if applied_log(pulled).continuity_with(logged) != Continuity::Proven {
-                unproven.extend(transactions_of(entry));
-            }
+            let continuity = applied_log(pulled).continuity_with(logged);
+            let transactions = LogEntry::decode(&entry.payload).map(LogEntry::into_transactions);
+            tail.extend(transactions.into_iter().flatten().map(|tx| (continuity, tx)));
         }
-        unproven
+        tail
     }
 }
 
@@ -161,6 +172,20 @@ impl World {
     fn stored_transactions(&self) -> BTreeSet<B256> {
         self.machines.iter().flat_map(Machine::stored_transactions).collect()
     }
+}
+
+/// Returns whether a transfer saves a transaction of the pool or of the log tail. A proven one is
+/// saved only if the chain cannot unwind, and nothing has taken its nonce.
+fn is_saved(tx: &Transaction, continuity: Continuity, pulled: &Chain, env: &Environment) -> bool {
+    if continuity != Continuity::Proven {
+        return true;
+    }
+    let account = pulled.ledger.state.accounts.get(&tx.signer());
+    let has_its_nonce =
+        |other: &Transaction| other.signer() == tx.signer() && other.nonce() == tx.nonce();
+    !env.can_unwind
+        && tx.nonce() >= account.map_or(0, |account| account.nonce)
+        && !pulled.pool().transactions().any(has_its_nonce)
 }
 
 fn is_settings(effect: &Effect) -> bool {
