@@ -18,7 +18,7 @@
 //! the block that it has reached. The *overlay* holds changes that are applied but not yet persisted. The *history* holds the
 //! values of keys before each block, and a *history index* lists the blocks at which a key changed. A *tombstone* is the record of
 //! a deleted key that has history. A *generation* is one set of chain and shards, which a transfer replaces as a whole. For the
-//! on-disk layout, see `tables.rs` and `datadir/mod.rs`.
+//! on-disk layout, see `tables.rs` and `datadir.rs`.
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests write their own files"))]
 
 mod chain;

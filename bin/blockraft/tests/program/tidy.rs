@@ -242,7 +242,7 @@ fn rpc_methods_have_no_import_cycles() {
         let lines = shipped_lines(&read(file)).into_iter().map(|(_, line)| line);
         let source = lines.collect::<String>().replace(' ', "");
         // The path from this file's module up to `methods`.
-        let parent = "super::".repeat(path.trim_end_matches("/mod.rs").split('/').count());
+        let parent = "super::".repeat(path.split('/').count());
         let trees = source.split("methods::").skip(1).chain(source.split(&parent).skip(1));
         let others = trees.flat_map(imported_folders).filter(|name| *name != own);
         imports.entry(own.clone()).or_default().extend(others);
@@ -266,7 +266,7 @@ const DIALECT_HOMES: [&str; 7] = [
     "crates/primitives/src/rules.rs",
     "crates/primitives/src/genesis.rs",
     "crates/primitives/src/lib.rs",
-    "crates/rpc/src/methods/anvil/",
+    "crates/rpc/src/methods/anvil",
     "bin/blockraft/src/cli/anvil.rs",
     "bin/blockraft/src/development/anvil.rs",
     "bin/blockraft/src/development/anvil/",
@@ -492,7 +492,7 @@ fn layout_lints_inspect_code_after_a_cfg_test_item() {
 
 /// The files that may inspect the text of an error, because an earlier release or another program has written it.
 const ERROR_ADAPTERS: [&str; 3] = [
-    "crates/node/src/compat/",
+    "crates/node/src/compat",
     "crates/fork/src/error.rs",
     "crates/fork/src/transport/websocket.rs",
 ];

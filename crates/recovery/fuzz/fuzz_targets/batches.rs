@@ -2,7 +2,7 @@
 
 #![no_main]
 
-#[path = "../../tests/inputs/mod.rs"]
+#[path = "../../tests/ecrecover/inputs.rs"]
 mod inputs;
 
 use alloy_primitives::B256;

@@ -29,7 +29,7 @@ struct Chain {
 
 impl Chain {
     fn start(fork: Hardfork, accounts: BTreeMap<Address, GenesisAccount>) -> Self {
-        let built_in = ClusterGenesis::from_json(include_str!("../../../../../genesis/dev.json"));
+        let built_in = ClusterGenesis::from_json(include_str!("../../../../genesis/dev.json"));
         let mut genesis = Genesis {
             config: network(fork.name(), CHAIN_ID).unwrap(),
             gas_limit: 1_000_000_000,

@@ -203,7 +203,7 @@ impl TestCluster {
         // A node makes as many threads as it has cores when it starts.
         groups.iter().try_for_each(|group| group.limit(Some(100 * cores)))?;
         let genesis = dir.join("genesis.json");
-        let mut rules = without_blobs(include_str!("../../../genesis/stress-10k.json"));
+        let mut rules = without_blobs(include_str!("../../genesis/stress-10k.json"));
         for (address, account) in contracts {
             rules["alloc"][format!("{address:#x}")] = serde_json::to_value(account)?;
         }

@@ -79,7 +79,7 @@ async fn measure(args: &FailoverArgs, scenario: &Scenario) -> anyhow::Result<Fai
         Some(path) => path.clone(),
         None => {
             let path = scenario.dir.join("genesis.json");
-            std::fs::write(&path, include_str!("../../../genesis/devnet-3.json"))?;
+            std::fs::write(&path, include_str!("../../genesis/devnet-3.json"))?;
             path
         }
     };

@@ -99,7 +99,7 @@ async fn measure(args: &SoakArgs, dir: &Path, format: Format) -> anyhow::Result<
     format.note(format_args!("signing {} transactions", calls.count));
     let workload = generate(&calls)?;
     let genesis = dir.join("genesis.json");
-    std::fs::write(&genesis, include_str!("../../../genesis/stress-10k.json"))?;
+    std::fs::write(&genesis, include_str!("../../genesis/stress-10k.json"))?;
     let mut cluster = Cluster::start(&ClusterPlan {
         binary: &blockraft_binary(args.bin.as_deref())?,
         genesis: &genesis,
