@@ -11,12 +11,12 @@ use alloy_consensus::{Header, Sealed, TxEnvelope};
 use alloy_eips::Decodable2718;
 use alloy_primitives::{B256, Bytes, U256, hex, keccak256};
 use anyhow::{Context, ensure};
+use blockraft_ecrecover::Recoverer;
 use blockraft_execution::{BlockAttributes, PlainState, build_block, evm_env};
 use blockraft_primitives::{
     AccountChange, AdmissionId, AdmitBatch, BlockEntry, ClusterGenesis, MemoryState, StateDiff,
     limits::ADMIT_TX_COUNT_MAX,
 };
-use blockraft_recovery::Recoverer;
 use blockraft_storage::PlainTables;
 use blockraft_trie::StateTrie;
 use blockraft_validation::recover;

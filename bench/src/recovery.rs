@@ -9,7 +9,7 @@ use alloy_primitives::{B256, keccak256};
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
 use anyhow::ensure;
-use blockraft_recovery::{Recoverer, SignedHash};
+use blockraft_ecrecover::{Recoverer, SignedHash};
 use clap::Args;
 use std::hint::black_box;
 

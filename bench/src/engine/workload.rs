@@ -14,9 +14,9 @@ use alloy_primitives::{Address, Bytes, Signature, TxKind, U256, hex, keccak256};
 use alloy_rlp::Decodable;
 use alloy_sol_types::{SolCall, SolValue, sol};
 use anyhow::{Context, ensure};
+use blockraft_ecrecover::SignedHash;
 use blockraft_execution::{BlockAttributes, BlockInput, build_block, evm_env};
 use blockraft_primitives::{Account, ChainSpec, MemoryState, Receipt, Transaction, network};
-use blockraft_recovery::SignedHash;
 use std::{collections::BTreeMap, sync::Arc};
 
 const TOKEN_CREATION_CODE: &str = include_str!("../../../bin/blockraft/contracts/Token.bin");

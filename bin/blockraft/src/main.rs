@@ -33,7 +33,7 @@ fn main() -> ExitCode {
         system::signals::exit_during_start();
     }
     if let Command::Db(_) | Command::Snapshot(_) | Command::Recover(_) = cli.command {
-        commands::node::start_migration_logging();
+        system::logging::start_migration_logging();
     }
     let result = match cli.command {
         Command::Dev(args) => development::dev::run(*args, cli.output),

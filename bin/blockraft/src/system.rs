@@ -6,6 +6,7 @@ pub(crate) mod datadir;
 pub(crate) mod files;
 pub(crate) mod https;
 pub(crate) mod interrupt;
+pub(crate) mod logging;
 pub(crate) mod memory;
 pub(crate) mod output;
 pub(crate) mod output_file;

@@ -2,8 +2,8 @@
 
 use crate::{Verdict, async_trait};
 use alloy_primitives::{B256, Bytes};
-use blockraft_fork::Call;
 use blockraft_primitives::Finality;
+use blockraft_upstream::Call;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::fmt;

@@ -2,9 +2,9 @@
 
 use crate::Deadline;
 use alloy_primitives::{B256, Bytes};
-use blockraft_fork::RemoteError;
 use blockraft_primitives::NodeId;
 use blockraft_protocol::PoolError;
+use blockraft_upstream::RemoteError;
 use tokio::sync::oneshot;
 
 /// Raw transactions on their way to the gateway: those of one request, in its order.

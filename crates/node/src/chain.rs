@@ -19,12 +19,12 @@ use crate::{
 };
 use alloy_primitives::{Address, B256, U256};
 use blockraft_api::{BadBlocks, HeadChange, HeadHistory, TxTimeline};
-use blockraft_cluster::Journal;
-use blockraft_fork::Base;
+use blockraft_membership::Journal;
 use blockraft_primitives::{AccountProof, Finality, NodeId, StateDiff, StateError, Transaction};
 use blockraft_protocol::{BlockTiming, PartitionId, PayloadStore, Pool, PrecheckedBatch};
 use blockraft_replica::{LocalOptions, NextBlockContext};
 use blockraft_storage::{StorageError, Store, transfer::Staged};
+use blockraft_upstream::Base;
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
 use tokio::sync::{broadcast, watch};

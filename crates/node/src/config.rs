@@ -4,11 +4,11 @@ use crate::Member;
 use alloy_primitives::Address;
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_api::ActivityLine;
-use blockraft_fork::{EndpointUrl, ForkError, Upstream, UpstreamOptions};
 use blockraft_primitives::{BaseValue, limits};
 use blockraft_protocol::{Distribution, RecoveryPolicy, SubmissionRules};
 use blockraft_raft::Security;
 use blockraft_rpc::{AdminKey, CertificateSource, Drain, JwtSecret, TestKey};
+use blockraft_upstream::{EndpointUrl, ForkError, Upstream, UpstreamOptions};
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 
@@ -104,7 +104,7 @@ pub struct ForkOptions {
     /// Values that were fetched for the genesis.
     pub known: Vec<BaseValue>,
     /// Keys that are fetched at the start, so that transfers between local accounts never need the upstream.
-    pub preload: Vec<blockraft_fork::Key>,
+    pub preload: Vec<blockraft_upstream::Key>,
     /// Opens the chains at the upstream's other blocks, for a reset.
     pub opener: Option<Arc<dyn blockraft_api::ForkOpener>>,
 }
@@ -305,7 +305,7 @@ pub struct EngineApiConfig {
 #[derive(Clone, Debug, Default)]
 pub struct DevelopmentOptions {
     /// The state of the chain that a temporary fork continues; its values stay out of the log.
-    pub base: Option<blockraft_fork::Base>,
+    pub base: Option<blockraft_upstream::Base>,
     /// Opens the chains that a reset can change to; only for a temporary chain.
     pub fork_opener: Option<Arc<dyn blockraft_api::ForkOpener>>,
 }

@@ -12,12 +12,12 @@ use crate::{
     peers::{Kind, LeaderError, LeaderRequest, Malformed, PeerRequest, Peers, wire},
 };
 use blockraft_api::DevelopmentError;
-use blockraft_fork::Key;
 use blockraft_primitives::{
     DevelopmentCommand, DevelopmentOutcome, DevelopmentReply, LogEntry, limits::LEADER_WAIT_MS,
 };
 use blockraft_raft::{HandlerError, Output, ProposeError};
 use blockraft_replica::{EntryResult, Tip, unwind_refusal};
+use blockraft_upstream::Key;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::{sync::Arc, time::Duration};

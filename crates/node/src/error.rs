@@ -1,7 +1,7 @@
 //! Why a node does not start, or stops.
 
 use alloy_primitives::B256;
-use blockraft_cluster::UsageMark;
+use blockraft_membership::UsageMark;
 use blockraft_primitives::{NodeId, StateError};
 use blockraft_replica::ReplicaError;
 use blockraft_storage::transfer::TransferError;

@@ -12,8 +12,8 @@ use crate::{
 use alloy_consensus::Header;
 use alloy_primitives::{Address, B256, Bytes};
 use alloy_rlp::Decodable;
+use blockraft_ecrecover::SignedHash;
 use blockraft_primitives::{AdmitBatch, EntryError, LogEntry, NamedPayload, NodeId, PartitionSet};
-use blockraft_recovery::SignedHash;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::sync::Arc;
 

@@ -7,11 +7,11 @@ use crate::{
 };
 use alloy_consensus::TxEnvelope;
 use alloy_primitives::{Address, B256, U256};
+use blockraft_ecrecover::SignedHash;
 use blockraft_primitives::{
     NodeId,
     limits::{RECOVERY_IN_FLIGHT_MAX, RECOVERY_PAUSE_US},
 };
-use blockraft_recovery::SignedHash;
 use std::collections::BTreeMap;
 
 /// A smaller batch is recovered locally: the round trip to another member would take longer.

@@ -50,7 +50,7 @@ mod transport;
 mod types;
 
 pub use application::{Application, ApplicationError, AppliedEntry, Output, Payload};
-pub use blockraft_cluster::{Member, MemberStatus, StateRelation};
+pub use blockraft_membership::{Member, MemberStatus, StateRelation};
 pub use codec::{application_entry, application_part};
 pub use config::RaftConfig;
 pub use error::{BarrierError, MembershipChangeError, ProposeError, RaftError, TransferError};

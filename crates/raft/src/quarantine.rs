@@ -1,4 +1,4 @@
-//! Runs the [quarantine](blockraft_cluster::Quarantine) on openraft's log and messages. [`review`] stores it and polls the voters.
+//! Runs the [quarantine](blockraft_membership::Quarantine) on openraft's log and messages. [`review`] stores it and polls the voters.
 
 mod review;
 
@@ -9,7 +9,7 @@ use crate::{
     log::LogCache,
     types::{LogId, Vote},
 };
-use blockraft_cluster::{
+use blockraft_membership::{
     Admission, EntryId, LeaderId, LogMatch, LogView, Quarantine as State, StateRelation,
 };
 use blockraft_primitives::{NodeId, node_number};

@@ -1,7 +1,7 @@
 //! The Raft status that a member publishes.
 
 use crate::{TransferStatus, types::TypeConfig};
-use blockraft_cluster::{MemberStatus, MembershipView};
+use blockraft_membership::{MemberStatus, MembershipView};
 use blockraft_primitives::NodeId;
 use openraft::{Instant, RaftMetrics, ServerState};
 use std::{

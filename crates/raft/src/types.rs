@@ -1,6 +1,6 @@
 //! The types openraft is instantiated with.
 
-use blockraft_cluster::Member;
+use blockraft_membership::Member;
 use blockraft_primitives::{LogPosition, NodeId};
 use bytes::Bytes;
 use openraft::vote::leader_id_std;

@@ -1,6 +1,6 @@
 //! The membership of a simulated cluster, and the changes that its leader makes.
 
-use blockraft_cluster::{
+use blockraft_membership::{
     DueChange, Introduction, MembershipView, Verdict, classify, due_change, has_caught_up,
     is_missing,
 };

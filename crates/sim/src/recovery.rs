@@ -1,6 +1,6 @@
 //! A cluster that is founded, and then recovers from one [`Mistake`] among crashes and partitions.
 //!
-//! Members run the `cluster` crate on the simulated Raft and on the `replica` crate. A mistake may lose acknowledged transactions,
+//! Members run the `membership` crate on the simulated Raft and on the `replica` crate. A mistake may lose acknowledged transactions,
 //! so these runs have invariants of their own (`invariants.rs`).
 
 mod clients;
@@ -12,7 +12,7 @@ mod preservation;
 mod rounds;
 mod world;
 
-use blockraft_cluster::Mutant;
+use blockraft_membership::Mutant;
 
 /// An event that Raft's guarantees do not cover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -2,7 +2,7 @@
 
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, keccak256};
-use blockraft_cluster::ChainPoint;
+use blockraft_membership::ChainPoint;
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, AdmissionId, AppliedPosition, AppliedStep, ClusterGenesis,
     Development, MemoryState, PoolChange, SealedBlock, SettingsRecord, SlotChange, StateDiff,

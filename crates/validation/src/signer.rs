@@ -3,8 +3,8 @@
 use crate::ConsensusError;
 use alloy_consensus::{Transaction as _, TxEnvelope, transaction::Recovered};
 use alloy_hardforks::EthereumHardforks;
+use blockraft_ecrecover::{Recoverer, SignedHash};
 use blockraft_primitives::{ChainSpec, Transaction};
-use blockraft_recovery::{Recoverer, SignedHash};
 use std::sync::Arc;
 
 /// Recovers the senders of transactions of block `number` in one batch. Each transaction comes with its index in the block. From

@@ -1,8 +1,8 @@
 //! Arguments of the commands that read or write blocks in files: import, export, replay and the public suites.
 
 use super::{History, fork::RetryArgs, hardfork_parser, parse_history, settings::parse_fork};
-use blockraft_fork::OriginBlock;
 use blockraft_primitives::Hardfork;
+use blockraft_upstream::OriginBlock;
 use clap::{Args, ValueEnum};
 use std::{fmt, path::PathBuf};
 

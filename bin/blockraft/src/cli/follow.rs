@@ -2,8 +2,8 @@
 
 use super::check_not_own;
 use anyhow::ensure;
-use blockraft_fork::EndpointUrl;
 use blockraft_node::FollowOptions;
+use blockraft_upstream::EndpointUrl;
 use clap::Args;
 use std::{fmt, net::SocketAddr, time::Duration};
 

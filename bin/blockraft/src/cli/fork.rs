@@ -3,8 +3,8 @@
 mod urls;
 
 use alloy_primitives::B256;
-use blockraft_fork::{EndpointUrl, OriginBlock, Upstream, UpstreamOptions};
 use blockraft_rpc::{AdminKey, TestKey};
+use blockraft_upstream::{EndpointUrl, OriginBlock, Upstream, UpstreamOptions};
 use clap::{Args, builder::BoolishValueParser, value_parser};
 use std::{fmt, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 

@@ -2,9 +2,9 @@
 
 use crate::{
     cli::ExportArgs,
-    commands::node::start_logging,
     system::{
         datadir, interrupt,
+        logging::start_logging,
         output::{self, OutputFormat},
         output_file,
         progress::Progress,

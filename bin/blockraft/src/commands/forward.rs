@@ -2,8 +2,9 @@
 
 use crate::{
     cli::ForwardArgs,
-    commands::node::{standalone_runtime, start_logging},
+    commands::node::standalone_runtime,
     system::{
+        logging::start_logging,
         ports::{bind_error, reachable},
         signals,
     },

@@ -2,9 +2,10 @@
 
 use crate::{
     cli::{DEFAULT_CLUSTER_NAME, History, ImportArgs},
-    commands::{init, node::start_logging},
+    commands::init,
     system::{
         datadir,
+        logging::start_logging,
         output::{self, OutputFormat},
         processors,
         progress::{self, Progress},

@@ -4,24 +4,26 @@ use crate::{
     cli::{History, MemberArg, NodeArgs, config_file},
     commands::{devnet_member, engine_api, genesis_stamp, init, node_development, script_host},
     system::{
-        datadir, files, https, memory, output, ownership::OwnerGuard, ports, processors, signals,
+        datadir, files, https, logging::start_logging, memory, output, ownership::OwnerGuard,
+        ports, processors, signals,
     },
     version,
 };
 use anyhow::Context;
-use blockraft_fork::Upstream;
 use blockraft_node::{
     BlocksOptions, Drain, ForkOptions, Member, Node, NodeConfig, NodeError, RaftOptions,
     RpcOptions, RpcRuntime, StorageOptions, has_no_peers, is_read_only, maintenance,
 };
 use blockraft_primitives::{ClusterGenesis, node_number};
 use blockraft_storage::StoreOptions;
+use blockraft_upstream::Upstream;
 use std::{
     net::SocketAddr, num::NonZeroU64, path::Path, process::ExitCode, sync::Arc, time::Duration,
 };
-use tokio::runtime::{Builder, Runtime};
-use tokio::time::Instant;
-use tracing_subscriber::{EnvFilter, filter::filter_fn, prelude::*};
+use tokio::{
+    runtime::{Builder, Runtime},
+    time::Instant,
+};
 
 /// A node exits if its chain differs again within this time after it has rejoined.
 const REJOIN_PAUSE_MIN: Duration = Duration::from_secs(60);
@@ -189,44 +191,6 @@ fn start_runtime(mut builder: Builder, thread_name: &str) -> anyhow::Result<Runt
     builder.enable_all().thread_name(thread_name).thread_stack_size(STACK_BYTES);
     builder.thread_keep_alive(THREAD_KEEP_ALIVE);
     builder.build().context("cannot start the async runtime")
-}
-
-/// The default of `RUST_LOG`. openraft logs every unanswered heartbeat, and errors for work that a stop ends; our own
-/// crates log the leader, unreachable members and the reason of Raft's end.
-/// jsonrpsee-core would log an error for each response that exceeds its limit, which any client can cause.
-const LOGGED: &str = "info,openraft=off,jsonrpsee=warn,jsonrpsee-core=off,hyper=warn";
-
-/// Log lines go to standard error; `RUST_LOG` filters them.
-pub(crate) fn start_logging(json: bool) {
-    log(LOGGED, json);
-}
-
-/// Logs only warnings and errors, for a node that prints its transactions to the terminal.
-pub(crate) fn start_quiet_logging() {
-    log("warn,openraft=off,jsonrpsee-core=off", false);
-}
-
-/// Logs only the progress of a data directory's migration, for commands that run no node.
-pub(crate) fn start_migration_logging() {
-    log("off,blockraft_storage::migrate=info", false);
-}
-
-fn log(default: &str, json: bool) {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default));
-    let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
-    // A second call (a test, say) keeps the first subscriber.
-    let _ = match json {
-        true => lines.json().finish().with(filter_fn(hides_keys)).try_init(),
-        false => lines.with_ansi(false).finish().with(filter_fn(hides_keys)).try_init(),
-    };
-}
-
-/// Returns whether a log line is safe at any `RUST_LOG`. Below `info`, the HTTP and RPC libraries log whole URLs, headers and
-/// requests, which hold keys.
-fn hides_keys(line: &tracing::Metadata<'_>) -> bool {
-    const LIBRARIES: [&str; 6] = ["h2", "hyper", "jsonrpsee", "reqwest", "rustls", "soketto"];
-    *line.level() <= tracing::Level::INFO
-        || !LIBRARIES.iter().any(|library| line.target().starts_with(library))
 }
 
 fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {

@@ -10,7 +10,7 @@ pub(crate) use genesis::set_forks;
 use crate::{
     accounts::{self, DevAccount},
     cli::{AnvilArgs, History, TransactionOrder},
-    commands::node::{runtime, standalone_runtime, start_quiet_logging},
+    commands::node::{runtime, standalone_runtime},
     development::{
         activity, banner,
         dev::DevNode,
@@ -18,6 +18,7 @@ use crate::{
         fork::{self, Fork},
     },
     system::{
+        logging::start_quiet_logging,
         memory,
         output::{self, OutputFormat},
         output_file,

@@ -5,10 +5,7 @@ use crate::{
     cli::{DevArgs, History},
     commands::{
         engine_api, init,
-        node::{
-            runtime, serve_started, standalone_runtime, start_logging, start_quiet_logging,
-            warn_of_replays,
-        },
+        node::{runtime, serve_started, standalone_runtime, warn_of_replays},
         script_host,
     },
     development::{
@@ -19,6 +16,7 @@ use crate::{
         reopen::{self, OpenedChain},
     },
     system::{
+        logging::{start_logging, start_quiet_logging},
         memory,
         output::{self, OutputFormat},
         ports::{self, reachable},
@@ -28,13 +26,13 @@ use crate::{
 };
 use anyhow::Context;
 use blockraft_api::{ActivityLine, ForkOpener};
-use blockraft_fork::Base;
 use blockraft_node::{
     BlocksOptions, DevelopmentOptions, EngineApiConfig, ForkOptions, Member, Node, NodeConfig,
     RAFT_HEARTBEAT_MS, RaftOptions, RpcOptions, StorageOptions, SubmissionRules,
 };
 use blockraft_primitives::ClusterGenesis;
 use blockraft_rpc::{AdminKey, TestKey};
+use blockraft_upstream::Base;
 use std::{
     io::{self, IsTerminal},
     net::{IpAddr, SocketAddr},

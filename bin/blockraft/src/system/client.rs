@@ -2,8 +2,8 @@
 
 use super::text_file;
 use anyhow::{Context, ensure};
-use blockraft_fork::EndpointUrl;
 use blockraft_primitives::NodeId;
+use blockraft_upstream::EndpointUrl;
 use jsonrpsee::http_client::{HttpClient, HttpClientBuilder, HttpRequest};
 use reqwest::redirect::Policy;
 use rustls_platform_verifier::ConfigVerifierExt;

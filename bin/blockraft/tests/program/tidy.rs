@@ -10,7 +10,7 @@ use std::{
 /// Low to high: a crate may depend on those before it.
 const ORDER: [&str; 20] = [
     "blockraft-keccak",
-    "blockraft-recovery",
+    "blockraft-ecrecover",
     "blockraft-primitives",
     "blockraft-fixtures",
     "blockraft-trie",
@@ -18,8 +18,8 @@ const ORDER: [&str; 20] = [
     "blockraft-execution",
     "blockraft-protocol",
     "blockraft-replica",
-    "blockraft-cluster",
-    "blockraft-fork",
+    "blockraft-membership",
+    "blockraft-upstream",
     "blockraft-storage",
     "blockraft-raft",
     "blockraft-api",
@@ -36,14 +36,14 @@ const ORDER: [&str; 20] = [
 const HOMES: [(&str, &[&str]); 6] = [
     ("signet-libmdbx", &["blockraft-storage"]),
     ("openraft", &["blockraft-raft"]),
-    ("secp256k1", &["blockraft-recovery"]),
+    ("secp256k1", &["blockraft-ecrecover"]),
     // The bench's is the bare loop that the engine is measured against.
     ("revm", &["blockraft-execution", "blockraft-rpc", "blockraft-bench"]),
     ("revm-inspectors", &["blockraft-execution", "blockraft-rpc"]),
     (
         "tokio",
         &[
-            "blockraft-fork",
+            "blockraft-upstream",
             "blockraft-raft",
             "blockraft-api",
             "blockraft-rpc",
@@ -58,19 +58,19 @@ const HOMES: [(&str, &[&str]); 6] = [
 /// Crates that decide and do not act.
 const PURE: [&str; 10] = [
     "keccak",
-    "recovery",
+    "ecrecover",
     "primitives",
     "trie",
     "validation",
     "execution",
     "protocol",
     "replica",
-    "cluster",
+    "membership",
     "sim",
 ];
 
 /// Files that may have unsafe code, each with a decision that says why (0002).
-const UNSAFE: [&str; 2] = ["crates/keccak/src/lanes.rs", "crates/recovery/src/lanes.rs"];
+const UNSAFE: [&str; 2] = ["crates/keccak/src/lanes.rs", "crates/ecrecover/src/lanes.rs"];
 
 /// Files outside the storage crate that open one: certificates are renewed while a member runs.
 const FILE_OPENERS: [&str; 1] = ["crates/raft/src/transport/credentials.rs"];
@@ -493,8 +493,8 @@ fn layout_lints_inspect_code_after_a_cfg_test_item() {
 /// The files that may inspect the text of an error, because an earlier release or another program has written it.
 const ERROR_ADAPTERS: [&str; 3] = [
     "crates/node/src/compat",
-    "crates/fork/src/error.rs",
-    "crates/fork/src/transport/websocket.rs",
+    "crates/upstream/src/error.rs",
+    "crates/upstream/src/transport/websocket.rs",
 ];
 
 #[test]

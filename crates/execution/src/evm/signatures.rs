@@ -10,8 +10,8 @@ use alloy_primitives::{
     Address, B256, Bytes, FixedBytes, U256,
     map::{Entry, FbMap},
 };
+use blockraft_ecrecover::{Recoverer, SignedHash};
 use blockraft_primitives::Transaction;
-use blockraft_recovery::{Recoverer, SignedHash};
 use revm::{
     precompile::{
         EthPrecompileOutput, EthPrecompileResult, Precompile, PrecompileId, PrecompileSpecId,

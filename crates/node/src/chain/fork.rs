@@ -4,10 +4,10 @@ use super::{BlockBuilder, Chain, apply::Stored};
 use crate::error::NodeError;
 use alloy_primitives::Address;
 use blockraft_execution::{BuildInput, ExecutionError, RingBuffers, build};
-use blockraft_fork::{Base, Key, Origin, Trial};
 use blockraft_primitives::limits::FORK_BUILD_WAIT_MS;
 use blockraft_replica::{Applied, BlockPlan, Restart, state_after};
 use blockraft_storage::{StateView, transfer::Staged};
+use blockraft_upstream::{Base, Key, Origin, Trial};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 impl Chain {

@@ -1,7 +1,7 @@
 //! Keeps the journal of recent heads, by which members compare their chains.
 
 use super::Chain;
-use blockraft_cluster::ChainPoint;
+use blockraft_membership::ChainPoint;
 
 impl Chain {
     /// Returns the point that the store is at, which may lie within an entry.

@@ -9,7 +9,7 @@ use crate::{
     error::NodeError,
 };
 use alloy_primitives::B256;
-use blockraft_cluster::{Founder, FoundingStep, Introduction, Introductions};
+use blockraft_membership::{Founder, FoundingStep, Introduction, Introductions};
 use blockraft_primitives::{NodeId, node_number, raft_id};
 use blockraft_raft::{
     Member, MembershipChangeError, RaftNode, Transport, has_lost_entries, members_at, members_ever,

@@ -4,7 +4,7 @@ use super::{
     faults::Fault, monitor::PeerMonitor, peer_table::PeerTable, probe::Probe, status::Answer,
 };
 use alloy_primitives::B256;
-use blockraft_cluster::{
+use blockraft_membership::{
     ChainPoint, ChainReport, Comparison, Inquiry, LeadershipDigest, LocalChain, Query,
 };
 use blockraft_primitives::{NodeId, node_number};

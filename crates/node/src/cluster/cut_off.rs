@@ -5,7 +5,7 @@ use super::{
     faults::{Fault, Faults},
     introduction::Introducer,
 };
-use blockraft_cluster::Introduction;
+use blockraft_membership::Introduction;
 use blockraft_primitives::node_number;
 use blockraft_raft::RaftNode;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};

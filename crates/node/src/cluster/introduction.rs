@@ -3,7 +3,7 @@
 
 use super::{monitor::PeerMonitor, probe::Probe};
 use crate::peers::{Kind, Malformed, PeerRequest, Peers, wire};
-use blockraft_cluster::{Introduction, Usage};
+use blockraft_membership::{Introduction, Usage};
 use blockraft_primitives::{NodeId, limits::VISITOR_COUNT_MAX, node_number};
 use blockraft_raft::{HandlerError, Member};
 use bytes::Bytes;

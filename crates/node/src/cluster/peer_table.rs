@@ -6,7 +6,7 @@
 use super::{capabilities::Capabilities, status::SyncState};
 use crate::compat::unsupported;
 use blockraft_api::FollowStatus;
-use blockraft_cluster::Comparison;
+use blockraft_membership::Comparison;
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_protocol::ClockProbes;
 use blockraft_raft::RaftStatus;

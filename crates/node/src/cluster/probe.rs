@@ -7,7 +7,7 @@ use super::{capabilities::Capabilities, history::History};
 use crate::peers::{Kind, Malformed, PeerRequest, wire};
 use alloy_primitives::B256;
 use blockraft_api::FollowStatus;
-use blockraft_cluster::{ChainPoint, ChainReport, LeadershipDigest};
+use blockraft_membership::{ChainPoint, ChainReport, LeadershipDigest};
 use blockraft_primitives::limits::PEER_ANSWER_WAIT_MS;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

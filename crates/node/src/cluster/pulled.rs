@@ -2,7 +2,7 @@
 
 use super::{monitor::PeerMonitor, probe::Probe};
 use alloy_primitives::B256;
-use blockraft_cluster::disputed_blocks;
+use blockraft_membership::disputed_blocks;
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_storage::Store;
 use futures::future::join_all;

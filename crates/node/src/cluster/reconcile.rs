@@ -2,7 +2,7 @@
 //! promotes them in place of their former ids, and records changed addresses.
 
 use crate::cluster::{introduction::Introducer, membership::COMMIT_TIMEOUT};
-use blockraft_cluster::{DueChange, Verdict, classify, due_change, is_missing};
+use blockraft_membership::{DueChange, Verdict, classify, due_change, is_missing};
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_raft::{MemberStatus, MembershipChangeError, RaftNode, RaftStatus, Transport};
 use std::{

@@ -18,7 +18,6 @@ use crate::{
 use alloy_consensus::Header;
 use alloy_primitives::Address;
 use blockraft_api::{AllowlistBackend, AllowlistChangeError, async_trait};
-use blockraft_fork::Upstream;
 use blockraft_primitives::{
     AllowlistChange, AllowlistError, Allowlists, ClusterOptions, ClusterVersion, LogEntry, NodeId,
     SettingsChange, SettingsContent, SettingsEntry, SettingsError, SourceChange,
@@ -26,6 +25,7 @@ use blockraft_primitives::{
 };
 use blockraft_raft::{HandlerError, ProposeError};
 use blockraft_replica::EntryResult;
+use blockraft_upstream::Upstream;
 use bytes::Bytes;
 use futures::{FutureExt, future::join_all};
 use serde::{Deserialize, Serialize};

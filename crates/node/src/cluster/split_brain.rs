@@ -9,7 +9,7 @@ use super::{
     introduction::Introducer,
 };
 use crate::error::NodeError;
-use blockraft_cluster::{Introduction, SearchOutcome, SoleMember, Usage, UsageMark};
+use blockraft_membership::{Introduction, SearchOutcome, SoleMember, Usage, UsageMark};
 use blockraft_raft::RaftStatus;
 use blockraft_replica::Origin;
 use blockraft_storage::Store;

@@ -8,7 +8,7 @@
 use super::{faults::Faults, monitor::PeerMonitor, peer_table::PeerTable};
 use crate::chain::Chain;
 use blockraft_api::{ClusterStatus, FollowStatus, MemberStatus, Role, SyncRange};
-use blockraft_cluster::ChainPoint;
+use blockraft_membership::ChainPoint;
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_raft::RaftStatus;
 use blockraft_replica::Origin;

@@ -7,9 +7,6 @@ use crate::{
     peers::{Kind, LeaderRequest, Malformed, PeerRequest, Peers, wire},
 };
 use alloy_primitives::U64;
-use blockraft_fork::{
-    Base, Call, Key, Origin, Outcome, RelayedCalls, Retry, UnloggedValues, Upstream,
-};
 use blockraft_primitives::{
     BaseValue, LogEntry,
     limits::{FORK_ENTRY_BYTES, LEADER_WAIT_MS, UPSTREAM_REQUEST_COUNT_MAX},
@@ -17,6 +14,9 @@ use blockraft_primitives::{
 use blockraft_raft::{HandlerError, RaftNode};
 use blockraft_replica::EntryResult;
 use blockraft_storage::Store;
+use blockraft_upstream::{
+    Base, Call, Key, Origin, Outcome, RelayedCalls, Retry, UnloggedValues, Upstream,
+};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use serde_json::json;
@@ -209,7 +209,7 @@ pub(crate) async fn respond_to_calls(chain: &Chain, request: &[u8]) -> Result<By
 mod tests {
     use super::*;
     use alloy_primitives::B256;
-    use blockraft_fork::ForkError;
+    use blockraft_upstream::ForkError;
 
     #[test]
     fn fork_request_wire_format_is_stable() {

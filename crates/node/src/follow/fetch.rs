@@ -7,10 +7,10 @@ use super::{
 use crate::{engine::FollowedBlock, sharing::senders::recover_block};
 use alloy_eips::BlockNumHash;
 use alloy_primitives::{B256, Bytes, U64, keccak256};
-use blockraft_fork::{Call, ForkError, Retry};
 use blockraft_primitives::{ChainSpec, Variant, limits::FOLLOW_BATCH_BYTES};
 use blockraft_protocol::FinalityTags;
 use blockraft_replica::Origin;
+use blockraft_upstream::{Call, ForkError, Retry};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{

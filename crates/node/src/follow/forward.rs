@@ -11,10 +11,10 @@ use super::{
 use crate::peers::{LeaderError, PeerError};
 use alloy_primitives::{B256, Bytes};
 use blockraft_api::{FollowBackend, SubmitError, Verdict, async_trait};
-use blockraft_fork::{Call, RemoteError, Retry};
 use blockraft_primitives::{Finality, limits::LEADER_WAIT_MS};
 use blockraft_protocol::{PoolError, check_raw_allowlists, hash_of};
 use blockraft_replica::admission_rules;
+use blockraft_upstream::{Call, RemoteError, Retry};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::{sync::atomic::Ordering, time::Duration};

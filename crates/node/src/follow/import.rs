@@ -13,7 +13,6 @@ use crate::{
 use alloy_eips::BlockNumHash;
 use alloy_primitives::B256;
 use blockraft_api::EngineError;
-use blockraft_fork::ForkError;
 use blockraft_primitives::{
     SettingsRecord, SourceChange,
     limits::{FOLLOW_BATCH_BLOCK_COUNT_MAX, FOLLOW_BATCH_BYTES, LEADER_WAIT_MS},
@@ -22,6 +21,7 @@ use blockraft_protocol::{
     Branch, FinalityTags, FollowOutcome, ImportOrder, LocalChain, next_finality,
 };
 use blockraft_raft::Spawner;
+use blockraft_upstream::ForkError;
 use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};
 use tokio::{task::block_in_place, time::Instant};

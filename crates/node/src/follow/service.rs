@@ -12,8 +12,8 @@ use crate::{
 };
 use alloy_consensus::{Block, TxEnvelope};
 use alloy_primitives::{B256, Bytes};
-use blockraft_fork::Call;
 use blockraft_raft::HandlerError;
+use blockraft_upstream::Call;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -15,13 +15,13 @@ use blockraft_api::{
     Disagreement, ExecutionWitness, FollowBackend, ForkOpener, HeadHistory, ProofError, RpcContext,
     TxTimeline, async_trait,
 };
-use blockraft_fork::Base;
 use blockraft_primitives::{
     AccountProof, ClusterOptions, DevelopmentCommand, DevelopmentOutcome, NodeId, SealedBlock,
     StateDiff, StateError, node_number,
 };
 use blockraft_protocol::BlockTiming;
 use blockraft_storage::StorageError;
+use blockraft_upstream::Base;
 use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::watch,

@@ -44,8 +44,8 @@ use crate::{
     sharing::{distributor::Distributor, senders::Recovery, watcher::ClusterWatcher},
 };
 use blockraft_api::{ClusterStatus, Submission};
-use blockraft_cluster::UsageMark;
 use blockraft_execution::Watchdog;
+use blockraft_membership::UsageMark;
 use blockraft_primitives::{limits::SUBMISSION_QUEUE_LEN_MAX, node_number};
 use blockraft_raft::{Member, RaftNode, Spawner};
 use blockraft_rpc::MemberCalls;

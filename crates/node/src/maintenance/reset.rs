@@ -2,7 +2,7 @@
 
 use super::heal::{on_worker, retry_while_locked};
 use crate::{NodeError, cluster::split_brain::advance_usage};
-use blockraft_cluster::UsageMark;
+use blockraft_membership::UsageMark;
 use blockraft_storage::Store;
 use std::path::Path;
 

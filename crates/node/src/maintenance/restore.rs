@@ -9,7 +9,7 @@ use crate::{
     },
 };
 use alloy_consensus::Transaction as _;
-use blockraft_cluster::UsageMark;
+use blockraft_membership::UsageMark;
 use blockraft_primitives::{ClusterGenesis, NodeId};
 use blockraft_raft::{Member, go_alone, members_at};
 use blockraft_storage::{

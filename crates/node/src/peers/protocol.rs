@@ -3,6 +3,7 @@
 use super::{Kind, LeaderRequest, Malformed, PeerError, PeerRequest, Peers};
 use alloy_primitives::{Address, B256};
 use blockraft_api::Deadline;
+use blockraft_ecrecover::SignedHash;
 use blockraft_primitives::{
     AdmitBatch, NamedPayload, NodeId,
     limits::{LEADER_WAIT_MS, RECOVERY_WAIT_MS, RPC_READ_TIMEOUT_MS, UNIT_ANSWER_WAIT_MS},
@@ -10,7 +11,6 @@ use blockraft_primitives::{
 };
 use blockraft_protocol::{PoolError, Refusal, Request, Response};
 use blockraft_raft::{BarrierError, Plane, ProposeError, RaftNode};
-use blockraft_recovery::SignedHash;
 use blockraft_replica::EntryResult;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};

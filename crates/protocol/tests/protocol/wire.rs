@@ -14,6 +14,7 @@ use alloy_genesis::ChainConfig;
 use alloy_primitives::{
     Address, B256, Bytes, Log, LogData, Signature, TxKind, U256, address, b256, hex,
 };
+use blockraft_ecrecover::SignedHash;
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, AccountEdit, AdmissionId, AdmitBatch, BlockEntry,
     ChainSpec, ClusterOptions, DevelopmentCommand, DevelopmentEntry, DropReason,
@@ -26,7 +27,6 @@ use blockraft_protocol::{
     Response, SubtrieWork, Unit, UnitAnswer, UnitId, UnitRefusal, UnitRefusalReply, UnitWork,
     WireError, signed_hash,
 };
-use blockraft_recovery::SignedHash;
 use std::{fs, path::PathBuf, sync::Arc};
 
 const ALICE: Address = address!("f39fd6e51aad88f6f4ce6ab8827279cfffb92266");

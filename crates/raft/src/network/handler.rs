@@ -14,7 +14,7 @@ use crate::{
     state_transfer::{offer::Offer, retention::Holds},
     types::{SnapshotMeta, TypeConfig, Vote},
 };
-use blockraft_cluster::{Admission, EntryId};
+use blockraft_membership::{Admission, EntryId};
 use blockraft_primitives::NodeId;
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};

@@ -15,7 +15,7 @@ pub(crate) const PRE_VOTE: u8 = 3;
 pub(super) const TRANSFER: u8 = 4;
 /// Empty; the response is a [`Report`](super::Report).
 pub(super) const PROBE: u8 = 16;
-/// Ids of committed entries; the response is a [`LogMatch`](blockraft_cluster::LogMatch). Release 0.2.0 refuses it.
+/// Ids of committed entries; the response is a [`LogMatch`](blockraft_membership::LogMatch). Release 0.2.0 refuses it.
 pub(crate) const COMPARE: u8 = 17;
 
 // Kinds on the snapshot plane. 1 to 4 are reserved: releases 850412d and 86d84a7 sent snapshot files with them.

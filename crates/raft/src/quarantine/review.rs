@@ -7,7 +7,7 @@ use crate::{
     network::COMPARE,
     runtime::{self, Instant, sleep},
 };
-use blockraft_cluster::LogMatch;
+use blockraft_membership::LogMatch;
 use blockraft_primitives::NodeId;
 use bytes::Bytes;
 use futures::future::join_all;

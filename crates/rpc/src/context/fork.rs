@@ -5,8 +5,8 @@ use crate::{
     context::api::Api,
     error::{RpcError, RpcResult},
 };
-use blockraft_fork::{Base, Trial};
 use blockraft_storage::StateView;
+use blockraft_upstream::{Base, Trial};
 use std::{cell::RefCell, future::ready, sync::Arc};
 use tokio::task::block_in_place;
 

@@ -1,7 +1,7 @@
 //! Clients without the test key, on a node that has one. They read and send signed transactions.
 
 use alloy_primitives::{B256, keccak256};
-use blockraft_fork::Budget;
+use blockraft_upstream::Budget;
 use http::header::AUTHORIZATION;
 use std::{fmt, str::FromStr};
 

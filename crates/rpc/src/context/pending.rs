@@ -80,7 +80,7 @@ impl Api {
     /// Builds the pending block. With a trial, it reads a fork's base through that.
     pub(super) fn build_pending(
         &self,
-        trial: Option<Arc<blockraft_fork::Trial>>,
+        trial: Option<Arc<blockraft_upstream::Trial>>,
     ) -> RpcResult<Pending> {
         let (spec, progress) = (self.spec(), self.progress());
         // Head, edits and pool change together under the pool's lock.

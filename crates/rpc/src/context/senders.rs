@@ -2,8 +2,8 @@
 
 use alloy_consensus::{TxEnvelope, transaction::Recovered};
 use alloy_primitives::{Address, B256};
+use blockraft_ecrecover::{Recoverer, SignedHash};
 use blockraft_primitives::Transaction;
-use blockraft_recovery::{Recoverer, SignedHash};
 use std::sync::{Arc, LazyLock};
 
 static RECOVERER: LazyLock<Recoverer> = LazyLock::new(|| Recoverer::new(B256::random()));

@@ -6,7 +6,7 @@ use crate::{
 };
 use alloy_primitives::U64;
 use blockraft_api::FollowBackend;
-use blockraft_fork::Call;
+use blockraft_upstream::Call;
 use jsonrpsee::MethodResponse;
 use serde::Deserialize;
 use serde_json::Value;

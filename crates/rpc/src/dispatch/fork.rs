@@ -23,7 +23,7 @@ use alloy_consensus::Header;
 use alloy_eips::{BlockId, BlockNumberOrTag};
 use alloy_primitives::{B256, Bytes, U64};
 use alloy_rlp::Decodable;
-use blockraft_fork::{Base, Call, Retry};
+use blockraft_upstream::{Base, Call, Retry};
 use futures::{FutureExt, future::Either};
 use jsonrpsee::{
     MethodResponse,

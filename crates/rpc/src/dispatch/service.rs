@@ -13,7 +13,7 @@ use crate::{
 };
 use alloy_primitives::Bytes;
 use blockraft_api::SubmitError;
-use blockraft_fork::Call;
+use blockraft_upstream::Call;
 use futures::{
     FutureExt,
     future::{Either, join_all, ready},

@@ -17,7 +17,7 @@ use crate::{
     },
     error::{RpcError, RpcResult},
 };
-use blockraft_fork::Trial;
+use blockraft_upstream::Trial;
 use futures::{
     FutureExt,
     future::{BoxFuture, ready},

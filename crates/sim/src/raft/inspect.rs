@@ -1,8 +1,8 @@
-//! The views of the simulated Raft that the `cluster` crate decides on, and the operations that recovery scenarios need.
+//! The views of the simulated Raft that the `membership` crate decides on, and the operations that recovery scenarios need.
 
 use super::{Message, Raft, SILENCE_MS};
 use crate::{members::Members, rng::Rng};
-use blockraft_cluster::{EntryId, LogView, Member, MemberStatus, MembershipView};
+use blockraft_membership::{EntryId, LogView, Member, MemberStatus, MembershipView};
 use blockraft_primitives::NodeId;
 use std::rc::Rc;
 

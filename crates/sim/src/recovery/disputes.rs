@@ -2,7 +2,7 @@
 
 use super::{invariants::Violation, machine::Machine, world::World};
 use crate::store::Ledger;
-use blockraft_cluster::{Mutant, disputed_blocks};
+use blockraft_membership::{Mutant, disputed_blocks};
 use blockraft_primitives::{NodeId, node_number};
 
 impl World {

@@ -3,7 +3,7 @@
 
 use super::{Mistake, machine::Machine, rounds::Decision, world::World};
 use alloy_primitives::B256;
-use blockraft_cluster::StateRelation;
+use blockraft_membership::StateRelation;
 use blockraft_primitives::AdmissionId;
 use blockraft_replica::ChainView;
 use std::collections::BTreeMap;

@@ -10,7 +10,7 @@ use crate::{
     raft::{Message, Output, Raft},
     store::Disk,
 };
-use blockraft_cluster::{
+use blockraft_membership::{
     Admission, ChainPoint, Comparison, Journal, LeaderId, Quarantine, SoleMember, UsageMark,
 };
 use blockraft_primitives::{LogEntry, LogPosition, NodeId, raft_id};

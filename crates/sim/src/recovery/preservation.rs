@@ -13,7 +13,7 @@ use crate::{
 };
 use alloy_consensus::Transaction as _;
 use alloy_primitives::B256;
-use blockraft_cluster::{AppliedLog, Continuity, HeadStatus, PulledComparison};
+use blockraft_membership::{AppliedLog, Continuity, HeadStatus, PulledComparison};
 use blockraft_primitives::{LogEntry, LogPosition, PoolRecord, Transaction};
 use blockraft_replica::ChainView;
 use std::collections::BTreeSet;

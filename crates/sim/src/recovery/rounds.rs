@@ -1,4 +1,4 @@
-//! A machine's rounds of requests, whose responses feed the state machines of the `cluster` crate. They stand for the node's
+//! A machine's rounds of requests, whose responses feed the state machines of the `membership` crate. They stand for the node's
 //! founding task, split watcher, peer monitor and quarantine review.
 
 use super::{
@@ -6,7 +6,7 @@ use super::{
     world::Environment,
 };
 use alloy_primitives::B256;
-use blockraft_cluster::{
+use blockraft_membership::{
     ChainPoint, ChainReport, EntryId, Founder, FoundingStep, Inquiry, Introduction,
     LeadershipDigest, LocalChain, LogMatch, LogView, Query, SearchOutcome, Usage, UsageMark,
 };

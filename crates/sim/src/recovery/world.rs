@@ -13,7 +13,7 @@ use crate::{
     trace::Trace, workload::small_genesis,
 };
 use alloy_primitives::B256;
-use blockraft_cluster::{ChainPoint, LogView, Mutant};
+use blockraft_membership::{ChainPoint, LogView, Mutant};
 use blockraft_primitives::{NodeId, limits::POOL_TX_COUNT_MAX, node_number};
 use std::collections::BTreeMap;
 

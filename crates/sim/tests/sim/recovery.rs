@@ -1,7 +1,7 @@
-//! Seeds of a cluster that recovers from a mistake, and the bugs planted in the `cluster` crate. The variables of `seeds.rs` apply.
+//! Seeds of a cluster that recovers from a mistake, and the bugs planted in the `membership` crate. The variables of `seeds.rs` apply.
 
 use crate::seeds::number;
-use blockraft_cluster::Mutant;
+use blockraft_membership::Mutant;
 use blockraft_sim::{
     Mistake, RecoveryOutcome, RecoverySummary, Safeguard, run_recovery, run_recovery_without,
 };

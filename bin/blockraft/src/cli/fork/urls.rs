@@ -2,7 +2,7 @@
 
 use crate::system::text_file;
 use anyhow::{Context, ensure};
-use blockraft_fork::EndpointUrl;
+use blockraft_upstream::EndpointUrl;
 use std::env;
 
 /// Returns the URLs, and the block that the first one names.

@@ -8,8 +8,8 @@ use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{B256, Bytes};
 use alloy_rpc_types_eth::Block;
 use anyhow::{Context, ensure};
-use blockraft_fork::WitnessState;
 use blockraft_primitives::{ChainSpec, Transaction, transactions_root};
+use blockraft_upstream::WitnessState;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, value::RawValue};
 use std::{

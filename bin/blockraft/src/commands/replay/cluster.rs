@@ -10,10 +10,10 @@ use alloy_genesis::ChainConfig;
 use alloy_primitives::{Address, B256, Bytes, keccak256};
 use anyhow::{Context, bail};
 use blockraft_api::{ReplayBlock, ReplayRound};
-use blockraft_fork::{ForkError, Upstream, UpstreamOptions};
 use blockraft_primitives::{
     AccountChange, AccountDiff, MemoryState, SlotChange, StateDiff, Variant, encode_transactions,
 };
+use blockraft_upstream::{ForkError, Upstream, UpstreamOptions};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::{

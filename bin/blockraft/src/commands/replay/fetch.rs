@@ -15,10 +15,10 @@ use alloy_genesis::ChainConfig;
 use alloy_primitives::{Address, U64, U256};
 use anyhow::{Context, bail, ensure};
 use blockraft_execution::{ExecutionError, execute_block};
-use blockraft_fork::{
+use blockraft_primitives::{ChainSpec, Hardfork, StateReader, network};
+use blockraft_upstream::{
     Base, BlockRules, ForkError, Key, Origin, OriginBlock, Record, Trial, Upstream,
 };
-use blockraft_primitives::{ChainSpec, Hardfork, StateReader, network};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 use serde_json::{Value, json};

@@ -16,11 +16,11 @@ use blockraft_execution::{
     HeaderMismatch, PlainState, decode_outcomes, encode_outcomes, evm_env, execute, execute_block,
     execute_share,
 };
-use blockraft_fork::WitnessState;
 use blockraft_node::{
     BlockFeedback, PartitionMap, PlanMode, PlanOptions, Planner, Worker, gas_used_of,
 };
 use blockraft_primitives::{ChainSpec, ClusterVersion, Receipt, Transaction, Variant};
+use blockraft_upstream::WitnessState;
 use blockraft_validation::receipts_root_and_bloom;
 use nix::time::{ClockId, clock_gettime};
 use rayon::prelude::*;

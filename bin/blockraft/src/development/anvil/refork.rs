@@ -8,7 +8,7 @@ use crate::{
 };
 use anyhow::{Context, ensure};
 use blockraft_api::{BackendError, ForkOpener, ForkTarget, async_trait};
-use blockraft_fork::{Base, EndpointUrl, Upstream};
+use blockraft_upstream::{Base, EndpointUrl, Upstream};
 use std::{net::SocketAddr, sync::Arc};
 
 #[derive(Debug)]

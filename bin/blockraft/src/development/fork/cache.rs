@@ -6,8 +6,8 @@
 
 use crate::system::output;
 use alloy_primitives::{B256, keccak256};
-use blockraft_fork::{EndpointUrl, Journal, Origin, Record};
 use blockraft_primitives::limits::FORK_CACHE_BYTES_MAX;
+use blockraft_upstream::{EndpointUrl, Journal, Origin, Record};
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
     env,

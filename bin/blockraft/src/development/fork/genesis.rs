@@ -13,8 +13,8 @@ use alloy_eips::{
 };
 use alloy_genesis::{Genesis, GenesisAccount};
 use alloy_primitives::{Address, B256, U256};
-use blockraft_fork::Key;
 use blockraft_primitives::{ClusterGenesis, FORK_MARKS, ForkedBlock, Hardfork, StateReader};
+use blockraft_upstream::Key;
 use std::collections::BTreeMap;
 
 // A new hard fork may add system contracts, or header fields that `set_header` must copy.

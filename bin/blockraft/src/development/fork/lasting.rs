@@ -9,9 +9,9 @@ use crate::{
     system::output,
 };
 use anyhow::{Context, ensure};
-use blockraft_fork::{Origin, OriginBlock, Upstream};
 use blockraft_node::ForkOptions;
 use blockraft_primitives::{ClusterGenesis, ClusterOptions, ForkedBlock};
+use blockraft_upstream::{Origin, OriginBlock, Upstream};
 use std::{
     net::SocketAddr,
     path::Path,

@@ -6,12 +6,12 @@ use alloy_primitives::{B256, U64, U256};
 use alloy_rpc_types_eth::Transaction as RpcTransaction;
 use anyhow::{Context, ensure};
 use blockraft_execution::{BlockAttributes, build_block, next_header};
-use blockraft_fork::{Base, BlockRules, Trial, Upstream};
 use blockraft_primitives::{
     AccountChange, AccountDiff, AccountEdit, ChainSpec, ClusterGenesis, DiffIndex, DiffLayer,
     Hardfork, LayeredState, RestoredBlock, Settings, SettingsRecord, StateReader, Transaction,
     encode_receipts, encode_transactions,
 };
+use blockraft_upstream::{Base, BlockRules, Trial, Upstream};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::sync::Arc;

@@ -9,8 +9,8 @@ use crate::{
 use alloy_eips::eip7702::constants::EIP7702_DELEGATION_DESIGNATOR;
 use anyhow::{Context, ensure};
 use blockraft_api::{BackendError, ForkOpener, ForkTarget, async_trait};
-use blockraft_fork::{Base, OriginBlock, Upstream};
 use blockraft_primitives::{ClusterGenesis, ClusterOptions, ForkedBlock, Hardfork};
+use blockraft_upstream::{Base, OriginBlock, Upstream};
 use std::sync::Arc;
 
 /// The number of well-known development accounts that are checked for a delegation.

@@ -3,7 +3,7 @@
 use alloy_chains::{Chain, NamedChain};
 use alloy_primitives::{Address, Bytes, address, bytes};
 use anyhow::bail;
-use blockraft_fork::{Base, Call, Retry};
+use blockraft_upstream::{Base, Call, Retry};
 use serde_json::{Value, json};
 
 /// Arbitrum's precompile `ArbSys`.

@@ -6,8 +6,8 @@ use crate::import::{
 };
 use blockraft_api::ExecutionWitness;
 use blockraft_execution::execute_block;
-use blockraft_fork::WitnessState;
 use blockraft_storage::Store;
+use blockraft_upstream::WitnessState;
 use serde_json::json;
 
 #[test]

@@ -6,7 +6,7 @@ use alloy_primitives::{
     Address, B256,
     map::{B256Set, HashSet},
 };
-use blockraft_cluster::{AppliedLog, Continuity, HeadStatus, PulledComparison, RetirementCause};
+use blockraft_membership::{AppliedLog, Continuity, HeadStatus, PulledComparison, RetirementCause};
 use blockraft_primitives::{LogEntry, StateReader, Transaction};
 use blockraft_raft::logged_entries;
 use blockraft_storage::{StorageError, Store, transfer::Staged};

@@ -2,8 +2,8 @@
 
 use super::World;
 use blockraft_execution::execute_block;
-use blockraft_fork::WitnessState;
 use blockraft_trie::WitnessKeys;
+use blockraft_upstream::WitnessState;
 use std::collections::BTreeMap;
 
 #[test]

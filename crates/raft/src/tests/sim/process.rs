@@ -17,7 +17,7 @@ use crate::{
     tests::harness::{CLUSTER, Echo},
     types::{LogId, log_id},
 };
-use blockraft_cluster::{DueChange, Introduction, Verdict, classify, due_change, has_caught_up};
+use blockraft_membership::{DueChange, Introduction, Verdict, classify, due_change, has_caught_up};
 use blockraft_primitives::{AppliedPosition, NodeId, node_number, raft_id};
 use blockraft_storage::Identity;
 use bytes::Bytes;

@@ -14,7 +14,7 @@ use alloy_eips::BlockId;
 use alloy_primitives::{U64, U256};
 use alloy_rpc_types_trace::parity::LocalizedTransactionTrace;
 use blockraft_api::Quantity;
-use blockraft_fork::{Base, Call};
+use blockraft_upstream::{Base, Call};
 use futures::future::try_join_all;
 use serde::Deserialize;
 use serde_json::{Value, json};

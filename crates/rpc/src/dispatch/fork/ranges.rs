@@ -8,8 +8,8 @@ use crate::{
 };
 use alloy_eips::{BlockId, BlockNumberOrTag};
 use alloy_primitives::{B256, U64};
-use blockraft_fork::{Base, Call, Retry};
 use blockraft_primitives::limits::FORK_FILTER_COUNT_MAX;
+use blockraft_upstream::{Base, Call, Retry};
 use jsonrpsee::types::{Id, Request, Response, ResponsePayload};
 use parking_lot::Mutex;
 use serde::{Deserialize, de::DeserializeOwned};

@@ -8,7 +8,7 @@ use crate::{
 };
 use alloy_primitives::Address;
 use blockraft_api::Quantity;
-use blockraft_fork::{Base, Call};
+use blockraft_upstream::{Base, Call};
 use serde::{Deserialize, Serialize};
 use serde_json::{json, value::RawValue};
 

@@ -7,8 +7,8 @@ use crate::{
 };
 use alloy_primitives::U64;
 use blockraft_api::{ForkOpener, ForkTarget};
-use blockraft_fork::Base;
 use blockraft_primitives::DevelopmentCommand as Command;
+use blockraft_upstream::Base;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{error::Error, iter::successors, sync::Arc};

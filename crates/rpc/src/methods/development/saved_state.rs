@@ -5,11 +5,11 @@ use alloy_consensus::{
 };
 use alloy_eips::eip4895::Withdrawals;
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
-use blockraft_fork::{Base, Origin};
 use blockraft_primitives::{
     AccountEdit, Receipt, RestoredBlock, Transaction, encode_receipts, encode_transactions,
     impersonated_signature, without_sidecar,
 };
+use blockraft_upstream::{Base, Origin};
 use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 use serde_json::{Map, Value};
 use std::{collections::BTreeMap, fmt, sync::Arc};

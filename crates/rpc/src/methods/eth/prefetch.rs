@@ -8,8 +8,8 @@ use alloy_consensus::{Transaction as _, TxEnvelope, transaction::SignerRecoverab
 use alloy_eips::{BlockId, Decodable2718};
 use alloy_primitives::{Address, Bytes};
 use alloy_rpc_types_eth::TransactionRequest;
-use blockraft_fork::{Base, Budget, Key, Trial};
 use blockraft_primitives::{StateError, impersonated_sender};
+use blockraft_upstream::{Base, Budget, Key, Trial};
 use futures::future::join_all;
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Derives signature batches from arbitrary bytes, including edge cases that random values never hit.
 
 use alloy_primitives::{B256, U256, uint};
-use blockraft_recovery::SignedHash;
+use blockraft_ecrecover::SignedHash;
 use k256::{ProjectivePoint, Scalar, elliptic_curve::point::AffineCoordinates};
 
 pub(crate) const ORDER: U256 =

@@ -6,7 +6,7 @@
 mod inputs;
 
 use alloy_primitives::B256;
-use blockraft_recovery::Recoverer;
+use blockraft_ecrecover::Recoverer;
 use libfuzzer_sys::fuzz_target;
 use std::sync::LazyLock;
 

@@ -3,7 +3,7 @@
 mod inputs;
 
 use alloy_primitives::{Address, B256, B512, U256, keccak256};
-use blockraft_recovery::{Recoverer, SignedHash};
+use blockraft_ecrecover::{Recoverer, SignedHash};
 use inputs::ORDER;
 use k256::ecdsa::{RecoveryId, Signature, VerifyingKey};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
