@@ -8,8 +8,8 @@ use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_primitives::{
     AccountProof, ClusterOptions, NodeId, SealedBlock, StateDiff, StateError, Transaction,
 };
-use blockraft_protocol::Pool;
 use blockraft_storage::{StorageError, Store};
+use blockraft_txpool::Pool;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, fmt, sync::Arc};

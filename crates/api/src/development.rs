@@ -2,8 +2,7 @@
 
 use crate::{BackendError, ReplayRound, async_trait};
 use alloy_primitives::B256;
-use blockraft_primitives::{DevelopmentCommand, DevelopmentOutcome};
-use blockraft_protocol::BlockTiming;
+use blockraft_primitives::{BlockTiming, DevelopmentCommand, DevelopmentOutcome};
 use blockraft_upstream::{Base, Upstream};
 use std::{fmt, sync::Arc};
 use tokio::sync::watch;

@@ -3,7 +3,7 @@
 use crate::Deadline;
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::NodeId;
-use blockraft_protocol::PoolError;
+use blockraft_txpool::PoolError;
 use blockraft_upstream::RemoteError;
 use tokio::sync::oneshot;
 

@@ -63,9 +63,9 @@ pub enum LocalReason {
     Unknown,
 }
 
-impl From<blockraft_protocol::LocalReason> for LocalReason {
-    fn from(reason: blockraft_protocol::LocalReason) -> Self {
-        use blockraft_protocol::LocalReason as Planned;
+impl From<blockraft_scheduler::LocalReason> for LocalReason {
+    fn from(reason: blockraft_scheduler::LocalReason) -> Self {
+        use blockraft_scheduler::LocalReason as Planned;
         match reason {
             Planned::Off => Self::Off,
             Planned::Alone => Self::Alone,

@@ -2,7 +2,7 @@
 
 use alloy_primitives::{B256, U64};
 use blockraft_primitives::DropReason;
-use blockraft_protocol::Departure;
+use blockraft_txpool::Departure;
 use serde::{Deserialize, Serialize};
 
 /// Where a transaction is, or why it will get no receipt.

@@ -12,6 +12,8 @@
 //!
 //! **Terms**: a *point* is a member's head at a log index. It is *exact* if no step of the next entry has been applied.
 
+mod clock_probes;
+mod clocks;
 mod comparison;
 mod dispute;
 mod founding;
@@ -27,6 +29,8 @@ mod sole_member;
 mod transfer;
 mod usage;
 
+pub use clock_probes::{ClockCheck, ClockProbes, ClockSample};
+pub use clocks::ClockVerdict;
 pub use comparison::{ChainReport, Comparison, LocalChain, Query, StateRelation};
 pub use dispute::disputed_blocks;
 pub use founding::{Founder, FoundingStep, Introductions};

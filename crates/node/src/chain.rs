@@ -20,10 +20,13 @@ use crate::{
 use alloy_primitives::{Address, B256, U256};
 use blockraft_api::{BadBlocks, HeadChange, HeadHistory, TxTimeline};
 use blockraft_membership::Journal;
-use blockraft_primitives::{AccountProof, Finality, NodeId, StateDiff, StateError, Transaction};
-use blockraft_protocol::{BlockTiming, PartitionId, PayloadStore, Pool, PrecheckedBatch};
-use blockraft_replica::{LocalOptions, NextBlockContext};
+use blockraft_primitives::{
+    AccountProof, BlockTiming, Finality, NodeId, StateDiff, StateError, Transaction,
+};
+use blockraft_replica::{LocalOptions, NextBlockContext, PayloadStore};
+use blockraft_scheduler::PartitionId;
 use blockraft_storage::{StorageError, Store, transfer::Staged};
+use blockraft_txpool::{Pool, PrecheckedBatch};
 use blockraft_upstream::Base;
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;

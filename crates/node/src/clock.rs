@@ -2,7 +2,8 @@
 #![expect(clippy::disallowed_methods, reason = "this is the place where clocks are read")]
 
 use blockraft_primitives::Tick;
-use blockraft_protocol::{ClockReading, Micros, RunTime};
+use blockraft_replica::ClockReading;
+use blockraft_scheduler::{Micros, RunTime};
 use nix::time::ClockId;
 use std::{
     sync::{

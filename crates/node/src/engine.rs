@@ -38,8 +38,8 @@ use blockraft_primitives::{
     NamedPayload, StateError,
     limits::{ENGINE_BUILD_COUNT_MAX, ENGINE_BUILD_WAIT_MS, ENGINE_REORG_BLOCK_COUNT_MAX},
 };
-use blockraft_protocol::{Branch, InvalidPayload, Payloads};
 use blockraft_raft::Spawner;
+use blockraft_replica::{Branch, InvalidPayload, Payloads};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{sync::mpsc, task::JoinError, time::Instant};
 

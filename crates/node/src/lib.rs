@@ -32,12 +32,13 @@ mod peers;
 mod sharing;
 
 pub use admin::{backup, operator};
-pub use blockraft_protocol::{
-    BlockFeedback, Distribution, PartitionId, PartitionMap, PlanMode, PlanOptions, Planner,
-    RecoveryPolicy, SubmissionRules, Worker,
-};
 pub use blockraft_raft::{Member, Security, TlsOptions};
 pub use blockraft_rpc::{Certificate, CertificateSource, Drain, JwtSecret, JwtSecretError};
+pub use blockraft_scheduler::{
+    BlockFeedback, Distribution, PartitionId, PartitionMap, PlanMode, PlanOptions, Planner,
+    RecoveryPolicy, Worker,
+};
+pub use blockraft_txpool::SubmissionRules;
 pub use chain::read_only::is_read_only;
 pub use cluster::bootstrap::has_no_peers;
 pub use cluster::membership;

@@ -11,6 +11,7 @@
 mod account;
 mod allowlist;
 mod block;
+mod block_timing;
 mod chain_spec;
 mod compact;
 mod development;
@@ -44,6 +45,7 @@ pub use block::{
     CommittedBlock, Receipt, SealedBlock, Transaction, bloom_of, receipts_root, transactions_root,
     without_sidecar,
 };
+pub use block_timing::BlockTiming;
 pub use chain_spec::{ChainSpec, fork_keys, runs_fork};
 pub use development::{
     AccountEdit, ChainMoment, Control, ControlError, Controls, Development, DevelopmentCommand,

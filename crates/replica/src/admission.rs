@@ -9,7 +9,7 @@ use alloy_consensus::Transaction as _;
 use alloy_eips::eip7702::constants::EIP7702_DELEGATION_DESIGNATOR;
 use alloy_primitives::{B256, map::AddressMap};
 use blockraft_primitives::{Account, AdmitBatch, PoolRecord, StateError, StateReader, Transaction};
-use blockraft_protocol::{Pool, PrecheckedBatch};
+use blockraft_txpool::{Pool, PrecheckedBatch};
 
 /// Rebuilds the pool from the records that were stored with the applied position.
 pub fn restore_pool(

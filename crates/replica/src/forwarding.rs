@@ -2,7 +2,7 @@
 
 use crate::{ChainView, Verdicts, is_known};
 use blockraft_primitives::Transaction;
-use blockraft_protocol::{PoolError, Refusal};
+use blockraft_txpool::{PoolError, Refusal};
 
 /// The reason why a client gets no hash for a transaction that it submitted.
 #[derive(Clone, Debug, PartialEq, Eq)]

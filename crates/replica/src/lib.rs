@@ -20,12 +20,16 @@ mod admission;
 mod block;
 mod development;
 mod error;
+mod follow;
 mod forwarding;
 mod instant;
+mod leader;
 mod mutant;
 mod next_block;
 mod outcome;
 mod payload;
+mod payload_store;
+mod payloads;
 mod plan;
 mod producer;
 mod restore;
@@ -37,12 +41,22 @@ mod view;
 pub use admission::{are_known, is_known, precheck, restore_pool};
 pub use development::{Tip, unwind_refusal};
 pub use error::ReplicaError;
+pub use follow::{
+    BlockRelation, ConfiguredPauses, FINALITY_DEPTH, FinalityTag, FinalityTags, FollowCommand,
+    FollowOutcome, Follower, ImportOrder, LagTimer, LocalChain, PollTimer, SourceFault,
+    final_height, next_finality, standstill_ms,
+};
 pub use forwarding::{Forwarding, SubmitFailure};
+pub use leader::{
+    AdmitId, BuildId, ClockReading, Command, Event, Head, Leader, ProposalFailure, Ticket,
+};
 pub use mutant::Mutant;
 pub use next_block::{
     LocalOptions, NextBlockContext, Origin, admission_rules, block_attributes, least_fee,
 };
 pub use outcome::{BlockFault, ChainEvent, EntryResult, Rejection};
+pub use payload_store::PayloadStore;
+pub use payloads::{Branch, Candidate, HeadGoal, HeadPlan, InvalidPayload, Payloads, plan_head};
 pub use plan::{BlockLimits, BlockPlan, BuildOrder, Cut, Proposal};
 pub use producer::{Action, Input, PendingVerdicts, Producer, ProposalId, Verdicts};
 pub use restore::Restore;

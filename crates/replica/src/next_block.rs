@@ -7,8 +7,8 @@ use alloy_consensus::{Header, Sealed};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, keccak256};
 use blockraft_execution::{BlockAttributes, next_header};
-use blockraft_primitives::{ClusterOptions, Controls, NodeId, Settings};
-use blockraft_protocol::{AdmissionRules, BlockTiming};
+use blockraft_primitives::{BlockTiming, ClusterOptions, Controls, NodeId, Settings};
+use blockraft_txpool::AdmissionRules;
 
 /// The prefix of the extra data of a cluster's own blocks.
 const EXTRA_DATA_PREFIX: &[u8] = b"blockraft";

@@ -6,7 +6,7 @@ use alloy_primitives::B256;
 use blockraft_primitives::{
     DevelopmentReply, EntryError, SealedBlock, SettingsContent, SettingsError, Transaction,
 };
-use blockraft_protocol::{IncludeError, PoolError};
+use blockraft_txpool::{IncludeError, PoolError};
 use std::sync::Arc;
 
 /// The response to the proposer of an entry.

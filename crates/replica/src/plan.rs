@@ -22,7 +22,7 @@ use blockraft_primitives::{
     },
     without_sidecar,
 };
-use blockraft_protocol::{AdmissionRules, PendingNonces, Priority};
+use blockraft_txpool::{AdmissionRules, PendingNonces, Priority};
 use std::{
     collections::BTreeSet,
     sync::{Arc, OnceLock},

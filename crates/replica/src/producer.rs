@@ -6,20 +6,19 @@
 mod instant;
 
 use crate::{
-    BuildOrder, ChainView, EntryResult, LocalOptions, Mutant, NextBlockContext, Origin, Proposal,
-    Tip, UnappliedBlock, is_known, next_block::next_base_fee, view::applied_index,
+    AdmitId, BuildId, BuildOrder, ChainView, ClockReading, Command, EntryResult, Event, Head,
+    Leader, LocalOptions, Mutant, NextBlockContext, Origin, Proposal, ProposalFailure, Ticket, Tip,
+    UnappliedBlock, is_known, next_block::next_base_fee, view::applied_index,
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip1559::MIN_PROTOCOL_BASE_FEE;
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{
-    AdmitBatch, BlockEntry, ClusterVersion, LogEntry, NodeId, Tick,
+    AdmitBatch, BlockEntry, BlockTiming, ClusterVersion, LogEntry, NodeId, Tick,
     limits::{BLOCK_RUN_MS_MAX, BLOCK_RUN_MS_MIN},
 };
-use blockraft_protocol::{
-    AdmissionTimes, AdmitId, BlockTiming, BuildId, ClockReading, Command, Distribution, Event,
-    Head, Leader, PendingNonces, PoolError, PrecheckedBatch, ProposalFailure, Refusal, Ticket,
-};
+use blockraft_scheduler::Distribution;
+use blockraft_txpool::{AdmissionTimes, PendingNonces, PoolError, PrecheckedBatch, Refusal};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// The leader's response to a batch: a verdict on each transaction, or the reason why the batch was not admitted.

@@ -16,7 +16,7 @@ use blockraft_primitives::{
     Finality, InstantBlockEntry, LogPosition, NamedPayload, PayloadBuild, PayloadEntry,
     SealedBlock, SettingsRecord, StateDiff, StateError, Transaction,
 };
-use blockraft_protocol::{AdmissionRules, Pool};
+use blockraft_txpool::{AdmissionRules, Pool};
 use std::sync::Arc;
 
 /// One step of an entry.

@@ -7,7 +7,7 @@ use blockraft_primitives::{
     Account, AppliedPosition, ClusterGenesis, Development, DiffIndex, SealedBlock, Settings,
     StateDiff, StateError, StateReader, localize,
 };
-use blockraft_protocol::{Pool, PoolWorkers};
+use blockraft_txpool::{Pool, PoolWorkers};
 use std::{ops::Deref, sync::Arc};
 
 /// A stage of a transaction's path that holds the pool's lock.

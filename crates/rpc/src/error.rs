@@ -5,8 +5,8 @@ pub(crate) use crate::error_kind::ErrorKind;
 use alloy_primitives::{B256, Bytes, hex};
 use blockraft_api::{ProofError, SubmitError};
 use blockraft_primitives::StateError;
-use blockraft_protocol::PoolError;
 use blockraft_storage::StorageError;
+use blockraft_txpool::PoolError;
 use blockraft_upstream::ForkError;
 use jsonrpsee::{
     MethodResponse,

@@ -3,7 +3,7 @@
 use alloy_consensus::TxType;
 use alloy_evm::rpc::{CallFeesError, EthTxEnvError};
 use alloy_primitives::Bytes;
-use blockraft_protocol::{BlobError, PoolError};
+use blockraft_txpool::{BlobError, PoolError};
 use revm::context::result::{HaltReason, InvalidTransaction};
 
 /// The cause of an [`RpcError`](crate::error::RpcError).

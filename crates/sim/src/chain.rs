@@ -12,12 +12,12 @@ use blockraft_primitives::{
     LogEntry, LogPosition, MemoryState, PoolRecord, SealedBlock, Settings, SettingsRecord,
     StateError,
 };
-use blockraft_protocol::Pool;
 use blockraft_replica::{
     Applied, BlockPlan, BuildOrder, ChainEvent, ChainView, Cut, EntryResult, Proposal, Step,
     Transition, restore_pool, state_after,
 };
 use blockraft_trie::StateTrie;
+use blockraft_txpool::Pool;
 use std::{cell::RefCell, collections::VecDeque, error::Error, ops::Deref, sync::Arc};
 
 /// Calldata that marks a transaction as one that makes the executor panic.

@@ -5,8 +5,8 @@ use crate::{
     node::{Context, Effect, Node, NodeEvent, Packet},
     producer::EPOCH_MS,
 };
+use blockraft_membership::{ClockCheck, ClockProbes, ClockSample, ClockVerdict};
 use blockraft_primitives::{NodeId, limits::PEER_ANSWER_WAIT_MS};
-use blockraft_protocol::{ClockCheck, ClockProbes, ClockSample, ClockVerdict};
 use blockraft_replica::Input;
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -6,8 +6,8 @@ use crate::{
     producer::Submitter,
 };
 use blockraft_primitives::NodeId;
-use blockraft_protocol::{PoolError, Refusal};
 use blockraft_replica::PendingVerdicts;
+use blockraft_txpool::{PoolError, Refusal};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How long verdicts wait for a quorum.

@@ -19,8 +19,7 @@ use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{
     ForeignBlock, LogEntry, LogPosition, SettingsContent, SettingsEntry, SourceChange, Tick,
 };
-use blockraft_protocol::{ClockReading, LocalChain};
-use blockraft_replica::{ChainEvent, ChainView as _, Origin};
+use blockraft_replica::{ChainEvent, ChainView as _, ClockReading, LocalChain, Origin};
 use leader::Leader;
 use std::{collections::BTreeMap, sync::Arc};
 use upstream::Upstream;

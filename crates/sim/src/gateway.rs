@@ -6,8 +6,9 @@ use crate::{
 };
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{AdmitBatch, Transaction, limits::LEADER_WAIT_MS};
-use blockraft_protocol::{Refusal, Request, Response, decode};
 use blockraft_replica::{Forwarding, SubmitFailure, Verdicts, admission_rules, is_known};
+use blockraft_scheduler::{Request, Response};
+use blockraft_txpool::{Refusal, decode};
 use std::collections::BTreeMap;
 
 /// How long a forwarded batch waits for a response.

@@ -4,8 +4,8 @@
 use crate::chain::Chain;
 use alloy_primitives::B256;
 use blockraft_primitives::{ClusterGenesis, NodeId, SealedBlock, Settings};
-use blockraft_protocol::Pool;
 use blockraft_replica::{ChainView, Rejection};
+use blockraft_txpool::Pool;
 use std::sync::Arc;
 
 mod allowlists_hold;

@@ -17,10 +17,11 @@ use crate::{
 };
 use alloy_primitives::Bytes;
 use blockraft_primitives::{LogPosition, NodeId, Tick, node_number};
-use blockraft_protocol::{BuildId, ClockReading, Distribution, JobEvent, ProposalFailure, Unit};
 use blockraft_replica::{
-    BuildOrder, ChainView, EntryResult, Input, LocalOptions, Producer, ProposalId,
+    BuildId, BuildOrder, ChainView, ClockReading, EntryResult, Input, LocalOptions, Producer,
+    ProposalFailure, ProposalId,
 };
+use blockraft_scheduler::{Distribution, JobEvent, Unit};
 use std::{collections::BTreeMap, rc::Rc};
 
 /// Number of entries that may accumulate in the log before it is compacted.

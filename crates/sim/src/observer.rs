@@ -9,8 +9,8 @@ use crate::{
 };
 use alloy_primitives::B256;
 use blockraft_primitives::{LogEntry, NodeId, Transaction};
-use blockraft_protocol::Departure;
 use blockraft_replica::{ChainEvent, ChainView, EntryResult, Origin, Rejection};
+use blockraft_txpool::Departure;
 use std::collections::BTreeSet;
 
 /// The record of a run.

@@ -6,8 +6,11 @@ use crate::{
     node::{Context, Effect, Node, NodeEvent, Packet},
 };
 use blockraft_primitives::{ClusterVersion, NodeId, Tick, Transaction};
-use blockraft_protocol::{BuildId, ClockReading, Refusal, Request, Response};
-use blockraft_replica::{Action, BuildOrder, ChainView, Input, Verdicts, precheck};
+use blockraft_replica::{
+    Action, BuildId, BuildOrder, ChainView, ClockReading, Input, Verdicts, precheck,
+};
+use blockraft_scheduler::{Request, Response};
+use blockraft_txpool::Refusal;
 
 /// The Unix time at which a run begins, in milliseconds.
 pub(crate) const EPOCH_MS: u64 = 1_800_000_000_000;

@@ -14,14 +14,14 @@ use blockraft_execution::{
     encode_outcomes, execute_legacy_share, execute_share, next_header,
 };
 use blockraft_primitives::{MemoryState, NodeId, Settings, Transaction};
-use blockraft_protocol::{
-    BlockFeedback, BlockSource, BlockWork, BuildId, Distribution, ExecutorPosition, JobCommand,
-    JobEvent, JobId, JobTracker, Micros, PoolBlock, Unit, UnitAnswer, UnitDecision, UnitGuard,
-    UnitRefusal, UnitRefusalReply, UnitWork,
-};
 use blockraft_replica::{
-    BuildOrder, ChainView, Input, LocalOptions, Origin, Proposal, UnappliedBlock, block_attributes,
-    state_after,
+    BuildId, BuildOrder, ChainView, Input, LocalOptions, Origin, Proposal, UnappliedBlock,
+    block_attributes, state_after,
+};
+use blockraft_scheduler::{
+    BlockFeedback, BlockSource, BlockWork, Distribution, ExecutorPosition, JobCommand, JobEvent,
+    JobId, JobTracker, Micros, PoolBlock, Unit, UnitAnswer, UnitDecision, UnitGuard, UnitRefusal,
+    UnitRefusalReply, UnitWork,
 };
 use std::{collections::BTreeMap, sync::Arc};
 

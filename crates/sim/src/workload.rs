@@ -12,8 +12,8 @@ use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope};
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{Address, B256, Bytes, TxKind, U256, address, hex};
 use blockraft_primitives::{Allowlist, ClusterGenesis, Transaction, impersonated_signature};
-use blockraft_protocol::decode;
 use blockraft_replica::admission_rules;
+use blockraft_txpool::decode;
 use std::{collections::BTreeMap, sync::Arc};
 
 const COUNTER: Address = address!("00000000000000000000000000000000c0c0c0c0");

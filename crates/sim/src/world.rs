@@ -17,8 +17,9 @@ use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{
     ClusterGenesis, NodeId, limits::POOL_TX_COUNT_MAX, node_number, raft_id,
 };
-use blockraft_protocol::{Distribution, PoolError};
 use blockraft_replica::{ChainView, SubmitFailure, is_known};
+use blockraft_scheduler::Distribution;
+use blockraft_txpool::PoolError;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,

@@ -21,6 +21,7 @@ mod ports;
 mod power;
 mod process;
 mod skip;
+mod transactions;
 
 pub use client::{RpcClient, http_get};
 pub use foreign_files::ForeignFiles;
@@ -31,3 +32,4 @@ pub use ports::{free_ports, has_loopback_aliases};
 pub use power::PowerDisk;
 pub use process::{Process, signal, wait_for_pid};
 pub use skip::skip;
+pub use transactions::{CHAIN_ID, sender, transfer, unsigned_transaction};

@@ -8,7 +8,7 @@ use std::{
 };
 
 /// Low to high: a crate may depend on those before it.
-const ORDER: [&str; 20] = [
+const ORDER: [&str; 21] = [
     "blockraft-keccak",
     "blockraft-ecrecover",
     "blockraft-primitives",
@@ -16,7 +16,8 @@ const ORDER: [&str; 20] = [
     "blockraft-trie",
     "blockraft-validation",
     "blockraft-execution",
-    "blockraft-protocol",
+    "blockraft-txpool",
+    "blockraft-scheduler",
     "blockraft-replica",
     "blockraft-membership",
     "blockraft-upstream",
@@ -56,14 +57,15 @@ const HOMES: [(&str, &[&str]); 6] = [
 ];
 
 /// Crates that decide and do not act.
-const PURE: [&str; 10] = [
+const PURE: [&str; 11] = [
     "keccak",
     "ecrecover",
     "primitives",
     "trie",
     "validation",
     "execution",
-    "protocol",
+    "txpool",
+    "scheduler",
     "replica",
     "membership",
     "sim",

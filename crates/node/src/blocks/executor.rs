@@ -5,10 +5,10 @@ use blockraft_primitives::{
     NodeId,
     limits::{UNIT_PARENT_WAIT_MS, UNIT_QUEUE_LEN_MAX},
 };
-use blockraft_protocol::{
+use blockraft_raft::{RaftStatus, Spawner};
+use blockraft_scheduler::{
     Response, Unit, UnitAnswer, UnitDecision, UnitGuard, UnitRefusal, UnitRefusalReply,
 };
-use blockraft_raft::{RaftStatus, Spawner};
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use tokio::{

@@ -24,9 +24,9 @@ use blockraft_primitives::{
     AdmitBatch, NodeId, Transaction,
     limits::{ADMIT_BYTES_MAX, ADMIT_TX_COUNT_MAX, LEADER_WAIT_MS},
 };
-use blockraft_protocol::{AdmissionRules, PoolError, Refusal, SubmissionRules};
 use blockraft_raft::RaftStatus;
 use blockraft_replica::{Forwarding, SubmitFailure, admission_rules, least_fee};
+use blockraft_txpool::{AdmissionRules, PoolError, Refusal, SubmissionRules};
 use futures::{
     future::{BoxFuture, FutureExt, join_all},
     stream::{FuturesOrdered, FuturesUnordered, StreamExt},

@@ -13,11 +13,13 @@ use blockraft_api::Deadline;
 use blockraft_primitives::{
     LogEntry, NodeId, Tick, Transaction, limits::SUBMISSION_QUEUE_LEN_MAX, node_number,
 };
-use blockraft_protocol::{BuildId, Distribution, ProposalFailure, Refusal};
 use blockraft_raft::{BarrierError, ProposeError, RaftNode, RaftStatus, Spawner};
 use blockraft_replica::{
-    Action, BuildOrder, PendingVerdicts, Producer, Proposal, ProposalId, Tip, Verdicts,
+    Action, BuildId, BuildOrder, PendingVerdicts, Producer, Proposal, ProposalFailure, ProposalId,
+    Tip, Verdicts,
 };
+use blockraft_scheduler::Distribution;
+use blockraft_txpool::Refusal;
 use futures::{
     future::{BoxFuture, FutureExt},
     stream::{FuturesUnordered, StreamExt},

@@ -1,7 +1,7 @@
 //! Loads the trusted setup of KZG before the first blob needs it.
 
 use crate::chain::Chain;
-use blockraft_protocol::load_trusted_setup;
+use blockraft_txpool::load_trusted_setup;
 use std::{sync::Arc, thread, time::Duration};
 
 /// Time without new transactions after which the setup is loaded. Loading takes a core for about two seconds, which neither a

@@ -24,10 +24,10 @@ use blockraft_primitives::{
     ChainSpec, DropReason, StateReader, Transaction,
     limits::{ENGINE_BUILD_RUN_MS_MAX, TX_RUN_SECONDS_MAX},
 };
-use blockraft_protocol::{BlockFeedback, BlockSource, BlockWork, LocalPlan, PoolBlock, RunTime};
 use blockraft_replica::{
     BlockLimits, BlockPlan, BuildOrder, Cut, LocalOptions, Proposal, state_after,
 };
+use blockraft_scheduler::{BlockFeedback, BlockSource, BlockWork, LocalPlan, PoolBlock, RunTime};
 use parking_lot::Mutex;
 use rayon::ThreadPool;
 use std::{

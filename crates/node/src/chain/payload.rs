@@ -7,9 +7,8 @@ use blockraft_primitives::{
     LogEntry, StateDiff, is_named_payload, is_new_head,
     limits::{ENGINE_BUILD_COUNT_MAX, ENGINE_PAYLOAD_KEY_COUNT_MAX, ENGINE_REORG_BLOCK_COUNT_MAX},
 };
-use blockraft_protocol::Branch;
 use blockraft_raft::application_part;
-use blockraft_replica::ReplicaError;
+use blockraft_replica::{Branch, ReplicaError};
 use std::sync::Arc;
 
 impl Chain {

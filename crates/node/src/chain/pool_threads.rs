@@ -4,7 +4,7 @@
 //! not queue behind others.
 
 use crate::error::NodeError;
-use blockraft_protocol::{PoolTask, PoolWorkers};
+use blockraft_txpool::{PoolTask, PoolWorkers};
 use rayon::{ThreadPool, ThreadPoolBuilder};
 
 /// The fewest cores on which the threads are used. With fewer, they would wait for a core while the pool is locked.

@@ -11,7 +11,7 @@ use blockraft_primitives::{
     ChainSpec, ClusterGenesis, MemoryState, NodeId, Settings, SettingsRecord, Transaction,
     decode_transactions, limits::REPLAY_BLOCK_BYTES_MAX,
 };
-use blockraft_protocol::{BlockFeedback, BlockSource, BlockWork};
+use blockraft_scheduler::{BlockFeedback, BlockSource, BlockWork};
 use blockraft_validation::receipts_root_and_bloom;
 use std::{error::Error, sync::Arc};
 

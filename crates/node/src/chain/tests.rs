@@ -11,9 +11,9 @@ use blockraft_primitives::{
     AccountChange, AccountDiff, AccountProof, AdmitBatch, ClusterGenesis, LogPosition, MemoryState,
     StateDiff, Transaction, network,
 };
-use blockraft_protocol::PendingNonces;
 use blockraft_replica::{BuildOrder, EntryResult, LocalOptions, Origin, Proposal, UnappliedBlock};
 use blockraft_storage::{Identity, LogRecord, Store};
+use blockraft_txpool::PendingNonces;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 

@@ -7,9 +7,9 @@ use blockraft_execution::{
     execute_share, next_header,
 };
 use blockraft_primitives::{ChainSpec, StateReader, Transaction};
-use blockraft_protocol::{ExecutorPosition, Fence, PoolWork, Unit, UnitRefusal, UnitWork};
 use blockraft_raft::RaftStatus;
 use blockraft_replica::{Origin, block_attributes};
+use blockraft_scheduler::{ExecutorPosition, Fence, PoolWork, Unit, UnitRefusal, UnitWork};
 use tokio::sync::watch;
 
 impl Chain {

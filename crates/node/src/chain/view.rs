@@ -7,9 +7,9 @@ use alloy_primitives::B256;
 use blockraft_primitives::{
     AppliedPosition, ClusterGenesis, Development, DiffIndex, SealedBlock, Settings, StateError,
 };
-use blockraft_protocol::{Pool, PoolWorkers};
 use blockraft_replica::{ChainView, SerialStage};
 use blockraft_storage::{StateView, StorageError};
+use blockraft_txpool::{Pool, PoolWorkers};
 use std::{ops::Deref, sync::Arc};
 
 impl ChainView for Chain {

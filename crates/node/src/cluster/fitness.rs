@@ -16,8 +16,8 @@ use crate::{
     peers::wire,
 };
 use blockraft_api::ClusterStatus;
+use blockraft_membership::{ClockCheck, ClockProbes, ClockVerdict};
 use blockraft_primitives::{BlockSource, ENTRY_VERSION, NodeId, limits::LEADER_DISK_BYTES_MIN};
-use blockraft_protocol::{ClockCheck, ClockProbes, ClockVerdict};
 use blockraft_raft::RaftStatus;
 use blockraft_replica::Origin;
 use bytes::Bytes;

@@ -16,8 +16,8 @@ use crate::{
     peers::{PeerError, Peers},
 };
 use blockraft_api::FollowStatus;
+use blockraft_membership::ClockSample;
 use blockraft_primitives::NodeId;
-use blockraft_protocol::ClockSample;
 use blockraft_raft::RaftStatus;
 use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};

@@ -6,9 +6,8 @@
 use super::{capabilities::Capabilities, status::SyncState};
 use crate::compat::unsupported;
 use blockraft_api::FollowStatus;
-use blockraft_membership::Comparison;
+use blockraft_membership::{ClockProbes, Comparison};
 use blockraft_primitives::{NodeId, node_number};
-use blockraft_protocol::ClockProbes;
 use blockraft_raft::RaftStatus;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
@@ -132,7 +131,7 @@ impl PeerTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use blockraft_protocol::ClockSample;
+    use blockraft_membership::ClockSample;
     use blockraft_raft::MemberStatus;
 
     /// Node 1 of the voters 1 to 3 and the learner 4. A higher number has more of the log.

@@ -6,7 +6,7 @@
 use crate::peers::{Peers, pull};
 use blockraft_api::ClusterStatus;
 use blockraft_primitives::{NodeId, node_number};
-use blockraft_protocol::{NodeStatus, Request, Response};
+use blockraft_scheduler::{NodeStatus, Request, Response};
 use blockraft_storage::{Store, transfer};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};

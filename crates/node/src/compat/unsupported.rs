@@ -5,8 +5,8 @@
 
 use crate::peers::{Kind, pull::PullError};
 use blockraft_primitives::{NodeId, node_number};
-use blockraft_protocol::Request;
 use blockraft_raft::{Plane, TransportError};
+use blockraft_scheduler::Request;
 
 /// The kinds on the data plane that fetched a snapshot file and asked for the read index.
 const RETIRED_KINDS: [u8; 2] = [1, 52];

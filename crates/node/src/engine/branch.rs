@@ -4,8 +4,7 @@ use crate::{chain::Chain, error::NodeError};
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_primitives::{Account, StateError, StateReader};
-use blockraft_protocol::{Branch, Candidate};
-use blockraft_replica::ReplicaError;
+use blockraft_replica::{Branch, Candidate, ReplicaError};
 use blockraft_storage::StateView;
 
 /// The committed state at the branch's ancestor, read through the payloads' diffs.

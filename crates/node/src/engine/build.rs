@@ -17,7 +17,7 @@ use blockraft_primitives::{
     limits::{BLOCK_ENTRY_BYTES_MAX, BLOCK_TX_COUNT_MAX, ENGINE_BUILD_COUNT_MAX},
     without_sidecar,
 };
-use blockraft_protocol::{Branch, Candidate};
+use blockraft_replica::{Branch, Candidate};
 use std::{collections::VecDeque, sync::Arc};
 
 /// A payload that a consensus client has requested.

@@ -8,7 +8,7 @@ use alloy_primitives::B256;
 use alloy_rlp::Decodable;
 use blockraft_api::EngineError;
 use blockraft_primitives::{NamedPayload, limits::ENGINE_REORG_BLOCK_COUNT_MAX};
-use blockraft_protocol::Branch;
+use blockraft_replica::Branch;
 use std::sync::Arc;
 use tokio::time::Instant;
 

@@ -14,7 +14,7 @@ use alloy_eips::eip7928::BlockAccessList;
 use alloy_primitives::B256;
 use blockraft_execution::execute_block;
 use blockraft_primitives::{Transaction, Variant};
-use blockraft_protocol::Branch;
+use blockraft_replica::Branch;
 use std::sync::Arc;
 
 /// A block that was fetched from the upstream.

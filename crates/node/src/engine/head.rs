@@ -11,8 +11,7 @@ use blockraft_primitives::{
     Finality, LogEntry, NewHeadEntry, PayloadBuild, PayloadRequest,
     limits::{BLOCK_ENTRY_BYTES_MAX, ENGINE_REORG_BLOCK_COUNT_MAX},
 };
-use blockraft_protocol::{Branch, HeadGoal, HeadPlan, plan_head};
-use blockraft_replica::ReplicaError;
+use blockraft_replica::{Branch, HeadGoal, HeadPlan, ReplicaError, plan_head};
 use tokio::time::Instant;
 
 /// A change of the head that is due.

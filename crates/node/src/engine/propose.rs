@@ -8,8 +8,8 @@ use crate::{
 use alloy_primitives::{B256, Bytes};
 use blockraft_api::EngineError;
 use blockraft_primitives::{LogEntry, NamedPayload, limits::PAYLOAD_ENTRY_BYTES_MAX, node_number};
-use blockraft_protocol::{Request, Response};
 use blockraft_raft::Spawner;
+use blockraft_scheduler::{Request, Response};
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::{sync::Arc, time::Duration};
 use tokio::{

@@ -19,8 +19,7 @@ use blockraft_primitives::{
     AccountChange, ChainSpec, DiffIndex, PayloadEntry, StateDiff, StateError, StateReader,
     Transaction,
 };
-use blockraft_protocol::{Branch, Candidate};
-use blockraft_replica::Origin;
+use blockraft_replica::{Branch, Candidate, Origin};
 use blockraft_validation::{
     Ancestor, ConsensusError, HeaderRules, OMMER_DEPTH_MAX, check_body, check_header, check_ommers,
 };

@@ -17,10 +17,10 @@ use blockraft_primitives::{
     SettingsRecord, SourceChange,
     limits::{FOLLOW_BATCH_BLOCK_COUNT_MAX, FOLLOW_BATCH_BYTES, LEADER_WAIT_MS},
 };
-use blockraft_protocol::{
+use blockraft_raft::Spawner;
+use blockraft_replica::{
     Branch, FinalityTags, FollowOutcome, ImportOrder, LocalChain, next_finality,
 };
-use blockraft_raft::Spawner;
 use blockraft_upstream::ForkError;
 use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};

@@ -5,8 +5,7 @@ use alloy_consensus::Header;
 use alloy_eips::BlockNumHash;
 use alloy_primitives::B256;
 use blockraft_primitives::{ChainSpec, SignerEngine};
-use blockraft_protocol::{LocalChain, final_height};
-use blockraft_replica::Origin;
+use blockraft_replica::{LocalChain, Origin, final_height};
 
 /// Returns whether a block is final at once, as those of a BlockRaFT cluster, of IBFT and of QBFT are. A payload that a
 /// cluster has built for a consensus client is not: it has the mark, but no [`Origin`].

@@ -15,8 +15,8 @@ use blockraft_primitives::{
     BlockSource, ForeignBlock, SettingsContent, SourceChange, Transaction,
     limits::{ADMIT_BYTES_MAX, ADMIT_TX_COUNT_MAX, LEADER_WAIT_MS},
 };
-use blockraft_protocol::{LocalChain, PoolError, SubmissionRules};
-use blockraft_replica::{Origin, admission_rules};
+use blockraft_replica::{LocalChain, Origin, admission_rules};
+use blockraft_txpool::{PoolError, SubmissionRules};
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -200,7 +200,7 @@ impl FollowService {
                     refused.push(format!("{hash}: txpool_content does not have its blobs"));
                 }
                 Some(tx) => {
-                    match blockraft_protocol::decode(&Bytes::from(tx.encoded_2718()), &rules) {
+                    match blockraft_txpool::decode(&Bytes::from(tx.encoded_2718()), &rules) {
                         Ok(tx) => drop(transactions.insert((tx.nonce(), *tx.tx_hash()), tx)),
                         Err(error) => refused.push(format!("{hash}: {error}")),
                     }

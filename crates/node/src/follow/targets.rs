@@ -5,7 +5,7 @@ use super::{
     source::{RemoteHeader, Source},
 };
 use alloy_eips::BlockNumberOrTag;
-use blockraft_protocol::{BlockRelation, LocalChain};
+use blockraft_replica::{BlockRelation, LocalChain};
 use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,

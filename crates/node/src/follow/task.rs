@@ -8,8 +8,8 @@ use super::{
 use crate::{clock::Stopwatch, cluster::fitness::Fitness, engine::Engine};
 use blockraft_api::FollowStatus;
 use blockraft_primitives::{SourceChange, Tick, limits::ENGINE_REORG_BLOCK_COUNT_MAX};
-use blockraft_protocol::{FollowCommand, FollowOutcome, Follower, LagTimer, SourceFault};
 use blockraft_raft::Spawner;
+use blockraft_replica::{FollowCommand, FollowOutcome, Follower, LagTimer, SourceFault};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;

@@ -10,7 +10,7 @@ use blockraft_execution::{
     encode_outcomes, execute as execute_parallel, execute_block, execute_listed, execute_share,
 };
 use blockraft_primitives::StateReader;
-use blockraft_protocol::{PARTITION_COUNT, PartitionId};
+use blockraft_scheduler::{PARTITION_COUNT, PartitionId};
 use rayon::prelude::*;
 
 /// The executors of a block.

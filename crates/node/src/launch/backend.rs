@@ -16,10 +16,9 @@ use blockraft_api::{
     TxTimeline, async_trait,
 };
 use blockraft_primitives::{
-    AccountProof, ClusterOptions, DevelopmentCommand, DevelopmentOutcome, NodeId, SealedBlock,
-    StateDiff, StateError, node_number,
+    AccountProof, BlockTiming, ClusterOptions, DevelopmentCommand, DevelopmentOutcome, NodeId,
+    SealedBlock, StateDiff, StateError, node_number,
 };
-use blockraft_protocol::BlockTiming;
 use blockraft_storage::StorageError;
 use blockraft_upstream::Base;
 use std::{sync::Arc, time::Duration};

@@ -19,9 +19,10 @@ use crate::{
 };
 use blockraft_api::{ClusterStatus, Deadline};
 use blockraft_primitives::{AdmitBatch, NodeId, node_number};
-use blockraft_protocol::{Refusal, Request, Response};
 use blockraft_raft::{Handler, HandlerError, Plane, RaftNode};
 use blockraft_rpc::MemberCalls;
+use blockraft_scheduler::{Request, Response};
+use blockraft_txpool::Refusal;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use std::sync::{Arc, OnceLock};

@@ -2,7 +2,7 @@
 
 use blockraft_api::{LocalReason, PartReport, PartitionMapReport};
 use blockraft_primitives::{NodeId, node_number};
-use blockraft_protocol::{PartitionMap, TxGroup};
+use blockraft_scheduler::{PartitionMap, TxGroup};
 use std::collections::BTreeMap;
 
 /// The partition map that a block was planned with.
@@ -128,7 +128,7 @@ impl Dispatch {
 mod tests {
     use super::*;
     use LocalReason::{FeeRecipient, Late, Light, OwnPartition, OwnShare, RunAgain, Unplanned};
-    use blockraft_protocol::PartitionId;
+    use blockraft_scheduler::PartitionId;
 
     const OWN: PartitionId = PartitionId(0);
     const OTHER: PartitionId = PartitionId(255);

@@ -16,8 +16,8 @@ use blockraft_primitives::{
     limits::{PIPELINE_BLOCK_COUNT_MAX, TIMELINE_BLOCK_COUNT_MAX, TIMELINE_TX_COUNT_MAX},
     node_number,
 };
-use blockraft_protocol::PartitionId;
 use blockraft_replica::Origin;
+use blockraft_scheduler::PartitionId;
 use parking_lot::Mutex;
 use report::Elections;
 use std::{

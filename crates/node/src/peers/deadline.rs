@@ -186,7 +186,7 @@ impl Drop for PendingWrite {
 mod tests {
     use super::*;
     use crate::peers::wire::golden;
-    use blockraft_protocol::Request;
+    use blockraft_scheduler::Request;
     use futures::FutureExt;
 
     #[test]

@@ -2,7 +2,7 @@
 
 use super::{PeerError, PeerRequest, Peers, barrier_here};
 use blockraft_api::Deadline;
-use blockraft_protocol::{Request, Response};
+use blockraft_scheduler::{Request, Response};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 

@@ -1,4 +1,4 @@
-//! Typed requests for the messages of [`blockraft_protocol`], and for calls that are relayed for clients.
+//! Typed requests for the messages of [`blockraft_scheduler`], and for calls that are relayed for clients.
 
 use super::{Kind, LeaderRequest, Malformed, PeerError, PeerRequest, Peers};
 use alloy_primitives::{Address, B256};
@@ -9,9 +9,10 @@ use blockraft_primitives::{
     limits::{LEADER_WAIT_MS, RECOVERY_WAIT_MS, RPC_READ_TIMEOUT_MS, UNIT_ANSWER_WAIT_MS},
     node_number,
 };
-use blockraft_protocol::{PoolError, Refusal, Request, Response};
 use blockraft_raft::{BarrierError, Plane, ProposeError, RaftNode};
 use blockraft_replica::EntryResult;
+use blockraft_scheduler::{Request, Response};
+use blockraft_txpool::{PoolError, Refusal};
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use std::time::Duration;

@@ -24,7 +24,7 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// [`blockraft_protocol::Request`], which has a version and kinds of its own.
+    /// [`blockraft_scheduler::Request`], which has a version and kinds of its own.
     Protocol = 0,
     /// An operator's change of the membership.
     Membership = 2,

@@ -12,11 +12,11 @@ use crate::{
 use blockraft_api::{Disagreement, DisagreementAnswer, LocalReason};
 use blockraft_execution::{ExecutionError, Outcome, decode_outcomes};
 use blockraft_primitives::{NodeId, Receipt, Transaction};
-use blockraft_protocol::{
+use blockraft_raft::Spawner;
+use blockraft_scheduler::{
     BlockFeedback, BlockWork, Distribution, Evidence, JobEvent, JobId, JobTracker, LocalPlan,
     PartitionMap, RunTime, Write,
 };
-use blockraft_raft::Spawner;
 use parking_lot::Mutex;
 use rayon::{
     ThreadPool,

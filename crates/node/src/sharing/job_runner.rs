@@ -3,11 +3,11 @@
 
 use crate::{clock::Clock, peers::Peers, sharing::watcher::ClusterWatcher};
 use blockraft_primitives::{NodeId, node_number};
-use blockraft_protocol::{
+use blockraft_raft::Spawner;
+use blockraft_scheduler::{
     Evidence, JobCommand, JobEvent, JobId, JobTracker, LocalReason, Micros, Request, Response,
     Unit, UnitId,
 };
-use blockraft_raft::Spawner;
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use std::{

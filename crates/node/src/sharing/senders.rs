@@ -8,11 +8,9 @@ use alloy_consensus::TxEnvelope;
 use alloy_primitives::{Address, B256, Bytes};
 use blockraft_ecrecover::{Recoverer, SignedHash};
 use blockraft_primitives::{ChainSpec, NodeId, Transaction};
-use blockraft_protocol::{
-    AdmissionRules, PoolError, RecoveryBalancer, RecoveryPolicy, parse, signed_hash,
-    unsigned_sender, with_sender,
-};
 use blockraft_raft::RaftStatus;
+use blockraft_scheduler::{RecoveryBalancer, RecoveryPolicy, signed_hash};
+use blockraft_txpool::{AdmissionRules, PoolError, parse, unsigned_sender, with_sender};
 use blockraft_validation::{ConsensusError, recover};
 use parking_lot::Mutex;
 use rayon::prelude::*;

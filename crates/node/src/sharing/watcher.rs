@@ -2,8 +2,8 @@
 
 use blockraft_api::HeadChange;
 use blockraft_primitives::NodeId;
-use blockraft_protocol::JobEvent;
 use blockraft_raft::RaftStatus;
+use blockraft_scheduler::JobEvent;
 use blockraft_storage::Store;
 use tokio::sync::{
     broadcast::{self, error::RecvError},

@@ -9,7 +9,7 @@ use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, U256};
 use blockraft_execution::BuiltBlock;
 use blockraft_primitives::{AdmissionId, StateError, StateReader, Transaction};
-use blockraft_protocol::Priority;
+use blockraft_txpool::Priority;
 use std::collections::BTreeMap;
 
 impl BlockPlan<'_> {

@@ -1,14 +1,15 @@
 //! The producer's part in instant blocks: which batches qualify, their entry, and its outcome.
 
 use super::{Action, Context, Producer, ProposalId};
-use crate::{ChainView, EntryResult, Proposal, view::applied_index};
+use crate::{
+    AdmitId, BuildId, ChainView, EntryResult, Event, Proposal, ProposalFailure, view::applied_index,
+};
 use alloy_consensus::Transaction as _;
 use alloy_eips::Typed2718;
 use blockraft_primitives::{
     AdmitBatch, ClusterVersion, InstantBlockEntry, LogEntry, Transaction,
     limits::{INSTANT_BATCH_GAS_MAX, INSTANT_TX_COUNT_MAX},
 };
-use blockraft_protocol::{AdmitId, BuildId, Event, ProposalFailure};
 
 impl<C> Producer<C> {
     /// Returns whether to build a block from the batch before it is admitted. `last_index` is the end of this member's log.

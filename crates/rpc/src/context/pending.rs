@@ -20,8 +20,8 @@ use blockraft_primitives::{
     limits::{BLOCK_TX_COUNT_MAX, PENDING_RUN_MS_MAX},
     without_sidecar,
 };
-use blockraft_protocol::{PendingNonces, Priority};
 use blockraft_storage::StateView;
+use blockraft_txpool::{PendingNonces, Priority};
 use extension::Extension;
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;

@@ -11,7 +11,7 @@ use alloy_primitives::{Address, B256, Bytes, TxKind, U256};
 use alloy_rpc_types_eth::{AccessList, TransactionInput, TransactionRequest};
 use alloy_serde::quantity;
 use blockraft_primitives::limits::BLOBS_PER_TX_MAX;
-use blockraft_protocol::load_trusted_setup;
+use blockraft_txpool::load_trusted_setup;
 use serde::Deserialize;
 
 /// A decoded request. alloy's own decoder drops blobs that come without commitments and proofs.

@@ -10,7 +10,7 @@ use crate::{
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, U64};
 use blockraft_primitives::Transaction;
-use blockraft_protocol::SenderContent;
+use blockraft_txpool::SenderContent;
 use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 

@@ -22,9 +22,9 @@ use blockraft_primitives::{
     Account, AccountProof, AdmitBatch, AppliedPosition, ClusterGenesis, ClusterOptions,
     SealedBlock, SlotProof, StateDiff, StateReader, Transaction,
 };
-use blockraft_protocol::{AdmissionRules, Pool, decode, hash_of};
 use blockraft_rpc::{RpcConfig, RpcServer, RpcServerError, RunningRpc};
 use blockraft_storage::{AppliedStep, Identity, StorageError, Store, StoreOptions, init};
+use blockraft_txpool::{AdmissionRules, Pool, decode, hash_of};
 use parking_lot::RwLock;
 use std::sync::Arc;
 use tokio::{

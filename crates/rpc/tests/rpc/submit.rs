@@ -15,7 +15,7 @@ async fn resubmitted_transaction_returns_the_same_hash() {
     // In the pool.
     assert_eq!(send(&node, 0).await, json!(tx.tx_hash()));
     node.append(std::slice::from_ref(&tx));
-    *node.pool.write() = blockraft_protocol::Pool::new();
+    *node.pool.write() = blockraft_txpool::Pool::new();
     // In a block.
     assert_eq!(send(&node, 0).await, json!(tx.tx_hash()));
     // Another one with the same nonce is what it is.

@@ -9,11 +9,10 @@ use alloy_eips::BlockNumHash;
 use alloy_primitives::B256;
 use blockraft_execution::execute_block;
 use blockraft_primitives::{LogEntry, NewHeadEntry, PayloadEntry, Tick};
-use blockraft_protocol::{
-    ClockReading, FinalityTags, FollowCommand, FollowOutcome, Follower, ImportOrder, LocalChain,
-    final_height, next_finality,
+use blockraft_replica::{
+    Action, ChainView, ClockReading, FinalityTags, FollowCommand, FollowOutcome, Follower,
+    ImportOrder, Input, LocalChain, LocalOptions, Origin, Producer, final_height, next_finality,
 };
-use blockraft_replica::{Action, ChainView, Input, LocalOptions, Origin, Producer};
 use std::{collections::VecDeque, sync::Arc};
 
 #[derive(Debug)]

@@ -5,7 +5,7 @@ use crate::{
     chain::{Chain, Failure},
     store::Disk,
 };
-use blockraft_protocol::{FINALITY_DEPTH, LocalChain};
+use blockraft_replica::{FINALITY_DEPTH, LocalChain};
 
 /// Runs one seed. The cluster must keep its chain and halt; the error describes what it did instead.
 pub fn run_upstream_reset(seed: u64) -> Result<(), String> {

@@ -14,8 +14,8 @@ use blockraft_primitives::{
     AppliedPosition, AppliedStep, ClusterGenesis, CommittedBlock, SealedBlock, StateDiff,
     Transaction,
 };
-use blockraft_protocol::{AdmissionRules, FinalityTag, FinalityTags, decode};
-use blockraft_replica::Origin;
+use blockraft_replica::{FinalityTag, FinalityTags, Origin};
+use blockraft_txpool::{AdmissionRules, decode};
 use std::{collections::BTreeSet, sync::Arc};
 
 /// The depth of the upstream's finalized block below its highest head so far.

@@ -2,8 +2,8 @@
 //! there by applying entries, by restoring records after a crash, or from a snapshot.
 
 use super::{Fact, Invariant};
-use blockraft_protocol::Pool;
 use blockraft_replica::ChainView;
+use blockraft_txpool::Pool;
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]

@@ -14,7 +14,7 @@ use blockraft_primitives::{
     AdmissionId, ChainSpec, Development, DiffIndex, Settings, Transaction,
     limits::BLOCK_TX_COUNT_MAX,
 };
-use blockraft_protocol::{Pool, Priority};
+use blockraft_txpool::{Pool, Priority};
 use std::sync::Arc;
 
 /// The most extensions of one build. Each adds a layer that every read searches.

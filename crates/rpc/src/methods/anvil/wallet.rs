@@ -21,7 +21,7 @@ use alloy_primitives::{B256, Bytes, Signature, TxKind, U256};
 use alloy_rpc_types_eth::TransactionRequest;
 use blockraft_api::Quantity;
 use blockraft_primitives::limits::RPC_SYNC_TIMEOUT_MAX_MS;
-use blockraft_protocol::hash_of;
+use blockraft_txpool::hash_of;
 use serde_json::{Value, json};
 use std::sync::Arc;
 

@@ -15,7 +15,7 @@ use blockraft_primitives::{
     SealedBlock,
     limits::{RPC_SYNC_TIMEOUT_DEFAULT_MS, RPC_SYNC_TIMEOUT_MAX_MS},
 };
-use blockraft_protocol::{Pool, hash_of};
+use blockraft_txpool::{Pool, hash_of};
 use std::{sync::Arc, time::Duration};
 use tokio::sync::{
     mpsc::{self, error::TrySendError},

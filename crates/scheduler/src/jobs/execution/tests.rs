@@ -1,0 +1,605 @@
+use super::*;
+use crate::{
+    jobs::{Evidence, JobEvent, JobId},
+    units::{Fence, Unit, UnitAnswer, UnitId, UnitRefusal, UnitRefusalReply},
+};
+use JobCommand::{Alarm, Close, Discard, Keep, RunAlone, RunOwn, Send, Wake};
+use alloy_consensus::TxEip1559;
+use alloy_primitives::{Bytes, TxKind};
+use blockraft_primitives::limits;
+use blockraft_test_support::{sender, unsigned_transaction};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+const CLUSTER: B256 = B256::repeat_byte(1);
+
+/// Calls to as many contracts, heavy enough to be shared out.
+pub(super) fn work(term: u64, height: u64, count: u64) -> BlockWork {
+    let call = |from: u64| {
+        let tx = TxEip1559 {
+            gas_limit: 20_000_000,
+            to: TxKind::Call(sender(1_000 + from)),
+            input: Bytes::from(vec![1, 2, 3, 4]),
+            ..TxEip1559::default()
+        };
+        unsigned_transaction(from, tx)
+    };
+    let source = BlockSource::Pool(PoolBlock {
+        term,
+        timestamp: 7,
+        fee_recipient: Address::ZERO,
+        gas_limit: 30_000_000,
+        pool_index: 3,
+        ids: (0..count).map(|id| AdmissionId(100 + id)).collect(),
+    });
+    BlockWork {
+        height,
+        parent: B256::with_last_byte(height as u8),
+        version: ClusterVersion::LATEST,
+        source,
+        transactions: (0..count).map(call).collect(),
+    }
+}
+
+/// Returns the id of a tracker's job with this number, for a block of [`work`].
+const fn job_id(number: u64) -> JobId {
+    JobId(number | JobId::CURRENT_OUTCOMES_BIT)
+}
+
+/// Returns the transactions of `work` as a consensus client's payload.
+fn payload_work(height: u64, count: u64) -> BlockWork {
+    let header = Header { number: height, ..Header::default() };
+    BlockWork { source: BlockSource::Payload(Arc::new(header)), ..work(0, height, count) }
+}
+
+fn pool_work(unit: &Unit) -> &PoolWork {
+    match &unit.work {
+        UnitWork::Pool(work) => work,
+        _ => panic!("a given block: {unit:?}"),
+    }
+}
+
+pub(super) fn role_event(term: u64, others: &[NodeId]) -> JobEvent {
+    JobEvent::Role { leading: Some(term), others: others.to_vec() }
+}
+
+fn tracker(others: &[NodeId]) -> JobTracker {
+    let mut tracker = JobTracker::new(1, CLUSTER, 1, Distribution::Auto);
+    assert_eq!(tracker.step(Micros(0), role_event(4, others)), []);
+    assert_eq!(tracker.step(Micros(0), JobEvent::Applied { height: 8 }), []);
+    tracker
+}
+
+/// No job is open longer.
+pub(super) const OPEN_US_MAX: u64 =
+    2 * (limits::HEDGE_US_MAX + limits::UNIT_RUN_US_MAX + limits::UNIT_PARENT_WAIT_MS * 1000);
+
+/// Opens a job: units by member, and when the timer is to come.
+fn open(tracker: &mut JobTracker, now: Micros) -> (BTreeMap<NodeId, Unit>, Micros) {
+    let commands = tracker.begin(now, work(4, 9, 600));
+    let mut units = BTreeMap::new();
+    let mut wake = None;
+    for command in commands {
+        match command {
+            Send { to, unit } => assert_eq!(units.insert(to, unit), None),
+            Wake { at } => wake = Some(at),
+            RunOwn { part: indices, .. } => assert!(!indices.is_empty()),
+            other => panic!("{other:?}"),
+        }
+    }
+    (units, wake.expect("a timer"))
+}
+
+fn answer(unit: &Unit, executor: NodeId, result: &'static [u8]) -> JobEvent {
+    let result = Bytes::from_static(result);
+    JobEvent::Answered(UnitAnswer { echo: unit.id, executor, run_us: 900, result })
+}
+
+/// The leader has run its own share, the first of a job.
+fn own_run(job: JobId, took_us: u64) -> JobEvent {
+    JobEvent::OwnDone { job, share: 0, took_us }
+}
+
+/// Runs the leader's own shares until the job is closed, and returns their numbers.
+fn run_all(tracker: &mut JobTracker, now: Micros, job: JobId) -> Vec<u32> {
+    let mut shares = vec![0];
+    loop {
+        let share = *shares.last().expect("its own");
+        let event = JobEvent::OwnDone { job, share, took_us: 1_000 };
+        let commands = tracker.step(now, event);
+        let next = commands.iter().find_map(|command| match command {
+            RunOwn { share, .. } => Some(*share),
+            _ => None,
+        });
+        shares.extend(next);
+        if closes(&commands) {
+            return shares;
+        }
+        assert!(next.is_some(), "{commands:?}");
+    }
+}
+
+fn units_counted(tracker: &JobTracker, name: &str) -> u64 {
+    tracker.counters().units.get(name).copied().unwrap_or(0)
+}
+
+fn keeps(commands: &[JobCommand]) -> Vec<u32> {
+    let keep = |command: &JobCommand| match command {
+        Keep { share, .. } => Some(*share),
+        _ => None,
+    };
+    commands.iter().filter_map(keep).collect()
+}
+
+fn closes(commands: &[JobCommand]) -> bool {
+    commands.iter().any(|command| matches!(command, Close { .. }))
+}
+
+#[test]
+fn distributed_block_execution_completes_once_every_worker_returns_its_results() {
+    let mut tracker = tracker(&[2, 3]);
+    let (units, _) = open(&mut tracker, Micros(10));
+    assert_eq!(units.keys().copied().collect::<Vec<_>>(), [2, 3]);
+    let fence = units[&2].id.fence;
+    let parent = B256::with_last_byte(9);
+    let expected = Fence { cluster: CLUSTER, term: 4, leader: 1, height: 9, parent, epoch: 1 };
+    assert_eq!(fence, expected);
+
+    let first = tracker.step(Micros(2_000), answer(&units[&3], 3, b"x"));
+    assert_eq!((keeps(&first), closes(&first)), (vec![units[&3].id.share], false));
+    let second = tracker.step(Micros(2_500), answer(&units[&2], 2, b"y"));
+    let [Keep { job, share, part: indices, result: outcomes }, Close { job: closed }] = &second[..]
+    else {
+        panic!("{second:?}")
+    };
+    assert_eq!((job, *share, &outcomes[..]), (closed, units[&2].id.share, &b"y"[..]));
+    let ids: Vec<_> = indices.iter().map(|index| AdmissionId(100 + *index as u64)).collect();
+    assert_eq!(ids, pool_work(&units[&2]).transactions);
+}
+
+#[test]
+fn reasons_for_executing_a_block_only_on_the_leader_are_counted() {
+    let alone = |tracker: &mut JobTracker, work: BlockWork, reason: LocalReason| {
+        let commands = tracker.begin(Micros(0), work);
+        assert_eq!(commands, [RunAlone { reason }]);
+        assert_eq!(tracker.counters().decisions[reason.name()], 1);
+    };
+    alone(
+        &mut JobTracker::new(1, CLUSTER, 1, Distribution::Off),
+        work(4, 9, 600),
+        LocalReason::Off,
+    );
+    alone(&mut tracker(&[]), work(4, 9, 600), LocalReason::Alone);
+    alone(&mut tracker(&[2]), work(5, 9, 600), LocalReason::Deposed);
+    alone(&mut tracker(&[2]), work(4, 9, 3), LocalReason::Light);
+}
+
+#[test]
+fn leader_declines_remote_execution_before_block_building_if_it_is_disabled() {
+    assert_eq!(JobTracker::new(1, CLUSTER, 1, Distribution::Off).decline(), Some(LocalReason::Off));
+    assert_eq!(tracker(&[]).decline(), Some(LocalReason::Alone));
+    assert_eq!(tracker(&[2]).decline(), None);
+}
+
+#[test]
+fn remote_execution_result_must_match_the_request_id_and_the_assigned_worker() {
+    let mut tracker = tracker(&[2, 3]);
+    let (units, _) = open(&mut tracker, Micros(0));
+    let changes: [fn(&mut UnitId); 9] = [
+        |id| id.fence.cluster = B256::ZERO,
+        |id| id.fence.term = 3,
+        |id| id.fence.leader = 2,
+        |id| id.fence.height = 8,
+        |id| id.fence.parent = B256::ZERO,
+        |id| id.fence.epoch = 2,
+        |id| id.job.0 += 1,
+        |id| id.attempt = 2,
+        |id| id.share = 9,
+    ];
+    for change in changes {
+        let mut stranger = units[&2].clone();
+        change(&mut stranger.id);
+        assert_eq!(tracker.step(Micros(1_000), answer(&stranger, 2, b"x")), []);
+    }
+    assert_eq!(tracker.step(Micros(1_000), answer(&units[&2], 3, b"x")), []);
+    assert_eq!(units_counted(&tracker, "stray"), 10);
+    assert_eq!(keeps(&tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"))).len(), 1);
+}
+
+#[test]
+fn timed_out_execution_task_is_reassigned_once_then_runs_on_the_leader() {
+    let mut tracker = tracker(&[2, 3]);
+    let (units, wake) = open(&mut tracker, Micros(0));
+    tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
+    let commands = tracker.step(wake, JobEvent::Timer);
+    let [Send { to: 2, unit: again }, Wake { at }] = &commands[..] else { panic!("{commands:?}") };
+    assert_eq!((again.id.share, again.id.attempt), (units[&3].id.share, 2));
+    assert_eq!(again.work, units[&3].work);
+    let commands = tracker.step(*at, JobEvent::Timer);
+    assert!(closes(&commands) && keeps(&commands).is_empty());
+    assert!(at.0 <= OPEN_US_MAX);
+    assert_eq!(units_counted(&tracker, "hedged"), 1);
+    // Neither is given any more work before it has answered.
+    let commands = tracker.begin(*at, work(4, 9, 600));
+    assert_eq!(commands, [RunAlone { reason: LocalReason::Alone }]);
+}
+
+#[test]
+fn leader_runs_timed_out_execution_tasks_itself_when_no_member_is_idle() {
+    let mut tracker = tracker(&[2]);
+    let (units, wake) = open(&mut tracker, Micros(0));
+    assert_eq!(tracker.step(wake, JobEvent::Timer), [], "it is busy itself");
+    assert_eq!(units_counted(&tracker, "given_up"), 1);
+    assert_eq!(run_all(&mut tracker, wake, job_id(0)), [0, units[&2].id.share]);
+    assert_eq!(tracker.step(wake, answer(&units[&2], 2, b"x")), [], "too late");
+}
+
+#[test]
+fn execution_scheduler_ignores_a_timer_that_fires_before_the_task_deadline() {
+    let mut tracker = tracker(&[2]);
+    let (_, wake) = open(&mut tracker, Micros(0));
+    assert_eq!(tracker.step(Micros(1), JobEvent::Timer), [Wake { at: wake }]);
+}
+
+#[test]
+fn execution_task_rejected_by_a_worker_is_reassigned_immediately() {
+    let mut tracker = tracker(&[2, 3]);
+    let (units, _) = open(&mut tracker, Micros(0));
+    tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
+    let refusal = UnitRefusal::Lagging { height: 7, applied: 1 };
+    let refused = UnitRefusalReply { echo: units[&3].id, executor: 3, refusal };
+    let commands = tracker.step(Micros(1_500), JobEvent::Refused(refused.clone()));
+    let [Send { to: 2, unit }, Wake { .. }] = &commands[..] else { panic!("{commands:?}") };
+    assert_eq!(tracker.counters().refusals["lagging"], 1);
+    // Once.
+    assert_eq!(tracker.step(Micros(1_600), JobEvent::Refused(refused)), []);
+    let lost = JobEvent::Lost { to: 2, unit: unit.id };
+    assert_eq!(tracker.step(Micros(1_700), lost), [Close { job: job_id(0) }]);
+}
+
+#[test]
+fn workers_returning_different_execution_results_raise_an_alarm_and_both_are_recorded() {
+    let mut tracker = tracker(&[2, 3]);
+    let (units, wake) = open(&mut tracker, Micros(0));
+    tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
+    let commands = tracker.step(wake, JobEvent::Timer);
+    let [Send { unit: again, .. }, Wake { .. }] = &commands[..] else { panic!("{commands:?}") };
+    // The repetition is answered first; the original comes when the block is on its way.
+    assert_eq!(keeps(&tracker.step(wake, answer(again, 2, b"one"))).len(), 1);
+    let commands = tracker.step(wake, answer(&units[&3], 3, b"two"));
+    let transactions = work(4, 9, 600).transactions;
+    let hash = |id: &AdmissionId| *transactions[(id.0 - 100) as usize].tx_hash();
+    let evidence = Evidence {
+        fence: units[&3].id.fence,
+        transactions: pool_work(&units[&3]).transactions.iter().map(hash).collect(),
+        answers: [(2, Bytes::from_static(b"one")), (3, Bytes::from_static(b"two"))],
+    };
+    assert_eq!(commands, [Alarm(Box::new(evidence.clone()))]);
+    assert_eq!(tracker.evidence().collect::<Vec<_>>(), [&evidence]);
+}
+
+#[test]
+fn execution_results_of_a_worker_that_contradicts_its_own_response_are_discarded() {
+    let mut tracker = tracker(&[2, 3]);
+    let (units, _) = open(&mut tracker, Micros(0));
+    tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
+    assert_eq!(tracker.step(Micros(1_000), answer(&units[&2], 2, b"x")), []);
+    let commands = tracker.step(Micros(1_000), answer(&units[&2], 2, b"z"));
+    let share = units[&2].id.share;
+    assert!(matches!(&commands[..], [Discard { share: s, .. }, Alarm(_)] if *s == share));
+    // There is nothing left to forget.
+    let commands = tracker.step(Micros(1_000), answer(&units[&2], 2, b"y"));
+    assert!(matches!(&commands[..], [Alarm(_)]), "{commands:?}");
+}
+
+#[test]
+fn number_of_recorded_execution_result_mismatches_is_bounded() {
+    let mut tracker = tracker(&[2, 3]);
+    let (units, _) = open(&mut tracker, Micros(0));
+    tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
+    for _ in 0..limits::UNIT_EVIDENCE_COUNT_MAX + 3 {
+        tracker.step(Micros(1_000), answer(&units[&2], 2, b"z"));
+    }
+    assert_eq!(tracker.evidence().count(), limits::UNIT_EVIDENCE_COUNT_MAX);
+}
+
+#[test]
+fn deposed_leader_cancels_distributed_execution_and_ignores_late_responses() {
+    let mut tracker = tracker(&[2, 3]);
+    let (units, _) = open(&mut tracker, Micros(0));
+    let deposed = JobEvent::Role { leading: None, others: vec![2, 3] };
+    assert_eq!(tracker.step(Micros(500), deposed), [Close { job: job_id(0) }]);
+    assert_eq!(tracker.step(Micros(600), answer(&units[&2], 2, b"x")), []);
+    // Nor when it leads again.
+    tracker.step(Micros(700), role_event(6, &[2, 3]));
+    assert_eq!(tracker.step(Micros(800), answer(&units[&3], 3, b"x")), []);
+    assert_eq!(units_counted(&tracker, "stray"), 2);
+}
+
+#[test]
+fn follower_can_distribute_execution_of_an_engine_api_payload_to_other_members() {
+    let mut tracker = JobTracker::new(1, CLUSTER, 1, Distribution::Auto);
+    let role = JobEvent::Role { leading: None, others: vec![2, 3] };
+    assert_eq!(tracker.step(Micros(0), role), []);
+    let own = work(4, 9, 600);
+    let commands = tracker.begin(Micros(0), own);
+    assert_eq!(commands, [RunAlone { reason: LocalReason::Deposed }]);
+
+    let block = payload_work(9, 600);
+    let mut seen = BTreeSet::new();
+    for command in tracker.begin(Micros(0), block.clone()) {
+        match command {
+            Send { unit, .. } => {
+                assert_eq!((unit.id.fence.term, unit.id.fence.leader), (0, 1));
+                let UnitWork::Payload(PayloadWork { header, transactions }) = unit.work else {
+                    panic!("of the pool")
+                };
+                assert_eq!(BlockSource::Payload(header), block.source);
+                for tx in transactions {
+                    let index = block.transactions.iter().position(|other| *other == tx);
+                    assert!(seen.insert(index.expect("one of the block's")));
+                }
+            }
+            RunOwn { part: indices, .. } => {
+                assert!(indices.into_iter().all(|index| seen.insert(index)))
+            }
+            Wake { .. } => {}
+            other => panic!("{other:?}"),
+        }
+    }
+    assert_eq!(seen.len(), 600);
+}
+
+/// A first prediction from gas may be far off. The leader's own share shows that.
+#[test]
+fn wrong_execution_time_estimate_does_not_mark_a_worker_as_slow() {
+    for factor in [1, 20] {
+        let mut tracker = tracker(&[2, 3]);
+        let work = work(4, 9, 600);
+        let cost_us = factor * tracker.planner.cost_ns(&work.transactions[0]) / 1000;
+        let commands = tracker.begin(Micros(0), work);
+        let mut own = Vec::new();
+        for command in commands {
+            match command {
+                RunOwn { part: indices, .. } => own = indices,
+                Send { to, unit } => {
+                    let run_us = cost_us * unit.work.transaction_count() as u64;
+                    let result = Bytes::from_static(b"x");
+                    let answer = UnitAnswer { echo: unit.id, executor: to, run_us, result };
+                    tracker.step(Micros(run_us + 900), JobEvent::Answered(answer));
+                }
+                _ => {}
+            }
+        }
+        let took_us = cost_us * own.len() as u64;
+        tracker.step(Micros(900), own_run(job_id(0), took_us));
+        for lane in tracker.available_workers(Some(4), 9).unwrap() {
+            assert!((900..1_100).contains(&lane.slowness_permille), "{factor}: {lane:?}");
+        }
+    }
+}
+
+#[test]
+fn remote_execution_deadlines_scale_with_the_leaders_execution_speed() {
+    let now = Micros(1_000);
+    let deadline = |times_longer: u64| {
+        let mut tracker = tracker(&[2, 3]);
+        let (_, latest) = open(&mut tracker, Micros(0));
+        assert!(latest >= Micros(limits::UNIT_RUN_US_MAX), "it is busy itself until then");
+        let predicted_us = 200 * tracker.planner.cost_ns(&work(4, 9, 1).transactions[0]) / 1000;
+        assert_eq!(tracker.step(now, own_run(job_id(7), 20 * predicted_us)), [], "of another job");
+        let commands = tracker.step(now, own_run(job_id(0), times_longer * predicted_us));
+        let [Wake { at }] = commands[..] else { panic!("{commands:?}") };
+        assert_eq!(tracker.step(now, own_run(job_id(0), 1)), [], "told already");
+        (tracker, at, predicted_us)
+    };
+    let (_, usual, _) = deadline(1);
+    assert!(usual < Micros(100_000), "{usual:?}");
+    let (mut tracker, at, predicted_us) = deadline(10);
+    assert!(at > usual.after(5 * predicted_us), "{at:?} after {usual:?}, {predicted_us}");
+    assert_eq!(tracker.step(usual, JobEvent::Timer), [Wake { at }]);
+    assert_eq!(units_counted(&tracker, "given_up"), 0);
+}
+
+/// Such a wait at most doubles the time.
+#[test]
+fn remote_execution_task_does_not_time_out_sooner_than_the_leader_could_run_it() {
+    let mut tracker = tracker(&[2, 3]);
+    open(&mut tracker, Micros(0));
+    let cost_us = tracker.planner.cost_ns(&work(4, 9, 1).transactions[0]) / 1000;
+    let now = Micros(400_000);
+    let took_us = 200 * cost_us;
+    let commands = tracker.step(now, own_run(job_id(0), took_us));
+    let [Wake { at }] = commands[..] else { panic!("{commands:?}") };
+    // A third of the block took it so long; the others have the rest, and a little more than a third each.
+    assert!((2 * took_us..3 * took_us).contains(&at.since(now)), "{at:?}, {took_us}");
+    tracker.step(at, JobEvent::Timer);
+    assert_eq!(units_counted(&tracker, "given_up"), 2);
+}
+
+/// A block may be begun before its parent is applied; until then no member can begin, so none is late.
+#[test]
+fn remote_execution_task_does_not_time_out_before_the_leader_applies_the_parent_block() {
+    let mut tracker = tracker(&[2]);
+    let (units, usual) = open(&mut tracker, Micros(0));
+    tracker.step(Micros(0), answer(&units[&2], 2, b"x"));
+    let patience = usual.0;
+    tracker.step(Micros(0), JobEvent::Role { leading: None, others: vec![2] });
+    tracker.step(Micros(0), role_event(4, &[2]));
+    tracker.step(Micros(0), JobEvent::Applied { height: 7 });
+
+    let (units, latest) = open(&mut tracker, Micros(0));
+    assert_eq!(latest, Micros(limits::UNIT_PARENT_WAIT_MS * 1000 + patience));
+    let other = tracker.step(Micros(600_000), JobEvent::Applied { height: 7 });
+    assert_eq!(other, []);
+    let at = Micros(700_000);
+    let applied = tracker.step(at, JobEvent::Applied { height: 8 });
+    assert_eq!(applied, [Wake { at: at.after(patience) }]);
+    assert_eq!(tracker.step(at.after(patience), JobEvent::Timer), []);
+    assert_eq!(run_all(&mut tracker, at.after(patience), job_id(1)), [0, 1]);
+    // The next time it is known that members begin later, and the leader does more meanwhile.
+    let lanes = |d: &mut JobTracker, height| d.available_workers(Some(4), height);
+    tracker.step(Micros(9_000_000), answer(&units[&2], 2, b"x"));
+    let [on_head, ahead] = [9, 10].map(|height| lanes(&mut tracker, height).unwrap()[1]);
+    assert_eq!(ahead.overhead_ns - on_head.overhead_ns, 350_000_000);
+}
+
+/// A fast member gets more of a block, also shares that were meant for others; a stopped one holds little of it.
+#[test]
+fn idle_member_steals_remaining_execution_tasks() {
+    let mut tracker = tracker(&[2, 3]);
+    let block = work(4, 9, 600);
+    let gas_used = (0..600).map(|index| (index, 1_500_000)).collect();
+    tracker.learn(&block.transactions, &BlockFeedback { gas_used, ..BlockFeedback::default() });
+    let mut commands: VecDeque<_> = tracker.begin(Micros(0), block).into();
+    let mut run = BTreeMap::from([(1, 0), (2, 0), (3, 0)]);
+    let mut seen = BTreeSet::new();
+    let mut now = Micros(0);
+    while let Some(command) = commands.pop_front() {
+        let event = match command {
+            // Stopped.
+            Send { to: 3, unit } => {
+                *run.get_mut(&3).unwrap() += pool_work(&unit).transactions.len();
+                continue;
+            }
+            Send { to, unit } => {
+                *run.get_mut(&to).unwrap() += pool_work(&unit).transactions.len();
+                answer(&unit, to, b"x")
+            }
+            RunOwn { job, share, part: indices } => {
+                *run.get_mut(&1).unwrap() += indices.len();
+                assert!(indices.into_iter().all(|index| seen.insert(index)));
+                JobEvent::OwnDone { job, share, took_us: 30_000 }
+            }
+            Keep { part: indices, .. } => {
+                assert!(indices.into_iter().all(|index| seen.insert(index)));
+                continue;
+            }
+            Wake { .. } => continue,
+            other => panic!("{other:?}"),
+        };
+        now = now.after(20_000);
+        commands.extend(tracker.step(now, event));
+    }
+    assert_eq!(seen.len() + run[&3], 600, "all but the shares of the stopped member");
+    assert!(run[&3] < 60 && run[&1] > 200 && run[&2] > 200, "{run:?}");
+}
+
+#[test]
+fn stopped_worker_is_readmitted_after_a_successful_probe() {
+    let mut tracker = tracker(&[2]);
+    let (units, wake) = open(&mut tracker, Micros(0));
+    assert_eq!(tracker.step(wake, JobEvent::Timer), []);
+    run_all(&mut tracker, wake, job_id(0));
+    let lost = JobEvent::Lost { to: 2, unit: units[&2].id };
+    assert_eq!(tracker.step(wake, lost), []);
+    let alone = |reason| RunAlone { reason };
+    let block = |d: &mut JobTracker, at| d.begin(at, work(4, 9, 600));
+    assert_eq!(block(&mut tracker, wake), [alone(LocalReason::Alone)]);
+
+    let later = wake.after(2_000_000);
+    let commands = block(&mut tracker, later);
+    let [Send { to: 2, unit: probe }, RunAlone { reason: LocalReason::Alone }] = &commands[..]
+    else {
+        panic!("{commands:?}")
+    };
+    assert!((1..=64).contains(&probe.work.transaction_count()));
+    // It does not answer: it is asked again, and the block does not wait.
+    assert_eq!(block(&mut tracker, later.after(1_000)), [alone(LocalReason::Alone)]);
+    let again = block(&mut tracker, later.after(1_000_000));
+    let [Send { to: 2, unit: again }, RunAlone { .. }] = &again[..] else { panic!("{again:?}") };
+    assert_ne!(again.id, probe.id);
+    assert!(probe.id.job.is_probe() && !units[&2].id.job.is_probe());
+    // Nothing is kept of what it answers, but it is back.
+    let now = later.after(1_001_900);
+    assert_eq!(tracker.step(now, answer(again, 2, b"x")), []);
+    let (units, _) = open(&mut tracker, now);
+    assert_eq!(units.keys().copied().collect::<Vec<_>>(), [2]);
+    assert_eq!(units_counted(&tracker, "probed"), 2);
+    assert_eq!(units_counted(&tracker, "probe_answered"), 1);
+}
+
+#[test]
+fn timed_out_worker_is_readmitted_when_it_responds() {
+    let mut tracker = tracker(&[2, 3]);
+    let (units, wake) = open(&mut tracker, Micros(0));
+    tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
+    tracker.step(wake, JobEvent::Timer);
+    let commands = tracker.begin(wake, work(4, 9, 600));
+    let sent = |commands: &[JobCommand]| -> Vec<NodeId> {
+        let to = |command: &JobCommand| match command {
+            Send { to, unit } if unit.work.transaction_count() > PROBE_TX_COUNT_MAX => Some(*to),
+            _ => None,
+        };
+        commands.iter().filter_map(to).collect()
+    };
+    assert!(sent(&commands).is_empty(), "both are at the block before");
+    tracker.step(wake, answer(&units[&3], 3, b"y"));
+    let commands = tracker.begin(wake, work(4, 9, 600));
+    assert_eq!(sent(&commands), [3]);
+}
+
+#[test]
+fn very_slow_worker_delays_the_leader_only_once() {
+    let mut tracker = tracker(&[2, 3]);
+    let (units, wake) = open(&mut tracker, Micros(0));
+    tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
+    let commands = tracker.step(wake, JobEvent::Timer);
+    let [Send { to: 2, unit: again }, ..] = &commands[..] else { panic!("{commands:?}") };
+    assert!(closes(&tracker.step(wake, answer(again, 2, b"y"))));
+    // Every answer takes twenty times as long as it should; blocks are built for two minutes.
+    let slow = |unit: &Unit, cost_us: u64| {
+        let (echo, run_us) = (unit.id, 20 * cost_us);
+        UnitAnswer { echo, executor: 3, run_us, result: Bytes::from_static(b"y") }
+    };
+    let cost_us = tracker.planner.cost_ns(&work(4, 9, 1).transactions[0]) / 1000;
+    let cost_of = |unit: &Unit| unit.work.transaction_count() as u64 * cost_us;
+    let late = slow(&units[&3], cost_of(&units[&3]));
+    tracker.step(wake.after(late.run_us), JobEvent::Answered(late));
+    for second in 4..120 {
+        let now = Micros(second * 1_000_000);
+        for command in tracker.begin(now, work(4, 9, 600)) {
+            let Send { to, unit } = command else { continue };
+            let answer = match to {
+                2 => answer(&unit, 2, b"x"),
+                _ => JobEvent::Answered(slow(&unit, cost_of(&unit))),
+            };
+            tracker.step(now.after(300_000), answer);
+        }
+    }
+    assert_eq!(units_counted(&tracker, "hedged"), 1);
+    assert_eq!(units_counted(&tracker, "given_up"), 0);
+    assert!(units_counted(&tracker, "probe_answered") > 50);
+}
+
+#[test]
+fn benchmark_mode_waits_for_a_slow_worker_in_every_block() {
+    let mut tracker = JobTracker::for_measuring(1, CLUSTER, 1);
+    tracker.step(Micros(0), JobEvent::Role { leading: None, others: vec![2, 3] });
+    for second in 0..4 {
+        let (start, end) = (Micros(second * 1_000_000), Micros(second * 1_000_000 + 900_000));
+        let mut commands: VecDeque<_> = tracker.begin(start, payload_work(0, 300)).into();
+        let mut slow = Vec::new();
+        while let Some(command) = commands.pop_front() {
+            let event = match command {
+                Send { to: 3, unit } => {
+                    slow.push(unit);
+                    continue;
+                }
+                Send { to, unit } => answer(&unit, to, b"x"),
+                RunOwn { job, share, .. } => JobEvent::OwnDone { job, share, took_us: 1_000 },
+                Wake { at } if at <= end => panic!("block {second} gives up at {at:?}"),
+                _ => continue,
+            };
+            commands.extend(tracker.step(start, event));
+        }
+        assert!(!slow.is_empty(), "block {second} leaves the member out");
+        for Unit { id: echo, .. } in slow {
+            let result = Bytes::from_static(b"y");
+            let answer = UnitAnswer { echo, executor: 3, run_us: 899_000, result };
+            assert_eq!(keeps(&tracker.step(end, JobEvent::Answered(answer))), [echo.share]);
+        }
+    }
+}
+
+mod owners;
+mod property;

@@ -1,0 +1,354 @@
+//! Predicts a transaction's run time, and the risk that its outcome is stale, from earlier transactions of its kind.
+
+use super::{CALL_NS_MIN, RunTime};
+use alloy_consensus::Transaction as _;
+use alloy_primitives::Address;
+use blockraft_primitives::{Transaction, limits::PREDICTED_KIND_COUNT_MAX};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Assumed time for 1000 gas before one was measured, nanoseconds.
+const NS_PER_KILOGAS: u64 = 250;
+/// Gas of a transfer to an account without code.
+pub(super) const TRANSFER_GAS: u64 = 21_000;
+/// Most gas that an unknown call is predicted to use.
+const UNKNOWN_GAS_MAX: u64 = 150_000;
+/// Approximate number of transactions from which a local block's work is estimated.
+const SAMPLED_COUNT: usize = 64;
+/// Minimum mean number of calls per kind in a block with [few kinds](has_few_kinds).
+const CALLS_PER_KIND_MIN: usize = 8;
+/// Each recorded local block removes 1 / `STALE_MEMORY` of its kinds' stale rates.
+const STALE_MEMORY: u64 = 64;
+/// Approximate number of transactions of a measurement whose kinds are corrected.
+const CALIBRATED_COUNT: usize = 256;
+/// In the long run, a new measurement has the weight 1 / `SMOOTHING`.
+const SMOOTHING: u64 = 8;
+/// Minimum part of the elapsed time that counts as CPU time. A coarse CPU clock reports zero for a short run.
+const CPU_PERMILLE_MIN: u64 = 50;
+/// Greatest predicted cost of a transaction, nanoseconds.
+const COST_NS_MAX: u64 = 20_000_000_000;
+
+/// The predicted cost of a transaction.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Cost {
+    /// The run time on this node.
+    pub(super) run_ns: u64,
+    /// The expected time for re-execution if the block is distributed.
+    pub(super) stale_ns: u64,
+    /// Whether the transaction runs code, for much longer than planning and validating it takes.
+    pub(super) is_heavy: bool,
+    gas: u64,
+}
+
+/// The kind of a transaction. Transactions of one kind do the same with different arguments.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum CallKind {
+    /// Value without a call.
+    Transfer,
+    /// A contract is made.
+    Create,
+    /// Callee and the first four bytes of the input, padded with zeros.
+    Call(Address, [u8; 4]),
+}
+
+impl CallKind {
+    /// The kind of a transaction.
+    fn of(tx: &Transaction) -> Self {
+        match tx.to() {
+            None => Self::Create,
+            Some(_) if tx.input().is_empty() => Self::Transfer,
+            Some(to) => {
+                let mut selector = [0; 4];
+                let len = tx.input().len().min(4);
+                selector[..len].copy_from_slice(&tx.input()[..len]);
+                Self::Call(to, selector)
+            }
+        }
+    }
+}
+
+/// Returns whether a block's calls repeat a small number of kinds.
+pub(super) fn has_few_kinds(transactions: &[Transaction]) -> bool {
+    let calls = transactions.iter().map(CallKind::of).filter(|kind| *kind != CallKind::Transfer);
+    let kind_count_max = calls.clone().count() / CALLS_PER_KIND_MIN;
+    let mut kinds = BTreeSet::new();
+    calls.filter(|kind| kinds.insert(*kind)).nth(kind_count_max).is_none()
+}
+
+/// A running mean of measurements.
+#[derive(Clone, Copy, Debug, Default)]
+struct RunningMean {
+    value: u64,
+    /// Up to [`SMOOTHING`].
+    count: u64,
+}
+
+impl RunningMean {
+    /// Adds a measurement. The first one counts in full, the next ones for their part, and none can raise the mean by more than a
+    /// limited factor: a machine that paused must not change the whole plan.
+    fn add(&mut self, sample: u128) {
+        self.count = (self.count + 1).min(SMOOTHING);
+        let ceiling = match self.count {
+            1 => COST_NS_MAX,
+            _ => self.value.saturating_mul(4).min(COST_NS_MAX),
+        };
+        let sample = u64::try_from(sample).unwrap_or(u64::MAX).clamp(1, ceiling.max(1));
+        self.value = (self.value * (self.count - 1) + sample).div_ceil(self.count);
+    }
+}
+
+/// Time per gas of all measured calls, weighted by their gas.
+#[derive(Clone, Copy, Debug, Default)]
+struct GasRate {
+    ns: u128,
+    gas: u128,
+}
+
+impl GasRate {
+    /// Adds a measurement; older ones decay.
+    fn add(&mut self, ns: u128, gas: u128) {
+        let fade = |sum: u128| sum - sum.div_ceil(u128::from(SMOOTHING));
+        *self = Self { ns: fade(self.ns) + ns, gas: fade(self.gas) + gas };
+    }
+
+    fn ns_for(&self, gas: u64) -> u64 {
+        let ns = (self.ns * u128::from(gas)).checked_div(self.gas);
+        let ns = ns.unwrap_or_else(|| u128::from(gas / 1000 * NS_PER_KILOGAS));
+        u64::try_from(ns).unwrap_or(u64::MAX).clamp(1, COST_NS_MAX)
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+/// The measurements of one kind of call.
+struct CallProfile {
+    /// Gas used by the latest call.
+    gas: u64,
+    cost_ns: RunningMean,
+    /// The cost without the time in which the process was not running.
+    cpu_ns: RunningMean,
+    /// The recent rate of stale outcomes in distributed blocks.
+    stale_permille: u64,
+    /// When the kind was last used, to drop the oldest.
+    used_at: u64,
+}
+
+/// The measurements of recently seen kinds.
+#[derive(Clone, Debug, Default)]
+pub(super) struct CostModel {
+    profiles: BTreeMap<CallKind, CallProfile>,
+    /// For kinds that only other members have run.
+    rate: GasRate,
+    clock: u64,
+}
+
+impl CostModel {
+    /// Returns the predicted cost of a transaction.
+    pub(super) fn predict(&self, tx: &Transaction) -> Cost {
+        let kind = CallKind::of(tx);
+        let profile = self.profiles.get(&kind);
+        let gas = profile.map_or_else(|| tx.gas_limit().min(UNKNOWN_GAS_MAX), |known| known.gas);
+        let measured = profile.filter(|known| known.cost_ns.count > 0);
+        let run_ns = measured.map_or_else(|| self.rate.ns_for(gas), |known| known.cost_ns.value);
+        let stale_ns = profile.map_or(0, |known| run_ns * known.stale_permille / 1000);
+        // Throttling slows planning and validation as much as the call, so it does not make a call heavy.
+        let cpu_ns = measured.map_or(run_ns, |known| known.cpu_ns.value);
+        let is_heavy = cpu_ns >= CALL_NS_MIN && (kind != CallKind::Transfer || gas > TRANSFER_GAS);
+        Cost { run_ns, stale_ns, is_heavy, gas }
+    }
+
+    /// Estimates the total cost of a block's heavy calls from a sample.
+    pub(super) fn heavy_work_ns(&self, transactions: &[Transaction]) -> u64 {
+        let step = (transactions.len() / SAMPLED_COUNT) | 1;
+        let costs = transactions.iter().step_by(step).map(|tx| self.predict(tx));
+        costs.filter(|cost| cost.is_heavy).map(|cost| cost.run_ns * step as u64).sum()
+    }
+
+    /// Records the gas that a transaction used.
+    pub(super) fn record_gas(&mut self, tx: &Transaction, gas_used: u64) {
+        self.clock += 1;
+        let kind = CallKind::of(tx);
+        if !self.profiles.contains_key(&kind) {
+            self.make_room();
+        }
+        let profile = self.profiles.entry(kind).or_default();
+        (profile.used_at, profile.gas) = (self.clock, gas_used);
+    }
+
+    /// Updates the stale rates of known kinds with the transactions of a distributed block, and whether each outcome was kept.
+    pub(super) fn record_outcomes<'a>(
+        &mut self,
+        outcomes: impl Iterator<Item = (&'a Transaction, bool)>,
+    ) {
+        let mut counts: BTreeMap<CallKind, (u64, u64)> = BTreeMap::new();
+        for (tx, is_kept) in outcomes {
+            let (all, stale) = counts.entry(CallKind::of(tx)).or_default();
+            *all += 1;
+            *stale += u64::from(!is_kept);
+        }
+        for (kind, (all, stale)) in counts {
+            if let Some(profile) = self.profiles.get_mut(&kind) {
+                profile.stale_permille = profile.stale_permille.midpoint(1000 * stale / all);
+            }
+        }
+    }
+
+    /// Lowers the stale rates of a local block's kinds, so that distribution is eventually tried again.
+    pub(super) fn decay_stale_rates(&mut self, transactions: &[Transaction]) {
+        for kind in transactions.iter().map(CallKind::of).collect::<BTreeSet<_>>() {
+            if let Some(profile) = self.profiles.get_mut(&kind) {
+                profile.stale_permille -= profile.stale_permille.div_ceil(STALE_MEMORY);
+            }
+        }
+    }
+
+    /// Records that one thread of this node took `time` for these transactions.
+    pub(super) fn calibrate<'a>(
+        &mut self,
+        transactions: impl Iterator<Item = &'a Transaction> + Clone,
+        time: RunTime,
+    ) {
+        let (mut all_ns, mut calls_ns, mut calls_gas) = (0, 0, 0);
+        for tx in transactions.clone() {
+            let kind = CallKind::of(tx);
+            let Cost { run_ns: cost_ns, gas, .. } = self.predict(tx);
+            all_ns += u128::from(cost_ns);
+            if kind != CallKind::Transfer {
+                calls_ns += u128::from(cost_ns);
+                calls_gas += u128::from(gas);
+            }
+        }
+        if all_ns == 0 {
+            return;
+        }
+        let actual_ns = u128::from(time.wall_ns.min(COST_NS_MAX));
+        let cpu_permille = u128::from(time.cpu_permille.clamp(CPU_PERMILLE_MIN, 1000));
+        let actual_calls_ns = actual_ns * calls_ns / all_ns;
+        // A kind that is rare among many transactions has almost no part in the sum.
+        let step = (transactions.clone().count() / CALIBRATED_COUNT).max(1);
+        let sampled: BTreeMap<CallKind, Cost> =
+            transactions.step_by(step).map(|tx| (CallKind::of(tx), self.predict(tx))).collect();
+        for (kind, Cost { run_ns: predicted_ns, gas, .. }) in sampled {
+            // Only the sum was measured. Half of it is divided among the calls by their predictions, half by their gas:
+            // predictions that were made under another load would otherwise never come into the right proportion.
+            let by_prediction = u128::from(predicted_ns) * actual_ns / all_ns;
+            let by_gas = match kind {
+                CallKind::Transfer => None,
+                _ => (u128::from(gas) * actual_calls_ns).checked_div(calls_gas),
+            };
+            if let Some(profile) = self.profiles.get_mut(&kind) {
+                let cost_ns = by_prediction.midpoint(by_gas.unwrap_or(by_prediction));
+                profile.cost_ns.add(cost_ns);
+                profile.cpu_ns.add(cost_ns * cpu_permille / 1000);
+            }
+        }
+        if calls_gas > 0 {
+            self.rate.add(actual_calls_ns, calls_gas);
+        }
+    }
+
+    fn make_room(&mut self) {
+        if self.profiles.len() < PREDICTED_KIND_COUNT_MAX {
+            return;
+        }
+        // Drops half of them at once, so that it happens rarely.
+        let mut used_at: Vec<u64> = self.profiles.values().map(|p| p.used_at).collect();
+        used_at.sort_unstable();
+        let median = used_at[used_at.len() / 2];
+        self.profiles.retain(|_, profile| profile.used_at > median);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::tests::unthrottled;
+    use alloy_consensus::TxEip1559;
+    use alloy_primitives::{Bytes, TxKind, address};
+    use blockraft_test_support::{sender, unsigned_transaction};
+
+    const TOKEN: Address = address!("5fbdb2315678afecb367f032d93f642f64180aa3");
+
+    fn call(from: u64, selector: u8) -> Transaction {
+        let input = vec![selector; 4];
+        unsigned_transaction(
+            from,
+            TxEip1559 {
+                gas_limit: 90_000,
+                to: TxKind::Call(TOKEN),
+                input: Bytes::from(input),
+                ..TxEip1559::default()
+            },
+        )
+    }
+
+    #[test]
+    fn cost_estimates_track_measured_execution_times() {
+        let mut model = CostModel::default();
+        let tx = call(1, 0xa9);
+        assert_eq!(model.predict(&tx).run_ns, 90 * NS_PER_KILOGAS);
+        model.record_gas(&tx, 50_000);
+        assert_eq!(model.predict(&tx).run_ns, 50 * NS_PER_KILOGAS);
+        // The first measurement fully replaces the estimate based on gas.
+        model.calibrate([&tx, &tx].into_iter(), unthrottled(2_000_000));
+        assert_eq!(model.predict(&tx).run_ns, 1_000_000);
+        for _ in 0..100 {
+            model.calibrate([&tx, &tx].into_iter(), unthrottled(14_000));
+        }
+        assert!(
+            (6_900..=7_300).contains(&model.predict(&tx).run_ns),
+            "{}",
+            model.predict(&tx).run_ns
+        );
+        let before = model.predict(&tx).run_ns;
+        model.calibrate([&tx].into_iter(), unthrottled(u64::MAX));
+        assert!(model.predict(&tx).run_ns < before * 2);
+    }
+
+    #[test]
+    fn cost_of_an_unseen_call_type_is_estimated_from_gas() {
+        let mut model = CostModel::default();
+        let known = call(1, 0xa9);
+        let unknown = call(1, 0x17);
+        model.record_gas(&known, 50_000);
+        model.record_gas(&unknown, 80_000);
+        let value = TxEip1559 { to: TxKind::Call(TOKEN), gas_limit: 21_000, ..Default::default() };
+        let value = unsigned_transaction(3, value);
+        model.record_gas(&value, 21_000);
+        // Plain transfers account for almost none of the measured time and do not affect estimates for calls.
+        model.calibrate([&value].into_iter(), unthrottled(1_000));
+        assert_eq!(model.predict(&unknown).run_ns, 80 * NS_PER_KILOGAS);
+        model.calibrate([&known, &value].into_iter(), unthrottled(4 * 50 * NS_PER_KILOGAS + 4_000));
+        assert_eq!(model.predict(&unknown).run_ns, 4 * 80 * NS_PER_KILOGAS);
+        assert_eq!(model.predict(&known).run_ns, 4 * 50 * NS_PER_KILOGAS);
+        // Once it has been run here, that counts.
+        model.calibrate([&unknown].into_iter(), unthrottled(7_000));
+        assert_eq!(model.predict(&unknown).run_ns, 7_000);
+    }
+
+    /// One kind was measured while the machine was busy: run together with others it comes back to where its gas is.
+    #[test]
+    fn equally_expensive_call_types_converge_to_equal_cost_estimates() {
+        let mut model = CostModel::default();
+        let calls: Vec<Transaction> = (1..4).map(|selector| call(1, selector)).collect();
+        calls.iter().for_each(|tx| model.record_gas(tx, 50_000));
+        model.calibrate(calls[..1].iter(), unthrottled(900_000));
+        model.calibrate(calls[1..].iter(), unthrottled(200_000));
+        assert_eq!(model.predict(&calls[0]).run_ns, 900_000);
+        (0..30).for_each(|_| model.calibrate(calls.iter(), unthrottled(300_000)));
+        let costs: Vec<u64> = calls.iter().map(|tx| model.predict(tx).run_ns).collect();
+        assert!(costs.iter().all(|ns| (80_000..160_000).contains(ns)), "{costs:?}");
+    }
+
+    #[test]
+    fn table_of_execution_time_estimates_is_bounded() {
+        let mut model = CostModel::default();
+        for number in 0..PREDICTED_KIND_COUNT_MAX as u64 + 10 {
+            let to = TxKind::Call(sender(number));
+            let input = Bytes::from(vec![1, 2, 3, 4]);
+            model.record_gas(
+                &unsigned_transaction(1, TxEip1559 { to, input, ..Default::default() }),
+                1,
+            );
+        }
+        assert!(model.profiles.len() <= PREDICTED_KIND_COUNT_MAX);
+    }
+}

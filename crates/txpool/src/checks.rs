@@ -1,0 +1,454 @@
+//! Stateless validation of raw transactions.
+//!
+//! [`decode`] makes all of them. [`parse`] is the cheap half (1 µs) and [`recover`] the expensive one (50 µs), for
+//! shells that recover on worker threads.
+
+mod blobs;
+mod wide;
+
+pub(crate) use blobs::blob_cost;
+pub use blobs::load_trusted_setup;
+pub use wide::{UnpayableTransaction, check_unpayable};
+
+use crate::{
+    PoolError,
+    intrinsic::{
+        IntrinsicInput, IntrinsicRules, Recipient, amsterdam_gas, floor_gas, intrinsic_gas,
+    },
+};
+use alloy_consensus::{
+    Header, Signed, Transaction as _, TxEnvelope, TxLegacy, TxType, Typed2718,
+    transaction::{Recovered, SignerRecoverable},
+};
+use alloy_eips::{
+    eip2718::{Decodable2718, Eip2718Error, Encodable2718},
+    eip7825::MAX_TX_GAS_LIMIT_OSAKA,
+};
+use alloy_hardforks::EthereumHardforks;
+use alloy_primitives::{Address, B256, U256, keccak256};
+use blockraft_primitives::{
+    Allowlists, ChainRules, ChainSpec, ClusterOptions, ClusterVersion, Hardfork, Transaction,
+    impersonated_sender, limits, with_raw_hash,
+};
+use std::sync::Arc;
+
+/// Maximum size of init code in bytes (EIP-3860, from Shanghai).
+const INIT_CODE_SIZE_MAX: usize = 49_152;
+/// Maximum size of init code from Amsterdam on (EIP-7954).
+const INIT_CODE_SIZE_MAX_AMSTERDAM: usize = 131_072;
+/// The highest gas limit of a transaction from Amsterdam on.
+const TX_GAS_LIMIT_MAX_AMSTERDAM: u64 = u32::MAX as u64;
+
+/// The rules that a transaction must meet to enter the pool on top of a block.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AdmissionRules {
+    /// EIP-155 chain id.
+    pub chain_id: u64,
+    /// The block gas limit.
+    pub block_gas_limit: u64,
+    /// Additional rules of the node that receives the transaction.
+    pub submission: SubmissionRules,
+    /// The minimum priority fee, in wei per gas.
+    pub min_priority_fee: u128,
+    /// The next block's base fee in wei per gas, if transactions that offer less are rejected
+    /// immediately. If `None`, they wait in the pool.
+    pub base_fee: Option<u64>,
+    /// The rules that do not depend on the fork.
+    pub chain: ChainRules,
+    /// The version of the pool's rules: the latest, until the caller sets the cluster's.
+    pub version: ClusterVersion,
+    /// The accounts that may send and deploy: all, until the caller sets the cluster's lists.
+    pub allowlists: Allowlists,
+    /// Whether blocks have a base fee, which is never zero.
+    has_base_fee: bool,
+    /// The maximum code size of a new contract in bytes, if a setting overrides the fork's limit.
+    code_size_limit: Option<usize>,
+    forks: Forks,
+}
+
+/// A node's own rules for transactions that clients send to it. They are not consensus rules, and may differ between nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SubmissionRules {
+    /// The maximum total gas fee of a transaction in wei, or `None` for no limit.
+    pub fee_cap: Option<U256>,
+    /// Whether legacy transactions without a chain id are accepted (EIP-155).
+    pub unprotected: bool,
+    /// Whether to accept a transaction with a zero gas price on a chain that has a base fee. It
+    /// would never run, and would block its sender's later transactions.
+    pub unpaid: bool,
+}
+
+impl Default for SubmissionRules {
+    /// geth's defaults: fees up to one ether, and only protected transactions with a tip.
+    fn default() -> Self {
+        Self { fee_cap: Some(U256::from(WEI_PER_ETHER)), unprotected: false, unpaid: false }
+    }
+}
+
+/// The number of wei in one ether.
+const WEI_PER_ETHER: u128 = 1_000_000_000_000_000_000;
+
+// A new hard fork may change the types, the intrinsic gas or the limits of transactions.
+const _: () = Hardfork::Amsterdam.assert_newest();
+
+/// Activation flags of the forks that change the admission rules.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Forks {
+    homestead: bool,
+    spurious_dragon: bool,
+    istanbul: bool,
+    berlin: bool,
+    london: bool,
+    shanghai: bool,
+    cancun: bool,
+    prague: bool,
+    osaka: bool,
+    amsterdam: bool,
+}
+
+impl AdmissionRules {
+    /// Returns the rules for the block after `head`, whose settings are `options`.
+    pub fn at(spec: &ChainSpec, head: &Header, options: &ClusterOptions) -> Self {
+        let (number, time) = (head.number + 1, head.timestamp);
+        Self {
+            chain_id: spec.chain_id,
+            block_gas_limit: options.gas_limit.unwrap_or(head.gas_limit),
+            submission: SubmissionRules::default(),
+            min_priority_fee: options.min_priority_fee.into(),
+            base_fee: None,
+            chain: spec.rules(),
+            version: ClusterVersion::LATEST,
+            allowlists: Allowlists::default(),
+            has_base_fee: spec.is_london_active_at_block(number) && !options.gasless,
+            code_size_limit: spec.code_size_limit(number),
+            forks: Forks {
+                homestead: spec.is_homestead_active_at_block(number),
+                spurious_dragon: spec.is_spurious_dragon_active_at_block(number),
+                istanbul: spec.is_istanbul_active_at_block(number),
+                berlin: spec.is_berlin_active_at_block(number),
+                london: spec.is_london_active_at_block(number),
+                shanghai: spec.is_shanghai_active_at_timestamp(time),
+                cancun: spec.is_cancun_active_at_timestamp(time),
+                prague: spec.is_prague_active_at_timestamp(time),
+                osaka: spec.is_osaka_active_at_timestamp(time),
+                amsterdam: spec.is_amsterdam_active_at_timestamp(time),
+            },
+        }
+    }
+
+    /// Returns the rules of the block at `timestamp` on `parent`, if that block activates a fork
+    /// that changes them. The block gas limit is a setting, so these rules leave it unbounded.
+    pub fn of_new_fork(spec: &ChainSpec, parent: &Header, timestamp: u64) -> Option<Self> {
+        let options = ClusterOptions { gas_limit: Some(u64::MAX), ..ClusterOptions::default() };
+        let rules = Self::at(spec, &Header { timestamp, ..parent.clone() }, &options);
+        (rules.forks != Self::at(spec, parent, &options).forks).then_some(rules)
+    }
+
+    /// Whether the fork allows a transaction that was admitted under an earlier one.
+    pub(crate) fn allow(&self, tx: &Transaction) -> bool {
+        let has_gas = || check_amsterdam_gas(tx, recipient_of(tx, tx.signer())).is_ok();
+        check_fork(tx, self).is_ok() && (!self.forks.amsterdam || has_gas())
+    }
+}
+
+/// Decodes and checks a raw transaction and recovers its sender.
+pub fn decode(raw: &[u8], rules: &AdmissionRules) -> Result<Transaction, PoolError> {
+    recover(parse(raw, rules)?, rules)
+}
+
+/// Checks a raw transaction against the allowlists, without the other rules of admission.
+pub fn check_raw_allowlists(raw: &[u8], rules: &AdmissionRules) -> Result<(), PoolError> {
+    let tx = recover(decode_envelope(raw, rules.chain.tx_size_max)?, rules)?;
+    crate::pool::check_allowlists(&tx, &rules.allowlists)
+}
+
+/// Decodes a raw transaction and checks all but its signature and its blobs.
+pub fn parse(raw: &[u8], rules: &AdmissionRules) -> Result<TxEnvelope, PoolError> {
+    let tx = match decode_envelope(raw, rules.chain.tx_size_max) {
+        Ok(tx) => tx,
+        Err(error) => return Err(wide::refusal(raw, rules).unwrap_or(error)),
+    };
+    // The checks that geth makes in its RPC layer, before the pool, in the same order.
+    let fee = U256::from(tx.max_fee_per_gas()).saturating_mul(U256::from(tx.gas_limit()));
+    check_fee_cap(fee, rules.submission)?;
+    check_unprotected(&tx, rules.submission)?;
+    check_type(&tx, rules)?;
+    check_chain_id(&tx, rules)?;
+    check_limits(&tx, rules)?;
+    check_gas(&tx, rules)?;
+    check_base_fee(&tx, rules)?;
+    check_priority_fee(&tx, rules)?;
+    Ok(tx)
+}
+
+/// Checks a transaction against the next block's fork and gas limit. The leader repeats this, because the gateway may lag.
+pub(crate) fn check_fork(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
+    check_type(tx, rules)?;
+    check_limits(tx, rules)?;
+    check_gas(tx, rules)
+}
+
+/// Recovers the sender (from Homestead on a high s is invalid, EIP-2), computes the hash, and checks the proofs of blobs.
+pub fn recover(tx: TxEnvelope, rules: &AdmissionRules) -> Result<Transaction, PoolError> {
+    if let Some(sender) = unsigned_sender(&tx, rules) {
+        return with_sender(tx, sender, rules);
+    }
+    let sender =
+        if rules.forks.homestead { tx.recover_signer() } else { tx.recover_signer_unchecked() };
+    let sender = sender.map_err(|_| PoolError::Signature)?;
+    with_sender(tx, sender, rules)
+}
+
+/// Returns the sender of an impersonated transaction, if the chain accepts such transactions.
+pub fn unsigned_sender(tx: &TxEnvelope, rules: &AdmissionRules) -> Option<Address> {
+    rules.chain.any_sender.then(|| impersonated_sender(tx.signature())).flatten()
+}
+
+/// Performs the steps of [`recover`] that follow signature recovery, for a sender that is already
+/// known, such as one that another member recovered.
+pub fn with_sender(
+    tx: TxEnvelope,
+    sender: Address,
+    rules: &AdmissionRules,
+) -> Result<Transaction, PoolError> {
+    if rules.forks.amsterdam {
+        check_amsterdam_gas(&tx, recipient_of(&tx, sender))?;
+    }
+    let may_lack_blobs =
+        rules.chain.allows_impersonation_without_blobs && unsigned_sender(&tx, rules).is_some();
+    let tx = match tx {
+        // Rollup tests impersonate a batch poster without having its blobs.
+        TxEnvelope::Eip4844(signed) if may_lack_blobs && signed.tx().sidecar().is_none() => {
+            blobs::check_count(signed.tx().tx().blob_versioned_hashes.len() as u64)?;
+            TxEnvelope::Eip4844(signed)
+        }
+        TxEnvelope::Eip4844(signed) => {
+            TxEnvelope::Eip4844(blobs::verified(signed, rules.forks.osaka)?)
+        }
+        tx => tx,
+    };
+    // Compute the hash now, on the caller's thread; the envelope caches it.
+    tx.tx_hash();
+    Ok(Arc::new(Recovered::new_unchecked(tx, sender)))
+}
+
+/// Returns whether a signature with a high `s` is invalid (EIP-2).
+pub const fn rejects_high_s(rules: &AdmissionRules) -> bool {
+    rules.forks.homestead
+}
+
+/// The hash of a raw transaction. That of a blob transaction does not cover its blobs; bytes that do not decode are hashed
+/// as they are.
+pub fn hash_of(raw: &[u8]) -> B256 {
+    if raw.first() == Some(&(TxType::Eip4844 as u8))
+        && let Ok(tx) = TxEnvelope::decode_2718(&mut &*raw)
+    {
+        return *tx.tx_hash();
+    }
+    keccak256(raw)
+}
+
+/// Decodes canonical encodings only, so that the hash of the client's bytes is the hash in the chain.
+fn decode_envelope(raw: &[u8], size_max: usize) -> Result<TxEnvelope, PoolError> {
+    let blobs = raw.first() == Some(&(TxType::Eip4844 as u8));
+    let limit = if blobs { limits::BLOB_TX_SIZE_MAX } else { size_max };
+    if raw.len() > limit {
+        let (size, limit) = (raw.len() as u64, limit as u64);
+        return Err(PoolError::Oversized { size, limit });
+    }
+    let mut rest = raw;
+    let decoded = match raw {
+        [] | [0..=0x7f] => return Err(PoolError::TooShort),
+        [tx_type @ 0..=0x7f, ..] => {
+            if *tx_type == 0 || TxType::try_from(*tx_type).is_err() {
+                return Err(PoolError::UnknownType);
+            }
+            TxEnvelope::decode_2718(&mut rest)
+        }
+        // The envelope's own fallback hides which error the legacy decoder met.
+        _ => Signed::<TxLegacy>::fallback_decode(&mut rest).map(TxEnvelope::Legacy),
+    };
+    let tx = decoded.map_err(rlp_error)?;
+    if !rest.is_empty() {
+        return Err(PoolError::Rlp("input contains more than one value".to_owned()));
+    }
+    if tx.encoded_2718() != raw {
+        return Err(PoolError::Rlp("non-canonical transaction encoding".to_owned()));
+    }
+    Ok(if blobs { tx } else { with_raw_hash(tx, keccak256(raw)) })
+}
+
+/// Converts a decoding error, to geth's text where geth has the same case.
+fn rlp_error(error: Eip2718Error) -> PoolError {
+    use alloy_rlp::Error as E;
+    let error = match error {
+        Eip2718Error::RlpError(error) => error,
+        _ => return PoolError::UnknownType,
+    };
+    let text = match error {
+        E::Overflow => "input string too long for integer".to_owned(),
+        E::LeadingZero => "non-canonical integer (leading zero bytes)".to_owned(),
+        E::InputTooShort => "value size exceeds available input length".to_owned(),
+        E::NonCanonicalSingleByte | E::NonCanonicalSize => {
+            "non-canonical size information".to_owned()
+        }
+        E::UnexpectedString => "expected input list".to_owned(),
+        E::UnexpectedList => "expected input string or byte".to_owned(),
+        other => other.to_string(),
+    };
+    PoolError::Rlp(text)
+}
+
+fn check_type(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
+    let forks = &rules.forks;
+    let missing_fork = match tx.tx_type() {
+        TxType::Legacy => None,
+        TxType::Eip2930 => (!forks.berlin).then_some("Berlin"),
+        TxType::Eip1559 => (!forks.london).then_some("London"),
+        TxType::Eip4844 => (!forks.cancun).then_some("Cancun"),
+        TxType::Eip7702 => (!forks.prague).then_some("Prague"),
+    };
+    missing_fork.map_or(Ok(()), |fork| {
+        Err(PoolError::TypeBeforeFork { tx_type: tx.ty(), fork: fork.to_owned() })
+    })
+}
+
+fn check_fee_cap(fee: U256, rules: SubmissionRules) -> Result<(), PoolError> {
+    match rules.fee_cap {
+        Some(cap) if fee > cap => Err(PoolError::FeeCap { fee, cap }),
+        _ => Ok(()),
+    }
+}
+
+fn check_base_fee(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
+    let fee_cap = tx.max_fee_per_gas();
+    match rules.base_fee {
+        Some(base_fee) if fee_cap < base_fee.into() => {
+            Err(PoolError::BelowBaseFee { fee_cap, base_fee })
+        }
+        None if fee_cap == 0 && rules.has_base_fee && !rules.submission.unpaid => {
+            Err(PoolError::Underpriced)
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_unprotected(tx: &TxEnvelope, rules: SubmissionRules) -> Result<(), PoolError> {
+    let bare = tx.is_legacy() && tx.chain_id().is_none();
+    if bare && !rules.unprotected { Err(PoolError::Unprotected) } else { Ok(()) }
+}
+
+fn check_chain_id(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
+    let want = rules.chain_id;
+    match tx.chain_id() {
+        Some(have) if have != want => Err(PoolError::ChainId { have, want }),
+        Some(_) if tx.is_legacy() && !rules.forks.spurious_dragon => Err(PoolError::Signature),
+        _ => Ok(()),
+    }
+}
+
+fn check_limits(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
+    let size = tx.input().len();
+    let limit = match (&rules.forks, rules.code_size_limit) {
+        (Forks { shanghai: false, .. }, _) => usize::MAX,
+        (_, Some(code_size_limit)) => code_size_limit.saturating_mul(2),
+        (Forks { amsterdam: true, .. }, None) => INIT_CODE_SIZE_MAX_AMSTERDAM,
+        (_, None) => INIT_CODE_SIZE_MAX,
+    };
+    if tx.is_create() && size > limit {
+        return Err(PoolError::InitCode { size: size as u64, limit: limit as u64 });
+    }
+    if tx.max_priority_fee_per_gas().is_some_and(|tip| tip > tx.max_fee_per_gas()) {
+        return Err(PoolError::TipAboveFeeCap);
+    }
+    if tx.nonce() == u64::MAX {
+        return Err(PoolError::NonceMax);
+    }
+    if tx.authorization_list().is_some_and(<[_]>::is_empty) {
+        return Err(PoolError::NoAuthorization);
+    }
+    Ok(())
+}
+
+fn check_gas(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
+    let (gas, forks) = (tx.gas_limit(), &rules.forks);
+    let has_cap = forks.osaka && !forks.amsterdam && !rules.chain.any_gas_limit;
+    if has_cap && gas > MAX_TX_GAS_LIMIT_OSAKA {
+        return Err(PoolError::GasCap { cap: MAX_TX_GAS_LIMIT_OSAKA, gas });
+    }
+    check_block_gas(tx, rules)?;
+    if forks.amsterdam {
+        // The part that depends on the sender is checked after recovery.
+        return check_amsterdam_gas(tx, Recipient::Sender);
+    }
+    let input = intrinsic_input(tx);
+    let rules = IntrinsicRules {
+        homestead: forks.homestead,
+        istanbul: forks.istanbul,
+        shanghai: forks.shanghai,
+    };
+    let needed = intrinsic_gas(input, rules);
+    if gas < needed {
+        return Err(PoolError::IntrinsicGas { gas, needed });
+    }
+    let needed = floor_gas(tx.input());
+    if forks.prague && gas < needed {
+        return Err(PoolError::FloorGas { gas, needed });
+    }
+    Ok(())
+}
+
+/// Checks the minimum priority fee. This is repeated when the transaction enters the pool, because the setting may have changed.
+pub(crate) fn check_priority_fee(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
+    let tip = tx.max_priority_fee_per_gas().unwrap_or_else(|| tx.max_fee_per_gas());
+    let needed = rules.min_priority_fee;
+    if tip < needed { Err(PoolError::PriorityFee { tip, needed }) } else { Ok(()) }
+}
+
+/// The fields of a transaction that determine its intrinsic gas.
+fn intrinsic_input(tx: &TxEnvelope) -> IntrinsicInput<'_> {
+    IntrinsicInput {
+        data: tx.input(),
+        create: tx.is_create(),
+        access_list: tx.access_list(),
+        authorizations: tx.authorization_count().unwrap_or(0),
+    }
+}
+
+fn recipient_of(tx: &TxEnvelope, sender: Address) -> Recipient {
+    match tx.to() {
+        None => Recipient::NewContract,
+        Some(to) if to == sender => Recipient::Sender,
+        Some(_) => Recipient::Other { value: !tx.value().is_zero() },
+    }
+}
+
+/// Checks the gas limit under Amsterdam's rules (EIP-2780, EIP-7976, EIP-7981). The cap of EIP-7825
+/// applies to the intrinsic gas, not to the gas limit.
+fn check_amsterdam_gas(tx: &TxEnvelope, recipient: Recipient) -> Result<(), PoolError> {
+    let gas = tx.gas_limit();
+    let (intrinsic, floor) = amsterdam_gas(intrinsic_input(tx), recipient);
+    if gas > TX_GAS_LIMIT_MAX_AMSTERDAM {
+        return Err(PoolError::GasCap { cap: TX_GAS_LIMIT_MAX_AMSTERDAM, gas });
+    }
+    if gas < intrinsic {
+        return Err(PoolError::IntrinsicGas { gas, needed: intrinsic });
+    }
+    if gas < floor {
+        return Err(PoolError::FloorGas { gas, needed: floor });
+    }
+    let gas = intrinsic.max(floor);
+    if gas > MAX_TX_GAS_LIMIT_OSAKA {
+        return Err(PoolError::GasCap { cap: MAX_TX_GAS_LIMIT_OSAKA, gas });
+    }
+    Ok(())
+}
+
+/// Checks the gas limit against the block's. This is repeated when the transaction enters the pool,
+/// because the limit may have changed.
+pub(crate) fn check_block_gas(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
+    if tx.gas_limit() > rules.block_gas_limit { Err(PoolError::BlockGasLimit) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests;

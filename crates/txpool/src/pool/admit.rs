@@ -1,0 +1,350 @@
+//! Admission of transactions to the pool.
+
+use super::{
+    Departure, Pool, PoolWorkers,
+    allowlists::check_allowlists,
+    nonces::{authorized_nonces, nonce_after},
+    sender::{Sender, cost_of},
+};
+use crate::{
+    AdmissionRules, PoolError,
+    checks::{check_block_gas, check_fork, check_priority_fee},
+};
+use alloy_consensus::Transaction as _;
+use alloy_eips::eip2718::Encodable2718;
+use alloy_primitives::{Address, B256, U256, map::AddressMap};
+use blockraft_primitives::{
+    Account, AdmissionId, AdmitBatch, ClusterVersion, PoolChange, PoolRecord, Transaction, limits,
+};
+
+/// Largest distance of a nonce from the sender's next one in cluster version 1.
+const NONCE_GAP_MAX_V1: u64 = 64;
+
+/// The result of applying an `Admit` entry.
+#[derive(Clone, Debug, PartialEq)]
+pub struct AdmitResult {
+    /// One for each transaction of the batch, in its order.
+    pub verdicts: Vec<Result<AdmissionId, PoolError>>,
+    /// The changes for storage to write.
+    pub changes: Vec<PoolChange>,
+    /// Transactions that became executable: new ones, and older ones that waited for them.
+    pub readied: Vec<Transaction>,
+}
+
+/// A batch after the leader's early check, split into transactions to propose and refusals.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct PrecheckedBatch {
+    /// The transactions that are proposed, in order.
+    pub passed: Vec<Transaction>,
+    /// For each transaction of the batch: its hash, and the refusal if it is not proposed.
+    checked: Vec<(B256, Option<PoolError>)>,
+}
+
+impl PrecheckedBatch {
+    /// Returns the number of transactions that are not proposed.
+    pub fn refused_count(&self) -> usize {
+        self.checked.len() - self.passed.len()
+    }
+
+    /// Merges the verdicts on the proposed transactions with the early refusals. A "nonce too low" error
+    /// becomes "already known" if the transaction itself is in the chain, because resending it is not an
+    /// error. Only the leader can tell, because other nodes may not have applied that block yet.
+    pub fn verdicts(
+        self,
+        passed: Vec<Result<(), PoolError>>,
+        is_known: impl Fn(&B256) -> bool,
+    ) -> Vec<Result<(), PoolError>> {
+        let mut passed = passed.into_iter();
+        let verdict = |(hash, refused): (B256, Option<PoolError>)| {
+            let verdict = match refused {
+                Some(error) => Err(error),
+                None => passed.next().expect("as many verdicts as transactions passed"),
+            };
+            match verdict {
+                Err(PoolError::NonceTooLow { .. }) if is_known(&hash) => {
+                    Err(PoolError::AlreadyKnown)
+                }
+                verdict => verdict,
+            }
+        };
+        self.checked.into_iter().map(verdict).collect()
+    }
+}
+
+impl Pool {
+    /// The leader's check before it proposes a transaction. It rejects only transactions that would certainly be
+    /// rejected when the entry is applied. Entries in flight may still close a nonce gap, so gaps, replacements and
+    /// cumulative costs are left to [`Pool::admit`]. So is a nonce used in a proposed block, which may never join the
+    /// chain. In a nearly full pool, it also rejects a transaction that pays less than all others.
+    pub fn check_early(
+        &self,
+        tx: &Transaction,
+        account: Account,
+        rules: &AdmissionRules,
+    ) -> Result<(), PoolError> {
+        self.check_unknown(tx)?;
+        check_basics(tx, account, rules)?;
+        self.check_rank(tx)?;
+        // Computing the length is slow, and a pool with room for a whole entry has room for any transaction in one.
+        self.check_capacity(limits::ADMIT_BYTES_MAX)
+            .or_else(|_| self.check_capacity(tx.encode_2718_len()))
+    }
+
+    /// [`Self::check_early`] for a batch, before the leader's shell passes it to the [`Leader`](blockraft_replica::Leader). `is_contract`
+    /// distinguishes contract code from delegations (EIP-7702), because contracts cannot send transactions (EIP-3607).
+    pub fn precheck(
+        &self,
+        transactions: Vec<Transaction>,
+        mut account_of: impl FnMut(Address) -> Account,
+        mut is_contract: impl FnMut(&Account) -> bool,
+        rules: &AdmissionRules,
+    ) -> PrecheckedBatch {
+        let len = transactions.len();
+        let mut prechecked =
+            PrecheckedBatch { passed: Vec::with_capacity(len), checked: Vec::with_capacity(len) };
+        for tx in transactions {
+            let sender = tx.signer();
+            let account = account_of(sender);
+            let mut verdict =
+                check_fork(&tx, rules).and_then(|()| self.check_early(&tx, account, rules));
+            if verdict.is_ok() && account.has_code() && is_contract(&account) {
+                let code_hash = account.code_hash;
+                verdict = Err(PoolError::SenderNotEoa { address: sender, code_hash });
+            }
+            prechecked.checked.push((*tx.tx_hash(), verdict.err()));
+            if prechecked.checked.last().is_some_and(|(_, refused)| refused.is_none()) {
+                prechecked.passed.push(tx);
+            }
+        }
+        prechecked
+    }
+
+    /// Applies the `Admit` entry at log index `index`. `account_of` reads the state of the last applied
+    /// block, and `rules` are those on top of it.
+    pub fn admit(
+        &mut self,
+        index: u64,
+        batch: &AdmitBatch,
+        mut account_of: impl FnMut(Address) -> Account,
+        rules: &AdmissionRules,
+    ) -> AdmitResult {
+        let mut accounts = AddressMap::<Account>::default();
+        for tx in &batch.transactions {
+            accounts.entry(tx.signer()).or_insert_with(|| account_of(tx.signer()));
+        }
+        self.admit_with(index, batch, &accounts, rules, None)
+    }
+
+    /// Like [`Self::admit`], with the account of every sender already read, and optionally on several threads.
+    pub fn admit_with(
+        &mut self,
+        index: u64,
+        AdmitBatch { transactions }: &AdmitBatch,
+        accounts: &AddressMap<Account>,
+        rules: &AdmissionRules,
+        workers: Option<&dyn PoolWorkers>,
+    ) -> AdmitResult {
+        let mut result = AdmitResult {
+            verdicts: Vec::with_capacity(transactions.len()),
+            changes: Vec::with_capacity(transactions.len()),
+            readied: Vec::with_capacity(transactions.len()),
+        };
+        if let Some(workers) = workers {
+            self.admit_in_parallel(index, transactions, (accounts, rules), workers, &mut result);
+        }
+        for tx in &transactions[result.verdicts.len()..] {
+            let verdict = self.enter(index, tx, accounts[&tx.signer()], rules, &mut result);
+            result.verdicts.push(verdict);
+        }
+        result
+    }
+
+    /// Checks and inserts a transaction, and adds its changes and promotions to `result`.
+    fn enter(
+        &mut self,
+        index: u64,
+        tx: &Transaction,
+        account: Account,
+        rules: &AdmissionRules,
+        result: &mut AdmitResult,
+    ) -> Result<AdmissionId, PoolError> {
+        let (id, bytes, pooled) =
+            (self.next_id, tx.encode_2718_len(), self.senders.get(&tx.signer()));
+        self.check_unknown(tx)?;
+        check_sender(tx, account, pooled, rules)?;
+        self.check_capacity(bytes)?;
+        let old = pooled.and_then(|sender| sender.slot(tx.nonce()));
+        let place = old.filter(|_| rules.version >= ClusterVersion::V2).map(|old| old.place);
+        let transaction = tx.clone();
+        let record = PoolRecord { id, admitted_at: index, replaced_at: None, transaction, place };
+        let replaced = self.put_live(&record, account.nonce);
+        if let Some(old) = &replaced {
+            let departure = Departure::Replaced { by: *tx.tx_hash() };
+            result.changes.push(self.retire_record(old.id, index, departure));
+        }
+        result.changes.push(PoolChange::Put(record.clone()));
+        self.put_record(record, bytes);
+        let sender = self.senders.get(&tx.signer()).expect("the transaction was inserted");
+        result.readied.extend(sender.promotions_by(tx.nonce(), replaced.is_some()).cloned());
+        Ok(id)
+    }
+
+    pub(super) fn check_unknown(&self, tx: &Transaction) -> Result<(), PoolError> {
+        if self.by_hash.contains_key(tx.tx_hash()) { Err(PoolError::AlreadyKnown) } else { Ok(()) }
+    }
+
+    /// Checks that the pool has room for a transaction of this length.
+    pub(super) fn check_capacity(&self, bytes: usize) -> Result<(), PoolError> {
+        let full =
+            self.records.len() >= self.capacity.count || self.bytes + bytes > self.capacity.bytes;
+        if full { Err(PoolError::PoolFull) } else { Ok(()) }
+    }
+}
+
+/// Checks a transaction against its sender's account and queue.
+pub(super) fn check_sender(
+    tx: &Transaction,
+    account: Account,
+    pooled: Option<&Sender>,
+    rules: &AdmissionRules,
+) -> Result<(), PoolError> {
+    check_basics(tx, account, rules)?;
+    if rules.version < ClusterVersion::V2 {
+        check_gap(tx, pooled.map_or(account.nonce, |s| s.next))?;
+    } else if let Some(sender) = pooled {
+        check_own_authorizations(tx, sender)?;
+    }
+    pooled.map_or(Ok(()), |sender| check_against_pooled(tx, account.balance, sender, rules))
+}
+
+/// Checks a transaction independently of its sender's other transactions. The checks are in geth's order, so that both report the
+/// same error.
+fn check_basics(
+    tx: &Transaction,
+    account: Account,
+    rules: &AdmissionRules,
+) -> Result<(), PoolError> {
+    check_allowlists(tx, &rules.allowlists)?;
+    check_block_gas(tx, rules)?;
+    check_priority_fee(tx, rules)?;
+    if tx.nonce() < account.nonce {
+        return Err(PoolError::NonceTooLow { next: account.nonce, nonce: tx.nonce() });
+    }
+    let (balance, cost) = (account.balance, cost_of(tx));
+    if cost > balance {
+        return Err(PoolError::Funds { balance, cost });
+    }
+    Ok(())
+}
+
+/// Enforces cluster version 1's limit on the distance of a nonce from the sender's next nonce, `gapped`.
+fn check_gap(tx: &Transaction, gapped: u64) -> Result<(), PoolError> {
+    let gap_max = if tx.is_eip4844() { 0 } else { NONCE_GAP_MAX_V1 };
+    if tx.nonce() > gapped.saturating_add(gap_max) {
+        return Err(PoolError::NonceTooHigh { nonce: tx.nonce(), gapped });
+    }
+    Ok(())
+}
+
+/// Refuses a transaction that shares a nonce with another of its sender through an authorization (EIP-7702). Only one of the
+/// two could run.
+fn check_own_authorizations(tx: &Transaction, sender: &Sender) -> Result<(), PoolError> {
+    let nonce = tx.nonce();
+    if let Some(before) = sender.slots.range(..sender.position(nonce)).next_back()
+        && before.nonce_after > nonce
+    {
+        return Err(PoolError::NonceTooLow { next: before.nonce_after, nonce });
+    }
+    if tx.is_eip7702()
+        && let Some(later) = sender.slots_from(nonce.saturating_add(1)).next()
+        && later.nonce < nonce_after(tx, &authorized_nonces(tx))
+    {
+        return Err(PoolError::AuthorityReserved);
+    }
+    Ok(())
+}
+
+fn check_against_pooled(
+    tx: &Transaction,
+    balance: U256,
+    sender: &Sender,
+    rules: &AdmissionRules,
+) -> Result<(), PoolError> {
+    let (cost, queued) = (cost_of(tx), sender.executable_cost);
+    let blobs = tx.is_eip4844();
+    if is_reserved(tx, sender, rules.version) {
+        return Err(PoolError::AddressReserved);
+    }
+    let old = sender.slot(tx.nonce());
+    match old.filter(|_| tx.nonce() < sender.next) {
+        // A cheaper replacement is always affordable.
+        Some(old) if cost <= old.cost => {}
+        Some(old) if (queued - old.cost).saturating_add(cost) > balance => {
+            return Err(PoolError::BumpedFunds { balance, queued, bump: cost - old.cost });
+        }
+        Some(_) => {}
+        None if queued.saturating_add(cost) > balance => {
+            return Err(PoolError::QueuedFunds { balance, queued, cost });
+        }
+        None => {}
+    }
+    let Some(old) = old else {
+        let pooled = sender.slots.len();
+        let max = if blobs {
+            limits::POOL_BLOB_TX_PER_SENDER_MAX
+        } else {
+            limits::POOL_TX_PER_SENDER_MAX
+        };
+        // Transactions behind a gap must not keep out the one that closes it.
+        let closes_gap = rules.version >= ClusterVersion::V2
+            && tx.nonce() == sender.next
+            && sender.executable() < max;
+        if pooled >= max && !closes_gap {
+            return Err(PoolError::AccountLimit { pooled: pooled as u64 });
+        }
+        return Ok(());
+    };
+    match outbids_pooled(tx, &old.transaction, rules) {
+        true => Ok(()),
+        false => Err(PoolError::ReplacementUnderpriced),
+    }
+}
+
+/// Returns whether pooled transactions of the other kind, with or without blobs, exclude `tx`.
+///
+/// From version 4 on, blob transactions reserve only the nonces from their first one on. A queue therefore holds transactions
+/// without blobs first, and then those with blobs.
+fn is_reserved(tx: &Transaction, sender: &Sender, version: ClusterVersion) -> bool {
+    let neighbour = if version < ClusterVersion::V4 {
+        sender.slots.front()
+    } else if tx.is_eip4844() {
+        sender.slots_from(tx.nonce()).next().or_else(|| sender.slots.back())
+    } else {
+        sender.slots.range(..sender.position(tx.nonce().saturating_add(1))).next_back()
+    };
+    neighbour.is_some_and(|slot| slot.transaction.is_eip4844() != tx.is_eip4844())
+}
+
+/// Returns whether `tx` pays enough to replace `old`.
+fn outbids_pooled(tx: &Transaction, old: &Transaction, rules: &AdmissionRules) -> bool {
+    if !rules.chain.requires_price_bump {
+        return tx.max_fee_per_gas() > old.max_fee_per_gas();
+    }
+    let blobs = tx.is_eip4844();
+    let percent =
+        if blobs { limits::POOL_BLOB_PRICE_BUMP_PERCENT } else { limits::POOL_PRICE_BUMP_PERCENT };
+    let blob_fee = |tx: &Transaction| tx.max_fee_per_blob_gas().unwrap_or_default();
+    outbids(tx.max_fee_per_gas(), old.max_fee_per_gas(), percent)
+        && outbids(tip_cap(tx), tip_cap(old), percent)
+        && (!blobs || outbids(blob_fee(tx), blob_fee(old), percent))
+}
+
+fn tip_cap(tx: &Transaction) -> u128 {
+    tx.max_priority_fee_per_gas().unwrap_or_else(|| tx.max_fee_per_gas())
+}
+
+/// Whether `new` exceeds `old` by geth's price bump: strictly more, and by at least `percent`, rounded down.
+fn outbids(new: u128, old: u128, percent: u128) -> bool {
+    let bumped = U256::from(old) * U256::from(100 + percent);
+    new > old && U256::from(new) >= bumped / U256::from(100)
+}

@@ -1,0 +1,124 @@
+//! Enforces the allowlists of senders and deployers.
+
+use super::{Departure, Pool};
+use crate::PoolError;
+use alloy_consensus::Transaction as _;
+use alloy_primitives::{Address, address};
+use blockraft_primitives::{AdmissionId, Allowlist, Allowlists, PoolChange, Transaction};
+
+/// The deterministic deployment proxy, through which `forge script` creates contracts.
+const CREATE2_DEPLOYER: Address = address!("0x4e59b44847b379578588920cA78FbF26c0B4956C");
+
+impl Pool {
+    /// Removes the transactions that the lists do not allow. No block can include them afterwards, because a block that was cut
+    /// before a change of settings is rejected.
+    pub fn remove_unauthorized(&mut self, lists: &Allowlists) -> Vec<PoolChange> {
+        let denied =
+            self.live_transactions().filter(|(_, tx)| check_allowlists(tx, lists).is_err());
+        let denied: Vec<AdmissionId> = denied.map(|(id, _)| id).collect();
+        let mut changes = Vec::with_capacity(denied.len());
+        for id in denied {
+            self.drop_one(id, Departure::NotAuthorized, &mut changes);
+        }
+        changes
+    }
+}
+
+/// Refuses a transaction whose sender may not send it.
+pub(crate) fn check_allowlists(tx: &Transaction, lists: &Allowlists) -> Result<(), PoolError> {
+    let denies =
+        |list: &Option<Allowlist>| list.as_ref().is_some_and(|list| !list.contains(&tx.signer()));
+    if denies(&lists.senders) {
+        return Err(PoolError::SenderNotAuthorized);
+    }
+    if tx.to().is_none_or(|to| to == CREATE2_DEPLOYER) && denies(&lists.deployers) {
+        return Err(PoolError::DeploymentNotAllowed);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        AdmissionRules,
+        testing::{account, rules},
+    };
+    use PoolError::{DeploymentNotAllowed, SenderNotAuthorized};
+    use alloy_consensus::TxEip1559;
+    use alloy_primitives::TxKind;
+    use blockraft_primitives::AdmitBatch;
+    use blockraft_test_support::{CHAIN_ID, sender, transfer, unsigned_transaction};
+
+    const RICH: u64 = 1_000_000_000_000;
+
+    fn list(senders: &[u64]) -> Option<Allowlist> {
+        Some(Allowlist::new(senders.iter().copied().map(sender)).unwrap())
+    }
+
+    fn rules_with(senders: Option<Allowlist>, deployers: Option<Allowlist>) -> AdmissionRules {
+        let mut rules = rules();
+        rules.allowlists = Allowlists { senders, deployers };
+        rules
+    }
+
+    fn send_to(from: u64, nonce: u64, to: TxKind) -> Transaction {
+        let tx = TxEip1559 {
+            chain_id: CHAIN_ID,
+            nonce,
+            gas_limit: 100_000,
+            max_fee_per_gas: 1_000,
+            to,
+            ..TxEip1559::default()
+        };
+        unsigned_transaction(from, tx)
+    }
+
+    #[test]
+    fn allowlists_are_enforced_in_both_pool_prevalidation_and_pool_insertion() {
+        let (call, create2) = (TxKind::Call(Address::ZERO), TxKind::Call(CREATE2_DEPLOYER));
+        for (senders, deployers, to, expected) in [
+            (None, None, TxKind::Create, Ok(())),
+            (list(&[1]), None, TxKind::Create, Ok(())),
+            (list(&[2]), None, call, Err(SenderNotAuthorized)),
+            (list(&[]), None, call, Err(SenderNotAuthorized)),
+            (list(&[2]), list(&[1]), TxKind::Create, Err(SenderNotAuthorized)),
+            (None, list(&[1]), create2, Ok(())),
+            (None, list(&[]), call, Ok(())),
+            (None, list(&[2]), TxKind::Create, Err(DeploymentNotAllowed)),
+            (list(&[1]), list(&[2]), create2, Err(DeploymentNotAllowed)),
+        ] {
+            let (rules, tx) = (rules_with(senders, deployers), send_to(1, 0, to));
+            let mut pool = Pool::new();
+            assert_eq!(pool.check_early(&tx, account(0, RICH), &rules), expected);
+            let batch = AdmitBatch { transactions: vec![tx] };
+            let admitted = pool.admit(1, &batch, |_| account(0, RICH), &rules);
+            assert_eq!(admitted.verdicts[0].clone().map(drop), expected, "{to:?}");
+        }
+    }
+
+    #[test]
+    fn denied_transactions_leave_the_pool_and_do_not_return() {
+        let transactions = vec![
+            transfer(1, 0, 1_000),
+            transfer(1, 5, 1_000),
+            send_to(2, 0, TxKind::Create),
+            transfer(2, 1, 1_000),
+        ];
+        let mut pool = Pool::new();
+        let batch = AdmitBatch { transactions: transactions.clone() };
+        pool.admit(1, &batch, |_| account(0, RICH), &rules());
+
+        let rules = rules_with(list(&[2]), list(&[]));
+        assert_eq!(pool.remove_unauthorized(&rules.allowlists).len(), 3);
+        for tx in &transactions[..3] {
+            assert_eq!(pool.departure(tx.tx_hash()), Some(Departure::NotAuthorized));
+        }
+        assert_eq!(pool.content_from(sender(2)).queued, transactions[3..]);
+
+        pool.unwind(2, transactions[..3].to_vec(), |_| account(0, RICH), &rules);
+        assert_eq!(pool.transactions().cloned().collect::<Vec<_>>(), transactions[3..]);
+        pool.replace(3, transactions.clone(), |_| account(0, RICH), &rules);
+        assert_eq!(pool.transactions().cloned().collect::<Vec<_>>(), transactions[3..]);
+    }
+}

@@ -1,0 +1,85 @@
+//! Changes to the pool by clients of a development chain. Blocks that were cut before such a change are not applied.
+
+use super::{Departure, Pool};
+use crate::AdmissionRules;
+use alloy_primitives::{Address, B256};
+use blockraft_primitives::{Account, AdmissionId, AdmitBatch, PoolChange, Transaction};
+
+impl Pool {
+    /// All live transactions, in the order of their admission.
+    pub fn transactions(&self) -> impl Iterator<Item = &Transaction> {
+        self.live_transactions().map(|(_, tx)| tx)
+    }
+
+    /// Removes the selected transactions at log index `index`, and returns their hashes.
+    pub fn drop_transactions(
+        &mut self,
+        index: u64,
+        is_wanted: impl Fn(&Transaction) -> bool,
+    ) -> (Vec<B256>, Vec<PoolChange>) {
+        let mut changes = Vec::new();
+        self.forget_retired(index, &mut changes);
+        let wanted = self.live_transactions().filter(|(_, tx)| is_wanted(tx));
+        let wanted: Vec<(AdmissionId, B256)> = wanted.map(|(id, tx)| (id, *tx.tx_hash())).collect();
+        for (id, _) in &wanted {
+            self.drop_one(*id, Departure::Removed, &mut changes);
+        }
+        (wanted.into_iter().map(|(_, hash)| hash).collect(), changes)
+    }
+
+    /// Replaces the pool's content with the valid ones of these transactions, at log index `index`. `account_of` reads the
+    /// state of the last block, and `rules` are those on top of it.
+    pub fn replace(
+        &mut self,
+        index: u64,
+        transactions: Vec<Transaction>,
+        account_of: impl FnMut(Address) -> Account,
+        rules: &AdmissionRules,
+    ) -> Vec<PoolChange> {
+        let mut changes: Vec<PoolChange> =
+            self.records.keys().map(|id| PoolChange::Remove(*id)).collect();
+        let mut departures = std::mem::take(&mut self.departures);
+        self.transactions().for_each(|tx| departures.record(*tx.tx_hash(), Departure::Removed));
+        *self =
+            Self { next_id: self.next_id, departures, capacity: self.capacity, ..Self::default() };
+        let admitted = self.admit(index, &AdmitBatch { transactions }, account_of, rules);
+        changes.extend(admitted.changes);
+        changes
+    }
+
+    pub(super) fn live_transactions(&self) -> impl Iterator<Item = (AdmissionId, &Transaction)> {
+        let live = self.records.values().filter(|held| held.record.replaced_at.is_none());
+        live.map(|held| (held.record.id, &held.record.transaction))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{account, rules};
+    use blockraft_test_support::{sender, transfer};
+
+    const RICH: u64 = 1_000_000_000_000;
+
+    #[test]
+    fn dev_commands_drop_and_reinsert_pooled_transactions() {
+        let txs: Vec<Transaction> =
+            [(1, 0), (1, 1), (2, 0)].map(|(from, nonce)| transfer(from, nonce, 1_000)).to_vec();
+        let mut pool = Pool::new();
+        let batch = AdmitBatch { transactions: txs.clone() };
+        pool.admit(1, &batch, |_| account(0, RICH), &rules());
+
+        let (dropped, changes) = pool.drop_transactions(2, |tx| tx.tx_hash() == txs[0].tx_hash());
+        assert_eq!((dropped, changes.len()), (vec![*txs[0].tx_hash()], 1));
+        // The one behind it waits now.
+        assert_eq!(pool.status(), (1, 1));
+        let (dropped, _) = pool.drop_transactions(3, |tx| tx.signer() == sender(1));
+        assert_eq!((dropped, pool.status()), (vec![*txs[1].tx_hash()], (1, 0)));
+
+        let changes = pool.replace(4, txs[..2].to_vec(), |_| account(0, RICH), &rules());
+        assert_eq!(changes.len(), 3);
+        assert_eq!(pool.transactions().cloned().collect::<Vec<_>>(), txs[..2]);
+        let records = pool.records().cloned().collect();
+        assert_eq!(Pool::restore(records, pool.next_id(), |_| account(0, RICH)), pool);
+    }
+}

@@ -1,0 +1,29 @@
+//! Shared helpers for this crate's unit tests.
+
+use crate::AdmissionRules;
+use alloy_consensus::Header;
+use alloy_genesis::ChainConfig;
+use alloy_primitives::U256;
+use blockraft_primitives::{Account, ChainSpec, ClusterOptions, network};
+use blockraft_test_support::CHAIN_ID;
+
+pub(crate) const BLOCK_GAS: u64 = 30_000_000;
+
+/// All forks to Osaka from genesis.
+pub(crate) fn osaka() -> ChainConfig {
+    network("Osaka", CHAIN_ID).expect("a network of this name")
+}
+
+pub(crate) fn rules_of(config: &ChainConfig) -> AdmissionRules {
+    let spec = ChainSpec::new(config).expect("forks are in order");
+    let head = Header { gas_limit: BLOCK_GAS, ..Header::default() };
+    AdmissionRules::at(&spec, &head, &ClusterOptions::default())
+}
+
+pub(crate) fn rules() -> AdmissionRules {
+    rules_of(&osaka())
+}
+
+pub(crate) fn account(nonce: u64, balance: u64) -> Account {
+    Account { nonce, balance: U256::from(balance), ..Account::default() }
+}
