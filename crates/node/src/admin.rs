@@ -1,6 +1,5 @@
-//! Services for operators: the command socket, reports and the background scrub.
+//! Services for operators: the command socket, backups and reports.
 
 pub mod backup;
 pub mod operator;
 pub(crate) mod reporter;
-pub(crate) mod scrub;

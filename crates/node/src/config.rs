@@ -2,45 +2,52 @@
 
 use crate::Member;
 use alloy_primitives::Address;
-use alloy_signer_local::PrivateKeySigner;
-use blockraft_api::ActivityLine;
 use blockraft_primitives::{BaseValue, limits};
 use blockraft_raft::Security;
-use blockraft_rpc::{AdminKey, CertificateSource, Drain, JwtSecret, TestKey};
 use blockraft_scheduler::{Distribution, RecoveryPolicy};
 use blockraft_txpool::SubmissionRules;
 use blockraft_upstream::{EndpointUrl, ForkError, Upstream, UpstreamOptions};
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
-use tokio::sync::mpsc;
 
 /// Milliseconds between Raft heartbeats unless configured.
 pub const RAFT_HEARTBEAT_MS: u64 = 50;
 /// Shortest Raft election timeout unless configured, milliseconds; the longest is twice that.
 pub const RAFT_ELECTION_MS: u64 = 300;
 
-/// A member's configuration.
+/// The configuration of a member's services.
 #[derive(Clone, Debug)]
-pub struct NodeConfig {
+pub struct ServicesConfig {
     /// The machine's number. Must be the data directory's own when given.
     pub node_id: Option<u64>,
     /// An initialised data directory.
     pub datadir: PathBuf,
     /// Connections to other members, and Raft.
     pub raft: RaftOptions,
-    /// The port for clients.
-    pub rpc: RpcOptions,
+    /// The properties of the RPC server that the services depend on.
+    pub rpc: RpcServerInfo,
     /// History and memory.
     pub storage: StorageOptions,
     /// Admission, and the blocks that this node builds.
     pub blocks: BlocksOptions,
-    /// Serves the Engine API. The chain's blocks then come from a consensus client, as if the genesis file said so.
-    pub engine_api: Option<EngineApiConfig>,
     /// Makes this a development node.
     pub development: Option<DevelopmentOptions>,
     /// Used if the genesis is that of a fork.
     pub fork: ForkOptions,
     /// The chain to follow, if any.
     pub follow: FollowOptions,
+}
+
+/// The properties of a member's RPC server that its services depend on.
+#[derive(Clone, Debug)]
+pub struct RpcServerInfo {
+    /// The port for clients.
+    pub listen: SocketAddr,
+    /// The result of `web3_clientVersion`.
+    pub client_version: String,
+    /// Whether a key protects the test methods.
+    pub has_test_key: bool,
+    /// Whether the Engine API is served. The chain's blocks then come from a consensus client.
+    pub has_engine_api: bool,
 }
 
 /// Options for following another chain.
@@ -166,79 +173,6 @@ impl RaftOptions {
     }
 }
 
-/// Options for the port that clients use.
-#[derive(Clone, Debug)]
-pub struct RpcOptions {
-    /// The port for clients.
-    pub listen: SocketAddr,
-    /// The result of `web3_clientVersion`.
-    pub client_version: String,
-    /// The first eight digits of the commit that the program was built from; empty if they are not known.
-    pub commit: String,
-    /// Serves the live page of the cluster.
-    pub ui: bool,
-    /// Browser origins that may call (CORS).
-    pub cors_domains: Vec<String>,
-    /// Host names that requests may name beside loopback's.
-    pub virtual_hosts: Vec<String>,
-    /// Namespaces of the methods that clients may call; all when empty.
-    pub namespaces: Vec<String>,
-    /// Keys that the node signs with for its clients.
-    pub signers: Vec<PrivateKeySigner>,
-    /// With a key, test methods and those that sign need it.
-    pub test_key: Option<TestKey>,
-    /// With a key, the `perm_` methods exist and need it.
-    pub admin_key: Option<AdminKey>,
-    /// The certificate of the port; without one it speaks plain HTTP.
-    pub certificate: Option<CertificateSource>,
-    /// The program that hosts tracers in JavaScript; without it there are none.
-    pub script_host: Option<PathBuf>,
-    /// The time limit of a `debug_trace*` request. The default depends on the kind of chain.
-    pub trace_timeout: Option<Duration>,
-    /// How long `/readyz` reports that the node is stopping, before it stops.
-    pub drain: Drain,
-    /// Receives a line for each transaction and block, for the terminal.
-    pub activity: Option<mpsc::Sender<ActivityLine>>,
-    /// The runtime that serves clients.
-    pub runtime: RpcRuntime,
-}
-
-/// The runtime that serves a node's clients.
-#[derive(Clone, Debug)]
-pub enum RpcRuntime {
-    /// The node's own runtime.
-    Shared,
-    /// The node's runtime serves the first connections, and this one serves reads and further connections. It suits a standalone
-    /// node, which sends no heartbeats.
-    Overflow(tokio::runtime::Handle),
-    /// This runtime runs the whole server, so that no client can delay Raft's tasks.
-    Dedicated(tokio::runtime::Handle),
-}
-
-impl RpcOptions {
-    /// The defaults for a port at `listen`. The node stops without draining.
-    pub fn new(listen: SocketAddr, client_version: String) -> Self {
-        Self {
-            listen,
-            client_version,
-            commit: String::new(),
-            ui: false,
-            cors_domains: Vec::new(),
-            virtual_hosts: Vec::new(),
-            namespaces: Vec::new(),
-            signers: Vec::new(),
-            test_key: None,
-            admin_key: None,
-            activity: None,
-            certificate: None,
-            script_host: None,
-            trace_timeout: None,
-            drain: Drain::For(Duration::ZERO),
-            runtime: RpcRuntime::Shared,
-        }
-    }
-}
-
 /// Options for history and memory.
 #[derive(Clone, Debug, Default)]
 pub struct StorageOptions {
@@ -288,21 +222,7 @@ impl Default for BlocksOptions {
     }
 }
 
-/// Address and secret of the Engine API.
-#[derive(Clone, Debug)]
-pub struct EngineApiConfig {
-    /// The port for the Engine API.
-    pub listen: SocketAddr,
-    /// The secret that node and consensus client share.
-    pub secret: JwtSecret,
-    /// Host names that requests may name beside loopback's.
-    pub virtual_hosts: Vec<String>,
-    /// The commit that the program was built from, as `engine_getClientVersionV1` names it: `0x` and eight digits.
-    pub commit: String,
-}
-
-/// Options of a development node. It serves test methods, and its clients wait until
-/// [`Node::admit_clients`](crate::Node::admit_clients).
+/// Options of a development node. It serves test methods, and holds its clients until it is set up.
 #[derive(Clone, Debug, Default)]
 pub struct DevelopmentOptions {
     /// The state of the chain that a temporary fork continues; its values stay out of the log.

@@ -138,9 +138,9 @@ pub enum NodeError {
     /// A thread could not be spawned.
     #[error("cannot start a thread: {0}")]
     Thread(#[source] std::io::Error),
-    /// The RPC server.
+    /// The RPC server did not start.
     #[error(transparent)]
-    Rpc(#[from] blockraft_rpc::RpcServerError),
+    Rpc(Box<dyn std::error::Error + Send + Sync>),
     /// An entry cannot be applied, or a block cannot be built.
     #[error(transparent)]
     Replica(ReplicaError),
@@ -277,7 +277,7 @@ impl NodeError {
         }
     }
 
-    /// Whether this node's state is not the chain's: [`crate::maintenance::heal`] may help.
+    /// Whether this node's state is not the chain's: [`crate::offline::heal`] may help.
     pub const fn is_wrong_state(&self) -> bool {
         matches!(
             self,

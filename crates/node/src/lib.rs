@@ -1,6 +1,6 @@
 //! One member of a cluster: the shell that runs everything else.
 //!
-//! **Public API**: [`Node`]. The crates below contain the logic and the storage; this one owns the tasks, threads, timers and sockets.
+//! **Public API**: [`NodeServices`]. The crates below contain the logic and the storage; this one owns the tasks, threads, timers and sockets.
 //! Each task has its own file.
 //!
 //! **Invariants**: only this crate spawns; nothing of a block is visible to a client before its entry
@@ -17,37 +17,40 @@ mod admin;
 mod blocks;
 mod chain;
 mod clock;
-mod cluster;
 mod compat;
 mod config;
 mod development;
 mod engine;
 mod error;
 mod follow;
+mod health;
 pub mod import;
-mod launch;
-pub mod maintenance;
+mod maintenance;
+pub mod membership;
 mod observe;
+pub mod offline;
 mod peers;
+mod services;
+pub mod settings;
 mod sharing;
+mod state_sync;
+mod worker;
 
 pub use admin::{backup, operator};
 pub use blockraft_raft::{Member, Security, TlsOptions};
-pub use blockraft_rpc::{Certificate, CertificateSource, Drain, JwtSecret, JwtSecretError};
 pub use blockraft_scheduler::{
     BlockFeedback, Distribution, PartitionId, PartitionMap, PlanMode, PlanOptions, Planner,
     RecoveryPolicy, Worker,
 };
 pub use blockraft_txpool::SubmissionRules;
 pub use chain::read_only::is_read_only;
-pub use cluster::bootstrap::has_no_peers;
-pub use cluster::membership;
-pub use cluster::settings;
+pub use clock::unix_seconds;
 pub use config::{
-    BlocksOptions, DevelopmentOptions, EngineApiConfig, FollowOptions, ForkOptions, NodeConfig,
-    RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, RaftOptions, RpcOptions, RpcRuntime, StorageOptions,
+    BlocksOptions, DevelopmentOptions, FollowOptions, ForkOptions, RAFT_ELECTION_MS,
+    RAFT_HEARTBEAT_MS, RaftOptions, RpcServerInfo, ServicesConfig, StorageOptions,
 };
 pub use error::{CommandError, NodeError};
 pub use follow::settings_not_kept;
-pub use launch::Node;
+pub use membership::bootstrap::has_no_peers;
+pub use services::{ForwardedCallHandler, NodeServices};
 pub use sharing::distributor::gas_used_of;

@@ -1,7 +1,7 @@
 //! Arguments of `blockraft db`.
 
 use super::RaftTlsArgs;
-use blockraft_node::maintenance::SnapshotPeer;
+use blockraft_node::offline::SnapshotPeer;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 

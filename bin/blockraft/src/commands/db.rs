@@ -8,7 +8,7 @@ use crate::{
         progress::copy_progress,
     },
 };
-use blockraft_node::maintenance::{
+use blockraft_node::offline::{
     self, Damage, EnvironmentSize, Maintenance, Progress, RepairReport, ScrubReport, Source,
     StoreOptions,
 };
@@ -183,7 +183,7 @@ fn repair_blocks(args: &DbRepairArgs) -> anyhow::Result<(Maintenance, Vec<Damage
         }
         None => {
             let peer = args.peer.as_ref().map(|peer| anyhow::Ok((peer, args.raft_tls.security()?)));
-            runtime()?.block_on(maintenance::repair_blocks(maintenance, peer.transpose()?))?
+            runtime()?.block_on(offline::repair_blocks(maintenance, peer.transpose()?))?
         }
     };
     let left = scrub_blocks(&maintenance)?;
@@ -198,10 +198,10 @@ fn repair_blocks(args: &DbRepairArgs) -> anyhow::Result<(Maintenance, Vec<Damage
 }
 
 fn scrub_and_locate(maintenance: &mut Maintenance) -> anyhow::Result<ScrubReport> {
-    let mut report = maintenance::scrub(maintenance, progress())?;
+    let mut report = offline::scrub(maintenance, progress())?;
     if !report.root_matches() {
         output::progress("the state root is wrong: rebuilding the shards to locate the damage");
-        maintenance::locate(maintenance, &mut report)?;
+        offline::locate(maintenance, &mut report)?;
     }
     Ok(report)
 }
@@ -213,7 +213,7 @@ fn repair(args: &DbRepairArgs, format: OutputFormat) -> anyhow::Result<bool> {
         output::progress(&damage.to_string());
     }
     let mut repaired = match &args.peer {
-        Some(peer) => maintenance::repair_from_peer(
+        Some(peer) => offline::repair_from_peer(
             &mut maintenance,
             &report,
             (peer, args.raft_tls.security()?),
@@ -222,16 +222,11 @@ fn repair(args: &DbRepairArgs, format: OutputFormat) -> anyhow::Result<bool> {
             progress(),
         )?,
         None => {
-            match maintenance::repair(&mut maintenance, &report, args.from.as_deref(), progress()) {
+            match offline::repair(&mut maintenance, &report, args.from.as_deref(), progress()) {
                 Err(error) if args.from.is_none() => {
                     output::progress(&format!("{error}\nre-executing the stored blocks instead"));
                     let mut replayed = copy_progress("executed");
-                    maintenance::repair_by_replay(
-                        &mut maintenance,
-                        &report,
-                        &mut replayed,
-                        progress(),
-                    )?
+                    offline::repair_by_replay(&mut maintenance, &report, &mut replayed, progress())?
                 }
                 repaired => repaired?,
             }

@@ -6,7 +6,8 @@ use crate::{
 };
 use alloy_primitives::B256;
 use anyhow::Context;
-use blockraft_node::{EngineApiConfig, JwtSecret};
+use blockraft_launch::EngineApiConfig;
+use blockraft_rpc::JwtSecret;
 use blockraft_storage::{PendingFile, create_dirs};
 use std::{
     fs, io,

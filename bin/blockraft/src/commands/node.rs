@@ -10,11 +10,13 @@ use crate::{
     version,
 };
 use anyhow::Context;
+use blockraft_launch::{Node, NodeConfig, RpcOptions, RpcRuntime};
 use blockraft_node::{
-    BlocksOptions, Drain, ForkOptions, Member, Node, NodeConfig, NodeError, RaftOptions,
-    RpcOptions, RpcRuntime, StorageOptions, has_no_peers, is_read_only, maintenance,
+    BlocksOptions, ForkOptions, Member, NodeError, RaftOptions, StorageOptions, has_no_peers,
+    is_read_only, offline,
 };
 use blockraft_primitives::{ClusterGenesis, node_number};
+use blockraft_rpc::Drain;
 use blockraft_storage::StoreOptions;
 use blockraft_upstream::Upstream;
 use std::{
@@ -114,7 +116,7 @@ pub(crate) async fn serve(
             }
             _ => break error,
         };
-        maintenance::reset_to_genesis(&config.datadir, unused_at).await?;
+        offline::reset_to_genesis(&config.datadir, unused_at).await?;
         config.raft.bootstrap = false;
         tracing::warn!(
             "this node is rejoining its cluster with an empty state and will download the chain from the other members"
@@ -129,7 +131,7 @@ pub(crate) async fn serve(
     );
     let repaired = tokio::select! {
         stop = signals::stop_requested(exit_with_parent) => { stop?; return Ok(ExitCode::SUCCESS); }
-        repaired = maintenance::heal(&config) => repaired.context(
+        repaired = offline::heal(config.services()) => repaired.context(
             "automatic repair of the state failed (see `blockraft db repair --help`). If the other members continue the chain, \
              save and then remove this data directory, and start the node again"
         )?,

@@ -5,17 +5,17 @@ use crate::{
     commands::init::{cluster_id, record_cluster_name},
     system::output::{self, OutputFormat},
 };
-use blockraft_node::maintenance::{self, Maintenance, Recovery, StoreOptions};
+use blockraft_node::offline::{self, Maintenance, Recovery, StoreOptions};
 use blockraft_primitives::node_number;
 use std::{collections::BTreeSet, process::ExitCode};
 
 pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let RecoverArgs { datadir, force_new_cluster, accept_log_loss, cluster_name } = args;
     let mut maintenance = Maintenance::open(datadir, StoreOptions::default())?;
-    let survivor = maintenance::survey(&maintenance)?;
+    let survivor = offline::survey(&maintenance)?;
     let id = node_number(maintenance.identity().node_id);
     let is_only_voter = survivor.voters.iter().copied().map(node_number).eq([id]);
-    let has_lost_log = maintenance::has_lost_log(&maintenance, &survivor)?;
+    let has_lost_log = offline::has_lost_log(&maintenance, &survivor)?;
     let name = cluster_name.as_ref().filter(|_| *force_new_cluster);
     let requested = name
         .map(|name| Recovery::NewCluster(cluster_id(maintenance.genesis(), name)))

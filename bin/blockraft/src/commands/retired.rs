@@ -10,7 +10,7 @@ use crate::{
     },
 };
 use anyhow::Context;
-use blockraft_node::{NodeError, maintenance::save_retired};
+use blockraft_node::{NodeError, offline::save_retired};
 use blockraft_storage::{
     PendingFile, Retired, RetiredChain, RetiredKind, StorageError, list_retired, remove_retired,
     transfer::{TransferError, backup::BackupReader},

@@ -11,7 +11,7 @@ use crate::{
     },
 };
 use anyhow::Context;
-use blockraft_node::{Member, backup::NodeSource, maintenance};
+use blockraft_node::{Member, backup::NodeSource, offline};
 use blockraft_primitives::{ClusterGenesis, node_number};
 use blockraft_storage::transfer::backup::{self, BackupReader, Saved, Verified};
 use serde_json::{Value, json};
@@ -146,8 +146,8 @@ fn restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
         init::listening(&rpc_addr)
     );
     let (member, mut progress) = (Member { raft_addr, rpc_addr }, copy_progress("restored"));
-    let maintenance::RestoreReport { blocks, was_complete } =
-        maintenance::restore(&datadir, &genesis, &identity, backup, member, &mut progress)
+    let offline::RestoreReport { blocks, was_complete } =
+        offline::restore(&datadir, &genesis, &identity, backup, member, &mut progress)
             .with_context(|| format!("cannot restore {}", name.display()))?;
     let (first_block, block) = blocks.into_inner();
     init::record_cluster_name(&datadir, &cluster_name)?;

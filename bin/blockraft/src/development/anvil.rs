@@ -29,7 +29,7 @@ use crate::{
 };
 use alloy_signer_local::coins_bip39::{English, Mnemonic};
 use anyhow::Context;
-use blockraft_node::Node;
+use blockraft_launch::Node;
 use blockraft_primitives::{Control, DevelopmentCommand};
 use futures::{StreamExt, stream::FuturesUnordered};
 use rand_08::{SeedableRng, rngs::StdRng};

@@ -26,9 +26,10 @@ use crate::{
 };
 use anyhow::Context;
 use blockraft_api::{ActivityLine, ForkOpener};
+use blockraft_launch::{EngineApiConfig, Node, NodeConfig, RpcOptions};
 use blockraft_node::{
-    BlocksOptions, DevelopmentOptions, EngineApiConfig, ForkOptions, Member, Node, NodeConfig,
-    RAFT_HEARTBEAT_MS, RaftOptions, RpcOptions, StorageOptions, SubmissionRules,
+    BlocksOptions, DevelopmentOptions, ForkOptions, Member, RAFT_HEARTBEAT_MS, RaftOptions,
+    StorageOptions, SubmissionRules,
 };
 use blockraft_primitives::ClusterGenesis;
 use blockraft_rpc::{AdminKey, TestKey};
@@ -210,7 +211,7 @@ impl DevNode {
                 virtual_hosts: self.virtual_hosts.clone(),
                 activity: self.activity.clone(),
                 script_host: script_host::program(),
-                runtime: blockraft_node::RpcRuntime::Overflow(self.rpc_runtime.clone()),
+                runtime: blockraft_launch::RpcRuntime::Overflow(self.rpc_runtime.clone()),
                 ..RpcOptions::new(rpc_addr, self.client_version.clone())
             },
             storage: StorageOptions {

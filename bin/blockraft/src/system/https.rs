@@ -2,7 +2,7 @@
 
 use super::text_file;
 use anyhow::bail;
-use blockraft_node::{Certificate, CertificateSource};
+use blockraft_rpc::{Certificate, CertificateSource};
 use std::{
     io,
     path::{Path, PathBuf},

@@ -9,7 +9,8 @@ const LOGGED: &str = "info,openraft=off,jsonrpsee=warn,jsonrpsee-core=off,hyper=
 
 /// Targets in `RUST_LOG` that also select the lines of another crate, because earlier releases
 /// logged those lines under them.
-const TARGET_ALIASES: [(&str, &str); 1] = [("blockraft_fork", "blockraft_upstream")];
+const TARGET_ALIASES: [(&str, &str); 2] =
+    [("blockraft_fork", "blockraft_upstream"), ("blockraft_node", "blockraft_launch")];
 
 /// Log lines go to standard error; `RUST_LOG` filters them.
 pub(crate) fn start_logging(json: bool) {
@@ -69,6 +70,7 @@ mod tests {
             ("", ""),
             ("info,openraft=off", "info,openraft=off"),
             ("blockraft_fork", "blockraft_upstream,blockraft_fork"),
+            ("blockraft_node=info", "blockraft_launch=info,blockraft_node=info"),
             ("warn,blockraft_fork=debug", "blockraft_upstream=debug,warn,blockraft_fork=debug"),
         ] {
             assert_eq!(expand_aliases(directives), expanded);

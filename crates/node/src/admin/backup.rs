@@ -6,7 +6,7 @@
 use super::operator::{self, AskError};
 use crate::{
     chain::ChainMode,
-    cluster::faults::{Fault, Faults},
+    health::faults::{Fault, Faults},
 };
 use blockraft_api::ClusterStatus;
 use blockraft_primitives::limits::OPERATOR_REQUEST_BYTES_MAX;

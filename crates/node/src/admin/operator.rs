@@ -5,12 +5,10 @@ pub use crate::follow::TakeOverReport;
 
 use super::backup::BackupService;
 use crate::{
-    cluster::{
-        membership::{self, Command, Reply},
-        settings::{self, ClusterSettings, SettingsService},
-    },
     follow::FollowService,
+    membership::changes::{self, Command, Reply},
     peers::Peers,
+    settings::{self, ClusterSettings, SettingsService},
 };
 use alloy_primitives::{B64, B256};
 use blockraft_api::ClusterStatus;
@@ -250,7 +248,7 @@ impl AdminContext {
         }
         let answer = match serde_json::from_str(&request)? {
             Request::Members(command) => {
-                line(&membership::carry_out(&self.peers, &self.backups.store, &command).await)
+                line(&changes::carry_out(&self.peers, &self.backups.store, &command).await)
             }
             Request::Backup => return self.backups.serve(stream).await,
             Request::Settings(command) => line(&self.settings.carry_out(&command).await),

@@ -13,7 +13,7 @@
 use crate::{
     blocks::producer::ProducerHandle,
     chain::Chain,
-    cluster::faults::{Fault, Faults},
+    health::faults::{Fault, Faults},
     peers::{Peers, PendingVerdicts},
     sharing::senders::{CorePermit, Recovery, Results},
 };

@@ -4,7 +4,7 @@
 use crate::{
     chain::{BlockBuilder, Chain},
     clock::BlockClock,
-    cluster::fitness::Fitness,
+    health::fitness::Fitness,
     observe::timeline::BuildStages,
     peers::deadline::PendingWrite,
 };

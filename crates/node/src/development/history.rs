@@ -1,7 +1,7 @@
 //! Limits the depth of a revert to what a majority of the voters can apply, and to blocks that can be built on.
 
 use crate::{
-    cluster::history::{self, History},
+    health::history::{self, History},
     peers::Peers,
 };
 use blockraft_primitives::{DevelopmentCommand, limits::DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX};

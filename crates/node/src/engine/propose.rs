@@ -2,7 +2,7 @@
 
 use crate::{
     chain::Chain,
-    cluster::history,
+    health::history,
     peers::{Peers, propose_here},
 };
 use alloy_primitives::{B256, Bytes};

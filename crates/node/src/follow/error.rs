@@ -1,6 +1,6 @@
 //! The errors of a take-over.
 
-use crate::{cluster::settings::WriteError, peers::LeaderError};
+use crate::{peers::LeaderError, settings::WriteError};
 use alloy_eips::BlockNumHash;
 use alloy_primitives::B256;
 

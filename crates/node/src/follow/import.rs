@@ -6,9 +6,9 @@ use super::{
     source::{RETRY_AFTER_MAX, Source},
 };
 use crate::{
-    cluster::settings::WriteError,
     engine::{Engine, FollowedBlock, Obstacle},
     error::NodeError,
+    settings::WriteError,
 };
 use alloy_eips::BlockNumHash;
 use alloy_primitives::B256;

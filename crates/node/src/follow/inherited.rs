@@ -1,6 +1,6 @@
 //! Decides at a start whether the imported copy of a chain that was taken over is a replica, or continues the chain.
 
-use crate::{NodeConfig, error::NodeError};
+use crate::{ServicesConfig, error::NodeError};
 use blockraft_primitives::{AppliedStep, BlockSource, SettingsRecord};
 use blockraft_storage::Store;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 /// # Errors
 /// [`NodeError::InheritedTakeOver`] if it cannot follow, because a log or other members may rely on the take-over.
 pub(crate) fn settle_inherited_take_over(
-    config: &NodeConfig,
+    config: &ServicesConfig,
     store: &Store,
 ) -> Result<(), NodeError> {
     let settings = store.settings();

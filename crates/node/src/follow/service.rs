@@ -7,8 +7,8 @@ use super::{
 use crate::{
     blocks::producer::ProducerHandle,
     chain::Chain,
-    cluster::settings::SettingsService,
     peers::{Kind, LeaderError, LeaderRequest, Malformed, PeerRequest, Peers, wire},
+    settings::SettingsService,
 };
 use alloy_consensus::{Block, TxEnvelope};
 use alloy_primitives::{B256, Bytes};

@@ -5,7 +5,7 @@ use super::{
     service::FollowService,
     source::{Source, warn_of_unused_flag},
 };
-use crate::{clock::Stopwatch, cluster::fitness::Fitness, engine::Engine};
+use crate::{clock::Stopwatch, engine::Engine, health::fitness::Fitness};
 use blockraft_api::FollowStatus;
 use blockraft_primitives::{SourceChange, Tick, limits::ENGINE_REORG_BLOCK_COUNT_MAX};
 use blockraft_raft::Spawner;

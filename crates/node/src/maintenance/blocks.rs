@@ -2,18 +2,17 @@
 //!
 //! A damaged block does not keep a member from leading or serving: reads of it fail, and nothing else depends on it.
 
-use super::{Maintenance, SnapshotPeer, heal::on_worker};
 use crate::{
     clock::Stopwatch,
     error::NodeError,
-    peers::{self, Kind, Malformed, PeerRequest, Peers, wire},
+    peers::{Kind, Malformed, PeerRequest, Peers, wire},
 };
 use blockraft_primitives::{
     NodeId,
     limits::{BLOCK_FETCH_BYTES_MAX, SEGMENT_BLOCK_COUNT_MAX, SEGMENT_BYTES},
     node_number,
 };
-use blockraft_raft::{HandlerError, Security, Spawner, Transport, TransportConfig};
+use blockraft_raft::{HandlerError, Spawner};
 use blockraft_storage::{BlockRecord, BlockScrub, Sealing, StorageError, Store};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -34,7 +33,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Asks a member for stored blocks, as many as fit into a response. In postcard.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-enum FetchBlocks {
+pub(crate) enum FetchBlocks {
     /// The first blocks of the range.
     First(Range<u64>),
     /// The last blocks of the range.
@@ -275,53 +274,11 @@ impl BlockKeeper {
     }
 }
 
-/// Heals the blocks and the index that a scrub has found damaged, the blocks from a running member if one is given.
-/// Returns the directory and the number of healed blocks.
-///
-/// # Errors
-/// The member cannot be reached, or its blocks are of another chain.
-pub async fn repair_blocks(
-    maintenance: Maintenance,
-    peer: Option<(&SnapshotPeer, Security)>,
-) -> Result<(Maintenance, u64), NodeError> {
-    let spawner = Spawner::default();
-    let _stop = spawner.stop.clone().drop_guard();
-    let mut member = None;
-    if let Some((peer, security)) = peer {
-        let config = TransportConfig { security, ..TransportConfig::default() };
-        let transport = Transport::new(*maintenance.identity(), config, spawner);
-        let id = transport.identify(&peer.address).await.map_err(|error| {
-            NodeError::NoSource(format!("node {} at {}: {error}", peer.id, peer.address))
-        })?;
-        transport.set_address(id, &peer.address);
-        member = Some((transport, id));
-    }
-    let (mut source, requests) = source_channel();
-    let repairing = on_worker(move || {
-        let healed = maintenance.repair_blocks(&mut source)?;
-        Ok((maintenance, healed))
-    });
-    let member = member.as_ref();
-    let fetch = |blocks| async move {
-        let Some((transport, id)) = member else { return Vec::new() };
-        let fetched = peers::ask(transport, *id, &FetchBlocks::First(blocks)).await;
-        fetched
-            .inspect_err(|error| {
-                tracing::warn!(
-                    %error,
-                    "failed to fetch blocks from a peer; check that it is running"
-                )
-            })
-            .unwrap_or_default()
-    };
-    tokio::join!(repairing, serve(requests, fetch)).0
-}
-
 type SourceRequest = (Range<u64>, tokio::sync::oneshot::Sender<Vec<BlockRecord>>);
 
 /// Returns a source of blocks for a worker thread, and its requests. Once those are dropped, the source has no blocks, so
 /// a node that stops does not wait for a member.
-fn source_channel()
+pub(crate) fn source_channel()
 -> (impl FnMut(Range<u64>) -> Vec<BlockRecord> + Send + 'static, mpsc::Receiver<SourceRequest>) {
     let (sender, requests) = mpsc::channel(1);
     let source = move |blocks| {
@@ -333,7 +290,7 @@ fn source_channel()
 }
 
 /// Serves the requests of a source until it is dropped.
-async fn serve<F: Future<Output = Vec<BlockRecord>> + Send>(
+pub(crate) async fn serve<F: Future<Output = Vec<BlockRecord>> + Send>(
     mut requests: mpsc::Receiver<SourceRequest>,
     fetch: impl Fn(Range<u64>) -> F + Send,
 ) {

@@ -1,139 +1,387 @@
-//! Rehashes every subtree from the flat state and compares the root with the header's.
+//! The task that checks the state on disk while the node runs: slowly, it compares every subtree with the state trie,
+//! whose root each header has confirmed.
+//!
+//! It notes the roots of the trie's 256 subtries and computes each again from the flat state as it was after that block. When the
+//! block leaves the history or the chain, it resumes at the same partition with a newer block. A node with a wrong state is no
+//! longer ready and does not lead; if no other member could lead, it stops. A damaged table of the trie is only a cache, and is
+//! rebuilt.
 
-use super::{Damage, Maintenance};
-use crate::error::NodeError;
+use crate::{
+    chain::Chain,
+    clock::Stopwatch,
+    error::NodeError,
+    health::faults::{Fault, Faults},
+};
 use alloy_primitives::B256;
-use blockraft_storage::{Prefetcher, ScanCounts};
-use blockraft_trie::{RootStream, SubtrieRoot, assemble_root};
-use parking_lot::Mutex;
-use rayon::prelude::*;
-use serde::Serialize;
+use blockraft_primitives::StateError;
+use blockraft_raft::{RaftNode, RaftStatus, Spawner};
+use blockraft_storage::Store;
+use blockraft_trie::{SubtrieRoot, TrieError};
+use std::{sync::Arc, time::Duration};
+use tokio::{sync::oneshot, time::sleep};
 
-/// Partitions of the state.
-const PARTITIONS: usize = 256;
-
-/// The progress of a scrub.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
-    /// The number of finished partitions, out of 256.
-    pub partitions: usize,
-    /// Accounts hashed.
-    pub accounts: usize,
-    /// Slots hashed.
-    pub slots: usize,
+/// The speed of the scrub.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Throttle {
+    /// Pause after a step, as a multiple of its time.
+    pub(crate) rest: u32,
+    /// Shortest pause for each partition of a step.
+    pub(crate) pause: Duration,
+    /// Pause before a round.
+    pub(crate) round_pause: Duration,
 }
 
-/// The result of a scrub.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ScrubReport {
-    /// The block whose state was read.
-    pub block: u64,
-    /// Root of the flat state.
-    pub state_root: B256,
-    /// The state root in the block's header.
-    pub expected_state_root: B256,
-    /// Accounts hashed.
-    pub accounts: usize,
-    /// Slots hashed.
-    pub slots: usize,
-    /// Everything that is wrong; empty when the state is the chain's.
-    pub damage: Vec<Damage>,
-}
-
-impl ScrubReport {
-    /// Whether the flat state hashes to the header's root.
-    pub fn root_matches(&self) -> bool {
-        self.state_root == self.expected_state_root
-    }
-
-    /// Whether nothing is wrong.
-    pub fn is_clean(&self) -> bool {
-        self.root_matches() && self.damage.is_empty()
+impl Default for Throttle {
+    /// One twentieth of a core at most.
+    fn default() -> Self {
+        let [pause, round_pause] = [Duration::from_millis(20), Duration::from_secs(10)];
+        Self { rest: 19, pause, round_pause }
     }
 }
 
-/// Reads all shards, on the rayon pool of the caller. `progress` is called after each partition.
-///
-/// # Errors
-/// Damage on disk is not an error: it is listed in the report.
-pub fn scrub(
-    maintenance: &Maintenance,
-    progress: impl Fn(Progress) + Sync,
-) -> Result<ScrubReport, NodeError> {
-    let (done, prefetcher) = (Mutex::new(Progress::default()), Prefetcher::bulk());
-    let scan = |prefix: u8| {
-        let scanned = scan_partition(maintenance, prefix, &prefetcher);
-        let mut done = done.lock();
-        done.partitions += 1;
-        done.accounts += scanned.counts.accounts;
-        done.slots += scanned.counts.slots;
-        progress(*done);
-        scanned
-    };
-    let shards = (0..maintenance.shard_count()).into_par_iter();
-    // One large contract occupies one thread in each of the two scans, so they run side by side.
-    let (partitions, rest): (Vec<Partition>, Vec<_>) = rayon::join(
-        || (0..=u8::MAX).into_par_iter().map(scan).collect(),
-        || shards.map(|shard| maintenance.scan_rest(shard)).collect(),
-    );
-    assert_eq!(partitions.len(), PARTITIONS, "every first byte is a partition");
+/// The time after which a step begins no further partition. Small partitions share a step, because waking the threads costs more
+/// than checking one.
+const STEP_TIME: Duration = Duration::from_millis(5);
+/// The maximum number of partitions in a step.
+const STEP_PARTITION_COUNT_MAX: usize = 32;
+/// Polling interval while waiting for the block to be persisted.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// Maximum number of polls: a proposed block may never be applied.
+const RETRIES_MAX: usize = 200;
 
-    let mut damage = maintenance.check();
-    let mut counts = vec![ScanCounts::default(); maintenance.shard_count()];
-    let mut roots = Vec::with_capacity(PARTITIONS);
-    for (prefix, partition) in (0..=u8::MAX).zip(partitions) {
-        counts[maintenance.shard_of(prefix)] += partition.counts;
-        damage.extend(partition.damage);
-        roots.push(partition.root);
-    }
-    for (shard, (rest, sum)) in rest.into_iter().zip(&counts).enumerate() {
-        damage.extend(rest);
-        damage.extend(maintenance.check_counts(shard, *sum));
-    }
-    let head = maintenance.head();
-    let report = ScrubReport {
-        block: head.number,
-        state_root: assemble_root(&roots)?,
-        expected_state_root: head.state_root,
-        accounts: counts.iter().map(|sum| sum.accounts).sum(),
-        slots: counts.iter().map(|sum| sum.slots).sum(),
-        damage,
-    };
-    Ok(report)
+/// The task that compares the state on disk with the state trie.
+pub(crate) struct Scrub {
+    pub(crate) chain: Arc<Chain>,
+    pub(crate) raft: RaftNode,
+    pub(crate) spawner: Spawner,
+    pub(crate) throttle: Throttle,
+    /// Receives the damage found.
+    pub(crate) faults: Faults,
+    /// Ends the node.
+    pub(crate) failed: oneshot::Sender<NodeError>,
 }
 
-struct Partition {
-    root: SubtrieRoot,
-    counts: ScanCounts,
-    damage: Vec<Damage>,
+/// The block and roots that a round checks.
+#[derive(Debug)]
+struct Round {
+    block: RoundBlock,
+    roots: Vec<SubtrieRoot>,
 }
 
-fn scan_partition(maintenance: &Maintenance, prefix: u8, prefetcher: &Prefetcher) -> Partition {
-    let mut damage = Vec::new();
-    let mut stream = RootStream::new(prefix);
-    // An account's slots may come in several calls: it is added when the next account begins.
-    let (mut open, mut added) = (None, Ok(()));
-    let counts = maintenance.scan_partition(
-        prefix,
-        prefetcher,
-        &mut |hashed, account, slots| {
-            let finished = open.replace((hashed, account)).filter(|(last, _)| *last != hashed);
-            if added.is_ok() {
-                added = finished
-                    .map_or(Ok(()), |(last, account)| stream.add_account(last, &account))
-                    .and_then(|()| {
-                        slots.into_iter().try_for_each(|(slot, value)| stream.add_slot(slot, value))
-                    });
+/// The block of a round.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RoundBlock {
+    number: u64,
+    hash: B256,
+    /// The store's count of unwinds before the roots were noted.
+    unwind_count: usize,
+}
+
+/// The result of checking consecutive partitions.
+struct Step {
+    intact_count: u8,
+    /// The damage or the error at the partition after the intact ones, if the step ended there.
+    damage: Result<Option<String>, NodeError>,
+    took: Duration,
+}
+
+impl Round {
+    /// Notes the roots of the trie as it stands.
+    fn begin(chain: &Chain) -> Result<Self, NodeError> {
+        let unwind_count = chain.store.unwind_count();
+        let (number, hash, roots) = chain.trie.subtrie_roots()?;
+        Ok(Self { block: RoundBlock { number, hash, unwind_count }, roots })
+    }
+
+    /// Checks partition `first`, and the following ones until `time` has passed.
+    fn step(&self, chain: &Chain, first: u8, time: Duration) -> Step {
+        let (stopwatch, mut intact_count, mut damage) = (Stopwatch::start(), 0, Ok(None));
+        for prefix in (first..=u8::MAX).take(STEP_PARTITION_COUNT_MAX) {
+            damage = check_partition(chain, prefix, self.block, &self.roots[usize::from(prefix)]);
+            if !matches!(damage, Ok(None)) {
+                break;
             }
-        },
-        &mut damage,
-    );
-    let add_last = |()| open.map_or(Ok(()), |(last, account)| stream.add_account(last, &account));
-    if let Err(error) = added.and_then(add_last) {
-        let shard = maintenance.shard_of(prefix);
-        damage
-            .push(Damage { partition: Some(prefix), ..Damage::of_shard(shard, error.to_string()) });
+            intact_count += 1;
+            if stopwatch.elapsed() >= time {
+                break;
+            }
+        }
+        Step { intact_count, damage, took: stopwatch.elapsed() }
     }
-    Partition { root: stream.finish(), counts, damage }
+}
+
+impl RoundBlock {
+    /// Whether the block is in the chain and was never unwound. One that came again may not be on disk yet.
+    fn has_stayed(&self, store: &Store) -> Result<bool, NodeError> {
+        let is_there = store.header(self.number)?.is_some_and(|now| now.hash() == self.hash);
+        Ok(is_there && store.unwound_since(self.unwind_count).is_none_or(|to| to >= self.number))
+    }
+}
+
+impl Scrub {
+    /// Runs until the node stops.
+    pub(crate) async fn run(self) {
+        let stop = self.spawner.stop.clone();
+        // Stopped or done: either way it ends.
+        let _ = stop.run_until_cancelled(self.run_scrub()).await;
+    }
+
+    async fn run_scrub(self) {
+        metrics::gauge!("blockraft_state_damaged").set(0.0);
+        let mut next = 0;
+        loop {
+            sleep(self.throttle.round_pause).await;
+            let first = next;
+            let checked = match self.begin().await {
+                Ok(Some(round)) => self.check(Arc::new(round), &mut next).await,
+                // The block was never persisted or the trie is unavailable; the node handles both elsewhere.
+                Ok(None) | Err(_) => Ok(None),
+            };
+            match checked {
+                Ok(None) => {}
+                Ok(Some(damage)) => return self.refuse(damage).await,
+                Err(NodeError::State(StateError::Pruned { .. } | StateError::UnknownBlock(_))) => {
+                    tracing::debug!(
+                        partition = next,
+                        "state scrub interrupted: the block being checked was pruned or unwound"
+                    );
+                    // Skip a partition whose check alone outlasts the history, so that it does not starve the others.
+                    if next == first {
+                        next = next.wrapping_add(1);
+                    }
+                }
+                // Treat an unreadable state as damaged.
+                Err(error) => return self.refuse(format!("cannot be read: {error}")).await,
+            }
+        }
+    }
+
+    async fn begin(&self) -> Result<Option<Round>, NodeError> {
+        let chain = self.chain.clone();
+        let begin = move || {
+            let round = Round::begin(&chain);
+            chain.store.flush_idle_backlog();
+            round
+        };
+        let noting = self.spawner.tasks.spawn_blocking(begin).await;
+        let round = noting
+            .unwrap_or(Err(NodeError::TaskEnded("scrub task that records partition roots")))?;
+        for _ in 0..RETRIES_MAX {
+            if self.chain.store.persisted_head() >= round.block.number {
+                return Ok(Some(round));
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+        Ok(None)
+    }
+
+    /// Checks the partitions from `next` to the last, and moves `next` along. Returns the damage, if there is any.
+    async fn check(&self, round: Arc<Round>, next: &mut u8) -> Result<Option<String>, NodeError> {
+        loop {
+            let (chain, round, first) = (self.chain.clone(), round.clone(), *next);
+            let reading =
+                move || chain.trie.on_scrub_thread(|| round.step(&chain, first, STEP_TIME));
+            let read = self.spawner.tasks.spawn_blocking(reading).await;
+            let Step { intact_count, damage, took } =
+                read.unwrap_or(Err(NodeError::TaskEnded("reading of a partition")))?;
+            *next = first.wrapping_add(intact_count);
+            metrics::gauge!("blockraft_scrub_partitions")
+                .set(f64::from(first) + f64::from(intact_count));
+            if let Some(damage) = damage? {
+                return Ok(Some(damage));
+            }
+            let pause = self.throttle.pause * intact_count.into();
+            sleep(pause.max(took * self.throttle.rest)).await;
+            if *next == 0 {
+                break;
+            }
+        }
+        metrics::counter!("blockraft_scrub_rounds_total").increment(1);
+        tracing::debug!(block = round.block.number, "state scrub finished without finding damage");
+        Ok(None)
+    }
+
+    /// Reports the damage as a fault, which prevents this member from leading. Stops the node if it is the leader and only voter.
+    async fn refuse(self, damage: String) {
+        metrics::gauge!("blockraft_state_damaged").set(1.0);
+        tracing::error!(
+            %damage,
+            "THE STATE ON DISK IS DAMAGED: this node will not lead; stop it and run `blockraft db repair`"
+        );
+        let fault = format!("the state on disk is damaged: {damage}");
+        self.faults.set(Fault::Damage, Some(fault));
+        let mut status = self.raft.status();
+        let is_irreplaceable = |now: &RaftStatus| {
+            now.is_leader() && !now.members.iter().any(|m| m.voter && m.id != now.id)
+        };
+        // Without a sender the node stops already.
+        if status.wait_for(is_irreplaceable).await.is_ok() {
+            // As above.
+            let _ = self.failed.send(NodeError::StateDamaged(damage));
+        }
+    }
+}
+
+/// Computes the root of a partition from the state on disk as of a block. Returns `None` if it is `expected`, and
+/// [`StateError::UnknownBlock`] if the block has left the chain.
+pub(crate) fn check_partition(
+    chain: &Chain,
+    prefix: u8,
+    block: RoundBlock,
+    expected: &SubtrieRoot,
+) -> Result<Option<String>, NodeError> {
+    let store = &chain.store;
+    let root = chain.trie.flat_root(prefix, block.number);
+    if !block.has_stayed(store)? {
+        return Err(StateError::UnknownBlock(block.number).into());
+    }
+    let problem = match root {
+        Ok(root) if root == *expected => {
+            repair_table(chain, prefix);
+            return Ok(None);
+        }
+        Ok(_) => format!("its hash is not the one of block {}", block.number),
+        Err(NodeError::State(error @ StateError::Corrupt { .. })) => error.to_string(),
+        Err(NodeError::Trie(error @ TrieError::LeafOrder { .. })) => error.to_string(),
+        Err(error) => return Err(error),
+    };
+    if let Err(error) = chain.trie.distrust(prefix) {
+        tracing::warn!(
+            %error,
+            "failed to mark the state trie partition as damaged, so a restart may not detect the \
+             damage; stop the node and run `blockraft db repair`"
+        );
+    }
+    let records = store.damaged_records(prefix);
+    let place = format!("shard {}, partition {prefix:#04x}", store.shard_of(prefix));
+    Ok(Some(match records.first() {
+        Some(record) => format!("{record} ({place}: {problem})"),
+        None => format!("{place}: {problem}"),
+    }))
+}
+
+/// Rebuilds the trie's table of a partition with an intact flat state, if it is damaged. The next round repeats a failed attempt.
+fn repair_table(chain: &Chain, partition: u8) {
+    match chain.trie.repair_table(partition) {
+        Ok(false) => {}
+        Ok(true) => {
+            metrics::counter!("blockraft_trie_repairs_total").increment(1);
+            tracing::warn!(
+                partition,
+                "rebuilt a damaged partition of the on-disk state trie; check the disk if this recurs"
+            );
+        }
+        Err(error) => tracing::warn!(
+            %error, partition,
+            "failed to verify a partition of the on-disk state trie; the next scrub round will retry"
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::chain::tests::World;
+    use alloy_primitives::keccak256;
+    use blockraft_primitives::{CommittedBlock, LogEntry};
+    use blockraft_storage::AppliedStep;
+    use std::{
+        fs,
+        io::{Seek, SeekFrom, Write},
+    };
+
+    #[test]
+    fn scrub_does_not_report_a_reapplied_block_as_corruption() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 23);
+        world.admit_some();
+        let entry = world.build().entry;
+        world.apply_block(&entry);
+        let (chain, store) = (&world.chain, &world.chain.store);
+        store.persist().unwrap();
+        let Round { block, roots } = Round::begin(chain).unwrap();
+
+        let LogEntry::Block(content) = LogEntry::decode(&entry).unwrap() else { unreachable!() };
+        let (sealed, diff) = (store.block(1).unwrap().unwrap(), content.diff);
+        let again = Some(CommittedBlock { block: sealed, diff, access_list: content.access_list });
+        store.unwind(0, AppliedStep::blank(store.applied())).unwrap();
+        store.apply(AppliedStep { block: again, ..AppliedStep::blank(store.applied()) });
+        for (prefix, root) in (0..=u8::MAX).zip(&roots) {
+            let checked = check_partition(chain, prefix, block, root);
+            assert!(matches!(checked, Err(NodeError::State(StateError::UnknownBlock(1)))));
+        }
+    }
+
+    #[test]
+    fn scrub_step_ends_at_its_limits_or_at_a_damaged_partition() {
+        let dir = tempfile::tempdir().unwrap();
+        let world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 23);
+        let mut round = Round::begin(&world.chain).unwrap();
+        round.roots[100] = round.roots.iter().find(|it| **it != round.roots[100]).unwrap().clone();
+        for (first, time, expected) in [
+            (0, Duration::ZERO, (1, false)),
+            (0, Duration::MAX, (32, false)),
+            (250, Duration::MAX, (6, false)),
+            (90, Duration::MAX, (10, true)),
+        ] {
+            let step =
+                world.chain.trie.on_scrub_thread(|| round.step(&world.chain, first, time)).unwrap();
+            assert_eq!((step.intact_count, step.damage.unwrap().is_some()), expected, "{first}");
+        }
+    }
+
+    #[test]
+    fn online_scrub_locates_a_bit_flip() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("data");
+        let forks = [("shanghai", 0), ("cancun", 0), ("prague", 0)];
+        let mut world = World::new(&path, &forks, 23);
+        let grow = |world: &mut World| {
+            world.admit_some();
+            let entry = world.build().entry;
+            world.apply_block(&entry);
+        };
+        for _ in 0..5 {
+            grow(&mut world);
+        }
+        let begin = |world: &World| Round::begin(&world.chain).unwrap();
+        let round = begin(&world);
+        // The chain advances, but the round still checks the block at which it began.
+        for _ in 0..3 {
+            grow(&mut world);
+        }
+        world.chain.store.persist().unwrap();
+        let damaged = |world: &World, Round { block, roots }: &Round| -> Vec<String> {
+            let check =
+                |(prefix, root)| check_partition(&world.chain, prefix, *block, root).unwrap();
+            (0..=u8::MAX).zip(roots).filter_map(check).collect()
+        };
+        assert_eq!(damaged(&world, &round), Vec::<String>::new());
+
+        // A round reads what changed after its block from the history: the next one finds this.
+        let round = begin(&world);
+        let address = world.keys[2].address();
+        let hashed = keccak256(address);
+        let shard = usize::from(hashed[0]) * 4 / 256;
+        let file = path.join(format!("state-{shard:02}/mdbx.dat"));
+        let bytes = fs::read(&file).unwrap();
+        let record = [hashed.as_slice(), address.as_slice()].concat();
+        let mut open = fs::File::options().write(true).open(&file).unwrap();
+        for (place, _) in bytes.windows(record.len()).enumerate().filter(|(_, w)| *w == record) {
+            // Corrupt the address stored beside the key, which only the record's own check detects, and the balance.
+            for place in [place + 32, place + 32 + 31] {
+                open.seek(SeekFrom::Start(place as u64)).unwrap();
+                open.write_all(&[bytes[place] ^ 1]).unwrap();
+            }
+        }
+        let found = damaged(&world, &round);
+        assert_eq!(found.len(), 1, "{found:?}");
+        for word in [
+            format!("shard {shard}, partition {:#04x}", hashed[0]),
+            "table accounts".to_owned(),
+            format!("key {hashed}"),
+        ] {
+            assert!(found[0].contains(&word), "{found:?}");
+        }
+    }
 }

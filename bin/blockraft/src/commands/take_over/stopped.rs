@@ -6,7 +6,7 @@ use crate::{
     system::output::{self, shell_word},
 };
 use anyhow::Context;
-use blockraft_node::{maintenance, operator::TakeOverReport, settings_not_kept};
+use blockraft_node::{offline, operator::TakeOverReport, settings_not_kept};
 use blockraft_primitives::node_number;
 use blockraft_storage::{StorageError, Store};
 
@@ -16,7 +16,7 @@ pub(super) fn run(args: &TakeOverArgs) -> anyhow::Result<Option<TakeOverReport>>
         Err(StorageError::Locked { .. }) => return Ok(None),
         opened => opened?,
     };
-    let last = maintenance::take_over(&store, args.at)
+    let last = offline::take_over(&store, args.at)
         .with_context(|| format!("cannot take over the chain in {}", args.datadir.display()))?;
     let id = node_number(store.identity().node_id);
     output::progress(&format!(

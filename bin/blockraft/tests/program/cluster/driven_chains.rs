@@ -7,7 +7,7 @@ use crate::cluster::{
     upgrade::release,
 };
 use alloy_primitives::{Address, B256};
-use blockraft_node::JwtSecret;
+use blockraft_rpc::JwtSecret;
 use serde_json::{Value, json};
 use std::{fs, path::Path, time::Duration};
 

@@ -8,7 +8,7 @@ use crate::cluster::{
     },
 };
 use alloy_primitives::{Address, B256, TxKind};
-use blockraft_node::JwtSecret;
+use blockraft_rpc::JwtSecret;
 use jsonrpsee::http_client::{HeaderMap, HeaderValue, HttpClient, HttpClientBuilder};
 use serde_json::{Value, json};
 use std::{

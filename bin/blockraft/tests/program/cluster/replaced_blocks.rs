@@ -104,7 +104,7 @@ async fn pruning_replica_that_returns_ten_times_after_its_head_was_pruned_retire
     let member = format!("2={}/{}", replica.raft, replica.url.trim_start_matches("http://"));
     run(&voter.datadir, &["member", "remove", "2"]).unwrap();
     replica.stop().await;
-    blockraft_node::maintenance::reset_to_genesis(&replica.datadir, None).await.unwrap();
+    blockraft_node::offline::reset_to_genesis(&replica.datadir, None).await.unwrap();
     fs::remove_dir_all(replica.datadir.join("retired")).unwrap();
     run(&voter.datadir, &["member", "add", &member]).unwrap();
     replica.restart();

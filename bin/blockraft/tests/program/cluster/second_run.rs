@@ -4,7 +4,7 @@ use super::{
     address::{exchange, post},
     harness::{blockraft, call, client, eventually, free_ports},
 };
-use blockraft_node::JwtSecret;
+use blockraft_rpc::JwtSecret;
 use blockraft_test_support::{NodeProcess, has_loopback_aliases};
 use parking_lot::Mutex;
 use serde_json::{Value, json};

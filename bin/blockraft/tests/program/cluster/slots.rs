@@ -9,7 +9,7 @@ use crate::cluster::{
     harness::{Devnet, assert_same_chain, call, eventually, free_ports, signal, transfer},
 };
 use alloy_primitives::{Address, B256};
-use blockraft_node::JwtSecret;
+use blockraft_rpc::JwtSecret;
 use jsonrpsee::{core::ClientError, http_client::HttpClient};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};

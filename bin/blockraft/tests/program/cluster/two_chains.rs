@@ -8,7 +8,7 @@ use crate::cluster::{
     },
 };
 use alloy_primitives::{Address, B256};
-use blockraft_node::maintenance::reset_to_genesis;
+use blockraft_node::offline::reset_to_genesis;
 use serde_json::{Value, json};
 use std::{fs, path::Path, process::Command, time::Duration};
 use tempfile::TempDir;

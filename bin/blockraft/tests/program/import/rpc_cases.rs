@@ -5,7 +5,7 @@ use crate::import::{
     files::{errors, every_fork},
     server::Server,
 };
-use blockraft_node::JwtSecret;
+use blockraft_rpc::JwtSecret;
 use blockraft_test_support::{RpcClient, free_ports};
 use serde_json::Value;
 use std::{

@@ -1,0 +1,109 @@
+//! A member from start to stop.
+
+use crate::{NodeConfig, rpc};
+use blockraft_node::{CommandError, NodeError, NodeServices};
+use blockraft_primitives::{DevelopmentCommand, node_number};
+use blockraft_rpc::{Drain, RunningRpc, SavedStates};
+use futures::future::BoxFuture;
+use std::{net::SocketAddr, time::Duration};
+use tokio::time::Instant;
+
+/// How long the handover and open RPC connections may hold up a stop together.
+const RPC_STOP_TIMEOUT: Duration = Duration::from_millis(700);
+
+/// A running member.
+#[derive(Debug)]
+pub struct Node {
+    services: NodeServices,
+    rpc: RunningRpc,
+    drain: Drain,
+}
+
+impl Node {
+    /// Starts a member over its data directory. It serves reads as soon as this returns; writes
+    /// wait for a leader.
+    pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<Self, NodeError>> {
+        // Boxed, so that it is compiled here and not again in each program that calls it.
+        Box::pin(async move {
+            let services = NodeServices::start(config.services()).await?;
+            let rpc = rpc::start(&config, &services).await?;
+            services.notify_serving_clients().await;
+            tracing::info!(
+                node_id = node_number(services.node_id()),
+                raft = %config.raft.listen,
+                rpc = %rpc.local_addr(),
+                head = services.head_number(),
+                "node started"
+            );
+            Ok(Self { services, rpc, drain: config.rpc.drain })
+        })
+    }
+
+    /// Returns whether the chain is served read-only; see [`blockraft_node::is_read_only`].
+    pub fn read_only(&self) -> bool {
+        self.services.is_read_only()
+    }
+
+    /// Returns the address for clients, with the chosen port if the configured one was 0.
+    pub fn rpc_addr(&self) -> SocketAddr {
+        self.rpc.local_addr()
+    }
+
+    /// Returns the address of the Engine API, if it is served, with the chosen port if the
+    /// configured one was 0.
+    pub fn engine_addr(&self) -> Option<SocketAddr> {
+        self.rpc.engine_addr()
+    }
+
+    /// Begins to serve clients, if the configuration holds them.
+    pub fn admit_clients(&self) {
+        self.rpc.admit_clients();
+    }
+
+    /// Returns the block time that is in effect, in milliseconds.
+    pub fn block_time_ms(&self) -> u64 {
+        self.services.block_time_ms()
+    }
+
+    /// Returns a handle that saves and loads the state of a development chain.
+    pub fn saved_states(&self) -> SavedStates {
+        self.rpc.saved_states()
+    }
+
+    /// Executes a command of a development chain.
+    pub async fn develop(&self, command: DevelopmentCommand) -> Result<(), CommandError> {
+        self.services.develop(command).await
+    }
+
+    /// Completes once this member has a leader and has caught up with the cluster.
+    pub async fn ready(&self) -> Result<(), NodeError> {
+        self.services.ready().await
+    }
+
+    /// Completes with the error when the member fails fatally. The process should then exit, so
+    /// that another member leads.
+    pub async fn failed(&mut self) -> NodeError {
+        tokio::select! {
+            biased;
+            error = self.services.failed() => error,
+            () = self.rpc.closed() => NodeError::TaskEnded("RPC server"),
+        }
+    }
+
+    /// Shuts down gracefully. In order: closes the Engine API port; fails `/readyz` while still
+    /// serving, so that clients move elsewhere; closes WebSockets; transfers leadership; closes the
+    /// RPC port; persists the applied state.
+    pub async fn shutdown(self) {
+        self.rpc.stop_engine();
+        self.rpc.drain(self.drain).await;
+        let rpc_deadline = Instant::now() + RPC_STOP_TIMEOUT;
+        self.services.hand_over().await;
+        self.rpc.stop();
+        // Connections that stay open longer are cut.
+        let _ = tokio::time::timeout_at(rpc_deadline, self.rpc.stopped()).await;
+        self.services.shutdown().await;
+    }
+}
+
+#[cfg(test)]
+mod tests;

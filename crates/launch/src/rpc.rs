@@ -1,0 +1,90 @@
+//! Starts a member's client-facing servers: JSON-RPC and the Engine API.
+
+use crate::{EngineApiConfig, NodeConfig, RpcRuntime};
+use blockraft_node::{NodeError, NodeServices, unix_seconds};
+use blockraft_primitives::limits::RPC_CONNECTION_COUNT_MAX;
+use blockraft_rpc::{AdminConfig, EngineConfig, RpcConfig, RpcServer, RunningRpc};
+use std::sync::Arc;
+use tokio::runtime::Handle;
+
+/// Starts the servers on top of the member's services.
+pub(crate) async fn start(
+    config: &NodeConfig,
+    services: &NodeServices,
+) -> Result<RunningRpc, NodeError> {
+    let engine = config.engine_api.as_ref().map(|api| engine_config(api, services));
+    // The server takes members' names from the log, which is empty until the cluster is founded.
+    let member_names = config.raft.members.iter().map(|(_, member)| &member.rpc_addr);
+    let (runtime, overflow) = match config.rpc.runtime.clone() {
+        RpcRuntime::Shared => (Handle::current(), None),
+        RpcRuntime::Overflow(overflow) => (Handle::current(), Some(overflow)),
+        RpcRuntime::Dedicated(runtime) => (runtime, None),
+    };
+    let rpc_config = RpcConfig {
+        cors_origins: config.rpc.cors_domains.clone(),
+        hosts: config.rpc.virtual_hosts.iter().chain(member_names).cloned().collect(),
+        namespaces: config.rpc.namespaces.clone(),
+        certificate: config.rpc.certificate.clone(),
+        connection_count_max: connection_count_max(),
+        runtime: overflow,
+        client_version: config.rpc.client_version.clone(),
+        commit: config.rpc.commit.clone(),
+        ui: config.rpc.ui,
+        signers: config.rpc.signers.clone(),
+        test_key: config.rpc.test_key,
+        admin: config
+            .rpc
+            .admin_key
+            .map(|key| AdminConfig { key, allowlists: services.allowlists() }),
+        builds_test_blocks: config.development.is_some(),
+        script_host: config.rpc.script_host.clone(),
+        trace_timeout: config.rpc.trace_timeout,
+        activity: config.rpc.activity.clone(),
+        holds_clients: config.development.is_some(),
+        metrics: Some(Arc::new(services.metrics_page())),
+        finality: services.finality(),
+        engine,
+        ..RpcConfig::new(config.rpc.listen)
+    };
+    let start = RpcServer::start(rpc_config, services.rpc_context());
+    let rpc = runtime
+        .spawn(start)
+        .await
+        .map_err(|_| NodeError::TaskEnded("RPC server startup task"))?
+        .map_err(|error| NodeError::Rpc(error.into()))?;
+    let calls = rpc.member_calls();
+    services.serve_forwarded_calls(Box::new(move |request| {
+        let calls = calls.clone();
+        Box::pin(async move { calls.answer(request).await })
+    }));
+    if config.rpc.activity.is_some() {
+        let spawner = services.spawner();
+        let stop = spawner.stop.clone();
+        let telling = rpc.tell_activity();
+        spawner.tasks.spawn_on(async move { stop.run_until_cancelled(telling).await }, &runtime);
+    }
+    if let Some(address) = rpc.engine_addr() {
+        tracing::info!(%address, "Engine API server started");
+    }
+    Ok(rpc)
+}
+
+/// Clients get half of the files that this process may open; databases and other members need the rest.
+fn connection_count_max() -> usize {
+    let files = metrics_process::collector::collect().max_fds;
+    // 0 stands for no limit.
+    let files = files.filter(|count| *count > 0).map(|count| count as usize / 2);
+    files.unwrap_or(RPC_CONNECTION_COUNT_MAX).clamp(1, RPC_CONNECTION_COUNT_MAX)
+}
+
+/// Starts the task behind the Engine API, and returns the configuration of its server.
+fn engine_config(api: &EngineApiConfig, services: &NodeServices) -> EngineConfig {
+    EngineConfig {
+        listen: api.listen,
+        secret: api.secret,
+        hosts: api.virtual_hosts.clone(),
+        clock: Arc::new(unix_seconds),
+        calls: services.start_engine(),
+        commit: api.commit.clone(),
+    }
+}

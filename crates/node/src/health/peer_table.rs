@@ -1,0 +1,211 @@
+//! The table of peers: everything that this member has learned about the others by probing them.
+//!
+//! The table is plain data, which [`super::monitor`] fills. The exclusion of members and the inputs of fitness are functions of it
+//! here, the comparison of chains in [`super::comparison`], and readiness in [`super::status`].
+
+use super::{capabilities::Capabilities, status::SyncState};
+use crate::compat::unsupported;
+use blockraft_api::FollowStatus;
+use blockraft_membership::{ClockProbes, Comparison};
+use blockraft_primitives::{NodeId, node_number};
+use blockraft_raft::RaftStatus;
+use std::{collections::BTreeMap, time::Duration};
+use tokio::time::Instant;
+
+/// How long the row of a node that is not a member is kept after its last probe. A joining node knows no members yet.
+const NON_MEMBER_LIFETIME: Duration = Duration::from_secs(10);
+
+/// One row for each peer, and the state that carries over from one poll to the next.
+#[derive(Debug, Default)]
+pub(crate) struct PeerTable {
+    pub(crate) rows: BTreeMap<NodeId, Row>,
+    /// The peers' clocks and fitness.
+    pub(crate) clocks: ClockProbes<Instant>,
+    /// The features that the log requires, and the index of the settings entry that they follow from.
+    pub(crate) needed: (u64, Capabilities),
+    /// The last result of [`Self::exclusions`]. Every incoming request is checked against it.
+    pub(crate) excluded: BTreeMap<NodeId, String>,
+    pub(crate) comparison: Comparison,
+    pub(super) sync: SyncState,
+    /// The state of following, as this member has it as the leader, or as its leader last reported it.
+    pub(crate) follow: Option<FollowStatus>,
+}
+
+/// The known facts about one peer.
+#[derive(Debug, Default)]
+pub(crate) struct Row {
+    /// The program that it last reported. It is kept when the peer stops responding.
+    pub(crate) program: Option<Program>,
+    /// When the probe was sent that last checked its program.
+    pub(crate) probed_at: Option<Instant>,
+    /// Whether it had a URL to follow at that probe.
+    pub(crate) has_upstream: bool,
+}
+
+/// The program that a peer runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Program {
+    /// A release within the upgrade window, with its features.
+    Supported(Capabilities),
+    /// An older release.
+    Unsupported,
+}
+
+impl PeerTable {
+    /// Returns the row of a peer, which is created if necessary.
+    pub(crate) fn row(&mut self, peer: NodeId) -> &mut Row {
+        self.rows.entry(peer).or_default()
+    }
+
+    /// Removes the rows of nodes that are not members, unless they were probed recently.
+    pub(crate) fn prune(&mut self, raft: &RaftStatus, now: Instant) {
+        self.rows.retain(|id, row| {
+            if raft.members.iter().any(|member| member.id == *id) {
+                return true;
+            }
+            self.clocks.forget(*id);
+            row.probed_at.is_some_and(|at| now - at < NON_MEMBER_LIFETIME)
+        });
+    }
+
+    /// Sets the features that the log requires as of the settings entry at `index`.
+    ///
+    /// The leader checks all programs before it requires a feature. A row that lacks only the new
+    /// features therefore predates an upgrade, and is reset so that the peer is probed again.
+    pub(crate) fn require(&mut self, index: u64, needed: Capabilities) {
+        for row in self.rows.values_mut() {
+            if let Some(Program::Supported(features)) = &row.program
+                && features.lacks(&self.needed.1).is_none()
+                && features.lacks(&needed).is_some()
+            {
+                *row = Row::default();
+            }
+        }
+        self.needed = (index, needed);
+    }
+
+    /// Returns the peers that get no vote and no entries because of their program, each with the reason.
+    pub(crate) fn exclusions(&self) -> BTreeMap<NodeId, String> {
+        let reason = |id: NodeId, row: &Row| {
+            match row.program.as_ref()? {
+            Program::Unsupported => Some(unsupported::refusal(id)),
+            Program::Supported(features) => features.lacks(&self.needed.1).map(|missing| {
+                format!(
+                    "node {} runs a program without {missing}, which this chain needs: it gets no vote and no entries until a \
+                     newer release is installed there",
+                    node_number(id)
+                )
+            }),
+        }
+        };
+        self.rows.iter().filter_map(|(id, row)| Some((*id, reason(*id, row)?))).collect()
+    }
+
+    /// Returns whether a peer runs a release before the upgrade window.
+    pub(crate) fn is_unsupported(&self, peer: NodeId) -> bool {
+        self.rows.get(&peer).is_some_and(|row| row.program == Some(Program::Unsupported))
+    }
+
+    /// Returns the operator's message about the first peer that runs a release before the upgrade window.
+    pub(crate) fn refusal(&self) -> Option<String> {
+        self.rows.keys().find(|id| self.is_unsupported(**id)).copied().map(unsupported::refusal)
+    }
+
+    /// Returns the fit voter that has most of the log.
+    pub(crate) fn successor(&self, raft: &RaftStatus) -> Option<NodeId> {
+        let is_fit = |id| self.clocks.is_fit(id) && !self.excluded.contains_key(&id);
+        let fit = raft.members.iter().filter(|member| member.voter && is_fit(member.id));
+        fit.max_by_key(|member| member.matched_index).map(|member| member.id)
+    }
+
+    /// Returns, for each other voter that has responded to a probe, whether it has a URL to follow and whether it is fit now.
+    pub(crate) fn upstreams(&self, raft: &RaftStatus) -> Vec<(bool, bool)> {
+        let voters = raft.members.iter().filter(|member| member.voter && member.id != raft.id);
+        let rows = voters.filter_map(|voter| self.rows.get_key_value(&voter.id));
+        rows.filter(|(_, row)| row.program.is_some())
+            .map(|(id, row)| (row.has_upstream, self.clocks.is_fit(*id)))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use blockraft_membership::ClockSample;
+    use blockraft_raft::MemberStatus;
+
+    /// Node 1 of the voters 1 to 3 and the learner 4. A higher number has more of the log.
+    fn raft() -> RaftStatus {
+        let member = |id| MemberStatus {
+            id,
+            member: Default::default(),
+            voter: id < 4,
+            matched_index: Some(id),
+            answers: None,
+        };
+        RaftStatus { id: 1, members: [1, 2, 3, 4].map(member).into(), ..RaftStatus::default() }
+    }
+
+    fn supported(features: &str) -> Option<Program> {
+        Some(Program::Supported(serde_json::from_str(features).unwrap()))
+    }
+
+    #[test]
+    fn incompatible_peer_is_excluded_and_never_chosen_as_next_leader() {
+        let (current, old) = (supported(r#"["settings","later"]"#), Some(Program::Unsupported));
+        for (claim, program, is_fit, reason, successor) in [
+            ("fit", current.clone(), Some(true), None, 3),
+            ("unfit", current.clone(), Some(false), None, 2),
+            ("silent", current.clone(), None, None, 2),
+            ("never probed", None, None, None, 2),
+            ("lacks a feature", supported(r#"["settings"]"#), Some(true), Some("without later"), 2),
+            ("before the window", old.clone(), Some(true), Some("0.2.0"), 2),
+            ("before the window, and silent", old.clone(), None, Some("stop all members"), 2),
+        ] {
+            let needed = (1, serde_json::from_str(r#"["settings","later"]"#).unwrap());
+            let mut table = PeerTable { needed, ..PeerTable::default() };
+            for (id, program, is_fit) in
+                [(2, &current, Some(true)), (3, &program, is_fit), (4, &current, Some(true))]
+            {
+                table.row(id).program.clone_from(program);
+                if let Some(is_fit) = is_fit {
+                    let (sent_at, received_at) = (Instant::now(), Instant::now());
+                    table
+                        .clocks
+                        .record(id, ClockSample { unix_ms: 0, is_fit, sent_at, received_at });
+                }
+            }
+            table.excluded = table.exclusions();
+            assert_eq!(table.excluded.len(), usize::from(reason.is_some()), "{claim}");
+            assert!(reason.is_none_or(|reason| table.excluded[&3].contains(reason)), "{claim}");
+            assert_eq!(table.refusal().is_some(), program == old, "{claim}");
+            assert_eq!(table.successor(&raft()), Some(successor), "{claim}");
+        }
+    }
+
+    #[test]
+    fn new_requirement_excludes_a_peer_only_after_another_probe() {
+        let features = |names: &str| serde_json::from_str(names).unwrap();
+        let mut table = PeerTable::default();
+        table.require(1, features(r#"["settings"]"#));
+        table.row(2).program = supported(r#"["settings"]"#);
+        table.row(3).program = supported("[]");
+        table.require(2, features(r#"["settings","later"]"#));
+        assert!(table.exclusions().keys().eq(&[3]));
+        table.row(2).program = supported(r#"["settings"]"#);
+        table.require(3, features(r#"["settings","later"]"#));
+        assert!(table.exclusions().keys().eq(&[2, 3]));
+    }
+
+    #[test]
+    fn peer_table_entry_of_a_non_member_expires() {
+        let (start, mut table) = (Instant::now(), PeerTable::default());
+        for id in [2, 9] {
+            table.row(id).probed_at = Some(start);
+        }
+        for (now, expected) in [(start, &[2, 9][..]), (start + NON_MEMBER_LIFETIME, &[2])] {
+            table.prune(&raft(), now);
+            assert!(table.rows.keys().eq(expected));
+        }
+    }
+}

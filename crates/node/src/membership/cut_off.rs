@@ -1,0 +1,83 @@
+//! A member that no leader contacts. It introduces itself to the others, so that the leader learns its address if it has moved,
+//! and so that it learns if it was removed.
+
+use super::introduction::Introducer;
+use crate::health::faults::{Fault, Faults};
+use blockraft_membership::Introduction;
+use blockraft_primitives::node_number;
+use blockraft_raft::RaftNode;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use tokio::time::sleep;
+
+/// The interval at which the member checks whether its leader has fallen silent.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The additional pause after a round of introductions.
+const ROUND_PAUSE: Duration = Duration::from_millis(750);
+
+/// The task of every member; it acts while the member is cut off.
+pub(crate) struct CutOffTask {
+    pub(crate) raft: RaftNode,
+    pub(crate) introducer: Arc<Introducer>,
+    pub(crate) faults: Faults,
+    /// The silence of the leader after which the member looks for it. A leader does not notify a
+    /// member that it removes.
+    pub(crate) silence_max: Duration,
+}
+
+impl CutOffTask {
+    /// Runs until it is dropped.
+    pub(crate) async fn run(self) {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if self.raft.last_log_index().is_none() {
+                continue;
+            }
+            if !self.has_lost_contact() {
+                self.faults.set(Fault::NotMember, None);
+                continue;
+            }
+            if let Some(leader) = self.find_leader().await {
+                let removal = removal(&self.introducer.own(), &leader);
+                if self.faults.set(Fault::NotMember, removal.clone()) {
+                    tracing::error!("{}", removal.unwrap_or_default());
+                }
+            }
+            sleep(ROUND_PAUSE).await;
+        }
+    }
+
+    fn has_lost_contact(&self) -> bool {
+        let status = self.raft.status().borrow().clone();
+        let leader = status.leader.filter(|leader| *leader != status.id);
+        let silence = leader.and_then(|leader| self.raft.silences().remove(&leader));
+        status.is_cut_off || silence.is_some_and(|silence| silence > self.silence_max)
+    }
+
+    /// Introduces this node at all addresses that it knows, and then to the leader that those nodes name. Returns the leader's
+    /// response.
+    async fn find_leader(&self) -> Option<Introduction> {
+        let own = self.introducer.own();
+        let configured = self.introducer.configured_members().values().map(|m| &m.raft_addr);
+        let others =
+            own.members.iter().filter(|(id, _)| **id != own.id).map(|(_, address)| address);
+        let addresses: BTreeSet<_> = others.chain(configured).collect();
+        let asked = addresses.into_iter().map(|address| self.introducer.ask(address));
+        let responses = futures::future::join_all(asked).await;
+        let mut others = responses.iter().flatten().filter(|other| other.id != own.id);
+        let address = others.find_map(|other| other.members.get(&other.leader?))?;
+        let leader = self.introducer.ask(address).await.ok()?;
+        (leader.leader == Some(leader.id) && leader.id != own.id).then_some(leader)
+    }
+}
+
+/// Returns a message for the operator if this machine is not in the leader's membership.
+fn removal(own: &Introduction, leader: &Introduction) -> Option<String> {
+    let number = node_number(own.id);
+    (!leader.members.keys().any(|id| node_number(*id) == number)).then(|| {
+        format!(
+            "node {number} was removed from its cluster, which node {} leads: stop it. To bring it back, save and then remove its data \
+             directory and run `blockraft member add`",
+            node_number(leader.id)
+        )
+    })
+}

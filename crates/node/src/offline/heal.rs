@@ -1,0 +1,96 @@
+//! Offline self-repair of a node whose state differs from the chain's: from its log, else from another member, else by re-executing
+//! its blocks.
+
+use super::{
+    Maintenance, RepairReport, SnapshotPeer, StoreOptions, locate, repair, repair_by_replay,
+    repair_from_peer, scrub, survey,
+};
+use crate::{ServicesConfig, error::NodeError, worker::on_worker};
+use blockraft_primitives::node_number;
+use blockraft_storage::{StorageError, transfer};
+use std::{collections::BTreeSet, path::Path, thread, time::Duration};
+use tokio::runtime::Handle;
+
+/// How often it looks whether the node that has just stopped has let go of the directory.
+const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);
+const LOCK_RETRIES_MAX: usize = 200;
+
+/// Checks the whole state on disk and rebuilds the damaged shards. If none is damaged, the fault was in memory, and the trie is
+/// rebuilt when the node starts.
+///
+/// # Errors
+/// Neither this directory nor any other member has what the state could be rebuilt from.
+pub async fn heal(config: ServicesConfig) -> Result<RepairReport, NodeError> {
+    let runtime = Handle::current();
+    on_worker(move || heal_blocking(&config, &runtime)).await
+}
+
+fn heal_blocking(config: &ServicesConfig, runtime: &Handle) -> Result<RepairReport, NodeError> {
+    let mut maintenance = open(&config.datadir)?;
+    let mut report = scrub(&maintenance, |_| {})?;
+    locate(&mut maintenance, &mut report)?;
+    for damage in &report.damage {
+        tracing::error!(%damage, "the state on disk is damaged; attempting an automatic repair");
+    }
+    let mut problems = match repair(&mut maintenance, &report, None, |_| {}) {
+        Ok(repaired) => return Ok(repaired),
+        Err(error) => vec![error.to_string()],
+    };
+    let own = node_number(maintenance.identity().node_id);
+    // Where the log says that they are, and where the operator expects them.
+    let members = survey(&maintenance)?.members.into_iter();
+    let members = members.map(|(id, member)| (node_number(id), member.raft_addr));
+    let expected = config.raft.members.iter().map(|(id, member)| (*id, member.raft_addr.clone()));
+    let peers: BTreeSet<(u64, String)> = members.chain(expected).collect();
+    for (id, address) in peers.into_iter().filter(|(id, _)| *id != own) {
+        tracing::info!(
+            peer = id,
+            address,
+            "downloading the state from a peer to repair this member"
+        );
+        let peer = (&SnapshotPeer { id, address }, config.raft.security.clone());
+        let mut log = log_progress("pulling the state");
+        match repair_from_peer(&mut maintenance, &report, peer, runtime, &mut log, |_| {}) {
+            Ok(repaired) => return Ok(repaired),
+            Err(error) => problems.push(format!("from node {id}: {error}")),
+        }
+    }
+    tracing::info!(
+        "no other member can supply the state; rebuilding it by re-executing the stored blocks"
+    );
+    let mut log = log_progress("re-executing the stored blocks");
+    repair_by_replay(&mut maintenance, &report, &mut log, |_| {}).map_err(|error| {
+        NodeError::NoSource(format!(
+            "{}; re-executing the stored blocks also failed: {error}",
+            problems.join("; ")
+        ))
+    })
+}
+
+/// Returns a callback that logs every tenth of the work.
+fn log_progress(work: &'static str) -> impl FnMut(transfer::Progress) + Send {
+    let mut tenth = 0;
+    move |progress| {
+        let percent = progress.percent();
+        if std::mem::replace(&mut tenth, percent / 10) < percent / 10 {
+            tracing::info!(percent, "{work}");
+        }
+    }
+}
+
+fn open(datadir: &Path) -> Result<Maintenance, NodeError> {
+    Ok(retry_while_locked(|| Maintenance::open(datadir, StoreOptions::default()))?)
+}
+
+/// Opens a directory once the node that has just stopped has let go of it.
+pub(super) fn retry_while_locked<T>(
+    open: impl Fn() -> Result<T, StorageError>,
+) -> Result<T, StorageError> {
+    for _ in 0..LOCK_RETRIES_MAX {
+        match open() {
+            Err(StorageError::Locked { .. }) => thread::sleep(LOCK_RETRY_PAUSE),
+            opened => return opened,
+        }
+    }
+    open()
+}

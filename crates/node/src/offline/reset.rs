@@ -1,0 +1,33 @@
+//! Resets a data directory whose chain is being abandoned.
+
+use super::heal::retry_while_locked;
+use crate::{NodeError, membership::split_brain::advance_usage, worker::on_worker};
+use blockraft_membership::UsageMark;
+use blockraft_storage::Store;
+use std::path::Path;
+
+/// Retires a directory's chain, so that its node rejoins the cluster as if it had lost its disk. If `unused_at` is given and
+/// a client has used the chain since that mark, it is left unchanged.
+pub async fn reset_to_genesis(
+    datadir: &Path,
+    unused_at: Option<UsageMark>,
+) -> Result<(), NodeError> {
+    let datadir = datadir.to_owned();
+    on_worker(move || {
+        let store = retry_while_locked(|| Store::open(&datadir))?;
+        if unused_at.is_some_and(|mark| advance_usage(mark, &store).is_none()) {
+            return Ok(());
+        }
+        let reason = match unused_at {
+            Some(_) => "a second cluster took precedence",
+            None => "a majority had another chain",
+        };
+        let path = store.retire_chain(reason)?;
+        tracing::warn!(
+            "the abandoned chain is kept in {}: back it up or remove it with `blockraft db retired`",
+            path.display()
+        );
+        Ok(())
+    })
+    .await
+}

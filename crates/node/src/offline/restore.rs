@@ -1,0 +1,161 @@
+//! Restores a data directory from a backup, as the first member of a new cluster.
+
+use crate::{
+    NodeError,
+    chain::trie,
+    membership::{
+        bootstrap::give_new_id,
+        split_brain::{advance_usage, usage_mark},
+    },
+};
+use alloy_consensus::Transaction as _;
+use blockraft_membership::UsageMark;
+use blockraft_primitives::{ClusterGenesis, NodeId};
+use blockraft_raft::{Member, go_alone, members_at};
+use blockraft_storage::{
+    Identity, MarkerFile, Staging, StorageError, Store, has_chain,
+    transfer::{
+        Progress,
+        backup::{BackupReader, check_rules},
+    },
+};
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeMap, ops::RangeInclusive, path::Path};
+
+/// The last blocks of a backup without a genesis that are searched for a chain id.
+const CHAIN_ID_BLOCK_COUNT_MAX: usize = 10_000;
+
+/// The backup that a chain was restored from. It is kept in [`MarkerFile::Restored`], because Raft
+/// replaces the backup's membership as soon as it runs.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Restored {
+    /// The Raft id of the restored member.
+    node_id: NodeId,
+    /// The members of the cluster that the backup was taken in.
+    pub(crate) members: BTreeMap<NodeId, Member>,
+    pub(crate) usage: UsageMark,
+}
+
+/// The result of [`restore`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RestoreReport {
+    /// The restored blocks, which begin with the genesis block if none is missing.
+    pub blocks: RangeInclusive<u64>,
+    /// Whether an earlier call had already put the backup in place.
+    pub was_complete: bool,
+}
+
+/// The record of a restore that has begun to replace the directory's content. It outlives the restore.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RestoreIntent {
+    node_id: NodeId,
+    member: Member,
+    /// The end of the log, which moves when a node runs on the directory.
+    last_log_index: Option<u64>,
+}
+
+impl Restored {
+    /// Returns the backup of a restored chain that no client has used. Deletes an outdated marker.
+    pub(crate) fn load(datadir: &Path, store: &Store) -> Result<Option<Self>, StorageError> {
+        let current = Self::of(store)?;
+        if !current.members.is_empty() && !current.members.contains_key(&current.node_id) {
+            // Raft has not run yet. Earlier releases wrote no marker.
+            return Ok(Some(current));
+        }
+        let Some(stored) = MarkerFile::Restored.read::<Self>(datadir) else { return Ok(None) };
+        match advance_usage(stored.usage, store).filter(|_| stored.node_id == current.node_id) {
+            Some(usage) => Ok(Some(Self { usage, ..stored })),
+            None => MarkerFile::Restored.remove(datadir).map(|()| None),
+        }
+    }
+
+    fn of(store: &Store) -> Result<Self, StorageError> {
+        let (node_id, members) = (store.identity().node_id, members_at(&store.applied())?);
+        Ok(Self { node_id, members, usage: usage_mark(store) })
+    }
+}
+
+impl RestoreIntent {
+    fn of(store: &Store, member: Member) -> Result<Self, StorageError> {
+        let last_log_index = store.raft_log().bounds()?.last;
+        Ok(Self { node_id: store.identity().node_id, member, last_log_index })
+    }
+}
+
+/// Makes a data directory from a backup. Its member is then the only one of a cluster. The call can be
+/// repeated until a node has run on the directory.
+///
+/// # Errors
+/// The directory holds a chain already, or the backup is damaged or does not match `genesis`. Nothing has changed then, and there
+/// is no directory where there was none.
+pub fn restore(
+    datadir: &Path,
+    genesis: &ClusterGenesis,
+    identity: &Identity,
+    backup: BackupReader,
+    member: Member,
+    progress: &mut dyn FnMut(Progress),
+) -> Result<RestoreReport, NodeError> {
+    let has_rules = backup.genesis().map(|own| check_rules(own, genesis)).transpose()?.is_some();
+    if has_chain(datadir) {
+        // A directory that was initialised for this restore and never used may be replaced.
+        blockraft_storage::init(datadir, genesis, identity)?;
+        let store = Store::open(datadir)?;
+        let intent = RestoreIntent::of(&store, member.clone())?;
+        if MarkerFile::Intent.read(datadir) == Some(intent) {
+            // Backups with one head may differ in the pool or the settings.
+            let verified = backup.verify(Some(genesis), progress)?;
+            if verified.head.1 != store.head().hash()
+                || verified.applied != store.applied().position
+            {
+                return Err(NodeError::InUse(datadir.to_owned()));
+            }
+            blockraft_storage::sync_dir(datadir)?;
+            let blocks = store.first_block()?..=store.head_number();
+            return Ok(RestoreReport { blocks, was_complete: true });
+        }
+        if store.head().number > 0 || store.raft_log().bounds()?.last.is_some() {
+            return Err(NodeError::InUse(datadir.to_owned()));
+        }
+    }
+    let staging = Staging::begin(datadir, genesis, identity)?;
+    let blocks = {
+        let mut store = Store::open(staging.path())?;
+        give_new_id(&mut store)?;
+        let staged = store.stage_from(backup, progress)?;
+        if !has_rules {
+            check_chain_id(staged.store())?;
+        }
+        trie::build_table(staged.store())?;
+        let applied = staged.store().applied();
+        store.install(staged)?;
+        go_alone(&store.raft_log(), &applied, store.identity().node_id, member.clone())?;
+        MarkerFile::Restored.write(datadir, &Restored::of(&store)?)?;
+        MarkerFile::Intent.write(datadir, &RestoreIntent::of(&store, member)?)?;
+        store.first_block()?..=store.head_number()
+    };
+    staging.adopt()?;
+    Ok(RestoreReport { blocks, was_complete: false })
+}
+
+/// Compares the chain id of the genesis with that of the newest transaction: a backup of an earlier release has no other record of
+/// it. A development chain may have changed its id.
+fn check_chain_id(store: &Store) -> Result<(), StorageError> {
+    let genesis = store.genesis();
+    if genesis.options.development {
+        return Ok(());
+    }
+    for number in (store.first_block()?..=store.head_number()).rev().take(CHAIN_ID_BLOCK_COUNT_MAX)
+    {
+        let Some(block) = store.block(number)? else { continue };
+        let Some(got) = block.transactions.iter().find_map(|tx| tx.chain_id()) else { continue };
+        if got == genesis.spec.chain_id {
+            break;
+        }
+        let differences = format!("config.chainId: {got}, not {}", genesis.spec.chain_id);
+        return Err(StorageError::AnotherBackupRules { differences });
+    }
+    Ok(())
+}

@@ -1,0 +1,139 @@
+//! Rehashes every subtree from the flat state and compares the root with the header's.
+
+use super::{Damage, Maintenance};
+use crate::error::NodeError;
+use alloy_primitives::B256;
+use blockraft_storage::{Prefetcher, ScanCounts};
+use blockraft_trie::{RootStream, SubtrieRoot, assemble_root};
+use parking_lot::Mutex;
+use rayon::prelude::*;
+use serde::Serialize;
+
+/// Partitions of the state.
+const PARTITIONS: usize = 256;
+
+/// The progress of a scrub.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// The number of finished partitions, out of 256.
+    pub partitions: usize,
+    /// Accounts hashed.
+    pub accounts: usize,
+    /// Slots hashed.
+    pub slots: usize,
+}
+
+/// The result of a scrub.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ScrubReport {
+    /// The block whose state was read.
+    pub block: u64,
+    /// Root of the flat state.
+    pub state_root: B256,
+    /// The state root in the block's header.
+    pub expected_state_root: B256,
+    /// Accounts hashed.
+    pub accounts: usize,
+    /// Slots hashed.
+    pub slots: usize,
+    /// Everything that is wrong; empty when the state is the chain's.
+    pub damage: Vec<Damage>,
+}
+
+impl ScrubReport {
+    /// Whether the flat state hashes to the header's root.
+    pub fn root_matches(&self) -> bool {
+        self.state_root == self.expected_state_root
+    }
+
+    /// Whether nothing is wrong.
+    pub fn is_clean(&self) -> bool {
+        self.root_matches() && self.damage.is_empty()
+    }
+}
+
+/// Reads all shards, on the rayon pool of the caller. `progress` is called after each partition.
+///
+/// # Errors
+/// Damage on disk is not an error: it is listed in the report.
+pub fn scrub(
+    maintenance: &Maintenance,
+    progress: impl Fn(Progress) + Sync,
+) -> Result<ScrubReport, NodeError> {
+    let (done, prefetcher) = (Mutex::new(Progress::default()), Prefetcher::bulk());
+    let scan = |prefix: u8| {
+        let scanned = scan_partition(maintenance, prefix, &prefetcher);
+        let mut done = done.lock();
+        done.partitions += 1;
+        done.accounts += scanned.counts.accounts;
+        done.slots += scanned.counts.slots;
+        progress(*done);
+        scanned
+    };
+    let shards = (0..maintenance.shard_count()).into_par_iter();
+    // One large contract occupies one thread in each of the two scans, so they run side by side.
+    let (partitions, rest): (Vec<Partition>, Vec<_>) = rayon::join(
+        || (0..=u8::MAX).into_par_iter().map(scan).collect(),
+        || shards.map(|shard| maintenance.scan_rest(shard)).collect(),
+    );
+    assert_eq!(partitions.len(), PARTITIONS, "every first byte is a partition");
+
+    let mut damage = maintenance.check();
+    let mut counts = vec![ScanCounts::default(); maintenance.shard_count()];
+    let mut roots = Vec::with_capacity(PARTITIONS);
+    for (prefix, partition) in (0..=u8::MAX).zip(partitions) {
+        counts[maintenance.shard_of(prefix)] += partition.counts;
+        damage.extend(partition.damage);
+        roots.push(partition.root);
+    }
+    for (shard, (rest, sum)) in rest.into_iter().zip(&counts).enumerate() {
+        damage.extend(rest);
+        damage.extend(maintenance.check_counts(shard, *sum));
+    }
+    let head = maintenance.head();
+    let report = ScrubReport {
+        block: head.number,
+        state_root: assemble_root(&roots)?,
+        expected_state_root: head.state_root,
+        accounts: counts.iter().map(|sum| sum.accounts).sum(),
+        slots: counts.iter().map(|sum| sum.slots).sum(),
+        damage,
+    };
+    Ok(report)
+}
+
+struct Partition {
+    root: SubtrieRoot,
+    counts: ScanCounts,
+    damage: Vec<Damage>,
+}
+
+fn scan_partition(maintenance: &Maintenance, prefix: u8, prefetcher: &Prefetcher) -> Partition {
+    let mut damage = Vec::new();
+    let mut stream = RootStream::new(prefix);
+    // An account's slots may come in several calls: it is added when the next account begins.
+    let (mut open, mut added) = (None, Ok(()));
+    let counts = maintenance.scan_partition(
+        prefix,
+        prefetcher,
+        &mut |hashed, account, slots| {
+            let finished = open.replace((hashed, account)).filter(|(last, _)| *last != hashed);
+            if added.is_ok() {
+                added = finished
+                    .map_or(Ok(()), |(last, account)| stream.add_account(last, &account))
+                    .and_then(|()| {
+                        slots.into_iter().try_for_each(|(slot, value)| stream.add_slot(slot, value))
+                    });
+            }
+        },
+        &mut damage,
+    );
+    let add_last = |()| open.map_or(Ok(()), |(last, account)| stream.add_account(last, &account));
+    if let Err(error) = added.and_then(add_last) {
+        let shard = maintenance.shard_of(prefix);
+        damage
+            .push(Damage { partition: Some(prefix), ..Damage::of_shard(shard, error.to_string()) });
+    }
+    Partition { root: stream.finish(), counts, damage }
+}

@@ -1,0 +1,281 @@
+//! Starts and stops a member's services: everything below its RPC server.
+
+mod backend;
+mod peer_handler;
+mod raft;
+mod storage;
+mod tasks;
+
+use crate::{
+    ServicesConfig,
+    chain::{BlockBuilder, Chain, ChainMode},
+    engine::Engine,
+    error::{CommandError, NodeError},
+    follow::Sources,
+    observe::telemetry,
+};
+use blockraft_api::{AllowlistBackend, EngineCall, ForkOpener, RpcContext};
+use blockraft_primitives::{
+    DevelopmentCommand, DevelopmentOutcome, Finality, NodeId, limits::ENGINE_CALL_QUEUE_LEN_MAX,
+    node_number,
+};
+use blockraft_raft::Spawner;
+use blockraft_storage::Store;
+use futures::future::BoxFuture;
+use metrics_exporter_prometheus::PrometheusHandle;
+use raft::Consensus;
+use std::{fmt, sync::Arc, time::Duration};
+use storage::Persister;
+use tasks::Tasks;
+use tokio::sync::{mpsc, watch};
+
+pub use peer_handler::ForwardedCallHandler;
+
+/// How long a leader that stops waits for another to take over. Where all members stop at once, none will.
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(400);
+/// How long tasks may take to end.
+const TASKS_STOP_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a start may wait for a leader before clients are served: that of the only member of a cluster, and that of a member
+/// with a consensus client.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pause before the settings are looked at again.
+const AGREEMENT_PAUSE: Duration = Duration::from_millis(5);
+/// How long [`NodeServices::ready`] waits for a leader, seconds.
+const READY_TIMEOUT_S: u64 = 30;
+
+/// The running services of a member: its store, its Raft node and its tasks.
+pub struct NodeServices {
+    builder: Arc<BlockBuilder>,
+    chain: Arc<Chain>,
+    tasks: Tasks,
+    spawner: Spawner,
+    persister: Persister,
+    metrics: PrometheusHandle,
+    fork_opener: Option<Arc<dyn ForkOpener>>,
+}
+
+impl fmt::Debug for NodeServices {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeServices").field("node_id", &self.node_id()).finish_non_exhaustive()
+    }
+}
+
+impl NodeServices {
+    /// Opens the data directory, and starts Raft and all tasks.
+    pub fn start(config: ServicesConfig) -> BoxFuture<'static, Result<Self, NodeError>> {
+        // Boxed, so that it is compiled here and not again in each program that calls it.
+        Box::pin(Self::start_parts(config))
+    }
+
+    async fn start_parts(config: ServicesConfig) -> Result<Self, NodeError> {
+        let metrics = telemetry::install()?;
+        let spawner = Spawner::default();
+        let (store, builder, base_maintenance) = storage::open(&config, &spawner).await?;
+        let chain = builder.chain.clone();
+        let sources = Sources::open(&config.follow, &chain).await?;
+        let persister = Persister::start(&config, &store)?;
+        let consensus = Consensus::start(&config, &chain, &persister.persistence, &spawner).await?;
+        let tasks = Tasks::start(
+            &config,
+            &builder,
+            &persister.persistence,
+            (consensus, sources),
+            &spawner,
+        )?;
+        if let Some(maintenance) = base_maintenance {
+            spawner.spawn_critical(
+                "fork state replication task",
+                maintenance.run(tasks.peers.clone()),
+            );
+        }
+        if config.raft.is_standalone && config.raft.members.len() == 1 {
+            // A single-member cluster waits for its own election and applies the rest of its log, so that the first client
+            // finds a leader and every write that was acknowledged before a crash. After the timeout, clients wait instead.
+            let mut status = tasks.raft.status();
+            let caught_up = async {
+                if status.wait_for(|now| now.is_leader()).await.is_ok() {
+                    let _ = tasks.raft.barrier().await;
+                }
+            };
+            let _ = tokio::time::timeout(ELECTION_TIMEOUT, caught_up).await;
+        }
+        if config.rpc.has_engine_api && config.raft.members.len() > 1 {
+            // Catch up with the cluster first: a consensus client does not fail over while it can reach this member.
+            let mut cluster = tasks.cluster.clone();
+            let ready = cluster.wait_for(|status| status.unready_reasons().is_empty());
+            let _ = tokio::time::timeout(ELECTION_TIMEOUT, ready).await;
+        }
+        spawner.spawn_critical("maintenance of metrics", telemetry::drain_samples(metrics.clone()));
+        let development_opener = config.development.and_then(|options| options.fork_opener);
+        let fork_opener = development_opener.or(config.fork.opener);
+        Ok(Self { builder, chain, tasks, spawner, persister, metrics, fork_opener })
+    }
+
+    /// Returns this member's Raft id.
+    pub fn node_id(&self) -> NodeId {
+        self.chain.store.identity().node_id
+    }
+
+    /// Returns the number of the head block.
+    pub fn head_number(&self) -> u64 {
+        self.chain.store.head().number
+    }
+
+    /// Returns the spawner whose tasks end with the services.
+    pub fn spawner(&self) -> &Spawner {
+        &self.spawner
+    }
+
+    /// Returns whether the chain is served read-only; see [`crate::is_read_only`].
+    pub fn is_read_only(&self) -> bool {
+        self.tasks.mode == ChainMode::ReadOnly
+    }
+
+    /// Returns the handles through which the RPC server reads the chain and submits transactions.
+    pub fn rpc_context(&self) -> RpcContext {
+        backend::context(&self.builder, &self.tasks, self.fork_opener.clone())
+    }
+
+    /// Returns the backend of the `perm_` methods.
+    pub fn allowlists(&self) -> Arc<dyn AllowlistBackend> {
+        Arc::new(self.tasks.settings.clone())
+    }
+
+    /// Returns the safe and the finalized block, if a consensus client chooses them.
+    pub fn finality(&self) -> Option<watch::Receiver<Finality>> {
+        (self.tasks.mode == ChainMode::ConsensusClient).then(|| self.chain.finality.subscribe())
+    }
+
+    /// Returns a function that renders all metrics in Prometheus' text format.
+    pub fn metrics_page(&self) -> impl Fn() -> String + Send + Sync + use<> {
+        let metrics = self.metrics.clone();
+        let store = self.chain.store.clone();
+        let codes = self.builder.codes.clone();
+        move || telemetry::page(&metrics, &store, &codes)
+    }
+
+    /// Starts the task behind the Engine API, and returns its queue.
+    pub fn start_engine(&self) -> mpsc::Sender<EngineCall> {
+        let (sender, calls) = mpsc::channel(ENGINE_CALL_QUEUE_LEN_MAX);
+        let engine = Engine::new(self.builder.clone(), &self.tasks.peers, &self.spawner);
+        self.spawner.spawn_critical("engine", engine.run(calls));
+        sender
+    }
+
+    /// Passes the calls that other members forward to `handler`. Only the first handler is kept.
+    pub fn serve_forwarded_calls(&self, handler: ForwardedCallHandler) {
+        let _ = self.tasks.calls.set(handler);
+    }
+
+    /// Notifies the block producer that clients can reach this member.
+    pub async fn notify_serving_clients(&self) {
+        self.tasks.producer.serve().await;
+    }
+
+    /// Returns the block time that is in effect, in milliseconds.
+    pub fn block_time_ms(&self) -> u64 {
+        self.chain.timing().block_time_ms
+    }
+
+    /// Carries out a command of a development chain.
+    pub async fn develop(&self, command: DevelopmentCommand) -> Result<(), CommandError> {
+        let service = self.tasks.development.clone().ok_or(CommandError::NotDevelopment)?;
+        match service.carry_out(command).await? {
+            DevelopmentOutcome::Refused(reason) => Err(CommandError::Refused(reason)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Completes once this node may be sent clients: it follows a leader, or leads, and has what the cluster has.
+    pub async fn ready(&self) -> Result<(), NodeError> {
+        let mut cluster = self.tasks.cluster.clone();
+        let ready = async {
+            // The result locks the status, so it must be gone before the next wait.
+            let ready =
+                cluster.wait_for(|status| status.unready_reasons().is_empty()).await.map(drop);
+            // The rules for transactions follow from what the members agree on.
+            while self.tasks.mode == ChainMode::Development
+                && !self.chain.store.settings().is_for_development()
+            {
+                tokio::time::sleep(AGREEMENT_PAUSE).await;
+            }
+            ready
+        };
+        match tokio::time::timeout(Duration::from_secs(READY_TIMEOUT_S), ready).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) => Err(NodeError::TaskEnded("status task")),
+            Err(_) => Err(NodeError::NoLeader(READY_TIMEOUT_S)),
+        }
+    }
+
+    /// Completes with the error when the node fails fatally. The process should then exit and leave leadership to another member.
+    pub async fn failed(&mut self) -> NodeError {
+        let mut divergence = self.chain.divergence.subscribe();
+        tokio::select! {
+            biased;
+            Ok(found) = divergence.wait_for(Option::is_some) => {
+                NodeError::Diverged(found.clone().unwrap_or_default())
+            }
+            error = self.tasks.raft.failed() => NodeError::RaftFailed(error),
+            error = self.persister.failed() => error,
+            Ok(error) = &mut self.tasks.scrub_failed => error,
+            Ok(error) = &mut self.tasks.founded_apart => error,
+            name = self.spawner.ended() => NodeError::TaskEnded(name),
+        }
+    }
+
+    /// Stops Raft and all tasks, and persists the applied state.
+    pub async fn shutdown(self) {
+        let node_id = self.node_id();
+        if let Err(error) = self.tasks.raft.shutdown().await {
+            tracing::warn!(%error, "Raft did not shut down cleanly; the next start will recover from the log");
+        }
+        self.spawner.stop.cancel();
+        self.spawner.tasks.close();
+        if tokio::time::timeout(TASKS_STOP_TIMEOUT, self.spawner.tasks.wait()).await.is_err() {
+            tracing::warn!(
+                "timed out waiting for background tasks to stop; continuing the shutdown"
+            );
+        }
+        self.persister.stop().await;
+        let chain = self.chain;
+        let left = tokio::task::spawn_blocking(move || chain.trie.flush()).await;
+        if let Ok(Err(error)) = left {
+            tracing::warn!(
+                %error,
+                "failed to flush the state trie during shutdown; the next start will bring it up to date"
+            );
+        }
+        tracing::info!(node_id = node_number(node_id), "node stopped");
+    }
+
+    /// Transfers leadership to another voter, if this member leads.
+    pub async fn hand_over(&self) {
+        let status = self.tasks.raft.status().borrow().clone();
+        let others = status.members.iter().any(|m| m.voter && m.id != self.node_id());
+        if !status.is_leader() || !others {
+            return;
+        }
+        let transfer = self.tasks.raft.transfer_leadership(None);
+        match tokio::time::timeout(HANDOVER_TIMEOUT, transfer).await {
+            Ok(Ok(to)) => tracing::info!(
+                to = node_number(to),
+                "leadership handed over to another member before shutdown"
+            ),
+            // The others elect one of them. They may be stopping too.
+            Ok(Err(error)) => tracing::info!(
+                %error,
+                "failed to transfer leadership before shutdown; the remaining members will hold an election"
+            ),
+            Err(_) => tracing::info!(
+                "timed out transferring leadership before shutdown; the remaining members will hold an election"
+            ),
+        }
+    }
+}
+
+/// The mode in which a node with this configuration runs a stored chain.
+fn chain_mode(config: &ServicesConfig, store: &Store) -> ChainMode {
+    let has_upstream = !config.follow.upstreams.is_empty();
+    ChainMode::of(store, config.rpc.has_engine_api, config.development.is_some(), has_upstream)
+}

@@ -1,0 +1,99 @@
+//! A member whose chain is not the majority's. It saves the transactions that only it may have, and the node then retires
+//! that chain and joins its cluster again.
+
+use crate::{
+    chain::Chain,
+    error::NodeError,
+    health::{
+        comparison::oldest_compared_block,
+        faults::{Fault, Faults},
+        monitor::PeerMonitor,
+        retirement,
+    },
+    membership::split_brain::is_own_chain,
+};
+use alloy_eips::Encodable2718;
+use alloy_primitives::hex;
+use blockraft_primitives::{NodeId, Transaction, node_number};
+use blockraft_storage::StorageError;
+use std::sync::Arc;
+
+/// Bytes of evidence after which no further transaction is saved.
+const EVIDENCE_BYTES_MAX: usize = 64 << 20;
+
+/// The task that waits until this member is outvoted.
+pub(crate) struct OutvotedTask {
+    pub(crate) chain: Arc<Chain>,
+    pub(crate) monitor: Arc<PeerMonitor>,
+    pub(crate) faults: Faults,
+}
+
+impl OutvotedTask {
+    /// Completes with the error that ends the node. A chain that was imported stays, because it may be the only copy.
+    pub(crate) async fn run(self) -> NodeError {
+        let leader = self.outvoted().await;
+        let common = self.monitor.last_common_block(leader, &self.chain.store).await;
+        let from = common.unwrap_or_else(|| oldest_compared_block(&self.chain.store)) + 1;
+        let chain = self.chain.clone();
+        let saved = tokio::task::spawn_blocking(move || save_transactions(&chain, from)).await;
+        let evidence = match saved {
+            Ok(Ok(place)) => place,
+            Ok(Err(error)) => format!("not saved: {error}"),
+            Err(error) => format!("not saved: {error}"),
+        };
+        let error = NodeError::OtherChain { leader: node_number(leader), from };
+        tracing::error!(
+            evidence,
+            "the local chain has diverged from that of a majority of the members: {error}"
+        );
+        if is_own_chain(&self.chain.store) {
+            return error;
+        }
+        self.faults.set(Fault::SecondCluster, Some(format!("{error}: {}", NodeError::REJOIN_HINT)));
+        std::future::pending().await
+    }
+
+    /// Waits until this member is outvoted and has room to retire its chain. Returns a member of the majority.
+    async fn outvoted(&self) -> NodeId {
+        let (store, mut outvoted_by) = (&self.chain.store, self.monitor.outvoted_by.subscribe());
+        loop {
+            outvoted_by.changed().await.expect("the monitor has the sender");
+            let verdict = *outvoted_by.borrow_and_update();
+            let Some(rival) = verdict else {
+                self.faults.set(Fault::Retirement, None);
+                continue;
+            };
+            let cause = "a majority has another chain";
+            if !is_own_chain(store) || retirement::is_possible(store, &self.faults, cause).await {
+                return rival;
+            }
+        }
+    }
+}
+
+/// Writes the raw transactions of the blocks from `from` on and of the pool to the evidence folder, one a line. Returns their
+/// count and the file, as text for the log.
+fn save_transactions(chain: &Chain, from: u64) -> Result<String, StorageError> {
+    let (mut text, mut count) = (String::new(), 0);
+    let mut add = |tx: &Transaction| {
+        if text.len() < EVIDENCE_BYTES_MAX {
+            text += &hex::encode_prefixed(tx.encoded_2718());
+            text.push('\n');
+            count += 1;
+        }
+    };
+    let head = chain.store.head();
+    for number in from..=head.number {
+        if let Some(block) = chain.store.block(number)? {
+            block.transactions.iter().for_each(&mut add);
+        }
+    }
+    chain.pool.read().transactions().for_each(&mut add);
+    let name = format!("other-chain-{from}-{:.8}.txt", hex::encode(head.hash()));
+    Ok(match chain.store.keep_evidence(&name, &text)? {
+        Some(path) => {
+            format!("{count} transactions that the cluster may lack are in {}", path.display())
+        }
+        None => "not saved: the evidence folder is full".to_owned(),
+    })
+}
