@@ -90,7 +90,8 @@ impl ScenarioReport for Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (direct, added) = (self.direct_ms, self.forwarded_ms - self.direct_ms);
+        let direct = self.direct_ms;
+        let added = self.forwarded_ms - self.direct_ms;
         writeln!(
             f,
             "median read: {direct:.3} ms at the member, {added:+.3} ms through the address (limit {ADDED_MS_MAX})"
@@ -127,7 +128,8 @@ pub(crate) async fn run(args: &AddressArgs, format: Format) -> anyhow::Result<bo
 
 async fn measure(args: &AddressArgs, dir: &Path, format: Format) -> anyhow::Result<Report> {
     ensure_free(args.port)?;
-    let (binary, genesis) = (blockraft_binary(args.bin.as_deref())?, dir.join("genesis.json"));
+    let binary = blockraft_binary(args.bin.as_deref())?;
+    let genesis = dir.join("genesis.json");
     let mut chain: Value = serde_json::from_str(include_str!("../../genesis/devnet-3.json"))?;
     chain["config"]["blockraft"]["blockTimeMs"] = BLOCK_TIME_MS.into();
     std::fs::write(&genesis, chain.to_string())?;
@@ -151,7 +153,8 @@ async fn measure(args: &AddressArgs, dir: &Path, format: Format) -> anyhow::Resu
     let mut client = Client::new(Endpoint::local(args.port));
     let mut member = Client::new(Endpoint::local(args.port + serving(&mut client).await? as u16));
 
-    let (mut direct, mut forwarded) = (Vec::new(), Vec::new());
+    let mut direct = Vec::new();
+    let mut forwarded = Vec::new();
     let balance = json!([Address::ZERO, "latest"]);
     for _ in 0..args.reads {
         direct.push(time_ms(&mut member, "eth_getBalance", &balance).await?);

@@ -115,15 +115,16 @@ struct Grown {
 pub(crate) async fn run(args: &AgeArgs, format: Format) -> anyhow::Result<bool> {
     ensure_free(args.port)?;
     ensure_free(args.port.saturating_add(RAFT_PORT_OFFSET))?;
-    let (binary, dir) = (blockraft_binary(args.bin.as_deref())?, scratch_dir("age")?);
+    let binary = blockraft_binary(args.bin.as_deref())?;
+    let dir = scratch_dir("age")?;
     format.note(format_args!(
         "data directories and logs are kept in {} until the run ends",
         dir.display()
     ));
     let text = fill::genesis_text()?;
     fs::write(dir.join("genesis.json"), &text)?;
-    let (genesis, signers) =
-        (ClusterGenesis::from_json(&text)?, accounts::senders(DEV_ACCOUNT_COUNT));
+    let genesis = ClusterGenesis::from_json(&text)?;
+    let signers = accounts::senders(DEV_ACCOUNT_COUNT);
     let bench = Bench { args, format, binary, dir, genesis, signers };
 
     let [young, old] = bench.aged().await?;
@@ -132,8 +133,8 @@ pub(crate) async fn run(args: &AgeArgs, format: Format) -> anyhow::Result<bool> 
     fs::remove_dir_all(&bench.dir)?;
 
     let mut report = Report::default();
-    let (age, accounts) =
-        (format!("{} transfers old", args.age), format!("{} accounts", args.accounts));
+    let age = format!("{} transfers old", args.age);
+    let accounts = format!("{} accounts", args.accounts);
     let mut aged = |what: &str, figure: &dyn Fn(&Aged) -> f64, limit| {
         report.add(format!("{age}: {what}"), Some(figure(&young)), figure(&old), limit);
     };
@@ -242,9 +243,10 @@ impl Bench<'_> {
             for (chain, grown) in [(&mut small_chain, &mut small), (&mut large_chain, &mut large)] {
                 self.note_repetition(repetition, chain);
                 let node = self.grow(chain, grown).await?;
-                match repetition == self.args.repeats {
-                    true => self.examine(chain, node, grown).await?,
-                    false => node.stop()?,
+                if repetition == self.args.repeats {
+                    self.examine(chain, node, grown).await?
+                } else {
+                    node.stop()?
                 }
             }
             fs::remove_dir_all(&small_chain.plan.datadir)?;
@@ -267,7 +269,8 @@ impl Bench<'_> {
 
     /// Starts a node, and sends one load to known accounts and one to new ones.
     async fn grow(&self, chain: &mut Chain, grown: &mut Grown) -> anyhow::Result<Node> {
-        let (count, accounts) = (self.args.count, chain.accounts);
+        let count = self.args.count;
+        let accounts = chain.accounts;
         let to_known = self.transfers(chain, count, |number| number % accounts);
         let to_new = self.transfers_to_new(chain, count);
         let mut node = chain.plan.start().await?;
@@ -332,7 +335,8 @@ impl Bench<'_> {
         init.args(["init", "--node-id", "1", "--genesis"]).arg(self.dir.join("genesis.json"));
         let output = init.arg("--datadir").arg(&datadir).output()?;
         anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        let (binary, port) = (self.binary.clone(), self.args.port);
+        let binary = self.binary.clone();
+        let port = self.args.port;
         let plan = NodePlan { binary, datadir, port, trie_memory: None };
         Ok((plan, Filler::new(&self.genesis, self.format)))
     }

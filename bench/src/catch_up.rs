@@ -75,8 +75,10 @@ pub(crate) async fn run(args: &CatchUpArgs, format: Format) -> anyhow::Result<bo
 }
 
 async fn measure(args: &CatchUpArgs, scenario: &Scenario) -> anyhow::Result<CatchUp> {
-    let (dir, binary) = (&scenario.dir, blockraft_binary(args.bin.as_deref())?);
-    let (genesis, voter_binary) = (dir.join("genesis.json"), args.voter_bin.as_ref());
+    let dir = &scenario.dir;
+    let binary = blockraft_binary(args.bin.as_deref())?;
+    let genesis = dir.join("genesis.json");
+    let voter_binary = args.voter_bin.as_ref();
     scenario.format.note(format_args!("starting a voter and a replica with {} keys", args.keys));
     fs::write(&genesis, genesis_text(args.keys)?)?;
     let plan = ClusterPlan {
@@ -154,7 +156,8 @@ fn genesis_text(keys: u64) -> anyhow::Result<String> {
 
 /// Makes the block after each of these heights, with one transfer.
 async fn mine(cluster: &mut Cluster, heights: std::ops::Range<u64>) -> anyhow::Result<()> {
-    let (mut client, sender) = (Client::new(cluster.endpoints().remove(0)), &dev_accounts(1)[0]);
+    let mut client = Client::new(cluster.endpoints().remove(0));
+    let sender = &dev_accounts(1)[0];
     for height in heights {
         let tx = transfer(sender, CHAIN_ID, height, height);
         client.call::<B256>("eth_sendRawTransaction", json!([tx.raw])).await?;

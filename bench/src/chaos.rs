@@ -234,7 +234,8 @@ async fn reach_one_height(cluster: &mut Cluster) -> anyhow::Result<u64> {
 
 /// Sends a call of [`LOGGER`], so that the chain has logs and a slot with a history.
 async fn emit_log(endpoint: Endpoint) -> anyhow::Result<B256> {
-    let (mut client, caller) = (Client::new(endpoint), &stress_accounts(1)[0]);
+    let mut client = Client::new(endpoint);
+    let caller = &stress_accounts(1)[0];
     let account = json!([caller.address(), "pending"]);
     let nonce: U64 = client.call("eth_getTransactionCount", account).await?;
     let tx = generate::call(caller, CHAIN_ID, nonce.to(), (LOGGER, Bytes::new(), LOGGER_GAS));
@@ -276,12 +277,13 @@ async fn start(
     std::fs::write(&genesis, features.genesis()?)?;
     // The port before it is the restored node's.
     let upstream_port = args.port + count + 1;
-    let (upstream, follow) = match features.follows {
-        true => (
+    let (upstream, follow) = if features.follows {
+        (
             Some(Upstream::start(&binary, &scenario.dir, upstream_port).await?),
             format!("follow = \"ws://127.0.0.1:{upstream_port}\"\n"),
-        ),
-        false => (None, String::new()),
+        )
+    } else {
+        (None, String::new())
     };
     let raft = args.port + RAFT_PORT_OFFSET;
     let proxies = Proxies::open(count, raft + PROXY_PORT_OFFSET, raft).await?;
@@ -316,7 +318,8 @@ async fn start(
         port: args.port + count,
         report: BackupReport::default(),
     };
-    let (earlier_binary, dir) = (args.upgrade_from.clone(), scenario.dir.clone());
+    let earlier_binary = args.upgrade_from.clone();
+    let dir = scenario.dir.clone();
     let short_log = short_log(args);
     let injector = Injector {
         cluster,
@@ -355,7 +358,8 @@ async fn disturb(
     format: Format,
 ) -> anyhow::Result<(FaultReport, Instant)> {
     let mut report = FaultReport::default();
-    let (start, mut fault_count) = (Instant::now(), 0);
+    let start = Instant::now();
+    let mut fault_count = 0;
     loop {
         let is_upgraded = !plan.is_upgrading();
         if is_upgraded {
@@ -373,7 +377,8 @@ async fn disturb(
                 .await;
         format.note(format_args!("{:>7.1} s  {step}", start.elapsed().as_secs_f64()));
         injector.run(&step).await.with_context(|| step.to_string())?;
-        let (cluster, end) = (&mut injector.cluster, Instant::now());
+        let cluster = &mut injector.cluster;
+        let end = Instant::now();
         let height = cluster.highest_head().await.max(readers.height());
         let block = cluster.wait_for_block_above(height, SETTLED_WITHIN).await;
         cluster

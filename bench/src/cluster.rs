@@ -127,11 +127,15 @@ impl Cluster {
         env: Environment,
     ) -> anyhow::Result<u64> {
         let index = self.members.len() as u16;
-        let (id, port, raft_port) = (index + 1, plan.port + index, plan.port + RAFT_PORT_OFFSET);
+        let id = index + 1;
+        let port = plan.port + index;
+        let raft_port = plan.port + RAFT_PORT_OFFSET;
         ensure_free(port)?;
         ensure_free(raft_port + index)?;
         let file = |end: &str| plan.dir.join(format!("node{id}{end}"));
-        let (datadir, config, log) = (file(""), file(".toml"), file(".log"));
+        let datadir = file("");
+        let config = file(".toml");
+        let log = file(".log");
         init(binary, plan.genesis, &datadir, id)?;
         let own = node_config(&datadir, (0, plan.port, raft_port), index);
         std::fs::write(&config, format!("{}bootstrap = false\n{own}", plan.settings))?;

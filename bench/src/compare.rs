@@ -214,7 +214,8 @@ async fn compare(
         }
     }
     let floors = floors::measure(workload, FLOORS_BLOCK)?;
-    let (anvil_rate, anvil_cpu) = (median(&anvil, rate), median(&anvil, cpu));
+    let anvil_rate = median(&anvil, rate);
+    let anvil_cpu = median(&anvil, cpu);
     let blockraft = args.nodes.iter().zip(ours).map(|(nodes, runs)| ClusterRuns {
         nodes: *nodes,
         included_ratio: median(&runs, rate) / anvil_rate,
@@ -392,7 +393,8 @@ impl fmt::Display for Comparison {
             }
             for (name, runs) in [("anvil", anvil), ("hardhat", hardhat)] {
                 if !runs.is_empty() {
-                    let (rates, cpus) = (spread(runs, rate, 1.0), spread(runs, cpu, 1e3));
+                    let rates = spread(runs, rate, 1.0);
+                    let cpus = spread(runs, cpu, 1e3);
                     write!(f, "\n{file:<20}{sending:<9}{name:<10}{rates:>24}{:>8}{cpus:>24}", "")?;
                 }
             }
@@ -404,7 +406,8 @@ impl fmt::Display for Comparison {
 
 fn spread(reports: &[Report], of: fn(&Report) -> f64, scale: f64) -> String {
     let values = sorted(reports, of);
-    let (least, most) = (values[0] * scale, values[values.len() - 1] * scale);
+    let least = values[0] * scale;
+    let most = values[values.len() - 1] * scale;
     format!("{:.0} ({least:.0}-{most:.0})", median(reports, of) * scale)
 }
 

@@ -72,7 +72,9 @@ mod tests {
         let pid = std::process::id();
         let clock_ms = || precise_cpu_ms(pid).unwrap() as u64;
         while clock_ms() < 10 * TICK_MS {}
-        let (before, reading, after) = (clock_ms(), process_cpu_ms(pid).unwrap(), clock_ms());
+        let before = clock_ms();
+        let reading = process_cpu_ms(pid).unwrap();
+        let after = clock_ms();
         // User time and system time are each rounded down to a tick, and either source may lag by a scheduler tick.
         let expected = before - 5 * TICK_MS..=after + 5 * TICK_MS;
         assert!(expected.contains(&reading), "{reading} ms, expected {expected:?}");

@@ -69,7 +69,8 @@ pub(crate) async fn run(args: &FailoverArgs, format: Format) -> anyhow::Result<b
         Some(dir) => std::fs::create_dir_all(dir).map(|()| dir.clone())?,
         None => scratch_dir("failover")?,
     };
-    let (is_temporary, report) = (args.datadir.is_none(), args.report.clone());
+    let is_temporary = args.datadir.is_none();
+    let report = args.report.clone();
     let scenario = Scenario { dir, is_temporary, report, format };
     scenario.run(measure(args, &scenario)).await
 }
@@ -137,9 +138,10 @@ async fn kill_under_load(
 async fn kill_once(cluster: &mut Cluster, round: u32, is_planned: bool) -> anyhow::Result<Round> {
     let (killed, term) = cluster.wait_for_leader(STEP_WITHIN).await?;
     let kill = Instant::now();
-    match is_planned {
-        true => cluster.stop_member(killed).await?,
-        false => cluster.kill_member(killed)?,
+    if is_planned {
+        cluster.stop_member(killed).await?
+    } else {
+        cluster.kill_member(killed)?
     }
     let new_leader = cluster.wait_for_other_leader(killed, STEP_WITHIN).await?;
     let leader_ms = millis_since(kill);

@@ -124,7 +124,8 @@ impl Chain {
         let mut trie = StateTrie::new();
         trie.push(&allocation)?;
         trie.root();
-        let (parent, dir) = (genesis.header.clone(), tempfile::tempdir()?);
+        let parent = genesis.header.clone();
+        let dir = tempfile::tempdir()?;
         let recoverer = Recoverer::new(B256::ZERO);
         Ok(Self { genesis, state, trie, parent, recoverer, dir, floors: Floors::default() })
     }
@@ -236,7 +237,8 @@ type Records<K> = Vec<(K, Vec<u8>)>;
 
 /// The flat state's records of a diff, sorted by hashed key.
 fn records(diff: &StateDiff) -> (Records<[u8; 32]>, Records<[u8; 64]>) {
-    let (mut accounts, mut slots) = (BTreeMap::new(), BTreeMap::new());
+    let mut accounts = BTreeMap::new();
+    let mut slots = BTreeMap::new();
     for account in &diff.accounts {
         let key = keccak256(account.address);
         if let AccountChange::Set(value) = account.change {

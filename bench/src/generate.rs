@@ -154,8 +154,11 @@ pub(crate) struct ConflictArgs {
 impl GenArgs {
     /// Returns the defaults of the command line for a workload; `out` is empty.
     pub(crate) fn of(workload: Kind) -> Self {
-        let (count, accounts, seed) = (20_000, DEV_ACCOUNT_COUNT, 1);
-        let (out, conflicts) = (PathBuf::new(), ConflictArgs::default());
+        let count = 20_000;
+        let accounts = DEV_ACCOUNT_COUNT;
+        let seed = 1;
+        let out = PathBuf::new();
+        let conflicts = ConflictArgs::default();
         Self { workload, count, accounts, seed, chain_id: CHAIN_ID, nonce: 0, out, conflicts }
     }
 
@@ -393,7 +396,8 @@ pub(crate) fn call(
     nonce: u64,
     (to, input, gas_limit): (Address, Bytes, u64),
 ) -> SignedTx {
-    let (to, value) = (TxKind::Call(to), U256::ZERO);
+    let to = TxKind::Call(to);
+    let value = U256::ZERO;
     sign(signer, chain_id, nonce, Call { sender: 0, to, value, input, gas_limit, phase: None })
 }
 
@@ -466,7 +470,8 @@ mod tests {
                 earlier.filter(|other| own.iter().any(|account| other.contains(account))).count()
             };
             let pairs: usize = touched.iter().enumerate().map(meets).sum();
-            let (percent, level) = (100.0 * pairs as f64 / (240.0 * 239.0 / 2.0), f64::from(level));
+            let percent = 100.0 * pairs as f64 / (240.0 * 239.0 / 2.0);
+            let level = f64::from(level);
             assert!((percent - level).abs() <= level / 10.0, "{kind}: {percent}");
         }
     }

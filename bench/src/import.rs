@@ -126,13 +126,15 @@ fn measure(
     format: Format,
 ) -> anyhow::Result<Row> {
     let gas = chain.gas() as f64;
-    let (mut serial, mut import) = (Vec::new(), Vec::new());
+    let mut serial = Vec::new();
+    let mut import = Vec::new();
     for repetition in 0..args.repeats {
         format.note(format_args!("measuring: {}, repetition {}", chain.name, repetition + 1));
         serial.push(serial_loop(chain)?);
         import.push(import_once(args, binary, dir, chain)?);
     }
-    let (serial, import) = (median(serial), median(import));
+    let serial = median(serial);
+    let import = median(import);
     Ok(Row {
         chain: chain.name.clone(),
         blocks: chain.blocks.len(),

@@ -419,7 +419,8 @@ mod tests {
 
     #[test]
     fn full_benchmark_plan_covers_all_paper_sizes_and_variants() {
-        let (small, full) = (plan("--thorough").unwrap(), plan("--full").unwrap());
+        let small = plan("--thorough").unwrap();
+        let full = plan("--full").unwrap();
         assert_eq!([small.figures.len(), small.variants.len(), full.variants.len()], [7, 3, 4]);
         assert_eq!(full.block_sizes(full.heaviest()), [1_000, 2_000, 3_000, 4_000, 5_000]);
         assert_eq!(Plan { cores: 6, ..full }.thread_counts(), [1, 2, 4, 6]);

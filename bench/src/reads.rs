@@ -120,9 +120,10 @@ async fn measure(
     node.set_up(&workload.setup).await?;
     let mut batches = workload.measured.chunks(size - 1);
     let blocks = node.mine_all(batches.by_ref().take(block_count(size))).await?;
-    let (name, is_slow) = (node.name, node.name == ANVIL && size > ANVIL_SIZE_MAX);
-    let (of_state, of_blocks) =
-        (rows::of_state(node, &blocks).await?, rows::of_blocks(node.user, &blocks));
+    let name = node.name;
+    let is_slow = node.name == ANVIL && size > ANVIL_SIZE_MAX;
+    let of_state = rows::of_state(node, &blocks).await?;
+    let of_blocks = rows::of_blocks(node.user, &blocks);
     node.wait_for_disk().await?;
     for row in of_state.iter().chain(&of_blocks) {
         if !(is_slow && row.method == "eth_getBlockReceipts") {

@@ -60,7 +60,8 @@ impl fmt::Display for ReportFiles {
 
 /// Runs the command. False when a run lost a transaction.
 pub(crate) async fn run(args: &ReportArgs, format: Format) -> anyhow::Result<bool> {
-    let (page, data) = (args.out.join("index.html"), args.out.join("data.json"));
+    let page = args.out.join("index.html");
+    let data = args.out.join("data.json");
     fs::create_dir_all(&args.out).with_context(|| args.out.display().to_string())?;
     let dir = scratch_dir("report")?;
     let files = workloads(args, &dir)?;

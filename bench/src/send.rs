@@ -253,7 +253,8 @@ fn summarize(run: &Run) -> Report {
     let last_block_us = seen.iter().rev().find(|block| block.tx_count > 0).map_or(0, |b| b.seen_us);
     let seconds = |until_us: u64| until_us.saturating_sub(first_us) as f64 / 1e6;
     let rate = |count: f64, seconds: f64| if seconds > 0.0 { count / seconds } else { 0.0 };
-    let (submit_s, include_s) = (seconds(last_ack_us), seconds(last_block_us));
+    let submit_s = seconds(last_ack_us);
+    let include_s = seconds(last_block_us);
     Report {
         client: String::new(),
         count: load.txs.len(),

@@ -113,7 +113,8 @@ async fn measure(args: &SoakArgs, dir: &Path, format: Format) -> anyhow::Result<
     })
     .await?;
     cluster.wait_for_leader(SETTLED_WITHIN).await?;
-    let (endpoints, pids) = (cluster.endpoints(), cluster.pids());
+    let endpoints = cluster.endpoints();
+    let pids = cluster.pids();
 
     let mut clients = JoinSet::new();
     for endpoint in &endpoints {

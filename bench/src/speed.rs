@@ -142,7 +142,8 @@ pub(crate) async fn run(args: &SpeedArgs, format: Format) -> anyhow::Result<bool
     let others = [(Role::Baseline, &args.baseline), (Role::Anvil, &args.anvil)];
     let others = others.map(|(role, path)| path.clone().map(|path| Program { role, path }));
     let programs = others.into_iter().flatten().chain([tested]).collect();
-    let (dir, report) = (scratch_dir("speed")?, args.report.clone());
+    let dir = scratch_dir("speed")?;
+    let report = args.report.clone();
     let scenario = Scenario { dir, is_temporary: true, report, format };
     let bench = Bench { args, scenario: &scenario, programs, workloads: Vec::new(), filled: None };
     scenario.run(bench.measure_all()).await
@@ -152,7 +153,8 @@ impl Bench<'_> {
     /// Measures the selected rows. A row that fails is reported, and the others still run.
     async fn measure_all(mut self) -> anyhow::Result<Report> {
         fs::write(self.genesis_path(), nodes::genesis().to_string())?;
-        let (only, mut report) = (&self.args.only, Report::default());
+        let only = &self.args.only;
+        let mut report = Report::default();
         for &row in Row::value_variants().iter().filter(|r| only.is_empty() || only.contains(r)) {
             let outcome = self.measure(row).await;
             let outcome = outcome.unwrap_or_else(|error| Outcome::Failed(format!("{error:#}")));
@@ -175,7 +177,9 @@ impl Bench<'_> {
             }
             self.fill().await.context("cannot fill the data directory with test data")?;
         }
-        let (name, unit, repeats) = (row.name(), row.unit(), self.args.repeats);
+        let name = row.name();
+        let unit = row.unit();
+        let repeats = self.args.repeats;
         for repetition in 1..=repeats {
             for offset in 0..sides.len() {
                 let index = (repetition as usize + offset) % sides.len();

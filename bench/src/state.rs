@@ -106,7 +106,8 @@ impl Report {
         (must, reach): (Option<Bound>, Option<Bound>),
     ) {
         let holds = must.is_none_or(|must| must.holds(value));
-        let (what, detail) = (what.into(), detail.into());
+        let what = what.into();
+        let detail = detail.into();
         self.rows.push(Row { what, value, unit, detail, must, reach, holds });
     }
 
@@ -131,7 +132,8 @@ impl fmt::Display for Report {
             } else {
                 "NO"
             };
-            let (must, reach) = (bound(must), bound(reach));
+            let must = bound(must);
+            let reach = bound(reach);
             let decimals = if matches!(*unit, "x" | "us") { 2 } else { 0 };
             writeln!(
                 f,

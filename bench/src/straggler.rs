@@ -66,7 +66,8 @@ pub(crate) async fn run(args: &StragglerArgs, format: Format) -> anyhow::Result<
 
 async fn measure(args: &StragglerArgs, scenario: &Scenario) -> anyhow::Result<Straggler> {
     let mut quotas = Quotas::new(&args.quotas)?;
-    let (dir, size) = (scenario.dir.clone(), (args.nodes, 1));
+    let dir = scenario.dir.clone();
+    let size = (args.nodes, 1);
     let mut nodes = TestCluster::start(&args.quotas, Some(&mut quotas), dir, size).await?;
     let (leader, _) = nodes.cluster.wait_for_leader(SETTLED_WITHIN).await?;
     let straggler = (1..=u64::from(args.nodes)).rev().find(|id| *id != leader);

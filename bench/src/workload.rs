@@ -146,8 +146,8 @@ mod tests {
         let [first, second] = [0, 1].map(|at| serde_json::to_string(&lines[at]).unwrap());
         let text = format!("\u{feff}{first}\r\n \t\r\n{second}\n\n");
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let (file, expected) =
-            (tempfile::NamedTempFile::new().unwrap(), Workload::new(lines).unwrap());
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let expected = Workload::new(lines).unwrap();
         for bytes in [text.into_bytes(), utf16] {
             std::fs::write(file.path(), bytes).unwrap();
             assert_eq!(Workload::read(file.path()).unwrap(), expected);

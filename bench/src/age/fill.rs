@@ -123,14 +123,16 @@ impl Filler {
             anyhow::Ok(())
         };
         for block in 0..blocks {
-            let (parent, transactions) = (store.head(), transactions(self));
+            let parent = store.head();
+            let transactions = transactions(self);
             let attributes = BlockAttributes {
                 timestamp: parent.timestamp + 1,
                 gas_limit: parent.gas_limit,
                 prev_randao: B256::from(self.rng.random::<[u8; 32]>()),
                 ..Default::default()
             };
-            let (spec, state) = (&store.genesis().spec, store.view(parent.number)?);
+            let spec = &store.genesis().spec;
+            let state = store.view(parent.number)?;
             let built = build_block(spec, &state, &parent, &attributes, &transactions)?;
             ensure!(
                 built.included.len() == transactions.len(),
@@ -153,7 +155,8 @@ impl Filler {
     }
 
     fn transaction(&mut self, to: Address, input: Bytes, gas_limit: u64) -> Transaction {
-        let (nonce, from) = (self.sent / SENDER_COUNT, sender(self.sent % SENDER_COUNT));
+        let nonce = self.sent / SENDER_COUNT;
+        let from = sender(self.sent % SENDER_COUNT);
         self.sent += 1;
         let tx = TxEip1559 {
             chain_id: CHAIN_ID,

@@ -102,7 +102,8 @@ impl Node {
 
     /// Sends transactions in batches and waits until they are on the node's disk.
     pub(super) async fn load(&mut self, transactions: Vec<SignedTx>) -> anyhow::Result<Cost> {
-        let (pid, count) = (self.process.pid(), transactions.len() as f64);
+        let pid = self.process.pid();
+        let count = transactions.len() as f64;
         let used =
             || anyhow::Ok((crate::cpu::process_cpu_ms(pid)?, proc_field(pid, "io", "wchar:")?));
         let options = SendOptions {
@@ -113,7 +114,8 @@ impl Node {
             sample: Some(10),
             poll_ms: 20,
         };
-        let (endpoints, before) = ([self.client.endpoint().clone()], used()?);
+        let endpoints = [self.client.endpoint().clone()];
+        let before = used()?;
         let report = send::drive(Workload::new(transactions)?, &endpoints, &options, &[]).await?;
         ensure!(report.is_clean(), "the load test did not succeed:\n{report}");
         tokio::time::sleep(SETTLE).await;
@@ -153,9 +155,10 @@ fn files(folder: &Path) -> anyhow::Result<BTreeSet<(PathBuf, u64)>> {
     let mut all = BTreeSet::new();
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();
-        match path.is_dir() {
-            true => all.extend(files(&path)?),
-            false => all.extend([(path.clone(), path.metadata()?.len())]),
+        if path.is_dir() {
+            all.extend(files(&path)?)
+        } else {
+            all.extend([(path.clone(), path.metadata()?.len())])
         }
     }
     Ok(all)

@@ -71,7 +71,8 @@ impl fmt::Display for Report {
                 Limit::RatioAtMost(most) => format!("ratio at most {most}"),
                 Limit::RatioAtLeast(least) => format!("ratio at least {least}"),
             };
-            let (small, large) = (small.map(figure).unwrap_or_default(), figure(*large));
+            let small = small.map(figure).unwrap_or_default();
+            let large = figure(*large);
             let holds = if *holds { "yes" } else { "NO" };
             writeln!(f, "| {what} | {small} | {large} | {ratio} | {must} | {holds} |")?;
         }

@@ -33,8 +33,8 @@ pub(crate) struct Backups {
 impl Backups {
     /// Adds to a member's backup and restores it. Returns whether both succeeded.
     pub(crate) async fn save_and_restore(&mut self, id: u64) -> anyhow::Result<bool> {
-        let (folder, log) =
-            (self.dir.join(format!("node{id}.backup")), self.dir.join("backups.log"));
+        let folder = self.dir.join(format!("node{id}.backup"));
+        let log = self.dir.join("backups.log");
         let mut save = Command::new(&self.binary);
         save.args(["snapshot", "save", "--incremental"]).arg(&folder);
         save.arg("--datadir").arg(self.dir.join(format!("node{id}")));

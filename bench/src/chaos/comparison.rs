@@ -95,10 +95,11 @@ impl ComparisonReport {
                 for ((result, (params, block)), expected) in
                     results.into_iter().zip(queries).zip(expected)
                 {
-                    let is_pruned = match reads_state {
+                    let is_pruned = if reads_state {
                         // A transfer can shorten any member's history.
-                        true => result.as_ref().is_err_and(|e| e.kind() == ErrorKind::Pruned),
-                        false => retention.blocks.is_some_and(|kept| block + kept <= head),
+                        result.as_ref().is_err_and(|e| e.kind() == ErrorKind::Pruned)
+                    } else {
+                        retention.blocks.is_some_and(|kept| block + kept <= head)
                     };
                     if let Some(found) = self.record(method, result, expected, is_pruned) {
                         let example = format!("{method} {params} at {endpoint}: {found:.200}");
@@ -147,7 +148,8 @@ mod tests {
     #[test]
     fn consistency_check_flags_rpc_results_that_differ_between_nodes_except_for_pruned_data() {
         let error = || Err(RpcError { code: 4444, message: "gone".to_owned() });
-        let (mut report, mut expected) = (ComparisonReport::default(), None);
+        let mut report = ComparisonReport::default();
+        let mut expected = None;
         for (result, is_pruned, difference) in [
             (Ok(json!([1])), false, None),
             (Ok(json!([1])), false, None),

@@ -59,7 +59,8 @@ impl Features {
     /// Draws the features of a cluster with `voter_count` voters.
     pub(crate) fn draw(seed: u64, voter_count: u16) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let (has_reverts, has_short_replica) = (rng.random_ratio(5, 6), rng.random_ratio(5, 6));
+        let has_reverts = rng.random_ratio(5, 6);
+        let has_short_replica = rng.random_ratio(5, 6);
         let voter = |_| *VOTERS.choose(&mut rng).expect("there are choices");
         let voters = (0..voter_count).map(voter).collect();
         let short = has_short_replica.then_some(SHORT_REPLICA);
@@ -110,7 +111,8 @@ impl fmt::Display for Features {
             members.iter().map(pair).collect::<Vec<_>>().join(", ")
         };
         let reverts = if self.has_reverts { "with" } else { "without" };
-        let (voters, replicas) = (list(&self.voters), list(&self.replicas));
+        let voters = list(&self.voters);
+        let replicas = list(&self.replicas);
         let instant = if self.has_instant_blocks { "; instant blocks" } else { "" };
         let follows = if self.follows { "; follows another chain" } else { "" };
         write!(

@@ -18,7 +18,8 @@ pub(crate) struct Flushes {
 impl Flushes {
     /// Compiles the library; `None` without a C compiler, or if `binary` does not load it.
     pub(crate) fn new(dir: &Path, binary: &Path) -> anyhow::Result<Option<Self>> {
-        let (source, library) = (dir.join("slow-disk.c"), dir.join("slow-disk.so"));
+        let source = dir.join("slow-disk.c");
+        let library = dir.join("slow-disk.so");
         fs::write(&source, include_str!("../../assets/slow-disk.c"))?;
         let compiled =
             Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).output();

@@ -99,7 +99,8 @@ impl History {
     }
 
     fn record(&mut self, block: &Block, floor: Option<u64>, now_s: u64) {
-        let (report, height) = (&mut self.report, block.number.to());
+        let report = &mut self.report;
+        let height = block.number.to();
         let hashes = self.hashes.entry(height).or_default();
         report.heights_with_two_hashes +=
             usize::from(hashes.insert(block.hash) && hashes.len() == 2);

@@ -152,7 +152,8 @@ impl<'a> Mistakes<'a> {
     async fn revert(&mut self) -> anyhow::Result<()> {
         let mut ids = self.injector.cluster.running();
         ids.shuffle(&mut self.rng);
-        let (through, absent) = (ids[0], self.rng.random::<bool>().then_some(ids[1]));
+        let through = ids[0];
+        let absent = self.rng.random::<bool>().then_some(ids[1]);
         let snapshot: Value = self.call(through, "evm_snapshot", json!([])).await?;
         let sent = self.send(through).await?;
         absent.iter().try_for_each(|id| self.injector.cluster.kill_member(*id))?;
@@ -294,8 +295,8 @@ impl<'a> Mistakes<'a> {
     /// Checks repeatedly that the ready members agree on their blocks, and then waits for a new block.
     async fn watch(&mut self) -> anyhow::Result<()> {
         self.injector.cluster.wait_for_leader(SETTLED_WITHIN).await?;
-        let (height, until) =
-            (self.injector.cluster.highest_head().await, Instant::now() + WATCHED_FOR);
+        let height = self.injector.cluster.highest_head().await;
+        let until = Instant::now() + WATCHED_FOR;
         while Instant::now() < until {
             self.compare_ready().await?;
         }
@@ -304,8 +305,10 @@ impl<'a> Mistakes<'a> {
 
     /// Compares the ready members until all are ready and all voters vote. Returns the time until a majority was ready.
     async fn settle(&mut self) -> anyhow::Result<Duration> {
-        let (start, voters) = (Instant::now(), self.ids.len());
-        let (count, mut majority_after) = (voters + self.replicas.len(), None);
+        let start = Instant::now();
+        let voters = self.ids.len();
+        let count = voters + self.replicas.len();
+        let mut majority_after = None;
         loop {
             let ready = self.compare_ready().await?;
             if 2 * ready.iter().filter(|(id, _)| self.ids.contains(id)).count() > voters {
@@ -418,7 +421,8 @@ fn empty(dir: &Path) -> anyhow::Result<()> {
 
 /// Flips a bit of a byte that is not zero, in one of the files of log, chain and state.
 fn flip_bit(datadir: &Path, rng: &mut SmallRng) -> anyhow::Result<()> {
-    let (mut folders, mut files) = (vec![datadir.to_owned()], Vec::new());
+    let mut folders = vec![datadir.to_owned()];
+    let mut files = Vec::new();
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(&folder)? {
             let path = entry?.path();

@@ -49,7 +49,8 @@ pub(crate) async fn check(endpoints: &[Endpoint], head: u64) -> anyhow::Result<N
 
 /// Returns the number of nonces out of sequence, and each sender's next nonce.
 fn count_gaps(transactions: &[Transaction]) -> (usize, BTreeMap<Address, U64>) {
-    let (mut gaps, mut next) = (0, BTreeMap::new());
+    let mut gaps = 0;
+    let mut next = BTreeMap::new();
     for tx in transactions {
         let expected = next.insert(tx.from, tx.nonce + U64::ONE).unwrap_or_default();
         gaps += usize::from(tx.nonce != expected);

@@ -98,8 +98,8 @@ async fn connect(
     caller.set_nodelay(true)?;
     member.set_nodelay(true)?;
     member.write_all(&hello).await?;
-    let ((from_caller, to_caller), (from_member, to_member)) =
-        (caller.into_split(), member.into_split());
+    let (from_caller, to_caller) = caller.into_split();
+    let (from_member, to_member) = member.into_split();
     let back = Link { pair: (to, node_number(id)), ..forth };
     // Close the connection when either direction ends.
     tokio::select! {

@@ -95,8 +95,9 @@ impl Chaos {
         let BackupReport { backups_saved, backups_restored, backups_refused } = self.backups;
         let EndReport { majority_ready_ms, archive_has_block_one, panics, .. } = self.end;
         let equal_results: u64 = self.comparison.equal_results.values().sum();
-        let (taken, errors, recovered_ms) =
-            (acked + known, rejected + failed, self.faults.recovered_ms);
+        let taken = acked + known;
+        let errors = rejected + failed;
+        let recovered_ms = self.faults.recovered_ms;
         [
             (
                 "acknowledged transactions are in the chain",

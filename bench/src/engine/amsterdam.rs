@@ -43,7 +43,8 @@ fn measure_building(
         let [osaka, amsterdam] = [kind(world.clone())?, kind(later.clone())?];
         let mut ratios = Vec::new();
         for repetition in 0..=repeats {
-            let (before, after) = (building_time(&osaka, trie)?, building_time(&amsterdam, trie)?);
+            let before = building_time(&osaka, trie)?;
+            let after = building_time(&amsterdam, trie)?;
             if repetition > 0 {
                 ratios.push(after / before);
             }
@@ -93,7 +94,8 @@ fn measure_import(
             .context("the Amsterdam block has no block access list")?;
         let mut ratios = Vec::new();
         for repetition in 0..=repeats {
-            let (input, state) = (workload.input(), &workload.state);
+            let input = workload.input();
+            let state = &workload.state;
             let mut own = trie.clone();
             let start = seconds(ClockId::CLOCK_MONOTONIC);
             let block = execute(&input, state, ExecutionOptions::threads(THREADS))?.block;

@@ -70,7 +70,8 @@ impl Report {
         (must, reach): (Option<Bound>, Option<Bound>),
     ) {
         let holds = must.is_none_or(|must| must.holds(spread.value));
-        let (what, detail) = (what.into(), detail.into());
+        let what = what.into();
+        let detail = detail.into();
         self.rows.push(Row { what, spread, unit, detail, must, reach, holds });
     }
 
@@ -99,7 +100,8 @@ impl fmt::Display for Report {
                 (_, true) => "yes",
                 (_, false) => "NO",
             };
-            let (must, reach) = (bound(must), bound(reach));
+            let must = bound(must);
+            let reach = bound(reach);
             writeln!(
                 f,
                 "| {what} | {value:.2}{unit} ({min:.2} to {max:.2}; {detail}) | {must} | {reach} | {holds} |"

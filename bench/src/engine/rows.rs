@@ -60,7 +60,8 @@ struct Bench {
 
 impl Bench {
     fn new(workload: Workload) -> Self {
-        let (database, env) = (PlainState::new(&workload.state), workload.env());
+        let database = PlainState::new(&workload.state);
+        let env = workload.env();
         Self { workload, database, env }
     }
 
@@ -126,7 +127,8 @@ impl Bench {
         threads: usize,
         clock: ClockId,
     ) -> anyhow::Result<(f64, BlockResult<ExecutedBlock>)> {
-        let (input, state) = (self.workload.input(), &self.workload.state);
+        let input = self.workload.input();
+        let state = &self.workload.state;
         let options =
             ExecutionOptions { remote_outcomes: outcomes, ..ExecutionOptions::threads(threads) };
         let (time, result) = measure_seconds(clock, || execute(&input, state, options));
@@ -161,7 +163,8 @@ impl Bench {
 
     /// Outcomes of executors that have these shares of the block.
     fn outcomes(&self, shares: &[Vec<usize>]) -> anyhow::Result<Vec<(usize, Outcome)>> {
-        let (input, state) = (self.workload.input(), &self.workload.state);
+        let input = self.workload.input();
+        let state = &self.workload.state;
         let mut outcomes = Vec::new();
         for share in shares {
             outcomes.extend(execute_share(&input, state, share, ExecutionOptions::default())?);
@@ -223,7 +226,8 @@ fn traced_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result<(
     for (workload, bounds) in kinds {
         let bench = Bench::new(workload);
         let workload = &bench.workload;
-        let (input, state) = (workload.input(), &workload.state);
+        let input = workload.input();
+        let state = &workload.state;
         let all: Vec<usize> = (0..workload.len()).collect();
         let [mut plain, mut traced, mut encoded] = [const { Times(Vec::new()) }; 3];
         let [mut with_roots, mut whole, mut serial] = [const { Times(Vec::new()) }; 3];
@@ -335,7 +339,8 @@ pub(super) fn threads(repeats: usize, report: &mut Report) -> anyhow::Result<()>
         );
         report.add(what, (spread, "x"), detail, bounds);
         let [mut plain, mut halves, mut serial] = [const { Times(Vec::new()) }; 3];
-        let (alone, pool) = (pool(1)?, pool(2)?);
+        let alone = pool(1)?;
+        let pool = pool(2)?;
         for repetition in 0..=repeats {
             let times = [
                 alone.install(|| bench.plain_block(ClockId::CLOCK_MONOTONIC))?,
@@ -486,7 +491,8 @@ pub(super) fn mix(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
 pub(super) fn recoveries(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     ThreadPoolBuilder::new().num_threads(1).build()?.install(|| {
         let bench = Bench::new(World::new()?.recoveries()?);
-        let (mut plain, mut engine) = (Times::default(), Times::default());
+        let mut plain = Times::default();
+        let mut engine = Times::default();
         for _ in 0..repeats {
             plain.0.push(bench.plain_block(THREAD)?);
             engine.0.push(bench.engine(Vec::new(), 1, THREAD)?.0);

@@ -300,7 +300,8 @@ impl World {
     /// Three of ten swap in one pool, the others pay with a token, independently.
     pub(super) fn mix(self) -> anyhow::Result<Workload> {
         self.workload("30 % hot mix", |world| {
-            let (mut swaps, mut payments) = (0..SWAPS, SWAPS..TOKEN_TRANSFERS);
+            let mut swaps = 0..SWAPS;
+            let mut payments = SWAPS..TOKEN_TRANSFERS;
             let mut transactions = Vec::new();
             // Hot ones at places 0, 3 and 6 of ten.
             for place in (0_u64..).map(|n| n % 10) {

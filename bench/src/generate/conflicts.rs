@@ -68,7 +68,8 @@ impl Pattern {
         );
         let target = f64::from(percent).max(LOWEST_PERCENT);
         let draws: Vec<_> = (0..count as u64).map(|index| draw(seed, index)).collect();
-        let (mut low, mut high) = (GROUP_SIZE_MIN as f64, (holders_max / groups) as f64);
+        let mut low = GROUP_SIZE_MIN as f64;
+        let mut high = (holders_max / groups) as f64;
         let mut best = (f64::INFINITY, Vec::new());
         let mut size = low;
         for _ in 0..SEARCH_STEPS {
@@ -91,11 +92,13 @@ impl Conflicts {
     /// Measures transfers in the order of their list.
     pub(crate) fn of(transfers: &[Transfer]) -> Self {
         let count = holder_count(transfers);
-        let (mut parents, mut depths): (Vec<_>, _) = ((0..count).collect(), vec![0; count]);
+        let mut parents: Vec<_> = (0..count).collect();
+        let mut depths: _ = vec![0; count];
         for &Transfer { from, to } in transfers {
             let depth = depths[from].max(depths[to]) + 1;
             (depths[from], depths[to]) = (depth, depth);
-            let (one, other) = (find_root(&mut parents, from), find_root(&mut parents, to));
+            let one = find_root(&mut parents, from);
+            let other = find_root(&mut parents, to);
             parents[one] = other;
         }
         let mut sizes = vec![0; count];
@@ -150,7 +153,8 @@ fn draw(seed: u64, index: u64) -> [f64; 4] {
 fn pick([group, rounding, from, to]: [f64; 4], groups: usize, size: f64) -> Transfer {
     let size = size as usize + usize::from(rounding < size.fract());
     let below = |draw: f64, end: usize| (draw * end as f64) as usize;
-    let (group, from) = (below(group, groups), below(from, size));
+    let group = below(group, groups);
+    let from = below(from, size);
     let to = (from + 1 + below(to, size - 1)) % size;
     Transfer { from: from * groups + group, to: to * groups + group }
 }
@@ -190,7 +194,8 @@ mod tests {
 
     /// Compares every transfer with every earlier one.
     fn count_pairs(transfers: &[Transfer]) -> f64 {
-        let (mut all, mut conflicting) = (0_u32, 0_u32);
+        let mut all = 0_u32;
+        let mut conflicting = 0_u32;
         for (index, a) in transfers.iter().enumerate() {
             for b in &transfers[..index] {
                 all += 1;
@@ -205,7 +210,8 @@ mod tests {
     fn generated_workload_is_within_ten_percent_of_the_requested_conflict_rate() {
         for percent in 1..=100 {
             let transfers = pattern(500, percent).transfers().unwrap();
-            let (counted, level) = (count_pairs(&transfers), f64::from(percent));
+            let counted = count_pairs(&transfers);
+            let level = f64::from(percent);
             assert!((counted - level).abs() <= level / 10.0, "{counted} at {level}");
             assert_eq!(Conflicts::of(&transfers).pairs_percent, counted);
             assert!(transfers.iter().all(|transfer| transfer.from != transfer.to));

@@ -68,7 +68,8 @@ impl Variant {
         let creation = [code, U256::from(self.weight).abi_encode()].concat();
         let mut calls = vec![call(TxKind::Create, creation, 0, DEPLOY_GAS)];
         for batch in holders.chunks(SETUP_BATCH_LEN) {
-            let (to, count) = (TxKind::Call(address), batch.len() as u64);
+            let to = TxKind::Call(address);
+            let count = batch.len() as u64;
             let gas = |each: u64| CALL_GAS + each * count;
             match self.contract {
                 Contract::Wallet => {

@@ -154,7 +154,8 @@ impl Generator {
         let router = self.deployment.router(version, token)?;
         let weth = self.deployment.contract(Artifact::Weth)?;
         let (sender, to) = self.sender();
-        let (amount, is_buy) = (self.amount(), self.rng.random_bool(0.5));
+        let amount = self.amount();
+        let is_buy = self.rng.random_bool(0.5);
         if !is_buy {
             self.deployment.fund(token, to)?;
             self.deployment.approve(token, to, router)?;

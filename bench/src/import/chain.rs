@@ -55,7 +55,8 @@ impl ChainFile {
         let genesis = fs::read(genesis_file).with_context(|| genesis_file.display().to_string())?;
         let genesis = ClusterGenesis::from_file(genesis.as_slice())?;
         let bytes = fs::read(file).with_context(|| file.display().to_string())?;
-        let (mut rest, mut blocks) = (bytes.as_slice(), Vec::new());
+        let mut rest = bytes.as_slice();
+        let mut blocks = Vec::new();
         while !rest.is_empty() {
             blocks.push(Block::<TxEnvelope>::decode(&mut rest)?);
         }
@@ -143,7 +144,8 @@ fn build(
     let mut trie = StateTrie::new();
     trie.update(&genesis.state());
     let mut parent = genesis.header.clone();
-    let (mut blocks, mut bytes) = (Vec::new(), Vec::new());
+    let mut blocks = Vec::new();
+    let mut bytes = Vec::new();
     for _ in 0..count {
         let attributes = BlockAttributes {
             timestamp: parent.timestamp + 12,

@@ -45,7 +45,8 @@ enum Verdict {
 impl Comparison {
     /// Compares the system `name` with the serial node. `label` describes the system in the table.
     pub(super) fn new(point: &Point, name: &str, label: String) -> Self {
-        let (samples, serial) = (point.of(name), point.of(SERIAL));
+        let samples = point.of(name);
+        let serial = point.of(SERIAL);
         let middle = |samples: &[Sample], value: fn(&Sample) -> Option<f64>| {
             let values: Vec<_> = samples.iter().filter_map(value).collect();
             (!values.is_empty()).then(|| median(values))

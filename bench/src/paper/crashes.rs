@@ -30,8 +30,11 @@ pub(super) fn point_count(plan: &Plan) -> usize {
 
 /// Measures each cluster size with up to three dead members, as far as a majority remains.
 pub(super) async fn measure(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
-    let (plan, progress, format) = (lab.plan, lab.progress, lab.format);
-    let (shape, quota) = (plan.shape(plan.heaviest()), plan.quota);
+    let plan = lab.plan;
+    let progress = lab.progress;
+    let format = lab.format;
+    let shape = plan.shape(plan.heaviest());
+    let quota = plan.quota;
     let conditions = Conditions { variants: &[shape.variant], quota, has_crashes: true };
     let serial = lab
         .with_session(&[Setup::serial()], conditions, async |session| {
@@ -132,7 +135,8 @@ async fn next_block(session: &mut Session, shape: Shape) -> anyhow::Result<Sampl
 }
 
 fn add(panel: &mut Panel, has_leader: bool, dead: usize, [during, after]: [Vec<f64>; 2]) {
-    let (names, colour) = (SERIES[usize::from(has_leader)], if has_leader { 3 } else { 1 });
+    let names = SERIES[usize::from(has_leader)];
+    let colour = if has_leader { 3 } else { 1 };
     panel.add((names[0], "ms", Style::Line(colour)), dead, during);
     panel.add((names[1], "ms", Style::Dashed(colour)), dead, after);
 }

@@ -60,7 +60,8 @@ impl Hosts {
         );
         let ClusterReport { chain_id, block_time_ms } =
             nodes.call("blockraft_clusterReport", json!([])).await?;
-        let (endpoints, client_version) = (endpoints.to_vec(), leader.client_version);
+        let endpoints = endpoints.to_vec();
+        let client_version = leader.client_version;
         Ok(Self { endpoints, chain_id, client_version, gas_limit, is_automining, block_time_ms })
     }
 

@@ -122,7 +122,8 @@ impl Tries {
     /// Runs new operations in each variant, starting with variant `first`. Returns their milliseconds, and fails unless each root is
     /// alloy-trie's.
     fn run(&mut self, load: Load, first: usize) -> anyhow::Result<[f64; 3]> {
-        let (rng, accounts) = (&mut self.rng, self.flat.len());
+        let rng = &mut self.rng;
+        let accounts = self.flat.len();
         let operation = |_| {
             let is_write = rng.random_range(0..100) < load.writes_percent;
             let balance = U256::from(rng.random_range(1..u64::MAX));

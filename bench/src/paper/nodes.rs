@@ -74,7 +74,8 @@ impl Nodes {
 
     /// Connects to a running cluster. `hosts` must be exactly its voters.
     pub(super) async fn connect(hosts: &[Endpoint]) -> anyhow::Result<Self> {
-        let (mut living, mut voters) = (BTreeMap::new(), Vec::new());
+        let mut living = BTreeMap::new();
+        let mut voters = Vec::new();
         for host in hosts {
             let mut client = Client::new(host.clone());
             let status: Status = client.call("blockraft_status", json!([])).await?;

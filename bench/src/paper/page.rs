@@ -179,7 +179,8 @@ impl Docs {
         writeln!(text, "{}{MARKER}\n## One run\n", self.below_rows)?;
         writeln!(text, "```sh\n{}\n```\n\n{}", data.command, data.summary())?;
         for figure in &data.figures {
-            let (name, title) = (figure.name, figure.name.title());
+            let name = figure.name;
+            let title = figure.name.title();
             write_file(folder.join(format!("{name}.svg")), &figure_svg(figure))?;
             write_file(folder.join(format!("{name}.csv")), &figure.csv())?;
             writeln!(text, "\n### {title}\n\n![{title}](paper/{name}.svg)\n")?;
@@ -192,7 +193,8 @@ impl Docs {
 
 /// Writes the medians of all series of a panel, including those that are not drawn.
 fn write_table(out: &mut String, panel: &Panel) -> fmt::Result {
-    let (title, x_label) = (escape(&panel.title), escape(panel.x_label));
+    let title = escape(&panel.title);
+    let x_label = escape(panel.x_label);
     write!(out, "<table><caption>{title}</caption><tr><th>{x_label}</th>")?;
     panel.x.iter().try_for_each(|x| write!(out, "<th>{x}</th>"))?;
     for Series { name, unit, points, .. } in &panel.series {

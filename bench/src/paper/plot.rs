@@ -36,7 +36,8 @@ pub(super) fn panel_svg(panel: &Panel) -> String {
 /// Returns all panels of a figure as one SVG file.
 pub(super) fn figure_svg(figure: &Figure) -> String {
     let place = |(index, panel): (usize, &Panel)| {
-        let (x, y) = ((index % COLUMNS) as f64 * WIDTH, (index / COLUMNS) as f64 * HEIGHT);
+        let x = (index % COLUMNS) as f64 * WIDTH;
+        let y = (index / COLUMNS) as f64 * HEIGHT;
         format!("<g transform=\"translate({x} {y})\">{}</g>\n", panel_svg(panel))
     };
     let count = figure.panels.len();
@@ -94,7 +95,8 @@ fn text(out: &mut String, (x, y): (f64, f64), attributes: &str, text: &str) -> f
 }
 
 fn legend(out: &mut String, panel: &Panel) -> fmt::Result {
-    let (mut x, mut y) = (10.0, 56.0);
+    let mut x = 10.0;
+    let mut y = 56.0;
     for series in panel.series.iter().filter(|series| series.style != Style::Hidden) {
         let width = 36.0 + CHARACTER_WIDTH * series.name.len() as f64;
         if x + width > WIDTH {
@@ -124,7 +126,8 @@ fn line(out: &mut String, panel: &Panel, axis: &Axis, series: &Series) -> fmt::R
     let points = series.points.iter().map(at).collect::<Vec<_>>().join(" ");
     writeln!(out, "<polyline points=\"{points}\" {}/>", stroke(series.style))?;
     for point in &series.points {
-        let (x, colour) = (x_of(panel, point.x), COLOURS[colour]);
+        let x = x_of(panel, point.x);
+        let colour = COLOURS[colour];
         let [y, low, high] = [point.median, point.min, point.max].map(|value| axis.y(value));
         writeln!(
             out,
@@ -142,7 +145,8 @@ fn bars(out: &mut String, panel: &Panel, axis: &Axis, index: usize, colour: &str
     let width = 0.7 * (RIGHT - LEFT) / panel.x.len() as f64;
     for point in &series.points {
         let base = stack_height(&panel.series[..index], point.x);
-        let (x, top) = (x_of(panel, point.x) - width / 2.0, axis.y(base + point.median));
+        let x = x_of(panel, point.x) - width / 2.0;
+        let top = axis.y(base + point.median);
         writeln!(
             out,
             "<rect x=\"{x:.1}\" y=\"{top:.1}\" width=\"{width:.1}\" height=\"{:.1}\" fill=\"{colour}\">{}</rect>",
@@ -192,10 +196,12 @@ impl Axis {
     }
 
     fn y(&self, value: f64) -> f64 {
-        let (low, high) = (self.ticks[0], self.ticks[self.ticks.len() - 1]);
-        let fraction = match self.is_logarithmic {
-            true => (value.max(low) / low).ln() / (high / low).ln(),
-            false => value / high,
+        let low = self.ticks[0];
+        let high = self.ticks[self.ticks.len() - 1];
+        let fraction = if self.is_logarithmic {
+            (value.max(low) / low).ln() / (high / low).ln()
+        } else {
+            value / high
         };
         BOTTOM - fraction * (BOTTOM - TOP)
     }

@@ -62,7 +62,8 @@ impl Reference {
         let header: Bytes = member.call("debug_getRawHeader", json!([head])).await?;
         let header = Header::decode(&mut header.as_ref())?;
         let diff = download_state(member, head).await?;
-        let (mut state, mut trie) = (MemoryState::default(), StateTrie::new());
+        let mut state = MemoryState::default();
+        let mut trie = StateTrie::new();
         state.apply(&diff);
         trie.push(&diff)?;
         ensure!(
@@ -123,7 +124,8 @@ impl Reference {
         }
         self.state.apply(&executed.diff);
         self.trie.push(&executed.diff)?;
-        let (root, got) = (self.trie.root(), header.state_root);
+        let root = self.trie.root();
+        let got = header.state_root;
         ensure!(
             got == root,
             "the block's state root is {got}, but the serial executor computed {root}"
@@ -164,7 +166,8 @@ async fn compare(member: &mut Client, header: &Header, receipts: &[Bytes]) -> an
 
 /// Returns all accounts after a block, with their code and storage.
 async fn download_state(member: &mut Client, block: U64) -> anyhow::Result<StateDiff> {
-    let (mut listed, mut start) = (BTreeMap::new(), B256::ZERO);
+    let mut listed = BTreeMap::new();
+    let mut start = B256::ZERO;
     loop {
         let params = json!([block, start, 0, false, true]);
         let range: AccountRange = member.call("debug_accountRange", params).await?;

@@ -255,7 +255,8 @@ impl Session {
     ) -> anyhow::Result<(Vec<SignedTx>, Conflicts)> {
         let Shape { variant, count, percent } = shape;
         self.seed = self.seed.wrapping_add(1);
-        let (holders_max, seed) = (self.holders.len(), self.seed);
+        let holders_max = self.holders.len();
+        let seed = self.seed;
         let transfers = Pattern { count, percent, groups: None, holders_max, seed }.transfers()?;
         let contract = self.contracts.iter().find(|(deployed, _)| *deployed == variant);
         let (_, address) = contract.expect("the session has deployed its variants");

@@ -22,7 +22,9 @@ type Step = (usize, usize, Shape);
 
 /// Measures the levels of conflict, and returns the figures of their block times and of the cluster's stages.
 pub(super) async fn conflicts(lab: &mut Lab<'_>) -> anyhow::Result<[Figure; 2]> {
-    let (quota, heaviest, levels) = (lab.plan.quota, lab.plan.heaviest(), lab.plan.levels);
+    let quota = lab.plan.quota;
+    let heaviest = lab.plan.heaviest();
+    let levels = lab.plan.levels;
     let steps = steps(lab, Name::Conflicts, |shape| {
         levels.iter().map(move |&percent| (percent.into(), Shape { percent, ..shape }))
     });
@@ -53,7 +55,8 @@ pub(super) async fn conflicts(lab: &mut Lab<'_>) -> anyhow::Result<[Figure; 2]> 
 
 /// Measures five sizes of blocks.
 pub(super) async fn block_size(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
-    let (plan, quota) = (lab.plan, lab.plan.quota);
+    let plan = lab.plan;
+    let quota = lab.plan.quota;
     let steps = steps(lab, Name::BlockSize, |shape| {
         plan.block_sizes(shape.variant).map(|count| (count, Shape { count, ..shape }))
     });
@@ -103,13 +106,14 @@ pub(super) async fn threads(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
 
 /// Measures clusters of several sizes. Each size has its own session and serial node, so that few idle processes run beside it.
 pub(super) async fn members(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
-    let (plan, quota) = (lab.plan, lab.plan.quota);
+    let plan = lab.plan;
+    let quota = lab.plan.quota;
     let fixed = format!("{}; {DEFAULT_CONFLICT} % of conflict.", block_sizes(lab, Name::Members));
     let mut figure =
         Figure::new(Name::Members, vec![fixed], new_panels(lab, Name::Members, "members", quota));
     for &size in &plan.members {
-        let (steps, setups) =
-            (steps(lab, Name::Members, |shape| [(size.into(), shape)]), systems(lab, size));
+        let steps = steps(lab, Name::Members, |shape| [(size.into(), shape)]);
+        let setups = systems(lab, size);
         let points = sweep(lab, (Name::Members, "members"), &setups, quota, &steps).await?;
         for (&(panel, x, shape), point) in steps.iter().zip(&points) {
             let panel = &mut figure.panels[panel];
@@ -220,7 +224,9 @@ async fn sweep(
     quota: Option<u64>,
     steps: &[Step],
 ) -> anyhow::Result<Vec<Point>> {
-    let (plan, progress, format) = (lab.plan, lab.progress, lab.format);
+    let plan = lab.plan;
+    let progress = lab.progress;
+    let format = lab.format;
     let has_stages = name == Name::Conflicts && plan.figures.contains(&Name::Stages);
     let detail = if has_stages { Detail::Stages } else { Detail::Shares };
     let variants = plan.variants_of(name);

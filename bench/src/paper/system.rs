@@ -182,7 +182,8 @@ impl System {
             let [recover, plan, commit] = std::array::from_fn(|at| after[at] - before[at]);
             let [cut, run, root] =
                 [build.cut_us, build.execute_us, build.root_us].map(|us| us / 1e3);
-            let (admit, execute) = (fill_ms - recover, run - plan - commit);
+            let admit = fill_ms - recover;
+            let execute = run - plan - commit;
             let replicate = sample.block_ms - cut - run - root;
             let stages = [recover, admit, cut + plan, execute, commit, root, replicate];
             sample.stages_ms = Some(stages.map(|ms| ms.max(0.0)));

@@ -108,7 +108,8 @@ async fn measure(
         group.limit(Some(args.quota.into()))?;
         std::fs::write(group.procs(), leader.pid.to_string())?;
     }
-    let (first_term, mut report) = (term(leader).await?, Report::default());
+    let first_term = term(leader).await?;
+    let mut report = Report::default();
     for row in &reads {
         format.note(row.label);
         let [balance_ms, logs_ms] = load(leader, row, args).await.context(row.label)?;
@@ -143,8 +144,8 @@ async fn load(node: &mut Node, row: &Row, args: &IsolationArgs) -> anyhow::Resul
         };
         clients.spawn(repeat(node.client.endpoint().clone(), requests));
     }
-    let (end, mut latencies) =
-        (Instant::now() + Duration::from_secs(args.seconds.into()), [Vec::new(), Vec::new()]);
+    let end = Instant::now() + Duration::from_secs(args.seconds.into());
+    let mut latencies = [Vec::new(), Vec::new()];
     let probes = [
         ("eth_getBalance", json!([node.user, "latest"])),
         ("eth_getLogs", json!([{"fromBlock": "0x0", "address": rows::UNUSED}])),

@@ -227,7 +227,8 @@ impl Node {
 
     /// Returns the CPU time of a row's request, as the median of three rounds.
     pub(super) async fn cost_ms(&mut self, row: &Row) -> anyhow::Result<f64> {
-        let (mut variants, mut rounds) = (row.variants.iter().cycle(), Vec::new());
+        let mut variants = row.variants.iter().cycle();
+        let mut rounds = Vec::new();
         for _ in 0..3 {
             let before = self.cpu_ms()?;
             for (count, params) in (1_u32..).zip(&mut variants) {

@@ -48,8 +48,8 @@ impl ScenarioReport for Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (columns, sizes) =
-            (self.distinct(|it| it.column.as_str()), self.distinct(|it| it.block_size));
+        let columns = self.distinct(|it| it.column.as_str());
+        let sizes = self.distinct(|it| it.block_size);
         let named: Vec<_> = sizes.iter().map(usize::to_string).collect();
         writeln!(
             f,

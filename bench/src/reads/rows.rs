@@ -60,7 +60,8 @@ pub(super) async fn of_state(node: &mut Node, blocks: &[Block]) -> anyhow::Resul
         "cannot prepare the state read benchmarks: eth_getLogs returned no ERC-20 Transfer event for the first block \
          mined for them"
     );
-    let (token, sender) = (logs[0].address, Address::from_word(logs[0].topics[1]));
+    let token = logs[0].address;
+    let sender = Address::from_word(logs[0].topics[1]);
     let balance = |log: &TransferLog| {
         balanceOfCall { holder: Address::from_word(log.topics[2]) }.abi_encode().into()
     };

@@ -50,7 +50,9 @@ fn write_page(page: &mut String, data: &Data) -> std::fmt::Result {
     );
     for row in data.engine.rows_with_bounds() {
         let Spread { min, value, max } = row.spread;
-        let (what, unit, detail) = (escape(&row.what), row.unit, escape(&row.detail));
+        let what = escape(&row.what);
+        let unit = row.unit;
+        let detail = escape(&row.detail);
         writeln!(
             page,
             "<tr><td>{what}</td><td>{value:.2}{unit} ({min:.2} to {max:.2})</td><td>{detail}</td></tr>"
@@ -94,7 +96,8 @@ fn chart(page: &mut String, title: &str, bars: &[Bar]) -> std::fmt::Result {
         bars.iter().enumerate()
     {
         let top = index * ROW_HEIGHT;
-        let (middle, text) = (top + 13, top + 18);
+        let middle = top + 13;
+        let text = top + 18;
         let class = if *is_ours { "ours" } else { "other" };
         writeln!(
             page,

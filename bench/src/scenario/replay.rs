@@ -40,7 +40,8 @@ pub(crate) fn replay(datadir: &Path) -> anyhow::Result<u64> {
             "the replayed receipts of block {number} differ from the stored receipts"
         );
         trie.push(&executed.diff)?;
-        let (got, expected) = (trie.root(), block.header.state_root);
+        let got = trie.root();
+        let expected = block.header.state_root;
         ensure!(
             got == expected,
             "replaying block {number} produced state root {got}, expected {expected}"

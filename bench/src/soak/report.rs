@@ -81,7 +81,8 @@ impl fmt::Display for Sample {
         let Self { seconds, members, disk } = self;
         write!(f, "{:6.1} min  disk {:5.0} MiB", seconds / 60.0, *disk as f64 / MIB)?;
         for (id, ResourceUse { memory, caches, files, threads }) in (1..).zip(members) {
-            let (memory, caches) = (*memory as f64 / MIB, *caches as f64 / MIB);
+            let memory = *memory as f64 / MIB;
+            let caches = *caches as f64 / MIB;
             write!(
                 f,
                 "  node {id}: {memory:4.0} MiB ({caches:3.0} in caches), {files} files, {threads} threads"
@@ -122,7 +123,8 @@ impl Growth {
 fn rise(points: &[(f64, f64)]) -> f64 {
     let count = points.len() as f64;
     let mean = |value: fn(&(f64, f64)) -> f64| points.iter().map(value).sum::<f64>() / count;
-    let (x, y) = (mean(|p| p.0), mean(|p| p.1));
+    let x = mean(|p| p.0);
+    let y = mean(|p| p.1);
     let spread: f64 = points.iter().map(|p| (p.0 - x).powi(2)).sum();
     let together: f64 = points.iter().map(|p| (p.0 - x) * (p.1 - y)).sum();
     match points {

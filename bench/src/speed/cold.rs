@@ -59,8 +59,8 @@ impl Filled {
     fn sign(&self, numbers: Range<u64>) -> Vec<SignedTx> {
         let senders = self.signers.len() as u64;
         let sign = |number: u64| {
-            let (signer, (to, slot)) =
-                (&self.signers[(number % senders) as usize], self.target(number));
+            let signer = &self.signers[(number % senders) as usize];
+            let (to, slot) = self.target(number);
             generate::call(signer, CHAIN_ID, number / senders, (to, slot.into(), CALL_GAS))
         };
         numbers.map(sign).collect()
@@ -91,7 +91,8 @@ impl Bench<'_> {
         let mut node = self.start_dev(baseline, &original, 0.0).await?;
         for first in (0..calls).step_by(FILL_CALLS as usize) {
             if first.is_multiple_of(25 * FILL_CALLS) {
-                let (done, keys) = (first * SLOTS_PER_CALL, filled.keys());
+                let done = first * SLOTS_PER_CALL;
+                let keys = filled.keys();
                 self.scenario.format.note(format_args!("  filling: {done} of {keys} keys"));
             }
             let transactions = filled.sign(first..calls.min(first + FILL_CALLS));
@@ -126,7 +127,8 @@ impl Bench<'_> {
         program: &Program,
         dir: &Path,
     ) -> anyhow::Result<f64> {
-        let (datadir, file) = (self.evicted_datadir(program)?, dir.join("backup"));
+        let datadir = self.evicted_datadir(program)?;
+        let file = dir.join("backup");
         let node = self.start_dev(program, &datadir, NO_BLOCKS).await?;
         let mut save = Command::new(&program.path);
         save.args(["snapshot", "save"]).arg(&file).arg("--datadir").arg(&datadir);
@@ -176,7 +178,8 @@ impl Bench<'_> {
         *sent = numbers.end;
         let report = send(&node, filled.sign(numbers.clone()), IN_BATCHES).await?;
         for number in numbers {
-            let ((contract, slot), expected) = (filled.target(number), number / filled.calls + 1);
+            let (contract, slot) = filled.target(number);
+            let expected = number / filled.calls + 1;
             let params = json!([contract, slot, "latest"]);
             let value: U256 = node.client.call("eth_getStorageAt", params).await?;
             ensure!(

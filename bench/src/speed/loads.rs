@@ -31,7 +31,8 @@ impl Bench<'_> {
         dir: &Path,
         kind: Kind,
     ) -> anyhow::Result<Sample> {
-        let (count, senders) = (self.args.count, self.args.accounts.into());
+        let count = self.args.count;
+        let senders = self.args.accounts.into();
         let Workload { setup, measured } = self.workload(kind, count, senders)?;
         let node = self.start_dev(program, &dir.join("data"), BLOCK_TIME).await?;
         send(&node, setup, IN_BATCHES).await?;

@@ -120,7 +120,8 @@ impl Bench<'_> {
         ensure_free(port)?;
         // With any `RUST_LOG`, anvil logs every call.
         command.env_remove("RUST_LOG").args(["--silent", "--port", &port.to_string()]);
-        let (mut process, endpoint) = (Process::start(&mut command, log)?, Endpoint::local(port));
+        let mut process = Process::start(&mut command, log)?;
+        let endpoint = Endpoint::local(port);
         process.wait_until_it_answers(&endpoint, "eth_chainId").await?;
         let children = child_processes(process.pid())?;
         let pids = if children.is_empty() { vec![process.pid()] } else { children };

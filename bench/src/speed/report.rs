@@ -151,7 +151,8 @@ mod tests {
 
     #[test]
     fn speedup_ratios_are_computed_per_repetition() {
-        let (tested, reference) = ([10.0, 40.0, 30.0], [20.0, 40.0, 120.0]);
+        let tested = [10.0, 40.0, 30.0];
+        let reference = [20.0, 40.0, 120.0];
         let summary = Summary::of(&tested.map(Sample::from), Some(&reference.map(Sample::from)));
         assert_eq!(json!(summary)["ratio"], json!({"min": 0.25, "value": 0.5, "max": 1.0}));
     }

@@ -71,7 +71,8 @@ impl Bench<'_> {
         let mut node = self.start_anvil(program, dir, &[]).await?;
         // The first write waits for the end of the start, which is not measured.
         set_balance(&mut node.client, 0).await?;
-        let (count, before) = (self.anvil_requests(), cpu_us(&node.pids)?);
+        let count = self.anvil_requests();
+        let before = cpu_us(&node.pids)?;
         for wei in 1..=count {
             set_balance(&mut node.client, wei).await?;
         }
@@ -92,7 +93,8 @@ impl Bench<'_> {
         // An outer snapshot around a change proves afterwards that reverts restore the state.
         let outer = client.call("evm_snapshot", json!([])).await?;
         set_balance(client, 1).await?;
-        let (count, before) = (self.anvil_requests(), cpu_us(&node.pids)?);
+        let count = self.anvil_requests();
+        let before = cpu_us(&node.pids)?;
         for _ in 0..count {
             let snapshot = client.call("evm_snapshot", json!([])).await?;
             revert(client, snapshot).await?;

@@ -41,9 +41,12 @@ pub(super) fn measure(dir: &Path, report: &mut Report) -> anyhow::Result<()> {
     let mut files =
         [Segment::new(&dir.path().join("bodies"))?, Segment::new(&dir.path().join("receipts"))?];
     let mut rng = SmallRng::seed_from_u64(9);
-    let (mut whole, mut ratios, mut least) = (Vec::new(), Vec::new(), (f64::MAX, f64::MAX));
+    let mut whole = Vec::new();
+    let mut ratios = Vec::new();
+    let mut least = (f64::MAX, f64::MAX);
     for batch in 0..BATCHES {
-        let (mut bodies, mut receipts) = (Records::new(), Records::new());
+        let mut bodies = Records::new();
+        let mut receipts = Records::new();
         for number in batch * BLOCKS_A_BATCH..(batch + 1) * BLOCKS_A_BATCH {
             let (transactions, results) = block(&mut rng);
             let key = (number as u64).to_be_bytes();
@@ -165,7 +168,8 @@ impl Segment {
     }
 
     fn append(&mut self, records: &Records) -> std::io::Result<()> {
-        let (mut values, mut ends) = (BufWriter::new(&self.values), BufWriter::new(&self.ends));
+        let mut values = BufWriter::new(&self.values);
+        let mut ends = BufWriter::new(&self.ends);
         for (_, value) in records {
             values.write_all(value)?;
             self.end += value.len() as u64;

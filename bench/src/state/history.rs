@@ -89,7 +89,8 @@ fn balances(store: &Store, blocks: u64, report: &mut Report) -> anyhow::Result<(
         let mut ratios = Vec::new();
         let mut least = (f64::MAX, f64::MAX);
         for _ in 0..ROUNDS {
-            let (now, past) = (read(store, now)?, read(store, past)?);
+            let now = read(store, now)?;
+            let past = read(store, past)?;
             ratios.push(past / now);
             least = (least.0.min(now), least.1.min(past));
         }
@@ -135,9 +136,10 @@ fn logs(store: &Store, blocks: u64, report: &mut Report) -> anyhow::Result<()> {
         for _ in 0..ROUNDS {
             let mut topics = <[Vec<_>; 4]>::default();
             let mut addresses = Vec::new();
-            match by_topic {
-                true => topics[1].push(topic(rng.random_range(0..HOLDERS))),
-                false => addresses.push(address(rng.random_range(0..EMITTERS))),
+            if by_topic {
+                topics[1].push(topic(rng.random_range(0..HOLDERS)))
+            } else {
+                addresses.push(address(rng.random_range(0..EMITTERS)))
             }
             let query = whole(addresses, topics);
             let start = seconds(ClockId::CLOCK_THREAD_CPUTIME_ID);

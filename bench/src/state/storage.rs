@@ -124,7 +124,8 @@ type Records = (Vec<(B256, Vec<u8>)>, Vec<(Vec<u8>, Vec<u8>)>);
 
 /// Returns the keys and values of `diffs`, sorted, as a table without history would store them.
 fn plain_records(diffs: &[StateDiff]) -> Records {
-    let (mut accounts, mut slots) = (BTreeMap::new(), BTreeMap::new());
+    let mut accounts = BTreeMap::new();
+    let mut slots = BTreeMap::new();
     for account in diffs.iter().flat_map(|diff| &diff.accounts) {
         let hashed = keccak256(account.address);
         if account.change != AccountChange::Unchanged {

@@ -128,7 +128,8 @@ impl Straggler {
             sum / f64::max(count, 1.0)
         };
         let healthy = p99(Phase::Healthy).max(1e-9);
-        let (slow, stopped) = (p99(Phase::Slow) / healthy, p99(Phase::Stopped) / healthy);
+        let slow = p99(Phase::Slow) / healthy;
+        let stopped = p99(Phase::Stopped) / healthy;
         Self { phases, slow, stopped }
     }
 }

@@ -73,7 +73,8 @@ fn paper_benchmark_writes_seven_figures_and_cleans_up() {
     let data: Value = serde_json::from_str(&run.read("paper-report/data.json")).unwrap();
     let names: Vec<_> = data["figures"].as_array().unwrap().iter().map(|f| &f["name"]).collect();
     assert_eq!(json!(names), json!(FIGURES));
-    let (page, document) = (run.read("paper-report/index.html"), run.read("paper.md"));
+    let page = run.read("paper-report/index.html");
+    let document = run.read("paper.md");
     for name in FIGURES {
         assert!(run.read(&format!("paper-report/{name}.csv")).lines().count() > 3, "{name}");
         assert!(run.read(&format!("paper/{name}.svg")).starts_with("<svg"), "{name}");
@@ -115,7 +116,8 @@ fn interrupted_benchmark_cleans_up() {
 
 #[test]
 fn corrupt_execution_result_fails_the_benchmark_and_identifies_the_data_point() {
-    let (run, node_port) = (Run::new(), free_ports(1));
+    let run = Run::new();
+    let node_port = free_ports(1);
     let mut node = Command::new(Path::new(BENCH).with_file_name("blockraft"));
     node.args(["dev", "--port", &node_port.to_string(), "--datadir"]);
     let mut node = NodeProcess::spawn(node.arg(run.dir.path().join("node")));

@@ -62,7 +62,8 @@ pub(crate) fn derive(mnemonic: &str, path: &str, count: u32) -> anyhow::Result<V
     (0..count)
         .map(|index| {
             let signer = parent.child(index)?.signer();
-            let (address, private_key) = (signer.address(), signer.to_bytes());
+            let address = signer.address();
+            let private_key = signer.to_bytes();
             Ok(DevAccount { address, private_key, balance: U256::ZERO })
         })
         .collect()

@@ -285,7 +285,9 @@ fn parse_limits(source: &str) -> Vec<Limit> {
     for (name, expression) in source.lines().chain(source.lines()).filter_map(constant) {
         known.extend(value_of(expression, &known).map(|value| (name.to_owned(), value)));
     }
-    let (mut limits, mut section, mut comment) = (Vec::new(), "", String::new());
+    let mut limits = Vec::new();
+    let mut section = "";
+    let mut comment = String::new();
     for line in source.lines() {
         if let Some(name) = line.strip_prefix("// ") {
             section = name.trim_end_matches('.');

@@ -26,7 +26,8 @@ impl<T> EngineReply<T> {
     pub fn new(
         deadline: Instant,
     ) -> (Self, oneshot::Receiver<()>, oneshot::Receiver<Result<T, EngineError>>) {
-        let ((started, has_started), (answer, answered)) = (oneshot::channel(), oneshot::channel());
+        let (started, has_started) = oneshot::channel();
+        let (answer, answered) = oneshot::channel();
         (Self { deadline, started, answer }, has_started, answered)
     }
 

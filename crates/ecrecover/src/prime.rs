@@ -28,7 +28,8 @@ pub(crate) const fn limbs(number: U256) -> [i32; 9] {
     let mut limbs = [0; 9];
     let mut k = 0;
     while k < 9 {
-        let (word, shift) = (LIMB_BITS * k / 64, LIMB_BITS * k % 64);
+        let word = LIMB_BITS * k / 64;
+        let shift = LIMB_BITS * k % 64;
         let above = if word < 3 { words[word + 1] << 1 << (63 - shift) } else { 0 };
         limbs[k] = (((words[word] >> shift) | above) & ((1 << LIMB_BITS) - 1)) as i32;
         k += 1;
@@ -48,7 +49,8 @@ pub(crate) fn canonical(limbs: [i32; 9]) -> U256 {
     debug_assert_eq!(rest, 0, "two rounds make any limbs a number of 256 bits");
     let mut words = [0; 4];
     for (k, limb) in limbs.into_iter().enumerate() {
-        let (word, shift) = (LIMB_BITS * k / 64, LIMB_BITS * k % 64);
+        let word = LIMB_BITS * k / 64;
+        let shift = LIMB_BITS * k % 64;
         words[word] |= (limb as u64) << shift;
         if let Some(above) = words.get_mut(word + 1) {
             *above |= limb as u64 >> 1 >> (63 - shift);

@@ -39,7 +39,8 @@ pub(crate) struct Halves {
 impl Halves {
     /// Splits a scalar below n: `|a| < 0.6355 * 2^128` and `|b| < 0.5407 * 2^128`.
     pub(crate) fn of(scalar: U256) -> Self {
-        let (c1, c2) = (multiply_high(scalar, G1), multiply_high(scalar, G2));
+        let c1 = multiply_high(scalar, G1);
+        let c2 = multiply_high(scalar, G2);
         let a = scalar.wrapping_sub(c1.wrapping_mul(A1)).wrapping_sub(c2.wrapping_mul(A2));
         let b = c1.wrapping_mul(M1).wrapping_sub(c2.wrapping_mul(A1));
         Self { a, b }
@@ -203,7 +204,8 @@ mod tests {
         let one = U256::ONE;
         // The greatest halves that there are, with either sign.
         let corner = |a: U256, b: U256| a.add_mod(b.mul_mod(LAMBDA, ORDER), ORDER);
-        let (a, b) = ((A1 + A2) >> 1, (M1 - A1) >> 1);
+        let a = (A1 + A2) >> 1;
+        let b = (M1 - A1) >> 1;
         let corners = [corner(a, ORDER - b), corner(ORDER - a, b)];
         let near = corners.into_iter().flat_map(|c| [c, c + (one << 20), c - (one << 20)]);
         let edges = [U256::ZERO, one, ORDER - one, LAMBDA, LAMBDA + one, ORDER >> 1, one << 255];

@@ -28,7 +28,9 @@ pub struct SignedHash {
 impl SignedHash {
     /// Converts an Ethereum signature.
     pub fn new(signature: &Signature, hash: B256) -> Self {
-        let (r, s, recovery_id) = (signature.r(), signature.s(), signature.v().into());
+        let r = signature.r();
+        let s = signature.s();
+        let recovery_id = signature.v().into();
         Self { r, s, recovery_id, hash }
     }
 

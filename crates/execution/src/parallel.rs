@@ -132,7 +132,8 @@ pub(crate) fn run_transactions<'s>(
 
 /// Whether at least three quarters of the gas is for calls of the same account.
 fn call_one_account(transactions: &[Transaction]) -> bool {
-    let (mut called, mut all) = (AddressMap::<u64>::default(), 0_u64);
+    let mut called = AddressMap::<u64>::default();
+    let mut all = 0_u64;
     for tx in transactions {
         let gas_limit = tx.gas_limit();
         all = all.saturating_add(gas_limit);
@@ -226,7 +227,9 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
             self.watchdog.clone(),
         );
         let mut runner = Worker::new(executor);
-        let (mut batch, mut hot, mut outcomes) = (Vec::new(), Vec::new(), Vec::new());
+        let mut batch = Vec::new();
+        let mut hot = Vec::new();
+        let mut outcomes = Vec::new();
         let is_over = || self.is_over.load(Relaxed);
         while !is_over() {
             let task = lock(&self.tasks).tasks.pop_front();

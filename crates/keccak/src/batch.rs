@@ -45,7 +45,8 @@ impl Default for HashBatch {
 impl HashBatch {
     /// Queues `message`, which may be swapped for a spare buffer. May call `deliver` with its hash and those of earlier messages.
     pub fn push(&mut self, tag: u32, message: &mut Vec<u8>, mut deliver: impl FnMut(u32, B256)) {
-        let (len, blocks) = (message.len(), blocks(message.len()));
+        let len = message.len();
+        let blocks = blocks(message.len());
         if self.lanes == 1 || blocks > BLOCKS_MAX {
             deliver(tag, hash_one(message));
             return;

@@ -416,12 +416,11 @@ mod one {
         let source = |y: i64| gather([y, y + 3, y + 6, y + 9, y + 12, 0, 0, 0].map(|x| x % 5));
         let sources = [source(0), source(1), source(2), source(3), source(4)];
         // Permutation indices that rebuild the first two rows, the next two and the last from the column pairs and the last column.
-        let (first, next, last) = (
-            gather([0, 1, 8, 9, 14, 0, 0, 0]),
-            gather([2, 3, 10, 11, 15, 0, 0, 0]),
-            gather([4, 5, 12, 13, 0, 0, 0, 0]),
-        );
-        let (even, odd) = (gather([0, 0, 0, 0, 0, 0, 0, 2]), gather([0, 0, 0, 0, 0, 0, 1, 3]));
+        let first = gather([0, 1, 8, 9, 14, 0, 0, 0]);
+        let next = gather([2, 3, 10, 11, 15, 0, 0, 0]);
+        let last = gather([4, 5, 12, 13, 0, 0, 0, 0]);
+        let even = gather([0, 0, 0, 0, 0, 0, 0, 2]);
+        let odd = gather([0, 0, 0, 0, 0, 0, 1, 3]);
         let [mut a, mut b, mut c, mut d, mut e] = *rows;
         for constant in &ROUND_CONSTANTS {
             let parity = xor(xor(a, b, c), d, e);
@@ -432,8 +431,11 @@ mod one {
                 _mm512_permutexvar_epi64(sources[y], rotated)
             };
             // Each register now holds a column, so chi needs no data from other lanes.
-            let (p, q, r, s, t) =
-                (column(a, 0), column(b, 1), column(c, 2), column(d, 3), column(e, 4));
+            let p = column(a, 0);
+            let q = column(b, 1);
+            let r = column(c, 2);
+            let s = column(d, 3);
+            let t = column(e, 4);
             let iota = _mm512_maskz_set1_epi64(1, *constant as i64);
             let [p, q, r, s, t] = [
                 _mm512_xor_si512(chi(p, q, r), iota),
@@ -442,12 +444,14 @@ mod one {
                 chi(s, t, p),
                 chi(t, p, q),
             ];
-            let (pq, rs) = (_mm512_unpacklo_epi64(p, q), _mm512_unpacklo_epi64(r, s));
+            let pq = _mm512_unpacklo_epi64(p, q);
+            let rs = _mm512_unpacklo_epi64(r, s);
             let rst = _mm512_mask_permutexvar_epi64(rs, 0b1100_0000, even, t);
             a = _mm512_permutex2var_epi64(pq, first, rst);
             c = _mm512_permutex2var_epi64(pq, next, rst);
             e = _mm512_mask_mov_epi64(_mm512_permutex2var_epi64(pq, last, rst), 0b1_0000, t);
-            let (pq, rs) = (_mm512_unpackhi_epi64(p, q), _mm512_unpackhi_epi64(r, s));
+            let pq = _mm512_unpackhi_epi64(p, q);
+            let rs = _mm512_unpackhi_epi64(r, s);
             let rst = _mm512_mask_permutexvar_epi64(rs, 0b1100_0000, odd, t);
             b = _mm512_permutex2var_epi64(pq, first, rst);
             d = _mm512_permutex2var_epi64(pq, next, rst);

@@ -114,7 +114,8 @@ mod tests {
             probes.record(id, sample(sent_ms, unix_ms));
         }
         for (since_ms, expected) in [(0, &[0, 7000][..]), (1, &[7000]), (501, &[])] {
-            let (now, since) = (AT(1000), AT(since_ms));
+            let now = AT(1000);
+            let since = AT(since_ms);
             let check = ClockCheck { unix_ms: 51_000, now, since, voters: &[1, 2, 3] };
             assert_eq!(probes.offsets(&check), expected);
         }

@@ -159,9 +159,10 @@ impl Comparison {
         let is_idle = report.last_log_index == report.point.index
             && self.peers.get(&peer).is_some_and(|last| last.report.point == report.point);
         // A leader's log holds every committed entry.
-        let relation = match leads && report.last_log_index < query.committed.index {
-            true => Relation::Differs { number: query.committed.number },
-            false => relate(&query.point, &report, is_idle, own),
+        let relation = if leads && report.last_log_index < query.committed.index {
+            Relation::Differs { number: query.committed.number }
+        } else {
+            relate(&query.point, &report, is_idle, own)
         };
         self.peers.insert(peer, Observation { query, report, relation });
     }
@@ -287,7 +288,8 @@ fn relate(
     is_idle: bool,
     own: LocalChain<'_>,
 ) -> Relation {
-    let (now, theirs) = (own.journal.current(own.stored, own.can_unwind), report.point);
+    let now = own.journal.current(own.stored, own.can_unwind);
+    let theirs = report.point;
     if theirs.index == 0 || asked.index == 0 {
         return Relation::Unknown;
     }
@@ -312,9 +314,10 @@ fn relate(
     }
 
     // Otherwise the member with the higher index must have the other's head, unless an entry may have unwound it.
-    let (head, hash_ahead, height_ahead) = match theirs.index < asked.index {
-        true => (theirs, own.hash_at_peer_head, now.number),
-        false => (*asked, report.block_hash, theirs.number),
+    let (head, hash_ahead, height_ahead) = if theirs.index < asked.index {
+        (theirs, own.hash_at_peer_head, now.number)
+    } else {
+        (*asked, report.block_hash, theirs.number)
     };
     let is_missing = hash_ahead.is_some() || height_ahead < head.number;
     if hash_ahead == Some(head.hash) {

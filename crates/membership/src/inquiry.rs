@@ -39,9 +39,10 @@ impl Inquiry {
         {
             return false;
         }
-        match !report.has_journal && report.point.index > self.point.index {
-            true => report.block_hash == Some(self.point.hash),
-            false => report.point_at.unwrap_or(report.point).matches(&self.point),
+        if !report.has_journal && report.point.index > self.point.index {
+            report.block_hash == Some(self.point.hash)
+        } else {
+            report.point_at.unwrap_or(report.point).matches(&self.point)
         }
     }
 }

@@ -92,7 +92,8 @@ mod tests {
 
     #[test]
     fn lagging_member_contradicts_nothing() {
-        let (behind, mut ahead) = (table(2, b"a", 1), table(2, b"a", 1));
+        let behind = table(2, b"a", 1);
+        let mut ahead = table(2, b"a", 1);
         ahead.record_settings(21, b"later");
         ahead.record_state(22, 7);
         assert_eq!(LeadershipDigest::of(&behind), LeadershipDigest::of(&ahead));

@@ -171,9 +171,12 @@ impl Quarantine {
 
     /// Ends or resumes the quarantine, given the other voters' responses to this member's fingerprint.
     pub fn review(&mut self, view: &MembershipView<'_>, responses: &BTreeMap<NodeId, LogMatch>) {
-        let verdict = |id| match id == view.id {
-            true => Some(true),
-            false => confirms(*responses.get(&id)?, *self.relations.get(&id)?),
+        let verdict = |id| {
+            if id == view.id {
+                Some(true)
+            } else {
+                confirms(*responses.get(&id)?, *self.relations.get(&id)?)
+            }
         };
         let other_logs =
             view.voters().filter(|id| responses.get(id) == Some(&LogMatch::Contradicts));
@@ -220,8 +223,9 @@ fn confirms(log: LogMatch, state: StateRelation) -> Option<bool> {
 
 /// Returns whether a log that holds `id` cannot also hold the entries of `log` up to `end`.
 fn contradicts(log: &(impl LogView + ?Sized), end: EntryId, id: EntryId) -> bool {
-    match id.index <= end.index {
-        true => id > end || log.id_at(id.index).is_some_and(|own| own != id),
-        false => id < end,
+    if id.index <= end.index {
+        id > end || log.id_at(id.index).is_some_and(|own| own != id)
+    } else {
+        id < end
     }
 }

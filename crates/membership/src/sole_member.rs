@@ -85,11 +85,13 @@ mod tests {
     fn split_brain_of_two_single_node_clusters_resolves_with_exactly_one_winner() {
         let usages = [(false, false), (false, true), (true, false), (true, true)];
         for (first, second) in usages.into_iter().flat_map(|a| usages.map(|b| (a, b))) {
-            let (a, b) = (node(1, &[1], first.0, first.1), node(2, &[2], second.0, second.1));
+            let a = node(1, &[1], first.0, first.1);
+            let b = node(2, &[2], second.0, second.1);
             // A node that serves goes before one that is held, then a used chain, then the lower number.
-            let expected = match first <= second {
-                true => (Some(Decision::Prevail), Some(Decision::Yield)),
-                false => (Some(Decision::Yield), Some(Decision::Prevail)),
+            let expected = if first <= second {
+                (Some(Decision::Prevail), Some(Decision::Yield))
+            } else {
+                (Some(Decision::Yield), Some(Decision::Prevail))
             };
             assert_eq!((decide(&a, &b), decide(&b, &a)), expected, "{first:?} {second:?}");
         }

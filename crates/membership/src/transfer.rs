@@ -146,7 +146,8 @@ mod tests {
     }
 
     fn continuity(own: &str, pulled: &str) -> Continuity {
-        let (own, pulled) = (apply(own), apply(pulled));
+        let own = apply(own);
+        let pulled = apply(pulled);
         AppliedLog { leaderships: &pulled.0, position: pulled.1 }
             .continuity_with(AppliedLog { leaderships: &own.0, position: own.1 })
     }

@@ -127,7 +127,8 @@ pub fn unix_seconds() -> u64 {
 /// Runs a function and measures its duration and the process's CPU usage.
 pub(crate) fn measure_run<T>(run: impl FnOnce() -> T) -> (T, RunTime) {
     let cpu_time = || ClockId::CLOCK_PROCESS_CPUTIME_ID.now().ok().map(Duration::from);
-    let (stopwatch, cpu_start) = (Stopwatch::start(), cpu_time());
+    let stopwatch = Stopwatch::start();
+    let cpu_start = cpu_time();
     let result = run();
     let cpu = cpu_time().zip(cpu_start).map(|(end, start)| end.saturating_sub(start));
     let wall_ns = stopwatch.elapsed_ns();

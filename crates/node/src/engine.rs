@@ -195,9 +195,11 @@ impl Engine {
         (hash, block, access_list): GivenPayload<'_>,
         mut branch: Branch,
     ) -> Result<PayloadStatus, EngineError> {
-        let (parent, number) = (block.header.parent_hash, block.header.number);
+        let parent = block.header.parent_hash;
+        let number = block.header.number;
         for _ in 0..PLAN_ATTEMPTS_MAX {
-            let (unwind_count, head) = (self.chain.store.unwind_count(), self.chain.store.head());
+            let unwind_count = self.chain.store.unwind_count();
+            let head = self.chain.store.head();
             let depth = head.number.saturating_sub(branch.ancestor.0);
             if depth > ENGINE_REORG_BLOCK_COUNT_MAX {
                 return Ok(PayloadStatus::from_status(PayloadStatusEnum::Accepted));
@@ -311,7 +313,8 @@ impl Engine {
     }
 
     fn admits(&mut self, header: &Sealed<Header>) -> Result<bool, EngineError> {
-        let (terminal, store) = (&mut self.terminal, &self.chain.store);
+        let terminal = &mut self.terminal;
+        let store = &self.chain.store;
         // This may block: the first call reads the chain up to the terminal proof-of-work block.
         tokio::task::block_in_place(|| terminal.admits(store, header)).map_err(internal)
     }

@@ -211,7 +211,8 @@ impl SettingsService {
     /// Waits for the first block of a time-based fork, which an idle leader builds too. Until then, admission and gas estimates
     /// follow the earlier rules.
     async fn wait_for_fork(&self, key: &str) {
-        let (store, mut progress) = (&self.chain.store, self.peers.progress.clone());
+        let store = &self.chain.store;
+        let mut progress = self.peers.progress.clone();
         let is_pending =
             || store.settings().forks_after(&store.head()).iter().any(|fork| fork == key);
         if key.ends_with("Time") && !self.chain.timing().on_demand {
@@ -353,7 +354,8 @@ impl SettingsService {
         let _changing = self.changing.lock().await;
         let store = &self.chain.store;
         loop {
-            let (settings, head) = (store.settings(), store.head());
+            let settings = store.settings();
+            let head = store.head();
             // An allowlist is changed relative to that of the agreed genesis options.
             let needs_genesis = request.has_allowlists() && settings.record().genesis.is_none();
             let content = match settings.prepare(request, &head) {
@@ -403,7 +405,8 @@ impl SettingsService {
 
     /// Refuses an upgrade that introduces a base fee on a chain with free transactions, unless the operator has chosen.
     async fn check_free_gas(&self, request: &SettingsChange) -> Result<(), WriteError> {
-        let (settings, head) = (self.chain.store.settings(), self.chain.store.head());
+        let settings = self.chain.store.settings();
+        let head = self.chain.store.head();
         let forks = request.hardfork.as_ref().map(|fork| fork.activations(settings.spec(), &head));
         if forks.is_none_or(|forks| !forks.contains_key("londonBlock"))
             || request.free_gas.is_some()
@@ -491,8 +494,8 @@ impl SettingsService {
     }
 
     fn settings(&self, members: &[ProbedMember]) -> ClusterSettings {
-        let (settings, next_block) =
-            (self.chain.store.settings(), self.chain.store.head().number + 1);
+        let settings = self.chain.store.settings();
+        let next_block = self.chain.store.head().number + 1;
         let options = settings.at(next_block);
         let forks = settings.forks_after(&self.chain.store.head());
         let waits = |change: &&SettingsChange| change.from_block > Some(next_block);

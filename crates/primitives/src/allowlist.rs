@@ -115,7 +115,8 @@ impl AllowlistChange {
             Self::Any => Ok(Self::Any),
             Self::Replace(new) => {
                 let old = list.cloned().unwrap_or_default();
-                let (add, remove) = (new.0.difference(&old.0), old.0.difference(&new.0));
+                let add = new.0.difference(&old.0);
+                let remove = old.0.difference(&new.0);
                 Ok(Self::Edit { add: sorted(add), remove: sorted(remove) })
             }
             Self::Edit { add, remove } => {

@@ -82,7 +82,8 @@ impl ChainSpec {
     }
 
     fn build(config: &ChainConfig, taken_over_at: Option<u64>) -> Result<Self, GenesisError> {
-        let (forks, signers) = (fork_conditions(config), Signers::read(config));
+        let forks = fork_conditions(config);
+        let signers = Signers::read(config);
         check_order(&forks, signers.is_some() || taken_over_at.is_some())?;
         Ok(Self {
             chain_id: config.chain_id,
@@ -166,9 +167,10 @@ impl ChainSpec {
 
     /// Returns the reward in wei that the fee recipient of a block gets, or `None` if the block has proof-of-work rewards.
     pub fn fixed_reward(&self, header: &Header) -> Option<u128> {
-        match self.is_merged(header) {
-            true => Some(0),
-            false => self.signer_rules(header).map(|rules| rules.reward),
+        if self.is_merged(header) {
+            Some(0)
+        } else {
+            self.signer_rules(header).map(|rules| rules.reward)
         }
     }
 
@@ -183,9 +185,12 @@ impl ChainSpec {
     /// chain keeps the rules of the cluster's first block, so one that an earlier release began
     /// keeps its proof-of-work rewards, whichever member leads.
     pub fn is_merged_after(&self, parent: &Header) -> bool {
-        let on_signers_chain = || match parent.number <= self.first_block {
-            true => self.rules.merges_signers_chain,
-            false => parent.difficulty.is_zero() || self.signer_rules(parent).is_some(),
+        let on_signers_chain = || {
+            if parent.number <= self.first_block {
+                self.rules.merges_signers_chain
+            } else {
+                parent.difficulty.is_zero() || self.signer_rules(parent).is_some()
+            }
         };
         self.is_merged_at(parent.number + 1) || (self.signers.is_some() && on_signers_chain())
     }
@@ -258,9 +263,10 @@ impl ChainSpec {
     /// Returns the base fee of the block after `parent` (EIP-1559); `None` if the parent has none.
     pub fn next_base_fee(&self, parent: &Header) -> Option<u64> {
         let stays = parent.number == self.first_block || parent.base_fee_per_gas == Some(0);
-        match stays && self.rules.holds_initial_base_fee {
-            true => parent.base_fee_per_gas,
-            false => parent.next_block_base_fee(BaseFeeParams::ethereum()),
+        if stays && self.rules.holds_initial_base_fee {
+            parent.base_fee_per_gas
+        } else {
+            parent.next_block_base_fee(BaseFeeParams::ethereum())
         }
     }
 
@@ -395,9 +401,10 @@ fn paris(config: &ChainConfig) -> ForkCondition {
     let Some(total_difficulty) = config.terminal_total_difficulty else {
         return ForkCondition::Never;
     };
-    let fork_block = match merged_from_genesis(config, total_difficulty) {
-        true => Some(0),
-        false => config.merge_netsplit_block,
+    let fork_block = if merged_from_genesis(config, total_difficulty) {
+        Some(0)
+    } else {
+        config.merge_netsplit_block
     };
     ForkCondition::TTD {
         activation_block_number: fork_block.unwrap_or(u64::MAX),

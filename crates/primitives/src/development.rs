@@ -273,7 +273,8 @@ impl Development {
             controls: self.controls.clone(),
             time_ms: self.controls.time_ms(now_ms),
         };
-        let (id, mut moments) = (self.next_moment, BTreeMap::clone(&self.moments));
+        let id = self.next_moment;
+        let mut moments = BTreeMap::clone(&self.moments);
         moments.insert(id, Arc::new(moment));
         while moments.len() > DEVELOPMENT_SNAPSHOT_COUNT_MAX {
             moments.pop_first();
@@ -526,7 +527,9 @@ mod tests {
 
     #[test]
     fn leader_with_a_lagging_clock_does_not_advance_chain_time() {
-        let (then_ms, behind_ms, rules) = (9_000_000, 1_000, ChainRules::default());
+        let then_ms = 9_000_000;
+        let behind_ms = 1_000;
+        let rules = ChainRules::default();
         let started = Development::default().with_start(1, then_ms);
         let (before, id) = started.remember(2, then_ms, (0, B256::ZERO), Vec::new());
         for (now_ms, offset_ms) in [(behind_ms, 0), (then_ms + 5, -5)] {
@@ -571,7 +574,8 @@ mod tests {
 
     #[test]
     fn revert_consumes_its_snapshot_and_all_later_snapshots() {
-        let (empty, hash) = (Development::default(), B256::repeat_byte(7));
+        let empty = Development::default();
+        let hash = B256::repeat_byte(7);
         let edited = apply(&empty, 1, 4, &[balance(5)]);
         let (first, id) = edited.remember(2, 10_000, (4, hash), Vec::new());
         let (second, later) = first.remember(3, 11_000, (4, hash), Vec::new());
@@ -611,7 +615,8 @@ mod tests {
         let edited = apply(&Development::default(), 1, 4, &[balance(5)]);
         let (stored, _) = edited.remember(2, 10_000, (4, B256::ZERO), Vec::new());
         let edits = hex::encode_prefixed(encode_diff(&edited.edits_on(4).unwrap().diff()));
-        let (transactions, hash) = (hex::encode_prefixed(encode_transactions(&[])), B256::ZERO);
+        let transactions = hex::encode_prefixed(encode_transactions(&[]));
+        let hash = B256::ZERO;
         let controls = r#"{"automine":true,"blockTimeMs":null,"timeOffsetMs":0,"timestampInterval":null,"feeRecipient":null,"gasLimit":null,"impersonated":[],"impersonatesAll":false,"next":{"timestamp":null,"baseFee":null,"prevRandao":null,"beaconRoot":null},"owed":null}"#;
         let moment = format!(
             r#"{{"id":0,"block":[4,"{hash}"],"transactions":"{transactions}","edits":"{edits}","controls":{controls},"timeMs":10000}}"#

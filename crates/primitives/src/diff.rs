@@ -207,7 +207,8 @@ mod tests {
 
     #[test]
     fn merged_diff_equals_applying_both_diffs_in_order() {
-        let (unchanged, deleted) = (AccountChange::Unchanged, AccountChange::Deleted);
+        let unchanged = AccountChange::Unchanged;
+        let deleted = AccountChange::Deleted;
         let options = [
             vec![],
             vec![change(1, set(1), false, &[(1, 1), (2, 2)])],
@@ -222,7 +223,8 @@ mod tests {
                 let start = StateDiff { accounts: options[1].clone(), codes: Vec::new() };
                 let first = StateDiff { accounts: first.clone(), codes: codes(&[1]) };
                 let second = StateDiff { accounts: second.clone(), codes: codes(&[2]) };
-                let (mut apart, mut joined) = (MemoryState::default(), MemoryState::default());
+                let mut apart = MemoryState::default();
+                let mut joined = MemoryState::default();
                 [&start, &first, &second].iter().for_each(|diff| apart.apply(diff));
                 let both = first.followed_by(&second);
                 both.assert_sorted();

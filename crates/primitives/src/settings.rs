@@ -203,15 +203,17 @@ impl Settings {
         let blobs = record.changes.iter().flat_map(|change| &change.blob_schedule);
         let blobs: Vec<_> = blobs.collect();
         let spec = genesis_spec.with_take_over(record.first_take_over());
-        let spec = match forks.is_empty() && blobs.is_empty() {
-            true => spec,
-            false => spec.with_forks(forks.into_iter(), blobs.into_iter())?,
+        let spec = if forks.is_empty() && blobs.is_empty() {
+            spec
+        } else {
+            spec.with_forks(forks.into_iter(), blobs.into_iter())?
         };
         let base = match &record.genesis {
             // Options that affect only this member's data directory keep their local values.
             Some(agreed) => {
                 let Allowlists { senders, deployers } = record.allowlists.clone();
-                let (shards, engine) = (own.shards, own.engine);
+                let shards = own.shards;
+                let engine = own.engine;
                 ClusterOptions { shards, engine, senders, deployers, ..agreed.clone() }
             }
             None => own,
@@ -508,7 +510,8 @@ impl SettingsRecord {
     /// Records the genesis options. Allowlists are taken only from the first call, so that a later
     /// one cannot undo a change.
     pub fn set_genesis(&mut self, mut options: ClusterOptions) {
-        let (senders, deployers) = (options.senders.take(), options.deployers.take());
+        let senders = options.senders.take();
+        let deployers = options.deployers.take();
         if self.genesis.replace(options).is_none() {
             self.allowlists = Allowlists { senders, deployers };
         }

@@ -55,7 +55,8 @@ mod tests {
     fn a_decoded_batch_has_the_hashes_of_its_transactions() {
         let signature = Signature::test_signature();
         let transaction = |n: u64| {
-            let (nonce, input) = (n, vec![7; n as usize % 300].into());
+            let nonce = n;
+            let input = vec![7; n as usize % 300].into();
             let tx: TxEnvelope = match n % 5 {
                 0 => TxLegacy { nonce, input, ..Default::default() }.into_signed(signature).into(),
                 1 => TxEip2930 { nonce, input, ..Default::default() }.into_signed(signature).into(),

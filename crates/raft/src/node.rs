@@ -79,7 +79,9 @@ impl RaftNode {
         let openraft_config = config.to_openraft()?;
         let failure = Failure::default();
         let store = {
-            let (log, owner, failure) = (Arc::clone(&log), spawner.clone(), failure.clone());
+            let log = Arc::clone(&log);
+            let owner = spawner.clone();
+            let failure = failure.clone();
             let flushes_in_place = config.flushes_in_place;
             let open = move || LogStore::open(log, owner, failure, flushes_in_place);
             let opened = runtime::run_blocking(&spawner.tasks, open);
@@ -87,7 +89,8 @@ impl RaftNode {
         };
         let store = store.with_first_entries(id, application.clone());
         let hold_lifetime = Duration::from_millis(config.hold_ms);
-        let (holds, transfers) = (Arc::new(Holds::new(hold_lifetime)), Arc::<Transfers>::default());
+        let holds = Arc::new(Holds::new(hold_lifetime));
+        let transfers = Arc::<Transfers>::default();
         let machine = StateMachine::start(
             application.clone(),
             log.clone(),
@@ -95,7 +98,8 @@ impl RaftNode {
             &spawner,
             failure.clone(),
         );
-        let (log_writer, state_machine) = (store.activity.clone(), machine.activity.clone());
+        let log_writer = store.activity.clone();
+        let state_machine = machine.activity.clone();
         let applied = application.applied().position.as_ref().map(log_id);
         let log_cache = store.cache.clone();
         let quarantine =
@@ -193,8 +197,10 @@ impl RaftNode {
     /// The handler for the transport: Raft's own planes, and `data` for the data plane.
     pub fn handler(&self, data: Arc<dyn Handler>) -> Arc<dyn Handler> {
         let snapshots = Arc::clone(&self.snapshots);
-        let (contact, probes) = (Arc::clone(&self.contact), Arc::clone(&self.probes));
-        let (raft, quarantine) = (self.raft.clone(), Arc::clone(&self.quarantine));
+        let contact = Arc::clone(&self.contact);
+        let probes = Arc::clone(&self.probes);
+        let raft = self.raft.clone();
+        let quarantine = Arc::clone(&self.quarantine);
         Arc::new(RaftHandler { raft, snapshots, contact, probes, quarantine, data })
     }
 

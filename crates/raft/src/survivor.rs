@@ -149,7 +149,8 @@ mod tests {
     fn forced_membership_entry_follows_the_last_log_index_and_term() {
         let members = BTreeMap::from([(7, Member::default())]);
         let expected = |first, term, index| {
-            let (members, voters) = (members.clone(), BTreeSet::from([7]));
+            let members = members.clone();
+            let voters = BTreeSet::from([7]);
             (Some(first), Survivor { last: position(term, index), members, voters })
         };
         assert_eq!(alone(5, Some(position(1, 3))), expected(0, 2, 5));

@@ -28,7 +28,8 @@ pub fn precheck(
     chain: &impl ChainView,
     transactions: Vec<Transaction>,
 ) -> Result<PrecheckedBatch, StateError> {
-    let (state, mut rules) = (head_state(chain)?, admission_rules(chain));
+    let state = head_state(chain)?;
+    let mut rules = admission_rules(chain);
     rules.allowlists = chain.settings().effective_allowlists();
     let accounts = senders_of(&state, transactions.iter())?;
     // If the code cannot be read here, execution checks the sender instead.

@@ -27,7 +27,9 @@ pub(crate) fn check(
     chain: &impl ChainView,
     entry: &BlockEntry,
 ) -> Result<Option<Rejection>, ReplicaError> {
-    let (head, settings, header) = (chain.head(), chain.settings(), &entry.header);
+    let head = chain.head();
+    let settings = chain.settings();
+    let header = &entry.header;
     let reject = |rejection| Ok(Some(rejection));
     if !chain.development().holds_for(entry.pool_index) {
         return reject(Rejection::Stale);

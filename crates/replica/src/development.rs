@@ -46,7 +46,8 @@ fn requested_blocks(controls: &Controls) -> u64 {
 /// The history is the leader's, which the command carries, so all members decide alike whatever they have pruned.
 pub fn unwind_refusal(chain: &impl ChainView, command: &DevelopmentCommand) -> Option<String> {
     let (command, oldest) = without_history(chain, command);
-    let (head, start) = (chain.head().number, chain.genesis().header.number);
+    let head = chain.head().number;
+    let start = chain.genesis().header.number;
     let to = match command {
         DevelopmentCommand::Revert(id) => chain.development().moment(*id)?.block.0,
         DevelopmentCommand::Rollback { depth } => {
@@ -82,11 +83,13 @@ pub(crate) fn transition(
 ) -> Result<Transition, StateError> {
     let DevelopmentEntry { now_ms, command } = entry;
     let (_, oldest_target) = without_history(chain, &command);
-    let (head, before) = (chain.head(), chain.development());
+    let head = chain.head();
+    let before = chain.development();
     let context = Context { chain, position, now_ms, oldest_target, head, before };
-    let refusal = match chain.settings().is_for_development() {
-        true => unwind_refusal(chain, &command),
-        false => Some("this chain is not for development".to_owned()),
+    let refusal = if chain.settings().is_for_development() {
+        unwind_refusal(chain, &command)
+    } else {
+        Some("this chain is not for development".to_owned())
     };
     match refusal {
         Some(reason) => Ok(Transition::of(position, [context.refuse(reason)])),
@@ -110,7 +113,8 @@ impl<C: ChainView> Context<'_, C> {
     fn transition(&self, command: DevelopmentCommand) -> Result<Transition, StateError> {
         use DevelopmentCommand as Command;
         let Self { chain, position, now_ms, ref head, ref before, .. } = *self;
-        let (index, start) = (position.index, chain.genesis().header.number);
+        let index = position.index;
+        let start = chain.genesis().header.number;
         let step = match command {
             Command::WithHistory { command, .. } => return self.transition(*command),
             Command::Restore(blocks) => return Ok(Transition::restoring(position, blocks)),
@@ -190,7 +194,8 @@ impl<C: ChainView> Context<'_, C> {
         let Some(snapshot) = self.before.moment(id) else {
             return Ok(Update::command(self.position, DevelopmentOutcome::NoSnapshot).into());
         };
-        let (index, rules) = (self.position.index, self.chain.settings().spec().rules());
+        let index = self.position.index;
+        let rules = self.chain.settings().spec().rules();
         let after = self.before.after_revert(index, self.now_ms, (id, snapshot), rules);
         self.unwind(snapshot.block.0, after, snapshot.transactions.clone())
     }
@@ -201,7 +206,8 @@ impl<C: ChainView> Context<'_, C> {
             let reason = format!("the chain has {count} blocks, not {depth}, to take back");
             return Ok(self.refuse(reason));
         }
-        let (to, rules) = (self.head.number - depth, self.chain.settings().spec().rules());
+        let to = self.head.number - depth;
+        let rules = self.chain.settings().spec().rules();
         let mut after = self.before.after_unwind(self.position.index, to);
         if let Some(target) = self.chain.header(to)?.filter(|_| rules.clock_follows_head) {
             let time = Control::Time(target.timestamp);

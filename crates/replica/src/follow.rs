@@ -327,7 +327,8 @@ impl Follower {
         } else if search.shared.is_some() {
             search.differs = block.number;
         } else {
-            let (source, is_final) = (search.source, block.number <= chain.finalized());
+            let source = search.source;
+            let is_final = block.number <= chain.finalized();
             self.reject(source, now, SourceFault::Diverged { block, is_final });
         }
     }
@@ -339,7 +340,8 @@ impl Follower {
         shared: u64,
         chain: &impl LocalChain,
     ) -> Option<ImportOrder> {
-        let (own, theirs) = (chain.head().number, self.sources[source].head?.number);
+        let own = chain.head().number;
+        let theirs = self.sources[source].head?.number;
         let parent = BlockNumHash { number: shared, hash: chain.hash_at(shared)? };
         let required = own.min(theirs);
         let last = theirs.min(required.max(shared + FOLLOW_BATCH_BLOCK_COUNT_MAX));

@@ -16,14 +16,16 @@ pub(crate) fn step(
     position: LogPosition,
     entry: Box<InstantBlockEntry>,
 ) -> Result<Step, ReplicaError> {
-    let rejection = match chain.settings().is_following() {
-        true => Some(Rejection::OtherSource),
-        false => block::check(chain, &entry.block)?.or_else(|| check_binding(&entry)),
+    let rejection = if chain.settings().is_following() {
+        Some(Rejection::OtherSource)
+    } else {
+        block::check(chain, &entry.block)?.or_else(|| check_binding(&entry))
     };
     if let Some(rejection) = rejection {
         return Ok(admit_instead(chain, position, entry.batch, rejection)?.into());
     }
-    let (hash, body) = (entry.block.header.hash_slow(), Body::Instant(entry));
+    let hash = entry.block.header.hash_slow();
+    let body = Body::Instant(entry);
     Ok(Step::Append(Box::new(Append { position, is_last: true, hash, body })))
 }
 

@@ -25,7 +25,8 @@ pub struct LocalOptions {
 impl LocalOptions {
     /// Merges the options of the block at height `number` from all sources.
     fn merge(&self, settings: &Settings, controls: &Controls, number: u64) -> ClusterOptions {
-        let (set, mut options) = (settings.set_at(number), settings.at(number));
+        let set = settings.set_at(number);
+        let mut options = settings.at(number);
         if let (None, Some(block_time_ms)) = (set.block_time_ms, self.block_time_ms) {
             options.block_time_ms = block_time_ms;
         }
@@ -66,7 +67,8 @@ impl NextBlockContext {
 
 /// Returns the rules that a transaction must meet to enter the pool. They are the same on every member at one log index.
 pub fn admission_rules(chain: &impl ChainView) -> AdmissionRules {
-    let (settings, head) = (chain.settings(), chain.head());
+    let settings = chain.settings();
+    let head = chain.head();
     let options = chain.development().controls.over(settings.at(head.number + 1));
     let mut rules = AdmissionRules::at(settings.spec(), &head, &options);
     rules.version = settings.version();
@@ -130,7 +132,9 @@ pub fn block_attributes(
     timestamp: u64,
     origin: Origin,
 ) -> BlockAttributes {
-    let (settings, genesis, number) = (chain.settings(), chain.genesis(), parent.number + 1);
+    let settings = chain.settings();
+    let genesis = chain.genesis();
+    let number = parent.number + 1;
     let options = match chain.mutant() {
         Some(Mutant::OwnSettings) => genesis.agreed_options(),
         _ => local.merge(&settings, &chain.development().controls, number),

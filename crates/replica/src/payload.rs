@@ -20,7 +20,8 @@ pub(crate) fn new_head(
 ) -> Result<Vec<Step>, StateError> {
     let NewHeadEntry { from, number, ancestor, payloads, finality, build } = entry;
     let mut steps: Vec<Step> = build.map(Box::new).map(Step::Build).into_iter().collect();
-    let (head, settings) = (chain.head(), chain.settings());
+    let head = chain.head();
+    let settings = chain.settings();
     let hashes: Vec<B256> =
         payloads.iter().map(|entry| settings.spec().hash_header(&entry.header)).collect();
     let reached = hashes.iter().position(|hash| *hash == head.hash());
@@ -31,7 +32,8 @@ pub(crate) fn new_head(
         return Ok(steps);
     };
     steps.push(Step::Finality(finality));
-    let (first, count) = (reached.map_or(0, |reached| reached + 1), payloads.len());
+    let first = reached.map_or(0, |reached| reached + 1);
+    let count = payloads.len();
     if reached.is_none() && target.number < head.number {
         let mut unwind = Unwind::new(chain, position, target)?;
         unwind.result = (count == 0).then_some(EntryResult::Accepted { index: position.index });
@@ -60,7 +62,8 @@ pub(crate) fn single_payload(
     if !is_child(&entry.header, &chain.head()) {
         return Update::rejection(position, Rejection::OtherHead).into();
     }
-    let (hash, body) = (entry.header.hash_slow(), Body::Payload(*entry));
+    let hash = entry.header.hash_slow();
+    let body = Body::Payload(*entry);
     Step::Append(Box::new(Append { position, is_last: true, hash, body }))
 }
 
@@ -74,7 +77,8 @@ pub(crate) fn forkchoice(
     if from != chain.head().hash() {
         return Ok(vec![Update::rejection(position, Rejection::OtherHead).into()]);
     }
-    let (payloads, finality) = (Vec::new(), Finality { safe, finalized });
+    let payloads = Vec::new();
+    let finality = Finality { safe, finalized };
     let entry = NewHeadEntry { from, number, ancestor, payloads, finality, build: None };
     new_head(chain, position, entry)
 }

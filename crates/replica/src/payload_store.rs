@@ -69,7 +69,8 @@ impl PayloadStore {
         tip: B256,
         mut is_known: impl FnMut(&B256) -> Result<bool, E>,
     ) -> Result<Result<Vec<Arc<NamedPayload>>, B256>, E> {
-        let (mut path, mut at) = (Vec::new(), tip);
+        let mut path = Vec::new();
+        let mut at = tip;
         while !is_known(&at)? {
             let Some(payload) = self.payloads.get(&at) else { return Ok(Err(at)) };
             at = payload.parent;

@@ -120,12 +120,15 @@ impl<'a> BlockPlan<'a> {
         cut: Cut,
     ) -> Result<Self, ReplicaError> {
         let pool = chain.pool_for(SerialStage::Cut);
-        let (head, settings, pool_index) = (chain.head(), chain.settings(), applied_index(chain));
+        let head = chain.head();
+        let settings = chain.settings();
+        let pool_index = applied_index(chain);
         let unapplied = above_head(&order.unapplied, &head, order.parent)?;
         let parent = unapplied.last().map_or(&*head, |block| &block.header).clone();
         let overrides = Overrides::new(chain, head.number, unapplied.len());
         let attributes = overrides.attributes(chain, order, &parent);
-        let (spec, in_flight) = (settings.spec(), &*order.in_flight);
+        let spec = settings.spec();
+        let in_flight = &*order.in_flight;
         let base_fee = next_header(spec, &parent, &attributes).base_fee_per_gas.unwrap_or(0).into();
         let (count_max, too_large) = match cut {
             Cut::First(count) => (count, None),

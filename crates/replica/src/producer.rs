@@ -338,12 +338,14 @@ impl<C> Producer<C> {
         last_index: u64,
     ) {
         self.check_room(cx);
-        let (ticket, transactions) = (self.next_ticket, batch.passed.clone());
+        let ticket = self.next_ticket;
+        let transactions = batch.passed.clone();
         self.next_ticket += 1;
         self.waiting.insert(ticket, (client, batch));
-        let event = match self.is_instant(cx, &transactions, last_index) {
-            true => Event::SubmittedToIdlePool { ticket, transactions },
-            false => Event::Submitted { ticket, transactions },
+        let event = if self.is_instant(cx, &transactions, last_index) {
+            Event::SubmittedToIdlePool { ticket, transactions }
+        } else {
+            Event::Submitted { ticket, transactions }
         };
         self.notify(cx, event);
     }
@@ -362,7 +364,8 @@ impl<C> Producer<C> {
             cx.actions.push(Action::Abandon(proposal.block.header.hash()));
             return self.notify(cx, Event::BuildFailed { build });
         }
-        let (head, empty) = (head_of(&proposal.block.header), proposal.is_empty);
+        let head = head_of(&proposal.block.header);
+        let empty = proposal.is_empty;
         self.built = Some((build, proposal));
         self.notify(cx, Event::BlockBuilt { build, head, empty });
     }
@@ -426,11 +429,11 @@ impl<C> Producer<C> {
 
     /// Reports changes of the block intervals, the number of requested blocks and the head to the leader.
     fn follow_chain<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
-        let (tip, mut timing) =
-            (Tip::of(cx.chain), NextBlockContext::of(cx.chain, &self.local).timing());
+        let tip = Tip::of(cx.chain);
+        let mut timing = NextBlockContext::of(cx.chain, &self.local).timing();
         let needs_fork_block = self.fork_time > Some(tip.header.timestamp);
-        let (head, mut requested) =
-            (head_of(&tip.header), tip.requested_blocks.max(needs_fork_block.into()));
+        let head = head_of(&tip.header);
+        let mut requested = tip.requested_blocks.max(needs_fork_block.into());
         if cx.chain.settings().expects_foreign_blocks(self.has_upstream) {
             (timing.on_demand, requested) = (true, 0);
         }
@@ -522,8 +525,10 @@ impl<C> Producer<C> {
         admit: AdmitId,
         batch: AdmitBatch,
     ) {
-        let (bytes, count) = (batch.encode_entry(), batch.transactions.len());
-        let (id, entry) = (Some(ProposalId::Admit(admit)), LogEntry::Admit(batch));
+        let bytes = batch.encode_entry();
+        let count = batch.transactions.len();
+        let id = Some(ProposalId::Admit(admit));
+        let entry = LogEntry::Admit(batch);
         cx.actions.push(Action::Propose { id, bytes, entry });
         if cx.chain.mutant() == Some(Mutant::AckBeforeCommit) {
             self.notify(cx, Event::AdmitApplied { admit, verdicts: vec![Ok(()); count] });
@@ -567,7 +572,8 @@ impl<C> Producer<C> {
 
     fn propose_block<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>, build: BuildId) {
         let (bytes, content) = self.mark_proposed(build);
-        let (id, entry) = (Some(ProposalId::Block(build)), LogEntry::Block(content));
+        let id = Some(ProposalId::Block(build));
+        let entry = LogEntry::Block(content);
         let action = Action::Propose { id, bytes, entry };
         if cx.chain.mutant() == Some(Mutant::ChildBeforeParent) && self.delayed.is_none() {
             self.delayed = Some(action);

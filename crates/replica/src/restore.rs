@@ -44,7 +44,8 @@ pub(crate) fn next_step(
     position: LogPosition,
     blocks: &mut VecDeque<RestoredBlock>,
 ) -> Result<Step, ReplicaError> {
-    let (head, development) = (chain.head(), chain.development());
+    let head = chain.head();
+    let development = chain.development();
     let finish = |outcome| {
         let after = development.with_controls(position.index, development.controls.clone());
         Ok(Update { development: Some(after), ..Update::command(position, outcome) }.into())

@@ -236,7 +236,8 @@ impl Append {
     /// # Panics
     /// If the head or the pool has changed since the step was decided.
     pub fn apply(self, chain: &impl ChainView, pool: &mut Pool) -> Applied {
-        let (head, header) = (chain.head(), self.header());
+        let head = chain.head();
+        let header = self.header();
         let parent = (header.number - 1, header.parent_hash);
         assert_eq!(parent, (head.number, head.hash()), "a block is appended only to its parent");
         let index = self.position.index;
@@ -287,8 +288,8 @@ fn own_block(entry: BlockEntry, hash: B256, transactions: Vec<Transaction>) -> C
 fn payload_block(entry: PayloadEntry, hash: B256) -> CommittedBlock {
     let PayloadEntry { header, transactions, withdrawals, receipts, diff, access_list, ommers } =
         entry;
-    let (header, withdrawals) =
-        (Sealed::new_unchecked(header, hash), withdrawals.map(Withdrawals::new));
+    let header = Sealed::new_unchecked(header, hash);
+    let withdrawals = withdrawals.map(Withdrawals::new);
     let block = SealedBlock { header, transactions, receipts, ommers, withdrawals };
     CommittedBlock { block: Arc::new(block), diff: Arc::new(diff), access_list }
 }

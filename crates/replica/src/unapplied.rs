@@ -40,9 +40,10 @@ pub fn above_head<'a>(
     let above = &blocks[blocks.partition_point(|block| block.header.number <= head.number)..];
     let hashes = [head.hash()].into_iter().chain(above.iter().map(|block| block.header.hash()));
     let parents = above.iter().map(|block| block.header.parent_hash).chain([parent]);
-    match hashes.eq(parents) {
-        true => Ok(above),
-        false => Err(ReplicaError::HeadMoved { got: head.hash(), expected: parent }),
+    if hashes.eq(parents) {
+        Ok(above)
+    } else {
+        Err(ReplicaError::HeadMoved { got: head.hash(), expected: parent })
     }
 }
 

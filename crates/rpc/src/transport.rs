@@ -100,8 +100,8 @@ impl RpcServer {
         let tls = config.certificate.clone().map(Tls::new).transpose()?.map(Arc::new);
         let rules = anvil::rules(&context.store);
         let api = Arc::new(Api::new(&config, context, rules));
-        let (filters, probes) =
-            (Arc::new(ClusterFilters::new(api.clone())), Arc::new(Probes::default()));
+        let filters = Arc::new(ClusterFilters::new(api.clone()));
+        let probes = Arc::new(Probes::default());
         let mut module = methods::register(api.clone(), &filters, &config);
         let recorders = anvil::install(&mut module);
         if let Some(admin) = &config.admin {
@@ -225,7 +225,8 @@ impl PortServer {
         let listener = TcpListener::bind(addr).await.map_err(listen)?;
         let local_addr = listener.local_addr().map_err(listen)?;
         let method_names = config.module.methods.method_names().collect();
-        let (tasks, stop) = (TaskTracker::new(), ShutdownTokens::new());
+        let tasks = TaskTracker::new();
+        let stop = ShutdownTokens::new();
         let dispatcher = Arc::new(Dispatcher::new(
             config.module,
             config.response_bytes_max as usize,

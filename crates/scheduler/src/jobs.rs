@@ -490,7 +490,8 @@ impl JobTracker {
             let sample = RunSample { node: member, run_us, cost_us };
             self.speeds.record_answer(sample, is_open, &mut self.workers);
         }
-        let (job, share) = (unit.job, unit.share);
+        let job = unit.job;
+        let share = unit.share;
         let Some(open) = self.job_of(&unit) else { return };
         match open.take_answer(&answer) {
             AnswerCheck::First { part } if is_open => {

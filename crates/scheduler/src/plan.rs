@@ -242,7 +242,8 @@ impl Planner {
         fee_recipient: Address,
         options: PlanOptions<'_>,
     ) -> Result<Plan, LocalReason> {
-        let (mode, threads) = (options.mode, options.threads.max(1) as u64);
+        let mode = options.mode;
+        let threads = options.threads.max(1) as u64;
         if options.workers.len() < 2 {
             return Err(LocalReason::Alone);
         }
@@ -251,7 +252,8 @@ impl Planner {
         }
         let costs: Vec<Cost> = transactions.iter().map(|tx| self.costs.predict(tx)).collect();
         let estimate = Estimate::new(&costs, threads);
-        let (mut workers, mut reserved_ns) = (options.workers.to_vec(), estimate.leader_ns);
+        let mut workers = options.workers.to_vec();
+        let mut reserved_ns = estimate.leader_ns;
         if mode == PlanMode::IfFaster {
             estimate.check_potential()?;
         } else {
@@ -291,7 +293,8 @@ impl Planner {
         }
         plan.record_writes = distribution == Distribution::Always
             && transactions.iter().any(|tx| hints::callee(tx).is_some());
-        let (count, work_ns) = (transactions.len() as u64, self.costs.heavy_work_ns(transactions));
+        let count = transactions.len() as u64;
+        let work_ns = self.costs.heavy_work_ns(transactions);
         if work_ns < WORK_NS_MIN {
             return plan;
         }

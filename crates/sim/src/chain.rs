@@ -64,11 +64,14 @@ impl Chain {
     pub(crate) fn open(config: ChainConfig, disk: Disk) -> Result<Self, Failure> {
         let records = disk.records.values().map(|bytes| PoolRecord::decode(bytes));
         let records = records.collect::<Result<_, _>>()?;
-        let (ledger, backlog, pool) = (disk.ledger.clone(), VecDeque::new(), RefCell::default());
+        let ledger = disk.ledger.clone();
+        let backlog = VecDeque::new();
+        let pool = RefCell::default();
         let mut trie = ledger.trie();
         trie.check_root(ledger.head().state_root)?;
         let settings = Settings::new(&config.genesis, SettingsRecord::clone(&ledger.settings))?;
-        let (settings, finality) = (settings.into(), Finality::default());
+        let settings = settings.into();
+        let finality = Finality::default();
         let chain =
             Self { config, disk, backlog, ledger, settings, finality, pool, trie, own_block: None };
         let pool = restore_pool(&chain, records)?.with_capacity(chain.config.pool_capacity);

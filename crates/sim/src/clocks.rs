@@ -95,7 +95,8 @@ impl Node {
     }
 
     pub(crate) fn send_clock(&self, to: NodeId, round: u64, ctx: &mut Context<'_>) {
-        let (unix_ms, is_fit) = (self.clock.unix_ms(ctx.now), self.clock.error_ms.is_none());
+        let unix_ms = self.clock.unix_ms(ctx.now);
+        let is_fit = self.clock.error_ms.is_none();
         ctx.out.push(Effect::Send { to, packet: Packet::Clock { round, unix_ms, is_fit } });
     }
 
@@ -109,7 +110,8 @@ impl Node {
             return;
         };
         if pending.remove(&from) {
-            let (sent_at, received_at) = (*sent_at, Duration::from_millis(ctx.now));
+            let sent_at = *sent_at;
+            let received_at = Duration::from_millis(ctx.now);
             self.clock.probes.record(from, ClockSample { unix_ms, is_fit, sent_at, received_at });
             self.judge_if_answered(round, ctx);
         }
@@ -123,8 +125,8 @@ impl Node {
     }
 
     fn judge_if_answered(&mut self, round: u64, ctx: &mut Context<'_>) {
-        let (Round { sent_at, pending, term }, voters) =
-            (&self.clock.rounds[&round], self.voters());
+        let Round { sent_at, pending, term } = &self.clock.rounds[&round];
+        let voters = self.voters();
         let check = self.clock.check(*sent_at, ctx.now, &voters);
         if pending.is_empty() || (term.is_some() && self.clock.probes.is_confirmed(&check)) {
             self.judge(round, ctx);

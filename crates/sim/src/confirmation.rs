@@ -38,7 +38,8 @@ impl Node {
         ctx: &mut Context<'_>,
     ) {
         let needs_confirmation = pending.needs_confirmation(&self.chain);
-        let (verdicts, term) = (pending.merge(&self.chain), self.raft.term());
+        let verdicts = pending.merge(&self.chain);
+        let term = self.raft.term();
         let held = HeldVerdicts {
             submitter,
             verdicts,

@@ -74,7 +74,8 @@ struct Cluster {
 
 impl Cluster {
     fn new(seed: u64) -> Result<Self, Failure> {
-        let (mut rng, workload) = (Rng::new(seed), Workload::new(2));
+        let mut rng = Rng::new(seed);
+        let workload = Workload::new(2);
         let genesis = Arc::new(workload::genesis(&workload.addresses(), STEP_MS, false, false));
         let config = ChainConfig { genesis: genesis.clone(), pool_capacity: 1000, mutant: None };
         let open = |_| Chain::open(config.clone(), Disk::new(&genesis));
@@ -109,9 +110,11 @@ impl Cluster {
         }
         (0..SETTLE_STEP_COUNT).try_for_each(|_| self.step())?;
         (0..MEMBER_COUNT).try_for_each(|member| self.catch_up(member))?;
-        let (ours, theirs) = (&self.members[0].ledger, &self.upstream.ledger);
+        let ours = &self.members[0].ledger;
+        let theirs = &self.upstream.ledger;
         if ours.head() != theirs.head() {
-            let (ours, theirs) = (ours.head().number, theirs.head().number);
+            let ours = ours.head().number;
+            let theirs = theirs.head().number;
             return Err(
                 format!("the cluster stays at block {ours}, the upstream has {theirs}").into()
             );
@@ -202,7 +205,8 @@ impl Cluster {
 
     fn step(&mut self) -> Result<(), Failure> {
         self.now = self.now.after(STEP_MS);
-        let (other, now) = (self.rng.index(MEMBER_COUNT), self.clock());
+        let other = self.rng.index(MEMBER_COUNT);
+        let now = self.clock();
         self.catch_up(other)?;
         let (member, mut leader) = self.leader.take().unwrap_or_else(|| {
             self.term += 1;
@@ -224,7 +228,8 @@ impl Cluster {
     fn catch_up(&mut self, member: usize) -> Result<(), Failure> {
         let chain = &mut self.members[member];
         for index in chain.index() + 1..=self.log.len() as u64 {
-            let (before, finalized) = (chain.ledger.blocks.clone(), chain.finalized());
+            let before = chain.ledger.blocks.clone();
+            let finalized = chain.finalized();
             let final_hash = chain.hash_at(finalized);
             let position = LogPosition { term: 1, leader: 1, index };
             let (_, events) = chain.apply(position, &self.log[index as usize - 1])?;

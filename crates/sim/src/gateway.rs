@@ -57,7 +57,8 @@ impl Node {
         for raw in raws {
             match decode(raw, &rules) {
                 Ok(tx) if is_known(&self.chain, tx.tx_hash()) => {
-                    let (hash, asked_at) = (*tx.tx_hash(), ctx.now);
+                    let hash = *tx.tx_hash();
+                    let asked_at = ctx.now;
                     ctx.out.push(Effect::Answer(Answer { hash, asked_at, result: Ok(()) }));
                 }
                 Ok(tx) => transactions.push(tx),
@@ -67,7 +68,8 @@ impl Node {
         if !transactions.is_empty() {
             let batch = self.gateway.next_batch;
             self.gateway.next_batch += 1;
-            let (asked_at, forwarding) = (ctx.now, Forwarding::default());
+            let asked_at = ctx.now;
+            let forwarding = Forwarding::default();
             self.gateway.batches.insert(batch, Batch { transactions, asked_at, forwarding });
             self.offer(batch, ctx);
         }

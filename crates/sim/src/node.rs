@@ -231,7 +231,8 @@ impl Node {
         self.proposals.clear();
         self.confirmations.waiting.clear();
         (self.barrier, self.wake_at) = (None, None);
-        let (now, proposer) = (self.time(ctx.now), node_number(self.id));
+        let now = self.time(ctx.now);
+        let proposer = node_number(self.id);
         self.producer = Producer::new(&self.chain, now, proposer, LocalOptions::default(), true);
         self.step(Input::Applied, ctx);
         ctx.observer.observe_position(self.id, &self.chain);

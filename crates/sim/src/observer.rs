@@ -95,7 +95,8 @@ impl Observer {
     /// Observes the effects of an entry. `chain` is the state after it.
     pub(crate) fn observe_entry(&mut self, now: u64, chain: &Chain, entry: AppliedEntry<'_>) {
         let AppliedEntry { node, bytes, pooled: mut known, result, events } = entry;
-        let (index, epoch) = (chain.index(), chain.development().index);
+        let index = chain.index();
+        let epoch = chain.development().index;
         self.trace.line(now, node, || format!("{index}: {result:?}"));
         if index > self.last_index {
             self.last_index = index;
@@ -111,7 +112,8 @@ impl Observer {
                 }
                 ChainEvent::BlockAdded(block) | ChainEvent::InstantBlockAdded(block) => {
                     self.trace.line(now, node, || {
-                        let (number, count) = (block.number(), block.transactions.len());
+                        let number = block.number();
+                        let count = block.transactions.len();
                         format!("{index}: block {number} {} with {count}", block.hash())
                     });
                     self.applied_at.insert((block.hash(), index));

@@ -29,7 +29,8 @@ impl Node {
     /// Returns the change that is due: first the options of this member's genesis, the latest cluster version after five blocks,
     /// and another fee recipient every ten blocks.
     fn next_settings(&self) -> Option<SettingsContent> {
-        let (record, number) = (&self.chain.ledger.settings, self.chain.ledger.head().number);
+        let record = &self.chain.ledger.settings;
+        let number = self.chain.ledger.head().number;
         if record.genesis.is_none() {
             Some(SettingsContent::Genesis(self.chain.genesis().agreed_options()))
         } else if number >= 5 && record.version < ClusterVersion::LATEST {
@@ -65,7 +66,8 @@ impl Node {
             ..SettingsChange::default()
         };
         let change = settings.prepare(&request, &self.chain.head()).expect("the lists are short");
-        let (after, content) = (settings.record().index, SettingsContent::Change(change));
+        let after = settings.record().index;
+        let content = SettingsContent::Change(change);
         self.raft.append(LogEntry::Settings(Box::new(SettingsEntry { after, content })).encode());
     }
 

@@ -123,7 +123,8 @@ impl Node {
             Err(_) if order.batch.is_some() => ctx.observer.instant.failed += 1,
             Err(error) => {
                 ctx.observer.trace.line(ctx.now, self.id, || format!("build failed: {error}"));
-                let (epoch, height) = (self.chain.development().index, self.chain.head().number);
+                let epoch = self.chain.development().index;
+                let height = self.chain.head().number;
                 ctx.observer.observe(&Fact::BuildFailed { term: build.term, epoch, height });
             }
         }
@@ -145,9 +146,10 @@ impl Node {
         // Instant blocks are rarer, so they are corrupted more often.
         let permille = if order.batch.is_some() { 120 } else { 70 };
         (ctx.faulty && ctx.rng.chance(permille)).then(|| {
-            match checks_headers && ctx.rng.chance(500) {
-                true => Corruption::GasLimit,
-                false => Corruption::StateRoot,
+            if checks_headers && ctx.rng.chance(500) {
+                Corruption::GasLimit
+            } else {
+                Corruption::StateRoot
             }
         })
     }

@@ -333,7 +333,8 @@ impl Raft {
         self.votes = BTreeSet::from([self.id]);
         self.reset_election(now, rng);
         self.out.push(Output::Role);
-        let (last_index, last_term) = (self.last_index(), self.last_term());
+        let last_index = self.last_index();
+        let last_term = self.last_term();
         if self.members().is_quorum(|id| id == self.id) {
             return self.lead(now);
         }
@@ -384,7 +385,8 @@ impl Raft {
         };
         let skip = (prev_index - self.base.0) as usize;
         let entries = self.entries.iter().skip(skip).take(APPEND_ENTRY_COUNT_MAX).cloned();
-        let (entries, commit) = (entries.collect(), self.commit);
+        let entries = entries.collect();
+        let commit = self.commit;
         self.send(peer, Message::Append { prev_index, prev_term, entries, commit });
     }
 
@@ -404,9 +406,12 @@ impl Raft {
     }
 
     fn advance_commit(&mut self) {
-        let durable = |id| match id == self.id {
-            true => self.synced,
-            false => self.matched.get(&id).copied().unwrap_or_default(),
+        let durable = |id| {
+            if id == self.id {
+                self.synced
+            } else {
+                self.matched.get(&id).copied().unwrap_or_default()
+            }
         };
         let on_quorum = |voters: &BTreeSet<NodeId>| {
             let mut durable: Vec<u64> = voters.iter().map(|id| durable(*id)).collect();

@@ -73,7 +73,8 @@ impl Sharing {
 
 impl Inputs {
     fn execute(&self, job: JobId, indices: &[usize]) -> Vec<(usize, Outcome)> {
-        let (spec, transactions) = (self.settings.spec(), &self.transactions[..]);
+        let spec = self.settings.spec();
+        let transactions = &self.transactions[..];
         let header = &next_header(spec, &self.parent, &self.attributes);
         let input = BlockInput { spec, header, transactions, ommers: &[], withdrawals: &[] };
         let state = state_after(self.state.clone(), &self.unapplied);
@@ -140,8 +141,8 @@ impl Node {
     /// Reports the role, the voters and the head to the tracker.
     pub(crate) fn update_tracker(&mut self, ctx: &mut Context<'_>) {
         if self.sharing.distribution != Distribution::Off {
-            let (members, leading) =
-                (self.raft.members(), self.raft.is_leader().then(|| self.raft.term()));
+            let members = self.raft.members();
+            let leading = self.raft.is_leader().then(|| self.raft.term());
             let others = members
                 .all()
                 .into_iter()
@@ -216,13 +217,13 @@ impl Node {
         let result = build(&input, &state_after(state.clone(), unapplied), options)?;
         let feedback = BlockFeedback { writes: result.writes, ..BlockFeedback::default() };
         self.sharing.tracker.learn(transactions, &feedback);
-        let (built, serial) = (result.block, &job.serial.content);
+        let built = result.block;
+        let serial = &job.serial.content;
         let header = Header { state_root: serial.header.state_root, ..built.header };
-        match header == serial.header && built.diff == *serial.diff {
-            true => Ok(()),
-            false => {
-                Err(format!("block {} differs from its serial execution", header.number).into())
-            }
+        if header == serial.header && built.diff == *serial.diff {
+            Ok(())
+        } else {
+            Err(format!("block {} differs from its serial execution", header.number).into())
         }
     }
 
@@ -245,7 +246,8 @@ impl Node {
             UnitDecision::Wait => Err(position.lag_refusal()),
             UnitDecision::Refuse(refusal) => Err(refusal),
         };
-        let (echo, executor) = (unit.id, self.id);
+        let echo = unit.id;
+        let executor = self.id;
         let event = match result {
             Ok(result) => JobEvent::Answered(UnitAnswer {
                 echo,
@@ -267,14 +269,16 @@ fn run_unit(chain: &Chain, unit: &Unit) -> Result<Vec<u8>, UnitRefusal> {
     let UnitWork::Pool(work) = &unit.work else { return Err(UnitRefusal::Failed) };
     let find = |&id| chain.pool().by_id(id).cloned().ok_or(UnitRefusal::Transaction { id });
     let transactions = work.transactions.iter().map(find).collect::<Result<_, _>>()?;
-    let (parent, fence) = (chain.ledger.head().clone(), unit.id.fence);
+    let parent = chain.ledger.head().clone();
+    let fence = unit.id.fence;
     let origin = Origin { term: fence.term, proposer: fence.leader };
     let attributes = BlockAttributes {
         fee_recipient: work.fee_recipient,
         gas_limit: work.gas_limit,
         ..block_attributes(chain, &LocalOptions::default(), &parent, work.timestamp, origin)
     };
-    let (settings, state) = (chain.settings(), chain.ledger.state.clone());
+    let settings = chain.settings();
+    let state = chain.ledger.state.clone();
     let inputs =
         Inputs { settings, state, unapplied: Vec::new(), parent, attributes, transactions };
     Ok(encode_outcomes(&inputs.execute(unit.id.job, &Vec::from_iter(0..work.transactions.len()))))

@@ -76,7 +76,8 @@ impl Ledger {
 
     /// Returns the current point, which may lie within an entry.
     pub(crate) fn point(&self) -> ChainPoint {
-        let ((index, term), head) = (self.position(), self.head());
+        let (index, term) = self.position();
+        let head = self.head();
         let exact = Some((term, self.applied.next_admission.0));
         ChainPoint { index, number: head.number, hash: head.hash(), exact }
     }
@@ -122,7 +123,8 @@ impl Ledger {
             self.heights.retain(|_, height| *height <= to);
         }
         if let Some(committed) = &step.block {
-            let (block, state) = (&committed.block, Arc::make_mut(&mut self.state));
+            let block = &committed.block;
+            let state = Arc::make_mut(&mut self.state);
             state.apply(&committed.diff);
             state.block_hashes.insert(block.number(), block.hash());
             self.heights

@@ -62,7 +62,8 @@ impl Node {
             self.raft.mark_applied(index);
             return Ok(());
         }
-        let (now, term) = (ctx.now, self.raft.term());
+        let now = ctx.now;
+        let term = self.raft.term();
         self.transfer.download.take_if(|download| download.stored.ledger.position().0 < index);
         let is_ready =
             |it: &mut Download| it.ready_at <= now && it.stored.ledger.position().1 <= term;
@@ -98,7 +99,8 @@ impl Node {
                 self.renew_hold(ctx);
             }
             TransferMessage::Hold(index) if index >= self.raft.base_index() => {
-                let (process, until) = ((self.id, self.incarnation), ctx.now + HOLD_MS);
+                let process = (self.id, self.incarnation);
+                let until = ctx.now + HOLD_MS;
                 ctx.observer.observe(&Fact::Held { process, member: from, index, until });
                 self.transfer.holds.insert(from, (index, until));
             }

@@ -140,7 +140,8 @@ impl Workload {
     /// The transactions that one client sends now, and those that must follow later to close nonce gaps.
     pub(crate) fn burst(&mut self, rng: &mut Rng) -> (Vec<RawTransaction>, Vec<RawTransaction>) {
         let sender_index = rng.index(self.senders.len());
-        let (mut now, mut later) = (Vec::new(), Vec::new());
+        let mut now = Vec::new();
+        let mut later = Vec::new();
         for _ in 0..rng.within(1..=4) {
             let nonce = self.senders[sender_index].next_nonce;
             self.senders[sender_index].next_nonce += 1;
@@ -230,7 +231,8 @@ impl Workload {
         sender.fees.insert(nonce, fee);
         let signature = impersonated_signature(sender.address);
         let envelope = TxEnvelope::from(tx.into_signed(signature));
-        let (hash, raw) = (*envelope.tx_hash(), envelope.encoded_2718().into());
+        let hash = *envelope.tx_hash();
+        let raw = envelope.encoded_2718().into();
         RawTransaction { hash, raw, sender: sender.address, nonce }
     }
 }

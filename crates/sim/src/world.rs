@@ -260,7 +260,9 @@ impl World {
         };
         let node = &mut self.nodes[id as usize];
         let done = act(node, &mut ctx);
-        let (out, incarnation, from) = (ctx.out, node.incarnation, node.id);
+        let out = ctx.out;
+        let incarnation = node.incarnation;
+        let from = node.id;
         if let Err(problem) = done {
             self.observer.fail("applies", format!("node {id}: {problem}"));
         }
@@ -294,9 +296,10 @@ impl World {
         if self.blocks_after_faults.is_some() {
             return;
         }
-        let (now, later) = match self.is_sequential {
-            true => (self.next_in_order(), Vec::new()),
-            false => self.workload.burst(&mut self.rng),
+        let (now, later) = if self.is_sequential {
+            (self.next_in_order(), Vec::new())
+        } else {
+            self.workload.burst(&mut self.rng)
         };
         let node = self.rng.below(self.nodes.len() as u64);
         let raws = now.iter().map(|tx| tx.raw.clone()).collect();
@@ -322,7 +325,8 @@ impl World {
         let nonce = accounts.map(|account| account.nonce).max().unwrap_or(0);
         let mut sent = self.submissions.values().map(|submission| &submission.tx);
         if let Some(tx) = sent.find(|tx| (tx.sender, tx.nonce) == (senders[index], nonce)) {
-            let (raws, node) = (vec![tx.raw.clone()], self.rng.below(self.nodes.len() as u64));
+            let raws = vec![tx.raw.clone()];
+            let node = self.rng.below(self.nodes.len() as u64);
             self.schedule(1, Event::Raw { node, raws });
         }
         self.workload.in_order(&mut self.rng, index, nonce)
@@ -341,7 +345,8 @@ impl World {
         if is_wanted
             && (self.blocks_after_faults.is_none() || self.is_within_window(&submission.tx))
         {
-            let (raw, node) = (submission.tx.raw.clone(), self.rng.below(self.nodes.len() as u64));
+            let raw = submission.tx.raw.clone();
+            let node = self.rng.below(self.nodes.len() as u64);
             let delay = self.rng.within(1..=10);
             self.schedule(delay, Event::Raw { node, raws: vec![raw] });
         }
@@ -516,8 +521,9 @@ impl World {
 
     fn end(&mut self) {
         for node in &self.nodes {
-            let (raft, applied, pool) =
-                (&node.raft, node.chain.index(), node.chain.pool().status());
+            let raft = &node.raft;
+            let applied = node.chain.index();
+            let pool = node.chain.pool().status();
             let line = || format!("ends as {raft}, applied {applied}, pool {pool:?}");
             self.observer.trace.line(self.now, node.id, line);
         }
@@ -528,13 +534,15 @@ impl World {
             unanswered: self.open_count(),
             planned_nonces: self.workload.planned_nonces(),
         };
-        let (height, now) = (end.nodes[0].head().number, self.now);
+        let height = end.nodes[0].head().number;
+        let now = self.now;
         self.observer.trace.line(now, 9, || format!("end at height {height}"));
         self.observer.observe(&Fact::End(&end));
     }
 
     pub(crate) fn summary(&self) -> crate::Summary {
-        let (chain, applied) = (&self.nodes[0].chain, &self.observer.applied_at);
+        let chain = &self.nodes[0].chain;
+        let applied = &self.observer.applied_at;
         let distinct: BTreeSet<_> = applied.iter().map(|(hash, _)| hash).collect();
         crate::Summary {
             blocks: chain.head().number,

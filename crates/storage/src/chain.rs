@@ -264,7 +264,8 @@ mod tests {
             },
         };
         let bytes = meta.encode();
-        let (genesis, head) = ("11".repeat(32), "22".repeat(32));
+        let genesis = "11".repeat(32);
+        let head = "22".repeat(32);
         let expected =
             format!("00000003{LENGTH}{genesis}04ac02{LENGTH}{head}0102039003{MEMBERSHIP}05");
         assert_eq!(hex::encode(&bytes), expected);

@@ -86,9 +86,10 @@ impl RaftLog {
         let is_new = !path.exists();
         Self::prepare(path, options)?;
         let folder = folder(path, options);
-        let created = match is_new {
-            true => Some(path.to_owned()),
-            false => folder.numbers()?.is_empty().then(|| folder.file(FIRST_FILE)),
+        let created = if is_new {
+            Some(path.to_owned())
+        } else {
+            folder.numbers()?.is_empty().then(|| folder.file(FIRST_FILE))
         };
         Self::recover(folder, created, lock)
     }
@@ -121,7 +122,8 @@ impl RaftLog {
         let mut writer = self.inner.writer.lock();
         let from = self.inner.index.read().next_index().unwrap_or(first.index);
         let infos = (from..).zip(entries).map(|(expected, entry)| {
-            let (got, limit) = (entry.bytes.len(), ENTRY_BYTES_MAX);
+            let got = entry.bytes.len();
+            let limit = ENTRY_BYTES_MAX;
             if entry.index != expected {
                 return Err(StorageError::LogGap { got: entry.index, expected });
             }
@@ -231,7 +233,8 @@ impl RaftLog {
         if self.bounds()?.last.is_none_or(|last| index > last) {
             return Ok(());
         }
-        let (action, marks) = (Action::WriteFrom(index), self.inner.marks());
+        let action = Action::WriteFrom(index);
+        let marks = self.inner.marks();
         self.inner.write(&mut writer, Frame { action, marks, entries: Vec::new() }, &[])
     }
 
@@ -344,9 +347,10 @@ impl Drop for Inner {
             );
         }
         if let Some(created) = self.created.as_ref().filter(|_| !writer.has_written)
-            && let Err(error) = match created.is_dir() {
-                true => datadir::remove_folder(created, datadir::Layout::Log),
-                false => datadir::remove_file(created),
+            && let Err(error) = if created.is_dir() {
+                datadir::remove_folder(created, datadir::Layout::Log)
+            } else {
+                datadir::remove_file(created)
             }
         {
             tracing::debug!(%error, "failed to remove an empty Raft log");
@@ -358,7 +362,8 @@ impl Reader<'_> {
     /// Reads and checks an entry; `None` if its file was purged meanwhile.
     fn entry(&mut self, index: u64, location: Location) -> Result<Option<LogRecord>, StorageError> {
         let Some(bytes) = self.bytes(location, location.info.length)? else { return Ok(None) };
-        let (got, expected) = (entry_checksum(index, &bytes), location.info.checksum);
+        let got = entry_checksum(index, &bytes);
+        let expected = location.info.checksum;
         if got != expected {
             let file = self.log.folder.file(location.place.file);
             let problem =
@@ -370,7 +375,8 @@ impl Reader<'_> {
 
     /// The first `length` bytes of an entry; `None` if its file was purged meanwhile.
     fn bytes(&mut self, location: Location, length: u32) -> Result<Option<Vec<u8>>, StorageError> {
-        let (number, folder) = (location.place.file, &self.log.folder);
+        let number = location.place.file;
+        let folder = &self.log.folder;
         let mut bytes = vec![0; length as usize];
         let mut read = || {
             let file = match self.open.take() {

@@ -31,9 +31,10 @@ pub(crate) fn remove_obsolete_files(dir: &DataDir) -> Result<(), StorageError> {
 
 /// Adds the space that a step needs, and the operator's next step, to the error of a full disk.
 fn explain_full_disk(error: StorageError, needed: u64) -> StorageError {
-    match error.is_full() {
-        true => StorageError::MigrationNoRoom { cause: Box::new(error), needed },
-        false => error,
+    if error.is_full() {
+        StorageError::MigrationNoRoom { cause: Box::new(error), needed }
+    } else {
+        error
     }
 }
 

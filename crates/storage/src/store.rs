@@ -63,8 +63,10 @@ pub fn init(
         if there.hash() != genesis.hash() {
             return Err(dir.another_genesis(there.hash(), genesis.hash()));
         }
-        let (there, datadir) = (dir.read_identity()?, datadir.to_owned());
-        let (got, expected) = (node_number(there.node_id), node_number(identity.node_id));
+        let there = dir.read_identity()?;
+        let datadir = datadir.to_owned();
+        let got = node_number(there.node_id);
+        let expected = node_number(identity.node_id);
         if got != expected {
             return Err(StorageError::AnotherMember { datadir, got, expected });
         }
@@ -84,7 +86,8 @@ pub fn init(
             "the stored genesis file does not reproduce the genesis hash",
         ));
     }
-    let (log, options) = (dir.log(), StoreOptions::default());
+    let log = dir.log();
+    let options = StoreOptions::default();
     migrate::log::with_migration(&log, options, || RaftLog::prepare(&log, options))?;
     fail::fail_point!("init-built", |_| Err(StorageError::Injected { point: "init-built" }));
     dir.adopt_init()
@@ -265,7 +268,8 @@ impl Store {
     /// # Panics
     /// When the block does not follow the head, its diff is not sorted, or the settings are none.
     pub fn apply(&self, step: AppliedStep) {
-        let (settings, development) = (step.settings.clone(), step.development.clone());
+        let settings = step.settings.clone();
+        let development = step.development.clone();
         self.database_with_log().apply(step);
         self.set_development(development);
         if let Some(record) = settings {
@@ -480,7 +484,8 @@ impl Store {
         number: u64,
         most: usize,
     ) -> Result<Vec<NamedAccount>, StateError> {
-        let (database, mut found) = (self.database(), Vec::new());
+        let database = self.database();
+        let mut found = Vec::new();
         for shard in &database.shards[shard_of(from, database.shards.len())..] {
             shard.accounts_at(from, number, most, &mut found)?;
         }

@@ -27,7 +27,8 @@ pub struct ForeignFiles(Vec<PathBuf>);
 impl ForeignFiles {
     /// Plants files and folders in `root` and in every folder below it, also behind links.
     pub fn plant(root: &Path) -> Self {
-        let (root, mut planted) = (root.canonicalize().unwrap(), Vec::new());
+        let root = root.canonicalize().unwrap();
+        let mut planted = Vec::new();
         for entry in fs::read_dir(&root).unwrap().map(Result::unwrap) {
             let is_planted =
                 NAMES.iter().any(|name| Path::new(name).starts_with(entry.file_name()));

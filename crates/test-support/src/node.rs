@@ -75,7 +75,8 @@ impl NodeProcess {
     }
 
     fn capture(command: &mut Command, spawn: fn(&mut Command) -> Process) -> Self {
-        let (stdout, stderr) = (NamedTempFile::new().unwrap(), NamedTempFile::new().unwrap());
+        let stdout = NamedTempFile::new().unwrap();
+        let stderr = NamedTempFile::new().unwrap();
         command.stdout(stdout.reopen().unwrap()).stderr(stderr.reopen().unwrap());
         Self { process: spawn(command), stdout, stderr }
     }

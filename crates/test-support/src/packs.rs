@@ -43,7 +43,8 @@ impl Source {
             return Some(Self::Pack(folder.join(pack)));
         }
         let (_owner, repository) = manifest_values(pack, "repository")?.first()?.split_once('/')?;
-        let (path, root) = (folder.join(repository), *manifest_values(pack, "root")?.first()?);
+        let path = folder.join(repository);
+        let root = *manifest_values(pack, "root")?.first()?;
         let mut folders = manifest_values(pack, "folders")?;
         folders.retain(|name| path.join(name).is_dir());
         (!folders.is_empty()).then_some(Self::Checkout { path, root, folders })
@@ -142,7 +143,8 @@ fn visit_folder(folder: &Path, prefix: &Path, visit: &mut Visitor<'_>) -> io::Re
     let mut entries = fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;
     entries.sort_by_key(fs::DirEntry::file_name);
     for entry in entries {
-        let (name, metadata) = (prefix.join(entry.file_name()), entry.metadata()?);
+        let name = prefix.join(entry.file_name());
+        let metadata = entry.metadata()?;
         if metadata.is_dir() {
             visit_folder(&entry.path(), &name, visit)?;
         } else if metadata.is_file() && metadata.len() < FILE_BYTES_MAX {

@@ -17,7 +17,8 @@ const TIMEOUT_COUNT: usize = 4;
 /// If a fenced block is marked neither as `sh` nor as data, so that no shell block is overlooked.
 pub fn shell_lines(page: &str) -> Vec<String> {
     let page = page.replace("\\\n", "");
-    let (mut lines, mut commands) = (page.lines().map(str::trim), Vec::new());
+    let mut lines = page.lines().map(str::trim);
+    let mut commands = Vec::new();
     while let Some(opening) = lines.find(|line| line.starts_with("```") || line.starts_with("~~~"))
     {
         let (fence, language) = opening.split_at(3);
@@ -37,7 +38,8 @@ pub fn shell_lines(page: &str) -> Vec<String> {
 /// # Panics
 /// If the script fails or hangs. Its process group is killed in any case.
 pub fn run_script(script: &str, dir: &Path, program: &str) -> String {
-    let (programs, log) = (Path::new(program).parent().unwrap().display(), dir.join("transcript"));
+    let programs = Path::new(program).parent().unwrap().display();
+    let log = dir.join("transcript");
     let output = File::create(&log).unwrap();
     let mut shell = Process::spawn_group(
         Command::new("sh")

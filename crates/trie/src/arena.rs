@@ -172,7 +172,8 @@ impl<L: Leaf> Arena<L> {
 
     /// Inserts a branch at `depth` with `children` in nibble order, all marked dirty.
     pub(crate) fn insert_branch(&mut self, depth: usize, mask: u16, children: &[Node]) -> Node {
-        let (depth, changed) = (depth as u8, self.clock);
+        let depth = depth as u8;
+        let changed = self.clock;
         let branch = Branch { mask, dirty: mask, depth, changed, ..Branch::default() };
         self.insert_copy(&branch, children, &[])
     }
@@ -218,7 +219,8 @@ impl<L: Leaf> Arena<L> {
     /// Adds a child to the branch and marks it dirty.
     pub(crate) fn add_child(&mut self, index: u32, nibble: usize, child: Node) {
         let branch = self.branches[index as usize];
-        let (old, count) = (branch.run as usize, branch.child_count());
+        let old = branch.run as usize;
+        let count = branch.child_count();
         let before = branch.place(nibble) - old;
         let run = self.insert_run(count + 1);
         self.move_places(old, run, before);
@@ -235,7 +237,8 @@ impl<L: Leaf> Arena<L> {
     /// Removes a child from a branch that has at least three.
     pub(crate) fn remove_child(&mut self, index: u32, nibble: usize) {
         let branch = self.branches[index as usize];
-        let (old, count) = (branch.run as usize, branch.child_count());
+        let old = branch.run as usize;
+        let count = branch.child_count();
         let before = branch.place(nibble) - old;
         let run = self.insert_run(count - 1);
         self.move_places(old, run, before);

@@ -149,7 +149,8 @@ impl<L: Leaf> Subtrie<L> {
         context: &impl Context<L>,
     ) -> Result<(), TrieError> {
         let parent = self.arena.branches[*path.last().expect("a root is not evicted") as usize];
-        let (stub, depth) = (self.arena.stubs[index as usize], usize::from(parent.depth));
+        let stub = self.arena.stubs[index as usize];
+        let depth = usize::from(parent.depth);
         let expected = self.arena.child_ref(&parent, encode::nibble(&stub.key, depth));
         let mut loaded = context.read_back(&stub, depth + 1, expected)?;
         self.arena.remove_stub(index);
@@ -183,7 +184,8 @@ impl<L: Leaf> Subtrie<L> {
             Kind::Branch(index) => index,
         };
         let branch = self.arena.branches[index as usize];
-        let (run, count) = (branch.run as usize, branch.child_count());
+        let run = branch.run as usize;
+        let count = branch.child_count();
         let mut children = [Node::EMPTY; 16];
         for (place, child) in children.iter_mut().enumerate().take(count) {
             let old = self.arena.children[run + place];
@@ -198,7 +200,8 @@ impl<L: Leaf> Subtrie<L> {
     /// The stub for a node, if the node may be evicted. A leaf without storage is no larger than a stub, and stays.
     fn stub_for(&mut self, node: Node, eviction: &Eviction) -> Option<Stub> {
         let changed = self.last_change(node).filter(|changed| *changed <= eviction.persisted)?;
-        let (key, depth) = (*self.any_key(node.kind()), self.depth_of(node) as u8);
+        let key = *self.any_key(node.kind());
+        let depth = self.depth_of(node) as u8;
         let weight = self.weight(node);
         (!weight.is_heavy() || changed <= eviction.flushed).then_some(Stub { key, depth, weight })
     }

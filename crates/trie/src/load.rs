@@ -216,9 +216,10 @@ impl Loader<'_> {
             }
             Ok(stored.map_or(Child::Empty, |(node, weight)| Child::Stub(node, weight)))
         };
-        let children: Result<_, _> = match is_stale(span) {
-            true => (0..16).into_par_iter().map(child).collect(),
-            false => (0..16).map(child).collect(),
+        let children: Result<_, _> = if is_stale(span) {
+            (0..16).into_par_iter().map(child).collect()
+        } else {
+            (0..16).map(child).collect()
         };
         self.join(span, children?)
     }
@@ -245,12 +246,13 @@ impl Loader<'_> {
         // All children before the one that contains the last leaf were read completely.
         let unfinished = nibble(last, span.depth);
         let before = |digit| leaves.partition_point(|(key, _)| nibble(key, span.depth) < digit);
-        let child = |digit: usize| match digit < unfinished {
-            true => {
+        let child = |digit: usize| {
+            if digit < unfinished {
                 let leaves = &leaves[before(digit)..before(digit + 1)];
                 self.build(&span.child(digit), leaves, has_records)
+            } else {
+                self.load_flat(&span.child(digit), has_records)
             }
-            false => self.load_flat(&span.child(digit), has_records),
         };
         let children = (0..16).into_par_iter().map(|digit| child(digit).map(Child::from));
         self.join(span, children.collect::<Result<_, _>>()?)
@@ -291,7 +293,9 @@ impl Loader<'_> {
         }
         let mut trie = Subtrie::<L>::default();
         trie.arena.clock = self.tick;
-        let (mut mask, mut nodes, mut refs) = (0, Vec::new(), Vec::new());
+        let mut mask = 0;
+        let mut nodes = Vec::new();
+        let mut refs = Vec::new();
         for (digit, child) in children {
             let (node, node_ref) = graft(&mut trie, &span.child(digit), child);
             mask |= 1 << digit;
@@ -333,9 +337,10 @@ fn graft<L: Leaf>(parent: &mut Subtrie<L>, span: &Span, child: Child<L>) -> (Nod
         Child::Stub(node_ref, weight) => (parent.arena.insert_stub(stub(weight)), node_ref),
         Child::Loaded(piece) => {
             let Piece { mut trie, top, is_shrunk } = *piece;
-            let node = match is_shrunk {
-                true => parent.arena.insert_stub(stub(trie.weight(trie.root))),
-                false => trie.move_node(trie.root, parent, None),
+            let node = if is_shrunk {
+                parent.arena.insert_stub(stub(trie.weight(trie.root)))
+            } else {
+                trie.move_node(trie.root, parent, None)
             };
             (node, top.node_ref(span.depth, &mut Vec::new()).expect("the piece is not empty"))
         }

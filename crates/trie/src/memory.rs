@@ -82,9 +82,10 @@ impl StateTrie {
         for storage in part.side.storages_mut() {
             has_more |= storage.evict(row, &eviction) && row + 1 < ROW;
         }
-        self.cursor = match has_more {
-            true => EvictionCursor { prefix, row: row + 1 },
-            false => EvictionCursor { prefix: prefix.wrapping_add(1), row: 0 },
+        self.cursor = if has_more {
+            EvictionCursor { prefix, row: row + 1 }
+        } else {
+            EvictionCursor { prefix: prefix.wrapping_add(1), row: 0 }
         };
         let freed_bytes = before.saturating_sub(part.memory_bytes() + part.side.memory_bytes());
         EvictionStep { freed_bytes, finished: (!has_more).then_some(prefix) }

@@ -101,7 +101,8 @@ impl<L: Leaf> Forest<L> {
         }
         let (dealt, ends) = sort_by_first_byte(keys);
         let mut hands = Vec::with_capacity(PARTS);
-        let (mut rest, mut start) = (dealt.as_slice(), 0);
+        let mut rest = dealt.as_slice();
+        let mut start = 0;
         for (part, end) in self.parts.iter_mut().zip(ends) {
             let (hand, others) = rest.split_at(end - start);
             (rest, start) = (others, end);
@@ -213,7 +214,8 @@ fn groups<'g, 'f, L: Leaf>(
     let target = (marks / (4 * rayon::current_num_threads())).clamp(1, GROUP_MARKS);
     let mut groups = Vec::new();
     while !parts.is_empty() {
-        let (mut len, mut sum) = (0, 0);
+        let mut len = 0;
+        let mut sum = 0;
         while len < parts.len() && sum < target {
             sum += parts[len].marks().max(1);
             len += 1;
@@ -262,7 +264,8 @@ fn prove_join(
     nodes: &mut Vec<Bytes>,
 ) -> Option<usize> {
     let mut occupied = (0..tops.len()).filter(|index| tops[*index] != SubtrieTop::Empty);
-    let (first, second) = (occupied.next()?, occupied.next());
+    let first = occupied.next()?;
+    let second = occupied.next();
     if second.is_none() {
         return Some(first);
     }

@@ -72,7 +72,8 @@ impl<L: Leaf> Subtrie<L> {
     /// Nodes that are inlined in their parents are not repeated.
     pub(crate) fn prove(&self, key: &B256, mut start: usize, nodes: &mut Vec<Bytes>) {
         assert!(!self.root_dirty, "a proof is taken from a hashed trie");
-        let (mut message, mut value) = (Vec::new(), Vec::new());
+        let mut message = Vec::new();
+        let mut value = Vec::new();
         let mut node = self.root.kind();
         let mut is_root = start == 0;
         loop {

@@ -89,7 +89,8 @@ pub fn plain_root(values: &BTreeMap<Vec<u8>, Vec<u8>>) -> B256 {
 }
 
 fn plain_node(entries: &[(Vec<u8>, &[u8])], start: usize) -> Vec<u8> {
-    let (first, last) = (&entries[0].0, &entries[entries.len() - 1].0);
+    let first = &entries[0].0;
+    let last = &entries[entries.len() - 1].0;
     if entries.len() == 1 {
         return plain_list(&[
             plain_string(&hex_prefix(&first[start..], true)),

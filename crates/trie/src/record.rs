@@ -55,7 +55,8 @@ pub(crate) struct Record(pub(crate) [Option<(NodeRef, Weight)>; 16]);
 
 impl Record {
     fn encode(&self) -> Vec<u8> {
-        let (mut mask, mut inline) = (0u16, 0u16);
+        let mut mask = 0u16;
+        let mut inline = 0u16;
         let mut out = Vec::with_capacity(4 + 16 * CHILD_BYTES);
         out.extend_from_slice(&[0; 4]);
         for (digit, child) in self.0.iter().enumerate() {
@@ -74,7 +75,8 @@ impl Record {
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let (mask, rest) = bytes.split_first_chunk()?;
         let (inline, mut rest) = rest.split_first_chunk()?;
-        let (mask, inline) = (u16::from_be_bytes(*mask), u16::from_be_bytes(*inline));
+        let mask = u16::from_be_bytes(*mask);
+        let inline = u16::from_be_bytes(*inline);
         let mut children = [None; 16];
         for digit in (0..16).filter(|digit| mask & (1 << digit) != 0) {
             let (weight, node);
@@ -201,7 +203,8 @@ impl<L: Leaf> Subtrie<L> {
 impl Forest<SlotLeaf> {
     /// Adds the records of a hashed storage trie that changed after `since`, and those of its two upper levels.
     pub(crate) fn records(&mut self, account: B256, since: Tick, out: &mut RecordUpdate) {
-        let (span, mut message) = (Span::storage(account), Vec::new());
+        let span = Span::storage(account);
+        let mut message = Vec::new();
         let mut row = |row: usize| {
             Record(std::array::from_fn(|column| {
                 let prefix = (row * ROW + column) as u8;

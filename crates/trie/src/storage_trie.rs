@@ -180,7 +180,9 @@ impl StorageTrie {
 /// by all threads.
 pub(crate) fn hash_storages(storages: &mut [&mut StorageTrie]) -> Vec<B256> {
     let mut roots = vec![B256::ZERO; storages.len()];
-    let (mut small, mut small_roots, mut large) = (Vec::new(), Vec::new(), Vec::new());
+    let mut small = Vec::new();
+    let mut small_roots = Vec::new();
+    let mut large = Vec::new();
     for (storage, root) in storages.iter_mut().zip(&mut roots) {
         match storage {
             StorageTrie::Small(trie) => {

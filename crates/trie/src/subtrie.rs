@@ -174,7 +174,9 @@ impl<L: Leaf> Subtrie<L> {
         }
         let leaves = &self.arena.leaves;
         let depth = common_prefix(leaves[from].key(), leaves[to - 1].key());
-        let (mut mask, mut count, mut ends) = (0, 0, [0; 16]);
+        let mut mask = 0;
+        let mut count = 0;
+        let mut ends = [0; 16];
         let mut next = from;
         while next < to {
             let digit = nibble(leaves[next].key(), depth);

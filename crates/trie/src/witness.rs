@@ -56,7 +56,8 @@ impl WitnessKeys {
         &self,
         mut path_to: impl FnMut(TrieKey) -> Result<Vec<Bytes>, E>,
     ) -> Result<BTreeSet<Bytes>, E> {
-        let (mut nodes, mut account_removals) = (BTreeSet::new(), Removals::default());
+        let mut nodes = BTreeSet::new();
+        let mut account_removals = Removals::default();
         for (&account, keys) in &self.0 {
             let path = path_to(TrieKey { account, slot: None })?;
             if keys.is_removed {
@@ -107,7 +108,8 @@ impl Removals {
         for node in path {
             match TrieNode::decode(&mut node.as_ref()).expect("the trie encoded this node") {
                 TrieNode::Branch(branch) => {
-                    let (position, all) = (Nibbles::unpack(key).slice(..depth), *branch.state_mask);
+                    let position = Nibbles::unpack(key).slice(..depth);
+                    let all = *branch.state_mask;
                     *self.0.entry(position).or_insert(all) &= !(1 << nibble(key, depth));
                     depth += 1;
                 }

@@ -109,7 +109,8 @@ struct Forks {
 impl AdmissionRules {
     /// Returns the rules for the block after `head`, whose settings are `options`.
     pub fn at(spec: &ChainSpec, head: &Header, options: &ClusterOptions) -> Self {
-        let (number, time) = (head.number + 1, head.timestamp);
+        let number = head.number + 1;
+        let time = head.timestamp;
         Self {
             chain_id: spec.chain_id,
             block_gas_limit: options.gas_limit.unwrap_or(head.gas_limit),
@@ -253,7 +254,8 @@ fn decode_envelope(raw: &[u8], size_max: usize) -> Result<TxEnvelope, PoolError>
     let blobs = raw.first() == Some(&(TxType::Eip4844 as u8));
     let limit = if blobs { limits::BLOB_TX_SIZE_MAX } else { size_max };
     if raw.len() > limit {
-        let (size, limit) = (raw.len() as u64, limit as u64);
+        let size = raw.len() as u64;
+        let limit = limit as u64;
         return Err(PoolError::Oversized { size, limit });
     }
     let mut rest = raw;
@@ -371,7 +373,8 @@ fn check_limits(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError
 }
 
 fn check_gas(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
-    let (gas, forks) = (tx.gas_limit(), &rules.forks);
+    let gas = tx.gas_limit();
+    let forks = &rules.forks;
     let has_cap = forks.osaka && !forks.amsterdam && !rules.chain.any_gas_limit;
     if has_cap && gas > MAX_TX_GAS_LIMIT_OSAKA {
         return Err(PoolError::GasCap { cap: MAX_TX_GAS_LIMIT_OSAKA, gas });

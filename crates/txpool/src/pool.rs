@@ -216,7 +216,8 @@ impl Pool {
         }
         self.next_id = self.next_id.max(AdmissionId(record.id.0 + 1));
         self.bytes += bytes;
-        let (sender, nonce) = (record.transaction.signer(), record.transaction.nonce());
+        let sender = record.transaction.signer();
+        let nonce = record.transaction.nonce();
         self.records.insert(record.id, PoolItem { record, bytes, sender, nonce });
     }
 
@@ -242,7 +243,8 @@ impl Pool {
 
     /// Inserts the transaction into its sender's queue and returns the one that it replaces.
     fn put_live(&mut self, record: &PoolRecord, state_nonce: u64) -> Option<Slot> {
-        let (slot, address) = (Slot::new(record), record.transaction.signer());
+        let slot = Slot::new(record);
+        let address = record.transaction.signer();
         self.by_hash.insert(slot.hash, slot.id);
         self.authorizations.extend(slot.authorizations());
         let sender = self.senders.partition_mut(&address).entry(address);
@@ -281,8 +283,8 @@ impl Pool {
 
     /// Removes a live transaction from its sender's queue and from the indexes. The caller removes or retires its record.
     fn remove_live(&mut self, tx: &Transaction) {
-        let (address, remove) =
-            (tx.signer(), |sender: &mut Sender| sender.remove(tx.nonce()).into_iter().collect());
+        let address = tx.signer();
+        let remove = |sender: &mut Sender| sender.remove(tx.nonce()).into_iter().collect();
         if let Some(edit) = SenderEdit::apply(self.senders.partition_mut(&address), address, remove)
         {
             self.reindex(address, &edit);

@@ -42,7 +42,8 @@ impl Upstream {
         let Some(anchor) = self.anchor.filter(|anchor| !endpoint.is_checked(anchor)) else {
             return Ok(());
         };
-        let (host, chain) = (endpoint.url.to_string(), Anchor { block: None, ..anchor });
+        let host = endpoint.url.to_string();
+        let chain = Anchor { block: None, ..anchor };
         if !self.options().trusts_chain_id && !endpoint.is_checked(&chain) {
             let got = self.ask::<U64>(endpoint, "eth_chainId", json!([])).await?.to();
             if got != anchor.chain_id {

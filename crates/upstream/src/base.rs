@@ -213,11 +213,10 @@ impl Base {
         let result = self.upstream().call(call, retry).await?;
         let is_kept = {
             let values = self.values();
-            match values.is_for_origin(&name) {
-                true => result.get().contains(&self.origin().hash.to_string()),
-                false => {
-                    values.response_bytes + result.get().len() <= FORK_RESPONSE_CACHE_BYTES_MAX
-                }
+            if values.is_for_origin(&name) {
+                result.get().contains(&self.origin().hash.to_string())
+            } else {
+                values.response_bytes + result.get().len() <= FORK_RESPONSE_CACHE_BYTES_MAX
             }
         };
         if is_kept && result.get() != "null" && is_final(result.get()) {
@@ -301,7 +300,8 @@ impl Base {
     /// fetch.
     fn start_fetches(&self, keys: &BTreeSet<Key>) -> Result<Vec<Fetch>, ForkError> {
         let mut in_flight = self.0.in_flight.lock();
-        let (mut fetches, mut new) = (Vec::new(), Vec::new());
+        let mut fetches = Vec::new();
+        let mut new = Vec::new();
         let values = self.values();
         for key in keys.iter().filter(|key| !values.has(key)) {
             match in_flight.get(key) {
@@ -315,9 +315,11 @@ impl Base {
         }
         budget::spend(new.len())?;
         metrics::counter!("blockraft_fork_misses_total").increment(new.len() as u64);
-        let (base, own) = (self.clone(), new.clone());
+        let base = self.clone();
+        let own = new.clone();
         let fetch = async move {
-            let (fetcher, mut records) = (base.0.fetcher.load_full(), Vec::new());
+            let fetcher = base.0.fetcher.load_full();
+            let mut records = Vec::new();
             let fetched = fetcher.fetch(base.origin(), own.clone(), &mut records).await;
             *base.0.failure.lock() = fetched.as_ref().err().map(ToString::to_string);
             if !records.is_empty() {

@@ -76,7 +76,8 @@ pub(crate) struct Attempt<'a> {
 
 impl<'a> Attempt<'a> {
     pub(crate) fn new(calls: &'a [&'a Call], plan: &'a mut BatchPlan) -> Self {
-        let (open, outcomes) = ((0..calls.len()).collect(), vec![None; calls.len()]);
+        let open = (0..calls.len()).collect();
+        let outcomes = vec![None; calls.len()];
         Self { calls, plan, open, outcomes, interruption: None, has_single_failure: false }
     }
 
@@ -97,8 +98,8 @@ impl<'a> Attempt<'a> {
         limit: &mut BatchLimit,
         now: Instant,
     ) {
-        let (was_probe, suspect) =
-            (std::mem::take(&mut self.plan.needs_probe), self.plan.suspect.take());
+        let was_probe = std::mem::take(&mut self.plan.needs_probe);
+        let suspect = self.plan.suspect.take();
         for (batch, mut outcomes) in wave {
             match batch[..] {
                 [index] => {
@@ -111,9 +112,10 @@ impl<'a> Attempt<'a> {
                 _ => self.record_batch(&batch, outcomes, limit),
             }
         }
-        self.plan.width = match was_probe || self.plan.needs_probe {
-            true => 1,
-            false => (self.plan.width * WIDTH_GROWTH).min(UPSTREAM_REQUEST_COUNT_MAX),
+        self.plan.width = if was_probe || self.plan.needs_probe {
+            1
+        } else {
+            (self.plan.width * WIDTH_GROWTH).min(UPSTREAM_REQUEST_COUNT_MAX)
         };
     }
 
@@ -146,7 +148,8 @@ impl<'a> Attempt<'a> {
             }
             (Err(alone), Some(Err(in_batch))) if alone.has_same_cause(in_batch) => {
                 // The batch reported this method's true errors, so its other calls need no probe.
-                let (calls, outcomes) = (self.calls, &self.outcomes);
+                let calls = self.calls;
+                let outcomes = &self.outcomes;
                 self.open.retain(|other| {
                     calls[*other].method != calls[index].method
                         || !matches!(&outcomes[*other], Some(Err(error)) if !error.is_transient())
@@ -185,7 +188,8 @@ mod tests {
     use serde_json::{json, value::RawValue};
 
     fn status(status: u16) -> Outcome {
-        let (host, reason) = (String::new(), String::new());
+        let host = String::new();
+        let reason = String::new();
         Err(ForkError::Status { host, status, retry_after: None, reason })
     }
 
@@ -200,9 +204,11 @@ mod tests {
         count: usize,
         respond: impl Fn(usize, usize) -> Outcome,
     ) -> (Vec<usize>, usize) {
-        let (call, now) = (Call::new("m", json!([])), Instant::now());
-        let (calls, mut plan, mut lens) =
-            (vec![&call; count], BatchPlan::new(limit, now), Vec::new());
+        let call = Call::new("m", json!([]));
+        let now = Instant::now();
+        let calls = vec![&call; count];
+        let mut plan = BatchPlan::new(limit, now);
+        let mut lens = Vec::new();
         let mut attempt = Attempt::new(&calls, &mut plan);
         while let Some(wave) = attempt.next_wave() {
             lens.extend(wave.iter().map(Vec::len));
@@ -219,10 +225,12 @@ mod tests {
     fn provider_batch_limit_is_discovered_in_few_requests_and_cached() {
         for len_max in 1..100 {
             for (code, serves_first_calls) in [(400, false), (500, false), (400, true)] {
-                let respond = |len, at| match len <= len_max || (serves_first_calls && at < len_max)
-                {
-                    true => served(),
-                    false => status(code),
+                let respond = |len, at| {
+                    if len <= len_max || (serves_first_calls && at < len_max) {
+                        served()
+                    } else {
+                        status(code)
+                    }
                 };
                 let mut limit = BatchLimit::new(100);
                 let (lens, count) = run(&mut limit, 200, respond);

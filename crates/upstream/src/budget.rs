@@ -57,7 +57,8 @@ mod tests {
 
     #[tokio::test]
     async fn exhausted_upstream_request_quota_does_not_block_callers_exempt_from_it() {
-        let (budget, all) = (Budget::default(), FORK_GUEST_CALL_COUNT_MAX as usize);
+        let budget = Budget::default();
+        let all = FORK_GUEST_CALL_COUNT_MAX as usize;
         assert!(budget.charge(async { spend(all - 1).and_then(|()| spend(all)) }).await.is_ok());
         assert!(budget.charge(async { Budget::is_used_up() }).await);
         assert!(spend(10 * all).and_then(|()| spend(1)).is_ok());

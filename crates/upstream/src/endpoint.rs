@@ -80,7 +80,8 @@ impl Endpoint {
         options: &UpstreamOptions,
     ) -> Result<Self, ForkError> {
         let target = move_login(url.0.clone(), &mut headers);
-        let (secrets, timeout) = (url.secrets(&headers), options.timeout);
+        let secrets = url.secrets(&headers);
+        let timeout = options.timeout;
         let transport = match url.ipc_path() {
             Some(path) => Transport::Ipc(path),
             None if target.scheme().starts_with("ws") => {
@@ -94,7 +95,8 @@ impl Endpoint {
         // Calls on a WebSocket share the connection anyway.
         let len_max =
             if matches!(transport, Transport::WebSocket(_)) { 1 } else { UPSTREAM_BATCH_LEN_MAX };
-        let (batch_limit, checked) = (Mutex::new(BatchLimit::new(len_max)), Mutex::default());
+        let batch_limit = Mutex::new(BatchLimit::new(len_max));
+        let checked = Mutex::default();
         Ok(Self { url, batch_limit, transport, timeout, secrets, checked })
     }
 
@@ -269,9 +271,10 @@ fn encode(calls: &[&Call]) -> String {
 
 /// Parses one response or an array of them.
 fn parse(body: &[u8]) -> serde_json::Result<Vec<Response>> {
-    match body.trim_ascii_start().starts_with(b"[") {
-        true => serde_json::from_slice(body),
-        false => serde_json::from_slice(body).map(|response| vec![response]),
+    if body.trim_ascii_start().starts_with(b"[") {
+        serde_json::from_slice(body)
+    } else {
+        serde_json::from_slice(body).map(|response| vec![response])
     }
 }
 

@@ -82,7 +82,8 @@ impl Fetcher {
                 self.check_hash(origin, has_lost_hash).await?;
             }
             // Some providers report an unknown method as a server error, which is not worth all retries.
-            let (wanted, wanted_accounts) = (keys.len(), accounts(&keys));
+            let wanted = keys.len();
+            let wanted_accounts = accounts(&keys);
             let is_probing = methods.has_account_info.is_none() && wanted_accounts > 0;
             let retry = if is_probing { Retry::Brief } else { Retry::Full };
             let fetched = self.fetch_by((methods, retry), origin, &mut keys, records).await;
@@ -95,7 +96,8 @@ impl Fetcher {
             let Err(error) = fetched else { return Ok(()) };
             let remote = error.remote();
             if let Some(remote) = remote.filter(|remote| remote.is_pruned_state()) {
-                let (host, reason) = (self.upstream.host(), printable(&remote.message));
+                let host = self.upstream.host();
+                let reason = printable(&remote.message);
                 return Err(ForkError::StateGone { host, number: origin.number, reason });
             }
             let may_lack_info = accounts(&keys) > 0 && methods.has_account_info != Some(false);
@@ -132,9 +134,10 @@ impl Fetcher {
         keys: &mut Vec<Key>,
         records: &mut Vec<Record>,
     ) -> Result<(), ForkError> {
-        let block = match methods.by_hash {
-            true => json!({ "blockHash": origin.hash }),
-            false => json!(U64::from(origin.number)),
+        let block = if methods.by_hash {
+            json!({ "blockHash": origin.hash })
+        } else {
+            json!(U64::from(origin.number))
         };
         let calls: Vec<Call> =
             keys.iter().flat_map(|key| calls_for(key, methods, &block)).collect();
@@ -164,7 +167,9 @@ impl Fetcher {
         let upstream = &self.upstream;
         Ok(match key {
             Key::Account(address) if methods.has_account_info == Some(false) => {
-                let (nonce, balance, code) = (next(), next(), next());
+                let nonce = next();
+                let balance = next();
+                let code = next();
                 let nonce = upstream.decode::<U64>(nonce)?.to();
                 Record::Account(address, nonce, upstream.decode(balance)?, upstream.decode(code)?)
             }

@@ -62,7 +62,8 @@ impl Origin {
     /// Returns the origin of a fork's genesis. Hash, number, parent, time and chain id are the other chain's; the other fields
     /// are the fork's own.
     pub fn of_genesis(genesis: &ClusterGenesis) -> Option<Self> {
-        let (forked, header) = (genesis.options.fork.as_ref()?, &genesis.header);
+        let forked = genesis.options.fork.as_ref()?;
+        let header = &genesis.header;
         Some(Self {
             chain_id: forked.chain_id,
             number: header.number,
@@ -116,7 +117,8 @@ impl Origin {
     }
 
     pub(crate) async fn check_block(&self, upstream: &Upstream) -> Result<(), ForkError> {
-        let (number, expected) = (self.number, self.hash);
+        let number = self.number;
+        let expected = self.hash;
         match Self::find(upstream, OriginBlock::Number(number), self.chain_id).await?.hash {
             got if got == expected => Ok(()),
             got => Err(ForkError::OtherBlock { host: upstream.host(), number, got, expected }),

@@ -154,7 +154,8 @@ mod tests {
 
     #[test]
     fn detected_hardfork_is_never_older_than_the_scheduled_one() {
-        let (none, amsterdam) = (Value::Null, json!({ "slotNumber": "0x1" }));
+        let none = Value::Null;
+        let amsterdam = json!({ "slotNumber": "0x1" });
         let builder = |time| config(time, "BUILDER_EXIT_CONTRACT_ADDRESS");
         for (chain_id, time, block, config, expected) in [
             (1, LATE, &none, none.clone(), F::Bpo2),

@@ -188,7 +188,8 @@ mod tests {
     /// Runs a program until it guesses nothing, and returns the numbers of fetches and of fetched keys. `next` gets a slot and
     /// whether its value is known, and returns the next slot that is read.
     fn cost_of(next: impl Fn(u64, bool) -> Option<u64>) -> (usize, usize) {
-        let (mut guesses, mut known) = (Guesses::new(1), BTreeSet::new());
+        let mut guesses = Guesses::new(1);
+        let mut known = BTreeSet::new();
         for fetches in 0.. {
             let mut slot = Some(0);
             while let Some(at) = slot {
@@ -220,9 +221,12 @@ mod tests {
     fn speculative_upstream_state_fetches_are_bounded_by_a_multiple_of_the_actual_reads() {
         // Each of the real reads starts an endless walk while its value is unknown.
         for count in [1, 2, 10, 500] {
-            let (_, keys) = cost_of(|slot, is_known| match is_known && slot < count {
-                true => Some(slot + 1).filter(|next| *next < count),
-                false => Some(slot + count),
+            let (_, keys) = cost_of(|slot, is_known| {
+                if is_known && slot < count {
+                    Some(slot + 1).filter(|next| *next < count)
+                } else {
+                    Some(slot + count)
+                }
             });
             assert!(keys <= 3 * count as usize + INITIAL_CREDIT, "{count}: {keys}");
         }

@@ -322,7 +322,8 @@ impl Upstream {
             open: (0..calls.len()).collect(),
             plans: self.endpoints().iter().map(plan).collect(),
         };
-        let (mut failures, mut outages) = (0_u32, 0_u32);
+        let mut failures = 0_u32;
+        let mut outages = 0_u32;
         loop {
             let round = self.send_round(&mut request).await;
             let Some(error) = round.error else { break };
@@ -348,9 +349,10 @@ impl Upstream {
     /// Sends the open calls to the preferred endpoint, and those that fail to the next one. A call
     /// stays open if no endpoint served it and at least one failed transiently.
     async fn send_round(&self, request: &mut Request<'_>) -> Round {
-        let (first, count) =
-            (self.shared.preferred.load(Ordering::Relaxed), self.endpoints().len());
-        let (mut round, mut is_retried) = (Round::default(), vec![false; request.calls.len()]);
+        let first = self.shared.preferred.load(Ordering::Relaxed);
+        let count = self.endpoints().len();
+        let mut round = Round::default();
+        let mut is_retried = vec![false; request.calls.len()];
         for (attempt, at) in (first..first + count).map(|at| at % count).enumerate() {
             if request.open.is_empty() {
                 break;

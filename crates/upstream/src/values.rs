@@ -226,9 +226,10 @@ impl Values {
     }
 
     pub(crate) fn response(&self, call: &str) -> Option<Box<RawValue>> {
-        match self.is_for_origin(call) {
-            true => RawValue::from_string(self.get(Kind::Response.key(call)).ok()??).ok(),
-            false => self.responses.get(call).cloned(),
+        if self.is_for_origin(call) {
+            RawValue::from_string(self.get(Kind::Response.key(call)).ok()??).ok()
+        } else {
+            self.responses.get(call).cloned()
         }
     }
 

@@ -50,7 +50,9 @@ impl WitnessState {
     ) -> Result<Self, StateError> {
         let by_hash = |rlp: &Bytes| decode(rlp).map(|header| (spec.hash_header(&header), header));
         let headers: B256Map<Header> = headers.iter().map(by_hash).collect::<Result<_, _>>()?;
-        let (mut root, mut block_hashes, mut hash) = (None, BTreeMap::new(), parent_hash);
+        let mut root = None;
+        let mut block_hashes = BTreeMap::new();
+        let mut hash = parent_hash;
         while let Some(header) = headers.get(&hash) {
             root.get_or_insert(header.state_root);
             block_hashes.insert(header.number, hash);
@@ -89,7 +91,8 @@ impl WitnessState {
     }
 
     fn get(&self, root: B256, key: B256) -> Result<Option<Vec<u8>>, StateError> {
-        let (mut items, path) = (closed(root), Nibbles::unpack(key));
+        let mut items = closed(root);
+        let path = Nibbles::unpack(key);
         self.open_path(&mut items, path)?;
         Ok(match items.remove(&path) {
             Some(Item::Value(value)) => Some(value),

@@ -35,9 +35,10 @@ pub fn check_body(spec: &ChainSpec, block: &Block<TxEnvelope>) -> Result<(), Con
     }
     // Such a short transaction is invalid, but the root must still be computed correctly.
     let has_short = body.transactions.iter().any(|tx| tx.encode_2718_len() < LEAF_LEN_MIN);
-    let expected = match has_short {
-        true => calculate_transaction_root(&body.transactions),
-        false => transactions_root(&body.transactions),
+    let expected = if has_short {
+        calculate_transaction_root(&body.transactions)
+    } else {
+        transactions_root(&body.transactions)
     };
     if header.transactions_root != expected {
         let got = header.transactions_root;

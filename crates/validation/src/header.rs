@@ -67,7 +67,8 @@ pub fn check_header(
 
 /// Checks the fields that Clique, IBFT and QBFT use in their own way.
 fn check_signers_fields(signers: &SignerRules, header: &Header) -> Result<(), ConsensusError> {
-    let (engine, got) = (signers.engine, header.difficulty);
+    let engine = signers.engine;
+    let got = header.difficulty;
     signers.fee_recipient(header)?;
     if header.extra_data.len() <= EXTRA_DATA_LEN_MAX {
         return Err(SealError::Layout(engine).into());

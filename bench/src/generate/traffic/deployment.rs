@@ -160,8 +160,8 @@ impl Deployment {
     pub(super) fn add_smart_account(&mut self, owner: Address) -> anyhow::Result<Address> {
         let factory = self.contract(Artifact::AccountFactory)?;
         let created = self.call(factory, &createAccountCall { owner, salt: U256::ZERO }, 0)?;
-        let (account, entry_point) =
-            (created.logs[0].address, self.contract(Artifact::EntryPoint)?);
+        let account = created.logs[0].address;
+        let entry_point = self.contract(Artifact::EntryPoint)?;
         self.call(entry_point, &depositToCall { account }, LIQUIDITY)?;
         Ok(account)
     }
@@ -197,9 +197,10 @@ impl Deployment {
     }
 
     fn add_v3_pool(&mut self, token: Address) -> anyhow::Result<()> {
-        let (weth, positions) =
-            (self.contract(Artifact::Weth)?, self.contract(Artifact::V3Positions)?);
-        let (token0, token1) = (token.min(weth), token.max(weth));
+        let weth = self.contract(Artifact::Weth)?;
+        let positions = self.contract(Artifact::V3Positions)?;
+        let token0 = token.min(weth);
+        let token1 = token.max(weth);
         self.approve(token, DEPLOYER, positions)?;
         // A price of one, as a square root with 96 fractional bits.
         let create = createAndInitializePoolIfNecessaryCall {

@@ -41,7 +41,8 @@ fn every_command_of_the_manual_parses() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let operate = fs::read_dir(root.join("docs/operate")).unwrap().map(|page| page.unwrap().path());
     let pages = operate.chain(["README.md", "docs/tutorial.md"].map(|page| root.join(page)));
-    let (mut count, mut wrong) = (0, Vec::new());
+    let mut count = 0;
+    let mut wrong = Vec::new();
     for page in pages.filter(|page| page.extension().is_some_and(|end| end == "md")) {
         for words in commands(&fs::read_to_string(&page).unwrap()) {
             count += 1;

@@ -109,9 +109,10 @@ impl TestKeyArg {
     pub(crate) fn parse(&self) -> anyhow::Result<Option<TestKey>> {
         if self.test_key.is_none() && std::env::var_os("BLOCKRAFT_TEST_KEY").is_some() {
             let warning = "BLOCKRAFT_TEST_KEY is empty: the test methods of a development chain are open to every client";
-            match tracing::enabled!(tracing::Level::WARN) {
-                true => tracing::warn!("{warning}"),
-                false => crate::system::output::progress(&format!("warning: {warning}")),
+            if tracing::enabled!(tracing::Level::WARN) {
+                tracing::warn!("{warning}")
+            } else {
+                crate::system::output::progress(&format!("warning: {warning}"))
             }
         }
         self.test_key.as_deref().map(str::parse).transpose().map_err(anyhow::Error::msg)
@@ -215,9 +216,10 @@ impl UpstreamArgs {
     /// Merges these arguments over those of a configuration file. Headers stay with their URLs,
     /// because they hold that provider's key.
     pub(crate) fn over(self, file: Self) -> Self {
-        let (fork_url, fork_header) = match self.has_url() {
-            true => (self.fork_url, self.fork_header),
-            false => (file.fork_url, file.fork_header),
+        let (fork_url, fork_header) = if self.has_url() {
+            (self.fork_url, self.fork_header)
+        } else {
+            (file.fork_url, file.fork_header)
         };
         Self {
             fork_url,

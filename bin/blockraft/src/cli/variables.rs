@@ -9,10 +9,7 @@ pub(super) fn without_stray_variables(command: Command) -> Command {
     command
         .mut_args(|arg| {
             let value = arg.get_env().and_then(|name| std::env::var(name).ok());
-            match value.as_deref().is_some_and(is_stray) {
-                true => arg.env(Resettable::Reset),
-                false => arg,
-            }
+            if value.as_deref().is_some_and(is_stray) { arg.env(Resettable::Reset) } else { arg }
         })
         .mut_subcommands(without_stray_variables)
 }

@@ -53,7 +53,8 @@ pub(crate) fn run(command: ClusterCommand, format: OutputFormat) -> anyhow::Resu
 fn run_ca(args: &CaArgs, format: OutputFormat) -> anyhow::Result<()> {
     let CaArgs { dir, cluster_name, days } = args;
     make_authority(dir, cluster_name, *days)?;
-    let (cert, key) = (dir.join(CA_CERT), dir.join(CA_KEY));
+    let cert = dir.join(CA_CERT);
+    let key = dir.join(CA_KEY);
     match format {
         OutputFormat::Json => output::print_json(&serde_json::json!({ "ca": cert, "key": key })),
         OutputFormat::Text => output::print(&format!(
@@ -70,9 +71,10 @@ fn run_ca(args: &CaArgs, format: OutputFormat) -> anyhow::Result<()> {
 
 fn run_cert(args: &CertArgs, format: OutputFormat) -> anyhow::Result<()> {
     let CertArgs { dir, node_id, missing, days } = args;
-    let made = match missing {
-        true => make_missing(dir, node_id, *days)?,
-        false => make_certificates(dir, node_id, *days)?,
+    let made = if *missing {
+        make_missing(dir, node_id, *days)?
+    } else {
+        make_certificates(dir, node_id, *days)?
     };
     match format {
         OutputFormat::Json => {
@@ -155,7 +157,8 @@ fn make_certificates(dir: &Path, ids: &[NodeId], days: u32) -> anyhow::Result<Ve
             format!("cannot read {}: create it with `blockraft cluster ca`", path.display())
         })
     };
-    let (ca, ca_key) = (read(CA_CERT)?, KeyPair::from_pem(&read(CA_KEY)?));
+    let ca = read(CA_CERT)?;
+    let ca_key = KeyPair::from_pem(&read(CA_KEY)?);
     let ca_key = ca_key.with_context(|| {
         format!("{CA_KEY} is not a PKCS#8 key: convert it with `openssl pkcs8 -topk8 -nocrypt -in {CA_KEY}`")
     })?;
@@ -164,7 +167,8 @@ fn make_certificates(dir: &Path, ids: &[NodeId], days: u32) -> anyhow::Result<Ve
     let mut made = Vec::new();
     for id in ids {
         ensure!(*id > 0, "the node id must be at least 1");
-        let (name, files) = (format!("node-{id}"), member_files(dir, *id));
+        let name = format!("node-{id}");
+        let files = member_files(dir, *id);
         let mut params = params(&cluster_name, &name, days, vec![name.clone()])?;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];

@@ -91,7 +91,8 @@ mod tests {
 
     #[test]
     fn upgrade_check_rejects_only_changes_that_endanger_quorum() {
-        let (three, five): (&[NodeId], &[NodeId]) = (&[1, 2, 3], &[1, 2, 3, 4, 5]);
+        let three: &[NodeId] = &[1, 2, 3];
+        let five: &[NodeId] = &[1, 2, 3, 4, 5];
         for (states, voters, expected) in [
             ("rrr", Some(three), Ok("3 of 3")),
             ("r", Some(&[1][..]), Ok("1 of 1")),

@@ -159,7 +159,8 @@ fn scrub(args: &DbArgs, format: OutputFormat) -> anyhow::Result<bool> {
 }
 
 fn scrub_blocks(maintenance: &Maintenance) -> anyhow::Result<Vec<Damage>> {
-    let (blocks, told) = (maintenance.head().number + 1, Cell::new(0));
+    let blocks = maintenance.head().number + 1;
+    let told = Cell::new(0);
     Ok(maintenance.scrub_blocks(|done| {
         let tenth = 10 * done / blocks;
         if told.replace(tenth) < tenth {

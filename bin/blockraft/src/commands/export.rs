@@ -23,7 +23,8 @@ pub(crate) fn run(args: ExportArgs, format: OutputFormat) -> anyhow::Result<Exit
     start_logging(false);
     let (_copy, store) = open(&args)?;
     let blocks = export_range(&store, args.from, args.to)?;
-    let (from, to) = (*blocks.start(), *blocks.end());
+    let from = *blocks.start();
+    let to = *blocks.end();
     let count = to - from + 1;
     let to_stdout = args.out == Path::new("-");
     let mut progress = Progress::start("exported", Some(count));

@@ -18,8 +18,8 @@ pub(crate) fn prepare_once(
 ) -> anyhow::Result<()> {
     let Some(given) = version(file).filter(|_| is_large(file)) else { return prepare() };
     let stamp = || {
-        let (stored, identity) =
-            (version(&datadir.join("genesis.json"))?, version(&datadir.join("identity"))?);
+        let stored = version(&datadir.join("genesis.json"))?;
+        let identity = version(&datadir.join("identity"))?;
         Some(format!("{given}\n{stored}\n{identity}\n{node_id} {cluster_name:?}\n"))
     };
     let path = datadir.join(STAMP);
@@ -57,7 +57,8 @@ mod tests {
     #[test]
     fn large_genesis_file_is_reparsed_only_after_it_changes() {
         let dir = tempfile::tempdir().unwrap();
-        let (file, count) = (dir.path().join("given.json"), Cell::new(0));
+        let file = dir.path().join("given.json");
+        let count = Cell::new(0);
         for name in ["genesis.json", "identity"] {
             fs::write(dir.path().join(name), "{}").unwrap();
         }

@@ -269,9 +269,10 @@ pub(crate) fn add_blob_limits(config: &mut ChainConfig, newest: Hardfork) {
 
 /// Fails where a directory belongs to the other one of `dev` and `devnet`.
 pub(crate) fn check_kind(datadir: &Path, is_devnet: bool) -> anyhow::Result<()> {
-    let (other, command) = match is_devnet {
-        true => (has_chain(datadir), "dev"),
-        false => (has_chain(&datadir.join("node-1")), "devnet"),
+    let (other, command) = if is_devnet {
+        (has_chain(datadir), "dev")
+    } else {
+        (has_chain(&datadir.join("node-1")), "devnet")
     };
     let datadir = datadir.display();
     anyhow::ensure!(

@@ -107,8 +107,10 @@ impl Load {
 
     /// Sends a session's transactions at the rate. After a delay it catches up by at most one second's transactions.
     async fn send(&mut self, mut session: Session) -> anyhow::Result<()> {
-        let (start, tps) = (Instant::now(), u64::from(self.tps));
-        let (mut scheduled, mut checked_at) = (0, start);
+        let start = Instant::now();
+        let tps = u64::from(self.tps);
+        let mut scheduled = 0;
+        let mut checked_at = start;
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while let left @ 1.. = self.total.map_or(u64::MAX, |total| total - self.sent) {

@@ -21,7 +21,9 @@ pub(crate) fn run(command: MemberCommand, format: OutputFormat) -> anyhow::Resul
     let (command, RunningNodeArgs { datadir }) = match command {
         MemberCommand::List { node } => (Command::List, or_local_devnet(node)),
         MemberCommand::Add { member, node } => {
-            let (id, raft_addr, rpc_addr) = (member.id, member.raft_addr, member.rpc_addr);
+            let id = member.id;
+            let raft_addr = member.raft_addr;
+            let rpc_addr = member.rpc_addr;
             (Command::Add { id, raft_addr, rpc_addr }, node)
         }
         MemberCommand::Promote { mut ids, node } => {
@@ -76,8 +78,10 @@ fn text(command: &Command, cluster: &ClusterStatus, datadir: &Path) -> anyhow::R
         Command::Add { id, raft_addr, rpc_addr } => {
             let [raft, rpc] =
                 [raft_addr, rpc_addr].map(|address| output::shell_word(listening(address)));
-            let (name, genesis) = (cluster_flag(datadir)?, datadir.join("genesis.json"));
-            let (genesis, datadir) = (genesis.display(), output::shell_word(datadir));
+            let name = cluster_flag(datadir)?;
+            let genesis = datadir.join("genesis.json");
+            let genesis = genesis.display();
+            let datadir = output::shell_word(datadir);
             out += &format!(
                 "\n\nnext, copy {genesis} to the new member's machine, and run there:\n  \
                  blockraft node --node-id {id} --genesis genesis.json --datadir node-{id} \\\n    \

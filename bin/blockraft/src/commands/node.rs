@@ -46,8 +46,8 @@ pub(crate) fn run(
     let mut config = node_config(args)?;
     config.rpc.activity = devnet.activity.take();
     warn_of_open_port(&config);
-    let (rpc_runtime, runtime) =
-        (start_runtime(Builder::new_multi_thread(), "blockraft-rpc")?, runtime()?);
+    let rpc_runtime = start_runtime(Builder::new_multi_thread(), "blockraft-rpc")?;
+    let runtime = runtime()?;
     config.rpc.runtime = RpcRuntime::Dedicated(rpc_runtime.handle().clone());
     if let Some(upstream) = config.fork.upstream.clone()
         && let Some(genesis) = blockraft_storage::read_genesis(&config.datadir)?
@@ -235,7 +235,8 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
     if is_development {
         node_development::apply_defaults(&mut args, &datadir)?;
     }
-    let (history, submission) = (history(&args)?, args.submission()?);
+    let history = history(&args)?;
+    let submission = args.submission()?;
     let upstream =
         args.upstream.has_url().then(|| args.upstream.connect(Some(rpc_addr))).transpose()?;
     if let Some((_, named)) = &upstream
@@ -249,16 +250,14 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             "this chain was forked at block {number}: remove @BLOCK from --fork-url"
         );
     }
-    let alone = match is_alone {
-        true => sole_member(&datadir, args.follow.is_on())?,
-        false => None,
-    };
+    let alone = if is_alone { sole_member(&datadir, args.follow.is_on())? } else { None };
     let engine_api = engine_api::config(&args.authrpc, &datadir)?;
     let (raft_addr, members) = match alone {
         Some(id) => {
             let engine_addr = engine_api.as_ref().map_or(rpc_addr, |engine| engine.listen);
             let raft_addr = ports::any_free(&[rpc_addr.port(), engine_addr.port()])?;
-            let (raft, rpc) = (raft_addr.to_string(), rpc_addr.to_string());
+            let raft = raft_addr.to_string();
+            let rpc = rpc_addr.to_string();
             (Some(raft_addr), vec![MemberArg { id, raft_addr: raft, rpc_addr: rpc }])
         }
         None => (args.raft_addr.map(ports::supported), args.members.unwrap_or_default()),

@@ -49,7 +49,8 @@ pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<Ex
         record_cluster_name(datadir, name)?;
         recovery.complete(datadir, &maintenance)?;
     }
-    let (last, block) = (survivor.last, maintenance.head().number);
+    let last = survivor.last;
+    let block = maintenance.head().number;
     let members: BTreeSet<u64> = survivor.members.into_keys().map(node_number).collect();
     match format {
         OutputFormat::Json => output::print_json(&serde_json::json!({

@@ -63,7 +63,8 @@ fn list(all: &[Retired], datadir: &Path) -> (Value, String) {
         .iter()
         .map(|entry| Row { entry, chain: entry.chain(), bytes: entry.disk_bytes() })
         .collect();
-    let (result, datadir) = (json!({ "retired": rows }), shell_word(datadir));
+    let result = json!({ "retired": rows });
+    let datadir = shell_word(datadir);
     let Some(width) = all.iter().map(|entry| entry.name.len()).max() else {
         return (result, format!("{datadir} has no retired generations"));
     };

@@ -156,9 +156,10 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
     }
     let is_installing = settings.waiting.iter().chain([set]).any(|change| change.install_contracts);
     for address in &settings.missing_contracts {
-        let advice = match is_installing {
-            true => "it will be installed in the first block after the change",
-            false => "run `blockraft settings set --install-contracts`",
+        let advice = if is_installing {
+            "it will be installed in the first block after the change"
+        } else {
+            "run `blockraft settings set --install-contracts`"
         };
         writeln!(
             out,

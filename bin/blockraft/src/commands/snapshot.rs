@@ -145,7 +145,8 @@ fn restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
         init::listening(&raft_addr),
         init::listening(&rpc_addr)
     );
-    let (member, mut progress) = (Member { raft_addr, rpc_addr }, copy_progress("restored"));
+    let member = Member { raft_addr, rpc_addr };
+    let mut progress = copy_progress("restored");
     let offline::RestoreReport { blocks, was_complete } =
         offline::restore(&datadir, &genesis, &identity, backup, member, &mut progress)
             .with_context(|| format!("cannot restore {}", name.display()))?;
@@ -196,7 +197,8 @@ fn choose_genesis(
         file.display()
     );
     backup::check_rules(own, &given).context(mismatch.clone())?;
-    let (got, expected) = (own.hash(), given.hash());
+    let got = own.hash();
+    let expected = given.hash();
     anyhow::ensure!(
         got == expected,
         "{mismatch}: the backup has genesis hash {got}, not {expected}"

@@ -22,11 +22,10 @@ pub(super) fn read(
         .map_err(anyhow::Error::from)
         .and_then(|bytes| parse_header(&rules.spec, &bytes))
         .with_context(|| format!("cannot read the header in {}", header.display()))?;
-    let bytes: Box<dyn io::Read> = match dump == Path::new("-") {
-        true => Box::new(io::stdin().lock()),
-        false => Box::new(
-            fs::File::open(dump).with_context(|| format!("cannot read {}", dump.display()))?,
-        ),
+    let bytes: Box<dyn io::Read> = if dump == Path::new("-") {
+        Box::new(io::stdin().lock())
+    } else {
+        Box::new(fs::File::open(dump).with_context(|| format!("cannot read {}", dump.display()))?)
     };
     let bytes = decompressed(bytes).with_context(|| format!("cannot read {}", dump.display()))?;
     output::progress(&format!("reading and hashing the state after block {}", header.number));
@@ -71,7 +70,8 @@ struct Counted {
 
 impl io::Read for Counted {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let (len, lines) = (self.bytes.read(buffer)?, self.count / PROGRESS_BYTES);
+        let len = self.bytes.read(buffer)?;
+        let lines = self.count / PROGRESS_BYTES;
         self.count += len as u64;
         if self.count / PROGRESS_BYTES > lines {
             output::progress(&format!("read {} MiB", self.count >> 20));
@@ -89,7 +89,8 @@ mod tests {
     fn dump_header_parses_in_every_format_and_is_checked_against_its_hash() {
         let spec = ChainSpec::new(&Default::default()).unwrap();
         let header = Header { number: 9, base_fee_per_gas: Some(7), ..Header::default() };
-        let (rlp, mut block) = (alloy_rlp::encode(&header), json!(header));
+        let rlp = alloy_rlp::encode(&header);
+        let mut block = json!(header);
         block["hash"] = json!(header.hash_slow());
         let digits = hex::encode_prefixed(&rlp);
         let texts = [

@@ -39,9 +39,10 @@ async fn report(
     args: &StatusArgs,
     format: OutputFormat,
 ) -> anyhow::Result<bool> {
-    let readiness = match args.ready {
-        true => node.readiness().await?,
-        false => timeout(RESPONSE_TIMEOUT, node.detect_tls()).await.map(|()| None)?,
+    let readiness = if args.ready {
+        node.readiness().await?
+    } else {
+        timeout(RESPONSE_TIMEOUT, node.detect_tls()).await.map(|()| None)?
     };
     let mut status = match (request(&node).await, &readiness) {
         (Ok(status), _) => status,

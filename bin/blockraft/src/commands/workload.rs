@@ -88,7 +88,8 @@ impl Workload {
     /// Returns the transactions that must come first: user 0 deploys two tokens and the pools and mints for all, and every user
     /// approves its pool.
     pub(crate) fn set_up(&mut self) -> anyhow::Result<Vec<UserTransaction>> {
-        let (token_code, plenty) = (hex::decode(TOKEN.trim())?, word(1_000_000_000 * ETHER));
+        let token_code = hex::decode(TOKEN.trim())?;
+        let plenty = word(1_000_000_000 * ETHER);
         let tokens = [self.token(0), self.token(1)];
         let mut pool_code = hex::decode(POOL.trim())?;
         pool_code.extend(tokens.iter().flat_map(|token| token.into_word()));
@@ -116,7 +117,8 @@ impl Workload {
     pub(crate) fn draw(&mut self, serial: u64) -> UserTransaction {
         let random = U256::from_be_bytes(keccak256(serial.to_le_bytes()).0).into_limbs();
         let user_count = self.users.len() as u64;
-        let (user, kind) = ((random[0] % user_count) as usize, random[1] % 10);
+        let user = (random[0] % user_count) as usize;
+        let kind = random[1] % 10;
         // One payment of ten goes to an exchange, and half of the others to an account that sends nothing.
         let receiver = if random[2].is_multiple_of(10) { 1 } else { random[3] % (2 * user_count) };
         let known = self.users.get(receiver as usize).copied();

@@ -107,7 +107,8 @@ impl StateTest {
                     1 => name.to_owned(),
                     _ => format!("{name}[d{data}g{gas}v{value}]"),
                 };
-                let (start, fork) = (start.clone(), fork.clone());
+                let start = start.clone();
+                let fork = fork.clone();
                 jobs.push(Box::new(move || {
                     Verdict::of(&name, &fork, || start.check(&fork, &case, executors))
                 }));

@@ -68,7 +68,8 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
     let chain = TemporaryChain::new(&std::env::temp_dir())?;
     let mut accounts = accounts::derive(&args.mnemonic, &args.derivation_path, args.accounts)?;
     let saved = state.as_ref().map(StateFile::state);
-    let (rpc_runtime, runtime) = (runtime()?, standalone_runtime()?);
+    let rpc_runtime = runtime()?;
+    let runtime = standalone_runtime()?;
     let fork = runtime.block_on(Fork::from_flags(&args.fork, address))?;
     let genesis = runtime.block_on(genesis::build_on(&args, &accounts, saved, fork.as_ref()))?;
     let (base, prefix) = fork.map(|fork| (fork.base, fork.prefix)).unzip();
@@ -201,7 +202,8 @@ async fn serve(
 ) -> anyhow::Result<()> {
     let mut relays: FuturesUnordered<Relay> = relays.into_iter().collect();
     let (save_last, stopped) = std::sync::mpsc::channel();
-    let (states, interval) = (node.saved_states(), Duration::from_secs(args.state_interval));
+    let states = node.saved_states();
+    let interval = Duration::from_secs(args.state_interval);
     let saver = target.map(|file| {
         tokio::task::spawn_blocking(move || {
             state_file::keep_saved(&states, &file, interval, &stopped)

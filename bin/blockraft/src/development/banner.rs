@@ -239,9 +239,10 @@ fn account_lines(accounts: &[DevAccount]) -> Vec<String> {
     let first = given(&accounts[0]);
     let alike = accounts.iter().all(|account| given(account) == first);
     let each = if alike { format!("{first} each; ") } else { String::new() };
-    let keys = match are_public(accounts) {
-        true => "publicly known development keys",
-        false => "the keys of --mnemonic, keep them secret",
+    let keys = if are_public(accounts) {
+        "publicly known development keys"
+    } else {
+        "the keys of --mnemonic, keep them secret"
     };
     let mut lines = vec![format!("Accounts ({each}{keys})")];
     for (index, account) in accounts.iter().enumerate() {
@@ -411,7 +412,8 @@ mod tests {
         let blocks =
             |text: &str| text.lines().find(|line| line.starts_with("Blocks")).unwrap().to_owned();
         assert!(blocks(&cluster.text()).contains("every"));
-        let (url, secret) = ("http://127.0.0.1:8551", "net/jwtsecret");
+        let url = "http://127.0.0.1:8551";
+        let secret = "net/jwtsecret";
         cluster.banner.nodes[0].engine_api =
             Some(EngineEndpoint { url: url.to_owned(), jwt_secret: secret.into() });
         let text = cluster.text();

@@ -61,7 +61,8 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
         args.chain.block_time.is_some() && blockraft_storage::has_chain(&datadir);
     init::check_kind(&datadir, false)?;
     let block_time_ms = args.chain.block_time.map_or(0, |t| t.0);
-    let (rpc_runtime, runtime) = (runtime()?, standalone_runtime()?);
+    let rpc_runtime = runtime()?;
+    let runtime = standalone_runtime()?;
     let OpenedChain { genesis, mut accounts, mnemonic, run } =
         reopen::open((&datadir, &datadir), &args.chain, &args.key, |accounts| {
             init::development_genesis(&args.chain, accounts, Some(block_time_ms))
@@ -73,7 +74,8 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
         (&datadir, rpc_addr),
     );
     let chain = runtime.block_on(chain)?;
-    let (fork_summary, LastingFork { genesis, options: fork }) = (chain.summary(), chain);
+    let fork_summary = chain.summary();
+    let LastingFork { genesis, options: fork } = chain;
     accounts::read_balances(&genesis.accounts, &mut accounts);
     let is_silent = args.silent || format == OutputFormat::Json;
     let node = DevNode {

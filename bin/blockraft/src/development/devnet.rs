@@ -180,11 +180,12 @@ fn reconcile_node_count(plan: &Plan, started: anyhow::Result<NodeId>) -> anyhow:
              `blockraft member`, or use a new --datadir"
         )
     })?;
-    match count < known {
-        true => output::warning(&format!(
+    if count < known {
+        output::warning(&format!(
             "--nodes {count} starts only a part of this devnet's {known} nodes"
-        )),
-        false => LastRun { node_count: Some(count), ..plan.run.clone() }.write(&plan.root),
+        ))
+    } else {
+        LastRun { node_count: Some(count), ..plan.run.clone() }.write(&plan.root)
     }
     Ok(leader)
 }

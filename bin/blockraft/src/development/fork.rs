@@ -126,7 +126,8 @@ impl Fork {
         let detected =
             BlockRules::detect(base.origin().chain_id, base.origin().timestamp, &head, &config);
         detected.warning().iter().for_each(|warning| output::progress(warning));
-        let (upstream_fork, blobs) = (detected.hardfork, detected.blobs);
+        let upstream_fork = detected.hardfork;
+        let blobs = detected.blobs;
         if upstream_fork < Hardfork::Paris {
             output::progress(&format!(
                 "the forked block has the rules of {upstream_fork}; local blocks have those of Paris"

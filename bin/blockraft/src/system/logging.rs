@@ -34,9 +34,10 @@ fn log(default: &str, json: bool) {
         .unwrap_or_else(|| EnvFilter::new(default));
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     // A second call (a test, say) keeps the first subscriber.
-    let _ = match json {
-        true => lines.json().finish().with(filter_fn(hides_keys)).try_init(),
-        false => lines.with_ansi(false).finish().with(filter_fn(hides_keys)).try_init(),
+    let _ = if json {
+        lines.json().finish().with(filter_fn(hides_keys)).try_init()
+    } else {
+        lines.with_ansi(false).finish().with(filter_fn(hides_keys)).try_init()
     };
 }
 

@@ -51,9 +51,10 @@ pub(crate) fn print_json(value: &impl Serialize) {
 pub(crate) fn shell_word(word: impl AsRef<OsStr>) -> String {
     let word = printable(&word.as_ref().to_string_lossy());
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-./:=,+@".contains(c);
-    match !word.is_empty() && word.chars().all(is_plain) {
-        true => word,
-        false => format!("'{}'", word.replace('\'', r"'\''")),
+    if !word.is_empty() && word.chars().all(is_plain) {
+        word
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
     }
 }
 
@@ -106,7 +107,8 @@ fn with_remedy(error: &anyhow::Error) -> String {
     let code = error.chain().find_map(|cause| cause.downcast_ref::<io::Error>()?.raw_os_error());
     let has = |errno: Errno| code == Some(errno as i32);
     if has(Errno::EACCES) {
-        let (user, group) = (Uid::effective(), Gid::effective());
+        let user = Uid::effective();
+        let group = Gid::effective();
         format!(
             "{text}\nthis process runs as user {user}, group {group}: grant it access (`chown -R {user}:{group} PATH`), or run it as \
              the owner (`docker run --user`)"

@@ -61,7 +61,9 @@ impl Drop for OwnerGuard {
             matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::NotFound)
         };
         if let Some(error) = restored.err().filter(|error| !is_expected(error)) {
-            let (user, group, datadir) = (self.user, self.group, output::shell_word(&self.datadir));
+            let user = self.user;
+            let group = self.group;
+            let datadir = output::shell_word(&self.datadir);
             output::progress(&format!(
                 "warning: files may belong to root ({error}): run `chown -R {user}:{group} {datadir}`"
             ));

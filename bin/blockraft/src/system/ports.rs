@@ -49,9 +49,10 @@ pub(crate) fn supported(address: SocketAddr) -> SocketAddr {
         let error = TcpListener::bind((Ipv6Addr::UNSPECIFIED, 0)).err();
         error.and_then(|error| error.raw_os_error()) == Some(Errno::EAFNOSUPPORT as i32)
     };
-    match address.ip() == Ipv6Addr::UNSPECIFIED && lacks_ipv6() {
-        true => (Ipv4Addr::UNSPECIFIED, address.port()).into(),
-        false => address,
+    if address.ip() == Ipv6Addr::UNSPECIFIED && lacks_ipv6() {
+        (Ipv4Addr::UNSPECIFIED, address.port()).into()
+    } else {
+        address
     }
 }
 

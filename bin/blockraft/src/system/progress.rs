@@ -66,7 +66,8 @@ impl Progress {
 
 /// Returns a callback that prints how far a copy has come, every few seconds: `saved 40%, 2m left`.
 pub(crate) fn copy_progress(verb: &'static str) -> impl FnMut(transfer::Progress) + Send {
-    let (started, mut shown) = (Instant::now(), Instant::now());
+    let started = Instant::now();
+    let mut shown = Instant::now();
     move |progress| {
         if shown.elapsed() >= LINE_INTERVAL {
             shown = Instant::now();

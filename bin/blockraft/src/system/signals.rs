@@ -75,10 +75,12 @@ fn spawn_watch() -> io::Result<()> {
 
 /// Completes at the first SIGINT or SIGTERM since this call, or, if asked, when standard input ends.
 pub(crate) fn stop_requested(exit_with_parent: bool) -> impl Future<Output = io::Result<()>> {
-    let (interrupt, terminate) = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()));
+    let interrupt = signal(SignalKind::interrupt());
+    let terminate = signal(SignalKind::terminate());
     IS_STARTING.store(false, Ordering::SeqCst);
     async move {
-        let (mut interrupt, mut terminate) = (interrupt?, terminate?);
+        let mut interrupt = interrupt?;
+        let mut terminate = terminate?;
         tokio::select! {
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}

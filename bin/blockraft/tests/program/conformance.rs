@@ -18,7 +18,8 @@ struct Suite {
 impl Suite {
     /// `None` where the pack is not on this machine.
     fn unpack(pack: &str, folder: &str) -> Option<Self> {
-        let (target, within) = (tempfile::tempdir().unwrap(), format!("/{folder}/"));
+        let target = tempfile::tempdir().unwrap();
+        let within = format!("/{folder}/");
         let is_slow = |name: &str| SLOW.iter().any(|slow| name.ends_with(slow));
         let is_wanted =
             |name: &str| name.contains(&within) && name.ends_with(".json") && !is_slow(name);
@@ -37,7 +38,8 @@ impl Suite {
             .unwrap();
         let text = String::from_utf8(output.stdout).unwrap();
         let excused = excused();
-        let (mut passed, mut failed) = (0, 0);
+        let mut passed = 0;
+        let mut failed = 0;
         let mut wrong = Vec::new();
         let (lines, sum) = text.trim_end().rsplit_once('\n').expect("tests, then their sum");
         for line in lines.lines() {

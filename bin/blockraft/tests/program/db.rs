@@ -33,7 +33,8 @@ fn db_commands_locate_and_repair_a_bit_flip_with_distinct_exit_codes() {
     let genesis = dir.path().join("genesis.json");
     fs::write(&genesis, GENESIS).unwrap();
     let datadir = dir.path().join("data");
-    let (genesis, data) = (genesis.to_str().unwrap(), datadir.to_str().unwrap());
+    let genesis = genesis.to_str().unwrap();
+    let data = datadir.to_str().unwrap();
     assert!(blockraft(&["init", "--genesis", genesis, "--datadir", data]).status.success());
 
     let (code, stats, _) = db("stats", &datadir);
@@ -82,7 +83,8 @@ fn unreadable_directory_is_not_reported_as_corrupt() {
     let genesis = dir.path().join("genesis.json");
     fs::write(&genesis, GENESIS).unwrap();
     let datadir = dir.path().join("data");
-    let (genesis, data) = (genesis.to_str().unwrap(), datadir.to_str().unwrap());
+    let genesis = genesis.to_str().unwrap();
+    let data = datadir.to_str().unwrap();
     assert!(blockraft(&["init", "--genesis", genesis, "--datadir", data]).status.success());
     let _running = blockraft_storage::Store::open(&datadir).unwrap();
     let (code, _, error) = db("check", &datadir);

@@ -30,7 +30,8 @@ fn write_genesis(folder: &Path, change: impl FnOnce(&mut Value)) {
 /// Starts a cluster of one, and waits until `status --ready` at its plain address succeeds.
 fn start_node(folder: &Path, flags: &str) -> (NodeProcess, u16) {
     let port = free_ports(2);
-    let (rpc, raft) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 1));
+    let rpc = format!("127.0.0.1:{port}");
+    let raft = format!("127.0.0.1:{}", port + 1);
     let line = format!(
         "node --genesis genesis.json --node-id 1 --drain 0 --rpc-addr {rpc} --raft-addr {raft} --members 1={raft}/{rpc} {flags}"
     );

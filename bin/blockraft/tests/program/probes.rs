@@ -21,7 +21,8 @@ fn status_requests_readyz_with_the_system_trust_store() {
     let genesis = command(&format!("genesis --chain-id 4711 --fund 0x{:040}=1", 99)).output();
     fs::write(dir.path().join("genesis.json"), genesis.unwrap().stdout).unwrap();
     let port = free_ports(2);
-    let (rpc, raft) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 1));
+    let rpc = format!("127.0.0.1:{port}");
+    let raft = format!("127.0.0.1:{}", port + 1);
     // Without the `blockraft` namespace, only `/readyz` reports readiness.
     let mut node = command(&format!(
         "node --genesis genesis.json --datadir data --node-id 1 --rpc-addr {rpc} --raft-addr {raft} --members 1={raft}/{rpc} \

@@ -162,7 +162,8 @@ fn crates_depend_only_on_lower_layers() {
 
 #[test]
 fn path_attributes_stay_inside_their_crate() {
-    let (sources, mut complaints) = (files_ending(".rs"), Vec::new());
+    let sources = files_ending(".rs");
+    let mut complaints = Vec::new();
     for (folder, _) in manifests().into_values() {
         for file in sources.iter().filter(|file| Path::new(file).starts_with(&folder)) {
             for line in read(file).lines().filter(|line| line.trim_start().starts_with("#[")) {
@@ -322,7 +323,9 @@ fn is_test(file: &str) -> bool {
 /// The first parts of the paths in `a::b` or `{a::b, c::{d, e}}`, without spaces.
 fn imported_folders(tree: &str) -> Vec<String> {
     let Some(list) = tree.strip_prefix('{') else { return vec![first_name(tree)] };
-    let (mut depth, mut names, mut is_first) = (0, Vec::new(), true);
+    let mut depth = 0;
+    let mut names = Vec::new();
+    let mut is_first = true;
     for (at, c) in list.char_indices() {
         match c {
             '}' if depth == 0 => break,

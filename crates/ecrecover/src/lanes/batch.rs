@@ -76,16 +76,19 @@ pub(super) fn recover(constants: &Constants, tasks: &[Task]) -> Option<Vec<Outco
 fn points(groups: &[Group<'_>]) -> (Vec<Affine>, Vec<bool>) {
     let minus_seven = Element::all(U256::from(7)).negate();
     let generator = GENERATOR.map(|number| Element::all(number));
-    let (mut x, mut squares) = (Vec::new(), Vec::new());
+    let mut x = Vec::new();
+    let mut squares = Vec::new();
     for group in groups {
         let element = Element::new(group.map(|task| task.x));
         squares.push(element.times(&element).times_minus(&element, &minus_seven));
         x.push(element);
     }
     let roots = square_roots(&squares);
-    let (mut points, mut are_on_curve) = (Vec::new(), Vec::new());
+    let mut points = Vec::new();
+    let mut are_on_curve = Vec::new();
     for (index, group) in groups.iter().enumerate() {
-        let (x, y) = (&x[index], &roots[index]);
+        let x = &x[index];
+        let y = &roots[index];
         let remainders = y.times_minus(y, &squares[index]).to_numbers();
         let numbers = y.to_numbers();
         let is_wrong = std::array::from_fn(|lane| numbers[lane].bit(0) != group[lane].is_odd);
@@ -120,7 +123,8 @@ fn multiples(points: &[Affine]) -> Option<Vec<Multiples>> {
         let mut denominators = Vec::with_capacity(round.len() * all.len());
         for multiples in &all {
             for [_, p, q] in round {
-                let (first, second) = (&multiples[*p], &multiples[*q]);
+                let first = &multiples[*p];
+                let second = &multiples[*q];
                 let difference = || second.x.minus(&first.x);
                 denominators.push(if p == q { first.y.double() } else { difference() });
             }
@@ -187,7 +191,9 @@ fn sum(constants: &Constants, table: &Table, group: &Group<'_>) -> Point {
 #[target_feature(enable = "avx2")]
 fn add_digits(sum: &mut Sum, table: &Table, group: &Group<'_>, index: usize) {
     let mut entries = [&table[0][0]; 4];
-    let (mut beta_x, mut signs, mut is_zero) = ([0; 4], [1; 4], [false; 4]);
+    let mut beta_x = [0; 4];
+    let mut signs = [1; 4];
+    let mut is_zero = [false; 4];
     for lane in 0..4 {
         let place = usize::from(group[lane].digits[index]);
         let digit = &DIGIT_TABLE[place];
@@ -207,7 +213,8 @@ fn add_digits(sum: &mut Sum, table: &Table, group: &Group<'_>, index: usize) {
 fn add_windows(sum: &mut Sum, base: &[Entry<3>], group: &Group<'_>, index: usize) {
     for half in 0..2 {
         let mut entries = [&base[0]; 4];
-        let (mut signs, mut is_zero) = ([1; 4], [false; 4]);
+        let mut signs = [1; 4];
+        let mut is_zero = [false; 4];
         for lane in 0..4 {
             let window = group[lane].windows[half][index];
             entries[lane] = &base[usize::from(window.unsigned_abs().saturating_sub(1))];
@@ -225,7 +232,8 @@ fn add_windows(sum: &mut Sum, base: &[Entry<3>], group: &Group<'_>, index: usize
 #[target_feature(enable = "avx2")]
 fn keys(sums: &[Point]) -> Option<Vec<Outcome>> {
     let one = Element::all(U256::ONE);
-    let (mut are_exceptional, mut inverses) = (Vec::new(), Vec::new());
+    let mut are_exceptional = Vec::new();
+    let mut inverses = Vec::new();
     for sum in sums {
         let zeros = sum.z.to_numbers().map(|z| z.is_zero());
         are_exceptional.extend(zeros);

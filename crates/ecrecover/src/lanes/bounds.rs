@@ -42,7 +42,8 @@ impl Mul for Range {
         for factor in [self, other] {
             assert!(factor.low >= -(1 << 31) && factor.high < 1 << 31, "{factor:?}");
         }
-        let (a, b) = ([self.low, self.high], [other.low, other.high]);
+        let a = [self.low, self.high];
+        let b = [other.low, other.high];
         let ends = a.into_iter().flat_map(|a| b.map(|b| a * b));
         Self { low: ends.clone().min().unwrap(), high: ends.max().unwrap() }
     }
@@ -64,7 +65,8 @@ impl Range {
     /// Splits a column's range into that of its lowest `bits` and that of its carry.
     fn split(self, bits: i32) -> (Self, Self) {
         assert!(self.low >= 0 && self.high < 1 << 64, "{self:?}");
-        let (low, high) = (self.low >> bits, self.high >> bits);
+        let low = self.low >> bits;
+        let high = self.high >> bits;
         let all = Self { low: 0, high: (1 << bits) - 1 };
         let digit = if low == high { self - only(low << bits) } else { all };
         (digit, Self { low, high })
@@ -166,7 +168,9 @@ fn square_minus(a: Limbs, c: Limbs) -> Limbs {
 
 /// Returns the output ranges of `Sum::double` for a point with limbs in `r`.
 fn double(r: Limbs) -> [Limbs; 3] {
-    let (e, b, z) = (thrice_square(r), square(r), times(r, r));
+    let e = thrice_square(r);
+    let b = square(r);
+    let z = times(r, r);
     let d = times(r, b);
     let x = square_minus(e, double_limbs(d));
     [x, times_minus(double_limbs(e), minus(d, x), square(b)), z]
@@ -175,9 +179,11 @@ fn double(r: Limbs) -> [Limbs; 3] {
 /// Returns the output ranges of `Sum::add` for an accumulator with limbs in `r`.
 fn add(r: Limbs, x: Limbs, y: Limbs) -> [Limbs; 3] {
     let zz = square(r);
-    let (h, slope) = (times_minus(x, zz, r), times_minus(y, times(r, zz), r));
+    let h = times_minus(x, zz, r);
+    let slope = times_minus(y, times(r, zz), r);
     let i = square(double_limbs(h));
-    let (j, v) = (times(h, i), times(r, i));
+    let j = times(h, i);
+    let v = times(r, i);
     let x = square_minus(slope, plus(j, double_limbs(v)));
     let y = times_minus(double_limbs(slope), minus(v, x), times(r, double_limbs(j)));
     [x, y, times(r, double_limbs(h))]
@@ -186,7 +192,8 @@ fn add(r: Limbs, x: Limbs, y: Limbs) -> [Limbs; 3] {
 /// Returns the ranges of all products in the affine additions that build a table. The inputs' y may
 /// be negated.
 fn table(r: Limbs) -> Vec<Limbs> {
-    let (zero, y) = ([only(0); 9], either_sign(r));
+    let zero = [only(0); 9];
+    let y = either_sign(r);
     let inverted =
         [double_limbs(y), minus(r, r)].map(|denominator| times_minus(r, denominator, zero));
     let slopes = [minus(y, y), thrice_square(r)].map(|numerator| times_minus(numerator, r, zero));

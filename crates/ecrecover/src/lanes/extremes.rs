@@ -52,7 +52,9 @@ fn minus(a: U256, b: U256) -> U256 {
 pub(super) fn products_are_right() {
     let mut rng = SmallRng::seed_from_u64(1);
     for _ in 0..2_000 {
-        let ((a, x), (b, y), (c, z)) = (extreme(&mut rng), extreme(&mut rng), extreme(&mut rng));
+        let (a, x) = extreme(&mut rng);
+        let (b, y) = extreme(&mut rng);
+        let (c, z) = extreme(&mut rng);
         let mut result = a;
         let product = each(x, y, times);
         assert_eq!(a.times(&b).to_numbers(), product);

@@ -95,8 +95,10 @@ pub(super) fn with_signs(Element(mut words): Element, [a, b, c, d]: [i64; 4]) ->
 #[inline]
 #[target_feature(enable = "avx2")]
 fn transpose([a, b, c, d]: [__m256i; 4]) -> [__m256i; 4] {
-    let (ab, cd) = (_mm256_unpacklo_epi64(a, b), _mm256_unpacklo_epi64(c, d));
-    let (ab_next, cd_next) = (_mm256_unpackhi_epi64(a, b), _mm256_unpackhi_epi64(c, d));
+    let ab = _mm256_unpacklo_epi64(a, b);
+    let cd = _mm256_unpacklo_epi64(c, d);
+    let ab_next = _mm256_unpackhi_epi64(a, b);
+    let cd_next = _mm256_unpackhi_epi64(c, d);
     [
         _mm256_permute2x128_si256::<0x20>(ab, cd),
         _mm256_permute2x128_si256::<0x20>(ab_next, cd_next),

@@ -42,7 +42,9 @@ impl Bytes<'_> {
 
 fn signed(bytes: &mut Bytes<'_>) -> SignedHash {
     let kind = bytes.next();
-    let (r, s, hash) = (bytes.number(), bytes.number(), bytes.number());
+    let r = bytes.number();
+    let s = bytes.number();
+    let hash = bytes.number();
     let recovery_id = kind >> 4;
     if !kind.is_multiple_of(4) || s >= ORDER {
         return SignedHash { r, s, recovery_id: recovery_id % 5, hash: B256::from(hash) };

@@ -34,8 +34,10 @@ pub(super) fn finish(
     access_list: Option<AccessListBuilder>,
     threads: usize,
 ) -> Result<Option<(BlockOutput, Option<ReceiptRoots>)>, ExecutionError> {
-    let (chunks, last) = (take(&mut progress.hashed), take(&mut progress.receipts));
-    let (is_given, tx_count) = (progress.selection.is_none(), progress.tx_count);
+    let chunks = take(&mut progress.hashed);
+    let last = take(&mut progress.receipts);
+    let is_given = progress.selection.is_none();
+    let tx_count = progress.tx_count;
     let end_state = || BlockEnd::new(input, env, state, access_list, tx_count);
     let end_receipts = || BlockReceipts::new(input, chunks, last, is_given);
     let (end, receipts) = match threads {
@@ -46,7 +48,8 @@ pub(super) fn finish(
     let mut requests = deposits.map_err(ExecutionError::System)?;
     let Some(BlockEnd { requests: others, diff, access_list }) = end? else { return Ok(None) };
     requests.extend(others);
-    let (gas_used, blob_gas_used) = (progress.gas.used.in_header(), progress.blob_gas_used);
+    let gas_used = progress.gas.used.in_header();
+    let blob_gas_used = progress.blob_gas_used;
     let output =
         BlockOutput { receipts, hashed, requests, gas_used, blob_gas_used, diff, access_list };
     Ok(Some((output, roots)))

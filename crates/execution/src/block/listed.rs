@@ -85,7 +85,8 @@ impl<'a> ListedBlock<'a> {
             || rayon::join(|| self.run_before(), || seal_rlp(alloy_rlp::encode(self.list))),
             || self.run_transactions(),
         );
-        let (before, (receipts, gas_used, change_count)) = (before?, transactions?);
+        let before = before?;
+        let (receipts, gas_used, change_count) = transactions?;
         let BlockInput { spec, header, transactions, ommers, withdrawals } = self.input;
         let roots = receipts_root_and_bloom(transactions, &receipts);
         let view = ListedView { state: &self.state, step: transactions.len() as u64 + 1 };
@@ -130,7 +131,8 @@ impl<'a> ListedBlock<'a> {
             .map_init(new_runner, |runner, (part, part_txs)| runner.run(part * len, part_txs))
             .collect::<Option<Vec<Vec<StepResult>>>>()?;
         let mut gas = BlockGas::new(&self.env);
-        let (mut receipts, mut change_count) = (Vec::with_capacity(transactions.len()), 0);
+        let mut receipts = Vec::with_capacity(transactions.len());
+        let mut change_count = 0;
         for (tx, ran) in transactions.iter().zip(ran.into_iter().flatten()) {
             gas.check_room(tx.gas_limit()).ok()?;
             gas.used += ran.gas_used;

@@ -80,7 +80,8 @@ impl RunnerOptions {
     }
 
     pub(crate) fn fast(tx_count: usize, options: &ExecutionOptions) -> Self {
-        let (watchdog, code_cache) = (options.watchdog.clone(), options.code_cache.clone());
+        let watchdog = options.watchdog.clone();
+        let code_cache = options.code_cache.clone();
         Self { handler: HandlerKind::Fast, tx_count, watchdog, code_cache }
     }
 }
@@ -155,7 +156,8 @@ impl<'a> Runner<'a> {
         let parent = ParentBlock::of(header);
         // A transaction touches one or two new accounts on average.
         let accounts = tx_count + tx_count / 2;
-        let (fork, watch) = (env.cfg_env.spec, Watch::new(watchdog));
+        let fork = env.cfg_env.spec;
+        let watch = Watch::new(watchdog);
         let state = BlockState::new(state, parent, code_cache, accounts);
         let database = RunnerDatabase::new(state, fork, watch, tx_count);
         let is_fast = handler == HandlerKind::Fast && PARALLEL_FORKS.contains(&fork);

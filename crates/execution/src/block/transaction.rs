@@ -32,7 +32,8 @@ pub fn execute_transaction_shared(
     if !PARALLEL_FORKS.contains(&env.cfg_env.spec) {
         return Ok(None);
     }
-    let (parent, transactions) = (ParentBlock::of(header), slice::from_ref(tx));
+    let parent = ParentBlock::of(header);
+    let transactions = slice::from_ref(tx);
     let worker_state = RefCell::new(BlockState::new(state, parent, None, 2));
     worker_state.account(env.block_env.beneficiary)?;
     let executor = TxExecutor::new(&worker_state, ExecutorMode::Speculative, env.clone(), None);

@@ -75,7 +75,8 @@ impl Commitments {
         {
             HeaderMismatch::RequestsHash { got: header.requests_hash, expected: self.requests_hash }
         } else if header.block_access_list_hash != self.access_list_hash {
-            let (got, expected) = (header.block_access_list_hash, self.access_list_hash);
+            let got = header.block_access_list_hash;
+            let expected = self.access_list_hash;
             HeaderMismatch::AccessListHash { got, expected }
         } else {
             return Ok(());

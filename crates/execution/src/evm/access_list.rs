@@ -75,7 +75,8 @@ impl AccessListBuilder {
     /// Creates a builder with room for a block of this many plain transfers.
     pub(crate) fn with_capacity(tx_count: usize) -> Self {
         // The system calls add a few accounts.
-        let (mut list, tx_count) = (Self::default(), tx_count + 8);
+        let mut list = Self::default();
+        let tx_count = tx_count + 8;
         list.positions.reserve(2 * tx_count);
         list.accounts.reserve(2 * tx_count);
         list.changes.changes.reserve(5 * tx_count);
@@ -169,7 +170,8 @@ impl AccessListBuilder {
 
     /// Fails if the list is longer than the block's gas limit allows.
     pub(crate) fn check_len(&self, gas_limit: u64) -> Result<(), ExecutionError> {
-        let (got, limit) = (self.item_count() as u64, gas_limit / ITEM_COST as u64);
+        let got = self.item_count() as u64;
+        let limit = gas_limit / ITEM_COST as u64;
         if got > limit { Err(ExecutionError::AccessListSize { got, limit }) } else { Ok(()) }
     }
 

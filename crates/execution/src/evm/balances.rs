@@ -74,7 +74,8 @@ impl BalanceReads {
     ) {
         for read in reads {
             let Read::Account(address, Some(seen)) = read else { continue };
-            let (address, seen) = (*address, *seen);
+            let address = *address;
+            let seen = *seen;
             if address == sender || seen.is_empty() || self.read.contains(&address) {
                 continue;
             }

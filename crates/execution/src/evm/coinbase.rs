@@ -51,8 +51,9 @@ fn coinbase<W: InterpreterTypes, H: Host + ?Sized>(
     context: InstructionContext<'_, H, W>,
 ) -> InstructionExecResult {
     let address = Address::from_word(context.host.prevrandao().unwrap_or_default().into());
-    match context.interpreter.stack.push(address.into_word().into()) {
-        true => Ok(()),
-        false => Err(InstructionResult::StackOverflow),
+    if context.interpreter.stack.push(address.into_word().into()) {
+        Ok(())
+    } else {
+        Err(InstructionResult::StackOverflow)
     }
 }

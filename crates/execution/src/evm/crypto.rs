@@ -16,9 +16,10 @@ impl Crypto for WithoutSetup {
         commitment: &[u8; 48],
         proof: &[u8; 48],
     ) -> Result<(), PrecompileHalt> {
-        match blst::verify_kzg_proof(commitment, z, y, proof) {
-            true => Ok(()),
-            false => Err(PrecompileHalt::BlobVerifyKzgProofFailed),
+        if blst::verify_kzg_proof(commitment, z, y, proof) {
+            Ok(())
+        } else {
+            Err(PrecompileHalt::BlobVerifyKzgProofFailed)
         }
     }
 }

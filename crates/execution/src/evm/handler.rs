@@ -110,7 +110,8 @@ pub(crate) fn transact<DB: BlockDatabase>(
     learn(tx);
     evm.ctx.local_mut().clear();
     evm.frame_stack().clear();
-    let (logs, state) = (take_logs(evm), evm.finalize());
+    let logs = take_logs(evm);
+    let state = evm.finalize();
     match result {
         Ok((success, gas_used)) => Ok(EvmResult { success, gas_used, logs, state }),
         Err(error) => {

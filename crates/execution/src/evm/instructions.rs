@@ -42,7 +42,8 @@ pub(crate) fn new_evm<DB: BlockDatabase>(
     let mut evm = collision::new_evm(db, env).into_inner();
     evm.precompiles = precompiles;
     let database = &mut evm.ctx.journaled_state.database;
-    let (watched, recorded) = (database.watch().is_set(), database.balances().is_some());
+    let watched = database.watch().is_set();
+    let recorded = database.balances().is_some();
     let table = evm.instruction.instruction_table_mut();
     chains::install(table);
     let mut put = |code: u8, instruction| table[usize::from(code)] = instruction;

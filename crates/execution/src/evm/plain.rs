@@ -70,7 +70,8 @@ impl PlainState {
         env: &EvmEnv,
         transactions: &[Transaction],
     ) -> Result<PlainBlock, ExecutionError> {
-        let (mut accounts, mut slots) = (Vec::new(), Vec::new());
+        let mut accounts = Vec::new();
+        let mut slots = Vec::new();
         let receipts = self.run_noting(env, transactions, |state| {
             for (address, account) in state.iter().filter(|(_, account)| account.is_touched()) {
                 accounts.push(*address);

@@ -139,7 +139,8 @@ pub(crate) fn learn(tx: &Transaction) {
 impl Function {
     /// The function that a transaction calls, without entries.
     fn called_by(tx: &Transaction) -> Option<Self> {
-        let (contract, selector) = (tx.to()?, *tx.input().first_chunk()?);
+        let contract = tx.to()?;
+        let selector = *tx.input().first_chunk()?;
         Some(Self { contract, selector, ..Self::default() })
     }
 

@@ -166,7 +166,8 @@ mod tests {
         recover(&inputs[0], GAS).unwrap();
         assert_eq!(counts(), (40, BATCH_LEN_MAX));
         for input in &inputs {
-            let (longer, shorter) = ([&input[..], &[1]].concat(), &input[..INPUT_LEN - 1]);
+            let longer = [&input[..], &[1]].concat();
+            let shorter = &input[..INPUT_LEN - 1];
             for (input, gas) in
                 [(&input[..], GAS), (input, GAS - 1), (&longer, GAS), (shorter, GAS)]
             {

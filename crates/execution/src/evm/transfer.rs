@@ -95,12 +95,14 @@ impl TransferRules {
         tx: &Recovered<TxEnvelope>,
         mut read: impl FnMut(Address) -> Result<Option<Account>, E>,
     ) -> Result<Option<TransferResult>, E> {
-        let (sender, fee_recipient) = (tx.signer(), self.fee_recipient);
+        let sender = tx.signer();
+        let fee_recipient = self.fee_recipient;
         let is_other = |receiver: &Address| *receiver != sender && *receiver != fee_recipient;
         let receiver = self.receiver_of(tx).filter(is_other);
         let Some(receiver) = receiver.filter(|_| sender != fee_recipient) else { return Ok(None) };
         let Some(mut payer) = read(sender)? else { return Ok(None) };
-        let (payee, tipped) = (read(receiver)?, read(fee_recipient)?);
+        let payee = read(receiver)?;
+        let tipped = read(fee_recipient)?;
         let Some(Transfer { value, fee, tip }) = self.resolve(tx, &payer) else { return Ok(None) };
         let has_code = payee.is_some_and(|account| account.has_code());
         let is_missing = payee.is_none_or(|account| account.is_empty());

@@ -40,7 +40,8 @@ pub(crate) fn take_long(transactions: &[Transaction], indices: &mut Vec<usize>) 
     let all = indices.iter().map(gas_limit).fold(0, u64::saturating_add);
     let gas_min = LONG_GAS_MIN.max(all / LONG_PART);
     let is_independent = |index: &usize| {
-        let (sender, to) = (transactions[*index].signer(), transactions[*index].to());
+        let sender = transactions[*index].signer();
+        let to = transactions[*index].to();
         let is_related = |tx: &&Transaction| {
             tx.signer() == sender || tx.to() == Some(sender) || (to.is_some() && tx.to() == to)
         };
@@ -163,7 +164,8 @@ impl<'a> Assigner<'a> {
     /// Chooses a worker for `tx`: the owner of one of its locations, else a hinted worker, else `worker`. Also returns whether it
     /// is such an owner.
     fn owner(&mut self, tx: &Transaction, worker: usize) -> (usize, bool) {
-        let (sender, to) = (short_id(tx.signer()), tx.to().map(short_id));
+        let sender = short_id(tx.signer());
+        let to = tx.to().map(short_id);
         let contract = to.filter(|_| !tx.input().is_empty());
         let accounts = account_arguments(tx);
         let creator = to.is_none().then_some(sender);

@@ -123,7 +123,8 @@ impl<'a> Committer<'a> {
         remote_outcomes: Vec<(usize, Outcome)>,
         access_list: Option<AccessListBuilder>,
     ) -> Self {
-        let (count, remote_count) = (transactions.len(), remote_outcomes.len());
+        let count = transactions.len();
+        let remote_count = remote_outcomes.len();
         let mut outcomes: Vec<Option<Outcome>> = repeat_with(|| None).take(count).collect();
         let mut attempts = vec![Attempt::None; count];
         for (index, outcome) in remote_outcomes {
@@ -208,7 +209,8 @@ impl<'a> Committer<'a> {
         }
         self.round.checked = pending;
         let mut lookahead = Lookahead::new(state, self.env.block_env.beneficiary, pending);
-        let (mut visited, mut stale) = (0, Vec::new());
+        let mut visited = 0;
+        let mut stale = Vec::new();
         for (index, outcome) in self.outcomes.iter().enumerate().skip(first) {
             let Some(outcome) = outcome else { continue };
             visited += 1;
@@ -253,7 +255,8 @@ impl<'a> Committer<'a> {
 
     /// Counts the next transaction as stale.
     fn note_stale(&mut self) {
-        let (start, index) = (self.round.start, self.progress.index);
+        let start = self.round.start;
+        let index = self.progress.index;
         self.executed_again += usize::from(self.attempts[index] != Attempt::Retried);
         self.round.stale += 1;
         let Some(contract) = self.transactions[index].to() else { return };
@@ -370,7 +373,8 @@ impl<'a> Committer<'a> {
     /// Commits a transaction that ran on the committed state.
     fn commit_run(&mut self, rerun: &mut Rerun<'_>) -> Result<(), DatabaseError> {
         let Rerun { executor, output, packer } = rerun;
-        let (state, blob_gas) = (executor.state(), output.reservation.blob_gas);
+        let state = executor.state();
+        let blob_gas = output.reservation.blob_gas;
         state.apply(&output.writes)?;
         let tx = &self.transactions[self.progress.index];
         if self.access_list.is_none() && self.writes.is_none() {
@@ -420,7 +424,8 @@ struct Rerun<'a> {
 
 impl<'a> Rerun<'a> {
     fn new(state: &'a CommitState<'a>, committer: &Committer<'_>) -> Self {
-        let (env, watchdog) = (committer.env.clone(), committer.watchdog.clone());
+        let env = committer.env.clone();
+        let watchdog = committer.watchdog.clone();
         let executor = TxExecutor::new(state, ExecutorMode::Committed, env, watchdog);
         let packer = Packer::new(executor.fee_recipient());
         Self { executor, output: TxOutput::default(), packer }

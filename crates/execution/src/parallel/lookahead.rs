@@ -112,7 +112,9 @@ impl<'a, 's> Lookahead<'a, 's> {
     /// keep their values, and are only compared. A sender's assumed nonce and funds are not: if they are wrong, the transaction
     /// is invalid, and running it again cannot help.
     fn task_if_stale(&self, rwset: &ReadWriteSet) -> Option<usize> {
-        let (mut is_stale, mut by_slot, mut by_account) = (false, None, None);
+        let mut is_stale = false;
+        let mut by_slot = None;
+        let mut by_account = None;
         let mut address = Address::ZERO;
         for record in rwset.records() {
             match record {
@@ -142,7 +144,8 @@ impl<'a, 's> Lookahead<'a, 's> {
 
     /// Returns the predicted values of the locations that a transaction read, except those that its own task writes.
     fn inputs(&self, rwset: &ReadWriteSet, task: usize) -> Writes {
-        let (mut inputs, mut records) = (Writes::default(), rwset.records());
+        let mut inputs = Writes::default();
+        let mut records = rwset.records();
         while let Some(account) = records.account() {
             let address = *account.address();
             let now = self.account(&address).filter(|now| now.task != Some(task));

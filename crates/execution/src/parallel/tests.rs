@@ -100,8 +100,10 @@ impl Block {
         let mut state = CommitState::new(&self.state, block, None, COINBASE, 0);
         calls_before(&input(spec, header, transactions), env, &state, &mut None).unwrap();
         let mut committer = Committer::new(transactions, env, None, None, remote_outcomes, None);
-        let (indices, written) = (committer.missing(), state.writes_so_far().unwrap());
-        let (assigned, tasks) = ((indices, threads), TaskQueue { tasks: VecDeque::new(), idle: 0 });
+        let indices = committer.missing();
+        let written = state.writes_so_far().unwrap();
+        let assigned = (indices, threads);
+        let tasks = TaskQueue { tasks: VecDeque::new(), idle: 0 };
         let parallel =
             ParallelRun::new(&parent, &mut committer, &mut state, &written, assigned, tasks);
         thread::scope(|scope| {

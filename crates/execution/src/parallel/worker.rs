@@ -78,7 +78,8 @@ pub fn execute_prefix(
 ) -> Result<Vec<(usize, Outcome)>, ExecutionError> {
     with_worker(input, state, options, ExecutorMode::Speculative, 0, &mut |worker, outcomes| {
         for group in &mut *groups {
-            let (first, indices) = (outcomes.len(), Vec::from_iter(0..group.len()));
+            let first = outcomes.len();
+            let indices = Vec::from_iter(0..group.len());
             worker.run(group, &indices, outcomes, || false);
             outcomes[first..].iter_mut().for_each(|(index, _)| *index += first);
         }

@@ -54,7 +54,8 @@ impl GasUsed {
         tx_gas_limit: u64,
         tx_gas_limit_cap: Option<u64>,
     ) -> Result<(), u64> {
-        let (execution, state) = (block_gas_limit - self.execution, block_gas_limit - self.state);
+        let execution = block_gas_limit - self.execution;
+        let state = block_gas_limit - self.state;
         let execution_gas_max = tx_gas_limit_cap.map_or(tx_gas_limit, |cap| cap.min(tx_gas_limit));
         if execution_gas_max > execution {
             return Err(execution);
@@ -108,10 +109,7 @@ impl BlockGas {
 
 /// The least gas that any transaction uses in a block at `timestamp`.
 pub(crate) fn tx_gas_min(spec: &ChainSpec, timestamp: u64) -> u64 {
-    match spec.is_amsterdam_active_at_timestamp(timestamp) {
-        true => TX_GAS_MIN_AMSTERDAM,
-        false => TX_GAS_MIN,
-    }
+    if spec.is_amsterdam_active_at_timestamp(timestamp) { TX_GAS_MIN_AMSTERDAM } else { TX_GAS_MIN }
 }
 
 #[cfg(test)]

@@ -97,7 +97,8 @@ impl<'a> EncodedOutcome<'a> {
         let TxResult { success, gas_used: GasUsed { paid, execution, state }, logs } = result;
         let codes = codes.iter().flat_map(|codes| &codes.0);
         let codes = codes.map(|(_, code)| code.original_bytes()).collect();
-        let (index, rwset) = (*index as u64, rwset.as_bytes());
+        let index = *index as u64;
+        let rwset = rwset.as_bytes();
         Self {
             index,
             success: *success,
@@ -113,7 +114,8 @@ impl<'a> EncodedOutcome<'a> {
 
 fn outcome(fields: &mut &[u8], has_sums: bool) -> alloy_rlp::Result<(usize, Outcome)> {
     let index = u64::decode(fields)? as usize;
-    let (success, paid) = (bool::decode(fields)?, u64::decode(fields)?);
+    let success = bool::decode(fields)?;
+    let paid = u64::decode(fields)?;
     let logs: Vec<Log> = Vec::decode(fields)?;
     if !logs.iter().all(|log| log.data.is_valid()) {
         return Err(Error::Custom("a log has more than four topics"));
@@ -122,9 +124,10 @@ fn outcome(fields: &mut &[u8], has_sums: bool) -> alloy_rlp::Result<(usize, Outc
     let rwset = rwset.ok_or(Error::Custom("invalid read/write set encoding"))?;
     let codes: Vec<Bytes> = Vec::decode(fields)?;
     let codes = codes.into_iter().map(|code| (keccak256(&code), bytecode(code))).collect();
-    let gas_used = match has_sums {
-        true => GasUsed { paid, execution: u64::decode(fields)?, state: u64::decode(fields)? },
-        false => GasUsed::before_amsterdam(paid),
+    let gas_used = if has_sums {
+        GasUsed { paid, execution: u64::decode(fields)?, state: u64::decode(fields)? }
+    } else {
+        GasUsed::before_amsterdam(paid)
     };
     let result = TxResult { success, gas_used, logs };
     Ok((index, Outcome { result, rwset, codes: NewCodes::new(codes) }))

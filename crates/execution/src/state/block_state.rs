@@ -398,7 +398,8 @@ mod tests {
         parent.storage.entry(TOKEN).or_default().extend([(one, one), (two, two)]);
         let mut state = BlockState::new(&parent, ParentBlock::of(&Header::default()), None, 0);
         let storage = vec![SlotChange { slot: one, value: three }];
-        let (change, storage_wiped) = (AccountChange::Unchanged, false);
+        let change = AccountChange::Unchanged;
+        let storage_wiped = false;
         let accounts = vec![AccountDiff { address: TOKEN, change, storage_wiped, storage }];
         state.write_unread(&Writes { accounts, ..Writes::default() }).unwrap();
 

@@ -46,7 +46,8 @@ impl<'a> CommitState<'a> {
     ) -> Self {
         let mut changes = Changes::with_capacity(account_count);
         assert_eq!(changes.position(&fee_recipient), FEE_RECIPIENT, "it is the first");
-        let (changes, needs_serial) = (RefCell::new(changes), Cell::new(false));
+        let changes = RefCell::new(changes);
+        let needs_serial = Cell::new(false);
         Self { reader, parent, changes, code_cache, needs_serial }
     }
 
@@ -79,7 +80,8 @@ impl<'a> CommitState<'a> {
     /// Adds the tips to the fee recipient's balance.
     fn settle_tips(&self, changes: &mut Changes) -> Result<(), DatabaseError> {
         if !changes.tips.is_zero() {
-            let (address, tips) = (changes.accounts[FEE_RECIPIENT].address, changes.tips);
+            let address = changes.accounts[FEE_RECIPIENT].address;
+            let tips = changes.tips;
             self.credit(changes, FEE_RECIPIENT, address, tips)?;
             changes.tips = U256::ZERO;
         }

@@ -109,7 +109,9 @@ fn serially(input: &BlockInput<'_>, parent: &MemoryState) -> ExecutedBlock {
 #[test]
 fn amsterdam_transfer_gas_depends_on_the_recipient_and_transfers_emit_logs() {
     let mut chain = Chain::new(rules_of("Amsterdam"));
-    let (sender, old, new) = (user(1), user(2), user(1_000));
+    let sender = user(1);
+    let old = user(2);
+    let new = user(1_000);
     let transfer = |nonce, to, value| TxEip1559 { gas_limit: 300_000, ..call(nonce, to, value) };
     let transactions = [(sender, 1), (old, 0), (old, 5), (new, 7)];
     let transactions = (0..)

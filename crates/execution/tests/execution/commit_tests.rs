@@ -44,7 +44,9 @@ fn check_build<S: StateReader>(
     candidates: &[Transaction],
     (first, kept): (usize, usize),
 ) -> (Vec<usize>, Vec<(usize, DropReason)>) {
-    let (spec, parent, attributes) = (&chain.spec, &chain.head, &chain.attributes());
+    let spec = &chain.spec;
+    let parent = &chain.head;
+    let attributes = &chain.attributes();
     let expected = build_block(spec, state, parent, attributes, candidates).unwrap();
     let header = next_header(spec, parent, attributes);
     let input = given(chain, &header, candidates);
@@ -98,7 +100,9 @@ fn panicking_transaction_is_dropped_during_parallel_commit() {
 fn remote_execution_result_that_assumed_too_high_a_sender_balance_is_invalidated() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
-    let (payer, late, early) = (CONTRACTS[PAYER].0, user(70), user(71));
+    let payer = CONTRACTS[PAYER].0;
+    let late = user(70);
+    let early = user(71);
     chain.fund(payer, 400);
     let asks = |sender| from(sender, call(0, payer, 0));
     // The late sender's whole balance, assuming that it receives the 400 wei.
@@ -122,7 +126,8 @@ fn remote_execution_result_that_assumed_too_high_a_sender_balance_is_invalidated
 fn remotely_executed_transaction_exceeding_block_gas_is_reported() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
-    let (parent, transactions) = (chain.clone(), independent(60));
+    let parent = chain.clone();
+    let transactions = independent(60);
     let header = chain.build(&transactions).header;
     let small = Header { gas_limit: header.gas_used + 20_000, ..header };
     check_error(&parent, &small, &transactions, 30);

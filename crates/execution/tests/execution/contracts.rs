@@ -112,7 +112,8 @@ pub(crate) fn deploy(chain: &mut Chain) {
 /// Rewrites `code` for forks before Shanghai, replacing `PUSH0` with `PUSH1 0`. Shifting offsets is
 /// safe because these contracts jump only to their beginning.
 fn without_push0(code: &[u8]) -> Bytes {
-    let (mut out, mut at) = (Vec::with_capacity(code.len()), 0);
+    let mut out = Vec::with_capacity(code.len());
+    let mut at = 0;
     while let Some(&opcode) = code.get(at) {
         let data = usize::from(opcode.saturating_sub(0x5f)).min(32) * usize::from(opcode < 0x80);
         let end = (at + 1 + data).min(code.len());

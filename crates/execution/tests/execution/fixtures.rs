@@ -24,7 +24,8 @@ pub(crate) fn json_of<T: DeserializeOwned + Send + 'static>(
 ) -> Option<impl Iterator<Item = T> + Send + use<T>> {
     let names = names.trim_start_matches('*');
     let (within, ending) = names.split_once('*').unwrap_or(("", names));
-    let (within, ending) = (within.to_owned(), ending.to_owned());
+    let within = within.to_owned();
+    let ending = ending.to_owned();
     let files = packs::files(pack, move |path| path.contains(&within) && path.ends_with(&ending))?;
     Some(files.map(|(_, text)| serde_json::from_slice(&text).expect("a file of the suite")))
 }

@@ -169,7 +169,8 @@ impl<'a> Generator<'a> {
     }
 
     fn zipf(&mut self) {
-        let (sender, receiver) = (user(self.ranked()), user(self.ranked()));
+        let sender = user(self.ranked());
+        let receiver = user(self.ranked());
         self.push(sender, call(0, receiver, 3));
     }
 
@@ -184,7 +185,8 @@ impl<'a> Generator<'a> {
     }
 
     fn token(&mut self) {
-        let (sender, holder) = (user(self.ranked()), user(self.ranked()));
+        let sender = user(self.ranked());
+        let holder = user(self.ranked());
         let input = Bytes::copy_from_slice(holder.into_word().as_slice());
         self.push(sender, TxEip1559 { input, ..call(0, CONTRACTS[TOKEN].0, 0) });
     }
@@ -273,7 +275,8 @@ impl<'a> Generator<'a> {
     }
 
     fn transfer(&mut self) {
-        let (sender, receiver) = (self.someone(), self.someone());
+        let sender = self.someone();
+        let receiver = self.someone();
         let value = [0, 1, ETHER][self.rng.random_range(0..3)];
         let tip = [0, GWEI, 2 * GWEI][self.rng.random_range(0..3)];
         self.push(sender, TxEip1559 { max_priority_fee_per_gas: tip, ..call(0, receiver, value) });
@@ -300,8 +303,8 @@ impl<'a> Generator<'a> {
 
     /// Funds a new account with about the upfront cost of its first or second transaction.
     fn scarce_funds(&mut self) {
-        let (sender, start) =
-            (user(self.rng.random_range(1_000..1_000_000)), self.transactions.len());
+        let sender = user(self.rng.random_range(1_000..1_000_000));
+        let start = self.transactions.len();
         for _ in 0..2 {
             self.push(sender, TxEip1559 { gas_limit: 21_000, ..call(0, user(51), 5) });
         }
@@ -406,7 +409,8 @@ impl<'a> Generator<'a> {
 
     /// A contract without code is created, or its address paid, which decides whether it can be.
     fn empty_creation(&mut self) {
-        let (sender, salt) = (self.someone(), self.salt());
+        let sender = self.someone();
+        let salt = self.salt();
         let factory = CONTRACTS[EMPTY_FACTORY].0;
         if self.rng.random_bool(0.3) {
             let child = factory.create2_from_code(salt, EMPTY_CREATION_CODE);

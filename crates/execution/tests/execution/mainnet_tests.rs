@@ -89,7 +89,9 @@ fn mainnet_blocks_produce_the_expected_receipts_roots() {
     let spec = mainnet();
     let pool = rayon::ThreadPoolBuilder::new().num_threads(4).build().unwrap();
     let mut files = json_of::<File>(PACK, "*pevm/complete/*.json").unwrap();
-    let (mut blocks, mut transactions, mut gas) = (0, 0, 0);
+    let mut blocks = 0;
+    let mut transactions = 0;
+    let mut gas = 0;
     while let (Some(one), Some(other)) = (files.next(), files.next()) {
         let (block, accounts) = match (one, other) {
             (File::Block(block), File::State(state)) => (block, state),

@@ -152,7 +152,8 @@ fn execution_timeout_excludes_time_elapsed_before_the_block_started() {
     let (chain, txs) = endless();
     let attributes = chain.attributes();
     let candidates: Vec<_> = txs.into_iter().filter(|tx| tx.signer() != user(50)).collect();
-    let (spec, parent) = (&chain.spec, &chain.head);
+    let spec = &chain.spec;
+    let parent = &chain.head;
     let expected = build_block(spec, &chain.state, parent, &attributes, &candidates).unwrap();
     let input = BuildInput { spec, parent, attributes: &attributes, candidates: &candidates };
     for threads in [1, 2] {
@@ -208,7 +209,8 @@ fn parent_state_values_read_by_remote_workers_are_not_reread() {
 /// Builds on one thread and on four, and returns the number of included candidates, which are the first.
 fn included_count(chain: &Chain, candidates: &[Transaction], deadline: Option<&Deadline>) -> usize {
     let attributes = chain.attributes();
-    let (spec, parent) = (&chain.spec, &chain.head);
+    let spec = &chain.spec;
+    let parent = &chain.head;
     let input = BuildInput { spec, parent, attributes: &attributes, candidates };
     let [serial, parallel] = [1, 4].map(|threads| {
         let deadline = deadline.cloned();

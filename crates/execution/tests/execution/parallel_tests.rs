@@ -302,7 +302,8 @@ fn check_next(
 ) {
     let candidates = Generator::new(rng, chain).transactions(family, size);
     let attributes = attributes(rng, chain);
-    let (parent, head) = (chain.state.clone(), chain.head.clone());
+    let parent = chain.state.clone();
+    let head = chain.head.clone();
     let block = chain.build_with(&attributes, &candidates);
     let to_build = BuildInput {
         spec: &chain.spec,
@@ -509,7 +510,8 @@ fn contract_creation_fails_at_an_address_with_storage() {
         code.extend(bytes!("3f5f5500"));
         code
     };
-    let (creator, asker) = (user(50), user(51));
+    let creator = user(50);
+    let asker = user(51);
     let taken = creator.create2(B256::ZERO, keccak256([]));
     for (balance, taken_by_storage) in [(0, true), (7, true), (7, false)] {
         let mut chain = Chain::new(osaka());

@@ -91,7 +91,8 @@ fn reexecuted_calls_see_code_deployed_earlier_in_the_block() {
     let codes =
         [bytes!("675f546002015f55005f5260086018f3"), bytes!("675f546003015f55005f5260086018f3")];
     let [first, second] = [1, 2].map(|n: usize| {
-        let (to, input) = (TxKind::Create, codes[n - 1].clone());
+        let to = TxKind::Create;
+        let input = codes[n - 1].clone();
         from(user(n as u64), TxEip1559 { to, input, ..call(0, Address::ZERO, 0) })
     });
     // The data makes the calls expensive enough for a worker.

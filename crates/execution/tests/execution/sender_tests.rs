@@ -49,7 +49,9 @@ fn kept(chain: &Chain, candidates: &[Transaction]) -> Vec<usize> {
 /// Deals the candidates to members, and compares with serial execution: as a block that is built,
 /// and as a payload, which may be invalid. Returns the indices of the outcomes that are kept.
 fn kept_with(chain: &Chain, candidates: &[Transaction], members: usize) -> Vec<usize> {
-    let (spec, state, attributes) = (&chain.spec, &chain.state, &chain.attributes());
+    let spec = &chain.spec;
+    let state = &chain.state;
+    let attributes = &chain.attributes();
     let expected = build_block(spec, state, &chain.head, attributes, candidates).unwrap();
     let input = BlockInput { transactions: candidates, ..chain.input(&expected) };
     let options = || with_outcomes(1, dealt(&input, state, members));
@@ -195,7 +197,8 @@ fn authorization_that_supplies_the_assumed_nonce_invalidates_the_outcome_by_its_
 
 #[test]
 fn authorities_are_read_exactly_and_their_sponsor_is_not() {
-    let (authority, counter) = (signer(0).address(), CONTRACTS[COUNTER].0);
+    let authority = signer(0).address();
+    let counter = CONTRACTS[COUNTER].0;
     // The authority's own transaction has used nonce 0, so only an authorization with 1 is valid.
     let rows: [(Address, u8, u64, &[usize]); 3] =
         [(authority, 1, 0, &[0, 1]), (authority, 0, 2, &[0]), (user(5), 0, 1, &[0])];
@@ -245,7 +248,8 @@ fn legacy_share_assumes_nothing_and_keeps_the_previous_encoding() {
             [call(0, IDENTITY, 0), pay(CONTRACTS[COUNTER].0), pay(user(2)), pay(user(2))],
         );
         let block = chain.clone().build(&txs);
-        let (input, indices) = (chain.input(&block), [0, 1, 3]);
+        let input = chain.input(&block);
+        let indices = [0, 1, 3];
         let legacy =
             execute_legacy_share(&input, &chain.state, &indices, Default::default()).unwrap();
         assert_eq!((encode_outcomes(&legacy)[0], legacy.len()), (version, 2));

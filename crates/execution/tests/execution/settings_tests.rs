@@ -22,7 +22,8 @@ fn code_size_limit_applies_from_its_activation_block() {
     let mut chain =
         chain_with(SettingsChange { code_size_limit: Some(30_000), ..Default::default() });
     // Init codes that return 30,000 and 30,001 bytes.
-    let (fits, too_long) = (bytes!("6175306000f3"), bytes!("6175316000f3"));
+    let fits = bytes!("6175306000f3");
+    let too_long = bytes!("6175316000f3");
     let created = [(0, fits.clone()), (1, fits), (2, too_long)].map(|(nonce, input)| {
         let base = call(nonce, Address::ZERO, 0);
         let tx = TxEip1559 { to: TxKind::Create, gas_limit: 8_000_000, input, ..base };

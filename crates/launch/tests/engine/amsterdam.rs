@@ -10,16 +10,18 @@ use serde_json::json;
 #[tokio::test(flavor = "multi_thread")]
 async fn amsterdam_payload_is_built_and_served_with_its_block_access_list() {
     let genesis = genesis_with(&json!({ "amsterdamTime": 24 }));
-    let (world, other) = (World::start(&genesis, 1).await, World::start(&genesis, 1).await);
-    let (builder, importer) = (world.client(1), other.client(1));
+    let world = World::start(&genesis, 1).await;
+    let other = World::start(&genesis, 1).await;
+    let builder = world.client(1);
+    let importer = other.client(1);
     let fees = Address::repeat_byte(0xfe);
     builder.result("eth_sendRawTransaction", json!([transfer(0, 100)])).await;
     let last = builder.build(genesis.hash(), attributes(12, fees)).await;
     assert_eq!(importer.new_payload(&last).await, valid(last.hash()));
 
     builder.result("eth_sendRawTransaction", json!([transfer(1, 100)])).await;
-    let (state, mut asked) =
-        (forkchoice_state(last.hash(), B256::ZERO, B256::ZERO), attributes(24, fees));
+    let state = forkchoice_state(last.hash(), B256::ZERO, B256::ZERO);
+    let mut asked = attributes(24, fees);
     assert_eq!(builder.code("engine_forkchoiceUpdatedV3", json!([state, asked])).await, -38005);
     (asked["slotNumber"], asked["targetGasLimit"]) = (json!("0x7"), json!("0x3938700"));
     let begun = builder.result("engine_forkchoiceUpdatedV4", json!([state, asked])).await;

@@ -271,8 +271,10 @@ async fn current_and_upcoming_hardforks_are_reported() {
 #[tokio::test(flavor = "multi_thread")]
 async fn payloads_are_accepted_as_rlp_or_execution_data() {
     let genesis = genesis();
-    let (source, target) = (World::start(&genesis, 1).await, World::start(&genesis, 1).await);
-    let (from, to) = (source.client(1), target.client(1));
+    let source = World::start(&genesis, 1).await;
+    let target = World::start(&genesis, 1).await;
+    let from = source.client(1);
+    let to = target.client(1);
     from.result("eth_sendRawTransaction", json!([transfer(0, 100)])).await;
     let built = from.build(genesis.hash(), attributes(12, FEES)).await;
     from.new_payload(&built).await;

@@ -135,7 +135,8 @@ async fn engine_api_calls_on_one_member_take_effect_on_all() {
 async fn lagging_consensus_client_does_not_unwind_the_chain() {
     let genesis = genesis();
     let world = World::start(&genesis, 3).await;
-    let (ahead, behind) = (world.client(1), world.client(2));
+    let ahead = world.client(1);
+    let behind = world.client(2);
     let mut hashes = vec![genesis.hash()];
     for number in 1..=4 {
         hashes.push(
@@ -163,7 +164,8 @@ async fn lagging_consensus_client_does_not_unwind_the_chain() {
 async fn lagging_consensus_client_on_an_abandoned_branch_does_not_unwind_the_chain() {
     let genesis = genesis();
     let world = World::start(&genesis, 3).await;
-    let (ahead, behind) = (world.client(1), world.client(2));
+    let ahead = world.client(1);
+    let behind = world.client(2);
     let left = behind.build(genesis.hash(), attributes(11, FEES)).await;
     name(&behind, &[&left]).await;
     set_head(&behind, left.hash()).await;

@@ -97,7 +97,8 @@ async fn invalid_payload_reports_the_violated_rule() {
 async fn the_last_invalid_payloads_are_listed_as_bad_blocks() {
     let genesis = genesis();
     let world = World::start(&genesis, 1).await;
-    let (client, public) = (world.client(1), world.public_client(1));
+    let client = world.client(1);
+    let public = world.public_client(1);
     client.result("eth_sendRawTransaction", json!([transfer(0, 100)])).await;
     let good = client.build(genesis.hash(), attributes(12, FEES)).await;
     assert_eq!(client.new_payload(&good).await, valid(good.hash()));

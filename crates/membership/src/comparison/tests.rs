@@ -63,7 +63,8 @@ impl Replica {
         can_unwind: bool,
         respond: impl Fn(&ChainPoint) -> ChainReport,
     ) {
-        let (journal, stored) = (&mut self.journal(), self.point(self.index));
+        let journal = &mut self.journal();
+        let stored = self.point(self.index);
         let query = comparison.query(journal.current(stored, can_unwind));
         let report = respond(&query.point);
         let hash_at_peer_head = self.hash(report.point.number);
@@ -159,7 +160,8 @@ fn members_with_equal_points_differ_if_a_term_had_two_leaders() {
         ("a reused term before the current one", "abd", "acd", Differs),
         ("a lost leadership", "abd", "a-d", Differs),
     ] {
-        let (replica, mut comparison) = (running(b'a', 9), Comparison::default());
+        let replica = running(b'a', 9);
+        let mut comparison = Comparison::default();
         let stored = replica.point(9);
         let query = comparison.query(stored);
         let report = ChainReport { leaderships: digest(other), ..replica.report(&stored, false) };
@@ -182,7 +184,9 @@ fn witness_with_the_leaders_point_but_other_leaderships_condemns_nothing() {
         leaderships.record(None, LogPosition { term: 1, leader: 0, index: 1 }, id);
         LeadershipDigest::of(&leaderships)
     };
-    let (own, other, members) = (running(b'a', 9), running(b'b', 9), voters());
+    let own = running(b'a', 9);
+    let other = running(b'b', 9);
+    let members = voters();
     for (third, expected) in [(digest(1), true), (None, true), (digest(2), false)] {
         let respond = |id: NodeId, at: &ChainPoint| ChainReport {
             leads: id == 2,
@@ -204,8 +208,10 @@ fn witness_with_the_leaders_point_but_other_leaderships_condemns_nothing() {
 
 #[test]
 fn divergence_check_ignores_an_out_of_order_peer_response() {
-    let (own, mut comparison) = (running(b'a', 9), Comparison::default());
-    let (journal, stored) = (&mut own.journal(), own.point(9));
+    let own = running(b'a', 9);
+    let mut comparison = Comparison::default();
+    let journal = &mut own.journal();
+    let stored = own.point(9);
     let old = comparison.query(stored);
     own.probe(&mut comparison, 3, false, |at| own.report(at, false));
     let chain = LocalChain {
@@ -234,7 +240,8 @@ fn member_abandons_its_chain_only_if_a_majority_shares_a_different_one() {
         ("three chains, one a prefix", b'a', (b'r', 9), Some((b'c', 9)), false),
     ] {
         for release in [std::convert::identity, without_journal] {
-            let (own, mut comparison) = (running(own, 9), Comparison::default());
+            let own = running(own, 9);
+            let mut comparison = Comparison::default();
             let peers: Vec<_> = (2..).zip(std::iter::once(leader).chain(third)).collect();
             let respond = |(id, (chain, index)), at: &_| {
                 release(ChainReport { leads: id == 2, ..running(chain, index).report(at, false) })
@@ -256,7 +263,9 @@ fn member_abandons_its_chain_only_if_a_majority_shares_a_different_one() {
 
 #[test]
 fn diverged_member_resyncs_from_a_stable_leader_that_no_follower_contradicts() {
-    let (own, leader, members) = (running(b'r', 7), running(b'a', 9), voters());
+    let own = running(b'r', 7);
+    let leader = running(b'a', 9);
+    let members = voters();
     for (third, expected) in [(restarted(b'a', 9), Same), (running(b'a', 9), Differs)] {
         let mut comparison = Comparison::default();
         for _ in 0..=OUTLASTING_ROUND_COUNT {
@@ -275,13 +284,16 @@ fn diverged_member_resyncs_from_a_stable_leader_that_no_follower_contradicts() {
 
 #[test]
 fn diverged_member_delays_rejoining_while_the_leader_can_still_catch_up_a_lagging_voter() {
-    let (own, rival, members) = (running(b'r', 9), running(b'a', 9), voters());
+    let own = running(b'r', 9);
+    let rival = running(b'a', 9);
+    let members = voters();
     for (claim, third, leads, expected) in [
         ("it has refused the block too", running(b'r', 9), true, 0),
         ("it stays behind", running(b'a', 5), true, OUTLASTING_ROUND_COUNT),
         ("the leader has lost its majority", running(b'a', 5), false, 0),
     ] {
-        let (mut comparison, mut quarantine) = (Comparison::default(), Quarantine::new(true));
+        let mut comparison = Comparison::default();
+        let mut quarantine = Quarantine::new(true);
         let ended_in_round = (0..20).find(|_| {
             own.probe(&mut comparison, 2, false, |at| ChainReport {
                 leads,
@@ -300,7 +312,8 @@ fn diverged_member_delays_rejoining_while_the_leader_can_still_catch_up_a_laggin
 
 #[test]
 fn peer_that_served_invalid_state_is_distrusted_until_the_local_applied_index_advances() {
-    let (own, mut comparison) = (running(b'a', 4), Comparison::default());
+    let own = running(b'a', 4);
+    let mut comparison = Comparison::default();
     comparison.refute(2, 6, own.index);
     for (index, expected) in [(4, Invalid), (5, Same)] {
         own.probe(&mut comparison, 2, false, |at| running(b'a', 9).report(at, false));

@@ -127,7 +127,8 @@ impl BackupService {
             if timeout(IDLE_TIMEOUT, limited.read_line(&mut line)).await?? == 0 {
                 return Ok(());
             }
-            let (request, donor) = (serde_json::from_str(&line)?, donor.clone());
+            let request = serde_json::from_str(&line)?;
+            let donor = donor.clone();
             let refusal = self.fault().or_else(|| lag.clone());
             let served = spawn_blocking(move || match refusal {
                 Some(reason) => Err(format!("this member cannot be backed up: {reason}")),

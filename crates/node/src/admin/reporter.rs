@@ -220,9 +220,10 @@ impl Reporter {
     }
 
     async fn timeline_at(&self, member: NodeId, transaction: B256) -> Option<TxTimeline> {
-        match member == self.peers.own_id() {
-            true => self.own_timeline(transaction).await.ok()?,
-            false => self.peers.ask(member, &TimelineQuestion(transaction)).await.ok()?,
+        if member == self.peers.own_id() {
+            self.own_timeline(transaction).await.ok()?
+        } else {
+            self.peers.ask(member, &TimelineQuestion(transaction)).await.ok()?
         }
     }
 

@@ -106,7 +106,8 @@ impl Executor {
     }
 
     async fn answer(mut self, unit: Unit) -> Response {
-        let (echo, executor) = (unit.id, self.node_id);
+        let echo = unit.id;
+        let executor = self.node_id;
         let done = match self.wait_for_parent(&unit).await {
             Ok(()) => {
                 let builder = self.builder.clone();

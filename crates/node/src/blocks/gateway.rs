@@ -173,7 +173,8 @@ impl Gateway {
         batch: Vec<Submission>,
         permit: CorePermit,
     ) -> (DecodedBatch, Option<DeferredBatch>) {
-        let (rules, received) = (self.rules(), self.chain.timelines.now());
+        let rules = self.rules();
+        let received = self.chain.timelines.now();
         let raw = batch.iter().flat_map(|submission| submission.raw.iter().cloned()).collect();
         let (results, recovered_by) = self.recovery.decode(raw, rules.clone(), permit).await;
         let (decoded, transactions) = answer_refusals(batch, results);
@@ -308,7 +309,8 @@ impl Gateway {
     /// Waits for the verdicts, offering the batch again for as long as a write may wait.
     async fn finish(&self, part: DecodedBatch, first_try: PendingVerdicts) {
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
-        let (mut pending, mut forwarding) = (first_try, Forwarding::default());
+        let mut pending = first_try;
+        let mut forwarding = Forwarding::default();
         loop {
             // A leader that has lost its majority may hold a batch for as long as that lasts.
             let response = timeout_at(deadline, pending).await;
@@ -333,7 +335,8 @@ impl Gateway {
         results: Vec<Result<(), SubmitFailure>>,
         deadline: Instant,
     ) {
-        let (mut accepted, mut replies) = (Vec::new(), Vec::new());
+        let mut accepted = Vec::new();
+        let mut replies = Vec::new();
         for ((tx, reply), result) in part.transactions.into_iter().zip(part.replies).zip(results) {
             let Err(failure) = result else {
                 accepted.push(tx);
@@ -418,7 +421,8 @@ fn answer_refusals(
         let replies = Reply::all(raw.len(), deadline, reply);
         raw.into_iter().zip(replies)
     });
-    let (mut decoded, mut doubtful) = (DecodedBatch::default(), Vec::new());
+    let mut decoded = DecodedBatch::default();
+    let mut doubtful = Vec::new();
     for ((raw, reply), result) in all.zip(results) {
         match result {
             Ok(tx) => {

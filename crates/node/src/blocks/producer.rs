@@ -160,7 +160,8 @@ impl ProducerTask {
         spawner: Spawner,
         queue: &ProducerQueue,
     ) -> Self {
-        let (chain, clock) = (builder.chain.clone(), fitness.clock());
+        let chain = builder.chain.clone();
+        let clock = fitness.clock();
         let proposer = node_number(node_id);
         Self {
             producer: Producer::new(&*chain, clock.now(), proposer, chain.local, builds_blocks)
@@ -358,8 +359,10 @@ impl ProducerTask {
     }
 
     fn barrier(&self, term: u64) {
-        let (raft, fitness) = (self.raft.clone(), self.fitness.clone());
-        let (messages, guard) = (self.messages.clone(), self.spawner.guard("term barrier task"));
+        let raft = self.raft.clone();
+        let fitness = self.fitness.clone();
+        let messages = self.messages.clone();
+        let guard = self.spawner.guard("term barrier task");
         self.spawner.tasks.spawn(async move {
             let _guard = guard;
             // Fails only when the producer has stopped.
@@ -368,7 +371,8 @@ impl ProducerTask {
     }
 
     fn build(&self, build: BuildId, order: BuildOrder) {
-        let (builder, messages) = (self.builder.clone(), self.messages.clone());
+        let builder = self.builder.clone();
+        let messages = self.messages.clone();
         let guard = self.spawner.guard("block building task");
         self.spawner.tasks.spawn_blocking(move || {
             let _guard = guard;
@@ -388,7 +392,8 @@ impl ProducerTask {
     }
 
     fn abandon(&self, hash: B256) {
-        let (chain, guard) = (self.chain.clone(), self.spawner.guard("block discarding task"));
+        let chain = self.chain.clone();
+        let guard = self.spawner.guard("block discarding task");
         self.spawner.tasks.spawn_blocking(move || {
             let _guard = guard;
             if let Err(error) = chain.trie.abandon(hash) {

@@ -104,7 +104,8 @@ impl ChainApplication {
 
     /// Applies an entry. From the first one that needs a pruned block on, entries are skipped until the state is pulled.
     fn apply_or_skip(&self, entry: AppliedEntry) -> Result<Output, NodeError> {
-        let (store, position) = (&self.chain.store, entry.position);
+        let store = &self.chain.store;
+        let position = entry.position;
         let index = position.index;
         if self.gap.skipped().is_some() || self.is_of_another_genesis(&entry)? {
             self.gap.skip(index);

@@ -30,7 +30,8 @@ impl Chain {
         position: LogPosition,
         bytes: &[u8],
     ) -> Result<EntryResult, NodeError> {
-        let (stopwatch, index) = (Stopwatch::start(), position.index);
+        let stopwatch = Stopwatch::start();
+        let index = position.index;
         let result = self.run_transition(position, bytes);
         stopwatch.record_stage("apply");
         self.record_pool();
@@ -133,7 +134,9 @@ impl Chain {
     }
 
     fn append(&self, index: u64, append: Append) -> Result<Stored, NodeError> {
-        let (hash, header, diff) = (append.hash(), append.header(), append.diff());
+        let hash = append.hash();
+        let header = append.header();
+        let diff = append.diff();
         self.read_ahead.diff(diff);
         let committed = self.timelines.committed(index, diff);
         let trie = match self.trie.apply(TrieUpdate { hash, header, diff }) {
@@ -160,7 +163,8 @@ impl Chain {
 
     /// Unwinds the chain. If this member has pruned the target's state, it fails before it changes anything.
     fn unwind(&self, unwind: Unwind) -> Result<Stored, NodeError> {
-        let (from, to) = (self.store.head_number(), unwind.target.number);
+        let from = self.store.head_number();
+        let to = unwind.target.number;
         let _hold = (to < from).then(|| self.store.hold_history());
         self.store.view_with(to, None)?;
         if self.store.settings().is_following() {
@@ -178,9 +182,10 @@ impl Chain {
         let is_trie_unwound = self.trie.unwind(&mut trie, &unwind.target)?;
         let mut pool = self.pool.write();
         let Applied { step, event, result } = unwind.apply(self, &mut pool)?;
-        match to < from {
-            true => self.store.unwind(to, step)?,
-            false => self.store.apply(step),
+        if to < from {
+            self.store.unwind(to, step)?
+        } else {
+            self.store.apply(step)
         }
         drop(pool);
         if !is_trie_unwound {

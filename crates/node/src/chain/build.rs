@@ -234,7 +234,8 @@ impl BlockBuilder {
         order: &BuildOrder,
         plan: &mut BlockPlan<'_>,
     ) -> Result<BuiltBlock, NodeError> {
-        let (view, base) = (self.chain.store.view(plan.head_number)?, self.chain.fork());
+        let view = self.chain.store.view(plan.head_number)?;
+        let base = self.chain.fork();
         if let Some(base) = &base {
             self.fetch_base_values(base, &view, plan)?;
         }
@@ -307,7 +308,8 @@ impl BlockBuilder {
         let options = ExecutionOptions { remote_outcomes, early_outcomes, ..planned };
         let (result, mut time) =
             self.on_workers(transactions, || execute(&input, state, options))?;
-        let (kept, included) = (result.kept_indices, (0..transactions.len()).collect());
+        let kept = result.kept_indices;
+        let included = (0..transactions.len()).collect();
         let dispatch = Dispatch { kept, included, ..dispatch };
         // The cost model needs the time of the whole block, so that of the early transactions is extrapolated.
         let each_ns = time.wall_ns / (transactions.len() - early_count).max(1) as u64;

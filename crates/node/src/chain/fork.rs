@@ -84,7 +84,8 @@ impl BlockBuilder {
         view: &StateView,
         plan: &mut BlockPlan<'_>,
     ) -> Result<(), NodeError> {
-        let (input, unapplied) = (plan.input(), plan.unapplied);
+        let input = plan.input();
+        let unapplied = plan.unapplied;
         let missing_in = |trial: &Arc<Trial>,
                           is_wanted: &dyn Fn(Address) -> bool|
          -> Result<Vec<Key>, NodeError> {

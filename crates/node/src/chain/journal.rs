@@ -7,7 +7,8 @@ impl Chain {
     /// Returns the point that the store is at, which may lie within an entry.
     pub(crate) fn stored_point(&self) -> ChainPoint {
         loop {
-            let (applied, head) = (self.store.applied(), self.store.shared_head());
+            let applied = self.store.applied();
+            let head = self.store.shared_head();
             if self.store.applied_index() == applied.position.map(|position| position.index) {
                 let position = applied.position.unwrap_or_default();
                 let exact = Some((position.term, applied.next_admission.0));

@@ -63,9 +63,10 @@ impl HeadTrie {
             return Err(ReplicaError::HeadMoved { got: head.hash(), expected: hash }.into());
         }
         let view = self.store.view_with(head.number, None)?;
-        let back = match number < head.number {
-            true => Some(self.store.changes_since(number, ENGINE_PAYLOAD_KEY_COUNT_MAX)?),
-            false => None,
+        let back = if number < head.number {
+            Some(self.store.changes_since(number, ENGINE_PAYLOAD_KEY_COUNT_MAX)?)
+        } else {
+            None
         };
         let on_branch = branch.payloads.iter().map(|payload| &payload.entry.diff);
         let forth: Vec<&StateDiff> = back.iter().chain(on_branch).chain([&**diff]).collect();

@@ -110,12 +110,14 @@ impl Persistence {
             .thread_name(|n| format!("persister-{n}"))
             .build()
             .map_err(|error| NodeError::Thread(std::io::Error::other(error)))?;
-        let (mut rounds, mut began) = (0, Stopwatch::start());
+        let mut rounds = 0;
+        let mut began = Stopwatch::start();
         let mut batching = WriteBatching::new(trie_memory_bytes);
         let mut idle = IdleBackoff::default();
         loop {
             let State { hurry, stop: stopping } = self.wait(INTERVAL);
-            let (elapsed, backlog) = (began.elapsed(), store.backlog());
+            let elapsed = began.elapsed();
+            let backlog = store.backlog();
             if !hurry
                 && !stopping
                 && (batching.should_wait(elapsed, backlog)

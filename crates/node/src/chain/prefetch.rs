@@ -34,9 +34,10 @@ impl<S: StateReader> Prefetched<S> {
                 AddressSet::with_capacity_and_hasher(addresses.len(), Default::default());
             addresses.retain(|address| seen.insert(*address));
             let read = |chunk: &[Address]| state.accounts(chunk).unwrap_or_default();
-            let chunks: Vec<_> = match addresses.len() > CHUNK_LEN {
-                true => workers.install(|| addresses.par_chunks(CHUNK_LEN).map(read).collect()),
-                false => vec![read(&addresses)],
+            let chunks: Vec<_> = if addresses.len() > CHUNK_LEN {
+                workers.install(|| addresses.par_chunks(CHUNK_LEN).map(read).collect())
+            } else {
+                vec![read(&addresses)]
             };
             accounts.reserve(addresses.len());
             for (addresses, chunk) in addresses.chunks(CHUNK_LEN).zip(chunks) {

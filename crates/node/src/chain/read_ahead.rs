@@ -173,7 +173,8 @@ impl Readers {
             (TRANSFER_GAS + 1..=trial::GAS_LIMIT_MAX).contains(&tx.gas_limit()) && tx.to().is_some()
         };
         let mut queue = self.queue.lock();
-        let (job_count, call_count) = (queue.jobs.len(), queue.calls.len());
+        let job_count = queue.jobs.len();
+        let call_count = queue.calls.len();
         queue.jobs.extend(jobs.take(QUEUE_LEN_MAX - job_count));
         let calls = transactions.iter().filter(is_call).take(CALL_COUNT_MAX - call_count);
         queue.calls.extend(calls.cloned());
@@ -262,7 +263,8 @@ mod tests {
 
     /// Adds more keys than fit while the disk hangs, and returns those that were read once it went on.
     async fn read_after_a_hang(spawner: Spawner, meanwhile: impl FnOnce()) -> Vec<Key> {
-        let (disk, (begun, mut reads)) = (Arc::new(RwLock::new(())), mpsc::unbounded_channel());
+        let disk = Arc::new(RwLock::new(()));
+        let (begun, mut reads) = mpsc::unbounded_channel();
         let hanging = disk.clone();
         let read = move |job| {
             let Job::Read(key) = job else { unreachable!("only keys are queued") };
@@ -310,7 +312,8 @@ mod tests {
     #[test]
     fn cache_prewarming_spends_gas_only_in_proportion_to_pages_read_from_disk() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, gauge) = (trial::tests::store(&dir), Mutex::new(DiskGauge::new(0)));
+        let store = trial::tests::store(&dir);
+        let gauge = Mutex::new(DiskGauge::new(0));
         let calls_run = |page_count: fn() -> u64| {
             let runs = |_: &u32| {
                 let mut jobs = vec![Job::Trial(trial::tests::call(3, 100_000), Pass::Guess)];

@@ -8,13 +8,15 @@ use tokio::sync::mpsc;
 /// Returns whether the chain's last block was imported from another network, and the cluster neither follows that network nor has
 /// taken it over. A genesis with `config.blockraft` is a cluster's own, unless it is that of a signers' chain.
 pub fn is_read_only(store: &Store) -> bool {
-    let (genesis, head) = (store.genesis(), store.head());
+    let genesis = store.genesis();
+    let head = store.head();
     if !store.settings().record().source.is_unrecorded() || head.number <= genesis.header.number {
         return false;
     }
-    let is_of_cluster = match genesis.has_signers_rules {
-        true => genesis.options.development,
-        false => genesis.genesis.config.extra_fields.contains_key("blockraft"),
+    let is_of_cluster = if genesis.has_signers_rules {
+        genesis.options.development
+    } else {
+        genesis.genesis.config.extra_fields.contains_key("blockraft")
     };
     genesis.spec.foreign_engine(&head).is_some() || !(is_of_cluster || Origin::is_marked(&head))
 }

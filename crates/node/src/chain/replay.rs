@@ -123,7 +123,8 @@ impl BlockBuilder {
             |indices: &[usize]| execute_share(&input, state, indices, self.code_options());
         let (outcomes, record) = distributor.run(work, &self.workers, run_own);
         let (remote_outcomes, samples) = self.workers.install(|| outcomes.decode());
-        let (dispatch, outcome_count) = (dispatch.elapsed(), remote_outcomes.len());
+        let dispatch = dispatch.elapsed();
+        let outcome_count = remote_outcomes.len();
 
         let commit = Stopwatch::start();
         let options = ExecutionOptions {
@@ -133,9 +134,11 @@ impl BlockBuilder {
             ..self.code_options()
         };
         let (result, time) = self.on_workers(transactions, || execute(&input, state, options))?;
-        let (commit, executed) = (commit.elapsed(), result.block);
+        let commit = commit.elapsed();
+        let executed = result.block;
 
-        let (kept, included) = (result.kept_indices, (0..transactions.len()).collect());
+        let kept = result.kept_indices;
+        let included = (0..transactions.len()).collect();
         let record = Dispatch { kept, included, ..record };
         let feedback = samples.into_feedback(&record, &executed.receipts, result.writes, time);
         *self.replay_feedback.lock() =

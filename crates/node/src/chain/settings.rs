@@ -64,7 +64,8 @@ impl Chain {
 
     fn log_allowlists(&self) {
         let lists = self.store.settings().effective_allowlists();
-        let (senders, deployers) = (describe(&lists.senders), describe(&lists.deployers));
+        let senders = describe(&lists.senders);
+        let deployers = describe(&lists.deployers);
         tracing::info!(
             senders,
             deployers,
@@ -74,8 +75,10 @@ impl Chain {
 
     /// Logs the settings in force and any differences from this node's genesis file and flags.
     pub(crate) fn report_settings(&self) {
-        let (settings, next) = (self.store.settings(), self.store.head().number + 1);
-        let (holds, set) = (settings.at(next), settings.set_at(next));
+        let settings = self.store.settings();
+        let next = self.store.head().number + 1;
+        let holds = settings.at(next);
+        let set = settings.set_at(next);
         let own = self.store.genesis().agreed_options();
         tracing::info!(
             gas_limit = holds.gas_limit,

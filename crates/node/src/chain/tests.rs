@@ -192,7 +192,8 @@ impl World {
         match self.rng.random_range(0..10) {
             0..=2 => self.sign(DEPLOYER, 0, [&salt[..], &INIT, &RUNTIME].concat()),
             3..=6 => {
-                let (slot, value) = (self.rng.random_range(0..20), self.rng.random_range(0..3));
+                let slot = self.rng.random_range(0..20);
+                let value = self.rng.random_range(0..3);
                 self.sign(contract, 0, [word(0), word(slot), word(value)].concat())
             }
             7 => {
@@ -323,7 +324,8 @@ fn run_random_blocks(mut world: World, blocks: u64, path: &Path) -> MemoryState 
             world.chain.store.persist().unwrap();
         }
     }
-    let (head, oracle) = (world.chain.store.head(), world.oracle.clone());
+    let head = world.chain.store.head();
+    let oracle = world.oracle.clone();
     assert_eq!(head.number, blocks);
     world.chain.store.persist().unwrap();
     drop(world);
@@ -349,7 +351,8 @@ fn admit_many(world: &mut World, count: u64) {
     let word = |value: u64| B256::from(U256::from(value)).to_vec();
     let mut transactions = vec![world.sign(DEPLOYER, 0, [&salt[..], &INIT, &RUNTIME].concat())];
     for n in 0..count {
-        let (slot, value) = (world.rng.random_range(0..2_000), world.rng.random_range(0..9));
+        let slot = world.rng.random_range(0..2_000);
+        let value = world.rng.random_range(0..9);
         transactions.push(world.sign(contract, 0, [word(0), word(slot), word(value)].concat()));
         transactions.push(world.sign(Address::left_padding_from(&[7, n as u8]), 1, Vec::new()));
     }
@@ -399,7 +402,8 @@ fn proof_matches_the_requested_block_while_blocks_are_applied() {
     let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 6);
     let leader = World::new(&dir.path().join("other"), &[("shanghai", 0)], 6);
     let entries: Vec<[Bytes; 2]> = entries_of(leader, 200);
-    let (address, last) = (world.keys[0].address(), entries.len() as u64);
+    let address = world.keys[0].address();
+    let last = entries.len() as u64;
     std::thread::scope(|scope| {
         let chain = &world.chain;
         scope.spawn(move || {
@@ -509,7 +513,8 @@ fn check_pipelined_blocks(forks: &[(&str, u64)], seed: u64) {
     let path = dir.path().join("data");
     let mut world = World::new(&path, forks, seed);
     let mut proposals: Vec<Proposal> = Vec::new();
-    let (mut deep, mut transactions) = (0, 0);
+    let mut deep = 0;
+    let mut transactions = 0;
     for _ in 0..BLOCK_COUNT {
         world.admit_some();
         let blocks: Vec<_> = proposals.iter().map(|proposal| proposal.block.clone()).collect();
@@ -522,7 +527,8 @@ fn check_pipelined_blocks(forks: &[(&str, u64)], seed: u64) {
                 proposals.truncate(at);
             }
             1 => {
-                let (head, address) = (world.chain.store.head(), world.keys[0].address());
+                let head = world.chain.store.head();
+                let address = world.keys[0].address();
                 let proof = world.chain.prove(head.number, address, &[], &|| false).unwrap();
                 verify(&proof, address, head.state_root);
             }
@@ -571,7 +577,8 @@ fn block_building_runs_concurrently_with_parent_apply_and_proofs() {
         let order = order_on(&world.chain, &[proposal.block.clone()], 1);
         world.index += 1;
         let position = LogPosition { term: 1, leader: 1, index: world.index };
-        let (chain, builder) = (&world.chain, &world.builder);
+        let chain = &world.chain;
+        let builder = &world.builder;
         proposal = std::thread::scope(|scope| {
             let built = scope.spawn(|| builder.build(&order).unwrap().0);
             let proved = scope.spawn(|| {

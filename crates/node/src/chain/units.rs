@@ -44,14 +44,16 @@ impl BlockBuilder {
             );
             UnitRefusal::Failed
         };
-        let (fence, store) = (&unit.id.fence, &self.chain.store);
+        let fence = &unit.id.fence;
+        let store = &self.chain.store;
         let run = |state: &dyn StateReader,
                    spec: &ChainSpec,
                    header: &Header,
                    transactions: &[Transaction]| {
             let input = BlockInput { spec, header, transactions, ommers: &[], withdrawals: &[] };
             let all: Vec<usize> = (0..transactions.len()).collect();
-            let (id, is_pool) = (unit.id, matches!(unit.work, UnitWork::Pool(_)));
+            let id = unit.id;
+            let is_pool = matches!(unit.work, UnitWork::Pool(_));
             let status = raft.clone();
             let options = ExecutionOptions {
                 deadline: is_pool
@@ -101,7 +103,8 @@ impl BlockBuilder {
         work: &PoolWork,
         parent: &Sealed<Header>,
     ) -> BlockAttributes {
-        let (chain, origin) = (&*self.chain, Origin { term: fence.term, proposer: fence.leader });
+        let chain = &*self.chain;
+        let origin = Origin { term: fence.term, proposer: fence.leader };
         BlockAttributes {
             fee_recipient: work.fee_recipient,
             gas_limit: work.gas_limit,

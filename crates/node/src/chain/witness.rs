@@ -20,7 +20,8 @@ impl Chain {
     ) -> Result<ExecutionWitness, NodeError> {
         let SealedBlock { header, transactions, ommers, withdrawals, .. } = block;
         let withdrawals = withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
-        let (parent, settings) = (header.number - 1, self.store.settings());
+        let parent = header.number - 1;
+        let settings = self.store.settings();
         let state = ReadRecorder { view: self.store.view(parent)?, reads: Mutex::default() };
         let executed =
             execute_block(settings.spec(), &state, header, transactions, ommers, withdrawals)?;

@@ -20,17 +20,20 @@ pub(super) async fn with_history(
     let mut own = History::of(store);
     own.oldest = own.oldest.max(oldest_parent(store));
     let others = history::of_majority(store, peers, own.floor(store.head_number())).await?;
-    let (blocks, oldest) = (own.blocks.min(others.blocks), own.oldest.max(others.oldest));
-    Some(match blocks < DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX || oldest > 0 {
-        true => DevelopmentCommand::WithHistory { blocks, oldest, command: Box::new(command) },
-        false => command,
+    let blocks = own.blocks.min(others.blocks);
+    let oldest = own.oldest.max(others.oldest);
+    Some(if blocks < DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX || oldest > 0 {
+        DevelopmentCommand::WithHistory { blocks, oldest, command: Box::new(command) }
+    } else {
+        command
     })
 }
 
 /// Returns the oldest block whose child would have a valid header. Shanghai begins at a time and needs London, which begins at a
 /// height, so a chain that has reached both must not return below that height.
 fn oldest_parent(store: &Store) -> u64 {
-    let (settings, head) = (store.settings(), store.shared_head());
+    let settings = store.settings();
+    let head = store.shared_head();
     let config = settings.spec().config();
     let time = head.timestamp.max(settings.earliest_timestamp(head.number + 1));
     let has_shanghai = config.shanghai_time.is_some_and(|start| start <= time);

@@ -83,7 +83,8 @@ pub(super) fn build(
     branch: &Branch,
     request: &PayloadRequest,
 ) -> Result<(Candidate, BuiltPayload), NodeError> {
-    let (spec, chain) = (&rules.spec, &builder.chain);
+    let spec = &rules.spec;
+    let chain = &builder.chain;
     let parent = tip_header(chain, branch)?;
     let attributes = attributes(builder, rules, &parent, request);
     let osaka = spec.is_osaka_active_at_timestamp(request.timestamp);

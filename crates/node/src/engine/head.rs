@@ -68,7 +68,8 @@ impl Engine {
                 }
                 HeadPlan::Move(branch) => branch,
             };
-            let (to, oldest) = (branch.ancestor.0, self.chain.store.oldest_state());
+            let to = branch.ancestor.0;
+            let oldest = self.chain.store.oldest_state();
             if to < oldest {
                 let problem = format!("block {to} is below the history, which begins at {oldest}");
                 return Err(EngineError::TooDeepReorg(problem));
@@ -82,9 +83,10 @@ impl Engine {
             let build = request.as_deref().filter(is_valid).cloned();
             let build = build.map(|request| PayloadBuild { parent: head, request });
             let now = self.chain.store.head();
-            let (goal, finality) = match self.is_behind(&branch, &parent, build.as_ref(), &now)? {
-                true => (now.hash(), self.later_finality(&state)?),
-                false => (head, self.finality(&branch, &state)?),
+            let (goal, finality) = if self.is_behind(&branch, &parent, build.as_ref(), &now)? {
+                (now.hash(), self.later_finality(&state)?)
+            } else {
+                (head, self.finality(&branch, &state)?)
             };
             let change = HeadMove { goal, branch, finality, build: build.clone() };
             self.carry_out(change, &now, deadline).await?;
@@ -178,7 +180,8 @@ impl Engine {
             Some(payload) => Ok(Some(payload.header.number)),
             None => self.committed(hash),
         };
-        let (safe, finalized) = (state.safe_block_hash, state.finalized_block_hash);
+        let safe = state.safe_block_hash;
+        let finalized = state.finalized_block_hash;
         if !finalized.is_zero() && height(&finalized)? < height(&known.finalized)? {
             return Ok(known);
         }

@@ -101,7 +101,8 @@ impl Proposer {
 
     /// Proposes a payload's entry in the background.
     pub(super) fn announce(&self, payload: NamedPayload, deadline: Instant) -> Proposal {
-        let (proposer, stop) = (self.clone(), self.spawner.stop.clone());
+        let proposer = self.clone();
+        let stop = self.spawner.stop.clone();
         self.spawner.tasks.spawn(async move {
             let entry = LogEntry::NamedPayload(Box::new(payload)).encode();
             let committed = stop.run_until_cancelled(proposer.commit(entry, deadline)).await;

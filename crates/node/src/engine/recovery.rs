@@ -84,7 +84,8 @@ impl<'a> SenderRecovery<'a> {
         let is_short = |group: &&[Transaction]| group.iter().all(|tx| tx.gas_limit() <= gas_max);
         let mut outcomes = Vec::new();
         let recovered = self.recover_beside(threads - 1, |groups| {
-            let (groups, options) = (&mut groups.take_while(is_short), builder.code_options());
+            let groups = &mut groups.take_while(is_short);
+            let options = builder.code_options();
             // The execution of the whole block reports a failure.
             outcomes = execute_prefix(input, state, groups, options).unwrap_or_default();
         });
@@ -98,7 +99,8 @@ impl<'a> SenderRecovery<'a> {
         helpers: usize,
         consume: impl FnOnce(&mut dyn Iterator<Item = &[Transaction]>),
     ) -> Recovered {
-        let (len, next) = (self.transactions.len(), AtomicUsize::new(0));
+        let len = self.transactions.len();
+        let next = AtomicUsize::new(0);
         let chunks = vec![OnceLock::new(); len.div_ceil(CHUNK_LEN_MAX)];
         let recover_next = || {
             let at = next.fetch_add(1, Relaxed);

@@ -165,7 +165,8 @@ fn check(
     recovered: Option<&[Transaction]>,
     state: Option<&BranchState<'_>>,
 ) -> Result<(Vec<Transaction>, EarlyOutcomes), ImportError> {
-    let (spec, number) = (&*rules.spec, block.header.number);
+    let spec = &*rules.spec;
+    let number = block.header.number;
     check_header(spec, rules.headers, parent, &block.header)?;
     check_body(spec, block)?;
     if let Some(recovered) = recovered {

@@ -94,7 +94,8 @@ impl Source {
         range: Range,
         batch: &mut Batch,
     ) -> Result<(), Shortfall> {
-        let (mut next, mut bytes) = (range.first, 0);
+        let mut next = range.first;
+        let mut bytes = 0;
         while next <= range.last && (bytes < FOLLOW_BATCH_BYTES || next <= range.required) {
             let expected = if bytes == 0 { range.block_bytes } else { batch.block_bytes_max };
             let count = (FOLLOW_BATCH_BYTES / expected.max(1)).max(1) as u64;
@@ -176,8 +177,8 @@ impl Source {
         let hash = B256::deserialize(&json["hash"]).map_err(|_| self.missing(number))?;
         let mut ommers = Vec::new();
         for index in 0..json["uncles"].as_array().map_or(0, Vec::len).min(OMMER_COUNT_MAX) {
-            let (method, params) =
-                ("eth_getUncleByBlockHashAndIndex", json!([hash, U64::from(index)]));
+            let method = "eth_getUncleByBlockHashAndIndex";
+            let params = json!([hash, U64::from(index)]);
             let ommer: Option<Value> = self.upstream.request(method, params).await?;
             ommers.push(ommer.ok_or_else(|| self.missing(number))?);
         }

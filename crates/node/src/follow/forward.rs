@@ -66,7 +66,8 @@ impl FollowBackend for FollowService {
                 }
                 Err(LeaderError::NoLeader) if !is_repeat => {
                     let status = self.peers.raft.status().borrow().clone();
-                    let (term, last_leader) = (status.term, status.leader);
+                    let term = status.term;
+                    let last_leader = status.leader;
                     let error =
                         || SubmitError::NoLeader { term, last_leader, retry_after_ms: 1000 };
                     return Some(raw.iter().map(|_| Err(error())).collect());
@@ -82,7 +83,8 @@ impl FollowBackend for FollowService {
     }
 
     async fn ask(&self, call: Call) -> Option<Value> {
-        let (request, deadline) = (Request::Ask(call), Instant::now() + READ_TIMEOUT);
+        let request = Request::Ask(call);
+        let deadline = Instant::now() + READ_TIMEOUT;
         match timeout(READ_TIMEOUT, self.at_leader(&request, deadline)).await {
             Ok(Ok(Reply::Answer(result))) => Some(result).filter(|result| !result.is_null()),
             _ => None,
@@ -209,9 +211,10 @@ async fn refusal(
 ) -> SendOutcome {
     let hash = hash_of(raw);
     let lookup = target.upstream.request::<Value>("eth_getTransactionByHash", json!([hash]));
-    match is_repeat && lookup.await.is_ok_and(|known| known.is_object()) {
-        true => SendOutcome::Accepted(hash),
-        false => SendOutcome::Refused(error.clone()),
+    if is_repeat && lookup.await.is_ok_and(|known| known.is_object()) {
+        SendOutcome::Accepted(hash)
+    } else {
+        SendOutcome::Refused(error.clone())
     }
 }
 

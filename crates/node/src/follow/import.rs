@@ -158,7 +158,8 @@ impl<'a> Importer<'a> {
         let tip = BlockNumHash { number: tip.block.header.number, hash: tip.hash };
         let highest = source.last_head().map_or(0, |head| head.id().number);
         if batch.shortfall.is_none() && highest > tip.number {
-            let (first, last) = (tip.number + 1, tip.number + FOLLOW_BATCH_BLOCK_COUNT_MAX);
+            let first = tip.number + 1;
+            let last = tip.number + FOLLOW_BATCH_BLOCK_COUNT_MAX;
             self.ahead = Some(((index, tip), self.fetch(source, first, first, last.min(highest))));
         }
         Ok(batch)
@@ -172,7 +173,8 @@ impl<'a> Importer<'a> {
         required: u64,
         last: u64,
     ) -> AbortOnDropHandle<Batch> {
-        let (source, spec) = (source.clone(), self.service.chain.store.settings().spec().clone());
+        let source = source.clone();
+        let spec = self.service.chain.store.settings().spec().clone();
         let range = Range { first, required, last, block_bytes: self.block_bytes };
         let fetching = async move { source.fetch(&spec, range).await };
         AbortOnDropHandle::new(self.spawner.tasks.spawn(fetching))
@@ -264,16 +266,14 @@ impl FollowService {
 
     /// Writes the transitions of this member's genesis file that the log lacks and the chain has not reached.
     pub(super) async fn add_transitions(&self) -> Result<(), WriteError> {
-        let (settings, head) = (self.chain.store.settings(), self.chain.store.head());
+        let settings = self.chain.store.settings();
+        let head = self.chain.store.head();
         let mut added = self.sources.transitions.clone();
         added.retain(|it| {
             it.is_after(settings.spec(), &head)
                 && !settings.record().foreign.transitions.contains(it)
         });
-        match added.is_empty() {
-            true => Ok(()),
-            false => self.record(SourceChange::Transitions(added)).await,
-        }
+        if added.is_empty() { Ok(()) } else { self.record(SourceChange::Transitions(added)).await }
     }
 
     /// Writes a change to the log if every member can apply it.

@@ -7,20 +7,23 @@ use blockraft_storage::Store;
 /// Returns the change that continues the head's gas limit and block periods, where own blocks would otherwise return to those of
 /// block 0. A value that the operator has chosen stays.
 pub(crate) fn kept_settings(store: &Store) -> Option<SettingsChange> {
-    let (settings, head) = (store.settings(), store.head());
+    let settings = store.settings();
+    let head = store.head();
     let signers = settings.spec().signers().filter(|signers| signers.of(&head).is_some());
     if signers.is_none() && Origin::is_marked(&head) {
         // The settings of a BlockRaFT upstream were adopted.
         return None;
     }
     let next = head.number + 1;
-    let (set, options) = (settings.set_at(next), settings.at(next));
+    let set = settings.set_at(next);
+    let options = settings.at(next);
     let mut kept = SettingsChange::default();
     if set.gas_limit.is_none() && store.genesis().options.gas_limit.is_none() {
         kept.gas_limit = Some(head.gas_limit).filter(|limit| Some(*limit) != options.gas_limit);
     }
     if let Some(signers) = signers {
-        let (first, last) = (signers.at(0), signers.at_time(next, head.timestamp));
+        let first = signers.at(0);
+        let last = signers.at_time(next, head.timestamp);
         // An option that differs from the first period was written into `config.blockraft`.
         let period = |set: Option<u64>, option: u64, first: Option<u64>, last: Option<u64>| {
             last.filter(|last| {
@@ -45,7 +48,8 @@ pub(crate) fn kept_settings(store: &Store) -> Option<SettingsChange> {
 
 /// Describes the old chain's settings that a take-over at the head does not carry.
 pub fn settings_not_kept(store: &Store) -> Vec<String> {
-    let (settings, head) = (store.settings(), store.head());
+    let settings = store.settings();
+    let head = store.head();
     let mut lost = vec![
         "the old nodes' allowlists, if they had any; this cluster's own apply (`blockraft settings show`)".to_owned(),
     ];

@@ -25,8 +25,8 @@ impl LocalChain for Chain {
 
     fn finalized(&self) -> u64 {
         let hash = self.finality.borrow().finalized;
-        let (recorded, settings) =
-            (self.store.number_of(&hash).ok().flatten(), self.store.settings());
+        let recorded = self.store.number_of(&hash).ok().flatten();
+        let settings = self.store.settings();
         final_height(self.store.head_number(), recorded, |number| match self.store.header(number) {
             Ok(header) => header.is_some_and(|it| has_instant_finality(settings.spec(), &it)),
             // A failed read must not permit a reorganisation.

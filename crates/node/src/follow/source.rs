@@ -120,8 +120,9 @@ impl Sources {
     /// A URL responds and has another chain, or the genesis file adds a transition that cannot apply.
     pub(crate) async fn open(options: &FollowOptions, chain: &Chain) -> Result<Self, NodeError> {
         let store = &chain.store;
-        let (settings, head, transitions) =
-            (store.settings(), store.head(), options.transitions.clone());
+        let settings = store.settings();
+        let head = store.head();
+        let transitions = options.transitions.clone();
         let is_following = settings.expects_foreign_blocks(!options.upstreams.is_empty());
         let mut added =
             transitions.iter().filter(|it| !settings.record().foreign.transitions.contains(it));
@@ -200,7 +201,8 @@ impl Source {
             return Err(ForkError::OtherChain { host: self.host(), got, expected });
         }
         let first = self.store.genesis().header.clone();
-        let (number, expected) = (first.number, first.hash());
+        let number = first.number;
+        let expected = first.hash();
         match self.header(number.into()).await {
             Ok(RemoteHeader { hash: got, .. }) if got != expected => {
                 Err(ForkError::OtherBlock { host: self.host(), number, got, expected })
@@ -243,9 +245,12 @@ impl Source {
         if !is_checked && let Err(error) = self.check_chain().await {
             return error;
         }
-        let (clock, mut timer) = (Stopwatch::start(), PollTimer::default());
+        let clock = Stopwatch::start();
+        let mut timer = PollTimer::default();
         let now = || Tick(clock.elapsed().as_millis() as u64);
-        let (mut heads, mut subscribe_at, mut is_announced) = (None, Instant::now(), true);
+        let mut heads = None;
+        let mut subscribe_at = Instant::now();
+        let mut is_announced = true;
         let mut announced = None;
         loop {
             if heads.is_none() && Instant::now() >= subscribe_at {

@@ -100,7 +100,8 @@ impl FollowService {
             return checks
                 .require_at("no upstream answers, so it may have later blocks".to_owned());
         }
-        let (own, mut gaps) = (checks.head, Vec::new());
+        let own = checks.head;
+        let mut gaps = Vec::new();
         for (source, head) in sources.into_iter().zip(heads) {
             let host = source.host();
             match head.map(|head| head.id()) {
@@ -124,7 +125,8 @@ impl FollowService {
 
     /// Returns the timestamp of each recent block, and whether the block is empty.
     fn recent_blocks(&self) -> Vec<(u64, bool)> {
-        let (store, head) = (&self.chain.store, self.chain.store.head_number());
+        let store = &self.chain.store;
+        let head = self.chain.store.head_number();
         let first = store.genesis().header.number.max(head.saturating_sub(SAMPLE_BLOCK_COUNT));
         let headers = (first + 1..=head).filter_map(|number| store.header(number).ok()?);
         headers.map(|header| (header.timestamp, header.gas_used == 0)).collect()
@@ -132,8 +134,11 @@ impl FollowService {
 
     /// Returns the pauses that the old chain's configuration allows before its next block.
     fn configured_pauses(&self) -> ConfiguredPauses {
-        let (store, mut pauses) = (&self.chain.store, ConfiguredPauses::default());
-        let (settings, head, genesis) = (store.settings(), store.head(), store.genesis());
+        let store = &self.chain.store;
+        let mut pauses = ConfiguredPauses::default();
+        let settings = store.settings();
+        let head = store.head();
+        let genesis = store.genesis();
         let next = head.number + 1;
         if let Some(signers) = settings.spec().signers().filter(|it| it.of(&head).is_some()) {
             // Clients differ in when a transition begins, so the slowest reading counts.

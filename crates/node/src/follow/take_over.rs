@@ -191,7 +191,8 @@ impl FollowService {
         let mut rules = admission_rules(&*self.chain);
         // The upstream has already applied its own policy.
         rules.submission = SubmissionRules { fee_cap: None, unprotected: true, unpaid: true };
-        let (mut transactions, mut refused) = (BTreeMap::new(), Vec::new());
+        let mut transactions = BTreeMap::new();
+        let mut refused = Vec::new();
         for json in pooled {
             let hash = B256::deserialize(&json["hash"]).unwrap_or_default();
             match decode::transaction(json) {
@@ -225,7 +226,8 @@ async fn read_pool(source: &Source) -> Option<Vec<Value>> {
 
 /// Splits transactions into batches that each fit one `Admit` entry.
 fn batches(transactions: Vec<Transaction>) -> Vec<Vec<Transaction>> {
-    let (mut batches, mut bytes) = (Vec::<Vec<Transaction>>::new(), 0);
+    let mut batches = Vec::<Vec<Transaction>>::new();
+    let mut bytes = 0;
     for tx in transactions {
         let len = tx.inner().encode_2718_len();
         bytes += len;

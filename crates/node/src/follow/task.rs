@@ -121,7 +121,8 @@ impl FollowTask {
                     has_reported = true;
                 }
             }
-            let (now, is_fit) = (term.now(), self.fitness.is_fit());
+            let now = term.now();
+            let is_fit = self.fitness.is_fit();
             let command = if is_fit { term.follower.next(now, &**chain) } else { None };
             for (index, source) in sources.blocks.iter().enumerate() {
                 source.view.lock().has_fault = term.follower.fault(index).is_some();
@@ -212,7 +213,8 @@ impl FollowTask {
         if outcome == FollowOutcome::Imported {
             term.error = None;
         }
-        let (now, before) = (term.now(), term.follower.fault(index).cloned());
+        let now = term.now();
+        let before = term.follower.fault(index).cloned();
         term.follower.on_outcome(now, &**chain, command, outcome);
         if let Some(fault) = term.follower.fault(index).filter(|it| Some(*it) != before.as_ref()) {
             tracing::error!(
@@ -225,7 +227,9 @@ impl FollowTask {
     /// Publishes the status, which the other members get with their polls of the leader.
     fn publish(&self, term: &mut Term) {
         let FollowService { chain, sources, settings, .. } = &*self.service;
-        let (head, now, halt) = (chain.store.head(), term.now(), term.follower.halt());
+        let head = chain.store.head();
+        let now = term.now();
+        let halt = term.follower.halt();
         let index = term.follower.best_source().or_else(|| halt.map(|(index, _)| index));
         let source = sources.blocks.get(index.unwrap_or(0));
         let (theirs, error) = match source.and_then(|source| source.view.lock().head.clone()) {

@@ -19,7 +19,8 @@ const SEARCHED_BLOCK_COUNT_MAX: u64 = 100_000;
 impl PeerMonitor {
     /// Returns the point that this member reports.
     pub(super) fn point(&self) -> ChainPoint {
-        let (stored, can_unwind) = (self.chain.stored_point(), self.can_unwind());
+        let stored = self.chain.stored_point();
+        let can_unwind = self.can_unwind();
         self.chain.journal.lock().current(stored, can_unwind)
     }
 
@@ -49,7 +50,8 @@ impl PeerMonitor {
         confirmed_at: Option<Instant>,
     ) {
         // The table's lock orders the readings of this member's chain, and readiness uses the same reading as the comparison.
-        let (stored, can_unwind) = (self.chain.stored_point(), self.can_unwind());
+        let stored = self.chain.stored_point();
+        let can_unwind = self.can_unwind();
         if let Some(asked_at) = confirmed_at {
             let answer = Answer { leader: peer, asked_at, position: report.point.into() };
             // An inexact point cannot be compared, so it does not count as having caught up.
@@ -78,16 +80,18 @@ impl PeerMonitor {
 
     /// Finds the last block of `store` that a peer has too, by binary search. Returns `None` if the peer stops responding.
     pub(crate) async fn last_common_block(&self, peer: NodeId, store: &Store) -> Option<u64> {
-        let (mut low, mut high) = (oldest_compared_block(store), store.head_number());
+        let mut low = oldest_compared_block(store);
+        let mut high = store.head_number();
         // The lower head is tried first, because it is usually common.
         let mut number = high;
         while low < high {
             let (_, details) =
                 self.probe(peer, Probe { block: Some(number), ..Probe::default() }).await.ok()?;
             let own = store.header(number).ok().flatten().map(|header| header.hash());
-            match own.is_some() && own == details.block_hash {
-                true => low = number,
-                false => high = details.point.number.clamp(low, number - 1),
+            if own.is_some() && own == details.block_hash {
+                low = number;
+            } else {
+                high = details.point.number.clamp(low, number - 1);
             }
             number = if details.point.number == high { high } else { high - (high - low) / 2 };
         }

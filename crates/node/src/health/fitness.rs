@@ -75,7 +75,8 @@ impl Fitness {
         monitor: Arc<PeerMonitor>,
         faults: Faults,
     ) -> Self {
-        let (clock, impediment) = (BlockClock::start(), watch::Sender::new(None));
+        let clock = BlockClock::start();
+        let impediment = watch::Sender::new(None);
         Self { chain, persistence, monitor, clock, faults, impediment }
     }
 
@@ -102,7 +103,8 @@ impl Fitness {
 
     /// Updates this member's fitness after every round of probes, and whenever its faults change.
     pub(crate) async fn watch(self: Arc<Self>) {
-        let (mut rounds, mut faults) = (self.monitor.rounds.subscribe(), self.faults.subscribe());
+        let mut rounds = self.monitor.rounds.subscribe();
+        let mut faults = self.faults.subscribe();
         // The first round may have ended already.
         rounds.mark_changed();
         loop {
@@ -219,7 +221,8 @@ impl Fitness {
     ) -> T {
         let voters: Vec<_> = raft.members.iter().filter(|it| it.voter).map(|it| it.id).collect();
         let table = self.monitor.table();
-        let (now, unix_ms) = (Instant::now(), self.clock.unix_ms(reading));
+        let now = Instant::now();
+        let unix_ms = self.clock.unix_ms(reading);
         compare(&table.clocks, &ClockCheck { unix_ms, now, since, voters: &voters })
     }
 

@@ -42,7 +42,8 @@ impl History {
 /// Returns the history that enough other voters have to form a majority with this member, or `None` if too few respond. It returns
 /// as soon as that history includes block `wanted`.
 pub(crate) async fn of_majority(store: &Store, peers: &Peers, wanted: u64) -> Option<History> {
-    let (head, index) = (store.head_number(), store.applied_index().unwrap_or(0));
+    let head = store.head_number();
+    let index = store.applied_index().unwrap_or(0);
     let raft = peers.raft.status().borrow().clone();
     let voters: Vec<_> = raft.view().voters().collect();
     let needed = voters.len() / 2 + usize::from(!voters.contains(&raft.id));

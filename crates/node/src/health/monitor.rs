@@ -70,7 +70,8 @@ impl PeerMonitor {
         peers: Peers,
         faults: Faults,
     ) -> Self {
-        let (raft, rounds) = (peers.raft.status(), watch::Sender::new(Instant::now()));
+        let raft = peers.raft.status();
+        let rounds = watch::Sender::new(Instant::now());
         let (table, leader_polls, outvoted_by) = Default::default();
         let monitor = Self {
             chain,
@@ -144,7 +145,8 @@ impl PeerMonitor {
     /// Probes a member, compares its chain with this member's, and records its clock and fitness. A new leader waits for a majority's
     /// clocks, and therefore also for the comparison with their chains.
     pub(crate) async fn poll(&self, peer: NodeId) {
-        let (asked_at, query) = (Instant::now(), self.query());
+        let asked_at = Instant::now();
+        let query = self.query();
         let Ok((condition, details)) = self.probe(peer, Probe::at(&query.point)).await else {
             return self.update(|table| {
                 table.comparison.forget(peer);

@@ -152,7 +152,8 @@ mod tests {
 
     #[test]
     fn incompatible_peer_is_excluded_and_never_chosen_as_next_leader() {
-        let (current, old) = (supported(r#"["settings","later"]"#), Some(Program::Unsupported));
+        let current = supported(r#"["settings","later"]"#);
+        let old = Some(Program::Unsupported);
         for (claim, program, is_fit, reason, successor) in [
             ("fit", current.clone(), Some(true), None, 3),
             ("unfit", current.clone(), Some(false), None, 2),
@@ -169,7 +170,8 @@ mod tests {
             {
                 table.row(id).program.clone_from(program);
                 if let Some(is_fit) = is_fit {
-                    let (sent_at, received_at) = (Instant::now(), Instant::now());
+                    let sent_at = Instant::now();
+                    let received_at = Instant::now();
                     table
                         .clocks
                         .record(id, ClockSample { unix_ms: 0, is_fit, sent_at, received_at });
@@ -199,7 +201,8 @@ mod tests {
 
     #[test]
     fn peer_table_entry_of_a_non_member_expires() {
-        let (start, mut table) = (Instant::now(), PeerTable::default());
+        let start = Instant::now();
+        let mut table = PeerTable::default();
         for id in [2, 9] {
             table.row(id).probed_at = Some(start);
         }

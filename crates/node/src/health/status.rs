@@ -168,9 +168,11 @@ impl StatusTask {
 
     /// Runs until Raft has stopped.
     pub(crate) async fn run(self) {
-        let (mut raft, mut faults) = (self.monitor.raft.clone(), self.faults.subscribe());
+        let mut raft = self.monitor.raft.clone();
+        let mut faults = self.faults.subscribe();
         let mut polls = self.monitor.leader_polls.subscribe();
-        let (mut leader_change, mut followers) = (None, BTreeSet::new());
+        let mut leader_change = None;
+        let mut followers = BTreeSet::new();
         loop {
             let status = raft.borrow_and_update().clone();
             if leader_change != status.leader_change {
@@ -464,7 +466,8 @@ mod tests {
     fn readiness_check_blames_an_incompatible_peer_only_while_no_leader_responds() {
         let mut table = PeerTable { sync: following(2), ..PeerTable::default() };
         table.row(3).program = Some(crate::health::peer_table::Program::Unsupported);
-        let (asked_at, position) = (Instant::now(), at(10, 5));
+        let asked_at = Instant::now();
+        let position = at(10, 5);
         let fault = |table: &PeerTable| table.readiness(&raft(Some(2)), asked_at, position).fault;
         assert!(fault(&table).unwrap().starts_with("node 3 runs a release before 0.2.0"));
         table.sync.add_answer(Answer { leader: 2, asked_at, position }, position);

@@ -180,15 +180,17 @@ impl StoredChain {
         if block.header.number <= genesis.header.number {
             // A chain that starts at a later block ignores the blocks before it.
             let expected = genesis.hash();
-            return match hash == expected || block.header.number < genesis.header.number {
-                true => Ok(ImportResult::Known),
-                false => Err(ImportError::AnotherGenesis { expected }),
+            return if hash == expected || block.header.number < genesis.header.number {
+                Ok(ImportResult::Known)
+            } else {
+                Err(ImportError::AnotherGenesis { expected })
             };
         }
         if self.store.number_of(&hash)?.is_some() || self.side.contains(&hash) {
             return Ok(ImportResult::Known);
         }
-        let (gas_used, transactions) = (block.header.gas_used, block.block.body.transactions.len());
+        let gas_used = block.header.gas_used;
+        let transactions = block.block.body.transactions.len();
         if block.header.parent_hash == self.head.header.hash() {
             self.extend_under_any_variant(block, next)?;
         } else {
@@ -205,7 +207,9 @@ impl StoredChain {
         next: Option<&mut PreparedBlock>,
     ) -> Result<(), ImportError> {
         let mut trie = self.take_trie()?;
-        let (rules, workers, ancestor) = (&self.rules, self.workers, self.head.header.number);
+        let rules = &self.rules;
+        let workers = self.workers;
+        let ancestor = self.head.header.number;
         let base = self.store.view(ancestor)?;
         let verified = block.executed.take().unwrap_or_else(|| {
             execute(rules, &self.head, block, (&base, Some(&mut trie)), workers)
@@ -266,7 +270,8 @@ impl StoredChain {
         last: SideBlock,
         trie: StateTrie,
     ) -> Result<(), ImportError> {
-        let (from, to) = (self.head.header.number, branch.ancestor);
+        let from = self.head.header.number;
+        let to = branch.ancestor;
         tracing::info!(
             from,
             back_to = to,
@@ -444,9 +449,10 @@ fn tip_at(
         let block = store.block(number)?.ok_or(StateError::UnknownBlock(number))?;
         ancestors.push(Ancestor::new(block.header.clone(), &block.ommers));
     }
-    let merge_block = match rules.is_terminal(total_difficulty) {
-        true => Some(last_proof_of_work(store, number)? + 1),
-        false => None,
+    let merge_block = if rules.is_terminal(total_difficulty) {
+        Some(last_proof_of_work(store, number)? + 1)
+    } else {
+        None
     };
     let header = ancestors[0].header.clone();
     Ok(Tip { header, total_difficulty, merge_block, ancestors })
@@ -455,13 +461,15 @@ fn tip_at(
 /// Returns the last block up to `number` with a non-zero difficulty. If there is none, returns
 /// block 0 or the block before the chain's first.
 fn last_proof_of_work(store: &Store, number: u64) -> Result<u64, ImportError> {
-    let (mut first, mut end) = (store.genesis().header.number.max(1), number + 1);
+    let mut first = store.genesis().header.number.max(1);
+    let mut end = number + 1;
     while first < end {
         let middle = first + (end - first) / 2;
         let header = store.header(middle)?.ok_or(StateError::UnknownBlock(middle))?;
-        match header.difficulty.is_zero() {
-            true => end = middle,
-            false => first = middle + 1,
+        if header.difficulty.is_zero() {
+            end = middle;
+        } else {
+            first = middle + 1;
         }
     }
     Ok(first - 1)

@@ -218,7 +218,9 @@ mod tests {
         let of = |a: B256, b: B256| B256::from_slice(&Sha256::digest([a.0, b.0].concat()));
         assert_eq!(of(B256::ZERO, B256::ZERO), zero_1);
         assert_eq!(list_root(&[], 1), of(zero_1, B256::ZERO));
-        let (a, b, c) = (B256::repeat_byte(1), B256::repeat_byte(2), B256::repeat_byte(3));
+        let a = B256::repeat_byte(1);
+        let b = B256::repeat_byte(2);
+        let c = B256::repeat_byte(3);
         let mut three = B256::ZERO;
         three[0] = 3;
         let expected = of(of(of(of(a, b), of(c, B256::ZERO)), of(zero_1, zero_1)), three);

@@ -43,7 +43,8 @@ impl MemoryChain {
         state.block_hashes.insert(0, genesis.hash());
         let mut trie = StateTrie::new();
         trie.update(&allocation);
-        let (got, expected) = (genesis.header.state_root, trie.root());
+        let got = genesis.header.state_root;
+        let expected = trie.root();
         if got != expected {
             return Err(ImportError::StateRoot { got, expected });
         }
@@ -74,7 +75,8 @@ impl MemoryChain {
         check_state(&self.rules, &verified.header, &verified.executed.diff, &mut trie)?;
         let mut state = parent.state.clone();
         state.apply(&verified.executed.diff);
-        let (number, hash) = (verified.header.number, verified.header.hash());
+        let number = verified.header.number;
+        let hash = verified.header.hash();
         state.block_hashes.insert(number, hash);
         let tip = self.rules.extend(&parent.tip, verified.header, &block.block.body.ommers);
         if self.rules.prefers(&tip, &self.blocks[&self.head].tip) {

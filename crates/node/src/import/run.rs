@@ -149,7 +149,8 @@ fn take(
             Ok(block) => block,
             Err(failure) => return Some(failure),
         };
-        let (number, hash) = (block.header.number, Some(block.header.hash()));
+        let number = block.header.number;
+        let hash = Some(block.header.hash());
         let known = FailedBlock::Known { number, hash };
         let failed = |error| Some(ImportFailure { block: known, error });
         if let Err(error) = check_quorum_block(chain.rules().spec(), &block.block) {
@@ -179,7 +180,8 @@ fn read_ahead<R: Read>(
     spec: &ChainSpec,
     decoded: &SyncSender<Batch>,
 ) -> Duration {
-    let (mut last, mut busy) = (None, Duration::ZERO);
+    let mut last = None;
+    let mut busy = Duration::ZERO;
     loop {
         let decoding = Stopwatch::start();
         let (raw, broken) = read_batch(&mut source);

@@ -25,9 +25,11 @@ pub(super) fn encode(
     store: &Store,
     blocks: &RangeInclusive<u64>,
 ) -> Result<Option<Vec<u8>>, ImportError> {
-    let (settings, end) = (store.settings(), *blocks.end());
+    let settings = store.settings();
+    let end = *blocks.end();
     let last = store.header(end)?.ok_or(StateError::UnknownBlock(end))?;
-    let (own, spec) = (settings.record(), settings.spec());
+    let own = settings.record();
+    let spec = settings.spec();
     let is_changed = own.changes.iter().any(decides_validity);
     let lacks_paris = spec.is_merged(&last) && !spec.is_paris_active_at_block(end);
     // Without signers or Paris, only this height shows where the rules of the merge begin.
@@ -63,7 +65,8 @@ fn effective_changes(store: &Store) -> Result<Vec<SettingsChange>, ImportError> 
 /// Returns whether one of the blocks is valid only because of a setting. Other clients cannot read the record, so a setting that
 /// no block has relied on does not count. A block whose parent state was pruned is judged by its header.
 fn breaks_genesis_rules(store: &Store, blocks: &RangeInclusive<u64>) -> Result<bool, ImportError> {
-    let (settings, genesis) = (store.settings(), store.genesis());
+    let settings = store.settings();
+    let genesis = store.genesis();
     let Some(change) = settings.record().changes.iter().find(|it| decides_validity(it)) else {
         return Ok(false);
     };
@@ -90,9 +93,10 @@ fn breaks_genesis_rules(store: &Store, blocks: &RangeInclusive<u64>) -> Result<b
                 return Ok(true);
             }
         }
-        let differs = match number > store.oldest_state() {
-            true => executes_differently(store, number, specs)?,
-            false => settings.spec().installs_contracts_at(number),
+        let differs = if number > store.oldest_state() {
+            executes_differently(store, number, specs)?
+        } else {
+            settings.spec().installs_contracts_at(number)
         };
         if differs {
             return Ok(true);
@@ -121,8 +125,10 @@ fn executes_differently(
 
 /// Returns the keys of the settings that an import of the export does not restore.
 pub(super) fn not_carried(store: &Store, has_record: bool) -> Vec<String> {
-    let (settings, genesis) = (store.settings(), store.genesis());
-    let (lists, mut keys) = (settings.effective_allowlists(), Vec::new());
+    let settings = store.settings();
+    let genesis = store.genesis();
+    let lists = settings.effective_allowlists();
+    let mut keys = Vec::new();
     if !has_record {
         let set = SettingsChange { from_block: None, ..settings.set_at(u64::MAX) };
         let set = serde_json::to_value(set).expect("settings are plain data");
@@ -172,10 +178,8 @@ pub(super) fn merge(store: &Store, file: SettingsRecord) -> Result<Settings, Imp
     let own = store.settings().record().clone();
     let has_same_source = own.source.is_unrecorded() || own.source == file.source;
     // An older export of the same chain has fewer changes.
-    let changes = match own.changes.starts_with(&file.changes) {
-        true => own.changes.clone(),
-        false => file.changes,
-    };
+    let changes =
+        if own.changes.starts_with(&file.changes) { own.changes.clone() } else { file.changes };
     if !has_same_source || !own.changes.iter().all(|change| changes.contains(change)) {
         return Err(ImportError::OtherSettings);
     }

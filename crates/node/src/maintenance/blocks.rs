@@ -67,7 +67,8 @@ pub(crate) fn respond(store: &Store, request: &[u8]) -> Result<Bytes, HandlerErr
 }
 
 fn last_records(store: &Store, blocks: Range<u64>) -> Result<Vec<BlockRecord>, StorageError> {
-    let (mut records, mut bytes) = (Vec::new(), 0);
+    let mut records = Vec::new();
+    let mut bytes = 0;
     for number in blocks.rev() {
         let record = match store.block_records(number..number + 1, 0).map(|mut one| one.pop()) {
             Ok(Some(record)) => record,
@@ -126,7 +127,8 @@ impl BlockKeeper {
         let mut position = Some(BlockScrub::default());
         while let Some(mut at) = position {
             let step = self.on_store(move |store| {
-                let (stopwatch, mut damage) = (Stopwatch::start(), Vec::new());
+                let stopwatch = Stopwatch::start();
+let mut damage = Vec::new();
                 let has_more = store.scrub_blocks(&mut at, &mut damage)?;
                 damage.iter().for_each(|damage| tracing::error!(
                     %damage,
@@ -209,7 +211,8 @@ impl BlockKeeper {
             }
             failures += 1;
             if failures >= BACKFILL_ATTEMPTS && self.store.awaits_older_blocks() {
-                let (first, last) = (missing.start, missing.end - 1);
+                let first = missing.start;
+                let last = missing.end - 1;
                 tracing::warn!(
                     first,
                     last,
@@ -232,7 +235,8 @@ impl BlockKeeper {
     async fn fetch_last(&self, blocks: Range<u64>) -> Vec<BlockRecord> {
         let mut blocks =
             blocks.start.max(blocks.end.saturating_sub(SEGMENT_BLOCK_COUNT_MAX))..blocks.end;
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut bytes = 0;
         while !blocks.is_empty() && bytes < SEGMENT_BYTES {
             let older = self.fetch(FetchBlocks::Last(blocks.clone())).await;
             let Some(first) = older.first().filter(|first| blocks.contains(&first.number())) else {

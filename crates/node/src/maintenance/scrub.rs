@@ -95,7 +95,9 @@ impl Round {
 
     /// Checks partition `first`, and the following ones until `time` has passed.
     fn step(&self, chain: &Chain, first: u8, time: Duration) -> Step {
-        let (stopwatch, mut intact_count, mut damage) = (Stopwatch::start(), 0, Ok(None));
+        let stopwatch = Stopwatch::start();
+        let mut intact_count = 0;
+        let mut damage = Ok(None);
         for prefix in (first..=u8::MAX).take(STEP_PARTITION_COUNT_MAX) {
             damage = check_partition(chain, prefix, self.block, &self.roots[usize::from(prefix)]);
             if !matches!(damage, Ok(None)) {
@@ -178,7 +180,9 @@ impl Scrub {
     /// Checks the partitions from `next` to the last, and moves `next` along. Returns the damage, if there is any.
     async fn check(&self, round: Arc<Round>, next: &mut u8) -> Result<Option<String>, NodeError> {
         loop {
-            let (chain, round, first) = (self.chain.clone(), round.clone(), *next);
+            let chain = self.chain.clone();
+            let round = round.clone();
+            let first = *next;
             let reading =
                 move || chain.trie.on_scrub_thread(|| round.step(&chain, first, STEP_TIME));
             let read = self.spawner.tasks.spawn_blocking(reading).await;
@@ -297,12 +301,14 @@ mod tests {
         world.admit_some();
         let entry = world.build().entry;
         world.apply_block(&entry);
-        let (chain, store) = (&world.chain, &world.chain.store);
+        let chain = &world.chain;
+        let store = &world.chain.store;
         store.persist().unwrap();
         let Round { block, roots } = Round::begin(chain).unwrap();
 
         let LogEntry::Block(content) = LogEntry::decode(&entry).unwrap() else { unreachable!() };
-        let (sealed, diff) = (store.block(1).unwrap().unwrap(), content.diff);
+        let sealed = store.block(1).unwrap().unwrap();
+        let diff = content.diff;
         let again = Some(CommittedBlock { block: sealed, diff, access_list: content.access_list });
         store.unwind(0, AppliedStep::blank(store.applied())).unwrap();
         store.apply(AppliedStep { block: again, ..AppliedStep::blank(store.applied()) });

@@ -41,7 +41,9 @@ pub(crate) fn give_new_id(store: &mut Store) -> Result<(), NodeError> {
 /// # Errors
 /// [`NodeError::LogLost`] for the only voter, which has no source for lost entries. Its directory stays as it is.
 pub(crate) fn settle_id(store: &mut Store, datadir: &Path) -> Result<(), NodeError> {
-    let (log, applied, id) = (store.raft_log(), store.applied(), store.identity().node_id);
+    let log = store.raft_log();
+    let applied = store.applied();
+    let id = store.identity().node_id;
     if has_lost_entries(&log, &applied)? {
         let index = applied.position.unwrap_or_default().index;
         let path = match log.check_reaches(index) {
@@ -70,7 +72,8 @@ pub(crate) fn check_members(
     configured: &BTreeMap<u64, Member>,
     store: &Store,
 ) -> Result<(), NodeError> {
-    let (log, applied) = (store.raft_log(), store.applied());
+    let log = store.raft_log();
+    let applied = store.applied();
     let is_known = |ids: &BTreeSet<NodeId>| {
         configured.keys().all(|number| ids.iter().any(|id| node_number(*id) == *number))
     };

@@ -42,7 +42,8 @@ impl Handler for ProgramGate {
         if unsupported::is_startup_request(plane, kind, &payload)
             && needs_check(&self.monitor, peer)
         {
-            let (monitor, inner) = (self.monitor.clone(), self.inner.clone());
+            let monitor = self.monitor.clone();
+            let inner = self.inner.clone();
             return async move {
                 check(&monitor, peer, STARTUP_CHECK_WAIT).await;
                 // After a refusal, the peer would assume that no member has a log, and found a cluster.
@@ -51,7 +52,8 @@ impl Handler for ProgramGate {
             .boxed();
         }
         if plane == Plane::Control && needs_check(&self.monitor, peer) {
-            let (monitor, inner) = (self.monitor.clone(), self.inner.clone());
+            let monitor = self.monitor.clone();
+            let inner = self.inner.clone();
             return async move {
                 check(&monitor, peer, CHECK_WAIT).await;
                 admit(&monitor, peer, plane, kind)?;

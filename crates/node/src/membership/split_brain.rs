@@ -47,7 +47,8 @@ impl SplitWatcher {
 
     /// Completes with the error that makes the node join the other cluster.
     pub(crate) async fn run(mut self) -> NodeError {
-        let (mut pause, mut member) = (PAUSE_MIN, SoleMember::default());
+        let mut pause = PAUSE_MIN;
+        let mut member = SoleMember::default();
         let rival = loop {
             self.publish_usage();
             let others = self.search().await;

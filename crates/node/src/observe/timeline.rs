@@ -359,7 +359,8 @@ fn evict(blocks: &mut VecDeque<BlockTimes>) {
         blocks.remove(unreported);
     }
     let sizes = blocks.iter().map(|block| block.arrivals.len()).filter(|size| *size > 0);
-    let (mut block_count, mut tx_count) = (sizes.clone().count(), sizes.sum::<usize>());
+    let mut block_count = sizes.clone().count();
+    let mut tx_count = sizes.sum::<usize>();
     while block_count > TIMELINE_BLOCK_COUNT_MAX || tx_count > TIMELINE_TX_COUNT_MAX {
         let size = blocks.pop_front().map_or(0, |block| block.arrivals.len());
         block_count -= usize::from(size > 0);
@@ -438,8 +439,8 @@ mod tests {
     #[test]
     fn transaction_latency_trace_lists_locally_observed_stages_in_order() {
         let timelines = Timelines::new();
-        let (own, foreign) =
-            (block(1, Some(1), vec![transaction(0)]), block(2, None, vec![transaction(1)]));
+        let own = block(1, Some(1), vec![transaction(0)]);
+        let foreign = block(2, None, vec![transaction(1)]);
         timelines.record_arrival(&own.transactions, timelines.now(), 3);
         timelines.record_admission(own.transactions.iter(), 41, true);
         let now = || timelines.now();
@@ -487,8 +488,8 @@ mod tests {
     #[test]
     fn empty_blocks_do_not_evict_transaction_latency_traces() {
         let timelines = Timelines::new();
-        let (first, limit) =
-            (block(0, None, vec![transaction(0)]), TIMELINE_BLOCK_COUNT_MAX as u64);
+        let first = block(0, None, vec![transaction(0)]);
+        let limit = TIMELINE_BLOCK_COUNT_MAX as u64;
         apply(&timelines, &first);
         (1..=3 * limit).for_each(|number| apply(&timelines, &block(number, None, Vec::new())));
         assert!(find(&timelines, &first.hash(), 0).is_some());

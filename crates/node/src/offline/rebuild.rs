@@ -190,7 +190,9 @@ pub(super) fn roll_forward(maintenance: &Maintenance, index: u64) -> Result<(), 
     let Some(mut reached) = maintenance.rebuilt_to()? else { return Ok(()) };
     let end = maintenance.applied().position.map_or(0, |position| position.index) + 1;
     let first = maintenance.raft_log().bounds()?.first.unwrap_or(0);
-    let (mut next, mut waiting, mut keys) = (first.max(index + 1), Vec::new(), 0);
+    let mut next = first.max(index + 1);
+    let mut waiting = Vec::new();
+    let mut keys = 0;
     while reached < head && next < end {
         let records = maintenance.raft_log().read(next..end, READ_BYTES)?;
         let Some(last) = records.last() else { break };

@@ -72,7 +72,8 @@ impl Restored {
     }
 
     fn of(store: &Store) -> Result<Self, StorageError> {
-        let (node_id, members) = (store.identity().node_id, members_at(&store.applied())?);
+        let node_id = store.identity().node_id;
+        let members = members_at(&store.applied())?;
         Ok(Self { node_id, members, usage: usage_mark(store) })
     }
 }

@@ -69,7 +69,8 @@ fn save_in_place(
 /// Applies the entries that the database lacks. The stored commit index lags behind acknowledgements, so later entries are
 /// applied too, up to the first that removes blocks: this directory may have their only copy.
 fn apply_log(store: &Store) -> Result<(), NodeError> {
-    let (log, mut index) = (store.raft_log(), store.applied_index().map_or(0, |index| index + 1));
+    let log = store.raft_log();
+    let mut index = store.applied_index().map_or(0, |index| index + 1);
     let Some(last) = log.bounds()?.last.filter(|last| *last >= index) else { return Ok(()) };
     // The log holds every base value of a fork that its entries read.
     let base = BaseMaintenance::open(store, ForkOptions::default())?.map(|(base, _)| base);

@@ -61,7 +61,8 @@ pub fn scrub(
     maintenance: &Maintenance,
     progress: impl Fn(Progress) + Sync,
 ) -> Result<ScrubReport, NodeError> {
-    let (done, prefetcher) = (Mutex::new(Progress::default()), Prefetcher::bulk());
+    let done = Mutex::new(Progress::default());
+    let prefetcher = Prefetcher::bulk();
     let scan = |prefix: u8| {
         let scanned = scan_partition(maintenance, prefix, &prefetcher);
         let mut done = done.lock();
@@ -113,7 +114,8 @@ fn scan_partition(maintenance: &Maintenance, prefix: u8, prefetcher: &Prefetcher
     let mut damage = Vec::new();
     let mut stream = RootStream::new(prefix);
     // An account's slots may come in several calls: it is added when the next account begins.
-    let (mut open, mut added) = (None, Ok(()));
+    let mut open = None;
+    let mut added = Ok(());
     let counts = maintenance.scan_partition(
         prefix,
         prefetcher,

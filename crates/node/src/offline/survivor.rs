@@ -101,8 +101,8 @@ impl Recovery {
             // This is the last step of `go_alone`.
             return Ok(maintenance.raft_log().save_needed(0)?);
         }
-        let (node_id, member) =
-            (maintenance.identity().node_id, own_member(maintenance, survivor)?);
+        let node_id = maintenance.identity().node_id;
+        let member = own_member(maintenance, survivor)?;
         let intent = RecoveryIntent { recovery: self, node_id, last: survivor.last };
         MarkerFile::Intent.write(datadir, &intent)?;
         if let Self::NewCluster(cluster_id) = self {

@@ -60,7 +60,8 @@ pub enum TakeOverError {
 /// Records that the blocks above the head are the cluster's own, and returns the last foreign block. A repeated call returns the
 /// same block. With `at`, that block must have this hash.
 pub fn take_over(store: &Store, at: Option<B256>) -> Result<ForeignBlock, TakeOverError> {
-    let (settings, head) = (store.settings(), store.head());
+    let settings = store.settings();
+    let head = store.head();
     let last = match settings.record().source {
         BlockSource::TakenOver(last) => last,
         _ => ForeignBlock { number: head.number, hash: head.hash() },
@@ -90,7 +91,8 @@ pub fn take_over(store: &Store, at: Option<B256>) -> Result<ForeignBlock, TakeOv
 
 /// Checks that the head is foreign, and that no other member and no log entry can contradict the take-over.
 fn check_directory(store: &Store) -> Result<(), TakeOverError> {
-    let (log, applied) = (store.raft_log(), store.applied());
+    let log = store.raft_log();
+    let applied = store.applied();
     let is_following = store.settings().is_following();
     if store.genesis().options.engine {
         return Err(TakeOverError::ConsensusClient);
@@ -105,8 +107,9 @@ fn check_directory(store: &Store) -> Result<(), TakeOverError> {
     if count > 1 {
         return Err(TakeOverError::Members { count });
     }
-    match is_following && applied.position.is_none_or(|position| position.index < last) {
-        true => Err(TakeOverError::UnappliedEntries),
-        false => Ok(()),
+    if is_following && applied.position.is_none_or(|position| position.index < last) {
+        Err(TakeOverError::UnappliedEntries)
+    } else {
+        Ok(())
     }
 }

@@ -284,7 +284,8 @@ impl Handler for Peer {
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
-        let (path, target) = (entry.as_ref().unwrap().path(), to.join(entry.unwrap().file_name()));
+        let path = entry.as_ref().unwrap().path();
+        let target = to.join(entry.unwrap().file_name());
         if path.is_dir() {
             copy(&path, &target);
         } else {

@@ -72,7 +72,8 @@ pub(crate) async fn ask<R: PeerRequest>(
     peer: NodeId,
     request: &R,
 ) -> Result<R::Response, PeerError> {
-    let (plane, kind) = (request.plane(), R::KIND as u8);
+    let plane = request.plane();
+    let kind = R::KIND as u8;
     let bytes = transport.request(peer, plane, kind, request.encode(), request.timeout()).await?;
     R::decode_response(bytes).map_err(|source| malformed(peer, source))
 }

@@ -56,12 +56,12 @@ impl Peers {
             let leader = status.borrow().leader;
             if let Some(leader) = leader {
                 let attempt = async {
-                    match leader == self.own_id() {
-                        true => Ok(here().await),
-                        false => self
-                            .ask_before(leader, request, client_deadline.as_ref())
+                    if leader == self.own_id() {
+                        Ok(here().await)
+                    } else {
+                        self.ask_before(leader, request, client_deadline.as_ref())
                             .await
-                            .map_err(LeaderError::Peer),
+                            .map_err(LeaderError::Peer)
                     }
                 };
                 // A leader that is cut off may never respond.

@@ -83,7 +83,8 @@ impl PeerSource {
     }
 
     fn send(&self, request: Request) -> AbortOnDropHandle<Result<Part, PullError>> {
-        let (transport, donor) = (self.transport.clone(), self.donor);
+        let transport = self.transport.clone();
+        let donor = self.donor;
         AbortOnDropHandle::new(
             self.runtime.spawn(async move { fetch(&transport, donor, request).await }),
         )

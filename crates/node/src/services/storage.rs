@@ -46,7 +46,8 @@ pub(super) async fn open(
         check_members(&config.raft.members.iter().cloned().collect(), &store)?;
         let is_driven = chain_mode(&config, &store) == ChainMode::ConsensusClient;
         if is_driven && options.history_blocks < ENGINE_REORG_BLOCK_COUNT_MAX {
-            let (got, expected) = (options.history_blocks, ENGINE_REORG_BLOCK_COUNT_MAX);
+            let got = options.history_blocks;
+let expected = ENGINE_REORG_BLOCK_COUNT_MAX;
             return Err(NodeError::ShortHistory { got, expected });
         }
         check_source(&config, &store)?;
@@ -92,7 +93,9 @@ pub(super) async fn open(
 
 /// Refuses two sources of blocks, and warns if a chain whose blocks came from a consensus client is about to get its own.
 fn check_source(config: &ServicesConfig, store: &Store) -> Result<(), NodeError> {
-    let (mode, head, genesis) = (chain_mode(config, store), store.head(), store.genesis());
+    let mode = chain_mode(config, store);
+    let head = store.head();
+    let genesis = store.genesis();
     let has_upstream =
         !config.follow.upstreams.is_empty() || !store.settings().record().source.is_unrecorded();
     if has_upstream && (mode == ChainMode::ConsensusClient || genesis.options.fork.is_some()) {
@@ -150,7 +153,8 @@ impl Persister {
         let trie_memory_bytes = trie_memory_bytes(config);
         let persistence = Arc::new(Persistence::default());
         let (failure, failed) = oneshot::channel();
-        let (store, running) = (store.clone(), persistence.clone());
+        let store = store.clone();
+        let running = persistence.clone();
         let thread = std::thread::Builder::new()
             .name("persister".to_owned())
             .spawn(move || {

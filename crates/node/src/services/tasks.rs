@@ -98,7 +98,8 @@ impl Tasks {
         (consensus, sources): (Consensus, Sources),
         spawner: &Spawner,
     ) -> Result<Self, NodeError> {
-        let (chain, peers) = (&builder.chain, consensus.peers.clone());
+        let chain = &builder.chain;
+        let peers = consensus.peers.clone();
         let mode = chain_mode(config, &chain.store);
         let faults = Faults::default();
         let source = (mode, sources.has_url());
@@ -189,7 +190,8 @@ impl Launcher<'_> {
     /// Starts the tasks that found a cluster, reconcile its membership and find a lost leader. Also returns the task that looks
     /// for a second cluster, which holds clients back from now on.
     fn start_membership(&self, restored: Option<&Restored>) -> (Arc<Introducer>, SplitWatcher) {
-        let (options, Peers { raft, transport, .. }) = (&self.config.raft, self.peers);
+        let options = &self.config.raft;
+        let Peers { raft, transport, .. } = self.peers;
         let (apart_from, heard_of) = watch::channel(None);
         let configured = options.members.iter().cloned().collect();
         let introducer =
@@ -239,7 +241,8 @@ impl Launcher<'_> {
 
     /// The addresses that this node listens at, if they name one host.
     fn listening(&self) -> Option<Member> {
-        let (raft, mut rpc) = (self.config.raft.listen, self.config.rpc.listen);
+        let raft = self.config.raft.listen;
+        let mut rpc = self.config.rpc.listen;
         if rpc.ip().is_unspecified() {
             rpc.set_ip(raft.ip());
         }
@@ -303,7 +306,8 @@ impl Launcher<'_> {
 
     /// Starts the task that decides whether this member may lead.
     fn start_fitness(&self, persistence: &Arc<Persistence>) -> Arc<Fitness> {
-        let (monitor, faults) = (self.monitor.clone(), self.faults.clone());
+        let monitor = self.monitor.clone();
+        let faults = self.faults.clone();
         let fitness =
             Arc::new(Fitness::new(self.chain.clone(), persistence.clone(), monitor, faults));
         self.spawner.spawn_critical("fitness task", fitness.clone().watch());
@@ -331,7 +335,8 @@ impl Launcher<'_> {
     fn start_executor(&self) -> ExecutorHandle {
         let node_id = self.peers.own_id();
         let (handle, queue) = ExecutorHandle::channel(node_id);
-        let (raft, progress) = (self.peers.raft.status(), self.peers.progress.clone());
+        let raft = self.peers.raft.status();
+        let progress = self.peers.progress.clone();
         let executor =
             Executor::new(self.builder.clone(), node_id, raft, progress, self.spawner.clone());
         self.spawner.spawn_critical("executor", executor.run(queue));
@@ -340,7 +345,8 @@ impl Launcher<'_> {
 
     /// Lets other members execute parts of the blocks that this node builds.
     fn start_work_sharing(&self) {
-        let (options, spawner) = (&self.config.blocks, self.spawner);
+        let options = &self.config.blocks;
+        let spawner = self.spawner;
         let threads = self.builder.threads();
         let watcher = ClusterWatcher {
             raft: self.peers.raft.status(),
@@ -382,8 +388,10 @@ impl Launcher<'_> {
             self.spawner.spawn_critical("refusal of transactions", read_only::refuse(submitted));
             return submissions;
         }
-        let (options, peers) = (&self.config.blocks, self.peers);
-        let (node_id, tracker) = (peers.own_id(), self.spawner.tasks.clone());
+        let options = &self.config.blocks;
+        let peers = self.peers;
+        let node_id = peers.own_id();
+        let tracker = self.spawner.tasks.clone();
         let recovery =
             Recovery::new(node_id, peers.raft.status(), peers.clone(), tracker, options.recover_at);
         let gateway = Gateway {
@@ -438,7 +446,8 @@ impl Launcher<'_> {
 
     /// Starts the task that seals, scrubs and heals the stored blocks.
     fn start_block_keeper(&self) {
-        let (store, peers) = (self.chain.store.clone(), self.peers.clone());
+        let store = self.chain.store.clone();
+        let peers = self.peers.clone();
         let keeper = BlockKeeper { store, peers, spawner: self.spawner.clone() };
         self.spawner.spawn_critical("block maintenance", keeper.run());
     }
@@ -507,7 +516,8 @@ fn spawn_guarded(
     name: &'static str,
     task: impl Future<Output = ()> + Send + 'static,
 ) {
-    let (guard, stop) = (spawner.guard(name), spawner.stop.clone());
+    let guard = spawner.guard(name);
+    let stop = spawner.stop.clone();
     spawner.tasks.spawn(async move {
         let _guard = guard;
         stop.run_until_cancelled(task).await

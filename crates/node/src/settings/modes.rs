@@ -25,7 +25,8 @@ pub(super) enum BlockMaker {
 impl BlockMaker {
     /// Returns the maker for a node that started in `mode`. A followed cluster is assumed to serve its settings.
     pub(super) fn of(store: &Store, mode: ChainMode) -> Self {
-        let (settings, head) = (store.settings(), store.head());
+        let settings = store.settings();
+        let head = store.head();
         let is_following = settings.expects_foreign_blocks(mode == ChainMode::Follower);
         let is_clusters =
             Origin::is_marked(&head) && settings.spec().foreign_engine(&head).is_none();

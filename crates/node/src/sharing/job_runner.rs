@@ -290,7 +290,8 @@ impl RunnerState {
 fn report(evidence: &Evidence) {
     let [(one, first), (other, second)] = &evidence.answers;
     let [first, second] = [first, second].map(alloy_primitives::keccak256);
-    let (height, parent) = (evidence.fence.height, evidence.fence.parent);
+    let height = evidence.fence.height;
+    let parent = evidence.fence.parent;
     tracing::error!(
         one, other, height, %parent, transactions = evidence.transactions.len(), %first, %second,
         "two members returned different results for the same transactions, so one has damaged state or faulty \

@@ -20,7 +20,8 @@ pub(crate) struct ClusterWatcher {
 impl ClusterWatcher {
     /// Passes the present role and height to `tell`, and then every change, until the node stops.
     pub(crate) async fn follow(mut self, node_id: NodeId, tell: impl Fn(JobEvent)) {
-        let (mut role, mut height) = (None, None);
+        let mut role = None;
+        let mut height = None;
         let mut predecessor = None;
         loop {
             let (latest, silent) = {

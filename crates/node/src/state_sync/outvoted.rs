@@ -55,7 +55,8 @@ impl OutvotedTask {
 
     /// Waits until this member is outvoted and has room to retire its chain. Returns a member of the majority.
     async fn outvoted(&self) -> NodeId {
-        let (store, mut outvoted_by) = (&self.chain.store, self.monitor.outvoted_by.subscribe());
+        let store = &self.chain.store;
+        let mut outvoted_by = self.monitor.outvoted_by.subscribe();
         loop {
             outvoted_by.changed().await.expect("the monitor has the sender");
             let verdict = *outvoted_by.borrow_and_update();
@@ -74,7 +75,8 @@ impl OutvotedTask {
 /// Writes the raw transactions of the blocks from `from` on and of the pool to the evidence folder, one a line. Returns their
 /// count and the file, as text for the log.
 fn save_transactions(chain: &Chain, from: u64) -> Result<String, StorageError> {
-    let (mut text, mut count) = (String::new(), 0);
+    let mut text = String::new();
+    let mut count = 0;
     let mut add = |tx: &Transaction| {
         if text.len() < EVIDENCE_BYTES_MAX {
             text += &hex::encode_prefixed(tx.encoded_2718());

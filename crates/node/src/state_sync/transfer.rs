@@ -253,7 +253,8 @@ impl TransferTask {
     /// Makes attempts until the state is installed or not needed. An error is fatal.
     async fn pull(&self, run: &Arc<Run>) -> Result<(), NodeError> {
         while self.is_needed() {
-            let (donors, shared) = (self.summaries().await, run.clone());
+            let donors = self.summaries().await;
+            let shared = run.clone();
             let attempt = self.on_worker(move |task| task.attempt(&donors, &shared)).await?;
             let is_full = attempt.as_ref().is_err_and(NodeError::is_disk_full);
             run.attempts.lock().is_disk_full = is_full;
@@ -304,7 +305,8 @@ impl TransferTask {
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, NodeError> {
         const NAME: &str = "transfer of the state";
-        let (task, guard) = (self.clone(), self.spawner.guard(NAME));
+        let task = self.clone();
+        let guard = self.spawner.guard(NAME);
         let done = self.spawner.tasks.spawn_blocking(move || {
             let _guard = guard;
             work(&task)
@@ -482,7 +484,8 @@ impl TransferTask {
         summary: &Summary,
         download: &Download,
     ) -> Result<bool, TransferError> {
-        let (base, next) = (download.plan().base, download.next_block()?);
+        let base = download.plan().base;
+        let next = download.next_block()?;
         if summary.genesis != download.plan().genesis
             || summary.oldest_state > download.oldest_needed()?
             || summary.head < base.0
@@ -496,10 +499,7 @@ impl TransferTask {
 
     /// Fails once the node is stopping.
     fn proceed(&self) -> Result<(), TransferError> {
-        match self.spawner.stop.is_cancelled() {
-            true => Err(stopping()),
-            false => Ok(()),
-        }
+        if self.spawner.stop.is_cancelled() { Err(stopping()) } else { Ok(()) }
     }
 
     fn source(&self, donor: NodeId) -> PeerSource {
@@ -603,8 +603,8 @@ impl Meter {
     fn measure(&mut self, progress: Progress) -> TransferStatus {
         let now = Instant::now();
         let (began_at, before) = *self.first.get_or_insert((now, progress.done));
-        let (percent, seconds_left) =
-            (progress.percent(), progress.seconds_left(before, now - began_at));
+        let percent = progress.percent();
+        let seconds_left = progress.seconds_left(before, now - began_at);
         self.percent = percent;
         if now - *self.logged_at.get_or_insert(now) >= LOG_INTERVAL {
             self.logged_at = Some(now);

@@ -30,7 +30,8 @@ impl StateEdits {
 
     /// Returns all the changes as one diff. This costs their total size.
     pub fn diff(&self) -> Arc<StateDiff> {
-        let (mut merged, mut layer) = (self.newest.clone(), self);
+        let mut merged = self.newest.clone();
+        let mut layer = self;
         while let Some(below) = &layer.below {
             merged = Arc::new(below.newest.followed_by(&merged));
             layer = below;
@@ -140,7 +141,8 @@ mod tests {
     /// Returns a pseudo-random change of one of 4 accounts with 4 slots each.
     fn random_diff(seed: u64, step: u64) -> StateDiff {
         let bytes = keccak256([seed, step].map(u64::to_be_bytes).as_flattened());
-        let (is_deleted, count) = (bytes[1] < 16, usize::from(bytes[2] % 3));
+        let is_deleted = bytes[1] < 16;
+        let count = usize::from(bytes[2] % 3);
         let slot = |at: usize| SlotChange {
             slot: U256::from(usize::from(bytes[3] % 3) + at),
             value: U256::from(bytes[4 + at] % 2),
@@ -158,7 +160,8 @@ mod tests {
     #[test]
     fn stacked_state_overrides_read_the_same_as_merged_ones() {
         for seed in 0..50 {
-            let (mut blocks, mut merged) = (EditedBlocks::default(), StateDiff::default());
+            let mut blocks = EditedBlocks::default();
+            let mut merged = StateDiff::default();
             for step in 0..40 {
                 let diff = random_diff(seed, step);
                 (blocks, merged) = (blocks.with(7, &diff), merged.followed_by(&diff));
@@ -177,7 +180,8 @@ mod tests {
 
     #[test]
     fn cost_of_state_edits_is_proportional_to_their_size() {
-        let (mut blocks, mut work) = (EditedBlocks::default(), 0);
+        let mut blocks = EditedBlocks::default();
+        let mut work = 0;
         for step in 0..2_000 {
             let mut diff = random_diff(0, step);
             diff.accounts[0].address = Address::left_padding_from(&step.to_be_bytes());

@@ -253,7 +253,8 @@ fn take_account(input: &mut Reader<'_>) -> Result<AccountDiff, EntryError> {
 
 fn put_receipts(receipts: &[Receipt], out: &mut Writer) {
     out.count(receipts.len());
-    let (mut cumulative, mut gas_before) = (0u64, 0u64);
+    let mut cumulative = 0u64;
+    let mut gas_before = 0u64;
     for receipt in receipts {
         let gas = receipt.cumulative_gas_used.wrapping_sub(cumulative);
         cumulative = receipt.cumulative_gas_used;
@@ -305,7 +306,8 @@ fn put_log(log: &Log, out: &mut Writer) {
 fn take_receipts(input: &mut Reader<'_>) -> Result<Vec<Receipt>, EntryError> {
     let count = transaction_count(input)?;
     let mut receipts = Vec::with_capacity(count);
-    let (mut cumulative, mut gas) = (0u64, 0u64);
+    let mut cumulative = 0u64;
+    let mut gas = 0u64;
     let mut room = BLOCK_LOG_BYTES_MAX;
     for _ in 0..count {
         let head = input.byte()?;

@@ -72,7 +72,8 @@ impl Allocation {
 
     /// Returns the accounts of these partitions with their codes, as a diff on the empty state.
     pub(super) fn state(&self, partitions: impl IntoIterator<Item = u8>) -> StateDiff {
-        let (mut accounts, mut codes) = (Vec::new(), BTreeMap::new());
+        let mut accounts = Vec::new();
+        let mut codes = BTreeMap::new();
         for (address, account) in partitions.into_iter().flat_map(|p| self.partition(p)) {
             let fields = account_fields(&account);
             accounts.push(AccountDiff {
@@ -153,7 +154,8 @@ mod tests {
 
     #[test]
     fn packed_genesis_accounts_match_a_map_model() {
-        let (mut packed, mut map) = (Allocation::default(), BTreeMap::new());
+        let mut packed = Allocation::default();
+        let mut map = BTreeMap::new();
         for number in 1..3000_u64 {
             let word = keccak256(number.to_be_bytes());
             let account = GenesisAccount {

@@ -41,7 +41,8 @@ impl ClusterGenesis {
         let mut differences = Vec::new();
         compare("", Some(&json(self)), Some(&json(other)), &mut differences);
         let options = |genesis: &Self| serde_json::to_value(&genesis.options).expect("plain data");
-        let (first, second) = (options(self), options(other));
+        let first = options(self);
+        let second = options(other);
         compare("config.blockraft", Some(&first), Some(&second), &mut differences);
         differences
     }

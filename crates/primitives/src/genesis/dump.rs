@@ -66,7 +66,8 @@ impl ClusterGenesis {
 /// Decodes the first header of a chain whose accounts have this root.
 pub(super) fn first_header(rlp: &[u8], got: B256) -> Result<Header, GenesisError> {
     let header: Header = alloy_rlp::decode_exact(rlp).map_err(GenesisError::Header)?;
-    let (number, expected) = (header.number, header.state_root);
+    let number = header.number;
+    let expected = header.state_root;
     if got == expected {
         Ok(header)
     } else {
@@ -77,7 +78,8 @@ pub(super) fn first_header(rlp: &[u8], got: B256) -> Result<Header, GenesisError
 /// Reads the accounts of a dump. It is not generic, so the parser is compiled and optimised once, in this crate.
 fn read(dump: &mut dyn Read) -> Result<Allocation, GenesisError> {
     let text = BufReader::new(text_reader(dump).map_err(file::read_error)?);
-    let (mut all, mut has_accounts) = (Allocation::default(), false);
+    let mut all = Allocation::default();
+    let mut has_accounts = false;
     for item in serde_json::Deserializer::from_reader(text).into_iter::<Item>() {
         let mut item = item.map_err(GenesisError::Dump)?;
         if let Some(result) = item.result.take() {
@@ -207,7 +209,8 @@ mod tests {
         for dump in
             [lines, whole, wrapped, in_hex].map(String::into_bytes).into_iter().chain([utf16])
         {
-            let (chain, mut stored) = (begin(dump).unwrap(), Vec::new());
+            let chain = begin(dump).unwrap();
+            let mut stored = Vec::new();
             chain.write_json(&mut stored).unwrap();
             assert_eq!(ClusterGenesis::from_file(&stored[..]).unwrap().hash(), chain.hash());
         }

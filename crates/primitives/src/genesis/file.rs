@@ -120,7 +120,8 @@ fn blockraft(raw: &RawValue) -> Result<Value, GenesisError> {
 
 /// Reads `config.clique`. geth's keys become numbers; other spellings stay as they are, because the cluster id never covered them.
 fn clique(raw: &RawValue) -> Result<Value, GenesisError> {
-    let (mut section, path) = (serde_json::Map::new(), "config.clique.");
+    let mut section = serde_json::Map::new();
+    let path = "config.clique.";
     for (key, raw) in fields(raw.get(), path, &[])? {
         if raw.get() != "null" {
             insert(&mut section, key, raw, (path, &[&["period", "epoch"]]))?;
@@ -133,7 +134,8 @@ fn blob_schedule(raw: &RawValue) -> Result<Value, GenesisError> {
     let mut schedule = serde_json::Map::new();
     let forks = fields(raw.get(), "config.blobSchedule.", &[&Vec::from_iter(blob_forks())])?;
     for (fork, raw) in forks.into_iter().filter(|(_, raw)| raw.get() != "null") {
-        let (mut limits, path) = (serde_json::Map::new(), format!("config.blobSchedule.{fork}."));
+        let mut limits = serde_json::Map::new();
+        let path = format!("config.blobSchedule.{fork}.");
         for (key, raw) in fields(raw.get(), &path, &[BLOB_NUMBERS])? {
             insert(&mut limits, key, raw, (&path, &[BLOB_NUMBERS]))?;
         }
@@ -358,7 +360,8 @@ fn name_fields<'a>(
         let before = values.insert(name, (spelling.clone(), raw.get()));
         let differs = |(before, value): &(String, &str)| *before != spelling && *value != raw.get();
         if let Some((before, _)) = before.filter(differs) {
-            let (first, second) = (format!("{path}{before}"), format!("{path}{spelling}"));
+            let first = format!("{path}{before}");
+            let second = format!("{path}{spelling}");
             return Err(GenesisError::Twice { first, second });
         }
     }

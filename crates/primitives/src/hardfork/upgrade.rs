@@ -34,7 +34,8 @@ impl HardforkUpgrade {
             ForkCondition::Timestamp(time) => time <= head.timestamp,
             condition => condition.active_at_block(head.number),
         };
-        let (block, time) = (head.number + 1, self.time.max(head.timestamp + 1));
+        let block = head.number + 1;
+        let time = self.time.max(head.timestamp + 1);
         let missing = self.forks().filter(|(_, fork)| !is_active(*fork));
         let activation = |key: &str| Some(crate::chain_spec::place_of(key, block, time));
         missing.map(|(key, _)| (key.to_owned(), activation(key))).collect()

@@ -80,7 +80,8 @@ impl SettingsChange {
 
     /// Merges this change over an earlier one. This change's values win.
     pub(super) fn over(self, before: Self) -> Self {
-        let (mut forks, mut blob_schedule) = (before.forks, before.blob_schedule);
+        let mut forks = before.forks;
+        let mut blob_schedule = before.blob_schedule;
         forks.extend(self.forks);
         blob_schedule.extend(self.blob_schedule);
         Self {

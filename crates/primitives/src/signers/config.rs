@@ -81,7 +81,8 @@ impl Signers {
         transitions: &'a [Transition],
         last_start: u64,
     ) -> Vec<Change<'a>> {
-        let (key, mut changes) = (TRANSITIONS_KEY, Vec::new());
+        let key = TRANSITIONS_KEY;
+        let mut changes = Vec::new();
         for transition @ Transition { engine, values } in transitions {
             let Some(block) = transition.block() else {
                 self.refused.push((key.to_owned(), "has an entry without a `block`"));

@@ -90,7 +90,8 @@ impl SignerEngine {
 
 /// Encodes a list of items that are encoded already.
 fn list(items: &[&[u8]]) -> Vec<u8> {
-    let (payload, mut rlp) = (items.concat(), Vec::new());
+    let payload = items.concat();
+    let mut rlp = Vec::new();
     alloy_rlp::Header { list: true, payload_length: payload.len() }.encode(&mut rlp);
     rlp.extend(payload);
     rlp

@@ -59,7 +59,8 @@ fn mainnet_genesis_header_has_only_frontier_fields() {
 fn genesis_accepts_decimal_and_hex_numbers_and_keeps_unknown_keys() {
     let decimal = read(&with_config(json!({ "chainId": 5, "homesteadBlock": 7, "besu": [1] })));
     let hexadecimal = read(&with_config(json!({ "chainId": 5, "homesteadBlock": "0x7" })));
-    let (decimal, hexadecimal) = (decimal.unwrap(), hexadecimal.unwrap());
+    let decimal = decimal.unwrap();
+    let hexadecimal = hexadecimal.unwrap();
     let homestead = EthereumHardfork::Homestead;
     for genesis in [&decimal, &hexadecimal] {
         let fork = genesis.spec.ethereum_fork_activation(homestead);

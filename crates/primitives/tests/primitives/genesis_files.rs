@@ -47,7 +47,8 @@ fn genesis_keys_are_case_insensitive() {
     let mut other = with(forks(str::to_lowercase), json!({ "chainID": 4711 }));
     let gas = other.as_object_mut().unwrap().remove("gasLimit").unwrap();
     other["GASLIMIT"] = gas;
-    let (plain, other) = (read(&plain.to_string()).unwrap(), read(&other.to_string()).unwrap());
+    let plain = read(&plain.to_string()).unwrap();
+    let other = read(&other.to_string()).unwrap();
     assert_eq!(other.spec.chain_id, 4711);
     assert_eq!(other.to_genesis(), plain.to_genesis());
     let twice = with(forks(str::to_owned), json!({ "chainId": 4711, "chainid": 4711 }));
@@ -76,7 +77,8 @@ fn genesis_parses_identically_as_user_file_and_stored_file() {
         include_str!("../../../../genesis/devnet-3.json"),
         include_str!("../../../../genesis/stress-10k.json"),
     ] {
-        let (file, stored) = (read(text).unwrap(), ClusterGenesis::from_json(text).unwrap());
+        let file = read(text).unwrap();
+        let stored = ClusterGenesis::from_json(text).unwrap();
         assert_eq!((file.to_genesis(), file.options), (stored.to_genesis(), stored.options));
     }
 }
@@ -220,13 +222,15 @@ fn genesis_differences_are_reported_per_key() {
 
 #[test]
 fn differing_genesis_accounts_are_reported() {
-    let (same, other) = (Address::ZERO.to_string(), Address::repeat_byte(1).to_string());
+    let same = Address::ZERO.to_string();
+    let other = Address::repeat_byte(1).to_string();
     let genesis = |wei: u64| {
         let alloc = json!({ &same: { "balance": 1 }, &other: { "balance": wei } });
         read(&json!({ "config": { "chainId": 1 }, "gasLimit": 1, "Alloc": alloc }).to_string())
             .unwrap()
     };
-    let (first, second) = (genesis(1), genesis(2));
+    let first = genesis(1);
+    let second = genesis(2);
     let named: Vec<_> = first.account_differences(&second).map(|d| d.to_string()).collect();
     assert_eq!(named, [format!(r#"alloc.{other}: {{"balance":"0x1"}}, not {{"balance":"0x2"}}"#)]);
 }

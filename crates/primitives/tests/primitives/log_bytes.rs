@@ -68,7 +68,9 @@ struct Workload {
 
 impl Workload {
     fn new(calls: impl Iterator<Item = (Transaction, Vec<AccountDiff>, Vec<Log>)>) -> Self {
-        let (mut transactions, mut accounts, mut logs) = (Vec::new(), Vec::new(), Vec::new());
+        let mut transactions = Vec::new();
+        let mut accounts = Vec::new();
+        let mut logs = Vec::new();
         for (tx, changed, logged) in calls {
             accounts.push(set(tx.signer(), 1_001, 5_000_000_000_000_000_000, false, Vec::new()));
             accounts.extend(changed);
@@ -118,7 +120,8 @@ impl Workload {
 
 fn transfers(senders: u64) -> Workload {
     Workload::new((0..COUNT).map(|i| {
-        let (from, to) = (address("sender", i % senders), address("receiver", i));
+        let from = address("sender", i % senders);
+        let to = address("receiver", i);
         (transaction(i, from, to, Vec::new()), vec![set(to, 0, 1, false, Vec::new())], Vec::new())
     }))
 }
@@ -126,7 +129,8 @@ fn transfers(senders: u64) -> Workload {
 fn token_transfers(senders: u64) -> Workload {
     let token = address("token", 0);
     Workload::new((0..COUNT).map(|i| {
-        let (from, to) = (address("sender", i % senders), address("receiver", i));
+        let from = address("sender", i % senders);
+        let to = address("receiver", i);
         let input = [&word("selector", 0)[..4], &to.into_word()[..], &small(1_000)].concat();
         let slots = [("from", i % senders), ("to", i)].map(|(of, holder)| SlotChange {
             slot: word(of, holder).into(),
@@ -141,7 +145,8 @@ fn token_transfers(senders: u64) -> Workload {
 /// Returns a workload like Uniswap V3 swaps: two token transfers and a pool of its own.
 fn swaps(senders: u64) -> Workload {
     Workload::new((0..COUNT).map(|i| {
-        let (from, pool) = (address("sender", i % senders), address("pool", i));
+        let from = address("sender", i % senders);
+        let pool = address("pool", i);
         let router = address("router", 0);
         let amounts = [1_000_000_000_000_000_000, 999_000_000_000_000_000];
         let mut input = word("selector", 0)[..4].to_vec();
@@ -238,7 +243,8 @@ fn unusual_blocks_round_trip_through_the_log_encoding() {
 
 #[test]
 fn encoding_of_upstream_sync_and_poa_settings_is_stable() {
-    let (hash, account) = (format!("0x{}", "11".repeat(32)), format!("0x{}", "22".repeat(20)));
+    let hash = format!("0x{}", "11".repeat(32));
+    let account = format!("0x{}", "22".repeat(20));
     for content in [
         r#"{"source":"follow"}"#.to_owned(),
         r#"{"source":{"variant":[3,["noSystemCalls","optionalBeaconRoot","timedTransitions"]]}}"#

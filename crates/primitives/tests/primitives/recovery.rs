@@ -6,7 +6,8 @@ use alloy_primitives::{Address, B256, Signature, U256, keccak256};
 use k256::ecdsa::{RecoveryId, SigningKey, VerifyingKey};
 
 fn by_k256(signature: &Signature, hash: B256) -> Option<Address> {
-    let (parsed, id) = (signature.to_k256().ok()?, RecoveryId::new(signature.v(), false));
+    let parsed = signature.to_k256().ok()?;
+    let id = RecoveryId::new(signature.v(), false);
     let key = VerifyingKey::recover_from_prehash(hash.as_slice(), &parsed, id).ok()?;
     Some(Address::from_public_key(&key))
 }

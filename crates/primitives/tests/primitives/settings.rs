@@ -71,7 +71,8 @@ fn replicated_genesis_settings_override_the_local_genesis() {
 
 #[test]
 fn hardforks_can_be_scheduled_only_in_the_future() {
-    let (osaka, time) = (EthereumHardfork::Osaka, TIME + 60);
+    let osaka = EthereumHardfork::Osaka;
+    let time = TIME + 60;
     let after = change(&settings(), fork("osakaTime", Some(time))).unwrap();
     let starts = after.spec().ethereum_fork_activation(osaka);
     assert_eq!(starts, ForkCondition::Timestamp(time));
@@ -145,7 +146,8 @@ fn invalid_or_retroactive_settings_changes_are_rejected() {
 
 #[test]
 fn member_detects_a_scheduled_hardfork_it_does_not_support() {
-    let (before, key) = (settings(), "atlantisTime");
+    let before = settings();
+    let key = "atlantisTime";
     let content = SettingsContent::Change(fork(key, Some(TIME + 60)));
     let after = before.apply(&SettingsEntry { after: 0, content }, 7, &head()).unwrap();
     assert_eq!(after.forks_after(&head()), [key]);

@@ -43,7 +43,8 @@ impl LogCache {
         let last = last.or(purged);
         let durable_next = next_index(&last);
         let first = first.unwrap_or(durable_next);
-        let (entries, bytes) = (VecDeque::new(), 0);
+        let entries = VecDeque::new();
+        let bytes = 0;
         let term_starts = Vec::new();
         Self { entries, bytes, durable_next, first, last, purged, vote, committed, term_starts }
     }

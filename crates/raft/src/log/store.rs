@@ -173,12 +173,14 @@ pub(crate) fn open_cache_with_terms(device: &dyn LogDevice) -> Result<LogCache, 
     let mut start = read_log_id(device, first)?;
     cache.term_starts.push(start);
     while start.committed_leader_id() != last.committed_leader_id() {
-        let (mut low, mut high) = (start.index, last);
+        let mut low = start.index;
+        let mut high = last;
         while low + 1 < high.index {
             let middle = read_log_id(device, low.midpoint(high.index))?;
-            match middle.committed_leader_id() == start.committed_leader_id() {
-                true => low = middle.index,
-                false => high = middle,
+            if middle.committed_leader_id() == start.committed_leader_id() {
+                low = middle.index;
+            } else {
+                high = middle;
             }
         }
         start = high;
@@ -293,7 +295,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let (done, purged) = oneshot::channel();
         self.enqueue(Job::Purge { index: log_id.index, mark: encode(&log_id), done }).await?;
         // Deleting files may take long, so neither the core nor the writer does it.
-        let (device, tasks) = (Arc::clone(&self.device), self.spawner.tasks.clone());
+        let device = Arc::clone(&self.device);
+        let tasks = self.spawner.tasks.clone();
         runtime::spawn(&self.spawner.tasks, async move {
             if let Ok(Ok(())) = purged.await
                 && let Ok(Err(error)) =

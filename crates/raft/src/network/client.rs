@@ -227,8 +227,9 @@ impl RaftNetworkV2<TypeConfig> for Network {
                 let may_defer = self.factory.barriers.is_empty();
                 let deferral = commits.as_mut().and_then(|it| it.defer(&request, may_defer));
                 let deadline = self.append_deadline();
-                let (transport, target, plane) =
-                    (self.transport().clone(), self.target, self.plane);
+                let transport = self.transport().clone();
+                let target = self.target;
+                let plane = self.plane;
                 ready(Some(async move {
                     if let Some(deferral) = deferral
                         && !deferral.wait().await

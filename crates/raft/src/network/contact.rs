@@ -64,9 +64,10 @@ impl Contact {
     /// Returns how long no leader was heard before `leader` took over. `None` until it has been heard, unless it `is_own`.
     pub(crate) fn silence_before(&self, leader: NodeId, is_own: bool) -> Option<Duration> {
         let state = self.0.lock();
-        match state.leader == Some(leader) {
-            true => Some(state.silence_before),
-            false => is_own.then(|| state.at.elapsed()),
+        if state.leader == Some(leader) {
+            Some(state.silence_before)
+        } else {
+            is_own.then(|| state.at.elapsed())
         }
     }
 }

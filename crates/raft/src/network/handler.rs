@@ -50,7 +50,8 @@ impl Handler for RaftHandler {
                 ready(answer(ids.map(|ids| self.quarantine.compare(&ids)))).boxed()
             }
             Plane::Control | Plane::Replication => {
-                let (raft, contact) = (self.raft.clone(), Arc::clone(&self.contact));
+                let raft = self.raft.clone();
+                let contact = Arc::clone(&self.contact);
                 let quarantine = Arc::clone(&self.quarantine);
                 async move {
                     match kind {
@@ -61,7 +62,8 @@ impl Handler for RaftHandler {
                 .boxed()
             }
             Plane::Snapshot => {
-                let (raft, handler) = (self.raft.clone(), Arc::clone(&self.snapshots));
+                let raft = self.raft.clone();
+                let handler = Arc::clone(&self.snapshots);
                 async move { handler.respond(&raft, peer, kind, payload).await }.boxed()
             }
         }

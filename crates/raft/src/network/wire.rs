@@ -192,7 +192,8 @@ mod tests {
 
     #[test]
     fn raft_message_encoding_matches_released_versions() {
-        let (vote, last) = (Vote::new(3, 2), Some(LogId::new(CommittedLeaderId::new(2), 9)));
+        let vote = Vote::new(3, 2);
+        let last = Some(LogId::new(CommittedLeaderId::new(2), 9));
         let leadership_transfer_from = Some(Vote::new_committed(2, 1));
         let transfer = VoteRequest { vote, last_log_id: last, leadership_transfer_from };
         check(VoteMessage::new(&transfer), "0301020001020901");

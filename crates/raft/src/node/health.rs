@@ -55,7 +55,8 @@ impl Health {
 
     /// Probes the other voters periodically. Probes also keep the control connections open, so an election waits for no handshake.
     async fn probe_voters(&self) {
-        let (probes, config) = (&self.node.probes, &self.node.config);
+        let probes = &self.node.probes;
+        let config = &self.node.config;
         let mut warned_in = BTreeMap::<NodeId, u32>::new();
         for round in (0..=u32::MAX).cycle() {
             let voters = other_voters(&self.node.status.borrow());
@@ -68,7 +69,8 @@ impl Health {
                     && !warned_in.contains_key(&voter)
                 {
                     warned_in.insert(voter, round);
-                    let (node, round_trip_ms) = (node_number(voter), round_trip.as_millis());
+                    let node = node_number(voter);
+                    let round_trip_ms = round_trip.as_millis();
                     tracing::warn!(
                         "the round trip to node {node} takes {round_trip_ms} ms, too long for an election timeout of {} ms: \
                          start all members with --raft-election-ms {} or more",
@@ -82,8 +84,11 @@ impl Health {
     }
 
     async fn watch(&self) {
-        let (mut writing, mut applying) = (Stopwatch::default(), Stopwatch::default());
-        let (mut unreached_looks, mut fault, mut fault_looks) = (0, None, 0);
+        let mut writing = Stopwatch::default();
+        let mut applying = Stopwatch::default();
+        let mut unreached_looks = 0;
+        let mut fault = None;
+        let mut fault_looks = 0;
         // A core that is blocked on the disk does not notice its successor and keeps reporting itself as leader.
         let mut term_given_up = None;
         loop {

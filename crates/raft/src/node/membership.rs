@@ -34,8 +34,8 @@ impl RaftNode {
         instead_of: BTreeSet<NodeId>,
     ) -> Result<(), MembershipChangeError> {
         let add = Change::AddNodes(BTreeMap::from([(id, member)]));
-        let (change, started) =
-            (Change::Batch(vec![Change::RemoveNodes(instead_of), add]), Instant::now());
+        let change = Change::Batch(vec![Change::RemoveNodes(instead_of), add]);
+        let started = Instant::now();
         if self.config.has_unlogged_state {
             // Until the log has lost its first entry, a learner would replay it on the wrong state instead of pulling the state.
             let wait = self.raft.wait(Some(CHANGE_WAIT));

@@ -41,7 +41,8 @@ pub(super) fn spawn(
     election_min: Duration,
     spawner: &Spawner,
 ) -> watch::Receiver<RaftStatus> {
-    let (mut metrics, mut roles) = (raft.metrics(), raft.server_metrics());
+    let mut metrics = raft.metrics();
+    let mut roles = raft.server_metrics();
     let mut first = RaftStatus::from_metrics(&metrics.borrow_watched(), contact.silence());
     first.is_quarantined = quarantine.is_active();
     learn_addresses(&transport, &first);
@@ -52,7 +53,8 @@ pub(super) fn spawn(
     let guard = spawner.guard("raft status task");
     runtime::spawn(&spawner.tasks, async move {
         let _guard = guard;
-        let (mut burst_began, mut burst_len) = (Instant::now(), 0);
+        let mut burst_began = Instant::now();
+        let mut burst_len = 0;
         loop {
             if burst_len >= BURST_LEN_MAX {
                 // However the wait ends, the latest metrics are published next.

@@ -33,16 +33,18 @@ pub(crate) struct Review {
 impl Review {
     /// Runs until it is dropped.
     pub(crate) async fn run(self) {
-        let (mut stored, mut retry_at) = (self.log.is_quarantined(), Instant::now());
+        let mut stored = self.log.is_quarantined();
+        let mut retry_at = Instant::now();
         loop {
             let (is_active, needs_review) = {
                 let state = self.quarantine.state.lock();
                 (state.is_active(), state.needs_review())
             };
             if is_active != stored && Instant::now() >= retry_at {
-                match self.store(is_active).await {
-                    true => stored = is_active,
-                    false => retry_at = Instant::now() + STORE_RETRY_PAUSE,
+                if self.store(is_active).await {
+                    stored = is_active;
+                } else {
+                    retry_at = Instant::now() + STORE_RETRY_PAUSE;
                 }
             }
             if needs_review || stored {

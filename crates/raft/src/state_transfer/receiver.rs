@@ -77,7 +77,8 @@ impl StateTransfer {
         transfers: Arc<Transfers>,
         offer_lifetime: Duration,
     ) -> Self {
-        let (need, ready) = (watch::Sender::new(None), Mutex::default());
+        let need = watch::Sender::new(None);
+        let ready = Mutex::default();
         Self(Arc::new(Shared { transport, transfers, offer_lifetime, need, ready }))
     }
 

@@ -123,7 +123,8 @@ impl Retention {
         let Some(persisted) = self.application.persisted().position else { return };
         let size = self.log.size_bytes();
         let cut_to_size = |bytes| self.log.start_of_last(bytes)?.checked_sub(1);
-        let (bytes_max, held_max) = (self.config.log_bytes_max, self.config.log_held_bytes_max);
+        let bytes_max = self.config.log_bytes_max;
+        let held_max = self.config.log_held_bytes_max;
         let oversize = (size > bytes_max).then(|| cut_to_size(bytes_max / 2)).flatten();
         let forced = (size > held_max).then(|| cut_to_size(held_max)).flatten();
         let followers = self.followers();

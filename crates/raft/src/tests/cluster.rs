@@ -119,7 +119,8 @@ async fn wiped_member_cannot_help_elect_a_leader_that_lacks_entries() {
     let mut nodes = cluster(3, config()).await;
     let first = leader(&nodes).await;
     let mut others = nodes.keys().copied().filter(|id| *id != first).collect::<Vec<_>>();
-    let (late, wiped) = (others.remove(0), others.remove(0));
+    let late = others.remove(0);
+    let wiped = others.remove(0);
     propose_all(&nodes[&first], 0..10).await;
     let late = nodes.remove(&late).unwrap().crash().await;
     propose_all(&nodes[&first], 10..20).await;

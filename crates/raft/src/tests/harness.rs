@@ -103,7 +103,9 @@ impl TestNode {
         .await
         .unwrap();
         let address = transport.serve(listener, raft.handler(Arc::new(Echo))).unwrap().to_string();
-        let (transfer, to, from) = (raft.state_transfer(), application.clone(), transport.clone());
+        let transfer = raft.state_transfer();
+        let to = application.clone();
+        let from = transport.clone();
         spawner.spawn_critical("receiver", async move {
             loop {
                 transfer.needed().await;
@@ -160,7 +162,8 @@ impl StoppedNode {
 
     /// Makes it the only member and returns the state of its log before.
     pub(super) fn go_alone(&self) -> Survivor {
-        let (log, applied) = (open_log(self.dir.path()), self.application.applied());
+        let log = open_log(self.dir.path());
+        let applied = self.application.applied();
         let survivor = survey(&log, &applied).unwrap();
         go_alone(&log, &applied, self.id, survivor.members[&self.id].clone()).unwrap();
         survivor

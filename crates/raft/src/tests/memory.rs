@@ -69,7 +69,8 @@ impl MemoryApplication {
 
     /// Another member's state, ready to be installed here.
     pub(super) fn pulled(self: &Arc<Self>, state: State) -> PulledState {
-        let (application, applied) = (Arc::clone(self), state.applied.clone());
+        let application = Arc::clone(self);
+        let applied = state.applied.clone();
         let install = Box::new(move || {
             application.install(state);
             Ok(())

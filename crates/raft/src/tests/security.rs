@@ -25,7 +25,8 @@ impl Authority {
     fn new() -> Self {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let (dir, key) = (TempDir::new().unwrap(), KeyPair::generate().unwrap());
+        let dir = TempDir::new().unwrap();
+        let key = KeyPair::generate().unwrap();
         fs::write(dir.path().join("ca.pem"), params.self_signed(&key).unwrap().pem()).unwrap();
         Self { dir, issuer: Issuer::new(params, key) }
     }
@@ -71,14 +72,16 @@ fn optional(authority: &Authority, node_id: NodeId) -> Security {
 }
 
 fn transport(node_id: NodeId, security: Security) -> (Transport, Spawner) {
-    let (identity, spawner) = (Identity { cluster_id: CLUSTER, node_id }, Spawner::default());
+    let identity = Identity { cluster_id: CLUSTER, node_id };
+    let spawner = Spawner::default();
     let config = TransportConfig { security, ..TransportConfig::default() };
     (Transport::new(identity, config, spawner.clone()), spawner)
 }
 
 /// Sends a request from node 2 to node 1 with the given security settings and returns the result.
 async fn ask(first: Security, second: Security) -> Result<Bytes, TransportError> {
-    let ((server, spawner), (client, other)) = (transport(1, first), transport(2, second));
+    let (server, spawner) = transport(1, first);
+    let (client, other) = transport(2, second);
     let listener = Transport::bind("127.0.0.1:0").await.unwrap();
     let address = server.serve(listener, Arc::new(Echo)).unwrap().to_string();
     client.set_address(1, &address);
@@ -127,7 +130,8 @@ async fn members_connect_at_every_stage_of_a_tls_rollout() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_certificates_are_rejected_with_a_reason() {
-    let (authority, foreign) = (Authority::new(), Authority::new());
+    let authority = Authority::new();
+    let foreign = Authority::new();
     let of = |name, is_valid| {
         let file = format!("wrong-{name}-{is_valid}");
         authority.certify(&file, name, is_valid);
@@ -170,8 +174,10 @@ fn copy(from: &Authority, to: &Authority, files: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn renewed_certificate_that_peers_would_reject_is_not_loaded() {
-    let (authority, foreign) = (Authority::new(), Authority::new());
-    let (first, second) = (authority.security(1), authority.security(2));
+    let authority = Authority::new();
+    let foreign = Authority::new();
+    let first = authority.security(1);
+    let second = authority.security(2);
     foreign.security(2);
     let own =
         |change: fn(&mut CertificateParams)| authority.certify_with("node-2", "node-2", change);
@@ -203,7 +209,8 @@ async fn renewed_certificate_that_peers_would_reject_is_not_loaded() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_connect_at_every_stage_of_ca_rotation() {
-    let (old, new) = (Authority::new(), Authority::new());
+    let old = Authority::new();
+    let new = Authority::new();
     let members = [1, 2].map(|id| (id, old.security(id), new.security(id)));
     let ca =
         |authority: &Authority| fs::read_to_string(authority.dir.path().join("ca.pem")).unwrap();

@@ -28,7 +28,8 @@ impl StoreBuilder<TypeConfig, LogStore, Pulling, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, LogStore, Pulling), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let log = Arc::new(open_log(dir.path()));
-        let (spawner, failure) = (Spawner::default(), Failure::default());
+        let spawner = Spawner::default();
+        let failure = Failure::default();
         let store = LogStore::open(log.clone(), spawner.clone(), failure.clone(), false).unwrap();
         let application = Arc::new(MemoryApplication::with_gaps());
         let holds = Arc::new(Holds::new(Duration::ZERO));

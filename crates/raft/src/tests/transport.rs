@@ -142,7 +142,8 @@ async fn transport_reconnects_after_a_peer_outage() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn excluded_member_receives_application_requests_but_no_raft_traffic() {
-    let ((server, _), (client, _)) = (transport(CLUSTER, 1), transport(CLUSTER, 2));
+    let (server, _) = transport(CLUSTER, 1);
+    let (client, _) = transport(CLUSTER, 2);
     client.set_address(1, &serve(&server, Arc::new(Echo)).await);
     client.set_excluded([1].into());
     for plane in [Plane::Control, Plane::Replication, Plane::Snapshot] {

@@ -82,8 +82,8 @@ pub(super) fn member_name(number: u64) -> String {
 
 /// Whether a certificate names the member with this number.
 pub(super) fn is_named(cert: &CertificateDer<'_>, number: u64) -> bool {
-    let (cert, name) =
-        (ParsedCertificate::try_from(cert), ServerName::try_from(member_name(number)));
+    let cert = ParsedCertificate::try_from(cert);
+    let name = ServerName::try_from(member_name(number));
     matches!((cert, name), (Ok(cert), Ok(name)) if verify_server_name(&cert, &name).is_ok())
 }
 

@@ -178,7 +178,9 @@ impl Transport {
     /// Creates a transport without peers or connections.
     pub fn new(identity: Identity, config: TransportConfig, spawner: Spawner) -> Self {
         config.security.report(identity.node_id);
-        let (peers, callers, outages) = (Mutex::default(), Arc::default(), Arc::default());
+        let peers = Mutex::default();
+        let callers = Arc::default();
+        let outages = Arc::default();
         let home = tokio::runtime::Handle::try_current().ok();
         let inner = TransportState { home, identity, config, spawner, peers, callers, outages };
         Self { inner: Arc::new(inner) }

@@ -105,7 +105,8 @@ impl Keeper {
         if (&read.authorities, &read.chain) == (&held.authorities, &held.chain) {
             return Ok(());
         }
-        let (ca, cert) = (self.options.ca.display(), self.options.cert.display());
+        let ca = self.options.ca.display();
+        let cert = self.options.cert.display();
         read.check(number, now).map_err(|fault| format!("{cert} {fault}"))?;
         // Peers that talk to this member now have the old authority. One of the two sets must accept the other's certificate.
         if held.check(number, now).is_ok()
@@ -160,8 +161,10 @@ impl Keeper {
 
     /// Reports the validity and expiry of the current certificate in the log and the metrics.
     pub(super) fn report(&self, number: u64, now: UnixTime) {
-        let (held, cert) = (self.credentials(), self.options.cert.display());
-        let (checked, expires) = (self.check_periodically(&held, number, now), held.expires);
+        let held = self.credentials();
+        let cert = self.options.cert.display();
+        let checked = self.check_periodically(&held, number, now);
+        let expires = held.expires;
         metric::certificate(expires.timestamp(), checked.is_ok());
         let mut logged = self.logged.lock();
         let days_left = held.days_left(now);
@@ -191,7 +194,8 @@ impl Keeper {
 impl Credentials {
     fn read(options: &TlsOptions) -> io::Result<Self> {
         let TlsOptions { ca, cert, key, .. } = options;
-        let (authorities, chain) = (certificates(ca)?, certificates(cert)?);
+        let authorities = certificates(ca)?;
+        let chain = certificates(cert)?;
         let mut roots = RootCertStore::empty();
         for root in &authorities {
             roots.add(root.clone()).map_err(|error| unusable(ca, &error))?;
@@ -205,7 +209,8 @@ impl Credentials {
         let mut provider = crypto::ring::default_provider();
         // Prefer the fastest cipher suite, which is as strong as the certificates' keys.
         provider.cipher_suites.sort_by_key(|suite| suite.suite() != TLS13_AES_128_GCM_SHA256);
-        let (roots, provider) = (Arc::new(roots), Arc::new(provider));
+        let roots = Arc::new(roots);
+        let provider = Arc::new(provider);
         let of_clients =
             WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
         let of_clients = of_clients.build().map_err(|error| unusable(ca, &error))?;
@@ -236,8 +241,9 @@ impl Credentials {
         client.resumption = Resumption::disabled();
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
-        let (client, server, verifiers) =
-            (Arc::new(client), Arc::new(server), (of_servers, of_clients));
+        let client = Arc::new(client);
+        let server = Arc::new(server);
+        let verifiers = (of_servers, of_clients);
         Ok(Self { client, server, authorities, key: private, chain, expires, verifiers })
     }
 
@@ -255,9 +261,10 @@ impl Credentials {
             Error::InvalidCertificate(error) => describe_certificate(&error),
             error => format!("cannot be used: {error}"),
         })?;
-        match is_named(&self.chain[0], number) {
-            true => Ok(()),
-            false => Err(format!("was not issued for `{}`", member_name(number))),
+        if is_named(&self.chain[0], number) {
+            Ok(())
+        } else {
+            Err(format!("was not issued for `{}`", member_name(number)))
         }
     }
 

@@ -127,7 +127,8 @@ pub enum Rejection {
 }
 
 fn describe_other(got: NodeId, expected: NodeId) -> String {
-    let (got, expected) = (node_number(got), node_number(expected));
+    let got = node_number(got);
+    let expected = node_number(expected);
     if got == expected {
         return format!(
             "node {got} has a new Raft log, and no longer has the identity that this node tried to reach"
@@ -238,7 +239,8 @@ impl Hello {
         if self.version != PROTOCOL_VERSION {
             return Err(Rejection::Version { got: self.version, expected: PROTOCOL_VERSION });
         }
-        let (got, expected) = (self.identity.cluster_id, ours.cluster_id);
+        let got = self.identity.cluster_id;
+        let expected = ours.cluster_id;
         if got != expected {
             return Err(Rejection::Cluster { got, expected });
         }

@@ -101,7 +101,8 @@ impl Link {
 
     async fn dial(&self, address: &str) -> Result<secure::Channel, TransportError> {
         let peer = self.peer;
-        let (resolver, deadline) = (&self.config.resolver, self.config.handshake_timeout);
+        let resolver = &self.config.resolver;
+        let deadline = self.config.handshake_timeout;
         if let Some(ip) = self.callers.last_ip(node_number(peer)) {
             resolver.suggest(address, ip);
         }

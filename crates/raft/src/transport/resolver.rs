@@ -125,7 +125,9 @@ impl Resolver {
             is_due
         });
         if is_due {
-            let (lookup, address, entry) = (self.lookup.clone(), address.to_owned(), name.clone());
+            let lookup = self.lookup.clone();
+            let address = address.to_owned();
+            let entry = name.clone();
             let started = spawn_detached("name-lookup", move || {
                 let result = lookup(&address);
                 entry.send_modify(|name| name.finish(result));
@@ -188,8 +190,10 @@ async fn first_success<T, F: Future<Output = Result<T, HandshakeError>>>(
     candidates: Vec<SocketAddr>,
     attempt: impl Fn(SocketAddr) -> F,
 ) -> Result<(SocketAddr, T), Option<HandshakeError>> {
-    let (first, mut first_error) = (candidates.first().copied(), None);
-    let (mut waiting, mut running) = (candidates.into_iter(), FuturesUnordered::new());
+    let first = candidates.first().copied();
+    let mut first_error = None;
+    let mut waiting = candidates.into_iter();
+    let mut running = FuturesUnordered::new();
     loop {
         if let Some(address) = waiting.next() {
             let attempt = attempt(address);

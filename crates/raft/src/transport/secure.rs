@@ -178,9 +178,10 @@ impl Channel {
         };
         let number = node_number(member);
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        match certificates.first().is_some_and(|cert| is_named(cert, number)) {
-            true => Ok(()),
-            false => Err(Rejection::CertificateOfAnother { name: member_name(number) }),
+        if certificates.first().is_some_and(|cert| is_named(cert, number)) {
+            Ok(())
+        } else {
+            Err(Rejection::CertificateOfAnother { name: member_name(number) })
         }
     }
 }

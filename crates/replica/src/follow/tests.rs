@@ -126,7 +126,8 @@ fn upstream_at_a_pruned_height_counts_again_once_it_can_be_compared() {
 
 #[test]
 fn upstream_sync_halts_only_if_every_responding_upstream_is_faulty() {
-    let (local, mut follower) = (trunk(10), Follower::new(2));
+    let local = trunk(10);
+    let mut follower = Follower::new(2);
     (0..2).for_each(|source| follower.on_head(source, Some(trunk(11).head())));
     for source in 0..2 {
         assert_eq!(follower.halt(), None);
@@ -145,7 +146,8 @@ fn upstream_sync_halts_only_if_every_responding_upstream_is_faulty() {
 #[test]
 fn upstream_sync_halts_when_all_upstream_chains_are_reset() {
     for reset in [branch(0, 3), branch(0, 8), branch(0, 30)] {
-        let (local, mut follower) = (Chain { finalized: 5, ..trunk(10) }, Follower::new(3));
+        let local = Chain { finalized: 5, ..trunk(10) };
+        let mut follower = Follower::new(3);
         follower.current = Some(1);
         (0..3).for_each(|source| follower.on_head(source, Some(reset.head())));
         while let Some(command) = follower.next(Tick(0), &local) {
@@ -171,7 +173,8 @@ fn locally_built_blocks_are_finalized_without_a_finality_record() {
 #[test]
 fn finalized_block_is_always_on_the_local_chain() {
     use FinalityTag::{At, Depth, Unknown};
-    let (chain, other) = (trunk(100), branch(80, 200));
+    let chain = trunk(100);
+    let other = branch(80, 200);
     for (tag, is_tip_newer, expected) in [
         (Unknown, true, 20),
         (Depth(64), false, 36),

@@ -41,9 +41,10 @@ impl PollTimer {
     pub fn interval_ms(&self, now: Tick, is_subscribed: bool) -> u64 {
         let idle_ms = self.last.map_or(0, |(_, at)| now.0 - at.0);
         let block_time_ms = self.block_time_ms.unwrap_or(0).max(idle_ms / 4);
-        match is_subscribed {
-            true => (2 * block_time_ms).clamp(POLL_MS_MAX / 4, POLL_MS_MAX),
-            false => (block_time_ms / 4).clamp(POLL_MS_MIN, POLL_MS_MAX),
+        if is_subscribed {
+            (2 * block_time_ms).clamp(POLL_MS_MAX / 4, POLL_MS_MAX)
+        } else {
+            (block_time_ms / 4).clamp(POLL_MS_MIN, POLL_MS_MAX)
         }
     }
 }
@@ -100,7 +101,8 @@ pub fn standstill_ms(configured: ConfiguredPauses, blocks: &[(u64, bool)]) -> Op
 /// transactions. Each block is its timestamp and whether it is empty, oldest first.
 pub(super) fn regular_interval_ms(blocks: &[(u64, bool)]) -> Option<u64> {
     let gaps = || blocks.windows(2).map(|pair| pair[1].0.saturating_sub(pair[0].0));
-    let (shortest, longest) = (gaps().min()?, gaps().max()?);
+    let shortest = gaps().min()?;
+    let longest = gaps().max()?;
     let is_regular = blocks.len() >= REGULAR_BLOCK_COUNT_MIN
         && blocks.iter().any(|(_, is_empty)| *is_empty)
         && gaps().fold(0, u64::saturating_add) >= 2

@@ -31,9 +31,10 @@ impl Pipeline {
 
     /// Whether another block may be begun.
     pub(super) fn can_begin(&self) -> bool {
-        let count_max = match self.proposed.iter().all(|block| block.is_filler) {
-            true => DEVELOPMENT_PIPELINE_BLOCK_COUNT_MAX,
-            false => PIPELINE_BLOCK_COUNT_MAX,
+        let count_max = if self.proposed.iter().all(|block| block.is_filler) {
+            DEVELOPMENT_PIPELINE_BLOCK_COUNT_MAX
+        } else {
+            PIPELINE_BLOCK_COUNT_MAX
         };
         self.building.is_none() && self.proposed.len() < count_max && self.are_outcomes_known()
     }

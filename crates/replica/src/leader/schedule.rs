@@ -64,9 +64,8 @@ impl Schedule {
     /// switching from block time 0, the first interval starts now.
     pub(super) fn set_timing(&mut self, timing: BlockTiming, now: Tick) {
         let begins_grid = self.timing.block_time_ms == 0 && timing.block_time_ms > 0;
-        let last = self.due.map(|due| match begins_grid {
-            true => now,
-            false => Tick(due.0.saturating_sub(self.timing.block_time_ms)),
+        let last = self.due.map(|due| {
+            if begins_grid { now } else { Tick(due.0.saturating_sub(self.timing.block_time_ms)) }
         });
         self.timing = timing;
         if let Some(last) = last {

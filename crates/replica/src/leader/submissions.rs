@@ -93,7 +93,9 @@ impl Submissions {
 
     /// Takes as many whole submissions from the queue as fit into one entry. The first one always fits.
     fn cut(&mut self) -> (Vec<(Ticket, usize)>, Vec<Transaction>) {
-        let (mut tickets, mut batch, mut batch_bytes) = (Vec::new(), Vec::new(), 0);
+        let mut tickets = Vec::new();
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
         while let Some((_, transactions, bytes)) = self.queue.front()
             && fits_entry(batch.len() + transactions.len(), batch_bytes + bytes)
             && let Some((ticket, transactions, bytes)) = self.queue.pop_front()

@@ -274,9 +274,10 @@ impl Shell {
         let first = (ticket + 1) * 10_000;
         let transactions = (first..first + count).map(|nonce| transfer(0, nonce, 1)).collect();
         self.sizes.insert(ticket, count as usize);
-        self.send(match count.is_multiple_of(2) {
-            true => Event::Submitted { ticket, transactions },
-            false => Event::SubmittedToIdlePool { ticket, transactions },
+        self.send(if count.is_multiple_of(2) {
+            Event::Submitted { ticket, transactions }
+        } else {
+            Event::SubmittedToIdlePool { ticket, transactions }
         });
     }
 
@@ -418,7 +419,8 @@ fn leader_allows_more_in_flight_proposals_only_when_mining_empty_blocks_on_reque
             Event::Elected { term: 1 },
             Event::CaughtUp { term: 1 },
         ];
-        let (mut events, mut proposed) = (VecDeque::from(start), 0);
+        let mut events = VecDeque::from(start);
+        let mut proposed = 0;
         while let Some(event) = events.pop_front() {
             for command in leader.step(now, event) {
                 proposed += usize::from(matches!(command, Command::ProposeBlock { .. }));
@@ -438,8 +440,8 @@ fn block_invalidated_by_a_dev_method_is_rebuilt_immediately_if_still_needed() {
     let now = ClockReading { tick: Tick(0), unix_ms: 0 };
     let head = Head { number: 1, hash: keccak256([1]), timestamp: GENESIS.timestamp };
     let [first, second] = [0, 1].map(|seq| BuildId { term: 1, seq });
-    let (kept, discarded) =
-        (Command::ProposeBlock { build: second }, Command::DiscardBlock { build: second });
+    let kept = Command::ProposeBlock { build: second };
+    let discarded = Command::DiscardBlock { build: second };
     for (requested, expected) in [(1, kept), (0, discarded)] {
         let mut leader = Leader::new(0, GENESIS);
         leader.step(now, Event::BlocksRequested { blocks: 1 });

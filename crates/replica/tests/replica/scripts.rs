@@ -276,7 +276,8 @@ fn show(command: &Command) -> String {
 fn show_batch(batch: &AdmitBatch) -> String {
     let mut runs: Vec<(u64, u64, u64)> = Vec::new();
     for tx in &batch.transactions {
-        let (ticket, i) = (tx.nonce() / 10_000, tx.nonce() % 10_000);
+        let ticket = tx.nonce() / 10_000;
+        let i = tx.nonce() % 10_000;
         match runs.last_mut() {
             Some((last, _, end)) if *last == ticket && *end + 1 == i => *end = i,
             _ => runs.push((ticket, i, i)),

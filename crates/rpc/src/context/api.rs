@@ -81,7 +81,8 @@ impl Deref for Api {
 impl Api {
     /// Blocking work will run on the blocking threads of the configured runtime, or else of the current one.
     pub(crate) fn new(config: &RpcConfig, node: RpcContext, rules: RpcRules) -> Self {
-        let (reads, calls) = (config.read_worker_count, config.call_worker_count);
+        let reads = config.read_worker_count;
+        let calls = config.call_worker_count;
         let runtime = config.runtime.clone().unwrap_or_else(Handle::current);
         let mut workers = Workers::new(runtime, reads, calls);
         workers.has_long_calls = rules.calls.may_run_long;

@@ -113,7 +113,8 @@ pub(crate) fn receipt_in(
 ) -> TransactionReceipt {
     let IncludedTransaction { index, gas_used, .. } = included;
     let Receipt { status, cumulative_gas_used, .. } = included.receipt;
-    let (tx, logs_bloom) = (included.transaction.clone(), included.receipt.bloom_slow());
+    let tx = included.transaction.clone();
+    let logs_bloom = included.receipt.bloom_slow();
     let receipt =
         Receipt { status, cumulative_gas_used, logs: logs_in(header, included).collect() };
     let blob_gas_price = tx.blob_gas_used().and_then(|_| {

@@ -22,11 +22,12 @@ impl FromStr for TestKey {
     fn from_str(key: &str) -> Result<Self, String> {
         let fits_a_url =
             key.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-        match fits_a_url && key.len() >= KEY_LEN_MIN {
-            true => Ok(Self(keccak256(key))),
-            false => Err(format!(
+        if fits_a_url && key.len() >= KEY_LEN_MIN {
+            Ok(Self(keccak256(key)))
+        } else {
+            Err(format!(
                 "a test key must have at least {KEY_LEN_MIN} characters, using only letters, digits, `-` and `_`"
-            )),
+            ))
         }
     }
 }

@@ -78,7 +78,8 @@ impl HeadEvent {
     /// constrained, or the event is not an added block.
     pub(crate) fn candidates(&self, allowed: &AllowedValues) -> Option<Vec<&[LogPosition]>> {
         let HeadChange::Added(block) = &self.change else { return None };
-        let (mut best, mut best_count) = (None, usize::MAX);
+        let mut best = None;
+        let mut best_count = usize::MAX;
         // Later topics tend to be more selective, which saves indexing the other fields.
         for (field, values) in allowed.iter().enumerate().rev() {
             if values.is_empty() || best_count == 0 {

@@ -62,7 +62,8 @@ impl Api {
         &self,
         reach: impl FnOnce(&mut Pending, Progress) -> bool,
     ) -> RpcResult<(StateView, Arc<SealedBlock>)> {
-        let (progress, timestamp) = (self.progress(), self.next_timestamp(&self.store.head()));
+        let progress = self.progress();
+        let timestamp = self.next_timestamp(&self.store.head());
         // Held during a build, so that the requests that wait share the next one.
         let mut cached = self.pending_cache.lock();
         let current = cached.take().filter(|pending| pending.block.header.timestamp >= timestamp);
@@ -82,10 +83,12 @@ impl Api {
         &self,
         trial: Option<Arc<blockraft_upstream::Trial>>,
     ) -> RpcResult<Pending> {
-        let (spec, progress) = (self.spec(), self.progress());
+        let spec = self.spec();
+        let progress = self.progress();
         // Head, edits and pool change together under the pool's lock.
         let pool = self.pool.read();
-        let (parent, development) = (self.store.head(), self.store.development());
+        let parent = self.store.head();
+        let development = self.store.development();
         let mut head_view = self.store.view(parent.number)?;
         if let Some(trial) = trial {
             head_view = head_view.with_base(trial);
@@ -154,7 +157,8 @@ impl Api {
     }
 
     fn next_attributes(&self, head: &Header) -> BlockAttributes {
-        let (options, controls) = (self.next_options(), &self.store.development().controls);
+        let options = self.next_options();
+        let controls = &self.store.development().controls;
         BlockAttributes {
             timestamp: self.next_timestamp(head),
             base_fee: controls.next.base_fee,

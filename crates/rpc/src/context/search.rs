@@ -32,7 +32,8 @@ impl Api {
         holds: impl Fn(&StateView) -> RpcResult<bool>,
     ) -> RpcResult<Option<u64>> {
         let holds_at = |number: u64| holds(&self.store.view(number)?);
-        let (mut low, mut high) = (self.store.oldest_state(), self.store.head_number());
+        let mut low = self.store.oldest_state();
+        let mut high = self.store.head_number();
         if !holds_at(high)? {
             return Ok(None);
         }
@@ -44,9 +45,10 @@ impl Api {
         }
         while high - low > 1 {
             let middle = low + (high - low) / 2;
-            match holds_at(middle)? {
-                true => high = middle,
-                false => low = middle,
+            if holds_at(middle)? {
+                high = middle;
+            } else {
+                low = middle;
             }
         }
         Ok(Some(high))

@@ -124,9 +124,10 @@ impl Workers {
         &self,
         work: impl FnOnce(&CancelToken) -> RpcResult<T> + Send + 'static,
     ) -> RpcResult<T> {
-        let (running_ms, error): (_, fn() -> RpcError) = match self.has_long_calls {
-            true => (RPC_READ_TIMEOUT_MS, read_timeout_error),
-            false => (RPC_EVM_TIMEOUT_MS, timeout_error),
+        let (running_ms, error): (_, fn() -> RpcError) = if self.has_long_calls {
+            (RPC_READ_TIMEOUT_MS, read_timeout_error)
+        } else {
+            (RPC_EVM_TIMEOUT_MS, timeout_error)
         };
         self.calls.run(running_ms, Box::new(work), error).await
     }

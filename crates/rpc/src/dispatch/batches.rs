@@ -66,7 +66,9 @@ impl<S: Service> RpcServiceT for Batches<S> {
         let connection = batch.extensions().get::<Arc<Connection>>().cloned();
         let (ids, entries) = batch.into_iter().map(with_response_id).unzip();
         let mut responses = Responses::new(ids, self.response_bytes_max, connection);
-        let (inner, routes, time) = (self.inner.clone(), self.routes.clone(), self.timeout);
+        let inner = self.inner.clone();
+        let routes = self.routes.clone();
+        let time = self.timeout;
         async move {
             let ran = timeout(time, run(&inner, &routes, entries, &mut responses)).await;
             if let Err(error) = ran.unwrap_or_else(|_| Err(read_timeout_error())) {

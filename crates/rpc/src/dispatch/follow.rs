@@ -64,7 +64,8 @@ fn as_pending(mut transaction: Value) -> Value {
 
 /// Returns the upstream's suggestion, which is requested once for each head.
 async fn fee(api: &Api, follower: &dyn FollowBackend, call: Call) -> Option<Value> {
-    let (head, method) = (api.store.head().hash(), call.method.clone());
+    let head = api.store.head().hash();
+    let method = call.method.clone();
     let cached = api.upstream_fees.lock().get(&method).filter(|(at, _)| *at == head).cloned();
     if let Some((_, fee)) = cached {
         return Some(fee);

@@ -314,7 +314,8 @@ impl<S: Service> RpcServiceT for Fork<S> {
             is_routed.then_some((base, route))
         });
         let Some((base, route)) = routed else { return Either::Left(self.inner.call(request)) };
-        let (fork, declaration) = (self.clone(), route.declaration);
+        let fork = self.clone();
+        let declaration = route.declaration;
         let bytes_max = route.response_bytes_max;
         Either::Right(Box::pin(async move {
             let params = request.params.as_deref().map_or("[]", RawValue::get);

@@ -30,8 +30,10 @@ impl MemberCalls {
         // Boxed so that the crates of callers do not compile the dispatcher again.
         Box::pin(async move {
             // The caller runs beside Raft's tasks, and a response may hold the logs of many blocks.
-            let (dispatcher, filters) = (self.0.upgrade()?, self.1.upgrade()?);
-            let (runtime, request) = (dispatcher.api.workers.runtime.clone(), request.to_owned());
+            let dispatcher = self.0.upgrade()?;
+            let filters = self.1.upgrade()?;
+            let runtime = dispatcher.api.workers.runtime.clone();
+            let request = request.to_owned();
             let task = runtime.spawn(async move {
                 let Ok(call) = serde_json::from_str::<Request<'_>>(&request) else {
                     return filters.respond(&request).await;

@@ -74,7 +74,8 @@ impl<S: Service> RpcServiceT for Metrics<S> {
     type BatchResponse = Vec<MethodResponse>;
 
     fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
-        let (series, started) = (self.start(&request.method), Instant::now());
+        let series = self.start(&request.method);
+        let started = Instant::now();
         self.inner.call(request).map(move |response| {
             if let Some(series) = series {
                 series.end(&response, started.elapsed().as_secs_f64());

@@ -107,7 +107,8 @@ fn entry<'a>(text: &'a [u8], message: Option<&Arc<Message>>) -> Entry<'a> {
         }
         return Err(invalid(id.and_then(|field| ids::parse(field.id.get())), "invalid request"));
     };
-    let (jsonrpc, params) = (TwoPointZero, params.map(Cow::Borrowed));
+    let jsonrpc = TwoPointZero;
+    let params = params.map(Cow::Borrowed);
     let mut extensions = Extensions::new();
     if let Some(message) = message {
         extensions.insert(message.clone());

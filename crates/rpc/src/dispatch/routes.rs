@@ -31,7 +31,8 @@ pub(super) fn routes(module: &Module, response_bytes_max: usize) -> Routes {
             ResponseLimit::Standard => response_bytes_max,
             ResponseLimit::WholeBlock => response_bytes_max.max(RPC_BLOCK_RESPONSE_BYTES_MAX),
         };
-        let (declaration, needs_permit) = (method.declaration, method.has_long_responses);
+        let declaration = method.declaration;
+        let needs_permit = method.has_long_responses;
         (name, Route { declaration, callback, needs_permit, response_bytes_max })
     });
     routes.collect()

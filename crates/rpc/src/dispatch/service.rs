@@ -84,7 +84,8 @@ impl RpcServiceT for MethodService {
                 Either::Left(ready(call(id, params, bytes_max, extensions)))
             }
             MethodCallback::Async(call) => {
-                let (id, params) = (id.into_owned(), params.into_owned());
+                let id = id.into_owned();
+                let params = params.into_owned();
                 let follower_route = route.declaration.follower;
                 let may_forward = follow::may_ask_upstream(follower_route)
                     && self.api.backend.follower().is_some()

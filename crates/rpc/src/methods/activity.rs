@@ -60,7 +60,8 @@ fn describe(
     block: &Arc<SealedBlock>,
     cancel: &CancelToken,
 ) -> RpcResult<Vec<ActivityLine>> {
-    let (count, mut lines) = (block.transactions.len(), Vec::new());
+    let count = block.transactions.len();
+    let mut lines = Vec::new();
     let is_call = |index: usize| {
         let tx = &block.transactions[index];
         tx.is_create() || !tx.input().is_empty() || block.gas_used_by(index) > 21_000
@@ -79,7 +80,9 @@ fn describe(
     } else {
         lines.extend((0..count).map(|index| transaction_line(block, index, None)));
     }
-    let (number, hash, gas) = (block.number(), block.hash(), block.header.gas_used);
+    let number = block.number();
+    let hash = block.hash();
+    let gas = block.header.gas_used;
     let noun = if count == 1 { "transaction" } else { "transactions" };
     let summary = format!("block {number} {hash} {count} {noun} gas {gas}");
     lines.push(ActivityKind::Summary.line(summary));

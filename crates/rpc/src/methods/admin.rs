@@ -24,7 +24,8 @@ fn node_info(api: &Api) -> Value {
     let own = cluster.members.iter().find(|member| member.id == cluster.node_id);
     let listen = own.map_or("", |member| &member.raft_addr);
     let (ip, port) = listen.rsplit_once(':').unwrap_or((listen, "0"));
-    let (head, genesis) = (api.store.head(), api.store.genesis());
+    let head = api.store.head();
+    let genesis = api.store.genesis();
     json!({
         "id": cluster.node_id.to_string(),
         "name": api.client_version,

@@ -159,7 +159,8 @@ fn register_blocks(module: &mut Module) {
         "hardhat_mine",
         TEST_COMMAND,
         |api, (blocks, interval): MineParams| async move {
-            let (blocks, interval) = (blocks.map_or(1, u64::from), interval.map_or(1, u64::from));
+            let blocks = blocks.map_or(1, u64::from);
+            let interval = interval.map_or(1, u64::from);
             // On Hardhat the first block is later than its parent, too.
             let behind =
                 api.store.head().timestamp.saturating_add(1).saturating_sub(api.chain_seconds()?);
@@ -266,7 +267,8 @@ fn register_time(module: &mut Module) {
         /// A later time is in milliseconds, as Ganache has it.
         const SECONDS_MAX: u64 = 100_000_000_000;
         let time = if time > SECONDS_MAX { time / 1000 } else { time };
-        let (before, last) = (api.chain_seconds()?, api.store.head().timestamp);
+        let before = api.chain_seconds()?;
+let last = api.store.head().timestamp;
         if time < last && !api.spec().rules().allows_past_timestamps {
             let text = format!("time {time} is before that of the last block, {last}: only `blockraft anvil` goes back");
             return Err(RpcError::invalid_params(text));
@@ -443,9 +445,10 @@ impl Param for MineOptions {
             timestamp: Option<Quantity>,
             blocks: Option<Quantity>,
         }
-        let Fields { timestamp, blocks } = match json.starts_with('{') {
-            true => Param::decode(index, json)?,
-            false => Fields { timestamp: Param::decode(index, json)?, blocks: None },
+        let Fields { timestamp, blocks } = if json.starts_with('{') {
+            Param::decode(index, json)?
+        } else {
+            Fields { timestamp: Param::decode(index, json)?, blocks: None }
         };
         Ok(Self { timestamp: timestamp.map(u64::from), blocks: blocks.map(u64::from) })
     }
@@ -456,9 +459,10 @@ struct Addresses(Vec<Address>);
 
 impl Param for Addresses {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
-        Ok(Self(match json.starts_with('[') {
-            true => Param::decode(index, json)?,
-            false => vec![Param::decode(index, json)?],
+        Ok(Self(if json.starts_with('[') {
+            Param::decode(index, json)?
+        } else {
+            vec![Param::decode(index, json)?]
         }))
     }
 }
@@ -517,7 +521,8 @@ async fn reorganise(
         let text = format!("block {block} is not among the {depth} new ones, counted from 0");
         return Err(RpcError::invalid_params(text));
     }
-    let (head, was_instant) = (api.store.head().hash(), api.makes_instant_blocks());
+    let head = api.store.head().hash();
+    let was_instant = api.makes_instant_blocks();
     api.set(Control::Automine(false)).await?;
     let made = async {
         api.develop(Command::Rollback { depth }).await?;
@@ -557,9 +562,10 @@ pub(super) struct IntervalSeconds(pub(super) u64);
 
 impl Param for IntervalSeconds {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
-        Ok(Self(match json.starts_with('[') {
-            true => IntervalMs::decode(index, json)?.0,
-            false => Quantity::decode(index, json)?.0.min(u32::MAX.into()) * 1000,
+        Ok(Self(if json.starts_with('[') {
+            IntervalMs::decode(index, json)?.0
+        } else {
+            Quantity::decode(index, json)?.0.min(u32::MAX.into()) * 1000
         }))
     }
 }

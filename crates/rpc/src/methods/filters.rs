@@ -319,11 +319,13 @@ fn has_events(response: &RawValue) -> bool {
 
 /// The first transactions or their hashes, as many as fit into a poll and at least one.
 fn pending_that_fit(unread: &[Transaction], full: bool) -> RpcResult<Vec<Box<RawValue>>> {
-    let (mut answer, mut bytes) = (Vec::new(), 0);
+    let mut answer = Vec::new();
+    let mut bytes = 0;
     for tx in unread {
-        let json = match full {
-            true => raw_json(&convert::pending_transaction(tx))?,
-            false => raw_json(tx.tx_hash())?,
+        let json = if full {
+            raw_json(&convert::pending_transaction(tx))?
+        } else {
+            raw_json(tx.tx_hash())?
         };
         bytes += json.get().len() + 1;
         if bytes > POLL_BYTES_MAX && !answer.is_empty() {
@@ -354,7 +356,8 @@ mod tests {
 
     #[test]
     fn idle_filter_is_expired_and_unsubscribed() {
-        let (filters, pending) = (Filters::default(), broadcast::Sender::new(1));
+        let filters = Filters::default();
+        let pending = broadcast::Sender::new(1);
         let kind =
             Kind::Pending { position: filters.arrivals.lock().subscribe(&pending), full: false };
         let used_at = Instant::now();

@@ -170,7 +170,8 @@ impl Weights {
         if upper_bound.iter().sum::<usize>() <= value_count_max(json.len()) {
             return false;
         }
-        let (mut count, mut is_in_string) = (0, false);
+        let mut count = 0;
+        let mut is_in_string = false;
         let mut bytes = json.bytes();
         while let Some(byte) = bytes.next() {
             match byte {

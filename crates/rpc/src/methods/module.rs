@@ -354,7 +354,9 @@ fn binder(run: Run, handler: Arc<Handler>) -> Arc<Binder> {
 
 fn async_binder(handler: Arc<AsyncHandler>) -> Arc<Binder> {
     Arc::new(move |services| {
-        let (api, services, handler) = (services.api().clone(), services.clone(), handler.clone());
+        let api = services.api().clone();
+        let services = services.clone();
+        let handler = handler.clone();
         MethodCallback::Async(Arc::new(move |id, params, _, bytes_max, _| {
             handler(&services, api.clone(), &params, Responder::new(id.clone(), bytes_max))
                 .unwrap_or_else(|error| ready(error.into_response(id)).boxed())
@@ -431,7 +433,9 @@ impl Method {
         if let Run::Search(is_small) = self.run
             && workers.is_busy(ReadClass::General)
         {
-            let (method, params, responder) = (self.clone(), params.clone(), responder.clone());
+            let method = self.clone();
+            let params = params.clone();
+            let responder = responder.clone();
             let search = workers.read_as(ReadClass::SmallSearch, move |cancel| {
                 let is_small = is_small(&method.api, &params, cancel);
                 Ok(is_small.then(|| method.handle(&params, cancel, &responder)))

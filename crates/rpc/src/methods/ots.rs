@@ -269,7 +269,8 @@ pub(crate) fn entry(call: TransactionTrace) -> Option<TraceEntry> {
             (kind, action.from, created.unwrap_or_default(), Some(action.value), action.init)
         }
         Action::Selfdestruct(action) => {
-            let (from, to) = (action.address, action.refund_address);
+            let from = action.address;
+            let to = action.refund_address;
             ("SELFDESTRUCT", from, to, Some(action.balance), Bytes::new())
         }
         Action::Reward(_) => return None,
@@ -383,7 +384,8 @@ fn search(
     enough: usize,
     cancel: &CancelToken,
 ) -> RpcResult<(Vec<BlockMatches>, bool)> {
-    let (mut found, mut count) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut count = 0;
     let started = Instant::now();
     for number in api.store.blocks_with_account(address, blocks, order)? {
         if is_page_complete(count, enough, started.elapsed()) {
@@ -475,7 +477,8 @@ fn page(
     found: Vec<BlockMatches>,
     (first_page, last_page): (bool, bool),
 ) -> RpcResult<FoundTransactions> {
-    let (mut txs, mut receipts) = (Vec::new(), Vec::new());
+    let mut txs = Vec::new();
+    let mut receipts = Vec::new();
     for (block, indices) in &found {
         let mut log_count = 0;
         let mut count_logs = |receipt: &Receipt| {
@@ -537,7 +540,8 @@ mod tests {
 
     #[test]
     fn slow_otterscan_search_returns_a_partial_but_nonempty_page() {
-        let (early, late) = (Duration::ZERO, SEARCH_TIME);
+        let early = Duration::ZERO;
+        let late = SEARCH_TIME;
         for (count, elapsed, expected) in
             [(25, early, true), (1, early, false), (1, late, true), (0, late, false)]
         {

@@ -51,7 +51,8 @@ fn build(
         exact_gas_limit: false,
         difficulty: None,
     };
-    let (spec, withdrawals) = (api.spec(), &attributes.withdrawals);
+    let spec = api.spec();
+    let withdrawals = &attributes.withdrawals;
     let candidates = match &given {
         Some(raw) => {
             check_transaction_count(2, raw.len(), raw.iter().map(|tx| tx.len()).sum())?;

@@ -144,9 +144,10 @@ pub(super) fn refuse_known(api: &Api, hash: &B256) -> RpcResult<()> {
     // After `anvil_setNonce` has lowered the sender's nonce, the transaction is valid again.
     let tx = included.transaction;
     let sender = api.store.view(api.store.head_number())?.account(tx.signer())?;
-    match tx.nonce() < sender.unwrap_or_default().nonce {
-        true => Err(RpcError::server("nonce too low").with_kind(ErrorKind::NonceTooLow)),
-        false => Ok(()),
+    if tx.nonce() < sender.unwrap_or_default().nonce {
+        Err(RpcError::server("nonce too low").with_kind(ErrorKind::NonceTooLow))
+    } else {
+        Ok(())
     }
 }
 
@@ -166,12 +167,13 @@ pub(super) async fn sign_transaction(
             let from = request.from.unwrap_or_default();
             // Only an unsigned transaction may come without its blobs.
             let lacks_blobs = request.blob_versioned_hashes.is_some() && request.sidecar.is_none();
-            let signer = match unsigned || lacks_blobs && signing.impersonates(&from) {
-                true => None,
-                false => match signing.wallet.signer(from) {
+            let signer = if unsigned || lacks_blobs && signing.impersonates(&from) {
+                None
+            } else {
+                match signing.wallet.signer(from) {
                     Err(_) if signing.impersonates(&from) => None,
                     signer => Some(signer?),
-                },
+                }
             };
             let request =
                 signing.rules.complete_request.unwrap_or(complete)(&signing, request, cancel)?;

@@ -84,7 +84,8 @@ mod tests {
 
     /// The time to drain at `now_ms`, after probes at these times.
     fn drained(asked_ms: &[u64], now_ms: u64) -> u128 {
-        let (start, probes) = (Instant::now(), Probes::default());
+        let start = Instant::now();
+        let probes = Probes::default();
         let at = |ms| start + Duration::from_millis(ms);
         asked_ms.iter().for_each(|ms| probes.record_probe(at(*ms)));
         let time = probes.begin_drain(Drain::Noticed, at(now_ms));

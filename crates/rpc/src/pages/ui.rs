@@ -200,7 +200,9 @@ mod tests {
 
     /// A signature without the names of its parameters.
     fn types_of(signature: &str) -> String {
-        let (mut types, mut is_name, mut is_start) = (String::new(), false, true);
+        let mut types = String::new();
+        let mut is_name = false;
+        let mut is_start = true;
         for c in signature.chars() {
             match c {
                 '(' | ')' | ',' => {

@@ -93,10 +93,8 @@ impl HttpFilter {
             "/readyz" => {
                 self.probes.record_probe(Instant::now());
                 let health = health::check(&self.api, &self.probes);
-                let status = match health.ready {
-                    true => StatusCode::OK,
-                    false => StatusCode::SERVICE_UNAVAILABLE,
-                };
+                let status =
+                    if health.ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
                 let body = serde_json::to_string(&health).expect("plain fields serialise");
                 let mut response = page(status, "application/json", body);
                 self.serve_forwarder(request.headers(), response.headers_mut());

@@ -38,7 +38,8 @@ pub(super) fn accept(
     session: &Arc<Session>,
     mut text: RequestText,
 ) -> BoxFuture<'static, ()> {
-    let (port, session) = (port.clone(), session.clone());
+    let port = port.clone();
+    let session = session.clone();
     match take_line(&mut text.bytes) {
         Some(ToMember::Request(stamp)) => respond(port, session, stamp, text).boxed(),
         Some(ToMember::Resume { id, cursor }) => {

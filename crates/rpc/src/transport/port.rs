@@ -348,7 +348,8 @@ async fn answer_beacon(
     request: HttpRequest,
     connection: &Arc<Connection>,
 ) -> HttpResponse {
-    let (api, (head, _)) = (port.filter.api.clone(), request.into_parts());
+    let api = port.filter.api.clone();
+    let (head, _) = request.into_parts();
     let _busy = connection.begin_call();
     let read = move || Ok(beacon::respond(&api, &blobs, &head.uri, &head.headers));
     match port.filter.api.workers.read(read).await {
@@ -381,9 +382,10 @@ async fn long_response(
         };
         let class =
             if text.len() < GZIP_BULK_BYTES_MIN { ReadClass::General } else { ReadClass::Bulk };
-        let bytes = match compresses {
-            true => port.filter.api.workers.read_as(class, move |_| Ok(encode(text))).await,
-            false => Ok(text),
+        let bytes = if compresses {
+            port.filter.api.workers.read_as(class, move |_| Ok(encode(text))).await
+        } else {
+            Ok(text)
         };
         match bytes {
             Ok(bytes) => {

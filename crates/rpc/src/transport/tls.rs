@@ -154,7 +154,8 @@ mod tests {
 
     fn made() -> Certificate {
         let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("made");
-        let (chain, key) = (made.cert.pem(), made.signing_key.serialize_pem());
+        let chain = made.cert.pem();
+        let key = made.signing_key.serialize_pem();
         Certificate { chain: chain.into(), key: key.into() }
     }
 

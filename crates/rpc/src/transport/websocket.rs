@@ -154,8 +154,8 @@ pub(super) async fn run<F: Future<Output = ()> + Send + 'static>(
                 let Some(code) = error.close_code() else { return };
                 if let FrameError::TooLong(bytes_max) = error {
                     // No client can match this error to its call, but all fail their calls at the close.
-                    let (session, text) =
-                        (session.clone(), error_response(RpcError::request_too_big(bytes_max)));
+                    let session = session.clone();
+                    let text = error_response(RpcError::request_too_big(bytes_max));
                     running.spawn(async move { session.send(text).await });
                 }
                 break CloseFrame::new(code, &error.to_string()).0;

@@ -121,7 +121,8 @@ async fn receipt_logs_include_their_block_positions() {
     let contract = node.deploy(0, STORE);
     let block =
         node.append(&[transfer(1, 5), call(2, contract, &[1; 32]), call(3, contract, &[2; 32])]);
-    let (hash, receipt) = (block.transactions[2].tx_hash(), &block.receipts[2]);
+    let hash = block.transactions[2].tx_hash();
+    let receipt = &block.receipts[2];
     let place = json!({
         "blockHash": block.hash(), "blockNumber": "0x2",
         "transactionHash": hash, "transactionIndex": "0x2",

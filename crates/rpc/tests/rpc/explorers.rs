@@ -18,7 +18,8 @@ async fn otterscan_finds_blocks_and_accounts() {
     let node = node().await;
     let store = node.deploy(0, STORE);
     let txs = [transfer(1, 7), call(2, store, &[0x11; 32])];
-    let (hash, block) = (json!(txs[1].tx_hash()), node.append(&txs));
+    let hash = json!(txs[1].tx_hash());
+    let block = node.append(&txs);
     let created = json!(node.store.block(1).unwrap().unwrap().transactions[0].tx_hash());
     let client = node.client;
     assert_eq!(client.result("ots_getApiLevel", json!([])).await, 8);
@@ -242,7 +243,9 @@ async fn log_queries_by_address_have_no_block_range_limit() {
     for _ in 0..RPC_LOGS_BLOCK_RANGE_MAX {
         last = Header { number: last.number + 1, parent_hash: last.hash(), ..Header::default() }
             .seal_slow();
-        let (header, transactions, receipts) = (last.clone(), Vec::new(), Vec::new());
+        let header = last.clone();
+        let transactions = Vec::new();
+        let receipts = Vec::new();
         let block =
             SealedBlock { header, transactions, receipts, ommers: Vec::new(), withdrawals: None };
         let block =

@@ -118,7 +118,8 @@ async fn serve(
 ) -> Node {
     let pool = Arc::new(RwLock::new(Pool::new()));
     let (submissions, submitted) = mpsc::channel(64);
-    let (heads, pending) = (broadcast::channel(64).0, broadcast::channel(64).0);
+    let heads = broadcast::channel(64).0;
+    let pending = broadcast::channel(64).0;
     let (cluster, watched) = watch::channel(cluster_status());
     let log_index = Arc::new(RwLock::new(1));
 
@@ -378,7 +379,8 @@ fn admit_decoded(
     pool: &RwLock<Pool>,
     log_index: &RwLock<u64>,
 ) -> Result<Transaction, SubmitError> {
-    let (head, genesis) = (store.head(), store.genesis());
+    let head = store.head();
+    let genesis = store.genesis();
     let rules = AdmissionRules::at(&genesis.spec, &head, &genesis.options);
     let view = store.view(head.number).expect("the head has a state");
     let account_of = |address| -> Account {

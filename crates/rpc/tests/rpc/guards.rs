@@ -91,7 +91,8 @@ async fn oversized_request_receives_a_readable_error() {
 async fn abandoned_filters_are_evicted_for_new_ones() {
     let node = node().await;
     let new = || node.client.result("eth_newBlockFilter", json!([]));
-    let (polled, forgotten) = (new().await, new().await);
+    let polled = new().await;
+    let forgotten = new().await;
     for count in 0..RPC_FILTER_COUNT_MAX {
         new().await;
         if count % 100 == 0 {
@@ -145,8 +146,8 @@ async fn stopping_node_reports_shutdown_then_closes_websockets() {
 #[tokio::test]
 async fn https_is_served_with_a_certificate() {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("made");
-    let (chain, key) =
-        (made.cert.pem().into_bytes(), made.signing_key.serialize_pem().into_bytes());
+    let chain = made.cert.pem().into_bytes();
+    let key = made.signing_key.serialize_pem().into_bytes();
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(&chain).expect("PEM")).expect("a certificate");
     let certificate = Certificate { chain, key };

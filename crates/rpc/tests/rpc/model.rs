@@ -49,7 +49,8 @@ impl Generator {
         let seed =
             std::env::var("BLOCKRAFT_READS_SEED").map_or(1, |seed| seed.parse().expect("a number"));
         eprintln!("BLOCKRAFT_READS_SEED={seed}");
-        let (rng, contracts) = (SmallRng::seed_from_u64(seed), vec![node.deploy(0, MIXER)]);
+        let rng = SmallRng::seed_from_u64(seed);
+        let contracts = vec![node.deploy(0, MIXER)];
         Self { rng, alice: alice().address(), contracts, nonces: BTreeMap::new() }
     }
 
@@ -90,7 +91,8 @@ impl Generator {
     /// Returns a call, a creation, or a change of Alice's delegation.
     fn transaction(&mut self, node: &Node, input_len: usize) -> Transaction {
         let sender = self.pick(&[self.alice, CAROL, BOB, BOB, BOB, BOB]);
-        let (nonce, to) = (self.take_nonce(node, sender), self.account());
+        let nonce = self.take_nonce(node, sender);
+        let to = self.account();
         let mut tx = self.call(nonce, to, input_len);
         match self.rng.random_range(0..8) {
             0 => {
@@ -160,7 +162,8 @@ fn prestate_tracer() -> Value {
 
 impl Expected {
     async fn of(node: &Node, number: u64) -> Self {
-        let (client, id) = (&node.client, U64::from(number));
+        let client = &node.client;
+        let id = U64::from(number);
         Self {
             block: node.store.block(number).expect("readable").expect("a block"),
             transactions:
@@ -209,7 +212,8 @@ impl Expected {
 }
 
 async fn check_transaction(node: &Node, expected: &Expected, index: usize) {
-    let (client, tx) = (&node.client, &expected.transactions[index]);
+    let client = &node.client;
+    let tx = &expected.transactions[index];
     let position = json!([expected.id(), U64::from(index)]);
     assert_eq!(client.result("eth_getTransactionByBlockNumberAndIndex", position).await, *tx);
     let Some(sent) = expected.block.transactions.get(index) else { return };
@@ -257,7 +261,9 @@ async fn check_code(node: &Node, account: Address, block: U64) {
 }
 
 async fn check_range(node: &Node, generator: &mut Generator, blocks: &[Expected]) {
-    let (client, first, last) = (&node.client, &blocks[0], &blocks[blocks.len() - 1]);
+    let client = &node.client;
+    let first = &blocks[0];
+    let last = &blocks[blocks.len() - 1];
     let mut filter = generator.log_filter();
     let mut by_hash = filter.clone();
     by_hash["blockHash"] = json!(first.block.hash());
@@ -346,13 +352,14 @@ async fn rpc_reads_match_the_model_across_sealing_pruning_reverts_and_restarts()
 #[tokio::test]
 async fn log_subscriptions_match_a_full_scan_across_reverts() {
     let node = node().await;
-    let (mut generator, client) = (Generator::new(&node), connect(&node).await);
+    let mut generator = Generator::new(&node);
+    let client = connect(&node).await;
     let mut subscriptions = Vec::new();
     for _ in 0..20 {
         let filter = generator.log_filter();
         subscriptions.push((subscribe(&client, vec![json!("logs"), filter.clone()]).await, filter));
-        let (expected, is_reverted) =
-            (generator.append(&node).await, generator.rng.random_ratio(1, 3));
+        let expected = generator.append(&node).await;
+        let is_reverted = generator.rng.random_ratio(1, 3);
         if is_reverted {
             node.unwind_block();
         }
@@ -373,15 +380,19 @@ async fn incremental_pending_state_matches_a_fresh_build() {
     let mut generator = Generator::new(&node);
     // Uses all of its gas, so that the block fills up.
     let burner = node.deploy(1, "fe");
-    let (genesis, head, mixer) = (node.store.genesis(), node.store.head(), generator.contracts[0]);
-    let (senders, gas_limit) = ([generator.alice, BOB, CAROL], genesis.block_gas_limit());
+    let genesis = node.store.genesis();
+    let head = node.store.head();
+    let mixer = generator.contracts[0];
+    let senders = [generator.alice, BOB, CAROL];
+    let gas_limit = genesis.block_gas_limit();
     let attributes = BlockAttributes {
         timestamp: NOW,
         gas_limit,
         fee_recipient: genesis.options.fee_recipient,
         ..BlockAttributes::default()
     };
-    let (state, mut left_out) = (node.store.view(head.number).unwrap(), 0);
+    let state = node.store.view(head.number).unwrap();
+    let mut left_out = 0;
     for round in 0.. {
         for _ in 0..generator.pick(&[1, 1, 3]) {
             let sender = generator.pick(&senders);

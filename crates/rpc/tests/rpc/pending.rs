@@ -10,7 +10,8 @@ const CLOCK: &str = "0x435f524260205260405ff3";
 #[tokio::test]
 async fn pending_state_includes_pooled_transactions() {
     let node = node().await;
-    let (store, client) = (node.deploy(0, STORE), node.client);
+    let store = node.deploy(0, STORE);
+    let client = node.client;
     let word = B256::with_last_byte(9);
     for (nonce, balance) in [(1, "0x7"), (2, "0xe")] {
         client.result("eth_sendRawTransaction", json!([raw(&payment(nonce, NOBODY, 7))])).await;
@@ -31,7 +32,8 @@ async fn pending_state_includes_pooled_transactions() {
 #[tokio::test]
 async fn estimates_and_pending_calls_use_the_next_block_number_and_timestamp() {
     let node = node().await;
-    let (clock, client) = (node.deploy(0, CLOCK), node.client);
+    let clock = node.deploy(0, CLOCK);
+    let client = node.client;
     let seen = client.result("eth_call", json!([{"to": clock}, "pending"])).await;
     assert_eq!(seen, format!("0x{:064x}{NOW:064x}", 2));
     // Reverts while the block's time is below `NOW`.

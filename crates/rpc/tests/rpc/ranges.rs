@@ -23,7 +23,8 @@ async fn storage_range_returns_the_state_before_a_transaction() {
     node.append(&[call(1, store, &set(1, 7))]);
     let block = node.append(&[call(2, store, &set(2, 8)), call(3, store, &set(1, 0))]);
     // In the order of their hashes slot 2 is the first.
-    let (one, two) = (keccak256(word(1)), keccak256(word(2)));
+    let one = keccak256(word(1));
+    let two = keccak256(word(2));
     let page = |slot: u8, value: u8, next: Option<B256>| {
         let entry = json!({"key": word(slot), "value": word(value)});
         json!({"storage": {keccak256(word(slot)).to_string(): entry}, "nextKey": next})

@@ -11,7 +11,9 @@ fn number(value: &Value) -> u64 {
 #[tokio::test]
 async fn original_precompile_addresses_stay_warm_after_a_move_override() {
     let node = node().await;
-    let (identity, moved, reader) = (Address::with_last_byte(4), Address::repeat_byte(4), NOBODY);
+    let identity = Address::with_last_byte(4);
+    let moved = Address::repeat_byte(4);
+    let reader = NOBODY;
     let read = |address: Address| json!({"to": reader, "input": address.into_word()});
     let block = json!({
         "stateOverrides": {

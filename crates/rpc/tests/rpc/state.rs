@@ -9,7 +9,8 @@ async fn state_reads_use_the_requested_block() {
     let block = node.append(&[transfer(0, 5)]);
     let start = json!("0x21e19e0c9bab2400000");
     let after = json!("0x21e19e0c9bab2400005");
-    let (latest, hash) = (json!("latest"), json!(block.hash()));
+    let latest = json!("latest");
+    let hash = json!(block.hash());
     let genesis = json!(node.store.header(0).unwrap().unwrap().hash());
     let rows: [(Value, &Value); 10] = [
         (json!([BOB]), &after),

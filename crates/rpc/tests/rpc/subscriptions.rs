@@ -63,7 +63,8 @@ async fn reorged_logs_are_redelivered_as_removed() {
     let block = node.append(&[call(1, store, &[5; 32]), call(2, store, &[6; 32])]);
     node.remove(block);
     node.append(&[]);
-    let (first, second) = (next(&mut logs).await, next(&mut logs).await);
+    let first = next(&mut logs).await;
+    let second = next(&mut logs).await;
     for mut log in [second, first] {
         assert_eq!(log["removed"], false);
         log["removed"] = true.into();

@@ -217,7 +217,8 @@ async fn parity_traces_match_openethereum() {
     // Calls the other one with nothing.
     let caller = node.deploy(1, &format!("0x5f5f5f5f5f73{}5af100", hex::encode(store)));
     let txs = [transfer(2, 1), call(3, caller, &[])];
-    let (hash, block) = (txs[1].tx_hash(), node.append(&txs));
+    let hash = txs[1].tx_hash();
+    let block = node.append(&txs);
     let client = node.client;
 
     let calls = client.result("trace_transaction", json!([hash])).await;

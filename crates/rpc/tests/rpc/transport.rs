@@ -408,9 +408,10 @@ async fn long_responses_are_compressed_on_request() {
         .await;
         assert_eq!(head.contains("content-encoding: gzip"), is_compressed, "{accepted}");
         let mut text = String::new();
-        match is_compressed {
-            true => GzDecoder::new(&body[..]).read_to_string(&mut text).expect("gzip"),
-            false => Read::read_to_string(&mut &body[..], &mut text).expect("text"),
+        if is_compressed {
+            GzDecoder::new(&body[..]).read_to_string(&mut text).expect("gzip")
+        } else {
+            Read::read_to_string(&mut &body[..], &mut text).expect("text")
         };
         assert_eq!(text, node.client.post(request).await.body);
     }

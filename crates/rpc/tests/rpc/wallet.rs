@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 #[tokio::test]
 async fn send_transaction_fills_missing_fields_and_signs() {
     let node = node_with(|config| config.signers.push(alice())).await;
-    let (client, from) = (node.client, alice().address());
+    let client = node.client;
+    let from = alice().address();
     assert_eq!(client.result("eth_accounts", json!([])).await, json!([format!("{from:#x}")]));
     for nonce in 0..2 {
         let request = json!([{"from": from, "to": BOB, "value": "0x5"}]);
@@ -29,7 +30,8 @@ async fn send_transaction_fills_missing_fields_and_signs() {
 #[tokio::test]
 async fn only_node_managed_accounts_can_sign_messages() {
     let node = node_with(|config| config.signers.push(alice())).await;
-    let (client, from) = (node.client, alice().address());
+    let client = node.client;
+    let from = alice().address();
     let signature = client.result("eth_sign", json!([from, "0x6869"])).await;
     assert_eq!(client.result("personal_sign", json!(["0x6869", from, ""])).await, signature);
     let signature: Bytes = serde_json::from_value(signature).unwrap();
@@ -63,7 +65,8 @@ async fn only_node_managed_accounts_can_sign_messages() {
 #[tokio::test]
 async fn hex_like_strings_are_accepted_in_typed_data_and_tracer_configs() {
     let node = node_with(|config| config.signers.push(alice())).await;
-    let (client, from) = (node.client, alice().address());
+    let client = node.client;
+    let from = alice().address();
     let fields = json!([{"name": "id", "type": "string"}, {"name": "amount", "type": "uint256"}]);
     let data = json!({
         "types": {"EIP712Domain": [], "Order": fields}, "primaryType": "Order", "domain": {},

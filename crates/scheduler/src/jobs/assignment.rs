@@ -83,7 +83,8 @@ impl JobTracker {
             return;
         }
         self.start_own(out);
-        let (speeds, workers) = (&self.speeds, &self.workers);
+        let speeds = &self.speeds;
+        let workers = &self.workers;
         if let Some(open) = self.open.as_mut().filter(|open| open.own_load() == 0) {
             let slots = self.slots as u64;
             open.on_node_idle(

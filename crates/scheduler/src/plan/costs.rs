@@ -206,7 +206,9 @@ impl CostModel {
         transactions: impl Iterator<Item = &'a Transaction> + Clone,
         time: RunTime,
     ) {
-        let (mut all_ns, mut calls_ns, mut calls_gas) = (0, 0, 0);
+        let mut all_ns = 0;
+        let mut calls_ns = 0;
+        let mut calls_gas = 0;
         for tx in transactions.clone() {
             let kind = CallKind::of(tx);
             let Cost { run_ns: cost_ns, gas, .. } = self.predict(tx);

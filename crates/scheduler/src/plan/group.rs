@@ -35,7 +35,8 @@ impl Conflicts {
     pub(super) fn new(fingerprints: &Lists, costs_ns: Vec<u64>) -> Self {
         let mut numbers: HashMap<u32, u32> =
             HashMap::with_capacity_and_hasher(costs_ns.len(), Default::default());
-        let (mut keys, mut key_costs_ns) = (Lists::default(), Vec::new());
+        let mut keys = Lists::default();
+        let mut key_costs_ns = Vec::new();
         for (own, cost_ns) in fingerprints.iter().zip(&costs_ns) {
             keys.push(own.iter().map(|fingerprint| {
                 let key = *numbers.entry(*fingerprint).or_insert_with(|| {
@@ -87,7 +88,8 @@ impl Conflicts {
         for (key_cost_ns, previous, index) in links {
             sets.join(previous, index, if key_cost_ns > bound_ns { u64::MAX } else { bound_ns });
         }
-        let (mut groups, mut positions) = (Vec::new(), vec![None; len]);
+        let mut groups = Vec::new();
+        let mut positions = vec![None; len];
         for index in (0..len).filter(|index| self.unplanned.binary_search(index).is_err()) {
             let root = sets.root(index);
             let position = *positions[root].get_or_insert_with(|| {
@@ -146,9 +148,11 @@ impl DisjointSets {
 
     /// Joins two sets unless together they cost more than `bound_ns`. The lower index becomes the root.
     fn join(&mut self, a: usize, b: usize, bound_ns: u64) {
-        let (a, b) = (self.root(a), self.root(b));
+        let a = self.root(a);
+        let b = self.root(b);
         if a != b && self.costs_ns[a] + self.costs_ns[b] <= bound_ns {
-            let (low, high) = (a.min(b), a.max(b));
+            let low = a.min(b);
+            let high = a.max(b);
             self.parents[high] = low;
             self.costs_ns[low] += self.costs_ns[high];
         }

@@ -39,7 +39,8 @@ fn calls(count: u64) -> Vec<Transaction> {
 }
 
 fn payment(from: u64, to: Address) -> Transaction {
-    let (to, value) = (TxKind::Call(to), U256::from(1));
+    let to = TxKind::Call(to);
+    let value = U256::from(1);
     sent_by(from, TxEip1559 { to, value, gas_limit: 21_000, ..TxEip1559::default() })
 }
 
@@ -58,7 +59,9 @@ pub(super) const fn unthrottled(wall_ns: u64) -> RunTime {
 
 /// Returns a planner that has measured one transaction.
 fn measured(tx: Transaction, gas: u64, time: RunTime) -> Planner {
-    let (mut planner, gas_used, own) = (Planner::default(), vec![(0, gas)], vec![(vec![0], time)]);
+    let mut planner = Planner::default();
+    let gas_used = vec![(0, gas)];
+    let own = vec![(vec![0], time)];
     planner.learn(&[tx], &BlockFeedback { gas_used, own, ..BlockFeedback::default() });
     planner
 }

@@ -180,7 +180,8 @@ fn write_sets<'a>(
     transactions: &'a [Transaction],
     writes: &[Write],
 ) -> (Vec<&'a Transaction>, Lists) {
-    let (mut calls, mut sets) = (Vec::new(), Lists::default());
+    let mut calls = Vec::new();
+    let mut sets = Lists::default();
     for own in writes.chunk_by(|a, b| a.0 == b.0) {
         let Some(tx) = transactions.get(own[0].0).filter(|tx| callee(tx).is_some()) else {
             continue;
@@ -199,7 +200,8 @@ fn write_sets<'a>(
 fn sort_by_frequency(sets: &Lists) -> Lists {
     let mut counts: HashMap<u32, u32> = HashMap::default();
     sets.iter().flatten().for_each(|location| *counts.entry(*location).or_default() += 1);
-    let (mut sorted, mut ranked) = (Lists::default(), Vec::new());
+    let mut sorted = Lists::default();
+    let mut ranked = Vec::new();
     for set in sets.iter() {
         ranked.extend(set.iter().map(|location| (Reverse(counts[location]), *location)));
         ranked.sort_unstable();
@@ -211,7 +213,8 @@ fn sort_by_frequency(sets: &Lists) -> Lists {
 /// Leaves each location to the most frequent of a call's hints that predicts it. Otherwise a trader would predict its last pool,
 /// and would join that pool's group to the group of its next one.
 fn attribute_locations(hints: &BlockHints, records: &mut [Record]) {
-    let (mut ranked, mut taken) = (Vec::new(), Vec::new());
+    let mut ranked = Vec::new();
+    let mut taken = Vec::new();
     for own in hints.by_transaction.iter() {
         ranked.extend(own.iter().map(|hint| *hint as usize));
         ranked.sort_by_key(|hint| Reverse(hints.distinct[*hint].call_count));

@@ -217,7 +217,8 @@ fn more_pool_errors() -> Vec<PoolError> {
 fn payload() -> PayloadEntry {
     let BlockEntry { header, receipts, diff, .. } = block();
     let withdrawal = Withdrawal { index: 1, validator_index: 2, address: ALICE, amount: 3 };
-    let (transactions, diff) = (transactions(), Arc::unwrap_or_clone(diff));
+    let transactions = transactions();
+    let diff = Arc::unwrap_or_clone(diff);
     PayloadEntry {
         ommers: Vec::new(),
         header,

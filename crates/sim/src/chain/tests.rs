@@ -16,7 +16,8 @@ const ORIGIN: Origin = Origin { term: 1, proposer: 1 };
 /// Returns a development chain with one instant block, and that block's transaction.
 fn chain() -> (Chain, Transaction) {
     let genesis = small_genesis(true);
-    let (disk, content) = (Disk::new(&genesis), SettingsContent::Genesis(genesis.agreed_options()));
+    let disk = Disk::new(&genesis);
+    let content = SettingsContent::Genesis(genesis.agreed_options());
     let mut chain =
         Chain::open(ChainConfig { genesis, pool_capacity: 32, mutant: None }, disk).unwrap();
     apply(&mut chain, |_| LogEntry::Settings(Box::new(SettingsEntry { after: 0, content })));
@@ -35,7 +36,8 @@ fn next_position(chain: &Chain) -> LogPosition {
 
 /// Applies an entry as a follower, and returns its number of stored steps. Checks that a crash before any of them changes nothing.
 fn apply(chain: &mut Chain, entry: impl FnOnce(&mut Chain) -> LogEntry) -> usize {
-    let (position, bytes) = (next_position(chain), entry(chain).encode());
+    let position = next_position(chain);
+    let bytes = entry(chain).encode();
     chain.own_block = None;
     chain.apply(position, &bytes).unwrap();
     let count = chain.backlog_len();
@@ -133,7 +135,8 @@ fn payload_build_request_is_kept_even_if_its_new_head_is_rejected() {
 #[test]
 fn engine_payload_is_persisted_before_its_raft_entry_is_marked_applied() {
     let (chain, _) = chain();
-    let (hash, parent) = (B256::repeat_byte(1), chain.head().hash());
+    let hash = B256::repeat_byte(1);
+    let parent = chain.head().hash();
     let payload =
         NamedPayload { hash, parent, number: 2, block: Default::default(), access_list: None };
     let found = steps(&chain, LogEntry::NamedPayload(Box::new(payload)));

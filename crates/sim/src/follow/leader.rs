@@ -120,14 +120,16 @@ fn import(
     if parent.number < ledger.head().number {
         unwind(&mut ledger, parent.number);
     }
-    let (mut payloads, mut invalid) = (Vec::new(), None);
+    let mut payloads = Vec::new();
+    let mut invalid = None;
     for number in parent.number + 1..=last {
         let Some(block) = upstream.block(source, number).filter(|_| !rng.chance(30)) else { break };
         let header = block.header.inner().clone();
         if header.parent_hash != ledger.head().hash() {
             return (FollowOutcome::Unlinked, None);
         }
-        let (settings, mut trie) = (chain.settings(), ledger.trie());
+        let settings = chain.settings();
+        let mut trie = ledger.trie();
         let executed =
             execute_block(settings.spec(), &*ledger.state, &header, &block.transactions, &[], &[]);
         let executed = executed.ok().filter(|executed| {

@@ -42,8 +42,8 @@ impl Cluster {
     fn reset_upstream(&mut self, last_final: u64) -> Result<(), Failure> {
         self.catch_up(0)?;
         let head = LocalChain::head(&self.members[0]);
-        let (ancestor, count) =
-            (self.rng.within(0..=last_final - 1), self.rng.within(1..=head.number + 4));
+        let ancestor = self.rng.within(0..=last_final - 1);
+        let count = self.rng.within(1..=head.number + 4);
         self.upstream.reset(ancestor, count, &mut self.rng)?;
         for _ in 0..SETTLE_STEP_COUNT {
             self.disturb_cluster()?;
@@ -57,9 +57,10 @@ impl Cluster {
             )
             .into());
         }
-        match self.leader.as_ref().is_some_and(|(_, leader)| leader.is_halted()) {
-            true => Ok(()),
-            false => Err("the cluster does not halt".into()),
+        if self.leader.as_ref().is_some_and(|(_, leader)| leader.is_halted()) {
+            Ok(())
+        } else {
+            Err("the cluster does not halt".into())
         }
     }
 }

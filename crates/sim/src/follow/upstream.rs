@@ -62,7 +62,8 @@ impl Upstream {
 
     /// Appends a block.
     pub(super) fn grow(&mut self, rng: &mut Rng) -> Result<(), Failure> {
-        let (spec, parent) = (&self.genesis.spec, self.ledger.head().clone());
+        let spec = &self.genesis.spec;
+        let parent = self.ledger.head().clone();
         if rng.chance(400) {
             let mut rules = AdmissionRules::at(spec, &parent, &self.genesis.options);
             rules.chain.any_sender = true;
@@ -73,9 +74,10 @@ impl Upstream {
         let attributes = BlockAttributes {
             timestamp: parent.timestamp + 1,
             gas_limit: parent.gas_limit,
-            extra_data: match self.is_cluster {
-                true => Origin { term: rng.next(), proposer: 1 }.extra_data(),
-                false => Bytes::from(rng.next().to_be_bytes()),
+            extra_data: if self.is_cluster {
+                Origin { term: rng.next(), proposer: 1 }.extra_data()
+            } else {
+                Bytes::from(rng.next().to_be_bytes())
             },
             parent_beacon_block_root: Some(B256::ZERO),
             ..BlockAttributes::default()
@@ -126,9 +128,10 @@ impl Upstream {
         let first = blocks.len().saturating_sub(if lies { 1 + rng.index(3) } else { 0 });
         for index in first..blocks.len() {
             let mut header = blocks[index].header.inner().clone();
-            match index == first {
-                true => header.state_root.0[0] ^= 1,
-                false => header.parent_hash = blocks[index - 1].hash(),
+            if index == first {
+                header.state_root.0[0] ^= 1;
+            } else {
+                header.parent_hash = blocks[index - 1].hash();
             }
             let forged = SealedBlock { header: Sealed::new(header), ..(*blocks[index]).clone() };
             blocks[index] = Arc::new(forged);

@@ -29,7 +29,9 @@ impl Invariant for NoncesContiguous {
         for tx in &block.transactions {
             let next = nonces.entry(tx.signer()).or_default();
             if tx.nonce() != *next {
-                let (number, sender, nonce) = (block.number(), tx.signer(), tx.nonce());
+                let number = block.number();
+                let sender = tx.signer();
+                let nonce = tx.nonce();
                 return Err(format!("block {number}: {sender} has nonce {nonce}, expected {next}"));
             }
             *next += 1;

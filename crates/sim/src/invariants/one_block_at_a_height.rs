@@ -39,7 +39,8 @@ impl Invariant for OneBlockAtAHeight {
             Fact::BlockApplied { block, epoch, .. }
                 if self.missing.contains(&(epoch, block.hash())) =>
             {
-                let (number, hash) = (block.number(), block.hash());
+                let number = block.number();
+                let hash = block.hash();
                 Err(format!("a block was proposed before block {number} ({hash}), its parent"))
             }
             Fact::BlockApplied { block, epoch, .. } => {

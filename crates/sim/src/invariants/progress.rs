@@ -33,7 +33,8 @@ impl Invariant for Progress {
             return Err(format!("{} transactions are not settled", end.unanswered));
         }
         for (node, chain) in end.nodes.iter().enumerate() {
-            let (head, first) = (chain.head(), end.nodes[0].head());
+            let head = chain.head();
+            let first = end.nodes[0].head();
             if head != first {
                 return Err(format!(
                     "node {node} is at {}, node 0 at {}",

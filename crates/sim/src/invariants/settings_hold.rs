@@ -25,7 +25,8 @@ impl Invariant for SettingsHold {
         }
         // Before the first entry each leader has only its own genesis file.
         let Some(block) = block.filter(|_| record.genesis.is_some()) else { return Ok(()) };
-        let (got, expected) = (block.header.beneficiary, settings.at(block.number()).fee_recipient);
+        let got = block.header.beneficiary;
+        let expected = settings.at(block.number()).fee_recipient;
         if got != expected {
             return Err(format!("block {} pays {got}, not {expected}", block.number()));
         }

@@ -36,7 +36,8 @@ impl Machine {
     }
 
     fn draw_entry(&mut self, env: &mut Environment) -> Result<LogEntry, Failure> {
-        let (id, chain) = (self.id(), &mut self.chain);
+        let id = self.id();
+        let chain = &mut self.chain;
         let origin = Origin { term: self.raft.term(), proposer: node_number(id) };
         if chain.ledger.settings.genesis.is_none() {
             let content = SettingsContent::Genesis(chain.genesis().agreed_options());

@@ -15,7 +15,8 @@ impl World {
     ) -> Result<bool, Violation> {
         let wrong = pulled.blocks.iter().find(|block| Some(block.hash()) == self.env.wrong_block);
         let Some(wrong) = wrong.map(|block| block.number()) else { return Ok(true) };
-        let (receiver, head) = (&self.machines[at], pulled.head().number);
+        let receiver = &self.machines[at];
+        let head = pulled.head().number;
         let members = receiver.raft.statuses(self.env.now);
         let view = receiver.raft.view(&members);
         let responding = self.machines.iter().filter(|it| {
@@ -41,12 +42,10 @@ impl World {
             return Ok(false);
         }
         let is_refused = wrong < head && common.values().any(|last| last + 1 == wrong);
-        match is_refused && !self.is_majority(|it| last_common(it) >= wrong) {
-            true => Err((
-                "refused_block_is_not_pulled",
-                format!("{} accepts block {wrong}", receiver.raft),
-            )),
-            false => Ok(true),
+        if is_refused && !self.is_majority(|it| last_common(it) >= wrong) {
+            Err(("refused_block_is_not_pulled", format!("{} accepts block {wrong}", receiver.raft)))
+        } else {
+            Ok(true)
         }
     }
 }

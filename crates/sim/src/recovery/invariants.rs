@@ -47,9 +47,10 @@ impl World {
             || relations.values().any(|it| *it == StateRelation::Differs);
         let has_cause =
             matches!(self.env.summary.mistake, Some(Mistake::Rollback | Mistake::WrongRoot));
-        match is_alarmed && !has_cause {
-            true => Err(("no_false_alarm", format!("{} finds {relations:?}", machine.raft))),
-            false => Ok(()),
+        if is_alarmed && !has_cause {
+            Err(("no_false_alarm", format!("{} finds {relations:?}", machine.raft)))
+        } else {
+            Ok(())
         }
     }
 
@@ -91,7 +92,8 @@ impl World {
     /// One that has applied the block with a wrong root may have admitted other transactions. Logged
     /// unwinds can remove both the block and those transactions, which leaves no state that differs.
     fn have_same_effects(&self, machine: &Machine, other: &Machine) -> bool {
-        let (own, other) = (&machine.chain.ledger, &other.chain.ledger);
+        let own = &machine.chain.ledger;
+        let other = &other.chain.ledger;
         own.effects == other.effects
             || self.env.is_tainted(&own.points) != self.env.is_tainted(&other.points)
     }

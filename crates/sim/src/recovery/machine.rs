@@ -163,9 +163,10 @@ impl Machine {
             let before = self.applied_transactions();
             let entry = self.raft.entry(index).ok_or("a committed entry is not in the log")?;
             let position = LogPosition { term: entry.term, leader: 0, index };
-            match entry.payload.is_empty() {
-                true => self.chain.apply_blank(position)?,
-                false => drop(self.chain.apply(position, &entry.payload)?),
+            if entry.payload.is_empty() {
+                self.chain.apply_blank(position)?
+            } else {
+                drop(self.chain.apply(position, &entry.payload)?)
             }
             env.transactions.note_entry(&before, &self.applied_transactions());
             if let Some(last) = self.chain.ledger.settings.leaderships.last() {
@@ -223,7 +224,8 @@ impl Machine {
     }
 
     fn receive_raft(&mut self, sender: LeaderId, message: Message, env: &mut Environment) {
-        let (quarantine, LeaderId { term, node }) = (&mut self.process.quarantine, sender);
+        let quarantine = &mut self.process.quarantine;
+        let LeaderId { term, node } = sender;
         let was_active = quarantine.is_active();
         let admission = match (message.leader_ids(), &message) {
             (Some(ids), _) => quarantine.admit(&self.raft, sender, ids.into_iter()),

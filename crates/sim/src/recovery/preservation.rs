@@ -72,7 +72,8 @@ impl Machine {
 
     /// Preserves the data that `successor` is about to replace, as the node does.
     pub(super) fn prepare_transfer(&self, successor: &Chain, env: &mut Environment) {
-        let (own, pulled) = (&self.chain.ledger, &successor.ledger);
+        let own = &self.chain.ledger;
+        let pulled = &successor.ledger;
         let comparison = PulledComparison {
             continuity: applied_log(pulled).continuity_with(applied_log(own)),
             head: head_status(own, pulled, env.blocks_kept),

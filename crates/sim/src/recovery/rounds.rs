@@ -55,7 +55,9 @@ pub(super) enum Decision {
 
 impl Machine {
     pub(super) fn begin_round(&mut self, inquiry: Option<Inquiry>, env: &mut Environment) {
-        let (id, round, point) = (self.id(), env.now + ROUND_MS, self.point(env));
+        let id = self.id();
+        let round = env.now + ROUND_MS;
+        let point = self.point(env);
         let peers = &self.raft.members().all() - &BTreeSet::from([id]);
         let mut requests = Vec::new();
         if peers.is_empty() {
@@ -125,10 +127,12 @@ impl Machine {
 
     /// Evaluates the round, and begins the next one.
     pub(super) fn end_round(&mut self, env: &mut Environment) -> Option<Decision> {
-        let (round, members) =
-            (std::mem::take(&mut self.process.round), self.raft.statuses(env.now));
-        let (view, point) = (self.raft.view(&members), self.point(env));
-        let (comparison, quarantine) = (&mut self.process.comparison, &mut self.process.quarantine);
+        let round = std::mem::take(&mut self.process.round);
+        let members = self.raft.statuses(env.now);
+        let view = self.raft.view(&members);
+        let point = self.point(env);
+        let comparison = &mut self.process.comparison;
+        let quarantine = &mut self.process.quarantine;
         round.silent.iter().for_each(|peer| comparison.forget(*peer));
         quarantine.set_relations(comparison.state_relations());
         let was_active = quarantine.is_active();
@@ -175,7 +179,8 @@ impl Machine {
             |number: u64| self.chain.ledger.blocks[number as usize - 1].transactions.is_empty();
         let advance = |mark: UsageMark| mark.advance(self.usage_mark(), is_empty, env.mutant);
         self.process.unused_at = self.process.unused_at.and_then(advance);
-        let (own, others) = (self.introduction(env), found.into_values().collect::<Vec<_>>());
+        let own = self.introduction(env);
+        let others = found.into_values().collect::<Vec<_>>();
         let process = &mut self.process;
         match process.sole_member.end_search(&own, &others) {
             SearchOutcome::Serve => process.is_held = process.is_yielding,

@@ -70,7 +70,8 @@ pub(super) struct Environment {
 impl Environment {
     /// Sends a packet to a Raft id, or to a machine by its number.
     pub(super) fn send(&mut self, from: NodeId, to: NodeId, packet: Packet) {
-        let (source, target) = (node_number(from), node_number(to));
+        let source = node_number(from);
+        let target = node_number(to);
         if source != target && target < self.machine_count {
             for delay in self.network.send(source, target, &mut self.rng) {
                 self.packets.entry(self.now + delay).or_default().push((from, to, packet.clone()));
@@ -103,8 +104,8 @@ impl World {
         let mistakes = [Mistake::Wipe, Mistake::WrongRoot, Mistake::Rollback, Mistake::Restore];
         let mistake = mistakes.get((seed % 5) as usize).copied();
         // Runs without a mistake combine what most resembles a second chain: reverts and transfers.
-        let (machine_count, can_unwind) =
-            ([3, 3, 5][rng.index(3)], mistake.is_none() || rng.chance(500));
+        let machine_count = [3, 3, 5][rng.index(3)];
+        let can_unwind = mistake.is_none() || rng.chance(500);
         let genesis = small_genesis(can_unwind);
         let disk = Disk::new(&genesis);
         let config = ChainConfig { genesis, pool_capacity: POOL_TX_COUNT_MAX, mutant: None };
@@ -261,7 +262,8 @@ impl World {
     fn tick_machine(&mut self, at: usize) -> Result<(), Violation> {
         let candidate = &self.machines[at];
         let waits = candidate.raft.is_election_due(self.env.now) && !self.wins_pre_vote(candidate);
-        let (machine, env) = (&mut self.machines[at], &mut self.env);
+        let machine = &mut self.machines[at];
+        let env = &mut self.env;
         if waits {
             machine.raft.reset_election(env.now, &mut env.rng);
         }
@@ -291,7 +293,8 @@ impl World {
         {
             self.machines[at].count_difference(&leader.chain.ledger, &mut self.env);
         }
-        let (machine, env) = (&mut self.machines[at], &mut self.env);
+        let machine = &mut self.machines[at];
+        let env = &mut self.env;
         env.note(machine.id(), format!("decides {decision:?}"));
         match decision {
             Decision::Found(ids) => {
@@ -327,8 +330,9 @@ impl World {
     /// Adds every machine's final state to the trace.
     pub(super) fn trace_machines(&mut self) {
         for Machine { raft, chain, process, starts_at, .. } in &self.machines {
-            let (point, base, quarantine) =
-                (chain.ledger.point(), raft.base_index(), &process.quarantine);
+            let point = chain.ledger.point();
+            let base = raft.base_index();
+            let quarantine = &process.quarantine;
             self.env.note(
                 raft.id(),
                 format!(

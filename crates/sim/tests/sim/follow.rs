@@ -7,7 +7,10 @@ use blockraft_sim::{run_following, run_upstream_reset};
 fn every_invariant_holds_under_upstream_faults() {
     let first = number("BLOCKRAFT_SIM_FIRST").unwrap_or(0);
     let count = number("BLOCKRAFT_SIM_SEEDS").unwrap_or(12);
-    let (mut blocks, mut reorganisations, mut refused, mut late) = (0, 0, 0, 0);
+    let mut blocks = 0;
+    let mut reorganisations = 0;
+    let mut refused = 0;
+    let mut late = 0;
     for seed in first..first + count {
         let summary = run_following(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         blocks += summary.blocks;

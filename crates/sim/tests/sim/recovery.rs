@@ -15,7 +15,8 @@ fn every_invariant_holds_after_faults_outside_the_raft_model() {
     }
     let first = number("BLOCKRAFT_SIM_FIRST").unwrap_or(0);
     let count = number("BLOCKRAFT_SIM_SEEDS").unwrap_or(200);
-    let (mut summaries, mut failed) = (Vec::new(), Vec::new());
+    let mut summaries = Vec::new();
+    let mut failed = Vec::new();
     for seed in first..first + count {
         let outcome = run_recovery(seed, None);
         if let Some((invariant, problem)) = outcome.violation {

@@ -29,10 +29,20 @@ fn every_invariant_holds_in_the_chain_simulator() {
     }
     let first = number("BLOCKRAFT_SIM_FIRST").unwrap_or(0);
     let count = number("BLOCKRAFT_SIM_SEEDS").unwrap_or(FIXED_COUNT);
-    let (mut blocks, mut pipelined, mut transactions, mut terms) = (0, 0, 0, 0);
-    let (mut wipes, mut wrong_clocks, mut unwound, mut repeated) = (0, 0, 0, 0);
-    let (mut evicted, mut refused, mut denied, mut remote) = (0, 0, 0, 0);
-    let (mut first_failure, mut instant) = (None, InstantCounts::default());
+    let mut blocks = 0;
+    let mut pipelined = 0;
+    let mut transactions = 0;
+    let mut terms = 0;
+    let mut wipes = 0;
+    let mut wrong_clocks = 0;
+    let mut unwound = 0;
+    let mut repeated = 0;
+    let mut evicted = 0;
+    let mut refused = 0;
+    let mut denied = 0;
+    let mut remote = 0;
+    let mut first_failure = None;
+    let mut instant = InstantCounts::default();
     for seed in first..first + count {
         let outcome = run(seed, &Options::default());
         if let Some((invariant, problem)) = &outcome.violation {

@@ -35,7 +35,9 @@ impl Chain {
         let damaged =
             || StorageError::corrupt(BASE_VALUES.name, "a value does not match its checksum");
         let tx = self.env.read()?;
-        let (mut records, mut values, mut size) = (tx.cursor(BASE_VALUES)?, Vec::new(), 0);
+        let mut records = tx.cursor(BASE_VALUES)?;
+        let mut values = Vec::new();
+        let mut size = 0;
         let mut next = records.seek(&from[..])?;
         while let Some((key, record)) = next {
             let key = B256::try_from(&key[..]).map_err(|_| damaged())?;

@@ -167,7 +167,8 @@ impl Blocks {
         blocks: Range<u64>,
         bytes_max: usize,
     ) -> Result<Vec<BlockRecord>, StorageError> {
-        let (mut records, mut bytes) = (Vec::<BlockRecord>::new(), 0);
+        let mut records = Vec::<BlockRecord>::new();
+        let mut bytes = 0;
         for number in blocks {
             let record = match self.record(&self.segments, number) {
                 Ok(Some(record)) => record,

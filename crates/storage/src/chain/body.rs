@@ -47,7 +47,8 @@ mod tests {
 
     fn block(ommers: Vec<Header>, withdrawals: Option<Withdrawals>) -> SealedBlock {
         let header = Header::default().seal_slow();
-        let (transactions, receipts) = (Vec::new(), Vec::new());
+        let transactions = Vec::new();
+        let receipts = Vec::new();
         SealedBlock { header, transactions, receipts, ommers, withdrawals }
     }
 

@@ -115,7 +115,8 @@ pub(super) fn delete_rows(
     table: crate::tables::Table,
     blocks: Range<u64>,
 ) -> Result<(), StorageError> {
-    let (start, end) = (blocks.start.to_be_bytes(), blocks.end.to_be_bytes());
+    let start = blocks.start.to_be_bytes();
+    let end = blocks.end.to_be_bytes();
     let mut cursor = tx.cursor(table)?;
     while cursor.seek(&start)?.is_some_and(|(key, _)| *key < end[..]) {
         cursor.delete_here()?;

@@ -99,7 +99,8 @@ impl IncludedTransaction {
 impl BlockExcerpt {
     /// Selects from a decoded block.
     pub(crate) fn of(block: &SealedBlock, selector: Selector<'_>) -> Self {
-        let (mut transactions, mut log_count) = (Vec::new(), 0);
+        let mut transactions = Vec::new();
+        let mut log_count = 0;
         for (index, Receipt { logs, .. }) in block.receipts.iter().enumerate() {
             let is_selected = match selector {
                 Selector::Nothing => break,
@@ -145,7 +146,8 @@ impl Blocks {
                 })
             } else {
                 let block = self.sliced.get_or_load((unwinds, number), || {
-                    let (body, receipts) = (value(Part::Body)?, value(Part::Receipts)?);
+                    let body = value(Part::Body)?;
+                    let receipts = value(Part::Receipts)?;
                     // The outline adds up to a tenth.
                     let bytes = (body.len() + receipts.len()) * 11 / 10 + size_of::<SlicedBlock>();
                     SlicedBlock::new(number, &body, &receipts).map(|block| (block, bytes))
@@ -219,7 +221,8 @@ fn scan_slice(
 ) -> Option<Vec<IncludedTransaction>> {
     let info = &outline.slices[at];
     let (transactions, receipts) = slice.split_at_checked(info.receipts_offset)?;
-    let (mut first_log_index, mut gas_before) = (info.first_log_index, info.gas_before);
+    let mut first_log_index = info.first_log_index;
+    let mut gas_before = info.gas_before;
     let mut selected = Vec::new();
     for (index, (tx, receipt)) in (info.first_index..).zip(Items(transactions).zip(Items(receipts)))
     {

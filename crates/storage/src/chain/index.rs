@@ -129,7 +129,8 @@ impl Index {
 
     /// Makes a new list of runs visible.
     pub(super) fn publish(&self, extent: Extent, runs: Vec<IndexRun>) {
-        let (mut spans, mut next) = (Vec::new(), extent.first);
+        let mut spans = Vec::new();
+        let mut next = extent.first;
         for run in runs {
             let blocks = run.listed.blocks.clone();
             spans.push((next..blocks.start, Source::Missing));

@@ -259,7 +259,9 @@ impl Blocks {
     ) -> Result<u64, StorageError> {
         let id = state.file_id();
         let mut writer = SegmentWriter::create(self.segments.path(id))?;
-        let (mut end, mut bytes, mut postings) = (start, 0, Vec::new());
+        let mut end = start;
+        let mut bytes = 0;
+        let mut postings = Vec::new();
         while end < limit.min(start + SEGMENT_BLOCK_COUNT_MAX) && bytes < SEGMENT_BYTES {
             let (keys, values) = read(end)?;
             if keys == [UNINDEXED] {
@@ -322,7 +324,8 @@ impl Blocks {
         if let Ok(segment) = catalog::segment_of(&tx, number) {
             return Ok((segment.blocks.clone(), Some(segment)));
         }
-        let (extent, segments) = (Extent::read(&tx)?, catalog::segments(&tx, 0)?);
+        let extent = Extent::read(&tx)?;
+        let segments = catalog::segments(&tx, 0)?;
         let (below, above) =
             segments.split_at(segments.partition_point(|s| s.blocks.end <= number));
         let start = below.last().map_or(extent.first, |segment| segment.blocks.end);

@@ -23,7 +23,8 @@ pub(super) fn choose(runs: &[&Listed]) -> Option<Range<usize>> {
     let size = |group: &Range<usize>| {
         let runs = runs.get(group.clone())?;
         let sizes = || runs.iter().map(|run| run.postings.max(POSTINGS_MIN));
-        let (total, largest) = (sizes().sum::<u64>(), sizes().max()?);
+        let total = sizes().sum::<u64>();
+        let largest = sizes().max()?;
         let is_whole = runs.windows(2).all(|pair| pair[0].blocks.end == pair[1].blocks.start);
         (is_whole && 2 * largest <= total && total <= POSTINGS_MAX).then_some(total)
     };
@@ -104,7 +105,9 @@ mod tests {
     #[test]
     fn index_compaction_bounds_the_number_of_sorted_files_and_write_amplification() {
         let mut rng = SmallRng::seed_from_u64(1);
-        let (mut runs, mut sealed, mut rewritten) = (Vec::<Listed>::new(), 0, 0);
+        let mut runs = Vec::<Listed>::new();
+        let mut sealed = 0;
+        let mut rewritten = 0;
         for segment in 0..3000 {
             let postings = if rng.random() { 8192 } else { rng.random_range(8192..400_000) };
             sealed += postings;

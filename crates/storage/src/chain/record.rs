@@ -135,7 +135,8 @@ impl BlockRecord {
         let (&version, rlp) =
             bytes.split_first().ok_or_else(|| StorageError::corrupt(place, "it is empty"))?;
         if version != RECORDS_VERSION {
-            let (got, expected) = (version.into(), RECORDS_VERSION.into());
+            let got = version.into();
+            let expected = RECORDS_VERSION.into();
             return Err(StorageError::Version { place: place.to_owned(), got, expected });
         }
         let records: Vec<WireRecord> = alloy_rlp::decode_exact(rlp)
@@ -163,7 +164,8 @@ impl BlockRecord {
 
 /// Returns the values and the index keys of a new block.
 pub(super) fn encode(block: &SealedBlock, diff: &StateDiff) -> (Values, Vec<Key>) {
-    let (number, touched) = (block.number(), keys::touched(block, diff));
+    let number = block.number();
+    let touched = keys::touched(block, diff);
     let mut header = block.hash().to_vec();
     block.header.inner().encode(&mut header);
     let mut receipts = encode_receipts(&block.receipts);

@@ -44,7 +44,8 @@ impl Blocks {
         damage: &mut Vec<Damage>,
     ) -> Result<bool, StorageError> {
         let Some((block, page)) = at.page else {
-            let (genesis, stored) = (self.genesis()?, self.range()?);
+            let genesis = self.genesis()?;
+            let stored = self.range()?;
             let start = if at.block <= genesis { genesis } else { at.block.max(stored.start) };
             let end =
                 if start == genesis { start + 1 } else { stored.end.min(start + STEP_BLOCKS) };
@@ -143,7 +144,9 @@ impl Blocks {
 
     /// See [`crate::Store::heal_blocks`].
     pub(crate) fn heal(&self, source: &mut BlockSource<'_>) -> Result<u64, StorageError> {
-        let (mut below, mut healed, mut failure) = (u64::MAX, 0, None);
+        let mut below = u64::MAX;
+        let mut healed = 0;
+        let mut failure = None;
         // Newest first: a block is checked against its child.
         loop {
             let Some(number) = self.damaged.lock().range(..below).next_back().copied() else {
@@ -167,8 +170,10 @@ impl Blocks {
     /// Reads blocks from the disk, not from a cache, until a step's bytes are read. Returns the next block.
     fn scrub_blocks(&self, blocks: Range<u64>, damage: &mut Vec<Damage>) -> u64 {
         let reader = SegmentReader::new(self.segments.folder());
-        let (mut bytes, mut previous) = (0, None);
-        let (unwinds, runs) = (self.unwinds.load(Ordering::Acquire), self.index.runs());
+        let mut bytes = 0;
+        let mut previous = None;
+        let unwinds = self.unwinds.load(Ordering::Acquire);
+        let runs = self.index.runs();
         let mut parent = blocks.start.checked_sub(1).and_then(|number| self.hash(number).ok()?);
         for number in blocks.clone() {
             if bytes >= STEP_BYTES {
@@ -263,7 +268,8 @@ impl Blocks {
                 return Ok(false);
             }
             let extent = Extent::read(&self.env.read()?)?;
-            let (mut runs, mut gone) = (self.index.runs(), None);
+            let mut runs = self.index.runs();
+            let mut gone = None;
             let is_sealed = (extent.first..extent.sealed).contains(&blocks.start);
             let segment = is_sealed.then(|| self.write_segment(state, &records)).transpose()?;
             if is_sealed {

@@ -57,7 +57,8 @@ pub(super) struct RunWriter {
 impl RunWriter {
     /// Creates a run whose postings name no block below `base`.
     pub(super) fn create(path: PathBuf, base: u64) -> Result<Self, StorageError> {
-        let (file, page) = (FileWriter::create(path)?, vec![0; COUNT_BYTES]);
+        let file = FileWriter::create(path)?;
+        let page = vec![0; COUNT_BYTES];
         Ok(Self { file, base, page, page_count: 0, previous: None, fences: vec![], postings: 0 })
     }
 
@@ -219,7 +220,8 @@ impl Run {
             }
             number
         };
-        let (mut key, mut block) = (0, self.trailer.base);
+        let mut key = 0;
+        let mut block = self.trailer.base;
         let next = |_| {
             let step = varint();
             key += step;
@@ -274,9 +276,10 @@ mod tests {
             let frequent: [Key; 3] = [0, 1 << 47, (1 << 48) - 1];
             let mut postings = BTreeSet::new();
             for _ in 0..count {
-                let key = match rng.random_ratio(1, 20) {
-                    true => frequent[rng.random_range(0..3)],
-                    false => rng.random::<u64>() >> 16,
+                let key = if rng.random_ratio(1, 20) {
+                    frequent[rng.random_range(0..3)]
+                } else {
+                    rng.random::<u64>() >> 16
                 };
                 postings.insert((key, rng.random_range(500..1 << 30)));
             }

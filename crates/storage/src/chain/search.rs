@@ -86,9 +86,10 @@ impl BlockSearch {
             }
             let Ok(keys) =
                 self.blocks.queued_keys.get_or_load((block.hash(), self.is_for_logs), || {
-                    let keys = match self.is_for_logs {
-                        true => keys::of_logs_in(&block),
-                        false => keys::of_block(&block, &keys::touched(&block, &diff)),
+                    let keys = if self.is_for_logs {
+                        keys::of_logs_in(&block)
+                    } else {
+                        keys::of_block(&block, &keys::touched(&block, &diff))
                     };
                     let bytes = keys.capacity() * size_of::<Key>();
                     Ok::<_, Infallible>((keys, bytes))

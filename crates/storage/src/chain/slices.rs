@@ -69,7 +69,8 @@ impl SliceInfo {
 impl Outline {
     /// Returns the indices of the transactions that may have this hash.
     pub(super) fn candidates(&self, hash: &B256) -> impl Iterator<Item = usize> {
-        let ((tags, _), wanted) = (self.hash_tags.as_chunks(), tag_of_hash(hash));
+        let (tags, _) = self.hash_tags.as_chunks();
+        let wanted = tag_of_hash(hash);
         (0..tags.len()).filter(move |index| tags[*index] == wanted)
     }
 
@@ -120,13 +121,18 @@ impl SlicedBlock {
         let lists = [payload(payload(body)?)?, payload(receipts)?];
         let margins = [margins(body, lists[0]), margins(receipts, lists[1])];
         let [mut transactions, mut receipts] = lists.map(Items);
-        let (mut infos, mut slices, mut parsed) = (Vec::new(), Vec::new(), Vec::new());
+        let mut infos = Vec::new();
+        let mut slices = Vec::new();
+        let mut parsed = Vec::new();
         let mut next = SliceInfo::default();
         while !transactions.0.is_empty() || !receipts.0.is_empty() {
-            let (first, start) = (next.clone(), [transactions.0, receipts.0]);
-            let (mut lengths, mut tags) = ([0, 0], Vec::new());
+            let first = next.clone();
+            let start = [transactions.0, receipts.0];
+            let mut lengths = [0, 0];
+            let mut tags = Vec::new();
             loop {
-                let (tx, receipt) = (transactions.next()?, receipts.next()?);
+                let tx = transactions.next()?;
+                let receipt = receipts.next()?;
                 lengths = [lengths[0] + tx.len(), lengths[1] + receipt.len()];
                 parsed.push(TransactionItem::parse(tx)?);
                 let receipt = ReceiptItem::parse(receipt)?;

@@ -144,7 +144,8 @@ impl Generation {
     pub(crate) fn create(&self) -> Result<(), StorageError> {
         fs::create_dir_all(&self.root).map_err(|error| StorageError::io(&self.root, error))?;
         for volume in self.first_folders()?.iter().filter(|folder| volumes::is_volume(folder)) {
-            let (name, target) = (volume.file_name().unwrap_or_default(), self.folder_in(volume));
+            let name = volume.file_name().unwrap_or_default();
+            let target = self.folder_in(volume);
             let link = self.root.join(name);
             if link.symlink_metadata().is_ok() {
                 continue;

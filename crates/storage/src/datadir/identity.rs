@@ -166,9 +166,12 @@ impl DataDir {
     }
 
     fn read_identity_file(&self) -> Result<IdentityFile, StorageError> {
-        let missing = || match self.has_genesis() {
-            true => self.damaged_identity("it is missing"),
-            false => StorageError::NotInitialised { datadir: self.root.clone(), missing: IDENTITY },
+        let missing = || {
+            if self.has_genesis() {
+                self.damaged_identity("it is missing")
+            } else {
+                StorageError::NotInitialised { datadir: self.root.clone(), missing: IDENTITY }
+            }
         };
         let text = read_if_there(&self.root.join(IDENTITY))?.ok_or_else(missing)?;
         serde_json::from_str(&text).map_err(|error| self.damaged_identity(&error.to_string()))

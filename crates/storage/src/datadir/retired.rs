@@ -259,15 +259,17 @@ pub(crate) fn move_into(
     kept: &[PathBuf],
     first_number: u64,
 ) -> Result<(), StorageError> {
-    let (from, to) = (&entry.path, entry.path_in(parent));
+    let from = &entry.path;
+    let to = entry.path_in(parent);
     fail::fail_point!("retire-step", |_| Err(StorageError::Injected { point: "retire-step" }));
     let Some(layout) = entry.layout else {
         return fs::rename(from, &to).map_err(|error| StorageError::io(from, error));
     };
     if to.symlink_metadata().is_err() {
-        let created = match from.is_symlink() || !volumes::can_rename(from, parent) {
-            true => symlink(create_on_volume(entry, parent, first_number)?, &to),
-            false => fs::create_dir(&to),
+        let created = if from.is_symlink() || !volumes::can_rename(from, parent) {
+            symlink(create_on_volume(entry, parent, first_number)?, &to)
+        } else {
+            fs::create_dir(&to)
         };
         created.map_err(|error| StorageError::io(&to, error))?;
     }

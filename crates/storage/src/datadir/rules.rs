@@ -29,7 +29,8 @@ fn without_allocation(file: &File) -> Option<String> {
         file.read_exact_at(&mut bytes, offset).ok()?;
         String::from_utf8(bytes).ok()
     };
-    let (head, tail) = (read(0)?, read(tail_start)?);
+    let head = read(0)?;
+    let tail = read(tail_start)?;
     let (before, _) =
         head.split_once(ALLOCATION_START).filter(|(before, _)| before.contains(CONFIG))?;
     let (_, after) = tail.split_once(ALLOCATION_END)?;

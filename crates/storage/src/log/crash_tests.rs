@@ -102,7 +102,8 @@ fn missing_or_truncated_log_file_is_reported() {
     drop(log);
     let numbers = folder.numbers().unwrap();
     for &number in &numbers {
-        let (path, name) = (folder.file(number), format!("{number}.wal"));
+        let path = folder.file(number);
+        let name = format!("{number}.wal");
         let whole = fs::read(&path).unwrap();
         fs::remove_file(&path).unwrap();
         let error = entries(&folder).unwrap_err();

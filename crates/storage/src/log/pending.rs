@@ -58,7 +58,8 @@ impl RaftLog {
     /// # Errors
     /// The log's disk is full, or its writer has stopped.
     pub(crate) fn wait_until_durable(&self, index: u64) -> Result<(), StorageError> {
-        let (pending, path) = (&self.inner.pending, &self.inner.folder.path);
+        let pending = &self.inner.pending;
+        let path = &self.inner.folder.path;
         let mut state = pending.state.lock();
         while self.inner.index.read().next_index().unwrap_or(0) < state.end.min(index + 1) {
             if state.is_full {

@@ -53,7 +53,8 @@ pub(crate) fn recover(folder: &Folder) -> Result<(Index, Appender), StorageError
         datadir::remove_file(&path)?;
     }
     if is_torn {
-        let (file, offset) = (reader.path.display(), reader.end.offset);
+        let file = reader.path.display();
+        let offset = reader.end.offset;
         tracing::warn!(
             %file, offset,
             "discarding an incomplete write at the end of the Raft log; this is expected after a crash"
@@ -164,9 +165,10 @@ impl FileReader {
             let place = Place { offset: self.end.offset + at as u64, ..self.end };
             Frame::decode(place, header, rest.get(..header.record_bytes)?)
         };
-        match (1..tail.len()).any(|at| tail[at] == MAGIC[0] && frame_at(at).is_some()) {
-            true => Err(self.damage()),
-            false => Ok(true),
+        if (1..tail.len()).any(|at| tail[at] == MAGIC[0] && frame_at(at).is_some()) {
+            Err(self.damage())
+        } else {
+            Ok(true)
         }
     }
 

@@ -162,7 +162,8 @@ fn large_log_entries_round_trip() {
 #[test]
 fn purge_deletes_whole_log_files() {
     let dir = TempDir::new().unwrap();
-    let (log, folder) = (open(&dir), small_files(dir.path()));
+    let log = open(&dir);
+    let folder = small_files(dir.path());
     (0..40).for_each(|index| log.append(&[record(index)]).unwrap());
     let before = folder.numbers().unwrap();
     log.purge_to(29, b"29").unwrap();
@@ -205,7 +206,9 @@ fn random_log_operations_match_a_list_model() {
         let mut rng = StdRng::seed_from_u64(seed);
         let dir = TempDir::new().unwrap();
         let mut log = open(&dir);
-        let (mut list, mut first, mut vote) = (Vec::<LogRecord>::new(), 0, None);
+        let mut list = Vec::<LogRecord>::new();
+        let mut first = 0;
+        let mut vote = None;
         for step in 0..100_u8 {
             let next = first + list.len() as u64;
             match rng.random_range(0..10) {

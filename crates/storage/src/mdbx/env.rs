@@ -544,7 +544,9 @@ mod tests {
     fn large_mdbx_transaction_spills_pages_and_stays_atomic() {
         let dir = tempfile::tempdir().unwrap();
         let env = Env::open(dir.path(), LOG_TABLES, SyncMode::SafeNoSync, MDBX_MAP_BYTES_MIN);
-        let (env, table, count) = (env.unwrap(), LOG_TABLES[0], 8 * DIRTY_PAGES_MAX);
+        let env = env.unwrap();
+        let table = LOG_TABLES[0];
+        let count = 8 * DIRTY_PAGES_MAX;
         // The first is larger than all pages that may stay.
         let len = |key| if key == 0 { 2 * DIRTY_PAGES_MAX as usize * PAGE_BYTES } else { 1_500 };
         let write = |round: u8| {

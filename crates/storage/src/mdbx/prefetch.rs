@@ -141,7 +141,8 @@ fn request_leaves(
     following: usize,
 ) -> Option<Vec<(u32, End)>> {
     // MDBX's record of a tree: flags (2), height (2), unused here (4), root page (4).
-    let (file, tree) = (tx.file()?, tx.tree_record(table)?);
+    let file = tx.file()?;
+    let tree = tx.tree_record(table)?;
     let height = read_u16(&tree, 2).filter(|height| *height > 0 && !keys.is_empty())?;
     let mut level = vec![(read_u32(&tree, 8)?, None)];
     for levels_below in (0..height as u32 - 1).rev() {
@@ -160,16 +161,18 @@ fn select_children(
     mut keys: &[&[u8]],
     mut following: usize,
 ) -> Option<Vec<(u32, End)>> {
-    let (mut selected, mut page) = (Vec::new(), [0; PAGE_BYTES]);
+    let mut selected = Vec::new();
+    let mut page = [0; PAGE_BYTES];
     for (number, branch_end) in branches {
         file.read_exact_at(&mut page, u64::from(*number) * PAGE_BYTES as u64).ok()?;
         // The header has the page's type at byte 10, and the length of the list of nodes at byte 12.
         read_u16(&page, 10).filter(|kind| *kind == BRANCH_PAGE)?;
         let count = read_u16(&page, 12)? / 2;
         for index in 0..count {
-            let end = match index + 1 < count {
-                true => Some(branch_node(&page, index + 1)?.1),
-                false => branch_end.as_deref(),
+            let end = if index + 1 < count {
+                Some(branch_node(&page, index + 1)?.1)
+            } else {
+                branch_end.as_deref()
             };
             match keys.iter().take_while(|key| is_below(key, end)).count() {
                 0 if !keys.is_empty() => continue,
@@ -195,7 +198,8 @@ fn request_pages(file: &File, mut pages: Vec<u32>) {
     for run in pages.chunk_by(|a, b| {
         b - a <= GAP_PAGES_MAX + 1 && a / REQUEST_PAGES_MAX == b / REQUEST_PAGES_MAX
     }) {
-        let (first, count) = (run[0], run[run.len() - 1] - run[0] + 1);
+        let first = run[0];
+        let count = run[run.len() - 1] - run[0] + 1;
         will_need(file, i64::from(first) * PAGE_BYTES as i64, i64::from(count) * PAGE_BYTES as i64);
     }
 }
@@ -252,7 +256,8 @@ mod tests {
     /// Returns the keys in these pages of the file, page by page.
     fn keys_in(tx: &ReadTx<'_>, leaves: &[(u32, End)]) -> Vec<Vec<Vec<u8>>> {
         let keys = |(number, _): &(u32, End)| {
-            let (mut page, at) = ([0; PAGE_BYTES], u64::from(*number) * PAGE_BYTES as u64);
+            let mut page = [0; PAGE_BYTES];
+            let at = u64::from(*number) * PAGE_BYTES as u64;
             tx.file().unwrap().read_exact_at(&mut page, at).unwrap();
             let count = read_u16(&page, 12).unwrap() / 2;
             (0..count).map(|index| branch_node(&page, index).unwrap().1.to_vec()).collect()
@@ -311,7 +316,8 @@ mod tests {
 
     #[test]
     fn malformed_branch_page_stops_read_ahead() {
-        let (file, mut rng) = (tempfile::tempfile().unwrap(), SmallRng::seed_from_u64(4));
+        let file = tempfile::tempfile().unwrap();
+        let mut rng = SmallRng::seed_from_u64(4);
         for _ in 0..200 {
             let mut page = [0; PAGE_BYTES];
             rng.fill(&mut page[..]);

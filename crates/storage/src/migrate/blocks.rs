@@ -73,7 +73,8 @@ pub(crate) fn convert(chain: &Chain) -> Result<(), StorageError> {
     let env = chain.env();
     let (extent, rows, bytes) = {
         let tx = env.read()?;
-        let (mut rows, mut bytes) = (0, 0);
+        let mut rows = 0;
+        let mut bytes = 0;
         for (at, table) in TABLES.into_iter().enumerate() {
             let size = tx.table_size(table)?;
             rows += size.entries;
@@ -93,7 +94,8 @@ pub(crate) fn convert(chain: &Chain) -> Result<(), StorageError> {
 
 /// Seals the remaining blocks of the old tables, which take `bytes` in all.
 fn seal(chain: &Chain, extent: Extent, bytes: u64) -> Result<(), StorageError> {
-    let (env, mut next) = (chain.env(), extent.sealed);
+    let env = chain.env();
+    let mut next = extent.sealed;
     let mut progress = Progress::start("blocks are converted", extent.table - extent.sealed);
     while next < extent.table {
         disk::require(env.path(), bytes.min(SEGMENT_BYTES) + START_DISK_BYTES_MIN)?;
@@ -106,7 +108,8 @@ fn seal(chain: &Chain, extent: Extent, bytes: u64) -> Result<(), StorageError> {
 
 /// Deletes the `total` rows of the old tables, in transactions of bounded size.
 fn clear(env: &Env, total: u64) -> Result<(), StorageError> {
-    let (mut progress, mut deleted) = (Progress::start("old rows deleted", total), 0);
+    let mut progress = Progress::start("old rows deleted", total);
+    let mut deleted = 0;
     for table in TABLES {
         while env.read()?.cursor(table)?.first()?.is_some() {
             let tx = env.write()?;
@@ -172,7 +175,8 @@ fn is_body_intact(block: &SealedBlock) -> bool {
 }
 
 fn are_receipts_intact(block: &SealedBlock) -> bool {
-    let (header, receipts) = (&block.header, &block.receipts);
+    let header = &block.header;
+    let receipts = &block.receipts;
     // Before Byzantium the root covers intermediate state roots, which an import may have left out.
     let has_other_root = || {
         !header.difficulty.is_zero()

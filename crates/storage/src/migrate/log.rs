@@ -69,10 +69,12 @@ fn copy_log(tx: &ReadTx<'_>, folder: &Folder) -> Result<(), StorageError> {
     let mut table = tx.cursor(LOG_ENTRIES)?;
     let mut next = table.first()?;
     let first = next.as_ref().map(|(key, _)| decode_u64("log entry key", key)).transpose()?;
-    let (first, mut copied) = (first.unwrap_or(0), 0);
+    let first = first.unwrap_or(0);
+    let mut copied = 0;
     while next.is_some() {
         let action = Action::WriteFrom(first + copied);
-        let (mut entries, mut bytes) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut bytes = Vec::new();
         while bytes.len() < BATCH_BYTES
             && let Some((key, value)) = next.take()
         {

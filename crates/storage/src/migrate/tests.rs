@@ -159,7 +159,9 @@ fn open_chain(dir: &Path) -> Chain {
 
 /// Moves the shards to `head`, and returns the position for the chain.
 fn set_head(dir: &Path, head: &SealedBlock) -> ChainMeta {
-    let (genesis, (number, hash)) = (genesis(1 << 20), (head.number(), head.hash()));
+    let genesis = genesis(1 << 20);
+    let number = head.number();
+    let hash = head.hash();
     let shards = genesis.options.shards;
     for index in 0..shards.into() {
         let path = DataDir::new(dir).generation(0).shard(index);
@@ -171,7 +173,8 @@ fn set_head(dir: &Path, head: &SealedBlock) -> ChainMeta {
 
 /// Creates a directory of format 3 with the blocks of [`model`] up to [`OLD_HEAD`].
 fn old_directory() -> TempDir {
-    let (dir, blocks) = (TempDir::new().unwrap(), model());
+    let dir = TempDir::new().unwrap();
+    let blocks = model();
     crate::init(dir.path(), &genesis(1 << 20), &IDENTITY).unwrap();
     fs::remove_dir_all(dir.path().join("chain")).unwrap();
     let log = old_env(dir.path());
@@ -181,7 +184,8 @@ fn old_directory() -> TempDir {
     let chain = open_chain(dir.path());
     let tx = chain.env().write().unwrap();
     for block in &blocks[..=OLD_HEAD] {
-        let (key, rlp) = (block.number().to_be_bytes(), alloy_rlp::encode(block.header.inner()));
+        let key = block.number().to_be_bytes();
+        let rlp = alloy_rlp::encode(block.header.inner());
         tx.put(HEADERS, &key, &[&block.hash()[..], &rlp].concat()).unwrap();
         tx.put(BODIES, &key, &encode_body(block)).unwrap();
         tx.put(RECEIPTS, &key, &encode_receipts(&block.receipts)).unwrap();
@@ -218,7 +222,8 @@ fn check_converted(dir: &Path, expected: &[SealedBlock]) {
             assert_eq!(found.map(Result::unwrap).collect::<Vec<_>>(), [number]);
         }
     }
-    let (mut at, mut damage) = (BlockScrub::default(), Vec::new());
+    let mut at = BlockScrub::default();
+    let mut damage = Vec::new();
     while store.scrub_blocks(&mut at, &mut damage).unwrap() {}
     assert!(damage.is_empty(), "{damage:?}");
     drop(store);
@@ -240,7 +245,8 @@ fn the_migration_of_blocks_survives_a_kill_at_any_point() {
     ] {
         let dir = old_directory();
         kill_at(point, hit, dir.path());
-        let (format, rows) = (seen_by_an_earlier_release(dir.path()).0, old_rows(dir.path()));
+        let format = seen_by_an_earlier_release(dir.path()).0;
+        let rows = old_rows(dir.path());
         assert_eq!((format, rows[0], rows[4]), expected, "{point} {hit}");
         check_converted(dir.path(), &model()[..=OLD_HEAD]);
     }
@@ -249,7 +255,8 @@ fn the_migration_of_blocks_survives_a_kill_at_any_point() {
 #[test]
 fn partial_migration_with_newer_blocks_is_completed() {
     for sealed in [1, 3, 6] {
-        let (dir, model) = (old_directory(), model());
+        let dir = old_directory();
+        let model = model();
         let chain = open_chain(dir.path());
         blocks::adopt(&chain).unwrap();
         let newer = model[OLD_HEAD + 1..].iter().map(|block| CommittedBlock {
@@ -257,7 +264,8 @@ fn partial_migration_with_newer_blocks_is_completed() {
             diff: Arc::default(),
             access_list: None,
         });
-        let (newer, meta) = (newer.collect::<Vec<_>>(), set_head(dir.path(), &model[7]));
+        let newer = newer.collect::<Vec<_>>();
+        let meta = set_head(dir.path(), &model[7]);
         chain.write(&newer.iter().collect::<Vec<_>>(), &[], (None, None), &meta).unwrap();
         if sealed > 1 {
             let read = |number| blocks::values(&chain.env().read()?, number);

@@ -54,7 +54,8 @@ impl HistoryIndex {
 
     /// Adds the bytes of the flat record.
     pub(crate) fn write(&self, out: &mut Vec<u8>) {
-        let (mut from, mut rest) = (None, &self.blocks[..]);
+        let mut from = None;
+        let mut rest = &self.blocks[..];
         for len in self.lens.iter().take_while(|len| **len > 0) {
             let list;
             (list, rest) = rest.split_at(*len);
@@ -95,7 +96,8 @@ impl HistoryIndex {
         }
         let mut lists = Vec::new();
         for list in 0..full {
-            let (len, mut from) = (list_len(&mut carried)?, Some(number));
+            let len = list_len(&mut carried)?;
+            let mut from = Some(number);
             self.lens[list] = len;
             for _ in 0..len {
                 from = Some(block(&mut carried, from)?);
@@ -138,7 +140,8 @@ pub(crate) fn first_after(
     mut history_index: &[u8],
     number: u64,
 ) -> Result<Option<HistoryPointer>, StorageError> {
-    let (mut lead, mut from) = (None, None);
+    let mut lead = None;
+    let mut from = None;
     for below in 0.. {
         if history_index.is_empty() {
             break;
@@ -218,7 +221,8 @@ fn list_len(bytes: &mut &[u8]) -> Result<usize, StorageError> {
 }
 
 fn block(bytes: &mut &[u8], from: Option<u64>) -> Result<u64, StorageError> {
-    let (mut difference, mut shift) = (0, 0);
+    let mut difference = 0;
+    let mut shift = 0;
     loop {
         let next = byte(bytes)?;
         if shift > 56 {
@@ -258,7 +262,8 @@ mod tests {
 
     /// Builds the history index of a key that changes at `blocks`, and the lists that each reverse diff stores.
     fn grow(blocks: impl Iterator<Item = u64>) -> (HistoryIndex, BTreeMap<u64, Vec<u8>>) {
-        let (mut history_index, mut diffs) = (HistoryIndex::default(), BTreeMap::new());
+        let mut history_index = HistoryIndex::default();
+        let mut diffs = BTreeMap::new();
         for block in blocks {
             history_index.push(block, diffs.entry(block).or_default());
         }

@@ -283,8 +283,10 @@ mod tests {
         diffs.push(7, key(3, Some(4)), &[0]);
         let chunks = &mut diffs.blocks[0];
         chunks.end(7);
-        let (one, two) = ("01".repeat(32), "02".repeat(32));
-        let (three, four) = ("03".repeat(32), "04".repeat(32));
+        let one = "01".repeat(32);
+        let two = "02".repeat(32);
+        let three = "03".repeat(32);
+        let four = "04".repeat(32);
         let records = format!("01{one}000200aa02{two}000200bb00{three}02{four}000100");
         let crc = hex::encode(checksum(7, &hex::decode(&records).unwrap()));
         assert_eq!(crc, "6d11e844");
@@ -315,7 +317,8 @@ mod tests {
         let chunks = &mut diffs.blocks[0];
         chunks.end(1);
         assert!(chunks.done.len() > 1);
-        let (mut start, mut read) = (0, Vec::new());
+        let mut start = 0;
+        let mut read = Vec::new();
         for (last, end) in &chunks.done {
             assert!(end - start <= CHUNK_BYTES);
             let mut records = Records::checked(1, &chunks.bytes[start..*end]).unwrap();
@@ -330,7 +333,8 @@ mod tests {
 
     #[test]
     fn corrupt_changeset_chunks_return_errors_without_panicking() {
-        let (one, long) = ("01".repeat(32), "00000000");
+        let one = "01".repeat(32);
+        let long = "00000000";
         for bytes in [
             "",
             "000000",

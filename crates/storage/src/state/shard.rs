@@ -249,7 +249,8 @@ impl Shard {
     ) -> Result<(), StateError> {
         let tx = self.env.read()?;
         self.needs_history(&tx, number)?;
-        let (mut accounts, mut storage) = (tx.cursor(ACCOUNTS)?, tx.cursor(STORAGE)?);
+        let mut accounts = tx.cursor(ACCOUNTS)?;
+        let mut storage = tx.cursor(STORAGE)?;
         for address in enumerate {
             let mut next = storage.seek(address.as_slice())?;
             while let Some((_, value)) = next.filter(|(key, _)| key.starts_with(address.as_slice()))

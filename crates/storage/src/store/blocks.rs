@@ -100,8 +100,8 @@ impl Store {
     /// # Errors
     /// [`StorageError::BlockPruned`] if the range has pruned blocks.
     pub fn blocks_with_logs(&self, query: &LogQuery) -> Result<BlockSearch, StorageError> {
-        let (number, first) =
-            (query.from.max(self.genesis().header.number + 1), self.first_block()?);
+        let number = query.from.max(self.genesis().header.number + 1);
+        let first = self.first_block()?;
         if number < first && number <= query.to {
             return Err(StorageError::BlockPruned { number, first });
         }
@@ -214,7 +214,8 @@ impl Store {
 impl Maintenance {
     /// Verifies all blocks and the whole index, and returns the corruption found. `progress` receives the next block number.
     pub fn scrub_blocks(&self, progress: impl Fn(u64)) -> Result<Vec<Damage>, StorageError> {
-        let (mut at, mut damage) = (BlockScrub::default(), Vec::new());
+        let mut at = BlockScrub::default();
+        let mut damage = Vec::new();
         while self.chain.blocks.scrub(&mut at, &mut damage)? {
             progress(at.block);
         }
@@ -231,7 +232,8 @@ impl Maintenance {
 
     /// As [`Self::repair_blocks`], from a backup. A snapshot file of an earlier release supplies no blocks.
     pub fn repair_blocks_from(&self, backup: &Path) -> Result<u64, StorageError> {
-        let (mut backup, mut copies) = (Backup::open(backup)?, BTreeMap::new());
+        let mut backup = Backup::open(backup)?;
+        let mut copies = BTreeMap::new();
         while let Some(part) = backup.as_mut().map(Backup::next).transpose()?.flatten() {
             if let Part::Blocks(range) = part {
                 let records = BlockRecord::decode_all(&range.records)?.into_iter();

@@ -34,7 +34,8 @@ pub struct Compaction {
 pub fn compact(datadir: &Path, progress: impl Fn(&str)) -> Result<Compaction, StorageError> {
     let options = StoreOptions::default();
     let store = Store::open_with(datadir, options)?;
-    let (generation, lock) = (store.database().generation.clone(), store.inner.lock.clone());
+    let generation = store.database().generation.clone();
+    let lock = store.inner.lock.clone();
     let shards = (0..usize::from(store.genesis().options.shards)).map(|at| generation.shard(at));
     let environments: Vec<_> = [(generation.chain(), CHAIN_TABLES)]
         .into_iter()
@@ -48,7 +49,8 @@ pub fn compact(datadir: &Path, progress: impl Fn(&str)) -> Result<Compaction, St
     let bytes_before = size();
     let mut reported = None;
     while store.maintain_blocks(Sealing::All)? {
-        let (sealed, head) = (store.database().chain.blocks.sealed_end()?, store.head_number());
+        let sealed = store.database().chain.blocks.sealed_end()?;
+        let head = store.head_number();
         let tenth = Some(10 * sealed / (head + 1));
         if std::mem::replace(&mut reported, tenth) != tenth {
             progress(&format!("{} of {head} blocks are in segments", sealed - 1));
@@ -101,7 +103,8 @@ pub(crate) fn copy_tables<E: From<StorageError>>(
         while next.is_some() {
             proceed()?;
             let tx = target.write()?;
-            let (mut cursor, mut bytes) = (tx.cursor(table)?, 0);
+            let mut cursor = tx.cursor(table)?;
+            let mut bytes = 0;
             while let Some((key, value)) = next.take_if(|_| bytes < COPIED_AT_ONCE) {
                 cursor.append(&key, &value)?;
                 bytes += key.len() + value.len();

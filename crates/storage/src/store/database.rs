@@ -233,9 +233,10 @@ impl Database {
         let head = end - 1;
         while first < end {
             let middle = first + (end - first) / 2;
-            match is_merged(middle)? {
-                true => end = middle,
-                false => first = middle + 1,
+            if is_merged(middle)? {
+                end = middle;
+            } else {
+                first = middle + 1;
             }
         }
         Ok((first <= head).then_some(first))
@@ -459,7 +460,8 @@ impl<'a> HashedDiffs<'a> {
     /// Divides them among shards.
     pub(crate) fn divide(&self, shard_count: usize) -> Vec<ShardWork<'_>> {
         let mut work: Vec<ShardWork<'_>> = (0..shard_count).map(|_| ShardWork::default()).collect();
-        let (mut addresses, mut slots) = (self.addresses.iter(), &self.slots[..]);
+        let mut addresses = self.addresses.iter();
+        let mut slots = &self.slots[..];
         for &(number, diff) in &self.blocks {
             for account in &diff.accounts {
                 let hashed = *addresses.next().expect("one for each account");

@@ -55,7 +55,8 @@ fn split_storage(mut whole: StateDiff) -> impl Iterator<Item = StateDiff> {
             return rest.take();
         };
         let storage = large.storage.split_off(large.storage.len() - PART_SLOT_COUNT);
-        let (address, change) = (large.address, large.change);
+        let address = large.address;
+        let change = large.change;
         let account = AccountDiff { address, change, storage_wiped: false, storage };
         Some(StateDiff { accounts: vec![account], codes: Vec::new() })
     })

@@ -72,7 +72,8 @@ mod tests {
 
     #[test]
     fn read_racing_with_a_head_change_is_retried() {
-        let (changes, reads) = (HeadChanges::default(), Cell::new(0));
+        let changes = HeadChanges::default();
+        let reads = Cell::new(0);
         let read = |meets: u32| {
             reads.set(0);
             changes.read_stable(|| {

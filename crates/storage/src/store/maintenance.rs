@@ -208,7 +208,8 @@ impl Maintenance {
         chain.block = Some(self.meta.head.0);
         chain.tables.extend(self.chain.blocks.file_sizes().unwrap_or_default());
         let shards = self.shards.iter().enumerate().map(|(index, shard)| {
-            let (name, path) = (format!("state-{index:02}"), self.generation.shard(index));
+            let name = format!("state-{index:02}");
+            let path = self.generation.shard(index);
             match shard {
                 Ok(shard) => {
                     let marker = shard.marker().ok().flatten();

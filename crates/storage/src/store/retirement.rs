@@ -77,8 +77,9 @@ impl Store {
     /// block. This must be the only handle of the store.
     pub fn retire_chain(self, reason: &str) -> Result<PathBuf, StorageError> {
         self.check_retired_count()?;
-        let (dir, options, _lock) =
-            (self.dir().clone(), self.inner.options, self.inner.lock.clone());
+        let dir = self.dir().clone();
+        let options = self.inner.options;
+        let _lock = self.inner.lock.clone();
         let retirement = self.plan_retirement(reason, None)?;
         drop(self);
         let genesis = dir.read_checked_genesis(retirement.genesis_hash)?;

@@ -75,7 +75,8 @@ impl TrieStore {
     /// Reads the pages from which a trie reloads its evicted nodes above a slot: the records on the slot's path, and the slots below
     /// the first node without a record.
     pub fn prefetch_slot(&self, address: &Address, slot: U256) -> Result<(), StateError> {
-        let (account, slot) = (hash_address(address), hash_slot(slot));
+        let account = hash_address(address);
+        let slot = hash_slot(slot);
         let shard = self.0.shard(&account);
         let bytes = account.iter().chain(slot.iter());
         let path: Vec<u8> = bytes.flat_map(|byte| [byte >> 4, byte & 0x0f]).collect();
@@ -84,7 +85,9 @@ impl TrieStore {
             len += 1;
         }
         let below = B256::from(U256::MAX >> (4 * (len - 64)));
-        let (from, to, mut count) = (slot & !below, slot | below, 0);
+        let from = slot & !below;
+        let to = slot | below;
+        let mut count = 0;
         shard.slots_between(u64::MAX, &account, (&from, &to), None, &mut |_, _| {
             count += 1;
             count < SIBLING_SLOTS_MAX

@@ -100,7 +100,8 @@ impl Database {
         }
         let header = self.chain.header(to)?.ok_or_else(missing_block)?;
         let hash = header.hash();
-        let (applied, development) = (step.applied.clone(), step.development.clone());
+        let applied = step.applied.clone();
+        let development = step.development.clone();
         let steps = [Arc::new(step)];
         let effects = net_pool_effects(&steps, durable.applied.next_admission);
         let meta = ChainMeta { head: (to, hash), applied: applied.clone(), ..durable };
@@ -176,7 +177,8 @@ mod tests {
 
     #[test]
     fn unwind_tracker_returns_the_lowest_block_unwound_to_and_drops_redundant_records() {
-        let (unwinds, targets) = (Unwinds::default(), [5, 7, 7, 3, 9, 4, 4, 8]);
+        let unwinds = Unwinds::default();
+        let targets = [5, 7, 7, 3, 9, 4, 4, 8];
         for (done, to) in (1..).zip(targets) {
             unwinds.push(to);
             for count in 0..=done {

@@ -114,7 +114,8 @@ impl StateReader for StateView {
         if addresses.len() < BATCH_LEN_MIN || self.edits.is_some() || self.base.is_some() {
             return addresses.iter().map(|address| self.account(*address)).collect();
         }
-        let (database, number) = (&self.database, self.number);
+        let database = &self.database;
+        let number = self.number;
         let known = database.overlay.accounts(addresses, number);
         let accounts = complete_accounts(addresses, known, |missing| {
             let hash =

@@ -105,8 +105,10 @@ fn contents(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 fn streamed_backup_equals_the_file_backup_and_includes_the_genesis() {
     let chain = chain_of(u64::MAX, 12);
     let (dir, store) = store_of(&chain, options(30));
-    let (file, name) = (dir.path().join("backup"), Path::new("pipe"));
-    let (mut donor, mut bytes) = (store.donor().with_part_bytes(400), Vec::new());
+    let file = dir.path().join("backup");
+    let name = Path::new("pipe");
+    let mut donor = store.donor().with_part_bytes(400);
+    let mut bytes = Vec::new();
     save_to_file(&mut donor, &file, &mut |_| {}).unwrap();
     save_to_stream(&mut donor, (&mut bytes, name), &mut |_| {}).unwrap();
     assert!(bytes == fs::read(&file).unwrap());
@@ -219,9 +221,10 @@ fn backup_replaces_only_unfinalized_blocks_of_an_engine_driven_chain() {
     {
         assert!(contents(&folder) == before);
         let (_dir, other) = store_of(&chain_of(common, 10), options(30));
-        let saved = match is_driven {
-            true => save(&mut Driven(other.donor()), &folder),
-            false => save(&mut other.donor(), &folder),
+        let saved = if is_driven {
+            save(&mut Driven(other.donor()), &folder)
+        } else {
+            save(&mut other.donor(), &folder)
         };
         let is_refused = saved.as_ref().is_err_and(|error| error.contains("does not continue"));
         assert_eq!((saved.is_ok(), is_refused), (is_accepted, !is_accepted), "{common} {saved:?}");
@@ -256,7 +259,8 @@ fn backup_from_a_pruned_member_is_backfilled_from_an_archive_member() {
 #[test]
 fn member_with_an_older_log_position_cannot_overwrite_a_backup() {
     let (dir, store) = store_of(&chain_of(u64::MAX, 3), options(30));
-    let (folder, mut applied) = (dir.path().join("backups"), store.applied());
+    let folder = dir.path().join("backups");
+    let mut applied = store.applied();
     applied.position.as_mut().unwrap().index += 100;
     store.apply(blockraft_storage::AppliedStep::blank(applied));
     save(&mut store.donor(), &folder).unwrap();

@@ -113,7 +113,8 @@ fn entries_without_a_block_update_the_applied_position_and_pool() {
         replaced_at: None,
         transaction: chain.random_transaction(),
     };
-    let (kept, gone) = (record(&mut chain, 4), record(&mut chain, 5));
+    let kept = record(&mut chain, 4);
+    let gone = record(&mut chain, 5);
     let step = |index, pool| AppliedStep {
         applied: AppliedPosition {
             position: Some(LogPosition { term: 1, leader: 2, index }),
@@ -326,7 +327,8 @@ fn full_database_loses_no_data() {
 
 #[test]
 fn corrupt_log_entry_is_detected() {
-    let (dir, chain) = (TempDir::new().unwrap(), Chain::new(81, 1));
+    let dir = TempDir::new().unwrap();
+    let chain = Chain::new(81, 1);
     chain.init(dir.path());
     let text = b"written with care";
     let store = Store::open_with(dir.path(), options(8)).unwrap();

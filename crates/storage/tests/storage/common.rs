@@ -380,7 +380,8 @@ impl Chain {
     pub fn check_flat_state(&self, store: &Store, number: u64) {
         self.check_walk(store, u64::MAX, number);
         for number in store.oldest_state()..=number {
-            let (view, expected) = (store.view(number).unwrap(), &self.states[number as usize]);
+            let view = store.view(number).unwrap();
+            let expected = &self.states[number as usize];
             for address in addresses() {
                 let has_storage = view.has_storage(address).unwrap();
                 assert_eq!(has_storage, expected.has_storage(address).unwrap(), "{address}");
@@ -395,8 +396,10 @@ impl Chain {
 
     /// The flat state that is read at block `read_at` must be the state at `number`.
     fn check_walk(&self, store: &Store, read_at: u64, number: u64) {
-        let (expected, disk) = (&self.states[number as usize], store.trie());
-        let (mut found, all) = (Vec::new(), (B256::ZERO, B256::repeat_byte(0xff)));
+        let expected = &self.states[number as usize];
+        let disk = store.trie();
+        let mut found = Vec::new();
+        let all = (B256::ZERO, B256::repeat_byte(0xff));
         for partition in 0..=255 {
             let mut range = all;
             (range.0[0], range.1[0]) = (partition, partition);

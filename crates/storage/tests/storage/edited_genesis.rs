@@ -17,7 +17,8 @@ fn edit(datadir: &Path, key: &str, value: Value) {
 
 #[test]
 fn chain_config_edited_in_the_stored_genesis_file_is_reported_wherever_it_is_loaded() {
-    let (chain, dir) = (Chain::new(1, 1), TempDir::new().unwrap());
+    let chain = Chain::new(1, 1);
+    let dir = TempDir::new().unwrap();
     chain.init(dir.path());
     let original = fs::read(dir.path().join("genesis.json")).unwrap();
     for (key, value) in [
@@ -47,7 +48,8 @@ fn chain_config_edited_in_the_stored_genesis_file_is_reported_wherever_it_is_loa
 
 #[test]
 fn genesis_keys_without_effect_can_be_edited() {
-    let (chain, dir) = (Chain::new(2, 1), TempDir::new().unwrap());
+    let chain = Chain::new(2, 1);
+    let dir = TempDir::new().unwrap();
     chain.init(dir.path());
     for (key, value) in [
         ("comment", json!("the staging chain")),
@@ -67,7 +69,8 @@ fn genesis_keys_without_effect_can_be_edited() {
 
 #[test]
 fn edited_genesis_accounts_are_rejected_unless_an_older_release_accepted_them() {
-    let (chain, dir) = (Chain::new(4, 1), TempDir::new().unwrap());
+    let chain = Chain::new(4, 1);
+    let dir = TempDir::new().unwrap();
     chain.init(dir.path());
     edit(dir.path(), "alloc", json!({}));
     let error = Store::open_with(dir.path(), options(8)).unwrap_err().to_string();
@@ -83,7 +86,8 @@ fn edited_genesis_accounts_are_rejected_unless_an_older_release_accepted_them() 
 
 #[test]
 fn legacy_directory_pins_its_genesis_rules_at_first_start() {
-    let (chain, dir) = (Chain::new(3, 1), TempDir::new().unwrap());
+    let chain = Chain::new(3, 1);
+    let dir = TempDir::new().unwrap();
     chain.init(dir.path());
     fs::write(dir.path().join("identity"), json!(IDENTITY).to_string()).unwrap();
     edit(dir.path(), "config.homesteadBlock", json!(100));
@@ -98,12 +102,12 @@ fn large_genesis_alloc_is_verified_again_only_when_the_file_mtime_changes() {
     let account = json!({ "balance": "0x1234", "code": format!("0x{}", "5b".repeat(10_000)) });
     let alloc: Value = (1..=20).map(|n| (format!("{n:040x}"), account.clone())).collect();
     let file = json!({ "config": { "chainId": 7 }, "gasLimit": "0x100000", "alloc": alloc });
-    let (genesis, dir) =
-        (ClusterGenesis::from_file(file.to_string().as_bytes()).unwrap(), TempDir::new().unwrap());
+    let genesis = ClusterGenesis::from_file(file.to_string().as_bytes()).unwrap();
+    let dir = TempDir::new().unwrap();
     init(dir.path(), &genesis, &IDENTITY).unwrap();
     let path = dir.path().join("genesis.json");
-    let (original, created) =
-        (fs::read_to_string(&path).unwrap(), path.metadata().unwrap().modified().unwrap());
+    let original = fs::read_to_string(&path).unwrap();
+    let created = path.metadata().unwrap().modified().unwrap();
     let edited = original.replacen("0x1234", "0x4321", 1);
     // An edit that keeps the verified modification time shows that the accounts are not read.
     for (text, seconds, is_refused) in [

@@ -152,7 +152,8 @@ fn log_append_can_be_retried_after_disk_space_is_freed() {
     let filler = disk.path().join("filler");
     fill(&filler);
     let record = |index| LogRecord { index, bytes: vec![index as u8; 300_000].into() };
-    let (mut next, mut refused) = (0, None);
+    let mut next = 0;
+    let mut refused = None;
     while refused.is_none() {
         refused = log.append(&[record(next)]).err();
         next += u64::from(refused.is_none());
@@ -176,7 +177,8 @@ fn partial_write_is_treated_as_a_full_disk() {
     Chain::new(35, 1).init(&datadir);
     let store = Store::open(&datadir).unwrap();
     let log = store.raft_log();
-    let (filler, spare) = (disk.path().join("filler"), disk.path().join("spare"));
+    let filler = disk.path().join("filler");
+    let spare = disk.path().join("spare");
     fs::write(&spare, vec![7; 40_000]).unwrap();
     fill(&filler);
     empty(&spare);
@@ -197,7 +199,8 @@ fn running_out_of_space_during_page_spill_is_treated_as_a_full_disk() {
         return skip(MOUNTING, None);
     };
     let tables = PlainTables::open(&disk.path().join("tables"), 1 << 28).unwrap();
-    let (filler, spare) = (disk.path().join("filler"), disk.path().join("spare"));
+    let filler = disk.path().join("filler");
+    let spare = disk.path().join("spare");
     fs::write(&spare, vec![7; 21_000_000]).unwrap();
     fill(&filler);
     empty(&spare);

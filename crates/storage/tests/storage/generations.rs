@@ -13,7 +13,8 @@ use tempfile::TempDir;
 
 /// Returns a chain of six blocks, and a folder with its backup.
 fn backup() -> (Chain, TempDir, PathBuf) {
-    let (mut chain, dir) = (Chain::new(41, 1), TempDir::new().unwrap());
+    let mut chain = Chain::new(41, 1);
+    let dir = TempDir::new().unwrap();
     chain.init(dir.path());
     let store = Store::open_with(dir.path(), options(8)).unwrap();
     (0..6).for_each(|_| store.apply(chain.extend()));
@@ -45,7 +46,8 @@ fn names(folder: &Path) -> Vec<String> {
 fn invalid_pointer_to_the_active_database_directory_is_reported_and_nothing_is_deleted() {
     let (chain, _backups, file) = backup();
     for has_old_generation in [false, true] {
-        let (dir, old) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let dir = TempDir::new().unwrap();
+        let old = TempDir::new().unwrap();
         chain.init(dir.path());
         chain.init(old.path());
         install(dir.path(), &file);
@@ -76,7 +78,8 @@ fn invalid_pointer_to_the_active_database_directory_is_reported_and_nothing_is_d
 #[test]
 fn opening_an_outdated_block_database_fails_instead_of_irrecoverably_unwinding_state() {
     let (mut chain, dir, _) = backup();
-    let (file, older) = (dir.path().join("chain/mdbx.dat"), dir.path().join("older"));
+    let file = dir.path().join("chain/mdbx.dat");
+    let older = dir.path().join("older");
     copy(&file, &older);
     let store = Store::open_with(dir.path(), options(8)).unwrap();
     store.apply(chain.extend());
@@ -96,7 +99,8 @@ fn opening_an_outdated_block_database_fails_instead_of_irrecoverably_unwinding_s
 #[test]
 fn chain_database_stays_on_its_disk_volume_through_state_syncs_and_restores() {
     let (chain, _backups, file) = backup();
-    let (dir, volume) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let dir = TempDir::new().unwrap();
+    let volume = TempDir::new().unwrap();
     symlink(volume.path(), dir.path().join("chain")).unwrap();
     chain.init(dir.path());
     assert!(volume.path().join("mdbx.dat").exists());
@@ -130,7 +134,8 @@ fn unrelated_files_survive_every_database_replacement() {
     let compact = |datadir: &Path| assert!(blockraft_storage::compact(datadir, |_| {}).is_ok());
     let steps: [&dyn Fn(&Path); 6] = [&init, &transfer, &compact, &transfer, &restore, &transfer];
     for linked in [&[][..], &["log", "chain", "state-00"]] {
-        let (dir, volumes) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let dir = TempDir::new().unwrap();
+        let volumes = TempDir::new().unwrap();
         for name in linked {
             fs::create_dir(volumes.path().join(name)).unwrap();
             symlink(volumes.path().join(name), dir.path().join(name)).unwrap();

@@ -87,7 +87,8 @@ fn missing_log_is_reported_and_not_recreated() {
     drop(store);
     let aside = TempDir::new().unwrap();
     for name in ["log", "log/0000000001.wal"] {
-        let (place, aside) = (dir.path().join(name), aside.path().join("moved"));
+        let place = dir.path().join(name);
+        let aside = aside.path().join("moved");
         fs::rename(&place, &aside).unwrap();
         assert_eq!(problems(dir.path()).len(), 1, "{name}");
         assert!(!place.exists(), "{name}");

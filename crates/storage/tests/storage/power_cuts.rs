@@ -30,7 +30,8 @@ fn published_files_survive_a_power_cut_and_plain_writes_do_not() {
 #[test]
 fn appended_entries_and_persisted_blocks_survive_a_power_cut() {
     let Some(disk) = PowerDisk::mount() else { return };
-    let (mut chain, datadir) = (Chain::new(5, 2), disk.path().join("data"));
+    let mut chain = Chain::new(5, 2);
+    let datadir = disk.path().join("data");
     chain.init(&datadir);
     disk.cut();
     let store = Store::open_with(&datadir, options(8)).unwrap();

@@ -23,7 +23,8 @@ fn log() -> Vec<LogRecord> {
 
 /// Creates a directory with four sealed blocks and a log, and a backup beside it. The folders in `linked` are on volumes.
 fn fill(root: &Path, seed: u64, linked: &[&str]) -> (Chain, PathBuf) {
-    let (mut chain, datadir) = (Chain::new(seed, 1), root.join("data"));
+    let mut chain = Chain::new(seed, 1);
+    let datadir = root.join("data");
     fs::create_dir(&datadir).unwrap();
     for name in linked {
         fs::create_dir(root.join(name)).unwrap();
@@ -94,7 +95,8 @@ fn archived_diverged_chains_count_towards_the_archive_limit_until_deleted() {
         chain.check_store(&open(&datadir), 0);
         Staging::begin(&datadir, &chain.genesis, &IDENTITY).unwrap().adopt().unwrap();
 
-        let (store, later_foreign) = (open(&datadir), ForeignFiles::plant(&datadir));
+        let store = open(&datadir);
+        let later_foreign = ForeignFiles::plant(&datadir);
         assert!(store.check_retirement().is_err());
         for retired in list_retired(&datadir).unwrap() {
             assert_eq!(retired.chain().unwrap().block_hash, chain.blocks[4].hash());

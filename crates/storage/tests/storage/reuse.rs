@@ -52,7 +52,8 @@ fn store_of(chain: &Chain, options: StoreOptions) -> (TempDir, Store) {
 /// was retired for its history.
 fn transfer(store: &Store, donor: &Store) -> (Reuse, Vec<Request>, bool) {
     let mut source = Recording { donor: donor.donor(), requests: Vec::new() };
-    let (head, plan) = (store.head(), store.plan_download(&mut source, 0, Reuse::State).unwrap());
+    let head = store.head();
+    let plan = store.plan_download(&mut source, 0, Reuse::State).unwrap();
     drop(store.begin_planned_download(plan, &|| Ok(())).unwrap());
     let mut download = store.resume_download().unwrap().unwrap();
     let position = download.pull(&mut source, &mut |_| {}).unwrap();
@@ -82,7 +83,8 @@ fn state_sync_reuses_local_data_that_matches_the_peers_chain() {
         (0, 0, u64::MAX, 20, Reuse::Nothing, 40),
     ] {
         println!("common {common}, head {own_head}, histories {own_history} and {donor_history}");
-        let (theirs, own) = (chain(common, 60, false), chain(common, own_head, true));
+        let theirs = chain(common, 60, false);
+        let own = chain(common, own_head, true);
         let (_donor_dir, donor) = store_of(&theirs, options(donor_history));
         let (dir, store) = store_of(&own, options(own_history));
         let (reuse, requests, retired) = transfer(&store, &donor);
@@ -108,7 +110,8 @@ fn state_sync_reuses_local_data_that_matches_the_peers_chain() {
 
 #[test]
 fn state_sync_retires_local_blocks_that_no_peer_has() {
-    let (theirs, own) = (chain(20, 340, false), chain(20, 20, false));
+    let theirs = chain(20, 340, false);
+    let own = chain(20, 20, false);
     let (_donor_dir, donor) = store_of(&theirs, StoreOptions { blocks_kept: 10, ..options(10) });
     let (dir, store) = store_of(&own, options(u64::MAX));
     let (reuse, _, retired) = transfer(&store, &donor);

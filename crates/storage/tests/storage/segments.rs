@@ -47,7 +47,8 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
 }
 
 fn scrub(store: &Store) -> Vec<Damage> {
-    let (mut at, mut damage) = (BlockScrub::default(), Vec::new());
+    let mut at = BlockScrub::default();
+    let mut damage = Vec::new();
     while store.scrub_blocks(&mut at, &mut damage).unwrap() {}
     damage
 }
@@ -222,7 +223,8 @@ fn index_built_while_a_block_file_is_missing_reports_the_gap_until_the_file_retu
         let (dir, store) = open(&chain, options(8));
         fill(&store, &mut chain, &[8, 10]);
         drop(store);
-        let (segment, away) = (&files(dir.path(), "blocks")[0], dir.path().join("away"));
+        let segment = &files(dir.path(), "blocks")[0];
+        let away = dir.path().join("away");
         fs::rename(segment, &away).unwrap();
         fs::remove_file(&files(dir.path(), "index")[0]).unwrap();
         let mut store = Store::open_with(dir.path(), options(8)).unwrap();
@@ -247,7 +249,8 @@ fn index_built_while_a_block_file_is_missing_reports_the_gap_until_the_file_retu
 
 #[test]
 fn index_file_built_for_different_blocks_or_another_chain_is_rebuilt() {
-    let (mut chain, mut other) = (Chain::new(9, 1), Chain::new(10, 1));
+    let mut chain = Chain::new(9, 1);
+    let mut other = Chain::new(10, 1);
     let (other_dir, stranger) = open(&other, options(8));
     fill(&stranger, &mut other, &[6, 12, 13]);
     for is_foreign in [false, true] {
@@ -269,7 +272,8 @@ fn index_file_built_for_different_blocks_or_another_chain_is_rebuilt() {
 
 #[test]
 fn corrupt_block_does_not_stop_archiving_and_is_repaired_only_from_the_same_chain() {
-    let (mut chain, mut other) = (Chain::new(3, 1), Chain::new(4, 1));
+    let mut chain = Chain::new(3, 1);
+    let mut other = Chain::new(4, 1);
     let (_peer_dir, peer) = open(&chain, options(8));
     let (_other_dir, stranger) = open(&other, options(8));
     fill(&peer, &mut chain, &[12]);

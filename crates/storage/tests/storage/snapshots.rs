@@ -194,7 +194,8 @@ fn state_download_resumes_from_any_peer_while_the_chain_grows() {
     let (target, store) = empty_store(&chain);
     drop(store.begin_download(plan).unwrap());
     drop(store);
-    let (mut served, mut rotation) = (Vec::new(), donors.iter().cycle());
+    let mut served = Vec::new();
+    let mut rotation = donors.iter().cycle();
     let store = loop {
         extend(&mut chain);
         let store = Store::open_with(target.path(), options(30)).unwrap();

@@ -97,9 +97,10 @@ fn frequently_changed_keys_are_readable_at_every_block() {
     let held = |number: u64| if number.is_multiple_of(7) { U256::ZERO } else { U256::from(number) };
     for number in 1..=BLOCKS {
         let balance = held(number);
-        let change = match balance.is_zero() {
-            true => AccountChange::Deleted,
-            false => AccountChange::Set(Account { balance, ..Account::default() }),
+        let change = if balance.is_zero() {
+            AccountChange::Deleted
+        } else {
+            AccountChange::Set(Account { balance, ..Account::default() })
         };
         let storage = vec![SlotChange { slot, value: held(number) }];
         let mut accounts = vec![

@@ -51,7 +51,8 @@ fn unwind_removes_all_traces_of_the_unwound_blocks() {
         let head = chain.head();
         let deepest = store.oldest_state().max(head.saturating_sub(6));
         let to = chain.rng.random_range(deepest..=head);
-        let (stays, goes) = (store.view(to).unwrap(), store.view(head).unwrap());
+        let stays = store.view(to).unwrap();
+        let goes = store.view(head).unwrap();
         let gone: Vec<_> = chain.blocks[to as usize + 1..].to_vec();
         let pool = unwind_model(&mut chain, to);
         let applied = position(&chain, 1000 + round);

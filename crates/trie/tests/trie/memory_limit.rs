@@ -166,14 +166,17 @@ struct Model {
 
 impl Model {
     fn new(genesis: &StateDiff, budget_bytes: usize) -> Self {
-        let (mut state, mut whole) = (MemoryState::default(), StateTrie::new());
+        let mut state = MemoryState::default();
+        let mut whole = StateTrie::new();
         state.apply(genesis);
         whole.update(genesis);
         let disk = Arc::new(Disk::default());
         disk.persist(genesis);
         let trie = disk.open(budget_bytes);
-        let (persisted, flushed) = (Tick::LOADED, [Tick::LOADED; 256]);
-        let (unpersisted, inverses) = (Vec::new(), Vec::new());
+        let persisted = Tick::LOADED;
+        let flushed = [Tick::LOADED; 256];
+        let unpersisted = Vec::new();
+        let inverses = Vec::new();
         Self { state, whole, trie, disk, unpersisted, persisted, flushed, inverses }
     }
 
@@ -331,7 +334,8 @@ fn cached_branches_below_extension_nodes_split_and_merge() {
         let mut model = Model::new(&StateDiff::default(), 0);
         for _ in 0..25 {
             let mut diff = accounts(rng, 0..1);
-            let (share, zeros) = ([0.03, 0.9][rng.random_range(0..2)], rng.random_range(0.0..0.4));
+            let share = [0.03, 0.9][rng.random_range(0..2)];
+            let zeros = rng.random_range(0.0..0.4);
             for (at, slot) in numbers.iter().enumerate() {
                 let (share, zeros) = if at < 90 { (share, zeros) } else { (0.5, 0.7) };
                 let value = U256::from(u8::from(!rng.random_bool(zeros)));
@@ -421,7 +425,8 @@ fn applying_transaction_writes_incrementally_yields_the_block_state_root() {
         let mut rng = rng(seed);
         let mix = Mix { accounts: 200, deletions: 20, ..Mix::default() };
         let mut state = MemoryState::default();
-        let (mut streamed, mut whole) = (StateTrie::new(), StateTrie::new());
+        let mut streamed = StateTrie::new();
+        let mut whole = StateTrie::new();
         for _ in 0..10 {
             // The write sets of one block's transactions: later ones write over earlier ones.
             for _ in 0..20 {

@@ -47,7 +47,8 @@ fn check(trie: &mut StateTrie, state: &MemoryState, n: u64, slots: &[U256]) {
 #[test]
 fn inclusion_and_exclusion_proofs_verify_for_accounts_and_slots() {
     let mut rng = rng(1);
-    let (mut state, mut trie) = (MemoryState::default(), StateTrie::new());
+    let mut state = MemoryState::default();
+    let mut trie = StateTrie::new();
     let slots: Vec<U256> = (0..50).map(U256::from).collect();
     check(&mut trie, &state, 0, &slots);
     // From one account, over rows and columns with a single one, to hundreds.
@@ -64,7 +65,8 @@ fn inclusion_and_exclusion_proofs_verify_for_accounts_and_slots() {
 #[test]
 fn storage_proofs_verify_for_a_partitioned_storage_trie() {
     let mut rng = rng(2);
-    let (mut state, mut trie) = (MemoryState::default(), StateTrie::new());
+    let mut state = MemoryState::default();
+    let mut trie = StateTrie::new();
     let mix = Mix {
         accounts: 1,
         slots: 50_000,

@@ -125,7 +125,8 @@ fn large_storage_trie_can_shrink_to_empty() {
 #[test]
 fn incremental_trie_updates_match_applying_a_single_merged_diff() {
     let mut rng = rng(400);
-    let (mut state, mut trie) = (MemoryState::default(), StateTrie::new());
+    let mut state = MemoryState::default();
+    let mut trie = StateTrie::new();
     for _ in 0..20 {
         for _ in 0..50 {
             let diff = random_diff(&mut rng, &state, &Mix::default(), 3);
@@ -173,7 +174,8 @@ fn an_account_destroyed_and_recreated_in_one_diff_keeps_no_old_slot() {
         }],
         codes: Vec::new(),
     };
-    let (mut state, mut trie) = (MemoryState::default(), StateTrie::new());
+    let mut state = MemoryState::default();
+    let mut trie = StateTrie::new();
     for diff in [
         diff(false, (0..9).map(|n| slot(n, n + 1)).collect()),
         diff(true, vec![slot(2, 8), slot(50, 1), slot(51, 0)]),
@@ -196,7 +198,8 @@ fn an_account_destroyed_and_recreated_in_one_diff_keeps_no_old_slot() {
 #[test]
 fn trie_reads_return_written_values() {
     let mut rng = rng(600);
-    let (mut state, mut trie) = (MemoryState::default(), StateTrie::new());
+    let mut state = MemoryState::default();
+    let mut trie = StateTrie::new();
     for _ in 0..30 {
         let diff = random_diff(&mut rng, &state, &Mix::default(), 50);
         state.apply(&diff);

@@ -32,7 +32,8 @@ fn build(flat: &FlatAccounts) -> StateTrie {
 /// A state after `changes` changes, and its trie built by updates.
 fn random_state(seed: u64, count: usize, mix: Mix) -> (MemoryState, StateTrie) {
     let mut rng = rng(seed);
-    let (mut state, mut trie) = (MemoryState::default(), StateTrie::new());
+    let mut state = MemoryState::default();
+    let mut trie = StateTrie::new();
     for _ in 0..4 {
         let diff = random_diff(&mut rng, &state, &mix, count);
         state.apply(&diff);
@@ -89,7 +90,8 @@ fn streaming_trie_root_is_correct_when_its_input_exceeds_the_buffer() {
         let slots: Vec<_> = keys().into_iter().zip((1..).map(U256::from::<u64>)).collect();
         let in_partition = |key: B256| key & !B256::right_padding_from(&[0xff]);
         let accounts: BTreeSet<B256> = keys().into_iter().map(in_partition).collect();
-        let (mut stream, mut builder) = (RootStream::new(0), SubtrieBuilder::new(0));
+        let mut stream = RootStream::new(0);
+        let mut builder = SubtrieBuilder::new(0);
         for (index, key) in accounts.into_iter().enumerate() {
             let slots = &slots[..if index == 30 { slots.len() } else { index % 3 }];
             slots.iter().for_each(|(slot, value)| stream.add_slot(*slot, *value).unwrap());
@@ -142,7 +144,8 @@ fn state_root_is_derived_from_all_subtrie_roots() {
         roots.reverse();
         assert_eq!(assemble_root(&roots), Ok(expected_root(&state)));
         assert_eq!(trie.check_root(expected_root(&state)), Ok(()));
-        let (got, expected) = (expected_root(&state), B256::repeat_byte(1));
+        let got = expected_root(&state);
+        let expected = B256::repeat_byte(1);
         assert_eq!(trie.check_root(expected), Err(TrieError::RootMismatch { got, expected }));
         roots.pop();
         assert_eq!(assemble_root(&roots), Err(TrieError::IncompleteRoots { got: 255, given: 255 }));

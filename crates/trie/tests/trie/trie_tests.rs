@@ -46,7 +46,8 @@ fn ethereum_trie_tests_produce_the_expected_roots() {
     let Some(files) = packs::files("ethereum-tests.tar.zst", is_test) else { return };
     let files: Vec<_> = files.collect();
     assert!(!files.is_empty(), "the pack has TrieTests");
-    let (mut by_definition, mut through_arena) = (0, 0);
+    let mut by_definition = 0;
+    let mut through_arena = 0;
     for (name, content) in files {
         let tests: BTreeMap<String, Value> = serde_json::from_slice(&content).unwrap();
         for (test_name, test) in tests {

@@ -99,7 +99,8 @@ fn check_hashes(sidecar: &BlobTransactionSidecarVariant, hashes: &[B256]) -> Res
         }
     };
     if got != expected {
-        let (got, expected) = (got as u64, expected as u64);
+        let got = got as u64;
+        let expected = expected as u64;
         return Err(BlobError::ProofCount { got, expected });
     }
     Ok(())

@@ -265,7 +265,8 @@ fn transaction_field_limits_are_enforced() {
         "set code tx must have at least one authorization tuple",
     );
     let create = |len| {
-        let (to, input) = (TxKind::Create, vec![0; len].into());
+        let to = TxKind::Create;
+        let input = vec![0; len].into();
         sign(TxEip1559 { to, input, gas_limit: 10_000_000, ..eip1559() })
     };
     assert_refusal(create(49_153), "max initcode size exceeded: code size 49153, limit 49152");
@@ -310,18 +311,21 @@ fn amsterdam_intrinsic_gas_depends_on_recipient_and_value() {
     let amsterdam = rules_of(&ChainConfig { amsterdam_time: Some(0), ..osaka() });
     let tx = |gas_limit| sign(TxEip1559 { gas_limit, ..eip1559() });
     let to = |to, value, gas_limit| {
-        let (to, value) = (TxKind::Call(to), U256::from(value));
+        let to = TxKind::Call(to);
+        let value = U256::from(value);
         verdict(sign(TxEip1559 { to, value, gas_limit, ..eip1559() }), &amsterdam)
     };
     let lacks = |gas, needed| Err(PoolError::IntrinsicGas { gas, needed });
     assert_eq!(verdict(tx(20_000_000), &amsterdam), Ok(()));
     assert_eq!(verdict(tx(BLOCK_GAS + 1), &amsterdam), Err(PoolError::BlockGasLimit));
-    let (own, other) = (signer().address(), Address::repeat_byte(9));
+    let own = signer().address();
+    let other = Address::repeat_byte(9);
     assert_eq!([to(own, 1, 12_000), to(own, 1, 11_999)], [Ok(()), lacks(11_999, 12_000)]);
     assert_eq!([to(other, 0, 15_000), to(other, 0, 14_999)], [Ok(()), lacks(14_999, 15_000)]);
     assert_eq!([to(other, 1, 21_000), to(other, 1, 20_999)], [Ok(()), lacks(20_999, 21_000)]);
     let create = |len| {
-        let (to, input) = (TxKind::Create, vec![0; len].into());
+        let to = TxKind::Create;
+        let input = vec![0; len].into();
         verdict(sign(TxEip1559 { to, input, gas_limit: 10_000_000, ..eip1559() }), &amsterdam)
     };
     assert_eq!(create(60_000), Ok(()));

@@ -78,7 +78,8 @@ impl WideTransaction {
         let mut fields = fields(list)?;
         let signed_count = fields.len().checked_sub(SIGNATURE_FIELD_COUNT)?;
         let original = fields[..signed_count].to_vec();
-        let (tip, fee_cap) = (fee(fields.get(tip_at)?)?, fee(fields.get(fee_cap_at)?)?);
+        let tip = fee(fields.get(tip_at)?)?;
+        let fee_cap = fee(fields.get(fee_cap_at)?)?;
         let is_wide = |fee: Option<U256>| fee.is_none_or(|fee| fee > U256::from(u128::MAX));
         if !is_wide(tip) && !is_wide(fee_cap) {
             return None;
@@ -118,9 +119,10 @@ impl WideTransaction {
         }
         check_limits(tx, rules)?;
         check_gas(tx, rules)?;
-        let recover = match rules.forks.homestead {
-            true => secp256k1::recover_signer,
-            false => secp256k1::recover_signer_unchecked,
+        let recover = if rules.forks.homestead {
+            secp256k1::recover_signer
+        } else {
+            secp256k1::recover_signer_unchecked
         };
         let sender = recover(tx.signature(), self.signed).map_err(|_| PoolError::Signature)?;
         let cost = fee_cap.checked_mul(gas).and_then(|fee| fee.checked_add(tx.value()));

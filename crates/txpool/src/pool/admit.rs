@@ -168,8 +168,9 @@ impl Pool {
         rules: &AdmissionRules,
         result: &mut AdmitResult,
     ) -> Result<AdmissionId, PoolError> {
-        let (id, bytes, pooled) =
-            (self.next_id, tx.encode_2718_len(), self.senders.get(&tx.signer()));
+        let id = self.next_id;
+        let bytes = tx.encode_2718_len();
+        let pooled = self.senders.get(&tx.signer());
         self.check_unknown(tx)?;
         check_sender(tx, account, pooled, rules)?;
         self.check_capacity(bytes)?;
@@ -230,7 +231,8 @@ fn check_basics(
     if tx.nonce() < account.nonce {
         return Err(PoolError::NonceTooLow { next: account.nonce, nonce: tx.nonce() });
     }
-    let (balance, cost) = (account.balance, cost_of(tx));
+    let balance = account.balance;
+    let cost = cost_of(tx);
     if cost > balance {
         return Err(PoolError::Funds { balance, cost });
     }
@@ -270,7 +272,8 @@ fn check_against_pooled(
     sender: &Sender,
     rules: &AdmissionRules,
 ) -> Result<(), PoolError> {
-    let (cost, queued) = (cost_of(tx), sender.executable_cost);
+    let cost = cost_of(tx);
+    let queued = sender.executable_cost;
     let blobs = tx.is_eip4844();
     if is_reserved(tx, sender, rules.version) {
         return Err(PoolError::AddressReserved);
@@ -304,9 +307,10 @@ fn check_against_pooled(
         }
         return Ok(());
     };
-    match outbids_pooled(tx, &old.transaction, rules) {
-        true => Ok(()),
-        false => Err(PoolError::ReplacementUnderpriced),
+    if outbids_pooled(tx, &old.transaction, rules) {
+        Ok(())
+    } else {
+        Err(PoolError::ReplacementUnderpriced)
     }
 }
 

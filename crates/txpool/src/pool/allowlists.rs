@@ -76,7 +76,8 @@ mod tests {
 
     #[test]
     fn allowlists_are_enforced_in_both_pool_prevalidation_and_pool_insertion() {
-        let (call, create2) = (TxKind::Call(Address::ZERO), TxKind::Call(CREATE2_DEPLOYER));
+        let call = TxKind::Call(Address::ZERO);
+        let create2 = TxKind::Call(CREATE2_DEPLOYER);
         for (senders, deployers, to, expected) in [
             (None, None, TxKind::Create, Ok(())),
             (list(&[1]), None, TxKind::Create, Ok(())),
@@ -88,7 +89,8 @@ mod tests {
             (None, list(&[2]), TxKind::Create, Err(DeploymentNotAllowed)),
             (list(&[1]), list(&[2]), create2, Err(DeploymentNotAllowed)),
         ] {
-            let (rules, tx) = (rules_with(senders, deployers), send_to(1, 0, to));
+            let rules = rules_with(senders, deployers);
+            let tx = send_to(1, 0, to);
             let mut pool = Pool::new();
             assert_eq!(pool.check_early(&tx, account(0, RICH), &rules), expected);
             let batch = AdmitBatch { transactions: vec![tx] };

@@ -35,9 +35,11 @@ impl Pool {
         workers: &dyn PoolWorkers,
         result: &mut AdmitResult,
     ) {
-        let (first_id, signers) = (self.next_id.0, transactions.iter().map(|tx| tx.signer()));
+        let first_id = self.next_id.0;
+        let signers = transactions.iter().map(|tx| tx.signer());
         let insertions = self.senders.edit_in_parallel(workers, signers, |partition, at| {
-            let (id, transaction) = (AdmissionId(first_id + at as u64), transactions[at].clone());
+            let id = AdmissionId(first_id + at as u64);
+            let transaction = transactions[at].clone();
             let account = accounts[&transaction.signer()];
             let record =
                 PoolRecord { id, admitted_at: index, replaced_at: None, transaction, place: None };
@@ -88,7 +90,8 @@ fn insert(
     rules: &AdmissionRules,
 ) -> Option<Insertion> {
     let tx = &record.transaction;
-    let (pooled, nonce) = (partition.get(&tx.signer()), tx.nonce());
+    let pooled = partition.get(&tx.signer());
+    let nonce = tx.nonce();
     check_sender(tx, account, pooled, rules).ok()?;
     if pooled.is_some_and(|sender| !sender.is_isolated(nonce)) {
         return None;
@@ -98,6 +101,7 @@ fn insert(
     let sender = partition.entry(tx.signer()).or_insert_with(|| Sender::new(account.nonce));
     let before = sender.summary();
     sender.insert(slot);
-    let (bytes, after) = (tx.encode_2718_len(), sender.summary());
+    let bytes = tx.encode_2718_len();
+    let after = sender.summary();
     Some(Insertion { record, bytes, authorizations, before, after })
 }

@@ -53,7 +53,8 @@ impl Senders {
         for (at, (address, result)) in addresses.zip(&mut results).enumerate() {
             shares[index_of(&address)].push((at, result));
         }
-        let (edit, mut tasks) = (&edit, Vec::<PoolTask<'_>>::new());
+        let edit = &edit;
+        let mut tasks = Vec::<PoolTask<'_>>::new();
         for (partition, share) in self.0.iter_mut().zip(shares).filter(|(_, it)| !it.is_empty()) {
             tasks.push(Box::new(move || {
                 share.into_iter().for_each(|(at, result)| *result = edit(partition, at));

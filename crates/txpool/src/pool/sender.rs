@@ -141,7 +141,8 @@ impl Sender {
 
     /// Inserts a slot, and returns the one that it replaces.
     pub(super) fn insert(&mut self, slot: Slot) -> Option<Slot> {
-        let (at, cost) = (self.position(slot.nonce), slot.cost);
+        let at = self.position(slot.nonce);
+        let cost = slot.cost;
         self.cost_bound = self.cost_bound.max(cost);
         let Some(old) = self.slots.get_mut(at).filter(|old| old.nonce == slot.nonce) else {
             self.slots.insert(at, slot);

@@ -186,7 +186,8 @@ fn queued_transactions_do_not_prevent_filling_a_nonce_gap() {
     let mut fixture = Fixture::new(&[(0, 210_000 * 3)]);
     // The sender can pay for either transaction, but not for both.
     let verdicts = fixture.admit(&[transfer(0, 1, 20), transfer(0, 0, 20), transfer(0, 2, 1)]);
-    let (balance, queued) = (U256::from(630_000), U256::from(840_000));
+    let balance = U256::from(630_000);
+    let queued = U256::from(840_000);
     let refused = PoolError::QueuedFunds { balance, queued, cost: U256::from(21_000) };
     assert_eq!(verdicts, [Ok(id(0)), Ok(id(1)), Err(refused)]);
 }
@@ -310,7 +311,8 @@ fn sender_with_contract_code_is_rejected() {
 #[test]
 fn replacement_must_bump_both_fees_by_ten_percent() {
     let fees = |fee_cap, tip| {
-        let (max_fee_per_gas, max_priority_fee_per_gas) = (fee_cap, tip);
+        let max_fee_per_gas = fee_cap;
+        let max_priority_fee_per_gas = tip;
         unsigned_transaction(
             0,
             TxEip1559 {
@@ -336,7 +338,9 @@ fn replacement_must_bump_both_fees_by_ten_percent() {
 #[test]
 fn replaced_transaction_is_retained_while_a_block_can_reference_it() {
     let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
-    let (old, new, other) = (transfer(0, 0, 10), transfer(0, 0, 11), transfer(1, 0, 10));
+    let old = transfer(0, 0, 10);
+    let new = transfer(0, 0, 11);
+    let other = transfer(1, 0, 10);
     fixture.admit(&[old.clone(), other]);
     let cut_before = fixture.entry(&[1], &[], &[]);
     assert_eq!(fixture.admit_one(&new), Ok(id(2)));

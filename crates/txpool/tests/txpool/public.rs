@@ -25,7 +25,8 @@ fn tests_in(folder: &str) -> Option<Map<String, Value>> {
 
 /// Paths and texts of those files of a pack whose path contains `folder` and ends so.
 fn files_in(pack: &str, folder: &str, ending: &str) -> Option<Vec<(String, String)>> {
-    let (folder, ending) = (folder.to_owned(), ending.to_owned());
+    let folder = folder.to_owned();
+    let ending = ending.to_owned();
     let files = packs::files(pack, move |path| path.contains(&folder) && path.ends_with(&ending))?;
     Some(files.map(|(path, bytes)| (path, String::from_utf8(bytes).unwrap())).collect())
 }

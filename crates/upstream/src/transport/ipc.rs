@@ -15,7 +15,8 @@ pub(crate) async fn exchange(path: &Path, json: String) -> Result<Vec<u8>, Trans
     let failure = |error: io::Error| TransportError::of(&error);
     let mut stream = UnixStream::connect(path).await.map_err(failure)?;
     stream.write_all((json + "\n").as_bytes()).await.map_err(failure)?;
-    let (mut body, mut scanner) = (Vec::new(), Scanner::default());
+    let mut body = Vec::new();
+    let mut scanner = Scanner::default();
     while body.len() <= UPSTREAM_RESPONSE_BYTES_MAX {
         let scanned = body.len();
         body.reserve(READ_BYTES);

@@ -39,7 +39,8 @@ fn ordered_root_matches_a_trie_built_leaf_by_leaf() {
 #[test]
 fn hashing_some_receipts_early_yields_the_same_root() {
     let tx = |index: usize| {
-        let (nonce, signature) = (index as u64, Signature::test_signature());
+        let nonce = index as u64;
+        let signature = Signature::test_signature();
         let signed = match index % 2 {
             0 => TxEnvelope::from(TxLegacy { nonce, ..Default::default() }.into_signed(signature)),
             _ => TxEnvelope::from(TxEip1559 { nonce, ..Default::default() }.into_signed(signature)),
@@ -55,7 +56,8 @@ fn hashing_some_receipts_early_yields_the_same_root() {
     let receipts: Vec<Receipt> = (0..40).map(receipt).collect();
     let expected = receipts_root_and_bloom(&transactions, &receipts);
     for ends in [vec![1], vec![5, 17, 40], vec![33]] {
-        let (mut hashed, mut first) = (HashedReceipts::default(), 0);
+        let mut hashed = HashedReceipts::default();
+        let mut first = 0;
         for end in ends {
             let tx_types: Vec<u8> = transactions[first..end].iter().map(|tx| tx.ty()).collect();
             let next = HashedReceipts::new(&tx_types, first, &receipts[first..end]);

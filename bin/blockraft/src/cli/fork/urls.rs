@@ -7,7 +7,8 @@ use std::env;
 
 /// Returns the URLs, and the block that the first one names.
 pub(super) fn parse(values: &[String]) -> anyhow::Result<(Vec<EndpointUrl>, Option<u64>)> {
-    let (mut urls, mut block) = (Vec::new(), None);
+    let mut urls = Vec::new();
+    let mut block = None;
     for value in values {
         let (name, number) = split_block(value.trim());
         ensure!(number.is_none() || urls.is_empty(), "only the first --fork-url may end in @BLOCK");

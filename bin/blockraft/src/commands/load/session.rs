@@ -106,7 +106,8 @@ impl Session {
             "the account of --private-key has less than {least} ETH, which the load generator needs: fund it, or use \
              another key"
         );
-        let (user, wei) = (self.workload.user(0).0, U256::from(1_000_000 * ETHER));
+        let user = self.workload.user(0).0;
+        let wei = U256::from(1_000_000 * ETHER);
         if members.call::<IgnoredAny>("anvil_setBalance", (user, wei)).await.is_ok() {
             return Ok(wei);
         }
@@ -131,7 +132,8 @@ impl Session {
             return Ok(None);
         }
         let nonce = transaction_count(members, from, "pending").await?;
-        let (to, value) = (self.workload.user(0).0.into(), balance / U256::from(FUNDING_DIVISOR));
+        let to = self.workload.user(0).0.into();
+        let value = balance / U256::from(FUNDING_DIVISOR);
         let tx = TxEip1559 { nonce, to, value, ..TxEip1559::default() };
         members.send(&[self.terms.sign(&key, tx)?]).await?;
         wait_for_nonce(members, (from, nonce + 1)).await?;

@@ -56,7 +56,8 @@ impl BlockBody {
         ensure!(is_whole, "{BLOCK} has hashes in place of transactions");
         let transactions: Vec<Transaction> =
             block.transactions.into_transactions().map(|tx| Arc::new(tx.inner)).collect();
-        let (root, expected) = (transactions_root(&transactions), header.transactions_root);
+        let root = transactions_root(&transactions);
+        let expected = header.transactions_root;
         ensure!(
             root == expected,
             "transactionsRoot: the header has {expected}, the transactions give {root}"
@@ -193,7 +194,8 @@ impl Library {
 }
 
 fn hashes_above(folder: &Path, block: u64) -> anyhow::Result<BTreeMap<u64, B256>> {
-    let (mut hashes, own_folder) = (BTreeMap::new(), fs::canonicalize(folder)?);
+    let mut hashes = BTreeMap::new();
+    let own_folder = fs::canonicalize(folder)?;
     for path in files_above(folder, |name| name.starts_with(HASHES))? {
         let of_file = match path.extension().and_then(|extension| extension.to_str()) {
             Some("json") => read(&path).and_then(|file| {

@@ -71,7 +71,8 @@ impl Cluster {
 
     /// Starts a devnet, and connects to its leader.
     pub(super) fn start(nodes: u16, config: &ChainConfig) -> anyhow::Result<Self> {
-        let (datadir, port) = (tempfile::tempdir()?, free_ports()?);
+        let datadir = tempfile::tempdir()?;
+        let port = free_ports()?;
         let mut command = Command::new(std::env::current_exe()?);
         command
             .args(["devnet", "--exit-with-parent", "--block-time", "0", "-o", "json", "--datadir"])

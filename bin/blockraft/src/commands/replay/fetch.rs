@@ -212,14 +212,16 @@ impl Fetcher {
         source: ReplaySource,
         block: &Arc<BlockBody>,
     ) -> anyhow::Result<(Reads, Option<Witness>)> {
-        let (spec, number) = (self.spec.clone(), U64::from(block.header.number));
-        let (mut keys, mut records) = (keys_of_transactions(block), Vec::new());
+        let spec = self.spec.clone();
+        let number = U64::from(block.header.number);
+        let mut keys = keys_of_transactions(block);
+        let mut records = Vec::new();
         match source {
             ReplaySource::Witness => {
                 let witness: Witness =
                     self.upstream.request("debug_executionWitness", json!([number])).await?;
-                let (state, block) =
-                    (witness.state(&spec, block.header.parent_hash)?, block.clone());
+                let state = witness.state(&spec, block.header.parent_hash)?;
+                let block = block.clone();
                 return Ok((
                     spawn_blocking(move || record(&spec, &block, state)).await??,
                     Some(witness),
@@ -261,8 +263,8 @@ impl Fetcher {
             origin.hash == block.header.parent_hash,
             "the chain was reorganised during the download: run the command again"
         );
-        let (base, block) =
-            (Base::new(origin, self.upstream.clone(), records, None), block.clone());
+        let base = Base::new(origin, self.upstream.clone(), records, None);
+        let block = block.clone();
         base.fetch(keys).await?;
         let reads = spawn_blocking(move || {
             Trial::of_block(&base, block.transactions.len())

@@ -22,7 +22,8 @@ const DAMAGED: &str = "the archive is damaged";
 
 /// Unpacks an archive into a temporary folder. The format is detected from the first bytes, not from the file name.
 pub(super) fn unpack(archive: &Path) -> anyhow::Result<TempDir> {
-    let (mut bytes, mut start) = (decompressed(File::open(archive)?)?, Vec::new());
+    let mut bytes = decompressed(File::open(archive)?)?;
+    let mut start = Vec::new();
     bytes.by_ref().take(TAR_HEADER_BYTES).read_to_end(&mut start).context(DAMAGED)?;
     let is_tar = start.get(257..262) == Some(b"ustar");
     ensure!(is_tar, "expected a directory or an archive (tar, tar.gz or tar.zst)");

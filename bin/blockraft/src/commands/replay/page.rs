@@ -65,13 +65,15 @@ pub(super) fn html(origin: &Origin, reports: &[BlockReport], total: &Total) -> S
         .filter(|report| report.error.is_some())
         .map(|report| format!("<p class=failed>{}</p>", escape(&table::row(report))))
         .collect();
-    let verdict = match failures.is_empty() {
-        true => "<p>Gas, bloom and, from Byzantium on, the receipts root are the header's in every block.</p>".to_owned(),
-        false => failures,
+    let verdict = if failures.is_empty() {
+        "<p>Gas, bloom and, from Byzantium on, the receipts root are the header's in every block.</p>".to_owned()
+    } else {
+        failures
     };
-    let blocks = match origin.is_generated {
-        true => format!("{} generated blocks", reports.len()),
-        false => format!("{} blocks of chain {}", reports.len(), origin.chain_id),
+    let blocks = if origin.is_generated {
+        format!("{} generated blocks", reports.len())
+    } else {
+        format!("{} blocks of chain {}", reports.len(), origin.chain_id)
     };
     let about = format!(
         "blockraft {} on {}, {}. The engine ran {}.",
@@ -172,7 +174,8 @@ fn plot(title: &str, names: &[&str], layout: Layout, rows: &[(u64, Vec<f64>)]) -
             )
         };
         let parts: Vec<_> = values.iter().zip(colours()).map(part).collect();
-        let (figures, bars) = (figures.join(between_figures), parts.join(between_parts));
+        let figures = figures.join(between_figures);
+        let bars = parts.join(between_parts);
         format!("<tr><th>{block}<td>{figures}<td><div class=bar>{bars}</div>")
     };
     let keys: String = names.iter().zip(colours()).map(key).collect();
@@ -184,7 +187,9 @@ fn plot(title: &str, names: &[&str], layout: Layout, rows: &[(u64, Vec<f64>)]) -
 
 /// Formats a time as a date with hours and minutes.
 fn utc(unix_seconds: u64) -> String {
-    let (mut year, mut month, mut days) = (1970_u64, 1, unix_seconds / 86_400);
+    let mut year = 1970_u64;
+    let mut month = 1;
+    let mut days = unix_seconds / 86_400;
     loop {
         let is_leap =
             year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
@@ -194,7 +199,8 @@ fn utc(unix_seconds: u64) -> String {
             _ => 31,
         };
         if days < length {
-            let (hour, minute) = (unix_seconds / 3_600 % 24, unix_seconds / 60 % 60);
+            let hour = unix_seconds / 3_600 % 24;
+            let minute = unix_seconds / 60 % 60;
             return format!("{year}-{month:02}-{:02} {hour:02}:{minute:02} UTC", days + 1);
         }
         (year, month, days) = (year + month / 12, month % 12 + 1, days - length);

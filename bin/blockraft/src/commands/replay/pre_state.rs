@@ -113,7 +113,8 @@ impl PreState {
         empty_accounts_exist: bool,
         code_of: impl Fn(&B256) -> Option<Bytes>,
     ) -> anyhow::Result<Self> {
-        let (mut state, mut missing) = (MemoryState::default(), BTreeMap::new());
+        let mut state = MemoryState::default();
+        let mut missing = BTreeMap::new();
         state.block_hashes.extend(block_hashes);
         for (address, pre) in accounts {
             let inline = pre.code.filter(|code| !code.is_empty());

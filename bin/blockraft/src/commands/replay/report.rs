@@ -268,8 +268,9 @@ impl Speed {
         let speed = |seconds: fn(&Times) -> f64| {
             gas as f64 / 1e6 / median(times.iter().map(seconds).collect())
         };
-        let (plain, serial, engine) =
-            (speed(|t| t.plain), speed(|t| t.serial), speed(|t| t.engine));
+        let plain = speed(|t| t.plain);
+        let serial = speed(|t| t.serial);
+        let engine = speed(|t| t.engine);
         Some(Self {
             plain_mgas_per_second: plain,
             serial_mgas_per_second: serial,

@@ -97,8 +97,8 @@ impl Set {
             check_state_root(witness, &header, &serial)?;
             report.state_root_checked = true;
         }
-        let (input, plain_state) =
-            (input(spec, block, &header), PlainState::new(block.state.known()));
+        let input = input(spec, block, &header);
+        let plain_state = PlainState::new(block.state.known());
         let (upload_seconds, upload) = measure_seconds(|| {
             self.cluster
                 .as_ref()
@@ -119,10 +119,8 @@ impl Set {
                         None => Stop::NoCluster(error.into()),
                     })?;
                     report.as_in_header = check_repetition(&run, &input, &serial)?;
-                    let (stages, seconds) = (
-                        report.stages.get_or_insert_default(),
-                        run.dispatch_seconds + run.commit_seconds,
-                    );
+                    let stages = report.stages.get_or_insert_default();
+                    let seconds = run.dispatch_seconds + run.commit_seconds;
                     self.add_stages(
                         stages,
                         &run,
@@ -215,7 +213,9 @@ impl Set {
     }
 
     fn engine(&self, input: &BlockInput<'_>, block: &PreparedBlock) -> Result<Run, ExecutionError> {
-        let (mut shares, mut answers, mut slowest) = (Vec::new(), Vec::new(), 0.0_f64);
+        let mut shares = Vec::new();
+        let mut answers = Vec::new();
+        let mut slowest = 0.0_f64;
         if self.executors > 1 {
             let (plan_seconds, planned) = measure_seconds(|| self.plan(input));
             for (executor, share) in planned.iter().enumerate() {
@@ -240,7 +240,8 @@ impl Set {
             let decode = |bytes: &Vec<u8>| decode_outcomes(bytes).expect("they were encoded above");
             let remote_outcomes: Vec<_> = answers.par_iter().flat_map_iter(decode).collect();
             let count = remote_outcomes.len();
-            let (threads, record_writes) = (self.threads, self.executors > 1);
+            let threads = self.threads;
+            let record_writes = self.executors > 1;
             let options =
                 ExecutionOptions { threads, remote_outcomes, record_writes, ..self.options() };
             execute(input, &block.state, options).map(|result| (count, result))
@@ -316,8 +317,8 @@ fn check_repetition(
     input: &BlockInput<'_>,
     serial: &ExecutedBlock,
 ) -> Result<Vec<&'static str>, Difference> {
-    let ((root, bloom), header) =
-        (receipts_root_and_bloom(input.transactions, &serial.receipts), input.header);
+    let (root, bloom) = receipts_root_and_bloom(input.transactions, &serial.receipts);
+    let header = input.header;
     let checks = [
         ("gasUsed", run.gas_used == serial.gas_used, run.gas_used == header.gas_used),
         ("receiptsRoot", run.receipts_root == root, run.receipts_root == header.receipts_root),

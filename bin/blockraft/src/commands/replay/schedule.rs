@@ -117,7 +117,8 @@ mod tests {
     #[test]
     fn new_blob_schedule_activates_at_its_timestamp_and_is_retained() {
         let mainnet = chain::known(chain::MAINNET).unwrap();
-        let (mut config, times) = (mainnet.clone(), (1_800_000_000, 1_800_000_012));
+        let mut config = mainnet.clone();
+        let times = (1_800_000_000, 1_800_000_012);
         add_blob_schedule(&mut config, times, BlobParams::bpo2());
         assert_eq!(config, mainnet);
         add_blob_schedule(

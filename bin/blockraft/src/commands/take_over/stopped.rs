@@ -25,7 +25,8 @@ pub(super) fn run(args: &TakeOverArgs) -> anyhow::Result<Option<TakeOverReport>>
         shell_word(&args.datadir),
         cluster_flag(&args.datadir)?,
     ));
-    let (number, hash) = (last.number, last.hash);
+    let number = last.number;
+    let hash = last.hash;
     Ok(Some(TakeOverReport {
         number,
         hash,

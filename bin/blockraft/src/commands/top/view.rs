@@ -110,10 +110,7 @@ fn member_table(report: &ClusterReport) -> Table<'static> {
         let Some(node) = &member.node else {
             return Row::new([Cell::from(name), Cell::from("unreachable".red())]);
         };
-        let role = match is_leader {
-            true => "leader".bold(),
-            false => node.status.cluster.role.name().into(),
-        };
+        let role = if is_leader { "leader".bold() } else { node.status.cluster.role.name().into() };
         let lag = member.lag.filter(|_| !is_leader);
         let NodeReport { queues, helped, .. } = node;
         let waiting = node.status.pool_pending + queues.gateway + queues.admission;

@@ -118,7 +118,8 @@ impl Plan {
             (&first, own),
         )
         .await?;
-        let (fork, genesis) = (chain.summary(), chain.genesis);
+        let fork = chain.summary();
+        let genesis = chain.genesis;
         warn_of_replays(&genesis, own);
         let test_key = args.key.parse()?.and_then(|_| args.key.test_key.clone());
         let mut variables = args.fork.upstream.variables();
@@ -254,9 +255,10 @@ fn new_genesis(
     // The faucet's key is public. Without it, the load funds its senders by a test method.
     let faucet = (args.load.is_some() && accounts::are_public(accounts)).then(load::faucet);
     let funded: Vec<_> = accounts.iter().cloned().chain(faucet).collect();
-    match args.follow.is_on() {
-        true => followed_genesis(args, &funded, block_time_ms),
-        false => init::development_genesis(&args.chain, &funded, block_time_ms),
+    if args.follow.is_on() {
+        followed_genesis(args, &funded, block_time_ms)
+    } else {
+        init::development_genesis(&args.chain, &funded, block_time_ms)
     }
 }
 

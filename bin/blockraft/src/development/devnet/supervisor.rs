@@ -238,7 +238,8 @@ impl<'a> Supervisor<'a> {
     fn announce_starts(&mut self) {
         let mut seen = BTreeSet::new();
         for process in &mut self.processes {
-            let (id, pid) = (process.id, process.pid);
+            let id = process.id;
+            let pid = process.pid;
             if seen.insert(id) && !process.is_announced {
                 process.is_announced = true;
                 output::progress(&format!("node {id} is starting again (pid {pid})"));

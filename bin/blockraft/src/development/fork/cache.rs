@@ -148,9 +148,10 @@ fn file_name(origin: &Origin) -> String {
 fn create_private(folder: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     let found = fs::symlink_metadata(folder)?;
-    match found.is_dir() && found.uid() == user_id()? && found.mode() & 0o022 == 0 {
-        true => Ok(()),
-        false => Err(io::Error::other("the cache directory is not private to this user")),
+    if found.is_dir() && found.uid() == user_id()? && found.mode() & 0o022 == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::other("the cache directory is not private to this user"))
     }
 }
 
@@ -220,8 +221,8 @@ mod tests {
     #[test]
     fn cache_eviction_removes_only_cache_files() {
         let folder = tempfile::tempdir().unwrap();
-        let (cache, at) =
-            (Cache { folder: folder.path().to_owned() }, |name| folder.path().join(name));
+        let cache = Cache { folder: folder.path().to_owned() };
+        let at = |name| folder.path().join(name);
         let foreign = [
             "build.log".to_owned(),
             file_name(&origin(7)),
@@ -242,7 +243,8 @@ mod tests {
     #[test]
     fn temporary_cache_directory_controlled_by_other_users_is_rejected() {
         let folder = tempfile::tempdir().unwrap();
-        let (own, link) = (folder.path().join("own"), folder.path().join("link"));
+        let own = folder.path().join("own");
+        let link = folder.path().join("link");
         create_private(&own).and_then(|()| create_private(&own)).unwrap();
         symlink(&own, &link).unwrap();
         assert!(create_private(&link).is_err());

@@ -50,7 +50,8 @@ impl LastingFork {
         accounts: &[DevAccount],
         (datadir, own): (&Path, SocketAddr),
     ) -> anyhow::Result<Self> {
-        let (place, has_url) = (datadir.display(), args.upstream.has_url());
+        let place = datadir.display();
+        let has_url = args.upstream.has_url();
         if !has_url {
             for flag in args.tuning_flags() {
                 output::warning(&format!("{flag} is ignored without --fork-url"));

@@ -104,7 +104,8 @@ impl Prefix {
             let state = LayeredState { base: trial, layers: vec![local.clone()] };
             build_block(&spec, &state, &genesis.header, &attributes, transactions)
         })??;
-        let (theirs, hardfork) = (&built.header, spec.fork_of(&built.header));
+        let theirs = &built.header;
+        let hardfork = spec.fork_of(&built.header);
         if let Some(index) = (0..transactions.len()).find(|index| !built.included.contains(index)) {
             anyhow::bail!(
                 "cannot fork at a transaction: transaction {} in the same block is invalid under the rules of {hardfork}",
@@ -157,11 +158,10 @@ fn edit(change: &AccountDiff, after: &DiffIndex, base: &Base) -> AccountEdit {
         AccountChange::Deleted => Default::default(),
         AccountChange::Set(account) => account,
     };
-    let code = match account.has_code() {
-        true => {
-            after.code(&account.code_hash).cloned().or_else(|| base.code(account.code_hash).ok())
-        }
-        false => Some(Default::default()),
+    let code = if account.has_code() {
+        after.code(&account.code_hash).cloned().or_else(|| base.code(account.code_hash).ok())
+    } else {
+        Some(Default::default())
     };
     AccountEdit { nonce: Some(account.nonce), balance: Some(account.balance), code, ..edit }
 }

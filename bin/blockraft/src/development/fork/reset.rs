@@ -34,7 +34,8 @@ impl Reset {
         let (ForkTarget { url, number }, present) = target
             .zip(present)
             .context("a persistent fork cannot be reset to a chain that is not a fork")?;
-        let (upstream, expected) = (present.upstream(), present.origin().chain_id);
+        let upstream = present.upstream();
+        let expected = present.origin().chain_id;
         let is_present =
             |url: String| url.parse().is_ok_and(|url| upstream.urls().any(|known| *known == url));
         ensure!(url.is_none_or(is_present), KEEPS_UPSTREAM);

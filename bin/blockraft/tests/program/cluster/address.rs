@@ -238,7 +238,9 @@ async fn lossy_relay(
     lose: Arc<Mutex<Option<&str>>>,
 ) -> Option<()> {
     let mut member = TcpStream::connect(member).await.ok()?;
-    let (mut request, mut response, mut is_lost) = (vec![0; 65_536], vec![0; 65_536], false);
+    let mut request = vec![0; 65_536];
+    let mut response = vec![0; 65_536];
+    let mut is_lost = false;
     loop {
         tokio::select! {
             read = client.read(&mut request) => {

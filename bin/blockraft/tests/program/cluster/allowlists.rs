@@ -91,7 +91,8 @@ async fn log_indexes(client: &HttpClient, tx: &(B256, String)) -> (u64, u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn allowlist_rejects_unlisted_accounts_on_every_path_without_a_log_entry() {
     let dir = tempfile::tempdir().unwrap();
-    let (senders, deployers) = (format!("{FIRST},{SECOND}"), FIRST.to_string());
+    let senders = format!("{FIRST},{SECOND}");
+    let deployers = FIRST.to_string();
     let file = genesis(dir.path(), &["--senders", &senders, "--deployers", &deployers]);
     let flags = ["--genesis", file.to_str().unwrap(), "--block-time", "0"];
     let net = Devnet::start(&dir.path().join("chain"), &flags);
@@ -140,8 +141,10 @@ async fn allowlist_denial_survives_failover_restart_and_restore() {
     let file = genesis(dir.path(), &["--senders", &format!("{FIRST},{SECOND}")]);
     let flags = ["--genesis", file.to_str().unwrap(), "--block-time", "3600"];
     let mut net = Devnet::start(&dir.path().join("chain"), &flags);
-    let (leader, survivor) = (net.leader, net.leader % 3 + 1);
-    let (datadir, client) = (net.node(survivor).datadir.clone(), net.node(survivor).client());
+    let leader = net.leader;
+    let survivor = net.leader % 3 + 1;
+    let datadir = net.node(survivor).datadir.clone();
+    let client = net.node(survivor).client();
     // The first change needs every member, unless the log has the genesis options.
     set(&datadir, &["--deployers", "any"]).unwrap();
     let denied: Vec<_> = (0..100).map(|nonce| transfer(&net.keys[1], nonce, FIRST)).collect();
@@ -175,7 +178,8 @@ async fn allowlist_denial_survives_failover_restart_and_restore() {
     }
     assert_same_chain(&net.nodes.iter().map(|node| node.client()).collect::<Vec<_>>()).await;
 
-    let (backup, restored) = (dir.path().join("backup"), dir.path().join("restored"));
+    let backup = dir.path().join("backup");
+    let restored = dir.path().join("restored");
     let backup = backup.to_str().unwrap();
     run(&datadir, &["snapshot", "save", backup]).unwrap();
     let member = "7=127.0.0.1:1/127.0.0.1:2";
@@ -242,7 +246,8 @@ async fn permissioning_rpc_methods_require_the_admin_key_and_match_besu() {
 async fn dev_methods_neither_bypass_nor_revert_an_allowlist() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start_many(1, &dir.path().join("chain"), &["--block-time", "3600"], &[]);
-    let (datadir, client) = (&net.nodes[0].datadir, net.nodes[0].client());
+    let datadir = &net.nodes[0].datadir;
+    let client = net.nodes[0].client();
     let pooled = transfer(&net.keys[1], 0, FIRST);
     send(&client, &pooled).await.unwrap();
     let snapshot = call(&client, "evm_snapshot", vec![]).await.unwrap();

@@ -263,7 +263,8 @@ async fn anvil_accepts_the_full_block_gas_limit_at_any_gas_price() {
     for (flags, gas) in [(&[][..], 30_000_000_u64), (&["--disable-block-gas-limit"], 5_000_000_000)]
     {
         let node = Anvil::start(flags);
-        let (gas, price) = (format!("{gas:#x}"), format!("{:#x}", 100_000_000_000_u64));
+        let gas = format!("{gas:#x}");
+        let price = format!("{:#x}", 100_000_000_000_u64);
         let transfer = json!([{ "to": STRANGER, "gas": gas, "gasPrice": price }]);
         assert_eq!(node.ask("eth_sendTransactionSync", transfer).await["status"], "0x1");
         node.stop();
@@ -307,7 +308,8 @@ async fn anvil_reorg_replaces_blocks_and_node_info_reports_the_new_head() {
     let node = Anvil::start(&[]);
     let block = async |tag: &str| node.ask("eth_getBlockByNumber", json!([tag, false])).await;
     node.ask("anvil_mine", json!([3])).await;
-    let (first, second) = (block("0x1").await, block("0x2").await);
+    let first = block("0x1").await;
+    let second = block("0x2").await;
     assert_eq!(node.ask("evm_setBlockGasLimit", json!(["0x100000"])).await, true);
     let transfer = json!({ "from": node.config["available_accounts"][0], "to": STRANGER });
     node.ask("anvil_reorg", json!([{ "depth": 2, "txBlockPairs": [[transfer, 1]] }])).await;

@@ -133,7 +133,8 @@ async fn corrupt_segment_is_repaired_both_offline_and_online() {
     // No block may follow the backup, which must have every damaged one.
     let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
     let id = net.nodes.iter().map(|node| node.id).find(|id| *id != net.leader).unwrap();
-    let (client, datadir) = (net.node(id).client(), net.node(id).datadir.clone());
+    let client = net.node(id).client();
+    let datadir = net.node(id).datadir.clone();
     // Only a node that the test has started can be stopped gracefully.
     net.node(id).kill();
     net.node(id).restart();

@@ -75,7 +75,8 @@ fn file_corruption_yields_correct_results_or_an_actionable_error() {
     let source = source.path().join("data");
     copy_tree(&fixture.data(), &source);
     let _source_node = fixture.start(&source).unwrap();
-    let (next, failures) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let next = AtomicUsize::new(0);
+    let failures = Mutex::new(Vec::new());
     let work = || {
         loop {
             let index = next.fetch_add(1, Ordering::Relaxed);
@@ -84,9 +85,10 @@ fn file_corruption_yields_correct_results_or_an_actionable_error() {
                 continue;
             }
             let scratch = tempfile::tempdir().unwrap();
-            let result = match index < directory_cases {
-                true => damage_directory(&fixture, case, scratch.path()),
-                false => damage_backup(&fixture, case, &source, scratch.path()),
+            let result = if index < directory_cases {
+                damage_directory(&fixture, case, scratch.path())
+            } else {
+                damage_backup(&fixture, case, &source, scratch.path())
             };
             if let Err(failure) = result {
                 failures.lock().unwrap().push(format!("{}: {failure}", case.name()));
@@ -122,9 +124,10 @@ fn damage_directory(fixture: &Fixture, case: &Case, scratch: &Path) -> Result<()
         return Err("a directory that does not start was reported as clean".to_owned());
     }
     if let Some(node) = started {
-        match is_reported_clean {
-            true => fixture.expect_all_answers(&node)?,
-            false => fixture.expect_no_wrong_answer(&node, &data)?,
+        if is_reported_clean {
+            fixture.expect_all_answers(&node)?
+        } else {
+            fixture.expect_no_wrong_answer(&node, &data)?
         }
         let backup = scratch.join("backup");
         if accept(case, "the backup", save(&backup, &data))?.is_some() {

@@ -30,7 +30,8 @@ fn random_address(rng: &mut SmallRng) -> String {
 
 /// Changes an account without a block, and reads the change.
 async fn edit(client: &HttpClient, rng: &mut SmallRng) {
-    let (address, before) = (random_address(rng), block_number(client).await);
+    let address = random_address(rng);
+    let before = block_number(client).await;
     let [balance, slot] = [1_u64 << 62, 4].map(|max| format!("{:#x}", rng.random_range(1..max)));
     ask(client, "anvil_setBalance", json!([address, balance])).await;
     assert_eq!(ask(client, "eth_getBalance", json!([address, "latest"])).await, balance);
@@ -55,7 +56,8 @@ async fn send(client: &HttpClient, rng: &mut SmallRng) {
 
 async fn mine(client: &HttpClient, rng: &mut SmallRng) {
     let before = block_number(client).await.unwrap();
-    let (count, interval) = (rng.random_range(1..20), rng.random_range(2..100));
+    let count = rng.random_range(1..20);
+    let interval = rng.random_range(2..100);
     ask(client, "hardhat_mine", json!([format!("{count:#x}"), format!("{interval:#x}")])).await;
     assert_eq!(block_number(client).await, Some(before + count));
     let time = async |number: u64| {
@@ -141,7 +143,8 @@ async fn follower_pools_a_transaction_before_responding_when_mining_is_off() {
         if nonce % 2 == 0 {
             ask(&follower, "eth_sendTransaction", json!([{ "from": from, "to": from }])).await;
         } else {
-            let (gas_limit, gas_price) = (21_000, 2_000_000_000);
+            let gas_limit = 21_000;
+            let gas_price = 2_000_000_000;
             let tx =
                 TxLegacy { nonce, gas_limit, gas_price, to: from.into(), ..Default::default() };
             let signature = key.sign_hash_sync(&tx.signature_hash()).unwrap();

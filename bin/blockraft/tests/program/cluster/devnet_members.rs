@@ -45,8 +45,10 @@ fn kill(devnet: &NodeProcess, pid: u32) -> String {
 
 #[test]
 fn restarted_member_keeps_its_guard_and_is_watched_and_stopped_by_its_devnet() {
-    let (dir, port) = (tempfile::tempdir().unwrap(), free_ports(6));
-    let (folder, member) = (dir.path(), dir.path().join("net/node-1"));
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_ports(6);
+    let folder = dir.path();
+    let member = dir.path().join("net/node-1");
     let rerun = format!("devnet -o json -b 0 --datadir net -p {port} --raft-port {}", port + 3);
     let by_hand = "node --config net/node-1/node.toml";
     let mut devnet = start(folder, &format!("{rerun} --test-key {KEY} --client-name first"));
@@ -86,8 +88,10 @@ fn restarted_member_keeps_its_guard_and_is_watched_and_stopped_by_its_devnet() {
 
 #[test]
 fn commands_on_a_devnets_directory_avoid_a_removed_member() {
-    let (dir, port) = (tempfile::tempdir().unwrap(), free_ports(6));
-    let (folder, root) = (dir.path(), dir.path().join("net"));
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_ports(6);
+    let folder = dir.path();
+    let root = dir.path().join("net");
     let line = format!("devnet -o json -b 0 --datadir net -p {port} --raft-port {}", port + 3);
     let mut devnet = start(folder, &line);
     let banner = devnet.wait_for_banner().unwrap();

@@ -171,7 +171,8 @@ impl Load {
     async fn start(net: &Devnet) -> Self {
         let clients: Vec<HttpClient> =
             net.nodes.iter().map(|n| client_with(&n.url, Duration::from_secs(3))).collect();
-        let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let stop = Arc::new(AtomicBool::new(false));
+        let acknowledged = Arc::new(AtomicU64::new(0));
         let deployer = &net.keys[0];
         for (nonce, code) in [TOKEN, POOL, LOOP].into_iter().enumerate() {
             let raw = sign(deployer, nonce as u64, TxKind::Create, deployment(code), 0);

@@ -37,15 +37,15 @@ impl DrivenChain {
         );
         let secret =
             JwtSecret::from_hex(&fs::read_to_string(dir.join("jwtsecret")).unwrap()).unwrap();
-        let (engine_url, hashes) =
-            (format!("http://127.0.0.1:{port}"), vec![head(&net.nodes[0]).await]);
+        let engine_url = format!("http://127.0.0.1:{port}");
+        let hashes = vec![head(&net.nodes[0]).await];
         Self { net, engine_url, secret, hashes, timestamp: u32::MAX.into() }
     }
 
     /// Replaces the blocks above `parent` with `count` new ones.
     async fn build(&mut self, parent: usize, count: usize) {
-        let (engine, genesis) =
-            (authorized(&self.engine_url, &self.secret), self.hashes[0].clone());
+        let engine = authorized(&self.engine_url, &self.secret);
+        let genesis = self.hashes[0].clone();
         let choose = async |head: &Value, attributes: Value| {
             let state = json!({ "headBlockHash": head, "safeBlockHash": genesis, "finalizedBlockHash": genesis });
             call(&engine, "engine_forkchoiceUpdatedV3", vec![state, attributes]).await.unwrap()

@@ -171,7 +171,8 @@ async fn distributed_payload_execution_survives_a_killed_member() {
     let leading = leader(&driven.net).await;
     // Asked is one that does not lead.
     let others: Vec<u64> = (1..=3).filter(|id| *id != leading).collect();
-    let (asked, third) = (others[0], others[1]);
+    let asked = others[0];
+    let third = others[1];
     let metric_of = |driven: &EngineDevnet, id: u64, name: &str| {
         metric(&driven.net.nodes[id as usize - 1].url, name)
     };
@@ -186,7 +187,8 @@ async fn distributed_payload_execution_survives_a_killed_member() {
         let built = driven.build(leading).await;
         let count = built["executionPayload"]["transactions"].as_array().unwrap().len();
         assert_eq!(count, driven.net.keys.len());
-        let (ran, answered) = (run(&driven), metric_of(&driven, asked, ANSWERED));
+        let ran = run(&driven);
+        let answered = metric_of(&driven, asked, ANSWERED);
         driven.name(asked, &built).await;
         driven.adopt(asked, &built, &[1, 2, 3]).await;
         blocks += 1;
@@ -226,8 +228,8 @@ async fn reorg_deeper_than_the_history_retained_by_a_majority_is_rejected() {
         blocks.push(built);
     }
     for other in others {
-        let (client, params) =
-            (driven.net.node(other).client(), vec![json!(Address::ZERO), json!("0x1")]);
+        let client = driven.net.node(other).client();
+        let params = vec![json!(Address::ZERO), json!("0x1")];
         let is_pruned = async || call(&client, "eth_getBalance", params.clone()).await.err();
         eventually("the member prunes block 1", Duration::from_secs(60), is_pruned).await;
     }
@@ -244,7 +246,8 @@ async fn new_payload_returns_a_status_while_its_parent_is_unwound_and_restored()
     const SLOW: &str = "5b6120005f205061c3505a115f575f5400";
     let dir = tempfile::tempdir().unwrap();
     let mut driven = EngineDevnet::start(dir.path());
-    let (client, rival) = (driven.net.node(1).client(), driven.build(1).await);
+    let client = driven.net.node(1).client();
+    let rival = driven.build(1).await;
     let parent = driven.build(1).await;
     driven.adopt(1, &parent, &[1, 2, 3]).await;
     for key in &driven.net.keys {
@@ -257,8 +260,10 @@ async fn new_payload_returns_a_status_while_its_parent_is_unwound_and_restored()
         }
     }
     for _ in 0..10 {
-        let (built, engine) = (driven.build(1).await, driven.engine(2));
-        let (payload, requests) = (&built["executionPayload"], &built["executionRequests"]);
+        let built = driven.build(1).await;
+        let engine = driven.engine(2);
+        let payload = &built["executionPayload"];
+        let requests = &built["executionRequests"];
         let params = vec![payload.clone(), json!([]), json!(B256::ZERO), requests.clone()];
         let reorganise = async {
             driven.adopt(1, &rival, &[]).await;

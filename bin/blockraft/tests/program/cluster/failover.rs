@@ -24,7 +24,8 @@ async fn killing_the_leader_under_load_loses_no_transaction() {
     let stop = Arc::new(AtomicBool::new(false));
     let load: Vec<_> = (0..6)
         .map(|i| {
-            let (key, clients) = (net.keys[i].clone(), clients.clone());
+            let key = net.keys[i].clone();
+            let clients = clients.clone();
             tokio::task::spawn(send_until_stopped(key, clients, i, stop.clone()))
         })
         .collect();
@@ -58,7 +59,8 @@ async fn killing_the_leader_under_load_loses_no_transaction() {
         .await;
     }
     stop.store(true, Ordering::Relaxed);
-    let (mut acknowledged, mut last) = (Vec::new(), Vec::new());
+    let mut acknowledged = Vec::new();
+    let mut last = Vec::new();
     for task in load {
         let hashes = task.await.unwrap();
         last.extend(hashes.last().copied());

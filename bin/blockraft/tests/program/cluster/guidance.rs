@@ -51,7 +51,8 @@ fn restore_hint_does_not_suggest_a_loopback_address() {
 
 #[test]
 fn upgrade_check_reaches_a_member_with_a_certificate_for_another_name() {
-    let (dir, port) = (tempfile::tempdir().unwrap(), free_ports(2));
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_ports(2);
     let [raft, rpc] = [port, port + 1].map(|port| format!("127.0.0.1:{port}"));
     output(dir.path(), "genesis --chain-id 5 --free-gas --out genesis.json");
     output(dir.path(), "cluster cert --dir . --node-id 1 --missing");
@@ -91,7 +92,8 @@ fn survivors_log_the_new_leader_and_its_term() {
 
 #[test]
 fn a_node_starts_from_a_homestead_genesis_that_init_accepted() {
-    let (dir, port) = (tempfile::tempdir().unwrap(), free_ports(2));
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_ports(2);
     let [rpc, raft] = [port, port + 1].map(|port| format!("127.0.0.1:{port}"));
     let config = json!({ "chainId": 5, "homesteadBlock": 0, "eip155Block": null });
     let genesis =

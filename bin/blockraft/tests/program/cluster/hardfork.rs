@@ -43,7 +43,8 @@ async fn zero_fee_chain_upgrades_from_istanbul_to_osaka_in_one_block() {
     let flags = ["--genesis", file.to_str().unwrap(), "--block-time", "0"];
     let net = Devnet::start(&dir.path().join("chain"), &flags);
     let follower = &net.nodes[net.leader as usize % 3];
-    let (client, key) = (follower.client(), PrivateKeySigner::random());
+    let client = follower.client();
+    let key = PrivateKeySigner::random();
     assert_eq!(run_for_free(&client, &key, 0).await["status"], "0x0");
 
     let upgrade = ["settings", "set", "--hardfork", "osaka", "--free-gas"];

@@ -100,7 +100,8 @@ impl Devnet {
         settings: &[(&str, &str)],
     ) -> Self {
         let port = free_ports(2 * count);
-        let (rpc, raft) = (port.to_string(), (port + count).to_string());
+        let rpc = port.to_string();
+        let raft = (port + count).to_string();
         let mut parent = NodeProcess::spawn_graceful(
             isolated(program)
                 .args(["devnet", "-o", "json", "--port", &rpc, "--raft-port", &raft])
@@ -143,7 +144,9 @@ impl Devnet {
                 .arg(self.nodes[0].datadir.join("genesis.json"))
                 .stderr(Stdio::null()),
         );
-        let (pid, url, settings) = (child.id(), format!("http://{rpc}"), Vec::new());
+        let pid = child.id();
+        let url = format!("http://{rpc}");
+        let settings = Vec::new();
         self.nodes.push(Node { id, url, raft, datadir, pid, settings, restarted: Some(child) });
         self.nodes.last().expect("it was just pushed")
     }

@@ -120,7 +120,8 @@ async fn member_reports_optional_tls_and_certificate_renewal_without_reconnectin
 
 #[tokio::test(flavor = "multi_thread")]
 async fn status_reports_a_missing_bootstrap_member() {
-    let (dir, port) = (tempfile::tempdir().unwrap(), free_ports(4));
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_ports(4);
     let [raft, rpc, other_raft, other_rpc] =
         [0, 1, 2, 3].map(|offset| format!("127.0.0.1:{}", port + offset));
     let _node = Process::spawn(

@@ -50,8 +50,8 @@ async fn new_node_joins_syncs_becomes_a_voter_and_replaces_the_leader() {
     BufReader::new(slow).read_line(&mut answer).unwrap();
     assert!(answer.starts_with("{\"Done\":"), "{answer}");
     let new = net.start_stranger(4, dir.path().join("node-4"));
-    let (client, address) =
-        (new.client(), format!("4={}/{}", new.raft, new.url.trim_start_matches("http://")));
+    let client = new.client();
+    let address = format!("4={}/{}", new.raft, new.url.trim_start_matches("http://"));
     assert_eq!(member(&second, &["promote", "4"]), Err("node 4 is not a member".to_owned()));
     let added = member(&second, &["add", &address]).unwrap();
     assert_eq!(ids(&added), [vec![1, 2, 3], vec![4]]);
@@ -78,7 +78,8 @@ async fn new_node_joins_syncs_becomes_a_voter_and_replaces_the_leader() {
 
     // A majority of the three remaining members is two, so the new member is needed for a quorum.
     let mut others = net.nodes.iter().map(|node| node.id).filter(|id| *id != 4);
-    let (lost, kept) = (others.next().unwrap(), others.next().unwrap());
+    let lost = others.next().unwrap();
+    let kept = others.next().unwrap();
     net.node(lost).kill();
     eventually("the leader notices", Duration::from_secs(20), async || {
         let cluster = member(&datadir, &["list"]).ok()?;
@@ -104,7 +105,8 @@ async fn last_surviving_member_continues_alone_after_forced_recovery() {
     let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
     call(&net.nodes[1].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
     receipt(&net.nodes[0].client(), hash).await;
-    let (left, lost) = (net.nodes[0].datadir.clone(), net.nodes[1].datadir.clone());
+    let left = net.nodes[0].datadir.clone();
+    let lost = net.nodes[1].datadir.clone();
     assert!(run(&left, &["recover"]).unwrap_err().contains("in use by another process"));
     assert!(net.interrupt().success());
 
@@ -142,7 +144,8 @@ async fn last_surviving_member_continues_alone_after_forced_recovery() {
 fn lose_disk(node: &Node, genesis: &Path) {
     let config = std::fs::read(node.datadir.join("node.toml")).unwrap();
     std::fs::remove_dir_all(&node.datadir).unwrap();
-    let (id, genesis) = (node.id.to_string(), genesis.to_str().unwrap());
+    let id = node.id.to_string();
+    let genesis = genesis.to_str().unwrap();
     run(&node.datadir, &["init", "--genesis", genesis, "--node-id", &id]).unwrap();
     std::fs::write(node.datadir.join("node.toml"), config).unwrap();
     std::fs::write(node.datadir.join("node.log"), []).unwrap();

@@ -48,7 +48,8 @@ async fn leader_delegates_sender_recovery_and_falls_back_to_local_recovery() {
 
     // A member that does not answer, then one that is not there.
     let mut others = net.nodes.iter().filter(|node| node.id != first).map(|node| node.id);
-    let (paused, killed) = (others.next().unwrap(), others.next().unwrap());
+    let paused = others.next().unwrap();
+    let killed = others.next().unwrap();
     signal(net.node(paused).pid, "STOP");
     send_batch(&net, &client, BATCH).await;
     signal(net.node(paused).pid, "CONT");

@@ -148,7 +148,8 @@ fn subcommands(path: &[String]) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_commands_finish_when_repeated() {
-    let (dir, disk) = (tempfile::tempdir().unwrap(), PowerDisk::mount());
+    let dir = tempfile::tempdir().unwrap();
+    let disk = PowerDisk::mount();
     let Some(library) = compile_interrupter(dir.path()) else {
         return skip("`cc` on Linux with glibc", None);
     };
@@ -160,7 +161,8 @@ async fn interrupted_commands_finish_when_repeated() {
 }
 
 fn check(case: &Case, root: &Path, library: &Path, disk: Option<&PowerDisk>) {
-    let (line, folder) = (case.line, root.join("work"));
+    let line = case.line;
+    let folder = root.join("work");
     let run_until = |step: usize| {
         let _ = fs::remove_dir_all(&folder);
         fs::create_dir(&folder).unwrap();
@@ -235,7 +237,8 @@ async fn prepare_templates(root: &Path) {
 }
 
 fn compile_interrupter(folder: &Path) -> Option<PathBuf> {
-    let (source, library) = (folder.join("interrupt.c"), folder.join("interrupt.so"));
+    let source = folder.join("interrupt.c");
+    let library = folder.join("interrupt.so");
     fs::write(&source, include_str!("repetition/interrupt.c")).unwrap();
     let mut cc = Command::new("cc");
     cc.args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).arg("-ldl");
@@ -301,7 +304,8 @@ fn key_pairs(folder: &Path) -> Value {
     for (path, text) in &keys {
         let pem = fs::read(path.with_extension("pem")).unwrap();
         let (_, pem) = x509_parser::pem::parse_x509_pem(&pem).unwrap();
-        let (cert, key) = (pem.parse_x509().unwrap(), rcgen::KeyPair::from_pem(text).unwrap());
+        let cert = pem.parse_x509().unwrap();
+        let key = rcgen::KeyPair::from_pem(text).unwrap();
         assert_eq!(*cert.public_key().subject_public_key.data, *key.public_key_raw());
     }
     keys.iter().map(|(path, _)| json!(path)).collect()

@@ -18,7 +18,8 @@ pub(crate) struct ReplayReport {
 pub(crate) fn serially(datadir: &Path) -> ReplayReport {
     let store = open(datadir);
     let genesis = read_genesis(datadir).unwrap().expect("a chain");
-    let (mut state, mut trie) = (MemoryState::default(), StateTrie::new());
+    let mut state = MemoryState::default();
+    let mut trie = StateTrie::new();
     state.apply(&genesis.state());
     state.block_hashes.insert(0, genesis.hash());
     trie.update(&genesis.state());

@@ -131,8 +131,10 @@ fn saving_a_retired_generation_applies_only_committed_unwinds() {
         call_on(&later, "anvil_rollback");
 
         // The directory receives the entries up to the rollback, but does not apply them.
-        let (store, later) = (Store::open(&datadir).unwrap(), Store::open(&later).unwrap());
-        let (log, later_log) = (store.raft_log(), later.raft_log());
+        let store = Store::open(&datadir).unwrap();
+        let later = Store::open(&later).unwrap();
+        let log = store.raft_log();
+        let later_log = later.raft_log();
         let next = log.bounds().unwrap().last.unwrap() + 1;
         if is_committed {
             log.save_committed(&later_log.read_committed().unwrap()).unwrap();

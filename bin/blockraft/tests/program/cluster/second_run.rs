@@ -99,7 +99,8 @@ async fn engine_accepts(port: u16, secret: &Path, host: &str) -> bool {
 /// Relays connections to a node. Returns the relay's URL, and the text that its clients send.
 async fn record_requests(url: &str) -> (String, Arc<Mutex<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (node, sent) = (url.replace("http://", ""), Arc::<Mutex<String>>::default());
+    let node = url.replace("http://", "");
+    let sent = Arc::<Mutex<String>>::default();
     let result = (format!("http://{}", listener.local_addr().unwrap()), sent.clone());
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
@@ -107,7 +108,8 @@ async fn record_requests(url: &str) -> (String, Arc<Mutex<String>>) {
             let (mut responses, mut to_node) =
                 TcpStream::connect(&node).await.unwrap().into_split();
             tokio::spawn(async move { tokio::io::copy(&mut responses, &mut to_client).await });
-            let (sent, mut buffer) = (sent.clone(), vec![0; 65_536]);
+            let sent = sent.clone();
+            let mut buffer = vec![0; 65_536];
             tokio::spawn(async move {
                 while let Ok(count @ 1..) = requests.read(&mut buffer).await {
                     sent.lock().push_str(&String::from_utf8_lossy(&buffer[..count]));
@@ -132,7 +134,8 @@ async fn no_flag_is_silently_ignored_on_restart() {
     let fork = format!("--fork-url {relay}");
     let balance_at = |block: &str| vec![json!(STRANGER), json!(block)];
     for (command, first) in [("dev", ""), ("devnet", "--nodes 1")] {
-        let (folder, port) = (tempfile::tempdir().unwrap(), free_ports(4));
+        let folder = tempfile::tempdir().unwrap();
+        let port = free_ports(4);
         let start = |flags: &str| Run::start(folder.path(), &format!("{command} {flags}"));
         let help =
             String::from_utf8(blockraft(&[command, "--help"]).output().unwrap().stdout).unwrap();
@@ -313,7 +316,8 @@ async fn no_flag_is_silently_ignored_on_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn data_directory_alone_restores_chain_accounts_and_listen_address() {
     for (command, more) in [("dev", ""), ("devnet", "--nodes 2")] {
-        let (folder, port) = (tempfile::tempdir().unwrap(), free_ports(4));
+        let folder = tempfile::tempdir().unwrap();
+        let port = free_ports(4);
         let raft =
             if command == "dev" { String::new() } else { format!("--raft-port {}", port + 2) };
         let start = |flags: &str| {

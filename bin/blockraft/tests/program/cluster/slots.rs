@@ -173,7 +173,8 @@ impl World {
 
     /// A slot, in which a member is killed and started again if `kills`. Returns why there is no block.
     async fn slot(&mut self, kills: bool) -> Option<String> {
-        let (began, clients) = (Instant::now(), self.clients());
+        let began = Instant::now();
+        let clients = self.clients();
         self.timestamp += 1;
         let victim = self.random.below(3) as usize;
         let moments = [self.random.moment(SLOT), self.random.moment(SLOT)];
@@ -207,7 +208,8 @@ impl World {
         let moment = self.random.moment(SLOT);
         let pids: Vec<u32> = self.net.nodes.iter().map(|node| node.pid).collect();
         self.timestamp += 1;
-        let (key, clients) = (self.net.keys[0].clone(), self.clients());
+        let key = self.net.keys[0].clone();
+        let clients = self.clients();
         let Self { client, sender, timestamp, .. } = self;
         // A transaction is on its way when the signal comes.
         let send = async {
@@ -256,14 +258,18 @@ fn number(name: &str) -> Option<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn consensus_client_progresses_despite_member_failures() {
-    let (slots, stops) = (number("BLOCKRAFT_SLOTS"), number("BLOCKRAFT_STOPS"));
+    let slots = number("BLOCKRAFT_SLOTS");
+    let stops = number("BLOCKRAFT_STOPS");
     let is_quick = slots.or(stops).is_none();
     let seed = number("BLOCKRAFT_SLOTS_SEED").unwrap_or(1);
     println!("BLOCKRAFT_SLOTS_SEED={seed}");
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::start(dir.path(), seed).await;
 
-    let (mut kills, mut missed, mut missed_in_turn, mut longest) = (0_u64, 0_u64, 0_u64, 0_u64);
+    let mut kills = 0_u64;
+    let mut missed = 0_u64;
+    let mut missed_in_turn = 0_u64;
+    let mut longest = 0_u64;
     for slot in 1..=slots.unwrap_or(if is_quick { 5 } else { 0 }) {
         let is_kill = if is_quick { slot == 2 } else { slot % 10 == 0 };
         kills += u64::from(is_kill);
@@ -279,7 +285,8 @@ async fn consensus_client_progresses_despite_member_failures() {
     }
     println!("{kills} members killed: {missed} slots missed, at most {longest} in turn");
 
-    let (mut slowest, mut most) = (Duration::ZERO, 0_u64);
+    let mut slowest = Duration::ZERO;
+    let mut most = 0_u64;
     for stop in 1..=stops.unwrap_or_else(|| u64::from(is_quick)) {
         slowest = slowest.max(world.stop_all().await);
         let mut needed = 1;

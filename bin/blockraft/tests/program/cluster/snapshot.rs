@@ -20,7 +20,8 @@ async fn new_cluster_starts_from_the_backup_of_another_cluster() {
     // Acknowledged, and in no block: transactions before it are missing.
     let (waiting, raw) = transfer(&net.keys[0], 5, Address::repeat_byte(1));
     call(&net.nodes[0].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
-    let (old, file) = (net.nodes[0].datadir.clone(), dir.path().join("chain.snapshot"));
+    let old = net.nodes[0].datadir.clone();
+    let file = dir.path().join("chain.snapshot");
     let file = file.to_str().unwrap();
     let saved = run(&old, &["snapshot", "save", file]).unwrap();
     assert_eq!(saved["block"], 1);
@@ -74,7 +75,8 @@ async fn backup_with_genesis_round_trips_through_stdout_and_stdin() {
     let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
     call(&net.nodes[0].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
     receipt(&net.nodes[0].client(), hash).await;
-    let (old, file) = (&net.nodes[0].datadir, dir.path().join("piped"));
+    let old = &net.nodes[0].datadir;
+    let file = dir.path().join("piped");
     let mut save = blockraft(&["snapshot", "save", "-", "-o", "json", "--datadir"]);
     let saved = save.arg(old).stdout(File::create(&file).unwrap()).output().unwrap();
     assert!(saved.status.success(), "{saved:?}");
@@ -106,7 +108,8 @@ async fn backup_with_genesis_round_trips_through_stdout_and_stdin() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_signal_leaves_no_unfinished_backup() {
     for name in ["INT", "TERM"] {
-        let (datadir, backups) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let datadir = tempfile::tempdir().unwrap();
+        let backups = tempfile::tempdir().unwrap();
         // A node that accepts the backup and then sends no part.
         let node = UnixListener::bind(datadir.path().join("operator.sock")).unwrap();
         let mut save = blockraft(&["snapshot", "save", "chain.snap", "--datadir"]);
@@ -129,8 +132,10 @@ async fn restore_and_export_report_the_first_block_of_a_pruned_chain() {
         &["--block-time", "0", "--blocks", "4"],
         &[],
     );
-    let (old, file) = (&net.nodes[0].datadir, dir.path().join("pruned.snap"));
-    let (client, file) = (net.nodes[0].client(), file.to_str().unwrap());
+    let old = &net.nodes[0].datadir;
+    let file = dir.path().join("pruned.snap");
+    let client = net.nodes[0].client();
+    let file = file.to_str().unwrap();
     // A backup has 256 more blocks than the member serves.
     let first = eventually("blocks are pruned", Duration::from_secs(120), async || {
         call(&client, "anvil_mine", vec!["0x30".into()]).await.unwrap();

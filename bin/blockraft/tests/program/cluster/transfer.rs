@@ -42,7 +42,8 @@ async fn catches_up(client: HttpClient, other: HttpClient, hash: B256) {
 /// dead member and of the remaining follower.
 async fn leave_one_behind(net: &mut Devnet) -> (u64, u64) {
     let old = net.leader;
-    let (late, new) = (old % 3 + 1, (old + 1) % 3 + 1);
+    let late = old % 3 + 1;
+    let new = (old + 1) % 3 + 1;
     net.node(late).kill();
     let datadir = net.node(new).datadir.clone();
     let hand_over = async || run(&datadir, &["member", "move-leader", &new.to_string()]).ok();
@@ -72,7 +73,8 @@ async fn member_that_cannot_unwind_fetches_state_at_runtime_and_at_startup() {
     for is_away in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
-        let (leader, short) = (net.node(net.leader).client(), net.leader % 3 + 1);
+        let leader = net.node(net.leader).client();
+        let short = net.leader % 3 + 1;
         let ask = async |method, params| call(&leader, method, params).await.unwrap();
         let pay = async |key| {
             let (hash, raw) = transfer(key, 0, RECIPIENT);
@@ -116,7 +118,8 @@ async fn member_that_cannot_unwind_fetches_state_at_runtime_and_at_startup() {
 async fn state_transfer_works_from_a_member_of_the_previous_release() {
     let dir = tempfile::tempdir().unwrap();
     let Some(program) = release(PREVIOUS) else { return };
-    let (chain, flags) = (dir.path().join("chain"), ["--block-time", "0.03"]);
+    let chain = dir.path().join("chain");
+    let flags = ["--block-time", "0.03"];
     let mut net = Devnet::start_program(&program, 3, &chain, &flags, &SHORT_LOG);
     let (late, follower) = leave_one_behind(&mut net).await;
     let other = net.node(follower).client();
@@ -152,7 +155,8 @@ async fn evm_revert_is_rejected_if_a_majority_of_members_cannot_apply_it() {
 async fn followers_keep_pruning_history_while_clients_call_evm_revert() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0", "--history", "4"]);
-    let (leader, follower) = (net.node(net.leader).client(), net.node(net.leader % 3 + 1).client());
+    let leader = net.node(net.leader).client();
+    let follower = net.node(net.leader % 3 + 1).client();
     let is_pruned = async || {
         call(&leader, "anvil_mine", vec![json!(2)]).await.unwrap();
         let head = block_number(&leader).await;

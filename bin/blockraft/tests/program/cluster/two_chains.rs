@@ -18,7 +18,8 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Starts three members. Their data lives as long as the returned directory.
 fn start(block_time: &str) -> (TempDir, Devnet) {
     let dir = tempfile::tempdir().unwrap();
-    let (flags, settings) = (["--block-time", block_time], [("BLOCKRAFT_DRAIN", "0")]);
+    let flags = ["--block-time", block_time];
+    let settings = [("BLOCKRAFT_DRAIN", "0")];
     let net = Devnet::start_with(&dir.path().join("net"), &flags, &settings);
     (dir, net)
 }
@@ -196,8 +197,10 @@ async fn member_with_a_truncated_log_gets_a_new_raft_id_and_loses_no_transaction
     let (_dir, mut net) = start_led_by_first().await;
     kill(net.node(3)).await;
     let datadir = net.node(2).datadir.clone();
-    let (file, identity) = (datadir.join("log/0000000001.wal"), datadir.join("identity"));
-    let (early, id) = (fs::read(&file).unwrap(), fs::read(&identity).unwrap());
+    let file = datadir.join("log/0000000001.wal");
+    let identity = datadir.join("identity");
+    let early = fs::read(&file).unwrap();
+    let id = fs::read(&identity).unwrap();
     let (persisted, _) = pay(&mut net, 1, 1).await;
     receipt(&net.node(2).client(), persisted).await;
     persist(net.node(2));
@@ -288,7 +291,8 @@ async fn member_rejoins_from_a_new_address_and_a_removed_member_is_notified() {
     lead(&mut net, 1).await;
     let node = net.node(3);
     kill(node).await;
-    let (config, moved) = (node.datadir.join("node.toml"), format!("127.0.0.1:{}", free_ports(1)));
+    let config = node.datadir.join("node.toml");
+    let moved = format!("127.0.0.1:{}", free_ports(1));
     fs::write(&config, fs::read_to_string(&config).unwrap().replace(&node.raft, &moved)).unwrap();
     node.restart();
     let (hash, _) = pay(&mut net, 1, 0).await;
@@ -344,7 +348,8 @@ async fn receipts_are_recoverable_from_archived_data_after_all_members_reset_to_
 #[tokio::test(flavor = "multi_thread")]
 async fn diverged_member_with_too_many_archived_chains_resyncs_only_after_one_is_deleted() {
     let (dir, mut net) = start_led_by_first().await;
-    let (image, spare) = (dir.path().join("image"), dir.path().join("spare"));
+    let image = dir.path().join("image");
+    let spare = dir.path().join("spare");
     copy_while_running(net.node(2), &image);
     copy(&image, &spare);
     for _ in 0..3 {

@@ -84,7 +84,8 @@ async fn send(key: PrivateKeySigner, clients: Vec<HttpClient>, load: Arc<Load>) 
 async fn every_member_leads_once(net: &mut Devnet) {
     for id in 1..=3 {
         let node = net.node(id);
-        let (datadir, client) = (node.datadir.clone(), node.client());
+        let datadir = node.datadir.clone();
+        let client = node.client();
         eventually("it leads", Duration::from_secs(20), async || {
             let status = call(&client, "blockraft_status", vec![]).await.ok()?;
             if status["leader"] == id {
@@ -198,14 +199,16 @@ async fn pay(net: &mut Devnet, id: u64, key: usize) -> B256 {
 async fn is_refused_as_leader_follower_and_newcomer(commit: &str) {
     let dir = tempfile::tempdir().unwrap();
     let Some(program) = release(commit) else { return };
-    let (chain, settings) = (dir.path().join("chain"), [("BLOCKRAFT_DRAIN", "0")]);
+    let chain = dir.path().join("chain");
+    let settings = [("BLOCKRAFT_DRAIN", "0")];
     let mut net = Devnet::start_program(&program, 3, &chain, &["--block-time", "0"], &settings);
     let mut acknowledged = vec![pay(&mut net, 1, 0).await];
 
     // The old majority continues, and the upgraded member reports why it does not take part.
     net.node(1).stop().await;
     net.node(1).restart();
-    let (first, datadir) = (net.node(1).client(), net.node(1).datadir.clone());
+    let first = net.node(1).client();
+    let datadir = net.node(1).datadir.clone();
     let status = async || call(&first, "blockraft_status", vec![]).await.ok();
     let fault = async || Some(status().await?["fault"].as_str()?.to_owned());
     let fault = eventually("the old members are refused", PATIENCE, fault).await;
@@ -259,11 +262,13 @@ async fn member_downgrades_under_an_upgraded_leader_with_a_compacted_log() {
     let Some(program) = release(PREVIOUS) else { return };
     let short_log =
         [("BLOCKRAFT_RAFT_SNAPSHOT_ENTRIES", "20"), ("BLOCKRAFT_RAFT_LOG_ENTRIES_KEPT", "5")];
-    let (chain, flags) = (dir.path().join("chain"), ["--block-time", "0.05"]);
+    let chain = dir.path().join("chain");
+    let flags = ["--block-time", "0.05"];
     let mut net = Devnet::start_program(&program, 3, &chain, &flags, &short_log);
     net.node(1).replace().await;
     net.node(2).replace().await;
-    let (leader, datadir) = (net.node(1).client(), net.node(1).datadir.clone());
+    let leader = net.node(1).client();
+    let datadir = net.node(1).datadir.clone();
     let is_cut = async || block_number(&leader).await.filter(|number| *number > 120);
     let height = eventually("the log is cut", PATIENCE, is_cut).await;
 

@@ -61,7 +61,8 @@ async fn all_load_generator_transactions_sent_to_three_members_are_mined() {
     let net = Devnet::start(dir.path(), &["--block-time", "0.25"]);
     let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
     for Pattern { name, senders, count, batch, in_flight } in PATTERNS {
-        let (mut raw, mut ends) = (Vec::new(), Vec::new());
+        let mut raw = Vec::new();
+        let mut ends = Vec::new();
         for key in &net.keys[..senders] {
             let first = nonce(&clients[0], key, "latest").await;
             raw.extend((first..first + count).map(|nonce| transfer(key, nonce, RECEIVER).1));
@@ -80,8 +81,8 @@ async fn all_load_generator_transactions_sent_to_three_members_are_mined() {
 async fn transaction_is_visible_on_the_member_that_acknowledged_it() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start(dir.path(), &["--block-time", "0.25"]);
-    let (clients, key): (Vec<_>, _) =
-        (net.nodes.iter().map(|node| node.client()).collect(), &net.keys[0]);
+    let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
+    let key: _ = &net.keys[0];
     for (sent, client) in (0..300).zip(clients.iter().cycle()) {
         let (hash, raw) = transfer(key, sent, RECEIVER);
         send(client, &[raw]).await;
@@ -98,7 +99,8 @@ async fn transaction_is_visible_on_the_member_that_acknowledged_it() {
 async fn blocks_fill_by_gas_used_and_mining_continues_until_the_base_fee_drops() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start(dir.path(), &["--block-time", "0", "--gas-limit", "2000000"]);
-    let (client, key) = (net.nodes[0].client(), &net.keys[0]);
+    let client = net.nodes[0].client();
+    let key = &net.keys[0];
     let of_key = |nonce, gas_limit, max_fee_per_gas, to, input| {
         let tx = TxEip1559 {
             chain_id: CHAIN_ID,
@@ -115,7 +117,8 @@ async fn blocks_fill_by_gas_used_and_mining_continues_until_the_base_fee_drops()
         |nonce| of_key(nonce, 1_000_000, 10_u128.pow(11), TxKind::Call(RECEIVER), bytes!());
     let (hashes, raw): (Vec<_>, Vec<_>) = (0..40).map(generous).unzip();
     send(&client, &raw).await;
-    let (first, last) = (receipt(&client, hashes[0]).await, receipt(&client, hashes[39]).await);
+    let first = receipt(&client, hashes[0]).await;
+    let last = receipt(&client, hashes[39]).await;
     assert_eq!(first["blockHash"], last["blockHash"]);
 
     // Each fills its block with an invalid instruction, which lifts the base fee above what the next one pays.
@@ -135,7 +138,8 @@ async fn transaction_is_visible_on_a_follower_right_after_the_leader_acknowledge
     let status = call(&net.node(1).client(), "blockraft_status", vec![]).await.unwrap();
     let leader = status["leader"].as_u64().unwrap();
     net.node((leader + 1) % 3 + 1).kill();
-    let (follower, leader) = (net.node(leader % 3 + 1).client(), net.node(leader).client());
+    let follower = net.node(leader % 3 + 1).client();
+    let leader = net.node(leader).client();
     let key = &net.keys[0];
     for sent in 0..30 {
         let (hash, raw) = transfer(key, sent, RECEIVER);

@@ -61,7 +61,8 @@ fn reset_with_an_empty_object_forks_the_latest_block() {
 #[test]
 fn tenderly_methods_return_compatible_results() {
     let upstream = Upstream::start("anvil");
-    let (token, store) = (upstream.node.deploy(TOKEN), upstream.node.deploy(STORE));
+    let token = upstream.node.deploy(TOKEN);
+    let store = upstream.node.deploy(STORE);
     let fork = Node::start(&upstream.folder, &format!("dev -f {}", upstream.url));
     let change = |method: &str, params: Value| {
         let hash = fork.call(&format!("tenderly_{method}"), params);

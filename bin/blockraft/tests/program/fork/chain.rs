@@ -10,7 +10,8 @@ const DOOMED: &str = "3615600b57 6007600155 00 5b33ff";
 fn fork_and_upstream_execute_the_same_transactions_identically() {
     let upstream = Upstream::start("anvil --hardfork shanghai");
     let real = &upstream.node;
-    let (store, doomed) = (real.deploy(STORE), real.deploy(DOOMED));
+    let store = real.deploy(STORE);
+    let doomed = real.deploy(DOOMED);
     real.send(json!({ "to": doomed, "data": "0x01", "value": "0x5" }));
     (1..=3).for_each(|slot| drop(real.store(&store, slot, 10 * slot)));
     let fork = upstream.fork("--hardfork shanghai");
@@ -31,7 +32,8 @@ fn fork_and_upstream_execute_the_same_transactions_identically() {
             .map(|method| node.call(method, json!([doomed, "latest"])));
         (receipts, [1, 2, 3, 4].map(|slot| node.slot(&store, slot)), gone, node.slot(&doomed, 1))
     };
-    let (expected, got) = (run(real), run(&fork));
+    let expected = run(real);
+    let got = run(&fork);
     assert_eq!(got, expected);
     assert_eq!((got.1, &got.2[0], got.3), ([0, 21, 30, 40], &json!("0x"), 0));
 
@@ -59,15 +61,16 @@ fn fork_serves_upstream_blocks_only_up_to_the_fork_block() {
     let real = &upstream.node;
     let store = real.deploy(STORE);
     let old = [1, 2, 3].map(|value| real.store(&store, 1, value));
-    let (fork, forked) = (upstream.fork(""), real.head());
+    let fork = upstream.fork("");
+    let forked = real.head();
     let later = real.store(&store, 1, 99);
     let local = fork.store(&store, 1, 4);
     real.call("evm_mine", json!([]));
 
     for number in [forked - 1, forked] {
         let block = real.call("eth_getBlockByNumber", json!([hex(number), true]));
-        let (by_hash, tx) =
-            (json!({ "blockHash": block["hash"] }), &block["transactions"][0]["hash"]);
+        let by_hash = json!({ "blockHash": block["hash"] });
+        let tx = &block["transactions"][0]["hash"];
         for (method, params) in [
             ("eth_getBlockByNumber", json!([hex(number), true])),
             ("eth_getBlockByHash", json!([block["hash"], false])),
@@ -124,8 +127,8 @@ fn fork_serves_upstream_blocks_only_up_to_the_fork_block() {
     let poll = || fork.call("eth_getFilterChanges", filter.clone());
     assert_eq!([poll(), poll()], [json!(logs), json!([])]);
     let fees = json!(["0x3", hex(forked + 1), [50]]);
-    let (joined, whole) =
-        (fork.call("eth_feeHistory", fees.clone()), real.call("eth_feeHistory", fees));
+    let joined = fork.call("eth_feeHistory", fees.clone());
+    let whole = real.call("eth_feeHistory", fees);
     for key in ["oldestBlock", "baseFeePerGas", "gasUsedRatio"] {
         assert_eq!(joined[key], whole[key], "{key}");
     }

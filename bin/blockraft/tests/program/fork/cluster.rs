@@ -49,15 +49,18 @@ fn holds_the_key(path: &Path) -> bool {
 #[test]
 fn fork_failover_member_join_and_backup_work_without_the_upstream() {
     let upstream = Upstream::start("anvil --timestamp 1000000");
-    let (sum, store) = (upstream.node.deploy_sum(), upstream.node.deploy(STORE));
+    let sum = upstream.node.deploy_sum();
+    let store = upstream.node.deploy(STORE);
     upstream.node.store(&store, 1, 7);
     let mut net = start(&upstream, &SHORT_LOG);
-    let (old, folder) = (net.leader, upstream.folder.path());
+    let old = net.leader;
+    let folder = upstream.folder.path();
     let [first, second] = [old % 3 + 1, (old + 1) % 3 + 1];
     let members = [client(&mut net, first), client(&mut net, second)];
 
     // The leader dies while the slots of a transaction are on their way.
-    let (leader, killed) = (net.node(old).pid, std::sync::Once::new());
+    let leader = net.node(old).pid;
+    let killed = std::sync::Once::new();
     upstream.proxy.lock().rewrite = Some(Box::new(move |call, _| {
         if call["method"] == "eth_getStorageAt" && call["params"][1] == format!("0x{:064x}", 100) {
             killed.call_once(|| signal(leader, "KILL"));
@@ -86,7 +89,8 @@ fn fork_failover_member_join_and_backup_work_without_the_upstream() {
     let address = format!("4={}/{}", new.raft, new.url.trim_start_matches("http://"));
     let fourth = client(&mut net, 4);
     until("the new node to be added", || run(&datadir, &["member", "add", &address]).ok());
-    let (hash, head) = (&receipt["transactionHash"], json!([hex(members[0].head()), false]));
+    let hash = &receipt["transactionHash"];
+    let head = json!([hex(members[0].head()), false]);
     let expected =
         (trace(&members[0], hash).unwrap(), members[0].call("eth_getBlockByNumber", head.clone()));
     let check = |other: &Client| {
@@ -99,7 +103,8 @@ fn fork_failover_member_join_and_backup_work_without_the_upstream() {
     [&members[1], &fourth].into_iter().for_each(check);
     assert!(metric(&fourth, "blockraft_transfer_received_bytes_total") > 0);
 
-    let (backup, copy) = (folder.join("backup"), folder.join("copy"));
+    let backup = folder.join("backup");
+    let copy = folder.join("copy");
     run(&datadir, &["snapshot", "save", backup.to_str().unwrap()]).unwrap();
     let port = free_ports(2);
     let [rpc, raft] = [port, port + 1].map(|port| format!("127.0.0.1:{port}"));
@@ -137,7 +142,8 @@ fn fork_reset_replicates_to_every_member() {
     [1, 2, 3].into_iter().for_each(|value| drop(upstream.node.store(&store, 1, value)));
     let mut net = start(&upstream, &SHORT_LOG);
     let [asked, absent] = [net.leader % 3 + 1, (net.leader + 1) % 3 + 1];
-    let (member, folder) = (client(&mut net, asked), upstream.folder.path());
+    let member = client(&mut net, asked);
+    let folder = upstream.folder.path();
     let reset = |number: u64| {
         member.try_call("anvil_reset", json!([{ "forking": { "blockNumber": number } }]))
     };

@@ -7,7 +7,8 @@ use std::{fs, path::Path};
 #[test]
 fn failed_upstream_requests_are_retried_without_writes_or_leaked_secrets() {
     let upstream = Upstream::start("anvil");
-    let (sum, store) = (upstream.node.deploy_sum(), upstream.node.deploy(STORE));
+    let sum = upstream.node.deploy_sum();
+    let store = upstream.node.deploy(STORE);
     upstream.proxy.lock().refuse = Some(|index| {
         [Some(429), None, None, Some(502), None, None, Some(429), None, None, None][index % 10]
     });

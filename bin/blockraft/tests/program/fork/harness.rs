@@ -161,7 +161,8 @@ impl Upstream {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/{KEY}", listener.local_addr().unwrap());
         let proxy = Arc::<Mutex<Behaviour>>::default();
-        let (behaviour, port) = (Arc::downgrade(&proxy), node.port);
+        let behaviour = Arc::downgrade(&proxy);
+        let port = node.port;
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let Some(behaviour) = behaviour.upgrade() else { return };
@@ -214,10 +215,8 @@ fn serve(mut stream: &TcpStream, port: u16, behaviour: &Mutex<Behaviour>) -> Opt
                 .for_each(|(call, response)| rewrite(call, response));
         }
     }
-    let (status, body) = (
-        refusal.unwrap_or(200),
-        if request.is_array() { &responses } else { &responses[0] }.to_string(),
-    );
+    let status = refusal.unwrap_or(200);
+    let body = if request.is_array() { &responses } else { &responses[0] }.to_string();
     let response = format!(
         "HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()

@@ -19,7 +19,8 @@ pub(crate) fn serve(response: String) -> (String, mpsc::Receiver<String>) {
 /// Like [`serve`], with a handshake at the start of each connection.
 fn serve_after(handshake: fn(&TcpStream), response: String) -> (String, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, (heads, received)) = (listener.local_addr().unwrap(), mpsc::channel());
+    let address = listener.local_addr().unwrap();
+    let (heads, received) = mpsc::channel();
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             handshake(&stream);
@@ -48,7 +49,8 @@ fn provider_keys_are_neither_logged_nor_sent_on_cross_host_redirects() {
     let (proxy, at_proxy) = serve("402 X".to_owned());
     let folder = tempfile::tempdir().unwrap();
     let start = |scheme: &str, variables: &[(&str, String)]| {
-        let (url, header) = (format!("{scheme}://{first}/{KEY}"), format!("x-key: {KEY}"));
+        let url = format!("{scheme}://{first}/{KEY}");
+        let header = format!("x-key: {KEY}");
         let port = crate::cluster::harness::free_ports(1).to_string();
         let mut command = blockraft(&[
             "anvil",
@@ -92,7 +94,8 @@ fn requests_go_through_the_socks_proxy_of_the_environment() {
 /// Accepts a SOCKS5 handshake without authentication.
 fn accept_socks(stream: &TcpStream) {
     let read = |len: u8| {
-        let (mut stream, mut bytes) = (stream, vec![0; len.into()]);
+        let mut stream = stream;
+        let mut bytes = vec![0; len.into()];
         stream.read_exact(&mut bytes).unwrap();
         bytes
     };
@@ -106,7 +109,8 @@ fn accept_socks(stream: &TcpStream) {
 
 /// Forks a block that does not exist, with one environment variable, and returns the error output.
 pub(crate) fn failed_fork(address: &str, (name, value): (&str, &OsStr)) -> String {
-    let (folder, port) = (tempfile::tempdir().unwrap(), crate::cluster::harness::free_ports(1));
+    let folder = tempfile::tempdir().unwrap();
+    let port = crate::cluster::harness::free_ports(1);
     let line =
         format!("anvil --port {port} --retries 0 --fork-block-number 987654 -f http://{address}");
     let mut command = blockraft(&line.split(' ').collect::<Vec<_>>());

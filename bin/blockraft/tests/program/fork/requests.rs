@@ -7,7 +7,8 @@ use std::{fs, thread};
 #[test]
 fn uncached_storage_slots_are_fetched_once_in_batches() {
     let upstream = Upstream::start("anvil");
-    let (sum, store) = (upstream.node.deploy_sum(), upstream.node.deploy(STORE));
+    let sum = upstream.node.deploy_sum();
+    let store = upstream.node.deploy(STORE);
     let fork = upstream.fork("");
     upstream.take_requests();
     assert_eq!(fork.call("eth_call", json!([{ "to": sum }, "latest"])), format!("0x{:064x}", 200));

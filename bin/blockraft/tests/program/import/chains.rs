@@ -150,7 +150,8 @@ fn chain_initialised_from_a_state_dump_imports_later_blocks() {
     };
 
     // The dump that geth has published with the chain.
-    let (published, datadir) = (chain.folder.join("headstate.json"), dir.path().join("head"));
+    let published = chain.folder.join("headstate.json");
+    let datadir = dir.path().join("head");
     assert!(errors(&init(&published, blocks.len() - 1, &datadir)).contains("have the state root"));
     let output = init(&published, blocks.len(), &datadir);
     assert!(String::from_utf8_lossy(&output.stdout).contains(chain.head), "{}", errors(&output));
@@ -162,7 +163,8 @@ fn chain_initialised_from_a_state_dump_imports_later_blocks() {
     let early = blockraft_storage::Store::open(&early).unwrap();
     let state = early.dump().unwrap();
     let line = |(address, account): (_, &blockraft_primitives::Account)| {
-        let (code, storage) = (state.codes.get(&account.code_hash), state.storage.get(address));
+        let code = state.codes.get(&account.code_hash);
+        let storage = state.storage.get(address);
         serde_json::json!({ "address": address, "balance": account.balance, "nonce": account.nonce, "code": code, "storage": storage }).to_string()
     };
     let lines: Vec<_> = state.accounts.iter().map(line).collect();

@@ -107,12 +107,14 @@ fn killed_import_resumes_to_the_same_head() {
     let dir = tempfile::tempdir().unwrap();
     let Some(chain) = merged(dir.path()) else { return };
     let datadir = dir.path().join("data");
-    let (bytes, mut stored) = (chain.bytes(), 0);
+    let bytes = chain.bytes();
+    let mut stored = 0;
     let blocks = blocks_of(&bytes);
     // The pipe stays open, so the import is always killed within the file. Each attempt lives four times as long as the one
     // before it, until one has persisted new blocks.
     for count in [300, 550] {
-        let (before, mut lifetime) = (stored, Duration::from_millis(40));
+        let before = stored;
+        let mut lifetime = Duration::from_millis(40);
         while stored == before {
             assert!(lifetime < Duration::from_secs(60), "no block after {before} was persisted");
             let mut command = import_command(&chain.genesis(), "-".as_ref(), &datadir);

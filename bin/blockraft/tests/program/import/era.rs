@@ -45,7 +45,8 @@ fn accumulator(records: &[[u8; 64]]) -> B256 {
 fn era1(blocks: &[Vec<u8>], total_before: U256) -> (Vec<u8>, usize) {
     let mut file = record(0x3265, &[]);
     let mut total = total_before;
-    let (mut records, mut offsets) = (Vec::new(), Vec::new());
+    let mut records = Vec::new();
+    let mut offsets = Vec::new();
     for block in blocks {
         let fields = fields(block);
         let header = Header::decode(&mut fields[0].as_slice()).unwrap();

@@ -108,7 +108,8 @@ fn same_shape(got: &Value, expected: &Value) -> bool {
 /// Runs a case; the error names it and the first difference.
 fn run(server: &Server, case: &Case) -> Result<(), String> {
     for (request, expected) in &case.exchanges {
-        let (mut got, mut expected) = (server.rpc.post(request).unwrap(), expected.clone());
+        let mut got = server.rpc.post(request).unwrap();
+        let mut expected = expected.clone();
         strip(&mut got, &mut expected);
         let shaped = case.shape_only && got.get("result").is_some();
         let equal = match shaped && expected.get("result").is_some() {
@@ -133,7 +134,8 @@ fn difference(got: &Value, expected: &Value, at: &str) -> String {
             let differ = keys.into_iter().find(|key| a.get(*key) != b.get(*key));
             let key = differ.map_or("", String::as_str);
             let none = Value::String("<nothing>".to_owned());
-            let (a, b) = (a.get(key).unwrap_or(&none), b.get(key).unwrap_or(&none));
+            let a = a.get(key).unwrap_or(&none);
+            let b = b.get(key).unwrap_or(&none);
             difference(a, b, &format!("{at}.{key}"))
         }
         (Value::Array(a), Value::Array(b)) if a.len() == b.len() => {

@@ -29,7 +29,8 @@ fn blocks_of_every_hardfork_execute_statelessly_from_their_witnesses() {
         let by_hash = server.result("debug_executionWitnessByBlockHash", json!([block.hash()]));
         assert_eq!(by_hash, witness);
         let witness: ExecutionWitness = serde_json::from_value(witness).unwrap();
-        let (spec, header) = (settings.spec(), &block.header);
+        let spec = settings.spec();
+        let header = &block.header;
         let preimages = witness.state.iter().chain(&witness.codes);
         let state =
             WitnessState::new(spec, preimages, &witness.headers, header.parent_hash).unwrap();

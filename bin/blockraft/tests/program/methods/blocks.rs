@@ -74,7 +74,8 @@ impl Chain {
 
     /// Returns the parameters of a method, with `block` at the place that its declaration names.
     fn params(&self, method: &DeclaredMethod, block: Value) -> Value {
-        let (counter, call) = (&self.counter, json!({ "to": self.counter, "gas": "0x80000" }));
+        let counter = &self.counter;
+        let call = json!({ "to": self.counter, "gas": "0x80000" });
         let tracer = json!({ "tracer": "callTracer" });
         let bundles = json!([{ "transactions": [call] }]);
         let mut params = match method.name {
@@ -151,12 +152,14 @@ impl Chain {
         node: &Node,
         is_exempt: impl Fn(&DeclaredMethod, &Outcome) -> bool,
     ) -> Vec<String> {
-        let (number, parent) = (node.head() + 1, node.block("latest"));
+        let number = node.head() + 1;
+        let parent = node.block("latest");
         node.call("evm_setAutomine", json!([false]));
         node.call("evm_setNextBlockTimestamp", json!([(1 << 32) + number]));
         let request = json!({ "from": ALICE, "to": self.counter, "value": "0x1" });
         node.call("eth_sendTransaction", json!([request]));
-        let (pending, latest) = (self.ask_all(node, "pending"), self.ask_all(node, "latest"));
+        let pending = self.ask_all(node, "pending");
+        let latest = self.ask_all(node, "latest");
         node.call("evm_mine", json!([]));
         let next = self.ask_all(node, &hex(number));
         self.compare_pending(&PendingOutcomes { parent, pending, latest, next }, is_exempt)
@@ -170,7 +173,8 @@ impl Chain {
         let PendingOutcomes { parent, pending, latest, next } = outcomes;
         let mut failures = Vec::new();
         for (index, method) in self.methods().filter(takes_number).enumerate() {
-            let (got, name) = (&pending[index], method.name);
+            let got = &pending[index];
+            let name = method.name;
             let is_log_range = name == "eth_getLogs" || name == "eth_newFilter";
             let is_latest = PENDING_IS_LATEST.contains(&name) || (self.is_anvil && is_log_range);
             let expected = if is_latest { &latest[index] } else { &next[index] };
@@ -415,7 +419,8 @@ fn fork_responds_as_its_upstream_up_to_the_forked_block_and_serves_later_ones() 
 #[test]
 fn follower_responds_as_its_upstream_or_reports_what_it_has_pruned() {
     let chain = Chain::start("dev --datadir data");
-    let (upstream, home) = (&chain.node, chain.home.path());
+    let upstream = &chain.node;
+    let home = chain.home.path();
     let follow = |flags: &str| {
         let line = format!(
             "node --datadir copy --genesis data/genesis.json --follow {} {flags}",

@@ -93,7 +93,8 @@ fn flood_of_items_is_refused_by_every_method_with_a_list() {
     // A fork of this dialect has every method, and every layer that reads parameters.
     let upstream = Node::start(home.path(), "anvil");
     let node = Node::start(home.path(), &format!("anvil --fork-url {}", upstream.url));
-    let (mut failures, mut count) = (Vec::new(), 0);
+    let mut failures = Vec::new();
+    let mut count = 0;
     for method in methods_with_lists() {
         for (template, item) in lists(method.name) {
             let params = template.replace("LIST", &vec![item; FLOOD_LEN].join(","));

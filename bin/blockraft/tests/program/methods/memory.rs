@@ -190,7 +190,8 @@ fn valid_items_that_are_large_when_decoded_take_bounded_memory() {
         let accounts = (1..=57_345).map(|number| format!(r#""0x1{number:039x}":{account}"#));
         format!("{{{}}}", accounts.collect::<Vec<_>>().join(","))
     };
-    let (empty, funded) = (overrides("{}"), overrides(r#"{"balance":"0x1"}"#));
+    let empty = overrides("{}");
+    let funded = overrides(r#"{"balance":"0x1"}"#);
     for (method, template, state) in [
         ("eth_call", r#"[{},"latest",STATE]"#, &empty),
         ("eth_call", r#"[{},"latest",STATE]"#, &funded),

@@ -115,8 +115,8 @@ fn import_rejects_a_poa_block_invalid_in_every_known_client_and_keeps_its_chain_
 #[tokio::test]
 async fn upstream_sync_accepts_and_replicates_only_future_poa_config_transitions() {
     let dir = tempfile::tempdir().unwrap();
-    let (datadir, mut chain) =
-        (dir.path().join("data"), Chain::new(json!({ "qbft": {} })).extend(Qbft, 2));
+    let datadir = dir.path().join("data");
+    let mut chain = Chain::new(json!({ "qbft": {} })).extend(Qbft, 2);
     chain.import(&datadir).unwrap();
     chain.genesis["config"]["transitions"] =
         json!({ "qbft": [{ "block": 3, "blockreward": "5" }] });
@@ -143,7 +143,8 @@ fn config_transition_after_shanghai_accepts_a_future_height_or_timestamp() {
     let chain = besu();
     let by_height = ClusterGenesis::from_file(chain.genesis.to_string().as_bytes()).unwrap().spec;
     let by_time = by_height.with_variant(1, [Deviation::TimedTransitions].into());
-    let (number, time) = (chain.head.number, chain.head.timestamp);
+    let number = chain.head.number;
+    let time = chain.head.timestamp;
     for (block, expected) in [
         (number, [false; 2]),
         (number + 1, [true, false]),

@@ -100,7 +100,8 @@ impl Member {
     /// Asserts that the member serves the foreign blocks under their hashes, with their receipts, logs and traces.
     async fn assert_serves(&self, chain: &Chain) {
         for (block, hash) in chain.blocks.iter().zip(&chain.hashes[1..]) {
-            let (header, tx) = (&block.header, block.body.transactions[0].tx_hash());
+            let header = &block.header;
+            let tx = block.body.transactions[0].tx_hash();
             let served = self.get("eth_getBlockByHash", json!([hash, false])).await;
             let fields = ["parentHash", "extraData", "difficulty", "miner"].map(|key| &served[key]);
             let expected = json!([
@@ -145,7 +146,8 @@ async fn three_members_continue_a_qbft_chain_when_their_leader_dies() {
 
     let reader = Member::start(1, &datadir, None);
     reader.assert_serves(&chain).await;
-    let (tx, signer) = (recorder_call(CHAIN_ID, 3), key(3).address());
+    let tx = recorder_call(CHAIN_ID, 3);
+    let signer = key(3).address();
     let refused =
         call(&reader.client, "eth_sendRawTransaction", vec![json!(Bytes::from(tx.encoded_2718()))]);
     assert!(refused.await.unwrap_err().to_string().contains("read"));
@@ -185,7 +187,8 @@ async fn clique_chain_upgrades_to_osaka_and_its_export_reimports() {
     member.run(&["settings", "set", "--hardfork", "osaka"]).await;
 
     // PUSH1 32, PUSH0, PUSH0, MCOPY
-    let (input, gas_price) = (hex!("60205f5f5e").into(), 1_000_000_000);
+    let input = hex!("60205f5f5e").into();
+    let gas_price = 1_000_000_000;
     let legacy = TxLegacy {
         chain_id: Some(CHAIN_ID),
         nonce: 3,
@@ -213,7 +216,8 @@ async fn clique_chain_upgrades_to_osaka_and_its_export_reimports() {
     assert_eq!(code, format!("0xef0100{RECORDER:x}"));
     member.stop();
 
-    let (file, copy) = (exported(&datadir), dir.path().join("copy"));
+    let file = exported(&datadir);
+    let copy = dir.path().join("copy");
     let head: B256 = serde_json::from_value(last["blockHash"].clone()).unwrap();
     assert_eq!(chain.import_bytes(&file, &copy).unwrap()["head"], json!(head));
     assert_eq!(exported(&copy), file);

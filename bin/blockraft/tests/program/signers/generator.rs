@@ -70,7 +70,8 @@ impl Chain {
             "config": config, "alloc": accounts, "difficulty": 1, "gasLimit": head.gas_limit, "timestamp": head.timestamp,
             "extraData": head.extra_data, "baseFeePerGas": BASE_FEE,
         });
-        let (blocks, hashes) = (Vec::new(), vec![head.hash_slow()]);
+        let blocks = Vec::new();
+        let hashes = vec![head.hash_slow()];
         Self {
             genesis,
             blocks,
@@ -116,7 +117,8 @@ impl Chain {
 
     /// Appends a block whose transaction is signed for this chain id.
     pub(super) fn push(&mut self, engine: SignerEngine, chain_id: u64) {
-        let (number, parent_hash) = (self.head.number + 1, self.hashes[self.blocks.len()]);
+        let number = self.head.number + 1;
+        let parent_hash = self.hashes[self.blocks.len()];
         let signer = key(2 + (number % 2) as u8);
         let is_clique = engine == SignerEngine::Clique;
         let difficulty = U256::from(if is_clique { 1 + number % 2 } else { 1 });
@@ -185,7 +187,8 @@ impl Chain {
 
     /// Imports a chain file with this chain's genesis.
     pub(super) fn import_bytes(&self, bytes: &[u8], datadir: &Path) -> Result<Value, String> {
-        let (genesis, chain) = (self.write_genesis(datadir), write_beside(datadir, "rlp", bytes));
+        let genesis = self.write_genesis(datadir);
+        let chain = write_beside(datadir, "rlp", bytes);
         command(datadir, &["import", "--genesis", &genesis, "--chain", &chain])
     }
 }
@@ -194,9 +197,10 @@ impl Chain {
 pub(super) fn command(datadir: &Path, args: &[&str]) -> Result<Value, String> {
     let mut command = blockraft(args);
     let output = command.args(["-o", "json", "--datadir"]).arg(datadir).output().unwrap();
-    match output.status.success() {
-        true => Ok(serde_json::from_slice(&output.stdout).unwrap()),
-        false => Err(String::from_utf8(output.stderr).unwrap()),
+    if output.status.success() {
+        Ok(serde_json::from_slice(&output.stdout).unwrap())
+    } else {
+        Err(String::from_utf8(output.stderr).unwrap())
     }
 }
 
@@ -230,14 +234,17 @@ fn seal(engine: SignerEngine, header: &mut Header, signer: &PrivateKeySigner) ->
     let hash = |extra: Vec<u8>| Header { extra_data: extra.into(), ..header.clone() }.hash_slow();
     let sign = |hash: B256| signer.sign_hash_sync(&hash).unwrap().as_rsy();
     let list = |items: &[&[u8]]| {
-        let (payload, mut rlp) = (items.concat(), Vec::new());
+        let payload = items.concat();
+        let mut rlp = Vec::new();
         alloy_rlp::Header { list: true, payload_length: payload.len() }.encode(&mut rlp);
         [rlp, payload].concat()
     };
     // A vanity with the mark of the cluster's own blocks must not make a block count as one.
     let vanity = B256::right_padding_from(b"blockraft");
-    let (item, validators) = (alloy_rlp::encode(vanity), alloy_rlp::encode(vec![signer.address()]));
-    let (seals, round) = (alloy_rlp::encode(vec![sign(B256::repeat_byte(1))]), header.number % 2);
+    let item = alloy_rlp::encode(vanity);
+    let validators = alloy_rlp::encode(vec![signer.address()]);
+    let seals = alloy_rlp::encode(vec![sign(B256::repeat_byte(1))]);
+    let round = header.number % 2;
     let (extra, hashed) = match engine {
         SignerEngine::Clique => {
             let extra = [&vanity[..], &sign(hash(vanity.to_vec()))].concat();

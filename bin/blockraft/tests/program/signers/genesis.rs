@@ -60,9 +60,10 @@ async fn empty_poa_blocks_pay_no_block_reward() {
 #[tokio::test(flavor = "multi_thread")]
 async fn directory_from_an_older_release_keeps_its_block_rewards() {
     let dir = tempfile::tempdir().unwrap();
-    let (datadir, chain) =
-        (dir.path().join("net"), Chain::new(json!({ "clique": { "period": 0 } })));
-    let (genesis, member) = (chain.write_genesis(&datadir), datadir.join("node-1"));
+    let datadir = dir.path().join("net");
+    let chain = Chain::new(json!({ "clique": { "period": 0 } }));
+    let genesis = chain.write_genesis(&datadir);
+    let member = datadir.join("node-1");
     command(&member, &["init", "--genesis", &genesis]).unwrap();
     let stored = fs::read_to_string(member.join("genesis.json")).unwrap();
     let earlier = stored.replace("\"signersRules\": true,", "");

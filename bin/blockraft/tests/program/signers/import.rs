@@ -84,7 +84,8 @@ fn an_invalid_block_stops_the_import_with_its_cause() {
 #[test]
 fn external_blocks_are_rejected_once_the_cluster_has_taken_over_block_production() {
     let dir = tempfile::tempdir().unwrap();
-    let (datadir, chain) = (dir.path().join("data"), clique().extend(Clique, 2));
+    let datadir = dir.path().join("data");
+    let chain = clique().extend(Clique, 2);
     chain.import(&datadir).unwrap();
     let refused = command(&datadir, &["take-over", "--at", &chain.hashes[1].to_string()]);
     assert!(refused.unwrap_err().contains("the last block of this directory is 2"));
@@ -102,14 +103,14 @@ fn external_blocks_are_rejected_once_the_cluster_has_taken_over_block_production
 #[test]
 fn state_dump_import_preserves_the_qbft_header_hash() {
     let dir = tempfile::tempdir().unwrap();
-    let (datadir, chain) =
-        (dir.path().join("data"), Chain::new(json!({ "qbft": {} })).extend(Qbft, 1));
+    let datadir = dir.path().join("data");
+    let chain = Chain::new(json!({ "qbft": {} })).extend(Qbft, 1);
     let mut header = json!(chain.blocks[0].header);
     header["hash"] = json!(chain.head_hash());
     let header = write_beside(&datadir, "header", header.to_string().as_bytes());
     let dump = json!({ "accounts": chain.accounts }).to_string();
-    let (dump, genesis) =
-        (write_beside(&datadir, "dump", dump.as_bytes()), chain.write_genesis(&datadir));
+    let dump = write_beside(&datadir, "dump", dump.as_bytes());
+    let genesis = chain.write_genesis(&datadir);
     let args = ["init", "--genesis", &genesis, "--state-dump", &dump, "--header", &header];
     assert_eq!(command(&datadir, &args).unwrap()["genesisHash"], json!(chain.head_hash()));
     // The stored genesis describes the chain that begins at the dump.

@@ -38,15 +38,14 @@ async fn taking_over_a_poa_chain_online_or_offline_yields_the_same_chain_setting
         follower.run(&["settings", "set", "--min-priority-fee", "9"]).await;
         let refusal = command(&datadir, &["settings", "set", "--install-contracts"]).unwrap_err();
         assert!(refusal.contains("take-over"), "{refusal}");
-        let running = match is_live {
-            true => Some(follower),
-            false => {
-                follower.stop();
-                None
-            }
+        let running = if is_live {
+            Some(follower)
+        } else {
+            follower.stop();
+            None
         };
-        let (at, refusal) =
-            (chain.head_hash().to_string(), command(&datadir, &["take-over"]).unwrap_err());
+        let at = chain.head_hash().to_string();
+        let refusal = command(&datadir, &["take-over"]).unwrap_err();
         assert!(refusal.contains(&format!("--at {at}")), "{refusal}");
         let report = command(&datadir, &["take-over", "--at", &at]).unwrap();
         assert!(report["notCarried"].to_string().contains("allowlists"), "{report}");
@@ -63,7 +62,8 @@ async fn settings_made_during_upstream_sync_survive_taking_over_block_production
     let chain = chain_with_transition();
     let dir = tempfile::tempdir().unwrap();
     let upstream = Member::serving(&chain, &dir.path().join("upstream")).await;
-    let (user, recipient) = (key(1).address(), Address::repeat_byte(0x77));
+    let user = key(1).address();
+    let recipient = Address::repeat_byte(0x77);
     let change = format!(
         "settings set --gas-limit 40000000 --block-time 0.1 --empty-block-time 500 --min-priority-fee 9 --fee-recipient {recipient} \
          --code-size-limit 40000 --fork shanghai=9000000000 --blobs cancun=1/2/3338477 --senders {user} --deployers none"
@@ -135,7 +135,8 @@ async fn only_unfinalized_imported_blocks_can_be_replaced() {
     for (name, engine) in [("qbft", Qbft), ("clique", Clique)] {
         let dir = tempfile::tempdir().unwrap();
         let mut other = Chain::new(json!({ name: {} })).extend(engine, 1);
-        let (datadir, own) = (dir.path().join("data"), other.clone().extend(engine, 2));
+        let datadir = dir.path().join("data");
+        let own = other.clone().extend(engine, 2);
         other.period = 2;
         let other = other.extend(engine, 3);
         own.import(&datadir).unwrap();

@@ -202,7 +202,8 @@ fn check_frames(expected: &[Frame], traces: &Traces, context: &str) {
 
 /// Checks the results that are derived from the frames.
 fn check_summaries(frames: &[Frame], traces: &Traces, context: &str) {
-    let (mut operations, mut failed_depth) = (Vec::new(), None);
+    let mut operations = Vec::new();
+    let mut failed_depth = None;
     for frame in frames {
         if failed_depth.is_some_and(|depth| frame.depth > depth) {
             continue;
@@ -261,7 +262,8 @@ fn selector_key(frame: &Frame) -> String {
 
 /// Checks that both kinds of state diff name the same accounts, and lead to the block's state.
 fn check_state(chain: &Chain, block: &Value, traces: &[Traces], origin: &str) {
-    let (mut geth, mut parity) = (PostState::new(), PostState::new());
+    let mut geth = PostState::new();
+    let mut parity = PostState::new();
     for traces in traces {
         apply_prestate_diff(&mut geth, &traces["prestateTracer"]);
         apply_state_diff(&mut parity, &traces["stateDiff"]);
@@ -278,7 +280,8 @@ fn check_state(chain: &Chain, block: &Value, traces: &[Traces], origin: &str) {
         }))
     };
     let number: U256 = parse(&block["number"]).unwrap();
-    let (before, after) = (read(number - U256::ONE), read(number));
+    let before = read(number - U256::ONE);
+    let after = read(number);
     for (index, key) in keys.iter().enumerate() {
         for (name, state) in [("prestateTracer", &geth), ("stateDiff", &parity)] {
             let unchanged = &before[index];

@@ -131,7 +131,8 @@ pub(super) fn of_flat(traces: &Value) -> Vec<Frame> {
 }
 
 fn flat_frame(trace: &Value, depth: usize) -> Frame {
-    let (action, result) = (&trace["action"], &trace["result"]);
+    let action = &trace["action"];
+    let result = &trace["result"];
     let either = |first: &'_ Value, second: &'_ Value| {
         if first.is_null() { second.clone() } else { first.clone() }
     };

@@ -247,7 +247,8 @@ impl<'a> ListedState<'a> {
         let accounts = accounts.collect();
         let mut codes: BTreeMap<B256, Bytes> = BTreeMap::new();
         for account in &self.accounts {
-            let (before, now) = (account.code_hash.before, account.code_hash.last());
+            let before = account.code_hash.before;
+            let now = account.code_hash.last();
             if now != before && now != KECCAK256_EMPTY {
                 codes.insert(now, self.codes[&now].0.clone());
             }

@@ -64,7 +64,8 @@ mod tests {
     #[test]
     fn block_access_list_encoding_matches_alloy() {
         for len in (0..300).chain([65_535, 65_536]) {
-            let (number, bytes) = (U256::MAX >> len, vec![len as u8; len]);
+            let number = U256::MAX >> len;
+            let bytes = vec![len as u8; len];
             let mut out = ReverseRlp::with_capacity(0);
             out.list(|out| {
                 out.bytes(&bytes);

@@ -18,12 +18,17 @@ where
 
 #[test]
 fn evm_environment_matches_alloy() {
-    let (to, value) = (Address::repeat_byte(2), U256::from(3));
-    let (chain_id, nonce, gas_limit) = (4, 5, 6);
-    let (input, kind) = (Bytes::from_static(&[7; 40]), TxKind::Call(to));
+    let to = Address::repeat_byte(2);
+    let value = U256::from(3);
+    let chain_id = 4;
+    let nonce = 5;
+    let gas_limit = 6;
+    let input = Bytes::from_static(&[7; 40]);
+    let kind = TxKind::Call(to);
     let storage_keys = vec![B256::repeat_byte(8)];
     let access_list = AccessList(vec![AccessListItem { address: to, storage_keys }]);
-    let (max_fee_per_gas, max_priority_fee_per_gas) = (10, 9);
+    let max_fee_per_gas = 10;
+    let max_priority_fee_per_gas = 9;
     let legacy = TxLegacy {
         chain_id: None,
         nonce,

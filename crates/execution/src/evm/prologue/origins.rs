@@ -57,7 +57,8 @@ impl Origins {
                 self.stack.truncate(self.stack.len() - taken);
             }
             MSTORE => {
-                let (at, origin) = (self.word(interpreter)?, self.peek(1)?);
+                let at = self.word(interpreter)?;
+                let origin = self.peek(1)?;
                 self.stack.truncate(self.stack.len() - 2);
                 self.words.retain(|(word, _)| *word != at);
                 self.words.extend((origin != Origin::Same).then_some((at, origin)));
@@ -96,7 +97,8 @@ impl Origins {
     /// The origin of an operation's result on the top two values: compilers extract the selector from the first word of the
     /// input, and check that arguments are addresses.
     fn result_origin(&mut self, opcode: u8, interpreter: &Interpreter) -> Option<Origin> {
-        let (top, under) = (self.peek(0)?, self.peek(1)?);
+        let top = self.peek(0)?;
+        let under = self.peek(1)?;
         let [.., under_value, top_value] = interpreter.stack.data()[..] else { return None };
         let mut masked = |mask: U256, origin, value: U256| {
             let addresses = U256::from_be_slice(Address::repeat_byte(0xff).as_slice());

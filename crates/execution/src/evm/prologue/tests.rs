@@ -140,7 +140,8 @@ fn run(
 #[test]
 fn skipping_the_contract_prologue_does_not_change_call_results() {
     let mut rng = SmallRng::seed_from_u64(30);
-    let (mut passed, mut all) = (0, 0);
+    let mut passed = 0;
+    let mut all = 0;
     for number in 0..10_000 {
         let code = program(&mut rng);
         for _ in 0..20 {

@@ -8,7 +8,9 @@ use alloy_primitives::{Bytes, TxKind, U256};
 const TOKEN: Address = Address::repeat_byte(0xee);
 
 fn tx(sender: u8, to: Address, value: u64, input: Vec<u8>) -> Transaction {
-    let (to, value, input) = (TxKind::Call(to), U256::from(value), Bytes::from(input));
+    let to = TxKind::Call(to);
+    let value = U256::from(value);
+    let input = Bytes::from(input);
     unsigned(Address::repeat_byte(sender), TxEip1559 { to, value, input, ..TxEip1559::default() })
 }
 
@@ -117,7 +119,8 @@ fn calls_to_a_contended_contract_run_serially_on_the_committing_thread() {
     let transactions = [0x90, 0x80, 0x90, 0x80, 0x80, 0x90]
         .map(|to| tx(1, Address::repeat_byte(to), 0, vec![0; 4]));
     let mut assigner = Assigner::new(&transactions, (0..6).collect(), 2);
-    let (mut taken, mut hot) = (Vec::new(), Vec::new());
+    let mut taken = Vec::new();
+    let mut hot = Vec::new();
     for round in 0..6 {
         let mut batch = Vec::new();
         assigner.take(0, &mut batch, &mut hot);

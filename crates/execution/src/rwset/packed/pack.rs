@@ -36,7 +36,8 @@ impl Packer {
         sort(writes);
         let mut block_reads = block_reads.iter().copied().peekable();
         // The previous read, and the position of its account among the writes.
-        let (mut last, mut position) = (None::<&Read>, None);
+        let mut last = None::<&Read>;
+        let mut position = None;
         // Written slots that are not packed yet.
         let mut missing: usize = writes.accounts.iter().map(|write| kept_slots(write).len()).sum();
         for (index, read) in (0_u32..).zip(reads) {

@@ -112,7 +112,8 @@ fn truncated_read_write_set_is_rejected() {
     let bytes = rwset.as_bytes();
     let whole: Vec<usize> =
         (0..=bytes.len()).filter(|end| ReadWriteSet::decode(&bytes[..*end]).is_some()).collect();
-    let (head, first) = (32, 3 + 20);
+    let head = 32;
+    let first = 3 + 20;
     assert_eq!(whole, [head, head + first, bytes.len()]);
 }
 

@@ -61,7 +61,8 @@ fn outcomes_with(reversed: bool, gas_used: GasUsed) -> Vec<(usize, Outcome)> {
     writes.deltas.push(wei(address(0xfe), U256::from(700)));
     let mut packer = Packer::new(address(0xfe));
     let result = TxResult { success: true, gas_used, logs: vec![log] };
-    let (reads, block_reads) = (reads.to_vec(), vec![0, 3, 4]);
+    let reads = reads.to_vec();
+    let block_reads = vec![0, 3, 4];
     let reservation = GasReservation { gas_limit: 50_000, blob_gas: 1 << 17 };
     let call = TxOutput { result: Some(result), reservation, reads, block_reads, writes }
         .pack(&mut packer);
@@ -78,7 +79,8 @@ fn outcomes_of_amsterdam() -> Vec<(usize, Outcome)> {
 
 /// Appends the outcome of a delegated sender whose nonce and balance were assumed.
 fn with_sender_read(mut outcomes: Vec<(usize, Outcome)>) -> Vec<(usize, Outcome)> {
-    let (address, code_hash) = (Address::repeat_byte(1), keccak256("delegation"));
+    let address = Address::repeat_byte(1);
+    let code_hash = keccak256("delegation");
     let seen = Account { nonce: 4, balance: U256::from(90_000), code_hash };
     let change = AccountChange::Set(Account { nonce: 5, balance: U256::from(69_000), code_hash });
     let accounts = vec![AccountDiff { address, change, storage_wiped: false, storage: vec![] }];

@@ -151,7 +151,8 @@ impl Changes {
         if storage_wiped {
             self.wipe(position);
         }
-        let (account, note) = (&mut self.accounts[position], &mut self.notes[position]);
+        let account = &mut self.accounts[position];
+        let note = &mut self.notes[position];
         let is_written = account.change != AccountChange::Unchanged;
         match change {
             AccountChange::Unchanged => {}
@@ -169,7 +170,8 @@ impl Changes {
 
     #[cold]
     fn wipe(&mut self, position: usize) {
-        let (account, note) = (&mut self.accounts[position], &mut self.notes[position]);
+        let account = &mut self.accounts[position];
+        let note = &mut self.notes[position];
         // The parent state may never have had the account.
         note.needs_parent = true;
         note.indexed = 0;

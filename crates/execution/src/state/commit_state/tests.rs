@@ -62,7 +62,8 @@ fn credit(address: Address, wei: U256) -> Writes {
 fn outcome(reads: &[Read], block_reads: &[u32], writes: Writes) -> Outcome {
     let gas_used = GasUsed::before_amsterdam(21_000);
     let result = Some(TxResult { success: true, gas_used, logs: Vec::new() });
-    let (reads, block_reads) = (reads.to_vec(), block_reads.to_vec());
+    let reads = reads.to_vec();
+    let block_reads = block_reads.to_vec();
     let mut output = TxOutput { result, reads, block_reads, writes, ..TxOutput::default() };
     output.pack(&mut Packer::new(MINER)).unwrap()
 }
@@ -136,7 +137,8 @@ fn large_state_diffs_are_sorted() {
         SlotChange { slot: U256::from_be_bytes(slot), value: U256::from(n + 1) }
     });
     let mut storage: Vec<SlotChange> = slots.collect();
-    let (change, storage_wiped) = (AccountChange::Unchanged, false);
+    let change = AccountChange::Unchanged;
+    let storage_wiped = false;
     let token = AccountDiff { address: ALICE, change, storage_wiped, storage: storage.clone() };
     let token = Writes { accounts: vec![token], ..Writes::default() };
     let diff = diff(accounts.chain([token]));
@@ -301,10 +303,7 @@ fn applying_the_diff_yields_the_post_state() {
             commit_stale(&state, random_writes(&mut rng, &state));
             apply(&mut expected, &writes);
             // From a worker, or run by the committer.
-            match rng.random() {
-                true => commit(&state, writes),
-                false => state.apply(&writes).unwrap(),
-            }
+            if rng.random() { commit(&state, writes) } else { state.apply(&writes).unwrap() }
         }
         let diff = state.into_diff().unwrap();
         let mut got = parent.clone();

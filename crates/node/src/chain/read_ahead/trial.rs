@@ -23,7 +23,8 @@ pub(super) enum Pass {
 /// Runs a call on the head's state. Returns the jobs that follow from the run, and the gas to charge for the call's runs, which is
 /// zero until the last one.
 pub(super) fn run(store: &Store, tx: &Transaction, pass: Pass) -> (Vec<Job>, u64) {
-    let (head, settings) = (store.head(), store.settings());
+    let head = store.head();
+    let settings = store.settings();
     // A fork has its own trial runs, which fetch from the other chain.
     let view = store.view(head.number).ok().filter(|view| view.forked_hash().is_none());
     let is_pending = |view: &StateView| {

@@ -30,7 +30,10 @@ impl Cluster {
         println!("seed {seed}");
         let world = World::new(&path.join("leader"), forks, seed);
         let follower = World::new(&path.join("follower"), forks, seed).chain;
-        let (snapshots, blocks, refused_blocks, reverts) = (0, 0, 0, 0);
+        let snapshots = 0;
+        let blocks = 0;
+        let refused_blocks = 0;
+        let reverts = 0;
         Self { world, follower, snapshots, blocks, refused_blocks, reverts }
     }
 
@@ -198,8 +201,8 @@ fn members_have_the_same_state_after_any_sequence_of_dev_rpc_calls() {
         assert!(blocks > 60 && refused_blocks > 5 && reverts > 5, "{blocks} {reverts}");
         cluster.mine();
         cluster.world.chain.store.persist().unwrap();
-        let (head, development) =
-            (cluster.world.chain.store.head(), cluster.world.chain.store.development());
+        let head = cluster.world.chain.store.head();
+        let development = cluster.world.chain.store.development();
         assert_eq!(cluster.follower.store.development(), development);
         drop(cluster);
         let reopened = open(&dir.path().join("leader")).store.clone();

@@ -25,7 +25,8 @@ fn block_violating_settings_or_hardfork_rules_is_rejected() {
     set(&mut world, SettingsContent::Version(ClusterVersion::V2));
     let options = world.chain.store.genesis().agreed_options();
     set(&mut world, SettingsContent::Genesis(options));
-    let (gas_limit, fee_recipient) = (Some(90_000_000), Some(Address::repeat_byte(3)));
+    let gas_limit = Some(90_000_000);
+    let fee_recipient = Some(Address::repeat_byte(3));
     let change = SettingsChange { gas_limit, fee_recipient, ..SettingsChange::default() };
     set(&mut world, SettingsContent::Change(change));
     world.admit_some();

@@ -12,7 +12,8 @@ fn a_witness_suffices_to_execute_its_block_and_to_compute_the_root() {
         [(1, 0, usize::MAX), (2, 200, usize::MAX), (3, 8_000, 1)]
     {
         let dir = tempfile::tempdir().unwrap();
-        let (path, forks) = (dir.path().join("data"), [("shanghai", 0)]);
+        let path = dir.path().join("data");
+        let forks = [("shanghai", 0)];
         let mut world = World::with_crowd(&path, &forks, seed, crowd, trie_memory_bytes);
         let chain = world.chain.clone();
         for number in 1..=60 {
@@ -22,7 +23,8 @@ fn a_witness_suffices_to_execute_its_block_and_to_compute_the_root() {
             let block = chain.store.block(number).unwrap().unwrap();
             let witness = chain.witness(&block, &|| false).unwrap();
             let settings = chain.store.settings();
-            let (spec, header) = (settings.spec(), &block.header);
+            let spec = settings.spec();
+            let header = &block.header;
             let preimages = witness.state.iter().chain(&witness.codes);
             let state =
                 WitnessState::new(spec, preimages, &witness.headers, header.parent_hash).unwrap();

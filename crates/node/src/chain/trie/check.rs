@@ -37,7 +37,8 @@ impl HeadTrie {
         // No written flush is newer than this block, so the head trie's stubs will find their records again.
         let number = self.store.persisted_head();
         let hash = self.store.header(number)?.ok_or(StateError::UnknownBlock(number))?.hash();
-        let (source, writer) = (StoredSource::flat(&disk, number), RecordWriter::new(&table));
+        let source = StoredSource::flat(&disk, number);
+        let writer = RecordWriter::new(&table);
         let load = || source.load_and_write((prefix, hash), &MemoryBudget::new(0), &writer);
         self.on_scrub_thread(load)??;
         writer.finish()?;
@@ -46,7 +47,8 @@ impl HeadTrie {
 
     /// Removes the marker of a partition whose flat state is damaged: the next start reads all of it, and so finds the damage.
     pub(crate) fn distrust(&self, prefix: u8) -> Result<(), NodeError> {
-        let (disk, prefix) = (self.store.trie(), vec![prefix >> 4, prefix & 0x0f]);
+        let disk = self.store.trie();
+        let prefix = vec![prefix >> 4, prefix & 0x0f];
         let table = disk.lock();
         let records = vec![(prefix.clone(), None)];
         table.write(&[TrieWrite { prefix, records, kind: TrieWriteKind::Partial }])?;

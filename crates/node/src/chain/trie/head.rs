@@ -170,9 +170,10 @@ impl Drop for TrieLease<'_> {
     fn drop(&mut self) {
         let mut slot = self.head.slot.lock();
         slot.ahead.extend(self.written.take());
-        slot.content = match self.is_consistent {
-            true => SlotContent::Trie(std::mem::take(&mut self.trie)),
-            false => SlotContent::Unknown,
+        slot.content = if self.is_consistent {
+            SlotContent::Trie(std::mem::take(&mut self.trie))
+        } else {
+            SlotContent::Unknown
         };
         self.head.returned.notify_all();
     }
@@ -256,11 +257,10 @@ impl HeadTrie {
         self.revert_pending(slot)?;
         let trie = slot.trie()?;
         trie.push(block.diff)?;
-        let (number, got, expected) = (block.header.number, trie.root(), block.header.state_root);
-        match got == expected {
-            true => Ok(()),
-            false => Err(NodeError::WrongRoot { number, got, expected }),
-        }
+        let number = block.header.number;
+        let got = trie.root();
+        let expected = block.header.state_root;
+        if got == expected { Ok(()) } else { Err(NodeError::WrongRoot { number, got, expected }) }
     }
 
     /// Performs maintenance between blocks: flushes records and evicts nodes.

@@ -207,7 +207,8 @@ impl TrieMaintenance {
     /// Evicts partitions round-robin until the trie uses at most `goal` bytes or every partition was visited. Each is
     /// also flushed, so that its heavy branches can be evicted in the next round. Revisited the remaining bytes.
     fn evict(&self, trie: &mut StateTrie, now: Moment, mut bytes: usize, goal: usize) -> usize {
-        let (flushed, mut visited) = (self.flushed(), 0);
+        let flushed = self.flushed();
+        let mut visited = 0;
         // The first partition may be half done.
         while bytes > goal && visited <= 256 {
             let step = trie.evict(self.persisted, &flushed);

@@ -37,14 +37,17 @@ pub(crate) fn open(
     store: &Store,
     memory_bytes_max: usize,
 ) -> Result<(StateTrie, TrieMaintenance), NodeError> {
-    let (disk, head) = (store.trie(), store.head());
+    let disk = store.trie();
+    let head = store.head();
     let table = disk.lock();
     table.clear_queue();
     let budget_bytes = memory_bytes_max / 2;
     let mut distrusted = PartitionSet::NONE;
     loop {
         let mut trie = load(&disk, &table, &head, budget_bytes, &distrusted)?;
-        let (number, got, expected) = (head.number, trie.root(), head.state_root);
+        let number = head.number;
+        let got = trie.root();
+        let expected = head.state_root;
         if got == expected {
             return Ok((trie, TrieMaintenance::new(disk.clone(), number, memory_bytes_max)));
         }
@@ -80,8 +83,10 @@ fn load(
     distrusted.iter().for_each(|prefix| stale[usize::from(prefix)] = None);
     let rebuilt = stale.iter().filter(|keys| keys.is_none()).count();
     let source = StoredSource::at(disk, head.number, Arc::new(stale));
-    let (budget, writer) = (MemoryBudget::new(budget_bytes), RecordWriter::new(table));
-    let (stopwatch, done) = (Stopwatch::start(), AtomicUsize::new(0));
+    let budget = MemoryBudget::new(budget_bytes);
+    let writer = RecordWriter::new(table);
+    let stopwatch = Stopwatch::start();
+    let done = AtomicUsize::new(0);
     let load = |prefix| {
         let built = source.load_and_write((prefix, head.hash()), &budget, &writer)?;
         let done = done.fetch_add(1, Ordering::Relaxed) + 1;

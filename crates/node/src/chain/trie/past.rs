@@ -101,11 +101,10 @@ impl HeadTrie {
         let block = self.store.header(number)?.ok_or(StateError::UnknownBlock(number))?;
         let result = self.read_past(&block, unwind_count, is_cancelled, read);
         // If the block was unwound meanwhile, report that instead of the failure that it caused.
-        match result.is_err()
-            && self.store.unwound_since(unwind_count).is_some_and(|to| to < number)
-        {
-            true => Err(StateError::UnknownBlock(number).into()),
-            false => result,
+        if result.is_err() && self.store.unwound_since(unwind_count).is_some_and(|to| to < number) {
+            Err(StateError::UnknownBlock(number).into())
+        } else {
+            result
         }
     }
 
@@ -169,7 +168,8 @@ impl PastTrie {
         let stale = self.stale_keys(disk, block.number, version, is_stopped)?;
         let mut source = StoredSource::at(disk, block.number, stale);
         source.is_stopped = is_stopped.clone();
-        let (source, budget) = (Arc::new(source), MemoryBudget::new(BUDGET_BYTES));
+        let source = Arc::new(source);
+        let budget = MemoryBudget::new(BUDGET_BYTES);
         let missing = self.partitions.par_iter_mut().enumerate().filter(|(_, at)| at.is_none());
         let loaded: Result<(), TrieError> = missing.try_for_each(|(prefix, partition)| {
             *partition = Some(BuiltSubtrie::load(prefix as u8, &*source, &budget, None)?);
@@ -177,7 +177,9 @@ impl PastTrie {
         });
         loaded.map_err(|error| source.explain(error))?;
         let mut trie = StateTrie::open(self.partitions.iter().flatten().cloned(), source.clone());
-        let (number, got, expected) = (block.number, trie.root(), block.state_root);
+        let number = block.number;
+        let got = trie.root();
+        let expected = block.state_root;
         if got == expected {
             return Ok((trie, source));
         }

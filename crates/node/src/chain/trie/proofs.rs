@@ -81,9 +81,10 @@ impl HeadTrie {
         // This drops unapplied blocks from the trie. If one is committed, its changes are written again, as on any other
         // member.
         self.revert_pending(&mut slot)?;
-        let back = match number == head {
-            true => Ok(StateDiff::default()),
-            false => self.store.changes_since(number, RPC_PROOF_REWIND_KEY_COUNT_MAX),
+        let back = if number == head {
+            Ok(StateDiff::default())
+        } else {
+            self.store.changes_since(number, RPC_PROOF_REWIND_KEY_COUNT_MAX)
         };
         let back = match back {
             Err(StateError::Pruned { .. }) if number >= self.store.oldest_state() => {

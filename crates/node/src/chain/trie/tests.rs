@@ -77,7 +77,8 @@ impl Fixture {
         let mut whole = self.wholes.last().unwrap().clone();
         whole.update(&diff);
         let parent = self.store().head();
-        let (number, parent_hash) = (parent.number + 1, parent.hash());
+        let number = parent.number + 1;
+        let parent_hash = parent.hash();
         let header = Header { number, parent_hash, state_root: whole.root(), ..parent.unseal() };
         let header = header.seal_slow();
         self.wholes.push(whole);
@@ -102,7 +103,8 @@ impl Fixture {
 
     /// Checks a proof from the head's trie, where that is used, and one from a private trie.
     fn check_proof(&mut self, number: u64, account: u64, slot: u64) {
-        let (address, slots) = (address(account), [U256::from(slot)]);
+        let address = address(account);
+        let slots = [U256::from(slot)];
         let expected = self.wholes[number as usize].prove(address, &slots).unwrap();
         assert_eq!(self.head().prove(number, None, address, &slots, &|| false).unwrap(), expected);
         let private =
@@ -114,8 +116,8 @@ impl Fixture {
     fn flip(&self, bytes: &[u8]) {
         for shard in ["state-00", "state-01"] {
             let path = self.dir.path().join(shard).join("mdbx.dat");
-            let (content, file) =
-                (fs::read(&path).unwrap(), fs::File::options().write(true).open(&path).unwrap());
+            let content = fs::read(&path).unwrap();
+            let file = fs::File::options().write(true).open(&path).unwrap();
             let is_there =
                 |at: &usize| content[*at] == bytes[0] && content[*at..].starts_with(bytes);
             for at in (0..content.len()).filter(is_there) {
@@ -192,12 +194,14 @@ fn state_roots_match_a_full_trie_across_flushes_unwinds_and_crashes() {
                 _ => {}
             }
             // The table alone gives the root: no fallback hides a missing stale key.
-            let (disk, number) = (chain.store().trie(), chain.store().persisted_head());
+            let disk = chain.store().trie();
+            let number = chain.store().persisted_head();
             let stale = Arc::new(disk.stale_keys(number, usize::MAX, &|| false).unwrap());
             assert!(
                 stale.iter().all(Option::is_some) && (0..=255).all(|p| disk.is_intact(p).unwrap())
             );
-            let (source, budget) = (StoredSource::at(&disk, number, stale), &MemoryBudget::new(0));
+            let source = StoredSource::at(&disk, number, stale);
+            let budget = &MemoryBudget::new(0);
             let load = |prefix| BuiltSubtrie::load(prefix, &source, budget, None).unwrap();
             let root = StateTrie::from_subtries((0..=255).map(load)).root();
             assert_eq!(root, chain.wholes[number as usize].root(), "block {number}");
@@ -247,7 +251,8 @@ fn corrupt_trie_table_is_rebuilt_by_scrub_and_at_startup() {
     let mut chain = Fixture::new(1 << 20, 100);
     chain.apply(diff(0..2_000, 1..1, 1));
     chain.restart();
-    let (key, prefix) = (keccak256(address(0)), keccak256(address(0))[0]);
+    let key = keccak256(address(0));
+    let prefix = keccak256(address(0))[0];
     let path: Vec<u8> = key.iter().flat_map(|byte| [byte >> 4, byte & 0x0f]).collect();
     let record = |chain: &Fixture| chain.store().trie().first_record(&path).unwrap().unwrap().1;
     let intact = record(&chain);

@@ -176,7 +176,8 @@ fn between(from: Micros, to: Micros) -> Option<Micros> {
 fn stage_report(stage: &str, mut times: Vec<Micros>, step: usize) -> Option<StageReport> {
     times.sort_unstable();
     let at = |percent: usize| times.get((times.len() * percent).div_ceil(100).saturating_sub(1));
-    let (p50_us, p99_us) = (*at(50)?, *at(99)?);
+    let p50_us = *at(50)?;
+    let p99_us = *at(99)?;
     let count = (times.len() * step) as u64;
     Some(StageReport { stage: stage.to_owned(), count, p50_us, p99_us })
 }

@@ -22,9 +22,10 @@ pub struct TcpListener(Either<Listener, system::TcpListener>);
 
 impl TcpListener {
     pub(crate) async fn bind(address: &str) -> io::Result<Self> {
-        Ok(Self(match is_simulated() {
-            true => Left(Listener::bind(address)),
-            false => Right(system::TcpListener::bind(address).await?),
+        Ok(Self(if is_simulated() {
+            Left(Listener::bind(address))
+        } else {
+            Right(system::TcpListener::bind(address).await?)
         }))
     }
 
@@ -61,9 +62,10 @@ pub(crate) fn configure(stream: &TcpStream) -> io::Result<()> {
 
 impl TcpStream {
     pub(crate) async fn connect(address: &str) -> io::Result<Self> {
-        Ok(Self(match is_simulated() {
-            true => Left(Socket::connect(address).await?),
-            false => Right(system::TcpStream::connect(address).await?),
+        Ok(Self(if is_simulated() {
+            Left(Socket::connect(address).await?)
+        } else {
+            Right(system::TcpStream::connect(address).await?)
         }))
     }
 

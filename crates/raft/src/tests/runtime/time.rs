@@ -83,9 +83,10 @@ impl Sub for Instant {
 pub(crate) type Sleep = Either<Timer, Pin<Box<tokio::time::Sleep>>>;
 
 pub(crate) fn sleep(duration: Duration) -> Sleep {
-    match is_simulated() {
-        true => Either::Left(Timer::at(executor::now() + duration)),
-        false => Either::Right(Box::pin(system::sleep(duration))),
+    if is_simulated() {
+        Either::Left(Timer::at(executor::now() + duration))
+    } else {
+        Either::Right(Box::pin(system::sleep(duration)))
     }
 }
 

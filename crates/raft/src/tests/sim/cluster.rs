@@ -148,8 +148,8 @@ impl Cluster {
     pub(super) fn shorten_log(self: &Rc<Self>, host: Host, downtime: Duration) -> bool {
         self.restart(host, downtime);
         let mut machine = self.machine(host);
-        let (first, end) =
-            (machine.log.bounds().unwrap().first, machine.ledger.persisted_len() as u64);
+        let first = machine.log.bounds().unwrap().first;
+        let end = machine.ledger.persisted_len() as u64;
         let Some(first) = first.filter(|first| *first < end && machine.log.installing().is_none())
         else {
             return false;

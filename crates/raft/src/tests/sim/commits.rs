@@ -16,11 +16,14 @@ fn deferred_commit_index_is_sent_when_a_follower_needs_it() {
     for seed in 0..20 {
         let outcome = run(seed, || async {
             network::set_latency(1);
-            let (heartbeat_ms, election_min_ms, election_max_ms) = (1000, 3000, 6000);
+            let heartbeat_ms = 1000;
+            let election_min_ms = 3000;
+            let election_max_ms = 6000;
             let config =
                 RaftConfig { heartbeat_ms, election_min_ms, election_max_ms, ..Default::default() };
             let cluster = Cluster::found(3, config, None).await;
-            let (leader, follower) = (cluster.leader(), cluster.leader() % 3 + 1);
+            let leader = cluster.leader();
+            let follower = cluster.leader() % 3 + 1;
             let raft = cluster.raft(leader).unwrap();
             let entry_count = |host| cluster.machine(host).ledger.entry_count();
             let commit = async |write: u64| {

@@ -156,7 +156,8 @@ fn resize(cluster: &Rc<Cluster>, host: Host, _: Duration) {
     if !cluster.is_complete() {
         return;
     }
-    let (hosts, other) = (cluster.hosts(), rng::within(HOSTS));
+    let hosts = cluster.hosts();
+    let other = rng::within(HOSTS);
     if !hosts.contains(&other) {
         enrol(cluster, other);
     } else if hosts.len() > 1 {

@@ -114,7 +114,8 @@ fn unreachable_leader_keeps_leadership_if_no_successor_is_electable() {
 fn leadership_transfer_skips_a_member_that_just_crashed() {
     check(|cluster, leader, follower| async move {
         cluster.cut_power(follower, LONG);
-        let (raft, started) = (cluster.raft(leader).unwrap(), super::executor::now());
+        let raft = cluster.raft(leader).unwrap();
+        let started = super::executor::now();
         assert!(raft.transfer_leadership(None).await.is_ok());
         assert!(super::executor::now() - started < Duration::from_millis(150));
     });

@@ -17,7 +17,8 @@ async fn with_one_behind(mutant: Option<Mutant>) -> (Rc<Cluster>, [Host; 3]) {
     let config = RaftConfig { append_entry_count_max: rng::pick(&[2, 256]), ..Default::default() };
     let cluster = Cluster::found(3, config, mutant).await;
     let leader = cluster.leader();
-    let (follower, behind) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let follower = leader % 3 + 1;
+    let behind = (leader + 1) % 3 + 1;
     cluster.restart(behind, UNTIL_STARTED);
     (cluster, [leader, follower, behind])
 }

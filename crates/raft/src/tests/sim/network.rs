@@ -191,7 +191,8 @@ impl Socket {
         let place =
             listener.filter(|_| is_open).and_then(|backlog| backlog.try_reserve_owned().ok());
         let place = place.ok_or(io::ErrorKind::ConnectionRefused)?;
-        let (output, input) = (Pipe::open(from, to, to), Pipe::open(to, from, to));
+        let output = Pipe::open(from, to, to);
+        let input = Pipe::open(to, from, to);
         place.send(Self { input: Arc::clone(&output), output: Arc::clone(&input) });
         Ok(Self { input, output })
     }

@@ -100,7 +100,9 @@ async fn serve_clients(raft: RaftNode, ledger: Arc<Ledger>, mutant: Option<Mutan
             (0..rng::pick(&[1, 1, 1, 5])).for_each(|_| executor::spawn(write(raft.clone())));
             continue;
         }
-        let (raft, ledger, acked_len) = (raft.clone(), Arc::clone(&ledger), history::acked_len());
+        let raft = raft.clone();
+        let ledger = Arc::clone(&ledger);
+        let acked_len = history::acked_len();
         executor::spawn(async move {
             if (leads && mutant == Some(Mutant::NoBarrier)) || raft.barrier().await.is_ok() {
                 history::check_read(acked_len, ledger.entry_count());
@@ -146,16 +148,18 @@ async fn approach(
         None => {}
     }
     for id in roster.iter().copied() {
-        let (host, found) = (node_number(id), Introduction { id, ..Introduction::default() });
+        let host = node_number(id);
+        let found = Introduction { id, ..Introduction::default() };
         if let Verdict::TakeIn { instead_of } = classify(&view, host, &found) {
             return raft.add_learner(id, member(host), instead_of).await;
         }
         if let Some(learner) = status.members.iter().find(|it| it.id == id && !it.voter) {
             // The operator promotes only new machines.
             let is_new = view.voters().all(|voter| node_number(voter) != host);
-            return match is_new && has_caught_up(&view, learner) {
-                true => raft.promote(id, BTreeSet::new()).await,
-                false => Ok(()),
+            return if is_new && has_caught_up(&view, learner) {
+                raft.promote(id, BTreeSet::new()).await
+            } else {
+                Ok(())
             };
         }
     }

@@ -138,7 +138,9 @@ impl Api {
     /// Brings the pending state up to date. Returns `None` if it must be built again, which also reports any error.
     pub(super) fn extend_pending(&self, pending: &mut Pending) -> Option<()> {
         let mut extension = pending.extension.take()?;
-        let (spec, progress, header) = (self.spec(), self.progress(), &pending.block.header);
+        let spec = self.spec();
+        let progress = self.progress();
+        let header = &pending.block.header;
         let pool = self.pool.read();
         let parent =
             Some(self.store.shared_head()).filter(|head| head.hash() == header.parent_hash)?;

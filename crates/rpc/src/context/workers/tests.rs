@@ -73,11 +73,14 @@ async fn cancelled_jobs_stop_waiting_for_a_script_host_or_a_lock() {
     let mutex = Arc::new(Mutex::new(()));
     std::mem::forget(mutex.lock());
     for waits_for_host in [true, false] {
-        let (same, mutex, (ended, result)) = (workers.clone(), mutex.clone(), oneshot::channel());
+        let same = workers.clone();
+        let mutex = mutex.clone();
+        let (ended, result) = oneshot::channel();
         let mut call = Box::pin(workers.call(move |cancel| {
-            let waited = match waits_for_host {
-                true => same.script_host_permit(cancel).map(drop),
-                false => cancel.lock(&mutex).map(drop),
+            let waited = if waits_for_host {
+                same.script_host_permit(cancel).map(drop)
+            } else {
+                cancel.lock(&mutex).map(drop)
             };
             Ok(ended.send(waited))
         }));
@@ -118,9 +121,11 @@ async fn call_that_waits_for_a_script_host_frees_its_thread() {
 #[tokio::test]
 async fn job_that_waits_for_a_lock_lets_the_yielding_holder_resume() {
     let workers = Workers::new(Handle::current(), 1, 1);
-    let (mutex, started) = (Arc::new(Mutex::new(())), Arc::new(AtomicUsize::new(0)));
+    let mutex = Arc::new(Mutex::new(()));
+    let started = Arc::new(AtomicUsize::new(0));
     let read = || {
-        let (mutex, started) = (mutex.clone(), started.clone());
+        let mutex = mutex.clone();
+        let started = started.clone();
         workers.read_as(ReadClass::General, move |cancel| {
             started.fetch_add(1, Relaxed);
             let _guard = cancel.lock(&mutex)?;

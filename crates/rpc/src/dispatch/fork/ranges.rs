@@ -114,14 +114,16 @@ impl<S: Service> Fork<S> {
         if filter["fromBlock"] == "pending" && !self.api.rules.clamps_log_ranges {
             return None;
         }
-        let (from, to) = (bound("fromBlock")?, bound("toBlock")?);
+        let from = bound("fromBlock")?;
+        let to = bound("toBlock")?;
         (filter.is_object() && from <= to.min(base.origin().number)).then_some((from, to))
     }
 
     /// The local filter covers only local blocks, so it begins at the forked block.
     async fn new_filter(&self, base: &Base, criteria: Value) -> Routed {
         let Some((_, to)) = self.old_range(base, &criteria) else { return Ok(None) };
-        let (mut local, forked) = (criteria.clone(), base.origin().number);
+        let mut local = criteria.clone();
+        let forked = base.origin().number;
         // Such a filter has the forked block's logs only while that is the head, and never in a
         // poll.
         let begins_at_head = criteria["fromBlock"].is_null() || criteria["fromBlock"] == "latest";
@@ -144,8 +146,9 @@ impl<S: Service> Fork<S> {
         let parsed =
             (U64::deserialize(&call.params[0]), BlockNumberOrTag::deserialize(&call.params[1]));
         let (Ok(count), Ok(newest)) = parsed else { return Ok(None) };
-        let (count, newest, forked) =
-            (count.to::<u64>(), self.number_of_tag(newest), base.origin().number);
+        let count = count.to::<u64>();
+        let newest = self.number_of_tag(newest);
+        let forked = base.origin().number;
         let local_count = newest.saturating_sub(forked);
         if count <= local_count || newest > self.api.store.head_number() {
             return Ok(None);

@@ -73,9 +73,10 @@ impl<S: Service> Fork<S> {
         }
         let found = older.txs.len().min(size.saturating_sub(1) as usize);
         let newer: Page = self.local(search(forked, found)).await?;
-        raw_json(&match is_full(&older) {
-            true => Page { first_page: newer.txs.is_empty(), ..older },
-            false => newer.followed_by(older),
+        raw_json(&if is_full(&older) {
+            Page { first_page: newer.txs.is_empty(), ..older }
+        } else {
+            newer.followed_by(older)
         })
         .map(Some)
     }

@@ -65,7 +65,9 @@ fn call_bundle(api: &Api, (bundle,): (Bundle,), cancel: &CancelToken) -> RpcResu
     let base = api.state(bundle.state_block_number.unwrap_or_default())?;
     let header = bundle.header(&base.header)?;
     let mut simulation = Simulation::new(api, base.view, &header, cancel);
-    let (mut hash, mut results, mut total) = (Keccak256::new(), Vec::new(), Payment::default());
+    let mut hash = Keccak256::new();
+    let mut results = Vec::new();
+    let mut total = Payment::default();
     for raw in &bundle.txs {
         let tx = decode_transaction(raw)?;
         let env: TxEnv = tx.as_ref().to_tx_env();

@@ -49,8 +49,8 @@ pub(super) fn translated(api: &Arc<Api>, name: &str, method: MethodCallback) -> 
         }
         MethodCallback::Async(call) => {
             MethodCallback::Async(Arc::new(move |id, params, connection, bytes_max, extensions| {
-                let (api, response) =
-                    (api.clone(), call(id.clone(), params, connection, bytes_max, extensions));
+                let api = api.clone();
+                let response = call(id.clone(), params, connection, bytes_max, extensions);
                 async move { translate(&api, response.await, amend, (id, bytes_max)) }.boxed()
             }))
         }
@@ -96,9 +96,10 @@ fn set(fields: &mut Fields, name: &str, value: impl Serialize, next: Option<&str
 /// Adds the time of their block and its price of blob gas to one receipt or several.
 fn receipts(api: &Api, result: &str) -> Option<Box<RawValue>> {
     let is_list = result.starts_with('[');
-    let mut receipts: Vec<Fields> = match is_list {
-        true => serde_json::from_str(result).ok()?,
-        false => vec![serde_json::from_str(result).ok()?],
+    let mut receipts: Vec<Fields> = if is_list {
+        serde_json::from_str(result).ok()?
+    } else {
+        vec![serde_json::from_str(result).ok()?]
     };
     let header = match field::<B256>(receipts.first()?, "blockHash") {
         // The block may have been unwound since.
@@ -131,8 +132,8 @@ fn pooled_price(api: &Api, result: &str) -> Option<Box<RawValue>> {
     if field::<B256>(&tx, "blockHash").is_some() {
         return None;
     }
-    let (cap, tip): (U128, U128) =
-        (field(&tx, "maxFeePerGas")?, field(&tx, "maxPriorityFeePerGas")?);
+    let cap: U128 = field(&tx, "maxFeePerGas")?;
+    let tip: U128 = field(&tx, "maxPriorityFeePerGas")?;
     let price = tip.saturating_add(U128::from(api.next_base_fee().unwrap_or(0))).min(cap);
     set(&mut tx, "gasPrice", price, None);
     to_raw_value(&tx).ok()

@@ -133,7 +133,8 @@ pub(super) fn complete(
     mut request: TransactionRequest,
     cancel: &CancelToken,
 ) -> RpcResult<TransactionRequest> {
-    let (spec, next) = (api.spec(), api.next_header(&api.store.head()));
+    let spec = api.spec();
+    let next = api.next_header(&api.store.head());
     request.to.get_or_insert(TxKind::Create);
     if request.gas.is_none() {
         // Unlike its `eth_estimateGas`, anvil ignores the pool here.

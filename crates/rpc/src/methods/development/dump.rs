@@ -172,7 +172,8 @@ fn base_values(api: &Api) -> RpcResult<Vec<BaseValue>> {
 
 fn head_and_state(api: &Api) -> RpcResult<(Sealed<Header>, MemoryState)> {
     for _ in 1..READ_COUNT_MAX {
-        let (head, state) = (api.store.head(), api.store.dump()?);
+        let head = api.store.head();
+        let state = api.store.dump()?;
         if api.store.head_number() == head.number {
             return Ok((head, state));
         }
@@ -224,7 +225,8 @@ fn changes(api: &Api, number: u64) -> Result<Vec<AccountEdit>, StateError> {
 }
 
 fn outcome(block: &SealedBlock, index: usize) -> SavedOutcome {
-    let (tx, receipt) = (&block.transactions[index], &block.receipts[index]);
+    let tx = &block.transactions[index];
+    let receipt = &block.receipts[index];
     let derived = [
         ("transaction_hash", json!(tx.tx_hash())),
         ("to", json!(tx.to())),

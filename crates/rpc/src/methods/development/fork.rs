@@ -40,7 +40,8 @@ struct Forking {
 
 /// Resets the chain with `command`, or replaces the chain if `options` name a different fork origin.
 pub(crate) async fn reset(api: Arc<Api>, options: Value, command: Command) -> RpcResult<()> {
-    let (target, base) = (target_of(&options)?, api.fork());
+    let target = target_of(&options)?;
+    let base = api.fork();
     let is_lasting = base.as_ref().is_some_and(Base::is_lasting);
     let stays = match (&target, &base) {
         // viem's plain `reset()` sends `forking` without fields.

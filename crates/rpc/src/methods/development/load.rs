@@ -87,7 +87,8 @@ pub(super) async fn apply(api: &Arc<Api>, mut state: IndexedState) -> RpcResult<
     if index.has_other_history {
         tracing::warn!("skipped unsupported history in the state dump; all accounts were loaded");
     }
-    let (reader, accounts) = (api.clone(), take(&mut index.accounts));
+    let reader = api.clone();
+    let accounts = take(&mut index.accounts);
     for part in blocking(move || final_edits(&reader, accounts)).await? {
         api.edit(part).await?;
     }
@@ -115,7 +116,8 @@ struct Loader {
 impl Loader {
     /// Selects the blocks to append, and reconciles the accounts with the chain. Blocking.
     fn prepare(mut self, height: u64) -> RpcResult<Self> {
-        let (store, index) = (&self.api.store, &mut self.state.index);
+        let store = &self.api.store;
+        let index = &mut self.state.index;
         let head = store.head_number();
         index.blocks.retain(|number, _| (head + 1..=height).contains(number));
         if !self.api.rules.load_keeps_transactions {
@@ -136,8 +138,8 @@ impl Loader {
     /// are replaced by empty ones.
     async fn advance(mut self, height: u64, timestamp: u64) -> RpcResult<Self> {
         let api = self.api.clone();
-        let (before, now) =
-            (api.store.head_number(), api.chain_seconds()?.max(api.store.head().timestamp));
+        let before = api.store.head_number();
+        let now = api.chain_seconds()?.max(api.store.head().timestamp);
         let mut is_clock_moved = false;
         if height.saturating_sub(before + self.state.index.blocks.len() as u64)
             > DEVELOPMENT_MINED_BLOCK_COUNT_MAX
@@ -181,7 +183,9 @@ impl Loader {
 
     /// Reads the next consecutive blocks, as many as fit into a log entry, and counts their transactions. Blocking.
     fn read_part(&mut self) -> (Vec<RestoredBlock>, usize) {
-        let (mut blocks, mut count, mut bytes) = (Vec::<RestoredBlock>::new(), 0, 0);
+        let mut blocks = Vec::<RestoredBlock>::new();
+        let mut count = 0;
+        let mut bytes = 0;
         while let Some(&number) = self.state.index.blocks.keys().next()
             && blocks.last().is_none_or(|last| last.header.number + 1 == number)
             && bytes <= DEVELOPMENT_EDIT_BYTES
@@ -226,7 +230,9 @@ fn final_edits(
 ) -> RpcResult<Vec<Vec<AccountEdit>>> {
     // Values that the restored blocks have written need no edit. On a fork, a comparison would ask the upstream.
     let view = api.fork().is_none().then(|| api.store.view(api.store.head_number())).transpose()?;
-    let (mut parts, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut part = Vec::new();
+    let mut bytes = 0;
     for (address, account) in accounts {
         for edit in account_edits(view.as_ref(), address, account)? {
             bytes += edit_bytes(&edit);
@@ -256,10 +262,8 @@ fn account_edits(
     let code_hash = if code.is_empty() { KECCAK256_EMPTY } else { keccak256(&code) };
     let now =
         present.map(|state| state.account(address)).transpose()?.map(Option::unwrap_or_default);
-    let (is_same, blank) = (
-        now == Some(Account { nonce, balance, code_hash }),
-        AccountEdit { address, ..AccountEdit::default() },
-    );
+    let is_same = now == Some(Account { nonce, balance, code_hash });
+    let blank = AccountEdit { address, ..AccountEdit::default() };
     let fields = AccountEdit {
         nonce: Some(nonce),
         balance: Some(balance),

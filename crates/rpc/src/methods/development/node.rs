@@ -38,7 +38,8 @@ pub(super) fn register(module: &mut Module) {
 
 /// Returns the result of `anvil_nodeInfo`, with this suggested gas price.
 pub(crate) fn node_info(api: &Api, gas_price: u128) -> RpcResult<NodeInfo> {
-    let (head, spec) = (api.store.head(), api.spec());
+    let head = api.store.head();
+    let spec = api.spec();
     let base_fee = api.next_base_fee().unwrap_or(0).into();
     let order = if api.store.development().controls.orders_by_tip { "fees" } else { "fifo" };
     Ok(NodeInfo {
@@ -63,7 +64,8 @@ pub(crate) fn node_info(api: &Api, gas_price: u128) -> RpcResult<NodeInfo> {
 }
 
 fn metadata(api: &Api) -> RpcResult<Metadata> {
-    let (head, development) = (api.store.head(), api.store.development());
+    let head = api.store.head();
+    let development = api.store.development();
     // Deployment tools forget their records when this changes: with a new chain, and with a reset.
     let instance = [api.development()?.chain_instance(), development.reset_index];
     Ok(Metadata {

@@ -143,7 +143,8 @@ impl<'de> Visitor<'de> for Indexer<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Index, A::Error> {
-        let (mut index, mut accounts) = (Index::default(), None);
+        let mut index = Index::default();
+        let mut accounts = None;
         while let Some(key) = fields.next_key::<String>()? {
             let mut records =
                 |add| fields.next_value_seed(Records { index: &mut index, position: self.0, add });
@@ -273,7 +274,8 @@ mod tests {
 
     #[test]
     fn excess_blob_gas_shows_the_target_of_a_saved_chain() {
-        let (old, new) = (BlobParams::osaka(), BlobParams::bpo2());
+        let old = BlobParams::osaka();
+        let new = BlobParams::bpo2();
         for (limits, blob_count, expected) in [(old, 9, true), (old, 5, false), (new, 21, false)] {
             let used = blob_count * DATA_GAS_PER_BLOB;
             let excess = limits.next_block_excess_blob_gas_osaka(0, used, 0);

@@ -76,7 +76,8 @@ impl Api {
         token: Address,
         holder: Address,
     ) -> RpcResult<U256> {
-        let (api, input) = (self.clone(), call(BALANCE_OF, &[holder]));
+        let api = self.clone();
+        let input = call(BALANCE_OF, &[holder]);
         let read = move |cancel: &CancelToken| {
             let mut simulation = Simulation::at(&api, BlockId::latest(), (None, None), cancel)?;
             let tx = simulation

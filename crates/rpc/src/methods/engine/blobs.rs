@@ -77,7 +77,8 @@ pub(super) fn v4(
 
 fn check_count(hashes: &[B256]) -> Result<(), EngineError> {
     if hashes.len() > ENGINE_BLOBS_COUNT_MAX {
-        let (count, max) = (hashes.len(), ENGINE_BLOBS_COUNT_MAX);
+        let count = hashes.len();
+        let max = ENGINE_BLOBS_COUNT_MAX;
         return Err(EngineError::TooLarge(format!("{count} blobs, at most {max} at once")));
     }
     Ok(())

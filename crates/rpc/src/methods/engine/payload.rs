@@ -141,7 +141,8 @@ impl PayloadParam {
         };
         let hash = header.hash_slow();
         if hash != self.block_hash {
-            let (got, expected) = (self.block_hash, hash);
+            let got = self.block_hash;
+            let expected = hash;
             return Err(PayloadError::BlockHash { got, expected });
         }
         if let Some(expected) = versioned_hashes {
@@ -197,7 +198,8 @@ pub(super) fn encode_payload(
     version: u8,
     fork: Fork,
 ) -> serde_json::Result<Box<RawValue>> {
-    let (hash, block) = (built.hash, &built.block);
+    let hash = built.hash;
+    let block = &built.block;
     let v3 = || ExecutionPayloadEnvelopeV3 {
         execution_payload: ExecutionPayloadV3::from_block_unchecked(hash, block),
         block_value: built.value,

@@ -20,7 +20,8 @@ use serde_json::{Value, value::RawValue};
 
 pub(crate) fn register(module: &mut Module) {
     let whole = Declaration { response: ResponseLimit::WholeBlock, ..block_at(0) };
-    let (short, block) = (Run::ShortReadIf(is_short), Run::Bulk(is_short_or_head_hashes));
+    let short = Run::ShortReadIf(is_short);
+    let block = Run::Bulk(is_short_or_head_hashes);
     module.add(block, "eth_getBlockByNumber", whole, get_block_by_number);
     module.add(block, "eth_getBlockByHash", whole, get_block_by_hash);
     module.add(short, "eth_getHeaderByNumber", block_at(0), get_header_by_number);

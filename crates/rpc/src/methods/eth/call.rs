@@ -30,9 +30,10 @@ fn call(
     let mut simulation = Simulation::at(api, block.unwrap_or_default(), overrides, cancel)?;
     let tx = simulation.transaction(request.resolve()?)?;
     let mut watching = (ConsoleLogs::default(), simulation.stopper());
-    let ran = match api.activity.is_some() {
-        true => simulation.run_with(tx.clone(), &mut watching).map(|ran| ran.map(|ran| ran.result)),
-        false => simulation.run(tx.clone()),
+    let ran = if api.activity.is_some() {
+        simulation.run_with(tx.clone(), &mut watching).map(|ran| ran.map(|ran| ran.result))
+    } else {
+        simulation.run(tx.clone())
     };
     if api.activity.is_some() && !fork::has_guessed() {
         api.print(watching.0.into_lines());

@@ -52,7 +52,8 @@ pub(crate) fn register(module: &mut Module) {
 }
 
 fn config(api: &Api) -> Config {
-    let (spec, now) = (api.spec(), api.store.head().timestamp);
+    let spec = api.spec();
+    let now = api.store.head().timestamp;
     let times = times(&spec);
     let at = |time: Option<&u64>| time.map(|time| fork_config(api, *time));
     let next = times.iter().find(|time| **time > now);
@@ -73,7 +74,8 @@ fn times(spec: &ChainSpec) -> Vec<u64> {
 }
 
 fn fork_config(api: &Api, time: u64) -> ForkConfig {
-    let (spec, genesis) = (api.spec(), api.store.genesis());
+    let spec = api.spec();
+    let genesis = api.store.genesis();
     let begins_with_genesis = time <= genesis.header.timestamp;
     let blobs = spec.blob_params(time).map(|params| BlobSchedule {
         target: params.target_blob_count,
@@ -113,7 +115,8 @@ fn system_contracts(spec: &ChainSpec, time: u64) -> BTreeMap<String, Address> {
 
 /// EIP-6122: the hash over the genesis block and every fork up to a time, each once.
 fn fork_id(api: &Api, time: u64) -> Bytes {
-    let (genesis, spec) = (api.store.genesis(), api.spec());
+    let genesis = api.store.genesis();
+    let spec = api.spec();
     let keys = Hardfork::all().filter(|fork| !fork.begins_at_time()).flat_map(Hardfork::keys);
     let mut blocks: Vec<u64> =
         keys.filter_map(|key| key.value(spec.config())).filter(|block| *block > 0).collect();

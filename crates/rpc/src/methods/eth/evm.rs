@@ -161,9 +161,10 @@ impl<'a> Simulation<'a> {
 
     /// The most gas of a call. From Amsterdam on, state gas may take it up to the block's limit.
     pub(crate) fn gas_cap(&self) -> u64 {
-        match self.env.cfg_env.spec >= SpecId::AMSTERDAM && self.rules.adds_state_gas {
-            true => self.env.block_env.gas_limit.max(self.execution_gas_cap()),
-            false => self.execution_gas_cap(),
+        if self.env.cfg_env.spec >= SpecId::AMSTERDAM && self.rules.adds_state_gas {
+            self.env.block_env.gas_limit.max(self.execution_gas_cap())
+        } else {
+            self.execution_gas_cap()
         }
     }
 
@@ -254,7 +255,8 @@ impl<'a> Simulation<'a> {
         }
         // The run refuses a sender that cannot pay the base fee, with all numbers in the error.
         let base_fee = u128::from(self.env.block_env.basefee);
-        let (cap, tip) = (request.max_fee_per_gas, request.max_priority_fee_per_gas);
+        let cap = request.max_fee_per_gas;
+        let tip = request.max_priority_fee_per_gas;
         let short = cap.filter(|fee| (1..base_fee).contains(fee));
         request.max_fee_per_gas = short.map(|_| base_fee).or(cap);
         // The conversion refuses a blob fee together with `gasPrice`, or without blobs.
@@ -376,7 +378,8 @@ impl<'a> Simulation<'a> {
                 )
             }
             InvalidTransaction::GasPriceLessThanBasefee => {
-                let (price, base_fee) = (tx.gas_price, self.env.block_env.basefee);
+                let price = tx.gas_price;
+                let base_fee = self.env.block_env.basefee;
                 format!(
                     "max fee per gas less than block base fee: address {from}, maxFeePerGas: {price}, baseFee: {base_fee}"
                 )

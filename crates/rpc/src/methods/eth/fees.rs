@@ -91,7 +91,8 @@ impl Api {
         if self.is_gasless() {
             return Ok(0);
         }
-        let (head, least) = (self.store.shared_head(), self.next_options().min_priority_fee);
+        let head = self.store.shared_head();
+        let least = self.next_options().min_priority_fee;
         if self.finality().is_none() {
             return Ok(TIP_DEFAULT.max(least.into()));
         }
@@ -268,7 +269,8 @@ fn load_tips(api: &Api, header: &Sealed<Header>) -> RpcResult<(Vec<(u128, u64)>,
         .map(|index| (tip(&block, index).unwrap_or(0), block.gas_used_by(index)))
         .collect();
     by_tip.sort_unstable();
-    let (mut tips, mut gas) = (Vec::new(), 0);
+    let mut tips = Vec::new();
+    let mut gas = 0;
     for same in by_tip.chunk_by(|a, b| a.0 == b.0) {
         gas += same.iter().map(|(_, gas)| gas).sum::<u64>();
         tips.push((same[0].0, gas));

@@ -241,7 +241,8 @@ impl Api {
         if filter.filter.address.is_empty() && !filter.filter.has_topics() {
             check_range_len(from, to, RPC_LOGS_BLOCK_RANGE_MAX)?;
         }
-        let (mut logs, mut data_bytes) = (Vec::new(), 0);
+        let mut logs = Vec::new();
+        let mut data_bytes = 0;
         for found in self.logs_by_block(filter, from, to, cancel)? {
             let (number, of_block) = found?;
             // Hex encoding doubles the size.
@@ -273,11 +274,13 @@ impl Api {
         head: u64,
         cancel: &CancelToken,
     ) -> RpcResult<Vec<Log>> {
-        let (from, to) = (*blocks.start(), head.min(*blocks.end()));
+        let from = *blocks.start();
+        let to = head.min(*blocks.end());
         if from > head {
             return Err(RpcError::block_out_of_range(head, from));
         }
-        let (mut logs, bytes_max) = (Vec::new(), self.rules.response_bytes_max as usize);
+        let mut logs = Vec::new();
+        let bytes_max = self.rules.response_bytes_max as usize;
         if from <= to {
             for found in self.logs_by_block(filter, from, to, cancel)? {
                 logs.extend(found?.1);
@@ -298,7 +301,8 @@ impl Api {
         cancel: &CancelToken,
     ) -> RpcResult<impl Iterator<Item = RpcResult<(u64, Vec<Log>)>>> {
         let query = filter.query(from, to);
-        let (numbers, matcher) = (self.store.blocks_with_logs(&query)?, LogMatcher::new(query));
+        let numbers = self.store.blocks_with_logs(&query)?;
+        let matcher = LogMatcher::new(query);
         Ok(numbers.map(move |number| {
             if cancel.is_set() {
                 return Err(read_timeout_error());
@@ -319,7 +323,8 @@ impl Api {
     ) -> RpcResult<(Vec<Log>, u64)> {
         let (from, to) = blocks.into_inner();
         let to = to.min(from.saturating_add(RPC_LOGS_BLOCK_RANGE_MAX - 1));
-        let (mut logs, mut room) = (Vec::new(), RPC_RESPONSE_BYTES_MAX as usize);
+        let mut logs = Vec::new();
+        let mut room = RPC_RESPONSE_BYTES_MAX as usize;
         for found in self.logs_by_block(filter, from, to, cancel)? {
             let (number, of_block) = found?;
             let size = of_block.iter().map(|log| LOG_BYTES + 2 * log.inner.data.data.len()).sum();
@@ -357,7 +362,8 @@ pub(crate) fn check_range_len(from: u64, to: u64, most: u64) -> RpcResult<()> {
 
 /// reth's text, from which indexers read the range as decimal numbers.
 fn too_wide(limit: &str, fitting: &RangeInclusive<u64>) -> RpcError {
-    let (from, to) = (fitting.start(), fitting.end());
+    let from = fitting.start();
+    let to = fitting.end();
     RpcError::invalid_params(format!("query exceeds max {limit}, retry with the range {from}-{to}"))
 }
 

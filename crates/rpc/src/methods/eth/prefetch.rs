@@ -58,7 +58,8 @@ impl Api {
             ..TransactionRequest::default()
         };
         let run = |trial| {
-            let (api, request) = (self.clone(), request.clone());
+            let api = self.clone();
+            let request = request.clone();
             self.workers.call(move |cancel| {
                 let _scope = TrialScope::enter(trial);
                 let mut simulation = Simulation::at(&api, BlockId::latest(), (None, None), cancel)?;

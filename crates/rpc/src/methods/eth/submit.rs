@@ -147,7 +147,8 @@ async fn send_sync(
     (raw, timeout): (Bytes, Option<Quantity>),
 ) -> RpcResult<TransactionReceipt> {
     let wait_ms = sync_timeout_ms(timeout);
-    let (raw_hash, mut heads) = (hash_of(&raw), api.heads.subscribe());
+    let raw_hash = hash_of(&raw);
+    let mut heads = api.heads.subscribe();
     let hash = match api.submit(raw).await {
         Ok(hash) => hash,
         Err(error @ SubmitError::NoLeader { .. }) => {

@@ -30,7 +30,8 @@ pub(crate) fn register(module: &mut Module) {
         response: ResponseLimit::WholeBlock,
         ..MINED_TRANSACTION
     };
-    let (short, stored) = (Run::Excerpt(is_short), Run::Excerpt(|_, _| false));
+    let short = Run::Excerpt(is_short);
+    let stored = Run::Excerpt(|_, _| false);
     module.add(short, "eth_getTransactionByHash", lookup, |api, (hash,): (B256,)| {
         api.transaction_by_hash(&hash)
     });

@@ -92,7 +92,8 @@ mod tests {
         let signed = tx.into_signed(Signature::test_signature()).into();
         let tx: Transaction = Arc::new(Recovered::new_unchecked(signed, Address::ZERO));
         let fitting = RPC_FILTER_PENDING_BYTES_MAX / bytes_of(&tx);
-        let (pending, mut arrivals) = (broadcast::Sender::new(4), Arrivals::default());
+        let pending = broadcast::Sender::new(4);
+        let mut arrivals = Arrivals::default();
         let mut position = arrivals.subscribe(&pending);
         pending.send(vec![tx.clone(); fitting + 7].into()).unwrap();
         let kept = || Arc::strong_count(&tx) - 1;

@@ -112,7 +112,8 @@ impl ClusterFilters {
             }
         };
         let fetch = async {
-            let (mut fetched, mut pause) = (BTreeSet::new(), PING_INTERVAL);
+            let mut fetched = BTreeSet::new();
+            let mut pause = PING_INTERVAL;
             loop {
                 for peer in self.peers() {
                     if !fetched.contains(&peer) && self.fetch_records(peer).await.is_some() {
@@ -199,13 +200,14 @@ impl ClusterFilters {
             let Some(Record { owner, epoch, .. }) = self.record(id) else {
                 return self.call_creator(call).await;
             };
-            let responder = match owner.member == own.member {
-                true => Some(own),
-                false => match self.relay(owner.member, call).await {
+            let responder = if owner.member == own.member {
+                Some(own)
+            } else {
+                match self.relay(owner.member, call).await {
                     Some(CallOutcome::Served(result)) => return result,
                     Some(CallOutcome::NotOwner(process)) => Some(process),
                     None => None,
-                },
+                }
             };
             let failed = responder.is_none().then_some(owner.member);
             self.broadcast(&Message::Find(id), failed, PEER_TIMEOUT).await;
@@ -245,10 +247,14 @@ impl ClusterFilters {
             Some(last) if is_poll && !call.is_retry => self.ping(last.member).await != Some(last),
             _ => call.is_retry,
         };
-        let (api, local) = (self.api.clone(), self.local.clone());
-        let read = self.api.workers.read_as(ReadClass::General, move |cancel| match is_poll {
-            true => local.changes(&api, id, gateway, request, repeats, cancel),
-            false => local.logs(&api, id, cancel),
+        let api = self.api.clone();
+        let local = self.local.clone();
+        let read = self.api.workers.read_as(ReadClass::General, move |cancel| {
+            if is_poll {
+                local.changes(&api, id, gateway, request, repeats, cancel)
+            } else {
+                local.logs(&api, id, cancel)
+            }
         });
         // A poll advances its filter, so it is never cancelled.
         let result =
@@ -282,14 +288,18 @@ impl ClusterFilters {
             let _no_leader = self.api.backend.read_barrier().await;
         }
         let unwind_count = self.records.lock().unwind_count(record.id).ok_or_else(not_found)?;
-        let (api, local, adopted) = (self.api.clone(), self.local.clone(), record.clone());
+        let api = self.api.clone();
+        let local = self.local.clone();
+        let adopted = record.clone();
         self.api
             .workers
             .read_as(ReadClass::General, move |cancel| {
                 local.adopt(&api, adopted, unwind_count, request, cancel)
             })
             .await?;
-        let (id, failed, owner) = (record.id, record.owner.member, self.process());
+        let id = record.id;
+        let failed = record.owner.member;
+        let owner = self.process();
         let record = Record { owner, epoch: record.epoch + 1, sequence: 0, age_ms: 0, ..record };
         if self.store(record.clone()) {
             self.broadcast(&Message::Store(record), Some(failed), PUBLISH_TIMEOUT).await;
@@ -382,7 +392,8 @@ impl ClusterFilters {
 
     /// Stores a record, and returns whether it is the newest. This member gives up a filter that has another owner.
     fn store(&self, record: Record) -> bool {
-        let (id, owner) = (record.id, record.owner);
+        let id = record.id;
+        let owner = record.owner;
         let (own, mut records) = (self.process(), self.records.lock());
         let was_own = records.get(id).is_some_and(|known| known.owner == own);
         let is_newest = records.insert(&self.api, record);

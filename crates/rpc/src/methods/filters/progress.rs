@@ -182,7 +182,8 @@ impl Progress {
         cancel: &CancelToken,
     ) -> RpcResult<Vec<Log>> {
         self.rewind(api)?;
-        let (first, head) = (self.next_block, api.store.head_number());
+        let first = self.next_block;
+        let head = api.store.head_number();
         self.check_history(api, head)?;
         let new = self.read_logs(api, wanted, head, cancel)?;
         self.unconfirmed_block = if new.is_empty() { self.next_block } else { first };
@@ -214,7 +215,8 @@ impl Progress {
         let blocks = wanted.blocks();
         let from = blocks.get_from_block().and_then(|tag| tag.as_number());
         let to = blocks.get_to_block().and_then(|tag| tag.as_number());
-        let (first, last) = (from.unwrap_or(0).max(self.next_block), to.unwrap_or(end).min(end));
+        let first = from.unwrap_or(0).max(self.next_block);
+        let last = to.unwrap_or(end).min(end);
         if first > last || matches!(blocks, FilterBlockOption::AtBlockHash(_)) {
             self.next_block = self.next_block.max(end + 1);
             return Ok(Vec::new());
@@ -257,9 +259,10 @@ impl Progress {
 
     /// Fails where blocks that were not reported can no longer be read.
     fn check_history(&self, api: &Api, head: u64) -> RpcResult<()> {
-        match self.next_block <= head && api.store.header(self.next_block)?.is_none() {
-            true => Err(not_found()),
-            false => Ok(()),
+        if self.next_block <= head && api.store.header(self.next_block)?.is_none() {
+            Err(not_found())
+        } else {
+            Ok(())
         }
     }
 
@@ -281,7 +284,8 @@ impl Progress {
                 of_block.extend(Some(log).filter(|log| log.block_number == Some(number)));
             }
             let bytes = of_block.iter().map(|log| size_of::<Log>() + log_memory_bytes(&log.inner));
-            let (hash, bytes) = (header.hash(), bytes.sum());
+            let hash = header.hash();
+            let bytes = bytes.sum();
             self.reported.push_back(ReportedBlock { number, hash, logs: of_block, bytes });
         }
         let mut bytes = 0;

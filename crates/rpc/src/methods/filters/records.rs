@@ -96,7 +96,8 @@ impl Records {
         if known.is_some_and(|known| known.record.version() >= record.version()) {
             return false;
         }
-        let (now, current_count) = (Instant::now(), api.store.unwind_count());
+        let now = Instant::now();
+        let current_count = api.store.unwind_count();
         let Checkpoint { next_block, parent, .. } = record.checkpoint;
         let unwind_count = known
             .map(|known| known.unwind_count)

@@ -157,7 +157,8 @@ fn modified_accounts(
         }
         let SealedBlock { header, transactions, ommers, withdrawals, .. } = &*block;
         let withdrawals = withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
-        let (spec, parent) = (api.spec(), api.state((number - 1).into())?);
+        let spec = api.spec();
+        let parent = api.state((number - 1).into())?;
         // As when the block was built: a fork does not fetch the old values of the ring buffers.
         let attributes = BlockAttributes { timestamp: header.timestamp, ..Default::default() };
         let input = BuildInput {

@@ -41,7 +41,8 @@ pub(super) fn trace(
     budget: &mut TraceBudget,
 ) -> RpcResult<(Box<RawValue>, ResultAndState)> {
     let config: Option<Config> = config.from_value().map_err(RpcError::invalid_params)?;
-    let (config, bytes_left) = (config.unwrap_or_default(), budget.bytes);
+    let config = config.unwrap_or_default();
+    let bytes_left = budget.bytes;
     let tracer = Tracer { config, bytes_left, next_log: first_log, ..Tracer::default() };
     let (HookInspector { mut tracer, .. }, ran) =
         watch(simulation, tx, HookInspector::new(tracer), None)?;
@@ -147,7 +148,8 @@ impl CallFrame {
         contract: Address,
         instruction: &Instruction,
     ) -> Result<(), DB::Error> {
-        let (slots, key) = (&mut self.accessed_slots, instruction.operands[0]);
+        let slots = &mut self.accessed_slots;
+        let key = instruction.operands[0];
         match instruction.op {
             op::SLOAD if !slots.writes.contains_key(&B256::from(key)) => {
                 if let Entry::Vacant(entry) = slots.reads.entry(key.into()) {
@@ -203,7 +205,9 @@ impl<DB: Database> Hooks<DB> for Tracer {
     fn enter(&mut self, _: &mut EthEvmContext<DB>, frame: Frame) {
         let Frame { kind, from, to, value, input, gas } = frame;
         self.charge(size_of::<CallFrame>() + input.len());
-        let (to, gas, first_log) = (Some(to), U64::from(gas), self.next_log);
+        let to = Some(to);
+        let gas = U64::from(gas);
+        let first_log = self.next_log;
         self.frames.push(CallFrame {
             kind,
             from,
@@ -247,7 +251,8 @@ impl<DB: Database> Hooks<DB> for Tracer {
             // All parent frames halt in the same way.
             return interpreter.halt(InstructionResult::OutOfGas);
         };
-        let (opcode, entry_count) = (instruction.op, frame.entry_count());
+        let opcode = instruction.op;
+        let entry_count = frame.entry_count();
         let (previous, operand) =
             std::mem::replace(&mut self.previous, (opcode, instruction.operands[0]));
         match (previous, opcode) {

@@ -269,10 +269,12 @@ fn trace_with_each(
     session: &mut Session,
 ) -> RpcResult<(Trace, ResultAndState)> {
     let tracers = options.tracer_config.into_mux_config().map_err(RpcError::invalid_params)?;
-    let (mut traces, mut last_run) = (BTreeMap::new(), None);
+    let mut traces = BTreeMap::new();
+    let mut last_run = None;
     for (tracer, config) in tracers.0 {
         let name = tracer.as_str().to_owned();
-        let (tracer, tracer_config) = (Some(tracer), config.unwrap_or_default());
+        let tracer = Some(tracer);
+        let tracer_config = config.unwrap_or_default();
         let options = GethDebugTracingOptions { tracer, tracer_config, ..Default::default() };
         let (trace, ran) = trace(simulation, tx.clone(), position, options, session)?;
         traces.insert(name, trace.map_err(RpcError::server)?);

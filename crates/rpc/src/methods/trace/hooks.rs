@@ -141,7 +141,8 @@ impl<DB: Database, T: Hooks<DB>> Inspector<EthEvmContext<DB>> for HookInspector<
         });
         // revm's own event is missing if a contract that survives is its own beneficiary.
         if result == Some(InstructionResult::SelfDestruct) {
-            let (from, to) = (interpreter.input.target_address, self.instruction.address(0));
+            let from = interpreter.input.target_address;
+            let to = self.instruction.address(0);
             let value = Some(self.balance);
             self.tracer.enter(
                 context,

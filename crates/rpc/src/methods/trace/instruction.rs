@@ -90,7 +90,8 @@ impl Instruction {
             is_out_of_gas: false,
         };
         let out_of_gas = |error: &str| Failure { is_out_of_gas: true, ..rejected(error) };
-        let (len, required) = (self.stack_len, OpCode::new(self.op).map_or(0, |op| op.inputs()));
+        let len = self.stack_len;
+        let required = OpCode::new(self.op).map_or(0, |op| op.inputs());
         let memory_end = self.memory_end();
         match result {
             _ if len < required.into() => {

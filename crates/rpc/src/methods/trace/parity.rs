@@ -130,7 +130,8 @@ fn filter(
 ) -> RpcResult<Vec<LocalizedTransactionTrace>> {
     let Filter { from_block, to_block, rest: filter } = filter;
     let head = api.store.head_number();
-    let (from, to) = (number(api, from_block, head), number(api, to_block, head));
+    let from = number(api, from_block, head);
+    let to = number(api, to_block, head);
     check_range(from, to, head)?;
     let matcher = filter.matcher();
     let mut left_out = filter.after.unwrap_or(0) as usize;
@@ -236,7 +237,8 @@ fn call_many(
         Ok(())
     })?;
     let mut simulation = Simulation::at(api, block.unwrap_or_default(), (None, None), cancel)?;
-    let (mut traces, mut room) = (Vec::new(), TraceBudget::default());
+    let mut traces = Vec::new();
+    let mut room = TraceBudget::default();
     let env = simulation.env.clone();
     let mut bytes = 0;
     calls.try_for_each(|call| {
@@ -300,7 +302,8 @@ fn calls_at(
     indices: &[usize],
     cancel: &CancelToken,
 ) -> RpcResult<Vec<LocalizedTransactionTrace>> {
-    let (mut found, mut room) = (Vec::new(), TraceBudget::default());
+    let mut found = Vec::new();
+    let mut room = TraceBudget::default();
     for &index in indices {
         let mut simulation = state_before_transaction(api, &block.header, index, cancel)?;
         let (results, _) =
@@ -333,8 +336,8 @@ fn replay(
     if block.transactions.is_empty() {
         return Ok(traces);
     }
-    let (mut simulation, mut room) =
-        (state_before_block(api, &block.header, cancel)?, TraceBudget::default());
+    let mut simulation = state_before_block(api, &block.header, cancel)?;
+    let mut room = TraceBudget::default();
     for tx in &block.transactions {
         let (results, changed) = trace(&mut simulation, &env_of(tx), types, &mut room)?;
         simulation.state.commit(changed);
@@ -429,7 +432,8 @@ mod tests {
     fn parity_traces_include_proof_of_work_rewards() {
         let spec = ChainSpec::new(&network("Frontier", 1).unwrap()).unwrap();
         let header = |number, beneficiary| Header { number, beneficiary, ..Header::default() };
-        let (miner, other) = (Address::repeat_byte(1), Address::repeat_byte(2));
+        let miner = Address::repeat_byte(1);
+        let other = Address::repeat_byte(2);
         let block = SealedBlock {
             header: header(126, miner).seal_slow(),
             transactions: Vec::new(),

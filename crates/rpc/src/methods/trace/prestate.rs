@@ -87,7 +87,8 @@ impl Options {
 
     /// `pre` and `post` of all accounts that changed.
     fn difference(self, changed: &EvmState, state: &CallState) -> RpcResult<Value> {
-        let (mut pre, mut post) = (Map::new(), Map::new());
+        let mut pre = Map::new();
+        let mut post = Map::new();
         for (address, account) in changed {
             let before = info(state, *address)?;
             let slots = if self.disable_storage { Vec::new() } else { changed_slots(account) };
@@ -115,7 +116,8 @@ impl Options {
         account: &Account,
         slots: &[(U256, U256, U256)],
     ) -> Map<String, Value> {
-        let (info, mut fields) = (&account.info, Map::new());
+        let info = &account.info;
+        let mut fields = Map::new();
         if info.balance != before.balance {
             fields.insert("balance".to_owned(), json!(info.balance));
         }

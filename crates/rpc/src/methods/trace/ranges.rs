@@ -85,9 +85,10 @@ fn storage_range_at(
     }
     for (slot, value) in changes.into_iter().flatten() {
         let hash = keccak256(B256::from(*slot));
-        match hash < from || value.is_zero() {
-            true => slots.remove(&hash),
-            false => slots.insert(hash, (*slot, *value)),
+        if hash < from || value.is_zero() {
+            slots.remove(&hash)
+        } else {
+            slots.insert(hash, (*slot, *value))
         };
     }
     let next_key = slots.keys().nth(most).copied();
@@ -115,17 +116,20 @@ fn account_range(
         None | Some(0) => RPC_ACCOUNT_RANGE_COUNT_MAX,
         Some(most) => (most as usize).min(RPC_ACCOUNT_RANGE_COUNT_MAX),
     };
-    let (no_code, no_storage) = (no_code.unwrap_or(false), no_storage.unwrap_or(false));
+    let no_code = no_code.unwrap_or(false);
+    let no_storage = no_storage.unwrap_or(false);
     let number = persist_through(api, header.number)?;
     let view = api.state(id)?.view;
     let found = api.store.accounts_at(&from, number, most + 1)?;
     let next = found.get(most).map(|account| STANDARD.encode(account.hash));
-    let (mut accounts, mut room) = (BTreeMap::new(), RPC_STATE_RANGE_COUNT_MAX);
+    let mut accounts = BTreeMap::new();
+    let mut room = RPC_STATE_RANGE_COUNT_MAX;
     for found in found.into_iter().take(most) {
         if cancel.is_set() {
             return Err(timeout_error());
         }
-        let (address, account) = (found.address, found.account);
+        let address = found.address;
+        let account = found.account;
         let root = api.backend.prove(number, address, &[], &|| cancel.is_set())?.storage_root;
         let mut shown = json!({
             "balance": account.balance.to_string(),

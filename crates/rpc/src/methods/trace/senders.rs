@@ -57,7 +57,8 @@ impl<'a> SenderScan<'a> {
         if block.transactions.len() < self.senders.len() {
             return None;
         }
-        let (mut indices, mut counts) = (Vec::new(), BTreeMap::<Address, u64>::new());
+        let mut indices = Vec::new();
+        let mut counts = BTreeMap::<Address, u64>::new();
         for (index, tx) in block.transactions.iter().enumerate() {
             if self.senders.contains_key(tx.signer_ref()) {
                 indices.push(index);

@@ -67,7 +67,8 @@ impl StructLogs {
     /// Creates a logger for one transaction, whose steps may occupy up to `room` bytes.
     pub(super) fn new(options: GethDefaultTracingOptions, room: usize) -> Self {
         let left = options.limit.filter(|limit| *limit > 0).unwrap_or(u64::MAX);
-        let (text, storage) = (Vec::new(), AddressMap::default());
+        let text = Vec::new();
+        let storage = AddressMap::default();
         Self {
             options,
             left,
@@ -119,7 +120,8 @@ impl StructLogs {
             let memory = interpreter.memory.context_memory();
             memory.chunks(32).map(hex::encode_prefixed).collect::<Vec<_>>()
         };
-        let (options, gas) = (&self.options, &interpreter.gas);
+        let options = &self.options;
+        let gas = &interpreter.gas;
         let is_amsterdam = interpreter.runtime_flag.spec_id >= SpecId::AMSTERDAM;
         let log = StructLog {
             pc: interpreter.bytecode.pc() as u64,

@@ -80,7 +80,8 @@ impl Timeouts {
 /// Parses a duration in the syntax of Go's `time.ParseDuration`, except for negative ones.
 fn parse_duration(text: &str) -> Option<Duration> {
     let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
-    let (mut rest, mut seconds) = (text.strip_prefix('+').unwrap_or(text), 0.0);
+    let mut rest = text.strip_prefix('+').unwrap_or(text);
+    let mut seconds = 0.0;
     if rest == "0" {
         return Some(Duration::ZERO);
     }

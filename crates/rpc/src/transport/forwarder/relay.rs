@@ -91,8 +91,8 @@ impl Relay {
         if is_upgrade_request(&request) {
             *self.client.upgrade.lock() = Some(hyper::upgrade::on(&mut request));
         }
-        let (bytes_max, time) =
-            (self.members.request_bytes_max(), Timeouts::default().request_body);
+        let bytes_max = self.members.request_bytes_max();
+        let time = Timeouts::default().request_body;
         // `text` keeps the body's memory reservation until the response.
         let mut text = match RequestText::read(request, bytes_max, time, &self.client).await {
             Ok(text) => text,
@@ -124,7 +124,8 @@ impl Relay {
     async fn tunnel(&self, member: usize, client: Upgraded, server: Upgraded) {
         // Frames are not parsed, so any WebSocket may be a subscriber, which is evicted last.
         self.client.set_has_subscriptions(true);
-        let (mut client, mut server) = (TokioIo::new(client), TokioIo::new(server));
+        let mut client = TokioIo::new(client);
+        let mut server = TokioIo::new(server);
         tokio::select! {
             _ = tokio::io::copy_bidirectional(&mut client, &mut server) => {}
             () = self.members.until(|routing| routing.current != member) => {}
@@ -180,9 +181,10 @@ impl Relay {
         may_repeat: bool,
     ) -> Result<HttpResponse, AttemptError> {
         let link = async {
-            let mut link = match request.method() == Method::POST || is_upgrade_request(request) {
-                true => self.members.synced_link(member).await?,
-                false => self.members.link(member).await?,
+            let mut link = if request.method() == Method::POST || is_upgrade_request(request) {
+                self.members.synced_link(member).await?
+            } else {
+                self.members.link(member).await?
             };
             // A request that has only one attempt is not spent on a member that failed after its last probe.
             (may_repeat || link.is_alive().await).then_some(link)

@@ -548,7 +548,8 @@ fn very_slow_worker_delays_the_leader_only_once() {
     assert!(closes(&tracker.step(wake, answer(again, 2, b"y"))));
     // Every answer takes twenty times as long as it should; blocks are built for two minutes.
     let slow = |unit: &Unit, cost_us: u64| {
-        let (echo, run_us) = (unit.id, 20 * cost_us);
+        let echo = unit.id;
+        let run_us = 20 * cost_us;
         UnitAnswer { echo, executor: 3, run_us, result: Bytes::from_static(b"y") }
     };
     let cost_us = tracker.planner.cost_ns(&work(4, 9, 1).transactions[0]) / 1000;
@@ -576,7 +577,8 @@ fn benchmark_mode_waits_for_a_slow_worker_in_every_block() {
     let mut tracker = JobTracker::for_measuring(1, CLUSTER, 1);
     tracker.step(Micros(0), JobEvent::Role { leading: None, others: vec![2, 3] });
     for second in 0..4 {
-        let (start, end) = (Micros(second * 1_000_000), Micros(second * 1_000_000 + 900_000));
+        let start = Micros(second * 1_000_000);
+        let end = Micros(second * 1_000_000 + 900_000);
         let mut commands: VecDeque<_> = tracker.begin(start, payload_work(0, 300)).into();
         let mut slow = Vec::new();
         while let Some(command) = commands.pop_front() {

@@ -37,7 +37,8 @@ const ROUTER: Workload = |d| {
 const MARKETS: Workload = |d| (call(d.from, &[number(d.group), number(d.random)]), vec![d.group]);
 /// Ids and amounts both recur within a block and change with the next, but only the ids imply conflicts.
 const AUCTIONS: Workload = |d| {
-    let (id, amount) = (100 * d.height + d.group, 100 * d.height + 50 + d.random % 4);
+    let id = 100 * d.height + d.group;
+    let amount = 100 * d.height + 50 + d.random % 4;
     (call(d.from, &[number(id), number(amount)]), vec![id])
 };
 const TEAMS: Workload = |d| (call(d.from, &[]), vec![d.from % GROUP_COUNT]);
@@ -76,7 +77,8 @@ fn generate(workload: Workload, height: u64) -> (Vec<Transaction>, Vec<Vec<u64>>
     senders.sort_by_cached_key(|sender| random([height, *sender, 0]));
     let draw = |index| {
         let [seat, step, random] = [1, 2, 3].map(|field| random([height, index, field]));
-        let (seat, step) = (seat % SENDER_COUNT, 1 + step % (SENDER_COUNT / GROUP_COUNT - 1));
+        let seat = seat % SENDER_COUNT;
+        let step = 1 + step % (SENDER_COUNT / GROUP_COUNT - 1);
         let peer = senders[((seat + step * GROUP_COUNT) % SENDER_COUNT) as usize];
         Draw { height, from: senders[seat as usize], group: seat % GROUP_COUNT, peer, random }
     };
@@ -85,7 +87,8 @@ fn generate(workload: Workload, height: u64) -> (Vec<Transaction>, Vec<Vec<u64>>
 
 /// Returns whether each call reads the same counters in its share as in block order.
 fn validate(slots: &[Vec<u64>], share_of: &[Option<usize>]) -> Vec<bool> {
-    let (mut committed, mut private) = (BTreeMap::new(), BTreeMap::new());
+    let mut committed = BTreeMap::new();
+    let mut private = BTreeMap::new();
     let mut is_kept = vec![true; slots.len()];
     for (index, (slots, share)) in slots.iter().zip(share_of).enumerate() {
         for slot in slots {
@@ -127,7 +130,8 @@ struct Chain {
 
 impl Chain {
     fn new(members: u64, distribution: Distribution, threads: usize) -> Self {
-        let (workers, options) = (workers(members, 500_000), (distribution, threads));
+        let workers = workers(members, 500_000);
+        let options = (distribution, threads);
         Self { planner: Planner::default(), workers, options, height: 0 }
     }
 

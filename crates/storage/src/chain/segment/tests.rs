@@ -16,9 +16,11 @@ use blockraft_primitives::{SealedBlock, StateDiff, encode_transactions};
 fn block(count: u64, account_count: u64, log_bytes: Option<usize>) -> Values {
     let word = |seed: u64| keccak256(seed.to_be_bytes());
     let account = |at: u64| Address::from_word(word(at % account_count));
-    let (mut transactions, mut receipts) = (Vec::new(), Vec::new());
+    let mut transactions = Vec::new();
+    let mut receipts = Vec::new();
     for at in 0..count {
-        let (from, to) = (account(at), account(at * at / 7));
+        let from = account(at);
+        let to = account(at * at / 7);
         let tx = TxEip1559 { nonce: at / account_count, to: to.into(), ..TxEip1559::default() };
         let signature = Signature::from_scalars_and_parity(word(!at), word(!at / 2 - at), false);
         transactions
@@ -70,7 +72,8 @@ fn segment_encoding_is_stable() {
 
 #[test]
 fn encoding_of_segment_files_with_chunked_blocks_is_stable() {
-    let (dir, values) = (tempfile::tempdir().unwrap(), block(3, 2, Some(50_000)));
+    let dir = tempfile::tempdir().unwrap();
+    let values = block(3, 2, Some(50_000));
     let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/segment-2.hex");
     let file = std::fs::read_to_string(golden)
         .unwrap_or_else(|_| panic!("{golden} should hold {}", hex::encode(write(&values))));
@@ -83,7 +86,8 @@ fn encoding_of_segment_files_with_chunked_blocks_is_stable() {
 
 #[test]
 fn corruption_of_any_byte_of_a_block_stored_in_chunks_is_detected() {
-    let (dir, values) = (tempfile::tempdir().unwrap(), block(3, 2, Some(50_000)));
+    let dir = tempfile::tempdir().unwrap();
+    let values = block(3, 2, Some(50_000));
     let file = write(&values);
     for at in 0..file.len() {
         let mut damaged = file.clone();
@@ -95,7 +99,8 @@ fn corruption_of_any_byte_of_a_block_stored_in_chunks_is_detected() {
 
 #[test]
 fn segment_file_stores_an_undecodable_large_block_byte_for_byte() {
-    let (dir, mut values) = (tempfile::tempdir().unwrap(), block(3, 2, Some(50_000)));
+    let dir = tempfile::tempdir().unwrap();
+    let mut values = block(3, 2, Some(50_000));
     values[1] = values[1].slice(1..);
     assert_eq!(open(dir.path(), &write(&values)).values(1, 7).unwrap(), values);
 }

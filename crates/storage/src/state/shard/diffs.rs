@@ -88,7 +88,8 @@ pub(super) fn join_flat(
     };
     let mut order: Vec<u128> = keys.iter().zip(0..).map(sort_key).collect();
     order.sort_unstable();
-    let (mut accounts, mut storage) = (tx.cursor(ACCOUNTS)?, tx.cursor(STORAGE)?);
+    let mut accounts = tx.cursor(ACCOUNTS)?;
+    let mut storage = tx.cursor(STORAGE)?;
     for order in order.chunks(PREFETCHED_KEYS_MAX) {
         let keys: Vec<ChangedKey> = order.iter().map(|at| keys[*at as u32 as usize]).collect();
         if keys.len() >= PREFETCHED_KEYS_MIN {
@@ -209,7 +210,8 @@ impl BlockDiff {
         let account = &mut self.diff.accounts[key.place.0 as usize];
         let (hashed, slot) = key.key();
         if let Some(slot) = slot {
-            let (flat, change) = (decode_slot(flat)?, &mut account.storage[key.place.1 as usize]);
+            let flat = decode_slot(flat)?;
+            let change = &mut account.storage[key.place.1 as usize];
             change.slot = flat.name;
             if let Some(after) = after {
                 change.value = after.slot(&hashed, &slot, flat.value, flat.history_index)?;

@@ -190,7 +190,8 @@ impl HistoryScan<'_, '_> {
                 let Ok(Some(block)) = self.last_change(key, value) else { return Ok(()) };
                 let (account, slot) = key.split_at(32);
                 let slot = (!slot.is_empty()).then(|| B256::from_slice(slot));
-                let (hashed, index) = (B256::from_slice(account), history_index_of(key, value)?);
+                let hashed = B256::from_slice(account);
+                let index = history_index_of(key, value)?;
                 self.history.go_to(block - 1);
                 if let Err(error) = self.history.next_change(&(hashed, slot), index) {
                     self.report_damage(REVERSE_DIFFS, block, key, error.to_string());

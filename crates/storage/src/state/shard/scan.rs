@@ -234,7 +234,8 @@ impl Shard {
         let prefetcher = Prefetcher::bulk();
         let mut here = LiveRecords::new(&here, table, &prefetcher)?;
         let mut there = LiveRecords::new(&there, table, &prefetcher)?;
-        let (mut got, mut expected) = (here.next()?, there.next()?);
+        let mut got = here.next()?;
+        let mut expected = there.next()?;
         while damage.len() < DAMAGE_LISTED_MAX {
             let order = match (&got, &expected) {
                 (None, None) => break,
@@ -353,9 +354,10 @@ impl<'tx> Walk<'tx> {
             while self.hashed.len() < HASHED_RECORDS
                 && let Some(record) = self.next_in_order(damage)?
             {
-                let name = match is_slot {
-                    true => decode_slot(&record.1).ok().map(|flat| flat.name.into()),
-                    false => record.1.get(..20).map(B256::left_padding_from),
+                let name = if is_slot {
+                    decode_slot(&record.1).ok().map(|flat| flat.name.into())
+                } else {
+                    record.1.get(..20).map(B256::left_padding_from)
                 };
                 self.hashed.push(((record, B256::ZERO), name.unwrap_or_default()));
             }

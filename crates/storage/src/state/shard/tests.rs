@@ -57,7 +57,8 @@ fn random_diff(rng: &mut SmallRng, state: &MemoryState) -> StateDiff {
 
 impl Fixture {
     fn new(seed: u64, count: usize) -> Self {
-        let (dir, mut rng) = (tempfile::tempdir().unwrap(), SmallRng::seed_from_u64(seed));
+        let dir = tempfile::tempdir().unwrap();
+        let mut rng = SmallRng::seed_from_u64(seed);
         let options =
             StoreOptions { is_durable: false, map_bytes_max: 1 << 30, ..StoreOptions::default() };
         let open = |index: usize| {
@@ -67,7 +68,8 @@ impl Fixture {
             Some(shard)
         };
         let shards: Vec<_> = (0..count).map(open).collect();
-        let (mut state, mut blocks) = (MemoryState::default(), Vec::new());
+        let mut state = MemoryState::default();
+        let mut blocks = Vec::new();
         let mut states = vec![state.clone()];
         for number in 1..=HEAD {
             let diff = random_diff(&mut rng, &state);
@@ -81,7 +83,8 @@ impl Fixture {
 
     /// Returns the keys that differ between the states after two blocks, with their values after `to`.
     fn difference(&self, from: u64, to: u64) -> StateDiff {
-        let (from, to) = (&self.states[from as usize], &self.states[to as usize]);
+        let from = &self.states[from as usize];
+        let to = &self.states[to as usize];
         let account = |address| {
             let change = match to.account(address).unwrap() {
                 now if now == from.account(address).unwrap() => AccountChange::Unchanged,
@@ -114,9 +117,11 @@ fn stored_diffs_match_state_differences_for_any_batch_size() {
     for (seed, shards, key_count) in [(1, 1, 0), (2, 2, 700), (3, 4, usize::MAX)] {
         let fixture = Fixture::new(seed, shards);
         for direction in [Direction::Forward, Direction::Reverse] {
-            let (mut block, prefetcher) = (1, Prefetcher::background());
+            let mut block = 1;
+            let prefetcher = Prefetcher::background();
             while block <= HEAD {
-                let (shards, prefetcher) = (&fixture.shards, Some(&prefetcher));
+                let shards = &fixture.shards;
+                let prefetcher = Some(&prefetcher);
                 let diffs = read_diffs(shards, block..=HEAD, key_count, direction, prefetcher);
                 let diffs = diffs.unwrap();
                 let before_last = diffs.iter().rev().skip(1).map(|at| at.diff.key_count());
@@ -138,13 +143,15 @@ fn stored_diffs_match_state_differences_for_any_batch_size() {
 
 #[test]
 fn historical_range_reads_match_point_lookups() {
-    let (fixture, prefetcher) = (Fixture::new(4, 2), Prefetcher::background());
+    let fixture = Fixture::new(4, 2);
+    let prefetcher = Prefetcher::background();
     for (block, size) in [(0, 5), (1, 1), (33, 7), (47, 1_000), (HEAD, 50)] {
         let mut walked = MemoryState::default();
         for shard in &fixture.shards {
             let mut next = Some((B256::ZERO, B256::ZERO));
             while let Some(from) = next {
-                let (mut range, mut room) = (StateDiff::default(), size);
+                let mut range = StateDiff::default();
+                let mut room = size;
                 let accounts = &mut range.accounts;
                 next = shard.state_range(block, from, &mut room, &prefetcher, accounts).unwrap();
                 assert!(range.key_count() <= size + 1);
@@ -168,7 +175,8 @@ type Corruption = fn(Vec<u8>, Vec<u8>) -> Option<(Vec<u8>, Vec<u8>)>;
 
 #[test]
 fn history_scan_detects_every_kind_of_corruption_at_any_position() {
-    let (fixture, mut rng) = (Fixture::new(5, 1), SmallRng::seed_from_u64(5));
+    let fixture = Fixture::new(5, 1);
+    let mut rng = SmallRng::seed_from_u64(5);
     let shard = &fixture.shards[0];
     let corruptions: [(Table, &str, Corruption); 6] = [
         (REVERSE_DIFFS, "checksum", |key, mut chunk| {

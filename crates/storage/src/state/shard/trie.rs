@@ -262,9 +262,12 @@ impl Shard {
         table: &mut TableCursor<'_, impl TransactionKind>,
     ) -> Result<Vec<Option<u64>>, StorageError> {
         let is_here = |partition| shard_of(&B256::repeat_byte(partition), self.count) == self.index;
-        let block = |partition| match is_here(partition) {
-            true => TrieMarker::read(table, partition).map(|marker| marker.block),
-            false => Ok(None),
+        let block = |partition| {
+            if is_here(partition) {
+                TrieMarker::read(table, partition).map(|marker| marker.block)
+            } else {
+                Ok(None)
+            }
         };
         (0..=u8::MAX).map(block).collect()
     }
@@ -277,7 +280,8 @@ fn replace_records(
 ) -> Result<u32, StorageError> {
     let followed_by = |path: &[u8], byte: u8| [path, &[byte]].concat();
     let end = (followed_by(&write.prefix, PATH_END), None);
-    let (mut from, mut change) = (write.prefix.clone(), 0u32);
+    let mut from = write.prefix.clone();
+    let mut change = 0u32;
     for (path, value) in write.records.iter().chain([&end]) {
         while let Some((key, old)) = table.seek(&from)? {
             let is_replaced = key[..] == path[..] && value.is_some();
@@ -303,7 +307,8 @@ fn sum_checksums(
     table: &mut TableCursor<'_, impl TransactionKind>,
     partition: u8,
 ) -> Result<u32, StorageError> {
-    let (prefix, mut sum) = ([partition >> 4, partition & 0x0f], 0u32);
+    let prefix = [partition >> 4, partition & 0x0f];
+    let mut sum = 0u32;
     let mut next = table.seek(&prefix)?;
     while let Some((path, value)) = next.filter(|(path, _)| path.starts_with(&prefix)) {
         sum = sum.wrapping_add(checksum(&path, &value));

@@ -114,7 +114,8 @@ impl Shard {
         let mut accounts = tx.cursor(ACCOUNTS)?;
         let mut next = accounts.seek(from.as_slice())?;
         while let Some((key, value)) = next.filter(|_| found.len() < most) {
-            let (hash, flat) = (hash_of(&key, "accounts")?, decode_account(&value)?);
+            let hash = hash_of(&key, "accounts")?;
+            let flat = decode_account(&value)?;
             let account = match &mut history {
                 Some(history) => history.account(&hash, flat.value, flat.history_index)?,
                 None => flat.value,
@@ -146,7 +147,8 @@ impl Shard {
         let mut next = accounts.seek(from.as_slice())?;
         while let Some((key, value)) = next {
             next = accounts.next()?;
-            let (hash, flat) = (hash_of(&key, "accounts")?, decode_account(&value)?);
+            let hash = hash_of(&key, "accounts")?;
+            let flat = decode_account(&value)?;
             let Some(account) = history.account(&hash, flat.value, flat.history_index)? else {
                 continue;
             };
@@ -154,7 +156,8 @@ impl Shard {
                 return Ok(Some((hash, B256::ZERO)));
             }
             slots.skip_to(&hash)?;
-            let (mut storage, mut rest) = (Vec::new(), slots.pop_named(&hash)?);
+            let mut storage = Vec::new();
+            let mut rest = slots.pop_named(&hash)?;
             while let Some(NamedSlot { slot, value, .. }) = rest.take_if(|_| storage.len() < *room)
             {
                 storage.push(SlotChange { slot, value });
@@ -185,7 +188,8 @@ impl Shard {
         let mut accounts = Scan::new(&tx, ACCOUNTS, prefetcher)?;
         let mut next = accounts.seek(from.as_slice())?;
         while let Some((key, value)) = next.filter(|(key, _)| key[..] <= to[..]) {
-            let (hash, flat) = (hash_of(&key, "accounts")?, decode_account(&value)?);
+            let hash = hash_of(&key, "accounts")?;
+            let flat = decode_account(&value)?;
             let account = match &mut history {
                 Some(history) => history.account(&hash, flat.value, flat.history_index)?,
                 None => flat.value,

@@ -25,7 +25,9 @@ impl Maintenance {
         let plan = Plan::new(&summary, source.block_id(summary.oldest_state)?);
         self.begin_rebuild(shards, &plan)?;
         let total = plan.keys * shards.len() as u64 / self.shards.len() as u64;
-        let (base, mut done, mut next) = (plan.base, 0, Some(StateCursor::START));
+        let base = plan.base;
+        let mut done = 0;
+        let mut next = Some(StateCursor::START);
         while let Some(from) = next {
             let Part::State(mut range) = source.fetch(&Request::State { base, from })? else {
                 return Err(unexpected_part().into());
@@ -58,11 +60,13 @@ impl Maintenance {
     }
 
     fn begin_rebuild(&mut self, shards: &[usize], plan: &Plan) -> Result<(), StorageError> {
-        let (got, expected) = (plan.genesis, self.genesis.hash());
+        let got = plan.genesis;
+        let expected = self.genesis.hash();
         if got != expected {
             return Err(StorageError::AnotherSnapshotGenesis { got, expected });
         }
-        let (oldest, head) = (plan.base.0, self.head.number);
+        let oldest = plan.base.0;
+        let head = self.head.number;
         if oldest > head {
             return Err(StorageError::Unwind { to: head, oldest, head: plan.head });
         }

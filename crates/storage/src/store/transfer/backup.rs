@@ -92,7 +92,9 @@ pub fn save_to_stream(
     progress: &mut dyn FnMut(Progress),
 ) -> Result<Saved, TransferError> {
     let mut copy = FullCopy::begin(source, progress)?;
-    let (genesis, plan, head) = (copy.genesis.clone(), copy.plan, copy.head);
+    let genesis = copy.genesis.clone();
+    let plan = copy.plan;
+    let head = copy.head;
     let mut writer = PartWriter::begin(output, name, Some(&genesis))?;
     let mut verifier = Verifier::new(plan, Some(&genesis))?;
     copy.run(source, &mut |part| match part {
@@ -103,7 +105,8 @@ pub fn save_to_stream(
     // The stream cannot be read back, so the later passes fetch their parts again.
     let mut next = verifier.finish()?.1;
     while let Some(mut pass) = next {
-        let (base, from) = (plan.base, StateCursor::START);
+        let base = plan.base;
+        let from = StateCursor::START;
         let blocks = Request::Blocks { from: base.0 + 1, base: base.0, last: head };
         for first in [Request::State { base, from }, blocks] {
             if pass.needs_parts() {
@@ -134,7 +137,8 @@ impl<'a> FullCopy<'a> {
         progress: &'a mut dyn FnMut(Progress),
     ) -> Result<Self, TransferError> {
         let position = source.position()?;
-        let (summary, head) = (source.summary()?, position.head);
+        let summary = source.summary()?;
+        let head = position.head;
         let plan = Plan::new(&summary, source.block_id(summary.oldest_state)?);
         let genesis = read_genesis(source, plan.genesis)?;
         let blocks = (head.0 + 1).saturating_sub(plan.first_block);
@@ -144,7 +148,8 @@ impl<'a> FullCopy<'a> {
 
     /// Passes all parts to `sink`, in the order of a backup.
     fn run(&mut self, source: &mut dyn Source, sink: &mut Sink<'_>) -> Result<(), TransferError> {
-        let (plan, mut copier) = (self.plan, Copier { source, meter: &mut self.meter });
+        let plan = self.plan;
+        let mut copier = Copier { source, meter: &mut self.meter };
         copier.state(plan, sink)?;
         if plan.first_block <= self.head.0 {
             copier.blocks(plan.first_block, plan.base.0, self.head, sink)?;

@@ -145,7 +145,8 @@ impl Donor {
 
     fn read_genesis(&self) -> Result<Part, StorageError> {
         let genesis = super::backup::read_genesis(self, self.store.genesis().hash())?;
-        let (mut file, number) = (Vec::new(), genesis.header.number);
+        let mut file = Vec::new();
+        let number = genesis.header.number;
         genesis.write_json(&mut file).expect("writing to memory cannot fail");
         let record = BlockRecord::encode_all(&self.store.block_records(number..number + 1, 0)?);
         Ok(Part::Genesis { file: file.into(), record: record.into() })
@@ -214,7 +215,8 @@ impl Donor {
     }
 
     fn read_codes(&self, from: B256, diff: &mut StateDiff) -> Result<StateCursor, StorageError> {
-        let (database, mut bytes) = (self.store.database(), 0);
+        let database = self.store.database();
+        let mut bytes = 0;
         for shard in &database.shards[shard_of(&from, database.shards.len())..] {
             let tx = shard.env().read()?;
             let mut codes = tx.cursor(CODES)?;
@@ -242,7 +244,8 @@ impl Donor {
         from: (B256, B256),
         diff: &mut StateDiff,
     ) -> Result<Option<StateCursor>, StateError> {
-        let (database, mut room) = (self.store.database(), self.part_bytes.div_ceil(KEY_BYTES));
+        let database = self.store.database();
+        let mut room = self.part_bytes.div_ceil(KEY_BYTES);
         for shard in &database.shards[shard_of(&from.0, database.shards.len())..] {
             let accounts = &mut diff.accounts;
             let next = shard.state_range(base, from, &mut room, &self.prefetcher, accounts)?;
@@ -265,7 +268,9 @@ impl Donor {
             return Err(TransferError::Unavailable(format!("block {from} is after block {last}")));
         }
         let mut records = self.store.block_records(from..last + 1, self.part_bytes / 2)?;
-        let (mut diffs, mut bytes, mut count) = (Vec::new(), 0, 0);
+        let mut diffs = Vec::new();
+        let mut bytes = 0;
+        let mut count = 0;
         for record in &records {
             if record.number() > base {
                 let diff = self.forward_diff(record.number(), last, prepared)?;

@@ -88,7 +88,8 @@ impl Store {
             return Err(unexpected_part().into());
         };
         let genesis = ClusterGenesis::from_stored_json(&file[..]).map_err(bad_part)?;
-        let (records, summary) = (BlockRecord::decode_all(&record)?, source.summary()?);
+        let records = BlockRecord::decode_all(&record)?;
+        let summary = source.summary()?;
         let hashes = records.iter().map(BlockRecord::hash);
         if summary.genesis != genesis.hash() || !hashes.eq([genesis.hash()]) {
             return Err(TransferError::Unavailable(
@@ -142,7 +143,9 @@ impl Store {
     /// the thread that calls [`Self::apply`] may call this.
     pub fn install(&self, staged: Staged) -> Result<(), StorageError> {
         let Staged { store: staged, retirement_reason } = staged;
-        let (inner, old, new) = (&self.inner, self.database(), staged.database());
+        let inner = &self.inner;
+        let old = self.database();
+        let new = staged.database();
         // Block all further writes to the old generation.
         let _writer = old.writer.lock();
         let retirement = retirement_reason
@@ -185,7 +188,8 @@ impl Store {
 
     /// Opens a generation whose environments are whole and closed.
     pub(crate) fn stage(&self, generation: Generation) -> Result<Staged, StorageError> {
-        let (inner, genesis) = (&self.inner, self.database().genesis.clone());
+        let inner = &self.inner;
+        let genesis = self.database().genesis.clone();
         let database = Database::open(generation, genesis, inner.options, inner.lock.clone())?;
         self.stage_database(database, self.genesis())
     }
@@ -217,7 +221,8 @@ impl Store {
     }
 
     fn open_download(&self, cursor: Cursor) -> Result<Download, StorageError> {
-        let (generation, options) = (self.next_generation(), self.inner.options);
+        let generation = self.next_generation();
+        let options = self.inner.options;
         generation.create()?;
         let chain = Chain::open(&generation.chain(), options)?;
         let new_genesis = DataDir::new(&generation.root).read_genesis()?;
@@ -341,7 +346,8 @@ impl Download {
             point: "install-loaded"
         }));
         let Some(genesis) = new_genesis else { return store.stage(generation) };
-        let (options, lock) = (store.inner.options, store.inner.lock.clone());
+        let options = store.inner.options;
+        let lock = store.inner.lock.clone();
         store.stage_database(Database::open(generation, genesis.clone(), options, lock)?, genesis)
     }
 
@@ -360,7 +366,8 @@ impl Download {
 
     /// Unwinds the blocks that the source's chain does not have, and those above `head`.
     fn return_to_chain_of(&self, source: &mut dyn Source, head: u64) -> Result<(), TransferError> {
-        let (base, last) = (self.cursor.plan.base, self.last_block()?.0);
+        let base = self.cursor.plan.base;
+        let last = self.last_block()?.0;
         let mut kept = last.min(head);
         while kept > base.0 && source.block_hash(kept)? != self.chain.hash(kept)? {
             kept = kept.saturating_sub(ENGINE_REORG_BLOCK_COUNT_MAX).max(base.0);

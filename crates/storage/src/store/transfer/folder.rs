@@ -70,7 +70,8 @@ pub fn save_to_folder(
         error => error.into(),
     })?;
     let position = source.position()?;
-    let (summary, head) = (source.summary()?, position.head);
+    let summary = source.summary()?;
+    let head = position.head;
     let genesis = read_genesis(source, summary.genesis)?;
     let old = Manifest::read(folder)?;
     let mut blocks = Vec::new();
@@ -111,7 +112,8 @@ pub fn save_to_folder(
     };
     let mut add_blocks = |first: u64, end: u64| {
         let last = if end == head.0 { head } else { copier.source.block_id(end)? };
-        let (name, base) = (name(&format!("blocks-{first:012}"), last), plan.base.0);
+        let name = name(&format!("blocks-{first:012}"), last);
+        let base = plan.base.0;
         let file = added.write(name, None, |sink| copier.blocks(first, base, last, sink))?;
         Ok::<_, TransferError>(BlockFile { file, first, last, base })
     };
@@ -127,7 +129,8 @@ pub fn save_to_folder(
         }
     }
     let index = position.applied.position.map_or(0, |position| position.index);
-    let (name, part) = (name(&format!("position-{index}"), head), Part::Position(position));
+    let name = name(&format!("position-{index}"), head);
+    let part = Part::Position(position);
     let position = added.write(name, None, |sink| copier.end(summary.genesis, &part, sink))?;
 
     let manifest = Manifest { plan, genesis: Some(genesis_file), state, blocks, position };
@@ -228,9 +231,10 @@ impl Manifest {
                 let is_part = |path: &PathBuf| {
                     is_own_file(path) && path.to_string_lossy().ends_with(EXTENSION)
                 };
-                match datadir::list(folder)?.iter().any(is_part) {
-                    true => Err(damaged(&path, "it is missing")),
-                    false => Ok(None),
+                if datadir::list(folder)?.iter().any(is_part) {
+                    Err(damaged(&path, "it is missing"))
+                } else {
+                    Ok(None)
                 }
             }
             Err(error) => Err(unreadable(&path, error)),
@@ -271,7 +275,8 @@ impl Manifest {
 
     /// Fails unless all files are there, and the backup has the block 0 and the rules of `genesis`.
     fn check_genesis(&self, folder: &Path, genesis: &ClusterGenesis) -> Result<(), TransferError> {
-        let (got, expected) = (self.plan.genesis, genesis.hash());
+        let got = self.plan.genesis;
+        let expected = genesis.hash();
         if got != expected {
             return Err(StorageError::AnotherSnapshotGenesis { got, expected }.into());
         }
@@ -293,7 +298,8 @@ impl Manifest {
     /// Fails if the source has applied less of the log than the backup has. The pool and the settings change without a new block.
     fn check_position(&self, folder: &Path, source: &Position) -> Result<(), TransferError> {
         let index = |at: &Position| at.applied.position.map_or(0, |position| position.index);
-        let (got, saved) = (index(source), index(&self.read_position(folder)?));
+        let got = index(source);
+        let saved = index(&self.read_position(folder)?);
         if got < saved {
             return Err(TransferError::Unavailable(format!(
                 "the node does not continue this backup: it has applied the Raft log only up to entry {got}, but the \
@@ -366,7 +372,8 @@ impl Manifest {
         summary: &Summary,
         blocks: &[BlockFile],
     ) -> Result<bool, TransferError> {
-        let (base, last) = (self.plan.base, blocks.last().map_or(0, |file| file.last.0));
+        let base = self.plan.base;
+        let last = blocks.last().map_or(0, |file| file.last.0);
         if base.0 > last && source.block_hash(base.0)? != Some(base.1) {
             return Ok(false);
         }

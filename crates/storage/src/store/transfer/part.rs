@@ -212,9 +212,11 @@ mod tests {
 
     #[test]
     fn state_transfer_part_encoding_is_stable() {
-        let (hash, bytes) = (B256::repeat_byte(0xab), Bytes::from_static(&[0xcd]));
+        let hash = B256::repeat_byte(0xab);
+        let bytes = Bytes::from_static(&[0xcd]);
         let plan = Plan { genesis: hash, base: (1, hash), first_block: 2, keys: 3, head: 4 };
-        let (from, next) = (StateCursor::Code(hash), Some(StateCursor::Account(hash, hash)));
+        let from = StateCursor::Code(hash);
+        let next = Some(StateCursor::Account(hash, hash));
         let position = Position {
             applied: AppliedPosition::default(),
             head: (7, hash),

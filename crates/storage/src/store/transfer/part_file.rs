@@ -154,7 +154,8 @@ impl PartReader {
 
     /// Reads the first bytes of an input. `path` names it in errors.
     pub(crate) fn from_input(input: Input, path: &Path) -> Result<Format, StorageError> {
-        let (path, input) = (path.to_owned(), BufReader::new(input));
+        let path = path.to_owned();
+        let input = BufReader::new(input);
         let mut reader = Self { path, input, digest: Digest::default(), is_in_genesis: false };
         let start = reader.read(MAGIC.len() as u64 + 1)?;
         let problem = match (start.strip_prefix(&MAGIC[..]), &start[..]) {

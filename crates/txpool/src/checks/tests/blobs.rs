@@ -51,8 +51,8 @@ fn edit_blobs(change: impl FnOnce(&mut WithBlobs)) -> TxEnvelope {
 
 #[test]
 fn blob_proof_format_must_match_the_hardfork() {
-    let (with_cells, with_whole) =
-        (sign(blob_transaction(cells())), sign(blob_transaction(blob_proofs())));
+    let with_cells = sign(blob_transaction(cells()));
+    let with_whole = sign(blob_transaction(blob_proofs()));
     let raw = with_cells.encoded_2718();
     let tx = decode(&raw, &rules()).unwrap();
     assert_eq!((tx.inner(), tx.signer()), (&with_cells, signer().address()));

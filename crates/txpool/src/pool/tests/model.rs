@@ -86,9 +86,11 @@ impl Model {
         let verdicts = transactions.iter().zip(&admitted.verdicts);
         self.requested
             .extend(verdicts.filter(|(_, verdict)| verdict.is_ok()).map(|(tx, _)| *tx.tx_hash()));
-        let (accounts, mut rules) = (self.leader.accounts.clone().into_iter().collect(), rules());
+        let accounts = self.leader.accounts.clone().into_iter().collect();
+        let mut rules = rules();
         rules.version = self.leader.version;
-        let (index, batch) = (self.leader.index, AdmitBatch { transactions });
+        let index = self.leader.index;
+        let batch = AdmitBatch { transactions };
         let parallel = self.follower.admit_with(index, &batch, &accounts, &rules, Some(&Reversed));
         assert_eq!(parallel, admitted);
     }
@@ -216,7 +218,8 @@ impl Model {
 fn parallel_pool_insertion_matches_serial_and_mining_clears_the_cached_tx_selection() {
     let mut fixture = Fixture::new(&(0..100).map(|s| (s, RICH)).collect::<Vec<_>>());
     let transactions: Vec<_> = (0..200).map(|n| transfer(n % 100, n / 100, 10)).collect();
-    let (accounts, mut pool) = (fixture.accounts.clone().into_iter().collect(), Pool::new());
+    let accounts = fixture.accounts.clone().into_iter().collect();
+    let mut pool = Pool::new();
     let mut result = AdmitResult { verdicts: vec![], changes: vec![], readied: vec![] };
     pool.admit_in_parallel(1, &transactions, (&accounts, &rules()), &Reversed, &mut result);
     assert_eq!(result, fixture.apply(&transactions));
@@ -231,7 +234,8 @@ fn parallel_pool_insertion_matches_serial_and_mining_clears_the_cached_tx_select
 
 #[test]
 fn block_that_references_a_pooled_transaction_twice_includes_it_twice() {
-    let (mut fixture, tx) = (Fixture::new(&[(0, RICH)]), transfer(0, 0, 10));
+    let mut fixture = Fixture::new(&[(0, RICH)]);
+    let tx = transfer(0, 0, 10);
     fixture.admit_one(&tx).unwrap();
     let included = fixture.include(&fixture.entry(&[0, 0], &[], &[])).unwrap();
     assert_eq!(included.transactions, [tx.clone(), tx]);

@@ -48,7 +48,8 @@ fn parts_are_items(bytes: &mut &[u8]) -> bool {
 #[test]
 fn ethereum_rlp_tests_pass() {
     let Some(tests) = tests_in("/RLPTests/") else { return };
-    let (mut valid, mut invalid) = (0, 0);
+    let mut valid = 0;
+    let mut invalid = 0;
     for (name, test) in &tests {
         let bytes = hex::decode(test["out"].as_str().unwrap()).unwrap();
         if test["in"] == "INVALID" {

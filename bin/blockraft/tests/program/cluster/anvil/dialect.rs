@@ -77,7 +77,8 @@ async fn storage_of_a_codeless_account_survives_a_touch_and_allows_deployment() 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_genesis_file_sets_the_first_block_and_unlocks_accounts() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let (from, key) = ("0x7e5f4552091a69125d5dfcb7b8c2659029395bdf", B256::with_last_byte(1));
+    let from = "0x7e5f4552091a69125d5dfcb7b8c2659029395bdf";
+    let key = B256::with_last_byte(1);
     let alloc = json!({ from: { "balance": "0xde0b6b3a7640000", "secretKey": key } });
     std::fs::write(
         &file,
@@ -120,7 +121,8 @@ async fn state_load_restores_accounts_even_if_its_blocks_are_unusable() {
         ("/transactions/0/receipt", Value::Null, "0x0"),
         ("/transactions", Value::Null, "0x0"),
     ] {
-        let (node, mut state) = (Anvil::start(&[]), saved.clone());
+        let node = Anvil::start(&[]);
+        let mut state = saved.clone();
         *state.pointer_mut(place).unwrap() = value;
         node.ask("anvil_loadState", json!([hex::encode_prefixed(state.to_string())])).await;
         assert_eq!(node.head().await.0, 3, "{place}");
@@ -166,7 +168,8 @@ async fn recently_added_anvil_rpc_methods_are_served() {
 async fn beacon_endpoints_serve_block_blobs() {
     let node = Anvil::start(&["--timestamp", "1000", "--hardfork", "cancun"]);
     // Commitment and proof of a blob of zeros are the point at infinity.
-    let (blob, point) = (format!("0x{}", "00".repeat(131_072)), format!("0xc0{}", "00".repeat(47)));
+    let blob = format!("0x{}", "00".repeat(131_072));
+    let point = format!("0xc0{}", "00".repeat(47));
     let tx = json!({ "to": STRANGER, "blobs": [blob], "commitments": [point], "proofs": [point] });
     // The first blob loads the KZG setup, which may outlast the usual client's timeout.
     let send =

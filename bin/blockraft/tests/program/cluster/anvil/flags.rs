@@ -16,7 +16,8 @@ async fn binary_invoked_as_anvil_listens_on_all_given_hosts_and_ipc() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let (program, socket) = (dir.path().join("anvil"), dir.path().join("ipc"));
+    let program = dir.path().join("anvil");
+    let socket = dir.path().join("ipc");
     symlink(env!("CARGO_BIN_EXE_blockraft"), &program).unwrap();
     let flags = ["--host", "127.0.0.1,127.0.0.2", "--mnemonic-seed-unsafe", "1", "--ipc"];
     let node = Anvil::spawn(Command::new(program).args(flags).arg(&socket));
@@ -100,7 +101,8 @@ async fn chain_id_flag_applies_to_signatures_and_the_chainid_opcode() {
 async fn blobs_of_a_mined_transaction_are_retrievable() {
     let node = Anvil::start(&["--hardfork", "cancun"]);
     // The empty blob has the point at infinity for commitment and proof.
-    let (blob, point) = (format!("0x{}", "00".repeat(1 << 17)), format!("0xc0{}", "00".repeat(47)));
+    let blob = format!("0x{}", "00".repeat(1 << 17));
+    let point = format!("0xc0{}", "00".repeat(47));
     let request =
         json!({ "to": STRANGER, "blobs": [blob], "commitments": [point], "proofs": [point] });
     let hash = node.ask("eth_sendTransaction", json!([request])).await;

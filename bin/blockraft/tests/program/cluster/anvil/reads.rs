@@ -43,7 +43,8 @@ async fn pending_state_and_traces_reflect_anvil_state_changes_reverts_and_fee_or
                 )
                 .await;
             }
-            let (value, price) = (format!("{at:#x}"), format!("{:#x}", gwei * 1_000_000_000));
+            let value = format!("{at:#x}");
+            let price = format!("{:#x}", gwei * 1_000_000_000);
             let tx = json!({"from": accounts[at], "to": STRANGER, "gas": "0x20000", "value": value, "gasPrice": price});
             node.ask("eth_sendTransaction", json!([tx])).await;
             pending = slot("pending").await;
@@ -66,7 +67,8 @@ async fn a_block_that_is_built_again_after_a_fork_reset_is_traced_on_its_new_sta
     // Moves slot 0 to slot 1, so two calls leave no sign of the first value.
     const SHIFTER: &str = "0x5f546001555f5f5500";
     let flags = ["--no-mining", "--hardfork", "shanghai", "--timestamp", "1000"];
-    let (upstream, node) = (Anvil::start(&flags), Anvil::start(&flags));
+    let upstream = Anvil::start(&flags);
+    let node = Anvil::start(&flags);
     upstream.ask("anvil_mine", json!([3])).await;
     let fork = json!([{"forking": {"jsonRpcUrl": format!("http://127.0.0.1:{}", upstream.port)}}]);
     let accounts = node.ask("eth_accounts", json!([])).await;

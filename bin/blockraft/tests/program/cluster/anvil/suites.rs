@@ -64,7 +64,8 @@ async fn time_interval_and_instance_id_methods_match_anvil_or_hardhat() {
     let mut instances = Vec::new();
     let dev = ["--datadir", dir.path().to_str().unwrap()];
     for (command, flags) in [("anvil", &[][..]), ("dev", &dev)] {
-        let (node, is_anvil) = (Anvil::start_command(command, flags), command == "anvil");
+        let node = Anvil::start_command(command, flags);
+        let is_anvil = command == "anvil";
         let instance =
             async || node.ask("hardhat_metadata", json!([])).await["instanceId"].to_string();
         instances.push(instance().await);

@@ -38,7 +38,8 @@ impl Case {
     /// # Panics
     /// Unless the folder has exactly these kinds of files.
     pub(super) fn all(folder: &Path, older: &Path, kinds: &[&str]) -> Vec<Self> {
-        let (files, older_files) = (list_files(folder), list_files(older));
+        let files = list_files(folder);
+        let older_files = list_files(older);
         let found: BTreeSet<String> = files.iter().map(|file| kind_of(file)).collect();
         assert_eq!(Vec::from_iter(found), kinds, "the matrix must know every kind of file");
         let read = |file: &Path| fs::read(folder.join(file)).unwrap();
@@ -64,7 +65,9 @@ impl Case {
                 (Damage::Older, fs::read(&older).unwrap() != content),
             ] {
                 if has_effect {
-                    let (file, sibling, older) = (file.clone(), sibling.clone(), older.clone());
+                    let file = file.clone();
+                    let sibling = sibling.clone();
+                    let older = older.clone();
                     cases.push(Self { file, damage, sibling, older });
                 }
             }
@@ -81,7 +84,8 @@ impl Case {
         fs::create_dir(aside).unwrap();
         let mut moved = Vec::new();
         for (index, file) in self.damaged_files().enumerate() {
-            let (place, original) = (folder.join(file), aside.join(index.to_string()));
+            let place = folder.join(file);
+            let original = aside.join(index.to_string());
             fs::rename(&place, &original).unwrap();
             moved.push((original, place));
         }
@@ -160,7 +164,8 @@ fn kind_of(file: &Path) -> String {
 pub(super) fn list_files(folder: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
-        let (name, path) = (PathBuf::from(entry.file_name()), entry.path());
+        let name = PathBuf::from(entry.file_name());
+        let path = entry.path();
         if path.is_dir() {
             files.extend(list_files(&path).into_iter().map(|file| name.join(file)));
         } else if path.is_file() {
@@ -178,7 +183,8 @@ pub(super) fn copy_tree(from: &Path, to: &Path) {
 
 /// Moves a folder out of a data directory, and links to it. Missing folders are created first.
 pub(super) fn link_to_volume(datadir: &Path, name: &str) {
-    let (folder, volume) = (datadir.join(name), datadir.with_extension(format!("{name}-volume")));
+    let folder = datadir.join(name);
+    let volume = datadir.with_extension(format!("{name}-volume"));
     fs::create_dir_all(&folder).unwrap();
     fs::rename(&folder, &volume).unwrap();
     std::os::unix::fs::symlink(volume, folder).unwrap();

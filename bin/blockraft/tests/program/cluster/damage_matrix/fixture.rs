@@ -56,7 +56,9 @@ impl Fixture {
             answers: Vec::new(),
             older_head: 0,
         };
-        let (first, seed, data) = (fixture.path("first"), fixture.path("seed"), fixture.data());
+        let first = fixture.path("first");
+        let seed = fixture.path("seed");
+        let data = fixture.data();
         fixture.write_genesis();
         let node = fixture.start_with(&first, &["--members", MEMBER]).unwrap();
         fixture.add_blocks(&node);
@@ -207,7 +209,8 @@ impl Fixture {
         ];
         for (nonce, hash) in (0..).zip(&self.transactions) {
             let receipt = self.ask(node, "eth_getTransactionReceipt", vec![json!(hash)]).unwrap();
-            let (number, contract) = (&receipt["blockNumber"], self.key.address().create(nonce));
+            let number = &receipt["blockNumber"];
+            let contract = self.key.address().create(nonce);
             questions.extend([
                 ("eth_getTransactionReceipt", vec![json!(hash)]),
                 ("eth_getBlockByHash", vec![receipt["blockHash"].clone(), json!(true)]),
@@ -226,7 +229,8 @@ impl Fixture {
     /// Returns the errors among the node's answers. Fails for a wrong answer.
     fn errors_of(&self, node: &Node) -> Result<Vec<String>, String> {
         self.runtime.block_on(async {
-            let (client, mut errors) = (client(&node.url), Vec::new());
+            let client = client(&node.url);
+            let mut errors = Vec::new();
             for (method, params, expected) in &self.answers {
                 match call(&client, method, params.clone()).await {
                     Ok(got) if got == *expected => {}

@@ -36,7 +36,8 @@ struct TextDevnet {
 impl TextDevnet {
     fn start(datadir: &std::path::Path) -> Self {
         let port = free_ports(6);
-        let (rpc, raft) = (port.to_string(), (port + 3).to_string());
+        let rpc = port.to_string();
+        let raft = (port + 3).to_string();
         let mut command = blockraft(&["devnet", "--exit-with-parent", "--port", &rpc]);
         command.args(["--raft-port", &raft, "--datadir"]).arg(datadir);
         let mut process = NodeProcess::spawn_graceful(command.stdin(Stdio::piped()));
@@ -110,7 +111,8 @@ impl Builds {
 
     /// Returns the kept outcomes by member in the blocks above `after`, and how many of them are not the builders' own.
     fn kept(&self, after: u64) -> ([u64; 3], u64) {
-        let (mut kept, mut of_followers) = ([0; 3], 0);
+        let mut kept = [0; 3];
+        let mut of_followers = 0;
         for (builder, build) in self.0.range(after + 1..).map(|(_, build)| build) {
             for part in &build.parts {
                 let count = part.kept_count.unwrap();
@@ -128,7 +130,8 @@ async fn example_transaction_from_the_startup_banner_is_executed_by_a_follower()
     let dir = tempfile::tempdir().unwrap();
     let net = TextDevnet::start(dir.path());
     let [send, show] = ["cast send", "blockraft tx"].map(|text| net.lines_with(text).remove(0));
-    let (client, key) = (client(send[3]), send[5].parse::<PrivateKeySigner>().unwrap());
+    let client = client(send[3]);
+    let key = send[5].parse::<PrivateKeySigner>().unwrap();
     let partition = keccak256(key.address())[0];
     let owner = usize::from(partition) * 3 / 256 + 1;
     assert_eq!(net.lines_with(&format!("Node {owner} "))[0][3], "follower", "{}", net.banner);
@@ -170,7 +173,8 @@ async fn example_transaction_from_the_startup_banner_is_executed_by_a_follower()
 async fn every_member_executes_the_transactions_of_its_account_range_and_reports_the_count() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &[]);
-    let (client, mut builds) = (net.nodes[0].client(), Builds::default());
+    let client = net.nodes[0].client();
+    let mut builds = Builds::default();
     let mut nonces = [0; 20];
     let mut next = |sender: usize| {
         nonces[sender] += 1;
@@ -325,7 +329,8 @@ async fn pay_until_all_members_execute(net: &Devnet, leader: u64, nonces: &mut [
 
 /// Waits until exactly these members own partitions and have run parts of a new block.
 async fn wait_for_owners(client: &HttpClient, expected: &BTreeSet<u64>) {
-    let (start, height) = (Instant::now(), block_number(client).await.unwrap());
+    let start = Instant::now();
+    let height = block_number(client).await.unwrap();
     eventually(&format!("{expected:?} own all partitions"), PATIENCE, async || {
         let report = client.cluster_report(None).await.ok()?;
         let owners: BTreeSet<u64> = report.partition_map?.owners.into_iter().collect();
@@ -345,7 +350,8 @@ async fn wait_for_owners(client: &HttpClient, expected: &BTreeSet<u64>) {
 async fn account_partitions_are_reassigned_under_load_when_a_follower_pauses_or_dies() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--load", "60"]);
-    let (leader, follower) = (net.leader, net.leader % 3 + 1);
+    let leader = net.leader;
+    let follower = net.leader % 3 + 1;
     let client = net.node(leader).client();
     let all = BTreeSet::from([1, 2, 3]);
     let others = &all - &BTreeSet::from([follower]);
@@ -372,7 +378,8 @@ async fn account_partitions_are_reassigned_under_load_when_a_follower_pauses_or_
 async fn load_command_sends_the_requested_number_of_successful_transactions() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start_many(1, dir.path(), &["--block-time", "0.1"], &[]);
-    let (client, closed) = (net.nodes[0].client(), format!("http://127.0.0.1:{}", free_ports(1)));
+    let client = net.nodes[0].client();
+    let closed = format!("http://127.0.0.1:{}", free_ports(1));
     let urls = format!("{closed},{}", net.nodes[0].url);
     let load = ["load", "--rpc", &urls, "--tps", "100", "--seconds", "1", "-o", "json"];
     let summary: Value = serde_json::from_str(&output_of(&load).unwrap()).unwrap();

@@ -255,9 +255,10 @@ impl<'a> Simulator<'a> {
             sender.info.nonce = 0;
         }
         block.recorder(&mut self.simulation.state).commit(ran.state);
-        let logs = match block.accesses.is_some() {
-            true => NumberedLogs::of_receipt(ran.result.logs()),
-            false => inspector.0.into_logs(),
+        let logs = if block.accesses.is_some() {
+            NumberedLogs::of_receipt(ran.result.logs())
+        } else {
+            inspector.0.into_logs()
         };
         Ok((ran.result, logs))
     }
@@ -272,9 +273,10 @@ impl<'a> Simulator<'a> {
 
     /// Before EIP-658 a receipt has a state root there.
     fn status(&self, number: u64, is_success: bool) -> RpcResult<Eip658Value> {
-        match self.api.spec().is_byzantium_active_at_block(number) {
-            true => Ok(Eip658Value::Eip658(is_success)),
-            false => self.state_root(number).map(Eip658Value::PostState),
+        if self.api.spec().is_byzantium_active_at_block(number) {
+            Ok(Eip658Value::Eip658(is_success))
+        } else {
+            self.state_root(number).map(Eip658Value::PostState)
         }
     }
 
@@ -287,7 +289,8 @@ impl<'a> Simulator<'a> {
     ) -> RpcResult<Transaction> {
         let sender = call.from.unwrap_or_default();
         let chain_id = self.api.spec().chain_id;
-        let (have, want) = (call.chain_id.unwrap_or(chain_id), chain_id);
+        let have = call.chain_id.unwrap_or(chain_id);
+        let want = chain_id;
         if have != want {
             let text = format!("chainId does not match node's (have={have}, want={want})");
             return Err(RpcError::server(text));

@@ -128,7 +128,8 @@ const NATIVE: &[(&str, Method)] = &[
         Ok(Output::bytes(call.parse::<Address>(0)?.create(call.number(1)? as u64)))
     }),
     ("toContract2", |call| {
-        let (salt, code) = (call.parse::<B256>(1)?, call.parse::<Bytes>(2)?);
+        let salt = call.parse::<B256>(1)?;
+        let code = call.parse::<Bytes>(2)?;
         Ok(Output::bytes(call.parse::<Address>(0)?.create2_from_code(salt, code)))
     }),
 ];
@@ -256,7 +257,8 @@ impl Call<'_, '_> {
 
     /// Returns the slot that the arguments name, as it was before the current instruction.
     fn storage(&self) -> Result<U256> {
-        let (address, slot): (Address, U256) = (self.parse(0)?, self.parse::<B256>(1)?.into());
+        let address: Address = self.parse(0)?;
+        let slot: U256 = self.parse::<B256>(1)?.into();
         let overwritten =
             self.view.borrow().step.overwritten_slot.filter(|(key, _)| *key == (address, slot));
         overwritten.map_or_else(

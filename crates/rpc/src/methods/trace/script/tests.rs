@@ -152,7 +152,8 @@ fn js_tracer_matches_geth_on_failing_instructions() {
     let script = "{ faults: 0, result() { return this.all }, enter() {}, fault() { this.faults++ }, \
         step(log) { this.last = [log.getCost(), log.getError()] }, \
         exit(frame) { this.all = [...this.last, this.faults, frame.getError(), frame.getGasUsed()] } }";
-    let (call, static_call) = ("f1", "fa");
+    let call = "f1";
+    let static_call = "fa";
     for (kind, gas, code, cost, error, is_fault) in [
         (call, 2, "6001", 3, "out of gas", false),
         (call, 4000, "60015f55", 5000, "out of gas", false),

@@ -75,7 +75,8 @@ impl<'js> ScriptTracer<'js> {
                     .map_or_else(|error| error, |message| ctx.throw(message.into_value()))
             })
         };
-        let (result, fault) = (required("result")?, required("fault")?);
+        let result = required("result")?;
+        let fault = required("fault")?;
         if let Some(setup) = optional("setup")? {
             setup.call::<_, ()>((ctx.json_parse(job.settings.to_string())?,))?;
         }
@@ -154,7 +155,8 @@ impl<'js> ScriptTracer<'js> {
     /// Returns the cost of the current instruction if it is an `SSTORE`.
     fn sstore_cost<DB: Database>(&self, context: &EthEvmContext<DB>) -> Option<u64> {
         let view = self.view.borrow();
-        let (journal, prices) = (&context.journaled_state.inner, &context.cfg.gas_params);
+        let journal = &context.journaled_state.inner;
+        let prices = &context.cfg.gas_params;
         let ((address, slot), present_value) = view.step.overwritten_slot?;
         let original_value = journal.state.get(&address)?.storage.get(&slot)?.original_value;
         let values = SStoreResult { original_value, present_value, new_value: view.step.peek(1)? };

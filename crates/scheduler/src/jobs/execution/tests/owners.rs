@@ -22,7 +22,8 @@ fn run_block(
 ) -> (BTreeMap<usize, NodeId>, Micros) {
     let commands = tracker.begin(now, work(4, 9, count));
     let mut commands: VecDeque<_> = commands.into_iter().map(|command| (1, command)).collect();
-    let (mut executors, mut wake) = (BTreeMap::new(), None);
+    let mut executors = BTreeMap::new();
+    let mut wake = None;
     loop {
         let (from, event) = match commands.pop_front() {
             Some((_, Send { to, unit })) => (to, respond(to, &unit)),

@@ -217,7 +217,8 @@ impl Store {
     }
 
     fn stage_snapshot(&self, file: &Path) -> Result<Staged, StorageError> {
-        let (old, generation) = (self.database(), self.next_generation());
+        let old = self.database();
+        let generation = self.next_generation();
         self.discard_download()?;
         generation.create()?;
         let expected = (old.genesis.hash(), old.genesis.options.shards);

@@ -274,7 +274,8 @@ mod tests {
     }
 
     fn root(state: &MemoryState, diffs: &[StateDiff], keys_max: usize) -> B256 {
-        let (mut next, mut roots) = (Some(Changes::new(0, keys_max)), Vec::new());
+        let mut next = Some(Changes::new(0, keys_max));
+        let mut roots = Vec::new();
         while let Some(mut changes) = next {
             diffs.iter().for_each(|diff| changes.add(diff));
             next = changes.following();

@@ -116,7 +116,8 @@ pub(super) fn verify_stream(
     genesis: Option<&ClusterGenesis>,
     meter: &mut Meter<'_>,
 ) -> Result<Verified, StorageError> {
-    let (mut state, mut bytes) = (Some(Vec::new()), 0);
+    let mut state = Some(Vec::new());
+    let mut bytes = 0;
     let mut retain = |part: Part| {
         let Part::State(range) = &part else { return };
         bytes += range.diff.len();
@@ -228,7 +229,8 @@ impl<'a> Verifier<'a> {
         let Plan { genesis, first_block, base, .. } = self.plan;
         let records = BlockRecord::decode_all(&range.records)?;
         for record in &records {
-            let (number, hash) = (record.number(), record.hash());
+            let number = record.number();
+            let hash = record.hash();
             let follows = match self.last {
                 Some(((last, parent), _)) => number == last + 1 && record.parent_hash() == parent,
                 None if base.1 == genesis => {

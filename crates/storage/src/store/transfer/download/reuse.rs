@@ -46,7 +46,8 @@ impl Store {
         base: u64,
         limit: Reuse,
     ) -> Result<DownloadPlan, TransferError> {
-        let (summary, genesis) = (source.summary()?, self.genesis());
+        let summary = source.summary()?;
+        let genesis = self.genesis();
         let genesis = (genesis.header.number, genesis.hash());
         let base = source.block_id(base.max(summary.oldest_state))?;
         // Older blocks are fetched after the transfer.
@@ -126,8 +127,8 @@ impl Store {
             let own = database.chain.hash(number).ok().flatten();
             Ok::<_, TransferError>(own.zip(source.block_hash(number)?))
         };
-        let (mut low, mut high) =
-            (database.genesis.header.number, self.persisted_head().min(summary.head));
+        let mut low = database.genesis.header.number;
+        let mut high = self.persisted_head().min(summary.head);
         // The last block is tried first, because it is usually common. Pruned blocks lie below common ones.
         let mut probe = high;
         while low < high {
@@ -147,7 +148,8 @@ impl Store {
         (number, hash): BlockId,
         proceed: &dyn Fn() -> Result<(), TransferError>,
     ) -> Result<(), TransferError> {
-        let (database, next) = (self.database(), self.next_generation());
+        let database = self.database();
+        let next = self.next_generation();
         let writer = database.writer.lock();
         let has_states = reuse == Reuse::State;
         if database.chain.hash(number)? != Some(hash)
