@@ -297,7 +297,10 @@ fn relate(
     let differs = Relation::Differs { number: theirs.number.min(now.number) };
 
     // The entries of a reused term may differ in a setting or in the pool, which points omit.
-    if own.leaderships.zip(report.leaderships).is_some_and(|(own, other)| own.contradicts(other)) {
+    // Nor do points show a block with a wrong root once it is unwound.
+    if let Some((own, other)) = own.leaderships.zip(report.leaderships)
+        && (own.contradicts(other) || own.has_applied_wrong_root(now.index, other))
+    {
         return differs;
     }
 

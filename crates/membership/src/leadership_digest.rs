@@ -18,17 +18,21 @@ pub struct LeadershipDigest {
     /// The checksum of the state on which the last leadership has begun.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     checksum: Option<u64>,
+    /// The index of the last block of that leadership that was rejected for its state root.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    wrong_root_at: Option<u64>,
 }
 
 impl LeadershipDigest {
     /// Returns the digest of a table, unless that is empty.
     pub fn of(leaderships: &Leaderships) -> Option<Self> {
-        let Leadership { term, checksum, .. } = *leaderships.last()?;
+        let Leadership { term, checksum, ref wrong_roots, .. } = *leaderships.last()?;
         let terms = term.saturating_sub(TERM_COUNT - 1)..=term;
         let recent = terms.filter_map(|term| leaderships.of_term(term));
         Some(Self {
             term,
             checksum,
+            wrong_root_at: wrong_roots.last().copied(),
             ids: recent.fold(0, |ids: u64, it| ids.rotate_left(7) ^ it.id),
         })
     }
@@ -38,6 +42,16 @@ impl LeadershipDigest {
         let checksums = self.checksum.zip(other.checksum);
         self.term == other.term
             && (self.ids != other.ids || checksums.is_some_and(|(own, other)| own != other))
+    }
+
+    /// Returns whether this state has applied a block that `other` has rejected for its root.
+    /// `index` is an entry that it had applied before its digest was taken.
+    pub(crate) fn has_applied_wrong_root(self, index: u64, other: Self) -> bool {
+        // A store publishes an entry's index before its settings, so the digest may still lack the
+        // entry at `index`.
+        self.term == other.term
+            && self.wrong_root_at < other.wrong_root_at
+            && other.wrong_root_at < Some(index)
     }
 }
 
@@ -82,6 +96,38 @@ mod tests {
             let expected = if differs { Continuity::Broken } else { Continuity::Proven };
             assert_eq!(log(other).continuity_with(log(own)), expected, "{other:?}");
         }
+    }
+
+    #[test]
+    fn applied_wrong_root_shows_to_its_member_and_from_the_next_leadership_on_to_all() {
+        // The rejections are in the first leadership. The second one begins at index 20.
+        let digest = |wrong_roots: &[u64], index| {
+            let mut table = table(1, b"a", 1);
+            for at in wrong_roots {
+                table.record_wrong_root(*at);
+            }
+            if index >= start(2).index {
+                table.record(None, start(2), 2);
+                table.record_state(start(2).index, 0);
+            }
+            LeadershipDigest::of(&table).unwrap()
+        };
+        for (claim, own, other, index, expected) in [
+            ("both have rejected it", &[13][..], &[13][..], 15, false),
+            ("it has not reached the block", &[], &[13], 12, false),
+            ("it is storing the rejection", &[], &[13], 13, false),
+            ("it has not reached the second block", &[13], &[13, 16], 15, false),
+            ("only it has rejected the block", &[13], &[], 15, false),
+            ("it has applied the block", &[], &[13], 14, true),
+            ("it has applied the second block", &[13], &[13, 16], 17, true),
+        ] {
+            let (own, other) = (digest(own, index), digest(other, index));
+            assert_eq!(own.has_applied_wrong_root(index, other), expected, "{claim}");
+            assert!(!own.contradicts(other), "{claim}");
+        }
+        assert!(digest(&[], 20).contradicts(digest(&[13], 20)));
+        assert!(!digest(&[13], 20).contradicts(digest(&[13], 20)));
+        assert!(!digest(&[], 20).has_applied_wrong_root(20, digest(&[13], 15)));
     }
 
     #[test]

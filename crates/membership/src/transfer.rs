@@ -19,7 +19,8 @@ pub struct AppliedLog<'a> {
 pub enum Continuity {
     /// It has.
     Proven,
-    /// It comes from a log that lacks some of them.
+    /// It comes from a log that lacks some of them, or only one of the two states has rejected the
+    /// block of such an entry.
     Broken,
     /// The leaderships do not show it, usually because the member's position is from before they were recorded.
     Unknown,
@@ -74,6 +75,9 @@ impl AppliedLog<'_> {
             let is_evicted = self.leaderships.may_have_evicted(latest.term);
             return if is_evicted { Continuity::Unknown } else { Continuity::Broken };
         };
+        if shared.wrong_roots_up_to(position.index) != latest.wrong_roots {
+            return Continuity::Broken;
+        }
         if position.term != shared.term {
             return Continuity::Unknown;
         }
@@ -102,7 +106,7 @@ impl PulledComparison {
     pub fn retirement_cause(&self) -> Option<RetirementCause> {
         match (self.continuity, self.head) {
             (Continuity::Broken, _) => Some(RetirementCause::Diverged),
-            // Equal logs give different chains if a leader has applied its own invalid block.
+            // Only an unwind replaces a head, even if the tables show no difference.
             (_, HeadStatus::Replaced) if !self.can_unwind => Some(RetirementCause::Diverged),
             (Continuity::Proven, _) | (_, HeadStatus::Continued) => {
                 self.lacks_history.then_some(RetirementCause::History)
@@ -130,6 +134,7 @@ mod tests {
 
     /// Applies a log in which a digit is the first entry of the next term, with that id. A `-` is such an entry without an id,
     /// a letter records an id within a term, and a `.` is any other entry.
+    /// A `!` is a block that is rejected for its root.
     fn apply(log: &str) -> (Leaderships, Option<LogPosition>) {
         let mut leaderships = Leaderships::default();
         let mut applied = None::<LogPosition>;
@@ -139,6 +144,8 @@ mod tests {
             let position = LogPosition { term, leader: 0, index };
             if entry.is_ascii_alphanumeric() {
                 leaderships.record(applied, position, entry.into());
+            } else if entry == b'!' {
+                leaderships.record_wrong_root(index);
             }
             applied = Some(position);
         }
@@ -171,6 +178,16 @@ mod tests {
             ("a leader without an id", "1.-.", "1.-..2", Unknown),
             ("a leadership whose end is not recorded", "1..", "1..-..2", Unknown),
             ("a pulled state that is behind", "1.2.", "1.", Unknown),
+            ("a wrong root that both have rejected", "1.!", "1.!.2.", Proven),
+            ("a wrong root after the member's position", "1.", "1.!.", Proven),
+            ("a second wrong root after the member's position", "1!.", "1!.!", Proven),
+            ("a wrong root in a later leadership", "1..", "1..2!", Proven),
+            ("a wrong root that the member has just applied", "1..", "1.!.", Broken),
+            ("a wrong root that the member has applied earlier", "1...", "1!..2.", Broken),
+            ("a second wrong root that the member has applied", "1!..", "1!!..", Broken),
+            ("a wrong root that the donor has applied", "1.!", "1....", Broken),
+            ("a wrong root of a leader without an id", "1.-.", "1.-!.", Broken),
+            ("a wrong root before the upgrade", "-.", "-!a..", Unknown),
         ] {
             assert_eq!(continuity(own, pulled), expected, "{claim}");
         }

@@ -5,13 +5,20 @@
 //!
 //! Raft can also append the entries of one such leader to those of the other, whose id then stands
 //! for both. Each leadership therefore begins with a checksum of the state that blocks do not show.
+//!
+//! A leader does not verify the root of its own block, so it applies a block that the other members
+//! reject. Each leadership lists those rejections, because an unwind can hide the different heads.
 
 use crate::{LogPosition, limits::LEADERSHIP_COUNT_MAX};
 use alloy_primitives::keccak256;
 use serde::{Deserialize, Serialize};
 
+/// The number of rejections that a leadership lists. Members compare the lists, so it must never
+/// change.
+const WRONG_ROOT_COUNT_MAX: usize = 64;
+
 /// The entries of one leader in one term.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Leadership {
     /// The term.
@@ -31,6 +38,10 @@ pub struct Leadership {
     /// any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings_checksum: Option<u64>,
+    /// The ascending indexes of the entries since `first_index` whose block was rejected for its
+    /// state root.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub wrong_roots: Vec<u64>,
 }
 
 impl Leadership {
@@ -39,6 +50,11 @@ impl Leadership {
     pub fn matches(&self, other: &Self) -> bool {
         self.id == other.id
             && self.checksum.zip(other.checksum).is_none_or(|(own, other)| own == other)
+    }
+
+    /// Returns the part of [`Self::wrong_roots`] up to and including `index`.
+    pub fn wrong_roots_up_to(&self, index: u64) -> &[u64] {
+        &self.wrong_roots[..self.wrong_roots.partition_point(|it| *it <= index)]
     }
 }
 
@@ -66,6 +82,7 @@ impl Leaderships {
             last_index: None,
             checksum: None,
             settings_checksum: None,
+            wrong_roots: Vec::new(),
         });
     }
 
@@ -75,9 +92,11 @@ impl Leaderships {
         if let [.., previous, last] = self.0.as_mut_slice()
             && last.first_index == index
         {
-            let settings =
-                combine(previous.checksum, previous.settings_checksum.unwrap_or_default(), &[]);
-            last.checksum = Some(combine(Some(settings), state, &[]));
+            let settings = previous.settings_checksum.unwrap_or_default();
+            let wrong_roots: Vec<u8> =
+                previous.wrong_roots.iter().flat_map(|it| it.to_be_bytes()).collect();
+            let earlier = combine(previous.checksum, settings, &wrong_roots);
+            last.checksum = Some(combine(Some(earlier), state, &[]));
         }
     }
 
@@ -85,6 +104,18 @@ impl Leaderships {
     pub fn record_settings(&mut self, index: u64, entry: &[u8]) {
         if let Some(last) = self.0.last_mut() {
             last.settings_checksum = Some(combine(last.settings_checksum, index, entry));
+        }
+    }
+
+    /// Adds the rejection of the block at `index` for its state root to the most recent leadership.
+    /// Returns whether the table has changed.
+    pub fn record_wrong_root(&mut self, index: u64) -> bool {
+        match self.0.last_mut() {
+            Some(last) if last.wrong_roots.len() < WRONG_ROOT_COUNT_MAX => {
+                last.wrong_roots.push(index);
+                true
+            }
+            _ => false,
         }
     }
 
@@ -132,8 +163,19 @@ mod tests {
         table.record(None, at(1, 3), 70);
         table.record(Some(at(1, 3)), at(1, 4), 71);
         table.record(Some(at(1, 8)), at(4, 9), 72);
-        let json = r#"[{"term":1,"id":70,"firstIndex":3,"lastIndex":8},{"term":4,"id":72,"firstIndex":9}]"#;
+        table.record_wrong_root(11);
+        let json = r#"[{"term":1,"id":70,"firstIndex":3,"lastIndex":8},{"term":4,"id":72,"firstIndex":9,"wrongRoots":[11]}]"#;
         assert_eq!(serde_json::to_string(&table).unwrap(), json);
         assert_eq!(serde_json::from_str::<Leaderships>(json).unwrap(), table);
+    }
+
+    #[test]
+    fn wrong_roots_are_recorded_only_in_a_leadership_and_up_to_the_limit() {
+        let mut table = Leaderships::default();
+        assert!(!table.record_wrong_root(1));
+        table.record(None, LogPosition { term: 1, leader: 0, index: 2 }, 70);
+        let recorded = (3..1000).filter(|index| table.record_wrong_root(*index)).count();
+        assert_eq!(recorded, WRONG_ROOT_COUNT_MAX);
+        assert_eq!(table.last().unwrap().wrong_roots_up_to(4), [3, 4]);
     }
 }

@@ -214,6 +214,9 @@ impl Append {
     /// verified the parent's root, so that every member with a correct state rejects the block.
     ///
     /// Returns `None` for a block from outside the cluster. Its root was verified before it was proposed, so this member is wrong.
+    ///
+    /// The step records the rejection in the leaderships, which tells this member's state from that
+    /// of a leader that has applied the block.
     pub fn rejection(
         &self,
         chain: &impl ChainView,
@@ -221,14 +224,17 @@ impl Append {
     ) -> Result<Option<Update>, ReplicaError> {
         let fault = BlockFault::WrongRoot { got: root, expected: self.header().state_root };
         let rejection = Rejection::invalid(self.header(), fault);
-        match &self.body {
-            Body::Own(_) => Ok(Some(Update::rejection(self.position, rejection))),
+        let update = match &self.body {
+            Body::Own(_) => Update::rejection(self.position, rejection),
             Body::Instant(entry) => {
-                instant::admit_instead(chain, self.position, entry.batch.clone(), rejection)
-                    .map(Some)
+                instant::admit_instead(chain, self.position, entry.batch.clone(), rejection)?
             }
-            Body::Payload(_) | Body::Restored(_) => Ok(None),
-        }
+            Body::Payload(_) | Body::Restored(_) => return Ok(None),
+        };
+        // The record keeps its index, so that blocks and settings in flight stay valid.
+        let mut record = chain.settings().record().clone();
+        let is_recorded = record.leaderships.record_wrong_root(self.position.index);
+        Ok(Some(Update { settings: is_recorded.then(|| Arc::new(record)), ..update }))
     }
 
     /// Applies the block to the pool.

@@ -178,6 +178,38 @@ fn members_with_equal_points_differ_if_a_term_had_two_leaders() {
 }
 
 #[test]
+fn member_that_has_applied_a_wrong_root_differs_although_the_points_are_equal_again() {
+    let digest = |wrong_root_at: Option<u64>| {
+        let mut leaderships = Leaderships::default();
+        leaderships.record(None, LogPosition { term: 1, leader: 0, index: 1 }, 1);
+        if let Some(index) = wrong_root_at {
+            leaderships.record_wrong_root(index);
+        }
+        LeadershipDigest::of(&leaderships)
+    };
+    for (claim, own, other, expected) in [
+        ("both have rejected it", Some(5), Some(5), Same),
+        ("lagging", None, Some(10), Same),
+        ("the peer has applied it", Some(5), None, Same),
+        ("this member has applied it", None, Some(5), Differs),
+    ] {
+        let (replica, mut comparison) = (running(b'a', 9), Comparison::default());
+        let stored = replica.point(9);
+        let query = comparison.query(stored);
+        let report = ChainReport { leaderships: digest(other), ..replica.report(&stored, true) };
+        let chain = LocalChain {
+            journal: &mut replica.journal(),
+            stored,
+            hash_at_peer_head: Some(stored.hash),
+            can_unwind: true,
+            leaderships: digest(own),
+        };
+        comparison.observe(&view(&[]), 3, query, report, chain);
+        assert_eq!(comparison.state_relations()[&3], expected, "{claim}");
+    }
+}
+
+#[test]
 fn witness_with_the_leaders_point_but_other_leaderships_condemns_nothing() {
     let digest = |id| {
         let mut leaderships = Leaderships::default();

@@ -135,6 +135,7 @@ fn cluster_recovers_in_rare_regression_scenarios() {
         (4191, "a member that already has a disputed block needs another transfer"),
         (7122, "the leader has joined after the quarantine began"),
         (8491, "unwinds remove a wrong root, and the admissions that differed because of it"),
+        (8876, "a leader that has applied its wrong root returns by a transfer after an unwind"),
     ] {
         assert_eq!(run_recovery(seed, None).violation, None, "{scenario}");
     }
