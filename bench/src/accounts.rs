@@ -40,7 +40,8 @@ pub(crate) fn stress_accounts(count: usize) -> Vec<PrivateKeySigner> {
         .collect()
 }
 
-/// `count` senders: the mnemonic's as far as genesis files fund them, then those of the stress rule.
+/// `count` senders: the mnemonic's as far as genesis files fund them, then those of the stress
+/// rule.
 pub(crate) fn senders(count: usize) -> Vec<PrivateKeySigner> {
     let mut senders = dev_accounts(count.min(DEV_ACCOUNT_COUNT));
     senders.extend(stress_accounts(count.saturating_sub(DEV_ACCOUNT_COUNT)));

@@ -1,5 +1,5 @@
-//! `blockraft-bench address`: the latency that the cluster address adds, and the wait of a request and of a subscription when its
-//! member fails.
+//! `blockraft-bench address`: the latency that the cluster address adds, and the wait of a request
+//! and of a subscription when its member fails.
 
 use crate::{
     cluster::{Cluster, ClusterPlan},
@@ -40,7 +40,8 @@ const WATCH_TIME: Duration = Duration::from_secs(1);
 /// Options of the measurement.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct AddressArgs {
-    /// Rounds, in each of which the member behind the address gets SIGKILL and SIGSTOP, under a request and under a subscription.
+    /// Rounds, in each of which the member behind the address gets SIGKILL and SIGSTOP, under a
+    /// request and under a subscription.
     #[arg(long, default_value_t = 6, value_parser = value_parser!(u32).range(1..))]
     rounds: u32,
     /// Reads through the address, which alternate with as many at its member.
@@ -181,8 +182,9 @@ async fn measure(args: &AddressArgs, dir: &Path, format: Format) -> anyhow::Resu
     Ok(report)
 }
 
-/// Signals the serving member, and returns the longest wait of the next requests. These poll a filter of that member, which takes
-/// the most steps: a change of member, a read barrier and a change of the filter's owner.
+/// Signals the serving member, and returns the longest wait of the next requests. These poll a
+/// filter of that member, which takes the most steps: a change of member, a read barrier and a
+/// change of the filter's owner.
 async fn fail_member(
     cluster: &mut Cluster,
     client: &mut Client,
@@ -204,7 +206,8 @@ async fn fail_member(
     Ok(longest_ms)
 }
 
-/// Signals the serving member, and returns the longest time between two heads of a subscription. Fails on a gap or a repeat.
+/// Signals the serving member, and returns the longest time between two heads of a subscription.
+/// Fails on a gap or a repeat.
 async fn interrupt_subscription(
     cluster: &mut Cluster,
     client: &mut Client,

@@ -1,4 +1,5 @@
-//! `blockraft-bench age`: the same load on a chain and on one that is ten times as old, and ten times as large.
+//! `blockraft-bench age`: the same load on a chain and on one that is ten times as old, and ten
+//! times as large.
 
 mod fill;
 mod node;
@@ -40,8 +41,8 @@ pub(crate) struct AgeArgs {
     /// Transfers of the old chain, among the same accounts. The young one has a tenth.
     #[arg(long, default_value_t = 10_000_000, default_value_if("short", "true", "200000"), value_parser = clap::value_parser!(u64).range(100_000..))]
     age: u64,
-    /// Accounts of the large chain, which also has half as many slots in one contract. The small one has a tenth. Filling
-    /// takes 200 bytes of memory for each.
+    /// Accounts of the large chain, which also has half as many slots in one contract. The small
+    /// one has a tenth. Filling takes 200 bytes of memory for each.
     #[arg(long, default_value_t = 2_000_000, default_value_if("short", "true", "100000"), value_parser = clap::value_parser!(u64).range(10_000..))]
     accounts: u64,
     /// Transfers of each load.
@@ -56,7 +57,8 @@ pub(crate) struct AgeArgs {
     /// The limit of the trie in the last run on the large chain, MiB.
     #[arg(long, default_value_t = 256, default_value_if("short", "true", "8"))]
     trie_memory: u32,
-    /// Small sizes, for half a minute. Times are printed, but only sizes on disk decide the exit code.
+    /// Small sizes, for half a minute. Times are printed, but only sizes on disk decide the exit
+    /// code.
     #[arg(long)]
     short: bool,
     /// The node's port; Raft takes the one a hundred above.
@@ -187,7 +189,8 @@ pub(crate) async fn run(args: &AgeArgs, format: Format) -> anyhow::Result<bool> 
 }
 
 impl Bench<'_> {
-    /// Measures the young and the old chain alternately, so that changes in machine speed affect both.
+    /// Measures the young and the old chain alternately, so that changes in machine speed affect
+    /// both.
     async fn aged(&self) -> anyhow::Result<[Aged; 2]> {
         let age = self.args.age;
         let mut chains = [self.fill_aged(age / 10).await?, self.fill_aged(age).await?];
@@ -234,7 +237,8 @@ impl Bench<'_> {
         Ok((Chain { plan, accounts: ACCOUNT_COUNT, sent: 0 }, aged))
     }
 
-    /// Measures the small and the large chain alternately. A load doubles the small chain, so it is refilled for each repetition.
+    /// Measures the small and the large chain alternately. A load doubles the small chain, so it is
+    /// refilled for each repetition.
     async fn grown(&self) -> anyhow::Result<[Grown; 2]> {
         let [mut small, mut large] = [Grown::default(), Grown::default()];
         let mut large_chain = self.fill_grown(self.args.accounts, &mut large).await?;
@@ -279,7 +283,8 @@ impl Bench<'_> {
         Ok(node)
     }
 
-    /// Measures a proof, starts, backups and memory, beginning with a node that has just taken its loads.
+    /// Measures a proof, starts, backups and memory, beginning with a node that has just taken its
+    /// loads.
     async fn examine(
         &self,
         chain: &mut Chain,
@@ -320,7 +325,8 @@ impl Bench<'_> {
         self.format.note(format_args!("repetition {repetition} of {}: {name}", self.args.repeats));
     }
 
-    /// Returns the bytes that an empty block occupies permanently. Its state history is pruned according to `--history`.
+    /// Returns the bytes that an empty block occupies permanently. Its state history is pruned
+    /// according to `--history`.
     fn empty_block_bytes(&self) -> anyhow::Result<f64> {
         let (plan, mut filler) = self.begin("empty-blocks")?;
         let before = stored_bytes(&plan.datadir)?.0;
@@ -341,7 +347,8 @@ impl Bench<'_> {
         Ok((plan, Filler::new(&self.genesis, self.format)))
     }
 
-    /// Generates a chain's next load. Senders are used round-robin, and `to` gives the number of each transfer's recipient.
+    /// Generates a chain's next load. Senders are used round-robin, and `to` gives the number of
+    /// each transfer's recipient.
     fn transfers(
         &self,
         chain: &mut Chain,

@@ -1,4 +1,5 @@
-//! `blockraft-bench catch-up`: the bytes that an archive replica receives after it has missed blocks and the log was cut.
+//! `blockraft-bench catch-up`: the bytes that an archive replica receives after it has missed
+//! blocks and the log was cut.
 
 use crate::{
     accounts::dev_accounts,
@@ -25,7 +26,8 @@ use std::{
 
 /// The largest share of the state that the replica may receive, percent.
 const RECEIVED_PERCENT_MAX: f64 = 5.0;
-/// Blocks that the replica has before it leaves. They are below the voter's history when it returns.
+/// Blocks that the replica has before it leaves. They are below the voter's history when it
+/// returns.
 const EARLY_BLOCK_COUNT: u64 = 30;
 /// How long a step that reads the whole state may take.
 const STATE_READ_WITHIN: Duration = Duration::from_secs(900);

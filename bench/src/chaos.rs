@@ -1,7 +1,8 @@
-//! `blockraft-bench chaos`: real processes under load, with crashes, pauses, partitions, delays, bad disks, clock jumps,
-//! restarts and a rolling upgrade, several at once, combined with pruning, replicas and backups (`features.rs`). Afterwards the
-//! chain is compared with what clients were told, and every member with the others. Then come the
-//! events that Raft's guarantees do not cover (`mistakes.rs`).
+//! `blockraft-bench chaos`: real processes under load, with crashes, pauses, partitions, delays,
+//! bad disks, clock jumps, restarts and a rolling upgrade, several at once, combined with pruning,
+//! replicas and backups (`features.rs`). Afterwards the chain is compared with what clients were
+//! told, and every member with the others. Then come the events that Raft's guarantees do not cover
+//! (`mistakes.rs`).
 
 mod backups;
 mod clocks;
@@ -71,7 +72,8 @@ pub(crate) struct ChaosArgs {
     /// Continues beyond `--minutes` until this many faults have been injected.
     #[arg(long, default_value_t = 0)]
     faults: usize,
-    /// Puts the members on ext4 images, and makes about half of the faults power cuts, which drop unflushed writes. Needs root.
+    /// Puts the members on ext4 images, and makes about half of the faults power cuts, which drop
+    /// unflushed writes. Needs root.
     #[arg(long)]
     power_cuts: bool,
     /// Voters of the cluster. The seed adds one or two read replicas.
@@ -86,11 +88,13 @@ pub(crate) struct ChaosArgs {
     /// The `blockraft` program; the one beside this program when absent.
     #[arg(long)]
     bin: Option<PathBuf>,
-    /// An older `blockraft` program. The cluster starts with it and is upgraded member by member, among the first faults.
+    /// An older `blockraft` program. The cluster starts with it and is upgraded member by member,
+    /// among the first faults.
     #[arg(long, value_name = "BIN")]
     upgrade_from: Option<PathBuf>,
-    /// Rounds after the load, each with reverts if the seed has them, a data directory that comes back older, a flipped bit and, with `--upgrade-from`, a
-    /// member that goes back to that program.
+    /// Rounds after the load, each with reverts if the seed has them, a data directory that comes
+    /// back older, a flipped bit and, with `--upgrade-from`, a member that goes back to that
+    /// program.
     #[arg(long, default_value_t = 1)]
     mistakes: u64,
     /// Runs with block time 0 instead of 100 ms. The cluster then follows no other chain.
@@ -251,7 +255,8 @@ async fn keep_emitting_logs(endpoint: Endpoint) {
     }
 }
 
-/// Starts the cluster behind its proxies, with disks and clocks of its own where this machine allows.
+/// Starts the cluster behind its proxies, with disks and clocks of its own where this machine
+/// allows.
 async fn start(
     args: &ChaosArgs,
     scenario: &Scenario,
@@ -287,7 +292,8 @@ async fn start(
     };
     let raft = args.port + RAFT_PORT_OFFSET;
     let proxies = Proxies::open(count, raft + PROXY_PORT_OFFSET, raft).await?;
-    // Members of an older release cannot pull the state, so their log is short only after the upgrade.
+    // Members of an older release cannot pull the state, so their log is short only after the
+    // upgrade.
     let log = if args.upgrade_from.is_none() { short_log(args) } else { Vec::new() };
     let env = |id: u64| {
         // Such a member gets its retention with its upgrade.
@@ -338,7 +344,8 @@ async fn start(
     Ok((injector, upstream))
 }
 
-/// Variables for a log of a few seconds, so that a member with an empty disk needs a transfer; none if `--setting` bounds the log.
+/// Variables for a log of a few seconds, so that a member with an empty disk needs a transfer; none
+/// if `--setting` bounds the log.
 fn short_log(args: &ChaosArgs) -> Environment {
     let is_set = args.setting.iter().any(|line| line.contains("-entries"));
     let short =

@@ -72,13 +72,15 @@ pub(crate) struct ClusterPlan<'a> {
     pub(crate) count: u16,
     /// RPC port of the first one.
     pub(crate) port: u16,
-    /// The port of the first member's Raft proxy, if any. Other members connect to it instead of the Raft port.
+    /// The port of the first member's Raft proxy, if any. Other members connect to it instead of
+    /// the Raft port.
     pub(crate) raft_proxy: Option<u16>,
     /// Additional environment of each member; may be empty.
     pub(crate) env: Vec<Environment>,
     /// More lines for every member's `node.toml`.
     pub(crate) settings: &'a str,
-    /// Files that each member's process writes its id to before it becomes a node: how it enters a cgroup.
+    /// Files that each member's process writes its id to before it becomes a node: how it enters a
+    /// cgroup.
     pub(crate) join: Vec<Vec<PathBuf>>,
 }
 
@@ -193,7 +195,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts a member that may exit on its own. It does not count as running, and is killed when the returned process is dropped.
+    /// Starts a member that may exit on its own. It does not count as running, and is killed when
+    /// the returned process is dropped.
     pub(crate) fn start_unsupervised(&mut self, id: u64) -> anyhow::Result<Process> {
         self.start_member(id)?;
         Ok(self.member(id).process.take().expect("it was just started"))

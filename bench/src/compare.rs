@@ -1,5 +1,5 @@
-//! `blockraft-bench compare-anvil`: sends one workload to BlockRaFT and anvil alternately and reports the ratios. Hardhat's node is
-//! included if it is given.
+//! `blockraft-bench compare-anvil`: sends one workload to BlockRaFT and anvil alternately and
+//! reports the ratios. Hardhat's node is included if it is given.
 
 use crate::{
     accounts::{DEV_ACCOUNT_COUNT, DEV_MNEMONIC},
@@ -25,12 +25,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Block gas limit on both sides. anvil's default of 30 million holds only 1,428 transfers and would be the bottleneck.
+/// Block gas limit on both sides. anvil's default of 30 million holds only 1,428 transfers and
+/// would be the bottleneck.
 const GAS_LIMIT: u64 = 1_000_000_000;
 /// Receipts that are read after a run. anvil needs minutes for all of them.
 const RECEIPT_SAMPLE: usize = 200;
 
-/// Transactions per block when the floors are measured. It is below one second of load, so that a block of any workload fits.
+/// Transactions per block when the floors are measured. It is below one second of load, so that a
+/// block of any workload fits.
 const FLOORS_BLOCK: usize = 10_000;
 
 /// How long a cluster may take to elect its first leader.
@@ -55,7 +57,8 @@ pub(crate) struct PeerArgs {
     /// The anvil program (npm package `@foundry-rs/anvil`).
     #[arg(long, default_value = "anvil")]
     anvil: PathBuf,
-    /// The Hardhat program of a project (`node_modules/.bin/hardhat`); its node is left out when absent.
+    /// The Hardhat program of a project (`node_modules/.bin/hardhat`); its node is left out when
+    /// absent.
     #[arg(long)]
     hardhat: Option<PathBuf>,
     /// The `blockraft` program; the one beside this program when absent.
@@ -64,15 +67,15 @@ pub(crate) struct PeerArgs {
     /// Runs of each.
     #[arg(long, default_value_t = 3)]
     runs: u32,
-    /// Nodes of ours, on this machine: 1 is `blockraft dev`, more a `blockraft devnet`. Several are measured
-    /// alternately.
+    /// Nodes of ours, on this machine: 1 is `blockraft dev`, more a `blockraft devnet`. Several are
+    /// measured alternately.
     #[arg(long, value_delimiter = ',', default_values_t = [1])]
     nodes: Vec<u16>,
     /// Seconds between blocks on both sides. anvil's other mode makes a block a transaction.
     #[arg(long, default_value_t = 1.0)]
     block_time: f64,
-    /// Ways of sending, each CONNECTIONSxBATCH and a row of its own: `1x1,20x1,8x100` is a wallet, many of them, and a load
-    /// generator. `--connections` and `--batch` when absent.
+    /// Ways of sending, each CONNECTIONSxBATCH and a row of its own: `1x1,20x1,8x100` is a wallet,
+    /// many of them, and a load generator. `--connections` and `--batch` when absent.
     #[arg(long, value_delimiter = ',', conflicts_with_all = ["connections", "batch"])]
     sending: Vec<Sending>,
     /// More arguments for `blockraft dev` and `devnet`.
@@ -265,7 +268,8 @@ fn anvil_command(args: &PeerArgs) -> Command {
     command
 }
 
-/// Hardhat's node with the same chain. Its settings come from a file, and it runs in the folder of its project alone.
+/// Hardhat's node with the same chain. Its settings come from a file, and it runs in the folder of
+/// its project alone.
 fn hardhat_command(args: &PeerArgs, dir: &Path) -> anyhow::Result<Option<Command>> {
     let Some(program) = &args.hardhat else { return Ok(None) };
     let program = program.canonicalize().with_context(|| program.display().to_string())?;
@@ -323,7 +327,8 @@ async fn run_one(
     Ok(report)
 }
 
-/// Waits until the cluster has elected a leader, so that the election is not part of the measurement.
+/// Waits until the cluster has elected a leader, so that the election is not part of the
+/// measurement.
 async fn wait_for_leader(endpoints: &[Endpoint]) -> anyhow::Result<()> {
     let until = Instant::now() + LEADER_WITHIN;
     for endpoint in endpoints {

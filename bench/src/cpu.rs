@@ -20,8 +20,8 @@ pub(crate) fn process_cpu_ms(pid: u32) -> anyhow::Result<u64> {
     cpu_ms(&stat).with_context(|| format!("{path} does not have the format described in proc(5)"))
 }
 
-/// Returns the CPU time of a process in milliseconds, without the steps of [`process_cpu_ms`]. `None` if the process has ended, or
-/// the system has no such clock.
+/// Returns the CPU time of a process in milliseconds, without the steps of [`process_cpu_ms`].
+/// `None` if the process has ended, or the system has no such clock.
 pub(crate) fn precise_cpu_ms(pid: u32) -> Option<f64> {
     #[cfg(target_os = "linux")]
     let clock = ClockId::pid_cpu_clock_id(nix::unistd::Pid::from_raw(pid as i32)).ok();
@@ -75,7 +75,8 @@ mod tests {
         let before = clock_ms();
         let reading = process_cpu_ms(pid).unwrap();
         let after = clock_ms();
-        // User time and system time are each rounded down to a tick, and either source may lag by a scheduler tick.
+        // User time and system time are each rounded down to a tick, and either source may lag by a
+        // scheduler tick.
         let expected = before - 5 * TICK_MS..=after + 5 * TICK_MS;
         assert!(expected.contains(&reading), "{reading} ms, expected {expected:?}");
         assert!(process_cpu_ms(u32::MAX).is_err());

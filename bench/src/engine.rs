@@ -1,8 +1,10 @@
-//! `blockraft-bench engine`: the block engine against a plain loop over revm, as ratios taken in one run.
+//! `blockraft-bench engine`: the block engine against a plain loop over revm, as ratios taken in
+//! one run.
 //!
-//! Both sides run the same transactions on the same in-memory state, alternately. Each ratio compares two adjacent runs. A row is
-//! judged by the median of its ratios, or by the minimum of its absolute values. Single-threaded work is measured in CPU time of
-//! that thread. Multi-threaded work is measured in wall time, which requires one idle core per thread.
+//! Both sides run the same transactions on the same in-memory state, alternately. Each ratio
+//! compares two adjacent runs. A row is judged by the median of its ratios, or by the minimum of
+//! its absolute values. Single-threaded work is measured in CPU time of that thread. Multi-threaded
+//! work is measured in wall time, which requires one idle core per thread.
 
 mod amsterdam;
 mod mainnet;
@@ -28,8 +30,8 @@ pub(crate) struct EngineArgs {
     /// Only these groups of rows; all when absent.
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Group>,
-    /// Pack or folder of real blocks with their pre-states; `mainnet-blocks.tar.zst` in the folder that
-    /// `BLOCKRAFT_FIXTURES` names when absent.
+    /// Pack or folder of real blocks with their pre-states; `mainnet-blocks.tar.zst` in the folder
+    /// that `BLOCKRAFT_FIXTURES` names when absent.
     #[arg(long)]
     mainnet: Option<PathBuf>,
     /// The `blockraft` program, which replays real blocks; the one beside this program when absent.

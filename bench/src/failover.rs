@@ -1,4 +1,5 @@
-//! `blockraft-bench failover`: repeatedly kills the leader under load, and checks that no acknowledged transaction is lost.
+//! `blockraft-bench failover`: repeatedly kills the leader under load, and checks that no
+//! acknowledged transaction is lost.
 
 mod report;
 
@@ -16,8 +17,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Timeout of a single step, after which the run is aborted. It is far above the limit for a round, so that a slow round is
-/// measured and not cut off.
+/// Timeout of a single step, after which the run is aborted. It is far above the limit for a round,
+/// so that a slow round is measured and not cut off.
 const STEP_WITHIN: Duration = Duration::from_secs(60);
 /// Seconds of load to pre-sign for each round. Surplus transactions are not sent.
 const SIGNED_S_PER_ROUND: f64 = 12.0;

@@ -1,5 +1,5 @@
-//! Measures each stage of transaction processing in isolation, sequentially on one core. This gives a lower bound on a node's CPU
-//! cost.
+//! Measures each stage of transaction processing in isolation, sequentially on one core. This gives
+//! a lower bound on a node's CPU cost.
 
 use crate::{
     cpu::PROCESS_CPU,

@@ -38,8 +38,8 @@ const MINT_GAS: u64 = 100_000;
 /// A transfer to a holder that had nothing takes 51,000 gas or so.
 const TOKEN_TRANSFER_GAS: u64 = 65_000;
 const TRANSFER_GAS: u64 = 21_000;
-/// Creation code of a contract that hashes 64 bytes as often as the first word of its input says, adds what
-/// comes out to four slots that follow the second word, and logs it.
+/// Creation code of a contract that hashes 64 bytes as often as the first word of its input says,
+/// adds what comes out to four slots that follow the second word, and logs it.
 const MIXER_CREATION_CODE: [u8; 101] = hex!(
     "605c8060095f395ff3"
     "6020355f52"
@@ -140,13 +140,15 @@ pub(crate) struct GenArgs {
 /// Options of the wallet and voting workloads.
 #[derive(Args, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ConflictArgs {
-    /// Wallet and voting: percent of all pairs of transactions that touch a common account; 3 when absent.
+    /// Wallet and voting: percent of all pairs of transactions that touch a common account; 3 when
+    /// absent.
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(..=100))]
     conflict: Option<u8>,
     /// Wallet and voting: disjoint groups of holders; the paper's number for the level when absent.
     #[arg(long)]
     groups: Option<usize>,
-    /// Wallet and voting: hashes that each call computes; 450 take as long as a swap. 0 when absent.
+    /// Wallet and voting: hashes that each call computes; 450 take as long as a swap. 0 when
+    /// absent.
     #[arg(long, value_parser = clap::value_parser!(u64).range(..=WEIGHT_MAX))]
     pub(crate) weight: Option<u64>,
 }
@@ -356,7 +358,8 @@ fn mixer_calls(args: &GenArgs, senders: &[PrivateKeySigner]) -> Vec<Call> {
     calls
 }
 
-/// Returns the holders and the calls of a wallet or voting workload. The first holder deploys the contract.
+/// Returns the holders and the calls of a wallet or voting workload. The first holder deploys the
+/// contract.
 fn holder_calls(
     args: &GenArgs,
     contract: Contract,

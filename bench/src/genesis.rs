@@ -1,4 +1,5 @@
-//! `blockraft-bench genesis`: writes the files of `genesis/`, which are committed and must equal it.
+//! `blockraft-bench genesis`: writes the files of `genesis/`, which are committed and must equal
+//! it.
 
 use crate::{accounts, output::Format, predeploys::predeploys};
 use alloy_genesis::GenesisAccount;
@@ -63,8 +64,9 @@ pub(crate) fn files() -> [(&'static str, String); 3] {
     ]
 }
 
-/// Returns a committed genesis file with the rules of Shanghai. On a chain with blobs, each node loads the KZG setup soon after
-/// its start, and those two seconds of CPU would fall into a measurement.
+/// Returns a committed genesis file with the rules of Shanghai. On a chain with blobs, each node
+/// loads the KZG setup soon after its start, and those two seconds of CPU would fall into a
+/// measurement.
 pub(crate) fn without_blobs(text: &str) -> serde_json::Value {
     let mut genesis: serde_json::Value = serde_json::from_str(text).expect("the file is JSON");
     let config = genesis["config"].as_object_mut().expect("the file has a config");

@@ -1,5 +1,5 @@
-//! A minimal HTTP/1.1 client for JSON-RPC. The load generator shares the machine with the node and must cost less CPU than it, so
-//! each request is one write and responses are parsed in place.
+//! A minimal HTTP/1.1 client for JSON-RPC. The load generator shares the machine with the node and
+//! must cost less CPU than it, so each request is one write and responses are parsed in place.
 
 use std::{fmt, io, str::FromStr};
 use tokio::{
@@ -115,7 +115,8 @@ impl Connection {
         self.closing
     }
 
-    /// Posts `body` and returns the response body. A status other than 200 is an error that includes the response text.
+    /// Posts `body` and returns the response body. A status other than 200 is an error that
+    /// includes the response text.
     pub(crate) async fn post(&mut self, body: &[u8]) -> io::Result<&[u8]> {
         self.output.clear();
         self.output.extend_from_slice(&self.head);

@@ -1,7 +1,9 @@
-//! `blockraft-bench import`: compares importing chain files with a plain serial loop over the same blocks.
+//! `blockraft-bench import`: compares importing chain files with a plain serial loop over the same
+//! blocks.
 //!
-//! The loop executes the blocks sequentially on in-memory state with known senders. Unlike an import, it does no decoding, sender
-//! recovery, trie update or disk I/O. The two run alternately, and the results are medians of wall time.
+//! The loop executes the blocks sequentially on in-memory state with known senders. Unlike an
+//! import, it does no decoding, sender recovery, trie update or disk I/O. The two run alternately,
+//! and the results are medians of wall time.
 
 mod chain;
 

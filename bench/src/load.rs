@@ -1,4 +1,5 @@
-//! `blockraft-bench load`: transfers at a steady rate until it is stopped, for a page, a dashboard or a drill to show something.
+//! `blockraft-bench load`: transfers at a steady rate until it is stopped, for a page, a dashboard
+//! or a drill to show something.
 
 use crate::{
     accounts::{DEV_ACCOUNT_COUNT, senders},

@@ -71,7 +71,8 @@ enum Command {
     Load(load::LoadArgs),
     /// Kill the leader of a cluster under load, round after round, and check everything.
     Failover(failover::FailoverArgs),
-    /// Measure the latency that the cluster address adds, and the wait of a request when its member dies or hangs.
+    /// Measure the latency that the cluster address adds, and the wait of a request when its member
+    /// dies or hangs.
     Address(address::AddressArgs),
     /// Disturb a cluster under load in every way at hand, and check that it kept its promises.
     Chaos(chaos::ChaosArgs),
@@ -81,9 +82,11 @@ enum Command {
     Floors(floors::FloorsArgs),
     /// Measure clusters of several sizes, each node with the same small share of a core.
     Scale(scale::ScaleArgs),
-    /// Measure the serial time of a transaction, and CPU, latency and cold reads against a baseline and anvil.
+    /// Measure the serial time of a transaction, and CPU, latency and cold reads against a baseline
+    /// and anvil.
     Speed(speed::SpeedArgs),
-    /// Measure the server CPU time of reads, by the size of their blocks, beside a baseline and anvil.
+    /// Measure the server CPU time of reads, by the size of their blocks, beside a baseline and
+    /// anvil.
     Reads(reads::ReadsArgs),
     /// Overload a slow leader with each read method, and check that no election follows.
     Isolation(reads::isolation::IsolationArgs),
@@ -103,7 +106,8 @@ enum Command {
     Import(import::ImportArgs),
     /// Send one file to `blockraft dev` and to anvil alternately, and print the ratios.
     CompareAnvil(compare::CompareArgs),
-    /// Compare `blockraft` with anvil, Hardhat's node and a plain loop over revm, and write a page with plots and all figures.
+    /// Compare `blockraft` with anvil, Hardhat's node and a plain loop over revm, and write a page
+    /// with plots and all figures.
     Report(report::ReportArgs),
     /// Run the experiments of the BlockRaFT paper, and write a page with their plots and CSV files.
     Paper(paper::PaperArgs),

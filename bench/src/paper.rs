@@ -1,7 +1,9 @@
-//! `blockraft-bench paper`: the experiments of the BlockRaFT paper on real processes, as a page with seven figures.
+//! `blockraft-bench paper`: the experiments of the BlockRaFT paper on real processes, as a page
+//! with seven figures.
 //!
-//! `sweeps`, `crashes` and `merkle` run the experiments. A `session` holds the systems that are compared, a `system` times one
-//! block, and `reference` checks it. `comparison`, `figure`, `plot` and `page` hold and write the results.
+//! `sweeps`, `crashes` and `merkle` run the experiments. A `session` holds the systems that are
+//! compared, a `system` times one block, and `reference` checks it. `comparison`, `figure`, `plot`
+//! and `page` hold and write the results.
 
 mod comparison;
 mod crashes;
@@ -51,9 +53,11 @@ const LEVELS: &[u8] = &[0, 3, 20, 100];
 const HOLDERS_MAX: usize = 4_000;
 /// Members of the cluster in the figures that do not vary them.
 const MEMBERS: u16 = 3;
-/// Quota periods that a serial block must span. A process runs at full speed within a period, so a quota hardly slows a short block.
+/// Quota periods that a serial block must span. A process runs at full speed within a period, so a
+/// quota hardly slows a short block.
 const PERIODS_MIN: u64 = 20;
-/// Low estimates of a serial node's CPU time for a call and for each of its hashes, in nanoseconds. They only size the blocks.
+/// Low estimates of a serial node's CPU time for a call and for each of its hashes, in nanoseconds.
+/// They only size the blocks.
 const CALL_NS: u64 = 5_000;
 const HASH_NS: u64 = 350;
 /// Transactions up to which a block grows to span [`PERIODS_MIN`] periods.
@@ -69,7 +73,8 @@ pub(crate) struct PaperArgs {
     /// and cluster sizes. This takes several times as long.
     #[arg(long)]
     thorough: bool,
-    /// Like `--thorough`, with the paper's sizes: blocks of 4,000 transactions, and each workload at each weight.
+    /// Like `--thorough`, with the paper's sizes: blocks of 4,000 transactions, and each workload
+    /// at each weight.
     #[arg(long)]
     full: bool,
     /// Folder for `index.html`, `data.json` and the CSV files; it is created.
@@ -78,12 +83,13 @@ pub(crate) struct PaperArgs {
     /// Also write this run into `paper.md` and `paper/` of this documentation folder.
     #[arg(long, value_name = "FOLDER")]
     docs: Option<PathBuf>,
-    /// All voters of a running development cluster, as `host:port`, in place of the local cluster. The run adds accounts and
-    /// blocks to its chain, and pauses its mining until the end.
+    /// All voters of a running development cluster, as `host:port`, in place of the local cluster.
+    /// The run adds accounts and blocks to its chain, and pauses its mining until the end.
     #[arg(long, value_delimiter = ',', value_parser = hosts::parse_host, conflicts_with_all = ["quota", "members"])]
     hosts: Vec<Endpoint>,
-    /// Transactions of a block; 4,000 with `--full`. When absent: 800, or as many as the blocks of `--hosts` hold. Under
-    /// quotas, blocks of light calls then grow until they last twenty quota periods.
+    /// Transactions of a block; 4,000 with `--full`. When absent: 800, or as many as the blocks of
+    /// `--hosts` hold. Under quotas, blocks of light calls then grow until they last twenty quota
+    /// periods.
     #[arg(long, value_parser = value_parser!(u32).range(20..=40_000))]
     transactions: Option<u32>,
     /// Blocks that are measured for each point: 3, or 5 with `--thorough`.
@@ -92,18 +98,21 @@ pub(crate) struct PaperArgs {
     /// The contracts that the blocks call: wallet, or both with `--thorough`.
     #[arg(long, value_enum, value_delimiter = ',')]
     workloads: Vec<Contract>,
-    /// Hashes that each call computes: 0 and 450. Without `--full`, only the first workload runs at more than the first weight.
-    /// Without this option, `--workloads` or `--thorough`, only the figures `conflicts` and `stages` have weight 0.
+    /// Hashes that each call computes: 0 and 450. Without `--full`, only the first workload runs at
+    /// more than the first weight. Without this option, `--workloads` or `--thorough`, only the
+    /// figures `conflicts` and `stages` have weight 0.
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u64).range(..=WEIGHT_MAX))]
     weight: Vec<u64>,
-    /// Cluster sizes of the figures `members` and `crashes`: 1, 3 and 7, and 5 too with `--thorough`.
+    /// Cluster sizes of the figures `members` and `crashes`: 1, 3 and 7, and 5 too with
+    /// `--thorough`.
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u16).range(1..=13))]
     members: Vec<u16>,
-    /// Highest number of operations on the Merkle tree, and its number of accounts: 20,000, or 100,000 with `--thorough`.
+    /// Highest number of operations on the Merkle tree, and its number of accounts: 20,000, or
+    /// 100,000 with `--thorough`.
     #[arg(long, value_parser = value_parser!(u32).range(100..=10_000_000))]
     operations: Option<u32>,
-    /// Percent of a core for each process; 0 runs without quotas. When absent: an equal share of the machine, if control groups
-    /// are available.
+    /// Percent of a core for each process; 0 runs without quotas. When absent: an equal share of
+    /// the machine, if control groups are available.
     #[arg(long, value_parser = value_parser!(u64).range(..=100_000))]
     quota: Option<u64>,
     /// Decides the transfers and the operations.
@@ -134,7 +143,8 @@ struct Plan {
     /// Ascending.
     members: Vec<u16>,
     operations: usize,
-    /// Percent of a core that each process has in every figure but `threads`; absent without control groups.
+    /// Percent of a core that each process has in every figure but `threads`; absent without
+    /// control groups.
     quota: Option<u64>,
     cores: usize,
     seed: u64,
@@ -303,7 +313,8 @@ impl Plan {
         })
     }
 
-    /// Checks that all blocks fit into a gas limit. If `may_shrink`, the blocks first become smaller where they need to.
+    /// Checks that all blocks fit into a gas limit. If `may_shrink`, the blocks first become
+    /// smaller where they need to.
     fn fit(&mut self, gas_limit: u64, may_shrink: bool) -> anyhow::Result<()> {
         const STEP: usize = 100;
         while may_shrink && self.transactions > STEP && self.block_gas() > gas_limit {
@@ -318,14 +329,15 @@ impl Plan {
         Ok(())
     }
 
-    /// Returns the percent of a core that the members of the largest cluster and this process can all use at once. A member has one
-    /// execution thread, so the share is at most one core.
+    /// Returns the percent of a core that the members of the largest cluster and this process can
+    /// all use at once. A member has one execution thread, so the share is at most one core.
     fn equal_share(&self) -> u64 {
         let members = self.members.iter().copied().fold(MEMBERS, u16::max);
         (100 * self.cores as u64 / u64::from(members + 1)).min(100)
     }
 
-    /// Returns the smallest block of a variant that the quota measures fairly; 0 if the sizes do not depend on a quota.
+    /// Returns the smallest block of a variant that the quota measures fairly; 0 if the sizes do
+    /// not depend on a quota.
     fn block_size_min(&self, variant: Variant) -> usize {
         let Some(percent) = self.quota.filter(|_| !self.is_size_fixed) else { return 0 };
         let cpu_ns = PERIODS_MIN * PERIOD_US * 1_000 * percent / 100;
@@ -348,7 +360,8 @@ impl Plan {
         Shape { variant, count, percent: DEFAULT_CONFLICT }
     }
 
-    /// Returns the sizes of the figure `block-size`: 1,000 to 5,000 where a block has 4,000 transactions.
+    /// Returns the sizes of the figure `block-size`: 1,000 to 5,000 where a block has 4,000
+    /// transactions.
     fn block_sizes(&self, variant: Variant) -> [usize; 5] {
         let step = self.shape(variant).count / 4;
         [0, 1, 2, 3, 4].map(|steps| step.max(self.block_size_min(variant)) + steps * step)

@@ -1,13 +1,14 @@
-//! Contracts that a genesis file carries because no transaction can, or should have to, create them.
+//! Contracts that a genesis file carries because no transaction can, or should have to, create
+//! them.
 
 use alloy_consensus::{Transaction, TxEnvelope, transaction::SignerRecoverable};
 use alloy_eips::{Decodable2718, eip2935, eip4788, eip7002, eip7251, eip8282};
 use alloy_genesis::GenesisAccount;
 use alloy_primitives::{Address, Bytes, U256, hex};
 
-/// A transaction that was signed once, without a chain id, so that it creates one contract at one address on any
-/// chain. Its sender has no known key. That proves the code: one changed byte gives another sender and so another
-/// address.
+/// A transaction that was signed once, without a chain id, so that it creates one contract at one
+/// address on any chain. Its sender has no known key. That proves the code: one changed byte gives
+/// another sender and so another address.
 struct KeylessDeployment {
     /// The signed transaction, hex.
     raw: &'static str,
@@ -39,9 +40,9 @@ pub(crate) fn predeploys() -> Vec<(Address, GenesisAccount)> {
     let contracts = [
         (eip4788::BEACON_ROOTS_ADDRESS, eip4788::BEACON_ROOTS_CODE.clone()),
         (eip2935::HISTORY_STORAGE_ADDRESS, eip2935::HISTORY_STORAGE_CODE.clone()),
-        // Queues start without storage, as in geth's development genesis. On mainnet slot 0 held 2^256 - 1 from
-        // deployment to the fork's first block, so that no request could queue before the fork: here the fork is at
-        // block 0 and the fee can be read from the start.
+        // Queues start without storage, as in geth's development genesis. On mainnet slot 0 held
+        // 2^256 - 1 from deployment to the fork's first block, so that no request could queue
+        // before the fork: here the fork is at block 0 and the fee can be read from the start.
         (
             eip7002::WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS,
             eip7002::WITHDRAWAL_REQUEST_PREDEPLOY_CODE.clone(),

@@ -70,7 +70,8 @@ impl Process {
         let pid = self.child.id().to_string();
         let asked = Command::new("kill").arg(&pid).status()?;
         ensure!(asked.success(), "cannot send SIGTERM to {pid}");
-        // Close stdin, so that a program that waits for end of input does not block on this process.
+        // Close stdin, so that a program that waits for end of input does not block on this
+        // process.
         drop(self.child.stdin.take());
         let until = Instant::now() + END_WITHIN;
         while Instant::now() < until {
@@ -158,8 +159,8 @@ pub(crate) fn child_processes(pid: u32) -> anyhow::Result<Vec<u32>> {
     Ok(children)
 }
 
-/// Returns the path of the `blockraft` program: `told` if given, otherwise the one next to this program. An unoptimised
-/// program is refused, unless `BLOCKRAFT_ALLOW_UNOPTIMISED` is set.
+/// Returns the path of the `blockraft` program: `told` if given, otherwise the one next to this
+/// program. An unoptimised program is refused, unless `BLOCKRAFT_ALLOW_UNOPTIMISED` is set.
 pub(crate) fn blockraft_binary(told: Option<&Path>) -> anyhow::Result<PathBuf> {
     let path = match told {
         Some(path) => path.to_owned(),
@@ -174,7 +175,8 @@ pub(crate) fn blockraft_binary(told: Option<&Path>) -> anyhow::Result<PathBuf> {
     Ok(path)
 }
 
-/// Refuses a development build of this program, for the benchmarks that measure code in their own process.
+/// Refuses a development build of this program, for the benchmarks that measure code in their own
+/// process.
 pub(crate) fn require_optimised_self() -> anyhow::Result<()> {
     require_optimised(&std::env::current_exe()?, || Ok(!cfg!(debug_assertions)))
 }

@@ -1,7 +1,7 @@
 //! `blockraft-bench reads`: the server's CPU time for each read, by the size of the blocks.
 //!
-//! Every program gets the same token transfers. Requests go one at a time over one connection and rotate through the blocks, so
-//! caches are as warm as their limits allow.
+//! Every program gets the same token transfers. Requests go one at a time over one connection and
+//! rotate through the blocks, so caches are as warm as their limits allow.
 
 pub(crate) mod isolation;
 mod node;
@@ -26,7 +26,8 @@ use std::path::PathBuf;
 
 /// The name of anvil's column.
 const ANVIL: &str = "anvil";
-/// The largest blocks whose receipts and notifications anvil produces in seconds. Its time for them is quadratic.
+/// The largest blocks whose receipts and notifications anvil produces in seconds. Its time for them
+/// is quadratic.
 const ANVIL_SIZE_MAX: usize = 500;
 /// The blocks that are mined for each of the three rows of subscribers, and without subscribers.
 const SUBSCRIBED_BLOCK_COUNT: usize = 3;

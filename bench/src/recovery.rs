@@ -1,5 +1,5 @@
-//! `blockraft-bench recovery`: recovering senders in batches against libsecp256k1, one signature after the other, as ratios taken in
-//! one run.
+//! `blockraft-bench recovery`: recovering senders in batches against libsecp256k1, one signature
+//! after the other, as ratios taken in one run.
 
 use crate::{
     output::Format,

@@ -1,5 +1,5 @@
-//! `blockraft-bench report`: BlockRaFT beside anvil, Hardhat's node and a plain loop over revm, as a page with plots and the raw
-//! data behind them.
+//! `blockraft-bench report`: BlockRaFT beside anvil, Hardhat's node and a plain loop over revm, as
+//! a page with plots and the raw data behind them.
 
 pub(crate) mod page;
 

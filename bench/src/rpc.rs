@@ -13,8 +13,9 @@ pub(crate) use error::{ErrorKind, RpcError};
 /// Timeout of a request. Writes wait up to ten seconds for a leader (`LEADER_WAIT_MS`).
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Timeout for fetching a block's receipts. anvil's time is quadratic in the number of transactions, and reaches tens of seconds
-/// for a few thousand. This request is not part of the measurement.
+/// Timeout for fetching a block's receipts. anvil's time is quadratic in the number of
+/// transactions, and reaches tens of seconds for a few thousand. This request is not part of the
+/// measurement.
 const RECEIPTS_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A JSON-RPC response with an unparsed result.
@@ -75,8 +76,8 @@ impl Client {
         results.pop().with_context(|| format!("the node did not respond to the {method} request"))
     }
 
-    /// Calls one method with many parameter lists in one request; results are in the order of `params`. Errors when
-    /// any of the calls does.
+    /// Calls one method with many parameter lists in one request; results are in the order of
+    /// `params`. Errors when any of the calls does.
     pub(crate) async fn batch<T: DeserializeOwned>(
         &mut self,
         method: &str,
@@ -85,7 +86,8 @@ impl Client {
         self.send(method, params, parse_results).await
     }
 
-    /// Calls one method with many parameter lists in one request, and returns each result or error in the order of `params`.
+    /// Calls one method with many parameter lists in one request, and returns each result or error
+    /// in the order of `params`.
     pub(crate) async fn try_batch(
         &mut self,
         method: &str,

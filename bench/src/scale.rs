@@ -1,4 +1,5 @@
-//! `blockraft-bench scale`: throughput of clusters of several sizes, when each node has the same small share of a core.
+//! `blockraft-bench scale`: throughput of clusters of several sizes, when each node has the same
+//! small share of a core.
 
 mod report;
 mod workloads;
@@ -32,7 +33,8 @@ pub(crate) struct ScaleArgs {
     /// Sizes of the clusters. The first is the baseline.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 3, 5, 7])]
     nodes: Vec<u16>,
-    /// Kinds of transactions to send. With real contracts, each cluster also runs with `--distribution off`.
+    /// Kinds of transactions to send. With real contracts, each cluster also runs with
+    /// `--distribution off`.
     #[arg(long, value_enum, value_delimiter = ',', default_values = ["transfer", "erc20"])]
     workloads: Vec<WorkloadChoice>,
     /// Transactions of each run of the light workloads. Heavy calls are three tenths of them.
@@ -110,7 +112,8 @@ async fn measure(args: &ScaleArgs, scenario: &Scenario) -> anyhow::Result<Scale>
     Ok(Scale::of(runs, bench.calibration))
 }
 
-/// Returns the setups: each cluster size with a per-node quota, the same without sharing, and then a single node with a whole cluster's quota.
+/// Returns the setups: each cluster size with a per-node quota, the same without sharing, and then
+/// a single node with a whole cluster's quota.
 fn setups(args: &ScaleArgs) -> Vec<Setup> {
     let mut setups = Vec::new();
     for kind in args.kinds() {

@@ -1,5 +1,5 @@
-//! The skeleton of the measurements on a cluster (`scale`, `straggler`, `failover`, `chaos`): start nodes, load and disturb them, check
-//! that all hold the same chain, report.
+//! The skeleton of the measurements on a cluster (`scale`, `straggler`, `failover`, `chaos`): start
+//! nodes, load and disturb them, check that all hold the same chain, report.
 
 pub(crate) mod cgroup;
 pub(crate) mod load;
@@ -26,7 +26,8 @@ use std::{
     time::Duration,
 };
 
-/// Raft settings for nodes with a small CPU quota, so that a throttled node that responds late is not taken for dead.
+/// Raft settings for nodes with a small CPU quota, so that a throttled node that responds late is
+/// not taken for dead.
 pub(crate) const SETTINGS: &str = "raft-heartbeat-ms = 250\nraft-election-ms = 2500\n";
 /// How long a cluster may take to agree on a leader, and a member to catch up.
 pub(crate) const SETTLED_WITHIN: Duration = Duration::from_secs(120);
@@ -49,7 +50,8 @@ pub(crate) struct QuotaArgs {
     /// RPC port of the first node; Raft ports begin 100 above.
     #[arg(long, default_value_t = 21645)]
     port: u16,
-    /// Parent of the data directories, which are removed after success; by default memory (`/dev/shm`) if there is such.
+    /// Parent of the data directories, which are removed after success; by default memory
+    /// (`/dev/shm`) if there is such.
     #[arg(long)]
     dir: Option<PathBuf>,
     /// Also writes the report as JSON to this file.
@@ -105,7 +107,8 @@ impl Scenario {
         Ok(Self { dir, is_temporary: true, report: args.report.clone(), format })
     }
 
-    /// Runs the measurement and prints its report. Returns whether it is passed. Data stay after a failure, to be looked at.
+    /// Runs the measurement and prints its report. Returns whether it is passed. Data stay after a
+    /// failure, to be looked at.
     pub(crate) async fn run<R: ScenarioReport>(
         &self,
         measurement: impl Future<Output = anyhow::Result<R>>,
@@ -249,7 +252,8 @@ impl TestCluster {
     }
 }
 
-/// Waits until all running members have `head`, and checks that every block up to it is the same on all.
+/// Waits until all running members have `head`, and checks that every block up to it is the same on
+/// all.
 pub(crate) async fn check_agreement(cluster: &mut Cluster, head: u64) -> anyhow::Result<()> {
     for id in cluster.running() {
         cluster.wait_for_member(id, head, SETTLED_WITHIN).await?;

@@ -55,8 +55,8 @@ pub(crate) struct SendOptions {
     /// Transactions in one request.
     #[arg(long, default_value_t = 1)]
     pub(crate) batch: usize,
-    /// Transactions a second to offer, independent of answers: latency then counts from when a transaction was due.
-    /// Without it, every connection sends as soon as it has an answer.
+    /// Transactions a second to offer, independent of answers: latency then counts from when a
+    /// transaction was due. Without it, every connection sends as soon as it has an answer.
     #[arg(long)]
     pub(crate) tps: Option<f64>,
     /// Seconds until the run is given up.
@@ -107,7 +107,8 @@ pub(crate) async fn drive(
     Ok(report)
 }
 
-/// Checks the senders' first nonces against the chain. A workload that already ran there cannot be included again.
+/// Checks the senders' first nonces against the chain. A workload that already ran there cannot be
+/// included again.
 async fn check_nonces(node: &mut AnyNode, workload: &Workload) -> anyhow::Result<()> {
     let first: Vec<_> = workload.first_nonces().into_iter().collect();
     for group in first.chunks(500) {
@@ -197,7 +198,8 @@ pub(crate) async fn run_lanes(load: &Arc<Load>, connections: usize) -> SenderRep
     all
 }
 
-/// The transactions that must have a receipt: those that a node acknowledged, or already knew at a repetition.
+/// The transactions that must have a receipt: those that a node acknowledged, or already knew at a
+/// repetition.
 pub(crate) fn expected_hashes(
     load: &Load,
     sent: &[SentTransaction],
@@ -208,8 +210,8 @@ pub(crate) fn expected_hashes(
         .collect()
 }
 
-/// Polls receipts until all are present or the timeout expires. The first poll may be too early, because unrelated transactions may
-/// have been counted as part of the load.
+/// Polls receipts until all are present or the timeout expires. The first poll may be too early,
+/// because unrelated transactions may have been counted as part of the load.
 async fn wait_for_receipts(
     node: &mut AnyNode,
     load: &Load,

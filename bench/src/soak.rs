@@ -1,5 +1,5 @@
-//! `blockraft-bench soak`: runs a cluster under a light load with subscribers, filters and readers, and tracks its resource usage
-//! over time.
+//! `blockraft-bench soak`: runs a cluster under a light load with subscribers, filters and readers,
+//! and tracks its resource usage over time.
 
 mod clients;
 mod report;
@@ -35,7 +35,8 @@ const SAMPLES_PER_LINE: u32 = 10;
 /// Runs a cluster under a light load for long, and looks whether its processes grow.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SoakArgs {
-    /// How long. Caches fill during the first 500,000 transactions, so a run of fewer than a million reports growth.
+    /// How long. Caches fill during the first 500,000 transactions, so a run of fewer than a
+    /// million reports growth.
     #[arg(long, default_value_t = 60.0)]
     minutes: f64,
     /// Transactions a second.
@@ -50,10 +51,12 @@ pub(crate) struct SoakArgs {
     /// Members.
     #[arg(long, default_value_t = 3)]
     nodes: u16,
-    /// WebSocket connections to each member; each subscribes to blocks, logs and pending transactions.
+    /// WebSocket connections to each member; each subscribes to blocks, logs and pending
+    /// transactions.
     #[arg(long, default_value_t = 5)]
     subscribers: usize,
-    /// Clients of each member that poll filters every second; as many read blocks, balances and receipts.
+    /// Clients of each member that poll filters every second; as many read blocks, balances and
+    /// receipts.
     #[arg(long, default_value_t = 5)]
     pollers: usize,
     /// The `blockraft` program; the one beside this program when absent.

@@ -1,4 +1,5 @@
-//! `blockraft-bench speed`: the serial time of a transaction, and costs relative to an earlier release and to anvil.
+//! `blockraft-bench speed`: the serial time of a transaction, and costs relative to an earlier
+//! release and to anvil.
 
 mod cold;
 mod loads;
@@ -68,9 +69,11 @@ pub(crate) struct SpeedArgs {
 /// A measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Row {
-    /// Serial time of a transfer on `dev`, by stage, and the throughput ceiling that follows from it.
+    /// Serial time of a transfer on `dev`, by stage, and the throughput ceiling that follows from
+    /// it.
     SerialTransfer,
-    /// Serial time of a token transfer on `dev`, by stage, and the throughput ceiling that follows from it.
+    /// Serial time of a token transfer on `dev`, by stage, and the throughput ceiling that follows
+    /// from it.
     SerialToken,
     /// CPU time of a transfer in batches on `dev`, against the baseline.
     Batches,
@@ -78,7 +81,8 @@ enum Row {
     LoneCluster,
     /// CPU time of a lone transfer on `dev` without blocks, against the baseline.
     LoneDev,
-    /// Median latency of `eth_sendRawTransactionSync` with instant blocks on three members, against the baseline.
+    /// Median latency of `eth_sendRawTransactionSync` with instant blocks on three members, against
+    /// the baseline.
     InstantCluster,
     /// Transfers a second over one connection to `dev`, which stores them durably, against anvil.
     OneConnection,

@@ -1,7 +1,8 @@
 //! `blockraft-bench state`: measures the cost of maintaining the state, as ratios within one run.
 //!
-//! Comparisons on one core are in CPU time of the thread, so that a busy machine does not distort them;
-//! comparisons of one core with two are in wall time, the best of several, and need two quiet cores.
+//! Comparisons on one core are in CPU time of the thread, so that a busy machine does not distort
+//! them; comparisons of one core with two are in wall time, the best of several, and need two quiet
+//! cores.
 
 mod blocks;
 mod chain;

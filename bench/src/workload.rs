@@ -11,7 +11,8 @@ use std::{
     path::Path,
 };
 
-/// One line of a workload file: a signed transaction and the fields that a reader needs without decoding it.
+/// One line of a workload file: a signed transaction and the fields that a reader needs without
+/// decoding it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SignedTx {
     /// The EIP-2718 envelope, `0x` hex: the parameter of `eth_sendRawTransaction` as it is.
@@ -22,7 +23,8 @@ pub(crate) struct SignedTx {
     pub(crate) from: Address,
     /// The transaction's nonce.
     pub(crate) nonce: u64,
-    /// `setup` for a transaction that must be included before the rest is sent, and that is not measured.
+    /// `setup` for a transaction that must be included before the rest is sent, and that is not
+    /// measured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) phase: Option<Phase>,
 }

@@ -1,5 +1,5 @@
-//! Determines the commit that the program is built from: `BLOCKRAFT_COMMIT`, or the checkout's. Without either, as in a source
-//! archive, the program reports only its version.
+//! Determines the commit that the program is built from: `BLOCKRAFT_COMMIT`, or the checkout's.
+//! Without either, as in a source archive, the program reports only its version.
 #![allow(clippy::print_stdout, reason = "this is how a build script talks to cargo")]
 
 use std::{env, path::Path, process::Command};

@@ -1,5 +1,5 @@
-//! Fills a data directory without a node: blocks are executed and hashed as ever, but their transactions carry random
-//! bytes for signatures, and no log is written.
+//! Fills a data directory without a node: blocks are executed and hashed as ever, but their
+//! transactions carry random bytes for signatures, and no log is written.
 
 use crate::{
     generate::recipient,
@@ -33,7 +33,8 @@ const CALLS_PER_BLOCK: usize = 50;
 /// Changed keys from which on blocks are written.
 const PERSIST_KEYS: usize = 20_000;
 
-/// Returns the text of the genesis file: the stress chain, with the senders of the fill and its contracts.
+/// Returns the text of the genesis file: the stress chain, with the senders of the fill and its
+/// contracts.
 pub(super) fn genesis_text() -> anyhow::Result<String> {
     let [.., (_, text)] = genesis::files();
     let mut genesis: Value = serde_json::from_str(&text)?;

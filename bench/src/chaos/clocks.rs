@@ -1,4 +1,5 @@
-//! A wall clock for each member, which can be set while the member runs. libfaketime reads its offset from a file.
+//! A wall clock for each member, which can be set while the member runs. libfaketime reads its
+//! offset from a file.
 
 use crate::cluster::Environment;
 use std::{
@@ -18,7 +19,8 @@ pub(crate) struct Clocks {
 }
 
 impl Clocks {
-    /// Creates clocks that show the true time; `None` if libfaketime is not installed or `binary` does not load it.
+    /// Creates clocks that show the true time; `None` if libfaketime is not installed or `binary`
+    /// does not load it.
     pub(crate) fn new(
         dir: &Path,
         mut ids: impl Iterator<Item = u64>,
@@ -34,7 +36,8 @@ impl Clocks {
         Ok(Some(clocks))
     }
 
-    /// Returns the environment that gives a member its clock. Monotonic time is left alone, as when a real clock is set.
+    /// Returns the environment that gives a member its clock. Monotonic time is left alone, as when
+    /// a real clock is set.
     pub(crate) fn env(&self, id: u64) -> Environment {
         vec![
             ("LD_PRELOAD", self.library.clone().into()),
@@ -66,7 +69,8 @@ pub(crate) fn remove_shared_memory(pid: u32) {
     }
 }
 
-/// Asks the dynamic loader whether a program gets the library. A statically linked one prints its version instead.
+/// Asks the dynamic loader whether a program gets the library. A statically linked one prints its
+/// version instead.
 pub(super) fn loads(binary: &Path, library: &Path) -> bool {
     let mut command = Command::new(binary);
     command.arg("--version").env("LD_PRELOAD", library).env("LD_TRACE_LOADED_OBJECTS", "1");

@@ -1,5 +1,5 @@
-//! Compares blocks, receipts by hash, logs and historical state across all members. A member may lack only data that its flags
-//! allow it to prune.
+//! Compares blocks, receipts by hash, logs and historical state across all members. A member may
+//! lack only data that its flags allow it to prune.
 
 use super::features::{LOGGER, Retention};
 use crate::{

@@ -11,7 +11,8 @@ use std::fmt;
 pub(crate) const LOGGER: Address = Address::repeat_byte(0x10);
 const LOGGER_CODE: &str = "0x435f55435f5fa100";
 
-/// The choices for a voter. The shortest `--blocks` outlasts a replica's absence, so that its blocks can be continued.
+/// The choices for a voter. The shortest `--blocks` outlasts a replica's absence, so that its
+/// blocks can be continued.
 const VOTERS: [Retention; 5] = [
     Retention::ARCHIVE,
     Retention { blocks: None, history: Some(100_000) },

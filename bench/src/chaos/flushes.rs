@@ -1,4 +1,5 @@
-//! Disks that are slow or hang. A small library, compiled at the start and preloaded into each member, delays its flushes.
+//! Disks that are slow or hang. A small library, compiled at the start and preloaded into each
+//! member, delays its flushes.
 
 use super::clocks::loads;
 use crate::cluster::Environment;
@@ -40,7 +41,8 @@ impl Flushes {
         env.push(("BLOCKRAFT_CHAOS_DISK", self.file(id).into()));
     }
 
-    /// Makes each flush of a member take `ms` milliseconds; with 0, none returns until [`Self::release`].
+    /// Makes each flush of a member take `ms` milliseconds; with 0, none returns until
+    /// [`Self::release`].
     pub(crate) fn delay(&self, id: u64, ms: u64) -> anyhow::Result<()> {
         Ok(fs::write(self.file(id), ms.to_string())?)
     }

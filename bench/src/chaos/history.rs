@@ -36,7 +36,8 @@ pub(crate) struct History {
 pub(crate) struct ReadReport {
     /// Linearizable reads that were answered.
     pub(crate) reads: u64,
-    /// Number of reads that returned an older block than one that a client had seen before the call.
+    /// Number of reads that returned an older block than one that a client had seen before the
+    /// call.
     pub(crate) reads_went_back: u64,
     /// Heights at which clients saw more than one block, during the run or at its end.
     pub(crate) heights_with_two_hashes: usize,
@@ -93,7 +94,8 @@ impl History {
         Ok(self.report)
     }
 
-    /// Returns the lowest height that a read which begins now may return, if reads are linearizable.
+    /// Returns the lowest height that a read which begins now may return, if reads are
+    /// linearizable.
     fn floor(&self) -> Option<u64> {
         self.is_linearizable.then(|| self.height())
     }

@@ -56,7 +56,8 @@ impl Injector {
         }
     }
 
-    /// Injects the faults of a step in order, waits for the step's duration, and then heals them. All faults must be supported.
+    /// Injects the faults of a step in order, waits for the step's duration, and then heals them.
+    /// All faults must be supported.
     pub(crate) async fn run(&mut self, step: &Step) -> anyhow::Result<()> {
         self.remove_retired_archives()?;
         let members = self.cluster.running();
@@ -84,8 +85,8 @@ impl Injector {
         Ok(())
     }
 
-    /// Removes the databases that archives have retired for their history, as their operator would. They would otherwise reach
-    /// the limit, and stay unready.
+    /// Removes the databases that archives have retired for their history, as their operator would.
+    /// They would otherwise reach the limit, and stay unready.
     pub(crate) fn remove_retired_archives(&self) -> anyhow::Result<()> {
         for datadir in self.cluster.running().into_iter().map(|id| self.datadir(id)) {
             // The listing fails while a member initialises its directory or retires a database.
@@ -112,7 +113,8 @@ impl Injector {
             }
             Fault::ShortLog { id, kept_percent } => {
                 self.wiped.push(*id);
-                // A clean stop persists every applied entry, so the cut lies below the persisted index.
+                // A clean stop persists every applied entry, so the cut lies below the persisted
+                // index.
                 self.wait_until_caught_up(*id).await?;
                 self.cluster.stop_member(*id).await?;
                 self.shorten_log(*id, *kept_percent)

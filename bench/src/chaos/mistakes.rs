@@ -1,8 +1,9 @@
-//! Events that Raft's guarantees do not cover: reverts, a data directory restored to an older state (with or without an earlier
-//! release), and a flipped bit. They run after the load, one at a time, because a lost transaction would block all later ones of
-//! its sender.
+//! Events that Raft's guarantees do not cover: reverts, a data directory restored to an older state
+//! (with or without an earlier release), and a flipped bit. They run after the load, one at a time,
+//! because a lost transaction would block all later ones of its sender.
 //!
-//! Acknowledged transactions may be lost here, and are counted. Two ready members never have two hashes at one height.
+//! Acknowledged transactions may be lost here, and are counted. Two ready members never have two
+//! hashes at one height.
 
 use super::{
     injector::Injector,
@@ -61,13 +62,15 @@ pub(crate) struct MistakeReport {
     pub(crate) ended_by_flip: u64,
     /// Transactions that were acknowledged before a directory came back older.
     pub(crate) acked_before_older: u64,
-    /// Transactions that were acknowledged before such a rollback, and that the cluster no longer has.
+    /// Transactions that were acknowledged before such a rollback, and that the cluster no longer
+    /// has.
     pub(crate) lost_to_older: u64,
     /// Lost transactions that are in no member's evidence folder.
     pub(crate) lost_without_evidence: u64,
     /// Panics of members with a flipped bit or an earlier release, which may end that way.
     pub(crate) excused_panics: usize,
-    /// Chains that were abandoned by members with a flipped bit, an earlier release, or blocks that the majority had lost.
+    /// Chains that were abandoned by members with a flipped bit, an earlier release, or blocks that
+    /// the majority had lost.
     pub(crate) rightly_abandoned: usize,
     /// Comparisons of two or more ready members.
     pub(crate) ready_comparisons: u64,
@@ -105,7 +108,8 @@ struct Mistakes<'a> {
     report: MistakeReport,
 }
 
-/// Runs `rounds` rounds of each fault. An earlier release is started only where the cluster was upgraded from one.
+/// Runs `rounds` rounds of each fault. An earlier release is started only where the cluster was
+/// upgraded from one.
 pub(crate) async fn run(
     injector: &mut Injector,
     seed: u64,
@@ -135,7 +139,8 @@ pub(crate) async fn run(
     Ok(mistakes.report)
 }
 
-/// Waits until all members are ready, and all voters vote. Returns the time until a majority of the voters was ready.
+/// Waits until all members are ready, and all voters vote. Returns the time until a majority of the
+/// voters was ready.
 pub(crate) async fn settle(injector: &mut Injector) -> anyhow::Result<Duration> {
     Mistakes::new(injector, 0).settle().await
 }
@@ -172,7 +177,8 @@ impl<'a> Mistakes<'a> {
         self.report.reverts += u64::from(is_reverted);
         self.report.refused_reverts += u64::from(!is_reverted);
         absent.iter().try_for_each(|id| self.injector.cluster.start_member(*id))?;
-        // Until it has grown beyond the old head, ready members may be on either side of the revert.
+        // Until it has grown beyond the old head, ready members may be on either side of the
+        // revert.
         let height = self.injector.cluster.highest_head().await.max(height) + 10;
         for id in ids {
             self.injector.cluster.wait_for_member(id, height, SETTLED_WITHIN).await?;
@@ -187,7 +193,8 @@ impl<'a> Mistakes<'a> {
         self.settle().await.map(drop)
     }
 
-    /// A bare majority acknowledges transactions. Enough of it is then set back to form a majority with those that missed them.
+    /// A bare majority acknowledges transactions. Enough of it is then set back to form a majority
+    /// with those that missed them.
     async fn older_directory(&mut self) -> anyhow::Result<()> {
         let mut ids = self.ids.clone();
         ids.shuffle(&mut self.rng);
@@ -199,7 +206,8 @@ impl<'a> Mistakes<'a> {
             self.injector.cluster.start_member(*id)?;
             self.settle().await?;
         }
-        // A replica that had the lost blocks would give up its whole chain, like any member that is outvoted.
+        // A replica that had the lost blocks would give up its whole chain, like any member that is
+        // outvoted.
         let absent = [absent, &self.replicas].concat();
         absent.iter().try_for_each(|id| self.injector.cluster.kill_member(*id))?;
         let acked = self.send(ahead[0]).await?;
@@ -254,7 +262,8 @@ impl<'a> Mistakes<'a> {
         cluster.set_binary(id, binary);
         cluster.start_member(id)?;
         if self.ids.iter().all(|other| *other == id || wiped.contains(other)) {
-            // The directory knows no present member, so it counts as another cluster's, and the leader's log asks for this.
+            // The directory knows no present member, so it counts as another cluster's, and the
+            // leader's log asks for this.
             cluster.wipe_member(id)?;
             cluster.start_member(id)?;
         }
@@ -262,7 +271,8 @@ impl<'a> Mistakes<'a> {
         self.settle().await.map(drop)
     }
 
-    /// A member starts with one wrong bit on its disk. Its directory is emptied afterwards, as after any damage.
+    /// A member starts with one wrong bit on its disk. Its directory is emptied afterwards, as
+    /// after any damage.
     async fn flipped_bit(&mut self) -> anyhow::Result<()> {
         let id = *self.ids.choose(&mut self.rng).expect("a cluster has members");
         let datadir = self.injector.datadir(id);
@@ -292,7 +302,8 @@ impl<'a> Mistakes<'a> {
         Ok(has_ended)
     }
 
-    /// Checks repeatedly that the ready members agree on their blocks, and then waits for a new block.
+    /// Checks repeatedly that the ready members agree on their blocks, and then waits for a new
+    /// block.
     async fn watch(&mut self) -> anyhow::Result<()> {
         self.injector.cluster.wait_for_leader(SETTLED_WITHIN).await?;
         let height = self.injector.cluster.highest_head().await;
@@ -303,7 +314,8 @@ impl<'a> Mistakes<'a> {
         self.injector.cluster.wait_for_block_above(height, SETTLED_WITHIN).await
     }
 
-    /// Compares the ready members until all are ready and all voters vote. Returns the time until a majority was ready.
+    /// Compares the ready members until all are ready and all voters vote. Returns the time until a
+    /// majority was ready.
     async fn settle(&mut self) -> anyhow::Result<Duration> {
         let start = Instant::now();
         let voters = self.ids.len();

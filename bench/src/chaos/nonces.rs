@@ -1,4 +1,5 @@
-//! Checks that each sender's nonces count up from zero in the chain, and end at the nonce of its account.
+//! Checks that each sender's nonces count up from zero in the chain, and end at the nonce of its
+//! account.
 
 use crate::{http::Endpoint, rpc::Client};
 use alloy_primitives::{Address, U64};
@@ -14,7 +15,8 @@ const HEIGHTS_PER_REQUEST: usize = 50;
 pub(crate) struct NonceReport {
     /// Transactions in the chain.
     pub(crate) nonces: usize,
-    /// Transactions, and accounts on any member, whose nonce does not follow the sender's previous one.
+    /// Transactions, and accounts on any member, whose nonce does not follow the sender's previous
+    /// one.
     pub(crate) nonce_gaps: usize,
 }
 
@@ -29,7 +31,8 @@ struct Transaction {
     nonce: U64,
 }
 
-/// Reads the blocks up to `head` from the first member, and the senders' accounts from all. No transaction follows `head`.
+/// Reads the blocks up to `head` from the first member, and the senders' accounts from all. No
+/// transaction follows `head`.
 pub(crate) async fn check(endpoints: &[Endpoint], head: u64) -> anyhow::Result<NonceReport> {
     let mut clients: Vec<_> = endpoints.iter().cloned().map(Client::new).collect();
     let params: Vec<_> = (1..=head).map(|height| json!([U64::from(height), true])).collect();

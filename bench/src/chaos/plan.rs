@@ -20,12 +20,14 @@ pub(crate) enum Fault {
     Crash(Vec<u64>),
     /// A crash in which the disks also lose unflushed writes. `seed` selects those that survive.
     PowerCut { ids: Vec<u64>, seed: u64 },
-    /// Sends SIGKILL and restarts the member with an empty disk. The step ends when the member votes again.
+    /// Sends SIGKILL and restarts the member with an empty disk. The step ends when the member
+    /// votes again.
     Wipe(u64),
-    /// Sends SIGTERM and restarts the member with its last log file truncated below the persisted index. The step ends when the
-    /// member votes again.
+    /// Sends SIGTERM and restarts the member with its last log file truncated below the persisted
+    /// index. The step ends when the member votes again.
     ShortLog { id: u64, kept_percent: u64 },
-    /// SIGKILL to a voter or a replica, then a restart of the leader, whose successor keeps no log for that member.
+    /// SIGKILL to a voter or a replica, then a restart of the leader, whose successor keeps no log
+    /// for that member.
     Absence(u64),
     /// SIGTERM, `db compact`, and a new start. The sealed blocks can be pruned from then on.
     Compaction(u64),
@@ -77,7 +79,8 @@ pub(crate) struct Plan {
     replicas: u64,
     /// Members that still run the older program.
     old_members: Vec<u64>,
-    /// Faults that every second step after the upgrade begins with, so that a short run has each of them.
+    /// Faults that every second step after the upgrade begins with, so that a short run has each of
+    /// them.
     opening: Vec<Fault>,
     step_count: u64,
     has_power_cuts: bool,
@@ -224,13 +227,14 @@ impl Fault {
         }
     }
 
-    /// Whether the fault has a step of its own. With a second one the majority would be gone, or there would be no leader to restart.
+    /// Whether the fault has a step of its own. With a second one the majority would be gone, or
+    /// there would be no leader to restart.
     fn comes_alone(&self) -> bool {
         matches!(self, Self::Wipe(_) | Self::ShortLog { .. } | Self::Absence(_))
     }
 
-    /// Returns whether the fault must wait until the upgrade is complete, because an earlier release does not guarantee to tolerate
-    /// it.
+    /// Returns whether the fault must wait until the upgrade is complete, because an earlier
+    /// release does not guarantee to tolerate it.
     fn needs_upgrade(&self) -> bool {
         self.comes_alone()
             || matches!(
@@ -243,7 +247,8 @@ impl Fault {
             )
     }
 
-    /// Whether two faults cannot share a step: a process has one at a time, and most clocks have to stay right.
+    /// Whether two faults cannot share a step: a process has one at a time, and most clocks have to
+    /// stay right.
     fn excludes(&self, other: &Self) -> bool {
         self == other
             || other.comes_alone()

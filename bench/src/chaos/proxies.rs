@@ -1,5 +1,5 @@
-//! The network between members: each is reached through a TCP proxy, which can cut or delay its links to the others.
-//! Bytes on a cut link wait, as packets that are lost and sent again do.
+//! The network between members: each is reached through a TCP proxy, which can cut or delay its
+//! links to the others. Bytes on a cut link wait, as packets that are lost and sent again do.
 
 use anyhow::Context;
 use blockraft_primitives::node_number;
@@ -15,7 +15,8 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// Bytes of the greeting that opens a connection between members, and where it holds the dialling one's id.
+/// Bytes of the greeting that opens a connection between members, and where it holds the dialling
+/// one's id.
 const HELLO_BYTES: usize = 52;
 const HELLO_ID: std::ops::Range<usize> = 42..50;
 
@@ -50,7 +51,8 @@ pub(crate) struct Proxies {
 }
 
 impl Proxies {
-    /// Opens a proxy for each member: number `id` listens at `raft + id - 1` and is reached at `proxy + id - 1`.
+    /// Opens a proxy for each member: number `id` listens at `raft + id - 1` and is reached at
+    /// `proxy + id - 1`.
     pub(crate) async fn open(count: u16, proxy: u16, raft: u16) -> anyhow::Result<Self> {
         let (conditions, watched) = watch::channel(Conditions::default());
         let mut listeners = JoinSet::new();
@@ -115,7 +117,8 @@ async fn wait_for_link(conditions: &mut watch::Receiver<Conditions>, link: Link)
     conditions.wait_for(is_open).await.map(drop).map_err(io::Error::other)
 }
 
-/// Forwards bytes after their delay. Reading continues in the meantime, so a delay does not reduce bandwidth.
+/// Forwards bytes after their delay. Reading continues in the meantime, so a delay does not reduce
+/// bandwidth.
 async fn forward(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,

@@ -47,7 +47,8 @@ pub(crate) struct Chaos {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct EndReport {
-    /// The time from the end of the last fault under load until a majority of the voters was ready, milliseconds.
+    /// The time from the end of the last fault under load until a majority of the voters was ready,
+    /// milliseconds.
     pub(crate) majority_ready_ms: f64,
     /// Whether the archive replica serves block 1.
     pub(crate) archive_has_block_one: bool,

@@ -11,7 +11,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The longest time between the start of a take-over and the leader's death. A take-over takes a little longer.
+/// The longest time between the start of a take-over and the leader's death. A take-over takes a
+/// little longer.
 const KILL_DELAY_MS_MAX: u64 = 3500;
 
 /// A development node that makes a block every 100 ms.
@@ -34,7 +35,8 @@ impl Upstream {
         Ok(Self { _process: process, endpoint })
     }
 
-    /// Stops the blocks, kills the leader during a take-over, and repeats the command until the cluster makes blocks.
+    /// Stops the blocks, kills the leader during a take-over, and repeats the command until the
+    /// cluster makes blocks.
     pub(crate) async fn hand_over(self, injector: &mut Injector, seed: u64) -> anyhow::Result<()> {
         let mut client = Client::new(self.endpoint.clone());
         let _: Value = client.call("evm_setAutomine", json!([false])).await?;
@@ -64,7 +66,8 @@ impl Upstream {
     }
 }
 
-/// Returns whether a member has applied the take-over. A command that lost its leader may have taken effect although it failed.
+/// Returns whether a member has applied the take-over. A command that lost its leader may have
+/// taken effect although it failed.
 async fn is_taken_over(member: &mut Client) -> bool {
     let settings = member.call::<SettingsRecord>("blockraft_settings", json!([])).await;
     settings.is_ok_and(|settings| matches!(settings.source, BlockSource::TakenOver(_)))

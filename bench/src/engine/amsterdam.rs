@@ -1,5 +1,5 @@
-//! Blocks of Amsterdam: the cost of the block access list when a block is built, and its gain when one is imported. Both include
-//! the state root.
+//! Blocks of Amsterdam: the cost of the block access list when a block is built, and its gain when
+//! one is imported. Both include the state root.
 
 use super::{
     report::{Report, Spread},

@@ -44,8 +44,8 @@ impl Spread {
         Self { min: *min, value: values[values.len() / 2], max: *max }
     }
 
-    /// Summarizes absolute values by their minimum, because other programs on the processor can double a repetition's time, even in
-    /// CPU time.
+    /// Summarizes absolute values by their minimum, because other programs on the processor can
+    /// double a repetition's time, even in CPU time.
     pub(super) fn of_absolute(values: impl IntoIterator<Item = f64>) -> Self {
         let spread = Self::of(values);
         Self { value: spread.min, ..spread }

@@ -74,8 +74,8 @@ impl Bench {
         Ok(time)
     }
 
-    /// Times the plain loop plus the post-processing that every node needs: receipts root, bloom and state diff. Like the engine,
-    /// it runs on the caller's pool.
+    /// Times the plain loop plus the post-processing that every node needs: receipts root, bloom
+    /// and state diff. Like the engine, it runs on the caller's pool.
     fn plain_block(&self, clock: ClockId) -> anyhow::Result<f64> {
         let Workload { transactions, receipts: expected, header, .. } = &self.workload;
         let mut database = self.database.clone();
@@ -98,8 +98,8 @@ impl Bench {
         Ok(time)
     }
 
-    /// Times two independent plain loops in parallel, each on half of the block. This is not a valid execution, but gives an upper
-    /// bound for two threads on this machine.
+    /// Times two independent plain loops in parallel, each on half of the block. This is not a
+    /// valid execution, but gives an upper bound for two threads on this machine.
     fn plain_halves(&self) -> anyhow::Result<f64> {
         let Workload { transactions, receipts, .. } = &self.workload;
         let halves = transactions.split_at(self.workload.len() / 2);
@@ -135,7 +135,8 @@ impl Bench {
         Ok((time, result?))
     }
 
-    /// CPU seconds of the engine on one thread until all outcomes are merged, and of the whole block.
+    /// CPU seconds of the engine on one thread until all outcomes are merged, and of the whole
+    /// block.
     fn measure_commit(&self, outcomes: Vec<(usize, Outcome)>) -> anyhow::Result<(f64, f64)> {
         let count = outcomes.iter().filter(|(index, _)| *index < self.workload.len()).count();
         let state = TimedState { state: &self.workload.state, after: OnceLock::new() };
@@ -179,7 +180,8 @@ impl Bench {
     }
 }
 
-/// A state wrapper that records when the post-block system calls begin, which is the first read of the EIP-7002 contract.
+/// A state wrapper that records when the post-block system calls begin, which is the first read of
+/// the EIP-7002 contract.
 struct TimedState<'a> {
     state: &'a MemoryState,
     after: OnceLock<f64>,
@@ -366,7 +368,8 @@ pub(super) fn threads(repeats: usize, report: &mut Report) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Measures round-robin shares. Executors do not see each other's writes, so most conflicting transactions are re-executed.
+/// Measures round-robin shares. Executors do not see each other's writes, so most conflicting
+/// transactions are re-executed.
 fn measure_round_robin(bench: &Bench, repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     let outcomes = bench.outcomes(&bench.round_robin_shares())?;
     let (spread, detail, _) = speed_up(bench, repeats, 2, &outcomes)?;
@@ -394,10 +397,11 @@ pub(super) fn hot(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Measures the leader's cost of committing valid outcomes, in two rows. The first is validation and merge: all of the engine's
-/// work up to the post-block system calls, including memory setup and receipts, minus that cost for an empty block. The second is
-/// the work that follows however the block was executed: building and sorting the state diff and freeing memory, minus the time for
-/// the receipts root.
+/// Measures the leader's cost of committing valid outcomes, in two rows. The first is validation
+/// and merge: all of the engine's work up to the post-block system calls, including memory setup
+/// and receipts, minus that cost for an empty block. The second is the work that follows however
+/// the block was executed: building and sorting the state diff and freeing memory, minus the time
+/// for the receipts root.
 pub(super) fn outcomes(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     pool(1)?.install(|| outcomes_on_one_thread(repeats, report))
 }

@@ -1,7 +1,8 @@
-//! Blocks to measure with, on a state that transactions made: tokens, pools, and accounts with funds.
+//! Blocks to measure with, on a state that transactions made: tokens, pools, and accounts with
+//! funds.
 //!
-//! The heavy call is a swap in `bin/blockraft/contracts/Pool.sol`: some 24 reads and 10 writes of storage, two tokens
-//! moved, and the arithmetic of a concentrated-liquidity exchange.
+//! The heavy call is a swap in `bin/blockraft/contracts/Pool.sol`: some 24 reads and 10 writes of
+//! storage, two tokens moved, and the arithmetic of a concentrated-liquidity exchange.
 
 use crate::{predeploys::predeploys, recovery::signed};
 use alloy_consensus::{
@@ -79,8 +80,9 @@ impl Workload {
         self.transactions.len()
     }
 
-    /// Assigns each transaction to an executor: by the first byte of the hashed address of the called contract, or
-    /// else of the sender. This ignores conflicts on purpose, to measure the commit of stale outcomes.
+    /// Assigns each transaction to an executor: by the first byte of the hashed address of the
+    /// called contract, or else of the sender. This ignores conflicts on purpose, to measure the
+    /// commit of stale outcomes.
     pub(super) fn shares(&self, executors: usize) -> Vec<Vec<usize>> {
         let mut shares = vec![Vec::new(); executors];
         for (index, tx) in self.transactions.iter().enumerate() {
@@ -110,7 +112,8 @@ fn user(number: u64) -> Address {
 }
 
 impl World {
-    /// Tokens, one pool for each swap of a block, and users who hold tokens and allow the pools to take them.
+    /// Tokens, one pool for each swap of a block, and users who hold tokens and allow the pools to
+    /// take them.
     pub(super) fn new() -> anyhow::Result<Self> {
         let header = Header {
             gas_limit: GAS_LIMIT,

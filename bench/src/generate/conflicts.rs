@@ -1,14 +1,16 @@
-//! Transfers between holders with a given level of conflict: the share of all pairs of transfers that touch a common account.
+//! Transfers between holders with a given level of conflict: the share of all pairs of transfers
+//! that touch a common account.
 //!
-//! Holders form disjoint groups, and each transfer picks a group and two of its holders uniformly. The size of the groups is
-//! searched so that the measured share meets the level.
+//! Holders form disjoint groups, and each transfer picks a group and two of its holders uniformly.
+//! The size of the groups is searched so that the measured share meets the level.
 
 use alloy_primitives::keccak256;
 use anyhow::ensure;
 use serde::Serialize;
 use std::fmt;
 
-/// The share of pairs at level 0, in percent. The paper's inputs have it too: 3,476 holders in 103 groups.
+/// The share of pairs at level 0, in percent. The paper's inputs have it too: 3,476 holders in 103
+/// groups.
 const LOWEST_PERCENT: f64 = 0.11;
 /// Size of the smallest group. Any two transfers among three holders conflict.
 const GROUP_SIZE_MIN: usize = 3;
@@ -148,8 +150,8 @@ fn draw(seed: u64, index: u64) -> [f64; 4] {
     std::array::from_fn(|at| f64::from(u32::from_be_bytes(words[at])) / (1_u64 << 32) as f64)
 }
 
-/// Turns a draw into a transfer. A fractional `size` is rounded up for that fraction of the draws, so that levels between
-/// those of two whole sizes can be met.
+/// Turns a draw into a transfer. A fractional `size` is rounded up for that fraction of the draws,
+/// so that levels between those of two whole sizes can be met.
 fn pick([group, rounding, from, to]: [f64; 4], groups: usize, size: f64) -> Transfer {
     let size = size as usize + usize::from(rounding < size.fract());
     let below = |draw: f64, end: usize| (draw * end as f64) as usize;

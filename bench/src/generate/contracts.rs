@@ -16,7 +16,8 @@ sol! {
     function castVote(address candidate);
 }
 
-/// Highest weight: a call stays below the default fee cap of a node, which allows ten million gas at our fees.
+/// Highest weight: a call stays below the default fee cap of a node, which allows ten million gas
+/// at our fees.
 pub(crate) const WEIGHT_MAX: u64 = 70_000;
 /// Wei or votes that each holder starts with. A transfer moves one.
 const INITIAL_UNITS: u64 = 1_000_000_000;
@@ -50,7 +51,8 @@ pub(crate) struct Variant {
 }
 
 impl Variant {
-    /// Returns the calls by sender 0 that create the contract at `address` and give every holder its units.
+    /// Returns the calls by sender 0 that create the contract at `address` and give every holder
+    /// its units.
     pub(crate) fn setup_calls(self, address: Address, holders: &[Address]) -> Vec<Call> {
         let call = |to, input: Vec<u8>, value, gas_limit| Call {
             sender: 0,
@@ -88,7 +90,8 @@ impl Variant {
         calls
     }
 
-    /// Returns a call for each transfer. Its sender is the holder that pays, so nonces add no conflict.
+    /// Returns a call for each transfer. Its sender is the holder that pays, so nonces add no
+    /// conflict.
     pub(crate) fn calls(
         self,
         address: Address,

@@ -73,7 +73,8 @@ struct Generator {
 }
 
 impl Traffic {
-    /// Signs `count` transactions of up to `accounts` senders. The same arguments give the same bytes.
+    /// Signs `count` transactions of up to `accounts` senders. The same arguments give the same
+    /// bytes.
     pub(crate) fn generate(
         self,
         count: u64,
@@ -218,7 +219,8 @@ impl Generator {
         Ok(new_call(owners[0], safe.address, call.abi_encode().into(), 160_000))
     }
 
-    /// Bundles payments. An account always uses the same bundler, which keeps its operations in order.
+    /// Bundles payments. An account always uses the same bundler, which keeps its operations in
+    /// order.
     fn bundle(&mut self) -> anyhow::Result<Call> {
         let entry_point = self.deployment.contract(Artifact::EntryPoint)?;
         let bundler = self.rng.random_range(0..BUNDLER_COUNT);
@@ -257,7 +259,8 @@ impl Generator {
     }
 }
 
-/// Returns a wallet with its next nonce, and counts that nonce as used. `create` deploys a new wallet.
+/// Returns a wallet with its next nonce, and counts that nonce as used. `create` deploys a new
+/// wallet.
 fn use_wallet(
     wallets: &mut BTreeMap<usize, Wallet>,
     number: usize,

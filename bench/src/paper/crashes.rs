@@ -13,12 +13,14 @@ use std::time::Duration;
 
 /// Highest number of dead members.
 const DEAD_MAX: usize = 3;
-/// The fraction of an undisturbed block's time after which the kill comes. Later entries apply if the block was complete before.
+/// The fraction of an undisturbed block's time after which the kill comes. Later entries apply if
+/// the block was complete before.
 const KILL_AFTER: [f64; 3] = [0.3, 0.1, 0.0];
 /// The wait for a successor's block: a minimum, plus this many times an undisturbed block's time.
 const PATIENCE_MIN: Duration = Duration::from_secs(1);
 const PATIENCE_BLOCKS: f64 = 15.0;
-/// The series of the block with the crash and of the next block, without and with the leader among the dead.
+/// The series of the block with the crash and of the next block, without and with the leader among
+/// the dead.
 const SERIES: [[&str; 2]; 2] =
     [["followers die", "after followers died"], ["leader dies", "after the leader died"]];
 
@@ -102,7 +104,8 @@ pub(super) async fn measure(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
     Ok(Figure::new(Name::Crashes, caption, panels))
 }
 
-/// Returns the milliseconds of a block in which members die, and the sample of the next block. The members are then started again.
+/// Returns the milliseconds of a block in which members die, and the sample of the next block. The
+/// members are then started again.
 async fn crash_once(
     session: &mut Session,
     shape: Shape,

@@ -119,8 +119,8 @@ impl Tries {
         Self { tries, flat, rng: SmallRng::seed_from_u64(seed) }
     }
 
-    /// Runs new operations in each variant, starting with variant `first`. Returns their milliseconds, and fails unless each root is
-    /// alloy-trie's.
+    /// Runs new operations in each variant, starting with variant `first`. Returns their
+    /// milliseconds, and fails unless each root is alloy-trie's.
     fn run(&mut self, load: Load, first: usize) -> anyhow::Result<[f64; 3]> {
         let rng = &mut self.rng;
         let accounts = self.flat.len();

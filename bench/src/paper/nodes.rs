@@ -158,8 +158,8 @@ impl Nodes {
         }
     }
 
-    /// Sends transactions to one member in order, and waits until every living member has them in its pool. Returns the
-    /// milliseconds until the last acknowledgement.
+    /// Sends transactions to one member in order, and waits until every living member has them in
+    /// its pool. Returns the milliseconds until the last acknowledgement.
     pub(super) async fn fill_pool(
         &mut self,
         gateway: u64,
@@ -194,12 +194,14 @@ impl Nodes {
         Ok(head)
     }
 
-    /// Sets each member's share of a core in percent, where there are quotas. `None` removes the limit.
+    /// Sets each member's share of a core in percent, where there are quotas. `None` removes the
+    /// limit.
     pub(super) fn limit(&self, percent: Option<u64>) -> anyhow::Result<()> {
         self.groups.iter().try_for_each(|group| group.limit(percent))
     }
 
-    /// Returns the CPU time of the living members in milliseconds, by id. It is empty for a running cluster.
+    /// Returns the CPU time of the living members in milliseconds, by id. It is empty for a running
+    /// cluster.
     pub(super) fn cpu_ms(&self) -> BTreeMap<u64, f64> {
         let pids = self.pids().into_iter();
         pids.filter_map(|(id, pid)| Some((id, precise_cpu_ms(pid)?))).collect()

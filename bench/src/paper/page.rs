@@ -170,7 +170,8 @@ impl Docs {
         Ok(Self { dir: dir.to_owned(), above_rows: format!("{above}{headings}"), below_rows })
     }
 
-    /// Replaces the summary table and the run in `paper.md`, and writes its plots and CSV files to `paper/` beside it. Returns the path of the document.
+    /// Replaces the summary table and the run in `paper.md`, and writes its plots and CSV files to
+    /// `paper/` beside it. Returns the path of the document.
     pub(super) fn write(&self, data: &Data) -> anyhow::Result<PathBuf> {
         let folder = self.dir.join("paper");
         fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;

@@ -1,4 +1,5 @@
-//! Draws panels as SVG. Attributes carry all styling, so that a plot looks the same in the page and as a file.
+//! Draws panels as SVG. Attributes carry all styling, so that a plot looks the same in the page and
+//! as a file.
 
 use super::figure::{Figure, Measured, Panel, Series, Style};
 use crate::report::page::{escape, number};

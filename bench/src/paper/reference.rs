@@ -1,4 +1,5 @@
-//! The serial executor on a state of its own, which checks every block of a system against all of its living members.
+//! The serial executor on a state of its own, which checks every block of a system against all of
+//! its living members.
 
 use crate::{rpc::Client, workload::SignedTx};
 use alloy_consensus::{
@@ -73,8 +74,9 @@ impl Reference {
         Ok(Self { spec: ChainSpec::new(&config)?, state, trie, head: head.to() })
     }
 
-    /// Executes the blocks up to `head`, and compares header, state root and receipts of each with those of every member. One of
-    /// the blocks must hold all `acknowledged` transactions, and each of them must succeed.
+    /// Executes the blocks up to `head`, and compares header, state root and receipts of each with
+    /// those of every member. One of the blocks must hold all `acknowledged` transactions, and each
+    /// of them must succeed.
     pub(super) async fn check(
         &mut self,
         members: &mut [&mut Client],
@@ -144,7 +146,8 @@ impl Reference {
     }
 }
 
-/// Compares a member's header, receipts and trie with a block that the serial executor has confirmed.
+/// Compares a member's header, receipts and trie with a block that the serial executor has
+/// confirmed.
 async fn compare(member: &mut Client, header: &Header, receipts: &[Bytes]) -> anyhow::Result<()> {
     let number = U64::from(header.number);
     let raw: Bytes = member.call("debug_getRawHeader", json!([number])).await?;

@@ -1,4 +1,5 @@
-//! Systems that run side by side, with the same holders and contracts, and receive the same signed blocks.
+//! Systems that run side by side, with the same holders and contracts, and receive the same signed
+//! blocks.
 
 use super::{
     Plan,
@@ -70,7 +71,8 @@ pub(super) struct Conditions<'a> {
     pub(super) variants: &'a [Variant],
     /// Percent of a core that each process has while it is timed.
     pub(super) quota: Option<u64>,
-    /// Elections take their default time. Otherwise they are slow, so that a busy member is not replaced.
+    /// Elections take their default time. Otherwise they are slow, so that a busy member is not
+    /// replaced.
     pub(super) has_crashes: bool,
 }
 
@@ -132,7 +134,8 @@ impl Point {
 }
 
 impl Lab<'_> {
-    /// Starts systems, runs an experiment on them, and stops them. The logs of a failed experiment are kept.
+    /// Starts systems, runs an experiment on them, and stops them. The logs of a failed experiment
+    /// are kept.
     pub(super) async fn with_session<T>(
         &mut self,
         setups: &[Setup],
@@ -151,7 +154,8 @@ impl Lab<'_> {
     }
 
     async fn new_session(&self) -> anyhow::Result<Session> {
-        // The holders are new to a running chain, so that their nonces start at zero in all systems.
+        // The holders are new to a running chain, so that their nonces start at zero in all
+        // systems.
         let (salt, chain_id) = match self.hosts {
             Some(hosts) => (hosts.connect().await?.leader().await?.block_hash, hosts.chain_id),
             None => (B256::ZERO, CHAIN_ID),
@@ -174,7 +178,8 @@ impl Lab<'_> {
         })
     }
 
-    /// Starts the systems, deploys the contracts, and runs one block of each so that no measured block is the first.
+    /// Starts the systems, deploys the contracts, and runs one block of each so that no measured
+    /// block is the first.
     async fn start(
         &mut self,
         session: &mut Session,
@@ -260,7 +265,8 @@ impl Session {
         let transfers = Pattern { count, percent, groups: None, holders_max, seed }.transfers()?;
         let contract = self.contracts.iter().find(|(deployed, _)| *deployed == variant);
         let (_, address) = contract.expect("the session has deployed its variants");
-        // A high level has few holders. With the same ones in every block, their partitions would decide the whole point.
+        // A high level has few holders. With the same ones in every block, their partitions would
+        // decide the whole point.
         let first = (seed % holders_max as u64) as usize * HOLDER_STRIDE;
         let shift = |index: usize| (first + index) % holders_max;
         let shifted = |t: &Transfer| Transfer { from: shift(t.from), to: shift(t.to) };
@@ -269,7 +275,8 @@ impl Session {
         Ok((self.sign(calls), Conflicts::of(&transfers)))
     }
 
-    /// Measures one point. In each repetition all systems get the same block, and another system goes first. Errors name the point.
+    /// Measures one point. In each repetition all systems get the same block, and another system
+    /// goes first. Errors name the point.
     pub(super) async fn measure(
         &mut self,
         label: &str,
@@ -309,7 +316,8 @@ impl Session {
     }
 }
 
-/// Pauses mining, funds the holders and mines the deployments. Returns the serial executor on the resulting state.
+/// Pauses mining, funds the holders and mines the deployments. Returns the serial executor on the
+/// resulting state.
 async fn prepare(
     nodes: &mut Nodes,
     holders: &[Address],

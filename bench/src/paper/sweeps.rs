@@ -1,4 +1,5 @@
-//! The figures that compare systems over one parameter: conflicts with their stages, block size, threads and members.
+//! The figures that compare systems over one parameter: conflicts with their stages, block size,
+//! threads and members.
 
 use super::{
     MEMBERS,
@@ -20,7 +21,8 @@ const BUSIEST: &str = "busiest member's CPU";
 /// A point of a sweep: the index of its panel, its `x`, and its block.
 type Step = (usize, usize, Shape);
 
-/// Measures the levels of conflict, and returns the figures of their block times and of the cluster's stages.
+/// Measures the levels of conflict, and returns the figures of their block times and of the
+/// cluster's stages.
 pub(super) async fn conflicts(lab: &mut Lab<'_>) -> anyhow::Result<[Figure; 2]> {
     let quota = lab.plan.quota;
     let heaviest = lab.plan.heaviest();
@@ -104,7 +106,8 @@ pub(super) async fn threads(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
     Ok(figure)
 }
 
-/// Measures clusters of several sizes. Each size has its own session and serial node, so that few idle processes run beside it.
+/// Measures clusters of several sizes. Each size has its own session and serial node, so that few
+/// idle processes run beside it.
 pub(super) async fn members(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
     let plan = lab.plan;
     let quota = lab.plan.quota;
@@ -138,7 +141,8 @@ pub(super) fn cpu_note(lab: &Lab<'_>, quota: Option<u64>) -> String {
     }
 }
 
-/// Adds the CPU time of the busiest member. It is drawn where members share cores, because it does not depend on that.
+/// Adds the CPU time of the busiest member. It is drawn where members share cores, because it does
+/// not depend on that.
 pub(super) fn add_busiest<'a>(
     panel: &mut Panel,
     x: usize,
@@ -154,8 +158,8 @@ pub(super) fn add_serial(panel: &mut Panel, x: usize, point: &Point) {
     panel.add((SERIAL, "ms", Style::Line(7)), x, point.of(SERIAL).iter().map(|s| s.block_ms));
 }
 
-/// Returns the systems that a figure compares. Under a quota, several threads would share a part of one core, so the node with
-/// all threads is left out.
+/// Returns the systems that a figure compares. Under a quota, several threads would share a part of
+/// one core, so the node with all threads is left out.
 fn systems(lab: &Lab<'_>, members: u16) -> Vec<Setup> {
     let mut setups = vec![Setup::serial()];
     setups.extend(lab.plan.quota.is_none().then(|| Setup::node(ONE_NODE, lab.plan.cores)));
@@ -203,7 +207,8 @@ fn new_panels(lab: &Lab<'_>, name: Name, x_label: &'static str, quota: Option<u6
     lab.plan.variants_of(name).into_iter().map(panel).collect()
 }
 
-/// Returns the steps of every variant. `vary` derives each `x` and its block from the variant's usual block.
+/// Returns the steps of every variant. `vary` derives each `x` and its block from the variant's
+/// usual block.
 fn steps<I: IntoIterator<Item = (usize, Shape)>>(
     lab: &Lab<'_>,
     name: Name,
@@ -216,7 +221,8 @@ fn steps<I: IntoIterator<Item = (usize, Shape)>>(
     steps
 }
 
-/// Starts the systems and measures a point for each step. `unit` is that of `x`, for the names of the points.
+/// Starts the systems and measures a point for each step. `unit` is that of `x`, for the names of
+/// the points.
 async fn sweep(
     lab: &mut Lab<'_>,
     (name, unit): (Name, &str),
@@ -255,7 +261,8 @@ fn print_point(format: Format, label: &str, point: &Point, time_left: &str) {
     ));
 }
 
-/// Adds the block time of each system at a point. The other measurements appear only in the data files.
+/// Adds the block time of each system at a point. The other measurements appear only in the data
+/// files.
 fn add_systems(panel: &mut Panel, x: usize, point: &Point, quota: Option<u64>) {
     add_serial(panel, x, point);
     for (name, colour) in [(ONE_NODE, 1), (CLUSTER, 2), (AUTO, 4)] {

@@ -32,13 +32,15 @@ pub(super) struct System {
 pub(super) struct Sample {
     /// From picking the first transaction until a majority has applied the block.
     pub(super) block_ms: f64,
-    /// CPU time of the leader until all members have applied the block; absent for a running cluster.
+    /// CPU time of the leader until all members have applied the block; absent for a running
+    /// cluster.
     pub(super) leader_cpu_ms: Option<f64>,
     /// The highest such CPU time among the members.
     pub(super) busiest_cpu_ms: Option<f64>,
     /// Share of the transactions that followers executed; absent unless the detail includes it.
     pub(super) followers_percent: Option<f64>,
-    /// Share of the followers' outcomes that the leader kept; absent as above, and if followers executed nothing.
+    /// Share of the followers' outcomes that the leader kept; absent as above, and if followers
+    /// executed nothing.
     pub(super) kept_percent: Option<f64>,
     /// Executions of the busiest member for each transaction; absent unless the detail includes it.
     pub(super) busiest_executions: Option<f64>,
@@ -113,8 +115,9 @@ struct Part {
 }
 
 impl BuildReport {
-    /// Returns the highest number of executions by one member. The builder runs its own part, and then every transaction without a
-    /// kept outcome. Returns `None` for a release that does not report kept outcomes.
+    /// Returns the highest number of executions by one member. The builder runs its own part, and
+    /// then every transaction without a kept outcome. Returns `None` for a release that does not
+    /// report kept outcomes.
     fn busiest_executions(&self, builder: u64, tx_count: usize) -> Option<usize> {
         let kept = self.parts.iter().map(|part| part.kept_count).sum::<Option<usize>>()?;
         let mut counts = BTreeMap::from([(builder, tx_count.saturating_sub(kept))]);
@@ -191,8 +194,9 @@ impl System {
         Ok(sample)
     }
 
-    /// Kills members while a block of these transactions is built, and checks the block. Returns the milliseconds from the request
-    /// for the block until a majority has applied it, or `None` if that happened before the kill.
+    /// Kills members while a block of these transactions is built, and checks the block. Returns
+    /// the milliseconds from the request for the block until a majority has applied it, or `None`
+    /// if that happened before the kill.
     pub(super) async fn measure_crash(
         &mut self,
         txs: &[SignedTx],
@@ -262,7 +266,8 @@ impl System {
             let applied = self.of_majority(timelines, |t| t.start_unix_micros + t.stages.applied);
             return applied.saturating_sub(built.start_unix_micros + begun);
         }
-        // Clocks of different machines are not compared, which leaves out the message that announces the Raft commit.
+        // Clocks of different machines are not compared, which leaves out the message that
+        // announces the Raft commit.
         let applying = self.of_majority(timelines, |t| t.stages.applied - t.stages.committed);
         built.stages.committed - begun + applying
     }
@@ -292,7 +297,8 @@ impl System {
         poll(self.nodes.client(builder), "blockraft_clusterReport", json!([]), found).await
     }
 
-    /// Returns the total milliseconds of sender recovery at the gateway, and of planning and committing at the leader.
+    /// Returns the total milliseconds of sender recovery at the gateway, and of planning and
+    /// committing at the leader.
     async fn stage_sums_ms(&mut self, leader: u64, gateway: u64) -> anyhow::Result<[f64; 3]> {
         let gateway = metrics::read(self.nodes.client(gateway).endpoint()).await?;
         let leader = metrics::read(self.nodes.client(leader).endpoint()).await?;
@@ -304,7 +310,8 @@ impl System {
     }
 }
 
-/// Repeats a call until `find` accepts its result. Members report on a block shortly after it is visible.
+/// Repeats a call until `find` accepts its result. Members report on a block shortly after it is
+/// visible.
 async fn poll<R: DeserializeOwned + Send, T: Send>(
     client: &mut Client,
     method: &str,

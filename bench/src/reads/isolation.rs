@@ -1,7 +1,7 @@
 //! `blockraft-bench isolation`: checks that no read method causes an election.
 //!
-//! The leader of a devnet with the default Raft timeouts gets a share of a core. Many clients then repeat each row of
-//! `blockraft-bench reads`, half of them in batches.
+//! The leader of a devnet with the default Raft timeouts gets a share of a core. Many clients then
+//! repeat each row of `blockraft-bench reads`, half of them in batches.
 
 use super::{block_count, node::Node, rows, rows::Row, token_transfers};
 use crate::{
@@ -128,7 +128,8 @@ async fn term(node: &mut Node) -> anyhow::Result<u64> {
     Ok(node.client.call::<Status>("blockraft_status", json!([])).await?.term)
 }
 
-/// Lets the clients repeat a row, and returns the median latencies of two cheap reads in milliseconds.
+/// Lets the clients repeat a row, and returns the median latencies of two cheap reads in
+/// milliseconds.
 async fn load(node: &mut Node, row: &Row, args: &IsolationArgs) -> anyhow::Result<[f64; 2]> {
     // The clients do not parse responses, because an overloaded node may refuse their requests.
     node.read(row, &row.variants[0]).await?;

@@ -47,7 +47,8 @@ pub(super) struct Block {
 }
 
 impl Block {
-    /// Returns a transfer at the end of the block. The very last transaction may be the call of [`RARE`].
+    /// Returns a transfer at the end of the block. The very last transaction may be the call of
+    /// [`RARE`].
     pub(super) fn late_transfer(&self) -> B256 {
         self.transactions[self.transactions.len() - 2]
     }
@@ -60,7 +61,8 @@ pub(super) struct Node {
     /// The account that calls [`RARE`], and sends no transfers.
     pub(super) user: Address,
     process: Process,
-    /// The process that serves requests. It is a child if the program is a launcher, as npm's `anvil` is.
+    /// The process that serves requests. It is a child if the program is a launcher, as npm's
+    /// `anvil` is.
     pub(super) pid: u32,
     port: u16,
     datadir: PathBuf,
@@ -243,8 +245,8 @@ impl Node {
         Ok(median(rounds))
     }
 
-    /// Returns the CPU time of mining a block while `count` clients have a subscription. It is the least of one block for each
-    /// batch, because background work falls into some of them.
+    /// Returns the CPU time of mining a block while `count` clients have a subscription. It is the
+    /// least of one block for each batch, because background work falls into some of them.
     pub(super) async fn block_cost_ms(
         &mut self,
         batches: &[&[SignedTx]],
@@ -281,7 +283,8 @@ impl Node {
         Ok(least)
     }
 
-    /// Returns the median CPU time of an estimate at `pending` directly after a send, with these transfers in the pool.
+    /// Returns the median CPU time of an estimate at `pending` directly after a send, with these
+    /// transfers in the pool.
     pub(super) async fn pending_cost_ms(&mut self, transfers: &[SignedTx]) -> anyhow::Result<f64> {
         self.fill(transfers).await?;
         let mut costs = Vec::new();

@@ -142,7 +142,8 @@ struct Row {
     rate: Spread,
     /// Rate over that of the workload's first setup.
     ratio: f64,
-    /// Rate over that of one node with the CPU of all members; absent for a single node, and where that was not measured.
+    /// Rate over that of one node with the CPU of all members; absent for a single node, and where
+    /// that was not measured.
     ratio_at_equal_cpu: Option<f64>,
     /// CPU time of all nodes together, in microseconds.
     cpu_us: Spread,

@@ -1,7 +1,8 @@
 //! Control groups that limit each process to a share of a core, and their removal in any case.
 //!
-//! Supports cgroup v1 (a `cpu` hierarchy) and v2 (a unified hierarchy with the `cpu` controller). A short period makes a small
-//! quota behave like a slow processor, and not like one that stalls for most of every 100 ms.
+//! Supports cgroup v1 (a `cpu` hierarchy) and v2 (a unified hierarchy with the `cpu` controller). A
+//! short period makes a small quota behave like a slow processor, and not like one that stalls for
+//! most of every 100 ms.
 
 use anyhow::Context;
 use std::{
@@ -12,7 +13,8 @@ use std::{
 
 /// Length of the period over which a share is counted, microseconds.
 pub(crate) const PERIOD_US: u64 = 10_000;
-/// The kernel takes no smaller share of a period, microseconds: the period of a tiny share is longer.
+/// The kernel takes no smaller share of a period, microseconds: the period of a tiny share is
+/// longer.
 const QUOTA_US_MIN: u64 = 1_000;
 /// Name prefix of the parent group; this process's id follows.
 const NAME: &str = "blockraft-scale-";
@@ -45,8 +47,8 @@ pub(crate) struct Group {
 }
 
 impl Groups {
-    /// Finds the system's `cpu` controller, removes what a killed run has left there, and makes the group that
-    /// holds the others.
+    /// Finds the system's `cpu` controller, removes what a killed run has left there, and makes the
+    /// group that holds the others.
     pub(crate) fn new() -> anyhow::Result<Self> {
         let mounts = fs::read_to_string("/proc/mounts").context("cannot read /proc/mounts")?;
         let (version, root) = controller(&mounts).context(

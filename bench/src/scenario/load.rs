@@ -73,7 +73,8 @@ impl RunningLoad {
         Ok(())
     }
 
-    /// Stops sending, waits for every receipt and for all members to reach one height, and compares.
+    /// Stops sending, waits for every receipt and for all members to reach one height, and
+    /// compares.
     pub(crate) async fn finish(self, cluster: &mut Cluster) -> anyhow::Result<LoadReport> {
         let report = self.confirm(&cluster.endpoints()).await?;
         check_agreement(cluster, report.height).await?;

@@ -7,8 +7,9 @@ use blockraft_storage::{Store, read_genesis};
 use blockraft_trie::StateTrie;
 use std::path::Path;
 
-/// Re-executes every block of a data directory and compares gas used, receipts, receipts root, bloom and state root with the stored
-/// values. Returns the number of blocks. An error names the first mismatching block and field.
+/// Re-executes every block of a data directory and compares gas used, receipts, receipts root,
+/// bloom and state root with the stored values. Returns the number of blocks. An error names the
+/// first mismatching block and field.
 pub(crate) fn replay(datadir: &Path) -> anyhow::Result<u64> {
     let store = Store::open(datadir).with_context(|| datadir.display().to_string())?;
     let genesis = store.genesis();

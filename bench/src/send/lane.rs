@@ -71,8 +71,8 @@ pub(crate) fn split(txs: &[SignedTx], lane_count: usize) -> Vec<Vec<usize>> {
 pub(crate) enum Verdict {
     /// The node returned the transaction's hash.
     Acked,
-    /// Sent more than once, and the node knows it already or has included it: it got there, but this
-    /// lane never saw the acknowledgement.
+    /// Sent more than once, and the node knows it already or has included it: it got there, but
+    /// this lane never saw the acknowledgement.
     Known,
     /// The node rejected the transaction permanently.
     Rejected(String),
@@ -187,7 +187,8 @@ impl Sender {
         }
     }
 
-    /// Sends one request. An error means that there was no answer; whether the request arrived is then unknown.
+    /// Sends one request. An error means that there was no answer; whether the request arrived is
+    /// then unknown.
     async fn attempt(&mut self, pending: &[usize], repeated: bool) -> io::Result<Vec<NextStep>> {
         let Self { load, connection, body, .. } = self;
         encode(&load.txs, pending, body);
@@ -266,8 +267,8 @@ fn encode(txs: &[SignedTx], pending: &[usize], body: &mut Vec<u8>) {
     }
 }
 
-/// Returns the next step for each expected hash. A response that matches no call, or that applies to the whole request, counts as
-/// no response.
+/// Returns the next step for each expected hash. A response that matches no call, or that applies
+/// to the whole request, counts as no response.
 fn read_verdicts(body: &[u8], expected: &[B256], repeated: bool) -> io::Result<Vec<NextStep>> {
     let mut nexts: Vec<NextStep> = expected.iter().map(|_| NextStep::Again).collect();
     for answer in parse_answers(body)? {
@@ -363,8 +364,8 @@ mod tests {
         }
     }
 
-    /// Starts a mock node that responds to each request with the next of `answers` and then stops listening. Returns its endpoint
-    /// and a future of the request bodies.
+    /// Starts a mock node that responds to each request with the next of `answers` and then stops
+    /// listening. Returns its endpoint and a future of the request bodies.
     async fn node(
         answers: Vec<String>,
     ) -> (Endpoint, impl Future<Output = Vec<serde_json::Value>>) {

@@ -163,8 +163,9 @@ impl Receipts {
         Ok(receipts)
     }
 
-    /// Reads which of the blocks `from..=to` includes each transaction, and fetches the receipts of `sample` evenly spaced ones.
-    /// The others are assumed to match the sample, so a failed transaction in the sample is an error.
+    /// Reads which of the blocks `from..=to` includes each transaction, and fetches the receipts of
+    /// `sample` evenly spaced ones. The others are assumed to match the sample, so a failed
+    /// transaction in the sample is an error.
     ///
     /// anvil needs time in the square of a block's transactions for its receipts.
     pub(crate) async fn read_some(

@@ -16,7 +16,8 @@ use std::{convert::Infallible, time::Duration};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause between two readings.
 const READ_INTERVAL: Duration = Duration::from_millis(100);
-/// Readings after which a client leaves its filters behind and installs new ones, as clients do that crash.
+/// Readings after which a client leaves its filters behind and installs new ones, as clients do
+/// that crash.
 const POLLS_PER_FILTER: u32 = 60;
 /// Notifications that a subscription buffers. The logs of a large block arrive at once.
 const NOTIFICATION_COUNT_MAX: usize = 100_000;

@@ -61,7 +61,8 @@ impl Sample {
     }
 }
 
-/// Returns the disk usage of a directory in bytes. Files that are deleted during the scan are not counted.
+/// Returns the disk usage of a directory in bytes. Files that are deleted during the scan are not
+/// counted.
 fn disk_bytes(dir: &Path) -> anyhow::Result<u64> {
     let mut sum = 0;
     for entry in fs::read_dir(dir)? {
@@ -133,7 +134,8 @@ fn rise(points: &[(f64, f64)]) -> f64 {
     }
 }
 
-/// Returns a member's memory at the end of the run, relative to the end of its first fifth. Each is the median of five samples.
+/// Returns a member's memory at the end of the run, relative to the end of its first fifth. Each is
+/// the median of five samples.
 fn memory_ratio(samples: &[Sample], member: usize) -> f64 {
     let memory_after = |count: usize| {
         let last = samples[..count].iter().rev().take(5);

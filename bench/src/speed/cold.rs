@@ -19,20 +19,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Code of a contract that adds 1 to [`SLOTS_PER_CALL`] consecutive slots. The first word of the input names the lowest.
+/// Code of a contract that adds 1 to [`SLOTS_PER_CALL`] consecutive slots. The first word of the
+/// input names the lowest.
 pub(super) const COUNTER: &str = "0x5f3560c881015b600190038054600101815581811160065700";
 /// Number of such contracts. There are several because a contract's storage lies in one shard.
 pub(super) const COUNTER_COUNT: u64 = 16;
 const SLOTS_PER_CALL: u64 = 200;
 const CALL_GAS: u64 = 4_600_000;
-/// Calls that the fill sends at a time. They use less than half a block, so that the base fee does not rise.
+/// Calls that the fill sends at a time. They use less than half a block, so that the base fee does
+/// not rise.
 const FILL_CALLS: u64 = 100;
 /// Calls of one measurement of cold slots, which fit in one block.
 const COLD_CALLS: u64 = 200;
 /// Timeout of a backup, a verification or a scrub.
 const COMMAND_WITHIN: Duration = Duration::from_secs(1_800);
 
-/// A chain whose slots the baseline has written. Each program has its own copy of the data directory.
+/// A chain whose slots the baseline has written. Each program has its own copy of the data
+/// directory.
 pub(super) struct Filled {
     signers: Vec<PrivateKeySigner>,
     /// Number of calls that write every slot once.
@@ -50,7 +53,8 @@ impl Filled {
         self.calls * SLOTS_PER_CALL
     }
 
-    /// Returns the contract and the lowest slot of a call. After the fill, calls update the same slots again.
+    /// Returns the contract and the lowest slot of a call. After the fill, calls update the same
+    /// slots again.
     fn target(&self, number: u64) -> (Address, B256) {
         let index = number % self.calls;
         (counter_address(index % COUNTER_COUNT), U256::from(index * SLOTS_PER_CALL).into())
@@ -68,7 +72,8 @@ impl Filled {
 }
 
 impl Bench<'_> {
-    /// Fills a data directory through the baseline and copies it for each program, unless that is done.
+    /// Fills a data directory through the baseline and copies it for each program, unless that is
+    /// done.
     pub(super) async fn fill(&mut self) -> anyhow::Result<()> {
         if self.filled.is_some() {
             return Ok(());
@@ -120,8 +125,8 @@ impl Bench<'_> {
         Ok(())
     }
 
-    /// Returns the keys a second of a backup from a node that has just started. The first backup of the program under test is
-    /// also verified.
+    /// Returns the keys a second of a backup from a node that has just started. The first backup of
+    /// the program under test is also verified.
     pub(super) async fn backup_rate(
         &mut self,
         program: &Program,
@@ -168,7 +173,8 @@ impl Bench<'_> {
         Ok(keys as f64 / seconds)
     }
 
-    /// Returns the slots a second that calls update on a node that has just started, from the first send to the last block.
+    /// Returns the slots a second that calls update on a node that has just started, from the first
+    /// send to the last block.
     pub(super) async fn cold_slot_rate(&mut self, program: &Program) -> anyhow::Result<f64> {
         let datadir = self.evicted_datadir(program)?;
         let mut node = self.start_dev(program, &datadir, BLOCK_TIME).await?;
@@ -236,7 +242,8 @@ pub(super) fn can_evict(_: &Path) -> anyhow::Result<bool> {
     Ok(false)
 }
 
-/// Runs a `blockraft` command that must succeed, and returns its JSON result and its duration in seconds.
+/// Runs a `blockraft` command that must succeed, and returns its JSON result and its duration in
+/// seconds.
 async fn run_timed(mut command: Command, log: &Path) -> anyhow::Result<(Value, f64)> {
     let start = Instant::now();
     Process::start(command.args(["-o", "json"]), log)?.succeed(COMMAND_WITHIN).await?;

@@ -1,4 +1,5 @@
-//! The rows that send a workload through the load generator, which checks that every transaction is included.
+//! The rows that send a workload through the load generator, which checks that every transaction is
+//! included.
 
 use super::{
     Bench,

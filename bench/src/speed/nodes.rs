@@ -22,7 +22,8 @@ use std::{
 /// Seconds between blocks under a load.
 pub(super) const BLOCK_TIME: f64 = 0.25;
 
-/// The role of a program in a comparison. The baseline and anvil are displayed as the flags that provide them.
+/// The role of a program in a comparison. The baseline and anvil are displayed as the flags that
+/// provide them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
     Tested,
@@ -56,7 +57,8 @@ impl fmt::Display for Program {
 /// A running single node.
 pub(super) struct Node {
     process: Process,
-    /// The processes that serve requests. They are the children if the program is a launcher, as npm's `anvil` is.
+    /// The processes that serve requests. They are the children if the program is a launcher, as
+    /// npm's `anvil` is.
     pub(super) pids: Vec<u32>,
     pub(super) client: Client,
 }
@@ -67,7 +69,8 @@ impl Node {
     }
 }
 
-/// Returns the stress chain with the contracts of the cold rows. It follows Shanghai, so that no node loads the KZG setup.
+/// Returns the stress chain with the contracts of the cold rows. It follows Shanghai, so that no
+/// node loads the KZG setup.
 pub(super) fn genesis() -> Value {
     let mut genesis = without_blobs(include_str!("../../../genesis/stress-10k.json"));
     for address in (0..cold::COUNTER_COUNT).map(cold::counter_address) {
@@ -85,7 +88,8 @@ pub(super) fn cpu_us(pids: &[u32]) -> anyhow::Result<f64> {
 }
 
 impl Bench<'_> {
-    /// Starts `blockraft dev` on `datadir`, which may hold a chain already. Its log is beside that directory.
+    /// Starts `blockraft dev` on `datadir`, which may hold a chain already. Its log is beside that
+    /// directory.
     pub(super) async fn start_dev(
         &self,
         program: &Program,

@@ -18,7 +18,8 @@ pub(super) const NO_BLOCKS: f64 = 3_600.0;
 const ACCOUNT: Address = Address::repeat_byte(0x11);
 
 impl Bench<'_> {
-    /// Returns the CPU time that three members use to admit a transfer sent to their leader, in microseconds.
+    /// Returns the CPU time that three members use to admit a transfer sent to their leader, in
+    /// microseconds.
     pub(super) async fn lone_cluster_cpu(
         &mut self,
         program: &Program,
@@ -40,7 +41,8 @@ impl Bench<'_> {
         admission_cpu(&mut node.client, &node.pids, &transfers).await
     }
 
-    /// Returns the median time from sending a transfer to the leader of three members until its receipt, in microseconds.
+    /// Returns the median time from sending a transfer to the leader of three members until its
+    /// receipt, in microseconds.
     pub(super) async fn instant_latency(
         &mut self,
         program: &Program,
@@ -113,8 +115,8 @@ impl Bench<'_> {
     }
 }
 
-/// Sends transfers one by one, checks that all are pending, and returns the CPU time of each in microseconds. The first transfer
-/// waits for the end of the start and is not measured.
+/// Sends transfers one by one, checks that all are pending, and returns the CPU time of each in
+/// microseconds. The first transfer waits for the end of the start and is not measured.
 async fn admission_cpu(
     client: &mut Client,
     pids: &[u32],

@@ -33,7 +33,8 @@ const READS: usize = 20_000;
 /// A value under the number of its block.
 type Records = Vec<([u8; 8], Vec<u8>)>;
 
-/// Adds the rows of blocks: the whole of persisting them, and bodies and receipts alone in MDBX tables and in files.
+/// Adds the rows of blocks: the whole of persisting them, and bodies and receipts alone in MDBX
+/// tables and in files.
 pub(super) fn measure(dir: &Path, report: &mut Report) -> anyhow::Result<()> {
     let dir = tempfile::tempdir_in(dir)?;
     let mut chain = BenchChain::new(&dir.path().join("store"))?;

@@ -1,4 +1,5 @@
-//! A store whose blocks apply the state changes that a benchmark specifies, without computing roots.
+//! A store whose blocks apply the state changes that a benchmark specifies, without computing
+//! roots.
 
 use alloy_consensus::{Eip658Value, Header, Sealable, Sealed};
 use alloy_primitives::{Address, B256, Log};

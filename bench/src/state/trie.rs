@@ -171,7 +171,8 @@ fn build(flat: &[(B256, Account)]) -> Result<StateTrie, TrieError> {
     })
 }
 
-/// Returns the best wall time for update and root on one thread, divided by that on two. The two run alternately.
+/// Returns the best wall time for update and root on one thread, divided by that on two. The two
+/// run alternately.
 fn two_cores(
     trie: &mut StateTrie,
     diffs: &[StateDiff],

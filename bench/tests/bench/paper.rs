@@ -142,8 +142,8 @@ fn corrupt_execution_result_fails_the_benchmark_and_identifies_the_data_point() 
     }
 }
 
-/// Starts a proxy that changes the digit after `field` in the third response to `method`: after the warm-up and the first point.
-/// Returns its address.
+/// Starts a proxy that changes the digit after `field` in the third response to `method`: after the
+/// warm-up and the first point. Returns its address.
 fn corrupting_proxy(node_port: u16, method: &'static str, field: &'static str) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();

@@ -1,4 +1,5 @@
-//! The shell blocks of `bench/README.md`, run in their order with smaller sizes and on reserved ports.
+//! The shell blocks of `bench/README.md`, run in their order with smaller sizes and on reserved
+//! ports.
 
 use Treatment::{Parse, Run, Skip};
 use blockraft_test_support::{free_ports, run_script, shell_lines};

@@ -77,7 +77,8 @@ pub(crate) enum Command {
     Anvil(Box<AnvilArgs>),
     /// Run a cluster of real processes on this machine.
     Devnet(Box<DevnetArgs>),
-    /// Serve one address for the members of a development cluster, as `devnet` does. Production clusters use a load balancer.
+    /// Serve one address for the members of a development cluster, as `devnet` does. Production
+    /// clusters use a load balancer.
     Forward(ForwardArgs),
     /// Run one member of a cluster.
     Node(Box<NodeArgs>),
@@ -112,10 +113,12 @@ pub(crate) enum Command {
     /// Make certificates for the connections between a cluster's members.
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Show or change the settings that all members of a running cluster share: gas limit, block times, fees, forks.
+    /// Show or change the settings that all members of a running cluster share: gas limit, block
+    /// times, fees, forks.
     #[command(subcommand)]
     Settings(SettingsCommand),
-    /// Stop following another chain, or continue an imported one: the cluster builds the blocks above the head.
+    /// Stop following another chain, or continue an imported one: the cluster builds the blocks
+    /// above the head.
     TakeOver(TakeOverArgs),
     /// Save a backup of a running chain, verify one, or begin a cluster from one.
     #[command(subcommand)]
@@ -135,8 +138,8 @@ pub(crate) enum Command {
     HostScripts,
 }
 
-/// Parses a command line with the variables of this process. Under the name `anvil` the program is `blockraft anvil`, except
-/// where a node starts it for tracers.
+/// Parses a command line with the variables of this process. Under the name `anvil` the program is
+/// `blockraft anvil`, except where a node starts it for tracers.
 pub(crate) fn parse_command_line(mut arguments: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
     let is_alias = arguments.first().is_some_and(|program| Path::new(program).ends_with("anvil"));
     if is_alias && arguments.get(1).is_none_or(|first| first != "host-scripts") {
@@ -160,7 +163,8 @@ fn hardfork_parser() -> impl TypedValueParser<Value = Hardfork> {
     })
 }
 
-/// For how many blocks below the head the state, or the block itself, is kept. In TOML it is a number or `"full"`.
+/// For how many blocks below the head the state, or the block itself, is kept. In TOML it is a
+/// number or `"full"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum History {
@@ -179,7 +183,8 @@ impl History {
         }
     }
 
-    /// Returns the state history for `--history` and `--blocks`. Without `--history` it is `default`, limited to `--blocks`.
+    /// Returns the state history for `--history` and `--blocks`. Without `--history` it is
+    /// `default`, limited to `--blocks`.
     pub(crate) fn within(
         history: Option<Self>,
         blocks: Option<Self>,
@@ -225,8 +230,8 @@ pub(crate) struct InitArgs {
     /// Genesis file (geth's format; `config.blockraft` holds the cluster's options).
     #[arg(long, env = "BLOCKRAFT_GENESIS")]
     pub(crate) genesis: PathBuf,
-    /// The state after a block, with which the chain begins in the place of the genesis file's accounts: geth's `dump`, or the
-    /// lines of reth's `init-state`. `-` is standard input.
+    /// The state after a block, with which the chain begins in the place of the genesis file's
+    /// accounts: geth's `dump`, or the lines of reth's `init-state`. `-` is standard input.
     #[arg(long, value_name = "FILE", requires = "header")]
     pub(crate) state_dump: Option<PathBuf>,
     /// That block's header: RLP, its hexadecimal, or a result of `eth_getBlockByNumber`.
@@ -238,7 +243,8 @@ pub(crate) struct InitArgs {
     /// The number of this machine in its cluster: 1 or more. It keeps it when it loses its disk.
     #[arg(long, env = "BLOCKRAFT_NODE_ID", default_value_t = 1)]
     pub(crate) node_id: NodeId,
-    /// Name of the cluster. Nodes of clusters with other names are refused, even if the genesis is the same.
+    /// Name of the cluster. Nodes of clusters with other names are refused, even if the genesis is
+    /// the same.
     #[arg(long, env = "BLOCKRAFT_CLUSTER_NAME", default_value = DEFAULT_CLUSTER_NAME)]
     pub(crate) cluster_name: String,
 }
@@ -253,7 +259,8 @@ pub(crate) const DEFAULT_CLUSTER_NAME: &str = "blockraft";
 #[derive(Clone, Debug, Default, Args, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) struct AuthRpcArgs {
-    /// Address for the Engine API; 127.0.0.1 when absent. All blocks then come from a consensus client.
+    /// Address for the Engine API; 127.0.0.1 when absent. All blocks then come from a consensus
+    /// client.
     #[arg(long = "authrpc.addr", id = "authrpc.addr", env = "BLOCKRAFT_AUTHRPC_ADDR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) addr: Option<IpAddr>,
@@ -261,8 +268,8 @@ pub(crate) struct AuthRpcArgs {
     #[arg(long = "authrpc.port", id = "authrpc.port", env = "BLOCKRAFT_AUTHRPC_PORT")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) port: Option<u16>,
-    /// File with the JWT secret that node and consensus client share, 64 hex digits; `jwtsecret` in the data
-    /// directory when absent. It is created if it does not exist.
+    /// File with the JWT secret that node and consensus client share, 64 hex digits; `jwtsecret` in
+    /// the data directory when absent. It is created if it does not exist.
     #[arg(
         long = "authrpc.jwtsecret",
         id = "authrpc.jwtsecret",
@@ -270,7 +277,8 @@ pub(crate) struct AuthRpcArgs {
     )]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) jwtsecret: Option<PathBuf>,
-    /// Host names that requests to the Engine API may name, comma separated, with the same rules as `--http.vhosts`.
+    /// Host names that requests to the Engine API may name, comma separated, with the same rules as
+    /// `--http.vhosts`.
     #[arg(
         long = "authrpc.vhosts",
         id = "authrpc.vhosts",

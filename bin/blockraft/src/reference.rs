@@ -1,5 +1,5 @@
-//! The pages of `docs/reference/`, made from the code that they describe. A page that is not current fails the test below, whose
-//! message has the command that writes them again.
+//! The pages of `docs/reference/`, made from the code that they describe. A page that is not
+//! current fails the test below, whose message has the command that writes them again.
 
 mod method_properties;
 mod test_methods;
@@ -205,7 +205,8 @@ fn metrics(source: &str) -> String {
     text
 }
 
-/// The sections of the limits that clients meet, with their titles, in the order of the page. All others follow as internal limits.
+/// The sections of the limits that clients meet, with their titles, in the order of the page. All
+/// others follow as internal limits.
 const SECTIONS: [(&str, &str); 8] = [
     ("Transactions", "Transactions"),
     ("Pool", "Pool"),
@@ -312,7 +313,8 @@ fn parse_limits(source: &str) -> Vec<Limit> {
     limits
 }
 
-/// Evaluates an integer expression without parentheses. Returns `None` for an unknown name or operator.
+/// Evaluates an integer expression without parentheses. Returns `None` for an unknown name or
+/// operator.
 fn value_of(expression: &str, known: &BTreeMap<String, u64>) -> Option<u64> {
     // The last operator of the lowest precedence is applied last.
     let root = [&[" << "][..], &[" + ", " - "], &[" * ", " / "]].into_iter().find_map(|level| {

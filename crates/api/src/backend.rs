@@ -18,7 +18,8 @@ use tokio::sync::{broadcast, mpsc, watch};
 /// An error whose type belongs to a higher crate. The RPC server only shows it to the client.
 pub type BackendError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The shared state and channels of a node, and its [`Backend`] for everything that needs the node's own code.
+/// The shared state and channels of a node, and its [`Backend`] for everything that needs the
+/// node's own code.
 #[derive(Clone)]
 pub struct RpcContext {
     /// Visible blocks and state.
@@ -45,7 +46,8 @@ impl fmt::Debug for RpcContext {
     }
 }
 
-/// Services of the node that RPC methods call. Methods that are documented as blocking are called on worker threads.
+/// Services of the node that RPC methods call. Methods that are documented as blocking are called
+/// on worker threads.
 #[async_trait]
 pub trait Backend: Send + Sync {
     /// Returns the options of the next block, as this node would build it.
@@ -54,8 +56,8 @@ pub trait Backend: Send + Sync {
     /// Returns the wall clock, seconds since 1970.
     fn unix_seconds(&self) -> u64;
 
-    /// Returns the Merkle proof of an account and its slots at a block. Blocking; like the next two it fails soon after
-    /// `is_cancelled` returns `true`.
+    /// Returns the Merkle proof of an account and its slots at a block. Blocking; like the next two
+    /// it fails soon after `is_cancelled` returns `true`.
     fn prove(
         &self,
         block: u64,
@@ -98,7 +100,8 @@ pub trait Backend: Send + Sync {
         None
     }
 
-    /// Returns the Raft id and the Raft address of each member. Unlike node numbers, the ids are unique to one cluster.
+    /// Returns the Raft id and the Raft address of each member. Unlike node numbers, the ids are
+    /// unique to one cluster.
     fn raft_members(&self) -> Vec<(NodeId, String)> {
         Vec::new()
     }
@@ -117,7 +120,8 @@ pub trait Backend: Send + Sync {
         false
     }
 
-    /// Waits for a limited time until this node has applied the committed entries that are in its log.
+    /// Waits for a limited time until this node has applied the committed entries that are in its
+    /// log.
     async fn apply_logged_entries(&self) {}
 
     /// Forwards a JSON-RPC request to the member with this number; `None` if it does not respond.
@@ -129,7 +133,8 @@ pub trait Backend: Send + Sync {
 pub enum HeadChange {
     /// A block became visible.
     Added(Arc<SealedBlock>),
-    /// The last blocks were unwound, by a consensus client or a test method. These are the ones with logs, oldest first.
+    /// The last blocks were unwound, by a consensus client or a test method. These are the ones
+    /// with logs, oldest first.
     Removed(Arc<[Arc<SealedBlock>]>),
     /// A snapshot brought several blocks at once, all of which can be read.
     Jumped {

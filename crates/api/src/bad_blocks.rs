@@ -6,7 +6,8 @@ use blockraft_primitives::limits::{RPC_BAD_BLOCK_BYTES_MAX, RPC_BAD_BLOCK_COUNT_
 use parking_lot::Mutex;
 use std::{collections::VecDeque, sync::Arc};
 
-/// The last invalid blocks since the node started, newest first. The Engine API's task writes it, the RPC server reads it.
+/// The last invalid blocks since the node started, newest first. The Engine API's task writes it,
+/// the RPC server reads it.
 #[derive(Debug, Default)]
 pub struct BadBlocks(Mutex<VecDeque<Arc<Block<TxEnvelope>>>>);
 

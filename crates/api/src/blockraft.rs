@@ -12,7 +12,8 @@ pub trait BlockraftApi {
     #[method(name = "status")]
     fn status(&self) -> RpcResult<NodeStatus>;
 
-    /// Returns the reports of all members, with the recent blocks whose sequence number is above `after`.
+    /// Returns the reports of all members, with the recent blocks whose sequence number is above
+    /// `after`.
     #[method(name = "clusterReport")]
     async fn cluster_report(&self, after: Option<Quantity>) -> RpcResult<ClusterReport>;
 

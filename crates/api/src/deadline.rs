@@ -1,7 +1,9 @@
-//! The deadline of a request that must not be repeated: no leader appends its log entries afterwards.
+//! The deadline of a request that must not be repeated: no leader appends its log entries
+//! afterwards.
 //!
-//! Wall clocks of different machines may be far apart, so a deadline is always a time of the monotonic clock of the process that
-//! checks it. A sender converts it with a [`ClockSample`] of the receiver.
+//! Wall clocks of different machines may be far apart, so a deadline is always a time of the
+//! monotonic clock of the process that checks it. A sender converts it with a [`ClockSample`] of
+//! the receiver.
 
 use alloy_primitives::B64;
 use blockraft_primitives::limits::FORWARDER_DEADLINE_MS;
@@ -19,8 +21,8 @@ tokio::task_local! {
     static CURRENT: Deadline;
 }
 
-/// A time of one process's monotonic clock, in milliseconds. The clock starts at a random value, so a time of another process, or
-/// of an earlier run, is recognisably invalid.
+/// A time of one process's monotonic clock, in milliseconds. The clock starts at a random value, so
+/// a time of another process, or of an earlier run, is recognisably invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ProcessTime(pub u64);
 
@@ -44,7 +46,8 @@ pub struct ClockSample {
 }
 
 impl ClockSample {
-    /// Converts a local time for the other process. The result is early by the time that the sample was in transit, and never late.
+    /// Converts a local time for the other process. The result is early by the time that the sample
+    /// was in transit, and never late.
     pub fn to_remote(self, local: ProcessTime) -> ProcessTime {
         ProcessTime(self.remote.0.saturating_add(local.0).saturating_sub(self.local.0))
     }

@@ -19,7 +19,8 @@ pub trait DevelopmentBackend: Send + Sync {
     /// Returns the clock that blocks are stamped by, in milliseconds since 1970.
     fn now_ms(&self) -> u64;
 
-    /// Returns the id of this chain instance. All members share it; a new chain from the same genesis has a different one.
+    /// Returns the id of this chain instance. All members share it; a new chain from the same
+    /// genesis has a different one.
     fn chain_instance(&self) -> u64;
 
     /// Returns the time between blocks.
@@ -53,10 +54,12 @@ pub struct ForkTarget {
     pub number: Option<u64>,
 }
 
-/// Opens another fork with the program's configured flags. The client sees errors with their causes.
+/// Opens another fork with the program's configured flags. The client sees errors with their
+/// causes.
 #[async_trait]
 pub trait ForkOpener: fmt::Debug + Send + Sync {
-    /// Returns the genesis file and the base of a fork; without a target, those of a chain that is no fork.
+    /// Returns the genesis file and the base of a fork; without a target, those of a chain that is
+    /// no fork.
     async fn open(
         &self,
         target: Option<ForkTarget>,

@@ -22,7 +22,8 @@ pub struct EngineReply<T> {
 }
 
 impl<T> EngineReply<T> {
-    /// Creates a reply with two receivers: one is notified when the call begins, the other gets its result.
+    /// Creates a reply with two receivers: one is notified when the call begins, the other gets its
+    /// result.
     pub fn new(
         deadline: Instant,
     ) -> (Self, oneshot::Receiver<()>, oneshot::Receiver<Result<T, EngineError>>) {
@@ -31,8 +32,8 @@ impl<T> EngineReply<T> {
         (Self { deadline, started, answer }, has_started, answered)
     }
 
-    /// Marks the call as started. Returns the result sender and the deadline for waiting on other members, or `None` if the client
-    /// has given up.
+    /// Marks the call as started. Returns the result sender and the deadline for waiting on other
+    /// members, or `None` if the client has given up.
     pub fn begin(self) -> Option<(EngineAnswer<T>, Instant)> {
         self.started.send(()).ok().map(|()| (self.answer, self.deadline))
     }

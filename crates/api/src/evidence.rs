@@ -4,7 +4,8 @@ use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// Two different results for one unit of work, which means that one of the two members has faulty execution or storage.
+/// Two different results for one unit of work, which means that one of the two members has faulty
+/// execution or storage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Disagreement {

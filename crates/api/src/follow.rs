@@ -1,4 +1,5 @@
-//! A chain that follows another one: its status, and the requests that the RPC server passes on to the upstream.
+//! A chain that follows another one: its status, and the requests that the RPC server passes on to
+//! the upstream.
 
 use crate::{Verdict, async_trait};
 use alloy_primitives::{B256, Bytes};
@@ -24,7 +25,8 @@ pub struct FollowStatus {
     pub lag_blocks: u64,
     /// The time by which the leader is behind, in milliseconds.
     pub lag_ms: u64,
-    /// The reason why the chain cannot advance, or is too far behind. A member is not ready while there is one.
+    /// The reason why the chain cannot advance, or is too far behind. A member is not ready while
+    /// there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
     /// The hash of the invalid block that the chain has stopped before.
@@ -52,10 +54,11 @@ pub trait FollowBackend: Send + Sync {
     /// Returns the safe and finalized blocks that were taken from the upstream.
     fn finality(&self) -> Finality;
 
-    /// Passes raw transactions on, and returns the upstream's verdicts. Returns `None` if following has ended, in which case the
-    /// transactions belong in the local pool.
+    /// Passes raw transactions on, and returns the upstream's verdicts. Returns `None` if following
+    /// has ended, in which case the transactions belong in the local pool.
     async fn send(&self, raw: &[Bytes]) -> Option<Vec<Verdict>>;
 
-    /// Returns the result of a call to the node that takes the transactions, or `None` if there is none in time.
+    /// Returns the result of a call to the node that takes the transactions, or `None` if there is
+    /// none in time.
     async fn ask(&self, call: Call) -> Option<Value>;
 }

@@ -1,7 +1,8 @@
 //! The recent changes of the head, from which a subscription continues on another member.
 //!
-//! A change is identified by its position in the Raft log, which is the same on every member. A hash would not do: a block that is
-//! mined again after an unwind is a new event, and may have the same hash.
+//! A change is identified by its position in the Raft log, which is the same on every member. A
+//! hash would not do: a block that is mined again after an unwind is a new event, and may have the
+//! same hash.
 
 use crate::HeadChange;
 use alloy_eips::{BlockNumHash, eip2718::Encodable2718};
@@ -58,7 +59,8 @@ pub struct HeadRecord {
     pub cursor: HeadCursor,
 }
 
-/// The recent changes of this member's head. It keeps unwound blocks in memory; added ones are in the store.
+/// The recent changes of this member's head. It keeps unwound blocks in memory; added ones are in
+/// the store.
 #[derive(Debug)]
 pub struct HeadHistory {
     /// Receives each change in the order of the history.
@@ -88,7 +90,8 @@ impl HeadHistory {
         self.record(HeadRecord { removed: None, cursor }, HeadChange::Added(block.clone()));
     }
 
-    /// Records that the entry at `log_index` has removed blocks or replaced the genesis, which made `head` the head.
+    /// Records that the entry at `log_index` has removed blocks or replaced the genesis, which made
+    /// `head` the head.
     pub fn record_unwind(&self, log_index: u64, head: BlockNumHash, removed: &[Arc<SealedBlock>]) {
         let cursor = HeadCursor { position: Some(ChangePosition { log_index, order: 0 }), head };
         let removed: Arc<[_]> = removed.into();
@@ -96,7 +99,8 @@ impl HeadHistory {
         self.record(record, HeadChange::Removed(removed));
     }
 
-    /// Restarts the history after a state transfer, which skips log entries. `from` is the head before it.
+    /// Restarts the history after a state transfer, which skips log entries. `from` is the head
+    /// before it.
     pub fn record_transfer(&self, store: &Store, from: u64) {
         let empty = Window::at(store);
         let cursor = empty.start;
@@ -112,9 +116,11 @@ impl HeadHistory {
         window.records.back().map_or(window.start, |record| record.cursor)
     }
 
-    /// Returns the next changes after `cursor`, or none if it is up to date. Returns `None` if they are not known. Blocking.
+    /// Returns the next changes after `cursor`, or none if it is up to date. Returns `None` if they
+    /// are not known. Blocking.
     ///
-    /// A cursor that is older than the history continues with the blocks of the chain, if its head is still among them.
+    /// A cursor that is older than the history continues with the blocks of the chain, if its head
+    /// is still among them.
     pub fn replay(&self, store: &Store, cursor: HeadCursor) -> Option<Vec<HeadRecord>> {
         let window = self.window.lock();
         let start = window.start;

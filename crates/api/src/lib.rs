@@ -1,10 +1,11 @@
-//! The interface between a node and its RPC server: the types that both use, and the traits that the node implements.
+//! The interface between a node and its RPC server: the types that both use, and the traits that
+//! the node implements.
 //!
-//! **Public API**: the node fills an [`RpcContext`] and implements [`Backend`]; the RPC server calls it. Programs that query a node use
-//! [`BlockraftApiClient`].
+//! **Public API**: the node fills an [`RpcContext`] and implements [`Backend`]; the RPC server
+//! calls it. Programs that query a node use [`BlockraftApiClient`].
 //!
-//! **Invariants**: this crate holds no logic of a node or a server, so neither depends on the other's internals. The JSON
-//! of its types is a public format: fields are added, never renamed.
+//! **Invariants**: this crate holds no logic of a node or a server, so neither depends on the
+//! other's internals. The JSON of its types is a public format: fields are added, never renamed.
 
 mod activity;
 mod allowlists;

@@ -1,4 +1,5 @@
-//! A block of another chain that the members of a development chain execute, beside their own chain.
+//! A block of another chain that the members of a development chain execute, beside their own
+//! chain.
 
 use alloy_consensus::Header;
 use alloy_eips::eip4895::Withdrawal;

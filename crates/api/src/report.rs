@@ -1,4 +1,5 @@
-//! The cluster-wide report shown by the live page and `blockraft top` (`blockraft_clusterReport`, `blockraft_txTimelines`).
+//! The cluster-wide report shown by the live page and `blockraft top` (`blockraft_clusterReport`,
+//! `blockraft_txTimelines`).
 
 use crate::{LocalReason, NodeStatus};
 use alloy_primitives::B256;
@@ -32,7 +33,8 @@ pub struct ClusterReport {
     pub transaction_blocks: Vec<BlockReport>,
     /// The last changes of the leader that this node saw, oldest first.
     pub elections: Vec<ElectionReport>,
-    /// The map by which the leader planned its last block; `None` if it has none or does not respond.
+    /// The map by which the leader planned its last block; `None` if it has none or does not
+    /// respond.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub partition_map: Option<PartitionMapReport>,
 }
@@ -45,7 +47,8 @@ pub struct PartitionMapReport {
     pub epoch: u64,
     /// The owner of each partition.
     pub owners: Vec<NodeId>,
-    /// Whether every group of transactions goes to the owner of one of its accounts' partitions. Otherwise owners are only preferred.
+    /// Whether every group of transactions goes to the owner of one of its accounts' partitions.
+    /// Otherwise owners are only preferred.
     pub is_binding: bool,
 }
 
@@ -112,7 +115,8 @@ pub struct QueueReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StageReport {
-    /// `gateway` and `pool` for transactions; `cut`, `execute`, `root`, `propose`, `replicate` and `apply` for blocks.
+    /// `gateway` and `pool` for transactions; `cut`, `execute`, `root`, `propose`, `replicate` and
+    /// `apply` for blocks.
     pub stage: String,
     /// Transactions or blocks that passed it.
     pub count: u64,
@@ -158,7 +162,8 @@ pub struct BlockReport {
     pub builder_id: Option<NodeId>,
     /// How it was built; `None` if its builder did not report that.
     pub build: Option<BuildReport>,
-    /// The partitions whose state it changed. They are recorded only while reports are being requested.
+    /// The partitions whose state it changed. They are recorded only while reports are being
+    /// requested.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub changed_partitions: Vec<u8>,
 }
@@ -177,7 +182,8 @@ pub struct BuildReport {
     pub propose_us: u64,
     /// Microseconds until it was committed.
     pub replicate_us: u64,
-    /// The parts that members ran before the block was put together. Without parts the builder ran all.
+    /// The parts that members ran before the block was put together. Without parts the builder ran
+    /// all.
     pub parts: Vec<PartReport>,
     /// Why no transaction was dispatched to another member.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -192,7 +198,8 @@ pub struct PartReport {
     pub node_id: NodeId,
     /// Number of transactions.
     pub transaction_count: u64,
-    /// Number of those whose outcomes went into the block; `None` from a builder of an earlier release.
+    /// Number of those whose outcomes went into the block; `None` from a builder of an earlier
+    /// release.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kept_count: Option<u64>,
 }

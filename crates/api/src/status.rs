@@ -50,7 +50,8 @@ pub struct ClusterStatus {
     pub role: Role,
     /// This node's Raft term.
     pub term: u64,
-    /// The leader: this node, if a majority has confirmed it lately, or another one that has told this node so.
+    /// The leader: this node, if a majority has confirmed it lately, or another one that has told
+    /// this node so.
     pub leader: Option<NodeId>,
     /// Last entry in its log.
     pub last_log_index: u64,
@@ -69,13 +70,15 @@ pub struct ClusterStatus {
     /// The range of blocks still to be synced; `None` while this node is in sync with its leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub syncing: Option<SyncRange>,
-    /// Members that need a state transfer because the leader's log no longer reaches them: this node, or on the leader any member.
+    /// Members that need a state transfer because the leader's log no longer reaches them: this
+    /// node, or on the leader any member.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub transfers: Vec<Transfer>,
     /// The state of following; `None` unless the chain follows another one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub follow: Option<FollowStatus>,
-    /// The time at which the leader's last confirmation expires. After it, no leader is known and blocks may be missing.
+    /// The time at which the leader's last confirmation expires. After it, no leader is known and
+    /// blocks may be missing.
     #[serde(skip)]
     pub valid_until: Option<Instant>,
 }
@@ -118,8 +121,8 @@ impl ClusterStatus {
         self.members.iter().filter(|member| member.voter).map(|member| member.id).collect()
     }
 
-    /// Returns the status that is still valid at `now` on a node whose head is `block`. A paused process resumes with a stale
-    /// status.
+    /// Returns the status that is still valid at `now` on a node whose head is `block`. A paused
+    /// process resumes with a stale status.
     pub fn at(&self, now: Instant, block: u64) -> Self {
         let mut status = self.clone();
         if self.valid_until.is_some_and(|until| until < now) {

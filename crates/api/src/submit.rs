@@ -14,7 +14,8 @@ pub struct Submission {
     pub raw: Vec<Bytes>,
     /// The time after which no leader may append them, if the request has a deadline.
     pub deadline: Option<Deadline>,
-    /// One verdict each: the hash once the transaction is in a committed entry. The receiver may be gone.
+    /// One verdict each: the hash once the transaction is in a committed entry. The receiver may be
+    /// gone.
     pub reply: oneshot::Sender<Vec<Verdict>>,
 }
 
@@ -24,8 +25,8 @@ pub type Verdict = Result<B256, SubmitError>;
 /// Why a transaction was not acknowledged.
 #[derive(Debug, thiserror::Error)]
 pub enum SubmitError {
-    /// Not a transaction of this chain, or the pool refuses it. A transaction that the pool has already
-    /// is no refusal: its verdict is its hash.
+    /// Not a transaction of this chain, or the pool refuses it. A transaction that the pool has
+    /// already is no refusal: its verdict is its hash.
     #[error(transparent)]
     Pool(#[from] PoolError),
     /// No leader within the time that a write waits for one. Nothing was written.
@@ -38,14 +39,15 @@ pub enum SubmitError {
         /// Suggested delay before a retry, in milliseconds.
         retry_after_ms: u64,
     },
-    /// The leader was lost, or lost its majority, after the transaction had gone to it: it may or may not be in the log.
-    /// Sending it again is safe.
+    /// The leader was lost, or lost its majority, after the transaction had gone to it: it may or
+    /// may not be in the log. Sending it again is safe.
     #[error("outcome unknown: the leader did not answer in time; send the transaction again")]
     OutcomeUnknown {
         /// The transaction.
         hash: B256,
     },
-    /// The transaction is in a committed entry, which this member has not applied in time. Sending it again is safe.
+    /// The transaction is in a committed entry, which this member has not applied in time. Sending
+    /// it again is safe.
     #[error(
         "the cluster has accepted the transaction, but this member is behind and does not have it yet"
     )]

@@ -1,4 +1,5 @@
-//! The path of a transaction through the cluster, and the times of its stages (`blockraft_txTimeline`).
+//! The path of a transaction through the cluster, and the times of its stages
+//! (`blockraft_txTimeline`).
 
 use alloy_primitives::B256;
 use blockraft_primitives::NodeId;
@@ -49,11 +50,13 @@ pub enum LocalReason {
     OwnShare,
     /// The member that it was dispatched to did not respond in time.
     Late,
-    /// Its first outcome could not be used, usually because of a conflict with an earlier transaction.
+    /// Its first outcome could not be used, usually because of a conflict with an earlier
+    /// transaction.
     RunAgain,
     /// The block had room for it only after the others were dispatched.
     Unplanned,
-    /// Only the builder had the block's inputs: a fork's base values, overrides of test methods, or a parent outside the chain.
+    /// Only the builder had the block's inputs: a fork's base values, overrides of test methods, or
+    /// a parent outside the chain.
     LocalState,
     /// The sender is the block's fee recipient, and members of 0.3 in the cluster would read
     /// its balance exactly.
@@ -97,7 +100,8 @@ impl fmt::Display for LocalReason {
     }
 }
 
-/// The result of `blockraft_txTimeline`: what one node saw. Members of earlier releases leave out the optional fields.
+/// The result of `blockraft_txTimeline`: what one node saw. Members of earlier releases leave out
+/// the optional fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TxTimeline {

@@ -4,8 +4,9 @@ use crate::scalar::{DIGITS, ORDER};
 use alloy_primitives::{B256, U256};
 use secp256k1::{PublicKey, SECP256K1, SecretKey};
 
-/// The point that an accumulation starts from, and the negation of its final multiple. A signature that hits one of its
-/// multiples along the way falls back to libsecp256k1. Such signatures can be crafted by anyone who knows the anchor.
+/// The point that an accumulation starts from, and the negation of its final multiple. A signature
+/// that hits one of its multiples along the way falls back to libsecp256k1. Such signatures can be
+/// crafted by anyone who knows the anchor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Anchor {
     pub(crate) start: [U256; 2],

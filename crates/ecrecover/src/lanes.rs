@@ -32,9 +32,11 @@ impl Lanes {
         has_lanes.then(|| Self(batch::Constants { base: base::entries(), anchor }))
     }
 
-    /// Returns the outcome of each task, or `None` if an inverse does not exist, which provably cannot happen.
+    /// Returns the outcome of each task, or `None` if an inverse does not exist, which provably
+    /// cannot happen.
     pub(crate) fn recover(&self, tasks: &[Task]) -> Option<Vec<Outcome>> {
-        // SAFETY: `Self` is constructed only if the processor has AVX2, which is the function's only requirement.
+        // SAFETY: `Self` is constructed only if the processor has AVX2, which is the function's
+        // only requirement.
         unsafe { batch::recover(&self.0, tasks) }
     }
 }
@@ -49,7 +51,8 @@ fn load(words: &[i32; 8]) -> __m256i {
 #[inline]
 #[target_feature(enable = "avx2")]
 fn store(words: &mut [i32; 8], register: __m256i) {
-    // SAFETY: the exclusive reference points to 32 writable bytes, and the store needs no alignment.
+    // SAFETY: the exclusive reference points to 32 writable bytes, and the store needs no
+    // alignment.
     unsafe { _mm256_storeu_si256(words.as_mut_ptr().cast(), register) };
 }
 

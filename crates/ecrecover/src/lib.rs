@@ -1,16 +1,20 @@
 //! Public keys and addresses from signatures over secp256k1, many at a time.
 //!
-//! **Public API**: [`Recoverer`] takes slices of [`SignedHash`] and returns their [`keys`](Recoverer::keys) or
-//! [`addresses`](Recoverer::addresses). [`SignedHash::recover`] recovers a single signature.
+//! **Public API**: [`Recoverer`] takes slices of [`SignedHash`] and returns their
+//! [`keys`](Recoverer::keys) or [`addresses`](Recoverer::addresses). [`SignedHash::recover`]
+//! recovers a single signature.
 //!
-//! Where the processor has AVX2, four signatures go through the same steps at once, one in each 64-bit lane, and a
-//! batch shares its inversions. Very small batches, and all signatures on other processors, use libsecp256k1.
+//! Where the processor has AVX2, four signatures go through the same steps at once, one in each
+//! 64-bit lane, and a batch shares its inversions. Very small batches, and all signatures on other
+//! processors, use libsecp256k1.
 //!
-//! **Invariants**: every result equals libsecp256k1's, bit for bit, whatever the signature, the processor and the seed. No number
-//! in the lanes overflows its word, however often a formula is repeated (`lanes/bounds.rs`). The only unsafe code is in `lanes.rs`.
+//! **Invariants**: every result equals libsecp256k1's, bit for bit, whatever the signature, the
+//! processor and the seed. No number in the lanes overflows its word, however often a formula is
+//! repeated (`lanes/bounds.rs`). The only unsafe code is in `lanes.rs`.
 //!
-//! **Terms**: R is the point whose x coordinate a signature gives; its key is `u1 G + u2 R` with `u1 = -hash / r` and
-//! `u2 = s / r`; an *exceptional* lane hit an addition that the formulas cannot handle, and falls back to libsecp256k1.
+//! **Terms**: R is the point whose x coordinate a signature gives; its key is `u1 G + u2 R` with
+//! `u1 = -hash / r` and `u2 = s / r`; an *exceptional* lane hit an addition that the formulas
+//! cannot handle, and falls back to libsecp256k1.
 
 mod anchor;
 #[cfg(all(target_arch = "x86_64", not(portable)))]

@@ -14,7 +14,8 @@ pub(crate) struct Modulus {
 impl Modulus {
     pub(crate) const fn new(number: U256) -> Self {
         let low = number.as_limbs()[0];
-        // Newton's iteration doubles the number of correct bits. An odd number is its own inverse to three bits.
+        // Newton's iteration doubles the number of correct bits. An odd number is its own inverse
+        // to three bits.
         let mut inverse = low;
         let mut bits = 3;
         while bits < 64 {
@@ -29,8 +30,9 @@ impl Modulus {
         a.mul_redc(b, self.number, self.inverse)
     }
 
-    /// Batch inversion: returns `2^256 / number` for each number, at little more than the cost of one inversion.
-    /// Passing a result to [`Self::times`] divides by the number. Returns `None` if a number has no inverse.
+    /// Batch inversion: returns `2^256 / number` for each number, at little more than the cost of
+    /// one inversion. Passing a result to [`Self::times`] divides by the number. Returns `None` if
+    /// a number has no inverse.
     pub(crate) fn invert_all(&self, numbers: &[U256]) -> Option<Vec<U256>> {
         let mut product = U256::ONE;
         let mut before = Vec::with_capacity(numbers.len());
@@ -40,7 +42,8 @@ impl Modulus {
         }
         let radix = U256::ZERO.wrapping_sub(self.number);
         let mut inverse = product.inv_mod(self.number)?.mul_mod(radix, self.number);
-        // `before / product` of a number is `2^256 / number`, because each product has lost that factor.
+        // `before / product` of a number is `2^256 / number`, because each product has lost that
+        // factor.
         for (number, before) in numbers.iter().zip(&mut before).rev() {
             *before = self.times(*before, inverse);
             inverse = self.times(inverse, *number);

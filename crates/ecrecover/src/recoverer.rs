@@ -15,11 +15,12 @@ use blockraft_keccak::hash_short;
 /// take about as long whether they are full or not.
 const BATCH_LEN_MIN: usize = 3;
 
-/// Maximum number of signatures that share inversions. Larger batches gain nothing, and their working set exceeds the L2 cache.
+/// Maximum number of signatures that share inversions. Larger batches gain nothing, and their
+/// working set exceeds the L2 cache.
 const BATCH_LEN_MAX: usize = 64;
 
-/// Recovers public keys from signatures, several at a time where the processor has AVX2. Every result is the one that libsecp256k1
-/// gives, on any processor.
+/// Recovers public keys from signatures, several at a time where the processor has AVX2. Every
+/// result is the one that libsecp256k1 gives, on any processor.
 ///
 /// It is not constant-time, so it must not be used with secrets.
 #[derive(Debug)]
@@ -29,9 +30,11 @@ pub struct Recoverer {
 }
 
 impl Recoverer {
-    /// Builds the tables, which takes about a millisecond, and runs a self-test. If the test fails, SIMD is disabled.
+    /// Builds the tables, which takes about a millisecond, and runs a self-test. If the test fails,
+    /// SIMD is disabled.
     ///
-    /// Results do not depend on the seed. A random seed prevents attackers from crafting signatures that take the slow path.
+    /// Results do not depend on the seed. A random seed prevents attackers from crafting signatures
+    /// that take the slow path.
     pub fn new(seed: B256) -> Self {
         let lanes = Lanes::new(Anchor::new(seed));
         let has_failed = lanes.as_ref().is_some_and(|lanes| !self_test::passes(lanes));

@@ -1,4 +1,5 @@
-//! Scalars modulo the group order: the GLV decomposition into two half-length scalars, and their recoding into digits.
+//! Scalars modulo the group order: the GLV decomposition into two half-length scalars, and their
+//! recoding into digits.
 
 use crate::modular::Modulus;
 use alloy_primitives::{U256, U512, uint};
@@ -10,8 +11,9 @@ pub(crate) const ORDER: U256 =
 /// The group order as a Montgomery modulus.
 pub(crate) const GROUP: Modulus = Modulus::new(ORDER);
 
-/// `(A1, -M1)` and `(A2, A1)` are short vectors `(a, b)` with `a + b lambda = 0` modulo n, where lambda is a cube root of one
-/// ("Faster Point Multiplication on Elliptic Curves with Efficient Endomorphisms", CRYPTO 2001).
+/// `(A1, -M1)` and `(A2, A1)` are short vectors `(a, b)` with `a + b lambda = 0` modulo n, where
+/// lambda is a cube root of one ("Faster Point Multiplication on Elliptic Curves with Efficient
+/// Endomorphisms", CRYPTO 2001).
 const A1: U256 = uint!(0x3086d221a7d46bcde86c90e49284eb15_U256);
 const M1: U256 = uint!(0xe4437ed6010e88286f547fa90abfe4c3_U256);
 const A2: U256 = uint!(0x114ca50f7a8e2f3f657c1108d9d44cfd8_U256);
@@ -19,8 +21,8 @@ const A2: U256 = uint!(0x114ca50f7a8e2f3f657c1108d9d44cfd8_U256);
 const G1: U256 = uint!(0x3086d221a7d46bcde86c90e49284eb153daa8a1471e8ca7fe893209a45dbb031_U256);
 const G2: U256 = uint!(0xe4437ed6010e88286f547fa90abfe4c4221208ac9df506c61571b4ae8ac47f71_U256);
 
-/// Bits of a window. Wider ones need fewer additions, and a larger table of multiples of the generator, which has to stay in the
-/// second-level cache of a busy node.
+/// Bits of a window. Wider ones need fewer additions, and a larger table of multiples of the
+/// generator, which has to stay in the second-level cache of a busy node.
 pub(crate) const WINDOW_BITS: usize = 11;
 
 /// Number of windows per half. The last one holds the few remaining bits.
@@ -29,7 +31,8 @@ pub(crate) const WINDOWS: usize = 12;
 /// Digits of a scalar to the base 8.
 pub(crate) const DIGITS: usize = 43;
 
-/// The halves of a scalar `a + b lambda`, in two's complement: they have up to 129 bits, the sign included.
+/// The halves of a scalar `a + b lambda`, in two's complement: they have up to 129 bits, the sign
+/// included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Halves {
     a: U256,
@@ -46,7 +49,8 @@ impl Halves {
         Self { a, b }
     }
 
-    /// Signed windows of both halves, least significant first, from `-2^(WINDOW_BITS - 1)` to `2^(WINDOW_BITS - 1)`.
+    /// Signed windows of both halves, least significant first, from `-2^(WINDOW_BITS - 1)` to
+    /// `2^(WINDOW_BITS - 1)`.
     pub(crate) fn windows(self) -> [[i16; WINDOWS]; 2] {
         [self.a, self.b].map(|half| {
             let first = window(half.as_limbs()[0]);
@@ -61,7 +65,8 @@ impl Halves {
         })
     }
 
-    /// The digits of `a + b ω` to the base 8, least significant first, each as its index in [`DIGIT_TABLE`].
+    /// The digits of `a + b ω` to the base 8, least significant first, each as its index in
+    /// [`DIGIT_TABLE`].
     ///
     /// # Panics
     /// Panics if a remainder is left, which provably cannot happen for a scalar below n.

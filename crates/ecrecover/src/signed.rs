@@ -16,7 +16,8 @@ pub(crate) const PRIME: U256 =
 pub struct SignedHash {
     /// The x coordinate of the signature's point, modulo the order of the group.
     pub r: U256,
-    /// The signature's other half. High values are accepted here; Ethereum refuses them for transactions (EIP-2).
+    /// The signature's other half. High values are accepted here; Ethereum refuses them for
+    /// transactions (EIP-2).
     pub s: U256,
     /// Selects one of up to four points for `r`: bit 0 means that y is odd, and bit 1 that x is `r`
     /// plus the group order. Ethereum uses only 0 and 1.
@@ -43,7 +44,8 @@ impl SignedHash {
         Some(B512::from_slice(&key.serialize_uncompressed()[1..]))
     }
 
-    /// The x coordinate of the signature's point, if the numbers are in range. There may still be no such point.
+    /// The x coordinate of the signature's point, if the numbers are in range. There may still be
+    /// no such point.
     pub(crate) fn x(&self) -> Option<U256> {
         let is_scalar = |number: U256| !number.is_zero() && number < ORDER;
         if !is_scalar(self.r) || !is_scalar(self.s) {

@@ -1,4 +1,5 @@
-//! Block-level execution: transaction selection, header fields, and the serial and access-list execution paths.
+//! Block-level execution: transaction selection, header fields, and the serial and access-list
+//! execution paths.
 
 pub(crate) mod build;
 pub(crate) mod execute;

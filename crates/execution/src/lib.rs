@@ -1,23 +1,27 @@
-//! Executes and builds blocks on revm, using optimistic parallel execution with the same result as serial execution. As in
-//! Block-STM, transactions run speculatively and are validated by their read sets. Unlike Block-STM, each worker has a private
-//! state instead of a shared multi-version one, and a single committer validates in block order and schedules re-execution.
+//! Executes and builds blocks on revm, using optimistic parallel execution with the same result as
+//! serial execution. As in Block-STM, transactions run speculatively and are validated by their
+//! read sets. Unlike Block-STM, each worker has a private state instead of a shared multi-version
+//! one, and a single committer validates in block order and schedules re-execution.
 //!
-//! **Public API**: [`execute`] runs an existing block and [`build()`] builds one from ordered candidates, both with [`ExecutionOptions`].
-//! [`execute_share`] runs part of a block for another member, and [`execute_prefix`] its beginning while senders are recovered.
-//! [`execute_block`] and [`build_block`] use one thread, and [`execute_listed`] uses a block access list. [`evm_env`] and
+//! **Public API**: [`execute`] runs an existing block and [`build()`] builds one from ordered
+//! candidates, both with [`ExecutionOptions`]. [`execute_share`] runs part of a block for another
+//! member, and [`execute_prefix`] its beginning while senders are recovered. [`execute_block`] and
+//! [`build_block`] use one thread, and [`execute_listed`] uses a block access list. [`evm_env`] and
 //! [`StateDatabase`] serve read-only calls (`eth_call`).
 //!
-//! **Invariants**: pure: no clock, no randomness, no file, no await. Without a [`Deadline`], the same parent
-//! state, attributes and candidates give the same block, bit for bit, on any number of threads and members.
-//! [`execute_block`] uses no fast path and is the test oracle. A reverting transaction is a receipt, never an
-//! error; only a state that cannot be read, or a block that breaks a rule, is an `Err`.
+//! **Invariants**: pure: no clock, no randomness, no file, no await. Without a [`Deadline`], the
+//! same parent state, attributes and candidates give the same block, bit for bit, on any number of
+//! threads and members. [`execute_block`] uses no fast path and is the test oracle. A reverting
+//! transaction is a receipt, never an error; only a state that cannot be read, or a block that
+//! breaks a rule, is an `Err`.
 //!
-//! The parent state is a `&dyn StateReader`: it is read behind a cache, and a type parameter would compile revm again for each kind
-//! of state.
+//! The parent state is a `&dyn StateReader`: it is read behind a cache, and a type parameter would
+//! compile revm again for each kind of state.
 //!
-//! **Terms**: *attributes* are the proposer's choices for a block; *candidates* are transactions that it may contain; a candidate
-//! is *included*, *skipped* (stays in the pool) or *dropped* (leaves it); an *outcome* is the receipt, reads and writes of a
-//! transaction that ran on a worker; a *diff* is the net change of a block.
+//! **Terms**: *attributes* are the proposer's choices for a block; *candidates* are transactions
+//! that it may contain; a candidate is *included*, *skipped* (stays in the pool) or *dropped*
+//! (leaves it); an *outcome* is the receipt, reads and writes of a transaction that ran on a
+//! worker; a *diff* is the net change of a block.
 
 mod block;
 mod evm;

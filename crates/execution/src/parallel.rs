@@ -1,14 +1,16 @@
-//! Optimistic parallel execution in the style of Block-STM: workers execute transactions speculatively, and one thread at a time
-//! validates and commits them in block order.
+//! Optimistic parallel execution in the style of Block-STM: workers execute transactions
+//! speculatively, and one thread at a time validates and commits them in block order.
 //!
-//! Each worker has a [state of its own](crate::state::block_state) over the parent state, so that workers share no locks and no
-//! memory. Transactions that will probably conflict are [assigned](assign) to the same worker. A worker that has finished a batch
-//! [commits](commit) the available outcomes, unless another one is committing. Independent stale transactions become
-//! [tasks](lookahead) that any worker runs; the others run again on the committed state. Outcomes of other members are committed in
-//! the same way. No worker ever waits: one without work returns its thread to the pool, and is started again for new tasks.
+//! Each worker has a [state of its own](crate::state::block_state) over the parent state, so that
+//! workers share no locks and no memory. Transactions that will probably conflict are
+//! [assigned](assign) to the same worker. A worker that has finished a batch [commits](commit) the
+//! available outcomes, unless another one is committing. Independent stale transactions become
+//! [tasks](lookahead) that any worker runs; the others run again on the committed state. Outcomes
+//! of other members are committed in the same way. No worker ever waits: one without work returns
+//! its thread to the pool, and is started again for new tasks.
 //!
-//! **Invariant**: receipts, gas, logs and state diff are those of [`execute_block`](crate::execute_block), whatever the number
-//! of workers and their speed.
+//! **Invariant**: receipts, gas, logs and state diff are those of
+//! [`execute_block`](crate::execute_block), whatever the number of workers and their speed.
 
 pub(crate) mod assign;
 pub(crate) mod commit;
@@ -58,7 +60,8 @@ pub(crate) fn worker_count(tx_count: usize, threads: usize) -> usize {
     threads.min(tx_count / TXS_PER_WORKER_MIN).max(1)
 }
 
-/// Number of transactions run serially after workers first detect a dependency chain, and its growth factor on each repeat.
+/// Number of transactions run serially after workers first detect a dependency chain, and its
+/// growth factor on each repeat.
 const CHAIN_LEN_MIN: usize = 64;
 const CHAIN_LEN_GROWTH: usize = 4;
 
@@ -72,11 +75,12 @@ pub(crate) struct ParentState<'a> {
     pub(crate) code_cache: Option<CodeCache>,
 }
 
-/// Runs and commits all transactions, on up to `threads` threads of the current rayon pool. Where transactions depend on one
-/// another, one thread runs them for a while; then workers start again from the committed state.
+/// Runs and commits all transactions, on up to `threads` threads of the current rayon pool. Where
+/// transactions depend on one another, one thread runs them for a while; then workers start again
+/// from the committed state.
 ///
-/// Returns `false` if the block should run serially from its start: nearly all of it calls one account, and a committer is a
-/// little slower than serial execution.
+/// Returns `false` if the block should run serially from its start: nearly all of it calls one
+/// account, and a committer is a little slower than serial execution.
 pub(crate) fn run_transactions<'s>(
     parent: &ParentState<'s>,
     committer: &mut Committer<'_>,
@@ -164,7 +168,8 @@ struct ParallelRun<'a, 'b, 's> {
     is_over: AtomicBool,
 }
 
-/// Tasks that wait for a worker. They go before the assigned transactions, because the committer needs them sooner.
+/// Tasks that wait for a worker. They go before the assigned transactions, because the committer
+/// needs them sooner.
 struct TaskQueue {
     tasks: VecDeque<Task>,
     /// Number of threads that the block may use and that have no worker.
@@ -189,7 +194,8 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
     ) -> Self {
         let Committer { transactions, env, planned_threads, .. } = *committer;
         let sampled = indices.iter().step_by(SAMPLED_EVERY).map(|index| &transactions[*index]);
-        // Overestimate slightly: exceeding the capacity by one entry would reallocate the whole list.
+        // Overestimate slightly: exceeding the capacity by one entry would reallocate the whole
+        // list.
         let account_count = account_count(sampled) * SAMPLED_EVERY * 9 / 8 / workers;
         let assigner = Assigner::new(transactions, indices, workers).with_plan(planned_threads);
         Self {
@@ -213,11 +219,12 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
         scope.spawn(move |scope| self.work(worker, &|| self.spawn(scope, None)));
     }
 
-    /// Runs tasks and the transactions assigned to `worker`, and commits the outcomes that are ready. A worker without a number
-    /// runs only tasks; `spawn` starts such a worker on another thread.
+    /// Runs tasks and the transactions assigned to `worker`, and commits the outcomes that are
+    /// ready. A worker without a number runs only tasks; `spawn` starts such a worker on another
+    /// thread.
     fn work(&self, worker: Option<usize>, spawn: &dyn Fn()) {
-        // If the worker's state cannot be set up, its transactions run when they are committed, and the error is reported
-        // there.
+        // If the worker's state cannot be set up, its transactions run when they are committed, and
+        // the error is reported there.
         let Ok(state) = self.worker_state(worker.is_some()) else { return };
         let state = RefCell::new(state);
         let executor = TxExecutor::new(
@@ -245,7 +252,8 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
             }
             if outcomes.is_empty() {
                 self.hash_receipts(0);
-                // Hashing held the commit lock for a moment, so another worker may have left its outcomes.
+                // Hashing held the commit lock for a moment, so another worker may have left its
+                // outcomes.
                 self.commit(spawn);
                 let mut queue = lock(&self.tasks);
                 if queue.tasks.is_empty() {
@@ -260,7 +268,8 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
         }
     }
 
-    /// Creates a worker's state: for assigned transactions the committed state at the start of the round, else the parent state.
+    /// Creates a worker's state: for assigned transactions the committed state at the start of the
+    /// round, else the parent state.
     fn worker_state(&self, is_assigned: bool) -> Result<BlockState<'s>, DatabaseError> {
         let ParentState { state, block, code_cache } = self.parent;
         let account_count = if is_assigned { self.account_count } else { 0 };
@@ -272,8 +281,9 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
         Ok(state)
     }
 
-    /// Runs a task on a state of its own, because it is out of order among the worker's assigned transactions. A transaction
-    /// whose state cannot be set up gets no outcome, and the committer reports the error.
+    /// Runs a task on a state of its own, because it is out of order among the worker's assigned
+    /// transactions. A transaction whose state cannot be set up gets no outcome, and the committer
+    /// reports the error.
     fn run_task(&self, task: &Task, runner: &mut Worker<'_, 's>, outcomes: &mut Outcomes) {
         let state = runner.state();
         let assigned = self.worker_state(false).map(|fresh| state.replace(fresh));
@@ -290,8 +300,8 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
         }
     }
 
-    /// Commits the finished outcomes. Returns at once if another worker is committing, because that worker checks for new outcomes
-    /// after it releases the lock.
+    /// Commits the finished outcomes. Returns at once if another worker is committing, because that
+    /// worker checks for new outcomes after it releases the lock.
     fn commit(&self, spawn: &dyn Fn()) {
         while !lock(&self.finished).is_empty() {
             let Ok(mut commit) = self.commit.try_lock() else { return };

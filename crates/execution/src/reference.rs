@@ -18,7 +18,8 @@ use blockraft_validation::receipts_root_and_bloom;
 /// requests hash and access list hash. The caller checks the state root, which needs a trie.
 /// Supports every fork from Frontier to Amsterdam. The header is not validated against its parent.
 ///
-/// `state` is that of the parent block; `ommers` and `withdrawals` are empty where the fork has none.
+/// `state` is that of the parent block; `ommers` and `withdrawals` are empty where the fork has
+/// none.
 pub fn execute_block(
     spec: &ChainSpec,
     state: &dyn StateReader,
@@ -53,7 +54,8 @@ pub fn execute_block_with_roots(
     serial::check_result(spec, header, output, roots, None)
 }
 
-/// Executes a single transaction without a block's pre- and post-execution steps, as the public state tests require.
+/// Executes a single transaction without a block's pre- and post-execution steps, as the public
+/// state tests require.
 pub fn execute_transaction(
     spec: &ChainSpec,
     state: &dyn StateReader,

@@ -1,4 +1,5 @@
-//! Read and write sets of transactions. As in Block-STM, the read set is used to validate an optimistic execution later.
+//! Read and write sets of transactions. As in Block-STM, the read set is used to validate an
+//! optimistic execution later.
 
 pub(crate) mod outcome;
 pub(crate) mod packed;
@@ -9,7 +10,8 @@ use alloy_primitives::{Address, B256, Bytes, Log, U256};
 use blockraft_primitives::{Account, AccountDiff};
 use revm::state::Bytecode;
 
-/// 2^64 divided by the golden ratio. The upper bits of a product with it depend on all bits of the other factor.
+/// 2^64 divided by the golden ratio. The upper bits of a product with it depend on all bits of the
+/// other factor.
 pub(crate) const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The content of a transaction's receipt.
@@ -29,8 +31,8 @@ pub(crate) enum Read {
     /// hash must be the same, but any balance that covers the cost will do. The written account is
     /// relative to this one: the difference between their balances applies to the actual balance.
     Sender(Address, Account, U256),
-    /// The account exists with this code hash and at least this balance. Neither the transaction nor the payment of its fee
-    /// depends on more.
+    /// The account exists with this code hash and at least this balance. Neither the transaction
+    /// nor the payment of its fee depends on more.
     Shape(Address, B256, U256),
     /// The account has no code; its balance is irrelevant. Includes the parent state's account if
     /// that was read, so that the committer can credit it without another read. A missing account
@@ -84,8 +86,9 @@ impl Writes {
     }
 }
 
-/// Returns whether the account forces serial execution, because balance deltas cannot be applied to it. That is the
-/// case if it exists but is empty (possible in synthetic states despite EIP-161), or if its balance could overflow.
+/// Returns whether the account forces serial execution, because balance deltas cannot be applied to
+/// it. That is the case if it exists but is empty (possible in synthetic states despite EIP-161),
+/// or if its balance could overflow.
 #[inline]
 pub(crate) fn needs_serial(account: Account) -> bool {
     account.is_empty() || account.balance.bit_len() > 192

@@ -7,16 +7,19 @@ use crate::{
 use alloy_primitives::B256;
 use rayon::prelude::*;
 
-/// Maximum length, in blocks, of messages that are grouped by exact block count. It covers a full trie branch of 532 bytes.
+/// Maximum length, in blocks, of messages that are grouped by exact block count. It covers a full
+/// trie branch of 532 bytes.
 const SHORT_MAX: usize = 4;
 
-/// Maximum length, in blocks, of a message that is queued at all: 64 KiB. Queued messages take memory.
+/// Maximum length, in blocks, of a message that is queued at all: 64 KiB. Queued messages take
+/// memory.
 const BLOCKS_MAX: usize = 482;
 
 /// Maximum number of long messages that are queued.
 const WAITING_MAX: usize = 16;
 
-/// A queue of messages to hash in batches. Each message has a tag, which is delivered with its hash.
+/// A queue of messages to hash in batches. Each message has a tag, which is delivered with its
+/// hash.
 #[derive(Debug)]
 pub struct HashBatch {
     /// Short messages by length in blocks. Each list is always shorter than the number of lanes.
@@ -43,7 +46,8 @@ impl Default for HashBatch {
 }
 
 impl HashBatch {
-    /// Queues `message`, which may be swapped for a spare buffer. May call `deliver` with its hash and those of earlier messages.
+    /// Queues `message`, which may be swapped for a spare buffer. May call `deliver` with its hash
+    /// and those of earlier messages.
     pub fn push(&mut self, tag: u32, message: &mut Vec<u8>, mut deliver: impl FnMut(u32, B256)) {
         let len = message.len();
         let blocks = blocks(message.len());
@@ -111,8 +115,9 @@ fn deliver_longest(
 /// Items that one thread hashes.
 const CHUNK: usize = 1024;
 
-/// Returns the keccak256 of each item, in order. `bytes` writes an item's message into an empty buffer. With AVX2 this
-/// is more than twice as fast as hashing one by one. Large inputs are hashed on the caller's rayon pool.
+/// Returns the keccak256 of each item, in order. `bytes` writes an item's message into an empty
+/// buffer. With AVX2 this is more than twice as fast as hashing one by one. Large inputs are hashed
+/// on the caller's rayon pool.
 pub fn hash_all<T: Sync>(items: &[T], bytes: impl Fn(&T, &mut Vec<u8>) + Sync) -> Vec<B256> {
     let mut hashes = vec![B256::ZERO; items.len()];
     if items.len() <= CHUNK {
@@ -124,7 +129,8 @@ pub fn hash_all<T: Sync>(items: &[T], bytes: impl Fn(&T, &mut Vec<u8>) + Sync) -
     hashes
 }
 
-/// Like [`hash_all`], for short messages and without allocating. `parts` returns an item's message and the destination of its hash.
+/// Like [`hash_all`], for short messages and without allocating. `parts` returns an item's message
+/// and the destination of its hash.
 ///
 /// # Panics
 /// Panics if a message has 136 bytes or more, because it must fit in one block with its padding.

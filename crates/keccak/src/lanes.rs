@@ -1,15 +1,18 @@
 //! SIMD keccak256: hashes several messages at once, one in each 64-bit lane.
 //!
-//! A trie hashes thousands of nodes with only a few distinct lengths, so messages with the same block count
-//! are common. Hashing four of them with AVX2 costs little more than half as much as with alloy's assembly
-//! keccak256. AVX-512 halves that again: it rotates in one instruction instead of three, and has enough
-//! registers for the whole state. Without AVX2 there is one lane, and callers hash one by one.
+//! A trie hashes thousands of nodes with only a few distinct lengths, so messages with the same
+//! block count are common. Hashing four of them with AVX2 costs little more than half as much as
+//! with alloy's assembly keccak256. AVX-512 halves that again: it rotates in one instruction
+//! instead of three, and has enough registers for the whole state. Without AVX2 there is one lane,
+//! and callers hash one by one.
 //!
-//! 512-bit registers hold eight messages, which cuts the time by a further factor of 0.7. On older processors, however, using one
-//! slows the whole core by a third for most of a millisecond, so those hash four at once. Compilers use wide registers on their own
-//! to clear and copy memory, so on those processors only the permutation is compiled for AVX-512.
+//! 512-bit registers hold eight messages, which cuts the time by a further factor of 0.7. On older
+//! processors, however, using one slows the whole core by a third for most of a millisecond, so
+//! those hash four at once. Compilers use wide registers on their own to clear and copy memory, so
+//! on those processors only the permutation is compiled for AVX-512.
 //!
-//! A single message is hashed with one row of the state in each 512-bit register, which takes 0.7 times as long as alloy's.
+//! A single message is hashed with one row of the state in each 512-bit register, which takes 0.7
+//! times as long as alloy's.
 
 #![expect(
     unsafe_code,
@@ -22,7 +25,8 @@ use alloy_primitives::{B256, keccak256};
 /// The maximum number of messages that any processor hashes at once.
 pub(crate) const LANES_MAX: usize = 8;
 
-/// Returns the keccak256 of one message, using the fastest implementation that the processor supports.
+/// Returns the keccak256 of one message, using the fastest implementation that the processor
+/// supports.
 pub fn hash_one(message: impl AsRef<[u8]>) -> B256 {
     if has_eight() {
         // SAFETY: `has_eight` has just detected AVX-512F, which is the function's only requirement.
@@ -54,7 +58,8 @@ pub(crate) fn cost() -> usize {
     if std::arch::is_x86_feature_detected!("avx512vl") { 1 } else { 2 }
 }
 
-/// Hashes messages that were padded by [`pad`](crate::padding::pad). The longest message determines the cost.
+/// Hashes messages that were padded by [`pad`](crate::padding::pad). The longest message determines
+/// the cost.
 ///
 /// # Panics
 /// Panics if there are more messages than [`lanes`].
@@ -67,7 +72,8 @@ pub(crate) fn digest(messages: &[&[u8]]) -> [B256; LANES_MAX] {
         let four = unsafe { four::digest(std::array::from_fn(message)) };
         hashes[..4].copy_from_slice(&four);
     } else {
-        // SAFETY: with more than four messages the assertion above implies AVX-512F, the function's only requirement.
+        // SAFETY: with more than four messages the assertion above implies AVX-512F, the function's
+        // only requirement.
         hashes = unsafe { eight::digest(std::array::from_fn(message)) };
     }
     hashes
@@ -100,7 +106,8 @@ static ROUND_CONSTANTS: [u64; 24] = [
     0x8000_0000_8000_8008,
 ];
 
-/// Defines the sponge construction for one register type, using the helper functions of the enclosing module.
+/// Defines the sponge construction for one register type, using the helper functions of the
+/// enclosing module.
 macro_rules! sponge {
     ($register:ident, $lanes:literal, $feature:literal) => {
         /// The digests of padded messages; an empty lane gives zeros.
@@ -358,7 +365,8 @@ mod eight {
     }
 }
 
-/// Registers of 512 bits, each with a row of one state: lane (x, y) of the standard is number `x` of register `y`.
+/// Registers of 512 bits, each with a row of one state: lane (x, y) of the standard is number `x`
+/// of register `y`.
 mod one {
     use super::{
         ROUND_CONSTANTS,
@@ -415,7 +423,8 @@ mod one {
         // Pi moves the element of row y at x = y + 3 * to into row `to`, at position y.
         let source = |y: i64| gather([y, y + 3, y + 6, y + 9, y + 12, 0, 0, 0].map(|x| x % 5));
         let sources = [source(0), source(1), source(2), source(3), source(4)];
-        // Permutation indices that rebuild the first two rows, the next two and the last from the column pairs and the last column.
+        // Permutation indices that rebuild the first two rows, the next two and the last from the
+        // column pairs and the last column.
         let first = gather([0, 1, 8, 9, 14, 0, 0, 0]);
         let next = gather([2, 3, 10, 11, 15, 0, 0, 0]);
         let last = gather([4, 5, 12, 13, 0, 0, 0, 0]);
@@ -530,7 +539,8 @@ mod tests {
         let numbers: [u64; 100] =
             std::array::from_fn(|n| (n as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let permuted = |permute: unsafe fn(&mut [__m256i; 25])| {
-            // SAFETY: the processor has AVX-512VL and so AVX2, as just asked; registers and numbers are plain bytes.
+            // SAFETY: the processor has AVX-512VL and so AVX2, as just asked; registers and numbers
+            // are plain bytes.
             unsafe {
                 let mut state = transmute::<[u64; 100], [__m256i; 25]>(numbers);
                 permute(&mut state);

@@ -25,7 +25,8 @@ pub struct NodeConfig {
     pub storage: StorageOptions,
     /// Admission, and the blocks that this node builds.
     pub blocks: BlocksOptions,
-    /// Serves the Engine API. The chain's blocks then come from a consensus client, as if the genesis file said so.
+    /// Serves the Engine API. The chain's blocks then come from a consensus client, as if the
+    /// genesis file said so.
     pub engine_api: Option<EngineApiConfig>,
     /// Makes this a development node.
     pub development: Option<DevelopmentOptions>,
@@ -64,7 +65,8 @@ pub struct RpcOptions {
     pub listen: SocketAddr,
     /// The result of `web3_clientVersion`.
     pub client_version: String,
-    /// The first eight digits of the commit that the program was built from; empty if they are not known.
+    /// The first eight digits of the commit that the program was built from; empty if they are not
+    /// known.
     pub commit: String,
     /// Serves the live page of the cluster.
     pub ui: bool,
@@ -99,8 +101,8 @@ pub struct RpcOptions {
 pub enum RpcRuntime {
     /// The node's own runtime.
     Shared,
-    /// The node's runtime serves the first connections, and this one serves reads and further connections. It suits a standalone
-    /// node, which sends no heartbeats.
+    /// The node's runtime serves the first connections, and this one serves reads and further
+    /// connections. It suits a standalone node, which sends no heartbeats.
     Overflow(tokio::runtime::Handle),
     /// This runtime runs the whole server, so that no client can delay Raft's tasks.
     Dedicated(tokio::runtime::Handle),
@@ -139,6 +141,7 @@ pub struct EngineApiConfig {
     pub secret: JwtSecret,
     /// Host names that requests may name beside loopback's.
     pub virtual_hosts: Vec<String>,
-    /// The commit that the program was built from, as `engine_getClientVersionV1` names it: `0x` and eight digits.
+    /// The commit that the program was built from, as `engine_getClientVersionV1` names it: `0x`
+    /// and eight digits.
     pub commit: String,
 }

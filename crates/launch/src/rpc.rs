@@ -69,7 +69,8 @@ pub(crate) async fn start(
     Ok(rpc)
 }
 
-/// Clients get half of the files that this process may open; databases and other members need the rest.
+/// Clients get half of the files that this process may open; databases and other members need the
+/// rest.
 fn connection_count_max() -> usize {
     let files = metrics_process::collector::collect().max_fds;
     // 0 stands for no limit.

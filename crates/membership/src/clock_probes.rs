@@ -1,4 +1,5 @@
-//! Turns the responses to probes into a verdict on this member's clock. The caller sends the probes and reads the clocks.
+//! Turns the responses to probes into a verdict on this member's clock. The caller sends the probes
+//! and reads the clocks.
 //!
 //! The type parameter `T` is a point on the member's monotonic clock.
 
@@ -62,8 +63,8 @@ impl<T: Copy + Ord + Sub<Output = Duration>> ClockProbes<T> {
         self.samples.get(&peer).is_some_and(|sample| sample.is_fit)
     }
 
-    /// Returns the milliseconds by which the other voters' clocks are ahead. A peer is taken to have read its clock halfway
-    /// through the round trip.
+    /// Returns the milliseconds by which the other voters' clocks are ahead. A peer is taken to
+    /// have read its clock halfway through the round trip.
     pub fn offsets(&self, check: &ClockCheck<'_, T>) -> Vec<i64> {
         let samples = check.voters.iter().filter_map(|voter| self.samples.get(voter));
         let offset = |sample: &ClockSample<T>| {
@@ -74,7 +75,8 @@ impl<T: Copy + Ord + Sub<Output = Duration>> ClockProbes<T> {
         samples.filter(|sample| sample.sent_at >= check.since).map(offset).collect()
     }
 
-    /// Returns whether a majority confirms the clock, so that a new leader need not wait for the remaining responses.
+    /// Returns whether a majority confirms the clock, so that a new leader need not wait for the
+    /// remaining responses.
     pub fn is_confirmed(&self, check: &ClockCheck<'_, T>) -> bool {
         is_clock_confirmed(&self.offsets(check), check.voters.len())
     }
@@ -86,8 +88,8 @@ impl<T: Copy + Ord + Sub<Output = Duration>> ClockProbes<T> {
 }
 
 impl ClockVerdict {
-    /// Returns how far the clock is ahead, in milliseconds, if it keeps this member from leading. Without a verdict, the result
-    /// of the earlier check stands.
+    /// Returns how far the clock is ahead, in milliseconds, if it keeps this member from leading.
+    /// Without a verdict, the result of the earlier check stands.
     pub fn error_ms(self, earlier: Option<i64>) -> Option<i64> {
         match self {
             Self::Right => None,

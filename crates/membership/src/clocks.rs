@@ -17,8 +17,8 @@ pub enum ClockVerdict {
     Unknown,
 }
 
-/// Judges this member's clock. `others` are the offsets of other voters' clocks from it, in milliseconds. `voters` counts all
-/// voters, including this member.
+/// Judges this member's clock. `others` are the offsets of other voters' clocks from it, in
+/// milliseconds. `voters` counts all voters, including this member.
 pub(crate) fn judge_clock(others: &[i64], voters: usize) -> ClockVerdict {
     if 2 * (others.len() + 1) <= voters {
         return ClockVerdict::Unknown;
@@ -32,8 +32,9 @@ pub(crate) fn judge_clock(others: &[i64], voters: usize) -> ClockVerdict {
 /// Returns how far this member's clock is ahead of the cluster's in milliseconds, if the offset is
 /// too large for a leader. `others` are the offsets of other voters' clocks from this one.
 ///
-/// The cluster's clock is the median of the voters'. With an even number, the slower of the middle two is used: a chain
-/// recovers from timestamps that stall for a while, but never from timestamps that have run ahead.
+/// The cluster's clock is the median of the voters'. With an even number, the slower of the middle
+/// two is used: a chain recovers from timestamps that stall for a while, but never from timestamps
+/// that have run ahead.
 fn excess_offset_ms(others: &[i64]) -> Option<i64> {
     let mut clocks = [others, &[0]].concat();
     clocks.sort_unstable();

@@ -1,18 +1,23 @@
 //! Compares this member's chain with those of the others.
 //!
-//! Raft keeps chains equal only if no disk loses data and no leader applies a wrong block. Members therefore probe each other
-//! continuously. Each relation follows from the peer's latest response alone, and is dropped when the peer is silent.
+//! Raft keeps chains equal only if no disk loses data and no leader applies a wrong block. Members
+//! therefore probe each other continuously. Each relation follows from the peer's latest response
+//! alone, and is dropped when the peer is silent.
 //!
-//! - A member whose chain is not its leader's is not ready, and enters [quarantine](crate::Quarantine).
-//! - While any voter has another chain, a member leads only if a majority is compatible with its own.
-//! - If a leader contradicts a member in two consecutive rounds, an [`Inquiry`] decides whether the member abandons its chain.
+//! - A member whose chain is not its leader's is not ready, and enters
+//!   [quarantine](crate::Quarantine).
+//! - While any voter has another chain, a member leads only if a majority is compatible with its
+//!   own.
+//! - If a leader contradicts a member in two consecutive rounds, an [`Inquiry`] decides whether the
+//!   member abandons its chain.
 
 use crate::{ChainPoint, Inquiry, Journal, LeadershipDigest, MembershipView, Mutant};
 use alloy_primitives::B256;
 use blockraft_primitives::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The number of rounds after which a leader that still leads is known to have a majority without this member.
+/// The number of rounds after which a leader that still leads is known to have a majority without
+/// this member.
 const OUTLASTING_ROUND_COUNT: u32 = 8;
 
 /// Another member's application state in relation to this member's.
@@ -26,7 +31,8 @@ pub enum StateRelation {
     Differs,
     /// This member has pulled the other's chain, and has found a wrong state root in it.
     Invalid,
-    /// The member is merely behind, and a leader that contradicts this one may still bring it up to date.
+    /// The member is merely behind, and a leader that contradicts this one may still bring it up to
+    /// date.
     Behind,
     /// The member responds, but the states cannot be compared at present.
     Unknown,
@@ -35,9 +41,11 @@ pub enum StateRelation {
 /// The context of a probe, which is needed to evaluate its response.
 #[derive(Clone, Copy, Debug)]
 pub struct Query {
-    /// This member's point. The probe asks for the peer's point at its index, and for the peer's block at its height.
+    /// This member's point. The probe asks for the peer's point at its index, and for the peer's
+    /// block at its height.
     pub point: ChainPoint,
-    /// A point that is at least a round old, so that the published status of every voter that acknowledged it includes it.
+    /// A point that is at least a round old, so that the published status of every voter that
+    /// acknowledged it includes it.
     committed: ChainPoint,
     sequence: u64,
 }
@@ -59,14 +67,16 @@ pub struct ChainReport {
     pub is_confirmed: bool,
     /// Whether its chain can unwind blocks.
     pub can_unwind: bool,
-    /// Whether it keeps a journal. Releases up to 0.3.0 do not, and report the heads of half-applied entries as exact.
+    /// Whether it keeps a journal. Releases up to 0.3.0 do not, and report the heads of
+    /// half-applied entries as exact.
     pub has_journal: bool,
     /// The digest of its leaderships, if it has recorded any.
     pub leaderships: Option<LeadershipDigest>,
 }
 
 impl ChainReport {
-    /// Returns whether the member was at `point`, so that only entries of its log can have unwound that head.
+    /// Returns whether the member was at `point`, so that only entries of its log can have unwound
+    /// that head.
     pub fn has_passed(&self, point: &ChainPoint) -> bool {
         self.point_at.is_some_and(|own| own.matches(point))
     }
@@ -115,12 +125,15 @@ pub struct Comparison {
     query_count: u64,
     /// This member's points at the end of the last two rounds, the older one first.
     round_ends: [ChainPoint; 2],
-    /// The points of the leaders that contradicted this member in the last round, each with its number of such rounds in a row.
+    /// The points of the leaders that contradicted this member in the last round, each with its
+    /// number of such rounds in a row.
     rivals: BTreeMap<NodeId, (ChainPoint, u32)>,
-    /// A leader that differed at this member's index, but is followed by voters that do not contradict this member. A revert has
-    /// removed the difference since, or those voters have skipped it by a transfer. Only catching up can show which.
+    /// A leader that differed at this member's index, but is followed by voters that do not
+    /// contradict this member. A revert has removed the difference since, or those voters have
+    /// skipped it by a transfer. Only catching up can show which.
     tolerated: Option<NodeId>,
-    /// The donors of invalid chains, each with the invalid block and this member's log index at the time.
+    /// The donors of invalid chains, each with the invalid block and this member's log index at the
+    /// time.
     refuted: BTreeMap<NodeId, (u64, u64)>,
     mutant: Option<Mutant>,
 }
@@ -155,7 +168,8 @@ impl Comparison {
         if leads && own.stored.index == query.point.index && own.stored.hash == query.point.hash {
             own.journal.settle(own.stored, report.last_log_index);
         }
-        // No entry is half applied at the end of a log. The reported end may lag briefly, so two responses must agree.
+        // No entry is half applied at the end of a log. The reported end may lag briefly, so two
+        // responses must agree.
         let is_idle = report.last_log_index == report.point.index
             && self.peers.get(&peer).is_some_and(|last| last.report.point == report.point);
         // A leader's log holds every committed entry.
@@ -167,7 +181,8 @@ impl Comparison {
         self.peers.insert(peer, Observation { query, report, relation });
     }
 
-    /// Records that block `number` of a donor's chain has a wrong root. The finding holds while this member stays at `index`.
+    /// Records that block `number` of a donor's chain has a wrong root. The finding holds while
+    /// this member stays at `index`.
     pub fn refute(&mut self, donor: NodeId, number: u64, index: u64) {
         self.refuted.insert(donor, (number, index));
     }
@@ -177,8 +192,10 @@ impl Comparison {
         self.peers.remove(&peer);
     }
 
-    /// Concludes a round in which all members were probed, while this member is at `now`. `contradicted_by` is the result of
-    /// [`Quarantine::contradicted_by`](crate::Quarantine::contradicted_by). Returns the inquiry to carry out, if one is due.
+    /// Concludes a round in which all members were probed, while this member is at `now`.
+    /// `contradicted_by` is the result of
+    /// [`Quarantine::contradicted_by`](crate::Quarantine::contradicted_by). Returns the inquiry to
+    /// carry out, if one is due.
     pub fn end_round(
         &mut self,
         view: &MembershipView<'_>,
@@ -190,7 +207,8 @@ impl Comparison {
         self.round_ends = [self.round_ends[1], now];
         let differing = self.peers.keys().filter(|id| self.difference(**id).is_some());
         let contradicting: BTreeSet<_> = differing.chain(contradicted_by).copied().collect();
-        // A member in quarantine misses changes of the membership. Any peer then stands in for a leader that it cannot probe.
+        // A member in quarantine misses changes of the membership. Any peer then stands in for a
+        // leader that it cannot probe.
         let is_leader_unknown =
             view.leader.is_some_and(|id| view.members.iter().all(|it| it.id != id));
         let rivals = self.peers.iter().filter(|(id, peer)| {
@@ -204,7 +222,8 @@ impl Comparison {
         let (leader, (point, rounds)) =
             earlier.into_iter().find(|(id, _)| self.rivals.contains_key(id))?;
 
-        // A voter that has not reached the leader's point is merely behind, and counts for neither side.
+        // A voter that has not reached the leader's point is merely behind, and counts for neither
+        // side.
         let caught_up = view.voters().filter(|id| {
             self.peers.get(id).is_some_and(|peer| peer.report.point.index >= point.index)
         });
@@ -244,7 +263,8 @@ impl Comparison {
         self.peers.iter().map(|(id, peer)| (*id, state(*id, peer))).collect()
     }
 
-    /// Returns whether a majority of the voters has recently had this member's chain. Releases up to 0.3.0 act on it.
+    /// Returns whether a majority of the voters has recently had this member's chain. Releases up
+    /// to 0.3.0 act on it.
     pub fn is_confirmed(&self, view: &MembershipView<'_>) -> bool {
         if self.mutant == Some(Mutant::LeaderOpinionTrusted) {
             let is_lower = |peer: &Observation| peer.report.point.number <= peer.query.point.number;
@@ -259,7 +279,8 @@ impl Comparison {
         view.leader.and_then(|leader| Some((leader, self.difference(leader)?)))
     }
 
-    /// Returns a voter with another chain and the height at which it differs, unless a majority has this member's chain.
+    /// Returns a voter with another chain and the height at which it differs, unless a majority has
+    /// this member's chain.
     pub fn contested_by(&self, view: &MembershipView<'_>) -> Option<(NodeId, u64)> {
         let differing = view.voters().find_map(|voter| Some((voter, self.difference(voter)?)));
         differing.filter(|_| !self.has_majority(view, 0))
@@ -272,7 +293,8 @@ impl Comparison {
         }
     }
 
-    /// Returns whether a majority of the voters has had this member's chain at log index `from` or later.
+    /// Returns whether a majority of the voters has had this member's chain at log index `from` or
+    /// later.
     fn has_majority(&self, view: &MembershipView<'_>, from: u64) -> bool {
         view.is_majority(|id| {
             let relation = self.peers.get(&id).map(|peer| peer.relation);
@@ -316,7 +338,8 @@ fn relate(
         }
     }
 
-    // Otherwise the member with the higher index must have the other's head, unless an entry may have unwound it.
+    // Otherwise the member with the higher index must have the other's head, unless an entry may
+    // have unwound it.
     let (head, hash_ahead, height_ahead) = if theirs.index < asked.index {
         (theirs, own.hash_at_peer_head, now.number)
     } else {

@@ -1,13 +1,15 @@
-//! Selects the blocks of a pulled chain whose state roots the receiver verifies besides that of the head.
+//! Selects the blocks of a pulled chain whose state roots the receiver verifies besides that of the
+//! head.
 //!
-//! A member that installs a chain counts towards its majority, so it must judge first-hand every block that a voter may have refused.
+//! A member that installs a chain counts towards its majority, so it must judge first-hand every
+//! block that a voter may have refused.
 
 use crate::MembershipView;
 use blockraft_primitives::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Returns the first block below `head` that each voter lacks, unless a majority has that block. `common` holds the last block that
-/// each responding member shares with the pulled chain.
+/// Returns the first block below `head` that each voter lacks, unless a majority has that block.
+/// `common` holds the last block that each responding member shares with the pulled chain.
 pub fn disputed_blocks(
     view: &MembershipView<'_>,
     common: &BTreeMap<NodeId, u64>,

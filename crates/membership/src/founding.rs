@@ -1,5 +1,5 @@
-//! A node without a log. It founds a cluster with the other initial members once all respond and none has a log; otherwise it waits
-//! until a cluster adds it.
+//! A node without a log. It founds a cluster with the other initial members once all respond and
+//! none has a log; otherwise it waits until a cluster adds it.
 
 use crate::{Introduction, Mutant};
 use blockraft_primitives::{NodeId, node_number};
@@ -30,7 +30,8 @@ pub struct Founder {
 }
 
 impl Founder {
-    /// Decides the next bootstrap step. `is_heard` means that an existing cluster may still count this node as a member.
+    /// Decides the next bootstrap step. `is_heard` means that an existing cluster may still count
+    /// this node as a member.
     pub fn plan(self, own: &Introduction, answers: &Introductions, is_heard: bool) -> FoundingStep {
         let number = node_number(own.id);
         if let Some(member) = answers.values().flatten().find(|other| !other.members.is_empty()) {

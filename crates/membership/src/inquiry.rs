@@ -4,12 +4,14 @@ use crate::{ChainPoint, ChainReport, LeadershipDigest, MembershipView, Mutant};
 use blockraft_primitives::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A probe of the members that contradict this one, which asks each whether it holds the chain of their leader.
+/// A probe of the members that contradict this one, which asks each whether it holds the chain of
+/// their leader.
 #[derive(Clone, Debug)]
 pub struct Inquiry {
     /// The leader whose chain differs from this member's.
     pub leader: NodeId,
-    /// The point to ask for. The leader had it a round ago, so its followers have had time to reach it.
+    /// The point to ask for. The leader had it a round ago, so its followers have had time to reach
+    /// it.
     pub point: ChainPoint,
     /// The members to ask.
     pub witnesses: BTreeSet<NodeId>,

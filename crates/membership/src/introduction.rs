@@ -24,7 +24,8 @@ pub struct Introduction {
     pub usage: Usage,
 }
 
-/// How far a sole member has served clients. The default, which releases before 0.2.0 imply, takes precedence over all others.
+/// How far a sole member has served clients. The default, which releases before 0.2.0 imply, takes
+/// precedence over all others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Usage {
@@ -46,7 +47,8 @@ impl Introduction {
         self.members.keys().eq([&self.id])
     }
 
-    /// Whether this node has founded a cluster alone although the other's cluster has its machine at this address.
+    /// Whether this node has founded a cluster alone although the other's cluster has its machine
+    /// at this address.
     pub fn is_apart_from(&self, other: &Self) -> bool {
         let is_this_machine = |(id, address): (&NodeId, &String)| {
             let mut own = self

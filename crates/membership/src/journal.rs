@@ -1,6 +1,7 @@
 //! The heads that a member had after its most recent log entries.
 //!
-//! The head after an entry depends only on the log, so two points of one index are comparable even on a chain that unwinds blocks.
+//! The head after an entry depends only on the log, so two points of one index are comparable even
+//! on a chain that unwinds blocks.
 
 use crate::Mutant;
 use alloy_primitives::B256;
@@ -19,7 +20,8 @@ pub struct ChainPoint {
     pub number: u64,
     /// The hash of the head.
     pub hash: B256,
-    /// The term of the entry and the next admission id after it. Absent if the head may belong to another index.
+    /// The term of the entry and the next admission id after it. Absent if the head may belong to
+    /// another index.
     pub exact: Option<(u64, u64)>,
 }
 
@@ -57,8 +59,9 @@ impl Journal {
 
     /// Returns the point to report for a store that is at `stored`.
     ///
-    /// On a chain that can unwind, an entry may move the head several times before its index is stored. A point that was found at
-    /// the start or installed by a transfer is therefore not exact there.
+    /// On a chain that can unwind, an entry may move the head several times before its index is
+    /// stored. A point that was found at the start or installed by a transfer is therefore not
+    /// exact there.
     pub fn current(&mut self, stored: ChainPoint, can_unwind: bool) -> ChainPoint {
         self.discard_before_gap(&stored);
         if !can_unwind || self.mutant == Some(Mutant::HalfAppliedIsExact) {
@@ -67,7 +70,8 @@ impl Journal {
         self.at(stored.index).unwrap_or(ChainPoint { exact: None, ..stored })
     }
 
-    /// Accepts `stored` as exact if a confirmed leader's log ends at its index, because no later entry can be half applied then.
+    /// Accepts `stored` as exact if a confirmed leader's log ends at its index, because no later
+    /// entry can be half applied then.
     pub fn settle(&mut self, stored: ChainPoint, leader_last_index: u64) {
         if stored.index == leader_last_index {
             self.record(stored);
@@ -80,7 +84,8 @@ impl Journal {
         self.points.get(usize::try_from(offset).ok()?).copied()
     }
 
-    /// Forgets all points if a state transfer has skipped entries, because it may have replaced the chain.
+    /// Forgets all points if a state transfer has skipped entries, because it may have replaced the
+    /// chain.
     fn discard_before_gap(&mut self, next: &ChainPoint) {
         let Some(last) = self.points.back().copied() else { return };
         if self.mutant == Some(Mutant::TransferKeepsHead) && last.hash == next.hash {

@@ -121,7 +121,8 @@ mod tests {
             ("it has applied the block", &[], &[13], 14, true),
             ("it has applied the second block", &[13], &[13, 16], 17, true),
         ] {
-            let (own, other) = (digest(own, index), digest(other, index));
+            let own = digest(own, index);
+            let other = digest(other, index);
             assert_eq!(own.has_applied_wrong_root(index, other), expected, "{claim}");
             assert!(!own.contradicts(other), "{claim}");
         }

@@ -51,8 +51,8 @@ impl MembershipView<'_> {
         self.members.iter().filter(|member| member.voter).map(|member| member.id)
     }
 
-    /// Returns whether `counts` holds for a majority of the voters. While a machine's new id replaces its old one, both are voters
-    /// and count as one.
+    /// Returns whether `counts` holds for a majority of the voters. While a machine's new id
+    /// replaces its old one, both are voters and count as one.
     pub(crate) fn is_majority(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         let all: BTreeSet<_> = self.voters().map(node_number).collect();
         let counted: BTreeSet<_> =

@@ -5,11 +5,13 @@
 pub enum Mutant {
     /// Only admissions count as use of a chain, so instant blocks do not.
     InstantBlocksUnused,
-    /// A leader counts followers that refused its block as confirming it, and they abandon their chains on its word.
+    /// A leader counts followers that refused its block as confirming it, and they abandon their
+    /// chains on its word.
     LeaderOpinionTrusted,
     /// The head of a half-applied entry is reported as the result of the previous entry.
     HalfAppliedIsExact,
-    /// A head that is the same before and after a state transfer is assumed not to have moved in between.
+    /// A head that is the same before and after a state transfer is assumed not to have moved in
+    /// between.
     TransferKeepsHead,
     /// A state transfer verifies only the root of its head.
     DisputesIgnored,

@@ -1,17 +1,20 @@
 //! Quarantine of a member whose history contradicts its leader's.
 //!
-//! A leader that was elected from rolled-back disks can lack committed entries. Raft assumes that this never happens, and would
-//! append the leader's entries after the contradicting ones. A member that finds such a contradiction cannot tell which side is
-//! right. It acknowledges nothing, grants no vote and does not campaign, but still learns which member leads.
+//! A leader that was elected from rolled-back disks can lack committed entries. Raft assumes that
+//! this never happens, and would append the leader's entries after the contradicting ones. A member
+//! that finds such a contradiction cannot tell which side is right. It acknowledges nothing, grants
+//! no vote and does not campaign, but still learns which member leads.
 //!
-//! The quarantine ends when a majority of the voters is compatible with this member's history, or when the log is replaced.
+//! The quarantine ends when a majority of the voters is compatible with this member's history, or
+//! when the log is replaced.
 
 use crate::{MembershipView, StateRelation};
 use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The number of reviews for which an unconfirmed member waits for further voters, before it completes a majority.
+/// The number of reviews for which an unconfirmed member waits for further voters, before it
+/// completes a majority.
 const NEEDED_REVIEW_COUNT: u32 = 40;
 
 /// The id of a log entry. Ids are ordered by term first, and ascend within a log.
@@ -39,8 +42,8 @@ pub enum Admission {
     Follow,
     /// Raft sees only the leader's vote, and the message is refused.
     Observe,
-    /// The message is refused unseen, so that the leader's lease expires. A majority has confirmed this member against it, or
-    /// its chain is invalid.
+    /// The message is refused unseen, so that the leader's lease expires. A majority has confirmed
+    /// this member against it, or its chain is invalid.
     Ignore,
 }
 
@@ -67,11 +70,12 @@ pub trait LogView {
     fn last(&self) -> Option<EntryId>;
     /// Returns the id at an index, from the purged entry to the last one.
     fn id_at(&self, index: u64) -> Option<EntryId>;
-    /// Returns the first known entry of the term of the entry at `index`, if that entry is in the log.
+    /// Returns the first known entry of the term of the entry at `index`, if that entry is in the
+    /// log.
     fn term_start(&self, index: u64) -> Option<EntryId>;
 
-    /// Returns the last committed id, preceded by the ids on both sides of the start of its term. A reused term seldom starts at
-    /// the same index.
+    /// Returns the last committed id, preceded by the ids on both sides of the start of its term. A
+    /// reused term seldom starts at the same index.
     fn fingerprint(&self) -> Vec<EntryId> {
         let Some(committed) = self.committed() else { return Vec::new() };
         let start = self.term_start(committed.index);
@@ -84,7 +88,8 @@ pub trait LogView {
         let (Some(theirs), Some(last)) = (fingerprint.last(), self.last()) else {
             return LogMatch::Agrees;
         };
-        // A member that is merely behind may hold uncommitted entries of a deposed leader, which Raft will overwrite.
+        // A member that is merely behind may hold uncommitted entries of a deposed leader, which
+        // Raft will overwrite.
         let end = if last.term < theirs.term { self.committed() } else { Some(last) };
         if end.is_some_and(|end| fingerprint.iter().any(|id| contradicts(self, end, *id))) {
             LogMatch::Contradicts
@@ -102,9 +107,11 @@ pub struct Quarantine {
     is_active: bool,
     rival: Option<LeaderId>,
     contradicted_by: BTreeSet<NodeId>,
-    /// The voters whose logs contradicted this member in the last review. Electing one would only renew the quarantine.
+    /// The voters whose logs contradicted this member in the last review. Electing one would only
+    /// renew the quarantine.
     other_logs: BTreeSet<NodeId>,
-    /// The number of consecutive reviews in which no voter refuted this member, and the others were no majority without it.
+    /// The number of consecutive reviews in which no voter refuted this member, and the others were
+    /// no majority without it.
     needed_count: u32,
     /// The latest comparisons of chains. Silent members are absent.
     relations: BTreeMap<NodeId, StateRelation>,
@@ -131,7 +138,8 @@ impl Quarantine {
         self.is_active || self.rival.is_some() || !self.other_logs.is_empty()
     }
 
-    /// Returns the voters that contradicted this member in the last review. It is empty without a quarantine or a rival.
+    /// Returns the voters that contradicted this member in the last review. It is empty without a
+    /// quarantine or a rival.
     pub fn contradicted_by(&self) -> &BTreeSet<NodeId> {
         &self.contradicted_by
     }
@@ -141,7 +149,8 @@ impl Quarantine {
         self.relations = relations;
     }
 
-    /// Checks the message of a leader whose log holds `ids`, and enters the quarantine if it contradicts this member.
+    /// Checks the message of a leader whose log holds `ids`, and enters the quarantine if it
+    /// contradicts this member.
     pub fn admit(
         &mut self,
         log: &impl LogView,
@@ -169,7 +178,8 @@ impl Quarantine {
         !self.is_active && !self.differs(candidate) && !self.other_logs.contains(&candidate)
     }
 
-    /// Ends or resumes the quarantine, given the other voters' responses to this member's fingerprint.
+    /// Ends or resumes the quarantine, given the other voters' responses to this member's
+    /// fingerprint.
     pub fn review(&mut self, view: &MembershipView<'_>, responses: &BTreeMap<NodeId, LogMatch>) {
         let verdict = |id| {
             if id == view.id {
@@ -181,7 +191,8 @@ impl Quarantine {
         let other_logs =
             view.voters().filter(|id| responses.get(id) == Some(&LogMatch::Contradicts));
         self.other_logs = other_logs.collect();
-        // Voters that can neither confirm nor refute this member must not keep it out of a majority that needs it.
+        // Voters that can neither confirm nor refute this member must not keep it out of a majority
+        // that needs it.
         let is_needed = self.rival.is_none()
             && self.other_logs.is_empty()
             && !view.voters().any(|id| self.differs(id))
@@ -194,7 +205,8 @@ impl Quarantine {
         {
             self.is_active = false;
         } else if self.rival.is_some() && view.is_majority(|id| verdict(id) == Some(false)) {
-            // A voter that was far behind confirms any history, and may have continued with the rival's since.
+            // A voter that was far behind confirms any history, and may have continued with the
+            // rival's since.
             self.is_active = true;
         }
         self.rival.take_if(|rival| rival.term < view.term || verdict(rival.node) == Some(true));
@@ -208,7 +220,8 @@ impl Quarantine {
     }
 }
 
-/// Returns whether a voter is compatible with this member's history, or `None` if it counts for neither side.
+/// Returns whether a voter is compatible with this member's history, or `None` if it counts for
+/// neither side.
 fn confirms(log: LogMatch, state: StateRelation) -> Option<bool> {
     match (log, state) {
         (LogMatch::Contradicts, _) | (_, StateRelation::Differs | StateRelation::Invalid) => {

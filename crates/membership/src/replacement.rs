@@ -1,4 +1,5 @@
-//! The leader's policy for replacing a member whose machine has lost its log and returns under a new Raft id.
+//! The leader's policy for replacing a member whose machine has lost its log and returns under a
+//! new Raft id.
 
 use crate::{Introduction, MemberStatus, MembershipView};
 use blockraft_primitives::{NodeId, limits::PROMOTED_LAG_ENTRY_COUNT_MAX, node_number};
@@ -53,7 +54,8 @@ pub fn due_change(view: &MembershipView<'_>) -> Option<DueChange> {
     })
 }
 
-/// Returns whether a learner is close enough to the leader that commits would not wait for it as a voter.
+/// Returns whether a learner is close enough to the leader that commits would not wait for it as a
+/// voter.
 pub fn has_caught_up(view: &MembershipView<'_>, learner: &MemberStatus) -> bool {
     let last = view.last_log_index.unwrap_or(0);
     learner.answers == Some(true)

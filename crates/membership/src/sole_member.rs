@@ -9,7 +9,8 @@ use std::cmp::Reverse;
 pub enum SearchOutcome {
     /// No other cluster takes precedence, so clients may be served.
     Serve,
-    /// Search again before serving. The other node may be about to serve, after a search in which it could not reach this one.
+    /// Search again before serving. The other node may be about to serve, after a search in which
+    /// it could not reach this one.
     Repeat,
     /// Hold clients back, because another cluster exists but has no leader.
     Wait {
@@ -56,7 +57,8 @@ enum Decision {
     Yield,
 }
 
-/// Decides which of two clusters yields. Returns `None` if the other node is not in a second cluster.
+/// Decides which of two clusters yields. Returns `None` if the other node is not in a second
+/// cluster.
 fn decide(own: &Introduction, other: &Introduction) -> Option<Decision> {
     if other.members.is_empty() || other.members.contains_key(&own.id) || !own.is_alone() {
         return None;
@@ -87,7 +89,8 @@ mod tests {
         for (first, second) in usages.into_iter().flat_map(|a| usages.map(|b| (a, b))) {
             let a = node(1, &[1], first.0, first.1);
             let b = node(2, &[2], second.0, second.1);
-            // A node that serves goes before one that is held, then a used chain, then the lower number.
+            // A node that serves goes before one that is held, then a used chain, then the lower
+            // number.
             let expected = if first <= second {
                 (Some(Decision::Prevail), Some(Decision::Yield))
             } else {

@@ -1,7 +1,8 @@
 //! Decides whether a state transfer may delete the database that it replaces.
 //!
-//! A leader's entries form one sequence, and its [`Leadership`](blockraft_primitives::Leadership) has a random id. Two states that
-//! have applied entries of one leadership therefore come from the same log, up to the lower of their positions in it.
+//! A leader's entries form one sequence, and its [`Leadership`](blockraft_primitives::Leadership)
+//! has a random id. Two states that have applied entries of one leadership therefore come from the
+//! same log, up to the lower of their positions in it.
 
 use blockraft_primitives::{Leaderships, LogPosition};
 
@@ -22,7 +23,8 @@ pub enum Continuity {
     /// It comes from a log that lacks some of them, or only one of the two states has rejected the
     /// block of such an entry.
     Broken,
-    /// The leaderships do not show it, usually because the member's position is from before they were recorded.
+    /// The leaderships do not show it, usually because the member's position is from before they
+    /// were recorded.
     Unknown,
 }
 
@@ -132,9 +134,9 @@ mod tests {
     use super::*;
     use blockraft_primitives::limits::LEADERSHIP_COUNT_MAX;
 
-    /// Applies a log in which a digit is the first entry of the next term, with that id. A `-` is such an entry without an id,
-    /// a letter records an id within a term, and a `.` is any other entry.
-    /// A `!` is a block that is rejected for its root.
+    /// Applies a log in which a digit is the first entry of the next term, with that id. A `-` is
+    /// such an entry without an id, a letter records an id within a term, and a `.` is any other
+    /// entry. A `!` is a block that is rejected for its root.
     fn apply(log: &str) -> (Leaderships, Option<LogPosition>) {
         let mut leaderships = Leaderships::default();
         let mut applied = None::<LogPosition>;

@@ -22,8 +22,8 @@ pub struct UsageMark {
 impl UsageMark {
     /// Returns `now` if no client has used the chain between this mark and `now`.
     ///
-    /// The transactions of an instant block take no admission ids, so the blocks are checked too. `is_empty` returns whether the
-    /// block at a height is known to have no transactions.
+    /// The transactions of an instant block take no admission ids, so the blocks are checked too.
+    /// `is_empty` returns whether the block at a height is known to have no transactions.
     pub fn advance(
         self,
         now: Self,

@@ -1,7 +1,8 @@
-//! This node's chain: the store, the trie and the pool, on which the `replica` crate's decisions are carried out.
+//! This node's chain: the store, the trie and the pool, on which the `replica` crate's decisions
+//! are carried out.
 //!
-//! [`Chain`] applies log entries in log order. [`HeadTrie`] keeps the state trie, which may be some blocks ahead on a leader.
-//! [`BlockBuilder`] executes the blocks that the leader plans.
+//! [`Chain`] applies log entries in log order. [`HeadTrie`] keeps the state trie, which may be some
+//! blocks ahead on a leader. [`BlockBuilder`] executes the blocks that the leader plans.
 
 pub(crate) mod application;
 pub(crate) mod donor;
@@ -80,8 +81,8 @@ pub(crate) struct Chain {
     pub(crate) next_base: Mutex<Option<Base>>,
 }
 
-/// Opens the state machine and the block builder over what the store holds: loads the trie, checks it against the head, and
-/// loads the pool.
+/// Opens the state machine and the block builder over what the store holds: loads the trie, checks
+/// it against the head, and loads the pool.
 pub(crate) fn open(
     store: Store,
     options: BlockOptions,
@@ -194,7 +195,8 @@ impl Chain {
         root.inspect_err(|error| self.divergence.check(error, None))
     }
 
-    /// Installs a state snapshot from another member, replacing the local state, and notifies subscribers of the changes.
+    /// Installs a state snapshot from another member, replacing the local state, and notifies
+    /// subscribers of the changes.
     pub(crate) fn install(&self, staged: Staged) -> Result<(), NodeError> {
         let mut trie = self.trie.lock();
         let mut pool = self.pool.write();

@@ -48,8 +48,9 @@ pub(crate) struct WallClock {
     start_unix_ms: u64,
 }
 
-/// The clock for block timestamps: the last verified wall-clock reading plus the monotonic time since. A wall-clock jump therefore
-/// does not affect the chain's time until it has been compared with the other members' clocks.
+/// The clock for block timestamps: the last verified wall-clock reading plus the monotonic time
+/// since. A wall-clock jump therefore does not affect the chain's time until it has been compared
+/// with the other members' clocks.
 #[derive(Clone, Debug)]
 pub(crate) struct BlockClock {
     ticks: Clock,

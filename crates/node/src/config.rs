@@ -111,7 +111,8 @@ pub struct ForkOptions {
     pub upstream: Option<Arc<Upstream>>,
     /// Values that were fetched for the genesis.
     pub known: Vec<BaseValue>,
-    /// Keys that are fetched at the start, so that transfers between local accounts never need the upstream.
+    /// Keys that are fetched at the start, so that transfers between local accounts never need the
+    /// upstream.
     pub preload: Vec<blockraft_upstream::Key>,
     /// Opens the chains at the upstream's other blocks, for a reset.
     pub opener: Option<Arc<dyn blockraft_api::ForkOpener>>,
@@ -130,7 +131,8 @@ pub struct RaftOptions {
     pub peers: Vec<(u64, Member)>,
     /// Founds the cluster of `members` if none of them has a log.
     pub bootstrap: bool,
-    /// No earlier cluster can know this node, so a sole member founds its own without listening for one.
+    /// No earlier cluster can know this node, so a sole member founds its own without listening for
+    /// one.
     pub is_standalone: bool,
     /// See [`blockraft_raft::RaftConfig::flushes_in_place`].
     pub flushes_in_place: bool,
@@ -178,9 +180,11 @@ impl RaftOptions {
 pub struct StorageOptions {
     /// Blocks whose state can be read back.
     pub history_blocks: Option<u64>,
-    /// Last blocks that are kept with their receipts; all when absent. A block whose state is kept stays.
+    /// Last blocks that are kept with their receipts; all when absent. A block whose state is kept
+    /// stays.
     pub blocks_kept: Option<u64>,
-    /// Memory that the state trie may hold, bytes. The least recently used branches are evicted and read from disk on demand.
+    /// Memory that the state trie may hold, bytes. The least recently used branches are evicted and
+    /// read from disk on demand.
     pub trie_memory_bytes: Option<usize>,
     /// `--trie-checkpoint` was given. It has no effect, and the node says so.
     pub trie_checkpoint: bool,
@@ -191,7 +195,8 @@ pub struct StorageOptions {
 /// Options for admission, and for the blocks that this node builds.
 #[derive(Clone, Debug)]
 pub struct BlocksOptions {
-    /// Milliseconds between blocks, unless a setting says otherwise; the genesis file's when absent.
+    /// Milliseconds between blocks, unless a setting says otherwise; the genesis file's when
+    /// absent.
     pub block_time_ms: Option<u64>,
     /// Receives priority fees, unless a setting says otherwise; the genesis file's when absent.
     pub fee_recipient: Option<Address>,

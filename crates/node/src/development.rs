@@ -1,5 +1,5 @@
-//! Test methods of a development chain, such as `evm_mine`. The leader logs their commands. The member that was called responds
-//! after it has applied them, so that its next read sees them.
+//! Test methods of a development chain, such as `evm_mine`. The leader logs their commands. The
+//! member that was called responds after it has applied them, so that its next read sees them.
 
 pub(crate) mod fork;
 mod history;
@@ -109,7 +109,8 @@ impl DevelopmentService {
         Ok(wire::to_json(&self.propose(wire::from_json(request)?).await))
     }
 
-    /// Puts a command into the log, if this node leads. The first one waits until the members have agreed on what the chain is for.
+    /// Puts a command into the log, if this node leads. The first one waits until the members have
+    /// agreed on what the chain is for.
     async fn propose(&self, command: DevelopmentCommand) -> Answer {
         if !self.chain.store.settings().is_for_development() {
             return Answer::NotLeader;
@@ -120,7 +121,8 @@ impl DevelopmentService {
         };
         let now_ms = self.clock.now().unix_ms;
         let refusal = || unwind_refusal(&*self.chain, &command);
-        // A member of an earlier release would fail on the entry. The barrier confirms that this member leads and is up to date.
+        // A member of an earlier release would fail on the entry. The barrier confirms that this
+        // member leads and is up to date.
         if refusal().is_some() {
             if self.peers.raft.barrier().await.is_err() {
                 return Answer::NotLeader;

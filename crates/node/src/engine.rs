@@ -1,8 +1,9 @@
-//! The task behind the Engine API: it validates payloads, moves the head through the log, and builds blocks, one call
-//! after the other.
+//! The task behind the Engine API: it validates payloads, moves the head through the log, and
+//! builds blocks, one call after the other.
 //!
-//! Payloads are executed on the node that the client talks to, and are replicated unchanged through the log. Valid ones are kept in
-//! memory, as diffs over the committed head, until a forkchoice update selects one. Other members execute a payload on demand.
+//! Payloads are executed on the node that the client talks to, and are replicated unchanged through
+//! the log. Valid ones are kept in memory, as diffs over the committed head, until a forkchoice
+//! update selects one. Other members execute a payload on demand.
 
 mod branch;
 mod build;
@@ -84,7 +85,8 @@ impl Engine {
         }
     }
 
-    /// Serves calls until all senders are dropped. A call whose client has given up is skipped, and a reply may have no receiver.
+    /// Serves calls until all senders are dropped. A call whose client has given up is skipped, and
+    /// a reply may have no receiver.
     pub(crate) async fn run(mut self, mut calls: mpsc::Receiver<EngineCall>) {
         while let Some(call) = calls.recv().await {
             match call {
@@ -157,7 +159,8 @@ impl Engine {
         Some(self.reject(hash, InvalidPayload { latest_valid, reason }))
     }
 
-    /// Starts replicating a payload to the other members, unless they have it. The proposal runs to completion in the background.
+    /// Starts replicating a payload to the other members, unless they have it. The proposal runs to
+    /// completion in the background.
     fn announce(
         &mut self,
         hash: B256,
@@ -228,7 +231,8 @@ impl Engine {
                         "rejected an invalid payload from the consensus client"
                     );
                     self.chain.bad_blocks.insert(block.clone());
-                    // If the parent is a proof-of-work block, the latest valid hash is reported as zero.
+                    // If the parent is a proof-of-work block, the latest valid hash is reported as
+                    // zero.
                     let latest_valid =
                         if header.difficulty.is_zero() { parent } else { B256::ZERO };
                     return Ok(self.reject(hash, InvalidPayload { latest_valid, reason }));
@@ -236,7 +240,8 @@ impl Engine {
                 Err(NodeError::State(StateError::Pruned { .. })) => {
                     return Ok(PayloadStatus::from_status(PayloadStatusEnum::Accepted));
                 }
-                // The client of another member has moved the head since the branch was found, and may have moved it back.
+                // The client of another member has moved the head since the branch was found, and
+                // may have moved it back.
                 Err(_)
                     if self.chain.store.unwind_count() != unwind_count
                         || self.chain.store.head().hash() != head.hash()
@@ -259,8 +264,9 @@ impl Engine {
         status
     }
 
-    /// Handles `engine_getPayload`. The block is built on the first request and then cached, so it can
-    /// include every transaction admitted until then. The build may have been requested at another member.
+    /// Handles `engine_getPayload`. The block is built on the first request and then cached, so it
+    /// can include every transaction admitted until then. The build may have been requested at
+    /// another member.
     async fn get_payload(
         &mut self,
         id: PayloadId,
@@ -282,7 +288,8 @@ impl Engine {
             let rules = PayloadRules::new(&self.builder);
             let building = || build::build(&self.builder, &rules, &branch, &request);
             match tokio::task::block_in_place(building) {
-                // Another member's client has moved the head meanwhile, so the parent is now on a branch.
+                // Another member's client has moved the head meanwhile, so the parent is now on a
+                // branch.
                 Err(_)
                     if self.chain.store.unwind_count() != unwind_count
                         && Instant::now() < deadline => {}
@@ -303,7 +310,8 @@ impl Engine {
         Ok(built)
     }
 
-    /// Adopts a build request that was made at another member. Returns whether this member now knows the build.
+    /// Adopts a build request that was made at another member. Returns whether this member now
+    /// knows the build.
     fn adopt_build(&mut self, id: PayloadId) -> bool {
         if self.builds.get(id).is_some() {
             return true;
@@ -323,8 +331,8 @@ impl Engine {
         self.payloads.branch(tip, |hash| self.committed(hash))
     }
 
-    /// Returns the height of a block of the chain. An unwind lowers the head before it removes the blocks, so those above the head
-    /// do not count.
+    /// Returns the height of a block of the chain. An unwind lowers the head before it removes the
+    /// blocks, so those above the head do not count.
     fn committed(&self, hash: &B256) -> Result<Option<u64>, EngineError> {
         let number = self.chain.store.number_of(hash).map_err(|error| internal(error.into()))?;
         Ok(number.filter(|number| *number <= self.chain.store.head().number))
@@ -340,7 +348,8 @@ fn invalid(known: &InvalidPayload) -> PayloadStatus {
     PayloadStatus::new(status, Some(known.latest_valid))
 }
 
-/// Returns the status that the Paris specification prescribes for a proof-of-work block that is not the terminal one.
+/// Returns the status that the Paris specification prescribes for a proof-of-work block that is not
+/// the terminal one.
 fn not_terminal(header: &Header) -> PayloadStatus {
     let number = header.number;
     let reason =

@@ -19,7 +19,8 @@ pub enum NodeError {
     /// A URL of `--follow` serves another chain.
     #[error("the upstream is on a different chain: {0}. Check --follow and the genesis file")]
     OtherUpstream(String),
-    /// A second source of blocks was configured for a chain that follows another one or has taken it over.
+    /// A second source of blocks was configured for a chain that follows another one or has taken
+    /// it over.
     #[error(
         "the Engine API and forking are not available on a chain that follows an upstream or was taken over from one: \
          remove --authrpc.* and --fork-url"
@@ -103,7 +104,8 @@ pub enum NodeError {
         /// The mark up to which no client has used that chain.
         unused_at: UsageMark,
     },
-    /// A majority has continued with different blocks, for example after a member's disk was restored from an older image.
+    /// A majority has continued with different blocks, for example after a member's disk was
+    /// restored from an older image.
     #[error(
         "this node's chain is not the cluster's, which node {leader} leads, from block {from} on"
     )]
@@ -129,7 +131,8 @@ pub enum NodeError {
         /// The index of the last entry in the database.
         applied: u64,
     },
-    /// The node id is too large: a Raft id also needs bits that distinguish the successive logs of one node.
+    /// The node id is too large: a Raft id also needs bits that distinguish the successive logs of
+    /// one node.
     #[error("node id {0} is too large: choose one below 4294967296")]
     NodeIdTooGreat(u64),
     /// The state trie could not be loaded.

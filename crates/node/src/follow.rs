@@ -1,11 +1,13 @@
 //! Following another chain through its JSON-RPC, and taking it over.
 //!
-//! The leader watches the head of each URL (`source.rs`), fetches blocks (`fetch.rs`), has the engine validate them, and moves the
-//! head through the log (`task.rs`). The decisions are those of [`blockraft_replica::Follower`]. Every member sends its clients'
-//! transactions to the leader, which passes them on (`forward.rs`).
+//! The leader watches the head of each URL (`source.rs`), fetches blocks (`fetch.rs`), has the
+//! engine validate them, and moves the head through the log (`task.rs`). The decisions are those of
+//! [`blockraft_replica::Follower`]. Every member sends its clients' transactions to the leader,
+//! which passes them on (`forward.rs`).
 //!
-//! **Invariant**: the hash of a forwarded transaction is returned only if the member that forwarded it still led afterwards, and had
-//! begun no take-over. Any later take-over therefore finds the transaction in the upstream's pool or chain (`take_over.rs`).
+//! **Invariant**: the hash of a forwarded transaction is returned only if the member that forwarded
+//! it still led afterwards, and had begun no take-over. Any later take-over therefore finds the
+//! transaction in the upstream's pool or chain (`take_over.rs`).
 
 mod decode;
 mod error;

@@ -1,8 +1,9 @@
 //! Imports external blocks, from exported chain files and from the public test suites.
 //!
-//! A block is accepted only after it has been validated against every rule of its fork, executed, and its state root verified.
-//! [`import_chain`] brings a chain file into a data directory, over a [`StoredChain`], and [`export_chain`] writes one;
-//! [`MemoryChain`] keeps a tree of blocks in memory and follows the best branch; [`execute_alone`] runs single transactions.
+//! A block is accepted only after it has been validated against every rule of its fork, executed,
+//! and its state root verified. [`import_chain`] brings a chain file into a data directory, over a
+//! [`StoredChain`], and [`export_chain`] writes one; [`MemoryChain`] keeps a tree of blocks in
+//! memory and follows the best branch; [`execute_alone`] runs single transactions.
 
 mod alone;
 mod branches;

@@ -1,16 +1,17 @@
 //! One member of a cluster: the shell that runs everything else.
 //!
-//! **Public API**: [`NodeServices`]. The crates below contain the logic and the storage; this one owns the tasks, threads, timers and sockets.
-//! Each task has its own file.
+//! **Public API**: [`NodeServices`]. The crates below contain the logic and the storage; this one
+//! owns the tasks, threads, timers and sockets. Each task has its own file.
 //!
-//! **Invariants**: only this crate spawns; nothing of a block is visible to a client before its entry
-//! is committed; a node whose state is wrong stops.
+//! **Invariants**: only this crate spawns; nothing of a block is visible to a client before its
+//! entry is committed; a node whose state is wrong stops.
 //!
-//! **Terms**: the *chain* is the replicated state machine of this node (state, trie, pool); the *producer* is the task that
-//! makes blocks while this node leads; the *gateway* is the task that takes transactions from clients; the *engine* is the task
-//! behind the Engine API; the *executor* is the task that does units of work for other members, and the *distributor* sends them
-//! such units; the *data plane* carries messages between nodes beside Raft; an *operator* changes the membership and takes
-//! snapshots; the *scrub* looks for damage of the state on disk.
+//! **Terms**: the *chain* is the replicated state machine of this node (state, trie, pool); the
+//! *producer* is the task that makes blocks while this node leads; the *gateway* is the task that
+//! takes transactions from clients; the *engine* is the task behind the Engine API; the *executor*
+//! is the task that does units of work for other members, and the *distributor* sends them such
+//! units; the *data plane* carries messages between nodes beside Raft; an *operator* changes the
+//! membership and takes snapshots; the *scrub* looks for damage of the state on disk.
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests write their own files"))]
 
 mod admin;

@@ -1,8 +1,9 @@
 //! Work on a data directory while no node runs over it: finding damage of the state and healing it.
 //!
-//! MDBX has no checksums, so the state on disk is trusted only if it hashes to the header's state root ([`scrub`]). If it does not,
-//! the shards are rebuilt from another member, a backup or the genesis, and the blocks of the log ([`locate`], [`repair`]), and
-//! compared record by record to locate the damage.
+//! MDBX has no checksums, so the state on disk is trusted only if it hashes to the header's state
+//! root ([`scrub`]). If it does not, the shards are rebuilt from another member, a backup or the
+//! genesis, and the blocks of the log ([`locate`], [`repair`]), and compared record by record to
+//! locate the damage.
 
 mod blocks;
 mod fetch;

@@ -1,7 +1,8 @@
 //! Requests to other members, beside Raft.
 //!
-//! A request is a type that implements [`PeerRequest`], next to the service that responds to it. It names its [`Kind`], which
-//! `launch/peer_handler.rs` dispatches on. [`Peers::ask`] sends it to one member, [`Peers::at_leader`] to whichever leads.
+//! A request is a type that implements [`PeerRequest`], next to the service that responds to it. It
+//! names its [`Kind`], which `launch/peer_handler.rs` dispatches on. [`Peers::ask`] sends it to one
+//! member, [`Peers::at_leader`] to whichever leads.
 
 mod client;
 pub(crate) mod deadline;

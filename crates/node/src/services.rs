@@ -31,12 +31,13 @@ use tokio::sync::{mpsc, watch};
 
 pub use peer_handler::ForwardedCallHandler;
 
-/// How long a leader that stops waits for another to take over. Where all members stop at once, none will.
+/// How long a leader that stops waits for another to take over. Where all members stop at once,
+/// none will.
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long tasks may take to end.
 const TASKS_STOP_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a start may wait for a leader before clients are served: that of the only member of a cluster, and that of a member
-/// with a consensus client.
+/// How long a start may wait for a leader before clients are served: that of the only member of a
+/// cluster, and that of a member with a consensus client.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause before the settings are looked at again.
 const AGREEMENT_PAUSE: Duration = Duration::from_millis(5);
@@ -89,8 +90,9 @@ impl NodeServices {
             );
         }
         if config.raft.is_standalone && config.raft.members.len() == 1 {
-            // A single-member cluster waits for its own election and applies the rest of its log, so that the first client
-            // finds a leader and every write that was acknowledged before a crash. After the timeout, clients wait instead.
+            // A single-member cluster waits for its own election and applies the rest of its log,
+            // so that the first client finds a leader and every write that was acknowledged before
+            // a crash. After the timeout, clients wait instead.
             let mut status = tasks.raft.status();
             let caught_up = async {
                 if status.wait_for(|now| now.is_leader()).await.is_ok() {
@@ -100,7 +102,8 @@ impl NodeServices {
             let _ = tokio::time::timeout(ELECTION_TIMEOUT, caught_up).await;
         }
         if config.rpc.has_engine_api && config.raft.members.len() > 1 {
-            // Catch up with the cluster first: a consensus client does not fail over while it can reach this member.
+            // Catch up with the cluster first: a consensus client does not fail over while it can
+            // reach this member.
             let mut cluster = tasks.cluster.clone();
             let ready = cluster.wait_for(|status| status.unready_reasons().is_empty());
             let _ = tokio::time::timeout(ELECTION_TIMEOUT, ready).await;
@@ -186,7 +189,8 @@ impl NodeServices {
         }
     }
 
-    /// Completes once this node may be sent clients: it follows a leader, or leads, and has what the cluster has.
+    /// Completes once this node may be sent clients: it follows a leader, or leads, and has what
+    /// the cluster has.
     pub async fn ready(&self) -> Result<(), NodeError> {
         let mut cluster = self.tasks.cluster.clone();
         let ready = async {
@@ -208,7 +212,8 @@ impl NodeServices {
         }
     }
 
-    /// Completes with the error when the node fails fatally. The process should then exit and leave leadership to another member.
+    /// Completes with the error when the node fails fatally. The process should then exit and leave
+    /// leadership to another member.
     pub async fn failed(&mut self) -> NodeError {
         let mut divergence = self.chain.divergence.subscribe();
         tokio::select! {

@@ -1,5 +1,5 @@
-//! Settings of a running cluster. An operator sends a change to any member, and the leader appends it to the log. The first leader
-//! that reaches all members logs the settings of its genesis file.
+//! Settings of a running cluster. An operator sends a change to any member, and the leader appends
+//! it to the log. The first leader that reaches all members logs the settings of its genesis file.
 
 mod free_gas;
 mod modes;
@@ -58,7 +58,8 @@ pub struct ClusterSettings {
     pub gas_limit: u64,
     /// Milliseconds between blocks; 0 cuts a block as soon as there is a transaction.
     pub block_time_ms: u64,
-    /// Milliseconds between blocks while there are no transactions; 0 makes no difference between the two.
+    /// Milliseconds between blocks while there are no transactions; 0 makes no difference between
+    /// the two.
     pub empty_block_time_ms: u64,
     /// Wei a gas that a transaction must offer beyond the base fee.
     pub min_priority_fee: u64,
@@ -70,21 +71,25 @@ pub struct ClusterSettings {
     /// Whether the base fee is zero for ever.
     #[serde(default)]
     pub free_gas: bool,
-    /// The accounts that may send and deploy. The member that is asked adds them; the leader's response has none.
+    /// The accounts that may send and deploy. The member that is asked adds them; the leader's
+    /// response has none.
     #[serde(default)]
     pub allowlists: Allowlists,
-    /// Whether the chain is followed or imported, so that the settings of block building apply only after a take-over.
+    /// Whether the chain is followed or imported, so that the settings of block building apply only
+    /// after a take-over.
     #[serde(default)]
     pub awaits_take_over: bool,
     /// Where forks begin, by their keys of a genesis file.
     pub forks: BTreeMap<String, u64>,
-    /// Which of these values operators have set. The others are the genesis file's, and a member's own flags count more.
+    /// Which of these values operators have set. The others are the genesis file's, and a member's
+    /// own flags count more.
     pub set: SettingsChange,
     /// Changes that wait for their first block.
     pub waiting: Vec<SettingsChange>,
     /// The capabilities of each member's release, ordered by id.
     pub members: Vec<MemberRelease>,
-    /// Contracts that blocks call from Amsterdam on, if that is scheduled, and that the chain does not have.
+    /// Contracts that blocks call from Amsterdam on, if that is scheduled, and that the chain does
+    /// not have.
     pub missing_contracts: Vec<Address>,
 }
 
@@ -172,10 +177,12 @@ pub(crate) struct SettingsService {
     pub(crate) chain: Arc<Chain>,
     pub(crate) peers: Peers,
     pub(crate) monitor: Arc<PeerMonitor>,
-    /// Held while a change is validated and committed, because an entry takes effect only on the settings that it names.
+    /// Held while a change is validated and committed, because an entry takes effect only on the
+    /// settings that it names.
     pub(crate) changing: Arc<Mutex<()>>,
-    /// Whether this node turns its chain into a development chain, as `dev` and `anvil` do. A member's genesis file alone must
-    /// not: a replacement member with another file would open the test methods of a running cluster.
+    /// Whether this node turns its chain into a development chain, as `dev` and `anvil` do. A
+    /// member's genesis file alone must not: a replacement member with another file would open the
+    /// test methods of a running cluster.
     pub(crate) development: bool,
     /// The URLs of `--follow`.
     pub(crate) upstreams: Vec<Arc<Upstream>>,
@@ -208,8 +215,8 @@ impl SettingsService {
         reply
     }
 
-    /// Waits for the first block of a time-based fork, which an idle leader builds too. Until then, admission and gas estimates
-    /// follow the earlier rules.
+    /// Waits for the first block of a time-based fork, which an idle leader builds too. Until then,
+    /// admission and gas estimates follow the earlier rules.
     async fn wait_for_fork(&self, key: &str) {
         let store = &self.chain.store;
         let mut progress = self.peers.progress.clone();
@@ -239,8 +246,9 @@ impl SettingsService {
         Ok(wire::to_json(&self.set(&change).boxed().await))
     }
 
-    /// While this node leads, raises the cluster version and writes down what its genesis file says, each once all members can
-    /// read it. Returns when the log has the genesis options and the latest version.
+    /// While this node leads, raises the cluster version and writes down what its genesis file
+    /// says, each once all members can read it. Returns when the log has the genesis options and
+    /// the latest version.
     pub(crate) async fn keep_genesis(self) {
         let store = &self.chain.store;
         let mut status = self.peers.raft.status();
@@ -271,8 +279,8 @@ impl SettingsService {
         }
     }
 
-    /// Returns the changes to the versions that the cluster lacks and would use, oldest first. Version 3 serves only instant blocks,
-    /// so other chains skip it.
+    /// Returns the changes to the versions that the cluster lacks and would use, oldest first.
+    /// Version 3 serves only instant blocks, so other chains skip it.
     fn wanted_versions(&self) -> Vec<SettingsContent> {
         let settings = self.chain.store.settings();
         let has_instant_blocks = self.chain.timing().is_instant()
@@ -318,7 +326,8 @@ impl SettingsService {
         BlockMaker::of(&self.chain.store, self.monitor.mode)
     }
 
-    /// Returns the reason why a change cannot work with the source of this chain's blocks, if there is one.
+    /// Returns the reason why a change cannot work with the source of this chain's blocks, if there
+    /// is one.
     async fn refusal(&self, request: &SettingsChange) -> Option<&'static str> {
         let is_halted = self.monitor.follow_status().is_some_and(|it| it.invalid_block.is_some());
         let maker = self.block_maker();
@@ -345,7 +354,8 @@ impl SettingsService {
                 .any(|response| matches!(response, Err(error) if error.is_unsupported()))
     }
 
-    /// Validates a request against the current settings and proposes it. It tries again if another entry changes them first.
+    /// Validates a request against the current settings and proposes it. It tries again if another
+    /// entry changes them first.
     async fn commit(
         &self,
         request: &SettingsChange,
@@ -403,7 +413,8 @@ impl SettingsService {
         change
     }
 
-    /// Refuses an upgrade that introduces a base fee on a chain with free transactions, unless the operator has chosen.
+    /// Refuses an upgrade that introduces a base fee on a chain with free transactions, unless the
+    /// operator has chosen.
     async fn check_free_gas(&self, request: &SettingsChange) -> Result<(), WriteError> {
         let settings = self.chain.store.settings();
         let head = self.chain.store.head();
@@ -422,7 +433,8 @@ impl SettingsService {
         }
     }
 
-    /// Probes all members, and refuses a change of the source of blocks that one of them may not be able to apply.
+    /// Probes all members, and refuses a change of the source of blocks that one of them may not be
+    /// able to apply.
     pub(crate) async fn check_source_change(
         &self,
         change: &SourceChange,
@@ -430,12 +442,14 @@ impl SettingsService {
         self.check_programs(&self.probe_members().await, &SettingsContent::Source(change.clone()))
     }
 
-    /// Proposes a change of the source of blocks, and waits until it is applied or this member has lost the lead.
+    /// Proposes a change of the source of blocks, and waits until it is applied or this member has
+    /// lost the lead.
     pub(crate) async fn change_source(&self, change: SourceChange) -> Result<(), WriteError> {
         self.write(SettingsContent::Source(change)).await
     }
 
-    /// Proposes an entry that every member can apply, and waits until it is applied or this member has lost the lead.
+    /// Proposes an entry that every member can apply, and waits until it is applied or this member
+    /// has lost the lead.
     pub(crate) async fn write(&self, content: SettingsContent) -> Result<(), WriteError> {
         match self.propose(content).await {
             Ok(true) => Ok(()),
@@ -444,9 +458,9 @@ impl SettingsService {
         }
     }
 
-    /// Refuses an entry that a member's program may not be able to run. An unresponsive member is assumed to support the features
-    /// that the log already requires, since it would otherwise be excluded, and after the first settings entry also
-    /// every feature of the previous release.
+    /// Refuses an entry that a member's program may not be able to run. An unresponsive member is
+    /// assumed to support the features that the log already requires, since it would otherwise be
+    /// excluded, and after the first settings entry also every feature of the previous release.
     fn check_programs(
         &self,
         members: &[ProbedMember],

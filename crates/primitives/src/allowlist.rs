@@ -1,6 +1,7 @@
 //! Allowlists: the accounts that may send transactions, and those that may deploy contracts.
 //!
-//! They are rules of admission, not of block validity. An absent list allows every account, and an empty list allows none.
+//! They are rules of admission, not of block validity. An absent list allows every account, and an
+//! empty list allows none.
 
 use crate::limits::ALLOWLIST_ADDRESS_COUNT_MAX;
 use alloy_primitives::{Address, map::AddressSet};
@@ -40,7 +41,8 @@ pub enum AllowlistChange {
     },
 }
 
-/// The reason why a change of an allowlist is refused. The texts are Besu's, because clients match on them.
+/// The reason why a change of an allowlist is refused. The texts are Besu's, because clients match
+/// on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum AllowlistError {
     /// There is no list to edit.

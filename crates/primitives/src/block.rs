@@ -17,7 +17,8 @@ const TRANSFER_GAS: u64 = 21_000;
 /// A decoded transaction whose sender is known. Recovery happens once, at the gateway.
 pub type Transaction = Arc<Recovered<TxEnvelope>>;
 
-/// Returns the transaction without its blob sidecar (EIP-4844), as blocks store it. The hash is unchanged.
+/// Returns the transaction without its blob sidecar (EIP-4844), as blocks store it. The hash is
+/// unchanged.
 pub fn without_sidecar(tx: &Transaction) -> Transaction {
     match tx.inner() {
         TxEnvelope::Eip4844(signed) if signed.tx().sidecar().is_some() => {
@@ -75,20 +76,22 @@ impl SealedBlock {
         self.receipts[index].cumulative_gas_used - before
     }
 
-    /// Whether the transaction at `index` only moved ether: it ran no code, so it reached no account but its recipient.
+    /// Whether the transaction at `index` only moved ether: it ran no code, so it reached no
+    /// account but its recipient.
     pub fn is_plain_transfer(&self, index: usize) -> bool {
         let before = index.checked_sub(1).map_or(0, |i| self.receipts[i].cumulative_gas_used);
         self.receipts[index].cumulative_gas_used.checked_sub(before) == Some(TRANSFER_GAS)
             && self.transactions[index].input().is_empty()
     }
 
-    /// Returns the block-wide index of the first log of the transaction at `index`: the number of logs before it.
+    /// Returns the block-wide index of the first log of the transaction at `index`: the number of
+    /// logs before it.
     pub fn first_log_index(&self, index: usize) -> usize {
         self.receipts[..index].iter().map(|r| r.logs.len()).sum()
     }
 
-    /// The block's RLP, as the network and chain files have it: header, transactions without blobs, ommers
-    /// and, from Shanghai on, withdrawals.
+    /// The block's RLP, as the network and chain files have it: header, transactions without blobs,
+    /// ommers and, from Shanghai on, withdrawals.
     pub fn rlp(&self) -> Vec<u8> {
         let transactions = self.transactions_length();
         let payload_length = self.payload_length(transactions);

@@ -12,8 +12,8 @@ use alloy_hardforks::{EthereumHardfork, EthereumHardforks, ForkCondition};
 use alloy_primitives::{Address, B256, U256};
 use std::sync::LazyLock;
 
-/// Forks that can begin on a running chain, by their keys of a genesis file. The suffix tells whether a height or a
-/// time follows.
+/// Forks that can begin on a running chain, by their keys of a genesis file. The suffix tells
+/// whether a height or a time follows.
 pub(crate) static FORK_KEYS: LazyLock<Vec<&'static str>> = LazyLock::new(|| {
     let forks = Hardfork::all().filter(|fork| fork.is_schedulable());
     forks.flat_map(Hardfork::keys).map(|key| key.name).collect()
@@ -29,7 +29,8 @@ pub fn runs_fork(key: &str) -> bool {
     FORK_KEYS.contains(&key)
 }
 
-/// The forks that can change how many blobs a block has, by their names in a genesis file's `blobSchedule`.
+/// The forks that can change how many blobs a block has, by their names in a genesis file's
+/// `blobSchedule`.
 pub(crate) fn blob_forks() -> impl Iterator<Item = &'static str> {
     Hardfork::all().filter(|fork| *fork >= Hardfork::Cancun).map(Hardfork::name)
 }
@@ -39,8 +40,8 @@ pub(crate) fn place_of(key: &str, number: u64, timestamp: u64) -> u64 {
     if key.ends_with("Time") { timestamp } else { number }
 }
 
-/// Returns the config in a form that any JSON reader accepts: a terminal total difficulty beyond 64 bits, such as mainnet's,
-/// becomes a string.
+/// Returns the config in a form that any JSON reader accepts: a terminal total difficulty beyond 64
+/// bits, such as mainnet's, becomes a string.
 pub(crate) fn portable_config(config: &ChainConfig) -> ChainConfig {
     let mut config = config.clone();
     if let Some(terminal) =
@@ -165,7 +166,8 @@ impl ChainSpec {
         foreign.unwrap_or(header.beneficiary)
     }
 
-    /// Returns the reward in wei that the fee recipient of a block gets, or `None` if the block has proof-of-work rewards.
+    /// Returns the reward in wei that the fee recipient of a block gets, or `None` if the block has
+    /// proof-of-work rewards.
     pub fn fixed_reward(&self, header: &Header) -> Option<u128> {
         if self.is_merged(header) {
             Some(0)
@@ -221,8 +223,8 @@ impl ChainSpec {
         Self { rules: ChainRules::of(options), ..self }
     }
 
-    /// Returns these rules with the settings that change how blocks execute: the genesis' limit of code size, and operators'
-    /// changes in the order of their first blocks.
+    /// Returns these rules with the settings that change how blocks execute: the genesis' limit of
+    /// code size, and operators' changes in the order of their first blocks.
     pub(crate) fn with_settings(
         &self,
         options: &ClusterOptions,
@@ -254,8 +256,9 @@ impl ChainSpec {
         self.contract_installs.contains(&block)
     }
 
-    /// Returns the rules that do not depend on the fork. Only the specification of [`Settings::spec`](crate::Settings::spec) has
-    /// the chain's own; any other has those of a production chain.
+    /// Returns the rules that do not depend on the fork. Only the specification of
+    /// [`Settings::spec`](crate::Settings::spec) has the chain's own; any other has those of a
+    /// production chain.
     pub fn rules(&self) -> ChainRules {
         self.rules
     }
@@ -287,7 +290,8 @@ impl ChainSpec {
         (!merged_from_genesis(&self.config, terminal)).then_some(terminal)
     }
 
-    /// Returns these rules with the first proof-of-stake block set to `block`, or unknown if `None`.
+    /// Returns these rules with the first proof-of-stake block set to `block`, or unknown if
+    /// `None`.
     pub fn merged_at(&self, block: Option<u64>) -> Result<Self, GenesisError> {
         let mut config = self.config.clone();
         config.merge_netsplit_block = block;
@@ -297,7 +301,8 @@ impl ChainSpec {
         Ok(Self { config, forks, ..self.clone() })
     }
 
-    /// Returns these rules with changed fork activations, keyed as in a genesis file, and changed blob limits.
+    /// Returns these rules with changed fork activations, keyed as in a genesis file, and changed
+    /// blob limits.
     pub(crate) fn with_forks<'a>(
         &self,
         forks: impl Iterator<Item = (&'a String, &'a Option<u64>)>,
@@ -365,7 +370,8 @@ impl EthExecutorSpec for ChainSpec {
     }
 }
 
-/// Returns the blob schedule, working around alloy's lookup of Amsterdam's parameters under a name that no genesis file uses.
+/// Returns the blob schedule, working around alloy's lookup of Amsterdam's parameters under a name
+/// that no genesis file uses.
 fn blob_schedule(config: &ChainConfig) -> BlobScheduleBlobParams {
     let mut config = config.clone();
     if let Some(params) = config.blob_schedule.remove("amsterdam") {
@@ -395,8 +401,8 @@ fn fork_condition(config: &ChainConfig, fork: Hardfork) -> ForkCondition {
     }
 }
 
-/// A chain merges at block 0 when its terminal total difficulty is zero or known to be passed, else at
-/// `mergeNetsplitBlock`.
+/// A chain merges at block 0 when its terminal total difficulty is zero or known to be passed, else
+/// at `mergeNetsplitBlock`.
 fn paris(config: &ChainConfig) -> ForkCondition {
     let Some(total_difficulty) = config.terminal_total_difficulty else {
         return ForkCondition::Never;
@@ -419,7 +425,8 @@ fn merged_from_genesis(config: &ChainConfig, terminal: U256) -> bool {
 }
 
 /// A fork may only be set when those it builds on are, and must not begin before them. Difficulty
-/// bombs, the DAO fork and blob-parameter forks are optional. So is Paris on a chain whose own blocks have its rules anyway.
+/// bombs, the DAO fork and blob-parameter forks are optional. So is Paris on a chain whose own
+/// blocks have its rules anyway.
 fn check_order(
     forks: &[(Hardfork, ForkCondition)],
     is_paris_optional: bool,

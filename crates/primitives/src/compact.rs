@@ -1,7 +1,8 @@
 //! Building blocks of the compact log entry encoding: variable-length integers, words without
 //! leading zeros, and a dictionary of repeated words.
 //!
-//! The encoding is deterministic. The reader's allocations are bounded by the input: at most one 32-byte word per input byte.
+//! The encoding is deterministic. The reader's allocations are bounded by the input: at most one
+//! 32-byte word per input byte.
 
 use crate::EntryError;
 use alloy_primitives::{Address, B256, U256, map::B256Map};
@@ -37,7 +38,8 @@ impl Writer {
         self.bytes.push(byte);
     }
 
-    /// Writes an unsigned LEB128 integer: seven bits per byte, low bits first, with the high bit marking continuation.
+    /// Writes an unsigned LEB128 integer: seven bits per byte, low bits first, with the high bit
+    /// marking continuation.
     pub(crate) fn integer(&mut self, mut value: u64) {
         while value >= 0x80 {
             self.bytes.push(value as u8 | 0x80);
@@ -146,7 +148,8 @@ impl<'a> Reader<'a> {
         Err(EntryError::Malformed("integer"))
     }
 
-    /// Reads the number of items that follow. Each takes at least one byte, so a count above the remaining length is an error.
+    /// Reads the number of items that follow. Each takes at least one byte, so a count above the
+    /// remaining length is an error.
     pub(crate) fn count(&mut self) -> Result<usize, EntryError> {
         let count = self.integer()?;
         if count > self.rest.len() as u64 {

@@ -1,10 +1,11 @@
-//! Test-method state of a development chain: account edits, time control, mining on demand, and snapshots.
+//! Test-method state of a development chain: account edits, time control, mining on demand, and
+//! snapshots.
 //!
-//! All of it is replicated state. A `Development` entry of the log changes it, on every member alike, and only where the
-//! members have agreed that the chain is for development.
+//! All of it is replicated state. A `Development` entry of the log changes it, on every member
+//! alike, and only where the members have agreed that the chain is for development.
 //!
-//! **Terms**: an *edit* changes accounts without a block. It is read on top of the block that was the head, and is the first
-//! part of the next block's changes, so that state roots stay true.
+//! **Terms**: an *edit* changes accounts without a block. It is read on top of the block that was
+//! the head, and is the first part of the next block's changes, so that state roots stay true.
 
 mod controls;
 mod edits;
@@ -149,7 +150,8 @@ pub struct AccountEdit {
     /// Slots and their values.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub storage: Vec<(U256, U256)>,
-    /// The account stays even if it becomes empty, because it may have storage on the upstream. Only temporary forks set this.
+    /// The account stays even if it becomes empty, because it may have storage on the upstream.
+    /// Only temporary forks set this.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_storage: bool,
 }
@@ -209,11 +211,13 @@ struct StartControls {
 /// The development state of a chain; empty on a production chain.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Development {
-    /// Index of the last entry that changed this state; 0 if none did. A block that was built before it is rejected.
+    /// Index of the last entry that changed this state; 0 if none did. A block that was built
+    /// before it is rejected.
     pub index: u64,
     /// How blocks are made, and which accounts may send transactions.
     pub controls: Controls,
-    /// The oldest block that the chain can be unwound to, as of the last unwind. Lowering the head does not restore pruned state.
+    /// The oldest block that the chain can be unwound to, as of the last unwind. Lowering the head
+    /// does not restore pruned state.
     pub oldest_block: u64,
     /// Log index of the last reset; 0 where there was none.
     pub reset_index: u64,
@@ -225,7 +229,8 @@ pub struct Development {
 }
 
 impl Development {
-    /// Returns the state before the first command. The clock of a fork continues from the forked block's time.
+    /// Returns the state before the first command. The clock of a fork continues from the forked
+    /// block's time.
     pub fn of_genesis(genesis: &ClusterGenesis) -> Self {
         let forked_at_ms = genesis.options.fork.as_ref().and_then(|forked| forked.forked_at_ms);
         forked_at_ms
@@ -292,8 +297,8 @@ impl Development {
         self.moments.iter().map(|(id, moment)| (*id, &**moment))
     }
 
-    /// Returns the state after a revert to a snapshot, which is deleted with all later ones. Session settings are kept: the mining
-    /// mode and the impersonated accounts.
+    /// Returns the state after a revert to a snapshot, which is deleted with all later ones.
+    /// Session settings are kept: the mining mode and the impersonated accounts.
     pub fn after_revert(
         &self,
         index: u64,
@@ -314,7 +319,8 @@ impl Development {
         development
     }
 
-    /// Returns the state after the entry at `index` has recorded the current controls and clock for later resets.
+    /// Returns the state after the entry at `index` has recorded the current controls and clock for
+    /// later resets.
     pub fn with_start(&self, index: u64, now_ms: u64) -> Self {
         let controls =
             Controls { next: NextBlock::default(), requested: None, ..self.controls.clone() };
@@ -324,8 +330,9 @@ impl Development {
 
     /// Returns the entry for a command of a leader whose clock reads `now_ms`.
     ///
-    /// A command that restores a recorded time is never dated before the record. A leader whose clock is behind would otherwise
-    /// store the difference as the chain's offset, and the next leader's blocks would run ahead by that much.
+    /// A command that restores a recorded time is never dated before the record. A leader whose
+    /// clock is behind would otherwise store the difference as the chain's offset, and the next
+    /// leader's blocks would run ahead by that much.
     pub fn entry(&self, command: DevelopmentCommand, now_ms: u64) -> DevelopmentEntry {
         let recorded = match command.without_history() {
             DevelopmentCommand::Revert(id) => self.moment(*id).map(|it| (&it.controls, it.time_ms)),
@@ -340,7 +347,8 @@ impl Development {
         DevelopmentEntry { now_ms: now_ms.max(recorded_ms), command }
     }
 
-    /// Returns the state after a reset. Without a marked start, controls are the default and the clock is the leader's.
+    /// Returns the state after a reset. Without a marked start, controls are the default and the
+    /// clock is the leader's.
     pub fn after_reset(&self, index: u64, now_ms: u64) -> Self {
         let controls = self.start.as_ref().map_or_else(Controls::default, |start| {
             start.controls.after_revert(&start.controls, start.time_ms, now_ms)
@@ -348,7 +356,8 @@ impl Development {
         Self { index, reset_index: index, controls, start: self.start.clone(), ..Self::default() }
     }
 
-    /// Returns the state after a reset that keeps the current controls, except the clock and the overrides for the next blocks.
+    /// Returns the state after a reset that keeps the current controls, except the clock and the
+    /// overrides for the next blocks.
     pub fn after_chain_reset(&self, index: u64, now_ms: u64) -> Self {
         let reset = self.after_reset(index, now_ms);
         let Controls { time_offset_ms, next, requested, .. } = reset.controls;
@@ -459,7 +468,8 @@ struct StoredMoment {
     time_ms: i64,
 }
 
-/// Converts edits into a state diff on `state`. An account that becomes empty is treated as nonexistent.
+/// Converts edits into a state diff on `state`. An account that becomes empty is treated as
+/// nonexistent.
 pub fn changes_of(
     state: &impl StateReader,
     edits: &[AccountEdit],

@@ -1,4 +1,5 @@
-//! State diffs: the changes that a block makes. They hold final values, so applying a diff is idempotent.
+//! State diffs: the changes that a block makes. They hold final values, so applying a diff is
+//! idempotent.
 
 use crate::Account;
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256};
@@ -21,7 +22,8 @@ pub struct AccountDiff {
     pub address: Address,
     /// The change of the account's nonce, balance and code hash.
     pub change: AccountChange,
-    /// Every slot not named in `storage` becomes zero (self-destruct, or creation over old storage).
+    /// Every slot not named in `storage` becomes zero (self-destruct, or creation over old
+    /// storage).
     pub storage_wiped: bool,
     /// New values sorted by slot; zero removes the slot.
     pub storage: Vec<SlotChange>,
@@ -120,7 +122,8 @@ impl AccountDiff {
     }
 }
 
-/// RLP: `[]` is unchanged, `[0]` is deleted, `[nonce, balance]` and `[nonce, balance, code hash]` set.
+/// RLP: `[]` is unchanged, `[0]` is deleted, `[nonce, balance]` and `[nonce, balance, code hash]`
+/// set.
 impl Encodable for AccountChange {
     fn encode(&self, out: &mut dyn BufMut) {
         let payload_length = self.payload_length();

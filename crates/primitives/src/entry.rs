@@ -1,8 +1,9 @@
 //! The application entries of the Raft log and their encoding.
 //!
-//! An entry is `version, kind, payload`: a compact encoding on the transaction hot path (`bytes.rs`), RLP for a consensus client's
-//! requests, JSON for settings and development. Transactions travel as `sender, EIP-2718 bytes`: the gateway has recovered the
-//! sender, and members of one cluster trust each other (crash faults only).
+//! An entry is `version, kind, payload`: a compact encoding on the transaction hot path
+//! (`bytes.rs`), RLP for a consensus client's requests, JSON for settings and development.
+//! Transactions travel as `sender, EIP-2718 bytes`: the gateway has recovered the sender, and
+//! members of one cluster trust each other (crash faults only).
 
 mod at_rest;
 mod bytes;
@@ -22,11 +23,12 @@ use std::sync::Arc;
 
 /// The oldest version of an entry that is read.
 pub const FIRST_VERSION: u8 = 3;
-/// The newest version of an entry that is read. Members of an earlier release refuse a newer entry by its first byte.
+/// The newest version of an entry that is read. Members of an earlier release refuse a newer entry
+/// by its first byte.
 pub const ENTRY_VERSION: u8 = 4;
 
-/// The first two bytes of an entry: version and kind. Each kind has its own version. A change of its bytes adds a tag and a
-/// golden file, and the old tag stays readable.
+/// The first two bytes of an entry: version and kind. Each kind has its own version. A change of
+/// its bytes adds a tag and a golden file, and the old tag stays readable.
 type Tag = [u8; 2];
 
 const ADMIT: Tag = [3, 1];
@@ -45,7 +47,8 @@ const LEADERSHIP: Tag = [4, 11];
 const NAMED_PAYLOAD: Tag = [4, 16];
 const NEW_HEAD: Tag = [4, 17];
 
-/// Initial buffer capacity per transaction in a batch, besides its input, and in a block entry. The buffer grows if needed.
+/// Initial buffer capacity per transaction in a batch, besides its input, and in a block entry. The
+/// buffer grows if needed.
 const TX_BYTES_EXPECTED: usize = 160;
 const BLOCK_TX_BYTES_EXPECTED: usize = 64;
 
@@ -56,7 +59,8 @@ pub enum LogEntry {
     Admit(AdmitBatch),
     /// A block joins the chain.
     Block(Box<BlockEntry>),
-    /// A block joins the chain with transactions that were not admitted before. Written from cluster version 3 on.
+    /// A block joins the chain with transactions that were not admitted before. Written from
+    /// cluster version 3 on.
     InstantBlock(Box<InstantBlockEntry>),
     /// Appends a block that a consensus client submitted.
     Payload(Box<PayloadEntry>),
@@ -82,7 +86,8 @@ pub enum LogEntry {
     Development(Box<DevelopmentEntry>),
     /// Upstream values of a fork. If a key appears twice, the first value in the log wins.
     BaseValues(Vec<BaseValue>),
-    /// Identifies the entries of this term's leader. From cluster version 5 on, it is a leader's first entry.
+    /// Identifies the entries of this term's leader. From cluster version 5 on, it is a leader's
+    /// first entry.
     Leadership {
         /// A random number.
         id: u64,
@@ -113,13 +118,15 @@ pub struct BlockEntry {
     /// Index of the last log entry that the leader's pool had applied when it cut this block.
     /// Replaced transactions are kept until a block with a later index has been applied.
     pub pool_index: u64,
-    /// Always empty in new entries, and ignored. Earlier releases wrote the roots of all subtries here with `--root-sharing`.
+    /// Always empty in new entries, and ignored. Earlier releases wrote the roots of all subtries
+    /// here with `--root-sharing`.
     pub subtrie_roots: Bytes,
     /// The block access list, RLP (EIP-7928); `None` before Amsterdam.
     pub access_list: Option<Bytes>,
 }
 
-/// A batch together with the block that consists of it. If the block is rejected, the batch is offered to the pool.
+/// A batch together with the block that consists of it. If the block is rejected, the batch is
+/// offered to the pool.
 #[derive(Clone, Debug, PartialEq)]
 pub struct InstantBlockEntry {
     /// The block's transactions, in order. The header's transactions root binds the block to them.

@@ -1,8 +1,9 @@
 //! The state of a fork: local changes over the state of another chain, the *base*.
 //!
-//! The store holds the local changes as an ordinary state, in which zero and absent are the same. So a slot that was set to zero
-//! and an account that was removed each get a *mark*: a slot of one reserved account, which hides the base value. Trie, history and
-//! scrub are unaware of forks, and the state root does not depend on which base values were fetched.
+//! The store holds the local changes as an ordinary state, in which zero and absent are the same.
+//! So a slot that was set to zero and an account that was removed each get a *mark*: a slot of one
+//! reserved account, which hides the base value. Trie, history and scrub are unaware of forks, and
+//! the state root does not depend on which base values were fetched.
 
 use crate::{Account, AccountChange, AccountDiff, SlotChange, StateDiff, StateError, StateReader};
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, address, keccak256};
@@ -30,10 +31,12 @@ pub struct ForkedBlock {
     /// The time at which the fork's clock showed the block's timestamp, milliseconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forked_at_ms: Option<u64>,
-    /// The number of the block at which the fork first began, if it has been reset to another block.
+    /// The number of the block at which the fork first began, if it has been reset to another
+    /// block.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_number: Option<u64>,
-    /// The hashes of the first genesis' block and rules, if the fork has been reset. The cluster's id is still derived from them.
+    /// The hashes of the first genesis' block and rules, if the fork has been reset. The cluster's
+    /// id is still derived from them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_hashes: Option<[B256; 2]>,
 }
@@ -48,7 +51,8 @@ pub struct BaseValue {
     pub bytes: Bytes,
 }
 
-/// Reads the local value where there is one, zero where there is a mark, and otherwise the base value.
+/// Reads the local value where there is one, zero where there is a mark, and otherwise the base
+/// value.
 #[derive(Debug)]
 pub struct ForkedState<L, B> {
     /// The local changes, with their marks.
@@ -99,8 +103,9 @@ impl<L: StateReader, B: StateReader> StateReader for ForkedState<L, B> {
     }
 }
 
-/// Returns a block's changes as the store of a fork keeps them: with marks, and with the whole account and code wherever the
-/// storage or the account changes. `before` is the fork's state before the block.
+/// Returns a block's changes as the store of a fork keeps them: with marks, and with the whole
+/// account and code wherever the storage or the account changes. `before` is the fork's state
+/// before the block.
 pub fn localize(mut diff: StateDiff, before: &impl StateReader) -> Result<StateDiff, StateError> {
     let mut marks = BTreeSet::new();
     let mut codes: BTreeSet<B256> = diff.codes.iter().map(keccak256).collect();
@@ -149,7 +154,8 @@ mod tests {
     use super::*;
     use crate::MemoryState;
 
-    /// A random change of four accounts with four slots each. Zeros, removals and wipes are frequent.
+    /// A random change of four accounts with four slots each. Zeros, removals and wipes are
+    /// frequent.
     fn random_diff(whole: &MemoryState, next: &mut impl FnMut(u64) -> u64) -> StateDiff {
         let mut diff = StateDiff::default();
         for address in (1..=4).map(Address::repeat_byte) {

@@ -38,8 +38,9 @@ use std::{
 /// Mainnet's terminal total difficulty: the only number beyond 64 bits that alloy reads.
 const MAINNET_DIFFICULTY: u128 = 58_750_000_000_000_000_000_000;
 
-/// The top-level key of a stored genesis that records [`ClusterGenesis::has_signers_rules`]. It is outside `config`, which the
-/// cluster id covers, so that a new member can join a cluster of an earlier release with the original file.
+/// The top-level key of a stored genesis that records [`ClusterGenesis::has_signers_rules`]. It is
+/// outside `config`, which the cluster id covers, so that a new member can join a cluster of an
+/// earlier release with the original file.
 const SIGNERS_RULES_KEY: &str = "signersRules";
 
 /// A genesis file that was read and checked.
@@ -55,8 +56,9 @@ pub struct ClusterGenesis {
     pub options: ClusterOptions,
     /// Block 0.
     pub header: Sealed<Header>,
-    /// Whether this is a signers' chain whose own blocks pay no reward. It is false in a directory of an earlier release. The first
-    /// leader writes it to the log as [`ClusterOptions::signers`], and from then on that value holds for all members.
+    /// Whether this is a signers' chain whose own blocks pay no reward. It is false in a directory
+    /// of an earlier release. The first leader writes it to the log as [`ClusterOptions::signers`],
+    /// and from then on that value holds for all members.
     pub has_signers_rules: bool,
     /// Describes the forks that were added or removed when the file was read.
     pub notes: Vec<String>,
@@ -76,7 +78,8 @@ pub struct ClusterOptions {
     pub gas_limit: Option<u64>,
     /// Whether the base fee is permanently zero.
     pub gasless: bool,
-    /// Blocks come from a consensus client through the Engine API; the cluster makes none of its own.
+    /// Blocks come from a consensus client through the Engine API; the cluster makes none of its
+    /// own.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub engine: bool,
     /// Milliseconds between blocks while there are no transactions; 0 uses the normal block time.
@@ -85,7 +88,8 @@ pub struct ClusterOptions {
     /// The minimum priority fee of a transaction, in wei per gas.
     #[serde(skip_serializing_if = "is_zero")]
     pub min_priority_fee: u64,
-    /// The chain is for development: clients may change accounts, time and the way in which blocks are made.
+    /// The chain is for development: clients may change accounts, time and the way in which blocks
+    /// are made.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub development: bool,
     /// Whether a development chain enforces the transaction gas cap (EIP-7825).
@@ -103,16 +107,19 @@ pub struct ClusterOptions {
     /// The accounts that may deploy contracts; every account when absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deployers: Option<Allowlist>,
-    /// The chain began with the rules of a signers' chain. Only the log sets it, never a genesis file.
+    /// The chain began with the rules of a signers' chain. Only the log sets it, never a genesis
+    /// file.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub signers: bool,
-    /// Block 0 of a gasless chain keeps its base fee, as it does with Besu's `zeroBaseFee`. Not replicated.
+    /// Block 0 of a gasless chain keeps its base fee, as it does with Besu's `zeroBaseFee`. Not
+    /// replicated.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keep_genesis_base_fee: bool,
     /// The block of another chain at which this chain forks. Not replicated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fork: Option<ForkedBlock>,
-    /// The RLP of the first block's header, if the chain begins with the state after a block. Not replicated.
+    /// The RLP of the first block's header, if the chain begins with the state after a block. Not
+    /// replicated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first_header: Option<Bytes>,
     /// Unsupported genesis keys that the operator has chosen to ignore. Not replicated.
@@ -370,8 +377,8 @@ impl ClusterGenesis {
         Self::from_stored(genesis, accounts.state_root(), accounts, is_marked)
     }
 
-    /// Reads the genesis of a data directory without its accounts, which a node has in its state. `state_root` is that of
-    /// block 0.
+    /// Reads the genesis of a data directory without its accounts, which a node has in its state.
+    /// `state_root` is that of block 0.
     pub fn without_accounts(mut text: impl Read, state_root: B256) -> Result<Self, GenesisError> {
         let (genesis, none, is_marked) = file::read_stored(&mut text, Accounts::Skip)?;
         Self::from_stored(genesis, state_root, none, is_marked)
@@ -451,8 +458,8 @@ impl ClusterGenesis {
         Self::with_state_root(genesis, self.header.state_root, Allocation::default())
     }
 
-    /// Returns this genesis as release 850412d built it if Amsterdam is active from block 0: that header lacks Amsterdam's
-    /// fields. Returns `None` if there is no difference.
+    /// Returns this genesis as release 850412d built it if Amsterdam is active from block 0: that
+    /// header lacks Amsterdam's fields. Returns `None` if there is no difference.
     pub fn of_first_release(&self) -> Option<Self> {
         let header = self.header.inner();
         header.block_access_list_hash.filter(|_| {
@@ -473,7 +480,8 @@ impl ClusterGenesis {
         self.options.gas_limit.unwrap_or(self.genesis.gas_limit)
     }
 
-    /// Returns the options with the effective gas limit filled in, as a leader writes them to the log.
+    /// Returns the options with the effective gas limit filled in, as a leader writes them to the
+    /// log.
     pub fn agreed_options(&self) -> ClusterOptions {
         let own = &self.options;
         // There is no `..`, so that a new option must be classified as replicated or local.

@@ -21,7 +21,8 @@ pub const fn raft_id(number: u64, random: u64) -> Option<NodeId> {
     Some(MADE | (random << NUMBER_BITS) | number)
 }
 
-/// Returns the user-facing node number (`--node-id`) of a Raft id. In the first releases, the Raft id was the node number itself.
+/// Returns the user-facing node number (`--node-id`) of a Raft id. In the first releases, the Raft
+/// id was the node number itself.
 pub const fn node_number(id: NodeId) -> u64 {
     if id & MADE == 0 { id } else { id & ((1 << NUMBER_BITS) - 1) }
 }
@@ -61,8 +62,8 @@ pub struct LogPosition {
     pub index: u64,
 }
 
-/// The position of the replicated state machine. It is written to disk in the same MDBX transaction as the data it
-/// belongs to.
+/// The position of the replicated state machine. It is written to disk in the same MDBX transaction
+/// as the data it belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AppliedPosition {
     /// The last entry applied; `None` before the first.

@@ -1,6 +1,8 @@
-//! Impersonated transactions: unsigned transactions that clients of a development chain send from any account.
+//! Impersonated transactions: unsigned transactions that clients of a development chain send from
+//! any account.
 //!
-//! The sender's address is encoded in the signature fields, so that the transaction has an encoding and a hash like any other.
+//! The sender's address is encoded in the signature fields, so that the transaction has an encoding
+//! and a hash like any other.
 
 use alloy_primitives::{Address, B256, Signature, U256};
 

@@ -1,7 +1,7 @@
 //! The table of leaderships, by which a member proves that a transferred state continues its own.
 //!
-//! Disks that were rolled back can elect two leaders in one term, so a term does not identify a leader's entries. From cluster
-//! version 5 on, every leader therefore logs a random id.
+//! Disks that were rolled back can elect two leaders in one term, so a term does not identify a
+//! leader's entries. From cluster version 5 on, every leader therefore logs a random id.
 //!
 //! Raft can also append the entries of one such leader to those of the other, whose id then stands
 //! for both. Each leadership therefore begins with a checksum of the state that blocks do not show.
@@ -27,7 +27,8 @@ pub struct Leadership {
     pub id: u64,
     /// The index of the entry with that number.
     pub first_index: u64,
-    /// The index of the term's last entry. It is known only if the next leader's first entry holds an id.
+    /// The index of the term's last entry. It is known only if the next leader's first entry holds
+    /// an id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_index: Option<u64>,
     /// The checksum of the state at `first_index`, which includes all earlier checksums. It is
@@ -58,12 +59,14 @@ impl Leadership {
     }
 }
 
-/// The most recent leaderships of a log, by ascending term. The table outlives log cuts and pruning.
+/// The most recent leaderships of a log, by ascending term. The table outlives log cuts and
+/// pruning.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leaderships(Vec<Leadership>);
 
 impl Leaderships {
-    /// Records the id in the entry at `position`, which follows the entry `previous`. The first id of a term stands.
+    /// Records the id in the entry at `position`, which follows the entry `previous`. The first id
+    /// of a term stands.
     pub fn record(&mut self, previous: Option<LogPosition>, position: LogPosition, id: u64) {
         if let Some(last) = self.0.last_mut() {
             if last.term >= position.term {

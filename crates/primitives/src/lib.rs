@@ -1,12 +1,14 @@
 //! The types shared between crates, and their encodings.
 //!
-//! **Public API**: everything is re-exported here; nothing in this crate accesses a clock, a file or a socket.
+//! **Public API**: everything is re-exported here; nothing in this crate accesses a clock, a file
+//! or a socket.
 //!
 //! **Invariants**: same value, same bytes, on every node; bytes that reach a disk or a wire carry a
 //! version and are frozen by golden files in `testdata/`.
 //!
-//! **Terms**: an *entry* is in the Raft log, a *block* is sealed, a *diff* is a block's state changes, an *admission id* is a
-//! transaction's sequence number in the order of admission to the pool.
+//! **Terms**: an *entry* is in the Raft log, a *block* is sealed, a *diff* is a block's state
+//! changes, an *admission id* is a transaction's sequence number in the order of admission to the
+//! pool.
 
 mod account;
 mod allowlist;

@@ -1,7 +1,7 @@
 //! The limits of the system. `docs/reference/limits.md` is made from this file.
 //!
-//! In the sections that clients meet, the last word of a comment says what happens at the limit: `Refuses`, `Evicts`, `Waits`,
-//! `Clamps`, `Closes` or `Continues`.
+//! In the sections that clients meet, the last word of a comment says what happens at the limit:
+//! `Refuses`, `Evicts`, `Waits`, `Clamps`, `Closes` or `Continues`.
 
 // Transactions.
 
@@ -9,7 +9,8 @@
 pub const TX_SIZE_MAX: usize = 128 * 1024;
 /// Blobs of one transaction (EIP-7594). Refuses.
 pub const BLOBS_PER_TX_MAX: usize = 6;
-/// A raw transaction with its blobs and their proofs, bytes (geth: 1 MiB). One fits into an `Admit` entry. Refuses.
+/// A raw transaction with its blobs and their proofs, bytes (geth: 1 MiB). One fits into an `Admit`
+/// entry. Refuses.
 pub const BLOB_TX_SIZE_MAX: usize = 1000 * 1024;
 
 // Pool.
@@ -20,15 +21,18 @@ pub const POOL_TX_COUNT_MAX: usize = 200_000;
 pub const POOL_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Transactions of one sender in the pool. Refuses.
 pub const POOL_TX_PER_SENDER_MAX: usize = 16_384;
-/// Blob transactions of one sender in the pool (geth: 16). Blobs count among the pool's bytes. Refuses.
+/// Blob transactions of one sender in the pool (geth: 16). Blobs count among the pool's bytes.
+/// Refuses.
 pub const POOL_BLOB_TX_PER_SENDER_MAX: usize = 16;
 /// Transactions behind nonce gaps in the pool; the oldest go first. Evicts.
 pub const POOL_GAPPED_TX_COUNT_MAX: usize = POOL_TX_COUNT_MAX / 4;
-/// How long a transaction may wait behind a nonce gap, from its admission, milliseconds (geth: 3 hours). Evicts.
+/// How long a transaction may wait behind a nonce gap, from its admission, milliseconds (geth: 3
+/// hours). Evicts.
 pub const POOL_GAPPED_LIFETIME_MS: u64 = 3 * 60 * 60 * 1000;
 /// Remembered reasons why transactions left the pool without a receipt. Evicts.
 pub const POOL_DEPARTURE_COUNT_MAX: usize = 65_536;
-/// Time after which the block of the tag `pending` takes no further transaction, milliseconds. Clamps.
+/// Time after which the block of the tag `pending` takes no further transaction, milliseconds.
+/// Clamps.
 pub const PENDING_RUN_MS_MAX: u64 = 500;
 /// Smallest fee increase that replaces a transaction, percent (geth: 10). Refuses.
 pub const POOL_PRICE_BUMP_PERCENT: u128 = 10;
@@ -43,22 +47,26 @@ pub const ADMIT_TX_COUNT_MAX: usize = 2_000;
 pub const ADMIT_BYTES_MAX: usize = 1024 * 1024;
 /// Transactions of a batch that shares a log entry with its block. Continues with separate entries.
 pub const INSTANT_TX_COUNT_MAX: usize = 32;
-/// Sum of the gas limits of such a batch, unless it is a single transaction. Continues with separate entries.
+/// Sum of the gas limits of such a batch, unless it is a single transaction. Continues with
+/// separate entries.
 pub const INSTANT_BATCH_GAS_MAX: u64 = 4_000_000;
-/// Time for which submissions wait for the block of such a batch, milliseconds. Continues with separate entries.
+/// Time for which submissions wait for the block of such a batch, milliseconds. Continues with
+/// separate entries.
 pub const INSTANT_BUILD_WAIT_MS: u64 = 20;
 /// Blobs of a block that a setting may allow.
 pub const BLOCK_BLOB_COUNT_MAX: u64 = 4096;
 /// Transactions in one block.
 pub const BLOCK_TX_COUNT_MAX: usize = 65_536;
-/// Bytes of the log entry of a block that a leader proposes: it fits into a frame, and arrives before an election begins.
+/// Bytes of the log entry of a block that a leader proposes: it fits into a frame, and arrives
+/// before an election begins.
 pub const BLOCK_ENTRY_BYTES_MAX: usize = FRAME_BYTES_MAX / 2;
 /// Bytes of the log entry of a consensus client's payload: a frame, less room for its headers.
 pub const PAYLOAD_ENTRY_BYTES_MAX: usize = FRAME_BYTES_MAX - 1024 * 1024;
-/// Longest run of a transaction in a block that is built, seconds; up to one more may pass. Gas limits it to far less, unless the
-/// executor is at fault.
+/// Longest run of a transaction in a block that is built, seconds; up to one more may pass. Gas
+/// limits it to far less, unless the executor is at fault.
 pub const TX_RUN_SECONDS_MAX: u32 = 20;
-/// Time after which a leader adds no transaction to a block, milliseconds: the block time, but at least this.
+/// Time after which a leader adds no transaction to a block, milliseconds: the block time, but at
+/// least this.
 pub const BLOCK_RUN_MS_MIN: u64 = 500;
 /// Upper bound of the time in which a leader adds transactions to a block, milliseconds.
 pub const BLOCK_RUN_MS_MAX: u64 = 2_000;
@@ -68,7 +76,8 @@ pub const BLOCK_LOG_BYTES_MAX: usize = 512 * 1024 * 1024;
 pub const PIPELINE_BLOCK_COUNT_MAX: usize = 2;
 /// Proposed entries that a leader keeps decoded until it applies them: more than it has in flight.
 pub const OWN_ENTRY_COUNT_MAX: usize = 8;
-/// Blocks with transactions whose stage times are kept (`blockraft_txTimeline`), and blocks in a cluster report.
+/// Blocks with transactions whose stage times are kept (`blockraft_txTimeline`), and blocks in a
+/// cluster report.
 pub const TIMELINE_BLOCK_COUNT_MAX: usize = 256;
 /// Included transactions whose stage times are kept; pending ones have the same limit.
 pub const TIMELINE_TX_COUNT_MAX: usize = 200_000;
@@ -82,7 +91,8 @@ pub const CLOCK_OFFSET_MS_MAX: u64 = 60_000;
 pub const APPEND_ENTRY_COUNT_MAX: u64 = 256;
 /// Bytes of one frame between nodes; a longer one closes the connection before any allocation.
 pub const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Bytes of a range of the state or of blocks in a transfer or a backup, unless a single block is longer.
+/// Bytes of a range of the state or of blocks in a transfer or a backup, unless a single block is
+/// longer.
 pub const TRANSFER_PART_BYTES: usize = 4 * 1024 * 1024;
 /// Bytes of a transfer that one response carries; a longer part takes several.
 pub const TRANSFER_CHUNK_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -97,15 +107,15 @@ pub const LOG_ENTRIES_KEPT: u64 = 10_000;
 
 // Distributed execution.
 
-/// Longest wait for an executor beyond the estimate for its share, microseconds. Then the share goes to another one, which is
-/// given the same time.
+/// Longest wait for an executor beyond the estimate for its share, microseconds. Then the share
+/// goes to another one, which is given the same time.
 pub const HEDGE_US_MAX: u64 = 250_000;
 /// Longest estimate of a share that a leader waits for, microseconds.
 pub const UNIT_RUN_US_MAX: u64 = 2_000_000;
 /// Shortest wait for an executor beyond the estimate for its share, microseconds.
 pub const HEDGE_US_MIN: u64 = 5_000;
-/// Longest wait of an executor until it has applied the parent of a unit's block, and of a leader until the unit starts,
-/// milliseconds.
+/// Longest wait of an executor until it has applied the parent of a unit's block, and of a leader
+/// until the unit starts, milliseconds.
 pub const UNIT_PARENT_WAIT_MS: u64 = 2_000;
 /// Longest wait for the result of a unit, milliseconds. Late results are compared, but not used.
 pub const UNIT_ANSWER_WAIT_MS: u64 = 10_000;
@@ -117,7 +127,8 @@ pub const CLOSED_JOB_COUNT_MAX: usize = 16;
 pub const EVIDENCE_FILE_COUNT_MAX: usize = 16;
 /// Evidence of transactions in discarded log entries. The oldest files are evicted first.
 pub const LOG_TAIL_EVIDENCE_BYTES_MAX: u64 = 64 << 20;
-/// Elections across which a returning member can prove that the cluster has its state. After more, it compares heads.
+/// Elections across which a returning member can prove that the cluster has its state. After more,
+/// it compares heads.
 pub const LEADERSHIP_COUNT_MAX: usize = 10_000;
 /// Retired generations in a data directory. A member that would need another one stays unready.
 pub const RETIRED_GENERATION_COUNT_MAX: usize = 3;
@@ -132,7 +143,8 @@ pub const HINT_TABLE_BYTES_MAX: usize = 16 << 20;
 
 /// Batches that a gateway has at one other member for sender recovery. Continues.
 pub const RECOVERY_IN_FLIGHT_MAX: usize = 2;
-/// Longest wait of a gateway for recovered senders, milliseconds. Then it recovers them itself. Continues.
+/// Longest wait of a gateway for recovered senders, milliseconds. Then it recovers them itself.
+/// Continues.
 pub const RECOVERY_WAIT_MS: u64 = 500;
 /// First pause of a member that did not recover a batch in time, microseconds. Continues.
 pub const RECOVERY_PAUSE_US: u64 = 1_000_000;
@@ -141,7 +153,8 @@ pub const RECOVERY_PAUSE_US: u64 = 1_000_000;
 pub const SUBMISSION_QUEUE_LEN_MAX: usize = 32_768;
 /// How long a write waits for a leader before it fails, milliseconds. Refuses.
 pub const LEADER_WAIT_MS: u64 = 10_000;
-/// Longest wait for another member's response to a probe of its clock and chain, milliseconds. Continues.
+/// Longest wait for another member's response to a probe of its clock and chain, milliseconds.
+/// Continues.
 pub const PEER_ANSWER_WAIT_MS: u64 = 500;
 /// Longest wait for another member's part of a cluster report, milliseconds. Continues.
 pub const PEER_REPORT_WAIT_MS: u64 = 250;
@@ -175,23 +188,28 @@ pub const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
 pub const SEGMENT_BLOCK_COUNT_MAX: u64 = 8_192;
 /// Segment files that are kept open. Evicts.
 pub const OPEN_SEGMENT_COUNT_MAX: usize = 16;
-/// Memory of each cache of stored blocks (decoded blocks, frames of segments, and slices of other blocks), bytes. Evicts.
+/// Memory of each cache of stored blocks (decoded blocks, frames of segments, and slices of other
+/// blocks), bytes. Evicts.
 pub const BLOCK_CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Memory of each cache of the block index (pages, outlines of large blocks, and keys of unwritten blocks), bytes. Evicts.
+/// Memory of each cache of the block index (pages, outlines of large blocks, and keys of unwritten
+/// blocks), bytes. Evicts.
 pub const INDEX_CACHE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Memory of the last persisted blocks, which stay decoded for clients, bytes.
 pub const RECENT_BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Damaged blocks that a store remembers until they are healed; the scrub finds the others again.
 pub const DAMAGED_BLOCK_COUNT_MAX: usize = 65_536;
-/// Blocks in one response to a member that heals or completes its chain, bytes; a larger block comes alone.
+/// Blocks in one response to a member that heals or completes its chain, bytes; a larger block
+/// comes alone.
 pub const BLOCK_FETCH_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Address space of one MDBX environment, and so its largest size, bytes: MDBX's limit at our page size.
+/// Address space of one MDBX environment, and so its largest size, bytes: MDBX's limit at our page
+/// size.
 pub const MDBX_MAP_BYTES_MAX: usize = 8 * 1024 * 1024 * 1024 * 1024;
 /// Address space of an environment whose disk is smaller than this, bytes.
 pub const MDBX_MAP_BYTES_MIN: usize = 256 * 1024 * 1024 * 1024;
 /// Free space on a disk that a node needs to start, bytes.
 pub const START_DISK_BYTES_MIN: u64 = 8 * 1024 * 1024;
-/// Free space on its disks below which a node makes no blocks and takes no transactions as leader, bytes.
+/// Free space on its disks below which a node makes no blocks and takes no transactions as leader,
+/// bytes.
 pub const LEADER_DISK_BYTES_MIN: u64 = 32 * 1024 * 1024;
 
 // Import.
@@ -223,22 +241,27 @@ pub const IMPORT_SIDE_KEY_COUNT_MAX: usize = 4_000_000;
 pub const SETTINGS_CHANGE_COUNT_MAX: usize = 128;
 /// Changes of settings that may wait for their block. Refuses.
 pub const SETTINGS_WAITING_COUNT_MAX: usize = 64;
-/// Accounts in the allowlist of senders, and in that of deployers, in a change or a genesis file. Refuses.
+/// Accounts in the allowlist of senders, and in that of deployers, in a change or a genesis file.
+/// Refuses.
 pub const ALLOWLIST_ADDRESS_COUNT_MAX: usize = 100_000;
-/// Highest time of a genesis or a fork, in seconds since 1970 (the year 5138); a higher one is taken for milliseconds. Refuses.
+/// Highest time of a genesis or a fork, in seconds since 1970 (the year 5138); a higher one is
+/// taken for milliseconds. Refuses.
 pub const TIMESTAMP_SECONDS_MAX: u64 = 100_000_000_000;
 
 // Development chains.
 
 /// Snapshots of `evm_snapshot`; the oldest go first. Evicts.
 pub const DEVELOPMENT_SNAPSHOT_COUNT_MAX: usize = 4_096;
-/// Blocks after which test methods changed accounts; the oldest are then read without those changes. Evicts.
+/// Blocks after which test methods changed accounts; the oldest are then read without those
+/// changes. Evicts.
 pub const DEVELOPMENT_EDITED_BLOCK_COUNT_MAX: usize = 16_384;
 /// Blocks that a client may mine at once. Refuses.
 pub const DEVELOPMENT_MINED_BLOCK_COUNT_MAX: u64 = 1_000_000;
-/// Requested empty blocks that are proposed and not yet applied; they share flushes of the log. Waits.
+/// Requested empty blocks that are proposed and not yet applied; they share flushes of the log.
+/// Waits.
 pub const DEVELOPMENT_PIPELINE_BLOCK_COUNT_MAX: usize = 32;
-/// JSON of a state in `anvil_dumpState` and `anvil_loadState`, bytes; a state file has no limit. Refuses.
+/// JSON of a state in `anvil_dumpState` and `anvil_loadState`, bytes; a state file has no limit.
+/// Refuses.
 pub const DEVELOPMENT_DUMP_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 /// A request or a response of `blockraft anvil`, bytes. Refuses.
 pub const DEVELOPMENT_MESSAGE_BYTES_MAX: u32 = 128 * 1024 * 1024;
@@ -248,7 +271,8 @@ pub const DEVELOPMENT_CALL_GAS_MAX: u64 = 1 << 40;
 pub const DEVELOPMENT_BLOB_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Blocks below the head whose empty blocks a saved state includes. Clamps.
 pub const DEVELOPMENT_SAVED_EMPTY_BLOCK_COUNT_MAX: u64 = 10_000;
-/// Code and storage in one `Development` entry, bytes; further accounts go into the next entry. Continues.
+/// Code and storage in one `Development` entry, bytes; further accounts go into the next entry.
+/// Continues.
 pub const DEVELOPMENT_EDIT_BYTES: usize = 4 * 1024 * 1024;
 /// Blocks that a test method may unwind. Refuses.
 pub const DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX: u64 = HISTORY_BLOCK_COUNT_DEFAULT;
@@ -263,21 +287,26 @@ pub const UPSTREAM_BATCH_LEN_MAX: usize = 100;
 pub const UPSTREAM_RESPONSE_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Keys that one trial run finds; it begins again when they are fetched. Continues.
 pub const FORK_TRIAL_KEY_COUNT_MAX: usize = 4096;
-/// Bytes of the upstream's blocks and receipts that a fork remembers; later ones are asked for each time. Continues.
+/// Bytes of the upstream's blocks and receipts that a fork remembers; later ones are asked for each
+/// time. Continues.
 pub const FORK_RESPONSE_CACHE_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Filters whose logs before the forked block can be read; the oldest goes first. Evicts.
 pub const FORK_FILTER_COUNT_MAX: usize = 1024;
-/// How long the builder of a block waits for the upstream, milliseconds; then the transactions that need it wait. Continues.
+/// How long the builder of a block waits for the upstream, milliseconds; then the transactions that
+/// need it wait. Continues.
 pub const FORK_BUILD_WAIT_MS: u64 = 3_000;
-/// Blocks of a followed chain in one move of the head, unless a reorganisation replaces more. Continues.
+/// Blocks of a followed chain in one move of the head, unless a reorganisation replaces more.
+/// Continues.
 pub const FOLLOW_BATCH_BLOCK_COUNT_MAX: u64 = 64;
 /// Changes of the client variant with which a signers' chain was executed. Refuses.
 pub const FOREIGN_VARIANT_COUNT_MAX: usize = 1024;
-/// Bytes of a followed chain's blocks after which a batch ends. One batch is fetched while another is executed. Continues.
+/// Bytes of a followed chain's blocks after which a batch ends. One batch is fetched while another
+/// is executed. Continues.
 pub const FOLLOW_BATCH_BYTES: usize = 1024 * 1024;
 /// Base values of a fork in one log entry, bytes; more make further entries. Continues.
 pub const FORK_ENTRY_BYTES: usize = 1024 * 1024;
-/// Calls to a fork's upstream that all clients without the test key may cause in a second, on average. Refuses.
+/// Calls to a fork's upstream that all clients without the test key may cause in a second, on
+/// average. Refuses.
 pub const FORK_GUEST_CALLS_PER_SECOND: u32 = 10;
 /// Calls to a fork's upstream that all clients without the test key may cause in a burst. Refuses.
 pub const FORK_GUEST_CALL_COUNT_MAX: u32 = 5_000;
@@ -292,7 +321,8 @@ pub const FORK_CACHE_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
 pub const RPC_REQUEST_BYTES_MAX: u32 = 5 * 1024 * 1024;
 /// Body of a response, bytes (geth: 25 MB a batch). Refuses.
 pub const RPC_RESPONSE_BYTES_MAX: u32 = 25 * 1024 * 1024;
-/// Body of a response with the transactions, receipts or logs of one block, bytes (reth: 160 MB). Refuses.
+/// Body of a response with the transactions, receipts or logs of one block, bytes (reth: 160 MB).
+/// Refuses.
 pub const RPC_BLOCK_RESPONSE_BYTES_MAX: usize = 224 * 1024 * 1024;
 /// Values in one parameter of any size; an array counts twice and an object three times. Refuses.
 pub const RPC_PARAM_VALUE_COUNT_BASE: usize = 128 * 1024;
@@ -310,7 +340,8 @@ pub const RPC_IDLE_MS: u64 = 120_000;
 pub const RPC_REQUEST_READ_MS: u64 = 30_000;
 /// How long a client may leave its responses unread, milliseconds. Closes.
 pub const RPC_STALL_MS: u64 = 30_000;
-/// Buffered requests and responses of all clients of a port, bytes; clients that do not read go first. Evicts.
+/// Buffered requests and responses of all clients of a port, bytes; clients that do not read go
+/// first. Evicts.
 pub const RPC_WAITING_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Unread responses at which a connection is paused, bytes. Waits.
 pub const RPC_CONNECTION_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -322,13 +353,16 @@ pub const RPC_SOCKET_READ_COUNT_MAX: usize = 8;
 pub const RPC_SUBSCRIPTION_COUNT_MAX: usize = 1024;
 /// Blocks of a state transfer that a subscription reports one by one. Closes.
 pub const RPC_MISSED_BLOCK_COUNT_MAX: u64 = 1024;
-/// Gas of an `eth_call` (geth: 50 million). From Amsterdam on, state gas may take it to the block's limit. Clamps.
+/// Gas of an `eth_call` (geth: 50 million). From Amsterdam on, state gas may take it to the block's
+/// limit. Clamps.
 pub const RPC_GAS_CAP: u64 = 50_000_000;
-/// Calls that have started and take turns on the worker threads, of which half may be `debug_trace*`; reads have the same limit. Waits.
+/// Calls that have started and take turns on the worker threads, of which half may be
+/// `debug_trace*`; reads have the same limit. Waits.
 pub const RPC_STARTED_COUNT_MAX: usize = 64;
 /// Total time that a call or read may wait for a thread, milliseconds. Refuses.
 pub const RPC_THREAD_WAIT_MS: u64 = 30_000;
-/// Time that an `eth_call` may run, milliseconds (geth: 5 s). Waiting for a thread does not count. Refuses.
+/// Time that an `eth_call` may run, milliseconds (geth: 5 s). Waiting for a thread does not count.
+/// Refuses.
 pub const RPC_EVM_TIMEOUT_MS: u64 = 5_000;
 /// Time that a read other than a call may run, milliseconds. Refuses.
 pub const RPC_READ_TIMEOUT_MS: u64 = 30_000;
@@ -346,11 +380,13 @@ pub const RPC_SIMULATED_CALL_COUNT_MAX: usize = 10_000;
 pub const RPC_TRACE_STEP_COUNT_MAX: u64 = 200_000;
 /// Memory and input that the traces of one response may copy, bytes. Refuses.
 pub const RPC_TRACE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Distance beyond the end of the EVM's memory that a tracer may read, bytes (geth: the same). Refuses.
+/// Distance beyond the end of the EVM's memory that a tracer may read, bytes (geth: the same).
+/// Refuses.
 pub const RPC_TRACE_PADDING_BYTES_MAX: usize = 1024 * 1024;
 /// Time that a `debug_trace*` request may run without `--rpc.trace-timeout`, milliseconds. Refuses.
 pub const RPC_TRACE_TIMEOUT_MS: u64 = 30_000;
-/// Time that a `debug_trace*` request may run on a development chain without `--rpc.trace-timeout`, milliseconds. Refuses.
+/// Time that a `debug_trace*` request may run on a development chain without `--rpc.trace-timeout`,
+/// milliseconds. Refuses.
 pub const RPC_DEVELOPMENT_TRACE_TIMEOUT_MS: u64 = 300_000;
 /// Memory of a tracer in JavaScript, bytes. Refuses.
 pub const SCRIPT_MEMORY_BYTES_MAX: u64 = 512 * 1024 * 1024;
@@ -374,9 +410,11 @@ pub const RPC_BAD_BLOCK_COUNT_MAX: usize = 10;
 pub const RPC_BAD_BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Keys of one `eth_getProof` (geth: 1024). Refuses.
 pub const RPC_PROOF_KEY_COUNT_MAX: usize = 1024;
-/// Changed keys that a proof of an older block unwinds in the head's trie. With more, it builds separate subtries. Continues.
+/// Changed keys that a proof of an older block unwinds in the head's trie. With more, it builds
+/// separate subtries. Continues.
 pub const RPC_PROOF_REWIND_KEY_COUNT_MAX: usize = 1_000;
-/// Memory of each cache of `eth_feeHistory` (the tips of blocks, and their percentiles), bytes. Evicts.
+/// Memory of each cache of `eth_feeHistory` (the tips of blocks, and their percentiles), bytes.
+/// Evicts.
 pub const RPC_FEE_CACHE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Memory of the states inside blocks from which traces resume, bytes. Evicts.
 pub const RPC_REPLAY_CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -388,19 +426,23 @@ pub const RPC_SYNC_TIMEOUT_DEFAULT_MS: u64 = 2_000;
 pub const RPC_SYNC_TIMEOUT_MAX_MS: u64 = 30_000;
 /// Clients that follow the events of one node's live page. Refuses.
 pub const UI_WATCHER_COUNT_MAX: usize = 64;
-/// How long a request waits for the state that it asks for (`x-blockraft-min-block`), milliseconds. Refuses.
+/// How long a request waits for the state that it asks for (`x-blockraft-min-block`), milliseconds.
+/// Refuses.
 pub const RPC_BLOCK_WAIT_MS: u64 = 5_000;
 /// How long the cluster address retries a request that no member serves, milliseconds. Refuses.
 pub const FORWARDER_RETRY_MS: u64 = 10_000;
-/// How long a request can still enter the log after the cluster address has given up on it, milliseconds. Refuses.
+/// How long a request can still enter the log after the cluster address has given up on it,
+/// milliseconds. Refuses.
 pub const FORWARDER_DEADLINE_MS: u64 = 3_000;
-/// Changes of the head from which a subscription at the cluster address continues; the oldest go first. Evicts.
+/// Changes of the head from which a subscription at the cluster address continues; the oldest go
+/// first. Evicts.
 pub const HEAD_HISTORY_LEN_MAX: usize = 4096;
 /// Unwound blocks that are kept for those subscriptions, bytes; the oldest go first. Evicts.
 pub const HEAD_HISTORY_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Filters that one node owns; the least recently polled goes first. Evicts.
 pub const RPC_FILTER_COUNT_MAX: usize = 1000;
-/// Logs that a filter keeps, to report them as removed after a reorganisation, bytes; the oldest blocks go first. Evicts.
+/// Logs that a filter keeps, to report them as removed after a reorganisation, bytes; the oldest
+/// blocks go first. Evicts.
 pub const RPC_FILTER_REPORTED_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Idle time after which a filter is removed, milliseconds (geth: 5 min). Evicts.
 pub const RPC_FILTER_IDLE_MS: u64 = 300_000;
@@ -431,7 +473,8 @@ pub const ENGINE_PAYLOAD_BYTES_MAX: usize = 512 * 1024 * 1024;
 pub const ENGINE_NAMED_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Time that a call of the Engine API may wait, milliseconds (specification: 8 s). Refuses.
 pub const ENGINE_ANSWER_WAIT_MS: u64 = 7_000;
-/// Time in which a member looks for an unknown payload id, milliseconds (specification: 1 s). Refuses.
+/// Time in which a member looks for an unknown payload id, milliseconds (specification: 1 s).
+/// Refuses.
 pub const ENGINE_BUILD_WAIT_MS: u64 = 700;
 /// Time after which no transaction is added to a payload that is built, milliseconds. Clamps.
 pub const ENGINE_BUILD_RUN_MS_MAX: u64 = 500;

@@ -17,8 +17,9 @@ enum TransitionStart {
 #[error("unknown network {0}")]
 pub struct UnknownNetwork(String);
 
-/// Returns the chain configuration for a network name. The name is either a fork that is active from genesis (`Cancun`), or a
-/// transition between two forks (`CancunToPragueAtTime15k`, `BerlinToLondonAt5`, `ArrowGlacierToParisAtDiffC0000`).
+/// Returns the chain configuration for a network name. The name is either a fork that is active
+/// from genesis (`Cancun`), or a transition between two forks (`CancunToPragueAtTime15k`,
+/// `BerlinToLondonAt5`, `ArrowGlacierToParisAtDiffC0000`).
 ///
 /// # Errors
 /// Returns [`UnknownNetwork`] if the name has neither form.

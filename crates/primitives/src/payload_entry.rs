@@ -1,4 +1,5 @@
-//! Log entries for a chain that a consensus client drives: execution payloads and forkchoice updates.
+//! Log entries for a chain that a consensus client drives: execution payloads and forkchoice
+//! updates.
 
 use crate::{
     EntryError, Receipt, StateDiff, Transaction,
@@ -78,7 +79,8 @@ pub struct NewHeadEntry {
     pub build: Option<PayloadBuild>,
 }
 
-/// Hashes of the safe and finalized blocks that a consensus client reported; zero if it reported none.
+/// Hashes of the safe and finalized blocks that a consensus client reported; zero if it reported
+/// none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, RlpEncodable, RlpDecodable)]
 pub struct Finality {
     /// The safe block, which is not expected to be reorganised.
@@ -138,7 +140,8 @@ struct WireBuild {
     target_gas_limit: Vec<u64>,
 }
 
-/// The RLP form of a payload. The withdrawals are a nested list, to distinguish an absent list from an empty one.
+/// The RLP form of a payload. The withdrawals are a nested list, to distinguish an absent list from
+/// an empty one.
 #[derive(RlpEncodable, RlpDecodable)]
 #[rlp(trailing)]
 pub(crate) struct WirePayload {

@@ -18,7 +18,8 @@ pub struct PoolRecord {
     pub replaced_at: Option<u64>,
     /// The transaction.
     pub transaction: Transaction,
-    /// The ordering position that a replacement inherited, from cluster version 2 on. If `None`, the position is `id`.
+    /// The ordering position that a replacement inherited, from cluster version 2 on. If `None`,
+    /// the position is `id`.
     pub place: Option<AdmissionId>,
 }
 

@@ -1,7 +1,7 @@
 //! The rules in which chains differ apart from their forks.
 //!
-//! [`ChainRules::of`] derives them from a chain's options. Other code asks which rule holds, and never which program the chain
-//! imitates.
+//! [`ChainRules::of`] derives them from a chain's options. Other code asks which rule holds, and
+//! never which program the chain imitates.
 
 use crate::{
     ClusterOptions,
@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 
 /// The rules that follow from a chain's options. The default is a production chain's.
 ///
-/// Most of them decide replicated outcomes, so the rules of an existing set of options must never change.
+/// Most of them decide replicated outcomes, so the rules of an existing set of options must never
+/// change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChainRules {
     /// Contracts may send transactions despite EIP-3607, and impersonated accounts need no
@@ -27,7 +28,8 @@ pub struct ChainRules {
     pub requires_price_bump: bool,
     /// A blob transaction of an impersonated sender is admitted without its blobs.
     pub allows_impersonation_without_blobs: bool,
-    /// The KZG trusted setup is loaded in advance. Otherwise the first blob loads it, which suits short-lived nodes.
+    /// The KZG trusted setup is loaded in advance. Otherwise the first blob loads it, which suits
+    /// short-lived nodes.
     pub preloads_trusted_setup: bool,
     /// The leader builds empty blocks while they bring a waiting transaction closer to inclusion.
     pub mines_for_waiting: bool,
@@ -39,7 +41,8 @@ pub struct ChainRules {
     pub allows_creation_over_storage: bool,
     /// A block may be older than its parent, because a test may set the clock back.
     pub allows_past_timestamps: bool,
-    /// The clock follows the head: back after a rollback, and forward when a fixed timestamp interval is removed.
+    /// The clock follows the head: back after a rollback, and forward when a fixed timestamp
+    /// interval is removed.
     pub clock_follows_head: bool,
     /// Reverting to a snapshot restores the block gas limit too.
     pub revert_restores_gas_limit: bool,
@@ -50,7 +53,8 @@ pub struct ChainRules {
     pub safe_depth: Option<u64>,
 }
 
-/// The order in which executable transactions are selected for a block. A test method chooses between the two orders of a variant.
+/// The order in which executable transactions are selected for a block. A test method chooses
+/// between the two orders of a variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TxOrder {
     /// By time of admission, or by effective tip.
@@ -114,8 +118,8 @@ impl Default for ChainRules {
     }
 }
 
-/// Selects whether a chain uses geth's or anvil's rules, limits and responses. It is part of the genesis and applies only to
-/// development chains.
+/// Selects whether a chain uses geth's or anvil's rules, limits and responses. It is part of the
+/// genesis and applies only to development chains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Dialect {

@@ -1,10 +1,13 @@
-//! Replicated cluster settings: the genesis file's options, plus later changes made through the Raft log.
+//! Replicated cluster settings: the genesis file's options, plus later changes made through the
+//! Raft log.
 //!
-//! A `Settings` entry either records the genesis options of the leader that wrote the first such entry, so that members with
-//! different files agree, or changes some values from a given block on. Forks have their own activation time or height.
+//! A `Settings` entry either records the genesis options of the leader that wrote the first such
+//! entry, so that members with different files agree, or changes some values from a given block on.
+//! Forks have their own activation time or height.
 //!
-//! **Invariant**: whether an entry takes effect depends only on the entry and the chain, never on the release that applies it. The
-//! leader has validated the rest against the settings that the entry names, and the entry takes effect only on those.
+//! **Invariant**: whether an entry takes effect depends only on the entry and the chain, never on
+//! the release that applies it. The leader has validated the rest against the settings that the
+//! entry names, and the entry takes effect only on those.
 
 mod change;
 
@@ -34,7 +37,8 @@ pub struct SettingsEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum SettingsContent {
-    /// The options of a leader's genesis file, including the gas limit. They are the defaults for values that were never set.
+    /// The options of a leader's genesis file, including the gas limit. They are the defaults for
+    /// values that were never set.
     Genesis(ClusterOptions),
     /// Values that an operator set.
     Change(SettingsChange),
@@ -61,7 +65,8 @@ pub struct SettingsRecord {
     /// Whether the cluster follows another chain or has taken one over.
     #[serde(default, skip_serializing_if = "BlockSource::is_unrecorded")]
     pub source: BlockSource,
-    /// The height of the last block that a followed BlockRaFT chain has taken over. Later blocks have the rules of the merge.
+    /// The height of the last block that a followed BlockRaFT chain has taken over. Later blocks
+    /// have the rules of the merge.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopted_take_over: Option<u64>,
     /// The variants and added transitions of a signers' chain.
@@ -70,7 +75,8 @@ pub struct SettingsRecord {
     /// The agreed allowlists. Neither `genesis` nor `changes` repeats them.
     #[serde(default, skip_serializing_if = "Allowlists::is_open")]
     pub allowlists: Allowlists,
-    /// The leaders that the log has had. They are no setting, but are stored and transferred with the settings.
+    /// The leaders that the log has had. They are no setting, but are stored and transferred with
+    /// the settings.
     #[serde(default, skip_serializing_if = "Leaderships::is_empty")]
     pub leaderships: Leaderships,
 }
@@ -246,21 +252,24 @@ impl Settings {
         self.record.source.taken_over_at()
     }
 
-    /// Returns whether this is a development chain, on which test methods may change accounts, time and block production.
+    /// Returns whether this is a development chain, on which test methods may change accounts, time
+    /// and block production.
     ///
-    /// Until the log has the members' genesis options, the local genesis file decides. Replicated outcomes must therefore use
-    /// [`Self::is_for_development`].
+    /// Until the log has the members' genesis options, the local genesis file decides. Replicated
+    /// outcomes must therefore use [`Self::is_for_development`].
     pub fn is_development(&self) -> bool {
         self.base.development
     }
 
-    /// Returns whether this is a development chain and the log records that, so that all members agree.
+    /// Returns whether this is a development chain and the log records that, so that all members
+    /// agree.
     pub fn is_for_development(&self) -> bool {
         self.record.genesis.is_some() && self.is_development()
     }
 
-    /// Returns the allowlists that this member enforces as leader: the agreed ones, or those of its genesis file until the log has
-    /// any. Replicated outcomes depend only on [`SettingsRecord::allowlists`].
+    /// Returns the allowlists that this member enforces as leader: the agreed ones, or those of its
+    /// genesis file until the log has any. Replicated outcomes depend only on
+    /// [`SettingsRecord::allowlists`].
     pub fn effective_allowlists(&self) -> Allowlists {
         Allowlists { senders: self.base.senders.clone(), deployers: self.base.deployers.clone() }
     }
@@ -326,7 +335,8 @@ impl Settings {
         let own = chain_spec::fork_keys()
             .filter_map(|key| Some((key.to_owned(), self.spec.fork_start(key)?)));
         let mut forks: BTreeMap<String, u64> = own.collect();
-        // Forks that this release cannot run are missing from the chain spec, so take them from the changes.
+        // Forks that this release cannot run are missing from the chain spec, so take them from the
+        // changes.
         for (key, at) in self.record.changes.iter().flat_map(|change| &change.forks) {
             match at {
                 Some(at) => drop(forks.insert(key.clone(), *at)),
@@ -349,7 +359,8 @@ impl Settings {
         pool_index >= self.record.index
     }
 
-    /// Returns a fork that is active at the given block but that this release cannot run, if there is one.
+    /// Returns a fork that is active at the given block but that this release cannot run, if there
+    /// is one.
     pub fn missing_fork(&self, number: u64, timestamp: u64) -> Option<&str> {
         let scheduled = self.record.changes.iter().flat_map(|change| &change.forks);
         let scheduled: BTreeMap<_, _> = scheduled.collect();
@@ -380,7 +391,8 @@ impl Settings {
         Ok(change)
     }
 
-    /// Validates a change before the leader proposes it, including the checks that [`Self::apply`] omits.
+    /// Validates a change before the leader proposes it, including the checks that [`Self::apply`]
+    /// omits.
     pub fn check(&self, change: &SettingsChange, head: &Header) -> Result<(), SettingsError> {
         if change.is_empty() {
             return Err(SettingsError::Nothing);
@@ -478,7 +490,8 @@ impl Settings {
                 return Err(SettingsError::Following);
             }
         }
-        // Blocks are validated with one rule for the whole chain, so no earlier block may have a base fee.
+        // Blocks are validated with one rule for the whole chain, so no earlier block may have a
+        // base fee.
         let has_base_fee = head.base_fee_per_gas.is_some_and(|fee| fee > 0);
         match (change.free_gas, self.at(u64::MAX).gasless) {
             (Some(true), false) if has_base_fee => Err(SettingsError::FreeGas),
@@ -537,7 +550,8 @@ impl SettingsRecord {
     pub fn add(&mut self, change: SettingsChange) {
         let place = self.changes.partition_point(|other| other.from_block <= change.from_block);
         self.changes.insert(place, change);
-        // Merge the oldest changes. They are already in effect, because fewer changes may be pending than are kept.
+        // Merge the oldest changes. They are already in effect, because fewer changes may be
+        // pending than are kept.
         while self.changes.len() > limits::SETTINGS_CHANGE_COUNT_MAX {
             let begun = limits::SETTINGS_CHANGE_COUNT_MAX - limits::SETTINGS_WAITING_COUNT_MAX;
             let mut oldest = self.changes[..begun].iter();

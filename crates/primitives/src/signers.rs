@@ -1,7 +1,8 @@
 //! Signers' chains: chains that began under Clique, IBFT or QBFT.
 //!
-//! Such a chain has *foreign* blocks, which its signers made, followed by the cluster's *own* blocks. A header shows which kind it
-//! is, so its hash follows from the header and the genesis alone. Its execution also depends on the recorded [`ForeignRules`].
+//! Such a chain has *foreign* blocks, which its signers made, followed by the cluster's *own*
+//! blocks. A header shows which kind it is, so its hash follows from the header and the genesis
+//! alone. Its execution also depends on the recorded [`ForeignRules`].
 
 mod config;
 mod seal;
@@ -48,7 +49,8 @@ pub struct Signers {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SignerRules {
     first_block: u64,
-    /// Whether Besu reads `first_block` as a timestamp, as it does for transitions from Shanghai on.
+    /// Whether Besu reads `first_block` as a timestamp, as it does for transitions from Shanghai
+    /// on.
     is_timed: bool,
     /// The engine that makes the blocks.
     pub engine: SignerEngine,
@@ -60,7 +62,8 @@ pub struct SignerRules {
     pub block_time_ms: Option<u64>,
     /// Milliseconds between empty blocks, if the genesis names them.
     pub empty_block_time_ms: Option<u64>,
-    /// Milliseconds that validators wait for a proposer before they choose the next one, if the genesis names them.
+    /// Milliseconds that validators wait for a proposer before they choose the next one, if the
+    /// genesis names them.
     round_timeout_ms: Option<u64>,
 }
 
@@ -71,7 +74,8 @@ impl Signers {
         begun.expect("the first stage begins at block 0")
     }
 
-    /// Returns the rules of a foreign block if transitions from Shanghai on name timestamps. The engine depends on the height alone.
+    /// Returns the rules of a foreign block if transitions from Shanghai on name timestamps. The
+    /// engine depends on the height alone.
     pub fn at_time(&self, number: u64, timestamp: u64) -> SignerRules {
         let has_begun = |stage: &&SignerRules| {
             stage.first_block <= if stage.is_timed { timestamp } else { number }
@@ -103,7 +107,8 @@ impl Signers {
         self.at_time(head.number + 1, head.timestamp).first_block < self.at(u64::MAX).first_block
     }
 
-    /// Returns the rules of a header if it is a foreign block's. Block 0 comes from the genesis file, and is not foreign.
+    /// Returns the rules of a header if it is a foreign block's. Block 0 comes from the genesis
+    /// file, and is not foreign.
     pub fn of(&self, header: &Header) -> Option<&SignerRules> {
         let is_foreign = header.number > 0
             && !header.difficulty.is_zero()

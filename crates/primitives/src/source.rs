@@ -1,4 +1,5 @@
-//! The replicated record of where a chain's blocks come from: the cluster itself, or another chain that it follows.
+//! The replicated record of where a chain's blocks come from: the cluster itself, or another chain
+//! that it follows.
 
 use crate::{
     ClusterOptions, Settings, SettingsChange, SettingsError, SettingsRecord, Transition, Variant,
@@ -69,22 +70,24 @@ impl BlockSource {
 }
 
 impl SettingsRecord {
-    /// Returns the height above which blocks are those of a BlockRaFT cluster: this one, or one that it has followed.
+    /// Returns the height above which blocks are those of a BlockRaFT cluster: this one, or one
+    /// that it has followed.
     pub fn first_take_over(&self) -> Option<u64> {
         self.adopted_take_over.or_else(|| self.source.taken_over_at())
     }
 }
 
 impl Settings {
-    /// Returns whether a member must not build blocks: the cluster follows another chain, or the member has an upstream and the
-    /// log does not name a source yet.
+    /// Returns whether a member must not build blocks: the cluster follows another chain, or the
+    /// member has an upstream and the log does not name a source yet.
     pub fn expects_foreign_blocks(&self, has_upstream: bool) -> bool {
         self.is_following() || (has_upstream && self.record().source.is_unrecorded())
     }
 }
 
 impl SourceChange {
-    /// Applies the change to `record` on the block `head`. The caller compares the head's hash with that of a take-over.
+    /// Applies the change to `record` on the block `head`. The caller compares the head's hash with
+    /// that of a take-over.
     pub(crate) fn apply(
         &self,
         record: &mut SettingsRecord,

@@ -24,7 +24,8 @@ pub enum StateError {
     /// The database failed. This error stops the node.
     #[error("state database: {0}")]
     Database(String),
-    /// A value of the chain that a fork continues could not be fetched. Never fatal: the read may succeed later.
+    /// A value of the chain that a fork continues could not be fetched. Never fatal: the read may
+    /// succeed later.
     #[error("{0}")]
     Remote(String),
     /// The stored data is corrupt.
@@ -42,14 +43,16 @@ pub enum StateError {
 pub trait StateReader: Send + Sync {
     /// The account, or `None` where there is none.
     fn account(&self, address: Address) -> Result<Option<Account>, StateError>;
-    /// Returns [`Self::account`] for each address. A stored state reads many accounts faster together.
+    /// Returns [`Self::account`] for each address. A stored state reads many accounts faster
+    /// together.
     fn accounts(&self, addresses: &[Address]) -> Result<Vec<Option<Account>>, StateError> {
         addresses.iter().map(|address| self.account(*address)).collect()
     }
     /// A storage slot; zero where there is none.
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError>;
-    /// Returns whether an account without nonce and code has storage, which forbids creating a contract at its address (EIP-7610).
-    /// For other accounts the result is unreliable: slots that became zero may still count.
+    /// Returns whether an account without nonce and code has storage, which forbids creating a
+    /// contract at its address (EIP-7610). For other accounts the result is unreliable: slots that
+    /// became zero may still count.
     fn has_storage(&self, address: Address) -> Result<bool, StateError>;
     /// Code by its keccak256.
     fn code(&self, code_hash: B256) -> Result<Bytes, StateError>;
@@ -57,7 +60,8 @@ pub trait StateReader: Send + Sync {
     fn block_hash(&self, number: u64) -> Result<B256, StateError>;
 }
 
-/// Returns the account of each address: from `known` if it has a value at that position, and otherwise from one call of `read`.
+/// Returns the account of each address: from `known` if it has a value at that position, and
+/// otherwise from one call of `read`.
 pub fn complete_accounts(
     addresses: &[Address],
     known: Vec<Option<Option<Account>>>,
@@ -161,7 +165,8 @@ impl DiffIndex {
         self.stack().filter_map(move |index| index.accounts.get(address))
     }
 
-    /// Returns the account after this diff; the outer `None` means that the diff does not change it.
+    /// Returns the account after this diff; the outer `None` means that the diff does not change
+    /// it.
     pub fn account(&self, address: &Address) -> Option<Option<Account>> {
         self.layers(address).find_map(|layer| match layer.change {
             AccountChange::Unchanged => None,

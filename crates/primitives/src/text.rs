@@ -1,5 +1,5 @@
-//! Text from outside the program. Decodes user-written files (UTF-8, or UTF-16 as Windows tools save it, with or without a
-//! byte-order mark), and escapes text for a terminal.
+//! Text from outside the program. Decodes user-written files (UTF-8, or UTF-16 as Windows tools
+//! save it, with or without a byte-order mark), and escapes text for a terminal.
 
 use std::{
     borrow::Cow,
@@ -23,7 +23,8 @@ pub enum TextError {
     Utf32,
 }
 
-/// Returns text from another machine with its control characters escaped, so that a terminal shows them and obeys none.
+/// Returns text from another machine with its control characters escaped, so that a terminal shows
+/// them and obeys none.
 pub fn printable(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
@@ -37,7 +38,8 @@ pub fn printable(text: &str) -> String {
     escaped
 }
 
-/// Decodes a file's text, detecting the encoding from its first bytes. A byte-order mark is removed.
+/// Decodes a file's text, detecting the encoding from its first bytes. A byte-order mark is
+/// removed.
 ///
 /// # Errors
 /// Returns [`TextError`] if the bytes are not valid in the detected encoding.
@@ -46,7 +48,8 @@ pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(TextError::Utf32),
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        // No file that we read begins with a character beyond Latin-1, nor holds a zero byte in UTF-8.
+        // No file that we read begins with a character beyond Latin-1, nor holds a zero byte in
+        // UTF-8.
         [first, 0, ..] if *first != 0 => utf16(bytes, u16::from_le_bytes),
         [0, second, ..] if *second != 0 => utf16(bytes, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest),

@@ -5,11 +5,13 @@ use alloy_consensus::{Signed, Transaction as _, TxEnvelope};
 use alloy_eips::eip2930::AccessList;
 use alloy_primitives::{B256, Log};
 
-/// Memory of a transaction and its receipt without their variable parts, including allocator and index overhead.
+/// Memory of a transaction and its receipt without their variable parts, including allocator and
+/// index overhead.
 const TX_MEMORY_BYTES: usize = size_of::<TxEnvelope>() + size_of::<Receipt>() + 192;
 
-/// Caches the hash of a transaction, so that it is not encoded again to compute it. `raw_hash` is the keccak256 of its canonical
-/// EIP-2718 encoding. A blob transaction is returned unchanged, because its hash does not cover the sidecar.
+/// Caches the hash of a transaction, so that it is not encoded again to compute it. `raw_hash` is
+/// the keccak256 of its canonical EIP-2718 encoding. A blob transaction is returned unchanged,
+/// because its hash does not cover the sidecar.
 pub fn with_raw_hash(tx: TxEnvelope, raw_hash: B256) -> TxEnvelope {
     fn with_hash<T>(signed: Signed<T>, hash: B256) -> Signed<T> {
         let signature = *signed.signature();

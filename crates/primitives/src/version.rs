@@ -2,15 +2,16 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Selects the rules by which members apply the log. A `Settings` entry raises it once every member's program has the new
-/// version, and it never falls. So members of two releases stay equal, and an old log replays to the same result.
+/// Selects the rules by which members apply the log. A `Settings` entry raises it once every
+/// member's program has the new version, and it never falls. So members of two releases stay equal,
+/// and an old log replays to the same result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ClusterVersion {
     /// The version of a log that names none.
     #[default]
     V1,
-    /// The pool takes nonces at any distance, knows the nonces of a sender's own authorizations, keeps a replacement in its
-    /// place, and lets transactions behind a gap expire.
+    /// The pool takes nonces at any distance, knows the nonces of a sender's own authorizations,
+    /// keeps a replacement in its place, and lets transactions behind a gap expire.
     V2,
     /// A batch and its block may share a log entry.
     V3,

@@ -95,7 +95,8 @@ pub fn application_entry(record: &Bytes) -> std::io::Result<Option<Bytes>> {
     Ok((kind == KIND_ENTRY).then(|| record.slice(RECORD_HEADER_BYTES..)))
 }
 
-/// Returns the application's bytes in a possibly truncated record, or `None` if it is not an application entry.
+/// Returns the application's bytes in a possibly truncated record, or `None` if it is not an
+/// application entry.
 pub fn application_part(record: &[u8]) -> Option<&[u8]> {
     let (_, kind) = decode_header(record).ok()?;
     (kind == KIND_ENTRY).then(|| &record[RECORD_HEADER_BYTES..])

@@ -46,11 +46,12 @@ pub struct RaftConfig {
     pub log_held_bytes_max: u64,
     /// How long the log is kept for a member that has fallen silent, milliseconds.
     pub hold_ms: u64,
-    /// Whether the application has state that did not come from the log. The first entry is then purged at once, so that new
-    /// members pull that state.
+    /// Whether the application has state that did not come from the log. The first entry is then
+    /// purged at once, so that new members pull that state.
     pub has_unlogged_state: bool,
-    /// Whether Raft's core flushes short appends itself, saving two thread switches each. Meant for a single-node cluster: while
-    /// its disk hangs, it sends no heartbeat, reports no stall and may serve no request.
+    /// Whether Raft's core flushes short appends itself, saving two thread switches each. Meant for
+    /// a single-node cluster: while its disk hangs, it sends no heartbeat, reports no stall and may
+    /// serve no request.
     pub flushes_in_place: bool,
 }
 
@@ -84,8 +85,8 @@ impl RaftConfig {
         Duration::from_millis(self.election_min_ms * 3 / 5)
     }
 
-    /// How long a heartbeat may wait for its response. It is below the election timeout, so that the
-    /// next heartbeat can still prevent an election.
+    /// How long a heartbeat may wait for its response. It is below the election timeout, so that
+    /// the next heartbeat can still prevent an election.
     pub(crate) fn heartbeat_timeout(&self) -> Duration {
         let timeout_ms = (self.election_min_ms * 9 / 10).min(HEARTBEAT_TIMEOUT_MS_MAX);
         Duration::from_millis(timeout_ms.max(self.heartbeat_ms))
@@ -104,10 +105,11 @@ impl RaftConfig {
             max_in_snapshot_log_to_keep: u64::MAX,
             api_channel_size: Some(PROPOSAL_QUEUE_LEN_MAX),
             enable_pre_vote: Some(true),
-            // The state machine writes behind, so a restarted leader must be re-elected before it may serve the entries that it had
-            // applied.
+            // The state machine writes behind, so a restarted leader must be re-elected before it
+            // may serve the entries that it had applied.
             enable_leader_restore: Some(false),
-            // A member whose disk was restored from an older image keeps its id, and has a shorter log than it acknowledged.
+            // A member whose disk was restored from an older image keeps its id, and has a shorter
+            // log than it acknowledged.
             allow_log_reversion: Some(true),
             backoff: Some("50ms 100ms 200ms ...1s".to_owned()),
             ..openraft::Config::default()

@@ -27,7 +27,8 @@ pub enum RaftError {
 /// The reason why a proposal failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// The proposal was not accepted: this node does not lead, or may not take writes at the moment. Safe to retry.
+    /// The proposal was not accepted: this node does not lead, or may not take writes at the
+    /// moment. Safe to retry.
     #[error("{}", not_leader(*leader))]
     NotLeader {
         /// The leader; `None` while none is known (retry soon).

@@ -1,4 +1,5 @@
-//! Ties a Raft id to one log: if the log loses an acknowledged entry or a vote, the id must never be used again.
+//! Ties a Raft id to one log: if the log loses an acknowledged entry or a vote, the id must never
+//! be used again.
 
 use crate::{
     codec::encode,
@@ -8,10 +9,11 @@ use crate::{
 use blockraft_primitives::{AppliedPosition, NodeId, node_number};
 use blockraft_storage::StorageError;
 
-/// Whether the log lacks the last entry that the application has persisted, and no interrupted installation explains that.
+/// Whether the log lacks the last entry that the application has persisted, and no interrupted
+/// installation explains that.
 ///
-/// The application persists only entries that are durable in the log. Such a log has therefore lost its end, with an unknown
-/// number of acknowledged entries and votes.
+/// The application persists only entries that are durable in the log. Such a log has therefore lost
+/// its end, with an unknown number of acknowledged entries and votes.
 pub fn has_lost_entries(
     log: &dyn LogDevice,
     applied: &AppliedPosition,
@@ -28,8 +30,8 @@ pub fn has_lost_entries(
     Ok(open_cache(log)?.last().is_none_or(|last| last.index < applied.index))
 }
 
-/// Empties a log that [has lost entries](has_lost_entries), so that it continues after the application's position. This hides the
-/// loss, so the member must have its new id first.
+/// Empties a log that [has lost entries](has_lost_entries), so that it continues after the
+/// application's position. This hides the loss, so the member must have its new id first.
 pub fn skip_lost_entries(
     log: &dyn LogDevice,
     applied: &AppliedPosition,
@@ -43,7 +45,8 @@ pub fn skip_lost_entries(
     }
 }
 
-/// Whether the member with this log needs a new id before it starts, because the log is new or has lost entries.
+/// Whether the member with this log needs a new id before it starts, because the log is new or has
+/// lost entries.
 pub fn needs_new_id(
     log: &dyn LogDevice,
     applied: &AppliedPosition,
@@ -55,11 +58,13 @@ pub fn needs_new_id(
     let cache = open_cache(log)?;
     let is_legacy_id = node_number(id) == id;
     let Some(last) = cache.last() else {
-        // A log with a vote was used under this id. Its member may be a voter already: a founder, or by a snapshot.
+        // A log with a vote was used under this id. Its member may be a voter already: a founder,
+        // or by a snapshot.
         return Ok(is_legacy_id || cache.vote.is_none() || log.read_needed().is_some());
     };
-    // Release 850412d kept the id of a member that had lost its log, and recorded the entries that it had to refetch. Every
-    // member wrote the first entry itself, so that entry alone proves nothing.
+    // Release 850412d kept the id of a member that had lost its log, and recorded the entries that
+    // it had to refetch. Every member wrote the first entry itself, so that entry alone proves
+    // nothing.
     if is_legacy_id && last.index == 0 && log.read_needed().is_none() {
         log.truncate_from(0)?;
         return Ok(true);

@@ -1,29 +1,32 @@
-//! Raft for BlockRaFT: a facade over openraft, with its log store, its state machine adapter and the node-to-node transport.
+//! Raft for BlockRaFT: a facade over openraft, with its log store, its state machine adapter and
+//! the node-to-node transport.
 //!
 //! # Public API
 //!
-//! [`RaftNode`] is the consensus engine of one member: it is started over a [`LogDevice`] (the log on disk), an [`Application`]
-//! (the replicated state machine) and a [`Transport`] (framed TCP to the other members), and then takes proposals, read barriers,
-//! membership changes and a transfer of leadership. [`RaftStatus`] is its published status. No type of openraft leaves this crate.
+//! [`RaftNode`] is the consensus engine of one member: it is started over a [`LogDevice`] (the log
+//! on disk), an [`Application`] (the replicated state machine) and a [`Transport`] (framed TCP to
+//! the other members), and then takes proposals, read barriers, membership changes and a transfer
+//! of leadership. [`RaftStatus`] is its published status. No type of openraft leaves this crate.
 //!
 //! # Invariants
 //!
 //! - An entry or a vote is acknowledged only after the log device has made it durable.
 //! - Writes to the log device are made by one thread, in the order in which Raft ordered them; a
 //!   vote never overtakes an append.
-//! - The application sees each entry once per process, in log order, on one worker thread. After a restart the entries after
-//!   [`Application::applied`] are replayed.
-//! - A Raft id belongs to one log. A member whose log is new or has lost entries starts under a new id ([`needs_new_id`]),
-//!   so that no vote and no acknowledgement of an id is ever forgotten.
-//! - A member whose committed entries a leader contradicts neither acknowledges nor votes until a majority confirms its log
-//!   ([`RaftStatus::is_quarantined`]).
-//! - The log is purged only up to [`Application::persisted`], and never past the position of a member that is catching up
-//!   ([`StateTransfer`]).
+//! - The application sees each entry once per process, in log order, on one worker thread. After a
+//!   restart the entries after [`Application::applied`] are replayed.
+//! - A Raft id belongs to one log. A member whose log is new or has lost entries starts under a new
+//!   id ([`needs_new_id`]), so that no vote and no acknowledgement of an id is ever forgotten.
+//! - A member whose committed entries a leader contradicts neither acknowledges nor votes until a
+//!   majority confirms its log ([`RaftStatus::is_quarantined`]).
+//! - The log is purged only up to [`Application::persisted`], and never past the position of a
+//!   member that is catching up ([`StateTransfer`]).
 //! - The first failed write to the log device, and the first failed apply, end the node:
 //!   [`RaftNode::failed`] resolves, and nothing is acknowledged afterwards.
-//! - Votes and heartbeats, log replication, snapshots, the data plane and units of work use separate
-//!   connections: bulk traffic cannot delay a heartbeat.
-//! - Clock, tasks, threads and sockets come from `runtime.rs`, so that the simulator runs this very code.
+//! - Votes and heartbeats, log replication, snapshots, the data plane and units of work use
+//!   separate connections: bulk traffic cannot delay a heartbeat.
+//! - Clock, tasks, threads and sockets come from `runtime.rs`, so that the simulator runs this very
+//!   code.
 //! - The length of network input is checked before memory is allocated for it.
 //!
 //! # Terms

@@ -1,8 +1,8 @@
 //! The log store: openraft's storage contract over a [`LogDevice`].
 //!
 //! [`store::LogStore`] is what openraft's core writes to, [`writer`] is the one thread that touches
-//! the device, [`cache::LogCache`] is the recent part of the log in memory, and [`reader::LogReader`] is
-//! what replication and apply read.
+//! the device, [`cache::LogCache`] is the recent part of the log in memory, and
+//! [`reader::LogReader`] is what replication and apply read.
 
 mod cache;
 mod device;

@@ -63,9 +63,10 @@ impl fmt::Debug for RaftNode {
 }
 
 impl RaftNode {
-    /// Starts Raft from the stored log: reapplies committed entries that the state machine has lost, then takes part in elections,
-    /// if it is a member of a cluster. The identity is the transport's. Call it from within the runtime; tasks and threads are
-    /// spawned on `spawner`, which must be the transport's own.
+    /// Starts Raft from the stored log: reapplies committed entries that the state machine has
+    /// lost, then takes part in elections, if it is a member of a cluster. The identity is the
+    /// transport's. Call it from within the runtime; tasks and threads are spawned on `spawner`,
+    /// which must be the transport's own.
     ///
     /// Nothing reaches this node before [`Self::handler`] is served.
     pub async fn start(
@@ -123,7 +124,8 @@ impl RaftNode {
                     OpenraftError::Fatal(error) => failure.or(error),
                 }
             })?;
-        // Answered when openraft has published the state that it starts with: the first status is a true one.
+        // Answered when openraft has published the state that it starts with: the first status is a
+        // true one.
         raft.is_initialized().await.map_err(|error| failure.or(error))?;
         let contact = Arc::new(Contact::new());
         let probes = Arc::new(Probes::new(transport.clone()));
@@ -204,8 +206,8 @@ impl RaftNode {
         Arc::new(RaftHandler { raft, snapshots, contact, probes, quarantine, data })
     }
 
-    /// Forms a cluster of `members`, all voters. One of them calls it; the others get the log from the leader that it
-    /// elects with them. On a node that has a log already it does nothing.
+    /// Forms a cluster of `members`, all voters. One of them calls it; the others get the log from
+    /// the leader that it elects with them. On a node that has a log already it does nothing.
     pub async fn initialize(
         &self,
         members: BTreeMap<NodeId, Member>,
@@ -227,19 +229,21 @@ impl RaftNode {
         self.status.clone()
     }
 
-    /// Returns the index of the last entry in this member's log. Unlike [`Self::status`], it never lags.
+    /// Returns the index of the last entry in this member's log. Unlike [`Self::status`], it never
+    /// lags.
     pub fn last_log_index(&self) -> Option<u64> {
         self.log_cache.lock().last().map(|id| id.index)
     }
 
-    /// Reports the application's comparison of its state with that of each responding member. A member whose state differs gets
-    /// no vote, and puts this one in quarantine if it leads. Only members that are listed here can end a quarantine.
+    /// Reports the application's comparison of its state with that of each responding member. A
+    /// member whose state differs gets no vote, and puts this one in quarantine if it leads. Only
+    /// members that are listed here can end a quarantine.
     pub fn set_state_relations(&self, relations: BTreeMap<NodeId, StateRelation>) {
         self.quarantine.set_relations(relations);
     }
 
-    /// Returns the time since each other member was last heard from. A leader hears from all members, any other node only from its
-    /// leader.
+    /// Returns the time since each other member was last heard from. A leader hears from all
+    /// members, any other node only from its leader.
     pub fn silences(&self) -> BTreeMap<NodeId, Duration> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -261,8 +265,8 @@ impl RaftNode {
         self.failure.reported().await
     }
 
-    /// Stops Raft and waits until it has. Proposals that are on their way end as unknown. Leadership
-    /// is not handed over: see [`Self::transfer_leadership`].
+    /// Stops Raft and waits until it has. Proposals that are on their way end as unknown.
+    /// Leadership is not handed over: see [`Self::transfer_leadership`].
     pub async fn shutdown(&self) -> Result<(), RaftError> {
         let stopped = self.raft.try_shutdown().await;
         stopped.map_err(|error| RaftError::Stopped(error.to_string()))

@@ -1,4 +1,5 @@
-//! Runs the [quarantine](blockraft_membership::Quarantine) on openraft's log and messages. [`review`] stores it and polls the voters.
+//! Runs the [quarantine](blockraft_membership::Quarantine) on openraft's log and messages.
+//! [`review`] stores it and polls the voters.
 
 mod review;
 
@@ -53,7 +54,8 @@ impl Quarantine {
         self.state.lock().set_relations(relations);
     }
 
-    /// Checks the message of a leader whose log holds `ids`, and enters the quarantine if it contradicts this member.
+    /// Checks the message of a leader whose log holds `ids`, and enters the quarantine if it
+    /// contradicts this member.
     pub(crate) fn admit(&self, vote: &Vote, ids: impl Iterator<Item = LogId>) -> Admission {
         let leader = LeaderId { term: vote.leader_id.term, node: vote.leader_id.voted_for };
         let mut state = self.state.lock();
@@ -148,7 +150,8 @@ mod tests {
         LogId::new(CommittedLeaderId::new(term), index)
     }
 
-    /// A member in term 4 whose entries have the terms 1, 1, 2, 2, 2, 4, 4, 4, and are committed up to index 6.
+    /// A member in term 4 whose entries have the terms 1, 1, 2, 2, 2, 4, 4, 4, and are committed up
+    /// to index 6.
     fn member() -> Quarantine {
         let log = MemoryLog::default();
         for (index, term) in (0..).zip([1, 1, 2, 2, 2, 4, 4, 4]) {

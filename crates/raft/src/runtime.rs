@@ -1,7 +1,8 @@
 //! The runtime abstraction: clock, tasks, threads and sockets.
 //!
-//! Tests use the replacements in `tests/runtime.rs`, which delegate to the simulator on its thread and to [`system`] on any other.
-//! A `select!` in this crate is `biased`, because tokio's random choice does not follow the simulator's seed.
+//! Tests use the replacements in `tests/runtime.rs`, which delegate to the simulator on its thread
+//! and to [`system`] on any other. A `select!` in this crate is `biased`, because tokio's random
+//! choice does not follow the simulator's seed.
 
 use std::sync::{
     Arc,
@@ -14,7 +15,8 @@ pub(crate) use {
     tokio::time::{timeout, timeout_at},
 };
 
-/// Shows whether a worker thread is at a job, and at which: its count of begun and ended jobs is odd during one.
+/// Shows whether a worker thread is at a job, and at which: its count of begun and ended jobs is
+/// odd during one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Activity(Arc<AtomicU64>);
 
@@ -24,7 +26,8 @@ impl Activity {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A number that is the same for as long as the worker is at the same job; `None` while it waits for one.
+    /// A number that is the same for as long as the worker is at the same job; `None` while it
+    /// waits for one.
     pub(crate) fn job(&self) -> Option<u64> {
         Some(self.0.load(Ordering::Relaxed)).filter(|count| count % 2 == 1)
     }
@@ -44,14 +47,16 @@ pub(crate) mod system {
     use tokio::sync::mpsc;
     use tokio_util::task::TaskTracker;
 
-    /// Silence on a connection after which the system probes the peer, and the time between its probes.
+    /// Silence on a connection after which the system probes the peer, and the time between its
+    /// probes.
     const KEEPALIVE: Duration = Duration::from_secs(10);
 
     /// Sets the options of a connection between members.
     pub(crate) fn configure(stream: &TcpStream) -> io::Result<()> {
         // Requests are small and a caller waits for each.
         stream.set_nodelay(true)?;
-        // A machine that loses power closes nothing; its connections would count against the limit for ever.
+        // A machine that loses power closes nothing; its connections would count against the limit
+        // for ever.
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
         SockRef::from(stream).set_tcp_keepalive(&keepalive)
     }
@@ -77,7 +82,8 @@ pub(crate) mod system {
         tasks.spawn_blocking(work).await.map_err(io::Error::other)
     }
 
-    /// Starts a thread that calls `step` with the next job and the rest of the queue, until `step` breaks or the queue closes.
+    /// Starts a thread that calls `step` with the next job and the rest of the queue, until `step`
+    /// breaks or the queue closes.
     pub(crate) fn spawn_worker<J: Send + 'static>(
         tasks: &TaskTracker,
         mut jobs: mpsc::Receiver<J>,

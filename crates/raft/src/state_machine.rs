@@ -197,7 +197,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         snapshot: SnapshotData,
     ) -> Result<(), io::Error> {
         if let Some(LogId { index, .. }) = meta.last_log_id {
-            // The log is purged after the installation. A crash in between must not look like a log that has lost entries.
+            // The log is purged after the installation. A crash in between must not look like a log
+            // that has lost entries.
             let log = Arc::clone(&self.log);
             let marked =
                 runtime::run_blocking(&self.spawner.tasks, move || log.begin_install(index));
@@ -216,8 +217,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    /// Returns the position that a leader offers as its snapshot. If a member is pulling an older position, that one is returned,
-    /// because on a busy chain it would never reach the newest.
+    /// Returns the position that a leader offers as its snapshot. If a member is pulling an older
+    /// position, that one is returned, because on a busy chain it would never reach the newest.
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         let mut snapshot = persisted_snapshot(&*self.application)?;
         if let Some(held) = self.holds.lowest() {

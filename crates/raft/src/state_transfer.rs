@@ -1,10 +1,11 @@
 //! State transfer for a member that cannot catch up from the log. See `docs/internals/transfer.md`.
 //!
-//! The application's database is the snapshot. The leader only sends an [`offer`]; the [`receiver`] has the application pull the
-//! state from any member, and [`retention`] keeps the log for it meanwhile.
+//! The application's database is the snapshot. The leader only sends an [`offer`]; the [`receiver`]
+//! has the application pull the state from any member, and [`retention`] keeps the log for it
+//! meanwhile.
 //!
-//! **Invariant:** an offer is answered with success only by a member that has applied the offered position. openraft counts that
-//! response towards quorums.
+//! **Invariant:** an offer is answered with success only by a member that has applied the offered
+//! position. openraft counts that response towards quorums.
 
 pub(crate) mod offer;
 pub(crate) mod receiver;

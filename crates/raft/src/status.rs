@@ -23,8 +23,8 @@ pub struct RaftStatus {
     pub term: u64,
     /// The leader, as far as this node knows.
     pub leader: Option<NodeId>,
-    /// Whether contact was lost for a while: a leader's with a quorum, so that its proposals may never be committed,
-    /// or a follower's with the leader, so that it may lack committed entries.
+    /// Whether contact was lost for a while: a leader's with a quorum, so that its proposals may
+    /// never be committed, or a follower's with the leader, so that it may lack committed entries.
     pub is_cut_off: bool,
     /// The last entry in this node's log.
     pub last_log_index: Option<u64>,
@@ -44,8 +44,8 @@ pub struct RaftStatus {
     pub leader_change: Option<LeaderChange>,
     /// The work of this node that has made no progress for seconds.
     pub stall: Option<Stall>,
-    /// Whether a leader has contradicted this node's committed entries, and no majority has confirmed them since. The node then
-    /// neither acknowledges entries nor votes.
+    /// Whether a leader has contradicted this node's committed entries, and no majority has
+    /// confirmed them since. The node then neither acknowledges entries nor votes.
     pub is_quarantined: bool,
     /// The voters that contradicted this node in the last review of its quarantine.
     pub contradicted_by: BTreeSet<NodeId>,

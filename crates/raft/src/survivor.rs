@@ -1,5 +1,5 @@
-//! Forcing a single-member cluster: for the last member of a cluster that has permanently lost its majority, or the first member of
-//! a cluster that starts from a snapshot.
+//! Forcing a single-member cluster: for the last member of a cluster that has permanently lost its
+//! majority, or the first member of a cluster that starts from a snapshot.
 
 use crate::{
     Member,
@@ -16,7 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The last entry and the membership of a stopped member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Survivor {
-    /// The last entry of its log. Among several survivors, the one with the greatest position has the most complete log.
+    /// The last entry of its log. Among several survivors, the one with the greatest position has
+    /// the most complete log.
     pub last: LogPosition,
     /// The members of its cluster.
     pub members: BTreeMap<NodeId, Member>,
@@ -43,7 +44,8 @@ pub fn survey(log: &dyn LogDevice, applied: &AppliedPosition) -> Result<Survivor
     Ok(Survivor { last: last.unwrap_or_default(), members: members.collect(), voters })
 }
 
-/// Returns the index of the last entry that a stopped member knew to be committed. It may lag behind acknowledgements.
+/// Returns the index of the last entry that a stopped member knew to be committed. It may lag
+/// behind acknowledgements.
 pub fn committed_index(log: &dyn LogDevice) -> Result<Option<u64>, StorageError> {
     let mark = log.read_committed().map(|bytes| decode::<LogId>(&bytes)).transpose();
     Ok(mark.map_err(|error| corrupt("commit mark", &error))?.map(|id| id.index))
@@ -59,7 +61,8 @@ pub fn members_at(applied: &AppliedPosition) -> Result<BTreeMap<NodeId, Member>,
     Ok(membership.membership().nodes().map(|(id, member)| (*id, member.clone())).collect())
 }
 
-/// Returns all members that appear in the log, and whether the log reaches back to the founding of the cluster.
+/// Returns all members that appear in the log, and whether the log reaches back to the founding of
+/// the cluster.
 pub fn members_ever(log: &dyn LogDevice) -> Result<(BTreeSet<NodeId>, bool), StorageError> {
     let mut ever = BTreeSet::new();
     for found in memberships(log)? {
@@ -91,8 +94,9 @@ fn memberships(log: &dyn LogDevice) -> Result<Vec<StoredMembership>, StorageErro
     Ok(memberships)
 }
 
-/// Makes a stopped member the only one of its cluster. Its whole log is committed when it starts, including entries that the lost
-/// members had not acknowledged; entries that only they had are lost. They must never contact it again.
+/// Makes a stopped member the only one of its cluster. Its whole log is committed when it starts,
+/// including entries that the lost members had not acknowledged; entries that only they had are
+/// lost. They must never contact it again.
 pub fn go_alone(
     log: &dyn LogDevice,
     applied: &AppliedPosition,

@@ -1,4 +1,5 @@
-//! Tests over whole members: openraft's own suite, clusters over loopback and in a simulator, hostile connections.
+//! Tests over whole members: openraft's own suite, clusters over loopback and in a simulator,
+//! hostile connections.
 
 mod cluster;
 mod harness;

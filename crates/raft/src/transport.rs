@@ -1,9 +1,10 @@
 //! Node-to-node transport: framed TCP with many requests in flight.
 //!
-//! A connection serves one [`Plane`] in one direction: the dialling side sends requests, the accepting side answers
-//! them. It opens with a [`hello`] each way, then carries [`frame`]s. [`link`] is the dialling side (one task for
-//! each peer and plane, connects on demand), [`server`] the accepting side. [`secure`] is TLS between them,
-//! with the [`credentials`] of this member. [`resolver`] looks up host names.
+//! A connection serves one [`Plane`] in one direction: the dialling side sends requests, the
+//! accepting side answers them. It opens with a [`hello`] each way, then carries [`frame`]s.
+//! [`link`] is the dialling side (one task for each peer and plane, connects on demand), [`server`]
+//! the accepting side. [`secure`] is TLS between them, with the [`credentials`] of this member.
+//! [`resolver`] looks up host names.
 
 mod authority;
 mod client;
@@ -41,8 +42,8 @@ pub struct Spawner {
 }
 
 impl Spawner {
-    /// Runs a task that the node needs until it stops. If it ends earlier, by a panic or otherwise, [`Self::ended`]
-    /// completes.
+    /// Runs a task that the node needs until it stops. If it ends earlier, by a panic or otherwise,
+    /// [`Self::ended`] completes.
     pub fn spawn_critical(
         &self,
         name: &'static str,
@@ -51,7 +52,8 @@ impl Spawner {
         self.spawn_critical_boxed(name, Box::pin(task));
     }
 
-    /// Implements [`Self::spawn_critical`]. It is not generic, so tokio's task code is compiled once instead of once per task.
+    /// Implements [`Self::spawn_critical`]. It is not generic, so tokio's task code is compiled
+    /// once instead of once per task.
     fn spawn_critical_boxed(&self, name: &'static str, task: BoxFuture<'static, ()>) {
         let guard = Guard { name, lasts: true, spawner: self.clone() };
         runtime::spawn(&self.tasks, async move {
@@ -60,7 +62,8 @@ impl Spawner {
         });
     }
 
-    /// Returns a guard to hold during work that others wait for. If the work panics, [`Self::ended`] completes.
+    /// Returns a guard to hold during work that others wait for. If the work panics,
+    /// [`Self::ended`] completes.
     pub fn guard(&self, name: &'static str) -> Guard {
         Guard { name, lasts: false, spawner: self.clone() }
     }

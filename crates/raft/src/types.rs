@@ -47,8 +47,8 @@ impl fmt::Display for EntryData {
     }
 }
 
-/// Converts openraft's log id into a log position. A term has one leader, so openraft stores only the term, and `leader` is 0 in
-/// every position on every node.
+/// Converts openraft's log id into a log position. A term has one leader, so openraft stores only
+/// the term, and `leader` is 0 in every position on every node.
 pub(crate) fn position(id: &LogId) -> LogPosition {
     LogPosition { term: **id.committed_leader_id(), leader: 0, index: id.index }
 }

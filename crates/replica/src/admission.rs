@@ -23,7 +23,8 @@ pub fn restore_pool(
     with_accounts(&head_state(chain)?, |account_of| Pool::restore(records, next_id, account_of))
 }
 
-/// Separates the transactions that the pool would certainly refuse from those that the leader proposes.
+/// Separates the transactions that the pool would certainly refuse from those that the leader
+/// proposes.
 pub fn precheck(
     chain: &impl ChainView,
     transactions: Vec<Transaction>,
@@ -53,7 +54,8 @@ pub fn is_known(chain: &impl ChainView, hash: &B256) -> bool {
     is_pooled || chain.is_included(hash)
 }
 
-/// Returns [`is_known`] for each transaction. It searches the chain only for those whose nonce is used, which is much faster.
+/// Returns [`is_known`] for each transaction. It searches the chain only for those whose nonce is
+/// used, which is much faster.
 pub fn are_known(chain: &impl ChainView, transactions: &[Transaction]) -> Vec<bool> {
     let mut known: Vec<bool> = {
         let pool = chain.pool();
@@ -62,7 +64,8 @@ pub fn are_known(chain: &impl ChainView, transactions: &[Transaction]) -> Vec<bo
     if !known.contains(&false) {
         return known;
     }
-    // The state is opened after the pool was read, so it shows any transaction that has since moved from the pool to a block.
+    // The state is opened after the pool was read, so it shows any transaction that has since moved
+    // from the pool to a block.
     let Ok(state) = head_state(chain) else { return known };
     let unknown = transactions.iter().zip(&known).filter(|(_, known)| !**known);
     // If the accounts cannot be read, the chain is searched for every transaction.
@@ -88,7 +91,8 @@ fn senders_of<'a>(
     Ok(accounts)
 }
 
-/// Returns whether the code is an EIP-7702 delegation designator. A delegated account may still send transactions.
+/// Returns whether the code is an EIP-7702 delegation designator. A delegated account may still
+/// send transactions.
 fn is_delegation(code: &[u8]) -> bool {
     code.len() == 23 && code.starts_with(&EIP7702_DELEGATION_DESIGNATOR)
 }

@@ -1,5 +1,6 @@
-//! Checks a leader's block before it is applied. Followers do not execute it, so the checks cover its place in the chain, its
-//! references to the pool, and its header. The caller's trie checks the state root.
+//! Checks a leader's block before it is applied. Followers do not execute it, so the checks cover
+//! its place in the chain, its references to the pool, and its header. The caller's trie checks the
+//! state root.
 
 use crate::{
     Append, BlockFault, ChainView, Mutant, Rejection, ReplicaError, SerialStage, Step, Update,
@@ -46,7 +47,8 @@ pub(crate) fn check(
     if let Err(error) = chain.pool_for(SerialStage::Include).check_block(entry) {
         return reject(Rejection::invalid(header, BlockFault::Pool(error)));
     }
-    // Logs of cluster version 1 were applied without this check, and test methods may set any header field.
+    // Logs of cluster version 1 were applied without this check, and test methods may set any
+    // header field.
     let is_checked = settings.version() >= ClusterVersion::V2
         && settings.record().genesis.is_some()
         && !settings.is_for_development()

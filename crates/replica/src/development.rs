@@ -22,14 +22,16 @@ pub struct Tip {
     pub header: Arc<Sealed<Header>>,
     /// The number of blocks that clients have asked to be mined immediately.
     pub requested_blocks: u64,
-    /// The log index of the last command of a test method. It increases even if the head returns to the same block.
+    /// The log index of the last command of a test method. It increases even if the head returns to
+    /// the same block.
     pub command_index: u64,
 }
 
 impl Tip {
     /// Reads the tip of a chain.
     pub fn of(chain: &impl ChainView) -> Self {
-        // Without the lock, the old count could be paired with the new head, and one block too many would be mined.
+        // Without the lock, the old count could be paired with the new head, and one block too many
+        // would be mined.
         let _pool = chain.settings().is_for_development().then(|| chain.pool());
         let development = chain.development();
         let requested_blocks = requested_blocks(&development.controls);
@@ -43,7 +45,8 @@ fn requested_blocks(controls: &Controls) -> u64 {
 
 /// Returns the refusal of a command that would unwind below the retained history.
 ///
-/// The history is the leader's, which the command carries, so all members decide alike whatever they have pruned.
+/// The history is the leader's, which the command carries, so all members decide alike whatever
+/// they have pruned.
 pub fn unwind_refusal(chain: &impl ChainView, command: &DevelopmentCommand) -> Option<String> {
     let (command, oldest) = without_history(chain, command);
     let head = chain.head().number;
@@ -159,7 +162,8 @@ impl<C: ChainView> Context<'_, C> {
         Update::command(self.position, DevelopmentOutcome::Refused(reason.into())).into()
     }
 
-    /// Changes the pool, and records the entry's index so that blocks which were built earlier are rejected.
+    /// Changes the pool, and records the entry's index so that blocks which were built earlier are
+    /// rejected.
     fn update_pool(&self, pool: PoolUpdate) -> Step {
         let after = self.before.with_controls(self.position.index, self.before.controls.clone());
         Update { pool, ..self.done(after) }.into()
@@ -217,7 +221,8 @@ impl<C: ChainView> Context<'_, C> {
         self.unwind(to, after, Vec::new())
     }
 
-    /// Returns the step that unwinds to block `to`, and replaces the development state and the pool.
+    /// Returns the step that unwinds to block `to`, and replaces the development state and the
+    /// pool.
     fn unwind(
         &self,
         to: u64,

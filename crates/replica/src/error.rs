@@ -3,8 +3,8 @@
 use alloy_primitives::B256;
 use blockraft_primitives::{EntryError, StateError};
 
-/// A reason why this member cannot apply an entry or build a block. Unlike a [`Rejection`](crate::Rejection), it may differ between
-/// members.
+/// A reason why this member cannot apply an entry or build a block. Unlike a
+/// [`Rejection`](crate::Rejection), it may differ between members.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaError {
     /// The chain or its state could not be read.

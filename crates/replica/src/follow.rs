@@ -1,11 +1,14 @@
-//! The decisions of a leader that follows another chain: which URL to use, which blocks to fetch, and where a branch forks off.
+//! The decisions of a leader that follows another chain: which URL to use, which blocks to fetch,
+//! and where a branch forks off.
 //!
-//! The shell reports each URL's head with [`Follower::on_head`], takes one command from [`Follower::next`], carries it out, and
-//! reports the result with [`Follower::on_outcome`]. A *source* is one URL of the upstream, identified by its index.
+//! The shell reports each URL's head with [`Follower::on_head`], takes one command from
+//! [`Follower::next`], carries it out, and reports the result with [`Follower::on_outcome`]. A
+//! *source* is one URL of the upstream, identified by its index.
 //!
-//! **Invariants**: no import replaces the finalized block, or more than [`ENGINE_REORG_BLOCK_COUNT_MAX`] blocks. A source whose
-//! head is on the local chain, or at a pruned height, never causes a command.
-//! A source's fault never keeps another source from being used.
+//! **Invariants**: no import replaces the finalized block, or more than
+//! [`ENGINE_REORG_BLOCK_COUNT_MAX`] blocks. A source whose head is on the local chain, or at a
+//! pruned height, never causes a command. A source's fault never keeps another source from being
+//! used.
 
 mod finality;
 #[cfg(test)]
@@ -22,9 +25,11 @@ use blockraft_primitives::{
     limits::{ENGINE_REORG_BLOCK_COUNT_MAX, FOLLOW_BATCH_BLOCK_COUNT_MAX},
 };
 
-/// The pause of a source after its first failed request, in milliseconds. It doubles with each further failure.
+/// The pause of a source after its first failed request, in milliseconds. It doubles with each
+/// further failure.
 const PAUSE_MS_MIN: u64 = 20;
-/// The longest pause of a source, in milliseconds. A source with a fault is asked again at this interval.
+/// The longest pause of a source, in milliseconds. A source with a fault is asked again at this
+/// interval.
 const PAUSE_MS_MAX: u64 = 2000;
 
 /// Read access to the follower's own chain.
@@ -35,7 +40,8 @@ pub trait LocalChain {
     /// Returns the hash of the block at a height, or `None` if the chain does not have it.
     fn hash_at(&self, number: u64) -> Option<B256>;
 
-    /// Returns the height of the last block that must never be replaced, as [`final_height`] defines it.
+    /// Returns the height of the last block that must never be replaced, as [`final_height`]
+    /// defines it.
     fn finalized(&self) -> u64;
 
     /// Returns the lowest block whose state is still stored.
@@ -63,7 +69,8 @@ pub struct ImportOrder {
     pub source: usize,
     /// The local block that the first fetched block must build on. Blocks above it are replaced.
     pub parent: BlockNumHash,
-    /// The height that the valid blocks must reach. Otherwise the head stays, so a reorganisation is one step.
+    /// The height that the valid blocks must reach. Otherwise the head stays, so a reorganisation
+    /// is one step.
     pub required: u64,
     /// The last block to fetch.
     pub last: u64,
@@ -198,7 +205,8 @@ impl Follower {
         (source.has_reported, source.head) = (true, head);
     }
 
-    /// Returns the next command, or `None` if nothing is to be done before a head changes or a pause ends.
+    /// Returns the next command, or `None` if nothing is to be done before a head changes or a
+    /// pause ends.
     pub fn next(&mut self, now: Tick, chain: &impl LocalChain) -> Option<FollowCommand> {
         for source in &mut self.sources {
             source.compare_head(chain);
@@ -268,7 +276,8 @@ impl Follower {
         healthy.max_by_key(|(index, head)| self.rank(*index, *head)).map(|(index, _)| index)
     }
 
-    /// Returns a source and its fault if every responding source has a fault, so that the chain cannot advance.
+    /// Returns a source and its fault if every responding source has a fault, so that the chain
+    /// cannot advance.
     pub fn halt(&self) -> Option<(usize, &SourceFault)> {
         let (index, _) = self.responding().next().filter(|_| self.best_source().is_none())?;
         Some((index, self.sources[index].fault.as_ref()?))
@@ -288,7 +297,8 @@ impl Follower {
         self.sources.iter().enumerate().filter_map(|(index, source)| Some((index, source.head?)))
     }
 
-    /// Orders sources by preference: no fault, then the highest head, then the one in use, then the first one.
+    /// Orders sources by preference: no fault, then the highest head, then the one in use, then the
+    /// first one.
     fn rank(&self, index: usize, head: BlockNumHash) -> impl Ord + use<> {
         let is_healthy = self.sources[index].fault.is_none();
         (is_healthy, head.number, self.current == Some(index), std::cmp::Reverse(index))
@@ -303,9 +313,10 @@ impl Follower {
         self.responding().filter(offers_blocks).max_by_key(|(index, head)| self.rank(*index, *head))
     }
 
-    /// Returns whether a head that is not above the local one replaces it. A lagging source may still show a branch that the chain
-    /// has left, so only the source in use counts, and only if no other source supports the local chain up to that height.
-    /// A head that contradicts a final block always counts, because its search ends in a fault.
+    /// Returns whether a head that is not above the local one replaces it. A lagging source may
+    /// still show a branch that the chain has left, so only the source in use counts, and only if
+    /// no other source supports the local chain up to that height. A head that contradicts a final
+    /// block always counts, because its search ends in a fault.
     fn has_reorganised(&self, index: usize, head: BlockNumHash, chain: &impl LocalChain) -> bool {
         let is_support = |other: BlockNumHash| {
             other.number >= head.number && BlockRelation::of(other, chain) == BlockRelation::OnChain
@@ -333,7 +344,8 @@ impl Follower {
         }
     }
 
-    /// Returns the import that replaces the blocks above `shared`, or `None` if there is nothing to replace.
+    /// Returns the import that replaces the blocks above `shared`, or `None` if there is nothing to
+    /// replace.
     fn reorganisation(
         &self,
         source: usize,

@@ -19,7 +19,8 @@ pub enum SubmitFailure {
     OutcomeUnknown,
 }
 
-/// The attempts to get one batch into the log. Sending a batch again is safe, because the pool recognizes its transactions.
+/// The attempts to get one batch into the log. Sending a batch again is safe, because the pool
+/// recognizes its transactions.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Forwarding {
     /// Whether an earlier attempt may have reached the log.
@@ -27,8 +28,9 @@ pub struct Forwarding {
 }
 
 impl Forwarding {
-    /// Handles the response to an attempt. Returns one result for each transaction, or `None` if the batch is to be sent again.
-    /// `is_late` means that the clients cannot wait for another attempt.
+    /// Handles the response to an attempt. Returns one result for each transaction, or `None` if
+    /// the batch is to be sent again. `is_late` means that the clients cannot wait for another
+    /// attempt.
     pub fn on_response(
         &mut self,
         chain: &impl ChainView,

@@ -1,7 +1,7 @@
 //! Applies an `InstantBlock` entry, in one step, so that a crash cannot divide it.
 //!
-//! If the block is accepted, the batch goes straight into the chain and never enters the pool. If it is rejected, the entry has the
-//! effect of an `Admit` entry.
+//! If the block is accepted, the batch goes straight into the chain and never enters the pool. If
+//! it is rejected, the entry has the effect of an `Admit` entry.
 
 use crate::{
     Append, BlockFault, ChainView, Rejection, ReplicaError, Step, Update, admission, block,

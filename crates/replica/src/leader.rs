@@ -1,10 +1,10 @@
-//! The state machine that admits transactions and orders blocks: [`Leader::step`] takes an event and returns
-//! commands. It runs on every node; on a follower it refuses everything.
+//! The state machine that admits transactions and orders blocks: [`Leader::step`] takes an event
+//! and returns commands. It runs on every node; on a follower it refuses everything.
 //!
 //! # How a shell drives it
 //!
-//! One task owns the `Leader`, takes events from one queue, and carries out commands in their order. A command must
-//! not block that task: results come back as events.
+//! One task owns the `Leader`, takes events from one queue, and carries out commands in their
+//! order. A command must not block that task: results come back as events.
 //!
 //! | Command | Action of the shell | Resulting event |
 //! |---|---|---|
@@ -20,20 +20,23 @@
 //! | `StepDown` | hands leadership over | `Deposed` |
 //! | `MakeRoom` | proposes `LogEntry::MakeRoom` | |
 //!
-//! The shell sends `BlockApplied` for every block applied on this node. After each applied entry it sends `PoolReady` if
-//! `Pool::has_executable` holds, and `PoolCrowded` if `Pool::needs_eviction` does. It sends `Fitness` before each `CaughtUp` and
-//! after each change. It first passes a submitted batch through `Pool::precheck`, which rejects invalid transactions. It also keeps
-//! a `PendingNonces` of all blocks between `ProposeBlock` and `BlockApplied`, so that their transactions are not selected again.
+//! The shell sends `BlockApplied` for every block applied on this node. After each applied entry it
+//! sends `PoolReady` if `Pool::has_executable` holds, and `PoolCrowded` if `Pool::needs_eviction`
+//! does. It sends `Fitness` before each `CaughtUp` and after each change. It first passes a
+//! submitted batch through `Pool::precheck`, which rejects invalid transactions. It also keeps a
+//! `PendingNonces` of all blocks between `ProposeBlock` and `BlockApplied`, so that their
+//! transactions are not selected again.
 //!
 //! # The pipeline
 //!
-//! The leader begins a block as soon as the one before it is proposed, on a parent that is not committed yet. The
-//! order of the log makes that safe: if the parent is not applied, the blocks on it are not applied either. The
-//! number of proposed blocks is limited.
+//! The leader begins a block as soon as the one before it is proposed, on a parent that is not
+//! committed yet. The order of the log makes that safe: if the parent is not applied, the blocks on
+//! it are not applied either. The number of proposed blocks is limited.
 //!
-//! **Invariants**: a submission gets its reply after its entry is applied. A proposal's result is used only in the term of the
-//! proposal; the verdict of an applied entry is always used. One block is built at a time, and is proposed after its parent. In one
-//! term there are no two blocks on one parent, unless the log has rejected the first or a development command has invalidated it
+//! **Invariants**: a submission gets its reply after its entry is applied. A proposal's result is
+//! used only in the term of the proposal; the verdict of an applied entry is always used. One block
+//! is built at a time, and is proposed after its parent. In one term there are no two blocks on one
+//! parent, unless the log has rejected the first or a development command has invalidated it
 //! (`ChainEdited`). No block is built and no verdict is given before the barrier.
 
 use alloy_eips::eip2718::Encodable2718;
@@ -60,7 +63,8 @@ const BUILD_RETRY_MS: u64 = 100;
 const STEP_DOWN_RETRY_MS: u64 = 1000;
 /// Blocks that fail to build one after another before a leader asks to be replaced.
 const BUILD_FAILURE_COUNT_MAX: u32 = 3;
-/// How long a leader waits between evictions, milliseconds: evicted records are only removed with a later block.
+/// How long a leader waits between evictions, milliseconds: evicted records are only removed with a
+/// later block.
 const ROOM_PAUSE_MS: u64 = 250;
 
 /// Identifies a submitted batch; unique among those that wait at this node.
@@ -148,7 +152,8 @@ pub enum Event {
         /// The transactions, whose order is preserved.
         transactions: Vec<Transaction>,
     },
-    /// A submission that may share a log entry with its block, because the pool has nothing to run and the log is applied.
+    /// A submission that may share a log entry with its block, because the pool has nothing to run
+    /// and the log is applied.
     SubmittedToIdlePool {
         /// Identifies the submission in the reply.
         ticket: Ticket,
@@ -207,7 +212,8 @@ pub enum Event {
     },
     /// A development chain command was applied, which invalidates every block cut before it. The
     /// head alone does not show this, because a block may be applied and unwound between two
-    /// events. Sent instead of `BlocksRequested` and `BlockApplied`, and before the result of any later build.
+    /// events. Sent instead of `BlocksRequested` and `BlockApplied`, and before the result of any
+    /// later build.
     ChainEdited {
         /// The current head.
         head: Head,
@@ -216,7 +222,8 @@ pub enum Event {
     },
     /// The intervals between blocks have changed.
     BlockTiming(BlockTiming),
-    /// Blocks are requested immediately, by a client of a development chain or for a fork. Sent before every change of the head.
+    /// Blocks are requested immediately, by a client of a development chain or for a fork. Sent
+    /// before every change of the head.
     BlocksRequested {
         /// The number of requested blocks on top of the head.
         blocks: u64,
@@ -302,7 +309,8 @@ pub enum Command {
     },
     /// Propose an entry that evicts transactions from the pool.
     MakeRoom {
-        /// Whether no block is being built or proposed, in which case none can contain a replaced or evicted transaction.
+        /// Whether no block is being built or proposed, in which case none can contain a replaced
+        /// or evicted transaction.
         is_idle: bool,
     },
     /// Transfer leadership, because this node cannot make progress.
@@ -351,7 +359,8 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// Creates the state machine in the follower role. An [`Event::BlockTiming`] changes `block_time_ms`.
+    /// Creates the state machine in the follower role. An [`Event::BlockTiming`] changes
+    /// `block_time_ms`.
     pub fn new(block_time_ms: u64, head: Head) -> Self {
         Self {
             role: Role::Follower { leader: None },
@@ -415,7 +424,8 @@ impl Leader {
                 if self.role == (Role::CatchingUp { term }) {
                     self.role = Role::Leading { term };
                     self.schedule.start(now, self.head);
-                    // The replicated pool may hold executable transactions: the first build shows whether it does.
+                    // The replicated pool may hold executable transactions: the first build shows
+                    // whether it does.
                     self.ready = true;
                 }
             }
@@ -507,7 +517,8 @@ impl Leader {
             Role::Leading { .. } if self.is_fit => {
                 return self.submissions.add(ticket, transactions, out);
             }
-            // The batch was checked against a state that may lack earlier committed entries. The gateway will resend it.
+            // The batch was checked against a state that may lack earlier committed entries. The
+            // gateway will resend it.
             Role::CatchingUp { .. } | Role::Leading { .. } => None,
             Role::Follower { leader } => leader,
         };
@@ -515,8 +526,8 @@ impl Leader {
         out.push(Command::Refuse { tickets: vec![ticket], refusal });
     }
 
-    /// Records fitness. An unfit leader proposes nothing and asks to be replaced at every such event. If no member takes
-    /// over, it resumes once it is fit again.
+    /// Records fitness. An unfit leader proposes nothing and asks to be replaced at every such
+    /// event. If no member takes over, it resumes once it is fit again.
     fn set_fitness(&mut self, is_fit: bool, out: &mut Vec<Command>) {
         self.is_fit = is_fit;
         let (Role::CatchingUp { term } | Role::Leading { term }) = self.role else { return };
@@ -591,8 +602,8 @@ impl Leader {
                     self.schedule.retry_at(now.tick.after(BUILD_RETRY_MS));
                 }
             }
-            // The block may still be committed, so no second one may be built on its parent. The next leader's barrier
-            // settles the outcome.
+            // The block may still be committed, so no second one may be built on its parent. The
+            // next leader's barrier settles the outcome.
             ProposalFailure::Unknown => {
                 if self.pipeline.mark_unknown(build) {
                     self.step_down(build.term, now, out);
@@ -601,7 +612,8 @@ impl Leader {
         }
     }
 
-    /// Requests a leadership transfer and schedules a retry, because the transfer can fail and the block may never be applied.
+    /// Requests a leadership transfer and schedules a retry, because the transfer can fail and the
+    /// block may never be applied.
     fn step_down(&mut self, term: u64, now: ClockReading, out: &mut Vec<Command>) {
         self.step_down_at = now.tick.after(STEP_DOWN_RETRY_MS);
         out.push(Command::StepDown { term });

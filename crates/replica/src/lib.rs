@@ -1,20 +1,24 @@
-//! The replicated state machine of a member: what a log entry does to the chain, and which entries a leader proposes.
+//! The replicated state machine of a member: what a log entry does to the chain, and which entries
+//! a leader proposes.
 //!
-//! The crate reads a member's chain through [`ChainView`] and returns its decisions as values. The node and the simulator both run
-//! it. They own the locks, the trie and the store, and carry the decisions out.
+//! The crate reads a member's chain through [`ChainView`] and returns its decisions as values. The
+//! node and the simulator both run it. They own the locks, the trie and the store, and carry the
+//! decisions out.
 //!
-//! **Public API**: [`Transition`] turns a committed entry into [`Step`]s, each of which returns what to store, notify and respond.
-//! [`Producer`] decides what a leader proposes, and [`BlockPlan`] selects and seals the content of a block. [`precheck`] and
-//! [`Forwarding`] handle transactions before they are in the log.
+//! **Public API**: [`Transition`] turns a committed entry into [`Step`]s, each of which returns
+//! what to store, notify and respond. [`Producer`] decides what a leader proposes, and
+//! [`BlockPlan`] selects and seals the content of a block. [`precheck`] and [`Forwarding`] handle
+//! transactions before they are in the log.
 //!
-//! **Invariants**: entries are applied in log order, and their effect depends only on the log and the genesis. A block is appended
-//! only to its parent. An entry counts as applied from its last step on, and resumes after the steps that were stored before a
-//! crash. A leader builds only in a term whose barrier it has passed, and never has two proposed blocks on one parent. The code
+//! **Invariants**: entries are applied in log order, and their effect depends only on the log and
+//! the genesis. A block is appended only to its parent. An entry counts as applied from its last
+//! step on, and resumes after the steps that were stored before a crash. A leader builds only in a
+//! term whose barrier it has passed, and never has two proposed blocks on one parent. The code
 //! asserts these where it can observe them.
 //!
-//! **Terms**: a *step* is the part of an entry that readers and the store see atomically. A committed entry that does not fit the
-//! chain is *rejected*: it advances the applied position and changes nothing else. A block is *unapplied* between being built and
-//! being applied.
+//! **Terms**: a *step* is the part of an entry that readers and the store see atomically. A
+//! committed entry that does not fit the chain is *rejected*: it advances the applied position and
+//! changes nothing else. A block is *unapplied* between being built and being applied.
 
 mod admission;
 mod block;

@@ -1,13 +1,15 @@
 //! Bugs that a simulator can plant in this crate, to show that its invariants find real ones.
 
-/// A deliberate bug. It takes effect only if [`ChainView::mutant`](crate::ChainView::mutant) returns it.
+/// A deliberate bug. It takes effect only if [`ChainView::mutant`](crate::ChainView::mutant)
+/// returns it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {
     /// A transaction is acknowledged when its batch is proposed, instead of when it is applied.
     AckBeforeCommit,
     /// A new leader builds blocks before it has applied all committed entries.
     NoBarrier,
-    /// A block whose outcome is unknown is treated as not proposed, so another is built on the same parent.
+    /// A block whose outcome is unknown is treated as not proposed, so another is built on the same
+    /// parent.
     SecondBlock,
     /// A block is executed on the head's state, although its parent is an unapplied block.
     StateOfTheHead,
@@ -15,9 +17,11 @@ pub enum Mutant {
     ChildBeforeParent,
     /// A member restarts with an empty pool.
     PoolNotRestored,
-    /// A leader builds blocks with the options of its own genesis file, instead of the replicated settings.
+    /// A leader builds blocks with the options of its own genesis file, instead of the replicated
+    /// settings.
     OwnSettings,
-    /// The producer compares only heads, and misses a revert that restores the head that it saw last.
+    /// The producer compares only heads, and misses a revert that restores the head that it saw
+    /// last.
     RevertsIgnored,
     /// A leader builds blocks although the other members contradict its clock.
     FitnessIgnored,

@@ -1,6 +1,8 @@
-//! The options and header attributes of the next block. Admission, block building and RPC methods all read them here.
+//! The options and header attributes of the next block. Admission, block building and RPC methods
+//! all read them here.
 //!
-//! In rising order of precedence, options come from the genesis, a member's flags, the replicated settings, and test methods.
+//! In rising order of precedence, options come from the genesis, a member's flags, the replicated
+//! settings, and test methods.
 
 use crate::{ChainView, Mutant};
 use alloy_consensus::{Header, Sealed};
@@ -13,7 +15,8 @@ use blockraft_txpool::AdmissionRules;
 /// The prefix of the extra data of a cluster's own blocks.
 const EXTRA_DATA_PREFIX: &[u8] = b"blockraft";
 
-/// The options that a member's flags may set. They affect only the blocks that it proposes, never how an entry is applied.
+/// The options that a member's flags may set. They affect only the blocks that it proposes, never
+/// how an entry is applied.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LocalOptions {
     /// Milliseconds between blocks, unless the settings specify them.
@@ -65,7 +68,8 @@ impl NextBlockContext {
     }
 }
 
-/// Returns the rules that a transaction must meet to enter the pool. They are the same on every member at one log index.
+/// Returns the rules that a transaction must meet to enter the pool. They are the same on every
+/// member at one log index.
 pub fn admission_rules(chain: &impl ChainView) -> AdmissionRules {
     let settings = chain.settings();
     let head = chain.head();
@@ -76,8 +80,8 @@ pub fn admission_rules(chain: &impl ChainView) -> AdmissionRules {
     rules
 }
 
-/// Returns the next block's base fee on a development chain, which refuses transactions that offer less. Other chains keep such
-/// transactions in the pool, and return `None`.
+/// Returns the next block's base fee on a development chain, which refuses transactions that offer
+/// less. Other chains keep such transactions in the pool, and return `None`.
 pub fn least_fee(chain: &impl ChainView) -> Option<u64> {
     chain.settings().is_development().then(|| next_base_fee(chain, &chain.head())).flatten()
 }
@@ -123,8 +127,8 @@ impl Origin {
     }
 }
 
-/// Returns the attributes of a cluster's own block on `parent`, without the one-time overrides of test methods. Its prevRandao is
-/// the hash of the parent's hash and the block number.
+/// Returns the attributes of a cluster's own block on `parent`, without the one-time overrides of
+/// test methods. Its prevRandao is the hash of the parent's hash and the block number.
 pub fn block_attributes(
     chain: &impl ChainView,
     local: &LocalOptions,

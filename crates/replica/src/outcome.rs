@@ -57,13 +57,15 @@ impl EntryResult {
     }
 }
 
-/// The reason why a committed entry changes nothing. It follows from replicated state, so all members reject the same entries.
+/// The reason why a committed entry changes nothing. It follows from replicated state, so all
+/// members reject the same entries.
 #[derive(Debug, thiserror::Error)]
 pub enum Rejection {
     /// No release can decode the entry.
     #[error("rejected an unreadable log entry: {0}")]
     Malformed(EntryError),
-    /// The block was built before a test method or a change of settings was applied. Its leader builds it again.
+    /// The block was built before a test method or a change of settings was applied. Its leader
+    /// builds it again.
     #[error(
         "skipped a stale block: it was built before a settings change or a client command changed the chain"
     )]
@@ -128,14 +130,16 @@ pub enum ChainEvent {
     Admitted {
         /// The transactions that entered the pool.
         entered: Vec<Transaction>,
-        /// The transactions that became executable, including older ones whose nonce gap was closed.
+        /// The transactions that became executable, including older ones whose nonce gap was
+        /// closed.
         executable: Vec<Transaction>,
     },
     /// A `MakeRoom` entry retired or removed this number of pool records.
     Evicted(usize),
     /// A block became the head.
     BlockAdded(Arc<SealedBlock>),
-    /// A block became the head, and its transactions were accepted with it. They were never in the pool.
+    /// A block became the head, and its transactions were accepted with it. They were never in the
+    /// pool.
     InstantBlockAdded(Arc<SealedBlock>),
     /// Blocks were unwound. They are listed oldest first.
     BlocksRemoved(Vec<Arc<SealedBlock>>),

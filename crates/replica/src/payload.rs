@@ -12,7 +12,8 @@ use std::sync::Arc;
 
 /// Returns the steps that reorganize the chain to the tip of a branch.
 ///
-/// After a crash the head may be the ancestor or a block of the branch. The entry then continues from there.
+/// After a crash the head may be the ancestor or a block of the branch. The entry then continues
+/// from there.
 pub(crate) fn new_head(
     chain: &impl ChainView,
     position: LogPosition,
@@ -67,7 +68,8 @@ pub(crate) fn single_payload(
     Step::Append(Box::new(Append { position, is_last: true, hash, body }))
 }
 
-/// Returns the steps of a `Forkchoice` entry, which only logs of earlier releases contain. It is a new head without a branch.
+/// Returns the steps of a `Forkchoice` entry, which only logs of earlier releases contain. It is a
+/// new head without a branch.
 pub(crate) fn forkchoice(
     chain: &impl ChainView,
     position: LogPosition,

@@ -1,4 +1,5 @@
-//! The payloads and build requests that consensus clients sent to any member. The log replicates them to all members.
+//! The payloads and build requests that consensus clients sent to any member. The log replicates
+//! them to all members.
 //!
 //! A payload in this store is durable on a majority of members. Each member executes it on demand.
 

@@ -1,8 +1,10 @@
-//! The payloads that a consensus client has sent and that may still become the chain: a bounded tree over the committed
-//! blocks, and the steps from the present head to the one that the client asks for.
+//! The payloads that a consensus client has sent and that may still become the chain: a bounded
+//! tree over the committed blocks, and the steps from the present head to the one that the client
+//! asks for.
 //!
-//! A payload is added once it has been executed and found valid, on a committed block or on another payload.
-//! It is kept when it becomes the head, so that the chain can switch back to an abandoned branch.
+//! A payload is added once it has been executed and found valid, on a committed block or on another
+//! payload. It is kept when it becomes the head, so that the chain can switch back to an abandoned
+//! branch.
 //!
 //! **Invariants**: a branch returned by [`Payloads::branch`] is connected from a committed block to
 //! the tip; the numbers of payloads, keys and bytes never exceed their limits.
@@ -54,7 +56,8 @@ pub struct Branch {
 #[derive(Debug, Default)]
 pub struct Payloads {
     valid: B256Map<Candidate>,
-    /// The key count and the bytes of each valid payload, by height, so that the lowest is evicted first.
+    /// The key count and the bytes of each valid payload, by height, so that the lowest is evicted
+    /// first.
     by_number: BTreeMap<(u64, B256), (usize, usize)>,
     /// Total number of changed keys in all valid payloads.
     keys: usize,
@@ -70,7 +73,8 @@ pub struct Payloads {
 pub enum HeadPlan {
     /// No known payloads connect the chain to that head.
     Unknown,
-    /// The requested head does not descend from the finalized block: the head stays, and no block is built.
+    /// The requested head does not descend from the finalized block: the head stays, and no block
+    /// is built.
     Behind,
     /// The reorganisation is deeper than the limit.
     TooDeep {
@@ -159,7 +163,8 @@ impl Payloads {
         self.invalid.get(hash)
     }
 
-    /// The path to `tip`; `None` where there is none. `committed` gives the height of a block of the chain.
+    /// The path to `tip`; `None` where there is none. `committed` gives the height of a block of
+    /// the chain.
     pub fn branch<E>(
         &self,
         tip: B256,

@@ -1,7 +1,8 @@
 //! Plans a leader's next block, and turns the executed block into a log entry.
 //!
-//! The caller creates a [`BlockPlan`], executes its candidates, completes the diff, computes the state root and seals the block.
-//! It repeats this with a smaller [`Cut`] while [`BlockLimits::next_cut`] returns one.
+//! The caller creates a [`BlockPlan`], executes its candidates, completes the diff, computes the
+//! state root and seals the block. It repeats this with a smaller [`Cut`] while
+//! [`BlockLimits::next_cut`] returns one.
 
 mod batch;
 
@@ -46,16 +47,19 @@ pub struct BuildOrder {
     pub unapplied: Vec<Arc<UnappliedBlock>>,
     /// The nonces that those blocks use.
     pub in_flight: Arc<PendingNonces>,
-    /// The execution time after which no further candidate starts. `None` fills the block regardless of time.
+    /// The execution time after which no further candidate starts. `None` fills the block
+    /// regardless of time.
     pub time_max: Option<Duration>,
     /// The log index of the last test method that the leader had seen.
     pub command_index: u64,
-    /// The transactions of an instant block, which are not in the pool. See [`BlockPlan::select_batch`].
+    /// The transactions of an instant block, which are not in the pool. See
+    /// [`BlockPlan::select_batch`].
     pub batch: Option<Vec<Transaction>>,
 }
 
 impl BuildOrder {
-    /// Returns whether a test method has changed the chain since the order was made. The build is then expected to fail.
+    /// Returns whether a test method has changed the chain since the order was made. The build is
+    /// then expected to fail.
     pub fn is_superseded(&self, tip: &Tip) -> bool {
         // Restoring a saved state moves the head before its last step records the command's index.
         tip.command_index != self.command_index
@@ -68,7 +72,8 @@ impl BuildOrder {
 pub enum Cut {
     /// At most this number of transactions.
     First(usize),
-    /// No transactions. The block drops the given one, which exceeds the limits even when it is alone in a block.
+    /// No transactions. The block drops the given one, which exceeds the limits even when it is
+    /// alone in a block.
     Without(AdmissionId),
 }
 
@@ -170,12 +175,14 @@ impl<'a> BlockPlan<'a> {
         &self.ids
     }
 
-    /// Returns whether test methods have overridden anything but the timestamp. Other members cannot execute such a block.
+    /// Returns whether test methods have overridden anything but the timestamp. Other members
+    /// cannot execute such a block.
     pub fn has_overrides(&self) -> bool {
         self.overrides.edits.is_some() || !self.overrides.controls.is_plain()
     }
 
-    /// Removes candidates before execution. With a `reason` the block drops them; otherwise they stay in the pool.
+    /// Removes candidates before execution. With a `reason` the block drops them; otherwise they
+    /// stay in the pool.
     pub fn exclude(
         &mut self,
         is_excluded: impl Fn(&Transaction) -> bool,
@@ -187,7 +194,8 @@ impl<'a> BlockPlan<'a> {
         self.dropped.extend(excluded.into_iter().filter_map(|(id, tx)| Some((id, tx, reason?))));
     }
 
-    /// Returns the block's whole diff as the chain stores it: the edits of test methods, then the `executed` changes on `state`.
+    /// Returns the block's whole diff as the chain stores it: the edits of test methods, then the
+    /// `executed` changes on `state`.
     pub fn complete_diff(
         &self,
         chain: &impl ChainView,
@@ -204,7 +212,8 @@ impl<'a> BlockPlan<'a> {
         stored_changes(chain, diff, state)
     }
 
-    /// Encodes the log entry of an executed block. Its diff must be complete, and `state_root` the root after it.
+    /// Encodes the log entry of an executed block. Its diff must be complete, and `state_root` the
+    /// root after it.
     pub fn seal(self, built: BuiltBlock, state_root: B256) -> Proposal {
         let BuiltBlock { mut header, included, transactions, receipts, access_list, .. } = built;
         header.state_root = state_root;
@@ -239,8 +248,9 @@ impl<'a> BlockPlan<'a> {
         Proposal { block, entry: content.encode_entry(), content, is_empty }
     }
 
-    /// Returns whether an empty block brings a waiting transaction closer to inclusion. Fees and the gas limit change only with
-    /// blocks, so a chain without empty blocks would keep such a transaction waiting forever.
+    /// Returns whether an empty block brings a waiting transaction closer to inclusion. Fees and
+    /// the gas limit change only with blocks, so a chain without empty blocks would keep such a
+    /// transaction waiting forever.
     fn helps_waiting(&self, header: &Header) -> bool {
         let spec = self.settings.spec();
         if !spec.rules().mines_for_waiting {
@@ -269,7 +279,8 @@ struct Overrides {
 }
 
 impl Overrides {
-    /// Returns the overrides that remain after `unapplied_count` blocks on top of the head have consumed theirs.
+    /// Returns the overrides that remain after `unapplied_count` blocks on top of the head have
+    /// consumed theirs.
     fn new(chain: &impl ChainView, head: u64, unapplied_count: usize) -> Self {
         let development = chain.development();
         let after = |controls: Controls, _| controls.after_block();
@@ -326,7 +337,8 @@ impl Default for BlockLimits {
 }
 
 impl BlockLimits {
-    /// Returns the cut with which a block that exceeds the limits is built again, or `None` if the block may be proposed.
+    /// Returns the cut with which a block that exceeds the limits is built again, or `None` if the
+    /// block may be proposed.
     pub fn next_cut(&self, chain: &impl ChainView, proposal: &Proposal) -> Option<Cut> {
         let BlockEntry { receipts, transactions, .. } = &*proposal.content;
         let logs = receipts.iter().flat_map(|receipt| &receipt.logs);
@@ -343,8 +355,9 @@ impl BlockLimits {
         }
     }
 
-    /// Returns whether the log entry of the next block is short enough. Edits by test methods cannot be cut from a block, so
-    /// large ones still leave room for transactions, which would otherwise be dropped as too large for any block.
+    /// Returns whether the log entry of the next block is short enough. Edits by test methods
+    /// cannot be cut from a block, so large ones still leave room for transactions, which would
+    /// otherwise be dropped as too large for any block.
     fn fits_entry(&self, chain: &impl ChainView, bytes: usize) -> bool {
         bytes <= self.entry_bytes_max
             || chain.development().edits_on(chain.head().number).is_some_and(|edits| {

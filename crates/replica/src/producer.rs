@@ -1,7 +1,8 @@
 //! Decides what a member proposes while it leads.
 //!
-//! [`Producer`] connects the protocol's [`Leader`] to the chain. It derives the leader's events from the chain and the pool, keeps
-//! the blocks and submissions in flight, and turns the leader's commands into log entries, build orders and responses.
+//! [`Producer`] connects the protocol's [`Leader`] to the chain. It derives the leader's events
+//! from the chain and the pool, keeps the blocks and submissions in flight, and turns the leader's
+//! commands into log entries, build orders and responses.
 
 mod instant;
 
@@ -21,7 +22,8 @@ use blockraft_scheduler::Distribution;
 use blockraft_txpool::{AdmissionTimes, PendingNonces, PoolError, PrecheckedBatch, Refusal};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// The leader's response to a batch: a verdict on each transaction, or the reason why the batch was not admitted.
+/// The leader's response to a batch: a verdict on each transaction, or the reason why the batch was
+/// not admitted.
 pub type Verdicts = Result<Vec<Result<(), PoolError>>, Refusal>;
 
 /// Identifies a proposed entry whose outcome the producer needs.
@@ -97,7 +99,8 @@ pub enum Input<C> {
 /// An output of the [`Producer`]. The caller carries actions out in order.
 #[derive(Debug)]
 pub enum Action<C> {
-    /// Wait until all committed entries are applied, and report [`Input::CaughtUp`] or [`Input::BarrierFailed`].
+    /// Wait until all committed entries are applied, and report [`Input::CaughtUp`] or
+    /// [`Input::BarrierFailed`].
     Barrier {
         /// The term that begins.
         term: u64,
@@ -128,7 +131,8 @@ pub enum Action<C> {
     },
 }
 
-/// The verdicts on a batch before they are merged. Merging searches the chain for each refused transaction, so it may be slow.
+/// The verdicts on a batch before they are merged. Merging searches the chain for each refused
+/// transaction, so it may be slow.
 #[derive(Debug)]
 pub struct PendingVerdicts {
     batch: PrecheckedBatch,
@@ -142,8 +146,8 @@ impl PendingVerdicts {
         self.batch.refused_count() + self.proposed.iter().filter(|v| v.is_err()).count()
     }
 
-    /// Returns whether a majority must confirm the leader before the verdicts are sent. A refusal writes no log entry, and a paused
-    /// or partitioned leader may have a stale log.
+    /// Returns whether a majority must confirm the leader before the verdicts are sent. A refusal
+    /// writes no log entry, and a paused or partitioned leader may have a stale log.
     pub fn needs_confirmation(&self, chain: &impl ChainView) -> bool {
         self.refused_count() > 0 && chain.mutant() != Some(Mutant::RefusalUnconfirmed)
     }
@@ -170,8 +174,8 @@ pub struct Producer<C> {
     /// The term in which this member leads, according to Raft.
     term: Option<u64>,
     seen: SeenChain,
-    /// The time of the last fork that was activated since the start. Admission and gas estimates follow the head's rules, so an
-    /// idle chain gets one block of that fork.
+    /// The time of the last fork that was activated since the start. Admission and gas estimates
+    /// follow the head's rules, so an idle chain gets one block of that fork.
     fork_time: Option<u64>,
     /// The block that was built last, until it is proposed or discarded.
     built: Option<(BuildId, Proposal)>,
@@ -204,7 +208,8 @@ struct Context<'a, V, C> {
 }
 
 impl<C> Producer<C> {
-    /// Creates the producer of a member that starts at `now`. Unless `builds_blocks` is set, it only admits transactions.
+    /// Creates the producer of a member that starts at `now`. Unless `builds_blocks` is set, it
+    /// only admits transactions.
     pub fn new(
         chain: &impl ChainView,
         now: ClockReading,
@@ -235,13 +240,15 @@ impl<C> Producer<C> {
         }
     }
 
-    /// Sets whether this member is configured to follow another chain. It then builds no block before a take-over.
+    /// Sets whether this member is configured to follow another chain. It then builds no block
+    /// before a take-over.
     pub fn with_upstream(self, has_upstream: bool) -> Self {
         Self { has_upstream, ..self }
     }
 
-    /// Sets how this member shares the execution of blocks. The owners of partitions take transactions from their own pools, so
-    /// with [`Distribution::Always`] every batch is admitted before its block is built.
+    /// Sets how this member shares the execution of blocks. The owners of partitions take
+    /// transactions from their own pools, so with [`Distribution::Always`] every batch is admitted
+    /// before its block is built.
     pub fn with_distribution(self, distribution: Distribution) -> Self {
         Self { builds_from_batches: distribution != Distribution::Always, ..self }
     }
@@ -256,7 +263,8 @@ impl<C> Producer<C> {
         self.proposed.len()
     }
 
-    /// Removes the batches of expired gateways that have not been proposed yet, and returns those gateways.
+    /// Removes the batches of expired gateways that have not been proposed yet, and returns those
+    /// gateways.
     pub fn withdraw(&mut self, is_expired: impl Fn(&C) -> bool) -> Vec<C> {
         let withdrawn = self.waiting.extract_if(.., |ticket, (client, _)| {
             is_expired(client) && self.leader.withdraw(*ticket)
@@ -406,8 +414,9 @@ impl<C> Producer<C> {
         }
     }
 
-    /// Returns the time of the last fork that the wall clock has reached since the start. On a development chain, the chain's own
-    /// clock must have reached it too, and blocks must be produced automatically.
+    /// Returns the time of the last fork that the wall clock has reached since the start. On a
+    /// development chain, the chain's own clock must have reached it too, and blocks must be
+    /// produced automatically.
     fn activated_fork(&self, chain: &impl ChainView, now_ms: u64) -> Option<u64> {
         let chain_time = chain.development().controls.timestamp(now_ms, &chain.head(), 0);
         let elapsed = self.started_ms / 1000..=chain_time.min(now_ms / 1000);
@@ -417,8 +426,8 @@ impl<C> Producer<C> {
         forks.map(|(_, at)| at).max().filter(is_automatic)
     }
 
-    /// Reports a new command of a test method before the result of a build or a proposal. A block that the command has made stale
-    /// must be neither proposed nor counted as a failure.
+    /// Reports a new command of a test method before the result of a build or a proposal. A block
+    /// that the command has made stale must be neither proposed nor counted as a failure.
     fn follow_commands<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
         if Tip::of(cx.chain).command_index != self.seen.command_index
             && cx.chain.mutant() != Some(Mutant::RevertsIgnored)
@@ -427,7 +436,8 @@ impl<C> Producer<C> {
         }
     }
 
-    /// Reports changes of the block intervals, the number of requested blocks and the head to the leader.
+    /// Reports changes of the block intervals, the number of requested blocks and the head to the
+    /// leader.
     fn follow_chain<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
         let tip = Tip::of(cx.chain);
         let mut timing = NextBlockContext::of(cx.chain, &self.local).timing();
@@ -458,7 +468,8 @@ impl<C> Producer<C> {
         }
     }
 
-    /// Returns whether the pool may hold a transaction for the next block, or one that empty blocks would make includable.
+    /// Returns whether the pool may hold a transaction for the next block, or one that empty blocks
+    /// would make includable.
     fn has_executable(&self, chain: &impl ChainView) -> bool {
         let base_fee = match self.proposed.last() {
             Some((_, block)) => next_base_fee(chain, &block.header),
@@ -510,7 +521,8 @@ impl<C> Producer<C> {
                 }
                 Command::Wake { at } => cx.actions.push(Action::Wake(at)),
                 Command::MakeRoom { is_idle } => {
-                    // A block in flight may refer to any retired transaction, so none is discarded unless the leader is idle.
+                    // A block in flight may refer to any retired transaction, so none is discarded
+                    // unless the leader is idle.
                     let pool_index = if is_idle { applied_index(cx.chain) } else { 0 };
                     cx.actions.push(propose_untracked(LogEntry::MakeRoom { pool_index }));
                 }
@@ -537,7 +549,8 @@ impl<C> Producer<C> {
 
     fn order(&self, now: ClockReading, build: BuildId, parent: Head, timestamp: u64) -> BuildOrder {
         assert_eq!(self.leading_term(), Some(build.term), "no block is built before the barrier");
-        // A block that a client requested has no time limit, because it must include every transaction that fits.
+        // A block that a client requested has no time limit, because it must include every
+        // transaction that fits.
         let timed = self.seen.timing.filter(|p| !p.on_demand && self.seen.requested_blocks == 0);
         let run_ms =
             timed.map(|timing| timing.block_time_ms.clamp(BLOCK_RUN_MS_MIN, BLOCK_RUN_MS_MAX));

@@ -27,8 +27,8 @@ impl Restore {
         &self.block.diff
     }
 
-    /// Returns the step that appends the block, given the root after [`Self::diff`]. The block keeps its saved hash if its parent
-    /// and its changes are those of the saved chain.
+    /// Returns the step that appends the block, given the root after [`Self::diff`]. The block
+    /// keeps its saved hash if its parent and its changes are those of the saved chain.
     pub fn with_root(self, root: B256) -> Append {
         let Self { position, mut block } = self;
         block.header.state_root = root;
@@ -37,8 +37,8 @@ impl Restore {
     }
 }
 
-/// Returns the step for the first of `blocks` that is above the head. After the last block, or at an invalid one, returns the
-/// entry's last step.
+/// Returns the step for the first of `blocks` that is above the head. After the last block, or at
+/// an invalid one, returns the entry's last step.
 pub(crate) fn next_step(
     chain: &impl ChainView,
     position: LogPosition,
@@ -72,7 +72,8 @@ pub(crate) fn next_step(
     Ok(Step::Restore(Box::new(Restore { position, block })))
 }
 
-/// Validates the fields that storage and RPC responses rely on, and returns the block without its changes.
+/// Validates the fields that storage and RPC responses rely on, and returns the block without its
+/// changes.
 fn decode(block: &RestoredBlock, parent: &Header) -> Result<PayloadEntry, &'static str> {
     let header = block.header.clone();
     if header.number != parent.number + 1 {

@@ -1,7 +1,8 @@
 //! The atomic steps of the state machine.
 //!
-//! A step that changes the pool has an `apply` method. The caller holds the pool's write lock from that call until it has stored the
-//! result, so a transaction is always in the pool or in the chain. These methods never call [`ChainView::pool`].
+//! A step that changes the pool has an `apply` method. The caller holds the pool's write lock from
+//! that call until it has stored the result, so a transaction is always in the pool or in the
+//! chain. These methods never call [`ChainView::pool`].
 
 use crate::{
     BlockFault, ChainEvent, ChainView, EntryResult, Mutant, Rejection, ReplicaError, Restore,
@@ -210,10 +211,12 @@ impl Append {
         }
     }
 
-    /// Returns the step that replaces this one if the changes produce `root` instead of the header's root. The caller must have
-    /// verified the parent's root, so that every member with a correct state rejects the block.
+    /// Returns the step that replaces this one if the changes produce `root` instead of the
+    /// header's root. The caller must have verified the parent's root, so that every member with a
+    /// correct state rejects the block.
     ///
-    /// Returns `None` for a block from outside the cluster. Its root was verified before it was proposed, so this member is wrong.
+    /// Returns `None` for a block from outside the cluster. Its root was verified before it was
+    /// proposed, so this member is wrong.
     ///
     /// The step records the rejection in the leaderships, which tells this member's state from that
     /// of a leader that has applied the block.
@@ -284,7 +287,8 @@ impl Append {
 
 fn own_block(entry: BlockEntry, hash: B256, transactions: Vec<Transaction>) -> CommittedBlock {
     let BlockEntry { header, receipts, diff, access_list, .. } = entry;
-    // A cluster's own blocks have no withdrawals, but they have an empty list if the fork requires one.
+    // A cluster's own blocks have no withdrawals, but they have an empty list if the fork requires
+    // one.
     let withdrawals = header.withdrawals_root.map(|_| Withdrawals::default());
     let header = Sealed::new_unchecked(header, hash);
     let block = SealedBlock { header, transactions, receipts, ommers: Vec::new(), withdrawals };
@@ -308,8 +312,8 @@ pub struct Unwind {
     position: LogPosition,
     /// The blocks above the target, oldest first.
     removed: Vec<Arc<SealedBlock>>,
-    /// The development state and the pool that a test method restores. Without them, the transactions of the removed blocks
-    /// return to the pool.
+    /// The development state and the pool that a test method restores. Without them, the
+    /// transactions of the removed blocks return to the pool.
     pub(crate) restored: Option<(Development, Vec<Transaction>)>,
     /// The entry's result, if this is its last step.
     pub(crate) result: Option<EntryResult>,
@@ -381,7 +385,8 @@ pub(crate) fn command_result(position: LogPosition, outcome: DevelopmentOutcome)
     EntryResult::Development(DevelopmentReply { index: position.index, outcome })
 }
 
-/// Returns the position to store with a step. `completed` is the entry's position if the step is its last.
+/// Returns the position to store with a step. `completed` is the entry's position if the step is
+/// its last.
 fn position_after(
     chain: &impl ChainView,
     pool: &Pool,

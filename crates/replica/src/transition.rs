@@ -12,12 +12,14 @@ use std::{collections::VecDeque, sync::Arc};
 
 /// The steps of one entry that remain to be carried out.
 ///
-/// The caller takes a step with [`Self::next_step`], stores its result, and repeats until a step returns the entry's result.
+/// The caller takes a step with [`Self::next_step`], stores its result, and repeats until a step
+/// returns the entry's result.
 #[derive(Debug)]
 pub struct Transition {
     position: LogPosition,
     steps: VecDeque<Step>,
-    /// Blocks of a saved state. Each becomes a step only when its parent is the head, because its changes depend on that state.
+    /// Blocks of a saved state. Each becomes a step only when its parent is the head, because its
+    /// changes depend on that state.
     restored: VecDeque<RestoredBlock>,
     finality: Option<Finality>,
 }
@@ -26,7 +28,8 @@ impl Transition {
     /// Returns the transition of an entry that failed to decode.
     ///
     /// # Errors
-    /// [`ReplicaError::Entry`] if a newer release may be able to decode the entry. Skipping it would make members diverge.
+    /// [`ReplicaError::Entry`] if a newer release may be able to decode the entry. Skipping it
+    /// would make members diverge.
     pub fn undecodable(position: LogPosition, error: EntryError) -> Result<Self, ReplicaError> {
         match error {
             EntryError::Empty | EntryError::Malformed(_) | EntryError::Rlp(_) => {
@@ -109,7 +112,8 @@ impl Transition {
         Self::of(position, [Step::BaseValues(values), Update::accepted(position).into()])
     }
 
-    /// Returns whether the entry replaces blocks or appends several. Clients must not read the chain between its steps.
+    /// Returns whether the entry replaces blocks or appends several. Clients must not read the
+    /// chain between its steps.
     pub fn is_reorganization(&self) -> bool {
         let appends = self.steps.iter().filter(|step| matches!(step, Step::Append(_))).count();
         appends > 1 || self.removes_blocks()
@@ -120,7 +124,8 @@ impl Transition {
         self.steps.iter().any(|step| matches!(step, Step::Unwind(_) | Step::Restart(_)))
     }
 
-    /// Returns the safe and finalized blocks that the entry sets. Clients are told of them after the last step.
+    /// Returns the safe and finalized blocks that the entry sets. Clients are told of them after
+    /// the last step.
     pub fn finality(&self) -> Option<Finality> {
         self.finality
     }

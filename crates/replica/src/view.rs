@@ -57,14 +57,15 @@ pub trait ChainView {
     /// Returns whether a block of the chain contains the transaction.
     fn is_included(&self, hash: &B256) -> bool;
 
-    /// Returns the state after a block, with `edits` on top. It reports the storage of every account, whatever the chain's rules.
+    /// Returns the state after a block, with `edits` on top. It reports the storage of every
+    /// account, whatever the chain's rules.
     ///
     /// # Errors
     /// [`StateError::Pruned`] if this member no longer has that state.
     fn state(&self, number: u64, edits: Option<Arc<DiffIndex>>) -> Result<Self::State, StateError>;
 
-    /// Locks the pool for reading. Steps are stored under the write lock, so while the guard exists, the pool, the head, the
-    /// settings and the development state belong to one log index.
+    /// Locks the pool for reading. Steps are stored under the write lock, so while the guard
+    /// exists, the pool, the head, the settings and the development state belong to one log index.
     fn pool(&self) -> impl Deref<Target = Pool>;
 
     /// Like [`Self::pool`]. A node adds the lifetime of the guard to the time of the stage.
@@ -72,7 +73,8 @@ pub trait ChainView {
         self.pool()
     }
 
-    /// Returns the threads that apply an entry with this number of transactions to the pool, or `None` for the calling thread.
+    /// Returns the threads that apply an entry with this number of transactions to the pool, or
+    /// `None` for the calling thread.
     fn pool_workers(&self, _tx_count: usize) -> Option<&dyn PoolWorkers> {
         None
     }
@@ -80,7 +82,8 @@ pub trait ChainView {
     /// Returns whether the state continues that of another chain.
     fn is_fork(&self) -> bool;
 
-    /// Returns the bug that a simulator has planted. A node has none, so the compiler removes the branches that test for one.
+    /// Returns the bug that a simulator has planted. A node has none, so the compiler removes the
+    /// branches that test for one.
     fn mutant(&self) -> Option<Mutant> {
         None
     }
@@ -97,7 +100,8 @@ pub(crate) fn head_state<C: ChainView>(chain: &C) -> Result<C::State, StateError
     chain.state(number, chain.development().edits_on(number).map(|edits| edits.index.clone()))
 }
 
-/// Converts a block's changes to the form that the chain stores. A fork marks the keys that hide a value of its base.
+/// Converts a block's changes to the form that the chain stores. A fork marks the keys that hide a
+/// value of its base.
 pub(crate) fn stored_changes(
     chain: &impl ChainView,
     diff: StateDiff,
@@ -106,7 +110,8 @@ pub(crate) fn stored_changes(
     if chain.is_fork() { localize(diff, before) } else { Ok(diff) }
 }
 
-/// Calls `run` with the infallible account reader that the pool requires. Fails afterwards if any read has failed.
+/// Calls `run` with the infallible account reader that the pool requires. Fails afterwards if any
+/// read has failed.
 pub(crate) fn with_accounts<T>(
     state: &impl StateReader,
     run: impl FnOnce(&mut dyn FnMut(Address) -> Account) -> T,

@@ -34,13 +34,15 @@ pub struct RpcConfig {
     pub namespaces: Vec<String>,
     /// The maximum number of open connections.
     pub connection_count_max: usize,
-    /// The runtime of reads and of all connections but the first few, if the caller's runtime has only one thread.
+    /// The runtime of reads and of all connections but the first few, if the caller's runtime has
+    /// only one thread.
     pub runtime: Option<Handle>,
     /// Time limits for clients.
     pub timeouts: Timeouts,
     /// The result of `web3_clientVersion`.
     pub client_version: String,
-    /// The first eight digits of the commit that the program was built from; empty if they are not known.
+    /// The first eight digits of the commit that the program was built from; empty if they are not
+    /// known.
     pub commit: String,
     /// Threads that reads may occupy at once.
     pub read_worker_count: usize,
@@ -50,25 +52,29 @@ pub struct RpcConfig {
     pub metrics: Option<Arc<MetricsSource>>,
     /// Whether to serve the live page of the cluster at `/`, with its events.
     pub ui: bool,
-    /// The safe and finalized blocks that a consensus client last named; `None` where every committed block is.
+    /// The safe and finalized blocks that a consensus client last named; `None` where every
+    /// committed block is.
     pub finality: Option<watch::Receiver<Finality>>,
-    /// Keys that the node signs with for its clients: those of a development chain's accounts. Without keys there are
-    /// no signing methods.
+    /// Keys that the node signs with for its clients: those of a development chain's accounts.
+    /// Without keys there are no signing methods.
     pub signers: Vec<PrivateKeySigner>,
-    /// Whether to serve `testing_buildBlockV1` on a chain that is not for development, as `dev` does for a consensus client.
+    /// Whether to serve `testing_buildBlockV1` on a chain that is not for development, as `dev`
+    /// does for a consensus client.
     pub builds_test_blocks: bool,
     /// If set, the key that test methods and signing methods require.
     pub test_key: Option<crate::TestKey>,
     /// The `perm_` methods; `None` serves none.
     pub admin: Option<AdminConfig>,
-    /// A program that runs [`host_scripts`](crate::host_scripts) when its first argument is `host-scripts`. JavaScript tracers
-    /// are not available without it.
+    /// A program that runs [`host_scripts`](crate::host_scripts) when its first argument is
+    /// `host-scripts`. JavaScript tracers are not available without it.
     pub script_host: Option<PathBuf>,
     /// The time limit of a `debug_trace*` request. The default depends on the kind of chain.
     pub trace_timeout: Option<Duration>,
-    /// Receives a line for each transaction and block, see [`RunningRpc::tell_activity`](crate::RunningRpc::tell_activity).
+    /// Receives a line for each transaction and block, see
+    /// [`RunningRpc::tell_activity`](crate::RunningRpc::tell_activity).
     pub activity: Option<mpsc::Sender<ActivityLine>>,
-    /// Clients of the public port wait until [`RunningRpc::admit_clients`](crate::RunningRpc::admit_clients).
+    /// Clients of the public port wait until
+    /// [`RunningRpc::admit_clients`](crate::RunningRpc::admit_clients).
     pub holds_clients: bool,
     /// The Engine API on a port of its own; `None` serves none.
     pub engine: Option<EngineConfig>,
@@ -167,7 +173,8 @@ pub struct EngineConfig {
     pub clock: Arc<UnixClock>,
     /// Receives the calls in their order of arrival.
     pub calls: mpsc::Sender<EngineCall>,
-    /// The commit that the node was built from, as `engine_getClientVersionV1` names it: `0x` and eight digits.
+    /// The commit that the node was built from, as `engine_getClientVersionV1` names it: `0x` and
+    /// eight digits.
     pub commit: String,
 }
 

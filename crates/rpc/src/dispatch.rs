@@ -46,7 +46,8 @@ use std::{sync::Arc, time::Duration};
 /// A call, a notification, or an invalid request.
 type Entry<'a> = Result<BatchEntry<'a>, BatchEntryErr<'a>>;
 
-/// A layer below [`Batches`]. Its `batch` gets calls that may run together, and returns one response for each, in order.
+/// A layer below [`Batches`]. Its `batch` gets calls that may run together, and returns one
+/// response for each, in order.
 trait Service:
     RpcServiceT<
         MethodResponse = MethodResponse,
@@ -79,7 +80,8 @@ impl Dispatcher {
 
     /// Returns the response to a call or batch; `None` if there are only notifications.
     ///
-    /// `connection` is charged for the memory of a batch. `message` is the WebSocket message that brought the request.
+    /// `connection` is charged for the memory of a batch. `message` is the WebSocket message that
+    /// brought the request.
     pub(crate) async fn respond(
         &self,
         text: &[u8],

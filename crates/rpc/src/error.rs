@@ -75,7 +75,8 @@ pub(crate) const SYNC_TIMEOUT: i32 = 4;
 /// EIP-7966: the transaction cannot be included now; `data` is the hash.
 pub(crate) const SYNC_NOT_READY: i32 = 5;
 
-/// A method's error: its cause, and geth's code, text and data for it. `methods/anvil/errors.rs` renders the cause as anvil does.
+/// A method's error: its cause, and geth's code, text and data for it. `methods/anvil/errors.rs`
+/// renders the cause as anvil does.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct RpcError {
@@ -190,7 +191,8 @@ impl RpcError {
         &self.kind
     }
 
-    /// Returns geth's response. Its extensions carry the kind, so that an outer layer can render it differently.
+    /// Returns geth's response. Its extensions carry the kind, so that an outer layer can render it
+    /// differently.
     pub(crate) fn into_response(self, id: Id<'_>) -> MethodResponse {
         let mut response = MethodResponse::error(id, self.object);
         response.extensions_mut().insert(self.kind);

@@ -70,7 +70,8 @@ pub fn declared_methods() -> impl Iterator<Item = DeclaredMethod> {
 pub(crate) fn register(api: Arc<Api>, filters: &Arc<ClusterFilters>, config: &RpcConfig) -> Module {
     let has_test_methods = api.has_test_methods();
     let has_keys = !api.wallet.addresses().is_empty() || has_test_methods;
-    // A development chain that is read-only or follows a consensus client has no other test methods.
+    // A development chain that is read-only or follows a consensus client has no other test
+    // methods.
     let builds_test_blocks =
         config.builds_test_blocks || has_test_methods || api.store.settings().is_development();
     let mut module = Module::default();

@@ -90,8 +90,8 @@ pub enum RpcServerError {
 pub struct RpcServer;
 
 impl RpcServer {
-    /// Listens and serves until the returned handle is stopped or dropped. Each connection is a task on the caller's
-    /// runtime, or on [`RpcConfig::runtime`].
+    /// Listens and serves until the returned handle is stopped or dropped. Each connection is a
+    /// task on the caller's runtime, or on [`RpcConfig::runtime`].
     pub async fn start(
         config: RpcConfig,
         context: RpcContext,
@@ -326,22 +326,25 @@ impl RunningRpc {
         self.engine.as_ref().map(|engine| &engine.method_names)
     }
 
-    /// Reports on `/readyz` that the node is stopping, and returns once load balancers have had time to notice. Requests are served
-    /// until then. WebSockets are then closed with code 1012, which makes clients reconnect to another node.
+    /// Reports on `/readyz` that the node is stopping, and returns once load balancers have had
+    /// time to notice. Requests are served until then. WebSockets are then closed with code 1012,
+    /// which makes clients reconnect to another node.
     pub async fn drain(&self, drain: Drain) {
         tokio::time::sleep(self.probes.begin_drain(drain, Instant::now())).await;
         self.public.stop.sockets.cancel();
     }
 
-    /// Closes the Engine API port and drops its connections without responding to running calls. A consensus client fails over to
-    /// another node when its connection breaks, but not when it receives an error.
+    /// Closes the Engine API port and drops its connections without responding to running calls. A
+    /// consensus client fails over to another node when its connection breaks, but not when it
+    /// receives an error.
     pub fn stop_engine(&self) {
         if let Some(engine) = &self.engine {
             engine.stop.connections.cancel();
         }
     }
 
-    /// Completes when a port stops accepting requests. Before shutdown, this means that one of its tasks has failed.
+    /// Completes when a port stops accepting requests. Before shutdown, this means that one of its
+    /// tasks has failed.
     pub async fn closed(&self) {
         let engine = self.engine.as_ref().unwrap_or(&self.public);
         tokio::select! {
@@ -356,7 +359,8 @@ impl RunningRpc {
         self.public.stop.requests.cancel();
     }
 
-    /// Resolves when the last connection is closed. A caller in a hurry puts a time limit around it.
+    /// Resolves when the last connection is closed. A caller in a hurry puts a time limit around
+    /// it.
     pub async fn stopped(self) {
         self.public.tasks.wait().await;
         if let Some(engine) = &self.engine {

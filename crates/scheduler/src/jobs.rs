@@ -1,8 +1,8 @@
 //! Jobs: the execution of one block, split into shares that several members run.
 //!
-//! A [`JobTracker`] sends shares to members as fenced units of work, keeps the answers that fit, repeats a late unit once
-//! at another member, and closes the job in time. Shares without an answer are left to this node.
-//! `execution.rs` plans the shares of a block.
+//! A [`JobTracker`] sends shares to members as fenced units of work, keeps the answers that fit,
+//! repeats a late unit once at another member, and closes the job in time. Shares without an answer
+//! are left to this node. `execution.rs` plans the shares of a block.
 //!
 //! # How a shell drives it
 //!
@@ -17,11 +17,13 @@
 //! | `Close` | finishes the block with the results that it has | |
 //! | `Alarm` | tells the operator that two members disagree about one unit | |
 //!
-//! **Invariants**: an answer counts only while its job is open, if it comes from the member that the unit was sent to and
-//! repeats the unit's whole id. A share has at most one result; if two answers differ meanwhile, neither is used. A change of
-//! leadership cancels all units. A job closes at most two times [`HEDGE_US_MAX`](limits::HEDGE_US_MAX) +
-//! [`UNIT_RUN_US_MAX`](limits::UNIT_RUN_US_MAX) + [`UNIT_PARENT_WAIT_MS`](limits::UNIT_PARENT_WAIT_MS) after this node has
-//! finished its own shares, provided that the timer fires on time.
+//! **Invariants**: an answer counts only while its job is open, if it comes from the member that
+//! the unit was sent to and repeats the unit's whole id. A share has at most one result; if two
+//! answers differ meanwhile, neither is used. A change of leadership cancels all units. A job
+//! closes at most two times [`HEDGE_US_MAX`](limits::HEDGE_US_MAX) +
+//! [`UNIT_RUN_US_MAX`](limits::UNIT_RUN_US_MAX) +
+//! [`UNIT_PARENT_WAIT_MS`](limits::UNIT_PARENT_WAIT_MS) after this node has finished its own
+//! shares, provided that the timer fires on time.
 
 mod assignment;
 pub(crate) mod execution;
@@ -68,7 +70,8 @@ impl Micros {
 pub struct JobId(pub u64);
 
 impl JobId {
-    /// Set in the numbers of probes. Earlier releases repeat a job's number without interpreting it.
+    /// Set in the numbers of probes. Earlier releases repeat a job's number without interpreting
+    /// it.
     const PROBE_BIT: u64 = 1 << 63;
 
     /// Set in the numbers of jobs that ask for current outcomes, which leaders of 0.3 never do. The
@@ -90,8 +93,8 @@ impl JobId {
 /// Counters since the start, by name, for metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JobCounters {
-    /// Units by event: `sent`, `answered`, `late`, `hedged`, `refused`, `lost`, `stray`, `given_up`, `alarm`, `probed`,
-    /// `probe_answered`.
+    /// Units by event: `sent`, `answered`, `late`, `hedged`, `refused`, `lost`, `stray`,
+    /// `given_up`, `alarm`, `probed`, `probe_answered`.
     pub units: BTreeMap<&'static str, u64>,
     /// Refusals by reason.
     pub refusals: BTreeMap<&'static str, u64>,
@@ -323,7 +326,8 @@ impl JobTracker {
         &self.counters
     }
 
-    /// Contradictions between members, the latest last; at most [`limits::UNIT_EVIDENCE_COUNT_MAX`].
+    /// Contradictions between members, the latest last; at most
+    /// [`limits::UNIT_EVIDENCE_COUNT_MAX`].
     pub fn evidence(&self) -> impl Iterator<Item = &Evidence> {
         self.evidence.iter()
     }
@@ -360,7 +364,8 @@ impl JobTracker {
         self.workers.retain(&self.members);
     }
 
-    /// Starts the deadlines of units that waited for this block: the members have applied it too, or will at once.
+    /// Starts the deadlines of units that waited for this block: the members have applied it too,
+    /// or will at once.
     fn on_block_applied(&mut self, now: Micros, height: u64, out: &mut Vec<JobCommand>) {
         self.applied = height;
         for closed in &mut self.closed {
@@ -378,8 +383,9 @@ impl JobTracker {
         self.applied.saturating_add(1) < height
     }
 
-    /// The members that may get work on a block now, this node first. `term` is absent for a payload, which any member
-    /// may share out. While the parent is not applied, the other members cannot begin: that adds to their overhead.
+    /// The members that may get work on a block now, this node first. `term` is absent for a
+    /// payload, which any member may share out. While the parent is not applied, the other members
+    /// cannot begin: that adds to their overhead.
     fn available_workers(
         &mut self,
         term: Option<u64>,
@@ -397,13 +403,15 @@ impl JobTracker {
                 worker.overhead_ns += self.parent_wait_us * 1000;
             }
         }
-        // A member that is busy with another block may be free before this one is done; at least one must be free now.
+        // A member that is busy with another block may be free before this one is done; at least
+        // one must be free now.
         let is_free = |worker: &Worker| !self.workers.has_units(worker.node, None);
         if workers[1..].iter().any(is_free) { Ok(workers) } else { Err(LocalReason::Alone) }
     }
 
-    /// Opens a job. Each share comes with the member that it is meant for and its predicted cost on this node,
-    /// microseconds; at least one share, possibly empty, is for this node. The caller then calls [`Self::close_or_wake`].
+    /// Opens a job. Each share comes with the member that it is meant for and its predicted cost on
+    /// this node, microseconds; at least one share, possibly empty, is for this node. The caller
+    /// then calls [`Self::close_or_wake`].
     fn open(
         &mut self,
         now: Micros,
@@ -432,8 +440,8 @@ impl JobTracker {
         self.start_own(out);
     }
 
-    /// Sends a small share to members that have had no unit for a while, without waiting for it. The answer shows whether a
-    /// member that was stopped or slow is fast again.
+    /// Sends a small share to members that have had no unit for a while, without waiting for it.
+    /// The answer shows whether a member that was stopped or slow is fast again.
     fn probe(
         &mut self,
         now: Micros,
@@ -523,7 +531,8 @@ impl JobTracker {
         self.counters.count_unit("refused");
         self.counters.count_refusal(refused.refusal.name());
         self.on_unit_failed(now, refused.executor, &refused.echo, out);
-        // A member that is already past the unit's block or map is healthy, and keeps its partitions.
+        // A member that is already past the unit's block or map is healthy, and keeps its
+        // partitions.
         let is_ahead =
             matches!(refused.refusal, UnitRefusal::Passed { .. } | UnitRefusal::Epoch { .. });
         if is_ahead && self.workers.patience == Patience::Owners {

@@ -1,8 +1,9 @@
 //! The messages between nodes beside Raft, and their encoding.
 //!
-//! A message is `version, kind, payload`. Transactions travel as in the log ([`AdmitBatch::encode`]: sender and
-//! EIP-2718 bytes), so their senders are not recovered again. Headers are RLP, everything else is postcard. The
-//! transport adds framing, deadlines and the identity of the peer.
+//! A message is `version, kind, payload`. Transactions travel as in the log
+//! ([`AdmitBatch::encode`]: sender and EIP-2718 bytes), so their senders are not recovered again.
+//! Headers are RLP, everything else is postcard. The transport adds framing, deadlines and the
+//! identity of the peer.
 
 use crate::{
     PayloadWork, PoolWork, SubtrieWork, Unit, UnitAnswer, UnitId, UnitRefusalReply, UnitWork,
@@ -48,14 +49,16 @@ pub enum Request {
     Submit(AdmitBatch),
     /// Report identity and position.
     Status,
-    /// Put this encoded entry of a consensus client into the log. For the leader, as above. It is decoded before being proposed,
-    /// because an undecodable committed entry would stop all of them.
+    /// Put this encoded entry of a consensus client into the log. For the leader, as above. It is
+    /// decoded before being proposed, because an undecodable committed entry would stop all of
+    /// them.
     Propose(Bytes),
     /// Do a unit of work.
     Work(Unit),
     /// Recover the signers of these hashes.
     Recover(Vec<SignedHash>),
-    /// Return the read index: a member that has applied it has everything that is committed now. For the leader, as above.
+    /// Return the read index: a member that has applied it has everything that is committed now.
+    /// For the leader, as above.
     Barrier,
     /// Give the payload with this hash, which a consensus client has sent.
     FetchPayload(B256),

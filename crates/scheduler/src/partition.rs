@@ -1,8 +1,8 @@
 //! The map from accounts to the members that work on them.
 //!
-//! A partition is the first byte of `keccak256(address)`: one subtrie of the state trie. The map only decides where
-//! work is done, so it is not replicated: each leader draws one up for its term, and every unit of work names its
-//! epoch (decision 0014).
+//! A partition is the first byte of `keccak256(address)`: one subtrie of the state trie. The map
+//! only decides where work is done, so it is not replicated: each leader draws one up for its term,
+//! and every unit of work names its epoch (decision 0014).
 
 use alloy_primitives::{Address, keccak256};
 use blockraft_primitives::{NodeId, node_number};
@@ -37,9 +37,10 @@ impl PartitionMap {
         Self { epoch: 1, owners: (0..PARTITION_COUNT).map(owner).collect() }
     }
 
-    /// Returns the map that follows this one when only the `ready` members can take work: the even split among all `members`, with
-    /// the range of each other member divided among the ready ones. A member that returns gets its range back. The epoch changes
-    /// only with the owners. Neither list is empty.
+    /// Returns the map that follows this one when only the `ready` members can take work: the even
+    /// split among all `members`, with the range of each other member divided among the ready ones.
+    /// A member that returns gets its range back. The epoch changes only with the owners. Neither
+    /// list is empty.
     pub fn reassign(&self, members: &[NodeId], ready: &[NodeId]) -> Self {
         let ready = sort_members(ready);
         let mut owners = Self::split_evenly(members).owners;

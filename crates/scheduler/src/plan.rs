@@ -1,11 +1,14 @@
-//! Plans a block's execution: which member or thread runs which transactions, and whether distributing them is worthwhile.
+//! Plans a block's execution: which member or thread runs which transactions, and whether
+//! distributing them is worthwhile.
 //!
-//! The planner predicts each transaction's cost and writes, groups the transactions that will probably
-//! conflict, and places each group on the owner of one of its accounts' partitions. A wrong prediction costs time, never
-//! correctness, because every outcome is validated in block order.
+//! The planner predicts each transaction's cost and writes, groups the transactions that will
+//! probably conflict, and places each group on the owner of one of its accounts' partitions. A
+//! wrong prediction costs time, never correctness, because every outcome is validated in block
+//! order.
 //!
-//! **Terms**: a call's *kind* is its callee and selector; a *worker* is a member that may get work, this node included; a group's
-//! *anchor* is the account whose partition determines the group's worker.
+//! **Terms**: a call's *kind* is its callee and selector; a *worker* is a member that may get work,
+//! this node included; a group's *anchor* is the account whose partition determines the group's
+//! worker.
 
 mod anchors;
 mod costs;
@@ -27,20 +30,25 @@ use writes::WriteModel;
 const WORK_NS_MIN: u64 = 1_000_000;
 /// Minimum CPU time of a call that is worth planning, in nanoseconds.
 const CALL_NS_MIN: u64 = 20_000;
-/// Leader's work for a transaction that another member ran: to receive, decode and validate its outcome.
+/// Leader's work for a transaction that another member ran: to receive, decode and validate its
+/// outcome.
 const REMOTE_OUTCOME_NS: u64 = 4_000;
-/// Leader's work for each transaction besides running it (admission, log, trie); other members cannot take it over.
+/// Leader's work for each transaction besides running it (admission, log, trie); other members
+/// cannot take it over.
 const LEADER_NS: u64 = 6_000;
-/// If a block must be distributed, the leader's other work counts as at most 1 / `LEADER_PART` of the block's.
+/// If a block must be distributed, the leader's other work counts as at most 1 / `LEADER_PART` of
+/// the block's.
 const LEADER_PART: u64 = 32;
 /// Minimum time saving for distributing a block or cutting a group, in percent.
 const GAIN_PERCENT_MIN: u64 = 10;
 /// Maximum critical path of a distributed block, in percent of its execution time on the leader.
 /// The rest pays for recording reads and writes, which the leader alone would not do.
 const CRITICAL_PATH_PERCENT_MAX: u64 = 80;
-/// Minimum number of transactions for each thread of a local plan. The engine starts no thread for fewer.
+/// Minimum number of transactions for each thread of a local plan. The engine starts no thread for
+/// fewer.
 const TXS_PER_THREAD_MIN: usize = 16;
-/// Local execution time that must pass for each transaction whose writes were recorded, which bounds the overhead of learning.
+/// Local execution time that must pass for each transaction whose writes were recorded, which
+/// bounds the overhead of learning.
 const RECORDING_INTERVAL_NS: u64 = 100_000;
 
 /// A member that may get work.
@@ -80,7 +88,8 @@ pub enum Distribution {
     /// If that is predicted to save time.
     #[default]
     Auto,
-    /// Whenever another member is available. Each group of pool transactions goes to the owner of its anchor's partition.
+    /// Whenever another member is available. Each group of pool transactions goes to the owner of
+    /// its anchor's partition.
     Always,
 }
 
@@ -200,7 +209,8 @@ pub struct LocalPlan {
     pub record_writes: bool,
 }
 
-/// A transaction's index in its block, and a location that it wrote: a storage slot, or `None` for the account itself.
+/// A transaction's index in its block, and a location that it wrote: a storage slot, or `None` for
+/// the account itself.
 pub type Write = (usize, Address, Option<U256>);
 
 /// The duration of an execution.
@@ -208,7 +218,8 @@ pub type Write = (usize, Address, Option<U256>);
 pub struct RunTime {
     /// Elapsed time, in nanoseconds.
     pub wall_ns: u64,
-    /// The process's CPU time relative to the elapsed time. It is below 1000 under a CPU quota or on a busy machine.
+    /// The process's CPU time relative to the elapsed time. It is below 1000 under a CPU quota or
+    /// on a busy machine.
     pub cpu_permille: u64,
 }
 
@@ -221,7 +232,8 @@ pub struct BlockFeedback {
     pub writes: Vec<Write>,
     /// The shares that this node ran, and how long each took one thread.
     pub own: Vec<(Vec<usize>, RunTime)>,
-    /// The transactions that ran in shares, and whether each outcome was kept. Empty for a local block.
+    /// The transactions that ran in shares, and whether each outcome was kept. Empty for a local
+    /// block.
     pub outcomes: Vec<(usize, bool)>,
 }
 
@@ -279,7 +291,8 @@ impl Planner {
         if is_useful { Ok(placement.plan) } else { Err(LocalReason::NoGain) }
     }
 
-    /// Plans a block that this node runs alone on `threads` threads. `distribution` is the policy that applies to later blocks.
+    /// Plans a block that this node runs alone on `threads` threads. `distribution` is the policy
+    /// that applies to later blocks.
     pub(crate) fn plan_local(
         &mut self,
         transactions: &[Transaction],
@@ -298,7 +311,8 @@ impl Planner {
         if work_ns < WORK_NS_MIN {
             return plan;
         }
-        // The engine's dynamic assignment is better for light calls, and for diverse ones whose costs are uncertain.
+        // The engine's dynamic assignment is better for light calls, and for diverse ones whose
+        // costs are uncertain.
         let is_planned =
             threads > 1 && work_ns >= count * CALL_NS_MIN && costs::has_few_kinds(transactions);
         if is_planned {
@@ -351,7 +365,8 @@ impl Planner {
     /// Updates the predictions with an executed block.
     pub fn learn(&mut self, transactions: &[Transaction], feedback: &BlockFeedback) {
         let BlockFeedback { gas_used, writes, own, outcomes } = feedback;
-        // This precedes the creation of new kinds' profiles: a first block says nothing about the quality of learned predictions.
+        // This precedes the creation of new kinds' profiles: a first block says nothing about the
+        // quality of learned predictions.
         let ran =
             outcomes.iter().filter_map(|(index, kept)| Some((transactions.get(*index)?, *kept)));
         self.costs.record_outcomes(ran);
@@ -383,7 +398,8 @@ struct Estimate {
     leader_ns: u64,
     /// The leader's time if it runs the block alone.
     alone_ns: u64,
-    /// The leader's gain if other members ran all heavy calls, at no cost but its own work on their outcomes.
+    /// The leader's gain if other members ran all heavy calls, at no cost but its own work on their
+    /// outcomes.
     saved_ns_max: u64,
     /// The re-execution that recent distributed blocks suggest.
     stale_ns: u64,

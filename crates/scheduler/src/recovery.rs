@@ -1,5 +1,6 @@
-//! Chooses the member that recovers the senders of a batch. Recovery is most of the work of a transfer and needs only hash and
-//! signature, so a leader leaves it to the other members ([`RecoveryPolicy::Auto`]).
+//! Chooses the member that recovers the senders of a batch. Recovery is most of the work of a
+//! transfer and needs only hash and signature, so a leader leaves it to the other members
+//! ([`RecoveryPolicy::Auto`]).
 
 use crate::Micros;
 use alloy_consensus::TxEnvelope;
@@ -36,8 +37,8 @@ pub enum RecoveryPolicy {
     Leader,
 }
 
-/// The signature and hash from which the sender is recovered. From Homestead on a high s is invalid (EIP-2); this is
-/// checked here, so that recovery does not depend on the fork.
+/// The signature and hash from which the sender is recovered. From Homestead on a high s is invalid
+/// (EIP-2); this is checked here, so that recovery does not depend on the fork.
 pub fn signed_hash(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<SignedHash, PoolError> {
     let signature = tx.signature();
     let is_signed = unsigned_sender(tx, rules).is_none();
@@ -115,8 +116,8 @@ impl RecoveryBalancer {
         Self { recover_at, ..Self::default() }
     }
 
-    /// The member that recovers a batch of `count` transactions; `None` for this node. The caller reports the result
-    /// with [`Self::record_result`]. `others` are the other voters.
+    /// The member that recovers a batch of `count` transactions; `None` for this node. The caller
+    /// reports the result with [`Self::record_result`]. `others` are the other voters.
     pub fn choose(
         &mut self,
         now: Micros,

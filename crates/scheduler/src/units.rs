@@ -1,11 +1,13 @@
 //! Units of work that one member performs for another: requests, admission checks and responses.
 //!
-//! A unit names everything that its result depends on: the cluster, the leader and its term, the height and the parent of the
-//! block, the epoch of the partition map, the share and the attempt. A member refuses a unit that does not fit its own state;
-//! the sender counts an answer only if it repeats the unit's id.
+//! A unit names everything that its result depends on: the cluster, the leader and its term, the
+//! height and the parent of the block, the epoch of the partition map, the share and the attempt. A
+//! member refuses a unit that does not fit its own state; the sender counts an answer only if it
+//! repeats the unit's id.
 //!
-//! A payload that a consensus client sends may be shared out by the member that is asked about it, leader or not. Such a
-//! unit carries header and transactions, so its result does not depend on leadership or pool.
+//! A payload that a consensus client sends may be shared out by the member that is asked about it,
+//! leader or not. Such a unit carries header and transactions, so its result does not depend on
+//! leadership or pool.
 
 use crate::jobs::JobId;
 use alloy_consensus::Header;
@@ -60,7 +62,8 @@ pub enum UnitWork {
     Pool(PoolWork),
     /// Run a part of a payload.
     Payload(PayloadWork),
-    /// Hash subtries of a block. Only a leader of an earlier release sends this, and it is always refused.
+    /// Hash subtries of a block. Only a leader of an earlier release sends this, and it is always
+    /// refused.
     Subtries(SubtrieWork),
 }
 
@@ -240,7 +243,8 @@ impl ExecutorPosition {
 pub enum UnitDecision {
     /// Now, on the state of the block's parent.
     Run,
-    /// Perhaps when more has been applied; after a time limit the member answers [`ExecutorPosition::lag_refusal`].
+    /// Perhaps when more has been applied; after a time limit the member answers
+    /// [`ExecutorPosition::lag_refusal`].
     Wait,
     /// The unit is refused for good.
     Refuse(UnitRefusal),
@@ -261,14 +265,16 @@ struct Leadership {
 }
 
 impl UnitGuard {
-    /// Decides whether a unit may run. The newest leadership seen is remembered, and older units are refused from then on. Any
-    /// member may share out a payload: only cluster and parent must fit, and the parent may lie below the head.
+    /// Decides whether a unit may run. The newest leadership seen is remembered, and older units
+    /// are refused from then on. Any member may share out a payload: only cluster and parent must
+    /// fit, and the parent may lie below the head.
     pub fn check(&mut self, unit: &Unit, position: &ExecutorPosition) -> UnitDecision {
         let fence = &unit.id.fence;
         let pool_index = match &unit.work {
             UnitWork::Payload(_) => return check_payload(fence, position),
             UnitWork::Pool(work) => work.pool_index,
-            // After this refusal, the leader hashes the subtries itself and excludes this member from hashing for a while.
+            // After this refusal, the leader hashes the subtries itself and excludes this member
+            // from hashing for a while.
             UnitWork::Subtries(_) => return UnitDecision::Refuse(UnitRefusal::Failed),
         };
         if let Some(refusal) = refusal(self.newest, fence, position) {

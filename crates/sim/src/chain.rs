@@ -1,4 +1,5 @@
-//! Runs the `replica` crate on simulated storage. Steps are visible immediately and persisted later, so a crash loses the newest.
+//! Runs the `replica` crate on simulated storage. Steps are visible immediately and persisted
+//! later, so a crash loses the newest.
 
 use crate::{
     Mutant,

@@ -1,5 +1,5 @@
-//! The wall clocks of simulated machines, and the transport of their probes. The protocol's `ClockProbes` evaluates the responses,
-//! as in a node.
+//! The wall clocks of simulated machines, and the transport of their probes. The protocol's
+//! `ClockProbes` evaluates the responses, as in a node.
 
 use crate::{
     node::{Context, Effect, Node, NodeEvent, Packet},
@@ -18,7 +18,8 @@ const INTERVAL_MS: u64 = 1000;
 /// Pause before a new leader asks again.
 const RETRY_MS: u64 = 50;
 
-/// A machine's clock, and the state of its member's probes. Clocks are offsets from the true time, in milliseconds.
+/// A machine's clock, and the state of its member's probes. Clocks are offsets from the true time,
+/// in milliseconds.
 #[derive(Debug, Default)]
 pub(crate) struct Clock {
     /// The wall clock.

@@ -1,4 +1,5 @@
-//! Holds verdicts with refusals back until a quorum has confirmed the leader's term, as Raft's read barrier does in the node.
+//! Holds verdicts with refusals back until a quorum has confirmed the leader's term, as Raft's read
+//! barrier does in the node.
 
 use crate::{
     invariants::Fact,

@@ -13,7 +13,8 @@ use blockraft_replica::{BuildOrder, ChainView, LocalOptions, Origin};
 use std::sync::Arc;
 
 impl Chain {
-    /// Returns the entry of a block from the pool, or of an instant block of `batch`. This chain will accept the block unchecked.
+    /// Returns the entry of a block from the pool, or of an instant block of `batch`. This chain
+    /// will accept the block unchecked.
     pub(crate) fn block_entry(
         &mut self,
         origin: Origin,

@@ -1,7 +1,9 @@
-//! Simulates a cluster that follows an upstream which reorganises, lags and lies, and then takes it over.
+//! Simulates a cluster that follows an upstream which reorganises, lags and lies, and then takes it
+//! over.
 //!
-//! Members apply one log through the `replica` crate at their own speed, and crash between the steps of an entry. The log stands for
-//! Raft, and is more hostile: a deposed leader's entry may be appended at any later time, even after the take-over.
+//! Members apply one log through the `replica` crate at their own speed, and crash between the
+//! steps of an entry. The log stands for Raft, and is more hostile: a deposed leader's entry may be
+//! appended at any later time, even after the take-over.
 
 mod leader;
 mod reset;
@@ -102,7 +104,8 @@ impl Cluster {
             self.disturb_cluster()?;
             self.step()?;
         }
-        // A shorter branch replaces a longer one only at the URL in use, so the upstream passes every earlier head.
+        // A shorter branch replaces a longer one only at the URL in use, so the upstream passes
+        // every earlier head.
         (0..16).try_for_each(|_| self.upstream.grow(&mut self.rng))?;
         for url in 0..self.upstream.urls.len() {
             self.upstream.urls[url].is_down = false;

@@ -1,4 +1,5 @@
-//! Receives raw transactions from clients and carries them to the leader. The `replica` crate's `Forwarding` decides on retries.
+//! Receives raw transactions from clients and carries them to the leader. The `replica` crate's
+//! `Forwarding` decides on retries.
 
 use crate::{
     node::{Context, Effect, Node, NodeEvent, Packet},
@@ -29,7 +30,8 @@ pub(crate) struct Gateway {
     /// The batch of each attempt.
     attempts: BTreeMap<u64, u64>,
     next_batch: u64,
-    /// The next attempt id. Ids are never reused, so that a response meant for an earlier process is recognised.
+    /// The next attempt id. Ids are never reused, so that a response meant for an earlier process
+    /// is recognised.
     next_attempt: u64,
 }
 

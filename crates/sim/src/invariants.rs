@@ -49,7 +49,8 @@ pub(crate) enum Fact<'a> {
         asked_at: u64,
         error: String,
     },
-    /// A node's state machine reached this log index, by applying an entry, restarting or installing a transfer.
+    /// A node's state machine reached this log index, by applying an entry, restarting or
+    /// installing a transfer.
     At {
         node: NodeId,
         index: u64,

@@ -1,18 +1,21 @@
 //! A deterministic simulator that runs a whole cluster in one thread, from one seed.
 //!
-//! **Public API**: [`run`] runs one seed and returns the outcome. Every member runs the product's `replica` crate, with the real
-//! pool, executor, trie and encodings. This crate supplies what surrounds it: Raft, disks, the network, clocks and clients.
-//! [`run_following`] runs a cluster that follows another chain, and [`run_recovery`] one that recovers from a mistake.
+//! **Public API**: [`run`] runs one seed and returns the outcome. Every member runs the product's
+//! `replica` crate, with the real pool, executor, trie and encodings. This crate supplies what
+//! surrounds it: Raft, disks, the network, clocks and clients. [`run_following`] runs a cluster
+//! that follows another chain, and [`run_recovery`] one that recovers from a mistake.
 //!
-//! A run has two phases, as in TigerBeetle's simulator: first faults are injected (crashes with an unsynced tail lost, restarts,
-//! disks lost, partitions in both or one direction, loss, duplication and reordering, pauses, clocks that jump by seconds or a
-//! month, proposals without a known outcome, corrupted blocks, in every third seed a small pool, in every fourth reverts, and in
-//! every fifth accounts that are denied), then the faults stop, and the cluster must settle. In two seeds of seven, clients wait
-//! for inclusion before they send more, so that instant blocks share log entries with their transactions. In three seeds of
-//! eleven, leaders distribute execution.
+//! A run has two phases, as in TigerBeetle's simulator: first faults are injected (crashes with an
+//! unsynced tail lost, restarts, disks lost, partitions in both or one direction, loss, duplication
+//! and reordering, pauses, clocks that jump by seconds or a month, proposals without a known
+//! outcome, corrupted blocks, in every third seed a small pool, in every fourth reverts, and in
+//! every fifth accounts that are denied), then the faults stop, and the cluster must settle. In two
+//! seeds of seven, clients wait for inclusion before they send more, so that instant blocks share
+//! log entries with their transactions. In three seeds of eleven, leaders distribute execution.
 //!
-//! **Invariants**: see `src/invariants/`, which has one file per property. A seed always gives the same trace, bit for bit.
-//! [`Mutant`]s are bugs planted in the `replica` crate: a simulator that does not find them would not find real ones.
+//! **Invariants**: see `src/invariants/`, which has one file per property. A seed always gives the
+//! same trace, bit for bit. [`Mutant`]s are bugs planted in the `replica` crate: a simulator that
+//! does not find them would not find real ones.
 
 mod chain;
 mod clocks;

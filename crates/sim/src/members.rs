@@ -41,8 +41,8 @@ impl Members {
         !self.voters.is_empty() && self.voters.iter().all(holds)
     }
 
-    /// Returns the next membership. The node's policy replaces members, and an operator adds the machines that are not members yet.
-    /// `newcomers` are the responding nodes without a log.
+    /// Returns the next membership. The node's policy replaces members, and an operator adds the
+    /// machines that are not members yet. `newcomers` are the responding nodes without a log.
     pub(crate) fn next(
         &self,
         view: &MembershipView<'_>,

@@ -1,4 +1,5 @@
-//! A simulated member: its event loop, and the links between the simulated Raft, the chain and the producer.
+//! A simulated member: its event loop, and the links between the simulated Raft, the chain and the
+//! producer.
 
 use crate::{
     chain::{Chain, ChainConfig, Failure},
@@ -34,7 +35,8 @@ pub(crate) enum NodeEvent {
     Synced,
     Apply,
     Store,
-    /// The producer checks the role and the head. As with the real node's watch channels, it sees only the latest values.
+    /// The producer checks the role and the head. As with the real node's watch channels, it sees
+    /// only the latest values.
     RoleChanged,
     Progress,
     Producer(Input<Submitter>),
@@ -126,7 +128,8 @@ pub(crate) struct Context<'a> {
     pub(crate) observer: &'a mut Observer,
     /// Whether faults are still being injected.
     pub(crate) faulty: bool,
-    /// Whether the cluster has settled. No more blocks are built, so that all nodes reach the same log index.
+    /// Whether the cluster has settled. No more blocks are built, so that all nodes reach the same
+    /// log index.
     pub(crate) quiet: bool,
     pub(crate) out: Vec<Effect>,
 }
@@ -448,7 +451,8 @@ impl Node {
         ctx.schedule(50..=400, NodeEvent::Store);
     }
 
-    /// Appends an entry to the log, if this node leads. With an `id`, the outcome is reported to the producer.
+    /// Appends an entry to the log, if this node leads. With an `id`, the outcome is reported to
+    /// the producer.
     pub(crate) fn propose(&mut self, entry: Bytes, id: Option<ProposalId>, ctx: &mut Context<'_>) {
         // A leader whose lease has run out refuses too.
         let is_refused = !self.raft.is_leader() || ctx.faulty && ctx.rng.chance(5);

@@ -35,7 +35,8 @@ pub(crate) struct Observer {
     pub(crate) evicted: BTreeSet<B256>,
     /// Transactions that a change of an allowlist has removed from the pool.
     pub(crate) denied: BTreeSet<B256>,
-    /// Transactions that an eviction, a denial or a revert has removed, and that their clients must send again.
+    /// Transactions that an eviction, a denial or a revert has removed, and that their clients must
+    /// send again.
     pub(crate) removed: BTreeSet<B256>,
     /// The first violation: the invariant's name, and the problem.
     pub(crate) violation: Option<(&'static str, String)>,

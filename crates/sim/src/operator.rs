@@ -1,4 +1,5 @@
-//! The entries that people cause: an operator's changes of settings, and a test suite's snapshots and reverts.
+//! The entries that people cause: an operator's changes of settings, and a test suite's snapshots
+//! and reverts.
 
 use crate::{
     node::{Context, Node},
@@ -26,8 +27,8 @@ impl Node {
         }
     }
 
-    /// Returns the change that is due: first the options of this member's genesis, the latest cluster version after five blocks,
-    /// and another fee recipient every ten blocks.
+    /// Returns the change that is due: first the options of this member's genesis, the latest
+    /// cluster version after five blocks, and another fee recipient every ten blocks.
     fn next_settings(&self) -> Option<SettingsContent> {
         let record = &self.chain.ledger.settings;
         let number = self.chain.ledger.head().number;
@@ -46,8 +47,8 @@ impl Node {
         }
     }
 
-    /// On a chain with allowlists, occasionally denies one sender or deployer and allows all others. When the faults have stopped,
-    /// it allows all, so that the run can settle.
+    /// On a chain with allowlists, occasionally denies one sender or deployer and allows all
+    /// others. When the faults have stopped, it allows all, so that the run can settle.
     pub(crate) fn change_allowlists(&mut self, ctx: &mut Context<'_>) {
         let settings = self.chain.settings();
         let lists = &settings.record().allowlists;
@@ -71,8 +72,9 @@ impl Node {
         self.raft.append(LogEntry::Settings(Box::new(SettingsEntry { after, content })).encode());
     }
 
-    /// On a development chain, occasionally proposes a snapshot directly after an admission, or a revert directly after a block.
-    /// The block may then be applied and unwound before the producer sees it, and built again with the same hash.
+    /// On a development chain, occasionally proposes a snapshot directly after an admission, or a
+    /// revert directly after a block. The block may then be applied and unwound before the producer
+    /// sees it, and built again with the same hash.
     pub(crate) fn run_test_method(&mut self, proposed: &LogEntry, ctx: &mut Context<'_>) {
         if !(self.chain.settings().is_for_development() && ctx.faulty && self.raft.is_leader()) {
             return;

@@ -1,4 +1,5 @@
-//! Runs a member's `Producer`: gives it the simulated time, and carries out its actions on the simulated Raft and network.
+//! Runs a member's `Producer`: gives it the simulated time, and carries out its actions on the
+//! simulated Raft and network.
 
 use crate::{
     chain::Corruption,

@@ -1,8 +1,10 @@
-//! A minimal Raft that reproduces the failure modes of a real one: terms and elections, quorum commit,
-//! entries of a deposed leader that are lost or survive, an unsynced log tail, followers that catch up by
-//! state transfer, and membership changes. Like openraft, it elects a sole voter immediately.
+//! A minimal Raft that reproduces the failure modes of a real one: terms and elections, quorum
+//! commit, entries of a deposed leader that are lost or survive, an unsynced log tail, followers
+//! that catch up by state transfer, and membership changes. Like openraft, it elects a sole voter
+//! immediately.
 //!
-//! It replaces openraft and is not itself under test. The invariants `one_leader_per_term` and `pools_equal` check its safety.
+//! It replaces openraft and is not itself under test. The invariants `one_leader_per_term` and
+//! `pools_equal` check its safety.
 
 mod inspect;
 
@@ -15,7 +17,8 @@ use std::{
     rc::Rc,
 };
 
-/// Entries in one append message: few, so that a node that catches up passes through old memberships.
+/// Entries in one append message: few, so that a node that catches up passes through old
+/// memberships.
 const APPEND_ENTRY_COUNT_MAX: usize = 8;
 const HEARTBEAT_MS: u64 = 40;
 const ELECTION_MS: std::ops::RangeInclusive<u64> = 150..=300;
@@ -45,7 +48,8 @@ pub(crate) enum Message {
         entries: Vec<Entry>,
         commit: u64,
     },
-    /// The response to an append. `index` is the follower's durable index on a match, and the index to retry from otherwise.
+    /// The response to an append. `index` is the follower's durable index on a match, and the index
+    /// to retry from otherwise.
     Appended {
         matches: bool,
         index: u64,
@@ -304,8 +308,9 @@ impl Raft {
         }
     }
 
-    /// Returns whether this node believes that it is a member but no leader contacts it, because the entry
-    /// that added it was lost. A real leader still finds it, at the address of its previous id.
+    /// Returns whether this node believes that it is a member but no leader contacts it, because
+    /// the entry that added it was lost. A real leader still finds it, at the address of its
+    /// previous id.
     fn is_left_out(&self, now: u64) -> bool {
         !self.members().is_voter(self.id) && now >= self.election_at
     }
@@ -552,12 +557,14 @@ impl Raft {
         }
     }
 
-    /// Updates the log after the state machine was replaced by a snapshot at `(index, term)` with these members.
+    /// Updates the log after the state machine was replaced by a snapshot at `(index, term)` with
+    /// these members.
     pub(crate) fn on_snapshot(&mut self, (index, term): (u64, u64), members: Rc<Members>) {
         if self.term_at(index) == Some(term) {
             self.compact(index);
         } else {
-            // Like openraft, it truncates a log that conflicts with the snapshot, and purges a shorter one.
+            // Like openraft, it truncates a log that conflicts with the snapshot, and purges a
+            // shorter one.
             if index <= self.last_index() {
                 let committed = self.commit.saturating_sub(self.base.0) as usize;
                 self.truncated.extend(self.entries.iter().skip(committed).cloned());

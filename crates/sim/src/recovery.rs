@@ -1,7 +1,8 @@
 //! A cluster that is founded, and then recovers from one [`Mistake`] among crashes and partitions.
 //!
-//! Members run the `membership` crate on the simulated Raft and on the `replica` crate. A mistake may lose acknowledged transactions,
-//! so these runs have invariants of their own (`invariants.rs`).
+//! Members run the `membership` crate on the simulated Raft and on the `replica` crate. A mistake
+//! may lose acknowledged transactions, so these runs have invariants of their own
+//! (`invariants.rs`).
 
 mod clients;
 mod disputes;

@@ -1,6 +1,8 @@
-//! Distributed execution: runs a leader's `JobTracker` and the other members' `UnitGuard` on the simulated network.
+//! Distributed execution: runs a leader's `JobTracker` and the other members' `UnitGuard` on the
+//! simulated network.
 //!
-//! When a job closes, the block is built from the outcomes that were kept, and must equal the block of the serial executor.
+//! When a job closes, the block is built from the outcomes that were kept, and must equal the block
+//! of the serial executor.
 
 use crate::{
     Mutant,
@@ -165,7 +167,8 @@ impl Node {
     fn carry_out_job(&mut self, command: JobCommand, ctx: &mut Context<'_>) {
         match (command, &mut self.sharing.job) {
             (JobCommand::Send { to, unit }, _) => {
-                // Sometimes the connection breaks. Otherwise only the tracker's deadlines notice a lost unit.
+                // Sometimes the connection breaks. Otherwise only the tracker's deadlines notice a
+                // lost unit.
                 if ctx.faulty && ctx.rng.chance(300) {
                     ctx.schedule(20..=300, NodeEvent::Job(JobEvent::Lost { to, unit: unit.id }));
                 }

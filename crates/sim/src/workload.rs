@@ -18,8 +18,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 const COUNTER: Address = address!("00000000000000000000000000000000c0c0c0c0");
 const REVERTER: Address = address!("00000000000000000000000000000000deaddead");
-/// Counts calls in slot 0 and per caller, keeps the last block hash in slot 1 and the counter's lowest
-/// bit in slot 2 (a slot that comes and goes), and logs the count.
+/// Counts calls in slot 0 and per caller, keeps the last block hash in slot 1 and the counter's
+/// lowest bit in slot 2 (a slot that comes and goes), and logs the count.
 const COUNTER_CODE: [u8; 43] = hex!(
     "600054600101806000556000526020 6000a0 33546001013355 600143034060015560005460011660025500"
 );
@@ -137,7 +137,8 @@ impl Workload {
         self.senders.iter().map(|sender| (sender.address, sender.next_nonce)).collect()
     }
 
-    /// The transactions that one client sends now, and those that must follow later to close nonce gaps.
+    /// The transactions that one client sends now, and those that must follow later to close nonce
+    /// gaps.
     pub(crate) fn burst(&mut self, rng: &mut Rng) -> (Vec<RawTransaction>, Vec<RawTransaction>) {
         let sender_index = rng.index(self.senders.len());
         let mut now = Vec::new();
@@ -175,7 +176,8 @@ impl Workload {
         (now, later)
     }
 
-    /// Returns one or two transactions of a sender in nonce order, or none if `next_nonce` shows that earlier ones are outstanding.
+    /// Returns one or two transactions of a sender in nonce order, or none if `next_nonce` shows
+    /// that earlier ones are outstanding.
     pub(crate) fn in_order(
         &mut self,
         rng: &mut Rng,

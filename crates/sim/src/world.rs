@@ -94,7 +94,8 @@ pub(crate) struct World {
     pub(crate) observer: Observer,
     blocks_after_faults: Option<u64>,
     quiet: bool,
-    /// Whether each client waits for its transactions' inclusion before it sends more, which leaves the pool idle.
+    /// Whether each client waits for its transactions' inclusion before it sends more, which leaves
+    /// the pool idle.
     is_sequential: bool,
     /// How many nonces ahead of the chain a sender can be without overflowing the pool.
     nonce_window: u64,
@@ -109,7 +110,8 @@ impl World {
         let workload = Workload::new(rng.within(2..=SENDER_COUNT_MAX));
         let is_sequential = matches!(seed % 7, 0 | 6) && options.mutant.is_none();
         let block_time_ms = if is_sequential { 0 } else { [0, 0, 0, 100, 1000][rng.index(5)] };
-        // Reverts can hide a bug's effects, so the other planted bugs are looked for on chains that only grow.
+        // Reverts can hide a bug's effects, so the other planted bugs are looked for on chains that
+        // only grow.
         let reverts =
             seed % 4 == 2 && matches!(options.mutant, None | Some(Mutant::RevertsIgnored));
         let mut genesis = genesis(&workload.addresses(), block_time_ms, rng.chance(300), reverts);
@@ -316,7 +318,8 @@ impl World {
         self.schedule(pause, Event::Burst);
     }
 
-    /// Returns a random sender's new transactions. If its last ones are not in the chain, it sends the first of those again instead.
+    /// Returns a random sender's new transactions. If its last ones are not in the chain, it sends
+    /// the first of those again instead.
     fn next_in_order(&mut self) -> Vec<RawTransaction> {
         let senders = self.workload.addresses();
         let index = self.rng.index(senders.len());
@@ -337,7 +340,8 @@ impl World {
         self.submissions.insert(tx.hash, Submission { tx, state: SubmissionState::Open });
     }
 
-    /// Resends a transaction to a random node if it has no response yet, and occasionally even if it has.
+    /// Resends a transaction to a random node if it has no response yet, and occasionally even if
+    /// it has.
     fn try_again(&mut self, hash: B256) {
         let submission = &self.submissions[&hash];
         let open = submission.state == SubmissionState::Open;
@@ -356,13 +360,15 @@ impl World {
         }
     }
 
-    /// Returns whether a transaction's nonce is close enough to the chain's for the pool to hold it. After the faults, clients
-    /// send only such transactions: a pool that is flooded forever cannot settle.
+    /// Returns whether a transaction's nonce is close enough to the chain's for the pool to hold
+    /// it. After the faults, clients send only such transactions: a pool that is flooded forever
+    /// cannot settle.
     fn is_within_window(&self, tx: &RawTransaction) -> bool {
         self.nodes.iter().any(|node| tx.nonce < next_nonce(node, tx) + self.nonce_window)
     }
 
-    /// Reopens evicted and reverted transactions whose nonces are unused, and sends the open ones in nonce order, as a wallet does.
+    /// Reopens evicted and reverted transactions whose nonces are unused, and sends the open ones
+    /// in nonce order, as a wallet does.
     fn resend_removed(&mut self) {
         if self.observer.removed.is_empty() {
             return;
@@ -476,7 +482,8 @@ impl World {
         known.clone().next().is_some() && known.all(is_spared)
     }
 
-    /// Ends the fault phase: heals the network, starts all nodes, and submits one more transaction per sender.
+    /// Ends the fault phase: heals the network, starts all nodes, and submits one more transaction
+    /// per sender.
     fn stop_faults(&mut self) {
         self.observer.trace.line(self.now, 9, || "faults stop".to_owned());
         self.network.heal();

@@ -1,5 +1,5 @@
-//! Prints how long a durable append to the Raft log takes: `cargo run --release -p blockraft-storage
-//! --example log_append [DIRECTORY]`. Beside it, what the disk itself takes.
+//! Prints how long a durable append to the Raft log takes: `cargo run --release -p
+//! blockraft-storage --example log_append [DIRECTORY]`. Beside it, what the disk itself takes.
 
 #![expect(
     clippy::disallowed_methods,

@@ -1,6 +1,6 @@
 //! Prints what persisting and reading the state costs: `cargo run --release -p blockraft-storage
-//! --example state_rates [DIRECTORY]`. Beside it, plain sorted upserts of the same keys into one MDBX
-//! table of the same size.
+//! --example state_rates [DIRECTORY]`. Beside it, plain sorted upserts of the same keys into one
+//! MDBX table of the same size.
 
 #![expect(
     clippy::disallowed_methods,

@@ -1,7 +1,8 @@
 //! The chain environment: blocks, their index, the pool, and the applied position.
 //!
-//! New blocks are written to a table, in the MDBX transaction that advances the position. A background task seals them into
-//! segments and runs (`maintenance.rs`), and `blocks.rs` reads them from either location.
+//! New blocks are written to a table, in the MDBX transaction that advances the position. A
+//! background task seals them into segments and runs (`maintenance.rs`), and `blocks.rs` reads them
+//! from either location.
 
 mod base_values;
 pub(crate) mod blocks;
@@ -52,7 +53,8 @@ const DEVELOPMENT: &[u8] = b"development";
 pub(crate) struct Chain {
     env: Arc<Env>,
     pub(crate) blocks: Arc<Blocks>,
-    /// The state machine's current safe and finalized blocks. They are persisted with the next write.
+    /// The state machine's current safe and finalized blocks. They are persisted with the next
+    /// write.
     pub(crate) finality: Mutex<Finality>,
 }
 
@@ -110,8 +112,9 @@ impl Chain {
             .map_err(|error| StorageError::corrupt("development", error.to_string()))
     }
 
-    /// Atomically and durably appends blocks, applies the pool changes, stores any new settings and development state, and advances
-    /// the position. `pool` is sorted by id and has one effect per id.
+    /// Atomically and durably appends blocks, applies the pool changes, stores any new settings and
+    /// development state, and advances the position. `pool` is sorted by id and has one effect per
+    /// id.
     pub(crate) fn write(
         &self,
         blocks: &[&CommittedBlock],
@@ -134,7 +137,8 @@ impl Chain {
         tx.commit()
     }
 
-    /// Atomically and durably deletes the blocks above `meta`'s head, applies the pool changes, and stores the position.
+    /// Atomically and durably deletes the blocks above `meta`'s head, applies the pool changes, and
+    /// stores the position.
     pub(crate) fn truncate(
         &self,
         pool: &[PoolEffect<'_>],
@@ -154,8 +158,8 @@ impl Chain {
         self.blocks.append_records(records)
     }
 
-    /// Writes the chain metadata and finality. Finality may be newer than the position, because replaying the entries in between
-    /// sets it again.
+    /// Writes the chain metadata and finality. Finality may be newer than the position, because
+    /// replaying the entries in between sets it again.
     fn write_state(&self, tx: &WriteTx<'_>, meta: &ChainMeta) -> Result<(), StorageError> {
         let finality = *self.finality.lock();
         if finality != Finality::default() {
@@ -192,7 +196,8 @@ impl Chain {
     }
 }
 
-/// Reads the safe and finalized blocks that a consensus client last set. Returns the default if none are stored.
+/// Reads the safe and finalized blocks that a consensus client last set. Returns the default if
+/// none are stored.
 fn read_finality(env: &Env) -> Result<Finality, StorageError> {
     let tx = env.read()?;
     let Some(bytes) = tx.get(CHAIN_META, FINALITY)? else { return Ok(Finality::default()) };

@@ -141,14 +141,16 @@ impl DataDir {
         self.read_genesis_with(ClusterGenesis::from_stored_json)
     }
 
-    /// Reads the whole genesis, which must have the recorded rules and the hash of the stored chain's genesis block.
+    /// Reads the whole genesis, which must have the recorded rules and the hash of the stored
+    /// chain's genesis block.
     pub(crate) fn read_checked_genesis(&self, hash: B256) -> Result<ClusterGenesis, StorageError> {
         let genesis = self.read_genesis()?.ok_or_else(|| self.not_initialised())?;
         self.check_genesis(&genesis, hash)?;
         Ok(genesis)
     }
 
-    /// Reads the genesis without its accounts, for callers that have them in the state. `state_root` is the state root of block 0.
+    /// Reads the genesis without its accounts, for callers that have them in the state.
+    /// `state_root` is the state root of block 0.
     pub(crate) fn read_rules(&self, state_root: B256) -> Result<ClusterGenesis, StorageError> {
         self.read_genesis_with(|file| rules::read(file, state_root))?
             .ok_or_else(|| self.not_initialised())
@@ -167,13 +169,15 @@ impl DataDir {
         Ok(Some(self.without_neutral_edits(genesis)))
     }
 
-    /// Returns the genesis file in the generation in use. It is there only while a reset replaces the chain.
+    /// Returns the genesis file in the generation in use. It is there only while a reset replaces
+    /// the chain.
     fn staged_genesis(&self) -> Option<PathBuf> {
         let current = self.current().ok().filter(|current| current.number > 0)?;
         Some(current.root.join(GENESIS)).filter(|path| path.exists())
     }
 
-    /// Finishes a reset by moving the new chain's genesis file into its place. The caller holds the lock.
+    /// Finishes a reset by moving the new chain's genesis file into its place. The caller holds the
+    /// lock.
     pub(crate) fn adopt_staged_genesis(&self) -> Result<(), StorageError> {
         let Some(path) = self.staged_genesis() else { return Ok(()) };
         let genesis = self.read_genesis()?.ok_or_else(|| self.not_initialised())?;
@@ -208,7 +212,8 @@ impl DataDir {
         if self.has_lost_genesis() { Err(self.not_initialised()) } else { Ok(()) }
     }
 
-    /// Returns whether the directory has a chain without a genesis file, and no interrupted `init` explains that.
+    /// Returns whether the directory has a chain without a genesis file, and no interrupted `init`
+    /// explains that.
     fn has_lost_genesis(&self) -> bool {
         // Foreign files keep the folder of a finished `init` in place.
         let built = self.init().root;
@@ -222,7 +227,8 @@ impl DataDir {
         !self.has_genesis() && self.holds_chain()
     }
 
-    /// Marks the directory as uninitialised by removing its genesis, until [`Self::adopt_init`] has replaced its contents.
+    /// Marks the directory as uninitialised by removing its genesis, until [`Self::adopt_init`] has
+    /// replaced its contents.
     pub(crate) fn forget_genesis(&self) -> Result<(), StorageError> {
         remove_file(&self.root.join(GENESIS))?;
         sync_dir(&self.root)

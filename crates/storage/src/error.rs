@@ -7,7 +7,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// An error of the store. An error of a write means that this node must stop, unless [`Self::is_full`].
+/// An error of the store. An error of a write means that this node must stop, unless
+/// [`Self::is_full`].
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
     /// A file operation failed.
@@ -36,7 +37,8 @@ pub enum StorageError {
         /// The underlying MDBX error.
         source: signet_libmdbx::MdbxError,
     },
-    /// An environment has reached the maximum size that it was opened with. Unwritten data stays queued.
+    /// An environment has reached the maximum size that it was opened with. Unwritten data stays
+    /// queued.
     #[error("{}: the database is as large as its disk was when the node started: start it again", path.display())]
     MapFull {
         /// The environment.
@@ -58,7 +60,8 @@ pub enum StorageError {
         /// Bytes that are needed.
         needed: u64,
     },
-    /// The disk is too full to finish the migration of a directory from an earlier format. No data is lost.
+    /// The disk is too full to finish the migration of a directory from an earlier format. No data
+    /// is lost.
     #[error(
         "{cause}. The data directory is being migrated from disk format 3, which takes up to {} MiB more: free some space and \
          run the command again to continue",
@@ -234,7 +237,8 @@ pub enum StorageError {
         /// The first stored block after the genesis block.
         first: u64,
     },
-    /// Part of the index is being rebuilt, or older blocks have not been fetched yet. The message is geth's.
+    /// Part of the index is being rebuilt, or older blocks have not been fetched yet. The message
+    /// is geth's.
     #[error("transaction indexing is in progress")]
     IndexIncomplete,
     /// The chain cannot go back so far.
@@ -321,7 +325,8 @@ impl StorageError {
         Self::corrupt(place, format!("{}. {advice}", problem.as_ref()))
     }
 
-    /// Adds the operator's next step to the error of an environment that cannot be opened and has no repair.
+    /// Adds the operator's next step to the error of an environment that cannot be opened and has
+    /// no repair.
     pub(crate) fn of_unrepairable_env(self) -> Self {
         match self {
             Self::Corrupt { place, problem } => Self::beyond_repair(place, problem),
@@ -332,7 +337,8 @@ impl StorageError {
         }
     }
 
-    /// Adds the operator's next step to the error of a file operation during the opening of a data directory.
+    /// Adds the operator's next step to the error of a file operation during the opening of a data
+    /// directory.
     pub(crate) fn at_opening(self) -> Self {
         match self {
             Self::Io { path, source } => Self::Inaccessible { path, source },
@@ -340,7 +346,8 @@ impl StorageError {
         }
     }
 
-    /// Reduces the error's path to a file name, for clients that must not learn the server's directories.
+    /// Reduces the error's path to a file name, for clients that must not learn the server's
+    /// directories.
     #[must_use]
     pub fn without_directories(mut self) -> Self {
         let name = |path: &Path| PathBuf::from(path.file_name().unwrap_or_default());

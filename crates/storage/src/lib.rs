@@ -1,24 +1,29 @@
 //! Everything BlockRaFT keeps on disk, over MDBX.
 //!
-//! **Public API**: [`init`] creates a data directory, [`Store`] is an open one, [`RaftLog`] is its log, and [`StateView`] is the state at
-//! one block. All calls are synchronous: reads take microseconds, [`RaftLog`] writes wait for the disk, and [`Store::persist`] and
-//! the calls of [`transfer`] may block for a long time. This crate starts no thread and reads no clock. Shards are written in
-//! parallel on the caller's rayon pool.
+//! **Public API**: [`init`] creates a data directory, [`Store`] is an open one, [`RaftLog`] is its
+//! log, and [`StateView`] is the state at one block. All calls are synchronous: reads take
+//! microseconds, [`RaftLog`] writes wait for the disk, and [`Store::persist`] and the calls of
+//! [`transfer`] may block for a long time. This crate starts no thread and reads no clock. Shards
+//! are written in parallel on the caller's rayon pool.
 //!
 //! **Invariants**
-//! - A write to [`RaftLog`] is on disk when the call returns. Everything else can be rebuilt from the log.
+//! - A write to [`RaftLog`] is on disk when the call returns. Everything else can be rebuilt from
+//!   the log.
 //! - A shard's marker always matches its data, because both are written in one MDBX transaction.
-//! - On disk, every shard is at the chain's head or ahead of it. Opening unwinds the shards that are ahead.
-//! - An applied step becomes visible to readers immediately and atomically. A view always refers to the same block.
-//! - Backups, generations and files are created atomically. A file written through [`PendingFile`] or [`write_file`] is on disk
-//!   with its name when the call returns.
+//! - On disk, every shard is at the chain's head or ahead of it. Opening unwinds the shards that
+//!   are ahead.
+//! - An applied step becomes visible to readers immediately and atomically. A view always refers to
+//!   the same block.
+//! - Backups, generations and files are created atomically. A file written through [`PendingFile`]
+//!   or [`write_file`] is on disk with its name when the call returns.
 //! - MDBX environments are never opened with a writable map.
 //!
-//! **Terms**: an *environment* is one MDBX file. A *shard* is the environment of a range of partitions, and its *marker* records
-//! the block that it has reached. The *overlay* holds changes that are applied but not yet persisted. The *history* holds the
-//! values of keys before each block, and a *history index* lists the blocks at which a key changed. A *tombstone* is the record of
-//! a deleted key that has history. A *generation* is one set of chain and shards, which a transfer replaces as a whole. For the
-//! on-disk layout, see `tables.rs` and `datadir.rs`.
+//! **Terms**: an *environment* is one MDBX file. A *shard* is the environment of a range of
+//! partitions, and its *marker* records the block that it has reached. The *overlay* holds changes
+//! that are applied but not yet persisted. The *history* holds the values of keys before each
+//! block, and a *history index* lists the blocks at which a key changed. A *tombstone* is the
+//! record of a deleted key that has history. A *generation* is one set of chain and shards, which a
+//! transfer replaces as a whole. For the on-disk layout, see `tables.rs` and `datadir.rs`.
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests write their own files"))]
 
 mod chain;

@@ -1,5 +1,5 @@
-//! The Raft log, appended to numbered files (decision 0017). An acknowledgement rests on it, so every write is on disk when
-//! it returns.
+//! The Raft log, appended to numbered files (decision 0017). An acknowledgement rests on it, so
+//! every write is on disk when it returns.
 
 pub(crate) mod evidence;
 pub(crate) mod files;
@@ -50,8 +50,8 @@ struct Inner {
     /// The commit mark, which may be newer than the disk's.
     committed: Mutex<Option<Bytes>>,
     pending: PendingAppends,
-    /// The folder or first file that opening had to create. It is removed again if nothing is written, so that a missing
-    /// original can be put back.
+    /// The folder or first file that opening had to create. It is removed again if nothing is
+    /// written, so that a missing original can be put back.
     created: Option<PathBuf>,
     /// Keeps other processes away as long as the log is open.
     _lock: Arc<DirLock>,
@@ -115,8 +115,8 @@ impl RaftLog {
     /// Appends entries with one write and one flush.
     ///
     /// # Errors
-    /// [`StorageError::LogGap`] when they do not follow the log: the last entry, or else the last one
-    /// purged. An empty log that was never purged takes any first index.
+    /// [`StorageError::LogGap`] when they do not follow the log: the last entry, or else the last
+    /// one purged. An empty log that was never purged takes any first index.
     pub fn append(&self, entries: &[LogRecord]) -> Result<(), StorageError> {
         let Some(first) = entries.first() else { return Ok(()) };
         let mut writer = self.inner.writer.lock();
@@ -201,13 +201,14 @@ impl RaftLog {
         Ok(self.inner.index.read().bounds())
     }
 
-    /// Bytes of all entries. The files take about 60 bytes more for each write, and up to one file of purged entries.
+    /// Bytes of all entries. The files take about 60 bytes more for each write, and up to one file
+    /// of purged entries.
     pub fn size_bytes(&self) -> u64 {
         self.inner.index.read().size_bytes()
     }
 
-    /// Returns the lowest index from which the remaining entries total at most `bytes`. If the last entry alone is larger, this is
-    /// the index after it. Returns `None` for an empty log.
+    /// Returns the lowest index from which the remaining entries total at most `bytes`. If the last
+    /// entry alone is larger, this is the index after it. Returns `None` for an empty log.
     pub fn start_of_last(&self, bytes: u64) -> Option<u64> {
         self.inner.index.read().start_of_last(bytes)
     }
@@ -238,9 +239,10 @@ impl RaftLog {
         self.inner.write(&mut writer, Frame { action, marks, entries: Vec::new() }, &[])
     }
 
-    /// Durably drops all entries up to and including `index`, and stores `purged`, the id of that entry. If the log ends before
-    /// `index` because a snapshot replaced it, the log continues after `index`. An index below the last purged one has no effect.
-    /// [`Self::remove_purged`] frees the space.
+    /// Durably drops all entries up to and including `index`, and stores `purged`, the id of that
+    /// entry. If the log ends before `index` because a snapshot replaced it, the log continues
+    /// after `index`. An index below the last purged one has no effect. [`Self::remove_purged`]
+    /// frees the space.
     pub fn purge_to(&self, index: u64, purged: &[u8]) -> Result<(), StorageError> {
         let mut writer = self.inner.writer.lock();
         let mut marks = self.inner.marks();
@@ -334,7 +336,8 @@ impl Inner {
 }
 
 impl Drop for Inner {
-    /// Writes a last frame, so that damage in the one before it is never taken for an interrupted write.
+    /// Writes a last frame, so that damage in the one before it is never taken for an interrupted
+    /// write.
     fn drop(&mut self) {
         let frame = Frame { marks: self.index.get_mut().marks.clone(), ..Frame::default() };
         let writer = self.writer.get_mut();

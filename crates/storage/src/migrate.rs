@@ -1,10 +1,13 @@
-//! Reads the data of disk format 3 and converts it, so that the rest of this crate knows only the current format.
+//! Reads the data of disk format 3 and converts it, so that the rest of this crate knows only the
+//! current format.
 //!
-//! Opening a directory runs these steps in order. Each does nothing on current data, and each may be interrupted.
+//! Opening a directory runs these steps in order. Each does nothing on current data, and each may
+//! be interrupted.
 //!
-//! 1. [`blocks::adopt`] makes the genesis block readable, so that a wrong genesis is refused before any irreversible change.
-//! 2. [`log::open`] copies the log into files and writes the new format number. Releases of format 3 refuse the directory from
-//!    here on.
+//! 1. [`blocks::adopt`] makes the genesis block readable, so that a wrong genesis is refused before
+//!    any irreversible change.
+//! 2. [`log::open`] copies the log into files and writes the new format number. Releases of format
+//!    3 refuse the directory from here on.
 //! 3. [`blocks::convert`] moves the blocks into segments.
 //! 4. [`remove_obsolete_files`] deletes the files that no longer have a use.
 //!

@@ -44,11 +44,13 @@ use blockraft_primitives::{
 use parking_lot::RwLock;
 use std::{path::Path, sync::Arc};
 
-/// Creates a data directory with block 0 and its state. Does nothing if one exists with the same genesis and node id.
+/// Creates a data directory with block 0 and its state. Does nothing if one exists with the same
+/// genesis and node id.
 ///
 /// # Errors
-/// [`StorageError::AnotherGenesis`] when the directory holds another chain, [`StorageError::AnotherMember`]
-/// when it is another member's, [`StorageError::Locked`] when a process has it open.
+/// [`StorageError::AnotherGenesis`] when the directory holds another chain,
+/// [`StorageError::AnotherMember`] when it is another member's, [`StorageError::Locked`] when a
+/// process has it open.
 pub fn init(
     datadir: &Path,
     genesis: &ClusterGenesis,
@@ -198,8 +200,8 @@ impl Store {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// The chain's genesis, without its accounts. Its rules know the first block after proof of work, if it was there at
-    /// the start.
+    /// The chain's genesis, without its accounts. Its rules know the first block after proof of
+    /// work, if it was there at the start.
     pub fn genesis(&self) -> Arc<ClusterGenesis> {
         self.inner.genesis.read().clone()
     }
@@ -232,7 +234,8 @@ impl Store {
         Ok(())
     }
 
-    /// Bytes that can still be written to the disk of the Raft log and to that of the state; they may be one disk.
+    /// Bytes that can still be written to the disk of the Raft log and to that of the state; they
+    /// may be one disk.
     pub fn free_disk_bytes(&self) -> Result<[(&'static str, u64); 2], StorageError> {
         let state = free_disk_bytes(&self.database().generation.root)?;
         Ok([("log", free_disk_bytes(&self.inner.dir.log())?), ("state", state)])
@@ -243,7 +246,8 @@ impl Store {
         self.inner.log.clone()
     }
 
-    /// Deletes the snapshot files that an earlier release left in the directory, once the log no longer continues them.
+    /// Deletes the snapshot files that an earlier release left in the directory, once the log no
+    /// longer continues them.
     pub fn remove_outdated_snapshots(&self) -> Result<(), StorageError> {
         migrate::snapshot::remove_outdated(self.dir(), self.inner.log.bounds()?.first.unwrap_or(0))
     }
@@ -285,9 +289,11 @@ impl Store {
         }
     }
 
-    /// Unwinds to block `to`, deleting all data that refers to later blocks, and then applies `step`, which has no block. The
-    /// result is visible immediately. If any unwound block was persisted, the result is also on disk when this returns. Only the
-    /// thread that calls [`Self::apply`] may call this. Views of unwound blocks return [`StateError::UnknownBlock`] afterwards.
+    /// Unwinds to block `to`, deleting all data that refers to later blocks, and then applies
+    /// `step`, which has no block. The result is visible immediately. If any unwound block was
+    /// persisted, the result is also on disk when this returns. Only the thread that calls
+    /// [`Self::apply`] may call this. Views of unwound blocks return [`StateError::UnknownBlock`]
+    /// afterwards.
     ///
     /// # Errors
     /// [`StorageError::Unwind`] when the history does not reach so far, or there is no such block.
@@ -298,20 +304,22 @@ impl Store {
         Ok(())
     }
 
-    /// Returns how much is applied but not yet persisted. The caller must stop applying when this exceeds
-    /// [`blockraft_primitives::limits::OVERLAY_BLOCK_COUNT_MAX`].
+    /// Returns how much is applied but not yet persisted. The caller must stop applying when this
+    /// exceeds [`blockraft_primitives::limits::OVERLAY_BLOCK_COUNT_MAX`].
     pub fn backlog(&self) -> Backlog {
         self.database().live.read().backlog
     }
 
-    /// Persists a bounded batch of queued steps. Call it again while [`Self::backlog`] is not empty. After an error the steps stay
-    /// queued, and the call may be retried if [`StorageError::is_full`] is true.
+    /// Persists a bounded batch of queued steps. Call it again while [`Self::backlog`] is not
+    /// empty. After an error the steps stay queued, and the call may be retried if
+    /// [`StorageError::is_full`] is true.
     pub fn persist(&self) -> Result<PersistReport, StorageError> {
         self.database().persist()
     }
 
-    /// Like [`Self::persist`], but stops at the last queued block. Transactions admitted after it are mostly included in the next
-    /// block, so they would be written only to be deleted again. Does nothing if no block is queued.
+    /// Like [`Self::persist`], but stops at the last queued block. Transactions admitted after it
+    /// are mostly included in the next block, so they would be written only to be deleted again.
+    /// Does nothing if no block is queued.
     pub fn persist_blocks(&self) -> Result<PersistReport, StorageError> {
         self.database().persist_blocks()
     }
@@ -326,19 +334,20 @@ impl Store {
         *self.database().chain.finality.lock()
     }
 
-    /// Sets [`Self::finality`]. By the thread that calls [`Self::apply`] alone, before the step that belongs to it.
+    /// Sets [`Self::finality`]. By the thread that calls [`Self::apply`] alone, before the step
+    /// that belongs to it.
     pub fn set_finality(&self, finality: Finality) {
         *self.database().chain.finality.lock() = finality;
     }
 
-    /// Begins a multi-step change of the head, which ends when the guard is dropped. [`Self::read_stable`] never observes the
-    /// intermediate states.
+    /// Begins a multi-step change of the head, which ends when the guard is dropped.
+    /// [`Self::read_stable`] never observes the intermediate states.
     pub fn begin_head_change(&self) -> HeadChangeGuard<'_> {
         self.inner.head_changes.begin(self.head_number())
     }
 
-    /// A read for clients: it waits while the head changes in several steps, and runs again if it began before that. It must
-    /// have no effect of its own.
+    /// A read for clients: it waits while the head changes in several steps, and runs again if it
+    /// began before that. It must have no effect of its own.
     pub fn read_stable<T>(&self, read: impl Fn() -> T) -> T {
         self.inner.head_changes.read_stable(read)
     }
@@ -348,7 +357,8 @@ impl Store {
         self.inner.head_changes.try_read_stable(read)
     }
 
-    /// Height of the last block for clients: while the head changes in several steps, of the one before. It never waits.
+    /// Height of the last block for clients: while the head changes in several steps, of the one
+    /// before. It never waits.
     pub fn settled_head_number(&self) -> u64 {
         self.inner.head_changes.head_before().unwrap_or_else(|| self.head_number())
     }
@@ -387,7 +397,8 @@ impl Store {
         self.view_with(number, edits)
     }
 
-    /// The state whose root is in a block's header, with other changes on top of it, or none. Errors as of [`Self::view`].
+    /// The state whose root is in a block's header, with other changes on top of it, or none.
+    /// Errors as of [`Self::view`].
     pub fn view_with(
         &self,
         number: u64,
@@ -414,8 +425,9 @@ impl Store {
         self.database().block(number)
     }
 
-    /// The block access list of a block, RLP (EIP-7928). `None` before Amsterdam, of a block that came without one, and of one
-    /// more than [`blockraft_primitives::limits::ACCESS_LIST_BLOCK_COUNT`] blocks back.
+    /// The block access list of a block, RLP (EIP-7928). `None` before Amsterdam, of a block that
+    /// came without one, and of one more than
+    /// [`blockraft_primitives::limits::ACCESS_LIST_BLOCK_COUNT`] blocks back.
     pub fn access_list(&self, number: u64) -> Result<Option<Bytes>, StorageError> {
         self.database().access_list(number)
     }
@@ -425,22 +437,25 @@ impl Store {
         self.database().transaction(hash)
     }
 
-    /// Returns the values at block `number` of all keys that changed after it. Applied to the head's state, they give the state at
-    /// `number`. If more than `key_limit` keys changed, the block is reported as pruned.
+    /// Returns the values at block `number` of all keys that changed after it. Applied to the
+    /// head's state, they give the state at `number`. If more than `key_limit` keys changed, the
+    /// block is reported as pruned.
     pub fn changes_since(&self, number: u64, key_limit: usize) -> Result<StateDiff, StateError> {
         self.database().changes_since(number, key_limit)
     }
 
-    /// Returns the diff that reverts a persisted block: the previous values of the keys that it changed.
+    /// Returns the diff that reverts a persisted block: the previous values of the keys that it
+    /// changed.
     ///
     /// # Errors
-    /// [`StateError::Pruned`] if the block is older than the retained history or is not yet persisted.
+    /// [`StateError::Pruned`] if the block is older than the retained history or is not yet
+    /// persisted.
     pub fn reverse_diff(&self, number: u64) -> Result<StateDiff, StateError> {
         self.database().reverse_diff(number)
     }
 
-    /// Returns the head's whole state, including the edits that clients made. It is loaded into memory, so this is only for
-    /// development chains.
+    /// Returns the head's whole state, including the edits that clients made. It is loaded into
+    /// memory, so this is only for development chains.
     pub fn dump(&self) -> Result<MemoryState, StorageError> {
         let database = self.database();
         let mut state = MemoryState::default();
@@ -462,7 +477,8 @@ impl Store {
         Ok(state)
     }
 
-    /// Returns up to `most` slots of an account after a persisted block, in hash order starting at `from`.
+    /// Returns up to `most` slots of an account after a persisted block, in hash order starting at
+    /// `from`.
     ///
     /// # Errors
     /// [`StateError::Pruned`] below the history.
@@ -497,7 +513,8 @@ impl Store {
         self.database().known_code(hash)
     }
 
-    /// Returns the corrupt records in one partition of the flat state. Each record is checked in isolation.
+    /// Returns the corrupt records in one partition of the flat state. Each record is checked in
+    /// isolation.
     pub fn damaged_records(&self, partition: u8) -> Vec<Damage> {
         let database = self.database();
         let mut damage = Vec::new();
@@ -522,7 +539,8 @@ impl Store {
         &self.inner.dir
     }
 
-    /// Returns the space of the fullest disk that the store uses. The log, the chain and the state may each be on their own disk.
+    /// Returns the space of the fullest disk that the store uses. The log, the chain and the state
+    /// may each be on their own disk.
     pub fn disk_space(&self) -> Result<DiskSpace, StorageError> {
         let generation = &self.database().generation;
         let mut fullest = disk_space(&self.inner.dir.log())?;
@@ -544,7 +562,8 @@ impl Store {
         self.inner.database.read().clone()
     }
 
-    /// Returns the database for a step of the state machine, tied to the log that the step comes from.
+    /// Returns the database for a step of the state machine, tied to the log that the step comes
+    /// from.
     fn database_with_log(&self) -> Arc<Database> {
         let database = self.database();
         database.log.get_or_init(|| self.raft_log());
@@ -567,7 +586,8 @@ fn stored_development(database: &Database) -> Result<Arc<Development>, StorageEr
     Ok(Arc::new(stored.unwrap_or_else(|| Development::of_genesis(&database.genesis))))
 }
 
-/// Adds the merge block number to the genesis, for chains on which proof of work ends at a total difficulty.
+/// Adds the merge block number to the genesis, for chains on which proof of work ends at a total
+/// difficulty.
 fn with_merge_block(
     genesis: Arc<ClusterGenesis>,
     database: &Database,

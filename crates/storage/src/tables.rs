@@ -37,15 +37,18 @@ pub(crate) struct Table {
 
 // The environment in the log's folder.
 
-/// `index (8)` -> `crc32c of index and entry (4), entry`. The log of format 3; empty after the migration.
+/// `index (8)` -> `crc32c of index and entry (4), entry`. The log of format 3; empty after the
+/// migration.
 pub(crate) const LOG_ENTRIES: Table = Table { name: "entries", slot: 0 };
-/// `version` -> the directory's format (4). In format 3 also the log's marks: `vote`, `committed`, `purged`, `needed`.
+/// `version` -> the directory's format (4). In format 3 also the log's marks: `vote`, `committed`,
+/// `purged`, `needed`.
 pub(crate) const LOG_META: Table = Table { name: "meta", slot: 1 };
 
 /// Tables of the log environment.
 pub(crate) const LOG_TABLES: &[Table] = &[LOG_ENTRIES, LOG_META];
 
-// The chain. The first six tables are those of format 3, which only `migrate/` reads and then empties.
+// The chain. The first six tables are those of format 3, which only `migrate/` reads and then
+// empties.
 
 /// `block (8)` -> `hash (32), header RLP`.
 pub(crate) const HEADERS: Table = Table { name: "headers", slot: 0 };
@@ -61,28 +64,34 @@ pub(crate) const TRANSACTIONS: Table = Table { name: "transactions", slot: 4 };
 pub(crate) const LOG_INDEX: Table = Table { name: "log_index", slot: 5 };
 /// `admission id (8)` -> pool record. The replicated pool at the applied position.
 pub(crate) const POOL: Table = Table { name: "pool", slot: 6 };
-/// `state` -> the chain's progress, see `chain::ChainMeta`. Written in the same transaction as the data that it describes.
-/// `settings` -> the settings changed through the log, as JSON (`SettingsRecord`); absent if there are none.
-/// `finality` -> `safe (32), finalized (32)`: the blocks that a consensus client last set; absent if it set none.
-/// `development` -> the development state (`Development`); absent on a production chain.
+/// `state` -> the chain's progress, see `chain::ChainMeta`. Written in the same transaction as the
+/// data that it describes. `settings` -> the settings changed through the log, as JSON
+/// (`SettingsRecord`); absent if there are none. `finality` -> `safe (32), finalized (32)`: the
+/// blocks that a consensus client last set; absent if it set none. `development` -> the development
+/// state (`Development`); absent on a production chain.
 pub(crate) const CHAIN_META: Table = Table { name: "meta", slot: 7 };
 
 /// `block (8)` -> block access list, RLP, for recent blocks from Amsterdam on.
 pub(crate) const ACCESS_LISTS: Table = Table { name: "access_lists", slot: 8 };
 
-/// `block (8), part (1)` -> `bytes, crc32c of key and bytes (4)`. Block 0 and the blocks that are not sealed yet. Parts:
+/// `block (8), part (1)` -> `bytes, crc32c of key and bytes (4)`. Block 0 and the blocks that are
+/// not sealed yet. Parts:
 /// 0. `hash (32), header RLP`. The hash is kept so that it is not computed again.
-/// 1. The transactions with their senders, the ommers, and from Shanghai on the withdrawals. See `body.rs`.
-/// 2. The receipts, as `encode_receipts` has them; then the index keys (6 each) of the accounts that only code has changed.
+/// 1. The transactions with their senders, the ommers, and from Shanghai on the withdrawals. See
+///    `body.rs`.
+/// 2. The receipts, as `encode_receipts` has them; then the index keys (6 each) of the accounts
+///    that only code has changed.
 /// 3. All index keys of the block (6 each), from which a start fills the index in memory.
 pub(crate) const BLOCKS: Table = Table { name: "blocks", slot: 9 };
-/// `last block (8)` -> `postcard of catalog::Listed, crc32c (4)`. The segment files in `chain/segments/`.
+/// `last block (8)` -> `postcard of catalog::Listed, crc32c (4)`. The segment files in
+/// `chain/segments/`.
 pub(crate) const SEGMENTS: Table = Table { name: "segment_list", slot: 10 };
-/// `extent` -> which blocks lie where; `runs` -> the files of the index; `head` -> a copy of the last header. Each with a
-/// checksum, see `catalog.rs`.
+/// `extent` -> which blocks lie where; `runs` -> the files of the index; `head` -> a copy of the
+/// last header. Each with a checksum, see `catalog.rs`.
 pub(crate) const BLOCK_META: Table = Table { name: "block_meta", slot: 11 };
 
-/// `key (32)` -> `bytes, crc32c of key and bytes (4)`. The base values of a fork that the log has brought, see `base_values.rs`.
+/// `key (32)` -> `bytes, crc32c of key and bytes (4)`. The base values of a fork that the log has
+/// brought, see `base_values.rs`.
 pub(crate) const BASE_VALUES: Table = Table { name: "base_values", slot: 12 };
 
 /// Tables of the chain environment.
@@ -104,30 +113,33 @@ pub(crate) const CHAIN_TABLES: &[Table] = &[
 
 // A state shard.
 
-/// `hashed address (32)` -> `address (20), account RLP, history index`. The address is kept for dumps and for
-/// reverse diffs; storing it here is smaller than a table of its own. The history index says at which blocks the
-/// key changed, see `history_index.rs`. A *tombstone* has `[0]` for the account: it was removed within the history.
+/// `hashed address (32)` -> `address (20), account RLP, history index`. The address is kept for
+/// dumps and for reverse diffs; storing it here is smaller than a table of its own. The history
+/// index says at which blocks the key changed, see `history_index.rs`. A *tombstone* has `[0]` for
+/// the account: it was removed within the history.
 pub(crate) const ACCOUNTS: Table = Table { name: "accounts", slot: 0 };
-/// `hashed address (32), hashed slot (32)` -> `length of slot (1), slot, length of value (1), value, history index`,
-/// numbers without leading zeros. A tombstone has the value zero.
+/// `hashed address (32), hashed slot (32)` -> `length of slot (1), slot, length of value (1),
+/// value, history index`, numbers without leading zeros. A tombstone has the value zero.
 pub(crate) const STORAGE: Table = Table { name: "storage", slot: 1 };
 /// `code hash (32)` -> code. In the shard of the code hash, since it is read by it alone.
 pub(crate) const CODES: Table = Table { name: "codes", slot: 2 };
-/// `block (8), highest key in the chunk (32 or 64)` -> `crc32c (4), records`: what keys held before the
-/// block, in key order, see `reverse.rs`. Only ever appended to and cut at its ends. A key's history index leads to
-/// the block; the chunk with the key in it is the first at or after block and key.
+/// `block (8), highest key in the chunk (32 or 64)` -> `crc32c (4), records`: what keys held before
+/// the block, in key order, see `reverse.rs`. Only ever appended to and cut at its ends. A key's
+/// history index leads to the block; the chunk with the key in it is the first at or after block
+/// and key.
 pub(crate) const REVERSE_DIFFS: Table = Table { name: "reverse_diffs", slot: 3 };
-/// `block (8), key (32 or 64)` -> nothing: the block removed the key. When the block leaves the history, a
-/// tombstone that has seen no change since goes with it.
+/// `block (8), key (32 or 64)` -> nothing: the block removed the key. When the block leaves the
+/// history, a tombstone that has seen no change since goes with it.
 pub(crate) const REMOVALS: Table = Table { name: "removals", slot: 4 };
-/// `marker` -> `version (4), shard (1), shards (1), block (8), block hash (32), oldest (8)`: the block
-/// that this shard is at and the oldest one that it can still show.
+/// `marker` -> `version (4), shard (1), shards (1), block (8), block hash (32), oldest (8)`: the
+/// block that this shard is at and the oldest one that it can still show.
 pub(crate) const SHARD_META: Table = Table { name: "meta", slot: 5 };
 
-/// The upper levels of the state trie: a cache that is rebuilt when in doubt, see `state/shard/trie.rs`.
-/// `path, one nibble a byte (2 to 127)` -> record of the trie crate. The paths of a storage trie follow the 64 nibbles of its account.
-/// `0xfe, key (32 or 64)` -> nothing: the records above this key are stale.
-/// `0xff, partition (1)` -> `block (8), sum of the records' crc32c (4), crc32c (4)`: the partition's marker.
+/// The upper levels of the state trie: a cache that is rebuilt when in doubt, see
+/// `state/shard/trie.rs`. `path, one nibble a byte (2 to 127)` -> record of the trie crate. The
+/// paths of a storage trie follow the 64 nibbles of its account. `0xfe, key (32 or 64)` -> nothing:
+/// the records above this key are stale. `0xff, partition (1)` ->
+/// `block (8), sum of the records' crc32c (4), crc32c (4)`: the partition's marker.
 pub(crate) const TRIE: Table = Table { name: "trie", slot: 6 };
 
 /// The tables of a state shard that hold no derived data.

@@ -20,13 +20,15 @@ pub struct Identity {
 pub struct StoreOptions {
     /// How many blocks below the head keep a readable state; `u64::MAX` keeps all of them.
     pub history_blocks: u64,
-    /// How many of the last blocks are kept, with their receipts; `u64::MAX` keeps all. A block whose state is kept stays.
+    /// How many of the last blocks are kept, with their receipts; `u64::MAX` keeps all. A block
+    /// whose state is kept stays.
     pub blocks_kept: u64,
-    /// Address space, and so the largest size, of each MDBX environment, bytes; no more than its disk has, but for
-    /// small disks.
+    /// Address space, and so the largest size, of each MDBX environment, bytes; no more than its
+    /// disk has, but for small disks.
     pub map_bytes_max: usize,
-    /// Whether writes to the log, chain and state are synced to disk. If not, the directory survives a killed process but not a
-    /// machine crash, which suits a chain that lives only as long as its process.
+    /// Whether writes to the log, chain and state are synced to disk. If not, the directory
+    /// survives a killed process but not a machine crash, which suits a chain that lives only as
+    /// long as its process.
     pub is_durable: bool,
 }
 

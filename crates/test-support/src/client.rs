@@ -1,4 +1,5 @@
-//! HTTP and JSON-RPC requests. Each uses a new connection, so a client stays valid when its node restarts.
+//! HTTP and JSON-RPC requests. Each uses a new connection, so a client stays valid when its node
+//! restarts.
 
 use crate::TIMEOUT;
 use http_body_util::BodyExt;
@@ -38,7 +39,8 @@ impl RpcClient {
         Self { url: self.url.clone(), token: Some(token.to_owned()) }
     }
 
-    /// Posts a request or a batch verbatim, and returns the response. Fails unless it is JSON with HTTP status 200.
+    /// Posts a request or a batch verbatim, and returns the response. Fails unless it is JSON with
+    /// HTTP status 200.
     pub fn post(&self, body: &str) -> Result<Value, Failure> {
         let mut request =
             Request::builder().method("POST").header("content-type", "application/json");

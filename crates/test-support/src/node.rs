@@ -10,8 +10,8 @@ use std::{
 };
 use tempfile::NamedTempFile;
 
-/// The process of a node or a devnet. Its output is captured, and printed if the test fails. Every wait ends as soon as the
-/// process exits.
+/// The process of a node or a devnet. Its output is captured, and printed if the test fails. Every
+/// wait ends as soon as the process exits.
 #[derive(Debug)]
 pub struct NodeProcess {
     process: Process,
@@ -30,7 +30,8 @@ impl NodeProcess {
         Self::capture(command, Process::spawn_graceful)
     }
 
-    /// Polls until `probe` returns a value. If the node exits first, returns its exit status and output as the error.
+    /// Polls until `probe` returns a value. If the node exits first, returns its exit status and
+    /// output as the error.
     #[track_caller]
     pub fn wait_until<T>(
         &mut self,
@@ -42,7 +43,8 @@ impl NodeProcess {
         })
     }
 
-    /// Waits for the banner that `-o json` prints. Fails like [`Self::wait_until`], and panics if the output is not JSON.
+    /// Waits for the banner that `-o json` prints. Fails like [`Self::wait_until`], and panics if
+    /// the output is not JSON.
     #[track_caller]
     pub fn wait_for_banner(&mut self) -> Result<Value, String> {
         self.wait_until(|node| match Deserializer::from_str(&node.stdout()).into_iter().next()? {
@@ -51,7 +53,8 @@ impl NodeProcess {
         })
     }
 
-    /// Waits until the node serves JSON-RPC at a loopback port, and returns a client. Panics if the node exits.
+    /// Waits until the node serves JSON-RPC at a loopback port, and returns a client. Panics if the
+    /// node exits.
     #[track_caller]
     pub fn wait_for_rpc(&mut self, port: u16) -> RpcClient {
         let client = RpcClient::local(port);

@@ -1,5 +1,5 @@
-//! Finds and reads the public test suites, as packs or as upstream checkouts, for the tests of every crate. See
-//! `tests/suites/README.md`.
+//! Finds and reads the public test suites, as packs or as upstream checkouts, for the tests of
+//! every crate. See `tests/suites/README.md`.
 
 use crate::skip;
 use serde_json::Value;
@@ -37,7 +37,8 @@ pub enum Source {
 }
 
 impl Source {
-    /// Looks in `folder` for the pack, and then for a checkout that is named as the suite's repository.
+    /// Looks in `folder` for the pack, and then for a checkout that is named as the suite's
+    /// repository.
     pub fn find_in(folder: &Path, pack: &str) -> Option<Self> {
         if folder.join(pack).exists() {
             return Some(Self::Pack(folder.join(pack)));
@@ -67,8 +68,8 @@ pub type Visitor<'a> = dyn FnMut(String, &mut dyn io::Read) -> io::Result<()> + 
 /// The path of a file within its pack, and its content.
 pub type PackedFile = (String, Vec<u8>);
 
-/// Streams the files of a pack whose path is wanted, in the order of the pack. Reports a skip and returns `None` if the pack is
-/// missing.
+/// Streams the files of a pack whose path is wanted, in the order of the pack. Reports a skip and
+/// returns `None` if the pack is missing.
 pub fn files<F: Fn(&str) -> bool + Send + 'static>(
     pack: &str,
     is_wanted: F,
@@ -83,8 +84,8 @@ pub fn files<F: Fn(&str) -> bool + Send + 'static>(
     Some(files.into_iter().map(|file| file.expect("the pack is readable")))
 }
 
-/// Unpacks the files of a pack whose path is wanted into `target`, and returns their paths there, sorted. Reports a skip and
-/// returns `None` if the pack is missing.
+/// Unpacks the files of a pack whose path is wanted into `target`, and returns their paths there,
+/// sorted. Reports a skip and returns `None` if the pack is missing.
 pub fn unpack(
     pack: &str,
     target: &Path,
@@ -105,7 +106,8 @@ pub fn unpack(
     Some(paths)
 }
 
-/// Parses an unpacked file. This crate is optimised even where the calling test is not, which matters for large suites.
+/// Parses an unpacked file. This crate is optimised even where the calling test is not, which
+/// matters for large suites.
 pub fn read_json(path: &Path) -> Value {
     serde_json::from_slice(&fs::read(path).expect("the file is readable"))
         .expect("the file is JSON")
@@ -138,7 +140,8 @@ fn visit_pack(pack: &Path, visit: &mut Visitor<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// Visits the files below `folder` in the order of their names, with `prefix` in place of the folder's path.
+/// Visits the files below `folder` in the order of their names, with `prefix` in place of the
+/// folder's path.
 fn visit_folder(folder: &Path, prefix: &Path, visit: &mut Visitor<'_>) -> io::Result<()> {
     let mut entries = fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;
     entries.sort_by_key(fs::DirEntry::file_name);
@@ -157,7 +160,8 @@ fn visit_folder(folder: &Path, prefix: &Path, visit: &mut Visitor<'_>) -> io::Re
     Ok(())
 }
 
-/// Returns the strings of a key in the manifest's section for a pack, or `None` if the pack is not public.
+/// Returns the strings of a key in the manifest's section for a pack, or `None` if the pack is not
+/// public.
 fn manifest_values(pack: &str, key: &str) -> Option<Vec<&'static str>> {
     let (_, section) = MANIFEST.split_once(&format!("[{}]", pack.trim_end_matches(".tar.zst")))?;
     let value = section.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(" = "))?;

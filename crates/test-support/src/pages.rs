@@ -33,7 +33,8 @@ pub fn shell_lines(page: &str) -> Vec<String> {
     commands
 }
 
-/// Runs a script with `sh -e` in `dir`, with the directory of `program` first in `PATH`, and returns its output.
+/// Runs a script with `sh -e` in `dir`, with the directory of `program` first in `PATH`, and
+/// returns its output.
 ///
 /// # Panics
 /// If the script fails or hangs. Its process group is killed in any case.

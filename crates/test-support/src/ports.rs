@@ -1,7 +1,8 @@
 //! Reserves ports across all test processes of a user.
 //!
-//! A process reserves port `n` by locking byte `n` of a shared file. The kernel releases the lock when the process exits, so a port
-//! stays reserved while a node restarts. `tests/support.py` uses the same file and range.
+//! A process reserves port `n` by locking byte `n` of a shared file. The kernel releases the lock
+//! when the process exits, so a port stays reserved while a node restarts. `tests/support.py` uses
+//! the same file and range.
 
 use nix::{
     fcntl::{FcntlArg, fcntl},
@@ -27,7 +28,8 @@ pub fn free_ports(count: u16) -> u16 {
     first
 }
 
-/// Returns whether 127.0.0.2 and 127.0.0.3 can be bound, and reports a skip otherwise. macOS configures only 127.0.0.1.
+/// Returns whether 127.0.0.2 and 127.0.0.3 can be bound, and reports a skip otherwise. macOS
+/// configures only 127.0.0.1.
 pub fn has_loopback_aliases() -> bool {
     let can_bind = |host: u8| {
         TcpSocket::new_v4().unwrap().bind((Ipv4Addr::new(127, 0, 0, host), 0).into()).is_ok()
@@ -56,7 +58,8 @@ fn try_lock(first: u16, count: u16) -> bool {
     fcntl(&*FILE, FcntlArg::F_SETLK(&lock)).is_ok()
 }
 
-/// Binds without listening. A child that another thread is spawning would briefly inherit a listener, and keep the port busy.
+/// Binds without listening. A child that another thread is spawning would briefly inherit a
+/// listener, and keep the port busy.
 fn is_free(port: u16) -> bool {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();

@@ -28,15 +28,16 @@ impl Process {
         Self { child, drop_signal: Signal::SIGKILL, is_group_leader: false }
     }
 
-    /// Spawns a process that receives SIGTERM on drop, so that it can flush its data or stop its own children. It is killed if it
-    /// does not exit in time.
+    /// Spawns a process that receives SIGTERM on drop, so that it can flush its data or stop its
+    /// own children. It is killed if it does not exit in time.
     pub fn spawn_graceful(command: &mut Command) -> Self {
         let mut process = Self::spawn(command);
         process.drop_signal = Signal::SIGTERM;
         process
     }
 
-    /// Spawns a process, such as a shell, in a new process group. The whole group is killed on drop.
+    /// Spawns a process, such as a shell, in a new process group. The whole group is killed on
+    /// drop.
     pub fn spawn_group(command: &mut Command) -> Self {
         let mut process = Self::spawn(command.process_group(0));
         process.is_group_leader = true;
@@ -107,7 +108,8 @@ pub fn signal(pid: u32, name: &str) {
 #[track_caller]
 pub fn wait_for_pid(pid: u32) {
     until(&format!("the exit of process {pid}"), || {
-        // Linux shows the exit before the parent reaps the process. Files stay open until the last thread has ended.
+        // Linux shows the exit before the parent reaps the process. Files stay open until the last
+        // thread has ended.
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
         let is_zombie = status.contains("State:\tZ") && status.contains("Threads:\t1\n");
         (is_zombie || kill(Pid::from_raw(pid.cast_signed()), None).is_err()).then_some(())

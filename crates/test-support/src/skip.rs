@@ -7,8 +7,8 @@ use std::{
     thread,
 };
 
-/// Reports that the current test is skipped because it lacks `requirement`. The line bypasses the capture of test output, and
-/// is appended to the file that `BLOCKRAFT_SKIP_LOG` names.
+/// Reports that the current test is skipped because it lacks `requirement`. The line bypasses the
+/// capture of test output, and is appended to the file that `BLOCKRAFT_SKIP_LOG` names.
 ///
 /// # Panics
 /// With `CI=true`, if there is an `install` command that would have provided the requirement.

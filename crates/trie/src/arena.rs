@@ -1,8 +1,9 @@
 //! The arena that stores the nodes of one subtrie: vectors, and indices into them.
 //!
-//! A branch is a header plus a *run*: a contiguous range with one entry per child in two parallel vectors. One holds
-//! child nodes (4 bytes each, so a traversal touches little memory), and the other child references (32 bytes each, so
-//! hashing a branch reads one range instead of sixteen nodes). Freed runs are kept in one free list per length.
+//! A branch is a header plus a *run*: a contiguous range with one entry per child in two parallel
+//! vectors. One holds child nodes (4 bytes each, so a traversal touches little memory), and the
+//! other child references (32 bytes each, so hashing a branch reads one range instead of sixteen
+//! nodes). Freed runs are kept in one free list per length.
 
 use crate::{cold::Stub, encode::NodeRef, leaf::Leaf, memory::Tick, record::Weight};
 
@@ -111,7 +112,8 @@ pub(crate) struct Arena<L: Leaf> {
     free_stubs: Vec<u32>,
     free_leaves: Vec<u32>,
     free_branch: u32,
-    /// Heads of the free lists of runs, for lengths 2 to 16. The first child of a freed run links to the next run.
+    /// Heads of the free lists of runs, for lengths 2 to 16. The first child of a freed run links
+    /// to the next run.
     free_runs: [u32; 15],
 }
 
@@ -302,7 +304,8 @@ impl<L: Leaf> Arena<L> {
     }
 }
 
-/// Reserves room for `more` items, growing by an eighth. Doubling would waste a third of the trie's memory.
+/// Reserves room for `more` items, growing by an eighth. Doubling would waste a third of the trie's
+/// memory.
 pub(crate) fn reserve<T>(items: &mut Vec<T>, more: usize) {
     if items.capacity() - items.len() < more {
         items.reserve_exact(more.max(items.len() / 8));

@@ -89,8 +89,8 @@ impl BuiltSubtrie {
 }
 
 impl StateTrie {
-    /// Builds the whole trie on the rayon pool of the caller: `fill` is called once for each prefix, with
-    /// the builder of that prefix.
+    /// Builds the whole trie on the rayon pool of the caller: `fill` is called once for each
+    /// prefix, with the builder of that prefix.
     ///
     /// # Errors
     /// Returns the first error of `fill`.

@@ -1,7 +1,9 @@
-//! Stubs: nodes that were evicted from memory, leaving only their hash. They are reloaded when a change or a proof needs them.
+//! Stubs: nodes that were evicted from memory, leaving only their hash. They are reloaded when a
+//! change or a proof needs them.
 //!
-//! A node is evicted only when everything below it is on disk, and is reloaded before anything below it changes. The disk's content
-//! below a stub is therefore current, however far it lags elsewhere. Reloaded nodes must hash to the parent's reference.
+//! A node is evicted only when everything below it is on disk, and is reloaded before anything
+//! below it changes. The disk's content below a stub is therefore current, however far it lags
+//! elsewhere. Reloaded nodes must hash to the parent's reference.
 
 use crate::{
     TrieError, TrieSource,
@@ -121,7 +123,8 @@ impl<L: Leaf> Subtrie<L> {
         }
     }
 
-    /// Reloads the sibling of the leaf of `key` if it is the only one, because it moves up when the leaf is removed.
+    /// Reloads the sibling of the leaf of `key` if it is the only one, because it moves up when the
+    /// leaf is removed.
     pub(crate) fn reveal_sibling(
         &mut self,
         walk: &Walk,
@@ -141,7 +144,8 @@ impl<L: Leaf> Subtrie<L> {
         }
     }
 
-    /// Replaces a stub under the last branch of `path` by its node, whose children may be stubs again.
+    /// Replaces a stub under the last branch of `path` by its node, whose children may be stubs
+    /// again.
     pub(crate) fn read_back(
         &mut self,
         path: &[u32],
@@ -167,7 +171,8 @@ impl<L: Leaf> Subtrie<L> {
         self.root = old.move_node(old.root, self, Some(eviction));
     }
 
-    /// Moves a node and everything below it to another trie, except for the descendants that `eviction` allows to evict.
+    /// Moves a node and everything below it to another trie, except for the descendants that
+    /// `eviction` allows to evict.
     pub(crate) fn move_node(
         &mut self,
         node: Node,
@@ -197,7 +202,8 @@ impl<L: Leaf> Subtrie<L> {
         to.arena.insert_copy(&branch, &children[..count], &self.arena.refs[run..run + count])
     }
 
-    /// The stub for a node, if the node may be evicted. A leaf without storage is no larger than a stub, and stays.
+    /// The stub for a node, if the node may be evicted. A leaf without storage is no larger than a
+    /// stub, and stays.
     fn stub_for(&mut self, node: Node, eviction: &Eviction) -> Option<Stub> {
         let changed = self.last_change(node).filter(|changed| *changed <= eviction.persisted)?;
         let key = *self.any_key(node.kind());

@@ -65,7 +65,8 @@ impl NodeRef {
         Self { bytes, len: rlp.len() as u8 }
     }
 
-    /// Creates a reference from the form that a parent stores: 32 bytes, and whether they hold inline RLP.
+    /// Creates a reference from the form that a parent stores: 32 bytes, and whether they hold
+    /// inline RLP.
     pub(crate) fn stored(bytes: &[u8; 32], inline: bool) -> Self {
         // A node shorter than 32 bytes is a list with a one-byte header.
         let len = if inline { bytes[0] - 0xc0 + 1 } else { 32 };

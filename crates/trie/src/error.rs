@@ -21,7 +21,8 @@ pub enum TrieError {
         /// The hashed address or slot.
         key: B256,
     },
-    /// The source or the sink failed. If this happened during an update, the trie must be discarded.
+    /// The source or the sink failed. If this happened during an update, the trie must be
+    /// discarded.
     #[error("{0}")]
     Source(String),
     /// The flat state below a stub does not hash to its reference. The trie must be discarded.

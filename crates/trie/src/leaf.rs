@@ -55,7 +55,8 @@ impl Leaf for SlotLeaf {
     }
 }
 
-/// An account leaf. Rarely used fields are stored in a side table, so that a leaf fits in one cache line.
+/// An account leaf. Rarely used fields are stored in a side table, so that a leaf fits in one cache
+/// line.
 #[derive(Clone, Debug, Default)]
 #[repr(align(64))]
 pub(crate) struct AccountLeaf {
@@ -175,7 +176,8 @@ impl AccountLeaf {
         }
     }
 
-    /// Returns the account's storage trie for modification, creating it if needed, and marks its root dirty.
+    /// Returns the account's storage trie for modification, creating it if needed, and marks its
+    /// root dirty.
     pub(crate) fn storage_mut<'a>(&mut self, extras: &'a mut Extras) -> &'a mut StorageTrie {
         if self.extra == ExtraIndex(0) {
             self.extra = extras.insert();

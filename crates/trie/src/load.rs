@@ -1,8 +1,10 @@
-//! Loads the nodes for a span of keys from a [`TrieSource`]: at startup, for a historical block, or to replace a stub.
+//! Loads the nodes for a span of keys from a [`TrieSource`]: at startup, for a historical block, or
+//! to replace a stub.
 //!
-//! Where the table has a record, its children become stubs, and only those above stale keys are loaded recursively. Elsewhere the
-//! flat state is read in pieces of bounded size, which are hashed in parallel. Once the [`MemoryBudget`] is exhausted, each
-//! finished piece passes its records to the sink and is evicted down to its root, so a span of any size loads in little memory.
+//! Where the table has a record, its children become stubs, and only those above stale keys are
+//! loaded recursively. Elsewhere the flat state is read in pieces of bounded size, which are hashed
+//! in parallel. Once the [`MemoryBudget`] is exhausted, each finished piece passes its records to
+//! the sink and is evicted down to its root, so a span of any size loads in little memory.
 
 use crate::{
     BuiltSubtrie, TrieError, TrieSource,
@@ -40,12 +42,13 @@ impl MemoryBudget {
     }
 }
 
-/// Receives the records of nodes that leave memory during a load. Updates must reach the table in the order of the calls.
+/// Receives the records of nodes that leave memory during a load. Updates must reach the table in
+/// the order of the calls.
 pub type RecordSink<'a> = dyn Fn(RecordUpdate) -> Result<(), TrieError> + Sync + 'a;
 
 impl BuiltSubtrie {
-    /// Loads a partition on the rayon pool of the caller. The table is up to date after the updates that `sink` got and that of
-    /// [`Self::records`].
+    /// Loads a partition on the rayon pool of the caller. The table is up to date after the updates
+    /// that `sink` got and that of [`Self::records`].
     ///
     /// # Errors
     /// Fails if the source or the sink fails, or if the flat state is out of order.
@@ -171,7 +174,8 @@ impl<L: Leaf> From<Piece<L>> for Child<L> {
 }
 
 impl Loader<'_> {
-    /// Loads a span. The table is used only if `has_records` is set, because it may hold outdated records below a light node.
+    /// Loads a span. The table is used only if `has_records` is set, because it may hold outdated
+    /// records below a light node.
     pub(crate) fn load<L: FlatLeaf>(
         &self,
         span: &Span,
@@ -183,7 +187,8 @@ impl Loader<'_> {
         }
     }
 
-    /// The record of the highest branch in a span, with the nibbles between the two. A malformed record counts as none.
+    /// The record of the highest branch in a span, with the nibbles between the two. A malformed
+    /// record counts as none.
     fn top_record(&self, span: &Span) -> Result<Option<(Vec<u8>, Record)>, TrieError> {
         let prefix = span.path();
         let Some((mut path, value)) = self.source.first_record(&prefix)? else { return Ok(None) };

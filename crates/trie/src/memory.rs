@@ -44,7 +44,8 @@ impl StateTrie {
         Self { source: Some(source), clock, ..Self::from_subtries(partitions) }
     }
 
-    /// Returns the number of keys written or proved since the trie was created, as a measure of its growth.
+    /// Returns the number of keys written or proved since the trie was created, as a measure of its
+    /// growth.
     pub const fn touched_keys(&self) -> u64 {
         self.touched_keys
     }
@@ -66,9 +67,10 @@ impl StateTrie {
         update
     }
 
-    /// Evicts the nodes of the next partition, round-robin. A partition with large contracts takes 16 steps. The
-    /// source's flat state must have all changes up to `persisted`, and its table those up to each partition's entry in
-    /// `flushed`; nodes with later changes stay in memory. The root and all proofs are unaffected.
+    /// Evicts the nodes of the next partition, round-robin. A partition with large contracts takes
+    /// 16 steps. The source's flat state must have all changes up to `persisted`, and its table
+    /// those up to each partition's entry in `flushed`; nodes with later changes stay in memory.
+    /// The root and all proofs are unaffected.
     pub fn evict(&mut self, persisted: Tick, flushed: &[Tick; 256]) -> EvictionStep {
         self.root();
         let EvictionCursor { prefix, row } = self.cursor;

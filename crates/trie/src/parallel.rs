@@ -1,9 +1,11 @@
-//! Splits a large trie into 256 subtries at depth two, so that threads can update and hash them in parallel.
+//! Splits a large trie into 256 subtries at depth two, so that threads can update and hash them in
+//! parallel.
 //!
-//! Keys are hashes, so the parts have similar sizes. Updates are routed by the first byte of the key, and
-//! each part is updated and hashed by one thread. The root and 16 branches at depth one join the parts. A row
-//! with fewer than two occupied parts has no branch, nor does a root with fewer than two occupied rows. The
-//! only node then starts higher up, which is why a part reports a [`SubtrieTop`] instead of a hash.
+//! Keys are hashes, so the parts have similar sizes. Updates are routed by the first byte of the
+//! key, and each part is updated and hashed by one thread. The root and 16 branches at depth one
+//! join the parts. A row with fewer than two occupied parts has no branch, nor does a root with
+//! fewer than two occupied rows. The only node then starts higher up, which is why a part reports a
+//! [`SubtrieTop`] instead of a hash.
 
 use crate::{
     TrieError,
@@ -23,7 +25,8 @@ const PARALLEL_OPERATIONS: usize = 128;
 const PARALLEL_PARTS: usize = 8;
 /// Target number of changes in a group of parts that are hashed together.
 const GROUP_MARKS: usize = 320;
-/// Number of operations whose paths are prefetched together. The touched nodes must fit in the CPU cache.
+/// Number of operations whose paths are prefetched together. The touched nodes must fit in the CPU
+/// cache.
 const WARM_OPERATIONS: usize = 128;
 
 /// A trie of 256 subtries.
@@ -204,8 +207,8 @@ impl<L: Leaf> Forest<L> {
 /// Parts that are hashed together, and the places of their tops.
 type Group<'g, 'f, L> = (&'g mut [&'f mut Subtrie<L>], &'g mut [&'f mut SubtrieTop]);
 
-/// Divides parts into groups, each large enough to fill batches, small enough to stay in the cache, and
-/// all together enough to keep every thread busy.
+/// Divides parts into groups, each large enough to fill batches, small enough to stay in the cache,
+/// and all together enough to keep every thread busy.
 fn groups<'g, 'f, L: Leaf>(
     mut parts: &'g mut [&'f mut Subtrie<L>],
     mut tops: &'g mut [&'f mut SubtrieTop],
@@ -255,7 +258,8 @@ fn encode_join(tops: &[SubtrieTop], depth: usize, message: &mut Vec<u8>) {
     encode::branch(|digit| refs[digit], message);
 }
 
-/// Appends the proof nodes that [`join`] produces for `tops`, and returns the index of the top to descend into.
+/// Appends the proof nodes that [`join`] produces for `tops`, and returns the index of the top to
+/// descend into.
 fn prove_join(
     tops: &[SubtrieTop],
     depth: usize,
@@ -286,7 +290,8 @@ fn prove_join(
     (tops[digit] != SubtrieTop::Empty).then_some(digit)
 }
 
-/// Sorts the indices of `keys` by the key's first byte. Returns them with the end offset of each byte's group.
+/// Sorts the indices of `keys` by the key's first byte. Returns them with the end offset of each
+/// byte's group.
 fn sort_by_first_byte(keys: &[B256]) -> (Vec<u32>, [usize; PARTS]) {
     let mut ends = [0; PARTS];
     for key in keys {

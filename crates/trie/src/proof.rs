@@ -14,7 +14,8 @@ use alloy_trie::EMPTY_ROOT_HASH;
 use blockraft_primitives::{Account, AccountProof, SlotProof};
 
 impl StateTrie {
-    /// Proves an account and some of its slots against [`Self::root`]. Hashes pending changes first.
+    /// Proves an account and some of its slots against [`Self::root`]. Hashes pending changes
+    /// first.
     ///
     /// # Errors
     /// Fails if a stub cannot be reloaded.

@@ -1,7 +1,8 @@
 //! Records: the on-disk form of heavy branches.
 //!
-//! The *weight* of a node is the number of accounts and slots below it. A node is *heavy* above [`LIGHT_WEIGHT_MAX`]. Each heavy
-//! branch has a record under its path; a light node is computed from the flat state.
+//! The *weight* of a node is the number of accounts and slots below it. A node is *heavy* above
+//! [`LIGHT_WEIGHT_MAX`]. Each heavy branch has a record under its path; a light node is computed
+//! from the flat state.
 //!
 //! ```text
 //! mask of children (2), mask of inline children (2), for each child: weight (1), reference (32)
@@ -28,7 +29,8 @@ const CHILD_BYTES: usize = 1 + 32;
 pub struct RecordUpdate {
     /// All records whose path starts with this are replaced.
     pub prefix: TriePath,
-    /// The new records, sorted by path. `None` keeps the existing records that start with that path.
+    /// The new records, sorted by path. `None` keeps the existing records that start with that
+    /// path.
     pub records: Vec<(TriePath, Option<Vec<u8>>)>,
 }
 
@@ -114,7 +116,8 @@ impl RecordUpdate {
 }
 
 impl<L: Leaf> Subtrie<L> {
-    /// The weight of a node of a hashed trie. Branches remember theirs until something below them changes.
+    /// The weight of a node of a hashed trie. Branches remember theirs until something below them
+    /// changes.
     pub(crate) fn weight(&mut self, node: Node) -> Weight {
         let index = match node.kind() {
             Kind::Empty => return Weight::ZERO,
@@ -190,7 +193,8 @@ impl<L: Leaf> Subtrie<L> {
         }
     }
 
-    /// The tick of the last change below a branch, or of an account with storage; `None` for other nodes.
+    /// The tick of the last change below a branch, or of an account with storage; `None` for other
+    /// nodes.
     pub(crate) fn last_change(&self, node: Node) -> Option<Tick> {
         match node.kind() {
             Kind::Branch(index) => Some(self.arena.branches[index as usize].changed),
@@ -201,7 +205,8 @@ impl<L: Leaf> Subtrie<L> {
 }
 
 impl Forest<SlotLeaf> {
-    /// Adds the records of a hashed storage trie that changed after `since`, and those of its two upper levels.
+    /// Adds the records of a hashed storage trie that changed after `since`, and those of its two
+    /// upper levels.
     pub(crate) fn records(&mut self, account: B256, since: Tick, out: &mut RecordUpdate) {
         let span = Span::storage(account);
         let mut message = Vec::new();

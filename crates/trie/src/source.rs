@@ -1,4 +1,5 @@
-//! The trie's interface to the disk: the flat state, and a table with records of the heavy branches.
+//! The trie's interface to the disk: the flat state, and a table with records of the heavy
+//! branches.
 
 use crate::{
     TrieError,
@@ -8,9 +9,11 @@ use alloy_primitives::{B256, U256};
 use blockraft_primitives::Account;
 use std::fmt::Debug;
 
-/// The source of the nodes that are not in memory. Ranges are inclusive, and visited in key order until the visitor returns `false`.
+/// The source of the nodes that are not in memory. Ranges are inclusive, and visited in key order
+/// until the visitor returns `false`.
 pub trait TrieSource: Debug + Send + Sync {
-    /// Visits the accounts in a range of hashed addresses within one partition; the flag says whether the account has storage.
+    /// Visits the accounts in a range of hashed addresses within one partition; the flag says
+    /// whether the account has storage.
     ///
     /// # Errors
     /// [`TrieError::Source`].
@@ -33,18 +36,21 @@ pub trait TrieSource: Debug + Send + Sync {
         visit: &mut dyn FnMut(B256, U256) -> bool,
     ) -> Result<(), TrieError>;
 
-    /// Returns path and value of the table's first record whose path starts with `prefix`, which has two nibbles or more.
+    /// Returns path and value of the table's first record whose path starts with `prefix`, which
+    /// has two nibbles or more.
     ///
     /// # Errors
     /// [`TrieError::Source`].
     fn first_record(&self, prefix: &[u8]) -> Result<Option<(TriePath, Vec<u8>)>, TrieError>;
 
-    /// Whether a key in a range has another value in the flat state than it had when the table was written. With `account`
-    /// the range is of its slots; without, it is of accounts, and includes their slots.
+    /// Whether a key in a range has another value in the flat state than it had when the table was
+    /// written. With `account` the range is of its slots; without, it is of accounts, and includes
+    /// their slots.
     fn is_stale(&self, account: Option<B256>, from: B256, to: B256) -> bool;
 }
 
-/// The path of a node, with one nibble per byte. In a storage trie it starts with the 64 nibbles of the hashed address.
+/// The path of a node, with one nibble per byte. In a storage trie it starts with the 64 nibbles of
+/// the hashed address.
 pub type TriePath = Vec<u8>;
 
 /// The keys of one trie that share their first nibbles.

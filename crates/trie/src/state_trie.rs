@@ -16,8 +16,8 @@ use blockraft_keccak::hash_all;
 use blockraft_primitives::{Account, AccountChange, AccountDiff, StateDiff};
 use std::sync::Arc;
 
-/// Ethereum's state trie in memory: accounts under keccak256 of their address, each with its storage
-/// under keccak256 of the slot.
+/// Ethereum's state trie in memory: accounts under keccak256 of their address, each with its
+/// storage under keccak256 of the slot.
 ///
 /// Updates are cheap. Hashing is deferred until [`Self::root`], covers only changed nodes, and runs
 /// on the caller's rayon pool. Results do not depend on the number of threads.
@@ -46,9 +46,10 @@ impl StateTrie {
         self.push(diff).expect("a trie without a source reads nothing");
     }
 
-    /// Applies `diff` without hashing. It may be called many times before [`Self::root`], for example as
-    /// write sets become final while a block is still executing; later values win. Storage writes to an
-    /// account that does not exist, and that the same diff does not create, are ignored.
+    /// Applies `diff` without hashing. It may be called many times before [`Self::root`], for
+    /// example as write sets become final while a block is still executing; later values win.
+    /// Storage writes to an account that does not exist, and that the same diff does not create,
+    /// are ignored.
     ///
     /// # Errors
     /// Fails if a stub cannot be reloaded, after which the trie must be discarded.
@@ -74,13 +75,15 @@ impl StateTrie {
         part.get(&key).map(|leaf| leaf.account(&part.side))
     }
 
-    /// Returns a storage slot as of the last update, or zero if it is unset. The trie must have no stubs.
+    /// Returns a storage slot as of the last update, or zero if it is unset. The trie must have no
+    /// stubs.
     pub fn storage(&self, address: Address, slot: U256) -> U256 {
         let storage = self.storage_trie(&keccak256(address));
         storage.map_or(U256::ZERO, |storage| storage.get(&slot_key(slot)))
     }
 
-    /// The root of an account's storage; `None` where there is no account. Hashes pending changes first.
+    /// The root of an account's storage; `None` where there is no account. Hashes pending changes
+    /// first.
     pub fn storage_root(&mut self, address: Address) -> Option<B256> {
         let key = keccak256(address);
         let part = self.accounts.part_at_mut(key.0[0]);
@@ -173,7 +176,8 @@ fn apply(
     })
 }
 
-/// Applies the storage part of an account's change. Returns whether anything was written or cleared.
+/// Applies the storage part of an account's change. Returns whether anything was written or
+/// cleared.
 fn write_storage(
     leaf: &mut AccountLeaf,
     diff: &AccountDiff,

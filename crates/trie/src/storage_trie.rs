@@ -1,5 +1,5 @@
-//! The storage of one account: one subtrie while it is small, 256 of them when it is large, so that the
-//! root of one hot contract can be computed by many threads.
+//! The storage of one account: one subtrie while it is small, 256 of them when it is large, so that
+//! the root of one hot contract can be computed by many threads.
 
 use crate::{
     TrieError,
@@ -45,7 +45,8 @@ impl StorageTrie {
         }
     }
 
-    /// Wraps a hashed trie from a source. A large one with stubs is split at its first change, when they can be read.
+    /// Wraps a hashed trie from a source. A large one with stubs is split at its first change, when
+    /// they can be read.
     pub(crate) fn loaded(mut trie: Subtrie<SlotLeaf>) -> Self {
         if trie.leaf_count() < SPLIT_SLOTS || !trie.arena.stubs.is_empty() {
             return Self::Small(trie);
@@ -176,8 +177,8 @@ impl StorageTrie {
     }
 }
 
-/// The storage roots of many accounts, in their order. Small tries are hashed together, large ones each
-/// by all threads.
+/// The storage roots of many accounts, in their order. Small tries are hashed together, large ones
+/// each by all threads.
 pub(crate) fn hash_storages(storages: &mut [&mut StorageTrie]) -> Vec<B256> {
     let mut roots = vec![B256::ZERO; storages.len()];
     let mut small = Vec::new();

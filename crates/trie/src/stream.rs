@@ -1,4 +1,5 @@
-//! Computes a partition's root from a stream of accounts and slots in key order, in constant memory, for readers that cannot seek.
+//! Computes a partition's root from a stream of accounts and slots in key order, in constant
+//! memory, for readers that cannot seek.
 
 use crate::{
     SubtrieRoot, TrieError,
@@ -98,12 +99,13 @@ impl SortedTrie {
         self.edge.close(0)
     }
 
-    /// Moves complete subtries from the buffer to the edge. Unless the trie is complete, stops once the buffer is half empty, and
-    /// keeps the last leaf.
+    /// Moves complete subtries from the buffer to the edge. Unless the trie is complete, stops once
+    /// the buffer is half empty, and keeps the last leaf.
     fn hash_subtries(&mut self, is_complete: bool) {
         let kept = if is_complete { 0 } else { BUFFERED_LEAVES_MAX / 2 };
         while self.leaves.len() > kept {
-            // The first leaf's largest subtrie that contains neither an earlier leaf nor one that is yet to come.
+            // The first leaf's largest subtrie that contains neither an earlier leaf nor one that
+            // is yet to come.
             let first = self.leaves[0].key;
             let before = self.edge.last.as_ref().map(|(key, _)| key);
             let after = self.leaves.last().filter(|_| !is_complete).map(|leaf| &leaf.key);
@@ -150,7 +152,8 @@ impl OpenBranches {
         self.last = Some((key, top));
     }
 
-    /// Finishes the branches above the last subtrie from `depth` down, and returns the highest node.
+    /// Finishes the branches above the last subtrie from `depth` down, and returns the highest
+    /// node.
     fn close(&mut self, depth: usize) -> SubtrieTop {
         let Some((key, mut top)) = self.last.take() else { return SubtrieTop::Empty };
         while let Some((open, mut children)) = self.branches.pop_if(|(open, _)| *open >= depth) {

@@ -1,9 +1,10 @@
 //! A Merkle-Patricia trie over the keys of one prefix, in one arena, hashed on demand.
 //!
-//! It is stored as a radix tree: a branch records the nibble at which its children differ, leaves hold whole
-//! keys, and extension nodes exist only in the encoding. Insertion and removal therefore touch one branch,
-//! and collapsing extensions needs no code. A node's reference (hash or RLP) is stored in its parent. Changed
-//! paths are marked dirty up to the root and rehashed by [`Subtrie::hash_group`].
+//! It is stored as a radix tree: a branch records the nibble at which its children differ, leaves
+//! hold whole keys, and extension nodes exist only in the encoding. Insertion and removal therefore
+//! touch one branch, and collapsing extensions needs no code. A node's reference (hash or RLP) is
+//! stored in its parent. Changed paths are marked dirty up to the root and rehashed by
+//! [`Subtrie::hash_group`].
 
 use crate::{
     arena::{Arena, Kind, Node},
@@ -19,7 +20,8 @@ use blockraft_keccak::HashBatch;
 
 /// The panic message for reaching a stub where the caller must have reloaded it.
 pub(crate) const LEAVES_THERE: &str = "what is needed was read before";
-/// Number of nodes that are prefetched together. They must stay in the CPU cache until they are encoded.
+/// Number of nodes that are prefetched together. They must stay in the CPU cache until they are
+/// encoded.
 const WARM_NODES: usize = 64;
 
 /// A Merkle-Patricia trie over the keys of one prefix.
@@ -33,8 +35,8 @@ pub(crate) struct Subtrie<L: Leaf> {
     pub(crate) side: L::SideTable,
 }
 
-/// The root node of a subtrie, without its starting depth: it is the child of a branch if there are other subtries,
-/// and may be the root of the whole trie if not.
+/// The root node of a subtrie, without its starting depth: it is the child of a branch if there are
+/// other subtries, and may be the root of the whole trie if not.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SubtrieTop {
     Empty,
@@ -59,7 +61,8 @@ impl SubtrieTop {
         }
     }
 
-    /// The reference that a parent holds if this node starts at `start`; `None` if the subtrie is empty.
+    /// The reference that a parent holds if this node starts at `start`; `None` if the subtrie is
+    /// empty.
     pub(crate) fn node_ref(&self, start: usize, message: &mut Vec<u8>) -> Option<NodeRef> {
         match self {
             Self::Empty => None,
@@ -117,7 +120,8 @@ struct StaleNode {
     /// Index of the node's subtrie in the group being hashed.
     part: u32,
     node: u32,
-    /// The branch that stores the reference. The following fields give the child's nibble, its starting depth and its arena index.
+    /// The branch that stores the reference. The following fields give the child's nibble, its
+    /// starting depth and its arena index.
     parent: u32,
     nibble: u8,
     start: u8,
@@ -250,8 +254,9 @@ impl<L: Leaf> Subtrie<L> {
         std::hint::black_box(seen);
     }
 
-    /// Updates the leaf of `key` with `change` or, if there is none, inserts the leaf that `insert` returns.
-    /// `change` returns whether the encoded value may have changed. Reloads stubs as needed.
+    /// Updates the leaf of `key` with `change` or, if there is none, inserts the leaf that `insert`
+    /// returns. `change` returns whether the encoded value may have changed. Reloads stubs as
+    /// needed.
     pub(crate) fn upsert(
         &mut self,
         key: &B256,
@@ -311,7 +316,8 @@ impl<L: Leaf> Subtrie<L> {
         &self.arena.children[branch.run as usize..][..branch.child_count()]
     }
 
-    /// Follows `key` down to where it ends: its leaf, another leaf, or a branch without such a child.
+    /// Follows `key` down to where it ends: its leaf, another leaf, or a branch without such a
+    /// child.
     pub(crate) fn walk(&self, key: &B256) -> Walk {
         let mut walk = Walk { branches: [0; KEY_NIBBLES], len: 0, end: self.root.kind() };
         while let Kind::Branch(index) = walk.end {
@@ -661,7 +667,8 @@ fn warm_refs<L: Leaf>(parts: &[&mut Subtrie<L>], branches: &[StaleNode]) {
     std::hint::black_box(seen);
 }
 
-/// Counts the branches and run entries that a trie of these sorted leaves needs, from their common prefixes.
+/// Counts the branches and run entries that a trie of these sorted leaves needs, from their common
+/// prefixes.
 fn count_nodes<L: Leaf>(leaves: &[L]) -> (usize, usize) {
     // Each leaf after the first adds an entry to the branch at its common prefix with the previous
     // leaf, and creates that branch unless it is already on the path.

@@ -1,4 +1,5 @@
-//! Operations on individual subtries: computing their roots, and assembling the state root from all 256.
+//! Operations on individual subtries: computing their roots, and assembling the state root from
+//! all 256.
 
 use crate::{
     StateTrie, TrieError,

@@ -1,7 +1,9 @@
-//! Execution witnesses: the trie nodes that a stateless client needs to execute a block and compute its state root.
+//! Execution witnesses: the trie nodes that a stateless client needs to execute a block and compute
+//! its state root.
 //!
-//! These are the nodes on the paths to all keys that the block reads or writes, and some siblings: when removals leave
-//! a branch with one child, that child takes the branch's place, and the resulting node depends on its content.
+//! These are the nodes on the paths to all keys that the block reads or writes, and some siblings:
+//! when removals leave a branch with one child, that child takes the branch's place, and the
+//! resulting node depends on its content.
 
 use crate::{StateTrie, TrieError, encode::nibble, storage_trie::slot_key};
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
@@ -47,8 +49,8 @@ impl WitnessKeys {
         Self(accounts)
     }
 
-    /// Collects the witness's nodes. `path_to` is [`StateTrie::path_to`] on the parent's state; it is called in two passes, each in
-    /// the order of the accounts' keys.
+    /// Collects the witness's nodes. `path_to` is [`StateTrie::path_to`] on the parent's state; it
+    /// is called in two passes, each in the order of the accounts' keys.
     ///
     /// # Errors
     /// Returns the first error of `path_to`.
@@ -98,7 +100,8 @@ impl StateTrie {
     }
 }
 
-/// The branches above the removed keys of one trie, by position. Each has the mask of its children without a removed key.
+/// The branches above the removed keys of one trie, by position. Each has the mask of its children
+/// without a removed key.
 #[derive(Default)]
 struct Removals(BTreeMap<Nibbles, u16>);
 
@@ -119,7 +122,8 @@ impl Removals {
         }
     }
 
-    /// A key below each child that may become the only one of its branch, in whatever order a client applies the changes.
+    /// A key below each child that may become the only one of its branch, in whatever order a
+    /// client applies the changes.
     fn sibling_keys(self) -> BTreeSet<B256> {
         let key = |(mut position, children): (Nibbles, u16)| {
             position.push(children.trailing_zeros() as u8);

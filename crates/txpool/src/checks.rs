@@ -1,7 +1,7 @@
 //! Stateless validation of raw transactions.
 //!
-//! [`decode`] makes all of them. [`parse`] is the cheap half (1 µs) and [`recover`] the expensive one (50 µs), for
-//! shells that recover on worker threads.
+//! [`decode`] makes all of them. [`parse`] is the cheap half (1 µs) and [`recover`] the expensive
+//! one (50 µs), for shells that recover on worker threads.
 
 mod blobs;
 mod wide;
@@ -66,7 +66,8 @@ pub struct AdmissionRules {
     forks: Forks,
 }
 
-/// A node's own rules for transactions that clients send to it. They are not consensus rules, and may differ between nodes.
+/// A node's own rules for transactions that clients send to it. They are not consensus rules, and
+/// may differ between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SubmissionRules {
     /// The maximum total gas fee of a transaction in wei, or `None` for no limit.
@@ -182,14 +183,16 @@ pub fn parse(raw: &[u8], rules: &AdmissionRules) -> Result<TxEnvelope, PoolError
     Ok(tx)
 }
 
-/// Checks a transaction against the next block's fork and gas limit. The leader repeats this, because the gateway may lag.
+/// Checks a transaction against the next block's fork and gas limit. The leader repeats this,
+/// because the gateway may lag.
 pub(crate) fn check_fork(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
     check_type(tx, rules)?;
     check_limits(tx, rules)?;
     check_gas(tx, rules)
 }
 
-/// Recovers the sender (from Homestead on a high s is invalid, EIP-2), computes the hash, and checks the proofs of blobs.
+/// Recovers the sender (from Homestead on a high s is invalid, EIP-2), computes the hash, and
+/// checks the proofs of blobs.
 pub fn recover(tx: TxEnvelope, rules: &AdmissionRules) -> Result<Transaction, PoolError> {
     if let Some(sender) = unsigned_sender(&tx, rules) {
         return with_sender(tx, sender, rules);
@@ -238,8 +241,8 @@ pub const fn rejects_high_s(rules: &AdmissionRules) -> bool {
     rules.forks.homestead
 }
 
-/// The hash of a raw transaction. That of a blob transaction does not cover its blobs; bytes that do not decode are hashed
-/// as they are.
+/// The hash of a raw transaction. That of a blob transaction does not cover its blobs; bytes that
+/// do not decode are hashed as they are.
 pub fn hash_of(raw: &[u8]) -> B256 {
     if raw.first() == Some(&(TxType::Eip4844 as u8))
         && let Ok(tx) = TxEnvelope::decode_2718(&mut &*raw)
@@ -249,7 +252,8 @@ pub fn hash_of(raw: &[u8]) -> B256 {
     keccak256(raw)
 }
 
-/// Decodes canonical encodings only, so that the hash of the client's bytes is the hash in the chain.
+/// Decodes canonical encodings only, so that the hash of the client's bytes is the hash in the
+/// chain.
 fn decode_envelope(raw: &[u8], size_max: usize) -> Result<TxEnvelope, PoolError> {
     let blobs = raw.first() == Some(&(TxType::Eip4844 as u8));
     let limit = if blobs { limits::BLOB_TX_SIZE_MAX } else { size_max };
@@ -401,7 +405,8 @@ fn check_gas(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
     Ok(())
 }
 
-/// Checks the minimum priority fee. This is repeated when the transaction enters the pool, because the setting may have changed.
+/// Checks the minimum priority fee. This is repeated when the transaction enters the pool, because
+/// the setting may have changed.
 pub(crate) fn check_priority_fee(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
     let tip = tx.max_priority_fee_per_gas().unwrap_or_else(|| tx.max_fee_per_gas());
     let needed = rules.min_priority_fee;

@@ -6,8 +6,9 @@ use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
 
 /// A refusal of one transaction. Every variant's text is what geth answers in the same case
-/// (`core/error.go`, `core/txpool/errors.go`, `core/txpool/validation.go`, `core/types/transaction.go`,
-/// `internal/ethapi`). Verdicts travel between nodes, so the type is part of the wire format.
+/// (`core/error.go`, `core/txpool/errors.go`, `core/txpool/validation.go`,
+/// `core/types/transaction.go`, `internal/ethapi`). Verdicts travel between nodes, so the type is
+/// part of the wire format.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum PoolError {
     // Errors of the encoding.
@@ -242,14 +243,15 @@ pub enum PoolError {
     /// The sender is not in the list of senders. The text is Besu's.
     #[error("Sender account not authorized to send transactions")]
     SenderNotAuthorized,
-    /// The transaction deploys a contract, and its sender is not in the list of deployers. The text is ev-reth's.
+    /// The transaction deploys a contract, and its sender is not in the list of deployers. The text
+    /// is ev-reth's.
     #[error("contract deployment not allowed")]
     DeploymentNotAllowed,
 }
 
 impl PoolError {
-    /// Returns whether a transaction rejected by this stateless check may become valid after a later block, because a fork or
-    /// setting changes the rule.
+    /// Returns whether a transaction rejected by this stateless check may become valid after a
+    /// later block, because a fork or setting changes the rule.
     pub const fn may_pass_later(&self) -> bool {
         matches!(
             self,
@@ -283,7 +285,8 @@ fn ether(wei: &U256) -> String {
 /// Why a node does not take a batch of transactions. It has checked none of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum Refusal {
-    /// Another node leads, or none: nothing was proposed, so the batch may be sent elsewhere at once.
+    /// Another node leads, or none: nothing was proposed, so the batch may be sent elsewhere at
+    /// once.
     #[error("this node does not lead")]
     NotLeader {
         /// The leader, if known here.
@@ -295,12 +298,12 @@ pub enum Refusal {
     /// More than fits into one `Admit` entry: the gateway cuts its batches smaller.
     #[error("the batch is larger than one log entry may be")]
     BatchTooLarge,
-    /// The batch was proposed and leadership was lost: it may be committed or not. Sending it again is
-    /// safe, because a transaction that is in the pool answers [`PoolError::AlreadyKnown`].
+    /// The batch was proposed and leadership was lost: it may be committed or not. Sending it again
+    /// is safe, because a transaction that is in the pool answers [`PoolError::AlreadyKnown`].
     #[error("the outcome is unknown")]
     OutcomeUnknown,
-    /// The leader could not read the senders' accounts: nothing was proposed. A gateway of an earlier release cannot decode this
-    /// variant, and treats it as [`Self::OutcomeUnknown`].
+    /// The leader could not read the senders' accounts: nothing was proposed. A gateway of an
+    /// earlier release cannot decode this variant, and treats it as [`Self::OutcomeUnknown`].
     #[error("the state could not be read")]
     StateRead,
 }

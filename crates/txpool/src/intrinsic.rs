@@ -96,7 +96,8 @@ mod amsterdam {
 /// The kind of recipient, on which the cost depends from Amsterdam on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Recipient {
-    /// The sender's own account; also assumed while the sender is unknown, since nothing is cheaper.
+    /// The sender's own account; also assumed while the sender is unknown, since nothing is
+    /// cheaper.
     Sender,
     /// Another account.
     Other {

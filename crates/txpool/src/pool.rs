@@ -1,16 +1,20 @@
-//! The replicated pool: which transactions the cluster has accepted, and in which order they are offered to blocks.
+//! The replicated pool: which transactions the cluster has accepted, and in which order they are
+//! offered to blocks.
 //!
-//! It is part of the replicated state machine. [`Pool::admit`] and [`Pool::include`] are called when a log
-//! entry is applied, on every node, and are functions of the pool, the entry and the replicated state;
-//! everything else only reads. [`Pool::restore`] makes the same pool from what storage kept.
+//! It is part of the replicated state machine. [`Pool::admit`] and [`Pool::include`] are called
+//! when a log entry is applied, on every node, and are functions of the pool, the entry and the
+//! replicated state; everything else only reads. [`Pool::restore`] makes the same pool from what
+//! storage kept.
 //!
-//! **Terms**: a transaction is *executable* when the sender's state nonce and all nonces up to its own are in the pool,
-//! else *queued*; *live* when it may still be offered, *retired* when it was replaced, it was evicted, or its sender can no
-//! longer pay for it. A retired transaction keeps its id as long as a block that was cut earlier can still be applied
-//! (`BlockEntry::pool_index`), because such a block may contain it.
+//! **Terms**: a transaction is *executable* when the sender's state nonce and all nonces up to its
+//! own are in the pool, else *queued*; *live* when it may still be offered, *retired* when it was
+//! replaced, it was evicted, or its sender can no longer pay for it. A retired transaction keeps
+//! its id as long as a block that was cut earlier can still be applied (`BlockEntry::pool_index`),
+//! because such a block may contain it.
 //!
-//! Members of different releases must derive the same pool from the same log, so a changed admission rule applies only
-//! from the cluster version that introduced it ([`AdmissionRules::version`](crate::AdmissionRules::version)).
+//! Members of different releases must derive the same pool from the same log, so a changed
+//! admission rule applies only from the cluster version that introduced it
+//! ([`AdmissionRules::version`](crate::AdmissionRules::version)).
 //!
 //! **Invariants**: there is one live transaction per sender and nonce; live nonces are never below
 //! the state nonce; candidates have no nonce gap; counts and bytes never exceed the limits.
@@ -64,9 +68,11 @@ pub struct Pool {
     senders: Senders,
     /// When each retired transaction was retired: the index of the log entry that did it.
     retired: BTreeSet<(u64, AdmissionId)>,
-    /// Each sender's next executable transaction, derived from `senders` on first use. Followers rarely need it.
+    /// Each sender's next executable transaction, derived from `senders` on first use. Followers
+    /// rarely need it.
     offers: OnceLock<Offers>,
-    /// Authority, nonce and transaction id of each authorization in a live transaction, derived from `senders`.
+    /// Authority, nonce and transaction id of each authorization in a live transaction, derived
+    /// from `senders`.
     authorizations: BTreeSet<(Address, u64, AdmissionId)>,
     departures: Departures,
     capacity: Capacity,
@@ -125,8 +131,8 @@ impl Pool {
         Self::default()
     }
 
-    /// Rebuilds a pool from stored records. The next transaction gets `next_id`; `account_of` reads the state that the
-    /// records belong to.
+    /// Rebuilds a pool from stored records. The next transaction gets `next_id`; `account_of` reads
+    /// the state that the records belong to.
     pub fn restore(
         records: Vec<PoolRecord>,
         next_id: AdmissionId,
@@ -157,14 +163,15 @@ impl Pool {
         self.records.get(&id).map(|held| &held.record.transaction)
     }
 
-    /// Returns why the transaction last left the pool without being included, if this process saw that
-    /// recently. A block that was cut earlier may still include it, so callers check the chain first.
+    /// Returns why the transaction last left the pool without being included, if this process saw
+    /// that recently. A block that was cut earlier may still include it, so callers check the chain
+    /// first.
     pub fn departure(&self, hash: &B256) -> Option<Departure> {
         self.departures.get(hash)
     }
 
-    /// Returns the first nonce that is neither used in the state nor executable here; `None` if the sender has nothing in the
-    /// pool. Clients get [`Self::pending_nonce`].
+    /// Returns the first nonce that is neither used in the state nor executable here; `None` if the
+    /// sender has nothing in the pool. Clients get [`Self::pending_nonce`].
     pub fn next_nonce(&self, sender: Address) -> Option<u64> {
         self.senders.get(&sender).map(|s| s.next)
     }
@@ -231,7 +238,8 @@ impl Pool {
         Some(held.record)
     }
 
-    /// Marks a record as retired, after it was removed from its sender's queue. `at` is the index of the entry being applied.
+    /// Marks a record as retired, after it was removed from its sender's queue. `at` is the index
+    /// of the entry being applied.
     fn retire_record(&mut self, id: AdmissionId, at: u64, departure: Departure) -> PoolChange {
         let held = self.records.get_mut(&id).expect("a live transaction has a record");
         self.departures.record(*held.record.transaction.tx_hash(), departure);
@@ -267,7 +275,8 @@ impl Pool {
         }
     }
 
-    /// Updates the offers and the count of executable transactions after a change of a sender's queue.
+    /// Updates the offers and the count of executable transactions after a change of a sender's
+    /// queue.
     fn reindex_sender(&mut self, address: Address, before: SenderSummary, after: SenderSummary) {
         if let Some(offers) = self.offers.get_mut() {
             offers.update(address, before, after);
@@ -275,13 +284,15 @@ impl Pool {
         self.executable = self.executable + after.executable - before.executable;
     }
 
-    /// Updates the indexes after an edit. The caller removes or retires the records of the removed slots.
+    /// Updates the indexes after an edit. The caller removes or retires the records of the removed
+    /// slots.
     fn reindex(&mut self, address: Address, edit: &SenderEdit) {
         self.reindex_sender(address, edit.before, edit.after);
         edit.removed.iter().for_each(|slot| self.unindex(slot));
     }
 
-    /// Removes a live transaction from its sender's queue and from the indexes. The caller removes or retires its record.
+    /// Removes a live transaction from its sender's queue and from the indexes. The caller removes
+    /// or retires its record.
     fn remove_live(&mut self, tx: &Transaction) {
         let address = tx.signer();
         let remove = |sender: &mut Sender| sender.remove(tx.nonce()).into_iter().collect();

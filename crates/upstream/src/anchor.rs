@@ -27,8 +27,8 @@ pub(crate) struct BlockHash {
 }
 
 impl Upstream {
-    /// Checks all endpoints now, and fails if one has another chain or block. An endpoint that does not respond is checked
-    /// before its first use instead.
+    /// Checks all endpoints now, and fails if one has another chain or block. An endpoint that does
+    /// not respond is checked before its first use instead.
     pub async fn check_endpoints(&self) -> Result<(), ForkError> {
         let endpoints = self.endpoints().iter().filter(|_| !self.options().is_offline);
         let checks =
@@ -37,7 +37,8 @@ impl Upstream {
         errors.find(ForkError::is_other_chain).map_or(Ok(()), Err)
     }
 
-    /// Fails unless the endpoint has this upstream's anchor. Only the first successful check makes requests.
+    /// Fails unless the endpoint has this upstream's anchor. Only the first successful check makes
+    /// requests.
     pub(crate) async fn check(&self, endpoint: &Endpoint) -> Result<(), ForkError> {
         let Some(anchor) = self.anchor.filter(|anchor| !endpoint.is_checked(anchor)) else {
             return Ok(());

@@ -39,7 +39,8 @@ type Fetch = Shared<BoxFuture<'static, Result<(), ForkError>>>;
 
 /// The state of another chain after one block. Clones share everything.
 ///
-/// As a [`StateReader`], it blocks until a missing value has been fetched. A [`Trial`](crate::Trial) does not block.
+/// As a [`StateReader`], it blocks until a missing value has been fetched. A
+/// [`Trial`](crate::Trial) does not block.
 #[derive(Clone)]
 pub struct Base(Arc<Inner>);
 
@@ -69,7 +70,8 @@ impl fmt::Debug for Base {
 }
 
 impl Base {
-    /// Creates a base that knows `records`. Fetches run on the current runtime, which must have several threads.
+    /// Creates a base that knows `records`. Fetches run on the current runtime, which must have
+    /// several threads.
     pub fn new(
         origin: Origin,
         upstream: Arc<Upstream>,
@@ -194,7 +196,8 @@ impl Base {
         block_in_place(|| futures::executor::block_on(self.fetch_guessed(keys)))
     }
 
-    /// Makes a call and caches its result, if the result is not `null` and `is_final` confirms that it cannot change.
+    /// Makes a call and caches its result, if the result is not `null` and `is_final` confirms that
+    /// it cannot change.
     pub async fn call_cached(&self, call: Call, is_final: impl FnOnce(&str) -> bool) -> Outcome {
         self.call_cached_with(call, Retry::Full, is_final).await
     }
@@ -332,8 +335,8 @@ impl Base {
             own.iter().for_each(|key| drop(in_flight.remove(key)));
             fetched
         };
-        // Spawn a task, because other readers may still wait after this one is dropped. The task needs the lock before it finishes,
-        // so its keys are registered by then.
+        // Spawn a task, because other readers may still wait after this one is dropped. The task
+        // needs the lock before it finishes, so its keys are registered by then.
         let task = self.0.runtime.spawn(fetch);
         let stopped = ForkError::Unreachable {
             host: self.upstream().host(),
@@ -372,7 +375,8 @@ impl StateReader for Base {
         self.read(Key::Slot(address, slot), |values| values.slot(address, slot))
     }
 
-    /// Always returns `false`: JSON-RPC cannot report this, so an account without nonce and code is assumed to have no storage.
+    /// Always returns `false`: JSON-RPC cannot report this, so an account without nonce and code is
+    /// assumed to have no storage.
     fn has_storage(&self, _: Address) -> Result<bool, StateError> {
         Ok(false)
     }

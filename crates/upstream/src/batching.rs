@@ -1,8 +1,9 @@
 //! Decides which calls go to an endpoint together. It does no I/O.
 //!
-//! Providers refuse long batches in many ways, so the error of a batch is never final. After a batch fails, one of its calls is
-//! sent alone as a *probe*. If the probe succeeds, the batch was at fault, and shorter ones follow. If it fails, the endpoint or
-//! the call is at fault, and the batch size stays.
+//! Providers refuse long batches in many ways, so the error of a batch is never final. After a
+//! batch fails, one of its calls is sent alone as a *probe*. If the probe succeeds, the batch was
+//! at fault, and shorter ones follow. If it fails, the endpoint or the call is at fault, and the
+//! batch size stays.
 
 use crate::{Call, ForkError, Outcome};
 use blockraft_primitives::limits::UPSTREAM_REQUEST_COUNT_MAX;
@@ -61,7 +62,8 @@ impl BatchPlan {
     }
 }
 
-/// One attempt to get outcomes for some calls from one endpoint. It sends *waves* of concurrent batches.
+/// One attempt to get outcomes for some calls from one endpoint. It sends *waves* of concurrent
+/// batches.
 pub(crate) struct Attempt<'a> {
     calls: &'a [&'a Call],
     plan: &'a mut BatchPlan,
@@ -81,7 +83,8 @@ impl<'a> Attempt<'a> {
         Self { calls, plan, open, outcomes, interruption: None, has_single_failure: false }
     }
 
-    /// Returns the indices of the calls in each batch of the next wave; `None` when the attempt is over.
+    /// Returns the indices of the calls in each batch of the next wave; `None` when the attempt is
+    /// over.
     pub(crate) fn next_wave(&mut self) -> Option<Vec<Vec<usize>>> {
         if self.open.is_empty() || self.interruption.is_some() {
             return None;
@@ -119,7 +122,8 @@ impl<'a> Attempt<'a> {
         };
     }
 
-    /// Returns an outcome for each call, and whether a call that was sent alone has failed transiently.
+    /// Returns an outcome for each call, and whether a call that was sent alone has failed
+    /// transiently.
     pub(crate) fn finish(mut self) -> (Vec<Outcome>, bool) {
         for index in self.open {
             self.outcomes[index] = self.interruption.clone().map(Err);
@@ -197,8 +201,8 @@ mod tests {
         Ok(RawValue::NULL.to_owned())
     }
 
-    /// Runs one attempt. `respond` gets a batch's length and a call's place in it. Returns the lengths of the requests, and
-    /// the number of served calls.
+    /// Runs one attempt. `respond` gets a batch's length and a call's place in it. Returns the
+    /// lengths of the requests, and the number of served calls.
     fn run(
         limit: &mut BatchLimit,
         count: usize,

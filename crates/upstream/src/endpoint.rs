@@ -1,4 +1,5 @@
-//! One address of the upstream: sends a single request, and turns the response into an outcome for each call.
+//! One address of the upstream: sends a single request, and turns the response into an outcome for
+//! each call.
 
 use crate::{
     Anchor, Call, EndpointUrl, ForkError, RemoteError, UpstreamOptions,
@@ -18,7 +19,8 @@ use std::{borrow::Cow, collections::VecDeque, path::PathBuf, time::Duration};
 use tokio::time::timeout;
 use url::Url;
 
-/// The number of passed checks that an endpoint remembers. A replay reads the states of several blocks at a time.
+/// The number of passed checks that an endpoint remembers. A replay reads the states of several
+/// blocks at a time.
 const CHECKED_COUNT_MAX: usize = 32;
 
 /// The raw JSON result of one call, or its error.
@@ -141,7 +143,8 @@ impl Endpoint {
         ForkError::Malformed { host: self.url.to_string(), reason: printable(&self.redact(reason)) }
     }
 
-    /// Hides the future's type. Otherwise every crate that checks an endpoint would compile the transports again.
+    /// Hides the future's type. Otherwise every crate that checks an endpoint would compile the
+    /// transports again.
     fn exchange_boxed<'a>(
         &'a self,
         calls: &'a [&Call],

@@ -91,7 +91,8 @@ impl RemoteError {
 
 /// A request to the upstream that failed, or a fork that cannot begin.
 ///
-/// Members relay these as JSON, so a member of an earlier release must be able to read every variant.
+/// Members relay these as JSON, so a member of an earlier release must be able to read every
+/// variant.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize, thiserror::Error)]
 pub enum ForkError {
     /// The text is not a URL. The error omits it, because it may hold an API key.
@@ -218,7 +219,8 @@ pub enum ForkError {
 }
 
 impl ForkError {
-    /// Returns whether two attempts of a call failed alike. The data of a JSON-RPC error is ignored: it may identify the request.
+    /// Returns whether two attempts of a call failed alike. The data of a JSON-RPC error is
+    /// ignored: it may identify the request.
     pub(crate) fn has_same_cause(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Remote { host, error }, Self::Remote { host: other_host, error: other }) => {

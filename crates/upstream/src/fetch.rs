@@ -65,8 +65,9 @@ impl Fetcher {
         }
     }
 
-    /// Fetches keys concurrently and adds the returned values to `records`, even if other keys fail. If the upstream rejects a
-    /// method or a block hash, falls back to more basic requests, and keeps using them if they succeed.
+    /// Fetches keys concurrently and adds the returned values to `records`, even if other keys
+    /// fail. If the upstream rejects a method or a block hash, falls back to more basic requests,
+    /// and keeps using them if they succeed.
     pub(crate) async fn fetch(
         &self,
         origin: &Origin,
@@ -81,7 +82,8 @@ impl Fetcher {
             if !methods.by_hash {
                 self.check_hash(origin, has_lost_hash).await?;
             }
-            // Some providers report an unknown method as a server error, which is not worth all retries.
+            // Some providers report an unknown method as a server error, which is not worth all
+            // retries.
             let wanted = keys.len();
             let wanted_accounts = accounts(&keys);
             let is_probing = methods.has_account_info.is_none() && wanted_accounts > 0;

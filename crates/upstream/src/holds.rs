@@ -52,7 +52,8 @@ impl Base {
         });
     }
 
-    /// Returns the senders that are held, each with the reason. A hold ends as soon as any reader has fetched its key.
+    /// Returns the senders that are held, each with the reason. A hold ends as soon as any reader
+    /// has fetched its key.
     pub fn held(&self) -> BTreeMap<Address, String> {
         let reasons = self.holds().reasons.lock().clone();
         let waiting = reasons.into_iter().filter(|(_, (key, _))| !self.has(key));

@@ -24,7 +24,8 @@ pub(crate) struct LogProgress {
     is_closed: bool,
 }
 
-/// The queue of fetched values that are not yet in the log, owned by the task that logs them. Dropping it releases all waiters.
+/// The queue of fetched values that are not yet in the log, owned by the task that logs them.
+/// Dropping it releases all waiters.
 #[derive(Debug)]
 pub struct UnloggedValues {
     base: Base,
@@ -76,8 +77,8 @@ impl Base {
         let _ = self.successor().lock().take().map(|sender| sender.send(successor));
     }
 
-    /// Returns whether the values of a log entry belong to this base. An entry may have been proposed before a reset and be
-    /// applied after it. Entries of earlier releases name no origin.
+    /// Returns whether the values of a log entry belong to this base. An entry may have been
+    /// proposed before a reset and be applied after it. Entries of earlier releases name no origin.
     pub fn owns(&self, values: &[BaseValue]) -> bool {
         let own = origin_tag(self.origin().hash);
         values.last().is_none_or(|last| last.key != own.key || *last == own)
@@ -117,8 +118,9 @@ impl Base {
 }
 
 impl UnloggedValues {
-    /// Passes values to `log` as they are fetched, and never returns. Values that are still missing from the log afterwards are
-    /// retried. The second argument of `log` must be the last value of each entry, see [`Base::owns`].
+    /// Passes values to `log` as they are fetched, and never returns. Values that are still missing
+    /// from the log afterwards are retried. The second argument of `log` must be the last value of
+    /// each entry, see [`Base::owns`].
     pub async fn keep_logged<F: Future<Output = ()> + Send>(
         mut self,
         log: impl Fn(Vec<BaseValue>, BaseValue) -> F + Send + Sync,

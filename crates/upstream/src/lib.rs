@@ -1,15 +1,19 @@
-//! Another chain's state, read over JSON-RPC as it is needed: the base of a fork, and the source of a replay.
+//! Another chain's state, read over JSON-RPC as it is needed: the base of a fork, and the source of
+//! a replay.
 //!
-//! **Public API**: [`Upstream`] makes requests, [`Origin::resolve`] pins a block, [`Base`] is the state after that block, and a
-//! [`Trial`] finds the keys that a run needs, so that they are fetched together. [`Base::lasting`] keeps its values in the log. [`WitnessState`] is the state that
-//! an execution witness holds.
+//! **Public API**: [`Upstream`] makes requests, [`Origin::resolve`] pins a block, [`Base`] is the
+//! state after that block, and a [`Trial`] finds the keys that a run needs, so that they are
+//! fetched together. [`Base::lasting`] keeps its values in the log. [`WitnessState`] is the state
+//! that an execution witness holds.
 //!
-//! **Invariants**: a base value never changes once it is known, unless the log has an earlier one. A failed fetch is an error,
-//! never a value. A trial run's guesses affect only which keys are fetched. A base uses an endpoint only after that endpoint has
-//! matched the origin's [`Anchor`]. Only the scheme, host and port of a URL appear in errors and logs.
+//! **Invariants**: a base value never changes once it is known, unless the log has an earlier one.
+//! A failed fetch is an error, never a value. A trial run's guesses affect only which keys are
+//! fetched. A base uses an endpoint only after that endpoint has matched the origin's [`Anchor`].
+//! Only the scheme, host and port of a URL appear in errors and logs.
 //!
-//! **Terms**: the *upstream* is the other chain's endpoint, or endpoints; the *origin* is its block that a fork continues; a
-//! *base value* is an account, slot or block hash as it is after the origin.
+//! **Terms**: the *upstream* is the other chain's endpoint, or endpoints; the *origin* is its block
+//! that a fork continues; a *base value* is an account, slot or block hash as it is after the
+//! origin.
 
 mod anchor;
 mod base;

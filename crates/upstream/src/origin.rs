@@ -19,8 +19,8 @@ pub enum OriginBlock {
     Number(u64),
 }
 
-/// A pinned block, with the fields of its header that a fork needs. Other chains' headers have more fields, or fewer, so the
-/// hash is the upstream's and is never computed.
+/// A pinned block, with the fields of its header that a fork needs. Other chains' headers have more
+/// fields, or fewer, so the hash is the upstream's and is never computed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[expect(missing_docs, reason = "the fields are the header's")]
@@ -59,8 +59,8 @@ struct LooseHeader {
 }
 
 impl Origin {
-    /// Returns the origin of a fork's genesis. Hash, number, parent, time and chain id are the other chain's; the other fields
-    /// are the fork's own.
+    /// Returns the origin of a fork's genesis. Hash, number, parent, time and chain id are the
+    /// other chain's; the other fields are the fork's own.
     pub fn of_genesis(genesis: &ClusterGenesis) -> Option<Self> {
         let forked = genesis.options.fork.as_ref()?;
         let header = &genesis.header;
@@ -82,7 +82,8 @@ impl Origin {
         })
     }
 
-    /// Pins a block. Queries the chain id unless it is given. Fails if an endpoint serves a different chain or block.
+    /// Pins a block. Queries the chain id unless it is given. Fails if an endpoint serves a
+    /// different chain or block.
     pub async fn resolve(
         upstream: &Upstream,
         block: OriginBlock,

@@ -1,7 +1,7 @@
 //! Detects the hard fork of another chain's block.
 //!
-//! The built-in schedule is a lower bound, because chains keep forking after a release. The header's fields and the upstream's
-//! `eth_config` (EIP-7910) raise it.
+//! The built-in schedule is a lower bound, because chains keep forking after a release. The
+//! header's fields and the upstream's `eth_config` (EIP-7910) raise it.
 
 use alloy_chains::Chain;
 use alloy_eips::eip7840::BlobParams;
@@ -52,8 +52,9 @@ pub struct BlockRules {
 }
 
 impl BlockRules {
-    /// Detects the rules from the results of `eth_getBlockByNumber` and `eth_config`, either of which may be `null`. A chain
-    /// with neither a built-in schedule nor a config gets the newest rules that its header allows.
+    /// Detects the rules from the results of `eth_getBlockByNumber` and `eth_config`, either of
+    /// which may be `null`. A chain with neither a built-in schedule nor a config gets the newest
+    /// rules that its header allows.
     pub fn detect(chain_id: u64, timestamp: u64, block: &Value, config: &Value) -> Self {
         let chain = Chain::from_id(chain_id);
         let scheduled = Self::scheduled_fork(chain_id, timestamp);
@@ -86,7 +87,8 @@ impl BlockRules {
         present.map(|(_, fork)| *fork).max()
     }
 
-    /// Returns a warning if the block seems to belong to a hard fork that this release does not know.
+    /// Returns a warning if the block seems to belong to a hard fork that this release does not
+    /// know.
     pub fn warning(&self) -> Option<String> {
         (!self.unknown.is_empty()).then(|| {
             format!(

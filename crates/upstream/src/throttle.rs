@@ -26,7 +26,8 @@ impl Throttle {
         *self.schedule.lock() = Some((now, now + THROTTLE_DURATION));
     }
 
-    /// Returns the time at which a request of `count` calls may be sent, while requests are throttled.
+    /// Returns the time at which a request of `count` calls may be sent, while requests are
+    /// throttled.
     pub(crate) fn reserve(&self, count: u32, now: Instant) -> Option<Instant> {
         let units_per_second = self.units_per_second?.max(1);
         let mut schedule = self.schedule.lock();

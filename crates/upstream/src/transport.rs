@@ -1,4 +1,5 @@
-//! The connections to an endpoint. They carry bytes, and know nothing of retries or JSON-RPC errors.
+//! The connections to an endpoint. They carry bytes, and know nothing of retries or JSON-RPC
+//! errors.
 
 mod http;
 mod ipc;
@@ -33,9 +34,11 @@ impl TransportError {
     }
 }
 
-/// Trusts the built-in authorities, for containers without certificate files, and the system's, which add private ones.
+/// Trusts the built-in authorities, for containers without certificate files, and the system's,
+/// which add private ones.
 ///
-/// An unencrypted URL needs them too, because it may redirect to an encrypted one or be reached through an HTTPS proxy.
+/// An unencrypted URL needs them too, because it may redirect to an encrypted one or be reached
+/// through an HTTPS proxy.
 fn tls_config() -> ClientConfig {
     static ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
         let mut roots = RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };

@@ -69,7 +69,8 @@ impl Guesses {
         }
     }
 
-    /// Records the read of an unknown value, and returns whether the run may continue. The first guess of a run is always allowed.
+    /// Records the read of an unknown value, and returns whether the run may continue. The first
+    /// guess of a run is always allowed.
     fn guess(&mut self, key: Key, cost: usize) -> bool {
         if self.guessed.contains(&key) {
             return true;
@@ -116,8 +117,8 @@ impl Trial {
         !self.guesses.lock().missing.is_empty()
     }
 
-    /// Ends a run and returns the keys whose values it guessed, for [`Base::fetch_guessed`]. The run's result is valid only if
-    /// there are none.
+    /// Ends a run and returns the keys whose values it guessed, for [`Base::fetch_guessed`]. The
+    /// run's result is valid only if there are none.
     pub fn take_missing(&self) -> Vec<Key> {
         self.guesses.lock().end_run()
     }
@@ -185,8 +186,9 @@ impl StateReader for Trial {
 mod tests {
     use super::*;
 
-    /// Runs a program until it guesses nothing, and returns the numbers of fetches and of fetched keys. `next` gets a slot and
-    /// whether its value is known, and returns the next slot that is read.
+    /// Runs a program until it guesses nothing, and returns the numbers of fetches and of fetched
+    /// keys. `next` gets a slot and whether its value is known, and returns the next slot that is
+    /// read.
     fn cost_of(next: impl Fn(u64, bool) -> Option<u64>) -> (usize, usize) {
         let mut guesses = Guesses::new(1);
         let mut known = BTreeSet::new();

@@ -54,8 +54,8 @@ impl Call {
         Self { method: method.to_owned(), params, encoded_params: None }
     }
 
-    /// Creates a call for an [`Upstream`] whose parameters are sent as they are, because they may be
-    /// too large to decode. Its `params` are `null`.
+    /// Creates a call for an [`Upstream`] whose parameters are sent as they are, because they may
+    /// be too large to decode. Its `params` are `null`.
     pub fn encoded(method: &str, params: Box<RawValue>) -> Self {
         Self { encoded_params: Some(params), ..Self::new(method, Value::Null) }
     }
@@ -89,7 +89,8 @@ impl Serialize for Call {
 pub enum Retry {
     /// Retries every transient failure according to the options.
     Full,
-    /// A broken connection or an HTTP server error is retried only once. For calls that have a fallback.
+    /// A broken connection or an HTTP server error is retried only once. For calls that have a
+    /// fallback.
     Brief,
 }
 
@@ -100,7 +101,8 @@ pub struct UpstreamOptions {
     pub headers: Vec<String>,
     /// Time for one attempt.
     pub timeout: Duration,
-    /// Further attempts after a transient failure. An attempt in which any call is served does not count.
+    /// Further attempts after a transient failure. An attempt in which any call is served does not
+    /// count.
     pub retries: u32,
     /// First pause between attempts; later ones double.
     pub backoff: Duration,
@@ -199,7 +201,8 @@ impl Upstream {
         Ok(Self::with_endpoints(endpoints.collect::<Result<_, _>>()?, None, options))
     }
 
-    /// Creates the upstream of a member without a URL, and the queue of its calls, which another member has to make.
+    /// Creates the upstream of a member without a URL, and the queue of its calls, which another
+    /// member has to make.
     pub fn relayed() -> (Self, mpsc::Receiver<RelayedCalls>) {
         let (relay, queue) = mpsc::channel(UPSTREAM_REQUEST_COUNT_MAX);
         (Self::with_endpoints(Vec::new(), Some(relay), UpstreamOptions::default()), queue)
@@ -269,7 +272,8 @@ impl Upstream {
         self.call_all(&[call], retry).await.pop().expect("one outcome for each call")
     }
 
-    /// Makes calls concurrently, in batches where the endpoint takes them, and returns an outcome for each.
+    /// Makes calls concurrently, in batches where the endpoint takes them, and returns an outcome
+    /// for each.
     pub async fn call_all(&self, calls: &[Call], retry: Retry) -> Vec<Outcome> {
         match &self.shared.relay {
             Some(relay) => {
@@ -282,7 +286,8 @@ impl Upstream {
         }
     }
 
-    /// Subscribes to the headers of new blocks at the first endpoint. Returns `None` if that is no WebSocket, or refuses.
+    /// Subscribes to the headers of new blocks at the first endpoint. Returns `None` if that is no
+    /// WebSocket, or refuses.
     pub fn subscribe_to_heads(&self) -> BoxFuture<'_, Option<BoxStream<'static, Box<RawValue>>>> {
         Box::pin(async { self.endpoints().first()?.subscribe_to_heads().await })
     }
@@ -308,7 +313,8 @@ impl Upstream {
         outcomes.unwrap_or_else(|| vec![Err(ForkError::NoRelay); calls.len()])
     }
 
-    /// Hides the future's type. Otherwise every crate that makes a call would compile the transports again.
+    /// Hides the future's type. Otherwise every crate that makes a call would compile the
+    /// transports again.
     fn send_boxed<'a>(&'a self, calls: &'a [Call], retry: Retry) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(self.send_with_retries(calls, retry))
     }
@@ -376,7 +382,8 @@ impl Upstream {
                     is_retried[index] = true;
                     round.error = Some(error.clone());
                 }
-                // Keep the first JSON-RPC error, which is more informative than another endpoint's failure.
+                // Keep the first JSON-RPC error, which is more informative than another endpoint's
+                // failure.
                 if attempt == 0
                     || request.outcomes[index].as_ref().is_err_and(|first| first.remote().is_none())
                 {
@@ -389,7 +396,8 @@ impl Upstream {
         round
     }
 
-    /// Sends calls to one endpoint until each has an outcome, or a transient error needs a pause. See [`Attempt::finish`].
+    /// Sends calls to one endpoint until each has an outcome, or a transient error needs a pause.
+    /// See [`Attempt::finish`].
     async fn attempt(
         &self,
         endpoint: &Endpoint,

@@ -14,7 +14,8 @@ use url::Url;
 /// Parts of a URL or header that are shorter than this are not treated as keys.
 const SECRET_LEN_MIN: usize = 8;
 
-/// The URL of an endpoint, or the path of its IPC socket. A URL prints as scheme, host and port, because the rest may hold a key.
+/// The URL of an endpoint, or the path of its IPC socket. A URL prints as scheme, host and port,
+/// because the rest may hold a key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct EndpointUrl(pub(crate) Url);
 
@@ -38,7 +39,8 @@ impl EndpointUrl {
         self.0.port_or_known_default() == Some(address.port()) && ip.is_ok_and(is_here)
     }
 
-    /// Returns the parts of the URL and of its headers that may be keys. Providers repeat them in their errors.
+    /// Returns the parts of the URL and of its headers that may be keys. Providers repeat them in
+    /// their errors.
     pub(crate) fn secrets(&self, headers: &HeaderMap) -> Vec<String> {
         let url = &self.0;
         let path = if self.ipc_path().is_some() { "" } else { url.path() };
@@ -61,7 +63,8 @@ impl EndpointUrl {
 impl FromStr for EndpointUrl {
     type Err = ForkError;
 
-    /// `host:port` without a scheme is HTTP. Text that begins with `/` or `.`, or ends in `.ipc`, is the path of a socket.
+    /// `host:port` without a scheme is HTTP. Text that begins with `/` or `.`, or ends in `.ipc`,
+    /// is the path of a socket.
     fn from_str(text: &str) -> Result<Self, ForkError> {
         let text = text.trim();
         let url = if text.contains("://") {

@@ -48,7 +48,8 @@ pub enum Record {
 /// A callback that reads a key's encoded value from the applied Raft log.
 pub type LoggedValues = Box<dyn Fn(&B256) -> Result<Option<Bytes>, StateError> + Send + Sync>;
 
-/// The first byte of an encoded key. Values are logged and copied in the order of their keys, so an account never lacks its code.
+/// The first byte of an encoded key. Values are logged and copied in the order of their keys, so an
+/// account never lacks its code.
 #[derive(Clone, Copy)]
 enum Kind {
     Code = 0,
@@ -147,8 +148,8 @@ impl Values {
         self.memory.extend(values.into_iter().map(|value| (value.key, value.bytes)));
     }
 
-    /// Adds values read from a file, in key order, without overwriting known ones. Fails with the key of the first unreadable
-    /// value.
+    /// Adds values read from a file, in key order, without overwriting known ones. Fails with the
+    /// key of the first unreadable value.
     pub(crate) fn restore(&mut self, values: Vec<BaseValue>) -> Result<(), B256> {
         for BaseValue { key, bytes } in values {
             if !self.is_readable(key, &bytes) {
@@ -208,7 +209,8 @@ impl Values {
         ))
     }
 
-    /// Returns a slot if it and its account are known. An account that does not exist has no storage.
+    /// Returns a slot if it and its account are known. An account that does not exist has no
+    /// storage.
     pub(crate) fn slot(&self, address: Address, slot: U256) -> Result<Option<U256>, StateError> {
         match self.account(address)? {
             None => Ok(None),

@@ -41,7 +41,8 @@ fn decode<T: Decodable>(rlp: &[u8]) -> Result<T, StateError> {
 }
 
 impl WitnessState {
-    /// Reads a witness of the block after `parent_hash`: its trie nodes and codes, and its headers in any order.
+    /// Reads a witness of the block after `parent_hash`: its trie nodes and codes, and its headers
+    /// in any order.
     pub fn new<'a>(
         spec: &ChainSpec,
         preimages: impl Iterator<Item = &'a Bytes>,

@@ -46,7 +46,8 @@ fn factor(spec: &ChainSpec, parent: &Header, number: u64, elapsed: u64) -> i64 {
     }
 }
 
-/// Returns the difficulty bomb's term, which doubles every 100,000 blocks after a delay that depends on the fork.
+/// Returns the difficulty bomb's term, which doubles every 100,000 blocks after a delay that
+/// depends on the fork.
 fn bomb(spec: &ChainSpec, number: u64) -> U256 {
     let delays = [
         (EthereumHardfork::GrayGlacier, 11_400_000),

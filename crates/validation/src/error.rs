@@ -4,7 +4,8 @@ use alloy_eips::eip7928::BlockAccessListValidationError;
 use alloy_primitives::{Address, B256, U256};
 use blockraft_primitives::{SealError, SignerEngine};
 
-/// A violation of a consensus rule that can be checked without executing the block. `got` is the block's value.
+/// A violation of a consensus rule that can be checked without executing the block. `got` is the
+/// block's value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConsensusError {
     /// The parent hash does not match the parent block.

@@ -16,11 +16,13 @@ const _: () = Hardfork::Amsterdam.assert_newest();
 /// The ways in which a cluster's own chain deviates from Ethereum's header rules.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HeaderRules {
-    /// Whether a block may have the same timestamp as its parent, as when blocks are less than a second apart.
+    /// Whether a block may have the same timestamp as its parent, as when blocks are less than a
+    /// second apart.
     pub equal_timestamps: bool,
     /// Whether the base fee is fixed at zero.
     pub gasless: bool,
-    /// The genesis file's `baseFeePerGas`. In Besu it is also the base fee of a later London's first block.
+    /// The genesis file's `baseFeePerGas`. In Besu it is also the base fee of a later London's
+    /// first block.
     pub genesis_base_fee: Option<u128>,
 }
 
@@ -31,7 +33,8 @@ const GAS_LIMIT_STEP_DIVISOR: u64 = 1024;
 const DAO_EXTRA_DATA: &[u8] = b"dao-hard-fork";
 const DAO_EXTRA_DATA_BLOCKS: u64 = 10;
 
-/// Whether `header` may follow `parent`. Proof-of-work seals and the rights of signers are not checked.
+/// Whether `header` may follow `parent`. Proof-of-work seals and the rights of signers are not
+/// checked.
 pub fn check_header(
     spec: &ChainSpec,
     rules: HeaderRules,
@@ -157,7 +160,8 @@ fn check_base_fee(
     } else {
         parent.next_block_base_fee(BaseFeeParams::ethereum())
     };
-    // Besu's `zeroBaseFee` turns the check off, because it may be added to a chain that has had base fees.
+    // Besu's `zeroBaseFee` turns the check off, because it may be added to a chain that has had
+    // base fees.
     let is_valid_in_besu = |fee: u64| {
         let is_first = !spec.is_london_active_at_block(parent.number);
         expected.is_some()

@@ -1,12 +1,12 @@
 //! Ethereum's rules for blocks that need neither state nor EVM, from Frontier to Amsterdam.
 //!
-//! **Public API**: [`check_header`] compares a header with its parent, [`check_body`] a body with its
-//! header, [`check_ommers`] ommers with the ancestors. [`recover`] recovers senders.
+//! **Public API**: [`check_header`] compares a header with its parent, [`check_body`] a body with
+//! its header, [`check_ommers`] ommers with the ancestors. [`recover`] recovers senders.
 //! [`transactions_root`] and [`receipts_root_and_bloom`] compute a header's commitments.
 //!
-//! **Invariants**: pure: no clock, no randomness, no file, no await. A [`ConsensusError`] names the broken rule. Proof-of-work
-//! seals are not checked: test chains are made without them, and mainnet has been merged for years. Nor are the rights and
-//! votes of signers under Clique, IBFT and QBFT.
+//! **Invariants**: pure: no clock, no randomness, no file, no await. A [`ConsensusError`] names the
+//! broken rule. Proof-of-work seals are not checked: test chains are made without them, and mainnet
+//! has been merged for years. Nor are the rights and votes of signers under Clique, IBFT and QBFT.
 
 mod body;
 mod difficulty;

@@ -1,4 +1,5 @@
-//! Validation of ommers (uncles): stale block headers that a proof-of-work block includes for a reward.
+//! Validation of ommers (uncles): stale block headers that a proof-of-work block includes for a
+//! reward.
 
 use crate::{ConsensusError, HeaderRules, check_header};
 use alloy_consensus::{Header, Sealable, Sealed};

@@ -8,10 +8,12 @@ use std::ops::Range;
 /// The years 2001 to 2286 in nanoseconds since 1970.
 const NANOSECONDS: Range<u64> = 1_000_000_000_000_000_000..10_000_000_000_000_000_000;
 
-/// The chain id that `v` 37 and 38 encode (EIP-155). GoQuorum marks private transactions with these values.
+/// The chain id that `v` 37 and 38 encode (EIP-155). GoQuorum marks private transactions with these
+/// values.
 const PRIVATE_CHAIN_ID: u64 = 1;
 
-/// Refuses a block of a Raft chain, whose timestamp is in nanoseconds, and a block with a private transaction.
+/// Refuses a block of a Raft chain, whose timestamp is in nanoseconds, and a block with a private
+/// transaction.
 pub fn check_quorum_block(
     spec: &ChainSpec,
     block: &Block<TxEnvelope>,

@@ -1,5 +1,5 @@
-//! Roots and blooms of a block's body. Computed on the caller's rayon pool, several hashes at a time, with one bloom for each
-//! log.
+//! Roots and blooms of a block's body. Computed on the caller's rayon pool, several hashes at a
+//! time, with one bloom for each log.
 
 mod receipt;
 
@@ -35,7 +35,8 @@ pub fn receipts_root_and_bloom(
     HashedReceipts::default().root_and_bloom(transactions, receipts)
 }
 
-/// The trie leaves and the bloom of a block's first receipts, which can be computed while later transactions run.
+/// The trie leaves and the bloom of a block's first receipts, which can be computed while later
+/// transactions run.
 #[derive(Debug, Default)]
 pub struct HashedReceipts {
     /// Hashes of the leaves.
@@ -145,7 +146,8 @@ struct LoggedInput<'a> {
 /// values twice is cheaper than remembering all of them.
 const REMEMBERED: usize = 256;
 
-/// Returns the cache index of an address or topic. Contracts also log their own address as a topic, which must get another index.
+/// Returns the cache index of an address or topic. Contracts also log their own address as a topic,
+/// which must get another index.
 fn place_of(input: &[u8]) -> usize {
     let last = input.last_chunk().expect("it is an address or a topic");
     let spread = u64::from_ne_bytes(*last).wrapping_mul(SPREAD) >> 40;
@@ -188,8 +190,8 @@ struct Group {
     len: usize,
 }
 
-/// The root of a trie of values under their RLP-encoded indices, computed from the hashes of its leaves. `put_value` writes the
-/// value of a leaf without neighbours.
+/// The root of a trie of values under their RLP-encoded indices, computed from the hashes of its
+/// leaves. `put_value` writes the value of a leaf without neighbours.
 fn ordered_root(leaves: &[B256], put_value: impl Fn(usize, &mut Vec<u8>)) -> B256 {
     if leaves.is_empty() {
         return EMPTY_ROOT_HASH;
@@ -251,7 +253,8 @@ fn hash_in_parts<T: Sync>(items: &[T], bytes: impl Fn(&T, &mut Vec<u8>) + Sync) 
         .collect()
 }
 
-/// Writes the leaf of an index below its branch. Index zero has no branch, so its leaf is not needed.
+/// Writes the leaf of an index below its branch. Index zero has no branch, so its leaf is not
+/// needed.
 fn put_leaf(index: usize, leaf: &impl Leaf, out: &mut Vec<u8>) {
     if index == 0 {
         return;

@@ -7,8 +7,9 @@ use blockraft_ecrecover::{Recoverer, SignedHash};
 use blockraft_primitives::{ChainSpec, Transaction};
 use std::sync::Arc;
 
-/// Recovers the senders of transactions of block `number` in one batch. Each transaction comes with its index in the block. From
-/// Homestead on, `s` must be low (EIP-2); before Spurious Dragon, replay protection is not allowed (EIP-155).
+/// Recovers the senders of transactions of block `number` in one batch. Each transaction comes with
+/// its index in the block. From Homestead on, `s` must be low (EIP-2); before Spurious Dragon,
+/// replay protection is not allowed (EIP-155).
 pub fn recover(
     recoverer: &Recoverer,
     spec: &ChainSpec,

@@ -88,7 +88,8 @@ fn cache_folder() -> anyhow::Result<PathBuf> {
     Ok(cache.join("blockraft/contracts"))
 }
 
-/// Unpacks a package without its dependencies and scripts. `folder` appears only when it is complete.
+/// Unpacks a package without its dependencies and scripts. `folder` appears only when it is
+/// complete.
 fn install(package: &str, folder: &Path) -> anyhow::Result<()> {
     let parent = folder.parent().expect("it is in the cache folder");
     fs::create_dir_all(parent)?;

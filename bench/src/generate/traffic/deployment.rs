@@ -166,7 +166,8 @@ impl Deployment {
         Ok(account)
     }
 
-    /// Returns the contracts as a genesis allocation. Senders are left out, so their nonces stay zero.
+    /// Returns the contracts as a genesis allocation. Senders are left out, so their nonces stay
+    /// zero.
     pub(super) fn into_allocation(mut self) -> BTreeMap<Address, GenesisAccount> {
         let mut allocation = BTreeMap::new();
         for (address, account) in self.state.accounts.iter().filter(|(_, it)| it.has_code()) {

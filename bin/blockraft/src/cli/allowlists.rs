@@ -10,7 +10,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The size of the largest file that is read, in bytes. It has room for a full list in UTF-16 with comments.
+/// The size of the largest file that is read, in bytes. It has room for a full list in UTF-16 with
+/// comments.
 const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// The key of the list in Besu's `permissions_config.toml`, and its name in earlier versions.
 const BESU_KEYS: [&str; 2] = ["accounts-allowlist", "accounts-whitelist"];
@@ -116,7 +117,8 @@ fn parse_address(text: &str) -> Result<Address, String> {
     })
 }
 
-/// Splits a line into addresses. Quotes and brackets are skipped, so that a JSON array or a column of a spreadsheet is read, too.
+/// Splits a line into addresses. Quotes and brackets are skipped, so that a JSON array or a column
+/// of a spreadsheet is read, too.
 fn words(line: &str) -> impl Iterator<Item = &str> {
     let is_separator = |c: char| c.is_whitespace() || ",;\"'[]\u{feff}".contains(c);
     line.split(is_separator).filter(|word| !word.is_empty())
@@ -154,7 +156,8 @@ fn parse_file(bytes: &[u8]) -> anyhow::Result<Allowlist> {
     Ok(Allowlist::new(accounts)?)
 }
 
-/// Reads the accounts of Besu's permissions file. Its other keys, such as `nodes-allowlist`, are ignored.
+/// Reads the accounts of Besu's permissions file. Its other keys, such as `nodes-allowlist`, are
+/// ignored.
 fn parse_besu(text: &str) -> anyhow::Result<Vec<Address>> {
     let table = text.parse::<toml::Table>().map_err(|error| {
         let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Arguments of the commands that read or write blocks in files: import, export, replay and the public suites.
+//! Arguments of the commands that read or write blocks in files: import, export, replay and the
+//! public suites.
 
 use super::{History, fork::RetryArgs, hardfork_parser, parse_history, settings::parse_fork};
 use blockraft_primitives::Hardfork;
@@ -24,10 +25,12 @@ pub(crate) struct ImportArgs {
     /// Threads, at most one for each core; that many when absent.
     #[arg(long, env = "BLOCKRAFT_THREADS", value_parser = parse_threads)]
     pub(crate) threads: Option<usize>,
-    /// Blocks whose state can be read back, and that a better branch can replace: `full` or a number.
+    /// Blocks whose state can be read back, and that a better branch can replace: `full` or a
+    /// number.
     #[arg(long, env = "BLOCKRAFT_HISTORY", value_parser = parse_history)]
     pub(crate) history: Option<History>,
-    /// Memory that the state trie may hold, MiB; a quarter of the machine's, or the container's, when absent.
+    /// Memory that the state trie may hold, MiB; a quarter of the machine's, or the container's,
+    /// when absent.
     #[arg(long, env = "BLOCKRAFT_TRIE_MEMORY", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) trie_memory: Option<u32>,
 }
@@ -55,7 +58,8 @@ pub(crate) struct FixtureArgs {
     /// Files of tests, and folders of such files.
     #[arg(required = true)]
     pub(crate) paths: Vec<PathBuf>,
-    /// Number of simulated executors for each block or transaction. The result is the same for any number.
+    /// Number of simulated executors for each block or transaction. The result is the same for any
+    /// number.
     #[arg(long, default_value_t = 1, value_parser = parse_executors)]
     pub(crate) executors: usize,
     /// Number of tests run at the same time; one for each core when absent.
@@ -72,9 +76,11 @@ fn parse_executors(text: &str) -> Result<usize, String> {
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("blocks").required(true).args(["dirs", "generate", "rpc_url"]))]
 pub(crate) struct ReplayArgs {
-    /// Packs: folders with `block.json` and `pre_state.json`, folders of such, and tar archives of them.
+    /// Packs: folders with `block.json` and `pre_state.json`, folders of such, and tar archives of
+    /// them.
     pub(crate) dirs: Vec<PathBuf>,
-    /// Generate this many blocks with mainnet's mix: transfers, tokens, swaps, and contracts that many of them share.
+    /// Generate this many blocks with mainnet's mix: transfers, tokens, swaps, and contracts that
+    /// many of them share.
     #[arg(long, value_name = "BLOCKS", conflicts_with_all = ["dirs", "rpc_url", "genesis", "forks"])]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) generate: Option<u32>,
@@ -82,7 +88,8 @@ pub(crate) struct ReplayArgs {
     #[arg(long, value_parser = hardfork_parser(), ignore_case = true, requires = "generate")]
     #[arg(conflicts_with_all = ["dirs", "rpc_url", "genesis", "forks"])]
     pub(crate) hardfork: Option<Hardfork>,
-    /// Fetch the blocks, and what they read, from this node: a URL, an IPC path or a name of foundry.toml. May be repeated.
+    /// Fetch the blocks, and what they read, from this node: a URL, an IPC path or a name of
+    /// foundry.toml. May be repeated.
     #[arg(long, value_name = "URL", requires = "from", conflicts_with = "dirs")]
     #[arg(short, visible_alias = "rpc")]
     pub(crate) rpc_url: Vec<String>,
@@ -95,13 +102,15 @@ pub(crate) struct ReplayArgs {
     /// Last block to fetch; the first when absent.
     #[arg(long, requires = "rpc_url", value_parser = parse_block)]
     pub(crate) to: Option<OriginBlock>,
-    /// Folder that keeps the fetched or generated blocks. Fetched ones go to `replay-pack` when absent, and are not fetched again.
+    /// Folder that keeps the fetched or generated blocks. Fetched ones go to `replay-pack` when
+    /// absent, and are not fetched again.
     #[arg(long, value_name = "FOLDER", conflicts_with = "dirs")]
     pub(crate) pack: Option<PathBuf>,
     /// How the reads of a block are found; the first of these that the node has when absent.
     #[arg(long, value_enum, ignore_case = true, requires = "rpc_url")]
     pub(crate) source: Option<ReplaySource>,
-    /// Genesis file with the chain's rules; when absent, those of the pack, of the node, or of mainnet.
+    /// Genesis file with the chain's rules; when absent, those of the pack, of the node, or of
+    /// mainnet.
     #[arg(long, value_name = "FILE")]
     pub(crate) genesis: Option<PathBuf>,
     /// When a fork begins that was scheduled after this release: `amsterdam=1800000000`.
@@ -110,7 +119,8 @@ pub(crate) struct ReplayArgs {
     /// Executors that run each block's shares; with one, the leader runs blocks alone.
     #[arg(long, default_value_t = 1, value_parser = parse_executors)]
     pub(crate) executors: usize,
-    /// Run the blocks on the members of this development chain, beside its own. The URL ends in its test key, if it has one.
+    /// Run the blocks on the members of this development chain, beside its own. The URL ends in its
+    /// test key, if it has one.
     #[arg(long, value_name = "URL", conflicts_with_all = ["executors", "threads"])]
     pub(crate) cluster: Option<String>,
     /// Run the blocks on a devnet of this many nodes, which ends with this command.

@@ -19,10 +19,12 @@ pub(crate) struct StatusArgs {
     #[arg(long, env = "BLOCKRAFT_RPC", default_value = "http://127.0.0.1:8545")]
     #[arg(short, visible_alias = "rpc-url")]
     pub(crate) rpc: String,
-    /// PEM file with the authority of the node's HTTPS certificate. When absent, the system's authorities; on loopback, any.
+    /// PEM file with the authority of the node's HTTPS certificate. When absent, the system's
+    /// authorities; on loopback, any.
     #[arg(long, env = "BLOCKRAFT_CACERT", value_name = "FILE")]
     pub(crate) cacert: Option<PathBuf>,
-    /// Exit with code 5 unless the node is ready (`GET /readyz`): for health checks without a shell.
+    /// Exit with code 5 unless the node is ready (`GET /readyz`): for health checks without a
+    /// shell.
     #[arg(long)]
     pub(crate) ready: bool,
 }
@@ -32,7 +34,8 @@ pub(crate) struct StatusArgs {
 pub(crate) enum ClusterCommand {
     /// Make the authority that signs the certificates of a cluster's members.
     Ca(CaArgs),
-    /// Make certificates for members, or renew them: a member that runs takes up its new files by itself.
+    /// Make certificates for members, or renew them: a member that runs takes up its new files by
+    /// itself.
     Cert(CertArgs),
 }
 
@@ -59,7 +62,8 @@ pub(crate) struct CertArgs {
     /// Node ids of the members, comma separated.
     #[arg(long, env = "BLOCKRAFT_NODE_ID", value_delimiter = ',', required = true)]
     pub(crate) node_id: Vec<NodeId>,
-    /// Create only missing files, including the authority: for containers, which run this at every start.
+    /// Create only missing files, including the authority: for containers, which run this at every
+    /// start.
     #[arg(long)]
     pub(crate) missing: bool,
     /// Days until they end.
@@ -73,13 +77,15 @@ pub(crate) struct RaftTlsArgs {
     /// Certificate of the cluster's authority, PEM. `blockraft cluster ca` makes one.
     #[arg(long, env = "BLOCKRAFT_RAFT_TLS_CA", value_name = "FILE")]
     raft_tls_ca: Option<PathBuf>,
-    /// This member's certificate, PEM: connections to other members are encrypted. `blockraft cluster cert` makes one.
+    /// This member's certificate, PEM: connections to other members are encrypted.
+    /// `blockraft cluster cert` makes one.
     #[arg(long, env = "BLOCKRAFT_RAFT_TLS_CERT", value_name = "FILE")]
     raft_tls_cert: Option<PathBuf>,
     /// The private key of that certificate, PEM.
     #[arg(long, env = "BLOCKRAFT_RAFT_TLS_KEY", value_name = "FILE")]
     raft_tls_key: Option<PathBuf>,
-    /// Also talk to members without certificates, unencrypted: while a running cluster changes over to certificates.
+    /// Also talk to members without certificates, unencrypted: while a running cluster changes over
+    /// to certificates.
     #[arg(
         long,
         env = "BLOCKRAFT_RAFT_TLS_OPTIONAL",
@@ -175,7 +181,8 @@ fn parse_new_member(text: &str) -> Result<MemberArg, String> {
 /// The node that carries out an operator's command.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct RunningNodeArgs {
-    /// Data directory of any running member on this machine, or of a devnet. The default is the packaged service's.
+    /// Data directory of any running member on this machine, or of a devnet. The default is the
+    /// packaged service's.
     #[arg(long, env = "BLOCKRAFT_DATADIR", default_value = super::SERVICE_DATADIR)]
     #[arg(value_parser = PathBufValueParser::new().map(running_member))]
     pub(crate) datadir: PathBuf,
@@ -184,9 +191,11 @@ pub(crate) struct RunningNodeArgs {
 /// `blockraft snapshot`
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
-    /// Write a running node's chain, state, history and pool to a file, or update a folder incrementally.
+    /// Write a running node's chain, state, history and pool to a file, or update a folder
+    /// incrementally.
     Save {
-        /// A file, which must not exist; a folder for incremental backups; or `-` for standard output.
+        /// A file, which must not exist; a folder for incremental backups; or `-` for standard
+        /// output.
         file: PathBuf,
         /// Make the folder if it is not there.
         #[arg(long)]
@@ -194,7 +203,8 @@ pub(crate) enum SnapshotCommand {
         #[command(flatten)]
         node: RunningNodeArgs,
     },
-    /// Check that a backup can be restored: its checksums, its blocks and its state root. Nothing is written.
+    /// Check that a backup can be restored: its checksums, its blocks and its state root. Nothing
+    /// is written.
     Verify {
         /// A file or folder that `snapshot save` wrote, or `-` for standard input.
         file: PathBuf,
@@ -202,7 +212,8 @@ pub(crate) enum SnapshotCommand {
         #[arg(long)]
         genesis: Option<PathBuf>,
     },
-    /// Make a data directory from such a file or folder. Its node is the only member of a new cluster, which others can join.
+    /// Make a data directory from such a file or folder. Its node is the only member of a new
+    /// cluster, which others can join.
     Restore(SnapshotRestoreArgs),
 }
 
@@ -211,7 +222,8 @@ pub(crate) enum SnapshotCommand {
 pub(crate) struct SnapshotRestoreArgs {
     /// A file or folder that `snapshot save` wrote, or `-` for standard input.
     pub(crate) file: PathBuf,
-    /// A genesis file that the backup must match. Needed only for a backup that contains no genesis.
+    /// A genesis file that the backup must match. Needed only for a backup that contains no
+    /// genesis.
     #[arg(long, env = "BLOCKRAFT_GENESIS")]
     pub(crate) genesis: Option<PathBuf>,
     /// Data directory to make.
@@ -231,10 +243,12 @@ pub(crate) struct RecoverArgs {
     /// Data directory of a member that is stopped.
     #[arg(long, env = "BLOCKRAFT_DATADIR")]
     pub(crate) datadir: PathBuf,
-    /// Make it the only member of a new cluster with the same chain; without this flag nothing is changed.
+    /// Make it the only member of a new cluster with the same chain; without this flag nothing is
+    /// changed.
     #[arg(long, requires = "cluster_name")]
     pub(crate) force_new_cluster: bool,
-    /// Let the only voter continue from its database after its Raft log has lost entries; those entries are given up.
+    /// Let the only voter continue from its database after its Raft log has lost entries; those
+    /// entries are given up.
     #[arg(long, conflicts_with = "force_new_cluster")]
     pub(crate) accept_log_loss: bool,
     /// Name of the new cluster. It must be new, so that old members that come back are refused.

@@ -1,5 +1,5 @@
-//! The file of `node --config`: TOML whose keys are the flags' names. It is read as the flags that it names, so that a
-//! key takes what its flag takes.
+//! The file of `node --config`: TOML whose keys are the flags' names. It is read as the flags that
+//! it names, so that a key takes what its flag takes.
 
 use super::NodeArgs;
 use anyhow::{Context, bail, ensure};
@@ -42,7 +42,8 @@ fn parse(text: &str) -> anyhow::Result<NodeArgs> {
     Ok(NodeArgs::from_arg_matches(&matches)?)
 }
 
-/// `rpc.txfeecap = 5` is a table within a table, `rpc-txfeecap = 5` is not: both are `--rpc.txfeecap=5`.
+/// `rpc.txfeecap = 5` is a table within a table, `rpc-txfeecap = 5` is not: both are
+/// `--rpc.txfeecap=5`.
 fn add_table(
     command: &Command,
     path: &str,

@@ -12,7 +12,8 @@ pub(crate) enum DbCommand {
     Stats(DbArgs),
     /// Check quickly that all files open and are at one block.
     Check(DbArgs),
-    /// Hash every subtree again from the flat state and compare it with the header's root; read all blocks and their index.
+    /// Hash every subtree again from the flat state and compare it with the header's root; read all
+    /// blocks and their index.
     Scrub(DbArgs),
     /// Scrub, then rebuild damaged shards and blocks from a backup or from another member.
     Repair(DbRepairArgs),

@@ -29,8 +29,8 @@ pub(crate) struct ChainArgs {
     /// Funded accounts to derive and print; when absent, the directory's, or 20.
     #[arg(short, long, env = "BLOCKRAFT_ACCOUNTS", value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(crate) accounts: Option<u32>,
-    /// BIP-39 phrase that the accounts are derived from; a new chain funds no others. When absent, the directory's accounts, or
-    /// those of the public test phrase.
+    /// BIP-39 phrase that the accounts are derived from; a new chain funds no others. When absent,
+    /// the directory's accounts, or those of the public test phrase.
     #[arg(short, long, env = "BLOCKRAFT_MNEMONIC")]
     pub(crate) mnemonic: Option<String>,
     /// Seconds between blocks, fractions allowed; 0 cuts a block as soon as there is a transaction.
@@ -45,7 +45,8 @@ pub(crate) struct ChainArgs {
     /// Blocks below the head whose state can be read back, or `full` for all, which is the default.
     #[arg(long, env = "BLOCKRAFT_HISTORY", value_parser = parse_history)]
     pub(crate) history: Option<History>,
-    /// Last blocks that are kept with their receipts and logs, or `full` for all, which is the default. It also bounds `--history`.
+    /// Last blocks that are kept with their receipts and logs, or `full` for all, which is the
+    /// default. It also bounds `--history`.
     #[arg(long, env = "BLOCKRAFT_BLOCKS", value_parser = parse_history)]
     pub(crate) blocks: Option<History>,
 }
@@ -53,7 +54,8 @@ pub(crate) struct ChainArgs {
 /// `blockraft dev`
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
-    /// Address for the RPC port; 0.0.0.0 lets other machines and containers use the chain and its keys.
+    /// Address for the RPC port; 0.0.0.0 lets other machines and containers use the chain and its
+    /// keys.
     #[arg(long, env = "BLOCKRAFT_HOST", default_value = "127.0.0.1")]
     pub(crate) host: IpAddr,
     /// RPC port (HTTP and WebSocket).
@@ -92,18 +94,20 @@ pub(crate) struct DevnetArgs {
     /// Address for the RPC ports; 0.0.0.0 lets other machines and containers use the chain.
     #[arg(long, env = "BLOCKRAFT_HOST", default_value = "127.0.0.1")]
     pub(crate) host: IpAddr,
-    /// Port of the cluster address, which survives the failure of any node. When absent, 8544 if it is free and `--port` is not
-    /// given; otherwise a free port, which the directory remembers.
+    /// Port of the cluster address, which survives the failure of any node. When absent, 8544 if it
+    /// is free and `--port` is not given; otherwise a free port, which the directory remembers.
     #[arg(long, env = "BLOCKRAFT_CLUSTER_PORT")]
     pub(crate) cluster_port: Option<u16>,
-    /// RPC port of node 1; further nodes use the following ports. 8545 when absent; 0 selects free ports.
+    /// RPC port of node 1; further nodes use the following ports. 8545 when absent; 0 selects free
+    /// ports.
     #[arg(short, long, env = "BLOCKRAFT_PORT")]
     pub(crate) port: Option<u16>,
     /// Port of the first node for other nodes; the RPC port + 100 when absent.
     #[arg(long, env = "BLOCKRAFT_RAFT_PORT")]
     pub(crate) raft_port: Option<u16>,
-    /// Whether the leader dispatches transactions to other nodes. When absent, `always` with a block time, which sends each
-    /// group of conflicting transactions to the owner of one of its accounts, and `auto` with `--block-time 0`.
+    /// Whether the leader dispatches transactions to other nodes. When absent, `always` with a
+    /// block time, which sends each group of conflicting transactions to the owner of one of its
+    /// accounts, and `auto` with `--block-time 0`.
     #[arg(long, env = "BLOCKRAFT_DISTRIBUTION", ignore_case = true)]
     pub(crate) distribution: Option<DistributionArg>,
     /// Send this many transactions a second, as `blockraft load` does, from accounts of their own.

@@ -13,7 +13,8 @@ const SEPARATOR: char = '\n';
 /// The upstream of a following node.
 #[derive(Clone, Default, Args)]
 pub(crate) struct FollowArgs {
-    /// Take all blocks from this node of another chain, over HTTP or WebSocket, and pass transactions on to it. May be repeated.
+    /// Take all blocks from this node of another chain, over HTTP or WebSocket, and pass
+    /// transactions on to it. May be repeated.
     #[arg(long, value_name = "URL", help_heading = "Follow")]
     #[arg(env = "BLOCKRAFT_FOLLOW", hide_env_values = true, value_delimiter = SEPARATOR)]
     follow: Vec<String>,
@@ -21,7 +22,8 @@ pub(crate) struct FollowArgs {
     #[arg(long, value_name = "NAME: VALUE", help_heading = "Follow")]
     #[arg(env = "BLOCKRAFT_FOLLOW_HEADER", hide_env_values = true, value_delimiter = SEPARATOR)]
     follow_header: Vec<String>,
-    /// Seconds by which the head may be behind the upstream's before `/readyz` fails; 30 when absent.
+    /// Seconds by which the head may be behind the upstream's before `/readyz` fails; 30 when
+    /// absent.
     #[arg(long, value_name = "SECONDS", help_heading = "Follow")]
     #[arg(env = "BLOCKRAFT_FOLLOW_LAG", value_parser = parse_lag)]
     pub(crate) follow_lag: Option<Duration>,
@@ -53,7 +55,8 @@ impl FollowArgs {
         Ok(FollowOptions { lag_max: self.follow_lag.unwrap_or(options.lag_max), ..options })
     }
 
-    /// Returns these arguments as variables for a child process. No file or command line may show URLs and headers.
+    /// Returns these arguments as variables for a child process. No file or command line may show
+    /// URLs and headers.
     pub(crate) fn variables(&self) -> Vec<(&'static str, String)> {
         let list =
             |values: &[String]| (!values.is_empty()).then(|| values.join(&SEPARATOR.to_string()));
@@ -66,7 +69,8 @@ impl FollowArgs {
         variables.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
     }
 
-    /// Returns these arguments over those of a file. A file's headers go only to its own URLs, because they hold their key.
+    /// Returns these arguments over those of a file. A file's headers go only to its own URLs,
+    /// because they hold their key.
     pub(super) fn over(self, file: Self) -> Self {
         let (follow, follow_header) = match (self.is_on(), self.follow_header.is_empty()) {
             (true, _) => (self.follow, self.follow_header),

@@ -14,8 +14,8 @@ const SEPARATOR: char = '\n';
 /// The other chain's endpoints, and how they are asked.
 #[derive(Clone, Default, Args)]
 pub(crate) struct UpstreamArgs {
-    /// The chain that a fork continues: its URL, its IPC path, or a name of `rpc_endpoints` in foundry.toml. May be repeated; the first may end
-    /// in `@BLOCK`.
+    /// The chain that a fork continues: its URL, its IPC path, or a name of `rpc_endpoints` in
+    /// foundry.toml. May be repeated; the first may end in `@BLOCK`.
     #[arg(short, long, visible_alias = "rpc-url", value_name = "URL", help_heading = "Fork")]
     #[arg(env = "BLOCKRAFT_FORK_URL", hide_env_values = true, value_delimiter = SEPARATOR)]
     pub(crate) fork_url: Vec<String>,
@@ -41,13 +41,15 @@ pub(crate) struct RetryArgs {
     /// Milliseconds for one request to the other chain; 45,000 when absent.
     #[arg(long, env = "BLOCKRAFT_FORK_TIMEOUT", value_name = "MS", value_parser = value_parser!(u64).range(1..), help_heading = "Fork")]
     timeout: Option<u64>,
-    /// Further attempts of such a request that failed or was throttled without any progress; 5 when absent.
+    /// Further attempts of such a request that failed or was throttled without any progress; 5 when
+    /// absent.
     #[arg(long, env = "BLOCKRAFT_FORK_RETRIES", help_heading = "Fork")]
     retries: Option<u32>,
     /// Milliseconds before the second attempt, 1,000 when absent; later pauses grow.
     #[arg(long, env = "BLOCKRAFT_FORK_RETRY_BACKOFF", value_name = "MS", help_heading = "Fork")]
     fork_retry_backoff: Option<u64>,
-    /// The provider's budget, which limits the request rate once it has throttled a request; 330 when absent.
+    /// The provider's budget, which limits the request rate once it has throttled a request; 330
+    /// when absent.
     #[arg(
         long,
         visible_alias = "cups",
@@ -83,7 +85,8 @@ pub(crate) struct ForkArgs {
     /// The other chain's id, so that it is not asked for.
     #[arg(long, value_name = "ID", requires = "fork_block_number", value_parser = super::anvil::parse_chain)]
     pub(crate) fork_chain_id: Option<u64>,
-    /// Neither read nor write the cache of the other chain's values, which only `blockraft anvil` uses.
+    /// Neither read nor write the cache of the other chain's values, which only `blockraft anvil`
+    /// uses.
     #[arg(long, conflicts_with = "fork_offline")]
     pub(crate) no_storage_caching: bool,
     /// Folder of that cache; `blockraft/forks` in the user's cache folder when absent.
@@ -94,18 +97,19 @@ pub(crate) struct ForkArgs {
 /// The secrets that test methods and the `perm_` methods need.
 #[derive(Clone, Default, Args)]
 pub(crate) struct TestKeyArg {
-    /// Test methods and those that sign need this key: at the end of the URL, or as `Authorization: Bearer KEY`. Other clients
-    /// read and send signed transactions.
+    /// Test methods and those that sign need this key: at the end of the URL, or as
+    /// `Authorization: Bearer KEY`. Other clients read and send signed transactions.
     #[arg(long, env = "BLOCKRAFT_TEST_KEY", hide_env_values = true, value_name = "KEY")]
     pub(crate) test_key: Option<String>,
-    /// Serve the `perm_` methods, which change the allowlist of senders, to clients with this key: at the end of the URL, or as
-    /// `Authorization: Bearer KEY`.
+    /// Serve the `perm_` methods, which change the allowlist of senders, to clients with this key:
+    /// at the end of the URL, or as `Authorization: Bearer KEY`.
     #[arg(long, env = "BLOCKRAFT_ADMIN_KEY", hide_env_values = true, value_name = "KEY")]
     pub(crate) admin_key: Option<String>,
 }
 
 impl TestKeyArg {
-    /// Parses the key. clap's own error would repeat it. An empty variable means no key, because Compose passes an unset one so.
+    /// Parses the key. clap's own error would repeat it. An empty variable means no key, because
+    /// Compose passes an unset one so.
     pub(crate) fn parse(&self) -> anyhow::Result<Option<TestKey>> {
         if self.test_key.is_none() && std::env::var_os("BLOCKRAFT_TEST_KEY").is_some() {
             let warning = "BLOCKRAFT_TEST_KEY is empty: the test methods of a development chain are open to every client";
@@ -142,7 +146,8 @@ impl ForkArgs {
         Ok((upstream, block))
     }
 
-    /// Returns the given flags that are accepted without `--fork-url`, although only a fork uses them.
+    /// Returns the given flags that are accepted without `--fork-url`, although only a fork uses
+    /// them.
     pub(crate) fn tuning_flags(&self) -> impl Iterator<Item = &'static str> {
         let retry = &self.upstream.retry;
         let flags = [
@@ -193,7 +198,8 @@ impl UpstreamArgs {
         }
     }
 
-    /// Returns these arguments as variables for a child process. No file or command line may show URLs and headers.
+    /// Returns these arguments as variables for a child process. No file or command line may show
+    /// URLs and headers.
     pub(crate) fn variables(&self) -> Vec<(&'static str, String)> {
         let list =
             |values: &[String]| (!values.is_empty()).then(|| values.join(&SEPARATOR.to_string()));
@@ -260,7 +266,8 @@ impl RetryArgs {
     }
 }
 
-/// Returns the upstream at these URLs or names, and the block at the end of the first. `own` is this node's RPC address.
+/// Returns the upstream at these URLs or names, and the block at the end of the first. `own` is
+/// this node's RPC address.
 pub(crate) fn connect(
     values: &[String],
     options: UpstreamOptions,

@@ -11,7 +11,8 @@ use std::path::PathBuf;
 /// `blockraft genesis`
 #[derive(Debug, Args)]
 pub(crate) struct GenesisArgs {
-    /// Chain id. Choose one that no other chain has: a signed transaction is valid on every chain with its id.
+    /// Chain id. Choose one that no other chain has: a signed transaction is valid on every chain
+    /// with its id.
     #[arg(long, value_parser = value_parser!(u64).range(1..))]
     pub(crate) chain_id: u64,
     /// An account and its ether; may be repeated.

@@ -78,7 +78,8 @@ const COMMON_FLAGS: [&str; 15] = [
     "fork-block-number",
 ];
 
-/// Adds examples and headings. Help is wrapped only on a terminal, so that a search of piped help finds whole descriptions.
+/// Adds examples and headings. Help is wrapped only on a terminal, so that a search of piped help
+/// finds whole descriptions.
 pub(super) fn with_layout(program: Command) -> Command {
     let program = program.mut_subcommands(|command| {
         let name = command.get_name().to_owned();

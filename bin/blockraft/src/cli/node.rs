@@ -21,7 +21,8 @@ use std::{
 /// `blockraft node`: flag before environment before file.
 #[derive(Debug, Default, Args)]
 pub(crate) struct NodeArgs {
-    /// TOML file with any of these flags: `rpc-addr = "127.0.0.1:8545"`. docs/reference/config.md has a whole one.
+    /// TOML file with any of these flags: `rpc-addr = "127.0.0.1:8545"`. docs/reference/config.md
+    /// has a whole one.
     #[arg(long, env = "BLOCKRAFT_CONFIG")]
     pub(crate) config: Option<PathBuf>,
     /// Data directory.
@@ -44,11 +45,13 @@ pub(crate) struct NodeArgs {
     /// Address for clients (HTTP and WebSocket), host:port.
     #[arg(long, env = "BLOCKRAFT_RPC_ADDR", value_parser = ports::parse_listen)]
     pub(crate) rpc_addr: Option<SocketAddr>,
-    /// IP address for clients when `--rpc-addr` is absent, with port 8545; 127.0.0.1 when absent. The container image sets 0.0.0.0.
+    /// IP address for clients when `--rpc-addr` is absent, with port 8545; 127.0.0.1 when absent.
+    /// The container image sets 0.0.0.0.
     #[arg(long, env = "BLOCKRAFT_HOST")]
     pub(crate) host: Option<IpAddr>,
-    /// Serve a development chain as a member of `devnet` does: test methods, the well-known accounts unlocked, any browser origin,
-    /// presigned deployments and no fee cap. It applies to a new data directory; an existing chain keeps its rules.
+    /// Serve a development chain as a member of `devnet` does: test methods, the well-known
+    /// accounts unlocked, any browser origin, presigned deployments and no fee cap. It applies to a
+    /// new data directory; an existing chain keeps its rules.
     #[arg(
         long,
         env = "BLOCKRAFT_DEVELOPMENT",
@@ -57,21 +60,26 @@ pub(crate) struct NodeArgs {
         value_parser = BoolishValueParser::new()
     )]
     pub(crate) development: Option<bool>,
-    /// The members that found the cluster together, the same list on each: `id=raft-host:port/rpc-host:port`, comma
-    /// separated. It founds a cluster and nothing else: where there is one, its own log names the members.
+    /// The members that found the cluster together, the same list on each:
+    /// `id=raft-host:port/rpc-host:port`, comma separated. It founds a cluster and nothing else:
+    /// where there is one, its own log names the members.
     #[arg(long, env = "BLOCKRAFT_MEMBERS", value_delimiter = ',', value_parser = parse_member)]
     pub(crate) members: Option<Vec<MemberArg>>,
-    /// Further nodes that may already belong to the cluster, in the format of `members`. A founder asks them first: it joins their
-    /// cluster if they have one, and waits while one of them does not respond.
+    /// Further nodes that may already belong to the cluster, in the format of `members`. A founder
+    /// asks them first: it joins their cluster if they have one, and waits while one of them does
+    /// not respond.
     #[arg(long, env = "BLOCKRAFT_PEERS", value_delimiter = ',', value_parser = parse_member)]
     pub(crate) peers: Option<Vec<MemberArg>>,
-    /// Found the cluster of `members` if none of them has a log; `false` waits until a cluster takes this node in.
+    /// Found the cluster of `members` if none of them has a log; `false` waits until a cluster
+    /// takes this node in.
     #[arg(long, env = "BLOCKRAFT_BOOTSTRAP", value_parser = BoolishValueParser::new())]
     pub(crate) bootstrap: Option<bool>,
-    /// Seconds between blocks, unless they are set for the cluster (`blockraft settings`); the chain's when absent.
+    /// Seconds between blocks, unless they are set for the cluster (`blockraft settings`); the
+    /// chain's when absent.
     #[arg(long, env = "BLOCKRAFT_BLOCK_TIME", value_parser = parse_seconds)]
     pub(crate) block_time: Option<BlockTimeMs>,
-    /// Receives priority fees of the blocks that this node builds, unless a recipient is set for the cluster; the chain's when absent.
+    /// Receives priority fees of the blocks that this node builds, unless a recipient is set for
+    /// the cluster; the chain's when absent.
     #[arg(long, env = "BLOCKRAFT_FEE_RECIPIENT")]
     pub(crate) fee_recipient: Option<Address>,
     /// Name in front of the answer of `web3_clientVersion`; Hardhat's network helpers need `anvil`.
@@ -85,15 +93,17 @@ pub(crate) struct NodeArgs {
         value_delimiter = ','
     )]
     pub(crate) http_corsdomain: Option<Vec<String>>,
-    /// Host names that requests may name, comma separated; `*.DOMAIN` allows all below a domain, and `*` all. Addresses, names
-    /// without a dot and names under `.localhost`, `.internal` or `.local` are always allowed.
+    /// Host names that requests may name, comma separated; `*.DOMAIN` allows all below a domain,
+    /// and `*` all. Addresses, names without a dot and names under `.localhost`, `.internal` or
+    /// `.local` are always allowed.
     #[arg(long, alias = "http.vhosts", env = "BLOCKRAFT_HTTP_VHOSTS", value_delimiter = ',')]
     pub(crate) http_vhosts: Option<Vec<String>>,
-    /// Namespaces of the methods that clients may call, comma separated, as `eth,net,web3`; all when absent.
+    /// Namespaces of the methods that clients may call, comma separated, as `eth,net,web3`; all
+    /// when absent.
     #[arg(long = "http.api", env = "BLOCKRAFT_HTTP_API", value_delimiter = ',')]
     pub(crate) http_api: Option<Vec<String>>,
-    /// PEM file with the RPC port's certificate and its chain: clients then use HTTPS. A renewed file is taken up without a
-    /// restart.
+    /// PEM file with the RPC port's certificate and its chain: clients then use HTTPS. A renewed
+    /// file is taken up without a restart.
     #[arg(long = "http.tls-cert", env = "BLOCKRAFT_HTTP_TLS_CERT", value_name = "FILE")]
     pub(crate) http_tls_cert: Option<PathBuf>,
     /// PEM file with the certificate's private key.
@@ -105,7 +115,8 @@ pub(crate) struct NodeArgs {
     /// Maximum transaction fee in ether; 1 when absent, 0 for no limit.
     #[arg(long = "rpc.txfeecap", env = "BLOCKRAFT_RPC_TXFEECAP", value_name = "ETHER")]
     pub(crate) rpc_txfeecap: Option<String>,
-    /// Time limit of a `debug_trace*` request, whatever its `timeout`; 30 when absent, or 300 on a development chain.
+    /// Time limit of a `debug_trace*` request, whatever its `timeout`; 30 when absent, or 300 on a
+    /// development chain.
     #[arg(long = "rpc.trace-timeout", env = "BLOCKRAFT_RPC_TRACE_TIMEOUT", value_name = "SECONDS")]
     pub(crate) rpc_trace_timeout: Option<NonZeroU64>,
     /// Accept legacy transactions without replay protection (EIP-155).
@@ -120,8 +131,9 @@ pub(crate) struct NodeArgs {
     /// The Engine API.
     #[command(flatten)]
     pub(crate) authrpc: AuthRpcArgs,
-    /// Seconds for which `/readyz` says 503 before the node stops, so that balancers send clients elsewhere. When absent:
-    /// two probes of what asks there regularly, and no time where nothing does.
+    /// Seconds for which `/readyz` says 503 before the node stops, so that balancers send clients
+    /// elsewhere. When absent: two probes of what asks there regularly, and no time where nothing
+    /// does.
     #[arg(long, env = "BLOCKRAFT_DRAIN", value_name = "SECONDS", value_parser = parse_drain)]
     pub(crate) drain: Option<Duration>,
     /// Milliseconds between Raft heartbeats.
@@ -139,16 +151,19 @@ pub(crate) struct NodeArgs {
     /// Blocks below the head whose state can be read back, or `full` for all; 100,000 when absent.
     #[arg(long, env = "BLOCKRAFT_HISTORY", value_parser = parse_history)]
     pub(crate) history: Option<History>,
-    /// Last blocks that are kept with their receipts and logs, or `full` for all, which is the default. It also bounds `--history`.
+    /// Last blocks that are kept with their receipts and logs, or `full` for all, which is the
+    /// default. It also bounds `--history`.
     #[arg(long, env = "BLOCKRAFT_BLOCKS", value_parser = parse_history)]
     pub(crate) blocks: Option<History>,
-    /// Memory that the state trie may hold, MiB; a quarter of the machine's, or the container's, when absent.
+    /// Memory that the state trie may hold, MiB; a quarter of the machine's, or the container's,
+    /// when absent.
     #[arg(long, env = "BLOCKRAFT_TRIE_MEMORY", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) trie_memory: Option<u32>,
     /// Has no effect: the state trie's upper levels are always on disk.
     #[arg(long, env = "BLOCKRAFT_TRIE_CHECKPOINT", value_parser = BoolishValueParser::new())]
     pub(crate) trie_checkpoint: Option<bool>,
-    /// Threads that execute blocks and compute their roots, at most one for each core; that many when absent.
+    /// Threads that execute blocks and compute their roots, at most one for each core; that many
+    /// when absent.
     #[arg(long, env = "BLOCKRAFT_THREADS", value_parser = clap::value_parser!(u16).range(1..=256))]
     pub(crate) threads: Option<u16>,
     /// Whether other members execute parts of the blocks that this node builds.
@@ -185,7 +200,8 @@ pub(crate) enum DistributionArg {
     /// If it is predicted to save time.
     #[default]
     Auto,
-    /// Every block. Conflicting transactions are grouped, and each group is executed by the owner of one of its accounts' partitions.
+    /// Every block. Conflicting transactions are grouped, and each group is executed by the owner
+    /// of one of its accounts' partitions.
     Always,
 }
 
@@ -202,7 +218,8 @@ impl From<DistributionArg> for Distribution {
 /// The member that recovers senders.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum RecoverAtArg {
-    /// The member that received the transactions; a leader has the others recover them, as far as they keep up.
+    /// The member that received the transactions; a leader has the others recover them, as far as
+    /// they keep up.
     #[default]
     Auto,
     /// The member that received the transactions.

@@ -6,7 +6,8 @@ use clap::Args;
 /// `blockraft health`
 #[derive(Debug, Args)]
 pub(crate) struct HealthArgs {
-    /// RPC address of the node. When absent, it follows from the flags, variables and configuration file of the running node.
+    /// RPC address of the node. When absent, it follows from the flags, variables and configuration
+    /// file of the running node.
     #[arg(long, env = "BLOCKRAFT_RPC")]
     #[arg(short, visible_alias = "rpc-url")]
     pub(crate) rpc: Option<String>,

@@ -31,7 +31,8 @@ pub(crate) struct SettingsSetArgs {
     /// Seconds between blocks, fractions allowed; 0 cuts a block as soon as there is a transaction.
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     block_time: Option<BlockTimeMs>,
-    /// Seconds between blocks while there are no transactions; 0 makes no difference between the two.
+    /// Seconds between blocks while there are no transactions; 0 makes no difference between the
+    /// two.
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     empty_block_time: Option<BlockTimeMs>,
     /// Wei a gas that a transaction must offer beyond the base fee.
@@ -43,20 +44,24 @@ pub(crate) struct SettingsSetArgs {
     /// Bytes of code that a new contract may have; init code may be twice as long.
     #[arg(long, value_name = "BYTES")]
     code_size_limit: Option<u64>,
-    /// Install the system contracts that the chain lacks, those of Amsterdam included, in the first block of this change.
+    /// Install the system contracts that the chain lacks, those of Amsterdam included, in the first
+    /// block of this change.
     #[arg(long)]
     install_contracts: bool,
-    /// When a fork begins: `osaka=1767225600` (seconds since 1970), `berlin=5000` (a block), or `osaka=never`.
+    /// When a fork begins: `osaka=1767225600` (seconds since 1970), `berlin=5000` (a block), or
+    /// `osaka=never`.
     #[arg(long = "fork", value_name = "FORK=WHEN", value_parser = parse_fork)]
     forks: Vec<(String, Option<u64>)>,
-    /// Activate this fork and all missing earlier ones with the next block, and install their system contracts.
+    /// Activate this fork and all missing earlier ones with the next block, and install their
+    /// system contracts.
     #[arg(long, value_name = "NAME", value_parser = parse_hardfork, conflicts_with_all = ["from_block", "forks"])]
     hardfork: Option<HardforkUpgrade>,
-    /// Keep the base fee at zero for ever; only while the chain has none. `--free-gas=false` accepts London's base fee.
+    /// Keep the base fee at zero for ever; only while the chain has none. `--free-gas=false`
+    /// accepts London's base fee.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     free_gas: Option<bool>,
-    /// Blobs of a block from a fork on, as in a genesis file's `blobSchedule`: target, maximum and fee update fraction, as
-    /// in `bpo1=10/15/8346193`.
+    /// Blobs of a block from a fork on, as in a genesis file's `blobSchedule`: target, maximum and
+    /// fee update fraction, as in `bpo1=10/15/8346193`.
     #[arg(long = "blobs", value_name = "FORK=TARGET/MAX/FRACTION", value_parser = parse_blobs)]
     blobs: Vec<(String, BlobLimits)>,
     #[command(flatten)]

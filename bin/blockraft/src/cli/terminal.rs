@@ -12,7 +12,8 @@ pub(crate) struct TopArgs {
     #[arg(long, env = "BLOCKRAFT_RPC", default_value = "http://127.0.0.1:8545")]
     #[arg(short, visible_alias = "rpc-url")]
     pub(crate) rpc: String,
-    /// PEM file with the authority of the node's HTTPS certificate. When absent, the system's authorities; on loopback, any.
+    /// PEM file with the authority of the node's HTTPS certificate. When absent, the system's
+    /// authorities; on loopback, any.
     #[arg(long, env = "BLOCKRAFT_CACERT", value_name = "FILE")]
     pub(crate) cacert: Option<PathBuf>,
 }

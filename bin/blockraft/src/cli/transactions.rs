@@ -14,7 +14,8 @@ pub(crate) struct TxArgs {
     #[arg(long, env = "BLOCKRAFT_RPC", default_value = "http://127.0.0.1:8545")]
     #[arg(short, visible_alias = "rpc-url")]
     pub(crate) rpc: String,
-    /// PEM file with the authority of the node's HTTPS certificate. When absent, the system's authorities; on loopback, any.
+    /// PEM file with the authority of the node's HTTPS certificate. When absent, the system's
+    /// authorities; on loopback, any.
     #[arg(long, env = "BLOCKRAFT_CACERT", value_name = "FILE")]
     pub(crate) cacert: Option<PathBuf>,
 }
@@ -39,8 +40,8 @@ pub(crate) struct LoadArgs {
     /// Transactions a second.
     #[arg(long, env = "BLOCKRAFT_LOAD", default_value_t = 200, value_parser = rate_parser())]
     pub(crate) tps: u32,
-    /// RPC addresses of the nodes, comma separated; they take turns. Each ends in the test key, if there is one.
-    /// If the default refuses, the cluster address at port 8544 is tried, except with
+    /// RPC addresses of the nodes, comma separated; they take turns. Each ends in the test key, if
+    /// there is one. If the default refuses, the cluster address at port 8544 is tried, except with
     /// `--private-key`.
     #[arg(
         long,
@@ -54,11 +55,12 @@ pub(crate) struct LoadArgs {
     /// Stop after the transactions of this many seconds; when absent, at Ctrl-C.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) seconds: Option<u32>,
-    /// Key of an account that gives a fiftieth of its ether to the senders, for good. When absent, they are funded by
-    /// `anvil_setBalance`, or else by the twentieth development account.
+    /// Key of an account that gives a fiftieth of its ether to the senders, for good. When absent,
+    /// they are funded by `anvil_setBalance`, or else by the twentieth development account.
     #[arg(long, env = "BLOCKRAFT_LOAD_KEY", hide_env_values = true, value_name = "KEY")]
     pub(crate) private_key: Option<String>,
-    /// PEM file with the authority of the nodes' HTTPS certificates. When absent, the system's authorities; on loopback, any.
+    /// PEM file with the authority of the nodes' HTTPS certificates. When absent, the system's
+    /// authorities; on loopback, any.
     #[arg(long, env = "BLOCKRAFT_CACERT", value_name = "FILE")]
     pub(crate) cacert: Option<PathBuf>,
 }

@@ -2,9 +2,9 @@
 
 use clap::{Command, builder::Resettable};
 
-/// Makes the command ignore environment variables that are not settings: empty ones, which docker compose passes for unset values,
-/// and those that Kubernetes sets for services whose names begin with `blockraft` (`BLOCKRAFT_PORT=tcp://10.0.0.1:8545` is not a
-/// port).
+/// Makes the command ignore environment variables that are not settings: empty ones, which docker
+/// compose passes for unset values, and those that Kubernetes sets for services whose names begin
+/// with `blockraft` (`BLOCKRAFT_PORT=tcp://10.0.0.1:8545` is not a port).
 pub(super) fn without_stray_variables(command: Command) -> Command {
     command
         .mut_args(|arg| {

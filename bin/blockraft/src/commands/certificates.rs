@@ -1,6 +1,7 @@
 //! `blockraft cluster ca|cert`: certificates for the connections between a cluster's members.
 //!
-//! Each cluster has its own certificate authority. A machine is authenticated as a member by a certificate from it.
+//! Each cluster has its own certificate authority. A machine is authenticated as a member by a
+//! certificate from it.
 
 use crate::{
     cli::{CaArgs, CertArgs, ClusterCommand, DEFAULT_CLUSTER_NAME},
@@ -26,8 +27,8 @@ use std::{
 
 const CA_CERT: &str = "ca.pem";
 const CA_KEY: &str = "ca.key";
-/// The authority's certificate until its key is on disk. It proves that a lone key is the leftover of
-/// an interrupted `cluster ca`.
+/// The authority's certificate until its key is on disk. It proves that a lone key is the leftover
+/// of an interrupted `cluster ca`.
 const CA_CERT_STAGED: &str = "ca.pem.staged";
 const DAY: Duration = Duration::from_secs(86_400);
 /// The tolerated difference between the clocks of machines.

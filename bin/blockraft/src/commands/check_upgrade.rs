@@ -1,4 +1,5 @@
-//! `blockraft check-upgrade`: refuses a rolling restart or a scale-down that would cost the cluster its majority.
+//! `blockraft check-upgrade`: refuses a rolling restart or a scale-down that would cost the cluster
+//! its majority.
 
 use crate::{
     cli::CheckUpgradeArgs,
@@ -68,7 +69,8 @@ fn decide(members: &BTreeMap<NodeId, Option<MemberState>>) -> anyhow::Result<Str
     let is_down = |id: &&NodeId| !members[*id].as_ref().is_some_and(|member| member.is_ready);
     let down: Vec<_> = voters.iter().filter(is_down).collect();
     let ready_count = voters.len() - down.len();
-    // A cluster of one or two voters pauses for every restart, so only a voter that is down makes it worse.
+    // A cluster of one or two voters pauses for every restart, so only a voter that is down makes
+    // it worse.
     anyhow::ensure!(
         down.is_empty() || ready_count > voters.len() / 2 + 1,
         "voters {down:?} are not ready, and restarting another one would leave no majority: start or repair them \

@@ -1,4 +1,5 @@
-//! `blockraft db stats|check|scrub|repair|compact`: state and blocks on disk, while no node runs over it.
+//! `blockraft db stats|check|scrub|repair|compact`: state and blocks on disk, while no node runs
+//! over it.
 
 use crate::{
     cli::{DbArgs, DbCommand, DbRepairArgs},
@@ -22,7 +23,8 @@ use std::{
 
 /// Damage was found (and, by `repair`, not healed).
 const EXIT_DAMAGED: u8 = 1;
-/// Exit code for an inconclusive check: a node has locked the directory, or its contents cannot be opened.
+/// Exit code for an inconclusive check: a node has locked the directory, or its contents cannot be
+/// opened.
 const EXIT_UNKNOWN: u8 = 2;
 /// Partitions between two reports of progress.
 const PROGRESS_PARTITIONS: usize = 32;
@@ -169,7 +171,8 @@ fn scrub_blocks(maintenance: &Maintenance) -> anyhow::Result<Vec<Damage>> {
     })?)
 }
 
-/// Heals blocks and their index. Returns the directory, the damage found, and the damage that is left.
+/// Heals blocks and their index. Returns the directory, the damage found, and the damage that is
+/// left.
 fn repair_blocks(args: &DbRepairArgs) -> anyhow::Result<(Maintenance, Vec<Damage>, Vec<Damage>)> {
     let maintenance = open(&args.db)?;
     let found = scrub_blocks(&maintenance)?;

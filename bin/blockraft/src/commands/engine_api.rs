@@ -54,7 +54,8 @@ pub(crate) fn secret_file(args: &AuthRpcArgs, datadir: &Path) -> PathBuf {
     args.jwtsecret.clone().unwrap_or_else(|| datadir.join(SECRET_FILE))
 }
 
-/// The settings that the nodes of a devnet in `root` have in common: one secret, which exists from now on.
+/// The settings that the nodes of a devnet in `root` have in common: one secret, which exists from
+/// now on.
 pub(crate) fn shared(args: &AuthRpcArgs, root: &Path) -> anyhow::Result<AuthRpcArgs> {
     let Some(config) = config(args, root)? else { return Ok(AuthRpcArgs::default()) };
     Ok(AuthRpcArgs {

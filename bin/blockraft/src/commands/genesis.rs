@@ -56,8 +56,8 @@ pub(crate) fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the built-in chain's forks and contracts with the given accounts and options. The development accounts are left
-/// out: their private keys are published.
+/// Returns the built-in chain's forks and contracts with the given accounts and options. The
+/// development accounts are left out: their private keys are published.
 fn build(args: &GenesisArgs) -> anyhow::Result<ClusterGenesis> {
     let is_fork = args.fork.upstream.has_url();
     ensure!(

@@ -1,4 +1,5 @@
-//! Remembers that a data directory was compared with a genesis file, so that the next start with the same file does not read it.
+//! Remembers that a data directory was compared with a genesis file, so that the next start with
+//! the same file does not read it.
 
 use anyhow::Context;
 use blockraft_primitives::NodeId;
@@ -9,7 +10,8 @@ const STAMP: &str = "genesis.checked";
 /// A smaller genesis is read at every start: that is quick, and repeats its warnings.
 const STAMPED_BYTES_MIN: u64 = 1 << 20;
 
-/// Runs `prepare`, unless it has succeeded before with these arguments and no file that it compares has been written since.
+/// Runs `prepare`, unless it has succeeded before with these arguments and no file that it compares
+/// has been written since.
 pub(crate) fn prepare_once(
     datadir: &Path,
     file: &Path,

@@ -1,4 +1,5 @@
-//! `blockraft health`: the health check of a container, which has no shell to find the node's address.
+//! `blockraft health`: the health check of a container, which has no shell to find the node's
+//! address.
 
 use crate::{
     cli::{self, Cli, Command, HealthArgs, config_file},
@@ -45,8 +46,8 @@ async fn require_ready(url: &str) -> anyhow::Result<Readiness> {
     Ok(readiness)
 }
 
-/// Returns the RPC addresses of the first server that runs from this executable. If none is visible, returns the addresses that
-/// the variables give to `node` and `dev`.
+/// Returns the RPC addresses of the first server that runs from this executable. If none is
+/// visible, returns the addresses that the variables give to `node` and `dev`.
 fn local_addresses() -> anyhow::Result<Vec<SocketAddr>> {
     for command_line in command_lines() {
         let addresses = rpc_addresses(command_line)?;
@@ -65,7 +66,8 @@ fn local_addresses() -> anyhow::Result<Vec<SocketAddr>> {
     Ok(addresses)
 }
 
-/// Returns the command lines of the processes that run this executable, by process id. Empty without `/proc`.
+/// Returns the command lines of the processes that run this executable, by process id. Empty
+/// without `/proc`.
 pub(super) fn command_lines() -> Vec<Vec<OsString>> {
     let own = std::env::current_exe().ok();
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();

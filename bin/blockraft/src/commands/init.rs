@@ -124,8 +124,9 @@ fn check_keys(genesis: &ClusterGenesis) -> anyhow::Result<()> {
     )
 }
 
-/// Prepares a data directory from a genesis file, and returns the directory's genesis. An existing directory keeps its own; the
-/// differences are printed. `adapt` may change the options of the file's genesis.
+/// Prepares a data directory from a genesis file, and returns the directory's genesis. An existing
+/// directory keeps its own; the differences are printed. `adapt` may change the options of the
+/// file's genesis.
 pub(crate) fn prepare_from(
     datadir: &Path,
     file: &Path,
@@ -160,8 +161,9 @@ pub(crate) fn prepare_from(
     }
 }
 
-/// Accepts the failure of [`prepare_from`] if the file only adds transitions to the directory's genesis, and returns those. The
-/// directory keeps its genesis, and the node proposes them through the log.
+/// Accepts the failure of [`prepare_from`] if the file only adds transitions to the directory's
+/// genesis, and returns those. The directory keeps its genesis, and the node proposes them through
+/// the log.
 pub(crate) fn accept_added_transitions(
     datadir: &Path,
     file: &Path,
@@ -178,8 +180,9 @@ pub(crate) fn accept_added_transitions(
     Ok(added)
 }
 
-/// Accepts the failure of [`prepare_from`] for a node that was given no cluster name, if only the recorded name is wrong. The
-/// directory's identity has the cluster's id, so the node can do without the name.
+/// Accepts the failure of [`prepare_from`] for a node that was given no cluster name, if only the
+/// recorded name is wrong. The directory's identity has the cluster's id, so the node can do
+/// without the name.
 pub(crate) fn accept_lost_name(
     datadir: &Path,
     file: &Path,
@@ -201,7 +204,8 @@ pub(crate) fn accept_lost_name(
     Ok(())
 }
 
-/// Whether an earlier release made the directory from this file. It ignored keys in other letter case.
+/// Whether an earlier release made the directory from this file. It ignored keys in other letter
+/// case.
 fn is_made_from(datadir: &Path, file: &Path, node_id: NodeId, cluster_name: &str) -> bool {
     let Ok(Some(there)) = blockraft_storage::read_genesis(datadir) else { return false };
     let Ok(text) = fs::read_to_string(file) else { return false };
@@ -209,8 +213,9 @@ fn is_made_from(datadir: &Path, file: &Path, node_id: NodeId, cluster_name: &str
     there.hash() == genesis.hash() && prepare(datadir, &genesis, node_id, cluster_name).is_ok()
 }
 
-/// The genesis of `dev` and `devnet`: the named file, or the built-in one with these accounts funded. Block time and gas limit are
-/// those of the arguments, if given. It says that the chain is for development.
+/// The genesis of `dev` and `devnet`: the named file, or the built-in one with these accounts
+/// funded. Block time and gas limit are those of the arguments, if given. It says that the chain is
+/// for development.
 pub(crate) fn development_genesis(
     args: &ChainArgs,
     accounts: &[DevAccount],
@@ -301,7 +306,8 @@ fn missing_contracts(genesis: &ClusterGenesis) -> Option<String> {
     })
 }
 
-/// Prepares a data directory. One that is already prepared for the same chain and member stays as it is.
+/// Prepares a data directory. One that is already prepared for the same chain and member stays as
+/// it is.
 pub(crate) fn prepare(
     datadir: &Path,
     genesis: &ClusterGenesis,
@@ -341,7 +347,8 @@ fn same_fork_at_other_block(datadir: &Path, given: &ClusterGenesis) -> Option<Cl
     (was_reset && identifying_hashes(&there) == identifying_hashes(given)).then_some(there)
 }
 
-/// Returns a directory's genesis if an earlier release made it from the file of `given`, without completing its forks.
+/// Returns a directory's genesis if an earlier release made it from the file of `given`, without
+/// completing its forks.
 fn with_incomplete_forks(datadir: &Path, given: &ClusterGenesis) -> Option<ClusterGenesis> {
     if !given.has_signers_rules {
         return None;
@@ -389,7 +396,8 @@ pub(crate) fn identity(
     Ok(Identity { cluster_id: cluster_id(genesis, cluster_name), node_id })
 }
 
-/// Returns the flag that a node needs beside its genesis file to join the cluster of a data directory.
+/// Returns the flag that a node needs beside its genesis file to join the cluster of a data
+/// directory.
 pub(crate) fn cluster_flag(datadir: &Path) -> anyhow::Result<String> {
     let genesis = blockraft_storage::read_genesis(datadir)?
         .context("the data directory has no genesis file")?;
@@ -420,7 +428,8 @@ pub(crate) fn record_cluster_name(datadir: &Path, name: &str) -> anyhow::Result<
         .context("cannot record the name of the cluster")
 }
 
-/// The address to listen on for a member with this public address: all addresses of the host if that is a name.
+/// The address to listen on for a member with this public address: all addresses of the host if
+/// that is a name.
 pub(crate) fn listening(address: &str) -> String {
     match (address.parse::<SocketAddr>(), address.rsplit_once(':')) {
         (Err(_), Some((_, port))) => format!("0.0.0.0:{port}"),
@@ -428,14 +437,15 @@ pub(crate) fn listening(address: &str) -> String {
     }
 }
 
-/// The id of a cluster: a hash of block 0, the cluster's name, and the chain id and forks, which block 0 does not contain. Options of
-/// `config.blockraft` are left out.
+/// The id of a cluster: a hash of block 0, the cluster's name, and the chain id and forks, which
+/// block 0 does not contain. Options of `config.blockraft` are left out.
 pub(crate) fn cluster_id(genesis: &ClusterGenesis, cluster_name: &str) -> B256 {
     let [block, rules] = identifying_hashes(genesis);
     keccak256([block.as_slice(), rules.as_slice(), cluster_name.as_bytes()].concat())
 }
 
-/// Returns the hashes of a genesis' block and rules. A fork that was reset to another block keeps those of its first genesis.
+/// Returns the hashes of a genesis' block and rules. A fork that was reset to another block keeps
+/// those of its first genesis.
 pub(crate) fn identifying_hashes(genesis: &ClusterGenesis) -> [B256; 2] {
     if let Some(first) = genesis.options.fork.as_ref().and_then(|forked| forked.first_hashes) {
         return first;

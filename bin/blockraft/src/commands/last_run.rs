@@ -1,4 +1,5 @@
-//! The file in which `dev` and `devnet` record the settings of a directory that its genesis does not hold.
+//! The file in which `dev` and `devnet` record the settings of a directory that its genesis does
+//! not hold.
 
 use crate::{
     accounts::{self, DevAccount},
@@ -11,7 +12,8 @@ use std::{io, path::Path};
 
 const FILE: &str = "last-run.json";
 
-/// The recorded settings. A directory starts without them, so a file that cannot be read or written causes only a warning.
+/// The recorded settings. A directory starts without them, so a file that cannot be read or written
+/// causes only a warning.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct LastRun {
@@ -50,8 +52,8 @@ impl LastRun {
         Ok(serde_json::from_str(&text_file::read(path)?)?)
     }
 
-    /// Replaces the file atomically. Only its owner can read it. An unreadable file is kept, because it may hold the only copy of
-    /// the keys.
+    /// Replaces the file atomically. Only its owner can read it. An unreadable file is kept,
+    /// because it may hold the only copy of the keys.
     pub(crate) fn write(&self, root: &Path) {
         let path = root.join(FILE);
         let write = || -> anyhow::Result<()> {
@@ -77,7 +79,8 @@ impl LastRun {
         }
     }
 
-    /// Returns the recorded accounts. Private ones that a test key guarded are withheld from a run without one.
+    /// Returns the recorded accounts. Private ones that a test key guarded are withheld from a run
+    /// without one.
     pub(crate) fn accounts(&self, has_test_key: bool) -> Vec<DevAccount> {
         if self.had_test_key && !has_test_key && self.has_secret_keys() {
             output::warning(

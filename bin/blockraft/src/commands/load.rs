@@ -1,7 +1,9 @@
-//! `blockraft load` and `devnet --load`: signed transactions of the [mix](super::workload) at a steady rate.
+//! `blockraft load` and `devnet --load`: signed transactions of the [mix](super::workload) at a
+//! steady rate.
 //!
-//! The senders are random accounts, so their nonces never collide with a user's or with another load's. If the chain refuses or
-//! loses their transactions, the generator starts again with new accounts.
+//! The senders are random accounts, so their nonces never collide with a user's or with another
+//! load's. If the chain refuses or loses their transactions, the generator starts again with new
+//! accounts.
 
 mod members;
 mod session;
@@ -33,7 +35,8 @@ const BACKLOG_MAX: u64 = 5_000;
 /// Consecutive failures to start a session after which the generator gives up.
 const START_ATTEMPT_COUNT_MAX: u32 = 3;
 
-/// Returns the account that a new devnet with `--load` funds in its genesis, and that then funds the senders.
+/// Returns the account that a new devnet with `--load` funds in its genesis, and that then funds
+/// the senders.
 pub(crate) const fn faucet() -> DevAccount {
     DevAccount {
         address: address!("0x1794e559F748d3cC64D232b3D3049Aab1f19ad9E"),
@@ -105,7 +108,8 @@ impl Load {
         }
     }
 
-    /// Sends a session's transactions at the rate. After a delay it catches up by at most one second's transactions.
+    /// Sends a session's transactions at the rate. After a delay it catches up by at most one
+    /// second's transactions.
     async fn send(&mut self, mut session: Session) -> anyhow::Result<()> {
         let start = Instant::now();
         let tps = u64::from(self.tps);

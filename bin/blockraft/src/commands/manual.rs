@@ -1,4 +1,5 @@
-//! `blockraft completions` and `blockraft man`: generate shell completions and man pages from the command line definition.
+//! `blockraft completions` and `blockraft man`: generate shell completions and man pages from the
+//! command line definition.
 
 use crate::{
     cli::{Cli, CompletionsArgs, ManArgs},

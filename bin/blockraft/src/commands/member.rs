@@ -49,7 +49,8 @@ pub(crate) fn run(command: MemberCommand, format: OutputFormat) -> anyhow::Resul
     Ok(ExitCode::SUCCESS)
 }
 
-/// Selects the only devnet that runs on this machine, if no directory is named and the packaged service is not installed.
+/// Selects the only devnet that runs on this machine, if no directory is named and the packaged
+/// service is not installed.
 fn or_local_devnet(node: RunningNodeArgs) -> RunningNodeArgs {
     if node.datadir != Path::new(SERVICE_DATADIR) || node.datadir.exists() {
         return node;

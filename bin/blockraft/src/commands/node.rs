@@ -30,7 +30,8 @@ use tokio::{
 /// A node exits if its chain differs again within this time after it has rejoined.
 const REJOIN_PAUSE_MIN: Duration = Duration::from_secs(60);
 
-/// Runs the member. `continue_fork` checks the upstream of a forked chain, and returns the options that continue it.
+/// Runs the member. `continue_fork` checks the upstream of a forked chain, and returns the options
+/// that continue it.
 pub(crate) fn run(
     args: NodeArgs,
     continue_fork: impl AsyncFnOnce(&ClusterGenesis, Arc<Upstream>) -> anyhow::Result<ForkOptions>,
@@ -57,7 +58,8 @@ pub(crate) fn run(
     runtime.block_on(serve(config, exit_with_parent))
 }
 
-/// Warns where peers need no certificate. `--members` names the founders only, so one entry there does not make a node alone.
+/// Warns where peers need no certificate. `--members` names the founders only, so one entry there
+/// does not make a node alone.
 fn warn_of_open_port(config: &NodeConfig) {
     let is_alone = config.raft.members.len() == 1 && config.raft.listen.ip().is_loopback();
     if is_alone || config.raft.security.is_required() {
@@ -90,8 +92,9 @@ pub(crate) fn warn_of_replays(genesis: &ClusterGenesis, address: SocketAddr) {
     }
 }
 
-/// Runs a node until a signal asks it to stop or it fails. One whose state is not the chain's is healed and
-/// started again, once; one whose chain is not its cluster's joins again without that chain.
+/// Runs a node until a signal asks it to stop or it fails. One whose state is not the chain's is
+/// healed and started again, once; one whose chain is not its cluster's joins again without that
+/// chain.
 pub(crate) async fn serve(
     mut config: NodeConfig,
     exit_with_parent: bool,
@@ -168,10 +171,12 @@ pub(crate) async fn serve_started(
     }
 }
 
-/// Stack of a thread that serves calls. Decoding a blob from JSON puts many copies of its 128 KiB there.
+/// Stack of a thread that serves calls. Decoding a blob from JSON puts many copies of its 128 KiB
+/// there.
 const STACK_BYTES: usize = 8 << 20;
-/// How long a blocking thread stays without work. Idle threads take turns, so with tokio's default of 10 seconds a few jobs a second
-/// keep all threads of the largest burst alive, and the allocator retains several MiB for each.
+/// How long a blocking thread stays without work. Idle threads take turns, so with tokio's default
+/// of 10 seconds a few jobs a second keep all threads of the largest burst alive, and the allocator
+/// retains several MiB for each.
 const THREAD_KEEP_ALIVE: Duration = Duration::from_millis(300);
 
 /// Starts a runtime with a worker thread for each core.
@@ -179,8 +184,9 @@ pub(crate) fn runtime() -> anyhow::Result<Runtime> {
     start_runtime(Builder::new_multi_thread(), "blockraft")
 }
 
-/// Starts the runtime of a node that is its whole cluster. It has one worker thread, so that a request passes from task to task
-/// without a context switch. Members of a larger cluster need more, or a slow disk would delay their heartbeats (decision 0025).
+/// Starts the runtime of a node that is its whole cluster. It has one worker thread, so that a
+/// request passes from task to task without a context switch. Members of a larger cluster need
+/// more, or a slow disk would delay their heartbeats (decision 0025).
 pub(crate) fn standalone_runtime() -> anyhow::Result<Runtime> {
     // `block_in_place` panics on a current-thread runtime.
     let mut builder = Builder::new_multi_thread();
@@ -345,7 +351,8 @@ fn history(args: &NodeArgs) -> anyhow::Result<History> {
     History::within(args.history, args.blocks, default)
 }
 
-/// The identity of a directory with an imported or followed chain, which can be served without peers.
+/// The identity of a directory with an imported or followed chain, which can be served without
+/// peers.
 fn sole_member(datadir: &Path, has_upstream: bool) -> anyhow::Result<Option<u64>> {
     if !blockraft_storage::has_chain(datadir) {
         return Ok(None);

@@ -1,4 +1,5 @@
-//! `blockraft node --development`: a separately started member, as in Compose, that serves the same methods as a `devnet` member.
+//! `blockraft node --development`: a separately started member, as in Compose, that serves the same
+//! methods as a `devnet` member.
 
 use crate::{
     accounts::{self, DERIVATION_PATH, DEV_ACCOUNT_COUNT, DEV_MNEMONIC, DevAccount},
@@ -15,7 +16,8 @@ pub(super) fn genesis(given: ClusterGenesis) -> anyhow::Result<ClusterGenesis> {
     Ok(ClusterGenesis::new(genesis)?)
 }
 
-/// Fills the absent options with those of a devnet, if the data directory holds a development chain.
+/// Fills the absent options with those of a devnet, if the data directory holds a development
+/// chain.
 pub(super) fn apply_defaults(args: &mut NodeArgs, datadir: &Path) -> anyhow::Result<()> {
     let Some(genesis) = blockraft_storage::read_genesis(datadir)? else { return Ok(()) };
     if !genesis.options.development {

@@ -1,4 +1,5 @@
-//! `blockraft recover`: continues a cluster that has permanently lost its majority, or whose only voter has lost its log.
+//! `blockraft recover`: continues a cluster that has permanently lost its majority, or whose only
+//! voter has lost its log.
 
 use crate::{
     cli::RecoverArgs,

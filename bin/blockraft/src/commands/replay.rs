@@ -1,8 +1,9 @@
 //! `blockraft replay`: real blocks on their pre-states, by the serial loop and by the block engine.
 //!
-//! The engine runs on the members of a cluster (`cluster.rs`), or on executors that are simulated in this process. Each executor
-//! sees the parent state and its own share of the block, and sends its outcomes to the leader as bytes. Simulated executors run
-//! sequentially, so that each has the whole machine. A block's time is that of the slowest share plus the leader's subsequent work.
+//! The engine runs on the members of a cluster (`cluster.rs`), or on executors that are simulated
+//! in this process. Each executor sees the parent state and its own share of the block, and sends
+//! its outcomes to the leader as bytes. Simulated executors run sequentially, so that each has the
+//! whole machine. A block's time is that of the slowest share plus the leader's subsequent work.
 
 mod blocks;
 mod chain;

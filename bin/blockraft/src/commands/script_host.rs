@@ -20,7 +20,8 @@ pub(crate) fn run() -> anyhow::Result<ExitCode> {
     let seconds = std::env::var(SCRIPT_SECONDS_VARIABLE).ok().and_then(|text| text.parse().ok());
     limit(Resource::RLIMIT_CPU, seconds.unwrap_or(RPC_TRACE_TIMEOUT_MS / 1000))?;
     limit(Resource::RLIMIT_CORE, 0)?;
-    // macOS refuses a limit below what the process has mapped. Processor time alone bounds a script there.
+    // macOS refuses a limit below what the process has mapped. Processor time alone bounds a script
+    // there.
     let memory = limit(Resource::RLIMIT_DATA, SCRIPT_MEMORY_BYTES_MAX);
     if IS_LINUX {
         memory?;

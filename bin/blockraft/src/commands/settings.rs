@@ -38,7 +38,8 @@ pub(crate) fn run(command: SettingsCommand, format: OutputFormat) -> anyhow::Res
     Ok(ExitCode::SUCCESS)
 }
 
-/// Warns of new lists that lock every account out, and of the factories that a list of deployers does not cover.
+/// Warns of new lists that lock every account out, and of the factories that a list of deployers
+/// does not cover.
 pub(super) fn warn_of_allowlists(Allowlists { senders, deployers }: &Allowlists) {
     for (name, list, action) in [("senders", senders, "send"), ("deployers", deployers, "deploy")] {
         if list.as_ref().is_some_and(Allowlist::is_empty) {

@@ -1,4 +1,5 @@
-//! `blockraft snapshot save|verify|restore`: backups of a running chain, and a cluster that begins with one.
+//! `blockraft snapshot save|verify|restore`: backups of a running chain, and a cluster that begins
+//! with one.
 
 use crate::{
     cli::{MemberArg, SnapshotCommand, SnapshotRestoreArgs},
@@ -181,8 +182,8 @@ fn open(file: &Path) -> anyhow::Result<(BackupReader, &Path)> {
     Ok((BackupReader::from_stream(io::stdin(), name)?, name))
 }
 
-/// Returns the backup's genesis, with its options such as `development`. A given file must match it, and is used instead if the backup
-/// has none, or if the file leads to another cluster id.
+/// Returns the backup's genesis, with its options such as `development`. A given file must match
+/// it, and is used instead if the backup has none, or if the file leads to another cluster id.
 fn choose_genesis(
     backup: &BackupReader,
     file: Option<&Path>,

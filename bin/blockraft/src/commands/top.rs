@@ -130,7 +130,8 @@ impl WatchState {
         self.report.blocks.clear();
     }
 
-    /// Returns the next address to poll, cycling through `--rpc` and the members. Members use the scheme of `--rpc`.
+    /// Returns the next address to poll, cycling through `--rpc` and the members. Members use the
+    /// scheme of `--rpc`.
     fn next_address(&self) -> String {
         let scheme = self.home.split_once("://").map_or("http", |(scheme, _)| scheme);
         let mut addresses = vec![self.home.clone()];

@@ -1,4 +1,5 @@
-//! `blockraft tx`: the path of one transaction through the cluster, merged from the timelines of all members.
+//! `blockraft tx`: the path of one transaction through the cluster, merged from the timelines of
+//! all members.
 
 use crate::{
     cli::transactions::{TxArgs, TxTarget},
@@ -23,8 +24,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The result of the command. A field is `None` if the member that knew it has restarted, does not respond, or is of an earlier
-/// release.
+/// The result of the command. A field is `None` if the member that knew it has restarted, does not
+/// respond, or is of an earlier release.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct TxPath {

@@ -1,6 +1,6 @@
-//! A mix of transactions like mainnet's, for `replay --generate` and `load`. Of ten transactions, three are transfers, four move
-//! tokens, and three are swaps. Most token transfers are of one token, every third swap is in one pool, and some payments go to
-//! one account.
+//! A mix of transactions like mainnet's, for `replay --generate` and `load`. Of ten transactions,
+//! three are transfers, four move tokens, and three are swaps. Most token transfers are of one
+//! token, every third swap is in one pool, and some payments go to one account.
 
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{Address, B256, TxKind, U256, hex, keccak256};
@@ -22,8 +22,8 @@ pub(crate) const GWEI: u128 = 1_000_000_000;
 /// An unsigned transaction without chain id and fees, and the index of the user that sends it.
 pub(crate) type UserTransaction = (usize, TxEip1559);
 
-/// Generates the mix for users whose nonces begin at 0. The result depends only on the users, the pool count
-/// and the hard fork.
+/// Generates the mix for users whose nonces begin at 0. The result depends only on the users, the
+/// pool count and the hard fork.
 pub(crate) struct Workload {
     users: Vec<Address>,
     nonces: Vec<u64>,
@@ -85,8 +85,8 @@ impl Workload {
         })
     }
 
-    /// Returns the transactions that must come first: user 0 deploys two tokens and the pools and mints for all, and every user
-    /// approves its pool.
+    /// Returns the transactions that must come first: user 0 deploys two tokens and the pools and
+    /// mints for all, and every user approves its pool.
     pub(crate) fn set_up(&mut self) -> anyhow::Result<Vec<UserTransaction>> {
         let token_code = hex::decode(TOKEN.trim())?;
         let plenty = word(1_000_000_000 * ETHER);
@@ -119,7 +119,8 @@ impl Workload {
         let user_count = self.users.len() as u64;
         let user = (random[0] % user_count) as usize;
         let kind = random[1] % 10;
-        // One payment of ten goes to an exchange, and half of the others to an account that sends nothing.
+        // One payment of ten goes to an exchange, and half of the others to an account that sends
+        // nothing.
         let receiver = if random[2].is_multiple_of(10) { 1 } else { random[3] % (2 * user_count) };
         let known = self.users.get(receiver as usize).copied();
         let receiver = known.unwrap_or_else(|| numbered_address(receiver));
@@ -151,7 +152,8 @@ impl Workload {
         (self.users[user], self.nonces[user])
     }
 
-    /// Returns a token's address. The contracts are the first creations of user 0: two tokens, then the pools.
+    /// Returns a token's address. The contracts are the first creations of user 0: two tokens, then
+    /// the pools.
     fn token(&self, number: u64) -> Address {
         self.users[0].create(number)
     }

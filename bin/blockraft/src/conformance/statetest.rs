@@ -183,7 +183,8 @@ fn allocation(pre: &Alloc) -> Result<StateDiff, GenesisError> {
     ClusterGenesis::new(genesis).map(|genesis| genesis.state())
 }
 
-/// Creates the account if it is missing. Older suites credit a zero mining reward, which creates the account before EIP-158.
+/// Creates the account if it is missing. Older suites credit a zero mining reward, which creates
+/// the account before EIP-158.
 fn touch(address: Address, trie: &mut StateTrie) {
     if trie.account(address).is_none() {
         let change = AccountChange::Set(Account::default());

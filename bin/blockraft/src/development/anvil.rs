@@ -142,13 +142,14 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
             // Another process may have removed it.
             let _ = fs::remove_file(socket);
         }
-        // Skip the graceful shutdown, because the chain is discarded. It would persist the chain and send WebSocket close frames,
-        // to which some launchers never respond.
+        // Skip the graceful shutdown, because the chain is discarded. It would persist the chain
+        // and send WebSocket close frames, to which some launchers never respond.
         std::mem::forget(running);
         ended
     });
     std::mem::forget((runtime, rpc_runtime));
-    // Tasks still run while the chain's folder is removed. Holding the lock keeps their complaints off standard error.
+    // Tasks still run while the chain's folder is removed. Holding the lock keeps their complaints
+    // off standard error.
     std::mem::forget(std::io::stderr().lock());
     ended.map(|()| ExitCode::SUCCESS)
 }
@@ -164,7 +165,8 @@ fn phrase(args: &AnvilArgs) -> anyhow::Result<String> {
     Ok(mnemonic.to_phrase())
 }
 
-/// Returns the commands that apply the flags, and make the result the state that a reset returns to.
+/// Returns the commands that apply the flags, and make the result the state that a reset returns
+/// to.
 fn initial_commands(args: &AnvilArgs, node: &DevNode) -> Vec<DevelopmentCommand> {
     let has_own_time = args.timestamp.is_some() || args.init.is_some() || node.base.is_some();
     let controls = [
@@ -177,7 +179,8 @@ fn initial_commands(args: &AnvilArgs, node: &DevNode) -> Vec<DevelopmentCommand>
         controls.into_iter().flatten().map(DevelopmentCommand::Set).collect();
     commands.push(DevelopmentCommand::MarkStart);
     if args.block_time.is_some() {
-        // Blocks may have been made already: with the time of the machine, or in the place of saved ones.
+        // Blocks may have been made already: with the time of the machine, or in the place of saved
+        // ones.
         commands.push(DevelopmentCommand::ResetChain);
     }
     commands
@@ -192,7 +195,8 @@ async fn start_relays(args: &AnvilArgs, port: SocketAddr) -> anyhow::Result<Vec<
     Ok(started)
 }
 
-/// Runs until a signal asks the node to stop or it fails. Saves its state to `target` meanwhile and at the stop.
+/// Runs until a signal asks the node to stop or it fails. Saves its state to `target` meanwhile and
+/// at the stop.
 async fn serve(
     node: &mut Node,
     relays: Vec<Relay>,
@@ -235,7 +239,8 @@ impl TemporaryChain {
             let process =
                 name.to_str().and_then(|name| name.strip_prefix(&prefix)?.split('-').next());
             let process = process.and_then(|process| process.parse::<i32>().ok());
-            // Another container may share the folder: its processes cannot be seen here, its locks can.
+            // Another container may share the folder: its processes cannot be seen here, its locks
+            // can.
             if process.is_some_and(|process| !is_running(process)) && !is_locked(&entry.path()) {
                 // It may belong to another user.
                 let _ = fs::remove_dir_all(entry.path());

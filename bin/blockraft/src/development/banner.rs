@@ -69,7 +69,8 @@ impl ClusterBanner {
         compact::text(&self.banner, Some(self))
     }
 
-    /// Returns the map by which the leader dispatches while all nodes are up, or else a description of what it does.
+    /// Returns the map by which the leader dispatches while all nodes are up, or else a description
+    /// of what it does.
     fn partition_map(&self) -> Result<PartitionMap, &'static str> {
         let nodes = &self.banner.nodes;
         match self.distribution {

@@ -173,8 +173,9 @@ pub(crate) struct DevNode {
 }
 
 impl DevNode {
-    /// Starts the node and waits until it accepts transactions. Also returns its address for other nodes. Clients are held until
-    /// the caller admits them, because scripts start as soon as the port responds.
+    /// Starts the node and waits until it accepts transactions. Also returns its address for other
+    /// nodes. Clients are held until the caller admits them, because scripts start as soon as the
+    /// port responds.
     pub(crate) async fn start(&self) -> anyhow::Result<(Node, SocketAddr)> {
         reopen::prepare(&self.datadir, &self.genesis, 1, &init::cluster_name(&self.datadir))?;
         warn_of_replays(&self.genesis, self.rpc_addr);
@@ -195,7 +196,8 @@ impl DevNode {
             raft: RaftOptions {
                 is_standalone: true,
                 flushes_in_place: true,
-                // A temporary chain never has a second member, and each heartbeat wakes an idle process.
+                // A temporary chain never has a second member, and each heartbeat wakes an idle
+                // process.
                 heartbeat_ms: if self.is_temporary {
                     5 * RAFT_HEARTBEAT_MS
                 } else {
@@ -224,7 +226,8 @@ impl DevNode {
             },
             blocks: BlocksOptions {
                 block_time_ms: Some(self.block_time_ms),
-                // Test suites expect that presigned deployments are accepted and that fees have no cap.
+                // Test suites expect that presigned deployments are accepted and that fees have no
+                // cap.
                 submission: SubmissionRules {
                     fee_cap: None,
                     unprotected: true,

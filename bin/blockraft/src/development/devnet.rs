@@ -170,7 +170,8 @@ async fn supervise(
     }
 }
 
-/// Reports or records a `--nodes` that differs from the directory's, given the outcome of the start.
+/// Reports or records a `--nodes` that differs from the directory's, given the outcome of the
+/// start.
 fn reconcile_node_count(plan: &Plan, started: anyhow::Result<NodeId>) -> anyhow::Result<NodeId> {
     let count = plan.nodes.len() as u16;
     let Some(known) = plan.run.node_count.filter(|known| *known != count) else { return started };

@@ -7,7 +7,8 @@ use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-/// The directory of a run. When this is dropped, a temporary one is removed if the start failed, and named otherwise.
+/// The directory of a run. When this is dropped, a temporary one is removed if the start failed,
+/// and named otherwise.
 pub(super) struct RunDirectory {
     pub(super) path: PathBuf,
     command: &'static str,

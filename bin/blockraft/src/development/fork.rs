@@ -1,4 +1,5 @@
-//! Opens a fork: pins a block of the upstream chain, and determines that chain's rules and its known state.
+//! Opens a fork: pins a block of the upstream chain, and determines that chain's rules and its
+//! known state.
 
 mod cache;
 mod genesis;
@@ -115,7 +116,8 @@ impl Fork {
         let family = Family::of(base.origin().chain_id)?;
         let head =
             Call::new("eth_getBlockByNumber", json!([U64::from(base.origin().number), false]));
-        // The block is cached, because clients begin by reading it, also while the upstream is down.
+        // The block is cached, because clients begin by reading it, also while the upstream is
+        // down.
         let (head, config) =
             tokio::join!(base.call_cached(head, |_| true), rules::config_of_upstream(&base));
         let head = match head {

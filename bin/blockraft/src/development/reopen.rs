@@ -1,7 +1,8 @@
 //! How the flags of `dev` and `devnet` apply to a data directory.
 //!
-//! The directory alone is enough to start. It keeps its genesis and its accounts, and a flag that differs from them is named in a
-//! warning or refused with a remedy. All other flags apply to the run that gives them.
+//! The directory alone is enough to start. It keeps its genesis and its accounts, and a flag that
+//! differs from them is named in a warning or refused with a remedy. All other flags apply to the
+//! run that gives them.
 
 use crate::{
     accounts::{self, DEV_ACCOUNT_COUNT, DEV_MNEMONIC, DevAccount},
@@ -25,8 +26,8 @@ pub(super) struct OpenedChain {
     pub(super) run: LastRun,
 }
 
-/// Returns the chain in `datadir`, or a new one with the genesis that `create` makes for its accounts. `root` is `--datadir`, which
-/// for a devnet is the parent of `datadir`.
+/// Returns the chain in `datadir`, or a new one with the genesis that `create` makes for its
+/// accounts. `root` is `--datadir`, which for a devnet is the parent of `datadir`.
 pub(super) fn open(
     (root, datadir): (&Path, &Path),
     args: &ChainArgs,
@@ -191,8 +192,8 @@ fn conflicts(args: &ChainArgs, stored: &ClusterGenesis, accounts: &[DevAccount])
     warnings.collect()
 }
 
-/// Warns about the parts of `--genesis` that an existing chain ignores, and returns the genesis for [`prepare`], which refuses
-/// that of another chain.
+/// Warns about the parts of `--genesis` that an existing chain ignores, and returns the genesis for
+/// [`prepare`], which refuses that of another chain.
 fn compare_file(given: ClusterGenesis, stored: ClusterGenesis) -> ClusterGenesis {
     let is_same = init::identifying_hashes(&given) == init::identifying_hashes(&stored);
     if stored.options.fork.is_some() && !is_same {

@@ -50,8 +50,9 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    /// Parses an address, whose scheme defaults to HTTP. `authority` is a PEM file with the certificates to trust. Without it, any
-    /// certificate is accepted on loopback: a node's certificate has its public name, and no other machine can answer there.
+    /// Parses an address, whose scheme defaults to HTTP. `authority` is a PEM file with the
+    /// certificates to trust. Without it, any certificate is accepted on loopback: a node's
+    /// certificate has its public name, and no other machine can answer there.
     pub(crate) fn new(url: &str, authority: Option<&Path>) -> anyhow::Result<Self> {
         let wrong =
             || format!("{} is not an HTTP address such as http://127.0.0.1:8545", redacted(url));
@@ -85,8 +86,8 @@ impl Endpoint {
         })
     }
 
-    /// Parses an address for probes, which send no secrets. Any certificate is accepted, as by the kubelet: it names the node's
-    /// public host, not the address of its container.
+    /// Parses an address for probes, which send no secrets. Any certificate is accepted, as by the
+    /// kubelet: it names the node's public host, not the address of its container.
     pub(crate) fn unverified(url: &str) -> anyhow::Result<Self> {
         Ok(Self { trust: Some(trust_any()), ..Self::new(url, None)? })
     }
@@ -96,7 +97,8 @@ impl Endpoint {
         format!("{}:{}", self.host.rsplit('@').next().unwrap_or_default(), self.port)
     }
 
-    /// Requests `GET /readyz`, with TLS if the port speaks it. Returns `None` where a proxy refuses the request.
+    /// Requests `GET /readyz`, with TLS if the port speaks it. Returns `None` where a proxy refuses
+    /// the request.
     pub(crate) async fn readiness(&mut self) -> anyhow::Result<Option<Readiness>> {
         self.is_tls = timeout(RESPONSE_TIMEOUT, self.speaks_tls()).await??;
         match timeout(RESPONSE_TIMEOUT, self.request_readiness()).await? {
@@ -109,7 +111,8 @@ impl Endpoint {
         }
     }
 
-    /// Changes to HTTPS if the port speaks TLS, so that one health check serves nodes with and without a certificate.
+    /// Changes to HTTPS if the port speaks TLS, so that one health check serves nodes with and
+    /// without a certificate.
     pub(crate) async fn detect_tls(&mut self) {
         self.is_tls = self.speaks_tls().await.unwrap_or(false);
     }
@@ -125,7 +128,8 @@ impl Endpoint {
         Ok(builder.build(format!("{scheme}://{host}:{port}{path}"))?)
     }
 
-    /// Returns whether the address names HTTPS, or its port responds to plain HTTP with a TLS alert, which HTTP clients hide.
+    /// Returns whether the address names HTTPS, or its port responds to plain HTTP with a TLS
+    /// alert, which HTTP clients hide.
     async fn speaks_tls(&self) -> io::Result<bool> {
         if self.is_tls {
             return Ok(true);
@@ -138,7 +142,8 @@ impl Endpoint {
         Ok(stream.read_u8().await.is_ok_and(|byte| byte == TLS_ALERT))
     }
 
-    /// Requests `/readyz` as the JSON-RPC client would: with the same trust, and without proxies or redirects.
+    /// Requests `/readyz` as the JSON-RPC client would: with the same trust, and without proxies or
+    /// redirects.
     async fn request_readiness(&self) -> reqwest::Result<Option<Readiness>> {
         let trust = self.trust.clone().unwrap_or_else(ClientConfig::with_platform_verifier);
         let client = reqwest::Client::builder()
@@ -182,7 +187,8 @@ pub(crate) fn request_error(error: impl Into<anyhow::Error>, url: &str) -> anyho
     with_advice(error.into(), advice)
 }
 
-/// Adds `advice` to the error of a request, or other advice if the node's certificate was the cause.
+/// Adds `advice` to the error of a request, or other advice if the node's certificate was the
+/// cause.
 pub(crate) fn with_advice(error: anyhow::Error, advice: String) -> anyhow::Error {
     if error.chain().any(is_certificate_error) {
         error.context(

@@ -3,7 +3,8 @@
 use flate2::bufread::MultiGzDecoder;
 use std::io::{self, BufRead, BufReader, Read};
 
-/// Returns a reader of the plain bytes. The first bytes tell gzip and zstd from plain data, not a file's name.
+/// Returns a reader of the plain bytes. The first bytes tell gzip and zstd from plain data, not a
+/// file's name.
 pub(crate) fn decompressed(input: impl Read + 'static) -> io::Result<Box<dyn Read>> {
     let mut input = BufReader::new(input);
     Ok(match input.fill_buf()? {

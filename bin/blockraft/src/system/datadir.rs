@@ -25,7 +25,8 @@ pub(crate) fn open(datadir: &Path, options: StoreOptions) -> Result<Store, Stora
     when_unlocked(|| Store::open_with(datadir, options))
 }
 
-/// Repeats an operation while its directory is locked: a killed process holds its lock until the kernel has removed it.
+/// Repeats an operation while its directory is locked: a killed process holds its lock until the
+/// kernel has removed it.
 pub(crate) fn when_unlocked<T>(
     operation: impl Fn() -> Result<T, StorageError>,
 ) -> Result<T, StorageError> {

@@ -2,10 +2,12 @@
 
 use nix::sys::resource::{Resource::RLIMIT_NOFILE, getrlimit, rlim_t, setrlimit};
 
-/// The highest soft limit that every macOS accepts. Its hard limit is infinite, which it may refuse as a soft one.
+/// The highest soft limit that every macOS accepts. Its hard limit is infinite, which it may refuse
+/// as a soft one.
 const OPEN_MAX: rlim_t = 10_240;
 
-/// Raises the soft limit to the hard one. The usual soft limit of 1,024 only protects programs that use `select`.
+/// Raises the soft limit to the hard one. The usual soft limit of 1,024 only protects programs that
+/// use `select`.
 pub(crate) fn open_as_many_as_allowed() {
     let raised = getrlimit(RLIMIT_NOFILE).and_then(|(soft, hard)| {
         setrlimit(RLIMIT_NOFILE, hard, hard)

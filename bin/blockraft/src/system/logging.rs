@@ -2,9 +2,10 @@
 
 use tracing_subscriber::{EnvFilter, filter::filter_fn, prelude::*};
 
-/// The default of `RUST_LOG`. openraft logs every unanswered heartbeat, and errors for work that a stop ends; our own
-/// crates log the leader, unreachable members and the reason of Raft's end.
-/// jsonrpsee-core would log an error for each response that exceeds its limit, which any client can cause.
+/// The default of `RUST_LOG`. openraft logs every unanswered heartbeat, and errors for work that a
+/// stop ends; our own crates log the leader, unreachable members and the reason of Raft's end.
+/// jsonrpsee-core would log an error for each response that exceeds its limit, which any client can
+/// cause.
 const LOGGED: &str = "info,openraft=off,jsonrpsee=warn,jsonrpsee-core=off,hyper=warn";
 
 /// Targets in `RUST_LOG` that also select the lines of another crate, because earlier releases
@@ -53,8 +54,8 @@ fn expand_aliases(directives: &str) -> String {
     aliased.collect::<String>() + directives
 }
 
-/// Returns whether a log line is safe at any `RUST_LOG`. Below `info`, the HTTP and RPC libraries log whole URLs, headers and
-/// requests, which hold keys.
+/// Returns whether a log line is safe at any `RUST_LOG`. Below `info`, the HTTP and RPC libraries
+/// log whole URLs, headers and requests, which hold keys.
 fn hides_keys(line: &tracing::Metadata<'_>) -> bool {
     const LIBRARIES: [&str; 6] = ["h2", "hyper", "jsonrpsee", "reqwest", "rustls", "soketto"];
     *line.level() <= tracing::Level::INFO

@@ -1,7 +1,7 @@
 //! How a serving process gets its memory.
 
-/// Disables transparent huge pages. The allocator requests them, and the first access to one zeroes two megabytes. That costs a
-/// fifth of a node's work, because its threads access memory sparsely.
+/// Disables transparent huge pages. The allocator requests them, and the first access to one zeroes
+/// two megabytes. That costs a fifth of a node's work, because its threads access memory sparsely.
 pub(crate) fn use_small_pages() {
     #[cfg(all(target_os = "linux", not(portable)))]
     if let Err(error) = nix::sys::prctl::set_thp_disable(true) {

@@ -122,7 +122,8 @@ fn with_remedy(error: &anyhow::Error) -> String {
     }
 }
 
-/// Formats an error and its causes without repetition, since many errors already include their cause.
+/// Formats an error and its causes without repetition, since many errors already include their
+/// cause.
 fn reasons(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for reason in error.chain().map(ToString::to_string) {

@@ -1,5 +1,5 @@
-//! Keeps the owner of a data directory when root runs a command in it. The service runs as that owner, and could not open
-//! files of root's.
+//! Keeps the owner of a data directory when root runs a command in it. The service runs as that
+//! owner, and could not open files of root's.
 
 use super::output;
 use nix::{
@@ -28,8 +28,8 @@ impl OwnerGuard {
         Some(Self { datadir: datadir.to_owned(), user: metadata.uid(), group: metadata.gid() })
     }
 
-    /// The owner can swap entries meanwhile. So each is opened through its parent's handle without following links, and a file
-    /// with a second name is left alone.
+    /// The owner can swap entries meanwhile. So each is opened through its parent's handle without
+    /// following links, and a file with a second name is left alone.
     fn restore(&self, entry: &File, path: &Path) -> io::Result<()> {
         let metadata = entry.metadata()?;
         if metadata.uid() == 0 && (metadata.is_dir() || metadata.nlink() == 1) {
@@ -56,7 +56,8 @@ impl Drop for OwnerGuard {
     fn drop(&mut self) {
         let restored =
             File::open(&self.datadir).and_then(|root| self.restore(&root, &self.datadir));
-        // Permission errors are expected: only root can change ownership, and only root creates root-owned files.
+        // Permission errors are expected: only root can change ownership, and only root creates
+        // root-owned files.
         let is_expected = |error: &io::Error| {
             matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::NotFound)
         };

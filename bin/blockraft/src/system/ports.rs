@@ -31,7 +31,8 @@ pub(crate) fn bind_error(error: io::Error, address: SocketAddr, flag: &str) -> a
     anyhow::Error::new(error).context(context)
 }
 
-/// A free loopback address whose port is none of `chosen`, which are not bound yet. Tools find those in the same way.
+/// A free loopback address whose port is none of `chosen`, which are not bound yet. Tools find
+/// those in the same way.
 pub(crate) fn any_free(chosen: &[u16]) -> anyhow::Result<SocketAddr> {
     loop {
         let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
@@ -43,7 +44,8 @@ pub(crate) fn any_free(chosen: &[u16]) -> anyhow::Result<SocketAddr> {
     }
 }
 
-/// Returns `0.0.0.0` for `[::]` on a kernel without IPv6, so that one setting listens on all addresses of any host.
+/// Returns `0.0.0.0` for `[::]` on a kernel without IPv6, so that one setting listens on all
+/// addresses of any host.
 pub(crate) fn supported(address: SocketAddr) -> SocketAddr {
     let lacks_ipv6 = || {
         let error = TcpListener::bind((Ipv6Addr::UNSPECIFIED, 0)).err();
@@ -56,8 +58,8 @@ pub(crate) fn supported(address: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Returns the address at which this machine reaches a port that listens on `address`. `[::]` also accepts IPv4, and a container
-/// may have no `::1`.
+/// Returns the address at which this machine reaches a port that listens on `address`. `[::]` also
+/// accepts IPv4, and a container may have no `::1`.
 pub(crate) fn reachable(address: SocketAddr) -> SocketAddr {
     let ip: IpAddr = match address.ip() {
         ip if !ip.is_unspecified() => ip,

@@ -25,7 +25,8 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Starts the progress display, with the number of blocks if known. It prints to standard error.
+    /// Starts the progress display, with the number of blocks if known. It prints to standard
+    /// error.
     pub(crate) fn start(verb: &'static str, total: Option<u64>) -> Self {
         let terminal = std::io::stderr().is_terminal();
         let bar = terminal.then(|| {

@@ -25,10 +25,11 @@ pub(crate) fn remove_if_start_is_interrupted(path: PathBuf) {
     TEMPORARY_DIRECTORY.get_or_init(|| path);
 }
 
-/// Makes SIGINT and SIGTERM end the process at once, with exit code 0, until the next call of [`stop_requested`].
+/// Makes SIGINT and SIGTERM end the process at once, with exit code 0, until the next call of
+/// [`stop_requested`].
 ///
-/// A start may be interrupted anywhere. The default action is not enough: the kernel drops unhandled signals to PID 1, and a
-/// process that starts its node again has replaced that action.
+/// A start may be interrupted anywhere. The default action is not enough: the kernel drops
+/// unhandled signals to PID 1, and a process that starts its node again has replaced that action.
 pub(crate) fn exit_during_start() {
     static WATCH: Once = Once::new();
     IS_STARTING.store(true, Ordering::SeqCst);
@@ -73,7 +74,8 @@ fn spawn_watch() -> io::Result<()> {
     thread.spawn(move || runtime.block_on(watch)).map(drop)
 }
 
-/// Completes at the first SIGINT or SIGTERM since this call, or, if asked, when standard input ends.
+/// Completes at the first SIGINT or SIGTERM since this call, or, if asked, when standard input
+/// ends.
 pub(crate) fn stop_requested(exit_with_parent: bool) -> impl Future<Output = io::Result<()>> {
     let interrupt = signal(SignalKind::interrupt());
     let terminate = signal(SignalKind::terminate());
@@ -91,7 +93,8 @@ pub(crate) fn stop_requested(exit_with_parent: bool) -> impl Future<Output = io:
     }
 }
 
-/// Returns a future that completes on a stop signal or on SIGHUP, unless SIGHUP is ignored, as under `nohup`.
+/// Returns a future that completes on a stop signal or on SIGHUP, unless SIGHUP is ignored, as
+/// under `nohup`.
 pub(crate) fn stop_or_hangup() -> impl Future<Output = io::Result<()>> {
     let stop = stop_requested(false);
     let hangup = (!is_hangup_ignored()).then(|| signal(SignalKind::hangup()));
@@ -113,8 +116,8 @@ fn is_hangup_ignored() -> bool {
     ignored.is_none_or(|mask| mask & 1 == 1)
 }
 
-/// Always returns `true`, because other systems need unsafe code to query this. SIGHUP then keeps its disposition: it terminates
-/// the process immediately unless it is ignored.
+/// Always returns `true`, because other systems need unsafe code to query this. SIGHUP then keeps
+/// its disposition: it terminates the process immediately unless it is ignored.
 #[cfg(not(all(target_os = "linux", not(portable))))]
 fn is_hangup_ignored() -> bool {
     true
@@ -126,8 +129,8 @@ pub(crate) async fn interrupted_again() -> io::Result<()> {
     Ok(())
 }
 
-/// Completes when standard input is closed. It reads on a detached thread, because the runtime would wait at shutdown for one of
-/// its own reads, for as long as the parent keeps the pipe open.
+/// Completes when standard input is closed. It reads on a detached thread, because the runtime
+/// would wait at shutdown for one of its own reads, for as long as the parent keeps the pipe open.
 async fn parent_gone() {
     let (gone, ended) = oneshot::channel();
     let reader = std::thread::Builder::new().name("parent-watch".to_owned()).spawn(move || {

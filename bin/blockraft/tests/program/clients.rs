@@ -1,4 +1,5 @@
-//! Real clients against real nodes. The steps of `tests/clients/run.sh` are divided among tests so that they run concurrently.
+//! Real clients against real nodes. The steps of `tests/clients/run.sh` are divided among tests so
+//! that they run concurrently.
 
 use std::{path::Path, process::Command};
 

@@ -1,12 +1,13 @@
-//! Runs the public suites through `blockraft statetest` and `blocktest`: every test of each pack except [`SLOW`]. The tests are
-//! skipped with a message if the packs are not on this machine. Expected failures are listed in `docs/conformance.md`.
+//! Runs the public suites through `blockraft statetest` and `blocktest`: every test of each pack
+//! except [`SLOW`]. The tests are skipped with a message if the packs are not on this machine.
+//! Expected failures are listed in `docs/conformance.md`.
 
 use blockraft_test_support::packs;
 use std::{collections::BTreeSet, fs, path::Path, process::Command};
 use tempfile::TempDir;
 
-/// Files that each take longer than most packs: loops and rounds that burn billions of gas. They pass, see
-/// `docs/conformance.md`.
+/// Files that each take longer than most packs: loops and rounds that burn billions of gas. They
+/// pass, see `docs/conformance.md`.
 const SLOW: [&str; 3] = ["/CALLBlake2f_MaxRounds.json", "/loopExp.json", "/loopMul.json"];
 
 /// A folder of a pack, unpacked.
@@ -29,7 +30,8 @@ impl Suite {
 
     /// Runs the whole pack and returns the output. Every test must pass or be an expected failure.
     fn check(&self, command: &str, arguments: &[&str], at_least: usize) -> String {
-        // The suites use every core. A lower priority keeps them from starving the clusters of other tests.
+        // The suites use every core. A lower priority keeps them from starving the clusters of
+        // other tests.
         let output = Command::new("nice")
             .args([env!("CARGO_BIN_EXE_blockraft"), command])
             .arg(self.folder.path())

@@ -8,7 +8,8 @@ use std::path::Path;
 const SENDER: &str = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266";
 const STRANGER: &str = "0x00000000000000000000000000000000000000aa";
 
-/// A method, its parameters, and the start of geth's and the whole of anvil's error, each as "code message".
+/// A method, its parameters, and the start of geth's and the whole of anvil's error, each as "code
+/// message".
 type Case = (&'static str, Value, &'static str, &'static str);
 
 /// Starts a node whose sender has used nonce 0, and has nonce 1 in the pool.

@@ -1,4 +1,5 @@
-//! Forks of another chain, and replays of its blocks. The other chain is a development node behind a proxy.
+//! Forks of another chain, and replays of its blocks. The other chain is a development node behind
+//! a proxy.
 #![expect(clippy::disallowed_methods, reason = "the proxy has threads, and waiting has an end")]
 
 mod admin;

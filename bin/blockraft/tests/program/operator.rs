@@ -1,4 +1,5 @@
-//! The commands with which an operator begins a chain and looks after it, with the mistakes that operators make.
+//! The commands with which an operator begins a chain and looks after it, with the mistakes that
+//! operators make.
 
 use crate::cluster::harness::{blockraft, free_ports};
 use blockraft_test_support::{NodeProcess, skip};

@@ -1,5 +1,6 @@
-//! Tests `blockraft replay`: real blocks pass with any number of executors and threads, and a failure names its cause. The tests
-//! are skipped with a message if the pack of real blocks is not on this machine.
+//! Tests `blockraft replay`: real blocks pass with any number of executors and threads, and a
+//! failure names its cause. The tests are skipped with a message if the pack of real blocks is not
+//! on this machine.
 
 use blockraft_test_support::packs;
 use serde_json::{Value, json};
@@ -62,7 +63,8 @@ fn mainnet_blocks_replay_with_any_executor_and_thread_count() {
     assert_eq!(output.status.code(), Some(1));
 }
 
-/// Returns the JSON of a replay on three real members, in which all three must have run transactions.
+/// Returns the JSON of a replay on three real members, in which all three must have run
+/// transactions.
 fn on_three_members(arguments: &[&str], dirs: &[&Path]) -> Value {
     let output =
         replay(&[&["-o", "json", "--repeats", "1", "--nodes", "3"], arguments].concat(), dirs);

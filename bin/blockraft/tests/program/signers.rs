@@ -1,4 +1,5 @@
-//! Chains that began under Clique, IBFT or QBFT: their genesis files, their import, and the take-over.
+//! Chains that began under Clique, IBFT or QBFT: their genesis files, their import, and the
+//! take-over.
 
 mod clients;
 mod cluster;

@@ -178,8 +178,8 @@ fn path_attributes_stay_inside_their_crate() {
     none("code that the tests of several crates share belongs in crates/test-support", complaints);
 }
 
-/// Folders of the large crates, low to high: a file may import its own folder and those before it. Files beside the folders may
-/// import all, and all may import them.
+/// Folders of the large crates, low to high: a file may import its own folder and those before it.
+/// Files beside the folders may import all, and all may import them.
 const FOLDERS: [(&str, &[&str]); 5] = [
     ("crates/execution", &["rules", "rwset", "evm", "state", "parallel", "block"]),
     ("crates/storage", &["datadir", "mdbx", "log", "state", "chain", "migrate", "store"]),
@@ -257,7 +257,8 @@ fn rpc_methods_have_no_import_cycles() {
         imports.entry(own.clone()).or_default().extend(others);
     }
     assert!(imports["trace"].iter().any(|name| name == "eth"), "imports are recognised");
-    // Modules that import no remaining module are removed, until only cycles and their importers are left.
+    // Modules that import no remaining module are removed, until only cycles and their importers
+    // are left.
     while let Some((leaf, _)) =
         imports.iter().find(|(_, names)| !names.iter().any(|name| imports.contains_key(name)))
     {
@@ -270,7 +271,8 @@ fn rpc_methods_have_no_import_cycles() {
     );
 }
 
-/// The paths that may name the dialect: its definition, the genesis option, their export, its methods and its command.
+/// The paths that may name the dialect: its definition, the genesis option, their export, its
+/// methods and its command.
 const DIALECT_HOMES: [&str; 7] = [
     "crates/primitives/src/rules.rs",
     "crates/primitives/src/genesis.rs",
@@ -361,7 +363,8 @@ fn core_dependencies_are_confined_to_their_designated_crates() {
     none("an engine is reached through its home crate's public API", complaints);
 }
 
-/// revm's portable verifier gives the same results several times more slowly, so no other test notices a change.
+/// revm's portable verifier gives the same results several times more slowly, so no other test
+/// notices a change.
 #[test]
 fn p256_signatures_are_verified_by_aws_lc() {
     let manifest: toml::Table = read("Cargo.toml").parse().unwrap();
@@ -475,8 +478,9 @@ fn only_the_storage_crate_opens_files() {
     none("files are opened in crates/storage, or by the binaries", complaints);
 }
 
-/// Numbered lines without comments and without the items under `#[cfg(test)]`. It relies on the layout of `cargo fmt`: an item
-/// ends with the first line at its own indentation that ends a statement, a block or a field.
+/// Numbered lines without comments and without the items under `#[cfg(test)]`. It relies on the
+/// layout of `cargo fmt`: an item ends with the first line at its own indentation that ends a
+/// statement, a block or a field.
 fn shipped_lines(source: &str) -> Vec<(usize, String)> {
     let mut shipped = Vec::new();
     let mut test_indent = None;
@@ -501,7 +505,8 @@ fn layout_lints_inspect_code_after_a_cfg_test_item() {
     assert_eq!(shipped_lines(source), [(1, "a".into()), (4, "b".into()), (9, "c".into())]);
 }
 
-/// The files that may inspect the text of an error, because an earlier release or another program has written it.
+/// The files that may inspect the text of an error, because an earlier release or another program
+/// has written it.
 const ERROR_ADAPTERS: [&str; 3] = [
     "crates/node/src/compat",
     "crates/upstream/src/error.rs",

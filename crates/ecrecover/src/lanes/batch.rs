@@ -39,7 +39,8 @@ const HELPER: usize = STORED.len();
 /// The multiples of [`STORED`] and the helper.
 type Multiples = [Affine; STORED.len() + 1];
 
-/// The addition chain for the multiples, as the indices of each sum and its two summands. Each round needs one inversion.
+/// The addition chain for the multiples, as the indices of each sum and its two summands. Each
+/// round needs one inversion.
 const ROUNDS: [&[[usize; 3]]; 3] = [
     &[[1, 0, 0], [2, 0, HELPER]],
     &[[3, 0, 1], [4, 1, 1], [5, 0, 2], [6, HELPER, 2], [7, 2, 2]],
@@ -49,7 +50,8 @@ const ROUNDS: [&[[usize; 3]]; 3] = [
 /// The lookup table of the multiples of R, grouped by lane.
 type Table = [[Entry<4>; STORED.len()]; 4];
 
-/// Returns the outcome of each task, or `None` if an inverse does not exist, which provably cannot happen.
+/// Returns the outcome of each task, or `None` if an inverse does not exist, which provably cannot
+/// happen.
 #[target_feature(enable = "avx2")]
 pub(super) fn recover(constants: &Constants, tasks: &[Task]) -> Option<Vec<Outcome>> {
     let Some(last) = tasks.last() else { return Some(Vec::new()) };
@@ -168,7 +170,8 @@ fn fill(table: &mut Table, multiples: &Multiples) {
 /// Computes `u1 G + u2 R` for each task, with one shared chain of doublings (Shamir's trick).
 #[target_feature(enable = "avx2")]
 fn sum(constants: &Constants, table: &Table, group: &Group<'_>) -> Point {
-    // The formulas cannot handle the point at infinity, so the sum starts at the anchor, which is subtracted at the end.
+    // The formulas cannot handle the point at infinity, so the sum starts at the anchor, which is
+    // subtracted at the end.
     let [[x, y], end] =
         [constants.anchor.start, constants.anchor.end].map(|[x, y]| [x, y.add_mod(y, PRIME)]);
     let mut sum = Sum::new(Element::all(x), Element::all(y), Element::all(U256::ONE));

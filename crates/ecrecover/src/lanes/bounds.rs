@@ -1,6 +1,7 @@
-//! Proves by interval arithmetic that no value in the lanes overflows its word, by evaluating the formulas of `field.rs`,
-//! `points.rs` and `batch.rs` over ranges. It starts from the ranges of freshly read limbs, and widens them with each formula's
-//! output until they reach a fixed point. The formulas can then be applied any number of times, in any order.
+//! Proves by interval arithmetic that no value in the lanes overflows its word, by evaluating the
+//! formulas of `field.rs`, `points.rs` and `batch.rs` over ranges. It starts from the ranges of
+//! freshly read limbs, and widens them with each formula's output until they reach a fixed point.
+//! The formulas can then be applied any number of times, in any order.
 
 use super::field::{HUGE_ZERO, LARGE_ZERO, LIMB_BITS, TOP_BITS};
 use std::ops::{Add, Mul, Sub};

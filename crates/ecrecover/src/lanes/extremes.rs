@@ -1,4 +1,5 @@
-//! Tests the formulas on extreme limbs against big integers. `lanes.rs` calls these functions, because that needs unsafe code.
+//! Tests the formulas on extreme limbs against big integers. `lanes.rs` calls these functions,
+//! because that needs unsafe code.
 
 use super::field::{Element, invert_all, square_roots};
 use crate::prime::{self, PRIME};

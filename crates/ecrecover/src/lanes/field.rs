@@ -1,11 +1,13 @@
 //! SIMD field arithmetic modulo `p = 2^256 - 2^32 - 977`, with one number in each 64-bit lane.
 //!
-//! A number is `sum of limb_k * 2^(29 k)` over nine limbs, and this representation is not unique, so limbs are never
-//! compared. Products are *reduced*: limb 8 is below `2^24`, the others are at most slightly above `2^29`, and none is
-//! negative. Sums and differences are taken limb by limb, so theirs may be larger, or negative.
+//! A number is `sum of limb_k * 2^(29 k)` over nine limbs, and this representation is not unique,
+//! so limbs are never compared. Products are *reduced*: limb 8 is below `2^24`, the others are at
+//! most slightly above `2^29`, and none is negative. Sums and differences are taken limb by limb,
+//! so theirs may be larger, or negative.
 //!
-//! A product is 17 columns of 64 bits at first. `bounds.rs` proves for every formula of this crate that no factor and no column leaves
-//! its range, however often the formulas are repeated. A new formula belongs there, too.
+//! A product is 17 columns of 64 bits at first. `bounds.rs` proves for every formula of this crate
+//! that no factor and no column leaves its range, however often the formulas are repeated. A new
+//! formula belongs there, too.
 
 use crate::prime::{self, FIELD, PRIME};
 use alloy_primitives::U256;
@@ -60,7 +62,8 @@ impl Element {
 
     /// Sets `self` to `a b`. No limb may be negative.
     ///
-    /// Products are written in place, because returning them by value costs a copy worth a tenth of their time.
+    /// Products are written in place, because returning them by value costs a copy worth a tenth of
+    /// their time.
     #[inline(never)]
     #[target_feature(enable = "avx2")]
     pub(super) fn set_times(&mut self, a: &Self, b: &Self) {
@@ -194,7 +197,8 @@ fn square_all(numbers: &mut [Element], count: usize) {
     }
 }
 
-/// Inverts all elements in place (batch inversion). Limbs may be negative. Returns `None` if an element is zero.
+/// Inverts all elements in place (batch inversion). Limbs may be negative. Returns `None` if an
+/// element is zero.
 #[target_feature(enable = "avx2")]
 pub(super) fn invert_all(elements: &mut [Element]) -> Option<()> {
     let zero = Element::all(U256::ZERO);
@@ -224,7 +228,8 @@ macro_rules! column {
     }};
 }
 
-/// Returns the 17 columns of a product. If `SIGNED`, a multiple of p is added to make them positive.
+/// Returns the 17 columns of a product. If `SIGNED`, a multiple of p is added to make them
+/// positive.
 #[inline]
 #[target_feature(enable = "avx2")]
 fn columns<const SIGNED: bool>(Element(a): &Element, Element(b): &Element) -> [__m256i; 17] {
@@ -328,9 +333,11 @@ fn reduce(columns: [__m256i; 9]) -> Element {
     Element(limbs)
 }
 
-/// Propagates carries through nine columns. Returns their digits, the last of which has `LAST_BITS` bits, and the final carry.
+/// Propagates carries through nine columns. Returns their digits, the last of which has `LAST_BITS`
+/// bits, and the final carry.
 ///
-/// Each step waits for the one before, so columns 0 to 4 and 5 to 8 are done side by side. Digit 6 may get one bit too many.
+/// Each step waits for the one before, so columns 0 to 4 and 5 to 8 are done side by side. Digit 6
+/// may get one bit too many.
 #[inline]
 #[target_feature(enable = "avx2")]
 fn digits<const LAST_BITS: i32>(mut x: [__m256i; 9]) -> ([__m256i; 9], __m256i) {
@@ -376,7 +383,8 @@ fn constants<const N: usize>(numbers: &[i64; N]) -> [__m256i; N] {
     words
 }
 
-/// Eight times p, with limbs large enough that the formulas' subtractions cannot make them negative.
+/// Eight times p, with limbs large enough that the formulas' subtractions cannot make them
+/// negative.
 pub(super) static LARGE_ZERO: [i64; 9] = {
     let mut limbs = prime_limbs();
     let mut k = 0;

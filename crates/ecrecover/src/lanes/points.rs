@@ -1,5 +1,5 @@
-//! Points of the curve `y^2 = x^3 + 7`, one in each lane. The formulas are those of the Explicit-Formulas Database for curves
-//! without a term of x, rearranged.
+//! Points of the curve `y^2 = x^3 + 7`, one in each lane. The formulas are those of the
+//! Explicit-Formulas Database for curves without a term of x, rearranged.
 
 use super::field::Element;
 use std::arch::x86_64::__m256i;
@@ -74,7 +74,8 @@ impl Sum {
         now.z = now.z.or(&before.z, mask);
     }
 
-    /// Swaps the buffers. Returns the current sum, the destination for the next one, and the temporaries.
+    /// Swaps the buffers. Returns the current sum, the destination for the next one, and the
+    /// temporaries.
     fn step(&mut self) -> (&Point, &mut Point, &mut [Element; 7]) {
         let [a, b] = &mut self.points;
         self.current = !self.current;

@@ -1,4 +1,5 @@
-//! Lookup tables of precomputed points. They are stored per lane, because each lane selects a different point.
+//! Lookup tables of precomputed points. They are stored per lane, because each lane selects a
+//! different point.
 
 use super::{field::Element, load, store};
 use crate::prime::{self, BETA, PRIME};

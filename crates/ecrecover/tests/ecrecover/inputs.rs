@@ -1,4 +1,5 @@
-//! Derives signature batches from arbitrary bytes, including edge cases that random values never hit.
+//! Derives signature batches from arbitrary bytes, including edge cases that random values never
+//! hit.
 
 use alloy_primitives::{B256, U256, uint};
 use blockraft_ecrecover::SignedHash;
@@ -49,7 +50,8 @@ fn signed(bytes: &mut Bytes<'_>) -> SignedHash {
     if !kind.is_multiple_of(4) || s >= ORDER {
         return SignedHash { r, s, recovery_id: recovery_id % 5, hash: B256::from(hash) };
     }
-    // The point is `k G`, so `hash = s k` makes the key infinity, and `hash = -s k` makes it a sum of two equal points.
+    // The point is `k G`, so `hash = s k` makes the key infinity, and `hash = -s k` makes it a sum
+    // of two equal points.
     let k = 1 + u64::from(recovery_id);
     let point = (ProjectivePoint::GENERATOR * Scalar::from(k)).to_affine();
     let product = s.mul_mod(U256::from(k), ORDER);

@@ -55,7 +55,8 @@ pub struct BuiltBlock {
     pub withdrawals: Option<Withdrawals>,
     /// The execution requests (EIP-7685); empty before Prague.
     pub requests: Requests,
-    /// RLP of the block access list (EIP-7928), whose hash is in the header; `None` before Amsterdam.
+    /// RLP of the block access list (EIP-7928), whose hash is in the header; `None` before
+    /// Amsterdam.
     pub access_list: Option<Bytes>,
 }
 
@@ -92,9 +93,10 @@ impl BuiltBlock {
 
 /// Builds the block that follows `parent`, whose state is `state`.
 ///
-/// `candidates` are in execution order, with each sender's in nonce order. A candidate that cannot run in this block is skipped,
-/// along with its sender's later ones. A candidate that can never run, or that makes the EVM panic, is dropped without affecting
-/// the block. The block may be empty. Fails only if the state cannot be read or the attributes are invalid.
+/// `candidates` are in execution order, with each sender's in nonce order. A candidate that cannot
+/// run in this block is skipped, along with its sender's later ones. A candidate that can never
+/// run, or that makes the EVM panic, is dropped without affecting the block. The block may be
+/// empty. Fails only if the state cannot be read or the attributes are invalid.
 pub fn build_block(
     spec: &ChainSpec,
     state: &dyn StateReader,
@@ -117,7 +119,8 @@ pub(crate) fn run(
     let mut count = input.candidates.len();
     loop {
         match try_to_run(input, count, state, options.clone(), deadline.cloned()) {
-            // The access list is too long for the block's gas limit: try again with half of the candidates.
+            // The access list is too long for the block's gas limit: try again with half of the
+            // candidates.
             Err(ExecutionError::AccessListSize { .. }) if count > 0 => count /= 2,
             result => return result,
         }

@@ -1,4 +1,5 @@
-//! Executes or builds a block, using optimistic parallel execution when it is expected to be faster.
+//! Executes or builds a block, using optimistic parallel execution when it is expected to be
+//! faster.
 
 use super::{
     build::{self, BuiltBlock, assemble, check_attributes},
@@ -36,8 +37,9 @@ pub struct BlockResult<B> {
     pub executed_again: usize,
     /// Stale transactions that a worker executed again, instead of the committer.
     pub retried_by_workers: usize,
-    /// The [written locations](crate::Outcome::writes) of the successful transactions, each with the transaction's index, in block
-    /// order. Empty unless [requested](ExecutionOptions::record_writes), and for a block that can only run serially.
+    /// The [written locations](crate::Outcome::writes) of the successful transactions, each with
+    /// the transaction's index, in block order. Empty unless
+    /// [requested](ExecutionOptions::record_writes), and for a block that can only run serially.
     pub writes: Vec<(usize, Address, Option<U256>)>,
 }
 
@@ -77,7 +79,8 @@ pub fn execute(
     }
 }
 
-/// Builds a block as [`build_block`](crate::build_block) does. Remote outcomes are those of the candidates.
+/// Builds a block as [`build_block`](crate::build_block) does. Remote outcomes are those of the
+/// candidates.
 pub fn build(
     input: &BuildInput<'_>,
     state: &dyn StateReader,
@@ -132,7 +135,8 @@ struct Counts {
     writes: Vec<(usize, Address, Option<U256>)>,
 }
 
-/// Runs a block with workers and a committer. Returns `None` if the block has to run serially, or runs as fast that way.
+/// Runs a block with workers and a committer. Returns `None` if the block has to run serially, or
+/// runs as fast that way.
 fn run(
     input: &BlockInput<'_>,
     state: &dyn StateReader,
@@ -182,8 +186,8 @@ fn run(
 /// Accounts that system calls write.
 const SYSTEM_ACCOUNTS: usize = 8;
 
-/// Workers are used only if at least one transaction in this many runs code: plain transfers execute on one thread faster than they
-/// can be distributed.
+/// Workers are used only if at least one transaction in this many runs code: plain transfers
+/// execute on one thread faster than they can be distributed.
 const CALLS_EVERY: usize = 8;
 
 /// Whether one thread without a committer is at least as fast.

@@ -1,11 +1,12 @@
 //! Executes an existing block using its block access list (EIP-7928). All transactions run in
 //! parallel, each on the values that the list gives for its step.
 //!
-//! The first step runs on the parent state. If each step makes exactly the changes in the list, then by induction every step has
-//! run on the right state, and the list is correct. If not, or if a transaction is invalid, the block runs serially, which finds
-//! the broken rule.
+//! The first step runs on the parent state. If each step makes exactly the changes in the list,
+//! then by induction every step has run on the right state, and the list is correct. If not, or if
+//! a transaction is invalid, the block runs serially, which finds the broken rule.
 //!
-//! The state diff follows from the list before any transaction has run, so the state root can be computed at the same time.
+//! The state diff follows from the list before any transaction has run, so the state root can be
+//! computed at the same time.
 
 mod state;
 mod steps;
@@ -50,8 +51,9 @@ pub struct ListedBlock<'a> {
 }
 
 impl<'a> ListedBlock<'a> {
-    /// Reads the values that the list names, on all threads of the current rayon pool. Returns `None` if the
-    /// list cannot be correct, or if the block may make changes that an access list cannot express.
+    /// Reads the values that the list names, on all threads of the current rayon pool. Returns
+    /// `None` if the list cannot be correct, or if the block may make changes that an access list
+    /// cannot express.
     ///
     /// # Errors
     /// The parent state cannot be read.
@@ -119,11 +121,13 @@ impl<'a> ListedBlock<'a> {
         self.state.confirm_list(&runner.into_access_list()?)
     }
 
-    /// Runs all transactions in parallel. Returns the receipts, the gas used, and the number of listed changes that they made.
+    /// Runs all transactions in parallel. Returns the receipts, the gas used, and the number of
+    /// listed changes that they made.
     fn run_transactions(&self) -> Option<(Vec<Receipt>, GasUsed, usize)> {
         let transactions = self.input.transactions;
         let new_runner = || StepRunner::new(&self.state, &self.env, self.input.header);
-        // A block with few, heavy transactions gets small chunks, so that the threads finish together.
+        // A block with few, heavy transactions gets small chunks, so that the threads finish
+        // together.
         let len = (transactions.len() / (PARTS_PER_THREAD * rayon::current_num_threads()))
             .clamp(1, RUN_TOGETHER);
         let parts = transactions.par_chunks(len).enumerate();
@@ -147,8 +151,9 @@ impl<'a> ListedBlock<'a> {
     }
 }
 
-/// Executes a block using its access list. Returns `None` if the caller must fall back to [`execute_block`](crate::execute_block):
-/// the list or the block is invalid, or the block makes changes that an access list cannot express.
+/// Executes a block using its access list. Returns `None` if the caller must fall back to
+/// [`execute_block`](crate::execute_block): the list or the block is invalid, or the block makes
+/// changes that an access list cannot express.
 pub fn execute_listed(
     input: &BlockInput<'_>,
     state: &dyn StateReader,

@@ -28,7 +28,8 @@ impl<S: StateReader> RingBuffers<S> {
     }
 }
 
-/// Returns the slots that the system calls overwrite in the block at `time` on the block number `parent`.
+/// Returns the slots that the system calls overwrite in the block at `time` on the block number
+/// `parent`.
 pub fn overwritten_slots(
     state: &impl StateReader,
     spec: &ChainSpec,

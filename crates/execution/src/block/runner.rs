@@ -114,7 +114,8 @@ pub(crate) struct BlockOutput {
     pub(crate) gas_used: u64,
     pub(crate) blob_gas_used: u64,
     pub(crate) diff: StateDiff,
-    /// The block access list; `None` before Amsterdam. It is encoded and hashed later, in parallel with the roots.
+    /// The block access list; `None` before Amsterdam. It is encoded and hashed later, in parallel
+    /// with the roots.
     pub(crate) access_list: Option<AccessListBuilder>,
 }
 
@@ -128,8 +129,8 @@ impl Shortcuts {
 }
 
 impl<'a> Runner<'a> {
-    /// Starts a block: irregular changes (DAO) and the system calls before the transactions (EIP-2935,
-    /// EIP-4788). `header` needs only the fields that are known before execution.
+    /// Starts a block: irregular changes (DAO) and the system calls before the transactions
+    /// (EIP-2935, EIP-4788). `header` needs only the fields that are known before execution.
     pub(crate) fn begin(
         spec: &'a ChainSpec,
         env: EvmEnv,
@@ -189,7 +190,8 @@ impl<'a> Runner<'a> {
         (self.progress.receipts, database.state.into_diff())
     }
 
-    /// Returns the gas left for transactions: the smaller of the remaining execution gas and state gas.
+    /// Returns the gas left for transactions: the smaller of the remaining execution gas and state
+    /// gas.
     pub(crate) fn gas_left(&self) -> u64 {
         self.progress.gas.left()
     }
@@ -199,13 +201,15 @@ impl<'a> Runner<'a> {
         self.progress.blob_gas_used
     }
 
-    /// Runs a transaction on the state after the previous ones. A rejected transaction leaves the state unchanged.
+    /// Runs a transaction on the state after the previous ones. A rejected transaction leaves the
+    /// state unchanged.
     pub(crate) fn run(&mut self, tx: &Transaction) -> Result<(), Refusal> {
         let room = self.progress.gas.check_room(tx.gas_limit());
         room.map_err(|available| Refusal::Gas { available })?;
         let step = self.progress.receipts.len() as u64 + 1;
         self.database().begin_step(step);
-        // A panic can corrupt only the EVM, because the block's state is written only after success.
+        // A panic can corrupt only the EVM, because the block's state is written only after
+        // success.
         match catch_unwind(AssertUnwindSafe(|| self.transact(tx))) {
             Ok(Ok(effects)) => {
                 self.include(tx, effects);
@@ -222,12 +226,14 @@ impl<'a> Runner<'a> {
         Self { evm: new_evm(state, env).into_inner(), ..self }
     }
 
-    /// The accounts and slots that the block has loaded and changed so far (EIP-7928); `None` before Amsterdam.
+    /// The accounts and slots that the block has loaded and changed so far (EIP-7928); `None`
+    /// before Amsterdam.
     pub(crate) fn into_access_list(mut self) -> Option<BlockAccessList> {
         self.database().access_list.take().map(|list| list.into_list())
     }
 
-    /// Ends the block after transactions with these receipts: requests (EIP-6110, 7002, 7251, 8282), rewards, withdrawals.
+    /// Ends the block after transactions with these receipts: requests (EIP-6110, 7002, 7251,
+    /// 8282), rewards, withdrawals.
     pub(crate) fn end(
         mut self,
         receipts: &[Receipt],
@@ -300,7 +306,8 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// Converts the result of system calls, distinguishing a failed state read from an invalid block.
+    /// Converts the result of system calls, distinguishing a failed state read from an invalid
+    /// block.
     fn check<T>(&mut self, result: Result<T, BlockExecutionError>) -> Result<T, ExecutionError> {
         match (self.database().failure.take(), result) {
             (Some(failure), _) => Err(ExecutionError::State(failure)),

@@ -27,7 +27,8 @@ pub struct ExecutedBlock {
     pub blob_gas_used: u64,
     /// The execution requests (EIP-7685); empty before Prague.
     pub requests: Requests,
-    /// RLP of the block access list (EIP-7928), whose hash is in the header; `None` before Amsterdam.
+    /// RLP of the block access list (EIP-7928), whose hash is in the header; `None` before
+    /// Amsterdam.
     pub access_list: Option<Bytes>,
 }
 
@@ -54,7 +55,8 @@ pub(crate) fn run(
     check_result(spec, header, output, roots, list)
 }
 
-/// Checks the header against the execution output and returns the executed block. `roots` are the receipts root and the bloom.
+/// Checks the header against the execution output and returns the executed block. `roots` are the
+/// receipts root and the bloom.
 pub(crate) fn check_result(
     spec: &ChainSpec,
     header: &Header,

@@ -1,4 +1,5 @@
-//! Runs a single transaction through a worker and a committer, so that the public state tests cover the multi-member path.
+//! Runs a single transaction through a worker and a committer, so that the public state tests cover
+//! the multi-member path.
 
 use crate::{
     evm::{
@@ -20,8 +21,9 @@ use alloy_consensus::Header;
 use blockraft_primitives::{ChainSpec, Receipt, StateDiff, StateReader, Transaction};
 use std::{cell::RefCell, slice};
 
-/// As [`execute_transaction`](crate::execute_transaction), but a worker runs the transaction, and its outcome is encoded, decoded
-/// and committed. Returns `None` if the transaction was refused or has to run serially.
+/// As [`execute_transaction`](crate::execute_transaction), but a worker runs the transaction, and
+/// its outcome is encoded, decoded and committed. Returns `None` if the transaction was refused or
+/// has to run serially.
 pub fn execute_transaction_shared(
     spec: &ChainSpec,
     state: &dyn StateReader,

@@ -12,7 +12,8 @@ use blockraft_primitives::ChainSpec;
 pub(crate) struct Commitments {
     pub(crate) gas_used: u64,
     pub(crate) receipts_root: B256,
-    /// Whether the receipts are complete. Before Byzantium they need state roots, which are not always computed.
+    /// Whether the receipts are complete. Before Byzantium they need state roots, which are not
+    /// always computed.
     pub(crate) receipts_complete: bool,
     pub(crate) logs_bloom: Bloom,
     pub(crate) blob_gas_used: Option<u64>,
@@ -21,7 +22,8 @@ pub(crate) struct Commitments {
 }
 
 impl Commitments {
-    /// Collects the fields from the execution output. Fields that the fork does not have are `None`.
+    /// Collects the fields from the execution output. Fields that the fork does not have are
+    /// `None`.
     pub(crate) fn new(
         spec: &ChainSpec,
         timestamp: u64,
@@ -53,8 +55,8 @@ impl Commitments {
         header.block_access_list_hash = self.access_list_hash;
     }
 
-    /// Returns an error for the first field of `header` that differs. The receipts root is unknown if receipts before Byzantium
-    /// have no state roots.
+    /// Returns an error for the first field of `header` that differs. The receipts root is unknown
+    /// if receipts before Byzantium have no state roots.
     pub(crate) fn check(self, spec: &ChainSpec, header: &Header) -> Result<(), ExecutionError> {
         let mismatch = if header.gas_used != self.gas_used {
             HeaderMismatch::GasUsed { got: header.gas_used, expected: self.gas_used }

@@ -1,7 +1,9 @@
-//! Builds the block access list (EIP-7928) during execution: every account and slot that the block loads, and their changes.
+//! Builds the block access list (EIP-7928) during execution: every account and slot that the block
+//! loads, and their changes.
 //!
-//! Step 0 has the system calls before the transactions, step `n` the n-th transaction, and the last step the
-//! end of the block. A value that is the same before and after a step is not recorded as a change.
+//! Step 0 has the system calls before the transactions, step `n` the n-th transaction, and the last
+//! step the end of the block. A value that is the same before and after a step is not recorded as a
+//! change.
 
 mod rlp;
 
@@ -22,7 +24,8 @@ use revm::state::Account as EvmAccount;
 use rlp::ReverseRlp;
 use std::{cmp::Reverse, convert::Infallible};
 
-/// Minimum number of accounts for sealing a list on another thread. A block of one transaction usually has fewer.
+/// Minimum number of accounts for sealing a list on another thread. A block of one transaction
+/// usually has fewer.
 const SEALED_BESIDE_MIN: usize = 64;
 
 /// Approximate RLP size of an account, a slot or a change, in bytes.
@@ -112,8 +115,8 @@ impl AccessListBuilder {
         self.set_account(at, now);
     }
 
-    /// Adds what a transaction read and wrote, after it was committed to `state`. The fee recipient is loaded even if it gets
-    /// nothing.
+    /// Adds what a transaction read and wrote, after it was committed to `state`. The fee recipient
+    /// is loaded even if it gets nothing.
     pub(crate) fn add_committed(
         &mut self,
         rwset: &ReadWriteSet,
@@ -180,7 +183,8 @@ impl AccessListBuilder {
         seal_rlp(self.encode())
     }
 
-    /// Seals `list` in parallel with `other`. Hashing the list is one long computation that cannot be split across threads.
+    /// Seals `list` in parallel with `other`. Hashing the list is one long computation that cannot
+    /// be split across threads.
     pub(crate) fn seal_beside<T: Send>(
         list: Option<Self>,
         other: impl FnOnce() -> T + Send,
@@ -197,7 +201,8 @@ impl AccessListBuilder {
         self.accounts.iter().map(|account| 1 + account.slots.len()).sum()
     }
 
-    /// Returns an account's position. One that is new to the list starts with its value `before` the block.
+    /// Returns an account's position. One that is new to the list starts with its value `before`
+    /// the block.
     fn position<E>(
         &mut self,
         address: Address,
@@ -213,7 +218,8 @@ impl AccessListBuilder {
         Ok(at as usize)
     }
 
-    /// Sets an account after the step, without its slots. Returns whether the step changed its code.
+    /// Sets an account after the step, without its slots. Returns whether the step changed its
+    /// code.
     fn set_account(&mut self, at: usize, now: &Account) -> bool {
         let account = &mut self.accounts[at];
         self.changes.set(&mut account.balance, now.balance);
@@ -242,7 +248,8 @@ impl AccessListBuilder {
         out.finish()
     }
 
-    /// Writes `address, slot changes, slot reads, balance changes, nonce changes, code changes`, in reverse order.
+    /// Writes `address, slot changes, slot reads, balance changes, nonce changes, code changes`, in
+    /// reverse order.
     fn encode_account(&self, account: &AccountHistory, out: &mut ReverseRlp) {
         let code = |hash: U256| self.codes.get(&B256::from(hash)).map_or(&[][..], |code| &code[..]);
         self.changes.encode(&account.code_hash, out, |out, hash| out.bytes(code(hash)));

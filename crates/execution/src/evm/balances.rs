@@ -1,10 +1,10 @@
 //! Tracks which balances a transaction depends on.
 //!
-//! revm loads whole accounts, but most transactions do not depend on the balance: they run the code, or add
-//! ether. Such a balance is not recorded as a read, and its change is recorded as a delta, so that
-//! transactions do not conflict over it. A balance is read by BALANCE, SELFBALANCE and SELFDESTRUCT, and by
-//! creations. A call that sends ether only needs a balance that is large enough. The sender has [rules of
-//! its own](super::sender).
+//! revm loads whole accounts, but most transactions do not depend on the balance: they run the
+//! code, or add ether. Such a balance is not recorded as a read, and its change is recorded as a
+//! delta, so that transactions do not conflict over it. A balance is read by BALANCE, SELFBALANCE
+//! and SELFDESTRUCT, and by creations. A call that sends ether only needs a balance that is large
+//! enough. The sender has [rules of its own](super::sender).
 
 use crate::rwset::{BalanceDelta, Read};
 use alloy_primitives::{Address, U256};
@@ -13,7 +13,8 @@ use revm::state::{Account as EvmAccount, EvmState};
 /// The balances that the current transaction read.
 #[derive(Debug, Default)]
 pub(crate) struct BalanceReads {
-    /// Whether the transaction tried to create a contract, which depends on the nonce at its address.
+    /// Whether the transaction tried to create a contract, which depends on the nonce at its
+    /// address.
     creates: bool,
     read: Vec<Address>,
     payments: Vec<Payment>,
@@ -63,8 +64,8 @@ impl BalanceReads {
         self.read.contains(&address) || self.payments.iter().any(|payment| payment.from == address)
     }
 
-    /// Weakens the reads of accounts whose balance was not read to [`Read::Shape`], and moves their balance changes from
-    /// `state` to `deltas`.
+    /// Weakens the reads of accounts whose balance was not read to [`Read::Shape`], and moves their
+    /// balance changes from `state` to `deltas`.
     pub(crate) fn release(
         &self,
         sender: Address,
@@ -98,7 +99,8 @@ impl BalanceReads {
         }
     }
 
-    /// Returns the minimum starting balance with which every recorded payment from `address` succeeds.
+    /// Returns the minimum starting balance with which every recorded payment from `address`
+    /// succeeds.
     fn balance_needed(&self, address: Address, seen: U256) -> U256 {
         let payments = self.payments.iter().filter(|payments| payments.from == address);
         // Ether received before the call reduces the required starting balance. On a stale state a

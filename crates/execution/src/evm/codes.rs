@@ -13,7 +13,8 @@ use std::sync::{Arc, RwLock};
 #[derive(Clone, Debug, Default)]
 pub struct CodeCache(Arc<RwLock<Generations>>);
 
-/// The cache's two generations. When the young one fills half of the cache, it replaces the old one, which is dropped.
+/// The cache's two generations. When the young one fills half of the cache, it replaces the old
+/// one, which is dropped.
 #[derive(Debug, Default)]
 struct Generations {
     young: B256Map<Bytecode>,

@@ -1,7 +1,7 @@
 //! A `COINBASE` that is not the fee recipient, as in GoQuorum's blocks with a beneficiary.
 //!
-//! revm has one field for both. GoQuorum has no merge, so the environment's unused `prevrandao` carries the second address to every
-//! EVM, including that of a tracer in another process.
+//! revm has one field for both. GoQuorum has no merge, so the environment's unused `prevrandao`
+//! carries the second address to every EVM, including that of a tracer in another process.
 
 use super::{collision, constantinople};
 use alloy_evm::{Database, EthEvm};

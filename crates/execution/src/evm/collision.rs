@@ -1,12 +1,14 @@
-//! EIP-7610: contract creation fails at an address that has storage. From Amsterdam on it succeeds and clears the old storage.
+//! EIP-7610: contract creation fails at an address that has storage. From Amsterdam on it succeeds
+//! and clears the old storage.
 //!
-//! revm rejects a creation at an address with a nonce or code, but does not check storage. An account that has only
-//! storage is therefore passed to revm with the code hash [`TAKEN`], which is zero. revm treats zero as "no code" when
-//! it checks for an empty account, and as code when it creates a contract. Only EXTCODEHASH could observe the
-//! difference, so we replace that instruction. Accounts that revm returns are converted back to having no code.
+//! revm rejects a creation at an address with a nonce or code, but does not check storage. An
+//! account that has only storage is therefore passed to revm with the code hash [`TAKEN`], which is
+//! zero. revm treats zero as "no code" when it checks for an empty account, and as code when it
+//! creates a contract. Only EXTCODEHASH could observe the difference, so we replace that
+//! instruction. Accounts that revm returns are converted back to having no code.
 //!
-//! Such accounts are from before EIP-161 (a constructor that stored something and returned no code), or
-//! from a genesis file.
+//! Such accounts are from before EIP-161 (a constructor that stored something and returned no
+//! code), or from a genesis file.
 
 use super::coinbase::with_block_instructions;
 use alloy_evm::{Database, EthEvm, EvmEnv, eth::EthEvmBuilder, precompiles::PrecompilesMap};
@@ -30,7 +32,8 @@ pub(crate) fn guards_storage(fork: SpecId) -> bool {
     fork < SpecId::AMSTERDAM
 }
 
-/// Returns whether the account has no nonce and no code, so that only storage could prevent a creation at its address.
+/// Returns whether the account has no nonce and no code, so that only storage could prevent a
+/// creation at its address.
 pub(crate) fn is_open(account: &Account) -> bool {
     account.nonce == 0 && !account.has_code()
 }

@@ -1,6 +1,7 @@
-//! Support for Constantinople, which Petersburg superseded at its activation block. It has Petersburg's rules
-//! plus net gas metering of SSTORE (EIP-1283), and revm implements only Petersburg. Istanbul's metering
-//! (EIP-2200) differs only in its prices and its stipend rule, so its formulas are reused with other prices.
+//! Support for Constantinople, which Petersburg superseded at its activation block. It has
+//! Petersburg's rules plus net gas metering of SSTORE (EIP-1283), and revm implements only
+//! Petersburg. Istanbul's metering (EIP-2200) differs only in its prices and its stipend rule, so
+//! its formulas are reused with other prices.
 
 use alloy_hardforks::EthereumHardforks;
 use blockraft_primitives::ChainSpec;
@@ -43,7 +44,8 @@ pub(crate) fn has_prices(cfg: &CfgEnv) -> bool {
     cfg.spec == SpecId::PETERSBURG && cfg.gas_params.sstore_static_gas() == NO_CHANGE_GAS
 }
 
-/// SSTORE with net gas metering (EIP-1283): the cost depends on the slot's value before the transaction.
+/// SSTORE with net gas metering (EIP-1283): the cost depends on the slot's value before the
+/// transaction.
 pub(crate) fn sstore<W: InterpreterTypes, H: Host + ?Sized>(
     context: InstructionContext<'_, H, W>,
 ) -> InstructionExecResult {

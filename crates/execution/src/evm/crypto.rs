@@ -3,8 +3,8 @@
 use revm::precompile::{Crypto, PrecompileHalt, install_crypto, kzg_point_evaluation::blst};
 use std::sync::Once;
 
-/// Verifies point evaluations (EIP-4844) with blst, which needs one point of the trusted setup. The default, c-kzg, loads all
-/// of it at the first call: that takes seconds, in the middle of a block.
+/// Verifies point evaluations (EIP-4844) with blst, which needs one point of the trusted setup. The
+/// default, c-kzg, loads all of it at the first call: that takes seconds, in the middle of a block.
 #[derive(Debug)]
 struct WithoutSetup;
 
@@ -24,7 +24,8 @@ impl Crypto for WithoutSetup {
     }
 }
 
-/// Installs this crypto provider for all EVMs in the process. revm fixes the provider when the first precompile runs.
+/// Installs this crypto provider for all EVMs in the process. revm fixes the provider when the
+/// first precompile runs.
 pub(super) fn install() {
     static INSTALLED: Once = Once::new();
     // If installation fails, the default provider stays, and it gives the same results.

@@ -13,8 +13,8 @@ use revm::{
 };
 use std::sync::Arc;
 
-/// The state could not be read. Shared, because revm takes its database's errors by value while the block's state keeps the
-/// first one.
+/// The state could not be read. Shared, because revm takes its database's errors by value while the
+/// block's state keeps the first one.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct DatabaseError(Cause);
@@ -28,7 +28,8 @@ enum Cause {
 }
 
 impl DatabaseError {
-    /// Aborts a transaction that exceeded its time limit. A database error is the only typed error that an instruction can raise.
+    /// Aborts a transaction that exceeded its time limit. A database error is the only typed error
+    /// that an instruction can raise.
     pub(super) const OVERDUE: Self = Self(Cause::Overdue);
 
     pub(super) fn is_overdue(&self) -> bool {
@@ -67,7 +68,8 @@ impl ParentBlock {
     }
 }
 
-/// A [`StateReader`] as a read-only revm database without a cache. Read-only calls run on it through revm's `CacheDB` or `State`.
+/// A [`StateReader`] as a read-only revm database without a cache. Read-only calls run on it
+/// through revm's `CacheDB` or `State`.
 #[derive(Clone, Copy, Debug)]
 pub struct StateDatabase<S> {
     reader: S,

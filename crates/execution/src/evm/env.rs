@@ -13,7 +13,8 @@ use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_primitives::{ChainSpec, Deviation, Transaction};
 use revm::{context::TxEnv, primitives::hardfork::SpecId};
 
-/// The header fields that a block's proposer chooses. The rest follow from the parent and the transactions.
+/// The header fields that a block's proposer chooses. The rest follow from the parent and the
+/// transactions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BlockAttributes {
     /// Unix time in seconds, not below the parent's.
@@ -26,11 +27,13 @@ pub struct BlockAttributes {
     pub prev_randao: B256,
     /// The header's extra data, at most 32 bytes.
     pub extra_data: Bytes,
-    /// The parent beacon block root (EIP-4788). Defaults to zero from Cancun on, and is ignored before.
+    /// The parent beacon block root (EIP-4788). Defaults to zero from Cancun on, and is ignored
+    /// before.
     pub parent_beacon_block_root: Option<B256>,
     /// The withdrawals (EIP-4895); ignored before Shanghai.
     pub withdrawals: Vec<Withdrawal>,
-    /// The slot number (EIP-7843). Defaults to the parent's plus one, and is ignored before Amsterdam.
+    /// The slot number (EIP-7843). Defaults to the parent's plus one, and is ignored before
+    /// Amsterdam.
     pub slot_number: Option<u64>,
     /// Whether the base fee is fixed at zero.
     pub gasless: bool,
@@ -76,8 +79,8 @@ pub fn evm_env(spec: &ChainSpec, header: &Header) -> EvmEnv {
     env
 }
 
-/// The environment of a transaction. alloy-evm's conversion gives the same and takes longer, because it starts from revm's
-/// default environment.
+/// The environment of a transaction. alloy-evm's conversion gives the same and takes longer,
+/// because it starts from revm's default environment.
 pub(crate) fn tx_env(tx: &Transaction) -> TxEnv {
     if let TxEnvelope::Eip4844(_) | TxEnvelope::Eip7702(_) = ***tx {
         return tx.as_ref().to_tx_env();
@@ -100,9 +103,10 @@ pub(crate) fn tx_env(tx: &Transaction) -> TxEnv {
     }
 }
 
-/// Returns the header of the next block on `parent`, with the fields that are known before execution. Roots,
-/// bloom and gas used have their empty values, and fields that the fork lacks are `None`. If no consensus
-/// client supplies slot numbers, the first block that has one uses its height.
+/// Returns the header of the next block on `parent`, with the fields that are known before
+/// execution. Roots, bloom and gas used have their empty values, and fields that the fork lacks are
+/// `None`. If no consensus client supplies slot numbers, the first block that has one uses its
+/// height.
 pub fn next_header(
     spec: &ChainSpec,
     parent: &Sealed<Header>,

@@ -57,7 +57,8 @@ pub enum ExecutionError {
         /// The first field that differs.
         mismatch: HeaderMismatch,
     },
-    /// The block access list exceeds its limit of one account or slot per 2,000 gas of the block's gas limit (EIP-7928).
+    /// The block access list exceeds its limit of one account or slot per 2,000 gas of the block's
+    /// gas limit (EIP-7928).
     #[error("block access list of {got} accounts and slots, at most {limit} are allowed")]
     AccessListSize {
         /// Accounts and slots that the block loads.

@@ -73,7 +73,8 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
         self.state
     }
 
-    /// Runs a transaction without modifying the state. Its reads and writes go to `output`, whose allocations are reused.
+    /// Runs a transaction without modifying the state. Its reads and writes go to `output`, whose
+    /// allocations are reused.
     pub(crate) fn run(&mut self, tx: &Transaction, output: &mut TxOutput) -> Result<(), Refusal> {
         output.writes.clear();
         output.reservation = GasReservation::of(tx);
@@ -150,7 +151,8 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
             balances.release(tx.signer(), reads, state, &mut writes.deltas);
         }
         let fee_recipient = self.fee_recipient();
-        // If the fee recipient self-destructs in this transaction, the tip is destroyed too; not from Amsterdam on (EIP-8246).
+        // If the fee recipient self-destructs in this transaction, the tip is destroyed too; not
+        // from Amsterdam on (EIP-8246).
         let is_destroyed = self.env.cfg_env.spec < SpecId::AMSTERDAM
             && state.get(&fee_recipient).is_some_and(|a| a.is_selfdestructed());
         self.record_new_slots(state);
@@ -233,7 +235,8 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
         Ok(Some(rules.logs(tx.signer(), receiver, value)))
     }
 
-    /// Returns the fee recipient's share of the fee. From London on, that is the part above the base fee.
+    /// Returns the fee recipient's share of the fee. From London on, that is the part above the
+    /// base fee.
     fn tip(&self, tx: &TxEnvelope, gas_used: u64) -> U256 {
         let base_fee = self.env.block_env.basefee;
         let price = tx.effective_gas_price(Some(base_fee));

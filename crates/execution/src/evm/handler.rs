@@ -38,7 +38,8 @@ use revm::{
 };
 use std::marker::PhantomData;
 
-/// Maximum capacity of a state map that is reused for the next transaction. Clearing a map takes time proportional to its capacity.
+/// Maximum capacity of a state map that is reused for the next transaction. Clearing a map takes
+/// time proportional to its capacity.
 const STATE_CAPACITY_KEPT: usize = 112;
 
 /// An EVM over the state of a block.
@@ -61,7 +62,8 @@ pub(crate) fn new_evm<S: StateSource>(
     evm
 }
 
-/// RETURN. Copies nothing at the end of a transaction's outermost call, whose return data is not used.
+/// RETURN. Copies nothing at the end of a transaction's outermost call, whose return data is not
+/// used.
 fn return_from_call<S: StateSource>(
     InstructionContext { interpreter, host }: InstructionContext<
         '_,
@@ -94,7 +96,8 @@ pub(crate) struct EvmResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TipPayment {
     ByEvm,
-    /// By the caller, with a balance delta. Otherwise each transaction would depend on the balance that the previous one wrote.
+    /// By the caller, with a balance delta. Otherwise each transaction would depend on the balance
+    /// that the previous one wrote.
     ByCaller,
 }
 
@@ -121,7 +124,8 @@ pub(crate) fn transact<DB: BlockDatabase>(
     }
 }
 
-/// Moves the logs into a list of their own length, so that the journal keeps its allocation for the next transaction.
+/// Moves the logs into a list of their own length, so that the journal keeps its allocation for the
+/// next transaction.
 fn take_logs<DB: BlockDatabase>(evm: &mut BlockEvm<DB>) -> Vec<Log> {
     let journal = &mut evm.ctx.journaled_state.inner;
     // As revm does before it returns the logs.
@@ -151,8 +155,8 @@ struct TxHandler<'p, DB> {
 }
 
 impl<DB: BlockDatabase> TxHandler<'_, DB> {
-    /// Runs the steps of [`Handler::run`] without the last one, which collects return data and the reason of a failure.
-    /// Returns whether the transaction succeeded, and the gas that it used.
+    /// Runs the steps of [`Handler::run`] without the last one, which collects return data and the
+    /// reason of a failure. Returns whether the transaction succeeded, and the gas that it used.
     fn run_for_receipt(
         &mut self,
         evm: &mut <Self as Handler>::Evm,

@@ -53,12 +53,14 @@ pub struct BuildInput<'a> {
 pub struct ExecutionOptions {
     /// Threads of the current rayon pool to use.
     pub threads: usize,
-    /// Outcomes that other members computed on the same parent state, by the index of their transaction. Missing, stale and
-    /// duplicate ones only cost time.
+    /// Outcomes that other members computed on the same parent state, by the index of their
+    /// transaction. Missing, stale and duplicate ones only cost time.
     pub remote_outcomes: Vec<(usize, Outcome)>,
-    /// Outcomes of [`execute_prefix`](crate::execute_prefix). They take precedence over remote ones.
+    /// Outcomes of [`execute_prefix`](crate::execute_prefix). They take precedence over remote
+    /// ones.
     pub early_outcomes: Vec<(usize, Outcome)>,
-    /// The thread that should run each transaction. The engine chooses one for a transaction without an entry.
+    /// The thread that should run each transaction. The engine chooses one for a transaction
+    /// without an entry.
     pub planned_threads: Vec<Option<usize>>,
     /// Whether to collect [`BlockResult::writes`](crate::BlockResult::writes).
     pub record_writes: bool,

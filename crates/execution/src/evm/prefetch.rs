@@ -1,9 +1,10 @@
 //! Precomputes values that transactions will probably need: the hashes of mapping entries, and the
 //! [`signatures`] in their calldata.
 //!
-//! Solidity hashes 64 bytes to locate a mapping entry, which is a large part of a token transfer's time. Most entries can be
-//! predicted from the call: their keys are the sender and the addresses in the arguments, in the mappings that the same function
-//! used last time. Hashing them for several transactions at once halves the cost. A wrong prediction only costs time.
+//! Solidity hashes 64 bytes to locate a mapping entry, which is a large part of a token transfer's
+//! time. Most entries can be predicted from the call: their keys are the sender and the addresses
+//! in the arguments, in the mappings that the same function used last time. Hashing them for
+//! several transactions at once halves the cost. A wrong prediction only costs time.
 
 use super::{
     instructions::mappings::{EntryKey, cache_hashes, drain_misses},
@@ -15,7 +16,8 @@ use blockraft_keccak::hash_short;
 use blockraft_primitives::Transaction;
 use std::cell::{OnceCell, RefCell};
 
-/// Number of transactions whose hashes are computed together. Most token transfers need two hashes, and four are computed at once.
+/// Number of transactions whose hashes are computed together. Most token transfers need two hashes,
+/// and four are computed at once.
 pub(crate) const TOGETHER: usize = 8;
 
 /// Size of a thread's function cache, a power of two.
@@ -88,7 +90,8 @@ impl<'a> Prefetch<'a> {
         cache_hashes(hashes.map(|predicted| (&predicted.key, predicted.hash)));
     }
 
-    /// Slots that the group of the transaction at `index` will probably read in the contracts that it calls.
+    /// Slots that the group of the transaction at `index` will probably read in the contracts that
+    /// it calls.
     pub(crate) fn slots(&self, index: usize) -> impl Iterator<Item = (Address, U256)> {
         self.group(index).iter().filter_map(|predicted| {
             let contract = self.transactions[predicted.index].to()?;
@@ -155,7 +158,8 @@ impl Function {
         mixed.fold(0, |position, (a, b)| position * 7 + usize::from(a ^ b)) % FUNCTIONS
     }
 
-    /// Adds `entry` if there is room, first evicting any other function that occupies this cache index.
+    /// Adds `entry` if there is room, first evicting any other function that occupies this cache
+    /// index.
     fn learn(&mut self, function: &Self, entry: Entry) {
         if !self.is(function) {
             *self = function.clone();

@@ -1,9 +1,10 @@
 //! Skips the first instructions of a call.
 //!
-//! Before a Solidity contract reads the state, it sets up its memory, rejects unexpected ether, dispatches on
-//! the selector and checks the arguments. This prologue is more than half of the instructions of a token
-//! transfer. Its result depends on the code, the selector, the input length and little else. Each thread
-//! caches the interpreter's state after the prologue, and the next matching call starts there.
+//! Before a Solidity contract reads the state, it sets up its memory, rejects unexpected ether,
+//! dispatches on the selector and checks the arguments. This prologue is more than half of the
+//! instructions of a token transfer. Its result depends on the code, the selector, the input length
+//! and little else. Each thread caches the interpreter's state after the prologue, and the next
+//! matching call starts there.
 
 mod origins;
 
@@ -37,7 +38,8 @@ thread_local! {
 #[derive(Debug)]
 struct Function {
     key: Key,
-    /// The cached prologue. It is recorded on the second call, because many functions are called only once.
+    /// The cached prologue. It is recorded on the second call, because many functions are called
+    /// only once.
     prologue: Option<Box<Prologue>>,
 }
 
@@ -97,8 +99,8 @@ impl Key {
 }
 
 impl Prologue {
-    /// Runs the prologue with revm's instructions and records it. If an instruction fails, the prologue is empty: the call
-    /// starts at its first instruction and fails there.
+    /// Runs the prologue with revm's instructions and records it. If an instruction fails, the
+    /// prologue is empty: the call starts at its first instruction and fails there.
     fn record(interpreter: &mut Interpreter, host: &mut impl Host) -> Self {
         let prices = gas_table_spec(interpreter.runtime_flag.spec_id);
         let instructions = instruction_table();

@@ -35,7 +35,8 @@ impl From<EVMError<DatabaseError>> for Refusal {
 }
 
 impl Refusal {
-    /// Converts the rejection into the error of an existing block, in which every transaction must be valid.
+    /// Converts the rejection into the error of an existing block, in which every transaction must
+    /// be valid.
     pub(crate) fn of_given(self, index: usize, tx: &Transaction) -> ExecutionError {
         let hash: B256 = *tx.tx_hash();
         match self {

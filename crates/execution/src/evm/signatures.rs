@@ -1,8 +1,9 @@
 //! The `ecrecover` precompile, with batched signature recovery.
 //!
-//! The precompile's input is known in advance if the calldata contains it as four consecutive words: hash, v, r and s. When a
-//! contract requests one such input, the following ones are recovered in the same SIMD batch. A wrong prediction only costs time. A
-//! hash that the contract computes itself cannot be predicted, so its signature is recovered individually.
+//! The precompile's input is known in advance if the calldata contains it as four consecutive
+//! words: hash, v, r and s. When a contract requests one such input, the following ones are
+//! recovered in the same SIMD batch. A wrong prediction only costs time. A hash that the contract
+//! computes itself cannot be predicted, so its signature is recovered individually.
 
 use alloy_consensus::Transaction as _;
 use alloy_evm::precompiles::PrecompilesMap;
@@ -31,7 +32,8 @@ const INPUT_LEN: usize = 128;
 /// The precompile's price in every fork.
 const GAS: u64 = 3_000;
 
-/// Maximum batch size. Larger batches gain little, and waste more work if the results are not requested.
+/// Maximum batch size. Larger batches gain little, and waste more work if the results are not
+/// requested.
 const BATCH_LEN_MAX: usize = 16;
 
 /// The batch recoverer. Its seed is public, so a crafted signature can force the fallback from the
@@ -66,7 +68,8 @@ pub(crate) fn precompiles(fork: SpecId) -> PrecompilesMap {
     }))
 }
 
-/// Scans the transactions that this thread runs next for `ecrecover` inputs, and discards earlier ones.
+/// Scans the transactions that this thread runs next for `ecrecover` inputs, and discards earlier
+/// ones.
 pub(crate) fn expect(transactions: &[&Transaction]) {
     EXPECTED.with_borrow_mut(|expected| {
         if !expected.signed.is_empty() {
@@ -86,7 +89,8 @@ fn recover(input: &[u8], gas_limit: u64) -> EthPrecompileResult {
 }
 
 impl Expected {
-    /// Adds the `ecrecover` inputs found in calldata. They do not overlap, so the calldata gas pays for each one.
+    /// Adds the `ecrecover` inputs found in calldata. They do not overlap, so the calldata gas pays
+    /// for each one.
     fn add(&mut self, data: &[u8]) {
         // Align words to the end of the data, which works with or without a leading selector.
         let mut rest = &data[data.len() % 32..];
@@ -132,7 +136,8 @@ mod tests {
     use alloy_consensus::TxEip1559;
     use alloy_primitives::keccak256;
 
-    /// Half of these have a signer. Among them are high values of s, and numbers that are out of range.
+    /// Half of these have a signer. Among them are high values of s, and numbers that are out of
+    /// range.
     fn input(number: u8) -> Vec<u8> {
         let random = |salt: u8| keccak256([number, salt]);
         let (r, s) = match number % 10 {

@@ -1,4 +1,5 @@
-//! The parts of a block before and after its transactions: system calls, irregular changes, requests, rewards, withdrawals.
+//! The parts of a block before and after its transactions: system calls, irregular changes,
+//! requests, rewards, withdrawals.
 
 use crate::rules::deposits;
 use alloy_consensus::Header;
@@ -86,8 +87,9 @@ where
     SystemCaller::new(spec).apply_pre_execution_changes(header, evm)
 }
 
-/// Runs the part after the transactions: requests (EIP-6110, EIP-7002, EIP-7251, EIP-8282), then rewards and
-/// withdrawals. Errors when the state cannot be read, a deposit's log is malformed, or a request contract fails.
+/// Runs the part after the transactions: requests (EIP-6110, EIP-7002, EIP-7251, EIP-8282), then
+/// rewards and withdrawals. Errors when the state cannot be read, a deposit's log is malformed, or
+/// a request contract fails.
 pub fn after_transactions<E>(
     spec: &ChainSpec,
     evm: &mut E,
@@ -166,7 +168,8 @@ where
     Ok(requests)
 }
 
-/// The contracts that a block at `timestamp` calls for requests. Without code at one of them the block is invalid.
+/// The contracts that a block at `timestamp` calls for requests. Without code at one of them the
+/// block is invalid.
 pub fn request_contracts(spec: &ChainSpec, timestamp: u64) -> &'static [Address] {
     const ALL: [Address; 4] = [
         WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS,
@@ -201,7 +204,8 @@ fn move_dao_balances<D: Database + DatabaseCommit>(state: &mut D) -> Result<(), 
     state.increment_balances([(dao_fork::DAO_HARDFORK_BENEFICIARY, refund)])
 }
 
-/// Installs each system contract that has no code yet, with nonce 1 as after a deployment. Existing balances are kept.
+/// Installs each system contract that has no code yet, with nonce 1 as after a deployment. Existing
+/// balances are kept.
 fn install_contracts<D: Database + DatabaseCommit>(state: &mut D) -> Result<(), D::Error> {
     for (address, code) in [
         (eip4788::BEACON_ROOTS_ADDRESS, &eip4788::BEACON_ROOTS_CODE),
@@ -223,8 +227,9 @@ fn install_contracts<D: Database + DatabaseCommit>(state: &mut D) -> Result<(), 
     Ok(())
 }
 
-/// Calls the request contract of EIP-7002, EIP-7251 or EIP-8282 and returns its requests, which are empty if there is no contract.
-/// The call must not fail. The gas limit is checked here because revm's includes room for a later fork's charges.
+/// Calls the request contract of EIP-7002, EIP-7251 or EIP-8282 and returns its requests, which are
+/// empty if there is no contract. The call must not fail. The gas limit is checked here because
+/// revm's includes room for a later fork's charges.
 fn call_for_requests<E>(
     evm: &mut E,
     contract: Address,

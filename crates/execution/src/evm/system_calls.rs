@@ -28,7 +28,8 @@ pub(crate) fn calls_before<S: StateSource>(
     system_calls(state, env, access_list, |evm| before_transactions(input.spec, evm, input.header))
 }
 
-/// Makes the calls after the transactions, and returns their requests (EIP-7002, EIP-7251, EIP-8282).
+/// Makes the calls after the transactions, and returns their requests (EIP-7002, EIP-7251,
+/// EIP-8282).
 pub(crate) fn calls_after<S: StateSource>(
     input: &BlockInput<'_>,
     env: &EvmEnv,

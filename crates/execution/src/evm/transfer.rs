@@ -1,8 +1,8 @@
 //! Plain transfers without the EVM.
 //!
-//! A transaction that only moves ether to an account without code amounts to a few additions. [`TransferRules`] recognises such
-//! transactions and computes the amounts. All others, refused ones included, run in the EVM, so that no rule and no error is
-//! stated twice.
+//! A transaction that only moves ether to an account without code amounts to a few additions.
+//! [`TransferRules`] recognises such transactions and computes the amounts. All others, refused
+//! ones included, run in the EVM, so that no rule and no error is stated twice.
 
 use super::input::PARALLEL_FORKS;
 use alloy_consensus::{Transaction as _, TxEnvelope, transaction::Recovered};
@@ -16,8 +16,8 @@ use revm::{
     },
 };
 
-/// Gas of every plain transfer: 21,000 intrinsic, which is the floor of EIP-7623 as well. From Amsterdam on it is the gas of a
-/// transfer of ether to another account that exists.
+/// Gas of every plain transfer: 21,000 intrinsic, which is the floor of EIP-7623 as well. From
+/// Amsterdam on it is the gas of a transfer of ether to another account that exists.
 pub(crate) const TRANSFER_GAS: u64 = 21_000;
 
 /// The rules of transfers in one block.
@@ -25,11 +25,13 @@ pub(crate) const TRANSFER_GAS: u64 = 21_000;
 pub(crate) struct TransferRules {
     /// Whether the fast path is enabled, which it is only in [`PARALLEL_FORKS`].
     enabled: bool,
-    /// Whether Amsterdam is active: ether transfers emit a log (EIP-7708), and one that creates its receiver costs more (EIP-2780).
+    /// Whether Amsterdam is active: ether transfers emit a log (EIP-7708), and one that creates its
+    /// receiver costs more (EIP-2780).
     is_amsterdam: bool,
     /// Whether EIP-2930 is active.
     has_access_lists: bool,
-    /// Whether EIP-1559 is active. Before it, the fee recipient gets the whole fee, as with a base fee of zero.
+    /// Whether EIP-1559 is active. Before it, the fee recipient gets the whole fee, as with a base
+    /// fee of zero.
     has_base_fee: bool,
     chain_id: u64,
     base_fee: u128,
@@ -48,7 +50,8 @@ pub(crate) struct Transfer {
     pub(crate) tip: U256,
 }
 
-/// The result of a plain transfer: the new accounts of the sender, the receiver and the fee recipient, and the logs.
+/// The result of a plain transfer: the new accounts of the sender, the receiver and the fee
+/// recipient, and the logs.
 pub(crate) struct TransferResult {
     pub(crate) accounts: [(Address, Option<Account>); 3],
     pub(crate) logs: Vec<Log>,
@@ -89,7 +92,8 @@ impl TransferRules {
         vec![Log::new_unchecked(ETH_TRANSFER_LOG_ADDRESS, topics, data)]
     }
 
-    /// Runs a plain transfer on the accounts that `read` returns. Returns `None` if the fast path does not apply.
+    /// Runs a plain transfer on the accounts that `read` returns. Returns `None` if the fast path
+    /// does not apply.
     pub(crate) fn run<E>(
         &self,
         tx: &Recovered<TxEnvelope>,

@@ -27,7 +27,8 @@ use std::fmt;
 /// A revm database over the state of a block. Only system calls commit to it.
 pub(crate) struct TxDatabase<'a, S> {
     state: &'a S,
-    /// The transaction's sender. It needs no storage collision check, because its nonce is at least one before anything is created.
+    /// The transaction's sender. It needs no storage collision check, because its nonce is at least
+    /// one before anything is created.
     pub(crate) sender: Option<Address>,
     /// The requirement that the sender is assumed to meet; `None` if nothing is assumed.
     pub(crate) requirement: Option<SenderRequirement>,
@@ -81,7 +82,8 @@ impl<'a, S: StateSource> TxDatabase<'a, S> {
         Ok(account)
     }
 
-    /// Whether the account has no code and, if `must_exist`, is not empty. The read is recorded only if the result is `true`.
+    /// Whether the account has no code and, if `must_exist`, is not empty. The read is recorded
+    /// only if the result is `true`.
     pub(crate) fn is_codeless(
         &mut self,
         address: Address,

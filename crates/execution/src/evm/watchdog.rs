@@ -8,8 +8,9 @@ use std::{
     },
 };
 
-/// The time limit for building a block, on the caller's clock. Once it has passed, the remaining candidates
-/// are skipped. It is checked between transactions, and only after the first one is included.
+/// The time limit for building a block, on the caller's clock. Once it has passed, the remaining
+/// candidates are skipped. It is checked between transactions, and only after the first one is
+/// included.
 #[derive(Clone)]
 pub struct Deadline(Arc<dyn Fn() -> bool + Send + Sync>);
 

@@ -6,7 +6,8 @@ use alloy_primitives::Address;
 use blockraft_primitives::{Account, AccountChange, AccountDiff, SlotChange};
 use revm::state::{Account as EvmAccount, EvmState};
 
-/// For accounts with up to this many loaded slots, room for all is allocated. For larger ones the changed slots are counted first.
+/// For accounts with up to this many loaded slots, room for all is allocated. For larger ones the
+/// changed slots are counted first.
 const SLOTS_NOT_COUNTED: usize = 4;
 
 impl Writes {

@@ -12,10 +12,12 @@ use std::{cmp::Reverse, collections::VecDeque};
 /// The most transactions that a worker takes at once.
 const BATCH_LEN_MAX: usize = 32;
 
-/// Sum of gas limits at which a batch is closed. A worker finishes its batch even if the block has ended.
+/// Sum of gas limits at which a batch is closed. A worker finishes its batch even if the block has
+/// ended.
 const BATCH_GAS: u64 = 30_000_000;
 
-/// Prefetch distance for calldata, in transactions: a memory access takes about as long as assigning this many.
+/// Prefetch distance for calldata, in transactions: a memory access takes about as long as
+/// assigning this many.
 const PREFETCHED: usize = 8;
 
 /// Number of leading arguments that are scanned for addresses, enough for most calls.
@@ -28,13 +30,15 @@ const HINTED_QUEUE_MAX: usize = 16;
 /// Locations that a transaction changes, on average.
 const LOCATIONS_PER_TX: usize = 2;
 
-/// Minimum gas limit of a [long](take_long) transaction, and the part of all gas limits that it must have.
+/// Minimum gas limit of a [long](take_long) transaction, and the part of all gas limits that it
+/// must have.
 const LONG_GAS_MIN: u64 = 1_000_000;
 const LONG_PART: u64 = 16;
 
-/// Removes from `indices` the transactions that may take a large part of the block's time, and returns them, the largest first. They
-/// start before all others, so that the block does not end with one busy worker. A transaction that shares its sender or its
-/// recipient with another one stays in order.
+/// Removes from `indices` the transactions that may take a large part of the block's time, and
+/// returns them, the largest first. They start before all others, so that the block does not end
+/// with one busy worker. A transaction that shares its sender or its recipient with another one
+/// stays in order.
 pub(crate) fn take_long(transactions: &[Transaction], indices: &mut Vec<usize>) -> Vec<usize> {
     let gas_limit = |index: &usize| transactions[*index].gas_limit();
     let all = indices.iter().map(gas_limit).fold(0, u64::saturating_add);
@@ -53,11 +57,13 @@ pub(crate) fn take_long(transactions: &[Transaction], indices: &mut Vec<usize>) 
     long
 }
 
-/// Assigns transactions to workers, roughly in block order, so that likely conflicts stay on one worker. Transactions share a
-/// worker if they involve the same token holder or creator. So do swaps of the same token pair, calls to one contract without address
-/// arguments, and a sender's calls, which often build on each other, unless that worker's queue is long.
+/// Assigns transactions to workers, roughly in block order, so that likely conflicts stay on one
+/// worker. Transactions share a worker if they involve the same token holder or creator. So do
+/// swaps of the same token pair, calls to one contract without address arguments, and a sender's
+/// calls, which often build on each other, unless that worker's queue is long.
 ///
-/// These rules need no preparation. A [plan](Self::with_plan), which sees the whole block, takes precedence over them.
+/// These rules need no preparation. A [plan](Self::with_plan), which sees the whole block, takes
+/// precedence over them.
 #[derive(Debug)]
 pub(crate) struct Assigner<'a> {
     transactions: &'a [Transaction],
@@ -67,9 +73,11 @@ pub(crate) struct Assigner<'a> {
     next: usize,
     /// The worker that changes a location.
     owners: HashMap<u32, u16>,
-    /// The worker that last got a token pair, a contract called without address arguments, or a sender.
+    /// The worker that last got a token pair, a contract called without address arguments, or a
+    /// sender.
     hints: HashMap<u32, u16>,
-    /// Assigned transactions that the worker has not taken, each with whether it is tied to that worker by a location.
+    /// Assigned transactions that the worker has not taken, each with whether it is tied to that
+    /// worker by a location.
     queues: Vec<VecDeque<(usize, bool)>>,
     /// See [`Self::add_hot_contracts`].
     hot_contracts: AddressSet,
@@ -114,7 +122,8 @@ impl<'a> Assigner<'a> {
     /// Appends the worker's next transactions to `batch`, which stays empty if none remain. Calls
     /// to hot contracts go to `hot`, for the committer to run.
     pub(crate) fn take(&mut self, worker: usize, batch: &mut Vec<usize>, hot: &mut Vec<usize>) {
-        // Use small batches at the start, when conflicts are still unknown, and at the end, when other workers would be idle.
+        // Use small batches at the start, when conflicts are still unknown, and at the end, when
+        // other workers would be idle.
         let from_an_end = self.next.min(self.indices.len() - self.next);
         let len = (from_an_end / 8).clamp(1, BATCH_LEN_MAX);
         let mut gas = 0_u64;
@@ -151,8 +160,9 @@ impl<'a> Assigner<'a> {
         }
     }
 
-    /// Moves the last transaction of another queue to `worker`, which would otherwise be idle, and returns whether there was one.
-    /// Only a hint may have placed it. If the hint was right, the transaction runs again, no later than it would have run.
+    /// Moves the last transaction of another queue to `worker`, which would otherwise be idle, and
+    /// returns whether there was one. Only a hint may have placed it. If the hint was right, the
+    /// transaction runs again, no later than it would have run.
     fn steal(&mut self, worker: usize) -> bool {
         let is_hinted = |queue: &&mut VecDeque<_>| matches!(queue.back(), Some((_, false)));
         let longest = self.queues.iter_mut().filter(is_hinted).max_by_key(|queue| queue.len());
@@ -161,8 +171,8 @@ impl<'a> Assigner<'a> {
         true
     }
 
-    /// Chooses a worker for `tx`: the owner of one of its locations, else a hinted worker, else `worker`. Also returns whether it
-    /// is such an owner.
+    /// Chooses a worker for `tx`: the owner of one of its locations, else a hinted worker, else
+    /// `worker`. Also returns whether it is such an owner.
     fn owner(&mut self, tx: &Transaction, worker: usize) -> (usize, bool) {
         let sender = short_id(tx.signer());
         let to = tx.to().map(short_id);

@@ -1,8 +1,9 @@
 //! The validation and commit phase of optimistic execution: commits transactions in block order.
 //!
-//! An outcome is valid if each of its reads would return the same value on the committed state. Then its writes are applied.
-//! If it is stale, the committer [looks ahead](super::lookahead) for further stale outcomes, and hands independent ones to the
-//! workers. Otherwise, or if there is no outcome, it runs the transaction on the committed state and continues.
+//! An outcome is valid if each of its reads would return the same value on the committed state.
+//! Then its writes are applied. If it is stale, the committer [looks ahead](super::lookahead) for
+//! further stale outcomes, and hands independent ones to the workers. Otherwise, or if there is no
+//! outcome, it runs the transaction on the committed state and continues.
 
 use super::{
     lookahead::{Lookahead, Task},
@@ -41,7 +42,8 @@ const CHAIN_STALE_MIN: usize = 4;
 /// Minimum number of stale calls for [marking a contract as hot](Committer::take_hot_contracts).
 const HOT_STALE_MIN: usize = 4;
 
-/// Number of uncommitted outcomes at which the committer [checks the speculation](Committer::limit_speculation).
+/// Number of uncommitted outcomes at which the committer
+/// [checks the speculation](Committer::limit_speculation).
 const UNCHECKED_MAX: usize = 64;
 
 /// Maximum number of outcomes that one search for stale transactions visits.
@@ -113,8 +115,8 @@ pub(crate) enum MissingOutcome {
 }
 
 impl<'a> Committer<'a> {
-    /// Creates a committer. `remote_outcomes` come with the index of their transaction. An index beyond the block and a second
-    /// outcome for the same transaction are ignored.
+    /// Creates a committer. `remote_outcomes` come with the index of their transaction. An index
+    /// beyond the block and a second outcome for the same transaction are ignored.
     pub(crate) fn new(
         transactions: &'a [Transaction],
         env: &'a EvmEnv,
@@ -192,15 +194,18 @@ impl<'a> Committer<'a> {
         self.round = Round { start: self.progress.index, ..Round::default() };
     }
 
-    /// Contracts that turned out to be hot since the last call: most of their calls since the workers started were stale.
+    /// Contracts that turned out to be hot since the last call: most of their calls since the
+    /// workers started were stale.
     pub(super) fn take_hot_contracts(&mut self) -> Vec<Address> {
         take(&mut self.hot_contracts)
     }
 
-    /// Bounds the speculation. Once workers are [`UNCHECKED_MAX`] outcomes ahead of the committer, and whenever that number has
-    /// doubled, the outcomes are checked in advance. If most are stale, the contracts that they call become hot.
+    /// Bounds the speculation. Once workers are [`UNCHECKED_MAX`] outcomes ahead of the committer,
+    /// and whenever that number has doubled, the outcomes are checked in advance. If most are
+    /// stale, the contracts that they call become hot.
     ///
-    /// Workers with valid outcomes continue: a fixed bound would leave them idle during every long transaction.
+    /// Workers with valid outcomes continue: a fixed bound would leave them idle during every long
+    /// transaction.
     pub(super) fn limit_speculation(&mut self, state: &CommitState<'_>) {
         let first = self.progress.index;
         let pending = self.round.added.saturating_sub(first - self.round.start);
@@ -223,8 +228,8 @@ impl<'a> Committer<'a> {
         }
     }
 
-    /// Searches the outcomes from the next one, which is stale, to the first that is not there yet. Returns tasks for the stale ones,
-    /// or none if they cannot run in parallel.
+    /// Searches the outcomes from the next one, which is stale, to the first that is not there yet.
+    /// Returns tasks for the stale ones, or none if they cannot run in parallel.
     fn find_tasks(&mut self, state: &CommitState<'_>) -> Vec<Task> {
         let first = self.progress.index;
         let is_call = |outcome: &Outcome| outcome.result.gas_used.paid > TRANSFER_GAS;
@@ -272,14 +277,16 @@ impl<'a> Committer<'a> {
         }
     }
 
-    /// Whether most transactions since the workers started depend on one another, so that parallel execution is of no use.
+    /// Whether most transactions since the workers started depend on one another, so that parallel
+    /// execution is of no use.
     pub(super) fn is_chain(&self) -> bool {
         let Round { start, stale, .. } = self.round;
         stale >= CHAIN_STALE_MIN && 2 * stale > self.progress.index - start
     }
 
-    /// Commits up to the end of the block, or as far as `missing` says. With [`MissingOutcome::Wait`] it may stop earlier and return
-    /// tasks, each of which the caller must run or [cancel](Self::cancel).
+    /// Commits up to the end of the block, or as far as `missing` says. With
+    /// [`MissingOutcome::Wait`] it may stop earlier and return tasks, each of which the caller must
+    /// run or [cancel](Self::cancel).
     pub(crate) fn commit(&mut self, state: &CommitState<'_>, missing: MissingOutcome) -> Vec<Task> {
         let mut rerun = None;
         loop {
@@ -318,8 +325,8 @@ impl<'a> Committer<'a> {
     /// Commits outcomes up to the first that is stale or missing.
     fn commit_valid(&mut self, state: &CommitState<'_>) -> Result<(), DatabaseError> {
         let Self { transactions, progress, outcomes, .. } = self;
-        // The transactions of a given block are not read here: each is in its own allocation, and the outcome has its gas
-        // reservation.
+        // The transactions of a given block are not read here: each is in its own allocation, and
+        // the outcome has its gas reservation.
         let is_given = progress.selection.is_none();
         for (index, tx) in transactions.iter().enumerate().skip(progress.index) {
             if let Some(Some(later)) = outcomes.get(index + PREFETCHED) {

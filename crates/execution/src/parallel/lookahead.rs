@@ -1,8 +1,10 @@
-//! Predicts which uncommitted outcomes are stale, so that workers can run them again before the committer reaches them.
+//! Predicts which uncommitted outcomes are stale, so that workers can run them again before the
+//! committer reaches them.
 //!
-//! The pending outcomes are replayed in block order over the committed state. A stale transaction gets the predicted values of the
-//! locations that it read, and joins the [`Task`] of the stale transaction that it depends on. A wrong prediction costs time, never
-//! correctness, because the new outcome is validated like any other.
+//! The pending outcomes are replayed in block order over the committed state. A stale transaction
+//! gets the predicted values of the locations that it read, and joins the [`Task`] of the stale
+//! transaction that it depends on. A wrong prediction costs time, never correctness, because the
+//! new outcome is validated like any other.
 
 use crate::{
     evm::source::StateSource,
@@ -19,7 +21,8 @@ use alloy_primitives::{
 };
 use blockraft_primitives::{Account, AccountChange, AccountDiff, SlotChange};
 
-/// Minimum gas of a task. Cheaper transactions run on the committer faster than they can be handed to a worker.
+/// Minimum gas of a task. Cheaper transactions run on the committer faster than they can be handed
+/// to a worker.
 const TASK_GAS_MIN: u64 = 80_000;
 
 /// Position of the pseudo-task whose transactions are left to the committer.
@@ -45,14 +48,16 @@ impl Task {
 #[derive(Clone, Copy, Debug)]
 struct Predicted<T> {
     value: T,
-    /// The task of the last writer, if that transaction is stale. The value is then only an estimate.
+    /// The task of the last writer, if that transaction is stale. The value is then only an
+    /// estimate.
     task: Option<usize>,
 }
 
 /// The committed state with the writes of the pending outcomes visited so far.
 pub(super) struct Lookahead<'a, 's> {
     state: &'a CommitState<'s>,
-    /// The fee recipient's account is not predicted, because it depends on the gas of every earlier transaction.
+    /// The fee recipient's account is not predicted, because it depends on the gas of every earlier
+    /// transaction.
     fee_recipient: Address,
     accounts: AddressMap<Predicted<Option<Account>>>,
     slots: HashMap<(Address, U256), Predicted<U256>>,
@@ -67,8 +72,8 @@ impl<'a, 's> Lookahead<'a, 's> {
         Self { state, fee_recipient, accounts, slots, tasks: vec![Task::default()] }
     }
 
-    /// Visits the next pending outcome, and returns whether it is predicted to be stale. If so, it is added to a task, provided
-    /// that `may_retry` is set.
+    /// Visits the next pending outcome, and returns whether it is predicted to be stale. If so, it
+    /// is added to a task, provided that `may_retry` is set.
     pub(super) fn visit(&mut self, index: usize, outcome: &Outcome, may_retry: bool) -> bool {
         let task = self.task_if_stale(&outcome.rwset);
         let task = task.map(|task| if may_retry { task } else { COMMITTER });
@@ -105,12 +110,13 @@ impl<'a, 's> Lookahead<'a, 's> {
         self.slots.get(&(address, slot)).copied().or_else(committed)
     }
 
-    /// Returns the task for a stale transaction: that of the stale transactions that it depends on, a new one if there are none,
-    /// and the committer's if they are in several.
+    /// Returns the task for a stale transaction: that of the stale transactions that it depends on,
+    /// a new one if there are none, and the committer's if they are in several.
     ///
-    /// A slot that a stale transaction wrote will probably get another value, so its readers count as stale. Accounts usually
-    /// keep their values, and are only compared. A sender's assumed nonce and funds are not: if they are wrong, the transaction
-    /// is invalid, and running it again cannot help.
+    /// A slot that a stale transaction wrote will probably get another value, so its readers count
+    /// as stale. Accounts usually keep their values, and are only compared. A sender's assumed
+    /// nonce and funds are not: if they are wrong, the transaction is invalid, and running it again
+    /// cannot help.
     fn task_if_stale(&self, rwset: &ReadWriteSet) -> Option<usize> {
         let mut is_stale = false;
         let mut by_slot = None;
@@ -142,7 +148,8 @@ impl<'a, 's> Lookahead<'a, 's> {
         by_slot.or_else(|| is_stale.then(|| by_account.unwrap_or(self.tasks.len())))
     }
 
-    /// Returns the predicted values of the locations that a transaction read, except those that its own task writes.
+    /// Returns the predicted values of the locations that a transaction read, except those that its
+    /// own task writes.
     fn inputs(&self, rwset: &ReadWriteSet, task: usize) -> Writes {
         let mut inputs = Writes::default();
         let mut records = rwset.records();
@@ -174,10 +181,11 @@ impl<'a, 's> Lookahead<'a, 's> {
         inputs
     }
 
-    /// Adds the code of a predicted account to `inputs`. Returns `false` if the committed account has other code.
+    /// Adds the code of a predicted account to `inputs`. Returns `false` if the committed account
+    /// has other code.
     ///
-    /// A worker must never see a code hash without its code: validation compares only the hash, and a state may return empty code
-    /// for a hash that it does not know.
+    /// A worker must never see a code hash without its code: validation compares only the hash, and
+    /// a state may return empty code for a hash that it does not know.
     fn add_code(&self, address: Address, account: Account, inputs: &mut Writes) -> bool {
         if !account.has_code() {
             return true;

@@ -26,7 +26,8 @@ pub(crate) struct Progress {
     chunked_gas: u64,
     /// Receipts that were hashed while later transactions ran, in arbitrary order.
     pub(crate) hashed: Vec<ReceiptChunk>,
-    /// The selection of a block being built. `None` for an existing block, where a rejected transaction is an error.
+    /// The selection of a block being built. `None` for an existing block, where a rejected
+    /// transaction is an error.
     pub(crate) selection: Option<Selection>,
     pub(crate) failure: Option<ExecutionError>,
 }
@@ -87,7 +88,8 @@ impl Progress {
         true
     }
 
-    /// Handles a rejected transaction: a block being built leaves it out, and an existing block fails.
+    /// Handles a rejected transaction: a block being built leaves it out, and an existing block
+    /// fails.
     pub(crate) fn refuse(&mut self, tx: &Transaction, refusal: Refusal) {
         match &mut self.selection {
             Some(selection) if !matches!(refusal, Refusal::State(_)) => {

@@ -1,5 +1,6 @@
-//! Hashes receipts while later transactions run. If they were hashed at the end of the block, the workers
-//! would have to synchronise once more, and wait for the one that hashes the largest receipt.
+//! Hashes receipts while later transactions run. If they were hashed at the end of the block, the
+//! workers would have to synchronise once more, and wait for the one that hashes the largest
+//! receipt.
 
 use alloy_consensus::Typed2718;
 use blockraft_primitives::{Receipt, Transaction};

@@ -92,7 +92,8 @@ impl Block {
         execute_share(&input, &self.state, indices, ExecutionOptions::default()).unwrap()
     }
 
-    /// Runs the block on this many threads of shuttle, and compares. Returns how many transactions workers ran again.
+    /// Runs the block on this many threads of shuttle, and compares. Returns how many transactions
+    /// workers ran again.
     fn check(&self, threads: usize, remote_outcomes: Vec<(usize, Outcome)>) -> usize {
         let Self { spec, header, env, transactions, .. } = self;
         let block = ParentBlock::of(header);
@@ -245,7 +246,8 @@ fn transactions_with_stale_reads_are_reexecuted_under_any_worker_interleaving() 
     // This one reads the fee recipient's balance, so it is left to the committer.
     rows.push((1, OBSERVER, 0));
     let block = Block::new(&rows);
-    // Each ran alone. The first is missing, so the stale ones are found while workers run, some of which have stopped.
+    // Each ran alone. The first is missing, so the stale ones are found while workers run, some of
+    // which have stopped.
     let remote_outcomes: Vec<_> = (1..rows.len()).flat_map(|index| block.share(&[index])).collect();
     in_any_order(500, move || {
         assert_eq!(block.check(3, remote_outcomes.clone()), 6);
@@ -257,7 +259,8 @@ fn transactions_with_stale_reads_are_reexecuted_under_any_worker_interleaving() 
 #[test]
 fn speculative_execution_of_a_contract_stops_after_64_results_with_stale_reads() {
     for (contract, is_hot) in [(COUNTER, true), (OWN_COUNTER, false)] {
-        // One worker runs the first sender's calls, while another one runs ahead with the second sender's.
+        // One worker runs the first sender's calls, while another one runs ahead with the second
+        // sender's.
         let block = Block::new(&[[(1, contract, 0); 70], [(2, contract, 0); 70]].concat());
         let state =
             CommitState::new(&block.state, ParentBlock::of(&block.header), None, COINBASE, 0);

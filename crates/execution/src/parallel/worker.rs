@@ -26,9 +26,10 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
 };
 
-/// Runs the transactions at `indices` (ascending) of a block on the parent state, and returns their outcomes for the
-/// member that builds the block: see [`ExecutionOptions::remote_outcomes`]. A rejected transaction has no outcome, but
-/// one with a nonce gap or too little funds may: only the committer knows the sender's account.
+/// Runs the transactions at `indices` (ascending) of a block on the parent state, and returns their
+/// outcomes for the member that builds the block: see [`ExecutionOptions::remote_outcomes`]. A
+/// rejected transaction has no outcome, but one with a nonce gap or too little funds may: only the
+/// committer knows the sender's account.
 ///
 /// Of `options`, the watchdog, the code cache and the deadline are used. Once the deadline
 /// has passed, the outcomes so far are returned.
@@ -68,8 +69,9 @@ fn run_share(
     })
 }
 
-/// Runs the first transactions of a block as `groups` yields them, so that execution can begin while later senders are recovered.
-/// Returns the [`ExecutionOptions::early_outcomes`]. The transactions of `input` are not used.
+/// Runs the first transactions of a block as `groups` yields them, so that execution can begin
+/// while later senders are recovered. Returns the [`ExecutionOptions::early_outcomes`]. The
+/// transactions of `input` are not used.
 pub fn execute_prefix(
     input: &BlockInput<'_>,
     state: &dyn StateReader,
@@ -89,7 +91,8 @@ pub fn execute_prefix(
 /// Outcomes by transaction index; `None` for a refused transaction.
 pub(super) type Outcomes = Vec<(usize, Option<Outcome>)>;
 
-/// Calls `run` with a worker on the state before the block's first transaction, and returns the outcomes that it adds.
+/// Calls `run` with a worker on the state before the block's first transaction, and returns the
+/// outcomes that it adds.
 fn with_worker(
     input: &BlockInput<'_>,
     state: &dyn StateReader,
@@ -134,8 +137,8 @@ impl<'a, 's> Worker<'a, 's> {
         self.executor.state()
     }
 
-    /// Runs the transactions at `indices` in this order and adds their outcomes, `None` for a refused one. Stops early if
-    /// `is_over` returns `true`.
+    /// Runs the transactions at `indices` in this order and adds their outcomes, `None` for a
+    /// refused one. Stops early if `is_over` returns `true`.
     pub(crate) fn run(
         &mut self,
         transactions: &[Transaction],
@@ -154,7 +157,8 @@ impl<'a, 's> Worker<'a, 's> {
                 iter::once(tx.signer()).chain(tx.to())
             });
             let slots = prefetch.slots(first);
-            // Ignore a panic of the state's reader: the transaction that needs the value panics again and is reported.
+            // Ignore a panic of the state's reader: the transaction that needs the value panics
+            // again and is reported.
             let state = executor.state();
             let prefetch_state = || state.borrow_mut().prefetch(accounts, slots);
             let _ = catch_unwind(AssertUnwindSafe(prefetch_state));

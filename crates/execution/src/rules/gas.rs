@@ -1,4 +1,5 @@
-//! Gas accounting of a block: the gas that senders pay for and, from Amsterdam on, execution gas and state gas.
+//! Gas accounting of a block: the gas that senders pay for and, from Amsterdam on, execution gas
+//! and state gas.
 
 use alloy_evm::EvmEnv;
 use alloy_hardforks::EthereumHardforks;
@@ -46,8 +47,9 @@ impl GasUsed {
         self.execution.max(self.state)
     }
 
-    /// Checks that a block with this usage has room for another transaction. The error is the remaining gas
-    /// of the kind that is insufficient. `tx_gas_limit_cap` limits a transaction's execution gas (EIP-7825).
+    /// Checks that a block with this usage has room for another transaction. The error is the
+    /// remaining gas of the kind that is insufficient. `tx_gas_limit_cap` limits a transaction's
+    /// execution gas (EIP-7825).
     pub fn check_room(
         &self,
         block_gas_limit: u64,
@@ -88,7 +90,8 @@ impl BlockGas {
         Self { used: GasUsed::default(), limit: env.block_env.gas_limit, tx_cap }
     }
 
-    /// Returns the gas left for transactions: the smaller of the remaining execution gas and state gas.
+    /// Returns the gas left for transactions: the smaller of the remaining execution gas and state
+    /// gas.
     pub(crate) fn left(&self) -> u64 {
         self.limit - self.used.in_header()
     }
@@ -98,7 +101,8 @@ impl BlockGas {
         self.used.check_room(self.limit, tx_gas_limit, self.tx_cap)
     }
 
-    /// Returns whether `used` is within the transaction's gas limit and the block has room for that limit.
+    /// Returns whether `used` is within the transaction's gas limit and the block has room for that
+    /// limit.
     pub(crate) fn admits(&self, tx_gas_limit: u64, used: &GasUsed) -> bool {
         let execution_max = self.tx_cap.map_or(tx_gas_limit, |cap| cap.min(tx_gas_limit));
         used.paid.max(used.state) <= tx_gas_limit

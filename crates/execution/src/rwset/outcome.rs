@@ -10,7 +10,8 @@ use revm::state::Bytecode;
 
 /// The result of an optimistic execution: a transaction's receipt, read set and write set.
 ///
-/// Execution is deterministic, so the outcome is valid on every state where each read returns the same value.
+/// Execution is deterministic, so the outcome is valid on every state where each read returns the
+/// same value.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     pub(crate) result: TxResult,
@@ -30,7 +31,8 @@ impl NewCodes {
     }
 }
 
-/// A transaction's result, reads and writes before packing. Its allocations are reused for the next transaction.
+/// A transaction's result, reads and writes before packing. Its allocations are reused for the next
+/// transaction.
 #[derive(Debug, Default)]
 pub(crate) struct TxOutput {
     /// `None` if the transaction was refused.

@@ -3,9 +3,10 @@
 //! The committer validates a block's outcomes sequentially, and memory latency dominates that work.
 //! A set is therefore contiguous, holds each location once, and uses the same layout on the wire.
 //!
-//! The layout is the gas reservation, the tip, and a series of records: an account, followed by the slots of
-//! it that were read next. Each record has the value read and the value written, as numbers of 16 or 32
-//! bytes. Values are never truncated, because that could make a stale read look valid.
+//! The layout is the gas reservation, the tip, and a series of records: an account, followed by the
+//! slots of it that were read next. Each record has the value read and the value written, as
+//! numbers of 16 or 32 bytes. Values are never truncated, because that could make a stale read look
+//! valid.
 
 mod pack;
 mod records;
@@ -36,10 +37,12 @@ impl GasReservation {
 /// Size of a processor's cache line.
 const LINE_BYTES: usize = 64;
 
-/// Number of leading cache lines to prefetch: enough for most sets, and few enough to prefetch several sets at once.
+/// Number of leading cache lines to prefetch: enough for most sets, and few enough to prefetch
+/// several sets at once.
 const LINES_PREFETCHED: usize = 8;
 
-/// Maximum number of cache lines to prefetch for a set. Beyond it, the hardware prefetcher takes over.
+/// Maximum number of cache lines to prefetch for a set. Beyond it, the hardware prefetcher takes
+/// over.
 const LINES_PREFETCHED_MAX: usize = 64;
 
 impl ReadWriteSet {
@@ -85,7 +88,8 @@ mod read_kind {
 
     /// The account has code.
     pub(super) const CODE: u8 = 0x10;
-    /// The value was written earlier in the block. Without this flag it comes from the parent state.
+    /// The value was written earlier in the block. Without this flag it comes from the parent
+    /// state.
     pub(super) const FROM_BLOCK: u8 = 0x20;
     /// Numbers of the record have 32 bytes. Most are below 2^128 and have 16.
     pub(super) const WIDE: u8 = 0x40;

@@ -1,7 +1,8 @@
 //! The wire encoding of outcomes that a member sends to the leader.
 //!
-//! A version byte, then an RLP list of outcomes: the transaction's index, whether it succeeded, its gas, its logs, its
-//! [`ReadWriteSet`], new codes and, where the block has them, its execution gas and state gas. Equal outcomes give equal bytes.
+//! A version byte, then an RLP list of outcomes: the transaction's index, whether it succeeded, its
+//! gas, its logs, its [`ReadWriteSet`], new codes and, where the block has them, its execution gas
+//! and state gas. Equal outcomes give equal bytes.
 
 use super::{
     TxResult, bytecode,

@@ -33,7 +33,8 @@ pub(crate) struct BlockState<'a> {
     codes: B256Map<Bytecode>,
 }
 
-/// Growth factor of an account's slot map. It is large because every transaction may use the same token.
+/// Growth factor of an account's slot map. It is large because every transaction may use the same
+/// token.
 const GROWTH: usize = 8;
 
 #[derive(Debug)]
@@ -56,7 +57,8 @@ struct CachedSlot {
 }
 
 impl<'a> BlockState<'a> {
-    /// Creates an empty cache. `account_count` is an estimate of how many accounts the thread will read.
+    /// Creates an empty cache. `account_count` is an estimate of how many accounts the thread will
+    /// read.
     pub(crate) fn new(
         reader: &'a dyn StateReader,
         parent: ParentBlock,
@@ -133,7 +135,8 @@ impl<'a> BlockState<'a> {
     /// Prefetches the accounts and slots that transactions will probably read. A read that fails is
     /// skipped: the transaction that needs the value repeats it and reports the error.
     ///
-    /// Each loop does one step for all locations, so that the processor waits for several memory accesses at once.
+    /// Each loop does one step for all locations, so that the processor waits for several memory
+    /// accesses at once.
     pub(crate) fn prefetch(
         &mut self,
         accounts: impl Iterator<Item = Address>,
@@ -192,8 +195,9 @@ impl<'a> BlockState<'a> {
         Ok(())
     }
 
-    /// Applies one account of revm's post-transaction state. revm marks accounts so that one rule holds in
-    /// every fork: a touched empty account is deleted (EIP-161), unless it was just created.
+    /// Applies one account of revm's post-transaction state. revm marks accounts so that one rule
+    /// holds in every fork: a touched empty account is deleted (EIP-161), unless it was just
+    /// created.
     pub(crate) fn write_evm(&mut self, address: Address, account: EvmAccount) {
         if !account.is_touched() {
             return;
@@ -403,7 +407,8 @@ mod tests {
         let accounts = vec![AccountDiff { address: TOKEN, change, storage_wiped, storage }];
         state.write_unread(&Writes { accounts, ..Writes::default() }).unwrap();
 
-        // A slot that the block has written, one that it has not, an empty one, and one without an account.
+        // A slot that the block has written, one that it has not, an empty one, and one without an
+        // account.
         let slots = [(TOKEN, one), (TOKEN, two), (TOKEN, three), (ABSENT, one)];
         state.prefetch([ALICE, TOKEN, ABSENT].into_iter(), slots.into_iter());
         let cached = state.accounts.len();

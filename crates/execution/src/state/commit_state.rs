@@ -1,7 +1,8 @@
 //! The committer's state, which accumulates the block's net change.
 //!
-//! Transactions are committed in block order, so only the current value of each location matters. It is stored in the
-//! list that becomes the state diff. Locations that are not in the list have their parent state value.
+//! Transactions are committed in block order, so only the current value of each location matters.
+//! It is stored in the list that becomes the state diff. Locations that are not in the list have
+//! their parent state value.
 
 mod changes;
 mod diff;
@@ -31,8 +32,8 @@ pub(crate) struct CommitState<'a> {
     needs_serial: Cell<bool>,
 }
 
-/// Position of the fee recipient among the changes. Every transaction tips it and few read its balance, so tips are summed up
-/// and added when the balance is read.
+/// Position of the fee recipient among the changes. Every transaction tips it and few read its
+/// balance, so tips are summed up and added when the balance is read.
 const FEE_RECIPIENT: usize = 0;
 
 impl<'a> CommitState<'a> {

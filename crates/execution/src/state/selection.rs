@@ -46,7 +46,8 @@ pub(crate) struct Selection {
 }
 
 impl Selection {
-    /// Creates an empty selection. `expected` is an estimate of how many candidates will be included.
+    /// Creates an empty selection. `expected` is an estimate of how many candidates will be
+    /// included.
     pub(crate) fn new(
         spec: &ChainSpec,
         header: &Header,

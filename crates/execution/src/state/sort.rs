@@ -24,8 +24,8 @@ pub(super) fn sort(accounts: &mut Vec<AccountDiff>) {
     }
 }
 
-/// Moves an account out of the list. An empty storage list is not written to, because the memory may be in another core's
-/// cache.
+/// Moves an account out of the list. An empty storage list is not written to, because the memory
+/// may be in another core's cache.
 fn move_out(account: &mut AccountDiff) -> AccountDiff {
     let AccountDiff { address, change, storage_wiped, storage } = account;
     let storage = if storage.is_empty() { Vec::new() } else { std::mem::take(storage) };
@@ -46,7 +46,8 @@ fn first_word(address: Address) -> u64 {
     u64::from_be_bytes(*address.first_chunk().expect("an address is longer"))
 }
 
-/// Sorts large items by their first word, and by `order` where that is equal. Each item is moved once, by `take`.
+/// Sorts large items by their first word, and by `order` where that is equal. Each item is moved
+/// once, by `take`.
 fn sort_by_words<T>(
     items: &mut Vec<T>,
     word: impl Fn(&T) -> u64,
@@ -57,7 +58,8 @@ fn sort_by_words<T>(
         return items.sort_unstable_by(order);
     }
     let words = items.iter().map(word).zip(0..).collect();
-    // Addresses and hashes are evenly distributed: with as many buckets as items, few items share one.
+    // Addresses and hashes are evenly distributed: with as many buckets as items, few items share
+    // one.
     let bits = items.len().ilog2() + 1;
     let bucket = |word: u64| (word >> (u64::BITS - bits)) as usize;
     let mut sorted = bucket_sort(words, bucket, 1 << bits);

@@ -1,4 +1,5 @@
-//! Blocks of Amsterdam: gas and logs, and their access lists, which equal those of revm's own builder.
+//! Blocks of Amsterdam: gas and logs, and their access lists, which equal those of revm's own
+//! builder.
 
 use crate::{
     chain::{Chain, FEE_RECIPIENT, call, from, rules_of, user},
@@ -90,8 +91,9 @@ pub(crate) fn same(got: &BlockAccessList, expected: &BlockAccessList) {
     assert_eq!(addresses(got), addresses(expected));
 }
 
-/// Removes wipes of storage that the parent does not have. A creation where there was nothing but ether makes one, also if the
-/// contract destroys itself at once and leaves the account as it was. The list does not show that.
+/// Removes wipes of storage that the parent does not have. A creation where there was nothing but
+/// ether makes one, also if the contract destroys itself at once and leaves the account as it was.
+/// The list does not show that.
 fn without_wipes(mut block: ExecutedBlock, parent: &MemoryState) -> ExecutedBlock {
     block.diff.accounts.retain_mut(|account| {
         account.storage_wiped &= parent.has_storage(account.address).unwrap();
@@ -201,7 +203,8 @@ fn block_access_list_attributes_credits_to_their_transaction() {
     assert_eq!(counts, (1..40).collect::<Vec<_>>());
 }
 
-/// The cost of a plain transfer depends on whether the receiver exists, which an earlier transaction may change.
+/// The cost of a plain transfer depends on whether the receiver exists, which an earlier
+/// transaction may change.
 #[test]
 fn amsterdam_transfer_result_depends_on_whether_its_recipient_exists() {
     let mut chain = Chain::new(rules_of("Amsterdam"));

@@ -1,6 +1,6 @@
-//! The public blockchain tests through `execute_block`, with a state root from scratch after each block.
-//! Only valid blocks are run: what makes the others invalid is mostly the header, which is not looked at
-//! here.
+//! The public blockchain tests through `execute_block`, with a state root from scratch after each
+//! block. Only valid blocks are run: what makes the others invalid is mostly the header, which is
+//! not looked at here.
 
 use crate::{
     chain::state_root,

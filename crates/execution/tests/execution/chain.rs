@@ -48,7 +48,8 @@ pub(crate) fn osaka() -> ChainSpec {
     rules_of("Osaka")
 }
 
-/// The rules of Cancun: SELFDESTRUCT no longer deletes existing contracts, and there are no requests yet.
+/// The rules of Cancun: SELFDESTRUCT no longer deletes existing contracts, and there are no
+/// requests yet.
 pub(crate) fn cancun() -> ChainSpec {
     rules_of("Cancun")
 }

@@ -37,7 +37,8 @@ fn outcomes<S: StateReader>(
     shares.into_iter().flat_map(|indices| share(input, state, &indices)).collect()
 }
 
-/// Builds a block from outcomes and compares it with a serial build. Returns the skipped and the dropped candidates.
+/// Builds a block from outcomes and compares it with a serial build. Returns the skipped and the
+/// dropped candidates.
 fn check_build<S: StateReader>(
     chain: &Chain,
     state: &S,
@@ -175,7 +176,8 @@ fn transient_state_read_failure_never_yields_an_incorrect_block() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
     let parent = chain.state.clone();
-    // A third of the transactions increment a shared counter, and another third pay the same account.
+    // A third of the transactions increment a shared counter, and another third pay the same
+    // account.
     let called = |n: u64| match n % 3 {
         0 => call(0, CONTRACTS[COUNTER].0, 0),
         1 => call(0, user(80), 5),

@@ -51,7 +51,8 @@ pub(crate) const CONTRACTS: [(Address, Bytes); 21] = [
     (address!("0000000000000000000000000000000000c00010"), bytes!("60014303405f5500")),
     // Stores the random value of the block.
     (address!("0000000000000000000000000000000000c00011"), bytes!("445f5500")),
-    // A constant-product pool: swaps the amount in the argument, credits the caller's slot, and logs.
+    // A constant-product pool: swaps the amount in the argument, credits the caller's slot, and
+    // logs.
     (
         address!("0000000000000000000000000000000000c00012"),
         bytes!(
@@ -70,7 +71,8 @@ pub(crate) const CONTRACTS: [(Address, Bytes); 21] = [
         address!("0000000000000000000000000000000000c00014"),
         bytes!("5f5f5f5f610190335af15f5260205fa000"),
     ),
-    // CREATE2 of a contract without code, by the argument as salt; the creation fails where there is an odd balance.
+    // CREATE2 of a contract without code, by the argument as salt; the creation fails where there
+    // is an odd balance.
     (
         address!("0000000000000000000000000000000000c00015"),
         bytes!("6e3031600116600957005b60006000fd5f525f35600f601134f55f355500"),
@@ -90,7 +92,8 @@ pub(crate) const POOL: usize = 17;
 pub(crate) const PAYER: usize = 19;
 pub(crate) const EMPTY_FACTORY: usize = 20;
 
-/// The creation code that [`CONTRACTS`] runs at [`FACTORY`]: a contract that self-destructs when it is called.
+/// The creation code that [`CONTRACTS`] runs at [`FACTORY`]: a contract that self-destructs when it
+/// is called.
 pub(crate) const CHILD_CREATION_CODE: Bytes = bytes!("6133ff6000526002601ef3");
 
 /// The creation code that [`CONTRACTS`] runs at [`EMPTY_FACTORY`].

@@ -9,15 +9,16 @@ use blockraft_test_support::packs;
 use serde::de::DeserializeOwned;
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Streams the tests of a packed suite; prints a message and returns `None` if the fixtures are missing.
+/// Streams the tests of a packed suite; prints a message and returns `None` if the fixtures are
+/// missing.
 pub(crate) fn tests_of(
     pack: &str,
 ) -> Option<impl Iterator<Item = (String, BlockTest)> + Send + use<>> {
     Some(json_of::<BTreeMap<String, BlockTest>>(pack, "*.json")?.flatten())
 }
 
-/// Streams those JSON files of a pack whose names fit, in the order of the pack. `names` begins with `*` and may
-/// have one more, which stands for anything.
+/// Streams those JSON files of a pack whose names fit, in the order of the pack. `names` begins
+/// with `*` and may have one more, which stands for anything.
 pub(crate) fn json_of<T: DeserializeOwned + Send + 'static>(
     pack: &str,
     names: &str,

@@ -47,7 +47,8 @@ pub(crate) enum Family {
     Nested,
     /// Contracts are created, called, destroyed and created again.
     Creations,
-    /// Failing transactions mixed with successful ones: reverts, out-of-gas, and invalid transactions.
+    /// Failing transactions mixed with successful ones: reverts, out-of-gas, and invalid
+    /// transactions.
     Failing,
     /// Refunds, access lists, transient storage.
     Storage,

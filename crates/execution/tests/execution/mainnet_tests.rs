@@ -1,5 +1,6 @@
-//! Real mainnet blocks, Frontier to Cancun: gas used, receipts root and bloom are the header's, and the
-//! engine agrees with the oracle in everything. There are no proofs for them, so no state roots.
+//! Real mainnet blocks, Frontier to Cancun: gas used, receipts root and bloom are the header's, and
+//! the engine agrees with the oracle in everything. There are no proofs for them, so no state
+//! roots.
 
 use crate::{fixtures::json_of, parallel_tests};
 use alloy_genesis::{ChainConfig, Genesis};

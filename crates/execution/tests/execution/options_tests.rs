@@ -206,7 +206,8 @@ fn parent_state_values_read_by_remote_workers_are_not_reread() {
     assert_eq!(state.slot_reads.into_inner(), 0);
 }
 
-/// Builds on one thread and on four, and returns the number of included candidates, which are the first.
+/// Builds on one thread and on four, and returns the number of included candidates, which are the
+/// first.
 fn included_count(chain: &Chain, candidates: &[Transaction], deadline: Option<&Deadline>) -> usize {
     let attributes = chain.attributes();
     let spec = &chain.spec;

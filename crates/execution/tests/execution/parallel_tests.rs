@@ -1,4 +1,5 @@
-//! Parallel execution equals the oracle: on generated blocks, with any number of threads and members, and with faults.
+//! Parallel execution equals the oracle: on generated blocks, with any number of threads and
+//! members, and with faults.
 
 use crate::{
     amsterdam_tests,
@@ -82,7 +83,8 @@ pub(crate) fn with_outcomes(
     ExecutionOptions { remote_outcomes, ..ExecutionOptions::threads(threads) }
 }
 
-/// Outcomes of the block as several members would return them: some missing, some twice, in any order.
+/// Outcomes of the block as several members would return them: some missing, some twice, in any
+/// order.
 pub(crate) fn shares(
     rng: &mut SmallRng,
     input: &BlockInput<'_>,
@@ -137,8 +139,8 @@ pub(crate) fn dealt(
     decode_outcomes(&encode_outcomes(&outcomes.flatten().collect::<Vec<_>>())).unwrap()
 }
 
-/// Compares parallel execution with the oracle in several set-ups. Returns how many transactions ran again without other members,
-/// and how many workers ran again with them.
+/// Compares parallel execution with the oracle in several set-ups. Returns how many transactions
+/// ran again without other members, and how many workers ran again with them.
 pub(crate) fn check(
     rng: &mut SmallRng,
     input: &BlockInput<'_>,
@@ -164,7 +166,8 @@ pub(crate) fn check(
     (again, retried)
 }
 
-/// Compares execution with the oracle under an arbitrary, incomplete plan for the threads, and while writes are recorded.
+/// Compares execution with the oracle under an arbitrary, incomplete plan for the threads, and
+/// while writes are recorded.
 fn check_planned(input: &BlockInput<'_>, parent: &MemoryState, expected: &ExecutedBlock) {
     let thread = |index: usize| (index % 5).checked_sub(1);
     for threads in [1, 3] {
@@ -180,7 +183,8 @@ fn check_planned(input: &BlockInput<'_>, parent: &MemoryState, expected: &Execut
     }
 }
 
-/// Compares execution with the oracle when the first transactions ran in advance, alone and together with remote outcomes.
+/// Compares execution with the oracle when the first transactions ran in advance, alone and
+/// together with remote outcomes.
 fn check_early(
     rng: &mut SmallRng,
     input: &BlockInput<'_>,
@@ -198,8 +202,8 @@ fn check_early(
     assert!(result.kept_indices.iter().all(|index| *index >= len));
 }
 
-/// Compares execution with the oracle when members ran all transactions, assigned round-robin. Returns how many of them
-/// workers ran again.
+/// Compares execution with the oracle when members ran all transactions, assigned round-robin.
+/// Returns how many of them workers ran again.
 fn check_complete(
     rng: &mut SmallRng,
     input: &BlockInput<'_>,
@@ -443,7 +447,8 @@ fn only_transactions_with_stale_reads_are_reexecuted() {
     deploy(&mut chain);
     let parent = chain.state.clone();
     let [shared, own] = [COUNTER, COUNTER + 1].map(|place| CONTRACTS[place].0);
-    // Transactions alternate between the members, so each increments the shared counter without seeing the other's writes.
+    // Transactions alternate between the members, so each increments the shared counter without
+    // seeing the other's writes.
     let called = |n: u64| if n.is_multiple_of(9) { shared } else { own };
     let candidates: Vec<_> = (1..=90).map(|n| from(user(n), call(0, called(n), 0))).collect();
     let block = chain.build(&candidates);
@@ -498,7 +503,8 @@ fn long_dependency_chains_match_serial_execution() {
     }
 }
 
-/// EIP-7610: an address with storage and nothing else. Called, asked for its code hash, and created at.
+/// EIP-7610: an address with storage and nothing else. Called, asked for its code hash, and created
+/// at.
 #[test]
 fn contract_creation_fails_at_an_address_with_storage() {
     // Creates an empty contract with salt 0 and notes its address in slot 0.
@@ -542,8 +548,8 @@ fn contract_creation_fails_at_an_address_with_storage() {
     }
 }
 
-/// The return data of a transaction's outermost call is not used, but costs its gas. Inner calls receive theirs, and a creation
-/// stores it as code.
+/// The return data of a transaction's outermost call is not used, but costs its gas. Inner calls
+/// receive theirs, and a creation stores it as code.
 #[test]
 fn return_data_reaches_its_callers() {
     let [brief, long, endless, asker] = [50, 51, 52, 53].map(user);
@@ -568,7 +574,8 @@ fn return_data_reaches_its_callers() {
     check(&mut SmallRng::seed_from_u64(1), &chain.input(&block), &parent);
 }
 
-/// EIP-6110. Workers hash receipts whenever their transactions used 4 million gas: there are deposits before and after that.
+/// EIP-6110. Workers hash receipts whenever their transactions used 4 million gas: there are
+/// deposits before and after that.
 #[test]
 fn deposit_requests_are_in_block_order() {
     let event = keccak256("DepositEvent(bytes,bytes,bytes,bytes,bytes)");

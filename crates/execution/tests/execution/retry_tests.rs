@@ -81,13 +81,15 @@ fn two_workers_concurrently_reexecute_transactions_with_stale_reads() {
     assert_eq!(counts, (3, 27, 27));
 }
 
-/// The parent state returns empty code for a hash that it does not know, and validation compares only the hash.
+/// The parent state returns empty code for a hash that it does not know, and validation compares
+/// only the hash.
 #[test]
 fn reexecuted_calls_see_code_deployed_earlier_in_the_block() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
     let parent = chain.state.clone();
-    // Two counters with different code hashes. The first is committed when the first stale call is found, the second is not.
+    // Two counters with different code hashes. The first is committed when the first stale call is
+    // found, the second is not.
     let codes =
         [bytes!("675f546002015f55005f5260086018f3"), bytes!("675f546003015f55005f5260086018f3")];
     let [first, second] = [1, 2].map(|n: usize| {
@@ -116,7 +118,8 @@ fn early_scheduling_of_long_transactions_matches_serial_execution() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
     let mut candidates = Generator::new(&mut rng, &chain).transactions(Family::Pool, 80);
-    // The first depends on no other transaction. The second calls the pool, so its early outcome is stale.
+    // The first depends on no other transaction. The second calls the pool, so its early outcome is
+    // stale.
     for (n, code, index) in [(200, COUNTER, 40), (202, POOL + 1, 70)] {
         chain.fund(user(n), ETHER);
         chain.deploy(user(n + 1), CONTRACTS[code].1.clone());

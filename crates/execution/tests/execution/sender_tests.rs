@@ -41,7 +41,8 @@ fn pay(to: Address) -> TxEip1559 {
     call(0, to, 7)
 }
 
-/// Runs each candidate on a member of its own, and returns the indices of the outcomes that are kept.
+/// Runs each candidate on a member of its own, and returns the indices of the outcomes that are
+/// kept.
 fn kept(chain: &Chain, candidates: &[Transaction]) -> Vec<usize> {
     kept_with(chain, candidates, candidates.len())
 }

@@ -38,7 +38,8 @@ impl Client {
         answer["error"]["code"].as_i64().unwrap_or_else(|| panic!("{method}: {answer}"))
     }
 
-    /// Sends a payload and returns its `status` and `latestValidHash`. Only an invalid payload may have an error text.
+    /// Sends a payload and returns its `status` and `latestValidHash`. Only an invalid payload may
+    /// have an error text.
     pub(crate) async fn new_payload(&self, payload: &Payload) -> (String, Option<B256>) {
         let status = self.result(payload.method(), payload.params()).await;
         assert_eq!(
@@ -49,7 +50,8 @@ impl Client {
         parts(&status)
     }
 
-    /// Sets the head by a forkchoice update without safe or finalized blocks. Returns its `status` and `latestValidHash`.
+    /// Sets the head by a forkchoice update without safe or finalized blocks. Returns its `status`
+    /// and `latestValidHash`.
     pub(crate) async fn set_head(&self, head: B256) -> (String, Option<B256>) {
         let updated = self.forkchoice(head, B256::ZERO, B256::ZERO).await;
         parts(&updated["payloadStatus"])
@@ -125,7 +127,8 @@ pub(crate) struct Payload {
 }
 
 impl Payload {
-    /// Converts a block into a payload of the given version. Blocks do not carry execution requests, so the payload has none.
+    /// Converts a block into a payload of the given version. Blocks do not carry execution
+    /// requests, so the payload has none.
     pub(crate) fn of_block(version: u8, block: &Block<TxEnvelope>) -> Self {
         use alloy_consensus::Transaction;
         let blobs = block.body.transactions.iter().filter_map(|tx| tx.blob_versioned_hashes());

@@ -1,5 +1,5 @@
-//! The merge transition: a consensus client may take over a proof-of-work chain only at the block that reached the terminal total
-//! difficulty.
+//! The merge transition: a consensus client may take over a proof-of-work chain only at the block
+//! that reached the terminal total difficulty.
 
 use crate::{
     client::{Client, Payload, invalid, valid},
@@ -90,11 +90,13 @@ async fn engine_api_takes_over_at_the_terminal_total_difficulty_block() {
     let child = payload_of(&genesis, &child_of(head, &stake[0]));
     assert_eq!(client.new_payload(&child).await, invalid(B256::ZERO));
     assert_eq!(client.set_head(terminal).await, valid(terminal));
-    // An invalid child of the terminal block has no valid proof-of-stake ancestor, so `latestValidHash` is zero.
+    // An invalid child of the terminal block has no valid proof-of-stake ancestor, so
+    // `latestValidHash` is zero.
     let mut wrong = stake[0].clone();
     wrong.header.state_root = B256::repeat_byte(1);
     assert_eq!(client.new_payload(&payload_of(&genesis, &wrong)).await, invalid(B256::ZERO));
-    // From there on every block is a payload, as long as its requests, which are not in it, are none.
+    // From there on every block is a payload, as long as its requests, which are not in it, are
+    // none.
     let mut last = (0, terminal);
     for block in stake {
         if block.header.requests_hash.is_some_and(|hash| hash != EMPTY_REQUESTS_HASH) {

@@ -1,4 +1,5 @@
-//! Branches: the head goes from one to the other, and the chain reads as if it had always been there.
+//! Branches: the head goes from one to the other, and the chain reads as if it had always been
+//! there.
 
 use crate::{
     client::{Client, Payload, forkchoice_state, syncing, valid},

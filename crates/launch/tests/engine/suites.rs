@@ -1,5 +1,5 @@
-//! The public suites through the Engine API: a sample of each, the same each time. Loudly skipped where the
-//! packs are not on this machine.
+//! The public suites through the Engine API: a sample of each, the same each time. Loudly skipped
+//! where the packs are not on this machine.
 
 use crate::{
     client::{Client, Payload, valid},
@@ -21,8 +21,8 @@ use std::{
 };
 use tempfile::TempDir;
 
-/// The number of nodes that a test runs at once, so that their elections and disk writes overlap. Three such tests
-/// together stay below the usual limit of 1,024 open files.
+/// The number of nodes that a test runs at once, so that their elections and disk writes overlap.
+/// Three such tests together stay below the usual limit of 1,024 open files.
 const AT_A_TIME: usize = 6;
 
 /// Unpacks the files of a pack whose name fits, in order of their names.
@@ -161,7 +161,8 @@ async fn amsterdam_payload_statuses_match_the_fixtures() {
     played.collect::<()>().await;
 }
 
-/// Sends a test's payloads, makes each valid one the head, and checks the results. Returns the number of payloads.
+/// Sends a test's payloads, makes each valid one the head, and checks the results. Returns the
+/// number of payloads.
 async fn drive(client: &Client, name: &str, test: &Value) -> usize {
     let payloads = test["engineNewPayloads"].as_array().unwrap();
     for call in payloads {
@@ -200,7 +201,8 @@ async fn check_state(client: &Client, name: &str, test: &Value) {
     }
 }
 
-/// Sends one block of a test as a payload. Returns whether it was accepted, or `None` if it cannot be sent as a payload.
+/// Sends one block of a test as a payload. Returns whether it was accepted, or `None` if it cannot
+/// be sent as a payload.
 async fn play(
     client: &Client,
     name: &str,

@@ -170,7 +170,8 @@ impl World {
         prepare: impl Fn(&Path),
     ) -> Self {
         let datadirs: Vec<TempDir> = (0..count).map(|_| TempDir::new().unwrap()).collect();
-        // The suites start hundreds of single nodes, which have no peers and so need no reserved ports.
+        // The suites start hundreds of single nodes, which have no peers and so need no reserved
+        // ports.
         let address = || format!("127.0.0.1:{}", if count == 1 { 0 } else { free_ports(1) });
         let members =
             (1..=count).map(|id| (id, Member { raft_addr: address(), rpc_addr: address() }));

@@ -193,7 +193,8 @@ fn member_that_has_applied_a_wrong_root_differs_although_the_points_are_equal_ag
         ("the peer has applied it", Some(5), None, Same),
         ("this member has applied it", None, Some(5), Differs),
     ] {
-        let (replica, mut comparison) = (running(b'a', 9), Comparison::default());
+        let replica = running(b'a', 9);
+        let mut comparison = Comparison::default();
         let stored = replica.point(9);
         let query = comparison.query(stored);
         let report = ChainReport { leaderships: digest(other), ..replica.report(&stored, true) };

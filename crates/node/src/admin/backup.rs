@@ -1,7 +1,10 @@
-//! Backups through the operator's socket: the command fetches parts from the running node and writes them itself.
+//! Backups through the operator's socket: the command fetches parts from the running node and
+//! writes them itself.
 //!
-//! The node responds to the opening request with one byte that gives the kind of its chain. Then the command sends each request as a line of JSON. The node responds with a kind (1 byte), a length
-//! (8 bytes), and the part or the text of an error. It holds its history until the connection ends.
+//! The node responds to the opening request with one byte that gives the kind of its chain. Then
+//! the command sends each request as a line of JSON. The node responds with a kind (1 byte), a
+//! length (8 bytes), and the part or the text of an error. It holds its history until the
+//! connection ends.
 
 use super::operator::{self, AskError};
 use crate::{
@@ -30,9 +33,11 @@ use tokio::{
 
 const PART: u8 = 0;
 const ERROR: u8 = 1;
-/// The opening response for a chain that a consensus client drives. Other chains, and release 0.2.0, respond with 0.
+/// The opening response for a chain that a consensus client drives. Other chains, and release
+/// 0.2.0, respond with 0.
 const HAS_CONSENSUS_CLIENT: u8 = 1;
-/// The faults under which a member's data may differ from the cluster's. A member without a leader can still be backed up.
+/// The faults under which a member's data may differ from the cluster's. A member without a leader
+/// can still be backed up.
 const DISQUALIFYING_FAULTS: [Fault; 6] = [
     Fault::Damage,
     Fault::Program,

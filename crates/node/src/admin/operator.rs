@@ -1,5 +1,5 @@
-//! The operator's socket of a running node, in its data directory. Only the directory's owner may use it. A
-//! connection carries one request and its answer, each a line of JSON.
+//! The operator's socket of a running node, in its data directory. Only the directory's owner may
+//! use it. A connection carries one request and its answer, each a line of JSON.
 
 pub use crate::follow::TakeOverReport;
 
@@ -48,7 +48,8 @@ pub(super) enum Request {
     Backup,
     /// Tell or change the settings. Answered with a [`settings::Reply`].
     Settings(settings::Command),
-    /// End following, optionally at a given block. Answered with a [`TakeOverReport`] or the reason for a refusal.
+    /// End following, optionally at a given block. Answered with a [`TakeOverReport`] or the reason
+    /// for a refusal.
     TakeOver(Option<B256>),
     /// Report this member's own view of the cluster. Answered with a [`ClusterStatus`].
     Status,
@@ -98,7 +99,8 @@ pub(crate) struct AdminContext {
     pub(crate) follow: Arc<FollowService>,
 }
 
-/// Sends a membership command to the node running on `datadir`. Returns the leader's view of the cluster afterwards.
+/// Sends a membership command to the node running on `datadir`. Returns the leader's view of the
+/// cluster afterwards.
 pub async fn change_members(datadir: &Path, command: Command) -> Result<ClusterStatus, AskError> {
     match ask(datadir, &Request::Members(command)).await? {
         Reply::Done(cluster) => Ok(*cluster),
@@ -107,7 +109,8 @@ pub async fn change_members(datadir: &Path, command: Command) -> Result<ClusterS
     }
 }
 
-/// Reads or changes the cluster's settings through the node running on `datadir`. Returns the resulting settings.
+/// Reads or changes the cluster's settings through the node running on `datadir`. Returns the
+/// resulting settings.
 pub async fn settings(
     datadir: &Path,
     command: settings::Command,
@@ -122,7 +125,8 @@ pub async fn settings(
     }
 }
 
-/// Ends following in the cluster of the node running on `datadir`. `at` is the hash that the operator expects as the head.
+/// Ends following in the cluster of the node running on `datadir`. `at` is the hash that the
+/// operator expects as the head.
 pub async fn take_over(datadir: &Path, at: Option<B256>) -> Result<TakeOverReport, AskError> {
     let reply: Result<TakeOverReport, String> = ask(datadir, &Request::TakeOver(at)).await?;
     reply.map_err(AskError::Refused)
@@ -152,7 +156,8 @@ async fn ask<T: DeserializeOwned>(datadir: &Path, request: &Request) -> Result<T
     Ok(serde_json::from_str(&answer).map_err(io::Error::from)?)
 }
 
-/// A path to a directory's socket that fits into a socket address. A longer one leads through a temporary link.
+/// A path to a directory's socket that fits into a socket address. A longer one leads through a
+/// temporary link.
 #[derive(Debug)]
 pub struct SocketPath {
     /// The path to bind or connect to. It is valid until this value is dropped.

@@ -1,7 +1,7 @@
 //! Reports on this member and its cluster for the live page, `blockraft top` and two RPC methods.
 //!
-//! The member that is asked asks the others. A report costs something only when it is made, and callers within a fifth of a
-//! second share one.
+//! The member that is asked asks the others. A report costs something only when it is made, and
+//! callers within a fifth of a second share one.
 
 use crate::{
     blocks::{executor::ExecutorHandle, producer::ProducerHandle},

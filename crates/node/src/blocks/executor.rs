@@ -53,7 +53,8 @@ impl ExecutorHandle {
         self.calls.max_capacity() - self.calls.capacity()
     }
 
-    /// Queues a unit and returns its response. A full queue rejects it at once, so that the sender can ask another member.
+    /// Queues a unit and returns its response. A full queue rejects it at once, so that the sender
+    /// can ask another member.
     pub(crate) async fn work(&self, unit: Unit) -> Response {
         let echo = unit.id;
         let refuse = |refusal| {
@@ -82,8 +83,8 @@ impl Executor {
         Self { builder, node_id, raft, progress, spawner, guard: Arc::default() }
     }
 
-    /// Runs until the node stops. It does as many units at a time as the node has threads for blocks, which are idle on a
-    /// follower.
+    /// Runs until the node stops. It does as many units at a time as the node has threads for
+    /// blocks, which are idle on a follower.
     pub(crate) async fn run(self, mut queue: ExecutorQueue) {
         let workers = Arc::new(Semaphore::new(self.builder.threads()));
         let stop = self.spawner.stop.clone();

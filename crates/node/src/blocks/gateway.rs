@@ -1,14 +1,18 @@
-//! The task that takes raw transactions from clients. It has them decoded and their senders recovered in batches, submits them
-//! to the leader, and responds once this member has applied them.
+//! The task that takes raw transactions from clients. It has them decoded and their senders
+//! recovered in batches, submits them to the leader, and responds once this member has applied
+//! them.
 //!
-//! Batches reach the leader in the order in which their transactions arrived; verdicts are awaited side by side. Only requests
-//! with blobs may be overtaken, because their proofs take up to seconds, and requests with a deadline, which first read the leader's
-//! clock. A batch whose leader was lost is sent again: admitting is idempotent, because the pool knows each transaction by its hash.
+//! Batches reach the leader in the order in which their transactions arrived; verdicts are awaited
+//! side by side. Only requests with blobs may be overtaken, because their proofs take up to
+//! seconds, and requests with a deadline, which first read the leader's clock. A batch whose leader
+//! was lost is sent again: admitting is idempotent, because the pool knows each transaction by its
+//! hash.
 //!
 //! All of this runs in one task, so that a lone transaction changes threads only where it has to.
 //!
-//! A transaction that is invalid under the rules of this node's head is rejected only after the node has caught up with its leader:
-//! a fork or setting that it has not applied yet may allow the transaction.
+//! A transaction that is invalid under the rules of this node's head is rejected only after the
+//! node has caught up with its leader: a fork or setting that it has not applied yet may allow the
+//! transaction.
 
 use crate::{
     blocks::producer::ProducerHandle,
@@ -42,7 +46,8 @@ use tokio::{
 const DECODING_COUNT_MAX: usize = 8;
 /// Pause before a batch is offered again after a leader was lost.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
-/// How long a follower waits to see an accepted transaction before it asks the leader how far to apply.
+/// How long a follower waits to see an accepted transaction before it asks the leader how far to
+/// apply.
 const APPLY_WAIT: Duration = Duration::from_millis(250);
 
 /// The gateway's state.
@@ -73,8 +78,8 @@ struct Reply {
 }
 
 impl Reply {
-    /// Callbacks for the verdicts, one for each transaction of a submission. If one is dropped without a verdict, the
-    /// client's channel closes.
+    /// Callbacks for the verdicts, one for each transaction of a submission. If one is dropped
+    /// without a verdict, the client's channel closes.
     fn all(
         count: usize,
         deadline: Option<Deadline>,
@@ -150,7 +155,8 @@ impl Gateway {
                     // Yield so that requests from other connections can join the batch.
                     tokio::task::yield_now().await;
                 }
-                // Submissions that arrive while all cores are busy recovering senders are merged: one batch is faster than many.
+                // Submissions that arrive while all cores are busy recovering senders are merged:
+                // one batch is faster than many.
                 permit = self.recovery.permit(), if waiting.is_some() && decoding.len() < DECODING_COUNT_MAX => {
                     let Some(first) = waiting.take() else { continue };
                     let mut batch = merge_waiting(first, &mut submissions);
@@ -232,7 +238,8 @@ impl Gateway {
         self.finish_all(self.offer(decoded).await).await;
     }
 
-    /// Returns whether the cluster does not have this member, so that waiting for a leader is useless.
+    /// Returns whether the cluster does not have this member, so that waiting for a leader is
+    /// useless.
     fn is_removed(&self) -> bool {
         self.faults.has(Fault::NotMember)
     }
@@ -246,7 +253,8 @@ impl Gateway {
         }
     }
 
-    /// Submits a batch to the leader, preserving order. Returns its parts, each with its pending verdicts.
+    /// Submits a batch to the leader, preserving order. Returns its parts, each with its pending
+    /// verdicts.
     async fn offer(&self, mut decoded: DecodedBatch) -> Vec<(DecodedBatch, PendingVerdicts)> {
         self.answer_known(&mut decoded);
         let mut offered = Vec::new();
@@ -261,7 +269,8 @@ impl Gateway {
         join_all(offered.into_iter().map(|(part, first_try)| self.finish(part, first_try))).await;
     }
 
-    /// Responds to transactions that are already in the pool or the chain: resending one to any member returns the same hash.
+    /// Responds to transactions that are already in the pool or the chain: resending one to any
+    /// member returns the same hash.
     fn answer_known(&self, decoded: &mut DecodedBatch) {
         let known = self.chain.are_known(&decoded.transactions);
         if !known.contains(&true) {
@@ -278,7 +287,8 @@ impl Gateway {
         }
     }
 
-    /// Sends the batch to the leader that this node knows of, in the order of these calls. The verdicts arrive later.
+    /// Sends the batch to the leader that this node knows of, in the order of these calls. The
+    /// verdicts arrive later.
     async fn start(&self, part: &DecodedBatch) -> PendingVerdicts {
         let transactions = &part.transactions;
         let deadline = part.deadline().cloned();
@@ -327,8 +337,8 @@ impl Gateway {
         }
     }
 
-    /// Responds to the clients of a batch. A hash is returned only once this member has the transaction, because the client's next
-    /// request asks for it, or for the nonce after it.
+    /// Responds to the clients of a batch. A hash is returned only once this member has the
+    /// transaction, because the client's next request asks for it, or for the nonce after it.
     async fn respond(
         &self,
         part: DecodedBatch,
@@ -360,13 +370,15 @@ impl Gateway {
         }
     }
 
-    /// Waits until this member has applied the entries that admitted these transactions. Returns `false` at the deadline.
+    /// Waits until this member has applied the entries that admitted these transactions. Returns
+    /// `false` at the deadline.
     async fn wait_until_applied(&self, mut accepted: &[Transaction], deadline: Instant) -> bool {
         let mut progress = self.peers.progress.clone();
         let ask_at = deadline.min(Instant::now() + APPLY_WAIT);
         loop {
             progress.mark_unchanged();
-            // The last transaction is usually in the latest entry, so the others are looked up only once it is known.
+            // The last transaction is usually in the latest entry, so the others are looked up only
+            // once it is known.
             if let Some((last, before)) = accepted.split_last()
                 && self.chain.are_known(std::slice::from_ref(last)) == [true]
             {
@@ -374,8 +386,9 @@ impl Gateway {
                 accepted = &before[..missing.map_or(0, |at| at + 1)];
             }
             let Some(missing) = accepted.last() else { return true };
-            // One that has left the pool may have done so before it was sent this time, and one that came and went within a
-            // snapshot leaves no trace. The leader's index settles both.
+            // One that has left the pool may have done so before it was sent this time, and one
+            // that came and went within a snapshot leaves no trace. The leader's index settles
+            // both.
             let has_left = self.chain.pool.read().departure(missing.tx_hash()).is_some();
             if has_left || !matches!(timeout_at(ask_at, progress.changed()).await, Ok(Ok(()))) {
                 return tokio::select! {
@@ -411,8 +424,8 @@ fn merge_waiting(first: Submission, more: &mut mpsc::Receiver<Submission>) -> Ve
     batch
 }
 
-/// Responds to permanently invalid transactions. Returns the valid ones and, with their errors, those that may become valid after a
-/// later block.
+/// Responds to permanently invalid transactions. Returns the valid ones and, with their errors,
+/// those that may become valid after a later block.
 fn answer_refusals(
     batch: Vec<Submission>,
     results: Results,

@@ -1,5 +1,5 @@
-//! The task that runs the `replica` crate's [`Producer`]: it reports Raft's state, submissions and timers to it, and carries out
-//! its actions.
+//! The task that runs the `replica` crate's [`Producer`]: it reports Raft's state, submissions and
+//! timers to it, and carries out its actions.
 
 use crate::{
     chain::{BlockBuilder, Chain},
@@ -35,7 +35,8 @@ use tokio::{
 const BARRIER_RETRY: Duration = Duration::from_millis(50);
 /// Interval of [`Input::Tick`].
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
-/// The most transactions whose accounts are read on this task's thread, without handing its other tasks to another one.
+/// The most transactions whose accounts are read on this task's thread, without handing its other
+/// tasks to another one.
 const INLINE_TX_COUNT_MAX: usize = 32;
 
 type Input = blockraft_replica::Input<Client>;
@@ -93,7 +94,8 @@ impl ProducerHandle {
         self.submit_before(transactions, None).await
     }
 
-    /// Offers a batch like [`Self::submit`]. If its deadline passes before it is proposed, it is refused as on a follower.
+    /// Offers a batch like [`Self::submit`]. If its deadline passes before it is proposed, it is
+    /// refused as on a follower.
     pub(crate) async fn submit_before(
         &self,
         transactions: Vec<Transaction>,
@@ -145,7 +147,8 @@ pub(crate) struct ProducerTask {
     built: Option<(B256, BuildStages)>,
     wake_at: Option<Tick>,
     handover: Option<JoinHandle<()>>,
-    /// The outcomes of proposed entries. This task awaits them itself, which spares each a task and a message.
+    /// The outcomes of proposed entries. This task awaits them itself, which spares each a task and
+    /// a message.
     outcomes: FuturesUnordered<BoxFuture<'static, Input>>,
 }
 
@@ -377,7 +380,8 @@ impl ProducerTask {
         self.spawner.tasks.spawn_blocking(move || {
             let _guard = guard;
             let built = builder.build(&order).inspect_err(|error| {
-                // After an instant build has failed, the batch is admitted. An ordinary build then reports any lasting error.
+                // After an instant build has failed, the batch is admitted. An ordinary build then
+                // reports any lasting error.
                 if order.batch.is_none() && !order.is_superseded(&Tip::of(&*builder.chain)) {
                     tracing::error!(
                         %error, parent = %order.parent,
@@ -406,7 +410,8 @@ impl ProducerTask {
     }
 }
 
-/// Waits until this node has applied all committed entries and checked its fitness, or until its term has ended.
+/// Waits until this node has applied all committed entries and checked its fitness, or until its
+/// term has ended.
 async fn pass_barrier(raft: &RaftNode, fitness: &Fitness, term: u64) -> Input {
     loop {
         match raft.barrier().await {
@@ -428,7 +433,8 @@ async fn pass_barrier(raft: &RaftNode, fitness: &Fitness, term: u64) -> Input {
     }
 }
 
-/// Runs `work`; if it may take milliseconds, after the thread's other tasks have moved to another thread.
+/// Runs `work`; if it may take milliseconds, after the thread's other tasks have moved to another
+/// thread.
 fn blocking_if<T>(is_long: bool, work: impl FnOnce() -> T) -> T {
     if is_long { tokio::task::block_in_place(work) } else { work() }
 }

@@ -4,8 +4,8 @@ use crate::chain::Chain;
 use blockraft_txpool::load_trusted_setup;
 use std::{sync::Arc, thread, time::Duration};
 
-/// Time without new transactions after which the setup is loaded. Loading takes a core for about two seconds, which neither a
-/// start nor a short-lived process should pay for.
+/// Time without new transactions after which the setup is loaded. Loading takes a core for about
+/// two seconds, which neither a start nor a short-lived process should pay for.
 const QUIET: Duration = Duration::from_secs(3);
 /// Number of such periods after which a busy node loads the setup anyway.
 const PERIOD_COUNT_MAX: usize = 20;

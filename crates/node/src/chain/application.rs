@@ -53,7 +53,8 @@ impl ChainApplication {
         })
     }
 
-    /// Installs state whose position lies within the gap, then applies the skipped entries after it. Blocking.
+    /// Installs state whose position lies within the gap, then applies the skipped entries after
+    /// it. Blocking.
     pub(crate) fn close_gap(
         &self,
         state: Replacement,
@@ -102,7 +103,8 @@ impl ChainApplication {
         Ok(index)
     }
 
-    /// Applies an entry. From the first one that needs a pruned block on, entries are skipped until the state is pulled.
+    /// Applies an entry. From the first one that needs a pruned block on, entries are skipped until
+    /// the state is pulled.
     fn apply_or_skip(&self, entry: AppliedEntry) -> Result<Output, NodeError> {
         let store = &self.chain.store;
         let position = entry.position;
@@ -124,7 +126,8 @@ impl ChainApplication {
                     self.gap.skip(index);
                     return Ok(Output::default());
                 }
-                // The only member has no donor. A later member could apply the entry, so it must never replay this log.
+                // The only member has no donor. A later member could apply the entry, so it must
+                // never replay this log.
                 store.set_unlogged()?;
                 tracing::error!(
                     index, %error,
@@ -141,8 +144,9 @@ impl ChainApplication {
         Ok(response)
     }
 
-    /// Returns whether `entry` begins a log that may not fit this member's genesis. That genesis stems from the reset of a fork,
-    /// which a retired chain may have made alone. Only a founder knows that the log began on it.
+    /// Returns whether `entry` begins a log that may not fit this member's genesis. That genesis
+    /// stems from the reset of a fork, which a retired chain may have made alone. Only a founder
+    /// knows that the log began on it.
     fn is_of_another_genesis(&self, entry: &AppliedEntry) -> Result<bool, NodeError> {
         let store = &self.chain.store;
         let Payload::Membership(membership) = &entry.payload else { return Ok(false) };
@@ -153,8 +157,9 @@ impl ChainApplication {
         Ok(!members_at(&founding)?.contains_key(&store.identity().node_id))
     }
 
-    /// Returns the length of an entry that is cheap to apply if it is short: an admission, an instant block that this node has
-    /// built, or a test method that unwinds no block. On a fork a test method may wait for the upstream, so it does not qualify.
+    /// Returns the length of an entry that is cheap to apply if it is short: an admission, an
+    /// instant block that this node has built, or a test method that unwinds no block. On a fork a
+    /// test method may wait for the upstream, so it does not qualify.
     fn quick_len(&self, entry: &AppliedEntry) -> Option<usize> {
         let Payload::Entry(bytes) = &entry.payload else { return None };
         let is_quick_command = || {

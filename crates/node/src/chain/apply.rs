@@ -1,7 +1,8 @@
-//! Carries out the steps of a log entry on the trie, the pool and the store, and notifies subscribers.
+//! Carries out the steps of a log entry on the trie, the pool and the store, and notifies
+//! subscribers.
 //!
-//! Locks are acquired in one order: the trie, then the pool. Both are held until the store has the step, so that the three are always
-//! at the same head.
+//! Locks are acquired in one order: the trie, then the pool. Both are held until the store has the
+//! step, so that the three are always at the same head.
 
 use super::{Chain, divergence::FailedEntry, trie::TrieUpdate};
 use crate::{clock::Stopwatch, error::NodeError, observe::serial::TimedGuard};
@@ -24,7 +25,8 @@ impl Chain {
         self.record_point();
     }
 
-    /// Applies an application entry. An error is fatal: a node that cannot apply a committed entry must stop.
+    /// Applies an application entry. An error is fatal: a node that cannot apply a committed entry
+    /// must stop.
     pub(crate) fn apply(
         &self,
         position: LogPosition,
@@ -55,7 +57,8 @@ impl Chain {
         let mut transition = match own_entry.map_or_else(|| LogEntry::decode(bytes), Ok) {
             Ok(entry) => {
                 self.read_ahead.entry(&entry);
-                // The timeline of a block includes the admission of its transactions, so that is recorded first.
+                // The timeline of a block includes the admission of its transactions, so that is
+                // recorded first.
                 if let LogEntry::InstantBlock(entry) = &entry {
                     let transactions = entry.batch.transactions.iter();
                     self.timelines.record_admission(transactions, position.index, is_own);
@@ -140,8 +143,8 @@ impl Chain {
         self.read_ahead.diff(diff);
         let committed = self.timelines.committed(index, diff);
         let trie = match self.trie.apply(TrieUpdate { hash, header, diff }) {
-            // The trie has verified the parent's root. The block's builder has applied it without this check, and is healed once the
-            // members have compared their chains.
+            // The trie has verified the parent's root. The block's builder has applied it without
+            // this check, and is healed once the members have compared their chains.
             Err(error @ NodeError::WrongRoot { number, got, .. }) if number == header.number => {
                 return append
                     .rejection(self, got)?
@@ -161,7 +164,8 @@ impl Chain {
         Ok((event, result))
     }
 
-    /// Unwinds the chain. If this member has pruned the target's state, it fails before it changes anything.
+    /// Unwinds the chain. If this member has pruned the target's state, it fails before it changes
+    /// anything.
     fn unwind(&self, unwind: Unwind) -> Result<Stored, NodeError> {
         let from = self.store.head_number();
         let to = unwind.target.number;
@@ -194,7 +198,8 @@ impl Chain {
         Ok((event, result))
     }
 
-    /// Notifies subscribers of an event of the entry at `index`. A message without subscribers is dropped.
+    /// Notifies subscribers of an event of the entry at `index`. A message without subscribers is
+    /// dropped.
     fn publish(&self, event: ChainEvent, index: u64, is_own: bool) {
         match event {
             ChainEvent::Admitted { entered, executable } => {
@@ -218,7 +223,8 @@ impl Chain {
                 self.publish_block(block, index);
             }
             ChainEvent::BlocksRemoved(mut blocks) => {
-                // One message carries all blocks with logs, so that a deep unwind cannot overrun the channel.
+                // One message carries all blocks with logs, so that a deep unwind cannot overrun
+                // the channel.
                 blocks.retain(|block| !block.header.logs_bloom.is_zero());
                 if !blocks.is_empty() {
                     let _ = self.heads.send(HeadChange::Removed(blocks.into()));

@@ -1,4 +1,5 @@
-//! Builds and executes blocks: those that a leader makes from the pool, and payloads of a consensus client.
+//! Builds and executes blocks: those that a leader makes from the pool, and payloads of a consensus
+//! client.
 
 use super::{
     Chain,
@@ -51,13 +52,15 @@ pub(crate) struct BlockBuilder {
     /// The chain's rules, and the rules of payloads that follow from them.
     payload_spec: Mutex<Option<(Arc<ChainSpec>, Arc<ChainSpec>)>>,
     pub(super) capacity: Mutex<BlockCapacity>,
-    /// The threads that make blocks. Senders are recovered on others, so that neither waits for the other's queue.
+    /// The threads that make blocks. Senders are recovered on others, so that neither waits for the
+    /// other's queue.
     pub(super) workers: Arc<ThreadPool>,
     /// Codes that blocks ran.
     pub(crate) codes: CodeCache,
     /// A block that exceeds these limits is built again with fewer transactions.
     pub(super) limits: BlockLimits,
-    /// Ends transactions that run for too long while a block is built; the node ticks it every second.
+    /// Ends transactions that run for too long while a block is built; the node ticks it every
+    /// second.
     pub(crate) watchdog: Watchdog,
     /// The block of another chain that is being replayed.
     pub(super) staged: Mutex<Option<Arc<StagedBlock>>>,
@@ -81,16 +84,18 @@ pub(crate) enum ParentAccess {
     OnlyHere,
 }
 
-/// Returns what other members must know to run parts of a block's first candidates, given their number.
+/// Returns what other members must know to run parts of a block's first candidates, given their
+/// number.
 type SourceOf<'a> = &'a dyn Fn(usize) -> BlockSource;
 
-/// Returns `source` if other members have the block's state, and otherwise the reason to run the block here.
+/// Returns `source` if other members have the block's state, and otherwise the reason to run the
+/// block here.
 fn shared_if(has_state: bool, source: SourceOf<'_>) -> Result<SourceOf<'_>, LocalReason> {
     has_state.then_some(source).ok_or(LocalReason::LocalState)
 }
 
-/// Fails unless a header decodes to itself. The leader applies its own entries without decoding them, so it would otherwise
-/// acknowledge a block that no member can read.
+/// Fails unless a header decodes to itself. The leader applies its own entries without decoding
+/// them, so it would otherwise acknowledge a block that no member can read.
 fn check_decodable(header: &Header) -> Result<(), NodeError> {
     match alloy_rlp::decode_exact::<Header>(alloy_rlp::encode(header)) {
         Ok(decoded) if decoded == *header => Ok(()),
@@ -147,8 +152,8 @@ impl BlockBuilder {
         }
     }
 
-    /// Returns the rules of a block from outside the cluster. A followed chain has the rules of its settings, and may have blocks
-    /// from before the merge.
+    /// Returns the rules of a block from outside the cluster. A followed chain has the rules of its
+    /// settings, and may have blocks from before the merge.
     pub(crate) fn spec_of_payload(&self, header: &Header) -> Arc<ChainSpec> {
         let settings = self.chain.store.settings();
         let spec = settings.spec();
@@ -291,8 +296,8 @@ impl BlockBuilder {
         )
     }
 
-    /// Executes a block from outside the cluster on its parent's state, and checks its header. `early_outcomes` are those of the
-    /// first transactions, if they have run already.
+    /// Executes a block from outside the cluster on its parent's state, and checks its header.
+    /// `early_outcomes` are those of the first transactions, if they have run already.
     pub(crate) fn execute_payload(
         &self,
         input: BlockInput<'_>,
@@ -311,7 +316,8 @@ impl BlockBuilder {
         let kept = result.kept_indices;
         let included = (0..transactions.len()).collect();
         let dispatch = Dispatch { kept, included, ..dispatch };
-        // The cost model needs the time of the whole block, so that of the early transactions is extrapolated.
+        // The cost model needs the time of the whole block, so that of the early transactions is
+        // extrapolated.
         let each_ns = time.wall_ns / (transactions.len() - early_count).max(1) as u64;
         time.wall_ns = each_ns * transactions.len() as u64;
         self.learn(
@@ -347,7 +353,8 @@ impl BlockBuilder {
         let input = &BuildInput { candidates, ..*input };
         let watchdog = Some(self.watchdog.clone());
         let planned = self.planned_options(&block, &dispatch);
-        // The time begins here, so that outcomes which other members have computed are not thrown away.
+        // The time begins here, so that outcomes which other members have computed are not thrown
+        // away.
         let running = Stopwatch::start();
         let deadline = time_max.map(|time| Deadline::new(move || running.elapsed() >= time));
         let options = ExecutionOptions { remote_outcomes, watchdog, deadline, ..planned };
@@ -373,7 +380,8 @@ impl BlockBuilder {
         Ok(block)
     }
 
-    /// Runs and times a block on the workers. A single transaction runs on this thread, because waking another takes longer than most.
+    /// Runs and times a block on the workers. A single transaction runs on this thread, because
+    /// waking another takes longer than most.
     pub(super) fn on_workers<T: Send>(
         &self,
         transactions: &[Transaction],
@@ -384,7 +392,8 @@ impl BlockBuilder {
         Ok((result?, time))
     }
 
-    /// Runs transactions on this node and other members before the block is built, if that pays. Returns their outcomes by index.
+    /// Runs transactions on this node and other members before the block is built, if that pays.
+    /// Returns their outcomes by index.
     fn run_remotely(
         &self,
         input: &BlockInput<'_>,
@@ -435,7 +444,8 @@ impl BlockBuilder {
         }
     }
 
-    /// Returns the options for running or committing a block on this node's threads, with the planner's instructions.
+    /// Returns the options for running or committing a block on this node's threads, with the
+    /// planner's instructions.
     fn planned_options(&self, input: &BlockInput<'_>, dispatch: &Dispatch) -> ExecutionOptions {
         let plan = match (self.distributor.get(), dispatch.local_reason) {
             (_, None) => LocalPlan { record_writes: true, ..LocalPlan::default() },
@@ -456,7 +466,8 @@ impl BlockBuilder {
     }
 }
 
-/// Counts the transactions that leave the pool unexecuted, and logs those that the executor cannot run.
+/// Counts the transactions that leave the pool unexecuted, and logs those that the executor cannot
+/// run.
 fn report_dropped(Proposal { block, content, .. }: &Proposal) {
     for (tx, dropped) in block.dropped.iter().zip(&content.dropped) {
         let label = match dropped.reason {

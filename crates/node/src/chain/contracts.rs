@@ -1,5 +1,5 @@
-//! Checks for the system contracts that process execution requests (EIP-7002, EIP-7251, EIP-8282) when a fork needing them is
-//! scheduled.
+//! Checks for the system contracts that process execution requests (EIP-7002, EIP-7251, EIP-8282)
+//! when a fork needing them is scheduled.
 
 use crate::error::NodeError;
 use alloy_hardforks::{EthereumHardfork, EthereumHardforks, ForkCondition};
@@ -20,7 +20,8 @@ pub(super) fn warn_of_missing(store: &Store) -> Result<(), NodeError> {
     Ok(())
 }
 
-/// The contracts that blocks call from Amsterdam on and that the head's state lacks; none if the fork is not scheduled.
+/// The contracts that blocks call from Amsterdam on and that the head's state lacks; none if the
+/// fork is not scheduled.
 pub(crate) fn missing_contracts(store: &Store) -> Result<Vec<Address>, NodeError> {
     let settings = store.settings();
     let spec = settings.spec();

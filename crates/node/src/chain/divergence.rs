@@ -1,5 +1,5 @@
-//! Reports that this node's state is not the chain's. The node keeps the evidence and ends, so that it does not serve, lead or
-//! work for others until its state is healed.
+//! Reports that this node's state is not the chain's. The node keeps the evidence and ends, so that
+//! it does not serve, lead or work for others until its state is healed.
 
 use crate::error::NodeError;
 use alloy_primitives::hex;

@@ -1,4 +1,5 @@
-//! Serves this member's state to members that pull it, and holds the history for as long as they ask.
+//! Serves this member's state to members that pull it, and holds the history for as long as they
+//! ask.
 
 use crate::peers::{
     pull::{Pull, chunk},
@@ -31,7 +32,8 @@ const HOLD_DISK_BYTES_MIN: u64 = 4 * LEADER_DISK_BYTES_MIN;
 pub(crate) struct DonorService {
     store: Store,
     session: Mutex<Option<Session>>,
-    /// Set while this member itself waits for a state transfer, because no log continues its current state.
+    /// Set while this member itself waits for a state transfer, because no log continues its
+    /// current state.
     is_suspended: AtomicBool,
 }
 

@@ -1,4 +1,5 @@
-//! The base of a fork: replacing it with the chain, and fetching a block's base values in bulk before the block is built.
+//! The base of a fork: replacing it with the chain, and fetching a block's base values in bulk
+//! before the block is built.
 
 use super::{BlockBuilder, Chain, apply::Stored};
 use crate::error::NodeError;
@@ -21,7 +22,8 @@ impl Chain {
         *self.base.write() = base;
     }
 
-    /// Switches the store to pulled state. If a reset has moved the fork to another block, the base is replaced with it.
+    /// Switches the store to pulled state. If a reset has moved the fork to another block, the base
+    /// is replaced with it.
     pub(super) fn install_with_base(&self, staged: Staged) -> Result<(), NodeError> {
         let origin = Origin::of_genesis(&staged.store().genesis());
         let moved = self.fork().zip(origin).filter(|(old, new)| old.origin().hash != new.hash);
@@ -37,8 +39,9 @@ impl Chain {
         Ok(())
     }
 
-    /// Replaces the chain with a new one, or refuses if its base is missing. A temporary fork's base comes from `next_base`,
-    /// which keeps URLs out of the log. A persistent fork keeps its upstream, so that the entry also applies after a crash.
+    /// Replaces the chain with a new one, or refuses if its base is missing. A temporary fork's
+    /// base comes from `next_base`, which keeps URLs out of the log. A persistent fork keeps its
+    /// upstream, so that the entry also applies after a crash.
     pub(super) fn restart(&self, restart: Restart) -> Result<Stored, NodeError> {
         let refuse = |reason| Ok(self.update(restart.refusal(reason)));
         let (staged, origin) = (self.next_base.lock().take(), Origin::of_genesis(&restart.genesis));
@@ -76,8 +79,9 @@ impl Chain {
 }
 
 impl BlockBuilder {
-    /// Prefetches the base values that a block's candidates read. Senders whose values do not arrive in time are put on hold. Their
-    /// transactions, and those of senders already on hold, are excluded from the plan.
+    /// Prefetches the base values that a block's candidates read. Senders whose values do not
+    /// arrive in time are put on hold. Their transactions, and those of senders already on hold,
+    /// are excluded from the plan.
     pub(super) fn fetch_base_values(
         &self,
         base: &Base,

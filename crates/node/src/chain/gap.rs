@@ -1,8 +1,9 @@
-//! Tracks the committed entries that a member skips because it has pruned the block to which one of them unwinds, or because
-//! its genesis may not be the one on which the log began.
+//! Tracks the committed entries that a member skips because it has pruned the block to which one of
+//! them unwinds, or because its genesis may not be the one on which the log began.
 //!
-//! The member keeps storing the log, so the cluster keeps its majority. Its state stays at the entry before the gap until a
-//! transfer brings a later one. The entries after that state are then applied from the log.
+//! The member keeps storing the log, so the cluster keeps its majority. Its state stays at the
+//! entry before the gap until a transfer brings a later one. The entries after that state are then
+//! applied from the log.
 
 use crate::error::NodeError;
 use blockraft_primitives::StateError;
@@ -21,10 +22,11 @@ pub(crate) struct Skipped {
 #[derive(Debug)]
 pub(crate) struct Gap {
     skipped: watch::Sender<Option<Skipped>>,
-    /// Locked while entries are applied or state is installed. The transfer task does both when it closes the gap.
+    /// Locked while entries are applied or state is installed. The transfer task does both when it
+    /// closes the gap.
     applying: Mutex<()>,
-    /// The last log index at the start, and a hold that lasts until it is applied. The entries up to it were proposed under
-    /// the `--history` of the previous run, which may have been longer.
+    /// The last log index at the start, and a hold that lasts until it is applied. The entries up
+    /// to it were proposed under the `--history` of the previous run, which may have been longer.
     replay_hold: Mutex<Option<(u64, HistoryHold)>>,
 }
 

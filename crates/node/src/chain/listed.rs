@@ -1,5 +1,5 @@
-//! Execution of blocks that come with a block access list. The list yields the state diff in advance, so the state root is computed
-//! concurrently with execution.
+//! Execution of blocks that come with a block access list. The list yields the state diff in
+//! advance, so the state root is computed concurrently with execution.
 
 use super::BlockBuilder;
 use crate::{clock::Stopwatch, error::NodeError};
@@ -9,8 +9,9 @@ use blockraft_primitives::{StateDiff, StateReader};
 use std::{sync::Arc, thread};
 
 impl BlockBuilder {
-    /// Executes a block using its access list, while running `beside` on its state diff. Returns `None` if the list does not match
-    /// or the block is invalid; [`BlockBuilder::execute_payload`] determines which.
+    /// Executes a block using its access list, while running `beside` on its state diff. Returns
+    /// `None` if the list does not match or the block is invalid; [`BlockBuilder::execute_payload`]
+    /// determines which.
     pub(crate) fn execute_listed<T>(
         &self,
         input: BlockInput<'_>,

@@ -8,18 +8,21 @@ use blockraft_storage::Store;
 pub(crate) enum ChainMode {
     /// The leader builds blocks from the pool.
     Cluster,
-    /// The leader builds blocks from the pool, and test methods change accounts, time and block production.
+    /// The leader builds blocks from the pool, and test methods change accounts, time and block
+    /// production.
     Development,
     /// A consensus client supplies blocks through the Engine API.
     ConsensusClient,
-    /// Blocks come from another chain until that is taken over. The leader then builds them from the pool.
+    /// Blocks come from another chain until that is taken over. The leader then builds them from
+    /// the pool.
     Follower,
     /// The chain was imported and is served for reading.
     ReadOnly,
 }
 
 impl ChainMode {
-    /// The mode of a stored chain. The node's configuration and the genesis can each ask for the Engine API or for development.
+    /// The mode of a stored chain. The node's configuration and the genesis can each ask for the
+    /// Engine API or for development.
     pub(crate) fn of(
         store: &Store,
         serves_engine_api: bool,

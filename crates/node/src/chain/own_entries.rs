@@ -1,8 +1,8 @@
-//! Entries that this node proposed as leader, kept decoded until they are applied, so that they are not decoded
-//! again.
+//! Entries that this node proposed as leader, kept decoded until they are applied, so that they are
+//! not decoded again.
 //!
-//! An entry is recognised by the address of its bytes. They are kept alive here, so no other entry has that address.
-//! An entry that was read from disk has another one and is decoded.
+//! An entry is recognised by the address of its bytes. They are kept alive here, so no other entry
+//! has that address. An entry that was read from disk has another one and is decoded.
 
 use alloy_primitives::Bytes;
 use blockraft_primitives::{LogEntry, StateDiff, limits::OWN_ENTRY_COUNT_MAX};
@@ -26,14 +26,16 @@ impl OwnEntries {
         entries.push_back((bytes, entry));
     }
 
-    /// Takes the entry with these bytes, if it was kept. Drops the entries before it: they were not applied.
+    /// Takes the entry with these bytes, if it was kept. Drops the entries before it: they were not
+    /// applied.
     pub(crate) fn take(&self, bytes: &[u8]) -> Option<LogEntry> {
         let mut entries = self.entries.lock();
         let at = entries.iter().position(|(own, _)| std::ptr::eq::<[u8]>(&own[..], bytes))?;
         entries.drain(..=at).next_back().map(|(_, entry)| entry)
     }
 
-    /// Returns the state changes of the entry with these bytes, if it was kept and is an instant block.
+    /// Returns the state changes of the entry with these bytes, if it was kept and is an instant
+    /// block.
     pub(crate) fn instant_diff(&self, bytes: &[u8]) -> Option<Arc<StateDiff>> {
         match self.entries.lock().iter().find(|(own, _)| std::ptr::eq::<[u8]>(&own[..], bytes))? {
             (_, LogEntry::InstantBlock(entry)) => Some(entry.block.diff.clone()),

@@ -1,4 +1,5 @@
-//! Payloads of a consensus client that are not in the chain: reading them back from the log, and computing their state roots.
+//! Payloads of a consensus client that are not in the chain: reading them back from the log, and
+//! computing their state roots.
 
 use super::{Chain, HeadTrie, trie::values_at};
 use crate::error::NodeError;
@@ -36,8 +37,9 @@ impl Chain {
 }
 
 impl HeadTrie {
-    /// The state root after `diff` on the end of `branch`. `seal` turns it into the hash of the payload. If the payload stands on
-    /// the head, its changes stay in the trie: it will probably become the next block.
+    /// The state root after `diff` on the end of `branch`. `seal` turns it into the hash of the
+    /// payload. If the payload stands on the head, its changes stay in the trie: it will probably
+    /// become the next block.
     pub(crate) fn root_after(
         &self,
         branch: &Branch,
@@ -77,7 +79,8 @@ impl HeadTrie {
         let root = trie.root();
         seal(root);
         undo.iter().try_for_each(|diff| trie.push(diff))?;
-        // This does not undo a diff that removes slots without naming them (a self-destruct before Cancun).
+        // This does not undo a diff that removes slots without naming them (a self-destruct before
+        // Cancun).
         if trie.root() != head.state_root {
             self.reopen(&mut slot)?;
         }

@@ -1,4 +1,5 @@
-//! The write-behind thread, which persists applied blocks in batches, with one MDBX transaction per shard.
+//! The write-behind thread, which persists applied blocks in batches, with one MDBX transaction per
+//! shard.
 
 use crate::{clock::Stopwatch, error::NodeError};
 use blockraft_primitives::limits::{OVERLAY_BLOCK_COUNT_MAX, OVERLAY_KEY_COUNT_MAX};
@@ -11,21 +12,22 @@ use std::{
 
 /// How long applied blocks accumulate before they are written.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Under continuous load, the batching time is this multiple of the duration of the last write. In a large state a short batch
-/// copies a page for nearly every key; a longer one has several keys on each.
+/// Under continuous load, the batching time is this multiple of the duration of the last write. In
+/// a large state a short batch copies a page for nearly every key; a longer one has several keys on
+/// each.
 const BATCH_TIME_FACTOR: u32 = 10;
 /// Upper bound of the batching time.
 const BATCH_TIME_MAX: Duration = Duration::from_secs(4);
-/// Bytes of the trie's memory limit per pending changed key. A pending key takes about 1 KiB with its transaction, so together they
-/// may use an additional fifth of that limit.
+/// Bytes of the trie's memory limit per pending changed key. A pending key takes about 1 KiB with
+/// its transaction, so together they may use an additional fifth of that limit.
 const TRIE_BYTES_PER_KEY: usize = 5 << 10;
 /// Number of changed keys that may accumulate regardless of the memory limit.
 const BATCH_KEY_COUNT_MIN: usize = 50_000;
-/// Rounds without a block after which pool changes are persisted anyway. Until then the next block would usually delete them again,
-/// and the log holds them.
+/// Rounds without a block after which pool changes are persisted anyway. Until then the next block
+/// would usually delete them again, and the log holds them.
 const ROUNDS_WITHOUT_BLOCK_MAX: u32 = 10;
-/// The longest time for which empty blocks accumulate. The log makes each durable with one page, whereas a write of the database
-/// takes about twenty.
+/// The longest time for which empty blocks accumulate. The log makes each durable with one page,
+/// whereas a write of the database takes about twenty.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 /// The number of empty blocks that are written without further delay.
 const IDLE_BLOCK_COUNT_MAX: usize = 32;
@@ -101,8 +103,9 @@ impl IdleBackoff {
 }
 
 impl Persistence {
-    /// Persists every half second (less often under load or while idle), or when hurried, until stopped; then once more. A full disk stops
-    /// persisting, and with it applying, until there is room.
+    /// Persists every half second (less often under load or while idle), or when hurried, until
+    /// stopped; then once more. A full disk stops persisting, and with it applying, until there is
+    /// room.
     pub(crate) fn run(&self, store: &Store, trie_memory_bytes: usize) -> Result<(), NodeError> {
         // Use a dedicated pool, so that disk waits never block threads that execute blocks.
         let pool = rayon::ThreadPoolBuilder::new()
@@ -209,7 +212,8 @@ pub(crate) fn has_room(store: &Store) -> bool {
 mod tests {
     use super::*;
 
-    /// Rounds that pass after a write of `write_ms`, when each round adds a block with `keys`, up to `block_count` blocks.
+    /// Rounds that pass after a write of `write_ms`, when each round adds a block with `keys`, up
+    /// to `block_count` blocks.
     fn rounds(trie_mib: usize, write_ms: u64, keys: usize, block_count: usize) -> u32 {
         let mut batching = WriteBatching::new(trie_mib << 20);
         batching.note_write(Duration::from_millis(write_ms));

@@ -1,13 +1,14 @@
 //! The threads that apply large entries to the pool.
 //!
-//! They are separate from those that execute blocks and recover senders. The pool is locked while they run, so their tasks must
-//! not queue behind others.
+//! They are separate from those that execute blocks and recover senders. The pool is locked while
+//! they run, so their tasks must not queue behind others.
 
 use crate::error::NodeError;
 use blockraft_txpool::{PoolTask, PoolWorkers};
 use rayon::{ThreadPool, ThreadPoolBuilder};
 
-/// The fewest cores on which the threads are used. With fewer, they would wait for a core while the pool is locked.
+/// The fewest cores on which the threads are used. With fewer, they would wait for a core while the
+/// pool is locked.
 const THREAD_COUNT_MIN: usize = 4;
 const THREAD_COUNT_MAX: usize = 8;
 /// The fewest transactions of an entry that are worth waking the threads.

@@ -1,7 +1,7 @@
 //! Reads the accounts of a block's transfers before it is executed.
 //!
-//! Transfers run on one thread, and most of their time is the reading of two accounts. Those are known in advance, so all threads
-//! read them in batches.
+//! Transfers run on one thread, and most of their time is the reading of two accounts. Those are
+//! known in advance, so all threads read them in batches.
 
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{
@@ -23,7 +23,8 @@ pub(super) struct Prefetched<S> {
 }
 
 impl<S: StateReader> Prefetched<S> {
-    /// Reads the senders and recipients of the candidates without calldata. Errors are left to the reads of execution.
+    /// Reads the senders and recipients of the candidates without calldata. Errors are left to the
+    /// reads of execution.
     pub(super) fn new(state: S, candidates: &[Transaction], workers: &ThreadPool) -> Self {
         let mut accounts = AddressMap::default();
         if candidates.len() >= CANDIDATE_COUNT_MIN {

@@ -1,10 +1,11 @@
 //! Prefetches state pages from disk with many concurrent reads.
 //!
-//! A block's threads read one page after the other, and wait for the disk each time. Once the state is larger than memory, that
-//! wait is most of a block's time. The prefetched values are discarded: no outcome depends on it.
+//! A block's threads read one page after the other, and wait for the disk each time. Once the state
+//! is larger than memory, that wait is most of a block's time. The prefetched values are discarded:
+//! no outcome depends on it.
 //!
-//! The slots of a call are found by trial runs when it is admitted. Pages from disk pay for the gas of these runs, so a node whose
-//! state is in memory makes none.
+//! The slots of a call are found by trial runs when it is admitted. Pages from disk pay for the gas
+//! of these runs, so a node whose state is in memory makes none.
 
 mod trial;
 
@@ -35,9 +36,11 @@ const KEYS_PER_PAGE_MAX: u64 = 32;
 const TRANSFER_GAS: u64 = 21_000;
 /// Calls that wait for a trial run. Further ones get none.
 const CALL_COUNT_MAX: usize = 4096;
-/// The gas of trial runs that each page from disk allows. It takes about as long as the wait for the page.
+/// The gas of trial runs that each page from disk allows. It takes about as long as the wait for
+/// the page.
 const TRIAL_GAS_PER_PAGE: u64 = 1 << 17;
-/// The most gas that trial runs may use after the last page from disk, apart from the runs under way.
+/// The most gas that trial runs may use after the last page from disk, apart from the runs under
+/// way.
 const TRIAL_GAS_MAX: u64 = 1 << 27;
 
 /// An account, or one of its slots.
@@ -77,7 +80,8 @@ struct Queue {
     reader_count: usize,
 }
 
-/// Detects a cold page cache by comparing the process's recent page reads with the number of keys used.
+/// Detects a cold page cache by comparing the process's recent page reads with the number of keys
+/// used.
 struct DiskGauge {
     checked: Stopwatch,
     /// The process's count at the last check.
@@ -85,7 +89,8 @@ struct DiskGauge {
     /// Keys since then.
     key_count: u64,
     is_reading: bool,
-    /// The gas that trial runs may still use. It outlasts `is_reading`, because calls are admitted between the reads of blocks.
+    /// The gas that trial runs may still use. It outlasts `is_reading`, because calls are admitted
+    /// between the reads of blocks.
     trial_gas: u64,
     /// The process's count when `trial_gas` was last raised.
     credited_page_count: u64,
@@ -107,7 +112,8 @@ impl ReadAhead {
         self.request(transactions.len(), keys);
     }
 
-    /// Reads the senders and recipients of the transactions that an entry admits, and the slots of its calls.
+    /// Reads the senders and recipients of the transactions that an entry admits, and the slots of
+    /// its calls.
     pub(super) fn entry(&self, entry: &LogEntry) {
         let LogEntry::Admit(AdmitBatch { transactions }) = entry else { return };
         self.senders(transactions);
@@ -129,7 +135,8 @@ impl ReadAhead {
         self.request(diff.key_count(), keys);
     }
 
-    /// Queues keys for prefetching if it is active. `count` estimates their number; otherwise `keys` is not iterated.
+    /// Queues keys for prefetching if it is active. `count` estimates their number; otherwise
+    /// `keys` is not iterated.
     fn request(&self, count: usize, keys: impl Iterator<Item = Key>) {
         if let Some((readers, gauge)) = self.0.get()
             && gauge.lock().add_keys(count)
@@ -139,7 +146,8 @@ impl ReadAhead {
     }
 }
 
-/// Runs a job, and returns the jobs that follow from it. Errors are ignored, because the real read will report them.
+/// Runs a job, and returns the jobs that follow from it. Errors are ignored, because the real read
+/// will report them.
 fn run_job(store: &Store, gauge: &Mutex<DiskGauge>, job: Job, page_count: fn() -> u64) -> Vec<Job> {
     match job {
         Job::Read((address, slot)) => {
@@ -211,8 +219,8 @@ impl Readers {
 }
 
 impl DiskGauge {
-    /// Creates the gauge of a process that has read `page_count` pages. They pay for trial runs, since a start with a cold page
-    /// cache is followed by cold calls.
+    /// Creates the gauge of a process that has read `page_count` pages. They pay for trial runs,
+    /// since a start with a cold page cache is followed by cold calls.
     fn new(page_count: u64) -> Self {
         let mut gauge = Self {
             checked: Stopwatch::start(),
@@ -226,7 +234,8 @@ impl DiskGauge {
         gauge
     }
 
-    /// Adds gas for the pages that were read since the last call, and returns the gas that trial runs may use.
+    /// Adds gas for the pages that were read since the last call, and returns the gas that trial
+    /// runs may use.
     fn credit(&mut self, page_count: u64) -> u64 {
         let pages = page_count.saturating_sub(self.credited_page_count);
         self.credited_page_count += pages;
@@ -261,7 +270,8 @@ mod tests {
     use parking_lot::RwLock;
     use tokio::sync::mpsc;
 
-    /// Adds more keys than fit while the disk hangs, and returns those that were read once it went on.
+    /// Adds more keys than fit while the disk hangs, and returns those that were read once it went
+    /// on.
     async fn read_after_a_hang(spawner: Spawner, meanwhile: impl FnOnce()) -> Vec<Key> {
         let disk = Arc::new(RwLock::new(()));
         let (begun, mut reads) = mpsc::unbounded_channel();

@@ -5,8 +5,9 @@ use blockraft_replica::Origin;
 use blockraft_storage::Store;
 use tokio::sync::mpsc;
 
-/// Returns whether the chain's last block was imported from another network, and the cluster neither follows that network nor has
-/// taken it over. A genesis with `config.blockraft` is a cluster's own, unless it is that of a signers' chain.
+/// Returns whether the chain's last block was imported from another network, and the cluster
+/// neither follows that network nor has taken it over. A genesis with `config.blockraft` is a
+/// cluster's own, unless it is that of a signers' chain.
 pub fn is_read_only(store: &Store) -> bool {
     let genesis = store.genesis();
     let head = store.head();

@@ -1,4 +1,5 @@
-//! Replays a block of another chain, independently of this chain, on an in-memory copy of the state that it reads.
+//! Replays a block of another chain, independently of this chain, on an in-memory copy of the state
+//! that it reads.
 
 use super::BlockBuilder;
 use crate::{clock::Stopwatch, observe::dispatch::Dispatch, sharing::distributor::Distributor};
@@ -15,7 +16,8 @@ use blockraft_scheduler::{BlockFeedback, BlockSource, BlockWork};
 use blockraft_validation::receipts_root_and_bloom;
 use std::{error::Error, sync::Arc};
 
-/// The sentinel height in the units of a replayed block, which no built block has. Their parent hash is the hash of the upload.
+/// The sentinel height in the units of a replayed block, which no built block has. Their parent
+/// hash is the hash of the upload.
 pub(super) const REPLAY_HEIGHT: u64 = 0;
 
 /// Members, each with the indices of transactions that it ran.
@@ -53,8 +55,8 @@ pub(crate) struct StagedBlock {
     withdrawals: Vec<Withdrawal>,
 }
 
-/// The measurements of the last replayed block. The planner gets them only when another block follows, so that repetitions are not
-/// planned with knowledge of their own results.
+/// The measurements of the last replayed block. The planner gets them only when another block
+/// follows, so that repetitions are not planned with knowledge of their own results.
 #[derive(Debug)]
 pub(super) struct DeferredFeedback {
     hash: B256,
@@ -97,8 +99,8 @@ impl BlockBuilder {
         self.staged.lock().clone().filter(|block| block.hash == hash)
     }
 
-    /// Executes the staged block like a payload. Returns the result and each member's part; transactions that no member ran are
-    /// attributed to `own_id`.
+    /// Executes the staged block like a payload. Returns the result and each member's part;
+    /// transactions that no member ran are attributed to `own_id`.
     pub(crate) fn replay(
         &self,
         hash: B256,

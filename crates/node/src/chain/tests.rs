@@ -297,8 +297,8 @@ fn root_from_scratch(state: &MemoryState) -> B256 {
     }))
 }
 
-/// Builds blocks, sometimes throws one away, sometimes persists, sometimes lets another node's view of
-/// the same block (no trie ahead) apply it; at the end opens the directory again.
+/// Builds blocks, sometimes throws one away, sometimes persists, sometimes lets another node's view
+/// of the same block (no trie ahead) apply it; at the end opens the directory again.
 fn check_random_blocks(forks: &[(&str, u64)], seed: u64) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("data");
@@ -313,7 +313,8 @@ fn run_random_blocks(mut world: World, blocks: u64, path: &Path) -> MemoryState 
         match world.rng.random_range(0..4) {
             0 => world.chain.trie.abandon(proposal.block.header.hash()).unwrap(),
             1 => {
-                // Build another block at the same height, as after a loss of leadership: the first is reverted.
+                // Build another block at the same height, as after a loss of leadership: the first
+                // is reverted.
                 let other = world.build_on(&[], 2);
                 assert_ne!(other.block.header, proposal.block.header);
             }
@@ -506,8 +507,8 @@ fn simulated_state_roots_match_real_blocks_without_modifying_the_trie() {
     world.apply_block(&entry);
 }
 
-/// Blocks are built on up to two that are not applied; some are discarded with their descendants, proofs are made in between, and
-/// other leaders' blocks come instead.
+/// Blocks are built on up to two that are not applied; some are discarded with their descendants,
+/// proofs are made in between, and other leaders' blocks come instead.
 fn check_pipelined_blocks(forks: &[(&str, u64)], seed: u64) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("data");

@@ -1,4 +1,5 @@
-//! Work that this member does for others: it executes parts of their blocks on its own state and pool.
+//! Work that this member does for others: it executes parts of their blocks on its own state and
+//! pool.
 
 use super::{BlockBuilder, Chain, replay::REPLAY_HEIGHT};
 use alloy_consensus::{Header, Sealed};
@@ -30,8 +31,8 @@ impl Chain {
 }
 
 impl BlockBuilder {
-    /// Runs the transactions of a unit. Returns the encoded outcomes by index in the unit. A part of a
-    /// pool block is abandoned as soon as `raft` shows that its leader's term has ended.
+    /// Runs the transactions of a unit. Returns the encoded outcomes by index in the unit. A part
+    /// of a pool block is abandoned as soon as `raft` shows that its leader's term has ended.
     pub(crate) fn run_unit(
         &self,
         unit: &Unit,
@@ -96,7 +97,8 @@ impl BlockBuilder {
         }
     }
 
-    /// Returns the block's attributes as its leader has them. Options that may differ between members come with the unit.
+    /// Returns the block's attributes as its leader has them. Options that may differ between
+    /// members come with the unit.
     fn attributes_of(
         &self,
         fence: &Fence,

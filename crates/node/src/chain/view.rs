@@ -72,7 +72,8 @@ impl ChainView for Chain {
     }
 }
 
-/// Converts a storage error. A pruned block stays recognizable, because a state transfer recovers from it (`gap.rs`).
+/// Converts a storage error. A pruned block stays recognizable, because a state transfer recovers
+/// from it (`gap.rs`).
 fn state_error(error: StorageError) -> StateError {
     match error {
         StorageError::BlockPruned { number, first } => {

@@ -1,4 +1,5 @@
-//! Execution witnesses: a block runs again while its reads are recorded, and the parent's trie gives the nodes for them.
+//! Execution witnesses: a block runs again while its reads are recorded, and the parent's trie
+//! gives the nodes for them.
 
 use super::Chain;
 use crate::error::NodeError;

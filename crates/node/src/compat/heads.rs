@@ -1,5 +1,6 @@
-//! Compares a member's head with a pulled chain. This decides a transfer if the member's position is from before the cluster
-//! recorded leaderships, which it cannot do while it has a member of an earlier release.
+//! Compares a member's head with a pulled chain. This decides a transfer if the member's position
+//! is from before the cluster recorded leaderships, which it cannot do while it has a member of an
+//! earlier release.
 
 use blockraft_membership::HeadStatus;
 use blockraft_storage::{StorageError, Store};

@@ -1,7 +1,7 @@
 //! Support for members of release 0.2.0 (aead74f).
 //!
-//! Their response to a probe does not say whether they lead, so they exchange [`Request::Status`] with the leader for readiness.
-//! They also cannot reset a fork to another block.
+//! Their response to a probe does not say whether they lead, so they exchange [`Request::Status`]
+//! with the leader for readiness. They also cannot reset a fork to another block.
 
 use crate::peers::{Peers, pull};
 use blockraft_api::ClusterStatus;
@@ -51,8 +51,9 @@ pub(crate) fn respond_to_status(store: &Store, cluster: &ClusterStatus) -> Respo
 )]
 pub(crate) struct ForkResetUnsupported(NodeId);
 
-/// Refuses to reset a fork to another block unless every member supports that. A member shows it by serving its genesis, which
-/// release 0.2.0 does not. After the first reset no such member remains, because that release cannot read the new genesis.
+/// Refuses to reset a fork to another block unless every member supports that. A member shows it by
+/// serving its genesis, which release 0.2.0 does not. After the first reset no such member remains,
+/// because that release cannot read the new genesis.
 pub(crate) async fn check_fork_reset(
     store: &Store,
     peers: &Peers,

@@ -1,7 +1,8 @@
-//! Recognition of members of releases 850412d and 86d84a7, which cannot share a cluster with this one.
+//! Recognition of members of releases 850412d and 86d84a7, which cannot share a cluster with this
+//! one.
 //!
-//! Their handshake is the current one. They are recognised by their response to a probe (850412d refuses it, and 86d84a7 omits
-//! the details), or by a request that no later release sends.
+//! Their handshake is the current one. They are recognised by their response to a probe (850412d
+//! refuses it, and 86d84a7 omits the details), or by a request that no later release sends.
 
 use crate::peers::{Kind, pull::PullError};
 use blockraft_primitives::{NodeId, node_number};
@@ -23,8 +24,9 @@ pub(crate) fn is_retired_request(plane: Plane, kind: u8, payload: &[u8]) -> bool
     }
 }
 
-/// Returns whether this is the request with which 850412d starts from an empty directory. That release exits at the first entry that
-/// it cannot read, so it can be recognised only while it waits for the response.
+/// Returns whether this is the request with which 850412d starts from an empty directory. That
+/// release exits at the first entry that it cannot read, so it can be recognised only while it
+/// waits for the response.
 pub(crate) fn is_startup_request(plane: Plane, kind: u8, payload: &[u8]) -> bool {
     plane == Plane::Data && kind == Kind::Protocol as u8 && *payload == *Request::Status.encode()
 }
@@ -38,7 +40,8 @@ pub(crate) fn refusal(member: NodeId) -> String {
     )
 }
 
-/// Returns whether a pull failed because the donor's release serves no parts. Such a release reports this only as text.
+/// Returns whether a pull failed because the donor's release serves no parts. Such a release
+/// reports this only as text.
 pub(crate) fn serves_no_parts(error: &PullError) -> bool {
     matches!(error, PullError::Transport(TransportError::Refused { message, .. }) if message.starts_with("unknown"))
 }

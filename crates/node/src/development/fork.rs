@@ -1,4 +1,5 @@
-//! The base state of a persistent fork: logs fetched values, and relays upstream calls for members that have no upstream.
+//! The base state of a persistent fork: logs fetched values, and relays upstream calls for members
+//! that have no upstream.
 
 use crate::{
     ForkOptions,
@@ -31,7 +32,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// How long another member may take for calls, with all its attempts.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Values for the log. The response is the index of their entry, or `None` if the member could not commit it.
+/// Values for the log. The response is the index of their entry, or `None` if the member could not
+/// commit it.
 struct LogValues(Vec<BaseValue>);
 
 impl PeerRequest for LogValues {
@@ -127,7 +129,8 @@ impl BaseMaintenance {
     }
 }
 
-/// Fetches the block that clients begin with and the keys that every block reads, unless the log has them.
+/// Fetches the block that clients begin with and the keys that every block reads, unless the log
+/// has them.
 async fn preload(base: &Base, keys: Vec<Key>) {
     let head = Call::new("eth_getBlockByNumber", json!([U64::from(base.origin().number), false]));
     // A client that asks for the block gets the error.

@@ -1,4 +1,5 @@
-//! Limits the depth of a revert to what a majority of the voters can apply, and to blocks that can be built on.
+//! Limits the depth of a revert to what a majority of the voters can apply, and to blocks that can
+//! be built on.
 
 use crate::{
     health::history::{self, History},
@@ -7,8 +8,8 @@ use crate::{
 use blockraft_primitives::{DevelopmentCommand, limits::DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX};
 use blockraft_storage::Store;
 
-/// Adds the oldest allowed block to a command that unwinds, so that the entry is accepted or refused by every member alike.
-/// Returns `None` if no majority responds.
+/// Adds the oldest allowed block to a command that unwinds, so that the entry is accepted or
+/// refused by every member alike. Returns `None` if no majority responds.
 pub(super) async fn with_history(
     store: &Store,
     peers: &Peers,
@@ -29,8 +30,9 @@ pub(super) async fn with_history(
     })
 }
 
-/// Returns the oldest block whose child would have a valid header. Shanghai begins at a time and needs London, which begins at a
-/// height, so a chain that has reached both must not return below that height.
+/// Returns the oldest block whose child would have a valid header. Shanghai begins at a time and
+/// needs London, which begins at a height, so a chain that has reached both must not return below
+/// that height.
 fn oldest_parent(store: &Store) -> u64 {
     let settings = store.settings();
     let head = store.shared_head();

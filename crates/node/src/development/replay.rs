@@ -1,4 +1,5 @@
-//! Executes a block of another chain on the members, for `blockraft replay`. The member that was asked shares it out as a payload.
+//! Executes a block of another chain on the members, for `blockraft replay`. The member that was
+//! asked shares it out as a payload.
 
 use crate::{
     chain::{BlockBuilder, ReplayError},
@@ -43,7 +44,8 @@ pub(crate) struct Replayer {
     builder: Arc<BlockBuilder>,
     peers: Peers,
     upload: Mutex<Vec<u8>>,
-    /// A distributor separate from the chain's, which keeps producing blocks meanwhile. It runs one job at a time.
+    /// A distributor separate from the chain's, which keeps producing blocks meanwhile. It runs one
+    /// job at a time.
     distributor: Mutex<Distributor>,
 }
 

@@ -58,7 +58,8 @@ impl Builds {
     }
 }
 
-/// Derives the payload id from the parent and all attributes, so that it is the same on every member.
+/// Derives the payload id from the parent and all attributes, so that it is the same on every
+/// member.
 pub(super) fn id_of(build: &PayloadBuild) -> PayloadId {
     let PayloadBuild { parent, request } = build;
     let mut bytes = parent.to_vec();
@@ -76,7 +77,8 @@ pub(super) fn id_of(build: &PayloadBuild) -> PayloadId {
     PayloadId::new([a, b, c, d, e, f, g, h])
 }
 
-/// Builds, executes and seals a block on the end of `branch`, with as many transactions as the log can carry.
+/// Builds, executes and seals a block on the end of `branch`, with as many transactions as the log
+/// can carry.
 pub(super) fn build(
     builder: &BlockBuilder,
     rules: &PayloadRules,

@@ -35,7 +35,8 @@ impl Engine {
         self.find_here(tip)
     }
 
-    /// Returns the branch to `tip` using only local data. Executes any payloads on it that were sent to other members.
+    /// Returns the branch to `tip` using only local data. Executes any payloads on it that were
+    /// sent to other members.
     fn find_here(&mut self, tip: B256) -> Result<Option<Branch>, EngineError> {
         if let Some(branch) = self.branch(tip)? {
             return Ok(Some(branch));
@@ -63,7 +64,8 @@ impl Engine {
         })
     }
 
-    /// Fetches missing payloads from other members. A member that joined by snapshot lacks the payloads from the log before it.
+    /// Fetches missing payloads from other members. A member that joined by snapshot lacks the
+    /// payloads from the log before it.
     async fn fetch(&mut self, tip: B256) -> Result<(), EngineError> {
         for _ in 0..ENGINE_REORG_BLOCK_COUNT_MAX {
             let Err(missing) = self.path(tip)? else { return Ok(()) };

@@ -1,7 +1,8 @@
 //! Validates the blocks of a followed chain.
 //!
-//! They pass the checks of any payload. They are not replicated before they become the head, and verdicts are not cached: the
-//! upstream can serve a block again, and a change of the settings can make an invalid block valid.
+//! They pass the checks of any payload. They are not replicated before they become the head, and
+//! verdicts are not cached: the upstream can serve a block again, and a change of the settings can
+//! make an invalid block valid.
 
 use super::{
     BranchState, Engine,
@@ -38,7 +39,8 @@ pub(crate) enum Obstacle {
 }
 
 impl Engine {
-    /// Executes a block on the end of `branch`, and appends it if it is valid. Blocks while it does.
+    /// Executes a block on the end of `branch`, and appends it if it is valid. Blocks while it
+    /// does.
     pub(crate) fn extend(
         &self,
         branch: &mut Branch,
@@ -72,8 +74,8 @@ impl Engine {
         }
     }
 
-    /// Returns another variant under which a foreign block has its header's state root. Other members do not know the variant, so
-    /// the block is executed here alone.
+    /// Returns another variant under which a foreign block has its header's state root. Other
+    /// members do not know the variant, so the block is executed here alone.
     fn find_variant(
         &self,
         rules: &PayloadRules,

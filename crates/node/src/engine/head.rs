@@ -145,8 +145,9 @@ impl Engine {
         plan_head(&self.payloads, &goal, |hash| self.committed(hash))
     }
 
-    /// Returns whether this member's consensus client lags behind the `head` set by another member's client: it requests a lower
-    /// and older `tip`, is not in a later slot, and has chosen none of the blocks that would be unwound.
+    /// Returns whether this member's consensus client lags behind the `head` set by another
+    /// member's client: it requests a lower and older `tip`, is not in a later slot, and has chosen
+    /// none of the blocks that would be unwound.
     fn is_behind(
         &self,
         branch: &Branch,
@@ -161,7 +162,8 @@ impl Engine {
         Ok(self.committed(&self.client_head)?.is_none_or(|named| named <= branch.ancestor.0))
     }
 
-    /// Returns the safe and finalized blocks after a call from a lagging client. Neither moves backwards or off the chain.
+    /// Returns the safe and finalized blocks after a call from a lagging client. Neither moves
+    /// backwards or off the chain.
     fn later_finality(&self, state: &ForkchoiceState) -> Result<Finality, EngineError> {
         let known = *self.chain.finality.borrow();
         let later = |named: B256, known: B256| -> Result<B256, EngineError> {
@@ -173,7 +175,8 @@ impl Engine {
         })
     }
 
-    /// Returns the new safe and finalized blocks. Finality never moves backwards, and a zero hash keeps the current value.
+    /// Returns the new safe and finalized blocks. Finality never moves backwards, and a zero hash
+    /// keeps the current value.
     fn finality(&self, branch: &Branch, state: &ForkchoiceState) -> Result<Finality, EngineError> {
         let known = *self.chain.finality.borrow();
         let height = |hash: &B256| match branch.payloads.iter().find(|p| p.header.hash() == *hash) {
@@ -189,8 +192,8 @@ impl Engine {
         Ok(Finality { safe: or(safe, known.safe), finalized: or(finalized, known.finalized) })
     }
 
-    /// Proposes the entries that move the current `head` to the goal. Entries that no longer fit the chain are skipped when
-    /// applied, so the caller must check the resulting head.
+    /// Proposes the entries that move the current `head` to the goal. Entries that no longer fit
+    /// the chain are skipped when applied, so the caller must check the resulting head.
     async fn carry_out(
         &self,
         change: HeadMove,

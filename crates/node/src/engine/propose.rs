@@ -58,8 +58,8 @@ impl Proposer {
         Ok(())
     }
 
-    /// Proposes an entry, and waits until it is applied here too: the head is `expected` then, unless the entry did not fit the
-    /// chain or another one followed it.
+    /// Proposes an entry, and waits until it is applied here too: the head is `expected` then,
+    /// unless the entry did not fit the chain or another one followed it.
     pub(super) async fn propose(
         &self,
         entry: Bytes,
@@ -78,14 +78,16 @@ impl Proposer {
         }
     }
 
-    /// Proposes an entry, retrying until the leader has applied it and it is therefore durable on a majority. Returns whether it
-    /// took effect. Proposing twice is harmless, because an entry takes effect only on the head that it names.
+    /// Proposes an entry, retrying until the leader has applied it and it is therefore durable on a
+    /// majority. Returns whether it took effect. Proposing twice is harmless, because an entry
+    /// takes effect only on the head that it names.
     pub(super) async fn commit(
         &self,
         entry: Bytes,
         deadline: Instant,
     ) -> Result<bool, EngineError> {
-        // An entry that exceeds the frame limit could never be replicated, and would block all later ones.
+        // An entry that exceeds the frame limit could never be replicated, and would block all
+        // later ones.
         if entry.len() > PAYLOAD_ENTRY_BYTES_MAX && !self.is_alone() {
             return Err(EngineError::TooLarge(format!(
                 "the payload takes {} bytes in the log, at most {PAYLOAD_ENTRY_BYTES_MAX} fit",

@@ -1,6 +1,8 @@
-//! Recovers the senders of a payload's transactions, while one thread already executes the first of them.
+//! Recovers the senders of a payload's transactions, while one thread already executes the first of
+//! them.
 //!
-//! The overlap matters for blocks whose transactions depend on each other: their execution uses one core, and recovery the others.
+//! The overlap matters for blocks whose transactions depend on each other: their execution uses one
+//! core, and recovery the others.
 
 use crate::{
     chain::BlockBuilder,
@@ -53,7 +55,8 @@ impl<'a> SenderRecovery<'a> {
             let by_hash = |tx: &TxEnvelope| pool.by_hash(tx.tx_hash()).map(|(_, tx)| tx.clone());
             transactions.iter().map(by_hash).collect()
         };
-        // A pooled blob transaction includes its sidecar, unlike the one in the block, so it cannot be reused.
+        // A pooled blob transaction includes its sidecar, unlike the one in the block, so it cannot
+        // be reused.
         for (pooled, tx) in pooled.iter_mut().zip(transactions) {
             pooled.take_if(|pooled| pooled.inner() != tx);
         }
@@ -65,8 +68,9 @@ impl<'a> SenderRecovery<'a> {
         self.recover_range(0..self.transactions.len(), recover_block)
     }
 
-    /// Recovers all senders, and returns them with the outcomes of the transactions that were executed meanwhile. There are none for
-    /// a short block or one of plain transfers. The transactions of `input` are not used.
+    /// Recovers all senders, and returns them with the outcomes of the transactions that were
+    /// executed meanwhile. There are none for a short block or one of plain transfers. The
+    /// transactions of `input` are not used.
     pub(super) fn recover_and_execute(
         &self,
         builder: &BlockBuilder,
@@ -92,8 +96,9 @@ impl<'a> SenderRecovery<'a> {
         (recovered, outcomes)
     }
 
-    /// Recovers all senders in block order on `helpers` threads of the rayon pool, while this thread runs `consume`. Its iterator
-    /// yields the first transactions in groups, until a helper has nothing left to do. It recovers senders instead of waiting.
+    /// Recovers all senders in block order on `helpers` threads of the rayon pool, while this
+    /// thread runs `consume`. Its iterator yields the first transactions in groups, until a helper
+    /// has nothing left to do. It recovers senders instead of waiting.
     fn recover_beside(
         &self,
         helpers: usize,

@@ -6,7 +6,8 @@ use alloy_primitives::U256;
 use blockraft_primitives::StateError;
 use blockraft_storage::Store;
 
-/// The block that reached the terminal total difficulty. It is searched for only once, because no block up to it is ever unwound.
+/// The block that reached the terminal total difficulty. It is searched for only once, because no
+/// block up to it is ever unwound.
 #[derive(Debug)]
 pub(super) struct TerminalBlock {
     /// The terminal total difficulty. If the genesis file has none, any block is accepted.
@@ -22,8 +23,9 @@ impl TerminalBlock {
         Self { difficulty, seen: 0, sum: U256::ZERO, block: None }
     }
 
-    /// Returns whether a block may be a consensus client's head and the parent of its payloads. That holds
-    /// for post-merge blocks, and for the first block that reaches the terminal total difficulty.
+    /// Returns whether a block may be a consensus client's head and the parent of its payloads.
+    /// That holds for post-merge blocks, and for the first block that reaches the terminal total
+    /// difficulty.
     pub(super) fn admits(
         &mut self,
         store: &Store,

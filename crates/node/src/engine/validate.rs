@@ -30,11 +30,13 @@ use std::sync::Arc;
 pub(super) struct PayloadRules {
     pub(super) spec: Arc<ChainSpec>,
     headers: HeaderRules,
-    /// Whether a block is invalid if its system contracts are missing. A cluster's own chain does not require them.
+    /// Whether a block is invalid if its system contracts are missing. A cluster's own chain does
+    /// not require them.
     system_contracts: bool,
 }
 
-/// Outcomes of a block's first transactions, which ran while the senders of later ones were recovered.
+/// Outcomes of a block's first transactions, which ran while the senders of later ones were
+/// recovered.
 type EarlyOutcomes = Vec<(usize, Outcome)>;
 
 /// The result of validating a payload.
@@ -54,11 +56,13 @@ impl PayloadRules {
         Self { spec: builder.payload_spec(), headers, system_contracts }
     }
 
-    /// Returns the rules of a followed chain's block. A BlockRaFT cluster's blocks have the exceptions of its own chain.
+    /// Returns the rules of a followed chain's block. A BlockRaFT cluster's blocks have the
+    /// exceptions of its own chain.
     pub(super) fn of_followed(builder: &BlockBuilder, header: &Header) -> Self {
         let store = &builder.chain.store;
         let spec = builder.spec_of_payload(header);
-        // The rules of signers decide on equal timestamps themselves, and their genesis has the key only for its block time.
+        // The rules of signers decide on equal timestamps themselves, and their genesis has the key
+        // only for its block time.
         let has_signers = spec.signers().is_some();
         let has_key = store.genesis().genesis.config.extra_fields.contains_key("blockraft");
         let is_clusters = Origin::is_marked(header) || (has_key && !has_signers);
@@ -78,8 +82,8 @@ impl PayloadRules {
 }
 
 /// Checks and executes `block`, whose hash is known, on the end of `branch`, whose header is
-/// `parent`. An error means that this node could not determine the payload's validity. `recovered` holds the block's
-/// transactions with their senders, if the caller has them.
+/// `parent`. An error means that this node could not determine the payload's validity. `recovered`
+/// holds the block's transactions with their senders, if the caller has them.
 pub(super) fn validate(
     builder: &BlockBuilder,
     rules: &PayloadRules,
@@ -155,8 +159,8 @@ pub(super) fn validate(
     Ok(Verdict::Valid(Box::new(Candidate { header, entry: Arc::new(entry), index })))
 }
 
-/// Runs the checks that need no execution, and returns the transactions with their senders. Given the parent's `state`, execution
-/// may begin during sender recovery.
+/// Runs the checks that need no execution, and returns the transactions with their senders. Given
+/// the parent's `state`, execution may begin during sender recovery.
 fn check(
     builder: &BlockBuilder,
     rules: &PayloadRules,
@@ -195,7 +199,8 @@ fn input_of<'a>(
     }
 }
 
-/// Refines an access list hash mismatch into the structural rule that the list violates, if there is one.
+/// Refines an access list hash mismatch into the structural rule that the list violates, if there
+/// is one.
 fn name_rule(
     error: ImportError,
     access_list: Option<&BlockAccessList>,
@@ -227,7 +232,8 @@ fn run(
     let executed = if input.spec.is_byzantium_active_at_block(input.header.number) {
         builder.execute_payload(input, early, (access_of(branch), state))
     } else {
-        // Receipts carry the state root after their transaction. These changes belong to no block, so they get no hash.
+        // Receipts carry the state root after their transaction. These changes belong to no block,
+        // so they get no hash.
         execute_block_with_roots(&input, state, &mut |diff| {
             let root =
                 builder.chain.trie.root_after(branch, &Arc::new(diff.clone()), |_| B256::ZERO);

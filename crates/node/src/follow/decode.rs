@@ -32,8 +32,8 @@ pub(super) fn from_rlp(raw: &[u8]) -> Result<Block<TxEnvelope>, Undecodable> {
     })
 }
 
-/// Encodes a result of `eth_getBlockByNumber` with whole transactions as RLP. Decoding that computes the transactions' hashes, which
-/// the JSON only claims.
+/// Encodes a result of `eth_getBlockByNumber` with whole transactions as RLP. Decoding that
+/// computes the transactions' hashes, which the JSON only claims.
 pub(super) fn json_to_rlp(mut json: Value, ommers: &[Value]) -> Result<Bytes, Undecodable> {
     let hash = B256::deserialize(&json["hash"]).unwrap_or_default();
     let unreadable =

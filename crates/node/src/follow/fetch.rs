@@ -1,4 +1,5 @@
-//! Fetches a range of blocks from one source, with their access lists and the settings that govern them.
+//! Fetches a range of blocks from one source, with their access lists and the settings that govern
+//! them.
 
 use super::{
     decode::{self, Undecodable},
@@ -186,7 +187,8 @@ impl Source {
         Ok((raw, Some(hash)))
     }
 
-    /// Adds the access lists that match their headers. A block without one is executed, and the hash of its list is checked.
+    /// Adds the access lists that match their headers. A block without one is executed, and the
+    /// hash of its list is checked.
     async fn add_access_lists(&self, blocks: &mut [FollowedBlock]) {
         let has_list =
             |fetched: &FollowedBlock| fetched.block.header.block_access_list_hash.is_some();
@@ -210,7 +212,8 @@ impl Source {
     }
 }
 
-/// Recovers a block's senders while an earlier batch is executed. Validation reports a signature that is invalid.
+/// Recovers a block's senders while an earlier batch is executed. Validation reports a signature
+/// that is invalid.
 fn recover_senders(spec: &ChainSpec, fetched: &mut FollowedBlock) {
     let listed: Vec<_> = fetched.block.body.transactions.iter().enumerate().collect();
     let recovered = recover_block(spec, fetched.block.header.number, &listed);

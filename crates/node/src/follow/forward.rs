@@ -1,6 +1,7 @@
 //! Passes transactions, and the reads that depend on the upstream's pool, on to the upstream.
 //!
-//! They go through the leader, so that one member decides when forwarding stops, and a member needs no URL of its own.
+//! They go through the leader, so that one member decides when forwarding stops, and a member needs
+//! no URL of its own.
 
 use super::{
     fetch::METHOD_NOT_FOUND,
@@ -102,7 +103,8 @@ impl FollowService {
         let mut outcomes = self.check_allowlists(raw);
         // After the timeout, the remaining transactions stay unanswered.
         let _ = timeout(SEND_TIMEOUT, self.offer(raw, is_repeat, &mut outcomes)).await;
-        // Another leader may have read the upstream's pool for a take-over before these transactions arrived there.
+        // Another leader may have read the upstream's pool for a take-over before these
+        // transactions arrived there.
         match timeout(READ_TIMEOUT, self.peers.raft.barrier()).await {
             Ok(Ok(_)) if self.is_following() => Reply::Sent(outcomes),
             Ok(Ok(_)) => Reply::NotFollowing,
@@ -128,8 +130,8 @@ impl FollowService {
         tokio::task::block_in_place(|| raw.iter().map(check).collect())
     }
 
-    /// Offers transactions to one URL after the other, until each has a verdict. An error that says nothing about the transaction,
-    /// such as a rate limit, stands only if no URL gives a verdict.
+    /// Offers transactions to one URL after the other, until each has a verdict. An error that says
+    /// nothing about the transaction, such as a rate limit, stands only if no URL gives a verdict.
     async fn offer(&self, raw: &[Bytes], mut is_repeat: bool, outcomes: &mut [SendOutcome]) {
         let mut open: Vec<usize> = (0..raw.len()).collect();
         open.retain(|index| matches!(outcomes[*index], SendOutcome::Unanswered));
@@ -202,7 +204,8 @@ fn local_refusal(code: i32, message: String) -> SendOutcome {
     SendOutcome::Refused(RemoteError { code, message, data: None })
 }
 
-/// Returns the outcome of a refused transaction. A repeated one may be refused only because the earlier attempt has succeeded.
+/// Returns the outcome of a refused transaction. A repeated one may be refused only because the
+/// earlier attempt has succeeded.
 async fn refusal(
     target: &Source,
     raw: &Bytes,

@@ -1,4 +1,5 @@
-//! Carries out an import: takes a batch of blocks, adopts the settings that govern them, validates them, and moves the head.
+//! Carries out an import: takes a batch of blocks, adopts the settings that govern them, validates
+//! them, and moves the head.
 
 use super::{
     fetch::{Batch, Range, Shortfall},
@@ -233,7 +234,8 @@ impl<'a> Importer<'a> {
 }
 
 impl FollowService {
-    /// Replaces the settings with those of a BlockRaFT upstream. The rules of development chains stay those of the local genesis.
+    /// Replaces the settings with those of a BlockRaFT upstream. The rules of development chains
+    /// stay those of the local genesis.
     pub(super) async fn adopt(&self, json: Value) -> Result<(), WriteError> {
         let theirs: SettingsRecord =
             serde_json::from_value(json).map_err(WriteError::UnknownSettings)?;
@@ -264,7 +266,8 @@ impl FollowService {
         self.record(change).await
     }
 
-    /// Writes the transitions of this member's genesis file that the log lacks and the chain has not reached.
+    /// Writes the transitions of this member's genesis file that the log lacks and the chain has
+    /// not reached.
     pub(super) async fn add_transitions(&self) -> Result<(), WriteError> {
         let settings = self.chain.store.settings();
         let head = self.chain.store.head();

@@ -1,4 +1,5 @@
-//! Decides at a start whether the imported copy of a chain that was taken over is a replica, or continues the chain.
+//! Decides at a start whether the imported copy of a chain that was taken over is a replica, or
+//! continues the chain.
 
 use crate::{ServicesConfig, error::NodeError};
 use blockraft_primitives::{AppliedStep, BlockSource, SettingsRecord};
@@ -8,7 +9,8 @@ use std::sync::Arc;
 /// Makes a directory with an inherited take-over follow if the node has `--follow`.
 ///
 /// # Errors
-/// [`NodeError::InheritedTakeOver`] if it cannot follow, because a log or other members may rely on the take-over.
+/// [`NodeError::InheritedTakeOver`] if it cannot follow, because a log or other members may rely on
+/// the take-over.
 pub(crate) fn settle_inherited_take_over(
     config: &ServicesConfig,
     store: &Store,

@@ -1,11 +1,12 @@
-//! The settings that a take-over keeps and those that it does not, for a running cluster and for a stopped directory.
+//! The settings that a take-over keeps and those that it does not, for a running cluster and for a
+//! stopped directory.
 
 use blockraft_primitives::SettingsChange;
 use blockraft_replica::Origin;
 use blockraft_storage::Store;
 
-/// Returns the change that continues the head's gas limit and block periods, where own blocks would otherwise return to those of
-/// block 0. A value that the operator has chosen stays.
+/// Returns the change that continues the head's gas limit and block periods, where own blocks would
+/// otherwise return to those of block 0. A value that the operator has chosen stays.
 pub(crate) fn kept_settings(store: &Store) -> Option<SettingsChange> {
     let settings = store.settings();
     let head = store.head();

@@ -7,8 +7,9 @@ use alloy_primitives::B256;
 use blockraft_primitives::{ChainSpec, SignerEngine};
 use blockraft_replica::{LocalChain, Origin, final_height};
 
-/// Returns whether a block is final at once, as those of a BlockRaFT cluster, of IBFT and of QBFT are. A payload that a
-/// cluster has built for a consensus client is not: it has the mark, but no [`Origin`].
+/// Returns whether a block is final at once, as those of a BlockRaFT cluster, of IBFT and of QBFT
+/// are. A payload that a cluster has built for a consensus client is not: it has the mark, but no
+/// [`Origin`].
 pub(super) fn has_instant_finality(spec: &ChainSpec, header: &Header) -> bool {
     spec.foreign_engine(header).map_or_else(|| Origin::of(header).is_some(), SignerEngine::is_final)
 }

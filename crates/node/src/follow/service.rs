@@ -1,4 +1,5 @@
-//! The requests that members send to the leader of a following cluster, and the service that responds to them.
+//! The requests that members send to the leader of a following cluster, and the service that
+//! responds to them.
 
 use super::{
     Sources, TakeOverReport,
@@ -32,7 +33,8 @@ const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(300);
 /// A request to the leader.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
-    /// Passes raw transactions on. `is_repeat` says that an earlier attempt may have reached the upstream.
+    /// Passes raw transactions on. `is_repeat` says that an earlier attempt may have reached the
+    /// upstream.
     Send { raw: Vec<Bytes>, is_repeat: bool },
     /// Makes a read-only call to the node that takes the transactions.
     Ask(Call),
@@ -129,7 +131,8 @@ impl FollowService {
         }
     }
 
-    /// Returns whether the cluster follows another chain, or this member is configured to begin that.
+    /// Returns whether the cluster follows another chain, or this member is configured to begin
+    /// that.
     pub(crate) fn is_following(&self) -> bool {
         self.chain.store.settings().expects_foreign_blocks(self.sources.has_url())
     }
@@ -168,7 +171,8 @@ impl FollowService {
         }
     }
 
-    /// Copies the invalid block that the chain has stopped before from the leader, so that every member lists it.
+    /// Copies the invalid block that the chain has stopped before from the leader, so that every
+    /// member lists it.
     pub(super) async fn copy_bad_block(&self) {
         let invalid = self.settings.monitor.follow_status().and_then(|it| it.invalid_block);
         if invalid.is_none() || invalid == *self.copied_bad_block.lock() {

@@ -73,7 +73,8 @@ impl RemoteHeader {
 /// The latest observations of a source.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SourceView {
-    /// The head, or the error of a source that does not respond; `None` before the first poll has ended.
+    /// The head, or the error of a source that does not respond; `None` before the first poll has
+    /// ended.
     pub(super) head: Option<Result<RemoteHeader, String>>,
     pub(super) tags: FinalityTags,
     /// Whether the source serves another chain, so that it gets no transactions.
@@ -94,7 +95,8 @@ pub(super) struct Source {
     store: Store,
 }
 
-/// Tells the operator that `--follow` can be removed, because the chain was taken over after block `number`.
+/// Tells the operator that `--follow` can be removed, because the chain was taken over after block
+/// `number`.
 pub(super) fn warn_of_unused_flag(number: u64) {
     tracing::warn!(
         "--follow has no effect: the chain was taken over after block {number}; remove the flag"
@@ -117,7 +119,8 @@ impl Sources {
     /// Connects to the upstream, unless the chain was taken over.
     ///
     /// # Errors
-    /// A URL responds and has another chain, or the genesis file adds a transition that cannot apply.
+    /// A URL responds and has another chain, or the genesis file adds a transition that cannot
+    /// apply.
     pub(crate) async fn open(options: &FollowOptions, chain: &Chain) -> Result<Self, NodeError> {
         let store = &chain.store;
         let settings = store.settings();
@@ -192,8 +195,8 @@ impl Source {
         header.ok_or_else(|| ForkError::Missing { host: self.host(), what: format!("block {tag}") })
     }
 
-    /// Compares the chain id and the first local block. A source that has dropped that block passes, because every later block
-    /// must build on the local head.
+    /// Compares the chain id and the first local block. A source that has dropped that block
+    /// passes, because every later block must build on the local head.
     async fn check_chain(&self) -> Result<(), ForkError> {
         let expected = self.store.settings().spec().chain_id;
         let got = self.upstream.request::<U64>("eth_chainId", json!([])).await?.to();
@@ -319,7 +322,8 @@ impl Source {
         }
     }
 
-    /// Warns once for each fork that `eth_config` announces and that is not scheduled here. A BlockRaFT chain's forks are adopted.
+    /// Warns once for each fork that `eth_config` announces and that is not scheduled here. A
+    /// BlockRaFT chain's forks are adopted.
     async fn watch_forks(&self) {
         let mut reported = None;
         loop {
@@ -344,7 +348,8 @@ impl Source {
     }
 }
 
-/// Waits for the next announced head. Returns `None` and removes the subscription if it has ended or is unreadable.
+/// Waits for the next announced head. Returns `None` and removes the subscription if it has ended
+/// or is unreadable.
 async fn next_head(heads: &mut Option<BoxStream<'static, Box<RawValue>>>) -> Option<RemoteHeader> {
     let Some(stream) = heads else { return std::future::pending().await };
     let head = stream.next().await.and_then(|json| serde_json::from_str(json.get()).ok());

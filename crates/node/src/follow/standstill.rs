@@ -1,4 +1,5 @@
-//! Gathers the evidence that the old chain has stopped, which a take-over needs unless the operator names the last block.
+//! Gathers the evidence that the old chain has stopped, which a take-over needs unless the operator
+//! names the last block.
 
 use super::{error::TakeOverFailure, service::FollowService};
 use crate::clock;
@@ -48,7 +49,8 @@ impl Checks {
 }
 
 impl FollowService {
-    /// Waits until the head of every URL has been the local one for longer than the running chain would pause.
+    /// Waits until the head of every URL has been the local one for longer than the running chain
+    /// would pause.
     pub(super) async fn wait_for_standstill(
         &self,
         checks: &mut Checks,

@@ -1,4 +1,5 @@
-//! Ends following: checks that the old chain has stopped, copies its pool, and writes the entry that names its last block.
+//! Ends following: checks that the old chain has stopped, copies its pool, and writes the entry
+//! that names its last block.
 
 use super::{
     decode,
@@ -57,7 +58,8 @@ impl FollowService {
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
         match self.at_leader(&Request::TakeOver(at), deadline).await {
             Ok(Reply::TakenOver(result)) => {
-                // The operator's next command should see the change here. It is committed even if this wait fails.
+                // The operator's next command should see the change here. It is committed even if
+                // this wait fails.
                 let _ = self.peers.read_barrier(Instant::now() + READ_TIMEOUT).await;
                 result.map_err(TakeOverFailure::Refused)
             }
@@ -89,7 +91,8 @@ impl FollowService {
         // The lock is held until the entry's outcome is known.
         let _sending = self.sending.write().await;
         let pooled = self.read_pools(&mut checks).await?;
-        // A transaction that has left the pool before it was read is in a block, which this check finds.
+        // A transaction that has left the pool before it was read is in a block, which this check
+        // finds.
         self.check_heads(&mut checks).await?;
         let copied_transactions = self.admit(pooled, &mut checks).await?;
         let not_carried = settings_not_kept(&self.chain.store);
@@ -185,7 +188,8 @@ impl FollowService {
         Ok(copied)
     }
 
-    /// Returns the distinct transactions in the order of their nonces, and the reasons why others cannot be admitted.
+    /// Returns the distinct transactions in the order of their nonces, and the reasons why others
+    /// cannot be admitted.
     fn recover(&self, pooled: Vec<Value>) -> (Vec<Transaction>, Vec<String>) {
         use alloy_consensus::Transaction as _;
         let mut rules = admission_rules(&*self.chain);

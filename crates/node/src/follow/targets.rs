@@ -31,8 +31,9 @@ pub(super) enum TargetState {
 }
 
 impl FollowService {
-    /// Returns the URLs that may take transactions, with their indices, in the order in which they are tried. One sender's
-    /// transactions and nonces stay with one URL for as long as it responds and is current.
+    /// Returns the URLs that may take transactions, with their indices, in the order in which they
+    /// are tried. One sender's transactions and nonces stay with one URL for as long as it responds
+    /// and is current.
     pub(super) fn targets(&self) -> Vec<(usize, Arc<Source>)> {
         if let Some(forwarder) = &self.sources.forwarder {
             return vec![(0, forwarder.clone())];
@@ -43,7 +44,8 @@ impl FollowService {
         targets
     }
 
-    /// Compares a URL's chain with the local one. It makes requests only if the last polled head does not decide that.
+    /// Compares a URL's chain with the local one. It makes requests only if the last polled head
+    /// does not decide that.
     pub(super) async fn target_state(&self, target: &Source) -> TargetState {
         let (view, own) = (target.view.lock().clone(), self.chain.head());
         if view.is_other_chain || view.has_fault {

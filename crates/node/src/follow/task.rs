@@ -18,9 +18,11 @@ use tokio_util::task::AbortOnDropHandle;
 const STEP_INTERVAL: Duration = Duration::from_millis(50);
 /// The interval at which a member that does not lead checks for an invalid block.
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
-/// The interval at which a member without a URL checks whether following has begun. Waking on every entry would slow all clusters.
+/// The interval at which a member without a URL checks whether following has begun. Waking on every
+/// entry would slow all clusters.
 const MODE_INTERVAL: Duration = Duration::from_secs(1);
-/// The time that a new leader waits for a URL to respond before it replaces the last leader's status.
+/// The time that a new leader waits for a URL to respond before it replaces the last leader's
+/// status.
 const FIRST_STATUS_WAIT: Duration = Duration::from_secs(2);
 /// The pause before a leader proposes new transitions again.
 const TRANSITIONS_RETRY_PAUSE: Duration = Duration::from_secs(5);
@@ -143,7 +145,8 @@ impl FollowTask {
         }
     }
 
-    /// Waits until this member has applied all committed entries, and the log names a source of blocks.
+    /// Waits until this member has applied all committed entries, and the log names a source of
+    /// blocks.
     async fn begin(&self) {
         let FollowService { chain, peers, settings, .. } = &*self.service;
         let mut reported = None;
@@ -161,7 +164,8 @@ impl FollowTask {
                         "cannot start following the upstream chain yet, will retry: {reason}"
                     );
                 }
-                // The check has probed every member. The genesis options come first, because adopted ones replace them.
+                // The check has probed every member. The genesis options come first, because
+                // adopted ones replace them.
                 if checked.is_ok()
                     && record.genesis.is_some()
                     && self.fitness.check_now().await == Some(true)
@@ -174,8 +178,8 @@ impl FollowTask {
         }
     }
 
-    /// Writes the new mode to the database of a lone node. Its next start reads the mode before the log, to learn that it needs no
-    /// address for peers.
+    /// Writes the new mode to the database of a lone node. Its next start reads the mode before the
+    /// log, to learn that it needs no address for peers.
     fn persist_mode(&self) {
         let FollowService { chain, peers, .. } = &*self.service;
         let is_alone = peers.raft.status().borrow().members.len() == 1;

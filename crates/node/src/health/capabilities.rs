@@ -1,7 +1,7 @@
 //! The features that a binary supports, and those that the log requires.
 //!
-//! A feature is a name: the key of a setting or of a fork, or a cluster version. This program's names come from the types that it
-//! decodes, so a new setting is covered without a change here.
+//! A feature is a name: the key of a setting or of a fork, or a cluster version. This program's
+//! names come from the types that it decodes, so a new setting is covered without a change here.
 
 use crate::compat::previous;
 use blockraft_primitives::{
@@ -79,7 +79,8 @@ impl Capabilities {
         Self(needed).with(&record.allowlists)
     }
 
-    /// Adds the features that a program needs to enforce these lists. A program that has one list has both.
+    /// Adds the features that a program needs to enforce these lists. A program that has one list
+    /// has both.
     pub(crate) fn with(mut self, lists: &Allowlists) -> Self {
         if !lists.is_open() {
             self.0.extend(["senders", "deployers"].map(str::to_owned));
@@ -128,7 +129,8 @@ fn keys(value: &impl Serialize) -> Vec<String> {
     }
 }
 
-/// The field names of a struct, or the variant names of an enum, as its derived `Deserialize` declares them.
+/// The field names of a struct, or the variant names of an enum, as its derived `Deserialize`
+/// declares them.
 fn names<T: DeserializeOwned>() -> &'static [&'static str] {
     let mut names: &[&str] = &[];
     // The recorder fails once it has the names.

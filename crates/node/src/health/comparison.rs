@@ -1,4 +1,5 @@
-//! Supplies the [`Comparison`] with this member's chain and the peers' responses, and carries out its inquiries.
+//! Supplies the [`Comparison`] with this member's chain and the peers' responses, and carries out
+//! its inquiries.
 
 use super::{
     faults::Fault, monitor::PeerMonitor, peer_table::PeerTable, probe::Probe, status::Answer,
@@ -40,7 +41,8 @@ impl PeerMonitor {
         self.table().comparison.query(point)
     }
 
-    /// Compares a peer's chain with this one. `confirmed_at` is the time of the probe if the peer has responded as the leader.
+    /// Compares a peer's chain with this one. `confirmed_at` is the time of the probe if the peer
+    /// has responded as the leader.
     pub(super) fn observe(
         &self,
         table: &mut PeerTable,
@@ -49,7 +51,8 @@ impl PeerMonitor {
         report: ChainReport,
         confirmed_at: Option<Instant>,
     ) {
-        // The table's lock orders the readings of this member's chain, and readiness uses the same reading as the comparison.
+        // The table's lock orders the readings of this member's chain, and readiness uses the same
+        // reading as the comparison.
         let stored = self.chain.stored_point();
         let can_unwind = self.can_unwind();
         if let Some(asked_at) = confirmed_at {
@@ -68,7 +71,8 @@ impl PeerMonitor {
         table.comparison.observe(&raft.view(), peer, query, report, own);
     }
 
-    /// Probes the witnesses, and returns their leader if their responses condemn this member's chain.
+    /// Probes the witnesses, and returns their leader if their responses condemn this member's
+    /// chain.
     pub(super) async fn inquire(&self, inquiry: Inquiry) -> Option<NodeId> {
         let probe = Probe::at(&inquiry.point);
         let witnesses: Vec<_> = inquiry.witnesses.iter().map(|id| self.probe(*id, probe)).collect();
@@ -78,7 +82,8 @@ impl PeerMonitor {
         inquiry.condemns(&self.raft.borrow().view(), &reports.collect()).then_some(inquiry.leader)
     }
 
-    /// Finds the last block of `store` that a peer has too, by binary search. Returns `None` if the peer stops responding.
+    /// Finds the last block of `store` that a peer has too, by binary search. Returns `None` if the
+    /// peer stops responding.
     pub(crate) async fn last_common_block(&self, peer: NodeId, store: &Store) -> Option<u64> {
         let mut low = oldest_compared_block(store);
         let mut high = store.head_number();

@@ -1,4 +1,5 @@
-//! The reasons for which this member is not ready. Several tasks report them; readiness and fitness read them.
+//! The reasons for which this member is not ready. Several tasks report them; readiness and fitness
+//! read them.
 
 use std::collections::BTreeMap;
 use tokio::sync::watch;
@@ -22,7 +23,8 @@ pub(crate) enum Fault {
     ContestedChain,
     /// The leader has another chain. Either of the two may be the wrong one.
     LeadersChain,
-    /// Raft keeps this member in quarantine, because a leader has contradicted its committed entries.
+    /// Raft keeps this member in quarantine, because a leader has contradicted its committed
+    /// entries.
     Quarantine,
     /// The search for a second cluster has not finished.
     Searching,

@@ -1,7 +1,9 @@
-//! Whether this member is fit to lead: its clock is the cluster's, its disks have room, and it has no fault against leading.
+//! Whether this member is fit to lead: its clock is the cluster's, its disks have room, and it has
+//! no fault against leading.
 //!
-//! Clocks are compared after every round of probes, and once more before a new leader builds its first block, because a block's
-//! time never goes back. A leader that is not fit hands over to a member that is. While there is none, nothing is written.
+//! Clocks are compared after every round of probes, and once more before a new leader builds its
+//! first block, because a block's time never goes back. A leader that is not fit hands over to a
+//! member that is. While there is none, nothing is written.
 
 use super::{
     capabilities::Capabilities,
@@ -120,8 +122,9 @@ impl Fitness {
         }
     }
 
-    /// Checks this member's fitness for a new leader, waiting only for as many responses as needed. Returns `None` while too few
-    /// voters have reported their clocks or the search for a second cluster is still running.
+    /// Checks this member's fitness for a new leader, waiting only for as many responses as needed.
+    /// Returns `None` while too few voters have reported their clocks or the search for a second
+    /// cluster is still running.
     pub(crate) async fn check_now(&self) -> Option<bool> {
         if self.faults.has(Fault::Searching) {
             return None;
@@ -167,7 +170,8 @@ impl Fitness {
         is_fit
     }
 
-    /// Responds to another member's probe. It never refuses one, because a refusal identifies an unsupported release.
+    /// Responds to another member's probe. It never refuses one, because a refusal identifies an
+    /// unsupported release.
     pub(crate) fn respond(&self, request: &[u8], cluster: &ClusterStatus) -> Bytes {
         let probe: Probe = wire::from_json(request).unwrap_or_default();
         let store = &self.chain.store;
@@ -196,8 +200,8 @@ impl Fitness {
         ProbeResponse { condition, details: Some(details) }.encode()
     }
 
-    /// Judges a reading of this member's clock by the voters that were probed at `since` or later. A correct reading becomes the
-    /// time of blocks.
+    /// Judges a reading of this member's clock by the voters that were probed at `since` or later.
+    /// A correct reading becomes the time of blocks.
     fn judge_clock(&self, raft: &RaftStatus, since: Instant, reading: WallClock) -> ClockVerdict {
         let clocks = self.evaluate(raft, since, reading, ClockProbes::offsets);
         let farthest = clocks.iter().copied().max_by_key(|ahead_ms| ahead_ms.unsigned_abs());
@@ -211,7 +215,8 @@ impl Fitness {
         verdict
     }
 
-    /// Compares a reading of this member's clock with the responses to the probes that were sent at `since` or later.
+    /// Compares a reading of this member's clock with the responses to the probes that were sent at
+    /// `since` or later.
     fn evaluate<T>(
         &self,
         raft: &RaftStatus,
@@ -226,7 +231,8 @@ impl Fitness {
         compare(&table.clocks, &ClockCheck { unix_ms, now, since, voters: &voters })
     }
 
-    /// Checks this member's `--follow` against the other voters'. One member's flag must not stop a chain that the cluster builds.
+    /// Checks this member's `--follow` against the other voters'. One member's flag must not stop a
+    /// chain that the cluster builds.
     fn find_other_source(&self) -> Option<Impediment> {
         let (store, raft) = (&self.chain.store, self.monitor.raft.borrow().clone());
         let others = self.monitor.table().upstreams(&raft);

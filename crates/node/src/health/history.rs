@@ -39,8 +39,8 @@ impl History {
     }
 }
 
-/// Returns the history that enough other voters have to form a majority with this member, or `None` if too few respond. It returns
-/// as soon as that history includes block `wanted`.
+/// Returns the history that enough other voters have to form a majority with this member, or `None`
+/// if too few respond. It returns as soon as that history includes block `wanted`.
 pub(crate) async fn of_majority(store: &Store, peers: &Peers, wanted: u64) -> Option<History> {
     let head = store.head_number();
     let index = store.applied_index().unwrap_or(0);
@@ -67,7 +67,8 @@ pub(crate) async fn of_majority(store: &Store, peers: &Peers, wanted: u64) -> Op
     })
 }
 
-/// Returns a voter's history after the entry at `index`. Before that entry its head may be higher, so it may still prune more.
+/// Returns a voter's history after the entry at `index`. Before that entry its head may be higher,
+/// so it may still prune more.
 async fn of_voter(peers: &Peers, id: NodeId, index: u64) -> Option<History> {
     let probed = async {
         loop {
@@ -81,7 +82,8 @@ async fn of_voter(peers: &Peers, id: NodeId, index: u64) -> Option<History> {
     if let Ok(Some(history)) = timeout(CATCH_UP_TIMEOUT, probed).await {
         return Some(history);
     }
-    // The voter lags or runs an earlier release. This request suspends its pruning for a minute, so the response stays valid.
+    // The voter lags or runs an earlier release. This request suspends its pruning for a minute, so
+    // the response stays valid.
     match timeout(SUMMARY_TIMEOUT, fetch(&peers.transport, id, Request::Summary)).await {
         Ok(Ok(Part::Summary(summary))) => {
             Some(History { blocks: u64::MAX, oldest: summary.oldest_state })

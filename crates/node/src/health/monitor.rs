@@ -1,6 +1,8 @@
-//! The task that polls the other members, records their responses in the [`PeerTable`], and publishes what follows from it.
+//! The task that polls the other members, records their responses in the [`PeerTable`], and
+//! publishes what follows from it.
 //!
-//! All members are probed once a second; that is a *round*. The leader is also probed in between, because readiness needs it.
+//! All members are probed once a second; that is a *round*. The leader is also probed in between,
+//! because readiness needs it.
 
 use super::{
     capabilities::Capabilities,
@@ -50,7 +52,8 @@ pub(crate) struct PeerMonitor {
     pub(crate) rounds: watch::Sender<Instant>,
     /// Notified after every poll of the leader, also while there is none.
     pub(crate) leader_polls: watch::Sender<()>,
-    /// Sent after every round: the leader of the majority, if that round has condemned this member's chain.
+    /// Sent after every round: the leader of the majority, if that round has condemned this
+    /// member's chain.
     pub(crate) outvoted_by: watch::Sender<Option<NodeId>>,
 }
 
@@ -142,8 +145,9 @@ impl PeerMonitor {
         });
     }
 
-    /// Probes a member, compares its chain with this member's, and records its clock and fitness. A new leader waits for a majority's
-    /// clocks, and therefore also for the comparison with their chains.
+    /// Probes a member, compares its chain with this member's, and records its clock and fitness. A
+    /// new leader waits for a majority's clocks, and therefore also for the comparison with their
+    /// chains.
     pub(crate) async fn poll(&self, peer: NodeId) {
         let asked_at = Instant::now();
         let query = self.query();
@@ -197,7 +201,8 @@ impl PeerMonitor {
         }
     }
 
-    /// Polls whichever member leads. A new leader is polled at once, because this member is not ready before its response.
+    /// Polls whichever member leads. A new leader is polled at once, because this member is not
+    /// ready before its response.
     async fn follow_leader(&self) {
         let mut raft = self.raft.clone();
         loop {
@@ -250,7 +255,8 @@ impl PeerMonitor {
         })
     }
 
-    /// Changes the table, and publishes the exclusions and faults that follow from it before the lock is released.
+    /// Changes the table, and publishes the exclusions and faults that follow from it before the
+    /// lock is released.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut PeerTable) -> T) -> T {
         let mut table = self.table();
         let result = change(&mut table);
@@ -268,7 +274,8 @@ impl PeerMonitor {
     /// Compares every member's features, including this one's, with those that the log requires.
     fn publish_exclusions(&self, table: &mut PeerTable) {
         let settings = self.chain.store.settings();
-        // Before the first settings entry, the allowlists of this member's genesis file are required as well.
+        // Before the first settings entry, the allowlists of this member's genesis file are
+        // required as well.
         if table.needed.0 != settings.record().index || settings.record().index == 0 {
             let needed = Capabilities::needed_by(settings.record());
             table.require(settings.record().index, needed.with(&settings.effective_allowlists()));

@@ -1,7 +1,8 @@
 //! The table of peers: everything that this member has learned about the others by probing them.
 //!
-//! The table is plain data, which [`super::monitor`] fills. The exclusion of members and the inputs of fitness are functions of it
-//! here, the comparison of chains in [`super::comparison`], and readiness in [`super::status`].
+//! The table is plain data, which [`super::monitor`] fills. The exclusion of members and the inputs
+//! of fitness are functions of it here, the comparison of chains in [`super::comparison`], and
+//! readiness in [`super::status`].
 
 use super::{capabilities::Capabilities, status::SyncState};
 use crate::compat::unsupported;
@@ -12,7 +13,8 @@ use blockraft_raft::RaftStatus;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
-/// How long the row of a node that is not a member is kept after its last probe. A joining node knows no members yet.
+/// How long the row of a node that is not a member is kept after its last probe. A joining node
+/// knows no members yet.
 const NON_MEMBER_LIFETIME: Duration = Duration::from_secs(10);
 
 /// One row for each peer, and the state that carries over from one poll to the next.
@@ -21,13 +23,15 @@ pub(crate) struct PeerTable {
     pub(crate) rows: BTreeMap<NodeId, Row>,
     /// The peers' clocks and fitness.
     pub(crate) clocks: ClockProbes<Instant>,
-    /// The features that the log requires, and the index of the settings entry that they follow from.
+    /// The features that the log requires, and the index of the settings entry that they follow
+    /// from.
     pub(crate) needed: (u64, Capabilities),
     /// The last result of [`Self::exclusions`]. Every incoming request is checked against it.
     pub(crate) excluded: BTreeMap<NodeId, String>,
     pub(crate) comparison: Comparison,
     pub(super) sync: SyncState,
-    /// The state of following, as this member has it as the leader, or as its leader last reported it.
+    /// The state of following, as this member has it as the leader, or as its leader last reported
+    /// it.
     pub(crate) follow: Option<FollowStatus>,
 }
 
@@ -84,7 +88,8 @@ impl PeerTable {
         self.needed = (index, needed);
     }
 
-    /// Returns the peers that get no vote and no entries because of their program, each with the reason.
+    /// Returns the peers that get no vote and no entries because of their program, each with the
+    /// reason.
     pub(crate) fn exclusions(&self) -> BTreeMap<NodeId, String> {
         let reason = |id: NodeId, row: &Row| {
             match row.program.as_ref()? {
@@ -106,7 +111,8 @@ impl PeerTable {
         self.rows.get(&peer).is_some_and(|row| row.program == Some(Program::Unsupported))
     }
 
-    /// Returns the operator's message about the first peer that runs a release before the upgrade window.
+    /// Returns the operator's message about the first peer that runs a release before the upgrade
+    /// window.
     pub(crate) fn refusal(&self) -> Option<String> {
         self.rows.keys().find(|id| self.is_unsupported(**id)).copied().map(unsupported::refusal)
     }
@@ -118,7 +124,8 @@ impl PeerTable {
         fit.max_by_key(|member| member.matched_index).map(|member| member.id)
     }
 
-    /// Returns, for each other voter that has responded to a probe, whether it has a URL to follow and whether it is fit now.
+    /// Returns, for each other voter that has responded to a probe, whether it has a URL to follow
+    /// and whether it is fit now.
     pub(crate) fn upstreams(&self, raft: &RaftStatus) -> Vec<(bool, bool)> {
         let voters = raft.members.iter().filter(|member| member.voter && member.id != raft.id);
         let rows = voters.filter_map(|voter| self.rows.get_key_value(&voter.id));

@@ -1,7 +1,7 @@
 //! The request that members send each other every second.
 //!
-//! The response is a [`Condition`] in postcard, followed by [`Details`] in JSON. Only releases before the upgrade
-//! window omit the details.
+//! The response is a [`Condition`] in postcard, followed by [`Details`] in JSON. Only releases
+//! before the upgrade window omit the details.
 
 use super::{capabilities::Capabilities, history::History};
 use crate::peers::{Kind, Malformed, PeerRequest, wire};
@@ -45,7 +45,8 @@ pub(crate) struct Condition {
     pub(crate) entry_version: u8,
 }
 
-/// The part of a probe's response that follows the member's condition. Later releases may add fields.
+/// The part of a probe's response that follows the member's condition. Later releases may add
+/// fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Details {
@@ -62,10 +63,12 @@ pub(crate) struct Details {
     /// The point that [`Probe::index`] asked for, if the member's journal has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) point_at: Option<ChainPoint>,
-    /// Whether the member's chain can unwind blocks. Releases up to 0.3.0, which keep no journal, omit it.
+    /// Whether the member's chain can unwind blocks. Releases up to 0.3.0, which keep no journal,
+    /// omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) can_unwind: Option<bool>,
-    /// Whether the member leads, and a majority has recently confirmed that. Release 0.2.0 (aead74f) omits it.
+    /// Whether the member leads, and a majority has recently confirmed that. Release 0.2.0
+    /// (aead74f) omits it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) leads: Option<bool>,
     /// The states that the member keeps. Releases up to 0.3.0 omit it.

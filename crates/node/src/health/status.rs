@@ -1,9 +1,11 @@
-//! The status of this member and its cluster, as reported by `/readyz`, `eth_syncing`, `blockraft status` and the metrics.
+//! The status of this member and its cluster, as reported by `/readyz`, `eth_syncing`,
+//! `blockraft status` and the metrics.
 //!
-//! Raft's own view is insufficient: after a restart it names the previous leader, and a member that was offline does not know how
-//! far behind it is. So a leader confirms its leadership with a majority every half second, and every other member polls its
-//! leader ([`super::monitor`]). A response is valid for three seconds; the first one after a longer gap sets the position that the member must reach to
-//! be in sync again.
+//! Raft's own view is insufficient: after a restart it names the previous leader, and a member that
+//! was offline does not know how far behind it is. So a leader confirms its leadership with a
+//! majority every half second, and every other member polls its leader ([`super::monitor`]). A
+//! response is valid for three seconds; the first one after a longer gap sets the position that the
+//! member must reach to be in sync again.
 
 use super::{faults::Faults, monitor::PeerMonitor, peer_table::PeerTable};
 use crate::chain::Chain;
@@ -16,8 +18,8 @@ use blockraft_storage::Store;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{sync::watch, time::Instant};
 
-/// How long a response stays valid, and how long an in-sync member may take to reach its position. It exceeds the delay of an
-/// election or a slow disk.
+/// How long a response stays valid, and how long an in-sync member may take to reach its position.
+/// It exceeds the delay of an election or a slow disk.
 pub(super) const ANSWER_VALID: Duration = Duration::from_secs(3);
 /// Blocks that may be on their way to a member that has all it needed.
 const NEAR_BLOCK_COUNT: u64 = 8;
@@ -57,12 +59,14 @@ pub(super) struct Answer {
 #[derive(Debug, Default)]
 pub(super) struct SyncState {
     leader: Option<NodeId>,
-    /// The index that was applied here when the leader changed. A leader below it lacks entries that this member has applied.
+    /// The index that was applied here when the leader changed. A leader below it lacks entries
+    /// that this member has applied.
     floor: u64,
     last: Option<Answer>,
     /// The first answer that names something that this member does not have yet.
     ahead: Option<Answer>,
-    /// Where this member was when it fell behind, and what it has to reach; `None` while it is in sync.
+    /// Where this member was when it fell behind, and what it has to reach; `None` while it is in
+    /// sync.
     behind: Option<(Position, Position)>,
 }
 
@@ -72,13 +76,15 @@ impl SyncState {
         (self.leader, self.floor) = (leader, own.index);
     }
 
-    /// Returns whether the current leader's last answer is valid, and this member has caught up with it.
+    /// Returns whether the current leader's last answer is valid, and this member has caught up
+    /// with it.
     pub(super) fn is_in_sync(&self, now: Instant) -> bool {
         self.behind.is_none()
             && self.valid(now).is_some_and(|last| Some(last.leader) == self.leader)
     }
 
-    /// Records an answer, unless it is from another member than the leader, below the floor, or older than the last one.
+    /// Records an answer, unless it is from another member than the leader, below the floor, or
+    /// older than the last one.
     pub(super) fn add_answer(&mut self, answer: Answer, own: Position) {
         if self.leader != Some(answer.leader)
             || answer.position.index < self.floor
@@ -123,7 +129,8 @@ impl SyncState {
     fn status(&self, raft: &RaftStatus, now: Instant, own: Position) -> ClusterStatus {
         let valid = self.valid(now);
         let mut status = cluster_status(raft);
-        // A leader may still answer the probes of a removed member. Other checks refuse that member.
+        // A leader may still answer the probes of a removed member. Other checks refuse that
+        // member.
         let answers = |id: &NodeId| valid.is_some_and(|answer| answer.leader == *id);
         let leader = raft.leader.filter(|id| !raft.is_cut_off && answers(id));
         status.leader = leader.map(node_number);
@@ -138,8 +145,8 @@ impl SyncState {
 }
 
 impl PeerTable {
-    /// Returns this member's status, without the faults that other tasks report. While no leader is known, a refused peer is named
-    /// as the fault, because it is the likely cause.
+    /// Returns this member's status, without the faults that other tasks report. While no leader is
+    /// known, a refused peer is named as the fault, because it is the likely cause.
     fn readiness(&self, raft: &RaftStatus, now: Instant, own: Position) -> ClusterStatus {
         let mut status = self.sync.status(raft, now, own);
         status.fault = status.leader.is_none().then(|| self.refusal()).flatten();
@@ -192,7 +199,8 @@ impl StatusTask {
     }
 
     fn publish(&self, raft: &RaftStatus) {
-        // The table is read before the faults, so that this member is never in sync with a head whose difference is unreported.
+        // The table is read before the faults, so that this member is never in sync with a head
+        // whose difference is unreported.
         let own = Position::of(&self.chain.store);
         let mut status = self.monitor.table().readiness(raft, Instant::now(), own);
         let stall = || raft.stall.map(|stall| stall.to_string());
@@ -227,7 +235,8 @@ impl StatusTask {
         self.published.send_replace(status);
     }
 
-    /// Returns the state of following with this member's verdict on the lag, and records its metrics.
+    /// Returns the state of following with this member's verdict on the lag, and records its
+    /// metrics.
     fn follow_status(&self) -> Option<FollowStatus> {
         let up = || metrics::gauge!("blockraft_follow_upstream_up");
         let lag = || metrics::gauge!("blockraft_follow_lag_blocks");
@@ -263,8 +272,9 @@ fn founding_warning(status: &ClusterStatus) -> Option<String> {
     })
 }
 
-/// Returns the fault of a voter that has lost its log, while its former id still holds its vote. An operator who waits for
-/// readiness before stopping the next member would otherwise lose the majority.
+/// Returns the fault of a voter that has lost its log, while its former id still holds its vote. An
+/// operator who waits for readiness before stopping the next member would otherwise lose the
+/// majority.
 fn missing_vote(raft: &RaftStatus) -> Option<String> {
     let mut voters = raft.members.iter().filter(|member| member.voter);
     voters
@@ -272,8 +282,8 @@ fn missing_vote(raft: &RaftStatus) -> Option<String> {
         .then(|| "this member has a new log, and does not vote again yet".to_owned())
 }
 
-/// Records how far this member is behind its leader, and, if it leads, the others behind it. A series cannot be removed, so that of
-/// a former follower in `peers` goes to zero.
+/// Records how far this member is behind its leader, and, if it leads, the others behind it. A
+/// series cannot be removed, so that of a former follower in `peers` goes to zero.
 fn record_lag(raft: &RaftStatus, last: Option<Answer>, own: Position, peers: &mut BTreeSet<u64>) {
     let highest = last.map_or(0, |answer| answer.position.block);
     metrics::gauge!("blockraft_sync_lag_blocks").set(highest.saturating_sub(own.block) as f64);
@@ -289,7 +299,8 @@ fn record_lag(raft: &RaftStatus, last: Option<Answer>, own: Position, peers: &mu
     }
 }
 
-/// Converts Raft's status into the response of `blockraft_status`. The fields that Raft does not know stay empty.
+/// Converts Raft's status into the response of `blockraft_status`. The fields that Raft does not
+/// know stay empty.
 pub(crate) fn cluster_status(raft: &RaftStatus) -> ClusterStatus {
     let mut status = ClusterStatus {
         node_id: node_number(raft.id),
@@ -362,7 +373,8 @@ mod tests {
         Position { index, block }
     }
 
-    /// Returns the published status of a member at `own`: its leader and, if it is syncing, its starting and highest blocks.
+    /// Returns the published status of a member at `own`: its leader and, if it is syncing, its
+    /// starting and highest blocks.
     fn seen(sync: &SyncState, now: Instant, own: Position) -> (Option<NodeId>, Option<(u64, u64)>) {
         let status = sync.status(&raft(Some(2)), now, own);
         let syncing = status.syncing.map(|s| (s.starting_block, s.highest_block));

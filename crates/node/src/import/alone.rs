@@ -9,9 +9,10 @@ use blockraft_execution::{execute_transaction, execute_transaction_shared};
 use blockraft_primitives::{ChainSpec, Receipt, StateReader};
 use blockraft_trie::StateTrie;
 
-/// Decodes, validates and runs one transaction in the block that `header` describes, without the block's pre-
-/// and post-execution steps. With several executors it goes through a worker and the committer. Returns the
-/// receipt and the resulting state root. `trie` must match `state`, and is updated with the changes.
+/// Decodes, validates and runs one transaction in the block that `header` describes, without the
+/// block's pre- and post-execution steps. With several executors it goes through a worker and the
+/// committer. Returns the receipt and the resulting state root. `trie` must match `state`, and is
+/// updated with the changes.
 pub fn execute_alone<S: StateReader>(
     spec: &ChainSpec,
     header: &Header,

@@ -1,4 +1,5 @@
-//! Side chains during an import: valid non-canonical blocks with their state diffs, so that they can be extended.
+//! Side chains during an import: valid non-canonical blocks with their state diffs, so that they
+//! can be extended.
 
 use super::{ImportError, rules::Tip};
 use alloy_primitives::{B256, map::B256Map};

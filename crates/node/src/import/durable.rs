@@ -48,7 +48,8 @@ pub struct StoredChain {
     branch: Option<(B256, StateTrie)>,
     /// The time that was spent on blocks so far.
     stages: ImportStages,
-    /// The settings of the chain file, until the directory has the last foreign block and can store them.
+    /// The settings of the chain file, until the directory has the last foreign block and can store
+    /// them.
     pending_settings: Option<SettingsRecord>,
 }
 
@@ -66,8 +67,8 @@ impl StoredChain {
     /// have. Without `trie_memory_bytes` the trie has the default limit.
     ///
     /// # Errors
-    /// [`ImportError::OtherRules`] when the directory was made with other rules, [`ImportError::ClusterChain`]
-    /// when its blocks come from a cluster.
+    /// [`ImportError::OtherRules`] when the directory was made with other rules,
+    /// [`ImportError::ClusterChain`] when its blocks come from a cluster.
     pub fn open(
         store: Store,
         genesis: &ClusterGenesis,
@@ -123,7 +124,8 @@ impl StoredChain {
         self.store_settings()
     }
 
-    /// Stores the chain file's settings once the chain has reached their take-over. Before that, the directory stays read-only.
+    /// Stores the chain file's settings once the chain has reached their take-over. Before that,
+    /// the directory stays read-only.
     fn store_settings(&mut self) -> Result<(), ImportError> {
         let Some(record) = &self.pending_settings else { return Ok(()) };
         if let BlockSource::TakenOver(last) = record.source
@@ -200,7 +202,8 @@ impl StoredChain {
         Ok(ImportResult::Imported { gas_used, transactions })
     }
 
-    /// Imports a child of the head. If `next` is its child, that is executed while this block is hashed.
+    /// Imports a child of the head. If `next` is its child, that is executed while this block is
+    /// hashed.
     fn extend(
         &mut self,
         block: &mut PreparedBlock,
@@ -334,7 +337,8 @@ impl StoredChain {
         Ok(())
     }
 
-    /// Takes the head's trie, reopening it if necessary. The caller puts it back once the block has proved valid.
+    /// Takes the head's trie, reopening it if necessary. The caller puts it back once the block has
+    /// proved valid.
     fn take_trie(&mut self) -> Result<StateTrie, ImportError> {
         match self.trie.take() {
             Some(trie) => Ok(trie),
@@ -422,7 +426,8 @@ fn total_difficulty(store: &Store, rules: &ChainRules, number: u64) -> Result<U2
     let merged_from_genesis = rules.spec().is_paris_active_at_block(0);
     let genesis = store.genesis();
     let first = genesis.header.number;
-    // If the chain starts at a later block, earlier difficulties are unknown, but that block shows whether the merge has happened.
+    // If the chain starts at a later block, earlier difficulties are unknown, but that block shows
+    // whether the merge has happened.
     let has_merged = first > 0 && genesis.header.difficulty.is_zero();
     let terminal = genesis.spec.terminal_total_difficulty();
     let mut sum = terminal.filter(|_| has_merged).unwrap_or_default();

@@ -1,7 +1,8 @@
 //! era1 files: e2store records with snappy-framed headers, bodies and receipts, and an accumulator.
 //!
-//! A record is `type (2), length (4, little-endian), 0 (2), data`. An era1 is a version record, four records
-//! a block, the accumulator over all its blocks, and an index; other records may lie between.
+//! A record is `type (2), length (4, little-endian), 0 (2), data`. An era1 is a version record,
+//! four records a block, the accumulator over all its blocks, and an index; other records may lie
+//! between.
 
 use super::source::{CountingReader, RawBlock, SourceError, check_length};
 use alloy_primitives::{B256, U256, keccak256};
@@ -112,7 +113,8 @@ impl Era1 {
         Ok(())
     }
 
-    /// Verifies the block index: `first block (8), offset of each block relative to this record (8 each), count (8)`.
+    /// Verifies the block index: `first block (8), offset of each block relative to this record (8
+    /// each), count (8)`.
     fn check_index(&mut self, record: &Record) -> Result<(), SourceError> {
         let words = record.data.chunks_exact(8);
         let whole = words.remainder().is_empty();

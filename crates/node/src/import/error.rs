@@ -149,7 +149,8 @@ impl fmt::Display for ImportFailure {
 impl std::error::Error for ImportFailure {}
 
 impl ImportError {
-    /// Returns whether the block passed the checks of its header and body, and its execution gave another result.
+    /// Returns whether the block passed the checks of its header and body, and its execution gave
+    /// another result.
     pub(crate) fn is_of_execution(&self) -> bool {
         matches!(self, Self::Execution(_) | Self::StateRoot { .. })
     }

@@ -13,8 +13,8 @@ use alloy_primitives::{B256, map::B256Map};
 use blockraft_primitives::{ClusterGenesis, MemoryState};
 use blockraft_trie::StateTrie;
 
-/// Blocks, each with its state, from one genesis on. Side branches are kept; the head is that of the best
-/// branch, see `ChainRules::prefers`.
+/// Blocks, each with its state, from one genesis on. Side branches are kept; the head is that of
+/// the best branch, see `ChainRules::prefers`.
 #[derive(Debug)]
 pub struct MemoryChain {
     rules: ChainRules,
@@ -53,12 +53,14 @@ impl MemoryChain {
         Ok(Self { rules, blocks: B256Map::from_iter([(head, entry)]), head, workers })
     }
 
-    /// Validates, executes and stores a block, and returns its hash. A rejected block changes nothing.
+    /// Validates, executes and stores a block, and returns its hash. A rejected block changes
+    /// nothing.
     pub fn import(&mut self, bytes: &[u8]) -> Result<B256, ImportError> {
         self.import_with(bytes, None)
     }
 
-    /// Like [`Self::import`], with the block's access list, which is used if there are several executors.
+    /// Like [`Self::import`], with the block's access list, which is used if there are several
+    /// executors.
     pub fn import_with(
         &mut self,
         bytes: &[u8],

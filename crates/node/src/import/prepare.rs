@@ -1,5 +1,6 @@
-//! The work on a block that does not need its parent: decoding it, recovering its senders, and comparing its body with its
-//! header. It is most of the work of a block of plain transfers, and runs ahead.
+//! The work on a block that does not need its parent: decoding it, recovering its senders, and
+//! comparing its body with its header. It is most of the work of a block of plain transfers, and
+//! runs ahead.
 
 use super::{ImportError, verify::VerifiedBlock};
 use crate::sharing::senders::recover_block;
@@ -10,7 +11,8 @@ use alloy_rlp::{Decodable, Encodable};
 use blockraft_primitives::{ChainSpec, Transaction};
 use blockraft_validation::{ConsensusError, check_body};
 
-/// A decoded block. Errors in its body are deferred until it is imported, because header errors take precedence.
+/// A decoded block. Errors in its body are deferred until it is imported, because header errors
+/// take precedence.
 #[derive(Debug)]
 pub(super) struct PreparedBlock {
     pub(super) header: Sealed<Header>,
@@ -19,7 +21,8 @@ pub(super) struct PreparedBlock {
     pub(super) body: Result<(), ConsensusError>,
     /// Total difficulty of the branch up to this block, if the file has it.
     pub(super) total_difficulty: Option<U256>,
-    /// The access list that came with the block (EIP-7928); it does not decide whether the block is valid.
+    /// The access list that came with the block (EIP-7928); it does not decide whether the block is
+    /// valid.
     pub(super) access_list: Option<BlockAccessList>,
     /// The result of executing it, if that was done while its parent was hashed.
     pub(super) executed: Option<Result<VerifiedBlock, ImportError>>,
@@ -33,7 +36,8 @@ impl PreparedBlock {
         Ok(block)
     }
 
-    /// Decodes a block without its senders. Of several encodings only the canonical one is accepted.
+    /// Decodes a block without its senders. Of several encodings only the canonical one is
+    /// accepted.
     pub(super) fn decode(spec: &ChainSpec, bytes: &[u8]) -> Result<Self, ImportError> {
         let mut rest = bytes;
         let block = Block::<TxEnvelope>::decode(&mut rest)?;

@@ -11,15 +11,17 @@ use std::sync::{Arc, OnceLock};
 #[derive(Clone, Debug)]
 pub(super) struct ChainRules {
     spec: Arc<ChainSpec>,
-    /// The total difficulty that ends proof of work, where the height at which that happens is not known
-    /// beforehand.
+    /// The total difficulty that ends proof of work, where the height at which that happens is not
+    /// known beforehand.
     terminal: Option<U256>,
-    /// The merge height and the rules from it on, cached for the first merge point seen, which is nearly always the only one.
+    /// The merge height and the rules from it on, cached for the first merge point seen, which is
+    /// nearly always the only one.
     merged: Arc<OnceLock<(u64, Arc<ChainSpec>)>>,
     headers: HeaderRules,
     /// The settings of a chain whose rules have changed since its genesis.
     settings: Option<Arc<Settings>>,
-    /// Whether a block is invalid if its system contracts are missing. A cluster's own chain does not require them.
+    /// Whether a block is invalid if its system contracts are missing. A cluster's own chain does
+    /// not require them.
     pub(super) system_contracts: bool,
 }
 
@@ -138,7 +140,8 @@ impl ChainRules {
         merged || tip.total_difficulty > head.total_difficulty
     }
 
-    /// Returns whether this total difficulty has reached the terminal one, on a chain that merges by total difficulty.
+    /// Returns whether this total difficulty has reached the terminal one, on a chain that merges
+    /// by total difficulty.
     pub(super) fn is_terminal(&self, total_difficulty: U256) -> bool {
         self.terminal.is_some_and(|terminal| total_difficulty >= terminal)
     }

@@ -1,4 +1,5 @@
-//! A whole import as a pipeline: decoding, recovering senders, executing, hashing and writing run at the same time.
+//! A whole import as a pipeline: decoding, recovering senders, executing, hashing and writing run
+//! at the same time.
 
 use super::{
     ChainSource, FailedBlock, ImportError, ImportFailure, RawBlock, SourceError, Workers,
@@ -78,8 +79,9 @@ pub struct ImportSummary {
 /// Blocks in the order of the file. One that does not decode is the last.
 type Batch = Vec<Result<PreparedBlock, ImportFailure>>;
 
-/// Imports the blocks of a chain file into an open data directory, and writes them to disk. `genesis` is the one that
-/// the caller expects the directory to have. `report` is called after every block. Runs on the current rayon pool.
+/// Imports the blocks of a chain file into an open data directory, and writes them to disk.
+/// `genesis` is the one that the caller expects the directory to have. `report` is called after
+/// every block. Runs on the current rayon pool.
 ///
 /// # Errors
 /// Fails if the directory cannot accept blocks, in which case nothing was imported.

@@ -1,7 +1,7 @@
 //! The settings record of a chain file.
 //!
-//! A chain whose rules were changed by settings cannot be validated with its genesis file alone. Its export
-//! therefore begins with one RLP list that is no block: a tag, and the settings as JSON.
+//! A chain whose rules were changed by settings cannot be validated with its genesis file alone.
+//! Its export therefore begins with one RLP list that is no block: a tag, and the settings as JSON.
 
 use super::{ImportError, SourceError, rules::ChainRules};
 use alloy_hardforks::EthereumHardforks;
@@ -20,7 +20,8 @@ const TAG: &[u8] = b"blockraft settings";
 /// The number of checked blocks between two lines of progress.
 const PROGRESS_BLOCK_COUNT: u64 = 10_000;
 
-/// Returns the record that an export of these blocks needs, or `None` if the genesis file describes them.
+/// Returns the record that an export of these blocks needs, or `None` if the genesis file describes
+/// them.
 pub(super) fn encode(
     store: &Store,
     blocks: &RangeInclusive<u64>,
@@ -50,8 +51,8 @@ pub(super) fn encode(
     Ok(Some(alloy_rlp::encode(vec![Bytes::from_static(TAG), json.into()])))
 }
 
-/// Returns the recorded changes without the installations of contracts that had no effect. Release 0.3.0 recorded them for a
-/// consensus client's payloads too, which install none.
+/// Returns the recorded changes without the installations of contracts that had no effect. Release
+/// 0.3.0 recorded them for a consensus client's payloads too, which install none.
 fn effective_changes(store: &Store) -> Result<Vec<SettingsChange>, ImportError> {
     let mut changes = store.settings().record().changes.clone();
     for change in changes.iter_mut().filter(|change| change.install_contracts) {
@@ -62,8 +63,9 @@ fn effective_changes(store: &Store) -> Result<Vec<SettingsChange>, ImportError> 
     Ok(changes)
 }
 
-/// Returns whether one of the blocks is valid only because of a setting. Other clients cannot read the record, so a setting that
-/// no block has relied on does not count. A block whose parent state was pruned is judged by its header.
+/// Returns whether one of the blocks is valid only because of a setting. Other clients cannot read
+/// the record, so a setting that no block has relied on does not count. A block whose parent state
+/// was pruned is judged by its header.
 fn breaks_genesis_rules(store: &Store, blocks: &RangeInclusive<u64>) -> Result<bool, ImportError> {
     let settings = store.settings();
     let genesis = store.genesis();
@@ -143,7 +145,8 @@ pub(super) fn not_carried(store: &Store, has_record: bool) -> Vec<String> {
     keys
 }
 
-/// Returns whether a change affects which blocks are valid, and not only which ones the leader builds.
+/// Returns whether a change affects which blocks are valid, and not only which ones the leader
+/// builds.
 fn decides_validity(change: &SettingsChange) -> bool {
     let rest = SettingsChange {
         from_block: None,

@@ -1,7 +1,8 @@
 //! Executes a block on several executors in one process, as a cluster does.
 //!
-//! Each executor sees only the parent state and its own share. Its outcomes go through the wire encoding and
-//! are committed like those of another member. The result is the same for any number of executors.
+//! Each executor sees only the parent state and its own share. Its outcomes go through the wire
+//! encoding and are committed like those of another member. The result is the same for any number
+//! of executors.
 
 use alloy_consensus::Transaction as _;
 use alloy_eips::eip7928::BlockAccessList;
@@ -45,8 +46,8 @@ pub(super) fn execute(
     Ok(execute_parallel(input, state, options)?.block)
 }
 
-/// The executors' outcomes for their shares. The placement deliberately ignores conflicts, so that the public suites exercise
-/// stale outcomes.
+/// The executors' outcomes for their shares. The placement deliberately ignores conflicts, so that
+/// the public suites exercise stale outcomes.
 fn remote_outcomes(
     input: &BlockInput<'_>,
     state: &dyn StateReader,

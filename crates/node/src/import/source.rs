@@ -91,7 +91,8 @@ impl<R: Read> ChainSource<R> {
         Self { bytes, format: Format::Unknown, peeked: None }
     }
 
-    /// Reads the settings at the start of the file, if it has any. Call it before the first block is read.
+    /// Reads the settings at the start of the file, if it has any. Call it before the first block
+    /// is read.
     pub(super) fn settings(&mut self) -> Result<Option<SettingsRecord>, SourceError> {
         let first = self.next_block();
         let record = first.iter().flatten().find_map(|first| settings::decode(&first.bytes));

@@ -26,8 +26,9 @@ pub(super) struct VerifiedBlock {
     pub(super) took: Duration,
 }
 
-/// Validates and executes a block on `tip`, whose state is `state`, except for its state root. `trie` must match that
-/// state. It is used only for a block that [`needs_trie`], and then holds some of the block's changes afterwards.
+/// Validates and executes a block on `tip`, whose state is `state`, except for its state root.
+/// `trie` must match that state. It is used only for a block that [`needs_trie`], and then holds
+/// some of the block's changes afterwards.
 pub(super) fn execute(
     rules: &ChainRules,
     tip: &Tip,
@@ -70,7 +71,8 @@ pub(super) fn execute(
     Ok(VerifiedBlock { header: header.clone(), transactions, executed, took: executing.elapsed() })
 }
 
-/// Whether a block's receipts carry the state root after their transaction, as they do before Byzantium.
+/// Whether a block's receipts carry the state root after their transaction, as they do before
+/// Byzantium.
 pub(super) fn needs_trie(spec: &ChainSpec, block: &PreparedBlock) -> bool {
     let has_transactions = !block.block.body.transactions.is_empty();
     has_transactions && !spec.is_byzantium_active_at_block(block.header.number)
@@ -100,7 +102,8 @@ pub(super) fn trie_error(error: TrieError) -> ImportError {
     ImportError::Trie(Box::new(error.into()))
 }
 
-/// Checks that the required system contracts have code after the block. `trie` holds the parent's state.
+/// Checks that the required system contracts have code after the block. `trie` holds the parent's
+/// state.
 fn check_contracts(
     contracts: &[Address],
     diff: &StateDiff,

@@ -60,7 +60,8 @@ impl WriteBehind {
         }
     }
 
-    /// Call after each applied block. Requests a write if a batch is full, and blocks while too many batches are pending.
+    /// Call after each applied block. Requests a write if a batch is full, and blocks while too
+    /// many batches are pending.
     pub(super) fn applied(&self, store: &Store) -> Result<(), StorageError> {
         if batches(store.backlog()) < 1 {
             return Ok(());

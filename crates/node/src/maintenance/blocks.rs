@@ -1,6 +1,8 @@
-//! Maintains the stored blocks: seals, prunes and scrubs them, and fetches damaged or missing ones from other members.
+//! Maintains the stored blocks: seals, prunes and scrubs them, and fetches damaged or missing ones
+//! from other members.
 //!
-//! A damaged block does not keep a member from leading or serving: reads of it fail, and nothing else depends on it.
+//! A damaged block does not keep a member from leading or serving: reads of it fail, and nothing
+//! else depends on it.
 
 use crate::{
     clock::Stopwatch,
@@ -25,9 +27,11 @@ const IDLE_PAUSE: Duration = Duration::from_millis(250);
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Pause before a round of the scrub.
 const ROUND_PAUSE: Duration = Duration::from_secs(10);
-/// Pause after a step of the scrub, as a multiple of its time: the scrub takes a fiftieth of a core at most.
+/// Pause after a step of the scrub, as a multiple of its time: the scrub takes a fiftieth of a core
+/// at most.
 const SCRUB_REST: u32 = 49;
-/// Rounds in which no member supplies the missing blocks, after which this one serves clients without them.
+/// Rounds in which no member supplies the missing blocks, after which this one serves clients
+/// without them.
 const BACKFILL_ATTEMPTS: u32 = 4;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -93,7 +97,8 @@ pub(crate) struct BlockKeeper {
 }
 
 impl BlockKeeper {
-    /// Runs until it is dropped. No error ends it: the blocks stay where they are, and the work is tried again.
+    /// Runs until it is dropped. No error ends it: the blocks stay where they are, and the work is
+    /// tried again.
     pub(crate) async fn run(self) {
         tokio::join!(self.maintain(), self.scrub(), self.heal(), self.backfill());
     }
@@ -280,8 +285,8 @@ let mut damage = Vec::new();
 
 type SourceRequest = (Range<u64>, tokio::sync::oneshot::Sender<Vec<BlockRecord>>);
 
-/// Returns a source of blocks for a worker thread, and its requests. Once those are dropped, the source has no blocks, so
-/// a node that stops does not wait for a member.
+/// Returns a source of blocks for a worker thread, and its requests. Once those are dropped, the
+/// source has no blocks, so a node that stops does not wait for a member.
 pub(crate) fn source_channel()
 -> (impl FnMut(Range<u64>) -> Vec<BlockRecord> + Send + 'static, mpsc::Receiver<SourceRequest>) {
     let (sender, requests) = mpsc::channel(1);

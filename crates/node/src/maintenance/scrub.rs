@@ -1,9 +1,10 @@
-//! The task that checks the state on disk while the node runs: slowly, it compares every subtree with the state trie,
-//! whose root each header has confirmed.
+//! The task that checks the state on disk while the node runs: slowly, it compares every subtree
+//! with the state trie, whose root each header has confirmed.
 //!
-//! It notes the roots of the trie's 256 subtries and computes each again from the flat state as it was after that block. When the
-//! block leaves the history or the chain, it resumes at the same partition with a newer block. A node with a wrong state is no
-//! longer ready and does not lead; if no other member could lead, it stops. A damaged table of the trie is only a cache, and is
+//! It notes the roots of the trie's 256 subtries and computes each again from the flat state as it
+//! was after that block. When the block leaves the history or the chain, it resumes at the same
+//! partition with a newer block. A node with a wrong state is no longer ready and does not lead; if
+//! no other member could lead, it stops. A damaged table of the trie is only a cache, and is
 //! rebuilt.
 
 use crate::{
@@ -39,8 +40,8 @@ impl Default for Throttle {
     }
 }
 
-/// The time after which a step begins no further partition. Small partitions share a step, because waking the threads costs more
-/// than checking one.
+/// The time after which a step begins no further partition. Small partitions share a step, because
+/// waking the threads costs more than checking one.
 const STEP_TIME: Duration = Duration::from_millis(5);
 /// The maximum number of partitions in a step.
 const STEP_PARTITION_COUNT_MAX: usize = 32;
@@ -113,7 +114,8 @@ impl Round {
 }
 
 impl RoundBlock {
-    /// Whether the block is in the chain and was never unwound. One that came again may not be on disk yet.
+    /// Whether the block is in the chain and was never unwound. One that came again may not be on
+    /// disk yet.
     fn has_stayed(&self, store: &Store) -> Result<bool, NodeError> {
         let is_there = store.header(self.number)?.is_some_and(|now| now.hash() == self.hash);
         Ok(is_there && store.unwound_since(self.unwind_count).is_none_or(|to| to >= self.number))
@@ -136,7 +138,8 @@ impl Scrub {
             let first = next;
             let checked = match self.begin().await {
                 Ok(Some(round)) => self.check(Arc::new(round), &mut next).await,
-                // The block was never persisted or the trie is unavailable; the node handles both elsewhere.
+                // The block was never persisted or the trie is unavailable; the node handles both
+                // elsewhere.
                 Ok(None) | Err(_) => Ok(None),
             };
             match checked {
@@ -147,7 +150,8 @@ impl Scrub {
                         partition = next,
                         "state scrub interrupted: the block being checked was pruned or unwound"
                     );
-                    // Skip a partition whose check alone outlasts the history, so that it does not starve the others.
+                    // Skip a partition whose check alone outlasts the history, so that it does not
+                    // starve the others.
                     if next == first {
                         next = next.wrapping_add(1);
                     }
@@ -177,7 +181,8 @@ impl Scrub {
         Ok(None)
     }
 
-    /// Checks the partitions from `next` to the last, and moves `next` along. Returns the damage, if there is any.
+    /// Checks the partitions from `next` to the last, and moves `next` along. Returns the damage,
+    /// if there is any.
     async fn check(&self, round: Arc<Round>, next: &mut u8) -> Result<Option<String>, NodeError> {
         loop {
             let chain = self.chain.clone();
@@ -205,7 +210,8 @@ impl Scrub {
         Ok(None)
     }
 
-    /// Reports the damage as a fault, which prevents this member from leading. Stops the node if it is the leader and only voter.
+    /// Reports the damage as a fault, which prevents this member from leading. Stops the node if it
+    /// is the leader and only voter.
     async fn refuse(self, damage: String) {
         metrics::gauge!("blockraft_state_damaged").set(1.0);
         tracing::error!(
@@ -226,8 +232,8 @@ impl Scrub {
     }
 }
 
-/// Computes the root of a partition from the state on disk as of a block. Returns `None` if it is `expected`, and
-/// [`StateError::UnknownBlock`] if the block has left the chain.
+/// Computes the root of a partition from the state on disk as of a block. Returns `None` if it is
+/// `expected`, and [`StateError::UnknownBlock`] if the block has left the chain.
 pub(crate) fn check_partition(
     chain: &Chain,
     prefix: u8,
@@ -264,7 +270,8 @@ pub(crate) fn check_partition(
     }))
 }
 
-/// Rebuilds the trie's table of a partition with an intact flat state, if it is damaged. The next round repeats a failed attempt.
+/// Rebuilds the trie's table of a partition with an intact flat state, if it is damaged. The next
+/// round repeats a failed attempt.
 fn repair_table(chain: &Chain, partition: u8) {
     match chain.trie.repair_table(partition) {
         Ok(false) => {}
@@ -374,7 +381,8 @@ mod tests {
         let record = [hashed.as_slice(), address.as_slice()].concat();
         let mut open = fs::File::options().write(true).open(&file).unwrap();
         for (place, _) in bytes.windows(record.len()).enumerate().filter(|(_, w)| *w == record) {
-            // Corrupt the address stored beside the key, which only the record's own check detects, and the balance.
+            // Corrupt the address stored beside the key, which only the record's own check detects,
+            // and the balance.
             for place in [place + 32, place + 32 + 31] {
                 open.seek(SeekFrom::Start(place as u64)).unwrap();
                 open.write_all(&[bytes[place] ^ 1]).unwrap();

@@ -1,5 +1,6 @@
-//! A node without a log. It founds a cluster with the other initial members once they and the nodes of `--peers`
-//! all respond and none has a log; otherwise it waits until a cluster adds it ([`crate::membership::reconcile`]).
+//! A node without a log. It founds a cluster with the other initial members once they and the nodes
+//! of `--peers` all respond and none has a log; otherwise it waits until a cluster adds it
+//! ([`crate::membership::reconcile`]).
 
 use crate::{
     error::NodeError,
@@ -25,8 +26,8 @@ use tokio::time::{Instant, sleep};
 /// The interval between polls of the other members.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// How long the only first member of a cluster listens before it founds one. A cluster that it belonged to before it lost
-/// its log dials it more often than that.
+/// How long the only first member of a cluster listens before it founds one. A cluster that it
+/// belonged to before it lost its log dials it more often than that.
 const LISTENING: Duration = Duration::from_secs(3);
 
 /// Makes the Raft id of a log that is new.
@@ -36,10 +37,12 @@ pub(crate) fn give_new_id(store: &mut Store) -> Result<(), NodeError> {
     Ok(store.set_node_id(raft_id(number, random).ok_or(NodeError::NodeIdTooGreat(number))?)?)
 }
 
-/// Gives the member a new Raft id if its log is new or has lost entries, so that it votes only after it has caught up.
+/// Gives the member a new Raft id if its log is new or has lost entries, so that it votes only
+/// after it has caught up.
 ///
 /// # Errors
-/// [`NodeError::LogLost`] for the only voter, which has no source for lost entries. Its directory stays as it is.
+/// [`NodeError::LogLost`] for the only voter, which has no source for lost entries. Its directory
+/// stays as it is.
 pub(crate) fn settle_id(store: &mut Store, datadir: &Path) -> Result<(), NodeError> {
     let log = store.raft_log();
     let applied = store.applied();
@@ -66,8 +69,8 @@ pub(crate) fn settle_id(store: &mut Store, datadir: &Path) -> Result<(), NodeErr
     Ok(())
 }
 
-/// Refuses to start over a log of a cluster that never had the nodes of `--members`. Those that it had may have been removed
-/// or have moved: the log knows better.
+/// Refuses to start over a log of a cluster that never had the nodes of `--members`. Those that it
+/// had may have been removed or have moved: the log knows better.
 pub(crate) fn check_members(
     configured: &BTreeMap<u64, Member>,
     store: &Store,
@@ -149,7 +152,8 @@ impl FoundingTask {
         let mut told = String::new();
         while self.raft.status().borrow().last_log_index.is_none() {
             let own = self.introducer.own();
-            // A founder that is also a peer is asked at its address in `--members`, which comes last.
+            // A founder that is also a peer is asked at its address in `--members`, which comes
+            // last.
             let others = self.peers.iter().chain(self.introducer.configured_members());
             let others = others.filter(|(number, _)| **number != node_number(own.id));
             let answers = others.map(async |(number, member)| {

@@ -1,6 +1,6 @@
-//! Changes of a running cluster's membership. An operator asks any member; the leader checks that the cluster keeps its majority,
-//! and makes the change. Members are named by their numbers ([`node_number`]); while a machine that lost its log catches up, two
-//! Raft ids have its number.
+//! Changes of a running cluster's membership. An operator asks any member; the leader checks that
+//! the cluster keeps its majority, and makes the change. Members are named by their numbers
+//! ([`node_number`]); while a machine that lost its log catches up, two Raft ids have its number.
 
 use crate::{
     health::status::cluster_status,
@@ -199,7 +199,8 @@ async fn confirm(
 async fn change(raft: &RaftNode, command: &Command, status: &RaftStatus) -> Result<(), Reply> {
     match command {
         Command::List => {}
-        // The machine may have no log, and so no Raft id, yet. Its number is a placeholder until the leader contacts it.
+        // The machine may have no log, and so no Raft id, yet. Its number is a placeholder until
+        // the leader contacts it.
         Command::Add { id, raft_addr, rpc_addr } => {
             let member = Member { raft_addr: raft_addr.clone(), rpc_addr: rpc_addr.clone() };
             raft.add_learner(*id, member, BTreeSet::new()).await?;
@@ -210,7 +211,8 @@ async fn change(raft: &RaftNode, command: &Command, status: &RaftStatus) -> Resu
                 .ok_or_else(|| Reply::Refused(Refusal::NotMember(*id).to_string()))?;
             raft.promote(learner.id, voters.iter().map(|member| member.id).collect()).await?;
         }
-        // Let the next leader remove this node: removing itself would leave the cluster without a leader until an election.
+        // Let the next leader remove this node: removing itself would leave the cluster without a
+        // leader until an election.
         Command::Remove { id } if *id == node_number(status.id) => {
             raft.transfer_leadership(None).await?;
             return Err(Reply::NotLeader);
@@ -278,7 +280,8 @@ enum Refusal {
     NoQuorum { count: usize, answering: usize },
 }
 
-/// Validates a command on the leader. Rejects one that is meaningless or would leave the cluster unable to commit.
+/// Validates a command on the leader. Rejects one that is meaningless or would leave the cluster
+/// unable to commit.
 fn allow(command: &Command, status: &RaftStatus) -> Result<(), Refusal> {
     let members = &status.members;
     let member = |number: &u64| {
@@ -358,7 +361,8 @@ mod tests {
     use super::*;
     use blockraft_raft::{MemberStatus, Role};
 
-    /// Node 1 leads; 2 and 3 vote, but 3 does not answer; 4 does not vote yet and has half of the log.
+    /// Node 1 leads; 2 and 3 vote, but 3 does not answer; 4 does not vote yet and has half of the
+    /// log.
     fn cluster() -> RaftStatus {
         let member = |id: NodeId, voter, matched_index, answers| MemberStatus {
             id,

@@ -1,5 +1,5 @@
-//! A member that no leader contacts. It introduces itself to the others, so that the leader learns its address if it has moved,
-//! and so that it learns if it was removed.
+//! A member that no leader contacts. It introduces itself to the others, so that the leader learns
+//! its address if it has moved, and so that it learns if it was removed.
 
 use super::introduction::Introducer;
 use crate::health::faults::{Fault, Faults};
@@ -53,8 +53,8 @@ impl CutOffTask {
         status.is_cut_off || silence.is_some_and(|silence| silence > self.silence_max)
     }
 
-    /// Introduces this node at all addresses that it knows, and then to the leader that those nodes name. Returns the leader's
-    /// response.
+    /// Introduces this node at all addresses that it knows, and then to the leader that those nodes
+    /// name. Returns the leader's response.
     async fn find_leader(&self) -> Option<Introduction> {
         let own = self.introducer.own();
         let configured = self.introducer.configured_members().values().map(|m| &m.raft_addr);

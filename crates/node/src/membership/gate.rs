@@ -1,7 +1,8 @@
 //! Refuses the requests of members whose program cannot share this cluster.
 //!
-//! Such a program cannot be trusted to exclude itself: it may predate the upgrade window, or start on a directory whose settings it
-//! cannot read. The other members therefore send it no Raft messages and refuse those that it sends, as if it were down.
+//! Such a program cannot be trusted to exclude itself: it may predate the upgrade window, or start
+//! on a directory whose settings it cannot read. The other members therefore send it no Raft
+//! messages and refuse those that it sends, as if it were down.
 
 use crate::{
     compat::unsupported,
@@ -15,10 +16,11 @@ use futures::future::{BoxFuture, FutureExt, ready};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
 
-/// How long a vote or a heartbeat on a new connection waits for a probe of its sender. Over a longer round trip only the periodic
-/// probes are used, so that elections stay quick.
+/// How long a vote or a heartbeat on a new connection waits for a probe of its sender. Over a
+/// longer round trip only the periodic probes are used, so that elections stay quick.
 const CHECK_WAIT: Duration = Duration::from_millis(50);
-/// How long the startup request of an unsupported release waits for that probe. Its sender waits one second for the response.
+/// How long the startup request of an unsupported release waits for that probe. Its sender waits
+/// one second for the response.
 const STARTUP_CHECK_WAIT: Duration = Duration::from_millis(500);
 
 /// The transport's handler. It passes the requests that it does not refuse to `inner`.
@@ -46,7 +48,8 @@ impl Handler for ProgramGate {
             let inner = self.inner.clone();
             return async move {
                 check(&monitor, peer, STARTUP_CHECK_WAIT).await;
-                // After a refusal, the peer would assume that no member has a log, and found a cluster.
+                // After a refusal, the peer would assume that no member has a log, and found a
+                // cluster.
                 inner.handle(peer, plane, kind, payload).await
             }
             .boxed();
@@ -68,8 +71,8 @@ impl Handler for ProgramGate {
     }
 }
 
-/// Returns whether the peer has dialled since its last probe. A restarted process must dial again, so a peer that has not still
-/// runs the program that was probed.
+/// Returns whether the peer has dialled since its last probe. A restarted process must dial again,
+/// so a peer that has not still runs the program that was probed.
 fn needs_check(monitor: &PeerMonitor, peer: NodeId) -> bool {
     let dialled = monitor.peers.transport.silence_of_callers(|id| id == peer);
     let probed_at = monitor.table().rows.get(&peer).and_then(|row| row.probed_at);
@@ -87,8 +90,8 @@ async fn check(monitor: &PeerMonitor, peer: NodeId, wait: Duration) {
 fn admit(monitor: &PeerMonitor, peer: NodeId, plane: Plane, kind: u8) -> Result<(), HandlerError> {
     let table = monitor.table();
     let Some(reason) = table.excluded.get(&peer) else { return Ok(()) };
-    // A peer that was just upgraded would mistake a refused probe for an unsupported release here. Introductions keep a restored
-    // node from serving a second chain.
+    // A peer that was just upgraded would mistake a refused probe for an unsupported release here.
+    // Introductions keep a restored node from serving a second chain.
     let is_always_served = [Kind::Fitness as u8, Kind::Introduction as u8].contains(&kind);
     let is_served = matches!(plane, Plane::Data | Plane::Execution)
         && (is_always_served || !table.is_unsupported(peer));

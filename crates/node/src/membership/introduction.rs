@@ -1,5 +1,5 @@
-//! Introductions between nodes that may not share a cluster yet: founding members, machines that lost their log, were restored or
-//! have moved, and the leader that admits them.
+//! Introductions between nodes that may not share a cluster yet: founding members, machines that
+//! lost their log, were restored or have moved, and the leader that admits them.
 
 use crate::{
     health::{monitor::PeerMonitor, probe::Probe},
@@ -30,7 +30,8 @@ impl PeerRequest for Introduction {
     }
 }
 
-/// Introduces this node to others, and remembers the addresses of those that have introduced themselves.
+/// Introduces this node to others, and remembers the addresses of those that have introduced
+/// themselves.
 #[derive(Debug)]
 pub(crate) struct Introducer {
     peers: Peers,
@@ -44,7 +45,8 @@ pub(crate) struct Introducer {
     /// The addresses that members have announced, where the membership has others.
     moved: Mutex<BTreeMap<NodeId, Member>>,
     usage: Mutex<Usage>,
-    /// Receives a node whose cluster has this machine, while this node is the sole member of another one.
+    /// Receives a node whose cluster has this machine, while this node is the sole member of
+    /// another one.
     apart_from: watch::Sender<Option<Introduction>>,
 }
 
@@ -108,13 +110,15 @@ impl Introducer {
             return Ok(own);
         }
         self.peers.transport.set_address(id, address);
-        // The probe records the node's program, so that an unsupported release is refused before it becomes a member.
+        // The probe records the node's program, so that an unsupported release is refused before it
+        // becomes a member.
         let (response, _) =
             tokio::join!(self.peers.ask(id, &own), self.monitor.probe(id, Probe::default()));
         response.map_err(io::Error::other)
     }
 
-    /// Returns the operator's message if a node that was asked recently runs a release before the upgrade window.
+    /// Returns the operator's message if a node that was asked recently runs a release before the
+    /// upgrade window.
     pub(crate) fn refusal(&self) -> Option<String> {
         self.monitor.table().refusal()
     }

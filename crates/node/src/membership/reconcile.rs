@@ -1,5 +1,6 @@
-//! Automatic membership reconciliation on the leader. It completes interrupted changes, readmits machines that have lost their log,
-//! promotes them in place of their former ids, and records changed addresses.
+//! Automatic membership reconciliation on the leader. It completes interrupted changes, readmits
+//! machines that have lost their log, promotes them in place of their former ids, and records
+//! changed addresses.
 
 use crate::membership::{changes::COMMIT_TIMEOUT, introduction::Introducer};
 use blockraft_membership::{DueChange, Verdict, classify, due_change, is_missing};
@@ -42,7 +43,8 @@ impl MembershipTask {
                 continue;
             }
             if let Err(error) = self.check_members(&status).await {
-                // Leadership was lost or the change is in progress; the next check will retry if needed.
+                // Leadership was lost or the change is in progress; the next check will retry if
+                // needed.
                 tracing::debug!(%error, "an automatic membership change failed; the leader will retry it if it is still needed");
             }
         }
@@ -70,7 +72,8 @@ impl MembershipTask {
         self.visit_missing(status).await
     }
 
-    /// Looks for a member at the address that it has announced or that `--members` names, unless it is where the membership says.
+    /// Looks for a member at the address that it has announced or that `--members` names, unless it
+    /// is where the membership says.
     async fn follow_move(&mut self, member: &MemberStatus) -> Result<(), MembershipChangeError> {
         let configured = self.introducer.configured_members().get(&node_number(member.id));
         let configured = configured.filter(|_| !self.settled.contains(&member.id)).cloned();

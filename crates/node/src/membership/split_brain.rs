@@ -1,8 +1,10 @@
-//! Split-brain detection for a node that is the only member of its cluster although other nodes with the same cluster name exist:
-//! it was restored from a backup, or it lost its log and founded a cluster while no other member ran.
+//! Split-brain detection for a node that is the only member of its cluster although other nodes
+//! with the same cluster name exist: it was restored from a backup, or it lost its log and founded
+//! a cluster while no other member ran.
 //!
-//! Such a node asks every address that it knows before it acknowledges anything, and keeps asking while it is alone. If it finds
-//! a cluster that takes precedence, it gives its own chain up and joins, unless a client has used that chain.
+//! Such a node asks every address that it knows before it acknowledges anything, and keeps asking
+//! while it is alone. If it finds a cluster that takes precedence, it gives its own chain up and
+//! joins, unless a client has used that chain.
 
 use super::introduction::Introducer;
 use crate::{
@@ -24,7 +26,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(4);
 pub(crate) struct SplitWatcher {
     pub(crate) store: Store,
     pub(crate) introducer: Arc<Introducer>,
-    /// The addresses of the other members in `--members`, and of those that a restored backup names.
+    /// The addresses of the other members in `--members`, and of those that a restored backup
+    /// names.
     pub(crate) addresses: BTreeSet<String>,
     pub(crate) raft: watch::Receiver<RaftStatus>,
     /// The mark up to which no client has used the chain; `None` if the chain is never given up.
@@ -35,7 +38,8 @@ pub(crate) struct SplitWatcher {
 }
 
 impl SplitWatcher {
-    /// Holds clients back if there are addresses to ask. Call it before the tasks that serve them start.
+    /// Holds clients back if there are addresses to ask. Call it before the tasks that serve them
+    /// start.
     pub(crate) fn hold_clients(&mut self) {
         if !self.addresses.is_empty() && self.introducer.own().is_alone() {
             let text =
@@ -76,7 +80,8 @@ impl SplitWatcher {
         self.yield_to(rival).await
     }
 
-    /// Returns the nodes that respond at the known addresses or have introduced themselves, while this node is alone.
+    /// Returns the nodes that respond at the known addresses or have introduced themselves, while
+    /// this node is alone.
     async fn search(&self) -> Vec<Introduction> {
         if !self.introducer.own().is_alone() {
             return Vec::new();
@@ -147,7 +152,8 @@ fn leaderless(rival: u64) -> String {
     )
 }
 
-/// Whether a cluster has built the chain, so that none of it was imported. The head decides if block 1 is no longer stored.
+/// Whether a cluster has built the chain, so that none of it was imported. The head decides if
+/// block 1 is no longer stored.
 pub(crate) fn is_own_chain(store: &Store) -> bool {
     let first = store.header(1).unwrap_or_else(|_| Some(store.head()));
     first.is_none_or(|first| Origin::is_marked(&first))

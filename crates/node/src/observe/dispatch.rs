@@ -32,7 +32,8 @@ pub(crate) struct Dispatch {
     /// Why no transaction went to another member; `None` if some did.
     pub(crate) local_reason: Option<LocalReason>,
     pub(crate) map: Option<PlannedMap>,
-    /// The group of each candidate that the plan covered; `None` for the fee recipient's transactions.
+    /// The group of each candidate that the plan covered; `None` for the fee recipient's
+    /// transactions.
     pub(crate) groups: Vec<Option<TxGroup>>,
     /// The members that ran shares, each with the ascending indices of one share.
     pub(crate) parts: Vec<(NodeId, Vec<usize>)>,
@@ -48,8 +49,8 @@ impl Dispatch {
         Self { builder, local_reason: Some(reason), ..Self::default() }
     }
 
-    /// Returns the member whose execution of the block's transaction at `position` counted, and the reason if that is the
-    /// builder.
+    /// Returns the member whose execution of the block's transaction at `position` counted, and the
+    /// reason if that is the builder.
     pub(super) fn executor_of(&self, position: usize) -> Option<(NodeId, Option<LocalReason>)> {
         let index = *self.included.get(position)?;
         if self.groups.get(index) == Some(&None) {
@@ -82,7 +83,8 @@ impl Dispatch {
         *self.groups.get(*self.included.get(position)?)?
     }
 
-    /// Returns the number of transactions that other members ran and how many of those outcomes were kept, if they ran any.
+    /// Returns the number of transactions that other members ran and how many of those outcomes
+    /// were kept, if they ran any.
     pub(super) fn remote_counts(&self) -> Option<(u64, u64)> {
         let remote = self.report().into_iter().filter(|it| it.node_id != node_number(self.builder));
         remote
@@ -90,7 +92,8 @@ impl Dispatch {
             .reduce(|a, b| (a.0 + b.0, a.1 + b.1))
     }
 
-    /// Returns how many transactions each member ran and how many of its outcomes were kept, by member number.
+    /// Returns how many transactions each member ran and how many of its outcomes were kept, by
+    /// member number.
     pub(super) fn report(&self) -> Vec<PartReport> {
         let mut counts: BTreeMap<u64, (usize, usize)> = BTreeMap::new();
         if self.local_reason == Some(LocalReason::OwnPartition) {
@@ -109,7 +112,8 @@ impl Dispatch {
         counts.into_iter().filter(|(_, (ran, _))| *ran > 0).map(report).collect()
     }
 
-    /// Adds the kept outcomes to the metrics. Call it once the block is applied, so that discarded blocks do not count.
+    /// Adds the kept outcomes to the metrics. Call it once the block is applied, so that discarded
+    /// blocks do not count.
     pub(super) fn count_kept(&self) {
         let mut of_others = 0;
         for PartReport { node_id, kept_count, .. } in self.report() {

@@ -1,4 +1,5 @@
-//! Measures how long each stage holds the pool's lock. The sum for a transaction bounds the throughput of a cluster.
+//! Measures how long each stage holds the pool's lock. The sum for a transaction bounds the
+//! throughput of a cluster.
 
 use crate::clock::Stopwatch;
 use blockraft_replica::SerialStage;

@@ -1,4 +1,5 @@
-//! The process's metrics: their registry, what each of them says, and the page that Prometheus reads.
+//! The process's metrics: their registry, what each of them says, and the page that Prometheus
+//! reads.
 
 use super::serial;
 use crate::{clock, error::NodeError};
@@ -17,7 +18,8 @@ const SECONDS: [f64; 16] = [
 /// How often samples of histograms are added up. Until then each of them takes memory of its own.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The help text of every metric, one per line. The `tidy.rs` test checks that every metric in the code is listed here.
+/// The help text of every metric, one per line. The `tidy.rs` test checks that every metric in the
+/// code is listed here.
 const HELP: &str = "\
 blockraft_block_age_seconds Time since the timestamp of the last block, by this member's clock.
 blockraft_block_dropped_txs_total Transactions that left the pool because no block could include them, by reason.
@@ -149,7 +151,8 @@ pub(crate) fn install() -> Result<PrometheusHandle, NodeError> {
     Ok(HANDLE.get().cloned().unwrap_or(handle))
 }
 
-/// Registers the metrics of root sharing at zero, so that dashboards and alerts of earlier releases still find them.
+/// Registers the metrics of root sharing at zero, so that dashboards and alerts of earlier releases
+/// still find them.
 fn register_retired() {
     metrics::counter!("blockraft_root_catch_ups_total").increment(0);
     metrics::counter!("blockraft_root_decisions_total").increment(0);
@@ -190,8 +193,8 @@ pub(crate) fn page(registry: &PrometheusHandle, store: &Store, codes: &CodeCache
     page
 }
 
-/// Appends a metric with a sample for each set of labels. The registry's counters are integers, so they cannot hold
-/// seconds.
+/// Appends a metric with a sample for each set of labels. The registry's counters are integers, so
+/// they cannot hold seconds.
 fn write_metric(page: &mut String, name: &str, kind: &str, samples: &[(String, f64)]) {
     let help = HELP.lines().find(|line| line.split(' ').next() == Some(name)).unwrap_or(name);
     page.push_str(&format!("# HELP {help}\n# TYPE {name} {kind}\n"));

@@ -1,7 +1,8 @@
 //! Records when recent blocks and their transactions passed each pipeline stage on this node.
 //!
-//! Nothing here is replicated: the gateway records when a transaction arrived, the leader how a block was built, and every node
-//! when it applied each entry. Clocks of different machines are never mixed.
+//! Nothing here is replicated: the gateway records when a transaction arrived, the leader how a
+//! block was built, and every node when it applied each entry. Clocks of different machines are
+//! never mixed.
 
 mod report;
 
@@ -69,7 +70,8 @@ pub(crate) struct Timelines {
     elections: Mutex<Elections>,
 }
 
-/// Arrival times of transactions not yet in a block. Those that are never included expire with their generation.
+/// Arrival times of transactions not yet in a block. Those that are never included expire with
+/// their generation.
 #[derive(Debug, Default)]
 struct Arrivals {
     young: B256Map<Arrival>,
@@ -80,7 +82,8 @@ struct Arrivals {
 struct Arrival {
     received: Micros,
     admitted: Micros,
-    /// Raft id of the member that recovered the sender for this node's gateway; valid if `received` is set.
+    /// Raft id of the member that recovered the sender for this node's gateway; valid if `received`
+    /// is set.
     recovered_by: NodeId,
     /// Index of the `Admit` entry; valid if `admitted` is set.
     log_index: u64,
@@ -149,7 +152,8 @@ impl Timelines {
         self.clock.now()
     }
 
-    /// Records that this node's gateway received transactions, and which member recovered their senders.
+    /// Records that this node's gateway received transactions, and which member recovered their
+    /// senders.
     pub(crate) fn record_arrival(
         &self,
         transactions: &[Transaction],
@@ -167,7 +171,8 @@ impl Timelines {
         }
     }
 
-    /// Records that transactions entered the pool with the entry at `log_index`, which this node may have proposed.
+    /// Records that transactions entered the pool with the entry at `log_index`, which this node
+    /// may have proposed.
     pub(crate) fn record_admission<'a>(
         &self,
         transactions: impl Iterator<Item = &'a Transaction>,
@@ -237,7 +242,8 @@ impl Timelines {
             let mut known = self.arrivals.lock();
             block.transactions.iter().map(|tx| known.take(tx.tx_hash())).collect()
         };
-        // An instant block is cut before its transactions are in the log. Its builder had accepted them when it began the block.
+        // An instant block is cut before its transactions are in the log. Its builder had accepted
+        // them when it began the block.
         if let Some(build) = build {
             let instant = arrivals.iter_mut().filter(|arrival| arrival.admitted > build.cut);
             instant.for_each(|arrival| arrival.admitted = build.begun.max(arrival.received));
@@ -285,8 +291,8 @@ impl Timelines {
         dispatches.drain(..=at).next_back().map(|(_, dispatch)| dispatch)
     }
 
-    /// Returns what the node with the number `node_id` recorded of the transaction at `index` of a block. The caller adds the
-    /// fields that come from the store.
+    /// Returns what the node with the number `node_id` recorded of the transaction at `index` of a
+    /// block. The caller adds the fields that come from the store.
     pub(crate) fn find(
         &self,
         block: &B256,
@@ -351,7 +357,8 @@ impl Timelines {
     }
 }
 
-/// Enforces the limits after a block was added. Empty blocks are kept only while reports show them, and displace no others.
+/// Enforces the limits after a block was added. Empty blocks are kept only while reports show them,
+/// and displace no others.
 fn evict(blocks: &mut VecDeque<BlockTimes>) {
     if let Some(unreported) = blocks.len().checked_sub(TIMELINE_BLOCK_COUNT_MAX + 1)
         && blocks[unreported].arrivals.is_empty()

@@ -9,8 +9,8 @@ use crate::{
 };
 use blockraft_raft::{Security, Spawner, Transport, TransportConfig};
 
-/// Heals the blocks and the index that a scrub has found damaged, the blocks from a running member if one is given.
-/// Returns the directory and the number of healed blocks.
+/// Heals the blocks and the index that a scrub has found damaged, the blocks from a running member
+/// if one is given. Returns the directory and the number of healed blocks.
 ///
 /// # Errors
 /// The member cannot be reached, or its blocks are of another chain.

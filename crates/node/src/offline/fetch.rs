@@ -23,10 +23,12 @@ pub struct SnapshotPeer {
     pub address: String,
 }
 
-/// As [`super::repair`], with the state of a running member. It blocks; `runtime` carries the requests.
+/// As [`super::repair`], with the state of a running member. It blocks; `runtime` carries the
+/// requests.
 ///
 /// # Errors
-/// The peer cannot be reached, is of another cluster, or its history begins after this member's last block.
+/// The peer cannot be reached, is of another cluster, or its history begins after this member's
+/// last block.
 pub fn repair_from_peer(
     maintenance: &mut Maintenance,
     report: &ScrubReport,

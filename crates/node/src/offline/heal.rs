@@ -1,5 +1,5 @@
-//! Offline self-repair of a node whose state differs from the chain's: from its log, else from another member, else by re-executing
-//! its blocks.
+//! Offline self-repair of a node whose state differs from the chain's: from its log, else from
+//! another member, else by re-executing its blocks.
 
 use super::{
     Maintenance, RepairReport, SnapshotPeer, StoreOptions, locate, repair, repair_by_replay,
@@ -15,8 +15,8 @@ use tokio::runtime::Handle;
 const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);
 const LOCK_RETRIES_MAX: usize = 200;
 
-/// Checks the whole state on disk and rebuilds the damaged shards. If none is damaged, the fault was in memory, and the trie is
-/// rebuilt when the node starts.
+/// Checks the whole state on disk and rebuilds the damaged shards. If none is damaged, the fault
+/// was in memory, and the trie is rebuilt when the node starts.
 ///
 /// # Errors
 /// Neither this directory nor any other member has what the state could be rebuilt from.

@@ -45,8 +45,8 @@ pub struct RepairReport {
     pub report: ScrubReport,
 }
 
-/// Locates the damage when a scrub found only a wrong root: rebuilds the shards beside the existing ones and compares them. Adds
-/// the findings to `report` and leaves the directory unchanged.
+/// Locates the damage when a scrub found only a wrong root: rebuilds the shards beside the existing
+/// ones and compares them. Adds the findings to `report` and leaves the directory unchanged.
 pub fn locate(maintenance: &mut Maintenance, report: &mut ScrubReport) -> Result<(), NodeError> {
     if report.root_matches() {
         return Ok(());
@@ -75,12 +75,13 @@ fn place(damage: &Damage) -> String {
     Damage { problem: String::new(), ..damage.clone() }.to_string()
 }
 
-/// Replaces the shards that `report` names, or all if it names none and the root is wrong. `from` is a
-/// backup to begin with; without one it is a snapshot of an earlier release in the directory, or the genesis.
+/// Replaces the shards that `report` names, or all if it names none and the root is wrong. `from`
+/// is a backup to begin with; without one it is a snapshot of an earlier release in the directory,
+/// or the genesis.
 ///
 /// # Errors
-/// The log does not reach back to what there is to begin with, or the result is not the chain's state;
-/// the directory is as it was then.
+/// The log does not reach back to what there is to begin with, or the result is not the chain's
+/// state; the directory is as it was then.
 pub fn repair(
     maintenance: &mut Maintenance,
     report: &ScrubReport,
@@ -92,7 +93,8 @@ pub fn repair(
     })
 }
 
-/// As [`repair`], by executing all stored blocks again. It takes about as long as an import of the chain.
+/// As [`repair`], by executing all stored blocks again. It takes about as long as an import of the
+/// chain.
 ///
 /// # Errors
 /// Old blocks are pruned, or test methods have changed the state beside the blocks.
@@ -137,7 +139,8 @@ pub(super) fn repair_with(
             return Err(error);
         }
     };
-    // Check only the rebuilt shards: damage to the block data cannot be repaired here and was already reported.
+    // Check only the rebuilt shards: damage to the block data cannot be repaired here and was
+    // already reported.
     let after = scrub(maintenance, &progress)?;
     if let Some(damage) = after.damage.iter().find(|d| d.shard.is_some_and(|s| shards.contains(&s)))
     {
@@ -200,7 +203,8 @@ pub(super) fn roll_forward(maintenance: &Maintenance, index: u64) -> Result<(), 
         for record in &records {
             for (header, diff) in blocks_in(record.index, &record.bytes)? {
                 let hash = maintenance.genesis().spec.hash_header(&header);
-                // Skip blocks that are in the log but not in the chain: rejected ones, and those unwound by a consensus client.
+                // Skip blocks that are in the log but not in the chain: rejected ones, and those
+                // unwound by a consensus client.
                 if header.number != reached + 1
                     || maintenance.block_hash(header.number)? != Some(hash)
                 {

@@ -46,7 +46,8 @@ pub struct RestoreReport {
     pub was_complete: bool,
 }
 
-/// The record of a restore that has begun to replace the directory's content. It outlives the restore.
+/// The record of a restore that has begun to replace the directory's content. It outlives the
+/// restore.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct RestoreIntent {
@@ -85,12 +86,12 @@ impl RestoreIntent {
     }
 }
 
-/// Makes a data directory from a backup. Its member is then the only one of a cluster. The call can be
-/// repeated until a node has run on the directory.
+/// Makes a data directory from a backup. Its member is then the only one of a cluster. The call can
+/// be repeated until a node has run on the directory.
 ///
 /// # Errors
-/// The directory holds a chain already, or the backup is damaged or does not match `genesis`. Nothing has changed then, and there
-/// is no directory where there was none.
+/// The directory holds a chain already, or the backup is damaged or does not match `genesis`.
+/// Nothing has changed then, and there is no directory where there was none.
 pub fn restore(
     datadir: &Path,
     genesis: &ClusterGenesis,
@@ -141,8 +142,8 @@ pub fn restore(
     Ok(RestoreReport { blocks, was_complete: false })
 }
 
-/// Compares the chain id of the genesis with that of the newest transaction: a backup of an earlier release has no other record of
-/// it. A development chain may have changed its id.
+/// Compares the chain id of the genesis with that of the newest transaction: a backup of an earlier
+/// release has no other record of it. A development chain may have changed its id.
 fn check_chain_id(store: &Store) -> Result<(), StorageError> {
     let genesis = store.genesis();
     if genesis.options.development {

@@ -25,14 +25,15 @@ const READ_BYTES_MAX: usize = 4 << 20;
 pub struct SavedRetired {
     /// The file's last block and size.
     pub backup: Saved,
-    /// The last entry of the generation's log. Among several members, the greatest position has the most complete chain.
+    /// The last entry of the generation's log. Among several members, the greatest position has the
+    /// most complete chain.
     pub last_entry: LogPosition,
     /// The error that kept the end of the log out of the backup, if there was one.
     pub log_error: Option<NodeError>,
 }
 
-/// Writes a backup of the retired generation in `folder`. If its disk is full, the work is done on a copy beside `file`. A fork
-/// needs a tokio runtime.
+/// Writes a backup of the retired generation in `folder`. If its disk is full, the work is done on
+/// a copy beside `file`. A fork needs a tokio runtime.
 pub fn save_retired(
     folder: &Path,
     file: &Path,
@@ -66,8 +67,9 @@ fn save_in_place(
     Ok(SavedRetired { backup, last_entry, log_error })
 }
 
-/// Applies the entries that the database lacks. The stored commit index lags behind acknowledgements, so later entries are
-/// applied too, up to the first that removes blocks: this directory may have their only copy.
+/// Applies the entries that the database lacks. The stored commit index lags behind
+/// acknowledgements, so later entries are applied too, up to the first that removes blocks: this
+/// directory may have their only copy.
 fn apply_log(store: &Store) -> Result<(), NodeError> {
     let log = store.raft_log();
     let mut index = store.applied_index().map_or(0, |index| index + 1);

@@ -37,7 +37,8 @@ struct RecoveryIntent {
     last: LogPosition,
 }
 
-/// The record of a recovery that has ended. It replaces the [`RecoveryIntent`], and permits no change.
+/// The record of a recovery that has ended. It replaces the [`RecoveryIntent`], and permits no
+/// change.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct CompletedRecovery {
@@ -133,7 +134,8 @@ impl Recovery {
     }
 }
 
-/// Whether the member's log has lost entries, or the member has taken a new id for that reason and does not vote yet.
+/// Whether the member's log has lost entries, or the member has taken a new id for that reason and
+/// does not vote yet.
 pub fn has_lost_log(maintenance: &Maintenance, survivor: &Survivor) -> Result<bool, NodeError> {
     let id = maintenance.identity().node_id;
     let is_former_id = |voter: &u64| *voter != id && node_number(*voter) == node_number(id);

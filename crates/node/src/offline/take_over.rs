@@ -1,4 +1,5 @@
-//! Takes over the chain of a stopped data directory: the blocks above its head become the cluster's own.
+//! Takes over the chain of a stopped data directory: the blocks above its head become the cluster's
+//! own.
 
 use crate::{chain::read_only::is_read_only, follow::kept_settings};
 use alloy_primitives::B256;
@@ -57,8 +58,8 @@ pub enum TakeOverError {
     Storage(#[from] StorageError),
 }
 
-/// Records that the blocks above the head are the cluster's own, and returns the last foreign block. A repeated call returns the
-/// same block. With `at`, that block must have this hash.
+/// Records that the blocks above the head are the cluster's own, and returns the last foreign
+/// block. A repeated call returns the same block. With `at`, that block must have this hash.
 pub fn take_over(store: &Store, at: Option<B256>) -> Result<ForeignBlock, TakeOverError> {
     let settings = store.settings();
     let head = store.head();
@@ -89,7 +90,8 @@ pub fn take_over(store: &Store, at: Option<B256>) -> Result<ForeignBlock, TakeOv
     Ok(last)
 }
 
-/// Checks that the head is foreign, and that no other member and no log entry can contradict the take-over.
+/// Checks that the head is foreign, and that no other member and no log entry can contradict the
+/// take-over.
 fn check_directory(store: &Store) -> Result<(), TakeOverError> {
     let log = store.raft_log();
     let applied = store.applied();

@@ -78,7 +78,8 @@ impl ClosedDirectory {
         self.path().join(format!("state-{shard:02}")).join("mdbx.dat")
     }
 
-    /// Flips a bit `offset` bytes behind the account's address in its flat record, wherever it lies.
+    /// Flips a bit `offset` bytes behind the account's address in its flat record, wherever it
+    /// lies.
     fn flip(&self, address: Address, offset: usize) {
         let file = self.shard_file(shard_of(address));
         let mut bytes = fs::read(&file).unwrap();
@@ -248,7 +249,8 @@ fn state_history_bit_flip_is_detected() {
     let hashed = keccak256(address);
     let file = closed.shard_file(shard_of(address));
     let mut bytes = fs::read(&file).unwrap();
-    // A record of a reverse diff: its kind, the hashed address, its length, no history index, the account.
+    // A record of a reverse diff: its kind, the hashed address, its length, no history index, the
+    // account.
     let record = [&[1], &hashed[..], &[0]].concat();
     let places: Vec<usize> =
         (0..bytes.len() - 40).filter(|at| bytes[*at..].starts_with(&record)).collect();

@@ -56,7 +56,8 @@ impl Peers {
         status.members.iter().map(|member| member.id).filter(|id| *id != status.id).collect()
     }
 
-    /// Sends a request to a member. Requests to one member leave in the order in which their futures are first polled.
+    /// Sends a request to a member. Requests to one member leave in the order in which their
+    /// futures are first polled.
     pub(crate) async fn ask<R: PeerRequest>(
         &self,
         peer: NodeId,

@@ -1,7 +1,7 @@
 //! Carries the [`Deadline`] of a client's request to the leader, and enforces it there.
 //!
-//! The sender first reads the leader's clock, and then wraps its request with the deadline on that clock. A leader of an earlier
-//! release refuses the first message, and gets the plain request.
+//! The sender first reads the leader's clock, and then wraps its request with the deadline on that
+//! clock. A leader of an earlier release refuses the first message, and gets the plain request.
 
 use super::{Kind, Malformed, PeerError, PeerRequest, Peers};
 use blockraft_api::{ClockSample, Deadline, ProcessTime};
@@ -117,10 +117,11 @@ impl Peers {
     }
 }
 
-/// The writes with a deadline that this member has accepted as leader, until their outcome is known.
+/// The writes with a deadline that this member has accepted as leader, until their outcome is
+/// known.
 ///
-/// An entry that was appended in time can commit after its deadline. A read barrier waits for such entries, so that a client which
-/// has waited for the deadline reads the final outcome.
+/// An entry that was appended in time can commit after its deadline. A read barrier waits for such
+/// entries, so that a client which has waited for the deadline reads the final outcome.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PendingWrites {
     deadlines: watch::Sender<BTreeMap<u64, Deadline>>,
@@ -136,7 +137,8 @@ pub(crate) struct PendingWrite {
 }
 
 impl PendingWrites {
-    /// Adds a write. The caller checks the deadline afterwards, so that no barrier misses a write that passes the check.
+    /// Adds a write. The caller checks the deadline afterwards, so that no barrier misses a write
+    /// that passes the check.
     pub(crate) fn register(&self, deadline: Deadline) -> PendingWrite {
         let id = self.next_id.fetch_add(1, Relaxed);
         self.deadlines.send_modify(|deadlines| drop(deadlines.insert(id, deadline.clone())));
@@ -154,8 +156,9 @@ impl PendingWrites {
         while self.has_overdue() && changes.changed().await.is_ok() {}
     }
 
-    /// Proposes an entry like [`RaftNode::propose`], unless the [current](Deadline::current) deadline has passed. In that case it
-    /// fails as on a follower: nothing is written, and the caller may try again if the deadline was extended.
+    /// Proposes an entry like [`RaftNode::propose`], unless the [current](Deadline::current)
+    /// deadline has passed. In that case it fails as on a follower: nothing is written, and the
+    /// caller may try again if the deadline was extended.
     pub(crate) async fn propose(
         &self,
         raft: &RaftNode,

@@ -8,11 +8,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 /// Pause before a request is repeated, unless another leader is known earlier.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
-/// How long a request that cannot be repeated still waits for a leader that was replaced. The request itself may have caused
-/// the change.
+/// How long a request that cannot be repeated still waits for a leader that was replaced. The
+/// request itself may have caused the change.
 const DEPOSED_WAIT: Duration = Duration::from_secs(2);
 
-/// How long a follower waits for the next append to commit its last entry, before it asks the leader.
+/// How long a follower waits for the next append to commit its last entry, before it asks the
+/// leader.
 const COMMIT_WAIT: Duration = Duration::from_millis(1);
 
 /// A request that only the leader can serve.
@@ -42,8 +43,9 @@ pub(crate) enum LeaderError {
 }
 
 impl Peers {
-    /// Sends a request to the leader, or calls `here` if this node leads. Retries until `deadline` while no leader accepts it, and
-    /// also after an unknown outcome if the request is idempotent. Any other request carries its client's [`Deadline`].
+    /// Sends a request to the leader, or calls `here` if this node leads. Retries until `deadline`
+    /// while no leader accepts it, and also after an unknown outcome if the request is idempotent.
+    /// Any other request carries its client's [`Deadline`].
     pub(crate) async fn at_leader<R: LeaderRequest, F: Future<Output = R::Response> + Send>(
         &self,
         request: &R,
@@ -105,14 +107,15 @@ impl Peers {
         }
     }
 
-    /// Returns whether this member follows a leader, and has entries in its log that it has not applied.
+    /// Returns whether this member follows a leader, and has entries in its log that it has not
+    /// applied.
     pub(crate) fn has_unapplied_entries(&self) -> bool {
         let applied = *self.progress.borrow();
         self.raft.last_log_index() > Some(applied) && !self.raft.status().borrow().is_leader()
     }
 
-    /// Completes when this member has applied the committed entries that are in its log, or at the deadline. Under load this needs
-    /// no request to the leader, unlike [`Self::read_barrier`].
+    /// Completes when this member has applied the committed entries that are in its log, or at the
+    /// deadline. Under load this needs no request to the leader, unlike [`Self::read_barrier`].
     pub(crate) async fn apply_logged_entries(&self, deadline: Instant) {
         let ask_leader = async {
             sleep(COMMIT_WAIT).await;

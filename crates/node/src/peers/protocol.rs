@@ -1,4 +1,5 @@
-//! Typed requests for the messages of [`blockraft_scheduler`], and for calls that are relayed for clients.
+//! Typed requests for the messages of [`blockraft_scheduler`], and for calls that are relayed for
+//! clients.
 
 use super::{Kind, LeaderRequest, Malformed, PeerError, PeerRequest, Peers};
 use alloy_primitives::{Address, B256};
@@ -49,8 +50,8 @@ impl PeerRequest for Request {
     }
 }
 
-/// These requests are idempotent: the pool identifies a transaction by its hash, and a consensus client's entry applies only on the
-/// head that it names.
+/// These requests are idempotent: the pool identifies a transaction by its hash, and a consensus
+/// client's entry applies only on the head that it names.
 impl LeaderRequest for Request {
     const IS_IDEMPOTENT: bool = true;
 
@@ -81,7 +82,8 @@ impl PeerRequest for ClientCall {
 }
 
 impl Peers {
-    /// Sends a batch to the leader. Without a deadline it is queued, in order, once the future has been polled.
+    /// Sends a batch to the leader. Without a deadline it is queued, in order, once the future has
+    /// been polled.
     pub(crate) fn submit(
         &self,
         leader: NodeId,

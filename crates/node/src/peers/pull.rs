@@ -1,6 +1,8 @@
-//! Requests for the parts of a transfer. They travel on the snapshot plane, so that they delay no other message.
+//! Requests for the parts of a transfer. They travel on the snapshot plane, so that they delay no
+//! other message.
 //!
-//! A response is the length of the whole part (8 bytes), then its bytes from the requested offset on, as many as a chunk holds.
+//! A response is the length of the whole part (8 bytes), then its bytes from the requested offset
+//! on, as many as a chunk holds.
 
 use super::wire;
 use blockraft_primitives::{NodeId, limits::TRANSFER_CHUNK_BYTES_MAX, node_number};
@@ -66,7 +68,8 @@ pub(crate) async fn fetch(
     }
 }
 
-/// Another member as the source of a copy, for a worker thread. It fetches the next range while the caller writes one.
+/// Another member as the source of a copy, for a worker thread. It fetches the next range while the
+/// caller writes one.
 #[derive(Debug)]
 pub(crate) struct PeerSource {
     transport: Transport,

@@ -1,4 +1,5 @@
-//! The kinds of messages between members, and their encodings. `testdata/wire/` freezes the bytes of each.
+//! The kinds of messages between members, and their encodings. `testdata/wire/` freezes the bytes
+//! of each.
 
 use blockraft_raft::{HandlerError, Plane};
 use bytes::Bytes;
@@ -8,8 +9,8 @@ use std::time::Duration;
 /// Declares [`Kind`] and the list of its variants from one table.
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $byte:literal,)*) => {
-        /// The byte in a frame that selects the responding service. Numbers are never reused. A release that lacks a kind
-        /// refuses its requests.
+        /// The byte in a frame that selects the responding service. Numbers are never reused. A
+        /// release that lacks a kind refuses its requests.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[repr(u8)]
         pub(crate) enum Kind {

@@ -29,7 +29,8 @@ use tokio::{
 
 /// How long a linearizable read waits for the read barrier: about one election.
 const BARRIER_WAIT: Duration = Duration::from_secs(2);
-/// How long a read of the pool waits for the entries in this member's log. After that it is served from the current pool.
+/// How long a read of the pool waits for the entries in this member's log. After that it is served
+/// from the current pool.
 const LOGGED_ENTRIES_WAIT: Duration = Duration::from_secs(1);
 
 /// Returns everything that the RPC server needs of this node.

@@ -80,7 +80,8 @@ impl Handler for PeerHandler {
 }
 
 impl PeerServices {
-    /// Each arm is boxed by itself, so that a frequent request does not allocate the largest future.
+    /// Each arm is boxed by itself, so that a frequent request does not allocate the largest
+    /// future.
     fn dispatch(
         self: Arc<Self>,
         peer: NodeId,
@@ -158,7 +159,8 @@ impl PeerServices {
         Ok(response.encode().into())
     }
 
-    /// Serves a read barrier, whose index includes the writes that were appended in time and are committed after their deadline.
+    /// Serves a read barrier, whose index includes the writes that were appended in time and are
+    /// committed after their deadline.
     async fn barrier(&self) -> Response {
         let had_overdue = self.chain.pending_writes.has_overdue();
         match barrier_here(&self.raft).await {
@@ -172,7 +174,8 @@ impl PeerServices {
     }
 
     async fn submit(&self, batch: AdmitBatch) -> Response {
-        // The sender has not applied the entry that began following, and no block would include its transactions.
+        // The sender has not applied the entry that began following, and no block would include its
+        // transactions.
         if self.follow.is_following() {
             return Response::Refused(Refusal::NotLeader { leader: None });
         }

@@ -15,8 +15,8 @@ use blockraft_storage::{StorageError, Store, StoreOptions};
 use std::{path::Path, sync::Arc, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
 
-/// How long startup waits for the directory lock. A killed process holds it until the kernel has cleaned it up, which may be after
-/// its replacement starts.
+/// How long startup waits for the directory lock. A killed process holds it until the kernel has
+/// cleaned it up, which may be after its replacement starts.
 const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 /// Pause between two attempts.
 const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -91,7 +91,8 @@ let expected = ENGINE_REORG_BLOCK_COUNT_MAX;
     opening.await.map_err(|_| OPENING_ENDED)?
 }
 
-/// Refuses two sources of blocks, and warns if a chain whose blocks came from a consensus client is about to get its own.
+/// Refuses two sources of blocks, and warns if a chain whose blocks came from a consensus client is
+/// about to get its own.
 fn check_source(config: &ServicesConfig, store: &Store) -> Result<(), NodeError> {
     let mode = chain_mode(config, store);
     let head = store.head();

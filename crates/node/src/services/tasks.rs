@@ -170,8 +170,8 @@ impl Tasks {
 }
 
 impl Launcher<'_> {
-    /// Starts the task that pulls the state when the leader's log does not reach back to this member, and the one that
-    /// lets such a member prove its position.
+    /// Starts the task that pulls the state when the leader's log does not reach back to this
+    /// member, and the one that lets such a member prove its position.
     fn start_transfers(&self, consensus: &Consensus, cluster: &watch::Receiver<ClusterStatus>) {
         let task = TransferTask {
             application: consensus.application.clone(),
@@ -187,8 +187,8 @@ impl Launcher<'_> {
         spawn_guarded(self.spawner, "leadership task", recording);
     }
 
-    /// Starts the tasks that found a cluster, reconcile its membership and find a lost leader. Also returns the task that looks
-    /// for a second cluster, which holds clients back from now on.
+    /// Starts the tasks that found a cluster, reconcile its membership and find a lost leader. Also
+    /// returns the task that looks for a second cluster, which holds clients back from now on.
     fn start_membership(&self, restored: Option<&Restored>) -> (Arc<Introducer>, SplitWatcher) {
         let options = &self.config.raft;
         let Peers { raft, transport, .. } = self.peers;
@@ -217,7 +217,8 @@ impl Launcher<'_> {
         };
         spawn_guarded(self.spawner, "leader discovery task", cut_off.run());
 
-        // A backup can be restored again, but an imported chain or a consensus client's chain may be the only copy.
+        // A backup can be restored again, but an imported chain or a consensus client's chain may
+        // be the only copy.
         let is_replaceable = is_own_chain(&self.chain.store);
         let unused_at = match restored {
             Some(restored) => Some(restored.usage),
@@ -250,8 +251,8 @@ impl Launcher<'_> {
         (!raft.ip().is_unspecified()).then_some(member)
     }
 
-    /// The addresses of the other members in `--members`, and in a backup that was restored at one of its members' addresses. A
-    /// backup that is restored elsewhere is a copy beside its cluster.
+    /// The addresses of the other members in `--members`, and in a backup that was restored at one
+    /// of its members' addresses. A backup that is restored elsewhere is a copy beside its cluster.
     fn other_addresses(&self, restored: Option<&Restored>) -> BTreeSet<String> {
         let status = self.peers.raft.status().borrow().clone();
         let own = status.members.iter().find(|member| member.id == status.id);
@@ -495,7 +496,8 @@ impl Launcher<'_> {
     }
 }
 
-/// Ticks the watchdog every second. Seconds that a paused process missed do not count: its transactions were paused, too.
+/// Ticks the watchdog every second. Seconds that a paused process missed do not count: its
+/// transactions were paused, too.
 async fn tick(watchdog: Watchdog) {
     let mut seconds = seconds();
     loop {

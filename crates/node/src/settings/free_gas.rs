@@ -1,4 +1,5 @@
-//! Detects a chain whose transactions pay nothing for gas. London's base fee would lock their senders out.
+//! Detects a chain whose transactions pay nothing for gas. London's base fee would lock their
+//! senders out.
 
 use crate::chain::Chain;
 use alloy_consensus::Transaction as _;
@@ -10,8 +11,8 @@ const SEARCHED_BLOCK_COUNT_MAX: usize = 50_000;
 /// The number of blocks with transactions after which the search ends.
 const READ_BLOCK_COUNT_MAX: usize = 64;
 
-/// Returns whether a pooled or a recent transaction has a gas price of 0. Blocking. The search ends at a block that this member
-/// cannot read.
+/// Returns whether a pooled or a recent transaction has a gas price of 0. Blocking. The search ends
+/// at a block that this member cannot read.
 pub(super) fn has_free_transactions(chain: &Chain) -> bool {
     let is_free = |tx: &Transaction| tx.max_fee_per_gas() == 0;
     if chain.pool.read().transactions().any(is_free) {

@@ -1,4 +1,5 @@
-//! The settings that a chain refuses because of the source of its blocks: they would have no effect, or make those blocks invalid.
+//! The settings that a chain refuses because of the source of its blocks: they would have no
+//! effect, or make those blocks invalid.
 
 use crate::chain::ChainMode;
 use blockraft_primitives::SettingsChange;
@@ -16,14 +17,16 @@ pub(super) enum BlockMaker {
     Signers,
     /// A followed BlockRaFT cluster, whose settings replace the local ones.
     Cluster,
-    /// A followed BlockRaFT cluster that does not serve its settings, such as one of 0.2.0. The operator must repeat them.
+    /// A followed BlockRaFT cluster that does not serve its settings, such as one of 0.2.0. The
+    /// operator must repeat them.
     ClusterWithoutSettings,
     /// Any other followed or imported network.
     Network,
 }
 
 impl BlockMaker {
-    /// Returns the maker for a node that started in `mode`. A followed cluster is assumed to serve its settings.
+    /// Returns the maker for a node that started in `mode`. A followed cluster is assumed to serve
+    /// its settings.
     pub(super) fn of(store: &Store, mode: ChainMode) -> Self {
         let settings = store.settings();
         let head = store.head();
@@ -39,7 +42,8 @@ impl BlockMaker {
         }
     }
 
-    /// Returns the reason why a change is refused, if it is. `is_halted` says that following has stopped before an invalid block.
+    /// Returns the reason why a change is refused, if it is. `is_halted` says that following has
+    /// stopped before an invalid block.
     pub(super) fn refusal(self, change: &SettingsChange, is_halted: bool) -> Option<&'static str> {
         // No field is skipped with `..`, so that a new setting must be classified here.
         let SettingsChange {
@@ -104,7 +108,8 @@ mod tests {
     fn chain_setting_changes_are_accepted_or_rejected_depending_on_who_produces_blocks() {
         let makers = [Own, ConsensusClient, Signers, Network, Cluster, ClusterWithoutSettings];
         let blobs = json!({ "target": 1, "max": 2, "baseFeeUpdateFraction": 3 });
-        // One character for each maker: `+` is accepted, `-` is refused, `h` is accepted only while following is halted.
+        // One character for each maker: `+` is accepted, `-` is refused, `h` is accepted only while
+        // following is halted.
         for (change, expected) in [
             (json!({ "gasLimit": 1 }), "++++-+"),
             (json!({ "minPriorityFee": 1 }), "++++-+"),

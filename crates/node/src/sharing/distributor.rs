@@ -1,4 +1,5 @@
-//! Distributes parts of a block to other members for optimistic execution, while the local threads run this node's own shares.
+//! Distributes parts of a block to other members for optimistic execution, while the local threads
+//! run this node's own shares.
 
 use crate::{
     clock::{Stopwatch, measure_run},
@@ -61,7 +62,8 @@ pub(crate) struct CostSamples {
 }
 
 impl CostSamples {
-    /// Returns the planner's feedback on an executed block. `alone` is its duration, which is used if it was not distributed.
+    /// Returns the planner's feedback on an executed block. `alone` is its duration, which is used
+    /// if it was not distributed.
     pub(crate) fn into_feedback(
         self,
         dispatch: &Dispatch,
@@ -112,8 +114,8 @@ struct UnlearnedBlock {
 }
 
 impl Distributor {
-    /// Creates the distributor of a node that runs blocks on `threads` threads. Call it within the runtime that its messages
-    /// travel in.
+    /// Creates the distributor of a node that runs blocks on `threads` threads. Call it within the
+    /// runtime that its messages travel in.
     pub(crate) fn new(
         peers: Peers,
         spawner: Spawner,
@@ -142,9 +144,10 @@ impl Distributor {
         self.runner.event(JobEvent::Role { leading: None, others });
     }
 
-    /// Runs a block's transactions on this node and other members, if distributing them is predicted to be faster; else returns no
-    /// outcomes. Also returns which member ran what. `run_own` runs the transactions at some indices here, on each of the
-    /// `workers`. Late members do not delay the return beyond a limit.
+    /// Runs a block's transactions on this node and other members, if distributing them is
+    /// predicted to be faster; else returns no outcomes. Also returns which member ran what.
+    /// `run_own` runs the transactions at some indices here, on each of the `workers`. Late members
+    /// do not delay the return beyond a limit.
     pub(crate) fn run(
         &self,
         work: impl FnOnce() -> BlockWork,

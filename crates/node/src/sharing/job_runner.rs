@@ -116,8 +116,8 @@ impl JobRunner {
         Some((share, part))
     }
 
-    /// Waits for another share for this node. Returns `false` when the job is closed: by answers, by the clock, or because this
-    /// node no longer leads.
+    /// Waits for another share for this node. Returns `false` when the job is closed: by answers,
+    /// by the clock, or because this node no longer leads.
     pub(crate) fn wait(self: &Arc<Self>, job: JobId) -> bool {
         let mut state = self.state.lock();
         loop {
@@ -159,8 +159,8 @@ impl JobRunner {
         state.job(job).map_or_else(Vec::new, |running| std::mem::take(&mut running.results))
     }
 
-    /// Removes a closed job. Returns the member and the indices of each share that has an undisputed
-    /// result.
+    /// Removes a closed job. Returns the member and the indices of each share that has an
+    /// undisputed result.
     pub(crate) fn finish(&self, job: JobId) -> BTreeMap<u32, (NodeId, Vec<usize>)> {
         let closed = self.state.lock().job.take_if(|running| running.id == job);
         closed.map_or_else(BTreeMap::new, |running| running.executors)

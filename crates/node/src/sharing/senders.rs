@@ -1,4 +1,5 @@
-//! Decoding what clients send, and recovering senders: on all cores of this node, or with another member's help.
+//! Decoding what clients send, and recovering senders: on all cores of this node, or with another
+//! member's help.
 
 use crate::{
     clock::{Clock, Stopwatch},
@@ -18,14 +19,15 @@ use std::sync::{Arc, LazyLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_util::task::TaskTracker;
 
-/// The most signatures that one thread recovers before it looks for more: as many as gain from being recovered together.
+/// The most signatures that one thread recovers before it looks for more: as many as gain from
+/// being recovered together.
 pub(crate) const CHUNK_LEN_MAX: usize = 64;
 
 /// The least that are worth another thread.
 const CHUNK_LEN_MIN: usize = 16;
 
-/// The most transactions that are decoded on the caller's task. A batch that cannot fill two chunks gains nothing from
-/// other threads, and takes about half a millisecond.
+/// The most transactions that are decoded on the caller's task. A batch that cannot fill two chunks
+/// gains nothing from other threads, and takes about half a millisecond.
 const INLINE_COUNT_MAX: usize = 2 * CHUNK_LEN_MIN - 1;
 
 /// The maximum total size of transactions whose senders are recovered inline. A transaction with
@@ -34,7 +36,8 @@ const INLINE_BYTES_MAX: usize = 32 * 1024;
 
 /// The shared sender recoverer for all transactions that may enter the chain.
 static RECOVERER: LazyLock<Recoverer> = LazyLock::new(|| {
-    // The seed is random, because an attacker who knew it could craft signatures that are slow to recover.
+    // The seed is random, because an attacker who knew it could craft signatures that are slow to
+    // recover.
     let recoverer = Recoverer::new(B256::random());
     if recoverer.has_failed() {
         tracing::warn!(
@@ -85,8 +88,8 @@ impl Recovery {
         self.permits.clone().acquire_owned().await.ok()
     }
 
-    /// Decodes, checks and recovers. Also returns the member that recovered the senders. There are no results if the process is
-    /// stopping.
+    /// Decodes, checks and recovers. Also returns the member that recovered the senders. There are
+    /// no results if the process is stopping.
     pub(crate) async fn decode(
         &self,
         raw: Vec<Bytes>,
@@ -164,7 +167,8 @@ fn signed_hashes(parsed: &[DecodedTransaction]) -> impl Iterator<Item = SignedHa
     parsed.iter().filter_map(|one| one.as_ref().ok()).map(|(_, signed)| *signed)
 }
 
-/// Pairs the decoded transactions with `senders`, which has one element per successfully decoded transaction.
+/// Pairs the decoded transactions with `senders`, which has one element per successfully decoded
+/// transaction.
 fn attach_senders(
     parsed: Vec<DecodedTransaction>,
     senders: Vec<Option<Address>>,
@@ -188,7 +192,8 @@ pub(crate) fn recover_all(signed: &[SignedHash]) -> Vec<Option<Address>> {
     senders
 }
 
-/// Recovers the senders of the transactions of block `number`. Returns a result for each transaction.
+/// Recovers the senders of the transactions of block `number`. Returns a result for each
+/// transaction.
 pub(crate) fn recover_block(
     spec: &ChainSpec,
     number: u64,
@@ -206,7 +211,8 @@ pub(crate) fn recover_on_this_thread(
     recover(&RECOVERER, spec, number, transactions)
 }
 
-/// Applies `work` to chunks of the items, on all cores if that pays, and returns the results in order.
+/// Applies `work` to chunks of the items, on all cores if that pays, and returns the results in
+/// order.
 fn on_cores<I: Sync, T: Send>(items: &[I], work: impl Fn(&[I]) -> Vec<T> + Send + Sync) -> Vec<T> {
     let share = items.len().div_ceil(rayon::current_num_threads());
     let len = share.clamp(CHUNK_LEN_MIN, CHUNK_LEN_MAX);

@@ -54,7 +54,8 @@ impl ClusterWatcher {
     }
 }
 
-/// The term in which the node leads, and the other voters. Learners are left out: they are still catching up.
+/// The term in which the node leads, and the other voters. Learners are left out: they are still
+/// catching up.
 fn role_of(status: &RaftStatus, node_id: NodeId) -> (Option<u64>, Vec<NodeId>) {
     let others = status.members.iter().filter(|m| m.voter && m.id != node_id).map(|m| m.id);
     (status.is_leader().then_some(status.term), others.collect())

@@ -1,4 +1,5 @@
-//! Logs the id of a leadership whose first entry has none, because it began before the cluster had version 5.
+//! Logs the id of a leadership whose first entry has none, because it began before the cluster had
+//! version 5.
 
 use crate::chain::application::ChainApplication;
 use blockraft_primitives::ClusterVersion;

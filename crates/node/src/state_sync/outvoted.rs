@@ -1,5 +1,5 @@
-//! A member whose chain is not the majority's. It saves the transactions that only it may have, and the node then retires
-//! that chain and joins its cluster again.
+//! A member whose chain is not the majority's. It saves the transactions that only it may have, and
+//! the node then retires that chain and joins its cluster again.
 
 use crate::{
     chain::Chain,
@@ -29,7 +29,8 @@ pub(crate) struct OutvotedTask {
 }
 
 impl OutvotedTask {
-    /// Completes with the error that ends the node. A chain that was imported stays, because it may be the only copy.
+    /// Completes with the error that ends the node. A chain that was imported stays, because it may
+    /// be the only copy.
     pub(crate) async fn run(self) -> NodeError {
         let leader = self.outvoted().await;
         let common = self.monitor.last_common_block(leader, &self.chain.store).await;
@@ -53,7 +54,8 @@ impl OutvotedTask {
         std::future::pending().await
     }
 
-    /// Waits until this member is outvoted and has room to retire its chain. Returns a member of the majority.
+    /// Waits until this member is outvoted and has room to retire its chain. Returns a member of
+    /// the majority.
     async fn outvoted(&self) -> NodeId {
         let store = &self.chain.store;
         let mut outvoted_by = self.monitor.outvoted_by.subscribe();
@@ -72,8 +74,8 @@ impl OutvotedTask {
     }
 }
 
-/// Writes the raw transactions of the blocks from `from` on and of the pool to the evidence folder, one a line. Returns their
-/// count and the file, as text for the log.
+/// Writes the raw transactions of the blocks from `from` on and of the pool to the evidence folder,
+/// one a line. Returns their count and the file, as text for the log.
 fn save_transactions(chain: &Chain, from: u64) -> Result<String, StorageError> {
     let mut text = String::new();
     let mut count = 0;

@@ -1,5 +1,6 @@
-//! The task that pulls the state when the log cannot bring this member up to date: the leader's log does not reach back to it, or
-//! an entry unwinds the chain below its history. See `docs/internals/transfer.md`.
+//! The task that pulls the state when the log cannot bring this member up to date: the leader's log
+//! does not reach back to it, or an entry unwinds the chain below its history. See
+//! `docs/internals/transfer.md`.
 
 use crate::{
     chain::{
@@ -50,7 +51,8 @@ const EXPIRY_PAUSE: Duration = Duration::from_secs(5);
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Blocks that a member may lack and still count as up to date.
 const NEAR_BLOCK_COUNT: u64 = 1024;
-/// Refusals after which a donor is passed over. A donor of release 0.2.0 responds even while it waits for state itself.
+/// Refusals after which a donor is passed over. A donor of release 0.2.0 responds even while it
+/// waits for state itself.
 const REFUSAL_COUNT_MAX: u32 = 3;
 
 /// Pulls the state whenever this member needs it.
@@ -81,9 +83,11 @@ struct Run {
 struct Attempts {
     /// Failed attempts by donor.
     failures: BTreeMap<NodeId, u32>,
-    /// By donor, the attempts in which it was too far behind or could not be compared with this member's chain.
+    /// By donor, the attempts in which it was too far behind or could not be compared with this
+    /// member's chain.
     refusals: BTreeMap<NodeId, u32>,
-    /// Downloads that were corrupt or had a wrong root. The cause may be this member's own database.
+    /// Downloads that were corrupt or had a wrong root. The cause may be this member's own
+    /// database.
     corrupt_count: u32,
     /// Whether the last attempt stopped at a full disk.
     is_disk_full: bool,
@@ -99,7 +103,8 @@ impl Attempts {
         }
     }
 
-    /// Returns the donors in the order in which they are tried. Those that keep refusing are left out while others remain.
+    /// Returns the donors in the order in which they are tried. Those that keep refusing are left
+    /// out while others remain.
     fn rank(&mut self, donors: &[(NodeId, Summary)]) -> Vec<(NodeId, Summary)> {
         let mut ranked = donors.to_vec();
         ranked.retain(|(id, _)| self.refusals.get(id).is_none_or(|n| *n < REFUSAL_COUNT_MAX));
@@ -111,7 +116,8 @@ impl Attempts {
         ranked
     }
 
-    /// Records a wrong root in a pulled history. The cause is the donor, or damage in the data that this member reused.
+    /// Records a wrong root in a pulled history. The cause is the donor, or damage in the data that
+    /// this member reused.
     fn note_wrong_root(&mut self, donor: NodeId) {
         self.refusals.insert(donor, REFUSAL_COUNT_MAX);
         self.corrupt_count += 1;
@@ -213,11 +219,13 @@ impl TransferTask {
         }
     }
 
-    /// Has all members keep their history and, once there is a position, their log. Meanwhile this member is no donor.
+    /// Has all members keep their history and, once there is a position, their log. Meanwhile this
+    /// member is no donor.
     async fn renew_holds(&self, run: &Run) {
         let mut position = run.position.subscribe();
         loop {
-            // An offer outlives its need if another leader's log has brought this member up to date.
+            // An offer outlives its need if another leader's log has brought this member up to
+            // date.
             let own = self.store().applied().position;
             self.application.donor.set_suspended(!own.is_some_and(|own| self.is_of_use(own)));
             // That wait has no bound, so the holds lapse and the other members can prune.
@@ -280,7 +288,8 @@ impl TransferTask {
         Ok(())
     }
 
-    /// Installs state with the leader's next offer, or in the place of skipped entries. Returns `false` if it was dropped.
+    /// Installs state with the leader's next offer, or in the place of skipped entries. Returns
+    /// `false` if it was dropped.
     async fn install(&self, state: Replacement) -> Result<bool, NodeError> {
         let applied = state.staged.store().applied();
         while !self.transfer.is_needed() {
@@ -338,7 +347,8 @@ impl TransferTask {
         waited.map(|()| state)
     }
 
-    /// Waits while `state` would retire this member's database, and there are too many retired generations. Blocking.
+    /// Waits while `state` would retire this member's database, and there are too many retired
+    /// generations. Blocking.
     fn wait_for_retirement(&self, state: &Replacement, run: &Run) -> Result<(), NodeError> {
         while self.is_needed()
             && self.store().applied_index() < state.staged.store().applied_index()
@@ -357,7 +367,8 @@ impl TransferTask {
         Ok(())
     }
 
-    /// Pulls the missing parts from one donor, and checks the state roots. Returns the donor with its state.
+    /// Pulls the missing parts from one donor, and checks the state roots. Returns the donor with
+    /// its state.
     fn download(
         &self,
         donors: &[(NodeId, Summary)],
@@ -391,7 +402,8 @@ impl TransferTask {
         Ok((donor, staged))
     }
 
-    /// Verifies the blocks that a voter may have refused, so that this member does not give an invalid chain a majority.
+    /// Verifies the blocks that a voter may have refused, so that this member does not give an
+    /// invalid chain a majority.
     fn check_disputed_blocks(
         &self,
         donor: NodeId,
@@ -426,7 +438,8 @@ impl TransferTask {
         donors: &[(NodeId, Summary)],
         run: &Run,
     ) -> Result<(NodeId, Download), TransferError> {
-        // The last donor is the leader. A member that has not applied the reset of a fork has another genesis.
+        // The last donor is the leader. A member that has not applied the reset of a fork has
+        // another genesis.
         let genesis = donors.last().map(|(_, summary)| summary.genesis);
         let mut current = donors.to_vec();
         current.retain(|(_, summary)| Some(summary.genesis) == genesis);
@@ -439,7 +452,8 @@ impl TransferTask {
                 }
             }
         }
-        // After an offer, the leader's view decides that a download is lost, and what the newest state is.
+        // After an offer, the leader's view decides that a download is lost, and what the newest
+        // state is.
         let unavailable = |reason: &str| TransferError::Unavailable(reason.to_owned());
         let last = donors.last().map(|(id, _)| id);
         if self.transfer.is_needed() && last != self.transfer.donors().last() {
@@ -520,7 +534,8 @@ impl TransferTask {
         self.application.gap.skipped().map(|_| reason.to_owned())
     }
 
-    /// Returns whether this member has nothing but the genesis of a fork's reset, which the cluster may never have made.
+    /// Returns whether this member has nothing but the genesis of a fork's reset, which the cluster
+    /// may never have made.
     fn doubts_genesis(&self) -> bool {
         self.store().was_fork_reset() && self.store().applied_index().is_none()
     }
@@ -555,14 +570,16 @@ fn stopping() -> TransferError {
     TransferError::Unavailable("the node is stopping".to_owned())
 }
 
-/// The block whose state is pulled: the start of this member's history, or of the longest one among up-to-date donors.
+/// The block whose state is pulled: the start of this member's history, or of the longest one among
+/// up-to-date donors.
 fn choose_base(donors: &[Summary], history_blocks: u64) -> Option<u64> {
     let head = donors.iter().map(|donor| donor.head).max()?;
     let near = donors.iter().filter(|donor| donor.head + NEAR_BLOCK_COUNT >= head);
     Some(near.map(|donor| donor.oldest_state).min()?.max(head.saturating_sub(history_blocks)))
 }
 
-/// A donor whose position is held as soon as it arrives, and refused if the log does not continue it.
+/// A donor whose position is held as soon as it arrives, and refused if the log does not continue
+/// it.
 struct Holding<'a> {
     source: PeerSource,
     donor: NodeId,

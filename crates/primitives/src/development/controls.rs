@@ -141,7 +141,8 @@ pub enum ControlError {
 }
 
 impl Controls {
-    /// Returns the controls after a change on top of block `head`, or the reason why the change is invalid.
+    /// Returns the controls after a change on top of block `head`, or the reason why the change is
+    /// invalid.
     pub fn with(
         &self,
         control: &Control,
@@ -289,7 +290,8 @@ impl Controls {
     }
 }
 
-/// Converts milliseconds to a signed value, clamped far beyond any real date so that a few can be added without overflow.
+/// Converts milliseconds to a signed value, clamped far beyond any real date so that a few can be
+/// added without overflow.
 fn clock_ms(ms: u64) -> i64 {
     const MAX: u64 = i64::MAX as u64 / 4;
     ms.min(MAX) as i64

@@ -11,8 +11,9 @@ const CODE_BYTES_PER_KEY: usize = 64;
 
 /// Account changes on top of one block.
 ///
-/// They are a stack of shared, immutable layers, each less than half as large as the one below. An edit therefore costs its own
-/// size times the logarithm of the total, amortised. Reads do not depend on how the changes are divided into layers.
+/// They are a stack of shared, immutable layers, each less than half as large as the one below. An
+/// edit therefore costs its own size times the logarithm of the total, amortised. Reads do not
+/// depend on how the changes are divided into layers.
 #[derive(Clone, Debug)]
 pub struct StateEdits {
     /// An index of all the changes.
@@ -96,7 +97,8 @@ impl EditedBlocks {
 }
 
 impl FromIterator<(u64, StateEdits)> for EditedBlocks {
-    /// Keeps the highest blocks, up to the limit. A later item replaces an earlier one of its block.
+    /// Keeps the highest blocks, up to the limit. A later item replaces an earlier one of its
+    /// block.
     fn from_iter<I: IntoIterator<Item = (u64, StateEdits)>>(edits: I) -> Self {
         let mut lower = BTreeMap::from_iter(edits);
         while lower.len() > DEVELOPMENT_EDITED_BLOCK_COUNT_MAX {
@@ -107,8 +109,8 @@ impl FromIterator<(u64, StateEdits)> for EditedBlocks {
     }
 }
 
-/// Removes from a block's diff the clearing of touched empty accounts (EIP-161). anvil keeps them, so that slots can be set at an
-/// address before its code.
+/// Removes from a block's diff the clearing of touched empty accounts (EIP-161). anvil keeps them,
+/// so that slots can be set at an address before its code.
 pub fn keep_empty_accounts(
     diff: &mut StateDiff,
     parent: &impl StateReader,

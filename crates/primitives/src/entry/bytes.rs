@@ -1,7 +1,8 @@
 //! The compact log encoding of batches and blocks, which omits repeated and derivable data.
 //!
-//! Each sender is written once per batch. A block lists runs of transaction ids. A receipt takes one byte if it equals the previous
-//! one and has no logs. Repeated addresses and topics are back-references.
+//! Each sender is written once per batch. A block lists runs of transaction ids. A receipt takes
+//! one byte if it equals the previous one and has no logs. Repeated addresses and topics are
+//! back-references.
 
 use super::{AdmitBatch, BlockEntry, DropReason, DroppedTransaction, EntryError, decode_envelope};
 use crate::{
@@ -133,7 +134,8 @@ fn drop_reason(code: u8) -> Result<DropReason, EntryError> {
     }
 }
 
-/// Writes the count of ids, then each run of consecutive ids as its offset from the previous run's end and its length.
+/// Writes the count of ids, then each run of consecutive ids as its offset from the previous run's
+/// end and its length.
 fn put_ids(ids: &[AdmissionId], out: &mut Writer) {
     out.count(ids.len());
     let mut end = 0;
@@ -285,7 +287,8 @@ fn put_receipts(receipts: &[Receipt], out: &mut Writer) {
     }
 }
 
-/// Writes a log. Data that consists of whole words is written word by word, since most are small numbers and addresses.
+/// Writes a log. Data that consists of whole words is written word by word, since most are small
+/// numbers and addresses.
 fn put_log(log: &Log, out: &mut Writer) {
     out.address(&log.address);
     out.count(log.data.topics().len());

@@ -1,4 +1,5 @@
-//! The genesis allocation in packed form. An account with only a balance takes about 34 bytes, a tenth of its size in alloy's map.
+//! The genesis allocation in packed form. An account with only a balance takes about 34 bytes, a
+//! tenth of its size in alloy's map.
 
 use crate::{Account, AccountChange, AccountDiff, SlotChange, StateDiff};
 use alloy_genesis::GenesisAccount;
@@ -63,7 +64,8 @@ impl Allocation {
         self.records(partition).map(|record| (record.address, record.into())).collect()
     }
 
-    /// Returns all accounts as diffs on the empty state. Each diff covers whole partitions and is small relative to the allocation.
+    /// Returns all accounts as diffs on the empty state. Each diff covers whole partitions and is
+    /// small relative to the allocation.
     pub fn parts(&self) -> impl Iterator<Item = StateDiff> {
         let bytes: usize = self.partitions.values().map(Vec::len).sum();
         let step = (256 / (1 + bytes / PART_BYTES)).max(1);

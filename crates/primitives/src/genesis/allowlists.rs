@@ -1,4 +1,5 @@
-//! Allowlists in a genesis file. Of those of other clients, ev-reth's is translated, and Subnet-EVM's are refused.
+//! Allowlists in a genesis file. Of those of other clients, ev-reth's is translated, and
+//! Subnet-EVM's are refused.
 
 use super::KeyEffect;
 use alloy_genesis::ChainConfig;
@@ -13,8 +14,8 @@ const ACTIVATION: &str = "deployAllowlistActivationHeight";
 
 /// Moves ev-reth's list to `deployers` in `options`, the content of `config.blockraft`.
 ///
-/// Unlike other translated keys, it does not stay in `config`. That changes the cluster id, so a release which ignores the key
-/// cannot join the cluster with the same file.
+/// Unlike other translated keys, it does not stay in `config`. That changes the cluster id, so a
+/// release which ignores the key cannot join the cluster with the same file.
 pub(super) fn translate(config: &mut ChainConfig, options: &mut Map<String, Value>) {
     let is_evolve = |key: &str| key.eq_ignore_ascii_case(EVOLVE);
     let ignored = options.get("ignoredKeys").and_then(Value::as_array);
@@ -31,7 +32,8 @@ pub(super) fn translate(config: &mut ChainConfig, options: &mut Map<String, Valu
     }
 }
 
-/// Returns the config for a chain's specification, which is copied often and served to every client, so it has no lists.
+/// Returns the config for a chain's specification, which is copied often and served to every
+/// client, so it has no lists.
 pub(super) fn without_lists(config: &ChainConfig) -> ChainConfig {
     let mut config = config.clone();
     if let Some(options) = config.extra_fields.get_mut("blockraft").and_then(Value::as_object_mut) {

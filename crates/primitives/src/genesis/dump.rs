@@ -1,4 +1,5 @@
-//! A chain that begins with the state after a block: geth's `dump` in both its forms, and the lines of reth's `init-state`.
+//! A chain that begins with the state after a block: geth's `dump` in both its forms, and the lines
+//! of reth's `init-state`.
 
 use super::{Allocation, ClusterGenesis, ClusterOptions, GenesisError, file};
 use crate::text::text_reader;
@@ -16,7 +17,8 @@ use std::{
     io::{BufReader, Read},
 };
 
-/// An object at the top of a dump: one account, all accounts, or the root alone. Roots and hashes are computed, not read.
+/// An object at the top of a dump: one account, all accounts, or the root alone. Roots and hashes
+/// are computed, not read.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Item {
@@ -40,7 +42,8 @@ struct Accounts(Allocation);
 struct Slots(BTreeMap<B256, B256>);
 
 impl ClusterGenesis {
-    /// Returns the chain with these rules whose first block is `header`, and whose state is that of the dump.
+    /// Returns the chain with these rules whose first block is `header`, and whose state is that of
+    /// the dump.
     pub fn with_dump(self, header: &Header, mut dump: impl Read) -> Result<Self, GenesisError> {
         let accounts = read(&mut dump)?;
         let mut genesis = Genesis {
@@ -49,7 +52,8 @@ impl ClusterGenesis {
             gas_limit: header.gas_limit,
             ..self.genesis
         };
-        // The total difficulty of the earlier blocks is not known, so it cannot tell that the chain has merged.
+        // The total difficulty of the earlier blocks is not known, so it cannot tell that the chain
+        // has merged.
         let config = &mut genesis.config;
         if header.difficulty.is_zero()
             && config.terminal_total_difficulty.is_some_and(|total| !total.is_zero())
@@ -75,7 +79,8 @@ pub(super) fn first_header(rlp: &[u8], got: B256) -> Result<Header, GenesisError
     }
 }
 
-/// Reads the accounts of a dump. It is not generic, so the parser is compiled and optimised once, in this crate.
+/// Reads the accounts of a dump. It is not generic, so the parser is compiled and optimised once,
+/// in this crate.
 fn read(dump: &mut dyn Read) -> Result<Allocation, GenesisError> {
     let text = BufReader::new(text_reader(dump).map_err(file::read_error)?);
     let mut all = Allocation::default();

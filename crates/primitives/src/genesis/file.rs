@@ -1,5 +1,6 @@
-//! Parses genesis files as leniently as geth: keys are case-insensitive, and numbers may be JSON numbers or strings, decimal or
-//! hexadecimal. Other clients' keys are ignored in accounts and kept in `config`, where `foreign.rs` reviews them.
+//! Parses genesis files as leniently as geth: keys are case-insensitive, and numbers may be JSON
+//! numbers or strings, decimal or hexadecimal. Other clients' keys are ignored in accounts and kept
+//! in `config`, where `foreign.rs` reviews them.
 
 use super::{Allocation, GenesisError, OPTION_KEYS, OPTION_NUMBERS, SIGNERS_RULES_KEY};
 use crate::{
@@ -52,7 +53,8 @@ pub(super) enum Accounts {
     Skip,
 }
 
-/// Reads a genesis file. Also returns its `config.clique`, of which alloy's type keeps only geth's keys.
+/// Reads a genesis file. Also returns its `config.clique`, of which alloy's type keeps only geth's
+/// keys.
 pub(super) fn read(
     bytes: &mut dyn Read,
 ) -> Result<(Genesis, Allocation, Option<Value>), GenesisError> {
@@ -74,7 +76,8 @@ pub(super) fn read(
     Ok((serde_json::from_value(Value::Object(top))?, file.allocation, clique))
 }
 
-/// Reads a genesis as this program writes it. Also returns whether it records the rules of a signers' chain.
+/// Reads a genesis as this program writes it. Also returns whether it records the rules of a
+/// signers' chain.
 pub(super) fn read_stored(
     text: &mut dyn Read,
     accounts: Accounts,
@@ -118,7 +121,8 @@ fn blockraft(raw: &RawValue) -> Result<Value, GenesisError> {
     Ok(Value::Object(options))
 }
 
-/// Reads `config.clique`. geth's keys become numbers; other spellings stay as they are, because the cluster id never covered them.
+/// Reads `config.clique`. geth's keys become numbers; other spellings stay as they are, because the
+/// cluster id never covered them.
 fn clique(raw: &RawValue) -> Result<Value, GenesisError> {
     let mut section = serde_json::Map::new();
     let path = "config.clique.";
@@ -169,7 +173,8 @@ fn insert(
     Ok(())
 }
 
-/// The outermost object of a file. Accounts are packed as they are read, so that the file is never in memory as a whole.
+/// The outermost object of a file. Accounts are packed as they are read, so that the file is never
+/// in memory as a whole.
 struct TopLevel {
     accounts: Accounts,
     allocation: Allocation,

@@ -1,6 +1,8 @@
-//! Keys of other clients' genesis files: those that have an option here are translated, the others are reported.
+//! Keys of other clients' genesis files: those that have an option here are translated, the others
+//! are reported.
 //!
-//! The keys themselves stay in `config` as they were written, because the cluster id is a hash of it.
+//! The keys themselves stay in `config` as they were written, because the cluster id is a hash of
+//! it.
 
 use super::{
     ClusterGenesis, allowlists, forks,
@@ -48,7 +50,8 @@ pub struct KeyFinding {
 /// The severity of a [`KeyFinding`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyEffect {
-    /// The chain would accept different blocks or transactions than the file describes, so creating a data directory is refused.
+    /// The chain would accept different blocks or transactions than the file describes, so creating
+    /// a data directory is refused.
     Refused,
     /// The key has no effect.
     Ignored,
@@ -158,8 +161,8 @@ fn unknown_fork(time: u64, now: u64) -> (KeyEffect, &'static str) {
     (effect, "schedules a fork that this release cannot run: blocks would keep the older rules")
 }
 
-/// Translates other clients' keys into the equivalent options in `config.blockraft`, unless those are already set. `clique` is
-/// the section of that name, as the file has it.
+/// Translates other clients' keys into the equivalent options in `config.blockraft`, unless those
+/// are already set. `clique` is the section of that name, as the file has it.
 pub(super) fn translate(config: &mut ChainConfig, clique: Option<&Value>) {
     let written = config.extra_fields.get("blockraft").and_then(Value::as_object);
     let mut options = written.cloned().unwrap_or_else(Map::new);
@@ -189,7 +192,8 @@ pub(super) fn translate(config: &mut ChainConfig, clique: Option<&Value>) {
     }
 }
 
-/// Returns Besu's limit of code size, or Quorum's, in bytes. `None` if there is none, or if it changes at a later block.
+/// Returns Besu's limit of code size, or Quorum's, in bytes. `None` if there is none, or if it
+/// changes at a later block.
 fn code_size_limit(config: &ChainConfig) -> Option<u64> {
     let transitions = field(config, "transitions").filter(|_| Signers::read(config).is_some());
     if let [(block, kib), later @ ..] = &transitions.map(code_size_steps).unwrap_or_default()[..] {
@@ -209,7 +213,8 @@ fn code_size_limit(config: &ChainConfig) -> Option<u64> {
     number(kib)?.checked_mul(1024)
 }
 
-/// Returns the limits of code size in GoQuorum's `transitions`, as pairs of first block and KiB. A limit of zero is not set.
+/// Returns the limits of code size in GoQuorum's `transitions`, as pairs of first block and KiB. A
+/// limit of zero is not set.
 fn code_size_steps(transitions: &Value) -> Vec<(u64, u64)> {
     let step = |transition: &Value| {
         let kib = number(member(transition, "contractSizeLimit")?).filter(|kib| *kib > 0)?;

@@ -1,4 +1,5 @@
-//! Completes the fork schedules of Besu's and GoQuorum's genesis files, which need not name every fork.
+//! Completes the fork schedules of Besu's and GoQuorum's genesis files, which need not name every
+//! fork.
 
 use super::values::{field, is_true, number};
 use crate::{
@@ -12,7 +13,8 @@ pub(super) fn is_quorum(config: &ChainConfig) -> bool {
     field(config, "isQuorum").is_some_and(is_true)
 }
 
-/// Returns whether the operator has listed the engine in `ignoredKeys`. The file is then read as earlier releases read it.
+/// Returns whether the operator has listed the engine in `ignoredKeys`. The file is then read as
+/// earlier releases read it.
 pub(super) fn ignores_engine(config: &ChainConfig) -> bool {
     let ignored =
         config.extra_fields.get("blockraft").and_then(|own| own["ignoredKeys"].as_array());
@@ -20,7 +22,8 @@ pub(super) fn ignores_engine(config: &ChainConfig) -> bool {
     ignored.into_iter().flatten().filter_map(|key| key.as_str()).any(is_engine)
 }
 
-/// Writes the forks that the file implies into its config, and returns a description of each change.
+/// Writes the forks that the file implies into its config, and returns a description of each
+/// change.
 ///
 /// A complete and ordered schedule stays as it is, because the cluster id is a hash of it.
 pub(super) fn complete(genesis: &mut Genesis) -> Vec<String> {

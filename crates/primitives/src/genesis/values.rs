@@ -1,4 +1,5 @@
-//! Lenient access to the values of other clients' keys: any letter case, and numbers as JSON numbers or strings.
+//! Lenient access to the values of other clients' keys: any letter case, and numbers as JSON
+//! numbers or strings.
 
 use alloy_genesis::ChainConfig;
 use alloy_primitives::U256;
@@ -34,7 +35,8 @@ pub(crate) fn number(value: &Value) -> Option<u64> {
     wide_number(value)?.try_into().ok()
 }
 
-/// Reads a number of any size. Beyond 64 bits it must be a string, because JSON numbers lose precision there.
+/// Reads a number of any size. Beyond 64 bits it must be a string, because JSON numbers lose
+/// precision there.
 pub(crate) fn wide_number(value: &Value) -> Option<U256> {
     value.as_u64().map(U256::from).or_else(|| value.as_str()?.parse().ok())
 }

@@ -6,14 +6,15 @@ use alloy_hardforks::ForkCondition;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A request to activate a fork with the next block. Members derive the activation points when they apply the entry, because
-/// blocks that precede it in the log move the head.
+/// A request to activate a fork with the next block. Members derive the activation points when they
+/// apply the entry, because blocks that precede it in the log move the head.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct HardforkUpgrade {
     /// The newest fork, by its key in a genesis file.
     pub key: String,
-    /// The earliest activation time of time-based forks, in seconds since 1970. The leader sets it from its clock.
+    /// The earliest activation time of time-based forks, in seconds since 1970. The leader sets it
+    /// from its clock.
     pub time: u64,
 }
 
@@ -28,7 +29,8 @@ impl HardforkUpgrade {
         self.forks().any(|(included, _)| included == key)
     }
 
-    /// Returns the activation points of the forks that are not active at `head`. Forks that were scheduled for later move forward.
+    /// Returns the activation points of the forks that are not active at `head`. Forks that were
+    /// scheduled for later move forward.
     pub fn activations(&self, spec: &ChainSpec, head: &Header) -> BTreeMap<String, Option<u64>> {
         let is_active = |fork| match spec.activation(fork) {
             ForkCondition::Timestamp(time) => time <= head.timestamp,

@@ -13,7 +13,8 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct SettingsChange {
-    /// The first block that the values apply to; by default the next one. Forks have their own activation point.
+    /// The first block that the values apply to; by default the next one. Forks have their own
+    /// activation point.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from_block: Option<u64>,
     /// The target gas limit. Each block moves towards it by up to 1/1024.
@@ -34,10 +35,12 @@ pub struct SettingsChange {
     /// The maximum code size of a new contract, in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code_size_limit: Option<u64>,
-    /// Whether the change's first block starts by installing the system contracts that the state lacks.
+    /// Whether the change's first block starts by installing the system contracts that the state
+    /// lacks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub install_contracts: bool,
-    /// The chain id, which applies immediately and to all blocks. Only clients of a development chain set it.
+    /// The chain id, which applies immediately and to all blocks. Only clients of a development
+    /// chain set it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub chain_id: Option<u64>,
     /// Fork activations, by genesis file key: a time for `amsterdamTime`, a height for
@@ -47,10 +50,12 @@ pub struct SettingsChange {
     /// Blob limits by fork, keyed as in a genesis file's `blobSchedule`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub blob_schedule: BTreeMap<String, BlobLimits>,
-    /// The fork that the next block activates. Applying the change adds it and the missing earlier ones to `forks`.
+    /// The fork that the next block activates. Applying the change adds it and the missing earlier
+    /// ones to `forks`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hardfork: Option<HardforkUpgrade>,
-    /// `true` keeps the base fee at zero for ever. `false` only confirms that London may introduce one.
+    /// `true` keeps the base fee at zero for ever. `false` only confirms that London may introduce
+    /// one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub free_gas: Option<bool>,
     /// A change of the accounts that may send transactions. It applies immediately.
@@ -108,7 +113,8 @@ impl SettingsChange {
         self.senders.is_some() || self.deployers.is_some()
     }
 
-    /// Returns whether the change affects execution, so that re-executing old blocks needs its exact first block.
+    /// Returns whether the change affects execution, so that re-executing old blocks needs its
+    /// exact first block.
     pub(super) fn changes_execution(&self) -> bool {
         let Self {
             code_size_limit,

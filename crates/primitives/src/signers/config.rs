@@ -1,4 +1,5 @@
-//! Reads the engine sections and `transitions` of geth's, Besu's and GoQuorum's genesis files, in any letter case.
+//! Reads the engine sections and `transitions` of geth's, Besu's and GoQuorum's genesis files, in
+//! any letter case.
 
 use super::{SignerEngine, SignerRules, Signers, Transition, transitions::TRANSITIONS_KEY};
 use crate::genesis::values::{field, is_true, member, number, wide_number};
@@ -35,8 +36,9 @@ struct Change<'a> {
 }
 
 impl Signers {
-    /// Reads the rules of a chain config. Returns `None` if it names no engine of signers. A value that cannot be obeyed is left
-    /// out and recorded, because a data directory of an earlier release may have one.
+    /// Reads the rules of a chain config. Returns `None` if it names no engine of signers. A value
+    /// that cannot be obeyed is left out and recorded, because a data directory of an earlier
+    /// release may have one.
     pub(crate) fn read(config: &ChainConfig) -> Option<Self> {
         Self::read_with(config, &[])
     }
@@ -101,8 +103,8 @@ impl Signers {
     }
 }
 
-/// Returns whether the `block` of a transition is a timestamp. In Besu it has the unit of the last fork at or below its value.
-/// GoQuorum's transitions have no `engine_key`.
+/// Returns whether the `block` of a transition is a timestamp. In Besu it has the unit of the last
+/// fork at or below its value. GoQuorum's transitions have no `engine_key`.
 pub(super) fn is_timestamp(config: &ChainConfig, engine_key: &str, block: u64) -> bool {
     !engine_key.is_empty() && config.shanghai_time.is_some_and(|time| time <= block)
 }
@@ -122,7 +124,8 @@ fn engine_changes(config: &ChainConfig) -> Vec<Change<'_>> {
     if first.as_ref().is_some_and(|first| first.engine == Some(SignerEngine::Qbft)) {
         return Vec::from_iter(first);
     }
-    // GoQuorum changes to QBFT without a section of that name, and keeps the values of the earlier one.
+    // GoQuorum changes to QBFT without a section of that name, and keeps the values of the earlier
+    // one.
     let values = field(config, "qbft").or_else(|| {
         first.as_ref().filter(|_| qbft_start(config).is_some()).map(|first| first.values)
     });
@@ -146,8 +149,8 @@ fn qbft_start(config: &ChainConfig) -> Option<u64> {
     })
 }
 
-/// Returns the milliseconds between blocks and between empty blocks that a `clique` section names. alloy's type keeps only geth's
-/// `period`, so this reads the section as the file has it.
+/// Returns the milliseconds between blocks and between empty blocks that a `clique` section names.
+/// alloy's type keeps only geth's `period`, so this reads the section as the file has it.
 pub(crate) fn clique_block_times(section: &Value) -> [Option<u64>; 2] {
     let mut rules = SignerRules::new(0, SignerEngine::Clique);
     rules.read_block_times(section);
@@ -189,7 +192,8 @@ impl SignerRules {
             .or(self.empty_block_time_ms);
     }
 
-    /// Reads the values that change balances or validity. Returns the reason if one cannot be obeyed.
+    /// Reads the values that change balances or validity. Returns the reason if one cannot be
+    /// obeyed.
     fn read_ledger_rules(&mut self, values: &Value) -> Result<(), &'static str> {
         if self.engine == SignerEngine::Clique {
             return Ok(());

@@ -1,4 +1,5 @@
-//! The extra data of foreign headers: its layout, the proposer that it names, and the part that the block hash covers.
+//! The extra data of foreign headers: its layout, the proposer that it names, and the part that the
+//! block hash covers.
 
 use super::SignerEngine;
 use alloy_consensus::{Header, crypto::secp256k1::recover_signer_unchecked};
@@ -24,7 +25,8 @@ pub enum SealError {
 }
 
 impl SignerEngine {
-    /// Returns the hash of a foreign block. BFT engines leave out the fields in which validators' copies of a block differ.
+    /// Returns the hash of a foreign block. BFT engines leave out the fields in which validators'
+    /// copies of a block differ.
     pub(crate) fn block_hash(self, header: &Header) -> Result<B256, SealError> {
         let hashed = match self {
             Self::Clique => return Ok(header.hash_slow()),
@@ -71,7 +73,8 @@ impl SignerEngine {
         }
     }
 
-    /// Splits the extra data of IBFT 1 into the vanity and the encoded validators, seal and committed seals.
+    /// Splits the extra data of IBFT 1 into the vanity and the encoded validators, seal and
+    /// committed seals.
     fn after_vanity(self, header: &Header) -> Result<(&[u8], [&[u8]; 3]), SealError> {
         let parts = header.extra_data.split_at_checked(VANITY_LEN);
         let (vanity, rlp) = parts.ok_or(SealError::Layout(self))?;

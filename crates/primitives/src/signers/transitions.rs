@@ -1,4 +1,5 @@
-//! The entries of a genesis file's `transitions`, to which the operators of Besu and GoQuorum add while their chain runs.
+//! The entries of a genesis file's `transitions`, to which the operators of Besu and GoQuorum add
+//! while their chain runs.
 
 use super::{Deviation, ENGINE_KEYS, config::is_timestamp};
 use crate::{
@@ -45,8 +46,9 @@ impl Transition {
         number(member(&self.values, "block")?)
     }
 
-    /// Returns whether the transition affects only blocks after `head`. A low `block` is a height even from Shanghai on, unless
-    /// a stored block was executed with [`Deviation::TimedTransitions`].
+    /// Returns whether the transition affects only blocks after `head`. A low `block` is a height
+    /// even from Shanghai on, unless a stored block was executed with
+    /// [`Deviation::TimedTransitions`].
     pub fn is_after(&self, spec: &ChainSpec, head: &Header) -> bool {
         let is_timed_chain = spec
             .foreign()
@@ -62,7 +64,8 @@ impl Transition {
 }
 
 impl ClusterGenesis {
-    /// Returns the transitions that `newer` adds to this genesis, or `None` if it adds none or changes other rules of the chain.
+    /// Returns the transitions that `newer` adds to this genesis, or `None` if it adds none or
+    /// changes other rules of the chain.
     pub fn transitions_added_by(&self, newer: &Self) -> Option<Vec<Transition>> {
         let other_rules = |genesis: &Self| {
             let mut config = genesis.genesis.config.clone();

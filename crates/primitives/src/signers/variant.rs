@@ -1,8 +1,8 @@
 //! The ways in which clients, and versions of one client, execute foreign blocks differently.
 //!
-//! A genesis file does not say which version made a block, so the block's state root decides: a block that is invalid under the
-//! current [`Variant`] is executed under the others. The one that fits is recorded in the settings, and every later execution of the
-//! block reads it from there.
+//! A genesis file does not say which version made a block, so the block's state root decides: a
+//! block that is invalid under the current [`Variant`] is executed under the others. The one that
+//! fits is recorded in the settings, and every later execution of the block reads it from there.
 
 use super::{SignerEngine, Transition};
 use crate::{ChainSpec, limits::FOREIGN_VARIANT_COUNT_MAX};
@@ -17,7 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub enum Deviation {
     /// No system contract is called, and there are no requests, as in Besu from 26.1 on.
     NoSystemCalls,
-    /// A header may lack `parentBeaconBlockRoot`, and EIP-4788 is then skipped, as in Besu before 26.1.
+    /// A header may lack `parentBeaconBlockRoot`, and EIP-4788 is then skipped, as in Besu before
+    /// 26.1.
     OptionalBeaconRoot,
     /// Transitions from Shanghai on begin at a timestamp, as in Besu.
     TimedTransitions,
@@ -66,7 +67,8 @@ impl ChainSpec {
             && self.foreign_engine(header).is_some()
     }
 
-    /// Returns the variants that may give a block another result than its current one, those with the fewest changes first.
+    /// Returns the variants that may give a block another result than its current one, those with
+    /// the fewest changes first.
     pub fn other_variants(&self, header: &Header) -> Vec<Variant> {
         let Some(signers) = self.signers() else { return Vec::new() };
         let has_room = self.foreign().variants.len() < FOREIGN_VARIANT_COUNT_MAX;

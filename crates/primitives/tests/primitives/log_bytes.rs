@@ -1,4 +1,5 @@
-//! Tests of the log encoding of transactions: it is barely larger than the raw bytes, and it round-trips.
+//! Tests of the log encoding of transactions: it is barely larger than the raw bytes, and it
+//! round-trips.
 
 use alloy_consensus::{Eip658Value, Header, Signed, TxEip1559, TxEnvelope, transaction::Recovered};
 use alloy_eips::Encodable2718;
@@ -183,7 +184,8 @@ fn swaps(senders: u64) -> Workload {
 
 #[test]
 fn log_entries_add_little_overhead_to_raw_transactions() {
-    // Measure the worst case, with one sender per transaction, and a case that is common under load.
+    // Measure the worst case, with one sender per transaction, and a case that is common under
+    // load.
     for (name, workload, limit) in [
         ("transfer", transfers(COUNT), 1.8),
         ("ERC-20 transfer", token_transfers(COUNT), 2.8),

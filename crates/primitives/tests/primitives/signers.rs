@@ -1,4 +1,5 @@
-//! Genesis files of signers' chains: their forks, their block times, and the rules of their own blocks.
+//! Genesis files of signers' chains: their forks, their block times, and the rules of their own
+//! blocks.
 
 use alloy_consensus::Header;
 use alloy_primitives::U256;

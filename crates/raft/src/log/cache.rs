@@ -8,7 +8,8 @@ use crate::{
 };
 use std::{collections::VecDeque, ops::Range};
 
-/// The in-memory log state, shared by the store (which appends), its writer (which marks entries durable) and the readers.
+/// The in-memory log state, shared by the store (which appends), its writer (which marks entries
+/// durable) and the readers.
 #[derive(Debug, Default)]
 pub(crate) struct LogCache {
     /// Contiguous up to `last`.
@@ -63,7 +64,8 @@ impl LogCache {
         self.purged.filter(|purged| purged.index == index).or_else(in_log)
     }
 
-    /// Returns the first known entry of the term of the entry at `index`, if that entry is in the log.
+    /// Returns the first known entry of the term of the entry at `index`, if that entry is in the
+    /// log.
     pub(crate) fn term_start(&self, index: u64) -> Option<LogId> {
         let start = self.term_starts.iter().rev().find(|start| start.index <= index);
         start.copied().filter(|_| (self.first..next_index(&self.last)).contains(&index))
@@ -155,8 +157,8 @@ impl LogCache {
         true
     }
 
-    /// Returns the cached entries of `range`, up to `bytes_max` but at least one, and the preceding part of the range that must be
-    /// read from disk.
+    /// Returns the cached entries of `range`, up to `bytes_max` but at least one, and the preceding
+    /// part of the range that must be read from disk.
     pub(super) fn read(&self, range: Range<u64>, bytes_max: usize) -> CacheRead {
         let start = range.start.max(self.first);
         let end = range.end.min(next_index(&self.last));

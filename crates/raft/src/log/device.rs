@@ -17,11 +17,12 @@ pub trait LogDevice: Send + Sync + 'static {
     /// Index of the first and the last record.
     fn bounds(&self) -> Result<LogBounds, StorageError>;
 
-    /// Drops the record at `index` and all after it. [`RaftLog`] first saves their transactions as evidence.
+    /// Drops the record at `index` and all after it. [`RaftLog`] first saves their transactions as
+    /// evidence.
     fn truncate_from(&self, index: u64) -> Result<(), StorageError>;
 
-    /// Drops the record at `index` and all before it, and stores `mark` for [`Self::purged`]. An index beyond the last record
-    /// empties the log, which then continues after that index.
+    /// Drops the record at `index` and all before it, and stores `mark` for [`Self::purged`]. An
+    /// index beyond the last record empties the log, which then continues after that index.
     fn purge_to(&self, index: u64, mark: &[u8]) -> Result<(), StorageError>;
 
     /// Frees the space of purged records. It runs beside the other calls, and may take long.
@@ -37,8 +38,8 @@ pub trait LogDevice: Send + Sync + 'static {
     /// Bytes of all records.
     fn size_bytes(&self) -> u64;
 
-    /// The lowest index from which the records to the end take at most `bytes`: the one behind the last record if that
-    /// alone takes more. `None` for an empty log.
+    /// The lowest index from which the records to the end take at most `bytes`: the one behind the
+    /// last record if that alone takes more. `None` for an empty log.
     fn start_of_last(&self, bytes: u64) -> Option<u64>;
 
     /// The mark of the last purge.
@@ -62,13 +63,15 @@ pub trait LogDevice: Send + Sync + 'static {
     /// The index of [`Self::save_needed`], if one was stored.
     fn read_needed(&self) -> Option<u64>;
 
-    /// Announces that the entries up to `last` will be appended. They may be applied earlier, but must not be persisted.
+    /// Announces that the entries up to `last` will be appended. They may be applied earlier, but
+    /// must not be persisted.
     fn announce_append(&self, _last: u64) {}
 
     /// Reports that announced entries will not be appended any more.
     fn abandon_appends(&self) {}
 
-    /// Records that a snapshot at `index` is about to be installed, which may put the application ahead of the log.
+    /// Records that a snapshot at `index` is about to be installed, which may put the application
+    /// ahead of the log.
     fn begin_install(&self, index: u64) -> Result<(), StorageError>;
 
     /// The index of [`Self::begin_install`], at least until the log has been purged up to it.

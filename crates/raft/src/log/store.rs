@@ -61,8 +61,9 @@ impl LogStore {
         flushes_in_place: bool,
     ) -> Result<Self, StorageError> {
         let mut cache = open_cache_with_terms(&*device)?;
-        // Disks that were set back may have elected another leader in the same term. openraft cannot order two committed votes
-        // of one term, and would follow that leader without ever committing, so that the two chains are never compared.
+        // Disks that were set back may have elected another leader in the same term. openraft
+        // cannot order two committed votes of one term, and would follow that leader without ever
+        // committing, so that the two chains are never compared.
         cache.vote.iter_mut().for_each(|vote| vote.committed = false);
         let cache = Arc::new(Mutex::new(cache));
         let (sender, jobs) = mpsc::channel(LOG_WRITE_QUEUE_LEN_MAX);
@@ -96,8 +97,9 @@ impl LogStore {
         Self { author: Some((id, application)), ..self }
     }
 
-    /// Returns the payload that replaces `entry`'s, if it is the blank entry with which this member begins to lead. openraft has
-    /// no hook for that, but replicates and applies only what it reads back from the log.
+    /// Returns the payload that replaces `entry`'s, if it is the blank entry with which this member
+    /// begins to lead. openraft has no hook for that, but replicates and applies only what it reads
+    /// back from the log.
     fn first_payload(&self, entry: &Entry, vote: Option<Vote>) -> Option<EntryPayload> {
         let (id, application) = self.author.as_ref()?;
         let leader = vote?.leader_id;
@@ -110,8 +112,9 @@ impl LogStore {
         Some(EntryPayload::Normal(EntryData(application.first_entry()?)))
     }
 
-    /// Writes a few records without waking the writer, if the device waits for no disk or the core may wait for it. Returns
-    /// whether it did. A write that finds the disk full leaves nothing, and the writer repeats it.
+    /// Writes a few records without waking the writer, if the device waits for no disk or the core
+    /// may wait for it. Returns whether it did. A write that finds the disk full leaves nothing,
+    /// and the writer repeats it.
     fn write_at_once(
         &self,
         records: &[LogRecord],
@@ -160,7 +163,8 @@ pub(crate) fn open_cache(device: &dyn LogDevice) -> Result<LogCache, StorageErro
         Some(last) => Some(read_log_id(device, last)?),
         None => None,
     };
-    // The commit mark is written after its entries, so a mark beyond the log's end means that entries were lost.
+    // The commit mark is written after its entries, so a mark beyond the log's end means that
+    // entries were lost.
     let end = last.or(purged);
     let committed = committed.filter(|committed| Some(committed.index) <= end.map(|id| id.index));
     Ok(LogCache::opened(bounds.first, last, purged, vote, committed))

@@ -22,7 +22,8 @@ const FULL_DISK_PAUSE: Duration = Duration::from_millis(500);
 
 /// A write, in the order in which Raft asked for it.
 pub(super) enum Job {
-    /// Durable before the callback fires. A new commit mark travels with it, and so wakes the writer no second time.
+    /// Durable before the callback fires. A new commit mark travels with it, and so wakes the
+    /// writer no second time.
     Append { records: Vec<LogRecord>, committed: Option<LogId>, callback: IOFlushed<TypeConfig> },
     /// Durable before `done`.
     Vote { vote: Vec<u8>, done: oneshot::Sender<io::Result<()>> },
@@ -82,7 +83,8 @@ impl Writer {
                 group.bytes += records.iter().map(|record| record.bytes.len()).sum::<usize>();
                 group.records.extend(records);
                 group.callbacks.push(callback);
-                // The commit mark is written with this group, never before the entries that it covers.
+                // The commit mark is written with this group, never before the entries that it
+                // covers.
                 committed.map_or(Ok(()), |id| self.device.save_committed(&encode(&id)))
             }
             Job::Vote { vote, done } => {
@@ -119,7 +121,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Performs a write, retrying while the disk is full. A failed attempt stores nothing and acknowledges nothing.
+    /// Performs a write, retrying while the disk is full. A failed attempt stores nothing and
+    /// acknowledges nothing.
     fn write(
         &self,
         write: impl Fn(&dyn LogDevice) -> Result<(), StorageError>,

@@ -166,7 +166,8 @@ async fn ask<T: Wire>(
     T::from_bytes(&answer).map_err(|error| RPCError::Network(NetworkError::new(&error)))
 }
 
-/// Converts a transport error for openraft, which backs off from an unreachable peer and retries other errors at once.
+/// Converts a transport error for openraft, which backs off from an unreachable peer and retries
+/// other errors at once.
 fn rpc_error(
     transport: &Transport,
     target: NodeId,
@@ -203,7 +204,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
         Self::append(self.transport().clone(), self.target, self.plane, rpc, deadline).await
     }
 
-    /// Pipelines append requests; responses are returned in request order. A deferred request that is superseded has no response.
+    /// Pipelines append requests; responses are returned in request order. A deferred request that
+    /// is superseded has no response.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,

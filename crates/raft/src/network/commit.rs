@@ -1,8 +1,8 @@
 //! Defers the requests that carry nothing but a new commit index.
 //!
-//! openraft sends one to every follower after each commit, which doubles the messages of a lone entry. If no follower waits for the
-//! committed entries, the request is held until the next append supersedes it. Heartbeats carry the commit index as well, which
-//! bounds the delay.
+//! openraft sends one to every follower after each commit, which doubles the messages of a lone
+//! entry. If no follower waits for the committed entries, the request is held until the next append
+//! supersedes it. Heartbeats carry the commit index as well, which bounds the delay.
 
 use crate::{
     Application,
@@ -36,7 +36,8 @@ impl CommitAnnouncer {
         Self { application, streams: Mutex::default() }
     }
 
-    /// Releases the deferred request of each follower for which `is_waiting` holds. If it has none, its next one is not deferred.
+    /// Releases the deferred request of each follower for which `is_waiting` holds. If it has none,
+    /// its next one is not deferred.
     pub(crate) fn announce(&self, is_waiting: impl Fn(NodeId) -> bool) {
         let streams = self.streams.lock();
         let waiting = streams.iter().filter(|(follower, _)| is_waiting(**follower));
@@ -78,7 +79,8 @@ pub(super) struct Deferral {
 }
 
 impl CommitFilter {
-    /// Takes the stream's next request, which supersedes a deferred one. Returns `None` if the request must be sent at once.
+    /// Takes the stream's next request, which supersedes a deferred one. Returns `None` if the
+    /// request must be sent at once.
     pub(super) fn defer(
         &mut self,
         request: &AppendEntriesRequest<TypeConfig>,

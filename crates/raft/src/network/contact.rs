@@ -1,4 +1,5 @@
-//! Tracks when this node last heard from its leader. openraft reports only when a leader heard from its followers.
+//! Tracks when this node last heard from its leader. openraft reports only when a leader heard from
+//! its followers.
 
 use crate::runtime::Instant;
 use blockraft_primitives::NodeId;
@@ -41,7 +42,8 @@ impl Contact {
         state.at = Instant::now();
     }
 
-    /// Restarts the silence timer when this node becomes a follower, because the leader has had no time to send anything.
+    /// Restarts the silence timer when this node becomes a follower, because the leader has had no
+    /// time to send anything.
     pub(crate) fn expect(&self) {
         self.0.lock().at = Instant::now();
     }
@@ -61,7 +63,8 @@ impl Contact {
         self.0.lock().at.elapsed()
     }
 
-    /// Returns how long no leader was heard before `leader` took over. `None` until it has been heard, unless it `is_own`.
+    /// Returns how long no leader was heard before `leader` took over. `None` until it has been
+    /// heard, unless it `is_own`.
     pub(crate) fn silence_before(&self, leader: NodeId, is_own: bool) -> Option<Duration> {
         let state = self.0.lock();
         if state.leader == Some(leader) {

@@ -163,7 +163,8 @@ impl SnapshotHandler {
         }
     }
 
-    /// Refuses a snapshot that contradicts this member's committed entries, and any snapshot during a quarantine.
+    /// Refuses a snapshot that contradicts this member's committed entries, and any snapshot during
+    /// a quarantine.
     fn admit(&self, vote: &Vote, meta: &SnapshotMeta) -> Result<(), HandlerError> {
         match self.quarantine.admit(vote, meta.last_log_id.into_iter()) {
             Admission::Follow => Ok(()),

@@ -15,10 +15,12 @@ pub(crate) const PRE_VOTE: u8 = 3;
 pub(super) const TRANSFER: u8 = 4;
 /// Empty; the response is a [`Report`](super::Report).
 pub(super) const PROBE: u8 = 16;
-/// Ids of committed entries; the response is a [`LogMatch`](blockraft_membership::LogMatch). Release 0.2.0 refuses it.
+/// Ids of committed entries; the response is a [`LogMatch`](blockraft_membership::LogMatch).
+/// Release 0.2.0 refuses it.
 pub(crate) const COMPARE: u8 = 17;
 
-// Kinds on the snapshot plane. 1 to 4 are reserved: releases 850412d and 86d84a7 sent snapshot files with them.
+// Kinds on the snapshot plane. 1 to 4 are reserved: releases 850412d and 86d84a7 sent snapshot
+// files with them.
 /// An [`Offer`](crate::state_transfer::offer::Offer).
 pub(crate) const OFFER: u8 = 5;
 /// The position behind which the sender wants the log kept.
@@ -26,8 +28,8 @@ pub(crate) const HOLD: u8 = 6;
 /// A request for the application's state.
 pub(crate) const PULL: u8 = 7;
 
-/// An append request without its entries, which follow as `length u32, record`. Their indices count on from
-/// `prev_log_id`.
+/// An append request without its entries, which follow as `length u32, record`. Their indices count
+/// on from `prev_log_id`.
 #[derive(Serialize, Deserialize)]
 struct AppendHeader {
     vote: Vote,

@@ -1,5 +1,5 @@
-//! Health probes: each member polls each voter on the control plane, bypassing Raft's core. The probes show which members respond,
-//! their round-trip times, and which members they cannot dial.
+//! Health probes: each member polls each voter on the control plane, bypassing Raft's core. The
+//! probes show which members respond, their round-trip times, and which members they cannot dial.
 
 use super::message::PROBE;
 use crate::{
@@ -16,7 +16,8 @@ use std::{
     time::Duration,
 };
 
-/// Number of probes whose minimum is taken as the round-trip time: a single one may have waited for a handshake or a busy thread.
+/// Number of probes whose minimum is taken as the round-trip time: a single one may have waited for
+/// a handshake or a busy thread.
 const SAMPLE_COUNT: usize = 3;
 
 /// The response to a probe.
@@ -67,7 +68,8 @@ impl Probes {
         report
     }
 
-    /// The response to another member's probe. A member in quarantine reports a stall, so that no leader hands over to it.
+    /// The response to another member's probe. A member in quarantine reports a stall, so that no
+    /// leader hands over to it.
     pub(super) fn respond(&self, is_quarantined: bool) -> Bytes {
         let state = self.state.lock();
         let unreached = state.peers.iter().filter(|(_, peer)| peer.report.is_none());

@@ -1,5 +1,6 @@
-//! The wire format of votes, leadership transfers and their responses. All releases share these bytes, so the types here define
-//! them rather than openraft's messages. `codec.rs` pins the bytes of a vote and of a log id.
+//! The wire format of votes, leadership transfers and their responses. All releases share these
+//! bytes, so the types here define them rather than openraft's messages. `codec.rs` pins the bytes
+//! of a vote and of a log id.
 
 use crate::{
     codec::{CodecError, decode, encode},

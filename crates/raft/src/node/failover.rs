@@ -1,8 +1,9 @@
 //! Fast failover: starts an election immediately when the leader's process has exited.
 //!
-//! A silent leader may only be busy, so openraft waits for its lease and an election timeout. A leader that has closed its control
-//! connection and accepts no new one is dead: each follower that detects this drops the lease, and they campaign one after another.
-//! They use pre-vote, so a minority's suspicion does not change the term. No read relies on the lease.
+//! A silent leader may only be busy, so openraft waits for its lease and an election timeout. A
+//! leader that has closed its control connection and accepts no new one is dead: each follower that
+//! detects this drops the lease, and they campaign one after another. They use pre-vote, so a
+//! minority's suspicion does not change the term. No read relies on the lease.
 
 use crate::{
     RaftConfig, Transport,
@@ -46,7 +47,8 @@ impl Failover {
                 && peer.is_none_or(|peer| peer == leader.id)
                 && self.is_gone(&leader).await
             {
-                // Without the lease, openraft's own timer could fire during another member's turn and split the vote.
+                // Without the lease, openraft's own timer could fire during another member's turn
+                // and split the vote.
                 self.raft.runtime_config().elect(false);
                 // The status task reports a Raft that has stopped.
                 let _ = self.replace(&leader).await;
@@ -69,18 +71,20 @@ impl Failover {
         let wait = Duration::from_millis(self.config.election_min_ms);
         match timeout(wait, self.transport.identify(&leader.address)).await {
             Ok(found) => found.ok() != Some(leader.id),
-            // A stopped container's address disappears with its process, so connections are not refused.
+            // A stopped container's address disappears with its process, so connections are not
+            // refused.
             Err(_) => self.contact.silence() > wait / 2,
         }
     }
 
     async fn replace(&self, leader: &Leader) -> Result<(), Fatal<TypeConfig>> {
         self.contact.end_term(leader.vote.leader_id().term);
-        // A transfer to another node than this one only drops the lease of that vote, and is never refused.
+        // A transfer to another node than this one only drops the lease of that vote, and is never
+        // refused.
         let release = TransferLeaderRequest::new(leader.vote, leader.id, None);
         let _ = self.raft.handle_transfer_leader(release).await?;
-        // Staggered campaigns avoid split votes and skip a voter that is down or lacks entries. They continue beyond the lease,
-        // for members that have not noticed the failure.
+        // Staggered campaigns avoid split votes and skip a voter that is down or lacks entries.
+        // They continue beyond the lease, for members that have not noticed the failure.
         let RaftConfig { heartbeat_ms, election_min_ms, election_max_ms, .. } = self.config;
         // A pre-vote and a vote request must reach the next candidate before it campaigns.
         let round_trip =

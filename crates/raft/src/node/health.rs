@@ -1,6 +1,8 @@
-//! Health checks of this member's disk and of connectivity between members. A leader that fails either transfers leadership.
+//! Health checks of this member's disk and of connectivity between members. A leader that fails
+//! either transfers leadership.
 //!
-//! Raft alone notices neither: a leader whose disk hangs, or that no member can dial, keeps sending heartbeats.
+//! Raft alone notices neither: a leader whose disk hangs, or that no member can dial, keeps sending
+//! heartbeats.
 
 use super::RaftNode;
 use crate::{
@@ -12,14 +14,16 @@ use blockraft_primitives::{NodeId, node_number};
 use futures::future::{join, join_all};
 use std::{collections::BTreeMap, fmt, time::Duration};
 
-/// Interval between worker checks and between rounds of probes. Faults are timed by counting checks, so a pause of the whole
-/// process does not count as one.
+/// Interval between worker checks and between rounds of probes. Faults are timed by counting
+/// checks, so a pause of the whole process does not count as one.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Consecutive checks that find the log writer at the same write before it counts as stalled.
 const LOG_STALL_LOOKS: u32 = 6;
-/// Consecutive checks that find the state machine at the same entries before it counts as stalled. Large blocks are slow.
+/// Consecutive checks that find the state machine at the same entries before it counts as stalled.
+/// Large blocks are slow.
 const APPLY_STALL_LOOKS: u32 = 10;
-/// Consecutive checks that find a majority unable to dial the leader before it transfers leadership.
+/// Consecutive checks that find a majority unable to dial the leader before it transfers
+/// leadership.
 const UNREACHED_LOOKS: u32 = 6;
 /// Checks or probe rounds between log messages about a persistent fault.
 const REMINDER_LOOKS: u32 = 120;
@@ -53,7 +57,8 @@ impl Health {
         join(self.probe_voters(), self.watch()).await;
     }
 
-    /// Probes the other voters periodically. Probes also keep the control connections open, so an election waits for no handshake.
+    /// Probes the other voters periodically. Probes also keep the control connections open, so an
+    /// election waits for no handshake.
     async fn probe_voters(&self) {
         let probes = &self.node.probes;
         let config = &self.node.config;
@@ -89,7 +94,8 @@ impl Health {
         let mut unreached_looks = 0;
         let mut fault = None;
         let mut fault_looks = 0;
-        // A core that is blocked on the disk does not notice its successor and keeps reporting itself as leader.
+        // A core that is blocked on the disk does not notice its successor and keeps reporting
+        // itself as leader.
         let mut term_given_up = None;
         loop {
             sleep(INTERVAL).await;
@@ -120,7 +126,8 @@ impl Health {
             {
                 term_given_up = Some(status.term);
                 tracing::warn!("transferring leadership to node {}: {fault}", node_number(target));
-                // Heartbeats end either way, so if the target does not take over, the others elect by their timers.
+                // Heartbeats end either way, so if the target does not take over, the others elect
+                // by their timers.
                 let _ = timeout(self.node.transfer_timeout(), self.node.hand_over_to(target)).await;
             }
         }
@@ -136,7 +143,8 @@ impl Health {
             && !is_majority(reaching.count(), status)
     }
 
-    /// Returns an electable member that does not share the fault. If there is none, this member remains leader.
+    /// Returns an electable member that does not share the fault. If there is none, this member
+    /// remains leader.
     async fn find_better_leader(&self, status: &RaftStatus, fault: Fault) -> Option<NodeId> {
         let voters = other_voters(status);
         let is_better = |target: NodeId, report: &Report| {

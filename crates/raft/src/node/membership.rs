@@ -18,15 +18,15 @@ use std::{
 
 type Change = ChangeMembers<NodeId, Member>;
 
-/// The time that a change waits for a new leader's first commit. The addition of a learner also waits
-/// for an earlier change.
+/// The time that a change waits for a new leader's first commit. The addition of a learner also
+/// waits for an earlier change.
 const CHANGE_WAIT: Duration = Duration::from_secs(4);
 /// The pause before a change is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 impl RaftNode {
-    /// Adds a learner and removes the learners in `instead_of`. Does not wait until it has caught up: see
-    /// [`crate::MemberStatus::matched_index`].
+    /// Adds a learner and removes the learners in `instead_of`. Does not wait until it has caught
+    /// up: see [`crate::MemberStatus::matched_index`].
     pub async fn add_learner(
         &self,
         id: NodeId,
@@ -37,7 +37,8 @@ impl RaftNode {
         let change = Change::Batch(vec![Change::RemoveNodes(instead_of), add]);
         let started = Instant::now();
         if self.config.has_unlogged_state {
-            // Until the log has lost its first entry, a learner would replay it on the wrong state instead of pulling the state.
+            // Until the log has lost its first entry, a learner would replay it on the wrong state
+            // instead of pulling the state.
             let wait = self.raft.wait(Some(CHANGE_WAIT));
             let cut = wait.metrics(|now| now.purged.is_some(), "the first cut").await;
             cut.map_err(|_| MembershipChangeError::InProgress)?;
@@ -52,8 +53,8 @@ impl RaftNode {
         }
     }
 
-    /// Makes a learner a voter, in the place of the voters of `instead_of`. Call it when the learner has caught up, or
-    /// commits wait for it.
+    /// Makes a learner a voter, in the place of the voters of `instead_of`. Call it when the
+    /// learner has caught up, or commits wait for it.
     pub async fn promote(
         &self,
         id: NodeId,
@@ -79,7 +80,8 @@ impl RaftNode {
         .await
     }
 
-    /// Updates a member's addresses. The caller must have verified that it is there: two nodes with one id would cast two votes.
+    /// Updates a member's addresses. The caller must have verified that it is there: two nodes with
+    /// one id would cast two votes.
     pub async fn move_member(
         &self,
         id: NodeId,
@@ -88,7 +90,8 @@ impl RaftNode {
         self.change(Change::SetNodes(BTreeMap::from([(id, member)]))).await
     }
 
-    /// Takes the second step of a change whose first one was committed, see [`crate::RaftStatus::is_changing`].
+    /// Takes the second step of a change whose first one was committed, see
+    /// [`crate::RaftStatus::is_changing`].
     pub async fn complete_change(&self) -> Result<(), MembershipChangeError> {
         self.change(Change::AddVoterIds(BTreeSet::new())).await
     }

@@ -43,8 +43,8 @@ impl Future for Proposal {
 
 impl RaftNode {
     /// Proposes an entry and waits until it was committed and applied here. No deadline: a leader
-    /// that lost its quorum keeps a proposal that it took until the quorum is back or another leads.
-    /// A caller that gives up must count the outcome as unknown.
+    /// that lost its quorum keeps a proposal that it took until the quorum is back or another
+    /// leads. A caller that gives up must count the outcome as unknown.
     pub async fn propose(&self, entry: Bytes) -> Result<Output, ProposeError> {
         self.propose_ff(entry).await?.await
     }
@@ -78,13 +78,15 @@ impl RaftNode {
         Ok(Proposal { outcome: outcome.boxed() })
     }
 
-    /// Sends the commit index to a follower that waits for it, if [`crate::Application::may_defer_commit`] has deferred it.
+    /// Sends the commit index to a follower that waits for it, if
+    /// [`crate::Application::may_defer_commit`] has deferred it.
     pub fn announce_commit(&self, follower: NodeId) {
         self.commits.announce(|member| member == follower);
     }
 
-    /// Confirms with a quorum that this node leads, and waits until it has applied everything that was committed before the call.
-    /// Returns the index that was reached. A new leader calls it before it builds on its state.
+    /// Confirms with a quorum that this node leads, and waits until it has applied everything that
+    /// was committed before the call. Returns the index that was reached. A new leader calls it
+    /// before it builds on its state.
     pub async fn barrier(&self) -> Result<u64, BarrierError> {
         let _token = self.barriers.token();
         // A follower may wait for the barrier's index.

@@ -7,9 +7,10 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use std::time::Duration;
 
 impl RaftNode {
-    /// Hands leadership to `to`, or to a voter with a current log, and waits until this node sees another leader. The target
-    /// must respond to a probe first, because proposals are refused from the hand-over on. When it does not take over, the
-    /// cluster elects as it would without this call.
+    /// Hands leadership to `to`, or to a voter with a current log, and waits until this node sees
+    /// another leader. The target must respond to a probe first, because proposals are refused from
+    /// the hand-over on. When it does not take over, the cluster elects as it would without this
+    /// call.
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
         let mut status = self.status.borrow().clone();
         if !status.is_leader() {
@@ -25,8 +26,8 @@ impl RaftNode {
         }
     }
 
-    /// Probes the other voters. Returns the first suitable one to respond that has all committed entries, or else the suitable
-    /// one with the longest log. A stalled member is never suitable.
+    /// Probes the other voters. Returns the first suitable one to respond that has all committed
+    /// entries, or else the suitable one with the longest log. A stalled member is never suitable.
     pub(super) async fn choose_successor(
         &self,
         status: &RaftStatus,
@@ -63,7 +64,8 @@ impl RaftNode {
         }
     }
 
-    /// Returns the timeout of a leadership transfer. The target campaigns at once, but a lost message costs an ordinary election.
+    /// Returns the timeout of a leadership transfer. The target campaigns at once, but a lost
+    /// message costs an ordinary election.
     pub(super) fn transfer_timeout(&self) -> Duration {
         Duration::from_millis(4 * self.config.election_max_ms)
     }

@@ -1,4 +1,5 @@
-//! Derives [`RaftStatus`], the peer addresses and the gauges from openraft's metrics, and logs each new leader.
+//! Derives [`RaftStatus`], the peer addresses and the gauges from openraft's metrics, and logs each
+//! new leader.
 
 use super::Failure;
 use crate::{
@@ -18,10 +19,12 @@ use tokio::sync::watch;
 
 /// Polling interval for detecting silence, which triggers no metrics update.
 const LISTENING_INTERVAL: Duration = Duration::from_millis(500);
-/// Changes of the metrics that are published at once within one [`BURST_WINDOW`]. After that, one is published per window until
-/// a window passes without a change. Every entry changes the metrics several times, and every publication wakes all watchers.
+/// Changes of the metrics that are published at once within one [`BURST_WINDOW`]. After that, one
+/// is published per window until a window passes without a change. Every entry changes the metrics
+/// several times, and every publication wakes all watchers.
 const BURST_LEN_MAX: u32 = 16;
-/// The longest time by which the published indexes lag under load. A change of vote, role or members never waits.
+/// The longest time by which the published indexes lag under load. A change of vote, role or
+/// members never waits.
 const BURST_WINDOW: Duration = Duration::from_millis(25);
 
 /// The parts of the status that openraft's metrics lack.
@@ -115,7 +118,8 @@ struct Leaders {
 }
 
 impl Leaders {
-    /// Logs a change of leader, if there is one. `quorum_heard` is when a majority last acknowledged this node.
+    /// Logs a change of leader, if there is one. `quorum_heard` is when a majority last
+    /// acknowledged this node.
     fn follow(&mut self, now: &RaftStatus, contact: &Contact, quorum_heard: Option<Instant>) {
         let known = self.last.map(|last| (last.to, last.term));
         let Some(leader) = now.leader.filter(|leader| known != Some((*leader, now.term))) else {

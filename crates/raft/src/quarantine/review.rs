@@ -16,7 +16,8 @@ use tokio::sync::watch;
 
 /// Pause between two rounds of comparisons.
 const PAUSE: Duration = Duration::from_millis(250);
-/// Pause after a failed write of the quarantine, which keeps a full disk from flooding the log with warnings.
+/// Pause after a failed write of the quarantine, which keeps a full disk from flooding the log with
+/// warnings.
 const STORE_RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// The deadline of a comparison.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -40,7 +40,8 @@ pub(crate) enum OfferResponse {
 }
 
 impl OfferResponse {
-    /// The form on the wire: the response, then whether the member waits for space. Release 0.2.0 ignores that flag.
+    /// The form on the wire: the response, then whether the member waits for space. Release 0.2.0
+    /// ignores that flag.
     pub(crate) fn with_flag(self) -> (Self, bool) {
         match self {
             Self::Busy(TransferStatus::WaitsForSpace { percent }) => {

@@ -1,4 +1,5 @@
-//! The receiving side of a state transfer: it handles the leader's offers and installs the state that the application has pulled.
+//! The receiving side of a state transfer: it handles the leader's offers and installs the state
+//! that the application has pulled.
 
 use super::{
     TransferStatus, Transfers,
@@ -25,7 +26,8 @@ const HOLD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two checks that pulled state is still of use.
 const DELIVERY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Sends a request to another member's [`Application::serve_transfer`]. It needs no running Raft on this side.
+/// Sends a request to another member's [`Application::serve_transfer`]. It needs no running Raft on
+/// this side.
 pub async fn pull(
     transport: &Transport,
     donor: NodeId,
@@ -107,7 +109,8 @@ impl StateTransfer {
         self.0.need.borrow().as_ref().map(|need| need.donors.clone()).unwrap_or_default()
     }
 
-    /// Asks all members to keep the log behind `position`, since any of them may lead next. The hold lapses after
+    /// Asks all members to keep the log behind `position`, since any of them may lead next. The
+    /// hold lapses after
     /// [`crate::RaftConfig::hold_ms`]: call this about once a second.
     pub async fn hold(&self, position: LogPosition) {
         let payload = Bytes::from(encode(&position));
@@ -123,8 +126,8 @@ impl StateTransfer {
         self.0.transfers.set(self.0.transport.identity().node_id, status);
     }
 
-    /// Has the state installed with the next offer that it satisfies. Returns `false` if it was dropped instead: the leader's log
-    /// does not continue it any more, or it is not needed.
+    /// Has the state installed with the next offer that it satisfies. Returns `false` if it was
+    /// dropped instead: the leader's log does not continue it any more, or it is not needed.
     pub async fn deliver(&self, state: PulledState) -> bool {
         let Some(position) = state.applied.position else { return false };
         let (done, mut installed) = oneshot::channel();
@@ -168,7 +171,8 @@ impl StateTransfer {
             reaches(&state.applied) && state.applied.position.is_some_and(|at| at.term <= term)
         };
         let snapshot = if reaches(&application.applied()) {
-            // openraft does not install a snapshot that is already committed here; it only processes the vote.
+            // openraft does not install a snapshot that is already committed here; it only
+            // processes the vote.
             Snapshot { meta: offer.meta, snapshot: SnapshotData::Position { members: Vec::new() } }
         } else {
             self.note(&offer);

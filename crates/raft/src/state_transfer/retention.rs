@@ -1,6 +1,8 @@
-//! Log compaction: purges entries that the application has persisted, but retains those that other members still need.
+//! Log compaction: purges entries that the application has persisted, but retains those that other
+//! members still need.
 //!
-//! **Invariant:** the log is cut only up to [`Application::persisted`], so it always reaches back to the database.
+//! **Invariant:** the log is cut only up to [`Application::persisted`], so it always reaches back
+//! to the database.
 
 use crate::{
     Application, LogDevice, RaftConfig,
@@ -61,7 +63,8 @@ impl HoldState {
     }
 }
 
-/// The inputs of a compaction decision. Each is an entry index; a cut purges that entry and all before it.
+/// The inputs of a compaction decision. Each is an entry index; a cut purges that entry and all
+/// before it.
 #[derive(Clone, Copy, Debug, Default)]
 struct Marks {
     cut: Option<u64>,
@@ -147,7 +150,8 @@ impl Retention {
         }
     }
 
-    /// On a leader, the last entries of the followers that were heard within the lifetime of a hold.
+    /// On a leader, the last entries of the followers that were heard within the lifetime of a
+    /// hold.
     fn followers(&self) -> Vec<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -162,8 +166,8 @@ impl Retention {
         followers.filter_map(|(_, matched)| matched.map(|id| id.index)).collect()
     }
 
-    /// Has openraft carry out the cut. It purges only behind a snapshot, which here is a mere position; if that has not moved in
-    /// time, the next round purges the rest.
+    /// Has openraft carry out the cut. It purges only behind a snapshot, which here is a mere
+    /// position; if that has not moved in time, the next round purges the rest.
     async fn purge(&self, purged: Option<u64>) -> Result<(), Fatal<TypeConfig>> {
         let Some(cut) = self.holds.cut().filter(|cut| Some(*cut) > purged) else { return Ok(()) };
         self.raft.trigger().snapshot().await?;

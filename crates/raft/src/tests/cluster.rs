@@ -376,7 +376,8 @@ async fn state_machine_failure_stops_only_the_affected_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_with_a_diverged_log_cannot_truncate_committed_entries() {
     let id = |index| LogId::new(CommittedLeaderId::new(100), index);
-    // The previous entry, the last one and the leader's committed one. The member has committed the entries up to 11.
+    // The previous entry, the last one and the leader's committed one. The member has committed the
+    // entries up to 11.
     for (prev, last, commit) in [(5, 7, 5), (7, 7, 5), (5, 5, 7), (9, 13, 13), (20, 20, 7)] {
         let nodes = cluster(1, config()).await;
         let node = &nodes[&leader(&nodes).await];

@@ -35,7 +35,8 @@ pub(super) struct MemoryApplication {
     pub(super) installed: AtomicU64,
     /// The next apply fails.
     pub(super) broken: AtomicBool,
-    /// openraft's suite applies entries with gaps, which the contract rules out otherwise, and expects them on disk at once.
+    /// openraft's suite applies entries with gaps, which the contract rules out otherwise, and
+    /// expects them on disk at once.
     gaps: bool,
 }
 

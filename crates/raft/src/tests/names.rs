@@ -81,7 +81,8 @@ async fn peer_is_dialled_during_a_dns_outage_and_reresolved_afterwards() {
     let (transport, names) = dialler(Record::Address(address), PATIENCE);
     ask(&transport, Plane::Control).await.unwrap();
 
-    // A new leader opens its replication connections, and a follower checks whether its leader is gone.
+    // A new leader opens its replication connections, and a follower checks whether its leader is
+    // gone.
     names.set(Record::Silent);
     ask(&transport, Plane::Replication).await.unwrap();
     assert_eq!(transport.identify(NAME).await.unwrap(), 2);

@@ -1,4 +1,5 @@
-//! Test replacements for [`system`]: simulated on a simulator's thread, and the real runtime on any other.
+//! Test replacements for [`system`]: simulated on a simulator's thread, and the real runtime on any
+//! other.
 
 mod streams;
 mod time;

@@ -1,4 +1,5 @@
-//! Mutual TLS between members: which certificates are accepted, and the errors that both sides report.
+//! Mutual TLS between members: which certificates are accepted, and the errors that both sides
+//! report.
 #![expect(clippy::disallowed_methods, reason = "these tests write certificate files")]
 
 use super::harness::{CLUSTER, Echo, PATIENCE};

@@ -1,7 +1,9 @@
-//! This crate and openraft in a simulator: whole clusters on one thread, from one seed. See `docs/internals/simulators.md`.
+//! This crate and openraft in a simulator: whole clusters on one thread, from one seed. See
+//! `docs/internals/simulators.md`.
 //!
-//! [`executor`], [`network`] and [`disk`] stand behind `crate::runtime`. Their state is local to the thread, and each run has
-//! a new one. [`faults`] is the schedule, [`history`] has the invariants.
+//! [`executor`], [`network`] and [`disk`] stand behind `crate::runtime`. Their state is local to
+//! the thread, and each run has a new one. [`faults`] is the schedule, [`history`] has the
+//! invariants.
 
 mod application;
 mod cluster;
@@ -35,8 +37,8 @@ const HOSTS: RangeInclusive<Host> = 1..=5;
 enum Mutant {
     /// A machine that lost its log comes back under its old id and votes.
     OldIdWithoutLog,
-    /// A machine that lost its log comes back under its old id. It waits for the log before it votes, but leads at once
-    /// when it comes to entries of a cluster in which it was alone.
+    /// A machine that lost its log comes back under its old id. It waits for the log before it
+    /// votes, but leads at once when it comes to entries of a cluster in which it was alone.
     OldIdLeadsInReplay,
     /// Log entries count as durable before they are synced.
     TailLostAfterAck,

@@ -38,7 +38,8 @@ impl StoreBuilder<TypeConfig, LogStore, Pulling, TempDir> for Builder {
     }
 }
 
-/// The state machine, with the step between an offer and its installation that the suite does not know: the pull.
+/// The state machine, with the step between an offer and its installation that the suite does not
+/// know: the pull.
 struct Pulling(StateMachine, Arc<MemoryApplication>);
 
 impl RaftStateMachine<TypeConfig> for Pulling {

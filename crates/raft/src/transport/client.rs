@@ -131,7 +131,8 @@ pub struct Transport {
 }
 
 struct TransportState {
-    /// The runtime of the links. A link carries Raft's messages, even if a task of the RPC server has started it.
+    /// The runtime of the links. A link carries Raft's messages, even if a task of the RPC server
+    /// has started it.
     home: Option<tokio::runtime::Handle>,
     identity: Identity,
     config: TransportConfig,
@@ -159,8 +160,9 @@ struct Link {
 }
 
 impl Peers {
-    /// Returns the addresses to dial: the membership's first, then the hint. The hint helps if machines were moved while none was
-    /// running; the handshake verifies that the right node answers.
+    /// Returns the addresses to dial: the membership's first, then the hint. The hint helps if
+    /// machines were moved while none was running; the handshake verifies that the right node
+    /// answers.
     fn addresses_of(&self, peer: NodeId) -> Vec<String> {
         let known = self.addresses.get(&peer);
         let hint = self.hints.get(&node_number(peer)).filter(|hint| known != Some(*hint));

@@ -108,7 +108,8 @@ impl Keeper {
         let ca = self.options.ca.display();
         let cert = self.options.cert.display();
         read.check(number, now).map_err(|fault| format!("{cert} {fault}"))?;
-        // Peers that talk to this member now have the old authority. One of the two sets must accept the other's certificate.
+        // Peers that talk to this member now have the old authority. One of the two sets must
+        // accept the other's certificate.
         if held.check(number, now).is_ok()
             && held.verify(&read.chain, now).is_err()
             && read.verify(&held.chain, now).is_err()
@@ -236,8 +237,8 @@ impl Credentials {
             .with_client_auth_cert(chain.clone(), private.clone_key())
             .map_err(unusable_pair)?;
         client.enable_sni = false;
-        // Disable session resumption, so that every connection verifies the certificate: it may have expired, or its CA may have
-        // been replaced.
+        // Disable session resumption, so that every connection verifies the certificate: it may
+        // have expired, or its CA may have been replaced.
         client.resumption = Resumption::disabled();
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;

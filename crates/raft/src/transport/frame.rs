@@ -31,7 +31,8 @@ pub(super) enum Outcome {
     Refused = 1,
 }
 
-/// Returns the stream of incoming frames. A length beyond the limit fails before anything is allocated.
+/// Returns the stream of incoming frames. A length beyond the limit fails before anything is
+/// allocated.
 pub(super) fn frames<R: AsyncRead>(read: R) -> impl Stream<Item = io::Result<Frame>> {
     let codec = LengthDelimitedCodec::builder().max_frame_length(FRAME_BYTES_MAX).new_codec();
     FramedRead::new(read, codec).map(|bytes| parse(bytes?.freeze()))

@@ -89,7 +89,8 @@ pub enum Rejection {
         /// This node's cluster id.
         expected: B256,
     },
-    /// The address belongs to another node than the one that was dialled, or that node has lost its log.
+    /// The address belongs to another node than the one that was dialled, or that node has lost its
+    /// log.
     #[error("{}", describe_other(*got, *expected))]
     Node {
         /// The peer's id.
@@ -184,7 +185,8 @@ pub(super) enum HandshakeError {
 }
 
 impl From<io::Error> for HandshakeError {
-    /// In TLS 1.3 the dialling side learns that its certificate is refused only when it reads the hello.
+    /// In TLS 1.3 the dialling side learns that its certificate is refused only when it reads the
+    /// hello.
     fn from(error: io::Error) -> Self {
         describe_tls(&error)
             .map_or(Self::Io(error), |reason| Self::Rejected(Rejection::Tls(reason)))

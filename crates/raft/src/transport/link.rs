@@ -1,5 +1,5 @@
-//! One task for each peer and plane: it connects for the first request, writes requests, and returns answers. It ends
-//! when its queue is dropped or the node stops.
+//! One task for each peer and plane: it connects for the first request, writes requests, and
+//! returns answers. It ends when its queue is dropped or the node stops.
 
 use super::{
     Plane, Rejection, TransportConfig, TransportError,
@@ -237,8 +237,8 @@ impl Link {
         Err(io::ErrorKind::UnexpectedEof.into())
     }
 
-    /// Expires timed-out requests. If the peer has also been silent, the connection may be half open, so this closes it and the
-    /// next request reconnects.
+    /// Expires timed-out requests. If the peer has also been silent, the connection may be half
+    /// open, so this closes it and the next request reconnects.
     async fn watch(&self, pending: &Mutex<PendingRequests>) -> io::Result<()> {
         loop {
             sleep(self.config.silence_max / 4).await;

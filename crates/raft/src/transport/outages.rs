@@ -1,4 +1,5 @@
-//! Rate-limited logging of unreachable members: at most one line per minute for each, however often it is dialled.
+//! Rate-limited logging of unreachable members: at most one line per minute for each, however often
+//! it is dialled.
 
 use super::{Rejection, TransportError};
 use crate::runtime::Instant;
@@ -6,7 +7,8 @@ use blockraft_primitives::{NodeId, node_number};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
 
-/// Grace period before an unreachable member is logged, because members start and stop at different times.
+/// Grace period before an unreachable member is logged, because members start and stop at different
+/// times.
 const GRACE: Duration = Duration::from_secs(3);
 /// Pause between two lines about one member.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);

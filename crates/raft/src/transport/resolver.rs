@@ -1,8 +1,10 @@
-//! Host names of members, resolved in the background so that no reconnection or election waits for a name server.
+//! Host names of members, resolved in the background so that no reconnection or election waits for
+//! a name server.
 //!
-//! Only the first connection to a name waits for a lookup. Later ones use the last result and the last address that worked, and
-//! start a lookup whose result serves the next attempt. They also try the IP address from which the
-//! member has last connected, because a name server may cache its former address for a long time.
+//! Only the first connection to a name waits for a lookup. Later ones use the last result and the
+//! last address that worked, and start a lookup whose result serves the next attempt. They also try
+//! the IP address from which the member has last connected, because a name server may cache its
+//! former address for a long time.
 
 use super::hello::HandshakeError;
 use crate::runtime::{Instant, sleep, system::spawn_detached, timeout};
@@ -17,7 +19,8 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// The shortest time between two lookups of a name that has addresses. A lookup that takes longer is mentioned in errors.
+/// The shortest time between two lookups of a name that has addresses. A lookup that takes longer
+/// is mentioned in errors.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before the next address of a name is tried concurrently (Happy Eyeballs, RFC 8305).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
@@ -69,8 +72,8 @@ impl Resolver {
         Self { lookup: Arc::new(lookup), names: Arc::default() }
     }
 
-    /// Runs `attempt` on the socket addresses of `address` until one succeeds. A name without known addresses first waits up to
-    /// `patience` for its lookup, which continues afterwards.
+    /// Runs `attempt` on the socket addresses of `address` until one succeeds. A name without known
+    /// addresses first waits up to `patience` for its lookup, which continues afterwards.
     pub(super) async fn dial<T, F: Future<Output = Result<T, HandshakeError>>>(
         &self,
         address: &str,
@@ -154,7 +157,8 @@ impl Name {
         }
     }
 
-    /// Returns the addresses to try. The last one that worked comes first, or last if the name no longer has it.
+    /// Returns the addresses to try. The last one that worked comes first, or last if the name no
+    /// longer has it.
     fn candidates(&self) -> Vec<SocketAddr> {
         let mut candidates = self.resolved.clone();
         candidates.sort_by_key(|address| Some(*address) != self.last_reached);
@@ -166,7 +170,8 @@ impl Name {
         candidates
     }
 
-    /// Returns the error of a failed connection, which names the lookup if that has failed or is overdue.
+    /// Returns the error of a failed connection, which names the lookup if that has failed or is
+    /// overdue.
     fn explain(&self, address: &str, connecting: Option<io::Error>) -> io::Error {
         let is_overdue = self.is_pending && self.is_stale();
         let lookup = match &self.error {

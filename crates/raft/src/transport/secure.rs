@@ -99,7 +99,8 @@ impl Security {
         let connector = TlsConnector::from(Arc::clone(&tls.credentials().client));
         match connector.connect(name, buffered(stream)).await {
             Ok(stream) => Ok(Channel::Tls(Box::new(stream.into()))),
-            // A member without certificates closes the connection when TLS begins, so retry in plaintext.
+            // A member without certificates closes the connection when TLS begins, so retry in
+            // plaintext.
             Err(error) if is_hang_up(&error) && tls.options.optional => {
                 Ok(Channel::Plain { stream: connect(address).await?, is_allowed: true })
             }

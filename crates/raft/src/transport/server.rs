@@ -52,7 +52,8 @@ pub trait Handler: Send + Sync + 'static {
 #[error("{0}")]
 pub struct HandlerError(pub String);
 
-/// The members that have connected to this node, with the time and the source of each one's last connection.
+/// The members that have connected to this node, with the time and the source of each one's last
+/// connection.
 #[derive(Debug)]
 pub(super) struct Callers {
     last_calls: Mutex<BTreeMap<NodeId, (Instant, IpAddr)>>,

@@ -28,11 +28,13 @@ pub struct FinalityTags {
     pub finalized: FinalityTag,
 }
 
-/// Returns the height of the last final block of a chain. `recorded` is the finalized block in the log; a chain that was imported or
-/// built here has none. `is_instant` says whether the consensus of a block makes it final at once.
+/// Returns the height of the last final block of a chain. `recorded` is the finalized block in the
+/// log; a chain that was imported or built here has none. `is_instant` says whether the consensus
+/// of a block makes it final at once.
 pub fn final_height(head: u64, recorded: Option<u64>, is_instant: impl Fn(u64) -> bool) -> u64 {
     match recorded {
-        // Every move of the head records this height, so only the head can be newer than the record.
+        // Every move of the head records this height, so only the head can be newer than the
+        // record.
         Some(_) if is_instant(head) => head,
         Some(recorded) => recorded,
         None => {
@@ -42,12 +44,13 @@ pub fn final_height(head: u64, recorded: Option<u64>, is_instant: impl Fn(u64) -
     }
 }
 
-/// Returns the safe and finalized blocks of a chain that ends at `tip`. The finalized block never moves back, and the safe block is
-/// never below it.
+/// Returns the safe and finalized blocks of a chain that ends at `tip`. The finalized block never
+/// moves back, and the safe block is never below it.
 ///
-/// A tag above the tip covers the tip only if `is_tip_newer`, which means that the tip was fetched from the same source after the
-/// tags were read. An older tip may be on a branch that the upstream has left. `known` holds the present values with their heights,
-/// and `hash_at` reads the chain that ends at `tip`.
+/// A tag above the tip covers the tip only if `is_tip_newer`, which means that the tip was fetched
+/// from the same source after the tags were read. An older tip may be on a branch that the upstream
+/// has left. `known` holds the present values with their heights, and `hash_at` reads the chain
+/// that ends at `tip`.
 pub fn next_finality(
     tags: FinalityTags,
     (tip, is_tip_newer): (u64, bool),

@@ -45,7 +45,8 @@ impl LocalChain for Chain {
     }
 }
 
-/// Runs a new follower until it has an import whose blocks build on the parent, and describes the result.
+/// Runs a new follower until it has an import whose blocks build on the parent, and describes the
+/// result.
 fn decide(local: Chain, sources: &[Chain]) -> String {
     let mut follower = Follower::new(sources.len());
     for (index, source) in sources.iter().enumerate() {

@@ -1,4 +1,5 @@
-//! The times of following: the interval between polls, the lag behind the upstream, and the upstream's block time.
+//! The times of following: the interval between polls, the lag behind the upstream, and the
+//! upstream's block time.
 
 use blockraft_primitives::Tick;
 
@@ -6,8 +7,8 @@ use blockraft_primitives::Tick;
 const POLL_MS_MIN: u64 = 50;
 /// The longest interval between two polls of the head, in milliseconds.
 const POLL_MS_MAX: u64 = 2000;
-/// The time for which a follower may be behind before timestamps count as lag, in milliseconds. After an idle hour, a new block is
-/// an hour newer than the head until it is imported.
+/// The time for which a follower may be behind before timestamps count as lag, in milliseconds.
+/// After an idle hour, a new block is an hour newer than the head until it is imported.
 const LAG_GRACE_MS: u64 = 1000;
 /// The number of blocks that show a regular block time.
 const REGULAR_BLOCK_COUNT_MIN: usize = 4;
@@ -27,7 +28,8 @@ impl PollTimer {
             Some((last, _)) if number == last => return,
             Some((last, at)) if number > last => {
                 let sample = ((now.0 - at.0) / (number - last)).min(4 * POLL_MS_MAX);
-                // A burst after an idle period is followed at once, and a single pause changes little.
+                // A burst after an idle period is followed at once, and a single pause changes
+                // little.
                 let estimate = |before: u64| sample.min((3 * before + sample) / 4);
                 self.block_time_ms = Some(self.block_time_ms.map_or(sample, estimate));
             }
@@ -36,8 +38,8 @@ impl PollTimer {
         self.last = Some((number, now));
     }
 
-    /// Returns the time until the next poll: a quarter of the block time. With a working subscription, a poll only checks for
-    /// silence.
+    /// Returns the time until the next poll: a quarter of the block time. With a working
+    /// subscription, a poll only checks for silence.
     pub fn interval_ms(&self, now: Tick, is_subscribed: bool) -> u64 {
         let idle_ms = self.last.map_or(0, |(_, at)| now.0 - at.0);
         let block_time_ms = self.block_time_ms.unwrap_or(0).max(idle_ms / 4);
@@ -59,8 +61,9 @@ pub struct LagTimer {
 }
 
 impl LagTimer {
-    /// Returns the lag in milliseconds: the difference between the heads' timestamps, or the time for which the local head has not
-    /// moved towards a higher one. Each head is a height and a timestamp.
+    /// Returns the lag in milliseconds: the difference between the heads' timestamps, or the time
+    /// for which the local head has not moved towards a higher one. Each head is a height and a
+    /// timestamp.
     pub fn lag_ms(&mut self, now: Tick, local: (u64, u64), upstream: Option<(u64, u64)>) -> u64 {
         let Some((_, timestamp)) = upstream.filter(|(number, _)| *number > local.0) else {
             self.level_at = upstream.map(|_| now).or(self.level_at);
@@ -78,15 +81,17 @@ impl LagTimer {
 /// The pauses that a chain's configuration allows, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConfiguredPauses {
-    /// The time between blocks without transactions; 0 if it is unknown, or there are no such blocks.
+    /// The time between blocks without transactions; 0 if it is unknown, or there are no such
+    /// blocks.
     pub idle_ms: u64,
     /// The delay that one absent proposer adds.
     pub round_timeout_ms: u64,
 }
 
-/// Returns the milliseconds for which a head must not move to show that its chain has stopped: three block times, and more than one
-/// and a half times the longest recent or configured pause. Returns `None` if a running chain may pause for any time. Each recent
-/// block is its timestamp and whether it is empty, oldest first.
+/// Returns the milliseconds for which a head must not move to show that its chain has stopped:
+/// three block times, and more than one and a half times the longest recent or configured pause.
+/// Returns `None` if a running chain may pause for any time. Each recent block is its timestamp and
+/// whether it is empty, oldest first.
 pub fn standstill_ms(configured: ConfiguredPauses, blocks: &[(u64, bool)]) -> Option<u64> {
     let block_time_ms =
         Some(configured.idle_ms).filter(|ms| *ms > 0).max(regular_interval_ms(blocks))?;
@@ -97,8 +102,9 @@ pub fn standstill_ms(configured: ConfiguredPauses, blocks: &[(u64, bool)]) -> Op
     Some(block_time_ms.saturating_mul(3).max(pause_ms.saturating_add(pause_ms / 2 + 1000)))
 }
 
-/// Returns the longest interval between consecutive blocks in milliseconds, if the chain makes blocks regularly even without
-/// transactions. Each block is its timestamp and whether it is empty, oldest first.
+/// Returns the longest interval between consecutive blocks in milliseconds, if the chain makes
+/// blocks regularly even without transactions. Each block is its timestamp and whether it is empty,
+/// oldest first.
 pub(super) fn regular_interval_ms(blocks: &[(u64, bool)]) -> Option<u64> {
     let gaps = || blocks.windows(2).map(|pair| pair[1].0.saturating_sub(pair[0].0));
     let shortest = gaps().min()?;

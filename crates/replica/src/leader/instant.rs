@@ -1,8 +1,10 @@
-//! Instant blocks: on an idle chain without a block time, a batch and its block share one log entry.
+//! Instant blocks: on an idle chain without a block time, a batch and its block share one log
+//! entry.
 //!
-//! The submission is *held* at the front of the queue while its block is built, and later ones wait behind it. If the build fails,
-//! is discarded or takes too long, the queue is proposed in plain `Admit` entries. An *overdue* build continues, so that a slow
-//! transaction is not executed twice: the shell turns its result into an ordinary block.
+//! The submission is *held* at the front of the queue while its block is built, and later ones wait
+//! behind it. If the build fails, is discarded or takes too long, the queue is proposed in plain
+//! `Admit` entries. An *overdue* build continues, so that a slow transaction is not executed twice:
+//! the shell turns its result into an ordinary block.
 
 use super::{BuildId, ClockReading, Command, Leader, Ticket};
 use blockraft_primitives::{Tick, Transaction, limits::INSTANT_BUILD_WAIT_MS};
@@ -17,7 +19,8 @@ pub(super) struct InstantBuild {
 }
 
 impl Leader {
-    /// Returns whether a transaction would trigger a block at `now`, and no submission or block is in flight.
+    /// Returns whether a transaction would trigger a block at `now`, and no submission or block is
+    /// in flight.
     pub fn can_begin_instant_block(&self, now: Tick) -> bool {
         self.schedule.is_instant(now)
             && self.submissions.is_idle()
@@ -26,8 +29,8 @@ impl Leader {
             && self.requested == 0
     }
 
-    /// Returns whether `build` was begun for a submission that is no longer held. Before the shell reports such a block, it must
-    /// make the block refer to the pool.
+    /// Returns whether `build` was begun for a submission that is no longer held. Before the shell
+    /// reports such a block, it must make the block refer to the pool.
     pub fn is_overdue(&self, build: BuildId) -> bool {
         self.instant.is_some_and(|instant| instant.build == build) && self.held().is_none()
     }

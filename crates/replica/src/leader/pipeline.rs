@@ -1,4 +1,5 @@
-//! Tracks blocks in flight: the proposed ones that are not applied yet, and the one being built on top of them.
+//! Tracks blocks in flight: the proposed ones that are not applied yet, and the one being built on
+//! top of them.
 
 use super::{BuildId, Command, Head};
 use blockraft_primitives::limits::{
@@ -9,7 +10,8 @@ use std::collections::VecDeque;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Pipeline {
     building: Option<BuildId>,
-    /// The proposed blocks in log order. Each builds on the previous one, and the first on the head.
+    /// The proposed blocks in log order. Each builds on the previous one, and the first on the
+    /// head.
     proposed: VecDeque<ProposedBlock>,
 }
 
@@ -19,7 +21,8 @@ struct ProposedBlock {
     head: Head,
     /// Whether the block is empty and was requested by a client of a development chain.
     is_filler: bool,
-    /// Whether the proposal's outcome is unknown. No build starts until the block is applied or the leader changes.
+    /// Whether the proposal's outcome is unknown. No build starts until the block is applied or the
+    /// leader changes.
     unknown: bool,
 }
 
@@ -71,7 +74,8 @@ impl Pipeline {
         self.proposed.push_back(ProposedBlock { build, head, is_filler, unknown: false });
     }
 
-    /// Removes the blocks up to the new head. A head that is none of these blocks discards all of them.
+    /// Removes the blocks up to the new head. A head that is none of these blocks discards all of
+    /// them.
     pub(super) fn on_applied(&mut self, head: Head, out: &mut Vec<Command>) {
         let mut own = true;
         while let Some(block) = self.proposed.pop_front_if(|block| block.head.number <= head.number)
@@ -93,7 +97,8 @@ impl Pipeline {
         is_lost
     }
 
-    /// Discards a block that the log rejected, along with its descendants. Returns whether the block was in the pipeline.
+    /// Discards a block that the log rejected, along with its descendants. Returns whether the
+    /// block was in the pipeline.
     pub(super) fn on_refused(&mut self, build: BuildId, out: &mut Vec<Command>) -> bool {
         let at = self.proposed.iter().position(|block| block.build == build);
         at.is_some_and(|at| {
@@ -102,7 +107,8 @@ impl Pipeline {
         })
     }
 
-    /// Marks the outcome of a proposed block as unknown. Returns whether the block was in the pipeline.
+    /// Marks the outcome of a proposed block as unknown. Returns whether the block was in the
+    /// pipeline.
     pub(super) fn mark_unknown(&mut self, build: BuildId) -> bool {
         let block = self.proposed.iter_mut().find(|block| block.build == build);
         block.is_some_and(|block| {

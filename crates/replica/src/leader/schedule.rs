@@ -21,7 +21,8 @@ pub(super) struct Schedule {
     empty_due_before: Option<Tick>,
     /// Whether that block was due even without transactions.
     was_empty_due: bool,
-    /// Whether that block is proposed even if it is empty, because it was due or a client requested it.
+    /// Whether that block is proposed even if it is empty, because it was due or a client requested
+    /// it.
     keeps_empty: bool,
     /// When a failed or discarded block is built again.
     retry_at: Option<Tick>,
@@ -73,8 +74,8 @@ impl Schedule {
         }
     }
 
-    /// Returns whether the last block, which turned out empty, is proposed. If not, restores the time at which an empty one
-    /// is due.
+    /// Returns whether the last block, which turned out empty, is proposed. If not, restores the
+    /// time at which an empty one is due.
     pub(super) fn keep_empty(&mut self) -> bool {
         if !self.keeps_empty {
             self.empty_due = self.empty_due_before;
@@ -105,8 +106,9 @@ impl Schedule {
         self.retry_at = Some(at);
     }
 
-    /// Returns whether to start a block at `now`, and if so advances the schedule. If `requested` is
-    /// set, a client has requested a block, which is due immediately, with or without transactions.
+    /// Returns whether to start a block at `now`, and if so advances the schedule. If `requested`
+    /// is set, a client has requested a block, which is due immediately, with or without
+    /// transactions.
     pub(super) fn begin_block(&mut self, now: Tick, ready: bool, requested: bool) -> bool {
         let Some(due) = self.due.filter(|_| requested || !self.timing.on_demand) else {
             return false;
@@ -158,7 +160,8 @@ impl Schedule {
         self.retry_at.or(due)
     }
 
-    /// The next block's timestamp, seconds. Never below the parent's; above it where blocks are a second or more apart.
+    /// The next block's timestamp, seconds. Never below the parent's; above it where blocks are a
+    /// second or more apart.
     pub(super) fn timestamp(&self, now: ClockReading, head: Head) -> u64 {
         let floor = head.timestamp + u64::from(self.timing.block_time_ms >= 1000);
         floor.max(now.unix_ms / 1000)

@@ -1,4 +1,5 @@
-//! Submitted transactions on the leader, which wait first to be proposed and then for their verdicts.
+//! Submitted transactions on the leader, which wait first to be proposed and then for their
+//! verdicts.
 
 use super::{
     AdmitId, Command, Leader, ProposalFailure, ProposedSubmissions, Ticket, WaitingSubmissions,
@@ -11,7 +12,8 @@ use blockraft_txpool::{PoolError, Refusal};
 const ADMIT_IN_FLIGHT_MAX: usize = 2;
 
 impl Leader {
-    /// Removes a submission that has not been proposed yet, and returns whether there was one. No command refers to it afterwards.
+    /// Removes a submission that has not been proposed yet, and returns whether there was one. No
+    /// command refers to it afterwards.
     pub fn withdraw(&mut self, ticket: Ticket) -> bool {
         let Submissions { queue, waiting, .. } = &mut self.submissions;
         let position = queue.iter().position(|(queued, ..)| *queued == ticket);
@@ -54,8 +56,8 @@ impl Submissions {
         }
     }
 
-    /// Group commit: an entry takes all transactions that have arrived when there is room for it. Entries of earlier terms
-    /// do not count, because their outcome may stay unknown for long.
+    /// Group commit: an entry takes all transactions that have arrived when there is room for it.
+    /// Entries of earlier terms do not count, because their outcome may stay unknown for long.
     pub(super) fn propose(&mut self, term: u64, out: &mut Vec<Command>) {
         let of_term = AdmitId { term, seq: 0 }..=AdmitId { term, seq: u64::MAX };
         let mut in_flight = self.in_log.range(of_term).count();
@@ -91,7 +93,8 @@ impl Submissions {
         admit
     }
 
-    /// Takes as many whole submissions from the queue as fit into one entry. The first one always fits.
+    /// Takes as many whole submissions from the queue as fit into one entry. The first one always
+    /// fits.
     fn cut(&mut self) -> (Vec<(Ticket, usize)>, Vec<Transaction>) {
         let mut tickets = Vec::new();
         let mut batch = Vec::new();

@@ -1,5 +1,5 @@
-//! Random histories: events reordered, repeated, delayed and lost, leaders deposed. Single scenarios
-//! are in `testdata/protocol`.
+//! Random histories: events reordered, repeated, delayed and lost, leaders deposed. Single
+//! scenarios are in `testdata/protocol`.
 
 use super::*;
 use alloy_consensus::Transaction as _;
@@ -32,7 +32,8 @@ enum Step {
     Wait {
         ms: u64,
     },
-    /// A client reverts to the head that the leader knows, or to block 0. Proposed blocks may have come and gone meanwhile.
+    /// A client reverts to the head that the leader knows, or to block 0. Proposed blocks may have
+    /// come and gone meanwhile.
     Revert {
         to_genesis: bool,
     },
@@ -299,7 +300,8 @@ impl Shell {
         self.send(Event::BlockApplied { head: self.head });
     }
 
-    /// Returns whether this is the oldest pending block. Entries are applied in order, so only that one can have an outcome.
+    /// Returns whether this is the oldest pending block. Entries are applied in order, so only that
+    /// one can have an outcome.
     fn is_first(&self, build: BuildId) -> bool {
         let first = self.jobs.iter().find(|job| matches!(job, Job::Block(..)));
         first == Some(&Job::Block(build))
@@ -376,7 +378,8 @@ impl Shell {
         self.now = until;
     }
 
-    /// Completes all pending work, after which every ticket must have a reply and a leader must build blocks.
+    /// Completes all pending work, after which every ticket must have a reply and a leader must
+    /// build blocks.
     fn settle(&mut self) {
         self.run(Step::Fitness(true));
         self.run(Step::Elect);

@@ -1,7 +1,8 @@
 //! Plans an instant block, whose candidates are a batch that is not in the log yet.
 //!
-//! The block must be the one that admitting the batch and then selecting from the pool would give, with the whole batch in it.
-//! In every other case the build fails, and the leader admits the batch first.
+//! The block must be the one that admitting the batch and then selecting from the pool would give,
+//! with the whole batch in it. In every other case the build fails, and the leader admits the batch
+//! first.
 
 use super::{BlockPlan, BuildOrder, Cut};
 use crate::{ChainView, ReplicaError, precheck, view::head_state};
@@ -13,7 +14,8 @@ use blockraft_txpool::Priority;
 use std::collections::BTreeMap;
 
 impl BlockPlan<'_> {
-    /// Makes the order's batch the candidates, if it has one. Their ids are their positions in the batch.
+    /// Makes the order's batch the candidates, if it has one. Their ids are their positions in the
+    /// batch.
     ///
     /// # Errors
     /// [`ReplicaError::BatchNeedsPool`] if the pool could refuse, reorder or add a transaction.
@@ -29,7 +31,8 @@ impl BlockPlan<'_> {
             batch.iter().all(|tx| pool.next_nonce(tx.signer()).is_none())
         };
         let priority = Priority::of(self.settings.spec(), &self.overrides.controls);
-        // The settings may have changed since the batch was prechecked. A change after `pool_index` makes the block stale.
+        // The settings may have changed since the batch was prechecked. A change after `pool_index`
+        // makes the block stale.
         let is_includable = is_alone
             && matches!(cut, Cut::First(count) if count >= batch.len())
             && keeps_order(priority, batch)
@@ -67,7 +70,8 @@ fn keeps_order(priority: Priority, batch: &[Transaction]) -> bool {
         || batch.iter().all(|tx| fees(tx) == fees(&batch[0]))
 }
 
-/// Returns whether each sender can pay the maximum cost of all its transactions at once, as the pool requires.
+/// Returns whether each sender can pay the maximum cost of all its transactions at once, as the
+/// pool requires.
 fn is_affordable(state: &impl StateReader, batch: &[Transaction]) -> Result<bool, StateError> {
     let mut costs = BTreeMap::<Address, U256>::new();
     for tx in batch {

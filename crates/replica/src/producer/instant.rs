@@ -12,7 +12,8 @@ use blockraft_primitives::{
 };
 
 impl<C> Producer<C> {
-    /// Returns whether to build a block from the batch before it is admitted. `last_index` is the end of this member's log.
+    /// Returns whether to build a block from the batch before it is admitted. `last_index` is the
+    /// end of this member's log.
     pub(super) fn is_instant<V: ChainView>(
         &self,
         cx: &Context<'_, V, C>,
@@ -40,7 +41,8 @@ impl<C> Producer<C> {
         cx.actions.push(Action::Propose { id, bytes: entry.encode(), entry });
     }
 
-    /// Reports the outcome of an `InstantBlock` entry with `count` transactions as those of its batch and its block.
+    /// Reports the outcome of an `InstantBlock` entry with `count` transactions as those of its
+    /// batch and its block.
     pub(super) fn on_instant_block<V: ChainView>(
         &mut self,
         cx: &mut Context<'_, V, C>,
@@ -65,8 +67,8 @@ impl<C> Producer<C> {
     }
 }
 
-/// Turns the block of an overdue build into an ordinary one, by looking its transactions up by hash. Returns `false` unless the
-/// pool has them all.
+/// Turns the block of an overdue build into an ordinary one, by looking its transactions up by
+/// hash. Returns `false` unless the pool has them all.
 pub(super) fn bind_to_pool(chain: &impl ChainView, proposal: &mut Proposal) -> bool {
     let ids = {
         let pool = chain.pool();
@@ -79,8 +81,8 @@ pub(super) fn bind_to_pool(chain: &impl ChainView, proposal: &mut Proposal) -> b
     true
 }
 
-/// Returns whether a batch is too small to gain from other members' execution. Blobs are excluded, because only the pool keeps
-/// their sidecars.
+/// Returns whether a batch is too small to gain from other members' execution. Blobs are excluded,
+/// because only the pool keeps their sidecars.
 fn is_small(batch: &[Transaction]) -> bool {
     let gas = || batch.iter().map(|tx| tx.gas_limit()).fold(0, u64::saturating_add);
     (1..=INSTANT_TX_COUNT_MAX).contains(&batch.len())

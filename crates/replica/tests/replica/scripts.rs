@@ -1,8 +1,8 @@
 //! Scenarios of the leader's state machine: `testdata/leader/*.txt`.
 //!
-//! A line `> TICK EVENT key=value ...` is an event; what follows is what the machine commands. Lines
-//! with `#` explain. `UPDATE_EXPECT=1` rewrites the commands; the diff is then reviewed. The wall
-//! clock runs with the ticks from `unix_ms` on, which `start` and `clock` set.
+//! A line `> TICK EVENT key=value ...` is an event; what follows is what the machine commands.
+//! Lines with `#` explain. `UPDATE_EXPECT=1` rewrites the commands; the diff is then reviewed. The
+//! wall clock runs with the ticks from `unix_ms` on, which `start` and `clock` set.
 
 use alloy_consensus::{Signed, Transaction as _, TxEnvelope, TxLegacy, transaction::Recovered};
 use alloy_primitives::{Address, Signature, keccak256};

@@ -1,7 +1,8 @@
 //! Cancels the reads of an HTTP client that has left.
 //!
-//! A closed connection looks like one whose client has only finished sending, and still waits for its response (RFC 9112, 9.6). So
-//! a read is cancelled only after a grace period, and only while other reads wait for a thread. Writes are never cancelled.
+//! A closed connection looks like one whose client has only finished sending, and still waits for
+//! its response (RFC 9112, 9.6). So a read is cancelled only after a grace period, and only while
+//! other reads wait for a thread. Writes are never cancelled.
 
 use super::{
     connections::Connection,
@@ -43,7 +44,8 @@ pub(crate) fn run_for<F: Future>(
     REQUEST.scope(Request { connection, is_cancelled: Cell::new(false) }, calls)
 }
 
-/// Runs a read, and cancels it if the current request is abandoned. It never cancels outside [`run_for`].
+/// Runs a read, and cancels it if the current request is abandoned. It never cancels outside
+/// [`run_for`].
 pub(crate) async fn unless_abandoned<T>(
     workers: &Workers,
     read: impl Future<Output = RpcResult<T>> + Send,

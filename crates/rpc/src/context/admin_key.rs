@@ -7,7 +7,8 @@ tokio::task_local! {
     static ADMIN: ();
 }
 
-/// The secret that the `perm_` methods require. It has the form of a [`TestKey`], and clients send it in the same way.
+/// The secret that the `perm_` methods require. It has the form of a [`TestKey`], and clients send
+/// it in the same way.
 #[derive(Clone, Copy, Debug)]
 pub struct AdminKey(TestKey);
 

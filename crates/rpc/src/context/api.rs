@@ -34,7 +34,8 @@ const HEAD_QUEUE_LEN_MAX: usize = 1024;
 /// Batches of admitted transactions that may wait for one subscriber.
 const ARRIVAL_QUEUE_LEN_MAX: usize = 16 * 1024;
 
-/// The first argument of every method: the node's [`RpcContext`], and the server's own threads, keys and caches.
+/// The first argument of every method: the node's [`RpcContext`], and the server's own threads,
+/// keys and caches.
 pub(crate) struct Api {
     node: RpcContext,
     pub(crate) rules: RpcRules,
@@ -57,7 +58,8 @@ pub(crate) struct Api {
     pub(crate) tip_at: Mutex<Option<(B256, u128)>>,
     /// Cache of the upstream's fee suggestions by method, each with the hash of the head.
     pub(crate) upstream_fees: Mutex<BTreeMap<String, (B256, Value)>>,
-    /// Cache of the last block that was returned with transaction hashes, by its hash. Wallets poll for the same one.
+    /// Cache of the last block that was returned with transaction hashes, by its hash. Wallets poll
+    /// for the same one.
     pub(crate) block_json: Mutex<Option<(B256, Box<RawValue>)>>,
     /// Cache of the last pending block that was built.
     pub(crate) pending_cache: Mutex<Option<Pending>>,
@@ -79,7 +81,8 @@ impl Deref for Api {
 }
 
 impl Api {
-    /// Blocking work will run on the blocking threads of the configured runtime, or else of the current one.
+    /// Blocking work will run on the blocking threads of the configured runtime, or else of the
+    /// current one.
     pub(crate) fn new(config: &RpcConfig, node: RpcContext, rules: RpcRules) -> Self {
         let reads = config.read_worker_count;
         let calls = config.call_worker_count;
@@ -118,7 +121,8 @@ impl Api {
         self.store.settings().spec().clone()
     }
 
-    /// Whether methods of this namespace are served. Those that describe the others always are, as in geth.
+    /// Whether methods of this namespace are served. Those that describe the others always are, as
+    /// in geth.
     pub(crate) fn serves(&self, namespace: &str) -> bool {
         let is_named = |name: &String| name == namespace;
         namespace == "rpc" || self.namespaces.is_empty() || self.namespaces.iter().any(is_named)
@@ -139,7 +143,8 @@ impl Api {
         self.cluster.borrow().at(Instant::now(), self.store.head_number())
     }
 
-    /// Returns the safe and finalized blocks; `None` if the cluster builds its own blocks, which are all final.
+    /// Returns the safe and finalized blocks; `None` if the cluster builds its own blocks, which
+    /// are all final.
     pub(crate) fn finality(&self) -> Option<Finality> {
         match self.backend.follower().filter(|_| self.store.settings().is_following()) {
             Some(follower) => Some(follower.finality()),
@@ -147,12 +152,14 @@ impl Api {
         }
     }
 
-    /// Whether blocks may be replaced: by a consensus client, by a followed chain, or by a developer's tests.
+    /// Whether blocks may be replaced: by a consensus client, by a followed chain, or by a
+    /// developer's tests.
     pub(crate) fn may_go_back(&self) -> bool {
         self.finality().is_some() || self.has_test_methods()
     }
 
-    /// Whether this node serves test methods. It does on a development chain whose blocks the cluster builds itself.
+    /// Whether this node serves test methods. It does on a development chain whose blocks the
+    /// cluster builds itself.
     pub(crate) fn has_test_methods(&self) -> bool {
         self.development.is_some()
     }
@@ -174,7 +181,8 @@ impl Api {
         self.has_test_methods() && self.store.development().controls.impersonates(address)
     }
 
-    /// Returns the accounts that the node sends transactions for: those with keys, and the impersonated ones.
+    /// Returns the accounts that the node sends transactions for: those with keys, and the
+    /// impersonated ones.
     pub(crate) fn accounts(&self) -> Vec<Address> {
         let mut accounts = self.wallet.addresses();
         let development = self.store.development();

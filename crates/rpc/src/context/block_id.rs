@@ -34,8 +34,8 @@ pub(crate) fn refuse_pending(id: BlockId) -> RpcResult<()> {
 }
 
 impl Api {
-    /// Resolves a tag to a block number, given the number of the head. The head moves, so numbers that are compared must be
-    /// resolved against the same `head`.
+    /// Resolves a tag to a block number, given the number of the head. The head moves, so numbers
+    /// that are compared must be resolved against the same `head`.
     pub(crate) fn number(&self, tag: BlockNumberOrTag, head: u64) -> u64 {
         match tag {
             BlockNumberOrTag::Number(number) => number,
@@ -49,8 +49,8 @@ impl Api {
         }
     }
 
-    /// The number of a block that a consensus client named; one that no block has before it named any. On a chain with a
-    /// `safe_depth` it is `epochs` times that depth behind the head.
+    /// The number of a block that a consensus client named; one that no block has before it named
+    /// any. On a chain with a `safe_depth` it is `epochs` times that depth behind the head.
     fn finality_number(&self, head: u64, epochs: u64, hash: impl FnOnce(&Finality) -> B256) -> u64 {
         if let Some(depth) = self.spec().rules().safe_depth
             && !self.store.settings().is_following()
@@ -63,7 +63,8 @@ impl Api {
         self.store.number_of(&hash).ok().flatten().unwrap_or(u64::MAX)
     }
 
-    /// Returns whether a block is the chain's first, which no transaction made. A development chain may begin at any number.
+    /// Returns whether a block is the chain's first, which no transaction made. A development chain
+    /// may begin at any number.
     pub(crate) fn is_genesis(&self, number: u64) -> bool {
         let genesis = self.store.genesis();
         let continues_another =

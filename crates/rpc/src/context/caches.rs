@@ -1,4 +1,5 @@
-//! The caches of read methods. Their keys include the hash of a block or of code, so no entry is served for another chain.
+//! The caches of read methods. Their keys include the hash of a block or of code, so no entry is
+//! served for another chain.
 
 use super::call_database::BlockWrites;
 use alloy_primitives::B256;
@@ -9,14 +10,16 @@ use parking_lot::RwLock;
 
 /// The caches of one server.
 pub(crate) struct Caches {
-    /// Analysed code. Blocks have their own cache, so that calls neither evict their code nor hold their lock.
+    /// Analysed code. Blocks have their own cache, so that calls neither evict their code nor hold
+    /// their lock.
     pub(crate) code: CodeCache,
     /// The distinct tips of a block in ascending order, each with the gas used at that tip or less.
     pub(crate) tips: Cache<B256, Vec<(u128, u64)>>,
-    /// The rewards of a block, by the bits of the percentiles. Far more blocks fit here than in `tips`.
+    /// The rewards of a block, by the bits of the percentiles. Far more blocks fit here than in
+    /// `tips`.
     pub(crate) rewards: Cache<(B256, Vec<u64>), Vec<u128>>,
-    /// The writes of replayed transactions, by block. The hash alone is not enough: after a revert or a reset, test methods can
-    /// produce the same block from another state.
+    /// The writes of replayed transactions, by block. The hash alone is not enough: after a revert
+    /// or a reset, test methods can produce the same block from another state.
     pub(crate) replays: Cache<(B256, HistoryVersion), RwLock<BlockWrites>>,
 }
 

@@ -1,4 +1,5 @@
-//! The database that calls and traces read: the state after a block, and optionally the first transactions of the next one.
+//! The database that calls and traces read: the state after a block, and optionally the first
+//! transactions of the next one.
 
 use super::api::Api;
 use alloy_primitives::{
@@ -27,7 +28,8 @@ pub(crate) struct CallDatabase {
 
 impl CallDatabase {
     pub(crate) fn new(api: &Api, view: StateView, fork: SpecId) -> Self {
-        // A forked chain must observe every read, to fetch and log the values that a transaction needs.
+        // A forked chain must observe every read, to fetch and log the values that a transaction
+        // needs.
         let code = view.forked_hash().is_none().then(|| api.caches.code.clone());
         Self { state: StateDatabase::new(view, fork), code, replayed: None }
     }
@@ -76,7 +78,8 @@ impl DatabaseRef for CallDatabase {
     }
 }
 
-/// Every value that the first transactions of a block wrote, which gives the state before any of them.
+/// Every value that the first transactions of a block wrote, which gives the state before any of
+/// them.
 #[derive(Debug, Default)]
 pub(crate) struct BlockWrites {
     /// The number of recorded transactions.
@@ -95,12 +98,14 @@ struct AccountWrites {
     slots: U256Map<Versions<U256>>,
 }
 
-/// Values in the order of their writes, each with the number of transactions after which it is visible.
+/// Values in the order of their writes, each with the number of transactions after which it is
+/// visible.
 #[derive(Debug, Default)]
 struct Versions<T>(Vec<(usize, T)>);
 
 impl BlockWrites {
-    /// Starts with the state that the system calls before the first transaction have left in `cache`.
+    /// Starts with the state that the system calls before the first transaction have left in
+    /// `cache`.
     pub(crate) fn new(cache: &Cache) -> Self {
         let mut writes = Self::default();
         for (address, account) in &cache.accounts {

@@ -1,4 +1,5 @@
-//! The connections of one port: their number, their share of the port's memory budget, and their eviction.
+//! The connections of one port: their number, their share of the port's memory budget, and their
+//! eviction.
 
 use blockraft_primitives::limits::{RPC_CONNECTION_BYTES_MAX, RPC_WAITING_BYTES_MAX};
 use hyper::upgrade::OnUpgrade;
@@ -73,7 +74,8 @@ pub(crate) struct Connection {
     pub(crate) has_key: AtomicBool,
     /// Whether the last request, or the handshake of a WebSocket, had the admin key.
     pub(crate) has_admin_key: AtomicBool,
-    /// Whether its WebSocket handshake has agreed on the protocol of [`super::session::resumption`].
+    /// Whether its WebSocket handshake has agreed on the protocol of
+    /// [`super::session::resumption`].
     pub(crate) is_resumable: AtomicBool,
     /// The pending upgrade, after a WebSocket handshake.
     pub(crate) upgrade: Mutex<Option<OnUpgrade>>,
@@ -112,8 +114,8 @@ impl Connections {
         })
     }
 
-    /// Admits a connection. At the limit, the one that has been idle for longest is evicted; `None` if
-    /// none is idle.
+    /// Admits a connection. At the limit, the one that has been idle for longest is evicted; `None`
+    /// if none is idle.
     pub(crate) fn open(self: &Arc<Self>) -> Option<ConnectionPermit> {
         let mut open = self.open.lock();
         if open.by_id.len() >= self.count_max && !open.make_room() {
@@ -176,7 +178,8 @@ impl Connections {
 }
 
 impl OpenConnections {
-    /// Evicts the connection that has been idle for longest. Subscribers go last, because idleness is normal for them.
+    /// Evicts the connection that has been idle for longest. Subscribers go last, because idleness
+    /// is normal for them.
     fn make_room(&mut self) -> bool {
         let idle = self.by_id.values().filter(|connection| connection.calls.load(Relaxed) == 0);
         let longest = idle.min_by_key(|connection| {
@@ -233,7 +236,8 @@ impl Connection {
         CallGuard(self.clone())
     }
 
-    /// Returns whether more responses may be buffered for this client before it reads the pending ones.
+    /// Returns whether more responses may be buffered for this client before it reads the pending
+    /// ones.
     pub(crate) fn has_room(&self) -> bool {
         let is_crowded = self.port.waiting_bytes.load(Relaxed) > RPC_WAITING_BYTES_MAX / 2;
         let most = if is_crowded { CROWDED_BYTES_MAX } else { RPC_CONNECTION_BYTES_MAX };
@@ -250,7 +254,8 @@ impl Connection {
         self.hold_part(BufferKind::Response, bytes)
     }
 
-    /// Counts a buffer that grows for a running request, in steps of [`LONG_BYTES`]; `false` if too many bytes wait.
+    /// Counts a buffer that grows for a running request, in steps of [`LONG_BYTES`]; `false` if too
+    /// many bytes wait.
     pub(crate) fn hold_growing(
         self: &Arc<Self>,
         held: &mut Option<MemoryReservation>,

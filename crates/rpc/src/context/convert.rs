@@ -157,7 +157,8 @@ pub(crate) fn logs_in(
     logs.map(move |(log_index, inner)| log(header, tx, log_index, inner))
 }
 
-/// A log with its place: `index` is that of its transaction, `log_index` counts from the block's begin.
+/// A log with its place: `index` is that of its transaction, `log_index` counts from the block's
+/// begin.
 pub(crate) fn place(
     block: &SealedBlock,
     index: usize,

@@ -1,5 +1,5 @@
-//! Reads on a fork. A method runs as a trial, which never waits for the upstream: waiting holds no worker, and does not count as
-//! the call's time.
+//! Reads on a fork. A method runs as a trial, which never waits for the upstream: waiting holds no
+//! worker, and does not count as the call's time.
 
 use crate::{
     context::api::Api,
@@ -31,10 +31,12 @@ impl Drop for TrialScope {
     }
 }
 
-/// Returns the view as this thread's method reads it. Outside a trial, a view waits for each missing value.
+/// Returns the view as this thread's method reads it. Outside a trial, a view waits for each
+/// missing value.
 pub(crate) fn in_trial(view: StateView) -> StateView {
     match TRIAL.with_borrow(Clone::clone) {
-        // A reset may have replaced the chain since the trial began. The view then reads its own base.
+        // A reset may have replaced the chain since the trial began. The view then reads its own
+        // base.
         Some(trial) if view.forked_hash().is_none_or(|hash| hash == trial.forked_hash()) => {
             view.with_base(trial)
         }
@@ -67,8 +69,8 @@ impl Api {
         self.development.as_ref()?.fork()
     }
 
-    /// Runs `mine`, which makes blocks on a client's request. On a fork it fails rather than leave out a pooled transaction that
-    /// waits for the upstream.
+    /// Runs `mine`, which makes blocks on a client's request. On a fork it fails rather than leave
+    /// out a pooled transaction that waits for the upstream.
     pub(crate) async fn with_base_values<T>(
         &self,
         mine: impl Future<Output = RpcResult<T>>,

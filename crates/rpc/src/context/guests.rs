@@ -12,7 +12,8 @@ tokio::task_local! {
     static GUEST: ();
 }
 
-/// The secret that test methods require. Only its hash is stored, so comparison timing does not leak it.
+/// The secret that test methods require. Only its hash is stored, so comparison timing does not
+/// leak it.
 #[derive(Clone, Copy)]
 pub struct TestKey(B256);
 
@@ -33,7 +34,8 @@ impl FromStr for TestKey {
 }
 
 impl TestKey {
-    /// Returns whether a request has the key: as its bearer token, or as the end of its path, because wallets cannot set headers.
+    /// Returns whether a request has the key: as its bearer token, or as the end of its path,
+    /// because wallets cannot set headers.
     pub(super) fn is_in<B>(&self, request: &http::Request<B>) -> bool {
         let authorization =
             request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());

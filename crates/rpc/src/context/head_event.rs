@@ -12,7 +12,8 @@ const FIELD_COUNT: usize = 5;
 /// Changes that may wait for one resumable subscription. After more, it continues from the history.
 const CURSOR_QUEUE_LEN_MAX: usize = 256;
 
-/// The values that a filter allows in each field, with addresses padded to words. An empty list allows all.
+/// The values that a filter allows in each field, with addresses padded to words. An empty list
+/// allows all.
 pub(crate) type AllowedValues = [Vec<B256>; FIELD_COUNT];
 
 /// A change of the head. Each derived value is computed when the first subscriber needs it.
@@ -24,7 +25,8 @@ pub(crate) struct HeadEvent {
     by_field: [OnceLock<B256Map<Vec<LogPosition>>>; FIELD_COUNT],
 }
 
-/// A change of the head with the cursor after it, for subscriptions that can continue on another member.
+/// A change of the head with the cursor after it, for subscriptions that can continue on another
+/// member.
 #[derive(Clone)]
 pub(crate) struct CursorEvent {
     pub(crate) event: Arc<HeadEvent>,
@@ -74,8 +76,8 @@ impl HeadEvent {
         Arc::new(Self { change, header_json: OnceLock::new(), by_field: Default::default() })
     }
 
-    /// Returns lists that together hold every log which may match: those of the most selective field. `None` if no field is
-    /// constrained, or the event is not an added block.
+    /// Returns lists that together hold every log which may match: those of the most selective
+    /// field. `None` if no field is constrained, or the event is not an added block.
     pub(crate) fn candidates(&self, allowed: &AllowedValues) -> Option<Vec<&[LogPosition]>> {
         let HeadChange::Added(block) = &self.change else { return None };
         let mut best = None;

@@ -1,7 +1,8 @@
 //! The `pending` block, which would be next if it were built now, and the state after it.
 //!
-//! It is built on demand by the leader's rules, and cached until an entry is applied or the clock's second changes. New
-//! transactions extend its state where that gives the same result as a new build.
+//! It is built on demand by the leader's rules, and cached until an entry is applied or the clock's
+//! second changes. New transactions extend its state where that gives the same result as a new
+//! build.
 
 mod extension;
 
@@ -44,12 +45,14 @@ pub(crate) struct Pending {
 type Progress = (u64, AdmissionId);
 
 impl Api {
-    /// Returns the pending block. It has every transaction that fits of those acknowledged before the call. Blocking.
+    /// Returns the pending block. It has every transaction that fits of those acknowledged before
+    /// the call. Blocking.
     pub(crate) fn pending_block(&self) -> RpcResult<Arc<SealedBlock>> {
         Ok(self.current_pending(|pending, progress| pending.block_progress >= progress)?.1)
     }
 
-    /// Returns the state after the pending block, and a header with the block's environment. Blocking.
+    /// Returns the state after the pending block, and a header with the block's environment.
+    /// Blocking.
     pub(crate) fn pending_state(&self) -> RpcResult<(StateView, Header)> {
         let (view, block) = self.current_pending(|pending, progress| {
             pending.state_progress >= progress || self.extend_pending(pending).is_some()
@@ -57,7 +60,8 @@ impl Api {
         Ok((view, block.header.inner().clone()))
     }
 
-    /// Returns the cached state and block if `reach` brings them up to the current progress, and otherwise builds them.
+    /// Returns the cached state and block if `reach` brings them up to the current progress, and
+    /// otherwise builds them.
     fn current_pending(
         &self,
         reach: impl FnOnce(&mut Pending, Progress) -> bool,
@@ -73,7 +77,8 @@ impl Api {
         Ok((pending.view.clone(), pending.block.clone()))
     }
 
-    /// Returns the header of the block after `head`, as far as it is known without its transactions.
+    /// Returns the header of the block after `head`, as far as it is known without its
+    /// transactions.
     pub(crate) fn next_header(&self, head: &Sealed<Header>) -> Header {
         next_header(&self.spec(), head, &self.next_attributes(head))
     }
@@ -150,7 +155,8 @@ impl Api {
         Ok((built.map_err(RpcError::internal)?.block, Instant::now() >= until))
     }
 
-    /// Returns the index of the last applied entry, and the pool's next id, which an `Admit` entry moves a moment earlier.
+    /// Returns the index of the last applied entry, and the pool's next id, which an `Admit` entry
+    /// moves a moment earlier.
     fn progress(&self) -> Progress {
         let applied = self.store.applied().position.map_or(0, |position| position.index);
         (applied, self.pool.read().next_id())
@@ -172,7 +178,8 @@ impl Api {
         }
     }
 
-    /// Returns the time that a block built now would have. On a development chain clients set the clock.
+    /// Returns the time that a block built now would have. On a development chain clients set the
+    /// clock.
     fn next_timestamp(&self, head: &Header) -> u64 {
         let earliest =
             head.timestamp.saturating_add(u64::from(self.next_options().block_time_ms >= 1000));

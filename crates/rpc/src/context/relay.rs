@@ -1,7 +1,7 @@
 //! Distributes the node's events to subscribers.
 //!
-//! The thread that applies log entries wakes only the relay, however many subscribers there are. The relay then wakes those that an
-//! event concerns.
+//! The thread that applies log entries wakes only the relay, however many subscribers there are.
+//! The relay then wakes those that an event concerns.
 
 use parking_lot::Mutex;
 use tokio::sync::{
@@ -40,7 +40,8 @@ impl<T: Clone + Send, E: Clone + Send> Relay<T, E> {
         Self { source, prepare, queue_len_max, active: Mutex::new(None), subscribed: Notify::new() }
     }
 
-    /// Returns a queue of the wanted events from now on. It is closed if it overflows, so no event is missed unnoticed.
+    /// Returns a queue of the wanted events from now on. It is closed if it overflows, so no event
+    /// is missed unnoticed.
     pub(crate) fn subscribe(
         &self,
         is_wanted: impl Fn(&E) -> bool + Send + 'static,
@@ -66,7 +67,8 @@ impl<T: Clone + Send, E: Clone + Send> Relay<T, E> {
     pub(crate) async fn run(&self) {
         loop {
             self.subscribed.notified().await;
-            // This receiver only wakes the task. Events are read under the lock, which orders them with new subscriptions.
+            // This receiver only wakes the task. Events are read under the lock, which orders them
+            // with new subscriptions.
             let mut wakeups = self.source.subscribe();
             while self.deliver() {
                 let _ = wakeups.recv().await;
@@ -98,8 +100,9 @@ impl<T: Clone, E: Clone> Subscribers<T, E> {
     }
 }
 
-/// Returns a subscriber's next event, or `None` once its queue has overflowed. The queued events are not delivered then, because
-/// each slow subscriber would keep a different range of old blocks in memory.
+/// Returns a subscriber's next event, or `None` once its queue has overflowed. The queued events
+/// are not delivered then, because each slow subscriber would keep a different range of old blocks
+/// in memory.
 pub(crate) async fn next_event<E: Send>(queue: &mut mpsc::Receiver<E>) -> Option<E> {
     let event = queue.recv().await?;
     (!queue.is_closed()).then_some(event)
@@ -124,7 +127,8 @@ impl<T: Send + Sync> WatchRelay<T> {
         changes
     }
 
-    /// Passes changes on for as long as it is polled. Without subscribers it does not wait on the source.
+    /// Passes changes on for as long as it is polled. Without subscribers it does not wait on the
+    /// source.
     pub(crate) async fn run(&self) {
         let mut source = self.source.clone();
         loop {

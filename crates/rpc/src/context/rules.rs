@@ -1,6 +1,7 @@
 //! The rules by which methods that every server has may respond differently.
 //!
-//! They are chosen once, when the server starts. A method that differs as a whole is replaced instead, see `methods/anvil/`.
+//! They are chosen once, when the server starts. A method that differs as a whole is replaced
+//! instead, see `methods/anvil/`.
 
 use super::{api::Api, workers::CancelToken};
 use crate::error::RpcResult;
@@ -59,13 +60,16 @@ pub(crate) struct CallRules {
     pub(crate) adds_state_gas: bool,
     /// A call without a gas limit gets the block's instead of the maximum.
     pub(crate) defaults_to_block_gas: bool,
-    /// A call sees the block's base fee and need not pay it. Otherwise a call without a price sees a base fee of zero.
+    /// A call sees the block's base fee and need not pay it. Otherwise a call without a price sees
+    /// a base fee of zero.
     pub(crate) waives_base_fee: bool,
-    /// `maxFeePerGas` overrides `gasPrice`, must cover the tip, and must be affordable whatever the gas costs.
+    /// `maxFeePerGas` overrides `gasPrice`, must cover the tip, and must be affordable whatever the
+    /// gas costs.
     pub(crate) charges_fee_cap: bool,
     /// Calls have the longer time limit of a test suite.
     pub(crate) may_run_long: bool,
-    /// `eth_createAccessList` returns an error for a failing call, instead of the list with the failure.
+    /// `eth_createAccessList` returns an error for a failing call, instead of the list with the
+    /// failure.
     pub(crate) access_list_needs_success: bool,
 }
 

@@ -25,8 +25,8 @@ impl Api {
         self.last_selected(number, Selector::Indices(&(index..index.saturating_add(1))))
     }
 
-    /// Returns the first block whose state satisfies `holds`, or `None` if the head's state does not. The predicate must be
-    /// monotonic: once true, it is true for all later blocks.
+    /// Returns the first block whose state satisfies `holds`, or `None` if the head's state does
+    /// not. The predicate must be monotonic: once true, it is true for all later blocks.
     pub(crate) fn first_block(
         &self,
         holds: impl Fn(&StateView) -> RpcResult<bool>,
@@ -85,8 +85,9 @@ impl Api {
         Ok(None)
     }
 
-    /// Returns the sender's transaction with this nonce from the first of `blocks` in which the sender has any. If that block does
-    /// not have the nonce, returns the sender's first transaction there.
+    /// Returns the sender's transaction with this nonce from the first of `blocks` in which the
+    /// sender has any. If that block does not have the nonce, returns the sender's first
+    /// transaction there.
     fn first_sent(
         &self,
         sender: Address,

@@ -39,9 +39,11 @@ pub(crate) struct Session {
     pub(crate) connection: Arc<Connection>,
     /// The connection's task holds the receiver, and writes the frames.
     pub(crate) queue: mpsc::Sender<ServerMessage>,
-    /// The source of subscriptions if the client is a forwarder, with which the member speaks the protocol of [`resumption`].
+    /// The source of subscriptions if the client is a forwarder, with which the member speaks the
+    /// protocol of [`resumption`].
     cursor_relay: Option<Arc<CursorRelay>>,
-    /// One permit for each message that may read at a time. A message keeps it until its response is queued.
+    /// One permit for each message that may read at a time. A message keeps it until its response
+    /// is queued.
     permits: Arc<Semaphore>,
     subscriptions: Mutex<BTreeMap<U128, CancellationToken>>,
 }
@@ -50,7 +52,8 @@ pub(crate) struct Session {
 pub(crate) struct Message {
     session: Arc<Session>,
     permit: OnceCell<OwnedSemaphorePermit>,
-    /// Tasks of new subscriptions. They start after the response, so that the client knows their ids.
+    /// Tasks of new subscriptions. They start after the response, so that the client knows their
+    /// ids.
     accepted: Mutex<Vec<BoxFuture<'static, ()>>>,
     /// The changes that a forwarder gets with the response.
     changes: Mutex<SubscriptionChanges>,
@@ -69,7 +72,8 @@ pub(crate) enum EndReason {
     Gone,
     /// The client did not keep up.
     TooSlow,
-    /// A snapshot brought too many blocks to notify one by one, or the changes since a failover are not known.
+    /// A snapshot brought too many blocks to notify one by one, or the changes since a failover are
+    /// not known.
     Missed,
 }
 
@@ -84,7 +88,8 @@ impl Session {
         Self { cursor_relay: Some(relay), ..self }
     }
 
-    /// Queues a response. Without memory for it the connection is closed, or the client would wait for ever.
+    /// Queues a response. Without memory for it the connection is closed, or the client would wait
+    /// for ever.
     pub(crate) async fn send(&self, text: String) {
         match self.connection.hold_answer(text.len()).await {
             // The client may be gone.

@@ -1,4 +1,5 @@
-//! The threads on which methods read MDBX and run the EVM. Only reads of microseconds stay on the async threads.
+//! The threads on which methods read MDBX and run the EVM. Only reads of microseconds stay on the
+//! async threads.
 
 mod permits;
 mod pool;
@@ -40,11 +41,13 @@ pub(crate) enum ReadClass {
     Bulk,
 }
 
-/// Bounded thread pools, so that no kind of work can starve a cheaper one. Jobs within a pool are time-sliced.
+/// Bounded thread pools, so that no kind of work can starve a cheaper one. Jobs within a pool are
+/// time-sliced.
 #[derive(Clone, Debug)]
 pub(crate) struct Workers {
     pub(crate) runtime: Handle,
-    /// Has one permit less than the runtime has threads, so that reads that wait for the disk cannot occupy all of them.
+    /// Has one permit less than the runtime has threads, so that reads that wait for the disk
+    /// cannot occupy all of them.
     short_reads: Arc<Semaphore>,
     /// One pool for each [`ReadClass`].
     reads: [Arc<Pool>; 5],
@@ -84,8 +87,8 @@ impl Workers {
         pool.threads.free_count() == 0 || pool.may_start.free_count() == 0
     }
 
-    /// Runs a read of microseconds on the caller's thread, because moving it to a worker would take longer.
-    /// Returns `None` if the read does, or if the threads stay busy with other short reads.
+    /// Runs a read of microseconds on the caller's thread, because moving it to a worker would take
+    /// longer. Returns `None` if the read does, or if the threads stay busy with other short reads.
     pub(crate) async fn short_read<T>(
         &self,
         work: impl FnOnce() -> RpcResult<Option<T>>,
@@ -107,8 +110,8 @@ impl Workers {
         self.read_as(ReadClass::General, |_| work()).await
     }
 
-    /// Runs a read in the pool of its class. A read of many blocks must check its [`CancelToken`], and take a new database snapshot
-    /// for each block so that none stays open for long.
+    /// Runs a read in the pool of its class. A read of many blocks must check its [`CancelToken`],
+    /// and take a new database snapshot for each block so that none stays open for long.
     pub(crate) async fn read_as<T: Send + 'static>(
         &self,
         class: ReadClass,
@@ -119,7 +122,8 @@ impl Workers {
             .await
     }
 
-    /// Runs EVM or trie work, which must check its [`CancelToken`]. Returns geth's error when the time limit of a call is over.
+    /// Runs EVM or trie work, which must check its [`CancelToken`]. Returns geth's error when the
+    /// time limit of a call is over.
     pub(crate) async fn call<T: Send + 'static>(
         &self,
         work: impl FnOnce(&CancelToken) -> RpcResult<T> + Send + 'static,

@@ -61,7 +61,8 @@ impl<S: Service> RpcServiceT for Batches<S> {
         self.inner.notification(notification)
     }
 
-    /// When the response is full or the time is over, the remaining calls are not run, and each gets an error.
+    /// When the response is full or the time is over, the remaining calls are not run, and each
+    /// gets an error.
     fn batch<'a>(&self, mut batch: Batch<'a>) -> impl Future<Output = Option<String>> + Send + 'a {
         let connection = batch.extensions().get::<Arc<Connection>>().cloned();
         let (ids, entries) = batch.into_iter().map(with_response_id).unzip();
@@ -179,7 +180,8 @@ impl<'a> Responses<'a> {
         Self { text: String::new(), ids: ids.into_iter(), bytes_max, connection, held: None }
     }
 
-    /// Adds the response to the next entry, if there is room. The first response has only its method's limit.
+    /// Adds the response to the next entry, if there is room. The first response has only its
+    /// method's limit.
     fn push(&mut self, response: MethodResponse) -> RpcResult<()> {
         if matches!(self.ids.as_slice(), [Some(_), ..]) {
             let bytes = self.text.len() + response.as_json().get().len() + 2;

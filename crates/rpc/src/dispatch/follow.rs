@@ -1,4 +1,5 @@
-//! Completes the local response of a following node with data that only its upstream has: the pool and the fee suggestions.
+//! Completes the local response of a following node with data that only its upstream has: the pool
+//! and the fee suggestions.
 
 use crate::{
     context::api::Api,
@@ -17,7 +18,8 @@ pub(super) fn may_ask_upstream(route: FollowerRoute) -> bool {
     !matches!(route, FollowerRoute::Local | FollowerRoute::Submission)
 }
 
-/// Returns the upstream's result where the route calls for it and the upstream responds, and the local response otherwise.
+/// Returns the upstream's result where the route calls for it and the upstream responds, and the
+/// local response otherwise.
 pub(super) async fn respond(
     api: Arc<Api>,
     route: FollowerRoute,

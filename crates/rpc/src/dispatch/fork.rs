@@ -212,7 +212,8 @@ impl<S: Service> Fork<S> {
         }
     }
 
-    /// Returns the number of a block; `None` for the pending one, and for a hash that is neither local nor up to the forked block.
+    /// Returns the number of a block; `None` for the pending one, and for a hash that is neither
+    /// local nor up to the forked block.
     async fn number_of(&self, base: &Base, id: BlockId) -> RpcResult<Option<u64>> {
         let hash = match id {
             BlockId::Number(BlockNumberOrTag::Pending) => return Ok(None),

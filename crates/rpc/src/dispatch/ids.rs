@@ -1,8 +1,9 @@
 //! Request ids, which are echoed byte for byte.
 //!
-//! jsonrpsee's [`Id`] is null, a `u64` or a string, but clients also send negative and fractional numbers. Such an id travels as
-//! a string of its JSON behind a marker, and is restored in the text of the response. Strings with escapes travel in the same
-//! way, so no client's id can be mistaken for a marked one.
+//! jsonrpsee's [`Id`] is null, a `u64` or a string, but clients also send negative and fractional
+//! numbers. Such an id travels as a string of its JSON behind a marker, and is restored in the text
+//! of the response. Strings with escapes travel in the same way, so no client's id can be mistaken
+//! for a marked one.
 
 use jsonrpsee::{MethodResponse, types::Id};
 use serde_json::Deserializer;

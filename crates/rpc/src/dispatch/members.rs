@@ -25,7 +25,8 @@ impl MemberCalls {
         Self(Arc::downgrade(dispatcher), Arc::downgrade(filters))
     }
 
-    /// Returns the response to another member's call or message about a filter; `None` for any other request.
+    /// Returns the response to another member's call or message about a filter; `None` for any
+    /// other request.
     pub fn answer<'a>(&'a self, request: &'a str) -> BoxFuture<'a, Option<String>> {
         // Boxed so that the crates of callers do not compile the dispatcher again.
         Box::pin(async move {

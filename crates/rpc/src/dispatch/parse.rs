@@ -1,5 +1,5 @@
-//! Reads the text of a request into jsonrpsee's types. Unlike the library's parser, it stops at the limit of a batch and has
-//! geth's errors.
+//! Reads the text of a request into jsonrpsee's types. Unlike the library's parser, it stops at the
+//! limit of a batch and has geth's errors.
 
 use super::{Entry, ids};
 use crate::{

@@ -1,7 +1,8 @@
 //! Lets a follower apply the admissions in its log before it serves a request that reads the pool.
 //!
-//! A leader does not announce the commit of an `Admit` entry until its next append or heartbeat. Without this wait, a wallet behind
-//! a load balancer would get a stale `pending` nonce directly after a send.
+//! A leader does not announce the commit of an `Admit` entry until its next append or heartbeat.
+//! Without this wait, a wallet behind a load balancer would get a stale `pending` nonce directly
+//! after a send.
 
 use super::{parse::Parsed, routes::Routes};
 use crate::{
@@ -11,8 +12,8 @@ use crate::{
 use alloy_primitives::B256;
 use jsonrpsee::{core::middleware::BatchEntry, types::Params};
 
-/// Returns whether the request reads the pool, and this member's pool may lack an acknowledged transaction. A member that
-/// is not ready may be cut off or far behind, so it does not wait.
+/// Returns whether the request reads the pool, and this member's pool may lack an acknowledged
+/// transaction. A member that is not ready may be cut off or far behind, so it does not wait.
 pub(super) fn must_catch_up(api: &Api, routes: &Routes, request: &Parsed<'_>) -> bool {
     api.backend.has_unapplied_entries()
         && request.entries().iter().flatten().any(|entry| reads_pool(api, routes, entry))

@@ -1,5 +1,5 @@
-//! Middleware that makes reads over a WebSocket wait for a permit. A client can send many calls without reading a response, so the
-//! permits bound the memory that it holds.
+//! Middleware that makes reads over a WebSocket wait for a permit. A client can send many calls
+//! without reading a response, so the permits bound the memory that it holds.
 
 use super::{Service, as_call, routes::Routes};
 use crate::context::session::Message;

@@ -1,4 +1,5 @@
-//! The innermost service, which calls the registered methods. jsonrpsee's own has a private constructor.
+//! The innermost service, which calls the registered methods. jsonrpsee's own has a private
+//! constructor.
 
 use super::{
     Service, as_call,
@@ -37,7 +38,8 @@ impl MethodService {
         Self { api, routes, response_bytes_max }
     }
 
-    /// Hands calls of `eth_sendRawTransaction` to the gateway as one submission. Each gets the response that it would get alone.
+    /// Hands calls of `eth_sendRawTransaction` to the gateway as one submission. Each gets the
+    /// response that it would get alone.
     async fn send_all(&self, batch: Batch<'_>) -> Vec<MethodResponse> {
         let mut raw = Vec::with_capacity(batch.len());
         let mut calls = Vec::with_capacity(batch.len());
@@ -104,7 +106,8 @@ impl RpcServiceT for MethodService {
                     None => local,
                 })
             }
-            // Subscriptions are ordinary methods here: jsonrpsee's sink cannot carry a memory reservation.
+            // Subscriptions are ordinary methods here: jsonrpsee's sink cannot carry a memory
+            // reservation.
             MethodCallback::Subscription(_) | MethodCallback::Unsubscription(_) => {
                 refuse(id, RpcError::method_not_found(&method))
             }

@@ -1,5 +1,5 @@
-//! The terminal output of a development node: a line for each transaction and block, with contracts' calls of
-//! `console.log` and why a transaction reverted.
+//! The terminal output of a development node: a line for each transaction and block, with
+//! contracts' calls of `console.log` and why a transaction reverted.
 
 use crate::{
     context::{api::Api, workers::CancelToken},
@@ -89,7 +89,8 @@ fn describe(
     Ok(lines)
 }
 
-/// Formats a transaction as `transfer(address,uint256) 0x… gas 51234`, followed by its failure, if any.
+/// Formats a transaction as `transfer(address,uint256) 0x… gas 51234`, followed by its failure, if
+/// any.
 fn transaction_line(
     block: &SealedBlock,
     index: usize,

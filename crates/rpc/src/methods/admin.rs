@@ -1,4 +1,5 @@
-//! `admin_…` as geth's users read it, and `debug_chainConfig`: this node, its peers and its chain's configuration.
+//! `admin_…` as geth's users read it, and `debug_chainConfig`: this node, its peers and its chain's
+//! configuration.
 
 use crate::{
     context::api::Api,

@@ -1,7 +1,7 @@
 //! anvil's dialect: the methods and responses in which anvil differs from geth.
 //!
-//! [`install`] replaces methods and rewrites their responses, and [`rules()`] adjusts the methods that stay. The differences
-//! that remain are listed in `docs/use/anvil-differences.md`.
+//! [`install`] replaces methods and rewrites their responses, and [`rules()`] adjusts the methods
+//! that stay. The differences that remain are listed in `docs/use/anvil-differences.md`.
 
 mod blobs;
 mod bundle;
@@ -87,7 +87,8 @@ pub(super) fn register_public(module: &mut Module) {
     module.add(Run::Inline, "eth_protocolVersion", Replacement, |_, ()| Ok(1));
 }
 
-/// The test methods that anvil reads in another way than Hardhat, and those that only this dialect allows.
+/// The test methods that anvil reads in another way than Hardhat, and those that only this dialect
+/// allows.
 pub(super) fn register_test_methods(module: &mut Module) {
     wallet::register(module);
     module.add(Run::Read, "anvil_nodeInfo", Replacement, |api, ()| node_info(api, gas_price(api)?));

@@ -33,7 +33,8 @@ struct BadBlock {
 
 impl BadBlock {
     fn new(spec: &ChainSpec, block: &Block<TxEnvelope>) -> Self {
-        // The block may be bad because of an invalid signature. In that case geth shows the zero address as the sender.
+        // The block may be bad because of an invalid signature. In that case geth shows the zero
+        // address as the sender.
         let signers = senders::recover(&block.body.transactions);
         let signers = signers.into_iter().map(Option::unwrap_or_default);
         let sealed = SealedBlock {

@@ -19,7 +19,8 @@ use jsonrpsee::{
 };
 use std::sync::Arc;
 
-/// The generated server accepts surplus parameters and does not name a wrong one, so geth's checks come first.
+/// The generated server accepts surplus parameters and does not name a wrong one, so geth's checks
+/// come first.
 pub(crate) fn register(module: &mut Module) {
     let status = Declaration { pool: PoolRead::UnknownHash, ..LOCAL_READ };
     add_checked::<()>(module, "blockraft_status", LOCAL_READ);
@@ -107,7 +108,8 @@ impl BlockraftApiServer for Blockraft {
         let record = self.0.store.settings().record().clone();
         // Followers of 0.3.0 cannot parse a later version, and no follower uses it.
         let version = record.version.min(ClusterVersion::V3);
-        // The allowlists are not public. A follower finds the rules of foreign blocks itself, and has its own log.
+        // The allowlists are not public. A follower finds the rules of foreign blocks itself, and
+        // has its own log.
         Ok(SettingsRecord {
             allowlists: Default::default(),
             foreign: Default::default(),

@@ -1,4 +1,5 @@
-//! Formats what contracts emit for a terminal: `console.log` calls, function names and revert reasons.
+//! Formats what contracts emit for a terminal: `console.log` calls, function names and revert
+//! reasons.
 
 mod abi;
 mod logs;

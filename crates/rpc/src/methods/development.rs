@@ -1,5 +1,5 @@
-//! Test methods that set up chain state (`evm_…`, `anvil_…`, `hardhat_…`). Only development chains have them. Parameters and
-//! results follow anvil. Where Hardhat's differ, both forms are accepted.
+//! Test methods that set up chain state (`evm_…`, `anvil_…`, `hardhat_…`). Only development chains
+//! have them. Parameters and results follow anvil. Where Hardhat's differ, both forms are accepted.
 
 mod dump;
 mod fork;
@@ -309,7 +309,8 @@ fn register_pool(module: &mut Module) {
 impl Api {
     /// Has the cluster carry out a command; this node has applied it when this returns.
     pub(super) async fn develop(&self, command: Command) -> RpcResult<Outcome> {
-        // Members exchange refusals as text, so the kind follows from the command: a timestamp is refused for one reason only.
+        // Members exchange refusals as text, so the kind follows from the command: a timestamp is
+        // refused for one reason only.
         let kind = match command {
             Command::Set(Control::NextTimestamp(time)) => ErrorKind::TimestampTooLow(time),
             _ => ErrorKind::Other,
@@ -326,7 +327,8 @@ impl Api {
     }
 
     async fn edit(&self, mut edits: Vec<AccountEdit>) -> RpcResult<()> {
-        // The log of a persistent fork may be read by members of earlier releases, which lack the field.
+        // The log of a persistent fork may be read by members of earlier releases, which lack the
+        // field.
         if self.fork().is_some_and(|base| !base.is_lasting()) {
             edits.iter_mut().for_each(|edit| edit.keeps_storage = true);
         }
@@ -344,7 +346,8 @@ impl Api {
         }
     }
 
-    /// `anvil_mine`: mines blocks at a fixed time interval, which also applies before the first block.
+    /// `anvil_mine`: mines blocks at a fixed time interval, which also applies before the first
+    /// block.
     async fn mine_at_intervals(&self, (blocks, interval): MineParams) -> RpcResult<()> {
         let blocks = blocks.map_or(1, u64::from);
         let Some(interval) = interval.map(u64::from).filter(|interval| *interval > 0 && blocks > 0)
@@ -361,7 +364,8 @@ impl Api {
         self.mine(blocks, Some(interval)).await.map(drop)
     }
 
-    /// Makes blocks by the clock. With 0 all mining stops, as on anvil: block time 0 alone would mean instant blocks.
+    /// Makes blocks by the clock. With 0 all mining stops, as on anvil: block time 0 alone would
+    /// mean instant blocks.
     pub(super) async fn mine_by_the_clock(&self, block_time_ms: u64) -> RpcResult<()> {
         if block_time_ms == 0 {
             self.set(Control::Automine(false)).await?;
@@ -429,10 +433,12 @@ async fn explain_standstill(api: Arc<Api>, error: RpcError) -> RpcError {
     }
 }
 
-/// The parameters of `anvil_mine` and `hardhat_mine`: a number of blocks, and the seconds between them.
+/// The parameters of `anvil_mine` and `hardhat_mine`: a number of blocks, and the seconds between
+/// them.
 pub(super) type MineParams = (Option<Quantity>, Option<Quantity>);
 
-/// The parameter of `evm_mine`: a time for the first block, or an object with that and a number of blocks.
+/// The parameter of `evm_mine`: a time for the first block, or an object with that and a number of
+/// blocks.
 struct MineOptions {
     timestamp: Option<u64>,
     blocks: Option<u64>,
@@ -509,8 +515,8 @@ impl<'de> Deserialize<'de> for ReorgTransaction {
     }
 }
 
-/// Unwinds the last blocks and mines the same number of replacements. The parameters are the depth and a list of pairs: a
-/// transaction and the zero-based index of the new block that includes it.
+/// Unwinds the last blocks and mines the same number of replacements. The parameters are the depth
+/// and a list of pairs: a transaction and the zero-based index of the new block that includes it.
 async fn reorganise(
     api: Arc<Api>,
     (options, transactions): (ReorgOptions, Option<ReorgPairs>),
@@ -557,7 +563,8 @@ async fn reorganise(
     made
 }
 
-/// The time between blocks in milliseconds, decoded from anvil's seconds. A range can only be Hardhat's, and is in milliseconds.
+/// The time between blocks in milliseconds, decoded from anvil's seconds. A range can only be
+/// Hardhat's, and is in milliseconds.
 pub(super) struct IntervalSeconds(pub(super) u64);
 
 impl Param for IntervalSeconds {
@@ -570,7 +577,8 @@ impl Param for IntervalSeconds {
     }
 }
 
-/// The time between blocks as Hardhat reads it. viem sends seconds by the same method, which are never more than a few.
+/// The time between blocks as Hardhat reads it. viem sends seconds by the same method, which are
+/// never more than a few.
 struct IntervalMs(u64);
 
 impl Param for IntervalMs {

@@ -1,5 +1,6 @@
-//! Filters that clients poll. This file has the filters that one member owns, which are dropped when they are not polled;
-//! `cluster.rs` serves them at every member, and continues them when their owner fails.
+//! Filters that clients poll. This file has the filters that one member owns, which are dropped
+//! when they are not polled; `cluster.rs` serves them at every member, and continues them when
+//! their owner fails.
 
 mod arrivals;
 mod cluster;
@@ -37,7 +38,8 @@ use tokio::time::Instant;
 
 /// Bits of an id that name the member.
 const MEMBER_BITS: usize = 16;
-/// JSON of the pending transactions of one poll. Half a response leaves room for the other calls of a batch.
+/// JSON of the pending transactions of one poll. Half a response leaves room for the other calls of
+/// a batch.
 const POLL_BYTES_MAX: usize = RPC_RESPONSE_BYTES_MAX as usize / 2;
 
 /// Methods that a member forwards to the one that has the filter.
@@ -196,7 +198,8 @@ impl Filters {
         Ok((id, checkpoint))
     }
 
-    /// Installs the filter of a failed owner. It continues after the last response if the forwarder of `request` has tracked that.
+    /// Installs the filter of a failed owner. It continues after the last response if the forwarder
+    /// of `request` has tracked that.
     fn adopt(
         &self,
         api: &Api,
@@ -275,7 +278,8 @@ impl Filters {
         Ok((raw_json(&api.logs(wanted, cancel)?)?, filter.position(api)))
     }
 
-    /// Returns the changes since a filter's last poll. See [`Progress::begin_poll`] for the events that are repeated.
+    /// Returns the changes since a filter's last poll. See [`Progress::begin_poll`] for the events
+    /// that are repeated.
     fn changes(
         &self,
         api: &Api,

@@ -40,13 +40,17 @@ use std::{
 pub(crate) enum Run {
     /// On the connection's task. For results that are in memory.
     Inline,
-    /// On the connection's task if a thread is spare, otherwise on a worker for short reads. For reads of a few values.
+    /// On the connection's task if a thread is spare, otherwise on a worker for short reads. For
+    /// reads of a few values.
     ShortRead,
-    /// As [`Self::ShortRead`] if the predicate holds, otherwise as [`Self::Read`]. The predicate must not read a block's body.
+    /// As [`Self::ShortRead`] if the predicate holds, otherwise as [`Self::Read`]. The predicate
+    /// must not read a block's body.
     ShortReadIf(fn(&Api, &Params<'_>) -> bool),
-    /// As [`Self::ShortRead`] if the predicate holds, otherwise on a worker of its own kind. For reads of one transaction or receipt.
+    /// As [`Self::ShortRead`] if the predicate holds, otherwise on a worker of its own kind. For
+    /// reads of one transaction or receipt.
     Excerpt(fn(&Api, &Params<'_>) -> bool),
-    /// As [`Self::ShortRead`] if the predicate holds, otherwise on a worker of its own kind. For reads of a whole block or the mempool.
+    /// As [`Self::ShortRead`] if the predicate holds, otherwise on a worker of its own kind. For
+    /// reads of a whole block or the mempool.
     Bulk(fn(&Api, &Params<'_>) -> bool),
     /// On a read worker. The method runs again if the head was replaced meanwhile.
     Read,
@@ -405,7 +409,8 @@ impl Method {
             Run::Read | Run::Scan | Run::Search(_) | Run::Call | Run::Trace => false,
         };
         if is_short {
-            // Do not block here during a multi-step head change. Only a worker thread may wait for it.
+            // Do not block here during a multi-step head change. Only a worker thread may wait for
+            // it.
             let read = || {
                 Ok(api
                     .store

@@ -1,4 +1,5 @@
-//! The `ots_…` methods of the Otterscan explorer (API level 8), and the one `erigon_` method that it needs.
+//! The `ots_…` methods of the Otterscan explorer (API level 8), and the one `erigon_` method that
+//! it needs.
 
 use crate::{
     context::{
@@ -45,7 +46,8 @@ use tokio::time::Instant;
 
 /// The version of the interface that the explorer asks for first.
 const API_LEVEL: u64 = 8;
-/// The time after which a search returns a short page; the rest of a call's time is for the block that is running.
+/// The time after which a search returns a short page; the rest of a call's time is for the block
+/// that is running.
 const SEARCH_TIME: Duration = Duration::from_millis(RPC_EVM_TIMEOUT_MS / 2);
 /// Blocks in which a contract's creation is looked for: its address may have been paid before.
 const CREATION_BLOCK_COUNT_MAX: usize = 64;
@@ -322,7 +324,8 @@ fn block_transactions(
     Ok(Some(BlockTransactionsPage { fullblock, receipts }))
 }
 
-/// Returns a receipt with the time of its block. `first_log` is the index in the block of its first log.
+/// Returns a receipt with the time of its block. `first_log` is the index in the block of its first
+/// log.
 fn receipt(api: &Api, block: &SealedBlock, index: usize, first_log: usize) -> RpcResult<Value> {
     let receipt = convert::receipt(&api.spec(), block, index, first_log);
     let mut value = serde_json::to_value(receipt).map_err(RpcError::internal)?;
@@ -375,8 +378,9 @@ fn page_size(Quantity(size): Quantity) -> usize {
 
 type BlockMatches = (Arc<SealedBlock>, BTreeSet<usize>);
 
-/// Looks through the blocks that the index has for the account until the page is complete; whole blocks, so it may have a few transactions more. Also returns
-/// whether all blocks were looked through.
+/// Looks through the blocks that the index has for the account until the page is complete; whole
+/// blocks, so it may have a few transactions more. Also returns whether all blocks were looked
+/// through.
 fn search(
     api: &Api,
     address: Address,
@@ -404,8 +408,8 @@ fn search(
     Ok((found, true))
 }
 
-/// Returns the places of a block's transactions that involve an account. The block runs again only where code may have
-/// reached the account, and only while its state is kept.
+/// Returns the places of a block's transactions that involve an account. The block runs again only
+/// where code may have reached the account, and only while its state is kept.
 fn involving(
     api: &Api,
     block: &SealedBlock,
@@ -432,7 +436,8 @@ fn involving(
     Ok(indices)
 }
 
-/// Whether the account has no code, and the transactions at `indices` explain the change of its balance in the block.
+/// Whether the account has no code, and the transactions at `indices` explain the change of its
+/// balance in the block.
 fn is_explained_by(
     api: &Api,
     block: &SealedBlock,
@@ -466,8 +471,8 @@ fn fee(block: &SealedBlock, index: usize) -> U256 {
     U256::from(block.gas_used_by(index)) * U256::from(block.effective_gas_price(index))
 }
 
-/// Returns whether a search may stop with `count` transactions. The explorer continues from the last transaction of a page, so it
-/// accepts a short page but not an empty one.
+/// Returns whether a search may stop with `count` transactions. The explorer continues from the
+/// last transaction of a page, so it accepts a short page but not an empty one.
 fn is_page_complete(count: usize, enough: usize, elapsed: Duration) -> bool {
     count >= enough || (count > 0 && elapsed >= SEARCH_TIME)
 }
@@ -494,7 +499,8 @@ fn page(
     Ok(FoundTransactions { txs, receipts, first_page, last_page })
 }
 
-/// The transaction that gave an account its code; `None` without code, and of a contract of the genesis file.
+/// The transaction that gave an account its code; `None` without code, and of a contract of the
+/// genesis file.
 fn contract_creator(
     api: &Api,
     (address,): (Address,),
@@ -522,7 +528,8 @@ fn contract_creator(
     }))
 }
 
-/// Finds the transaction that created a contract directly, among the first blocks that name it. It needs no state.
+/// Finds the transaction that created a contract directly, among the first blocks that name it. It
+/// needs no state.
 fn creating_transaction(api: &Api, address: Address) -> RpcResult<Option<ContractCreator>> {
     let blocks = api.store.blocks_with_account(address, 0..u64::MAX, Order::Ascending)?;
     for number in blocks.take(CREATION_BLOCK_COUNT_MAX) {

@@ -1,6 +1,7 @@
 //! Positional parameters as typed tuples, with geth's error texts.
 //!
-//! The tuple's length is the method's arity. An `Option` may be absent or `null`; any other type is required.
+//! The tuple's length is the method's arity. An `Option` may be absent or `null`; any other type is
+//! required.
 
 use super::lists::Weights;
 use crate::{
@@ -225,7 +226,8 @@ tuples! {
     6: 0 A, 1 B, 2 C, 3 D, 4 E, 5 F;
 }
 
-/// Returns the JSON of each parameter, `null` for those that are absent. More than `count_max` are refused.
+/// Returns the JSON of each parameter, `null` for those that are absent. More than `count_max` are
+/// refused.
 fn split<'a>(params: &'a Params<'_>, count_max: usize) -> RpcResult<[&'a str; COUNT_MAX]> {
     let mut values = ["null"; COUNT_MAX];
     let Some(json) = params.as_str() else { return Ok(values) };
@@ -288,7 +290,8 @@ pub(crate) fn decode_transaction(raw: &Bytes) -> RpcResult<Transaction> {
     Ok(Arc::new(Recovered::new_unchecked(tx, sender)))
 }
 
-/// Whether an address, a hash or other bytes of an argument have no `0x` in front. A tracer's settings are free text.
+/// Whether an address, a hash or other bytes of an argument have no `0x` in front. A tracer's
+/// settings are free text.
 fn lacks_prefix(json: &str) -> bool {
     // Only an argument that would be refused is parsed twice.
     if !has_bare_bytes(json) || Weights::TYPED.is_too_dense(json) {
@@ -311,7 +314,8 @@ pub(crate) fn is_bare_bytes(text: &str) -> bool {
     is_hex && text.len().is_multiple_of(2) && !is_number
 }
 
-/// Drops the position from serde_json's text: it refers to a fragment that the client never sent alone.
+/// Drops the position from serde_json's text: it refers to a fragment that the client never sent
+/// alone.
 fn decode_error(index: usize, json: &str, error: &serde_json::Error) -> RpcError {
     if json == "null" {
         return RpcError::missing_argument(index);

@@ -1,4 +1,5 @@
-//! Besu's `perm_` methods for the allowlist of senders. They exist only on a node with an admin key.
+//! Besu's `perm_` methods for the allowlist of senders. They exist only on a node with an admin
+//! key.
 
 use super::{
     declaration::{Access, Declaration, Effect, LOCAL_READ},
@@ -43,7 +44,8 @@ pub(super) fn register_methods(module: &mut Module) {
     }
 }
 
-/// Returns the senders, with every change that any member has confirmed. Without a leader, it returns this member's list.
+/// Returns the senders, with every change that any member has confirmed. Without a leader, it
+/// returns this member's list.
 async fn get_accounts(api: Arc<Api>, (): ()) -> RpcResult<Allowlist> {
     if let Err(error) = api.backend.read_barrier().await {
         tracing::debug!(%error, "serving an allowlist that may be stale");

@@ -1,5 +1,5 @@
-//! `eth_subscribe` over WebSocket. One task for each subscription; a client that does not keep up is cut off rather than
-//! buffered for.
+//! `eth_subscribe` over WebSocket. One task for each subscription; a client that does not keep up
+//! is cut off rather than buffered for.
 
 mod resumable;
 
@@ -97,7 +97,8 @@ impl Kind {
     }
 }
 
-/// Returns the task that serves a subscription. It subscribes immediately, so no event is missed if the task starts later.
+/// Returns the task that serves a subscription. It subscribes immediately, so no event is missed if
+/// the task starts later.
 fn follow(api: Arc<Api>, subscriber: Subscriber, kind: Kind) -> BoxFuture<'static, ()> {
     let source = match kind {
         Kind::NewHeads => Source::Heads(api.head_relay.subscribe(|_| true), None),
@@ -135,7 +136,8 @@ fn follow(api: Arc<Api>, subscriber: Subscriber, kind: Kind) -> BoxFuture<'stati
     .boxed()
 }
 
-/// The one channel that a subscription reads. A receiver that is not read would keep every message of its channel in memory.
+/// The one channel that a subscription reads. A receiver that is not read would keep every message
+/// of its channel in memory.
 enum Source {
     Heads(mpsc::Receiver<Arc<HeadEvent>>, Option<Arc<LogSubscription>>),
     Arrivals { arrivals: mpsc::Receiver<Arc<[Transaction]>>, full: bool },
@@ -159,7 +161,8 @@ impl LogSubscription {
     }
 }
 
-/// Notifies of every block, also of those that came with a snapshot: its header, or its logs that match.
+/// Notifies of every block, also of those that came with a snapshot: its header, or its logs that
+/// match.
 async fn follow_heads(
     api: &Arc<Api>,
     subscriber: &Subscriber,

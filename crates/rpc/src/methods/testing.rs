@@ -1,4 +1,5 @@
-//! `testing_buildBlockV1`: builds a block to the caller's specification, for test generators. The block is not added to the chain.
+//! `testing_buildBlockV1`: builds a block to the caller's specification, for test generators. The
+//! block is not added to the chain.
 
 use crate::{
     context::{api::Api, workers::CancelToken},
@@ -19,7 +20,8 @@ use blockraft_execution::{BlockAttributes, build_block, execute_block, next_head
 use blockraft_primitives::Transaction;
 use serde_json::value::RawValue;
 
-/// Registers the method. It is only for development nodes, because it lets any caller make the node build blocks.
+/// Registers the method. It is only for development nodes, because it lets any caller make the node
+/// build blocks.
 pub(crate) fn register(module: &mut Module) {
     let declaration =
         Declaration { access: Access::TestKey, pool: PoolRead::Always, ..state_at(0) };

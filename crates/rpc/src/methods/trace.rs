@@ -1,4 +1,5 @@
-//! Re-executes transactions on their original state with a tracer: geth-style ([`geth`]) or OpenEthereum-style ([`parity`]).
+//! Re-executes transactions on their original state with a tracer: geth-style ([`geth`]) or
+//! OpenEthereum-style ([`parity`]).
 
 mod blocks;
 mod creations;
@@ -99,7 +100,8 @@ impl Default for TraceBudget {
 }
 
 impl TraceBudget {
-    /// Returns the limits for the next tracer, which halts execution when the remaining budget is exhausted.
+    /// Returns the limits for the next tracer, which halts execution when the remaining budget is
+    /// exhausted.
     fn limits(&self) -> TraceLimits {
         TraceLimits::default()
             .set_max_recorded_bytes(Some(self.bytes))
@@ -112,8 +114,8 @@ impl TraceBudget {
     }
 }
 
-/// Runs a transaction with a tracer, without committing, and returns the tracer and the result. A tracer that records every step
-/// deducts them from `steps`.
+/// Runs a transaction with a tracer, without committing, and returns the tracer and the result. A
+/// tracer that records every step deducts them from `steps`.
 fn watch<I>(
     simulation: &mut Simulation<'_>,
     tx: &TxEnv,

@@ -47,8 +47,9 @@ struct TxPoolContent<T> {
 /// One half of the pool.
 type SubpoolSelector = fn(&SenderContent) -> &[Transaction];
 
-/// Serializes a subpool's transactions by checksummed address and nonce, as geth does. Each is converted only when it is written,
-/// because converting the whole pool would take several times the memory of the response.
+/// Serializes a subpool's transactions by checksummed address and nonce, as geth does. Each is
+/// converted only when it is written, because converting the whole pool would take several times
+/// the memory of the response.
 struct SenderMap<'a, F> {
     content: &'a BTreeMap<Address, SenderContent>,
     subpool: SubpoolSelector,

@@ -1,5 +1,5 @@
-//! Accounts whose keys the node has: those of a development chain, for tools that leave signing to the node, as
-//! Hardhat does.
+//! Accounts whose keys the node has: those of a development chain, for tools that leave signing to
+//! the node, as Hardhat does.
 
 use crate::{
     context::{api::Api, retry::stamp::current_advice, workers::CancelToken},
@@ -33,8 +33,8 @@ pub(crate) fn register_filling(module: &mut Module) {
     module.add_cancellable(Run::Call, "eth_fillTransaction", POOL_READ, fill_transaction);
 }
 
-/// Fills in the missing fields of a request and returns it with its encoding for a signer. As in geth, the encoding is that of the
-/// transaction with a zero signature.
+/// Fills in the missing fields of a request and returns it with its encoding for a signer. As in
+/// geth, the encoding is that of the transaction with a zero signature.
 fn fill_transaction(
     api: &Api,
     (request,): (TransactionArgs,),
@@ -124,7 +124,8 @@ impl Api {
         // The next one takes its nonce from this member's pool, which has this one now.
         drop(sending);
         match self.wait_for_inclusion(submitted).await.pop() {
-            // The usual advice is to send the transaction again, but a second call would sign another one.
+            // The usual advice is to send the transaction again, but a second call would sign
+            // another one.
             Some(Err(SubmitError::OutcomeUnknown { hash })) => {
                 let advice = current_advice();
                 let text = format!("outcome unknown: the leader did not answer in time; {advice}");
@@ -135,7 +136,8 @@ impl Api {
     }
 }
 
-/// Rejects a transaction that was already sent. A cluster would return its hash, but replay tests expect an error.
+/// Rejects a transaction that was already sent. A cluster would return its hash, but replay tests
+/// expect an error.
 pub(super) fn refuse_known(api: &Api, hash: &B256) -> RpcResult<()> {
     if api.pool.read().by_hash(hash).is_some() {
         return Err(RpcError::server("already known").with_kind(ErrorKind::AlreadyKnown));
@@ -189,7 +191,8 @@ pub(super) async fn sign_transaction(
         .await
 }
 
-/// Fills a request with geth's defaults: the pending nonce, the estimated gas, twice the base fee and the suggested tip.
+/// Fills a request with geth's defaults: the pending nonce, the estimated gas, twice the base fee
+/// and the suggested tip.
 fn complete(
     api: &Api,
     mut request: TransactionRequest,

@@ -1,4 +1,5 @@
-//! `debug_executionWitness`: the input with which a client without state executes a block and computes its state root.
+//! `debug_executionWitness`: the input with which a client without state executes a block and
+//! computes its state root.
 
 use crate::{
     context::{api::Api, block_id::refuse_pending, workers::CancelToken},

@@ -1,4 +1,5 @@
-//! The paths of the Beacon API that anvil serves, from which rollups fetch blobs. A block's number stands for its slot.
+//! The paths of the Beacon API that anvil serves, from which rollups fetch blobs. A block's number
+//! stands for its slot.
 
 use super::response::{HttpResponse, page};
 use crate::{context::api::Api, methods::anvil::Blobs};

@@ -1,5 +1,5 @@
-//! Connection draining between the stop signal and shutdown: `/readyz` returns 503 so that load balancers send clients elsewhere,
-//! while all other requests are still served.
+//! Connection draining between the stop signal and shutdown: `/readyz` returns 503 so that load
+//! balancers send clients elsewhere, while all other requests are still served.
 
 use parking_lot::Mutex;
 use std::{
@@ -20,7 +20,8 @@ const PROBE_SLACK: Duration = Duration::from_millis(300);
 /// How long a stopping node reports that on `/readyz` before it shuts down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Drain {
-    /// Two probe intervals, between 1 and 10 s, if `/readyz` is probed regularly. Otherwise no delay.
+    /// Two probe intervals, between 1 and 10 s, if `/readyz` is probed regularly. Otherwise no
+    /// delay.
     #[default]
     Noticed,
     /// A fixed duration.
@@ -37,8 +38,8 @@ pub(crate) struct Probes {
 #[derive(Clone, Copy, Debug)]
 struct Probe {
     at: Instant,
-    /// The estimated probe interval: the time since the previous probe, or slightly less than an earlier, longer interval, because
-    /// several load balancers may probe.
+    /// The estimated probe interval: the time since the previous probe, or slightly less than an
+    /// earlier, longer interval, because several load balancers may probe.
     interval: Duration,
 }
 

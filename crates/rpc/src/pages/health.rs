@@ -1,5 +1,6 @@
-//! Readiness: whether a load balancer should send clients to this node, and if not, why. `/readyz`, `eth_syncing` and
-//! `blockraft_status` all derive from one [`ClusterStatus`](blockraft_api::ClusterStatus).
+//! Readiness: whether a load balancer should send clients to this node, and if not, why. `/readyz`,
+//! `eth_syncing` and `blockraft_status` all derive from one
+//! [`ClusterStatus`](blockraft_api::ClusterStatus).
 
 use crate::{context::api::Api, pages::drain::Probes};
 use blockraft_api::Role;

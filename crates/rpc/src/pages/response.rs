@@ -17,7 +17,8 @@ use std::{
 
 pub(crate) type HttpResponse = http::Response<ResponseBody>;
 
-/// A text, or a stream of events. A long text is handed out in pieces, and keeps its memory reservation until the client has read it.
+/// A text, or a stream of events. A long text is handed out in pieces, and keeps its memory
+/// reservation until the client has read it.
 #[derive(Default)]
 pub(crate) struct ResponseBody {
     rest: Bytes,

@@ -1,4 +1,5 @@
-//! The live page of the cluster: its files, which are part of the program, and the events that it follows.
+//! The live page of the cluster: its files, which are part of the program, and the events that it
+//! follows.
 //!
 //! The page has no privileges: it calls the same RPC methods as any client.
 
@@ -133,7 +134,8 @@ impl Ui {
         }
     }
 
-    /// Reports on the cluster as server-sent events. The first has all blocks that are remembered, the others the new ones.
+    /// Reports on the cluster as server-sent events. The first has all blocks that are remembered,
+    /// the others the new ones.
     fn events(&self, closing: CancellationToken) -> HttpResponse {
         let Ok(seat) = self.seats.clone().try_acquire_owned() else {
             let text = "too many watch this node\n";

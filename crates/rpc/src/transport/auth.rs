@@ -1,4 +1,5 @@
-//! Authentication of the Engine API: every HTTP request, and the upgrade to a WebSocket, carries a token.
+//! Authentication of the Engine API: every HTTP request, and the upgrade to a WebSocket, carries a
+//! token.
 
 use super::jwt::JwtSecret;
 use crate::{

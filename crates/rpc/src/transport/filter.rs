@@ -1,4 +1,5 @@
-//! HTTP below JSON-RPC: access checks, probes, and the headers that say which state a response comes from.
+//! HTTP below JSON-RPC: access checks, probes, and the headers that say which state a response
+//! comes from.
 
 use super::{
     forwarder::{MEMBERSHIP, membership_header},
@@ -47,7 +48,8 @@ pub(crate) struct HttpFilter {
     pub(crate) metrics: Option<Arc<MetricsSource>>,
     /// The live page.
     pub(crate) ui: Option<Ui>,
-    /// The deadlines of the requests that came through the cluster address, whose probes extend them.
+    /// The deadlines of the requests that came through the cluster address, whose probes extend
+    /// them.
     pub(crate) deadlines: Deadlines,
     /// The source of subscriptions that came through the cluster address.
     pub(crate) cursor_relay: Arc<CursorRelay>,
@@ -59,8 +61,8 @@ impl HttpFilter {
         self.probes.is_stopping()
     }
 
-    /// Serves the live page and its event stream, which ends when `closing` is cancelled. Another member's page may subscribe to
-    /// the events, just as it may make calls.
+    /// Serves the live page and its event stream, which ends when `closing` is cancelled. Another
+    /// member's page may subscribe to the events, just as it may make calls.
     pub(crate) fn ui<B>(
         &self,
         request: &http::Request<B>,
@@ -127,8 +129,8 @@ impl HttpFilter {
         response.insert(CLOCK, to_header(&clock));
     }
 
-    /// Returns the refusal of a request whose host is not allowed. Browsers do not apply CORS to WebSockets, so the origin of an
-    /// upgrade is checked here too.
+    /// Returns the refusal of a request whose host is not allowed. Browsers do not apply CORS to
+    /// WebSockets, so the origin of an upgrade is checked here too.
     pub(crate) fn refuse<B>(&self, request: &http::Request<B>) -> Option<HttpResponse> {
         let host = request
             .headers()

@@ -1,4 +1,5 @@
-//! A member's side of the cluster address: stamped requests, and [resumable](crate::context::session::resumption) WebSockets.
+//! A member's side of the cluster address: stamped requests, and
+//! [resumable](crate::context::session::resumption) WebSockets.
 
 use super::{body::RequestText, port::Port};
 use crate::{
@@ -31,8 +32,8 @@ impl Port {
     }
 }
 
-/// Returns the task that serves a forwarder's message. A resumed subscription exists when this returns, so that a later message
-/// can end it.
+/// Returns the task that serves a forwarder's message. A resumed subscription exists when this
+/// returns, so that a later message can end it.
 pub(super) fn accept(
     port: &Arc<Port>,
     session: &Arc<Session>,

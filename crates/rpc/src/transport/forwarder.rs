@@ -1,8 +1,8 @@
-//! The cluster address of `devnet` and Compose: a proxy for HTTP and WebSockets that stays with one member, and changes when that member fails
-//! (decision 0030).
+//! The cluster address of `devnet` and Compose: a proxy for HTTP and WebSockets that stays with one
+//! member, and changes when that member fails (decision 0030).
 //!
-//! Requests keep their path and headers, so the member checks host, origin and keys. The forwarder buffers requests and responses
-//! in order to retry, within the limits of a member's port.
+//! Requests keep their path and headers, so the member checks host, origin and keys. The forwarder
+//! buffers requests and responses in order to retry, within the limits of a member's port.
 
 mod bridge;
 mod headers;
@@ -35,7 +35,8 @@ use std::{convert::Infallible, sync::Arc};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-/// Forwards the clients of `listener` to the members at `addresses` (`host:port`), until the future is dropped.
+/// Forwards the clients of `listener` to the members at `addresses` (`host:port`), until the future
+/// is dropped.
 ///
 /// # Panics
 ///

@@ -1,5 +1,6 @@
-//! Reads incoming WebSocket messages (RFC 6455). soketto parses the frame headers. Payloads are read here, so that memory is
-//! allocated for the bytes actually received and not for the length that a header declares.
+//! Reads incoming WebSocket messages (RFC 6455). soketto parses the frame headers. Payloads are
+//! read here, so that memory is allocated for the bytes actually received and not for the length
+//! that a header declares.
 
 use super::body::RequestText;
 use crate::context::connections::Connection;
@@ -97,7 +98,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Self { is_peer_client: false, ..Self::new(reader, connection, usize::MAX) }
     }
 
-    /// The next message or control frame; `None` when the client has closed the connection. Cancelling this loses nothing.
+    /// The next message or control frame; `None` when the client has closed the connection.
+    /// Cancelling this loses nothing.
     pub(crate) async fn next(&mut self) -> Result<Option<ClientMessage>, FrameError> {
         loop {
             if let Some(incoming) = self.parse()? {
@@ -180,7 +182,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Ok(())
     }
 
-    /// Discards input until the client closes. Unread input would reset the connection before the client has the close frame.
+    /// Discards input until the client closes. Unread input would reset the connection before the
+    /// client has the close frame.
     pub(crate) async fn discard(mut self) {
         self.message = None;
         let _broken = tokio::io::copy(&mut self.reader, &mut tokio::io::sink()).await;
@@ -224,7 +227,8 @@ mod tests {
         bytes
     }
 
-    /// Returns the messages that a server reads from these bytes when they arrive in pieces of `piece`, 20 bytes a message at most.
+    /// Returns the messages that a server reads from these bytes when they arrive in pieces of
+    /// `piece`, 20 bytes a message at most.
     async fn read(bytes: &[u8], piece: usize) -> Vec<String> {
         let place = Connections::new(1, CancellationToken::new()).open().expect("it is the first");
         let pieces = bytes.chunks(piece).map(|piece| Ok::<_, io::Error>(io::Cursor::new(piece)));

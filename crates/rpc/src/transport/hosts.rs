@@ -1,16 +1,18 @@
 //! Rules for the `Host` and `Origin` headers.
 //!
-//! Host names are checked against DNS rebinding, in which a web page reaches the node through a name that its author controls.
+//! Host names are checked against DNS rebinding, in which a web page reaches the node through a
+//! name that its author controls.
 
 use http::Uri;
 use std::net::IpAddr;
 
-/// Domains under which no public name can be registered: those of RFC 6761, RFC 6762 and RFC 8375, ICANN's `internal`, and
-/// Podman's network domain.
+/// Domains under which no public name can be registered: those of RFC 6761, RFC 6762 and RFC 8375,
+/// ICANN's `internal`, and Podman's network domain.
 const PRIVATE_DOMAINS: [&str; 5] = ["localhost", "local", "home.arpa", "internal", "dns.podman"];
 
-/// Returns whether a request may name `host`: an address, a name without a dot, a name in a private domain, or one of `allowed`.
-/// An entry of `allowed` may be `*`, or `*.DOMAIN` for all names below a domain.
+/// Returns whether a request may name `host`: an address, a name without a dot, a name in a private
+/// domain, or one of `allowed`. An entry of `allowed` may be `*`, or `*.DOMAIN` for all names below
+/// a domain.
 pub(super) fn is_allowed_host(allowed: &[String], host: &str) -> bool {
     let name = without_port(host);
     let matches = |pattern: &String| match pattern.strip_prefix("*.") {
@@ -29,7 +31,8 @@ pub(super) fn is_same_host(first: &str, second: &str) -> bool {
     first.eq_ignore_ascii_case(second)
 }
 
-/// Returns whether pages of `origin` may call the node: those on the browser's own machine, and those in `allowed`.
+/// Returns whether pages of `origin` may call the node: those on the browser's own machine, and
+/// those in `allowed`.
 pub(super) fn is_allowed_origin(allowed: &[String], origin: &str) -> bool {
     let is_listed = |known: &String| known == "*" || known.eq_ignore_ascii_case(origin);
     let is_loopback = |name: &str| {

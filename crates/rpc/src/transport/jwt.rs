@@ -1,5 +1,5 @@
-//! The tokens by which a consensus client proves that it knows the shared secret: HS256, made within the
-//! last minute. Refusals have geth's texts, which people search for.
+//! The tokens by which a consensus client proves that it knows the shared secret: HS256, made
+//! within the last minute. Refusals have geth's texts, which people search for.
 
 use alloy_primitives::hex;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -8,7 +8,8 @@ use serde::Deserialize;
 use sha2::Sha256;
 use std::fmt;
 
-/// Maximum difference between a token's `iat` and the current time, in seconds (execution-apis, authentication.md).
+/// Maximum difference between a token's `iat` and the current time, in seconds (execution-apis,
+/// authentication.md).
 const TOKEN_AGE_MAX_S: u64 = 60;
 
 /// The 256 bits that node and consensus client share.
@@ -26,7 +27,8 @@ impl JwtSecret {
         Self(bytes)
     }
 
-    /// Parses the contents of a secret file: 64 hex digits with an optional `0x` prefix. Surrounding whitespace is ignored.
+    /// Parses the contents of a secret file: 64 hex digits with an optional `0x` prefix.
+    /// Surrounding whitespace is ignored.
     pub fn from_hex(text: &str) -> Result<Self, JwtSecretError> {
         let bytes = hex::decode(text.trim()).map_err(|_| JwtSecretError)?;
         bytes.try_into().map(Self).map_err(|_| JwtSecretError)
@@ -37,7 +39,8 @@ impl JwtSecret {
         hex::encode_prefixed(self.0)
     }
 
-    /// Creates the `Bearer` token that a consensus client would send at `now`, in seconds since 1970.
+    /// Creates the `Bearer` token that a consensus client would send at `now`, in seconds
+    /// since 1970.
     pub fn token(&self, now: u64) -> String {
         let header = URL_SAFE_NO_PAD.encode(r#"{"alg":"HS256","typ":"JWT"}"#);
         let claims = URL_SAFE_NO_PAD.encode(format!(r#"{{"iat":{now}}}"#));
@@ -46,7 +49,8 @@ impl JwtSecret {
         format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature))
     }
 
-    /// Whether an `Authorization` header admits its request at `now`; geth's text where it does not.
+    /// Whether an `Authorization` header admits its request at `now`; geth's text where it does
+    /// not.
     pub(crate) fn admits(&self, authorization: Option<&str>, now: u64) -> Result<(), &'static str> {
         let token = authorization.and_then(|value| value.strip_prefix("Bearer ")).unwrap_or("");
         if token.is_empty() {

@@ -1,7 +1,8 @@
 //! Chooses the runtime of a new connection.
 //!
-//! A development node runs its own tasks on one thread. A client that is served on the same thread gets its response without a
-//! context switch, which halves the cost of a small request. Further clients are served in parallel on another runtime.
+//! A development node runs its own tasks on one thread. A client that is served on the same thread
+//! gets its response without a context switch, which halves the cost of a small request. Further
+//! clients are served in parallel on another runtime.
 
 use std::{io, sync::Arc};
 use tokio::{
@@ -33,7 +34,8 @@ impl Placement {
         Self { overflow, local: Arc::new(Semaphore::new(LOCAL_COUNT_MAX)) }
     }
 
-    /// Keeps a socket on the current runtime if that has room, and otherwise moves it to the other one.
+    /// Keeps a socket on the current runtime if that has room, and otherwise moves it to the other
+    /// one.
     pub(super) fn place(&self, socket: TcpStream) -> io::Result<Placed> {
         let permit = self.local.clone().try_acquire_owned().ok();
         let Some(runtime) = self.overflow.clone().filter(|_| permit.is_none()) else {

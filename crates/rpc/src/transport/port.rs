@@ -107,7 +107,8 @@ impl ShutdownTokens {
         Self { sockets: requests.child_token(), requests, connections }
     }
 
-    /// Runs a task that the port needs until the port closes. If the task ends or panics first, the port closes.
+    /// Runs a task that the port needs until the port closes. If the task ends or panics first, the
+    /// port closes.
     pub(super) fn close_after<F: Future<Output = ()> + Send>(
         &self,
         task: F,
@@ -196,7 +197,8 @@ impl Port {
         let http = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(self.timeouts.idle)
-            // A client may close its sending side and still read (RFC 9112, 9.6). `abandonment` handles one that has left.
+            // A client may close its sending side and still read (RFC 9112, 9.6). `abandonment`
+            // handles one that has left.
             .half_close(true)
             .serve_connection(
                 TokioIo::new(Stream::new(socket, connection.clone(), self.timeouts.stall)),

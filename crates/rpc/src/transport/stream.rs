@@ -1,5 +1,5 @@
-//! A client's socket, with or without TLS. It records activity, times out a client that stops reading, and lingers on close so that
-//! a client that is still sending can read the response.
+//! A client's socket, with or without TLS. It records activity, times out a client that stops
+//! reading, and lingers on close so that a client that is still sending can read the response.
 
 use crate::context::connections::Connection;
 use futures::FutureExt;
@@ -123,14 +123,15 @@ impl AsyncWrite for Stream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // hyper does not read while a request is running, but it flushes whenever the request's task wakes.
+        // hyper does not read while a request is running, but it flushes whenever the request's
+        // task wakes.
         self.detect_closed_input();
         let flushed = Pin::new(&mut self.socket).poll_flush(context);
         self.check_write(context, flushed)
     }
 
-    /// Closes the sending side. Input that arrives later would reset the connection, and the client might lose the response. So
-    /// input is read and discarded for up to [`LINGER`].
+    /// Closes the sending side. Input that arrives later would reset the connection, and the client
+    /// might lose the response. So input is read and discarded for up to [`LINGER`].
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.linger.is_none() {
             let closed = Pin::new(&mut self.socket).poll_shutdown(context);

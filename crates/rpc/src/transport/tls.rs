@@ -1,4 +1,5 @@
-//! TLS at the RPC port. The certificate is read again from time to time, so that a renewed one needs no restart.
+//! TLS at the RPC port. The certificate is read again from time to time, so that a renewed one
+//! needs no restart.
 
 use parking_lot::RwLock;
 use std::{fmt, io, sync::Arc, time::Duration};
@@ -86,7 +87,8 @@ impl Tls {
         tokio::time::timeout(HANDSHAKE_TIME, acceptor.accept(socket)).await?
     }
 
-    /// Reloads the certificate files periodically, and never returns. If new files are invalid, the previous certificate stays.
+    /// Reloads the certificate files periodically, and never returns. If new files are invalid, the
+    /// previous certificate stays.
     pub(crate) async fn keep_renewed(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(RENEWAL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

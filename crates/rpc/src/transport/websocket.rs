@@ -1,4 +1,5 @@
-//! One WebSocket from its handshake to its close. Calls run side by side, as far as the client reads their responses.
+//! One WebSocket from its handshake to its close. Calls run side by side, as far as the client
+//! reads their responses.
 
 use super::{
     body::{HttpRequest, RequestText},
@@ -35,9 +36,11 @@ use tokio::{
     time::{Instant, interval_at, sleep, timeout},
 };
 
-/// Interval between pings. A client that stays silent until the next ping is considered disconnected.
+/// Interval between pings. A client that stays silent until the next ping is considered
+/// disconnected.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
-/// How long running calls may delay the close frame, and how long the client may then take to close.
+/// How long running calls may delay the close frame, and how long the client may then take to
+/// close.
 const CLOSE_TIME: Duration = Duration::from_secs(1);
 /// The most that fits into a close frame beside its code (RFC 6455, 5.5).
 const REASON_BYTES_MAX: usize = 123;
@@ -100,8 +103,9 @@ pub(crate) async fn serve(port: Arc<Port>, socket: Upgraded, connection: Arc<Con
     run(socket, &session, queued, bytes_max, closing, on_message).await;
 }
 
-/// Reads a client's messages and writes those in `queued`, until the client leaves or `closing` completes. `on_message` returns the
-/// task that responds to a message; the number of such tasks is limited.
+/// Reads a client's messages and writes those in `queued`, until the client leaves or `closing`
+/// completes. `on_message` returns the task that responds to a message; the number of such tasks is
+/// limited.
 pub(super) async fn run<F: Future<Output = ()> + Send + 'static>(
     socket: Upgraded,
     session: &Arc<Session>,
@@ -153,7 +157,8 @@ pub(super) async fn run<F: Future<Output = ()> + Send + 'static>(
                 tracing::debug!(%error, "closing a WebSocket connection after a read error");
                 let Some(code) = error.close_code() else { return };
                 if let FrameError::TooLong(bytes_max) = error {
-                    // No client can match this error to its call, but all fail their calls at the close.
+                    // No client can match this error to its call, but all fail their calls at the
+                    // close.
                     let session = session.clone();
                     let text = error_response(RpcError::request_too_big(bytes_max));
                     running.spawn(async move { session.send(text).await });

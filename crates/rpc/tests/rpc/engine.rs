@@ -177,7 +177,8 @@ fn payload() -> Value {
 #[tokio::test]
 async fn new_payload_validates_block_hash_and_transaction_encoding() {
     let served = start_engine().await;
-    // The chain of the fixture is at Osaka: V1 has the wrong shape for none, so only its hash counts.
+    // The chain of the fixture is at Osaka: V1 has the wrong shape for none, so only its hash
+    // counts.
     let good = payload();
     let answer = served.call("engine_newPayloadV1", json!([good])).await;
     let expected =

@@ -17,7 +17,8 @@ async fn poll(node: &Node, id: &Value) -> Vec<Value> {
 #[tokio::test]
 async fn oversized_filter_results_continue_in_the_next_poll() {
     let node = node().await;
-    // Building these blocks stalls the runtime, after which a member with peers responds to polls with no events.
+    // Building these blocks stalls the runtime, after which a member with peers responds to polls
+    // with no events.
     node.cluster.send_modify(|status| status.members.truncate(1));
     let logger = node.deploy(0, LOGS);
     let id = node.client.result("eth_newFilter", json!([{ "address": logger }])).await;

@@ -64,7 +64,8 @@ pub(crate) struct Node {
     pub(crate) cluster: watch::Sender<ClusterStatus>,
     pub(crate) running: RunningRpc,
     pub(crate) pending: broadcast::Sender<Arc<[Transaction]>>,
-    /// The number of calls of `blockraft_txTimelines` with [`SLOW`] that wait. They return when it is set to zero.
+    /// The number of calls of `blockraft_txTimelines` with [`SLOW`] that wait. They return when it
+    /// is set to zero.
     pub(crate) slow_calls: watch::Sender<usize>,
     heads: broadcast::Sender<HeadChange>,
     log_index: Arc<RwLock<u64>>,

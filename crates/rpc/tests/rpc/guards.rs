@@ -1,4 +1,5 @@
-//! Tests the protections of a port: limits on connections, requests and buffered responses, TLS, and graceful shutdown.
+//! Tests the protections of a port: limits on connections, requests and buffered responses, TLS,
+//! and graceful shutdown.
 
 use crate::fixture::{Node, node, node_with};
 use blockraft_primitives::limits::RPC_FILTER_COUNT_MAX;
@@ -129,7 +130,8 @@ async fn stopping_node_reports_shutdown_then_closes_websockets() {
             (ready.status, &ready.json()["reasons"]),
             (503, &json!(["this node is stopping"]))
         );
-        // Other requests are still served, with `connection: close` so that load balancers do not reuse the connection.
+        // Other requests are still served, with `connection: close` so that load balancers do not
+        // reuse the connection.
         let mut stream = connect(&node).await;
         let answer = ask(&mut stream).await;
         assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("connection: close"));

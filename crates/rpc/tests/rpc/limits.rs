@@ -1,4 +1,5 @@
-//! The limits of time on a connection, of a WebSocket's messages, reads and subscriptions, and of responses about one block.
+//! The limits of time on a connection, of a WebSocket's messages, reads and subscriptions, and of
+//! responses about one block.
 
 use crate::{
     fixture::{Node, SLOW, costly_call, node, node_with},

@@ -1,4 +1,5 @@
-//! The server over a real store, by HTTP and WebSocket: what clients see, byte for byte where it matters.
+//! The server over a real store, by HTTP and WebSocket: what clients see, byte for byte where it
+//! matters.
 
 mod blocks;
 mod calls;

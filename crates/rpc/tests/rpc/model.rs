@@ -19,8 +19,8 @@ use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Mixes the caller into the slot that word 0 names, so the order of calls matters. Then logs the input with the caller and
-/// word 0 as topics, and calls `0xdead`.
+/// Mixes the caller into the slot that word 0 names, so the order of calls matters. Then logs the
+/// input with the caller and word 0 as topics, and calls `0xdead`.
 const MIXER: &str = "5f355460030233015f3555365f5f375f3533365fa25f5f5f5f5f61dead5af100";
 const CAROL: Address = address!("0x3C44CdDdB6a900fa2b585dd299e03d12FA4293BC");
 const GWEI: u128 = 1_000_000_000;

@@ -1,8 +1,10 @@
-//! Responses to good and malformed requests are, byte for byte, those that release 86d84a7 gave on the development genesis.
+//! Responses to good and malformed requests are, byte for byte, those that release 86d84a7 gave on
+//! the development genesis.
 
 use crate::fixture::node;
 
-/// Pairs of lines: `>> request` and `<< response`. A deliberate change of a response changes its line.
+/// Pairs of lines: `>> request` and `<< response`. A deliberate change of a response changes its
+/// line.
 const RECORDED: &str = include_str!("../../testdata/responses.txt");
 
 #[tokio::test]

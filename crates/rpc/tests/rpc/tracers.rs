@@ -15,7 +15,8 @@ async fn trace_code(node: &Node, code: &str, tracer: &str, config: Value) -> Val
 #[tokio::test]
 async fn flat_traces_omit_precompile_calls_and_use_geth_errors() {
     let node = node().await;
-    // The code calls the identity precompile with CALL (one wei), STATICCALL and DELEGATECALL, and then reverts.
+    // The code calls the identity precompile with CALL (one wei), STATICCALL and DELEGATECALL, and
+    // then reverts.
     let code = concat!("0x5f5f5f5f600160045af1", "5f5f5f5f60045afa", "5f5f5f5f60045af4", "5f5ffd");
     let top = |count: u8, error: &str| json!(["call", [], count, error]);
     let inner = |kind: &str, index: u8| json!([kind, [index], 0, null]);

@@ -23,7 +23,8 @@ async fn web_ui_is_served_when_enabled() {
     let known = format!("Host: localhost\r\nIf-None-Match: {etag}\r\n");
     let again = node.client.send("GET", "/", &known, "").await;
     assert_eq!((again.status, again.body.as_str()), (304, ""));
-    // An unknown host name, which may come from DNS rebinding, gets an empty response instead of the page.
+    // An unknown host name, which may come from DNS rebinding, gets an empty response instead of
+    // the page.
     let foreign = node.client.send("GET", "/", "Host: elsewhere.example\r\n", "").await;
     assert_eq!((foreign.status, foreign.body.as_str()), (200, ""));
     assert_eq!(node.client.result("eth_chainId", json!([])).await, "0x539");

@@ -1,20 +1,21 @@
 //! Schedules a job's shares across members.
 //!
-//! A member has a few shares in flight and receives another for each answer; this node takes them one at a time. A fast member
-//! therefore does more, regardless of the plan, while a late or stopped member holds few shares and gets no more until it answers.
+//! A member has a few shares in flight and receives another for each answer; this node takes them
+//! one at a time. A fast member therefore does more, regardless of the plan, while a late or
+//! stopped member holds few shares and gets no more until it answers.
 
 use super::{JobCommand, JobId, JobTracker, Micros};
 use crate::units::UnitId;
 use blockraft_primitives::NodeId;
 
-/// A member receives a share in advance only while its current shares take less than this many round trips, because any other
-/// member could run a share that it has not started.
+/// A member receives a share in advance only while its current shares take less than this many
+/// round trips, because any other member could run a share that it has not started.
 const ROUND_TRIPS_IN_ADVANCE: u64 = 4;
 
 impl JobTracker {
-    /// Sends a member as many shares as it may have at a time: one for each of its slots and, if these are soon done, one of
-    /// its own in advance, so that it is not idle during a round trip. With `any`, an idle slot may get a share that is meant
-    /// for another member.
+    /// Sends a member as many shares as it may have at a time: one for each of its slots and, if
+    /// these are soon done, one of its own in advance, so that it is not idle during a round trip.
+    /// With `any`, an idle slot may get a share that is meant for another member.
     pub(super) fn assign(
         &mut self,
         now: Micros,
@@ -66,8 +67,9 @@ impl JobTracker {
         }
     }
 
-    /// Starts the next share after this node has done one. If none is left, members may be late from now on, but not before
-    /// this node could have done the missing shares itself, at the speed that its own ones have shown.
+    /// Starts the next share after this node has done one. If none is left, members may be late
+    /// from now on, but not before this node could have done the missing shares itself, at the
+    /// speed that its own ones have shown.
     pub(super) fn on_own_done(
         &mut self,
         now: Micros,
@@ -123,8 +125,8 @@ impl JobTracker {
         }
     }
 
-    /// Sends a share to an idle member, once. If there is none, the share waits for the next free member, or is left to this
-    /// node.
+    /// Sends a share to an idle member, once. If there is none, the share waits for the next free
+    /// member, or is left to this node.
     fn repeat(&mut self, now: Micros, share: u32, out: &mut Vec<JobCommand>) {
         let Some(open) = &mut self.open else { return };
         let others = self.members.iter().copied().filter(|member| *member != self.node);

@@ -1,8 +1,9 @@
-//! Jobs that execute a block: a leader plans its block and has members run shares of it on the parent state. A payload that
-//! a consensus client sends is shared out in the same way by the member that was asked about it.
+//! Jobs that execute a block: a leader plans its block and has members run shares of it on the
+//! parent state. A payload that a consensus client sends is shared out in the same way by the
+//! member that was asked about it.
 //!
-//! At the end, the caller executes the transactions that have no outcome and reports the block's measurements
-//! ([`JobTracker::learn`]). The commands and events are defined in `jobs.rs`.
+//! At the end, the caller executes the transactions that have no outcome and reports the block's
+//! measurements ([`JobTracker::learn`]). The commands and events are defined in `jobs.rs`.
 
 use super::{JobCommand, JobTarget, JobTracker, Micros, workers::Patience};
 use crate::{
@@ -43,7 +44,8 @@ pub struct BlockWork {
 pub enum BlockSource {
     /// This node builds the block from the pool, as leader.
     Pool(PoolBlock),
-    /// A consensus client has sent the block or ordered it. Any member may share it out, leader or not.
+    /// A consensus client has sent the block or ordered it. Any member may share it out, leader or
+    /// not.
     Payload(Arc<Header>),
 }
 
@@ -113,8 +115,9 @@ impl SharedBlock {
 }
 
 impl JobTracker {
-    /// Creates a tracker for measurements of all members: each gets a share of every block however slow it has been, and is
-    /// waited for as long as a unit may take. Only a member that fails is left out.
+    /// Creates a tracker for measurements of all members: each gets a share of every block however
+    /// slow it has been, and is waited for as long as a unit may take. Only a member that fails is
+    /// left out.
     pub fn for_measuring(node: NodeId, cluster: B256, threads: usize) -> Self {
         let mut tracker = Self::new(node, cluster, threads, Distribution::Always);
         tracker.workers.patience = Patience::Measuring;
@@ -164,12 +167,14 @@ impl JobTracker {
         out
     }
 
-    /// Returns whether every group of a block goes to the owner of its anchor's partition. For payloads, owners are only preferred.
+    /// Returns whether every group of a block goes to the owner of its anchor's partition. For
+    /// payloads, owners are only preferred.
     pub fn is_by_partition(&self, work: &BlockWork) -> bool {
         self.distribution == Distribution::Always && work.term().is_some()
     }
 
-    /// Returns the group of each transaction in the block that was begun last; empty if that block was not placed.
+    /// Returns the group of each transaction in the block that was begun last; empty if that block
+    /// was not placed.
     pub fn groups(&self) -> &[Option<TxGroup>] {
         &self.groups
     }
@@ -185,15 +190,17 @@ impl JobTracker {
         self.planner.learn(transactions, feedback);
     }
 
-    /// The reason why no block at all would be shared out, if there is one; it is then counted as the decision on a block.
+    /// The reason why no block at all would be shared out, if there is one; it is then counted as
+    /// the decision on a block.
     pub fn decline(&mut self) -> Option<LocalReason> {
         let reason = self.local_reason()?;
         self.counters.count_decision(reason.name());
         Some(reason)
     }
 
-    /// Builds a probe from the first few transactions. Returns it as a block, with its indices and predicted cost. A probe of an
-    /// owner is empty, because only its response matters and not its speed.
+    /// Builds a probe from the first few transactions. Returns it as a block, with its indices and
+    /// predicted cost. A probe of an owner is empty, because only its response matters and not its
+    /// speed.
     fn probe_sample(
         &self,
         work: &BlockWork,
@@ -223,8 +230,8 @@ impl JobTracker {
         (count_max == 0 || !taken.is_empty()).then_some(sample)
     }
 
-    /// Updates the partition map and plans a block with it. Under a binding map, a member that has failed, or has an outstanding
-    /// unit of an earlier block, owns no partitions.
+    /// Updates the partition map and plans a block with it. Under a binding map, a member that has
+    /// failed, or has an outstanding unit of an earlier block, owns no partitions.
     fn plan(&mut self, work: &BlockWork) -> Result<Vec<Share>, LocalReason> {
         self.groups.clear();
         let is_binding = self.is_by_partition(work);

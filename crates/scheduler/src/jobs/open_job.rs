@@ -23,8 +23,8 @@ pub(super) struct OpenJob {
     fence: Fence,
     block: SharedBlock,
     shares: Vec<OpenShare>,
-    /// When the job was opened, as long as this node has not applied the block's parent: until then no other member can
-    /// begin.
+    /// When the job was opened, as long as this node has not applied the block's parent: until then
+    /// no other member can begin.
     parent_awaited: Option<Micros>,
     /// This node has finished its own shares. Until then it could not take over a late one.
     is_node_idle: bool,
@@ -122,8 +122,8 @@ impl OpenJob {
         self.parent_awaited = Some(now);
     }
 
-    /// Starts the deadlines if the block's parent is among the applied blocks, which reach up to `height`. Returns how long
-    /// the job waited for it, microseconds.
+    /// Starts the deadlines if the block's parent is among the applied blocks, which reach up to
+    /// `height`. Returns how long the job waited for it, microseconds.
     pub(super) fn on_parent_applied(&mut self, now: Micros, height: u64) -> Option<u64> {
         let since = self.parent_awaited.take_if(|_| height + 1 >= self.fence.height)?;
         for attempt in self.shares.iter_mut().flat_map(|share| &mut share.attempts) {
@@ -146,8 +146,9 @@ impl OpenJob {
         self.shares.len() as u32 - 1
     }
 
-    /// The next share for a node, among those that it has not failed at: the first waiting one that is meant for it. If
-    /// there is none and `any` is set, the last waiting one of the member with the most work left.
+    /// The next share for a node, among those that it has not failed at: the first waiting one that
+    /// is meant for it. If there is none and `any` is set, the last waiting one of the member with
+    /// the most work left.
     pub(super) fn next_for(&self, node: NodeId, any: bool) -> Option<u32> {
         let waiting = || {
             let shares = (0..).zip(&self.shares);
@@ -176,7 +177,8 @@ impl OpenJob {
         share.part.clone()
     }
 
-    /// Marks a share as done by this node and returns its predicted cost; `None` if this node was not working on it.
+    /// Marks a share as done by this node and returns its predicted cost; `None` if this node was
+    /// not working on it.
     pub(super) fn finish_own(&mut self, share: u32) -> Option<u64> {
         let share = self.shares.get_mut(share as usize)?;
         if share.state != ShareState::RunningHere {
@@ -210,7 +212,8 @@ impl OpenJob {
         with.fold((0, 0), |(count, cost_us), share| (count + 1, cost_us + share.cost_us))
     }
 
-    /// Whether a share may be sent again, and to this member: it has not failed at the share and has no other unit.
+    /// Whether a share may be sent again, and to this member: it has not failed at the share and
+    /// has no other unit.
     pub(super) fn may_repeat_at(&self, share: u32, member: NodeId) -> bool {
         let open = &self.shares[share as usize];
         open.attempts.len() < ATTEMPT_COUNT_MAX
@@ -218,7 +221,8 @@ impl OpenJob {
             && self.load_of(member).0 == 0
     }
 
-    /// Returns a failed share to the waiting ones, if it may be tried again; else gives it up. Returns whether it waits.
+    /// Returns a failed share to the waiting ones, if it may be tried again; else gives it up.
+    /// Returns whether it waits.
     pub(super) fn requeue(&mut self, share: u32) -> bool {
         let share = &mut self.shares[share as usize];
         let may_wait = share.attempts.len() < ATTEMPT_COUNT_MAX;
@@ -242,7 +246,8 @@ impl OpenJob {
         })
     }
 
-    /// Restarts the deadlines of a member's other units after an answer: it can begin with them only now.
+    /// Restarts the deadlines of a member's other units after an answer: it can begin with them
+    /// only now.
     pub(super) fn on_member_free(&mut self, member: NodeId, now: Micros) {
         let attempts = self.shares.iter_mut().flat_map(|share| &mut share.attempts);
         for attempt in attempts.filter(|attempt| attempt.to == member && !attempt.ended) {
@@ -250,7 +255,8 @@ impl OpenJob {
         }
     }
 
-    /// Compares an answer, for which [`Self::find_attempt`] has found the unit, with the first one of its share.
+    /// Compares an answer, for which [`Self::find_attempt`] has found the unit, with the first one
+    /// of its share.
     pub(super) fn take_answer(&mut self, answer: &UnitAnswer) -> AnswerCheck {
         let unit = &answer.echo;
         let share = &mut self.shares[unit.share as usize];
@@ -292,9 +298,10 @@ impl OpenJob {
         shares
     }
 
-    /// Notes that this node has nothing left to do; from now on members may be late. Each unit gets the longer of two
-    /// timeouts: what `timeout_us` gives for the member and the cost of its units up to there, and what this node would need
-    /// for all missing shares (`alone_us`, by cost), so that waiting at most doubles the time.
+    /// Notes that this node has nothing left to do; from now on members may be late. Each unit gets
+    /// the longer of two timeouts: what `timeout_us` gives for the member and the cost of its units
+    /// up to there, and what this node would need for all missing shares (`alone_us`, by cost), so
+    /// that waiting at most doubles the time.
     pub(super) fn on_node_idle(
         &mut self,
         now: Micros,

@@ -1,5 +1,6 @@
-//! How fast members run, relative to this node on the same block. If this node took longer than predicted for its own shares,
-//! the prediction was wrong, and the other members are neither slow nor late.
+//! How fast members run, relative to this node on the same block. If this node took longer than
+//! predicted for its own shares, the prediction was wrong, and the other members are neither slow
+//! nor late.
 
 use super::{
     JobId,
@@ -36,7 +37,8 @@ impl SpeedSamples {
         self.own = None;
     }
 
-    /// Records what a share of a job, which may be closed by now, took this node and was predicted to take.
+    /// Records what a share of a job, which may be closed by now, took this node and was predicted
+    /// to take.
     pub(super) fn record_own(
         &mut self,
         job: JobId,

@@ -1,6 +1,7 @@
 //! Per-member records: speed, outstanding units, and eligibility for work.
 //!
-//! A late member gets work again after its response, and a failed one after it has responded to a probe.
+//! A late member gets work again after its response, and a failed one after it has responded to a
+//! probe.
 
 use super::{JobId, Micros};
 use crate::{plan::Worker, units::UnitId};
@@ -24,7 +25,8 @@ pub(super) const SAMPLE_RUN_US_MIN: u64 = 500;
 const EXCLUSION_US: u64 = 250_000;
 /// The longest pause is this many doublings.
 const EXCLUSION_DOUBLINGS_MAX: u32 = 7;
-/// The longest pause of an owner of partitions is this many doublings, so that it gets them back soon after a restart.
+/// The longest pause of an owner of partitions is this many doublings, so that it gets them back
+/// soon after a restart.
 const OWNER_EXCLUSION_DOUBLINGS_MAX: u32 = 2;
 /// A slower member gets no work: the little that it would do is not worth the wait.
 const SLOWNESS_PERMILLE_MAX: u64 = 8_000;
@@ -185,8 +187,8 @@ impl WorkerTable {
         self.records.get(&node).is_some_and(|record| record.units.iter().any(is_other))
     }
 
-    /// Readmits a member that has answered a probe, which would have taken this node `cost_us`. The measurement counts for
-    /// half: the older ones are out of date.
+    /// Readmits a member that has answered a probe, which would have taken this node `cost_us`. The
+    /// measurement counts for half: the older ones are out of date.
     pub(super) fn record_probe(
         &mut self,
         node: NodeId,
@@ -373,7 +375,8 @@ mod tests {
         workers.note_contact(2, Micros(PROBE_INTERVAL_US));
         workers.record_probe(2, 3_000, 2_000, 2_000);
         assert_eq!(nodes(&mut workers), [1, 2, 3]);
-        // The next failure excludes it for longer all the same, until a share that counts was answered in time.
+        // The next failure excludes it for longer all the same, until a share that counts was
+        // answered in time.
         workers.record_failure(2, Micros(PROBE_INTERVAL_US));
         let later = PROBE_INTERVAL_US + EXCLUSION_US * 5;
         assert_eq!(due(&mut workers, PROBE_INTERVAL_US + EXCLUSION_US * 2 - 1), [0; 0]);

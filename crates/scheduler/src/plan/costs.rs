@@ -1,4 +1,5 @@
-//! Predicts a transaction's run time, and the risk that its outcome is stale, from earlier transactions of its kind.
+//! Predicts a transaction's run time, and the risk that its outcome is stale, from earlier
+//! transactions of its kind.
 
 use super::{CALL_NS_MIN, RunTime};
 use alloy_consensus::Transaction as _;
@@ -22,7 +23,8 @@ const STALE_MEMORY: u64 = 64;
 const CALIBRATED_COUNT: usize = 256;
 /// In the long run, a new measurement has the weight 1 / `SMOOTHING`.
 const SMOOTHING: u64 = 8;
-/// Minimum part of the elapsed time that counts as CPU time. A coarse CPU clock reports zero for a short run.
+/// Minimum part of the elapsed time that counts as CPU time. A coarse CPU clock reports zero for a
+/// short run.
 const CPU_PERMILLE_MIN: u64 = 50;
 /// Greatest predicted cost of a transaction, nanoseconds.
 const COST_NS_MAX: u64 = 20_000_000_000;
@@ -83,8 +85,9 @@ struct RunningMean {
 }
 
 impl RunningMean {
-    /// Adds a measurement. The first one counts in full, the next ones for their part, and none can raise the mean by more than a
-    /// limited factor: a machine that paused must not change the whole plan.
+    /// Adds a measurement. The first one counts in full, the next ones for their part, and none can
+    /// raise the mean by more than a limited factor: a machine that paused must not change the
+    /// whole plan.
     fn add(&mut self, sample: u128) {
         self.count = (self.count + 1).min(SMOOTHING);
         let ceiling = match self.count {
@@ -149,7 +152,8 @@ impl CostModel {
         let measured = profile.filter(|known| known.cost_ns.count > 0);
         let run_ns = measured.map_or_else(|| self.rate.ns_for(gas), |known| known.cost_ns.value);
         let stale_ns = profile.map_or(0, |known| run_ns * known.stale_permille / 1000);
-        // Throttling slows planning and validation as much as the call, so it does not make a call heavy.
+        // Throttling slows planning and validation as much as the call, so it does not make a call
+        // heavy.
         let cpu_ns = measured.map_or(run_ns, |known| known.cpu_ns.value);
         let is_heavy = cpu_ns >= CALL_NS_MIN && (kind != CallKind::Transfer || gas > TRANSFER_GAS);
         Cost { run_ns, stale_ns, is_heavy, gas }
@@ -173,7 +177,8 @@ impl CostModel {
         (profile.used_at, profile.gas) = (self.clock, gas_used);
     }
 
-    /// Updates the stale rates of known kinds with the transactions of a distributed block, and whether each outcome was kept.
+    /// Updates the stale rates of known kinds with the transactions of a distributed block, and
+    /// whether each outcome was kept.
     pub(super) fn record_outcomes<'a>(
         &mut self,
         outcomes: impl Iterator<Item = (&'a Transaction, bool)>,
@@ -191,7 +196,8 @@ impl CostModel {
         }
     }
 
-    /// Lowers the stale rates of a local block's kinds, so that distribution is eventually tried again.
+    /// Lowers the stale rates of a local block's kinds, so that distribution is eventually tried
+    /// again.
     pub(super) fn decay_stale_rates(&mut self, transactions: &[Transaction]) {
         for kind in transactions.iter().map(CallKind::of).collect::<BTreeSet<_>>() {
             if let Some(profile) = self.profiles.get_mut(&kind) {
@@ -229,8 +235,9 @@ impl CostModel {
         let sampled: BTreeMap<CallKind, Cost> =
             transactions.step_by(step).map(|tx| (CallKind::of(tx), self.predict(tx))).collect();
         for (kind, Cost { run_ns: predicted_ns, gas, .. }) in sampled {
-            // Only the sum was measured. Half of it is divided among the calls by their predictions, half by their gas:
-            // predictions that were made under another load would otherwise never come into the right proportion.
+            // Only the sum was measured. Half of it is divided among the calls by their
+            // predictions, half by their gas: predictions that were made under another load would
+            // otherwise never come into the right proportion.
             let by_prediction = u128::from(predicted_ns) * actual_ns / all_ns;
             let by_gas = match kind {
                 CallKind::Transfer => None,
@@ -315,7 +322,8 @@ mod tests {
         let value = TxEip1559 { to: TxKind::Call(TOKEN), gas_limit: 21_000, ..Default::default() };
         let value = unsigned_transaction(3, value);
         model.record_gas(&value, 21_000);
-        // Plain transfers account for almost none of the measured time and do not affect estimates for calls.
+        // Plain transfers account for almost none of the measured time and do not affect estimates
+        // for calls.
         model.calibrate([&value].into_iter(), unthrottled(1_000));
         assert_eq!(model.predict(&unknown).run_ns, 80 * NS_PER_KILOGAS);
         model.calibrate([&known, &value].into_iter(), unthrottled(4 * 50 * NS_PER_KILOGAS + 4_000));
@@ -326,7 +334,8 @@ mod tests {
         assert_eq!(model.predict(&unknown).run_ns, 7_000);
     }
 
-    /// One kind was measured while the machine was busy: run together with others it comes back to where its gas is.
+    /// One kind was measured while the machine was busy: run together with others it comes back to
+    /// where its gas is.
     #[test]
     fn equally_expensive_call_types_converge_to_equal_cost_estimates() {
         let mut model = CostModel::default();

@@ -102,8 +102,9 @@ impl Conflicts {
         groups
     }
 
-    /// Returns the cost of the transactions whose outcomes will be stale if these shares run on private states. Once two shares
-    /// have written a location, neither has its true value for the rest of the block.
+    /// Returns the cost of the transactions whose outcomes will be stale if these shares run on
+    /// private states. Once two shares have written a location, neither has its true value for the
+    /// rest of the block.
     pub(super) fn stale_ns<'a>(&self, shares: impl Iterator<Item = &'a [usize]>) -> u64 {
         const SEVERAL: usize = usize::MAX;
         let mut share_of = vec![0; self.costs_ns.len()];
@@ -146,7 +147,8 @@ impl DisjointSets {
         index
     }
 
-    /// Joins two sets unless together they cost more than `bound_ns`. The lower index becomes the root.
+    /// Joins two sets unless together they cost more than `bound_ns`. The lower index becomes the
+    /// root.
     fn join(&mut self, a: usize, b: usize, bound_ns: u64) {
         let a = self.root(a);
         let b = self.root(b);

@@ -1,9 +1,11 @@
 //! Extracts hints: the features of a call that may determine which locations it writes.
 //!
-//! A call's hints are its kind alone, and its kind combined with each of: the sender, an argument word, an unordered pair of
-//! adjacent address arguments, and an address further inside the input. Positions are ignored, so a token holder is the same hint as payer and as payee.
+//! A call's hints are its kind alone, and its kind combined with each of: the sender, an argument
+//! word, an unordered pair of adjacent address arguments, and an address further inside the input.
+//! Positions are ignored, so a token holder is the same hint as payer and as payee.
 //!
-//! Hints and locations are identified by fingerprints. A collision only makes a prediction less accurate.
+//! Hints and locations are identified by fingerprints. A collision only makes a prediction less
+//! accurate.
 
 use super::{costs::TRANSFER_GAS, lists::Lists};
 use alloy_consensus::Transaction as _;
@@ -26,7 +28,8 @@ pub(super) enum Feature {
     Address(u32),
     /// A [nested address](nested_addresses), with the id of the hint for its call's kind alone.
     NestedAddress(u64),
-    /// Any other argument, such as an amount or an identifier, with the id of the parameter in which it first occurs.
+    /// Any other argument, such as an amount or an identifier, with the id of the parameter in
+    /// which it first occurs.
     Number(u64),
     /// A feature that implies no conflict until one has been observed.
     Other,
@@ -43,7 +46,8 @@ impl Feature {
 pub(super) struct Hint {
     pub(super) id: u64,
     pub(super) feature: Feature,
-    /// A conflict key for the callee's storage that belongs to the feature. All selectors of the callee share it.
+    /// A conflict key for the callee's storage that belongs to the feature. All selectors of the
+    /// callee share it.
     pub(super) key: u32,
     /// Number of calls that have the hint.
     pub(super) call_count: u32,
@@ -99,7 +103,8 @@ fn visit_hints(tx: &Transaction, mut visit: impl FnMut(Hint)) {
     let (selector, arguments) = tx.input().split_at(tx.input().len().min(4));
     let kind = mix(callee, selector.iter().fold(1, |all, byte| (all << 8) | u64::from(*byte)));
     let mut add = |value: u64, feature: Feature| {
-        // Most transactions without input are plain transfers, which do not conflict at their recipient.
+        // Most transactions without input are plain transfers, which do not conflict at their
+        // recipient.
         let feature = if selector.is_empty() { Feature::Other } else { feature };
         visit(Hint {
             id: mix(kind, value),
@@ -142,7 +147,8 @@ fn nested_addresses(arguments: &[u8]) -> impl Iterator<Item = &[u8; 32]> {
     })
 }
 
-/// Returns whether a word looks like an address. A number has the same form, but is rarely this large.
+/// Returns whether a word looks like an address. A number has the same form, but is rarely this
+/// large.
 fn is_address(word: &[u8; 32]) -> bool {
     word[..12] == [0; 12] && word[12..16] != [0; 4]
 }
@@ -161,7 +167,8 @@ fn hash_word(word: &[u8; 32]) -> u64 {
     word.as_chunks().0.iter().copied().map(u64::from_be_bytes).fold(1, mix)
 }
 
-/// Combines two values with a folded multiplication. It has no random seed, so that plans are reproducible.
+/// Combines two values with a folded multiplication. It has no random seed, so that plans are
+/// reproducible.
 const fn mix(state: u64, value: u64) -> u64 {
     let product = (state.rotate_left(23) ^ value) as u128 * 0x9e37_79b9_7f4a_7c15;
     (product >> 64) as u64 ^ product as u64

@@ -46,7 +46,8 @@ pub(super) struct Placement {
 }
 
 impl Placer<'_> {
-    /// Places a block. A group that exceeds an equal share is cut if that saves time despite the stale outcomes.
+    /// Places a block. A group that exceeds an equal share is cut if that saves time despite the
+    /// stale outcomes.
     pub(super) fn place(&self, conflicts: &Conflicts) -> Placement {
         let groups = conflicts.groups(u64::MAX);
         let total_ns: u64 = groups.iter().map(|group| group.cost_ns).sum();
@@ -105,8 +106,9 @@ impl Placer<'_> {
         Placement { plan, finish_ns, own_finish_ns: busy_ns[0], stale_ns: 0 }
     }
 
-    /// Packs a worker's groups into shares of similar cost, the most expensive first. Shares beyond one per thread wait in a queue,
-    /// from which a faster worker can take them; a binding placement therefore has none.
+    /// Packs a worker's groups into shares of similar cost, the most expensive first. Shares beyond
+    /// one per thread wait in a queue, from which a faster worker can take them; a binding
+    /// placement therefore has none.
     fn pack(&self, node: NodeId, mut groups: Vec<Group>) -> Vec<Share> {
         let total_ns: u64 = groups.iter().map(|group| group.cost_ns).sum();
         let slots = self.threads.min(UNIT_QUEUE_LEN_MAX as u64);

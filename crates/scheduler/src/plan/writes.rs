@@ -1,10 +1,11 @@
 //! Predicts the locations that calls will write.
 //!
-//! Each [hint](super::hints) predicts the intersection of the write sets of its recent calls. A holder thus predicts its balance, a
-//! token pair its pool, and a token that is traded in many pools nothing.
+//! Each [hint](super::hints) predicts the intersection of the write sets of its recent calls. A
+//! holder thus predicts its balance, a token pair its pool, and a token that is traded in many
+//! pools nothing.
 //!
-//! A number that has not been seen yet, such as the id of a new auction, groups its calls if earlier values of its parameter predicted
-//! locations.
+//! A number that has not been seen yet, such as the id of a new auction, groups its calls if
+//! earlier values of its parameter predicted locations.
 
 use super::{
     OutcomeFormat, Write,
@@ -19,14 +20,17 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 /// Number of calls after which an intersection is trusted.
 const TRUSTED_CALL_COUNT: u32 = 3;
-/// Number of calls after which a new intersection begins, so that a prediction can gain locations again.
+/// Number of calls after which a new intersection begins, so that a prediction can gain locations
+/// again.
 const WINDOW_CALL_COUNT: u32 = 32;
 /// Maximum number of locations that one hint predicts.
 const LOCATION_COUNT_MAX: usize = 8;
-/// Maximum number of hints in each of the two generations. A hash table allocates less than 2.5 times the size of its entries.
+/// Maximum number of hints in each of the two generations. A hash table allocates less than 2.5
+/// times the size of its entries.
 const GENERATION_LEN_MAX: usize = HINT_TABLE_BYTES_MAX / 5 / size_of::<(u64, Record)>();
 
-/// The learned writes of recently seen hints. When the young generation is full, it replaces the old one.
+/// The learned writes of recently seen hints. When the young generation is full, it replaces the
+/// old one.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WriteModel {
     young: HashMap<u64, Record>,
@@ -125,7 +129,8 @@ impl WriteModel {
                     is_minor
                         && matches!(self.record(parameter).prediction, Prediction::KeyParameter)
                 }
-                // The key links these calls to the callee's other kinds, which may still be unknown.
+                // The key links these calls to the callee's other kinds, which may still be
+                // unknown.
                 (Prediction::Writes(_), feature) => feature.is_address(),
                 _ => false,
             };
@@ -166,8 +171,8 @@ impl WriteModel {
     }
 }
 
-/// Returns whether a transaction probably observes its sender's account: it creates a contract, runs
-/// the sender's delegated code, or has an authorization with the sender's next nonce.
+/// Returns whether a transaction probably observes its sender's account: it creates a contract,
+/// runs the sender's delegated code, or has an authorization with the sender's next nonce.
 fn observes_sender(tx: &Transaction) -> bool {
     let mut authorizations = tx.authorization_list().into_iter().flatten();
     tx.is_create()
@@ -175,7 +180,8 @@ fn observes_sender(tx: &Transaction) -> bool {
         || authorizations.any(|authorization| authorization.nonce == tx.nonce().wrapping_add(1))
 }
 
-/// Returns the calls among the writers, and the locations that each wrote besides its sender's account.
+/// Returns the calls among the writers, and the locations that each wrote besides its sender's
+/// account.
 fn write_sets<'a>(
     transactions: &'a [Transaction],
     writes: &[Write],
@@ -191,7 +197,8 @@ fn write_sets<'a>(
         sets.push(others.map(|(_, address, slot)| fingerprint(*address, *slot)));
         calls.push(tx);
     }
-    // An intersection begins with the first few locations of a set, which must include the contended ones.
+    // An intersection begins with the first few locations of a set, which must include the
+    // contended ones.
     let has_long_set = sets.iter().any(|set| set.len() > LOCATION_COUNT_MAX);
     (calls, if has_long_set { sort_by_frequency(&sets) } else { sets })
 }
@@ -210,8 +217,8 @@ fn sort_by_frequency(sets: &Lists) -> Lists {
     sorted
 }
 
-/// Leaves each location to the most frequent of a call's hints that predicts it. Otherwise a trader would predict its last pool,
-/// and would join that pool's group to the group of its next one.
+/// Leaves each location to the most frequent of a call's hints that predicts it. Otherwise a trader
+/// would predict its last pool, and would join that pool's group to the group of its next one.
 fn attribute_locations(hints: &BlockHints, records: &mut [Record]) {
     let mut ranked = Vec::new();
     let mut taken = Vec::new();
@@ -229,7 +236,8 @@ fn attribute_locations(hints: &BlockHints, records: &mut [Record]) {
     }
 }
 
-/// Returns a record for each parameter whose values recur in a block. It is a key if most of those values predict locations.
+/// Returns a record for each parameter whose values recur in a block. It is a key if most of those
+/// values predict locations.
 fn classify_parameters(hints: &BlockHints, records: &[Record]) -> Vec<(u64, Record)> {
     let mut votes: BTreeMap<u64, i64> = BTreeMap::new();
     for (hint, record) in hints.distinct.iter().zip(records) {
@@ -251,7 +259,8 @@ impl Record {
     fn observe(&mut self, feature: Feature, written: &[u32]) {
         self.call_count += 1;
         match &mut self.common {
-            // A call without effect, such as a transfer of zero tokens, does not make a holder's other calls independent.
+            // A call without effect, such as a transfer of zero tokens, does not make a holder's
+            // other calls independent.
             _ if written.is_empty() && feature.is_address() => {}
             Some(common) => common.retain(|location| written.contains(location)),
             None => self.common = Some(Locations::new(written.iter())),

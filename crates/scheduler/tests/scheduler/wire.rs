@@ -1,5 +1,5 @@
-//! Golden-file tests: `testdata/wire` holds the bytes that other versions write and read. A changed file is an approved change of
-//! format. `UPDATE_EXPECT=1` rewrites them.
+//! Golden-file tests: `testdata/wire` holds the bytes that other versions write and read. A changed
+//! file is an approved change of format. `UPDATE_EXPECT=1` rewrites them.
 
 use alloy_consensus::{
     Eip658Value, Header, Signed, TxEip1559, TxEip2930, TxEip7702, TxEnvelope, TxLegacy,

@@ -34,7 +34,8 @@ fn next_position(chain: &Chain) -> LogPosition {
     LogPosition { term: 1, leader: 1, index: chain.index() + 1 }
 }
 
-/// Applies an entry as a follower, and returns its number of stored steps. Checks that a crash before any of them changes nothing.
+/// Applies an entry as a follower, and returns its number of stored steps. Checks that a crash
+/// before any of them changes nothing.
 fn apply(chain: &mut Chain, entry: impl FnOnce(&mut Chain) -> LogEntry) -> usize {
     let position = next_position(chain);
     let bytes = entry(chain).encode();

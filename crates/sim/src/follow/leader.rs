@@ -1,4 +1,5 @@
-//! The leader of a following cluster for one term. It runs the product's [`Follower`] and [`Producer`].
+//! The leader of a following cluster for one term. It runs the product's [`Follower`] and
+//! [`Producer`].
 
 use super::upstream::{Upstream, append, unwind};
 use crate::{
@@ -74,7 +75,8 @@ impl Leader {
         Ok(entries)
     }
 
-    /// Carries out one command of the follower, and returns the entry that it leads to. The last entry must have been applied.
+    /// Carries out one command of the follower, and returns the entry that it leads to. The last
+    /// entry must have been applied.
     pub(super) fn follow(
         &mut self,
         chain: &Chain,

@@ -1,4 +1,5 @@
-//! Simulates a cluster that begins with imported blocks, and whose upstream is replaced by a chain with other final blocks.
+//! Simulates a cluster that begins with imported blocks, and whose upstream is replaced by a chain
+//! with other final blocks.
 
 use super::{Cluster, MEMBER_COUNT, SETTLE_STEP_COUNT};
 use crate::{
@@ -7,7 +8,8 @@ use crate::{
 };
 use blockraft_replica::{FINALITY_DEPTH, LocalChain};
 
-/// Runs one seed. The cluster must keep its chain and halt; the error describes what it did instead.
+/// Runs one seed. The cluster must keep its chain and halt; the error describes what it did
+/// instead.
 pub fn run_upstream_reset(seed: u64) -> Result<(), String> {
     let run = || -> Result<(), Failure> {
         let mut cluster = Cluster::new(seed)?;
@@ -26,7 +28,8 @@ pub fn run_upstream_reset(seed: u64) -> Result<(), String> {
 }
 
 impl Cluster {
-    /// Gives every member the upstream's first blocks without log entries, and returns the height of the last final one.
+    /// Gives every member the upstream's first blocks without log entries, and returns the height
+    /// of the last final one.
     fn import(&mut self) -> Result<u64, Failure> {
         self.upstream.is_cluster = self.rng.chance(700);
         let last_final = self.rng.within(1..=8);

@@ -122,7 +122,8 @@ impl Upstream {
         Ok(())
     }
 
-    /// Lets a URL see the current chain. A lying URL changes the state root of a recent block, and links the later ones to it.
+    /// Lets a URL see the current chain. A lying URL changes the state root of a recent block, and
+    /// links the later ones to it.
     pub(super) fn refresh(&mut self, url: usize, lies: bool, rng: &mut Rng) {
         let mut blocks = self.ledger.blocks.clone();
         let first = blocks.len().saturating_sub(if lies { 1 + rng.index(3) } else { 0 });

@@ -1,4 +1,5 @@
-//! After every entry, neither the pool nor the entry's block has a transaction that the agreed allowlists deny.
+//! After every entry, neither the pool nor the entry's block has a transaction that the agreed
+//! allowlists deny.
 
 use super::{Fact, Invariant};
 use alloy_consensus::Transaction as _;

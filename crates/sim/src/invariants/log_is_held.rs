@@ -1,4 +1,5 @@
-//! No process compacts its log past a position that a member is pulling, so that one transfer is enough.
+//! No process compacts its log past a position that a member is pulling, so that one transfer is
+//! enough.
 
 use super::{Fact, Invariant};
 use blockraft_primitives::NodeId;

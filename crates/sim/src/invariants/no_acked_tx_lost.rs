@@ -1,9 +1,10 @@
-//! An acknowledged transaction ends up in exactly one block, or stays in every pool. The only exceptions are recorded
-//! ones: it was replaced by its sender, its nonce was used by another transaction, a block dropped it, it was evicted, or
-//! a test method reverted it.
+//! An acknowledged transaction ends up in exactly one block, or stays in every pool. The only
+//! exceptions are recorded ones: it was replaced by its sender, its nonce was used by another
+//! transaction, a block dropped it, it was evicted, or a test method reverted it.
 //!
-//! Resubmission is idempotent on any node: a transaction that was acknowledged and included is never rejected later. A request that
-//! began before the acknowledgement may be ordered before the admission, so its rejection does not count.
+//! Resubmission is idempotent on any node: a transaction that was acknowledged and included is
+//! never rejected later. A request that began before the acknowledgement may be ordered before the
+//! admission, so its rejection does not count.
 
 use super::{Fact, Invariant, in_every_pool};
 use alloy_primitives::B256;

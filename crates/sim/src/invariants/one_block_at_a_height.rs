@@ -1,9 +1,11 @@
-//! Between two reverts, every node has the same block at a height. The hash covers the state root, and applying a block
-//! checks the root against the node's own trie, so the same hash is the same state.
+//! Between two reverts, every node has the same block at a height. The hash covers the state root,
+//! and applying a block checks the root against the node's own trie, so the same hash is the same
+//! state.
 //!
-//! A stronger property is checked too, because applying hides its violations: of the blocks that a leader proposes in its
-//! own term, the log never has two on one parent (such a leader ignored the barrier, or its first block), and none before
-//! its parent. Descendants of a block that the log has refused are rightly left out.
+//! A stronger property is checked too, because applying hides its violations: of the blocks that a
+//! leader proposes in its own term, the log never has two on one parent (such a leader ignored the
+//! barrier, or its first block), and none before its parent. Descendants of a block that the log
+//! has refused are rightly left out.
 
 use super::{Fact, Invariant};
 use alloy_primitives::B256;
@@ -13,7 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct OneBlockAtAHeight {
     /// Block hashes by log index of the last test method, and height.
     blocks: BTreeMap<(u64, u64), B256>,
-    /// Parents of blocks that were left out because the parent was not applied yet, with the index of the last test method.
+    /// Parents of blocks that were left out because the parent was not applied yet, with the index
+    /// of the last test method.
     missing: BTreeSet<(u64, B256)>,
     /// Outdated or refused blocks, and their proposed descendants.
     outdated: BTreeSet<B256>,
@@ -55,7 +58,8 @@ impl Invariant for OneBlockAtAHeight {
                 self.outdated.insert(hash);
                 Ok(())
             }
-            // A block that was built before an election and proposed after it is left out by design.
+            // A block that was built before an election and proposed after it is left out by
+            // design.
             Fact::BlockLeftOut { epoch, number, hash, parent, is_of_its_term: true } => {
                 if number.checked_sub(1).and_then(|n| self.blocks.get(&(epoch, n))) != Some(&parent)
                 {

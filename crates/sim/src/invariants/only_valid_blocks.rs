@@ -1,4 +1,5 @@
-//! A corrupted block never joins the chain, and a block that a correct leader proposes in its own term is never refused as invalid.
+//! A corrupted block never joins the chain, and a block that a correct leader proposes in its own
+//! term is never refused as invalid.
 
 use super::{Fact, Invariant};
 use alloy_primitives::B256;

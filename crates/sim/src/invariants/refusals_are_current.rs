@@ -1,4 +1,5 @@
-//! No transaction is refused by a leader that had already been replaced, and whose pool and state may therefore be stale.
+//! No transaction is refused by a leader that had already been replaced, and whose pool and state
+//! may therefore be stale.
 
 use super::{Fact, Invariant};
 use std::collections::BTreeMap;

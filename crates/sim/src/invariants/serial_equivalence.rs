@@ -1,5 +1,5 @@
-//! The final chain, executed serially from genesis, gives every receipt and every state root that its
-//! blocks carry, and the state that every node ended with.
+//! The final chain, executed serially from genesis, gives every receipt and every state root that
+//! its blocks carry, and the state that every node ended with.
 
 use super::{Fact, FinalState, Invariant};
 use blockraft_execution::execute_block;

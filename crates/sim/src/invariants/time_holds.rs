@@ -1,4 +1,5 @@
-//! Block timestamps do not run ahead of the true time while most clocks are right. This matters because they never decrease.
+//! Block timestamps do not run ahead of the true time while most clocks are right. This matters
+//! because they never decrease.
 
 use super::{Fact, Invariant};
 use blockraft_primitives::limits::CLOCK_OFFSET_MS_MAX;

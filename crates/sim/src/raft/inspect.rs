@@ -1,4 +1,5 @@
-//! The views of the simulated Raft that the `membership` crate decides on, and the operations that recovery scenarios need.
+//! The views of the simulated Raft that the `membership` crate decides on, and the operations that
+//! recovery scenarios need.
 
 use super::{Message, Raft, SILENCE_MS};
 use crate::{members::Members, rng::Rng};

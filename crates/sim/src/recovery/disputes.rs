@@ -1,4 +1,5 @@
-//! The verification of a pulled chain. It stands for the node's probes of the other members, and for its trie of an earlier block.
+//! The verification of a pulled chain. It stands for the node's probes of the other members, and
+//! for its trie of an earlier block.
 
 use super::{invariants::Violation, machine::Machine, world::World};
 use crate::store::Ledger;

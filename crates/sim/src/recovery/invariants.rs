@@ -54,7 +54,8 @@ impl World {
         }
     }
 
-    /// Returns whether a machine belongs to the original cluster, and has never applied the block with the wrong root.
+    /// Returns whether a machine belongs to the original cluster, and has never applied the block
+    /// with the wrong root.
     pub(super) fn is_intact(&self, machine: &Machine) -> bool {
         let will_apply =
             self.env.wrong_block.is_some() && machine.chain.own_block == self.env.wrong_block;
@@ -70,7 +71,8 @@ impl World {
         })
     }
 
-    /// Returns whether all machines vote and have a leader's point, pool and settings, except one that keeps a restored chain.
+    /// Returns whether all machines vote and have a leader's point, pool and settings, except one
+    /// that keeps a restored chain.
     pub(super) fn has_converged(&self) -> bool {
         let keeps_chain = |it: &Machine| it.process.is_yielding && it.process.unused_at.is_none();
         let members = || self.machines.iter().filter(|machine| !keeps_chain(machine));
@@ -89,8 +91,9 @@ impl World {
 
     /// Returns whether two machines have had the same admissions and changes of the settings.
     ///
-    /// One that has applied the block with a wrong root may have admitted other transactions. Logged
-    /// unwinds can remove both the block and those transactions, which leaves no state that differs.
+    /// One that has applied the block with a wrong root may have admitted other transactions.
+    /// Logged unwinds can remove both the block and those transactions, which leaves no state that
+    /// differs.
     fn have_same_effects(&self, machine: &Machine, other: &Machine) -> bool {
         let own = &machine.chain.ledger;
         let other = &other.chain.ledger;

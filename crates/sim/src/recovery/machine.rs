@@ -75,7 +75,8 @@ impl Machine {
         self.starts_at.is_none()
     }
 
-    /// Returns whether this member leads, has applied an entry of its term, and is in contact with a quorum.
+    /// Returns whether this member leads, has applied an entry of its term, and is in contact with
+    /// a quorum.
     pub(super) fn leads(&self, now: u64) -> bool {
         self.is_running()
             && self.raft.has_quorum(now)

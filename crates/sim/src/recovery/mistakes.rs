@@ -46,7 +46,8 @@ impl World {
         Ok(())
     }
 
-    /// Restores the second machine's backup on the first. In most runs the others are down for a while.
+    /// Restores the second machine's backup on the first. In most runs the others are down for a
+    /// while.
     fn restore(&mut self, order: &[usize]) {
         let env = &mut self.env;
         let source = &self.machines[order[1]].chain;
@@ -61,7 +62,8 @@ impl World {
         (machine.restored_at, machine.chain.disk) = (Some(backup.ledger.point()), backup);
     }
 
-    /// Lets a bare majority commit entries. Its first machine then loses them, and starts together with those that were down.
+    /// Lets a bare majority commit entries. Its first machine then loses them, and starts together
+    /// with those that were down.
     fn roll_back(&mut self, order: &[usize]) -> Result<(), Violation> {
         let (holders, absent) = order.split_at(order.len() / 2 + 1);
         let imaged = &self.machines[order[0]];

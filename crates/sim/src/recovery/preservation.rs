@@ -1,4 +1,5 @@
-//! The ways in which a machine preserves the state that it discards, and the invariants that check them.
+//! The ways in which a machine preserves the state that it discards, and the invariants that check
+//! them.
 
 use super::{
     Mistake, Safeguard,
@@ -151,7 +152,8 @@ impl World {
         self.env.transactions.acknowledged.retain(|hash| stored.contains(hash));
     }
 
-    /// Checks at the end of a run that no member has discarded anything unsaved, or retired a chain without a cause.
+    /// Checks at the end of a run that no member has discarded anything unsaved, or retired a chain
+    /// without a cause.
     pub(super) fn check_preservation(&self) -> Result<(), Violation> {
         let Transactions { acknowledged, dropped, saved } = &self.env.transactions;
         let stored = self.stored_transactions();

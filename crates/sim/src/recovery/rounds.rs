@@ -1,5 +1,6 @@
-//! A machine's rounds of requests, whose responses feed the state machines of the `membership` crate. They stand for the node's
-//! founding task, split watcher, peer monitor and quarantine review.
+//! A machine's rounds of requests, whose responses feed the state machines of the `membership`
+//! crate. They stand for the node's founding task, split watcher, peer monitor and quarantine
+//! review.
 
 use super::{
     machine::{Machine, Packet},

@@ -41,7 +41,8 @@ pub(super) struct Environment {
     pub(super) loses_later_blocks: bool,
     /// Whether the entries that a rollback loses are only in logs, and in no database.
     pub(super) loses_log_tail: bool,
-    /// The additional time for which the machines that keep those entries are down, so that they need a transfer.
+    /// The additional time for which the machines that keep those entries are down, so that they
+    /// need a transfer.
     pub(super) absence_ms: u64,
     /// Whether machines write their applied steps to their databases at present.
     pub(super) is_persisting: bool,
@@ -164,7 +165,8 @@ impl World {
         (self.env.is_faulty, self.env.corrupts_next_block) = (false, false);
         // Half of the clusters must recover without new entries.
         self.load = [0, 50][self.env.rng.index(2)];
-        // A head with a wrong root cannot be transferred, so a majority that has adopted it needs a further block.
+        // A head with a wrong root cannot be transferred, so a majority that has adopted it needs a
+        // further block.
         if self.machines.iter().filter(|it| !self.is_intact(it)).count() > 1 {
             self.load = 50;
         }
@@ -181,7 +183,8 @@ impl World {
         if self.env.summary.is_undecidable { Ok(()) } else { converged }
     }
 
-    /// Stops all machines but a bare majority of intact voters, if there is one, and waits until that has elected a leader.
+    /// Stops all machines but a bare majority of intact voters, if there is one, and waits until
+    /// that has elected a leader.
     fn run_bare_majority(&mut self) -> Result<(), Violation> {
         let mut chosen: Vec<_> = self.machines.iter().filter(|it| self.is_intact(it)).collect();
         self.env.rng.shuffle(&mut chosen);
@@ -314,7 +317,8 @@ impl World {
         Ok(())
     }
 
-    /// Stands for openraft's pre-vote, without which a member that gets no votes would depose every leader.
+    /// Stands for openraft's pre-vote, without which a member that gets no votes would depose every
+    /// leader.
     fn wins_pre_vote(&self, candidate: &Machine) -> bool {
         let grants = |id| {
             let voter = &self.machines[node_number(id) as usize];

@@ -1,4 +1,5 @@
-//! Seeds of a following cluster. `BLOCKRAFT_SIM_SEEDS` and `BLOCKRAFT_SIM_FIRST` choose others, as in `seeds.rs`.
+//! Seeds of a following cluster. `BLOCKRAFT_SIM_SEEDS` and `BLOCKRAFT_SIM_FIRST` choose others, as
+//! in `seeds.rs`.
 
 use crate::seeds::number;
 use blockraft_sim::{run_following, run_upstream_reset};

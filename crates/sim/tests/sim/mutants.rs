@@ -1,4 +1,5 @@
-//! Every bug planted in the `replica` crate is found within 200 seeds. `--nocapture` prints the table.
+//! Every bug planted in the `replica` crate is found within 200 seeds. `--nocapture` prints the
+//! table.
 
 use blockraft_sim::{Mutant, Options, run};
 

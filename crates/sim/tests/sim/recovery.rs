@@ -1,4 +1,5 @@
-//! Seeds of a cluster that recovers from a mistake, and the bugs planted in the `membership` crate. The variables of `seeds.rs` apply.
+//! Seeds of a cluster that recovers from a mistake, and the bugs planted in the `membership` crate.
+//! The variables of `seeds.rs` apply.
 
 use crate::seeds::number;
 use blockraft_membership::Mutant;

@@ -85,7 +85,8 @@ fn every_invariant_holds_in_the_chain_simulator() {
     assert!(blocks > 10 * count && transactions as u64 > 50 * count && terms > 3 * count);
 }
 
-/// The event is too rare for a count over a fixed set of seeds, so this test runs seeds until it has occurred often enough.
+/// The event is too rare for a count over a fixed set of seeds, so this test runs seeds until it
+/// has occurred often enough.
 #[test]
 fn every_invariant_holds_when_automined_blocks_are_rejected() {
     let mut rejected = 0;
@@ -99,7 +100,8 @@ fn every_invariant_holds_when_automined_blocks_are_rejected() {
     assert!(is_covered, "only {rejected} instant blocks were rejected");
 }
 
-/// These seeds fail if the leader refuses a nonce because it is in a proposed block, which then does not join the chain.
+/// These seeds fail if the leader refuses a nonce because it is in a proposed block, which then
+/// does not join the chain.
 #[test]
 fn uncommitted_block_does_not_consume_a_nonce() {
     for seed in [885, 1416] {

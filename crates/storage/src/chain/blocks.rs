@@ -1,6 +1,7 @@
 //! Block storage: reading blocks from the table or from segments, appending, and unwinding.
 //!
-//! Every read verifies checksums. A block that fails is noted for `repair.rs`, and the reader gets an error.
+//! Every read verifies checksums. A block that fails is noted for `repair.rs`, and the reader gets
+//! an error.
 
 use super::{
     cache::Cache,
@@ -52,7 +53,8 @@ pub(crate) struct Blocks {
     pub(super) env: Arc<Env>,
     pub(super) segments: SegmentReader,
     pub(super) index: Index,
-    /// Held by everything that lists or deletes a file, and taken before the environment's write transaction.
+    /// Held by everything that lists or deletes a file, and taken before the environment's write
+    /// transaction.
     pub(super) maintenance: Mutex<MaintenanceState>,
     /// Blocks that a read or a scrub has found damaged.
     pub(super) damaged: Mutex<BTreeSet<u64>>,
@@ -65,7 +67,8 @@ pub(crate) struct Blocks {
     decoded: Cache<(u64, u64), SealedBlock>,
     /// Cache of the slices of blocks that are stored whole, keyed by unwind count and block number.
     pub(super) sliced: Cache<(u64, u64), SlicedBlock>,
-    /// Cache of the index keys of blocks that are not on disk yet, keyed by hash and by whether they are only those of logs.
+    /// Cache of the index keys of blocks that are not on disk yet, keyed by hash and by whether
+    /// they are only those of logs.
     pub(super) queued_keys: Cache<(B256, bool), Vec<Key>>,
 }
 

@@ -10,8 +10,8 @@ const ENTRY_BYTES: usize = 192;
 /// The expected number of entries. It only sizes the list of recently evicted keys.
 const ENTRY_COUNT_EXPECTED: usize = 1024;
 
-/// A cache that is bounded by the estimated memory of its values. It may exceed the limit by one oversized value, so that
-/// repeated reads of a huge block stay cheap.
+/// A cache that is bounded by the estimated memory of its values. It may exceed the limit by one
+/// oversized value, so that repeated reads of a huge block stay cheap.
 pub struct Cache<K, V> {
     entries: quick_cache::sync::Cache<K, (Arc<V>, usize), CappedBytes>,
 }
@@ -59,8 +59,9 @@ impl<K: Clone + Eq + Hash, V> Cache<K, V> {
         self.entries.insert(key, (value, bytes + ENTRY_BYTES));
     }
 
-    /// Returns a cached value, or else caches the one that `load` returns with its bytes. Concurrent callers do not wait for each
-    /// other, so a cancelled or descheduled reader delays no other.
+    /// Returns a cached value, or else caches the one that `load` returns with its bytes.
+    /// Concurrent callers do not wait for each other, so a cancelled or descheduled reader delays
+    /// no other.
     pub fn get_or_load<E>(
         &self,
         key: K,

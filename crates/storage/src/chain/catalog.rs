@@ -1,4 +1,5 @@
-//! The catalog rows that record which table or file holds each block. They change in the MDBX transaction that moves the blocks.
+//! The catalog rows that record which table or file holds each block. They change in the MDBX
+//! transaction that moves the blocks.
 
 use super::checksum;
 use crate::{
@@ -24,7 +25,8 @@ pub(crate) struct Extent {
     pub(crate) genesis: u64,
     pub(super) first: u64,
     pub(crate) sealed: u64,
-    /// The first block in the table after the genesis block. It equals `sealed` once `migrate/blocks.rs` has run.
+    /// The first block in the table after the genesis block. It equals `sealed` once
+    /// `migrate/blocks.rs` has run.
     pub(crate) table: u64,
     pub(crate) end: u64,
     /// An upper bound on file ids: every listed file has a lower one.
@@ -83,7 +85,8 @@ pub(super) fn segment_of(tx: &ReadTx<'_>, number: u64) -> Result<Listed, Storage
     })
 }
 
-/// Returns the segments from the one that holds block `from` on, without those whose rows are damaged.
+/// Returns the segments from the one that holds block `from` on, without those whose rows are
+/// damaged.
 pub(super) fn segments(tx: &ReadTx<'_>, from: u64) -> Result<Vec<Listed>, StorageError> {
     let mut table = tx.cursor(SEGMENTS)?;
     let mut segments = Vec::new();

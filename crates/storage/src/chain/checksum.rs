@@ -1,4 +1,5 @@
-//! Values that end with a CRC-32C. The checksum also covers the value's key, so a value under another key fails too.
+//! Values that end with a CRC-32C. The checksum also covers the value's key, so a value under
+//! another key fails too.
 
 use serde::{Serialize, de::DeserializeOwned};
 

@@ -48,7 +48,8 @@ pub enum Selector<'a> {
     Nothing,
     /// The transactions at a range of indices.
     Indices(&'a Range<usize>),
-    /// A sender's transaction with a nonce, and the sender's first one, which shows whether the nonce lies in an earlier block.
+    /// A sender's transaction with a nonce, and the sender's first one, which shows whether the
+    /// nonce lies in an earlier block.
     Nonce(Address, u64),
     /// The transaction with a hash.
     Hash(&'a B256),

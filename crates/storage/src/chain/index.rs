@@ -1,7 +1,8 @@
 //! The index of hashes, logs and accounts: which blocks have a key.
 //!
-//! Sealed blocks are indexed in runs, which cover disjoint block ranges. The postings of the blocks in the table are held in memory
-//! and rebuilt from their rows at startup. The index therefore causes no random page writes.
+//! Sealed blocks are indexed in runs, which cover disjoint block ranges. The postings of the blocks
+//! in the table are held in memory and rebuilt from their rows at startup. The index therefore
+//! causes no random page writes.
 
 use super::{
     cache::Cache,
@@ -78,7 +79,8 @@ impl IndexRun {
         });
     }
 
-    /// Reads from the run, and marks it as damaged if that fails. All later reads of a damaged run fail.
+    /// Reads from the run, and marks it as damaged if that fails. All later reads of a damaged run
+    /// fail.
     pub(super) fn read<T>(
         &self,
         read: impl FnOnce(&Run) -> Result<T, StorageError>,
@@ -122,7 +124,8 @@ impl Index {
         Self { state: RwLock::default(), pages: Cache::new(INDEX_CACHE_BYTES_MAX) }
     }
 
-    /// Returns the estimated memory of the postings of unsealed blocks, in bytes. Their tree is about two thirds full.
+    /// Returns the estimated memory of the postings of unsealed blocks, in bytes. Their tree is
+    /// about two thirds full.
     pub(super) fn memory_bytes(&self) -> usize {
         self.state.read().memory.len() * size_of::<Posting>() * 3 / 2
     }
@@ -209,12 +212,14 @@ impl Index {
         Ok(None)
     }
 
-    /// Returns the blocks whose keys are unknown, because they could not be read when they were indexed.
+    /// Returns the blocks whose keys are unknown, because they could not be read when they were
+    /// indexed.
     fn unindexed(&self, spans: &Spans) -> Vec<u64> {
         let state = self.state.read();
         let in_memory = state.memory.range((UNINDEXED, 0)..(UNINDEXED + 1, 0));
         let mut blocks: Vec<u64> = in_memory.map(|(_, number)| *number).collect();
-        // Include the current spans, which cover the blocks that were sealed after `spans` was read.
+        // Include the current spans, which cover the blocks that were sealed after `spans` was
+        // read.
         let sealed_since =
             if Arc::ptr_eq(spans, &state.spans) { &[][..] } else { &state.spans[..] };
         for (_, source) in spans.iter().chain(sealed_since) {
@@ -225,7 +230,8 @@ impl Index {
         blocks
     }
 
-    /// Returns the first blocks of a range that may have a key, in `order`. Empty only if there is none.
+    /// Returns the first blocks of a range that may have a key, in `order`. Empty only if there is
+    /// none.
     pub(super) fn find(
         &self,
         key: Key,
@@ -245,7 +251,8 @@ impl Index {
         Ok(Vec::new())
     }
 
-    /// Reads the spans and the postings in memory under one lock: sealing moves postings from one to the other.
+    /// Reads the spans and the postings in memory under one lock: sealing moves postings from one
+    /// to the other.
     fn view(&self, key: Key, blocks: &Range<u64>, order: Order) -> (Spans, Vec<u64>) {
         let state = self.state.read();
         let table = state.spans.last().map_or(0, |(blocks, _)| blocks.start);

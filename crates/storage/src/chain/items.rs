@@ -4,7 +4,8 @@ use alloy_eips::eip2718::EIP4844_TX_TYPE_ID;
 use alloy_primitives::{Address, B256};
 use alloy_rlp::{Decodable, EMPTY_LIST_CODE, Header};
 
-/// The items of an RLP list's payload, each with its header. Iteration stops at malformed bytes, which stay in the field.
+/// The items of an RLP list's payload, each with its header. Iteration stops at malformed bytes,
+/// which stay in the field.
 #[derive(Clone, Debug)]
 pub(super) struct Items<'a>(pub(super) &'a [u8]);
 
@@ -50,14 +51,16 @@ impl<'a> TransactionItem<'a> {
         u64::decode(&mut Items(payload(fields)?).nth(tx_type.is_some().into())?).ok()
     }
 
-    /// Returns the first field that has the length of an address. It is the recipient of any ordinary call.
+    /// Returns the first field that has the length of an address. It is the recipient of any
+    /// ordinary call.
     pub(super) fn likely_recipient(&self) -> Option<Address> {
         // A type byte reads as an item of its own.
         let fields = payload(Items(self.raw).last()?)?;
         Items(fields).find_map(|mut field| Address::decode(&mut field).ok())
     }
 
-    /// Returns the type byte, if there is one, and the RLP list of the fields without a blob sidecar.
+    /// Returns the type byte, if there is one, and the RLP list of the fields without a blob
+    /// sidecar.
     fn split(&self) -> (Option<u8>, &'a [u8]) {
         let [tx_type @ 0..EMPTY_LIST_CODE, list @ ..] = self.raw else { return (None, self.raw) };
         // Only a transaction with a sidecar begins with a nested list.

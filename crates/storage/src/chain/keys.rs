@@ -11,7 +11,8 @@ use blockraft_primitives::{SealedBlock, StateDiff};
 /// A fingerprint of something that a block holds.
 pub(crate) type Key = u64;
 
-/// Lists the blocks that were unreadable when they were indexed. Every search includes them, and no fingerprint has this value.
+/// Lists the blocks that were unreadable when they were indexed. Every search includes them, and no
+/// fingerprint has this value.
 pub(super) const UNINDEXED: Key = 0;
 
 const KEY_BYTES: usize = 6;
@@ -71,8 +72,8 @@ pub(super) fn of_log(
     topics.chain([fingerprint(ANY_LOG, &[]), fingerprint(LOG_ADDRESS, address.as_slice())])
 }
 
-/// Returns the keys of the accounts that a block's code may have reached: those that changed and that no transaction
-/// names. They cannot be derived from the block, so they are stored with it.
+/// Returns the keys of the accounts that a block's code may have reached: those that changed and
+/// that no transaction names. They cannot be derived from the block, so they are stored with it.
 pub(super) fn touched(block: &SealedBlock, diff: &StateDiff) -> Vec<Key> {
     if (0..block.transactions.len()).all(|index| block.is_plain_transfer(index)) {
         return Vec::new();
@@ -118,8 +119,8 @@ pub(super) fn decode(bytes: &[u8]) -> Vec<Key> {
     bytes.chunks_exact(KEY_BYTES).map(key).collect()
 }
 
-/// Mixes the value word by word with the finaliser of SplitMix64. A collision costs one needless read of a block, so a
-/// cryptographic hash would buy nothing.
+/// Mixes the value word by word with the finaliser of SplitMix64. A collision costs one needless
+/// read of a block, so a cryptographic hash would buy nothing.
 fn fingerprint(kind: u8, value: &[u8]) -> Key {
     let mix = |mut x: u64| {
         x = x.wrapping_add(0x9e37_79b9_7f4a_7c15);

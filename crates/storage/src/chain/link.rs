@@ -9,7 +9,8 @@ use std::{
 };
 
 impl Blocks {
-    /// Links the listed segments and runs into the chain folder `to`, and returns the view of the environment that lists them.
+    /// Links the listed segments and runs into the chain folder `to`, and returns the view of the
+    /// environment that lists them.
     ///
     /// Unlisted files are left out: both generations may write a file of that name later.
     pub(crate) fn link_files(&self, to: &Path) -> Result<ReadTx<'_>, StorageError> {

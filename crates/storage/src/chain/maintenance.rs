@@ -1,8 +1,9 @@
-//! Background work on the stored blocks: sealing, indexing, merging and pruning, one bounded step at a time.
+//! Background work on the stored blocks: sealing, indexing, merging and pruning, one bounded step
+//! at a time.
 //!
-//! Every step writes and syncs its new files, then lists them in one MDBX transaction, then deletes the files that they
-//! replace. A crash leaves at most files that are not listed, and the first step after a start deletes those,
-//! except for a segment whose id will be issued again.
+//! Every step writes and syncs its new files, then lists them in one MDBX transaction, then deletes
+//! the files that they replace. A crash leaves at most files that are not listed, and the first
+//! step after a start deletes those, except for a segment whose id will be issued again.
 
 use super::{
     blocks::{Blocks, Place, set_genesis_if_empty, set_head},
@@ -41,7 +42,8 @@ pub(super) struct MaintenanceState {
     merge: Option<Merge>,
     /// Whether unlisted files, other than the current merge's output, have been deleted.
     is_swept: bool,
-    /// Whether the files have been handed over to a retired generation, so that their paths are void.
+    /// Whether the files have been handed over to a retired generation, so that their paths are
+    /// void.
     is_frozen: bool,
 }
 
@@ -64,7 +66,8 @@ impl MaintenanceState {
 }
 
 impl Blocks {
-    /// Does one step of background work; blocks below `keep_from` may be deleted. Returns whether there was any to do.
+    /// Does one step of background work; blocks below `keep_from` may be deleted. Returns whether
+    /// there was any to do.
     pub(crate) fn maintain(&self, sealing: Sealing, keep_from: u64) -> Result<bool, StorageError> {
         if self.maintenance.lock().is_frozen {
             return Ok(false);
@@ -139,7 +142,8 @@ impl Blocks {
         state.is_frozen = true;
     }
 
-    /// Runs work that writes files. Its files are deleted after a failure, because the disk may be full.
+    /// Runs work that writes files. Its files are deleted after a failure, because the disk may be
+    /// full.
     pub(super) fn with_maintenance_lock<T>(
         &self,
         work: impl FnOnce(&mut MaintenanceState) -> Result<T, StorageError>,
@@ -159,8 +163,8 @@ impl Blocks {
         })
     }
 
-    /// Commits a change of the files: lists `runs`, changes the extent, and deletes the segments `gone` and the runs
-    /// that are not listed any more.
+    /// Commits a change of the files: lists `runs`, changes the extent, and deletes the segments
+    /// `gone` and the runs that are not listed any more.
     pub(super) fn commit(
         &self,
         state: &MaintenanceState,
@@ -211,8 +215,8 @@ impl Blocks {
         Ok(Listed { id, blocks, bytes: writer.finish()?, postings: 0 })
     }
 
-    /// Seals one segment of blocks that are not in the table, from the first unsealed block to at most `limit`, and merges the
-    /// runs. Returns the next block. The caller checks for disk space.
+    /// Seals one segment of blocks that are not in the table, from the first unsealed block to at
+    /// most `limit`, and merges the runs. Returns the next block. The caller checks for disk space.
     pub(crate) fn seal_from(
         &self,
         limit: u64,
@@ -248,9 +252,11 @@ impl Blocks {
         Ok(true)
     }
 
-    /// Moves the first blocks of a range into a segment, and their postings into a run. Returns the next block.
+    /// Moves the first blocks of a range into a segment, and their postings into a run. Returns the
+    /// next block.
     ///
-    /// Both files are read back before they are listed. Damaged values move as they are, with their wrong checksums.
+    /// Both files are read back before they are listed. Damaged values move as they are, with their
+    /// wrong checksums.
     fn seal_range(
         &self,
         state: &mut MaintenanceState,
@@ -315,7 +321,8 @@ impl Blocks {
         Ok(true)
     }
 
-    /// Returns the blocks of the segment that holds a sealed block, and the segment unless its row is damaged.
+    /// Returns the blocks of the segment that holds a sealed block, and the segment unless its row
+    /// is damaged.
     pub(super) fn segment_around(
         &self,
         number: u64,
@@ -420,8 +427,9 @@ impl Blocks {
             let runs = runs.iter().flatten().map(|run| self.run_path(run.id));
             let segments = segments.iter().map(|segment| self.segments.path(segment.id));
             let listed: BTreeSet<_> = runs.chain(segments).collect();
-            // A segment with an id that was never issued may belong to a newer copy of the environment. If a crash has left it
-            // instead, the next file with that id overwrites it.
+            // A segment with an id that was never issued may belong to a newer copy of the
+            // environment. If a crash has left it instead, the next file with that id overwrites
+            // it.
             let first_unissued = self.segments.path(state.next_file);
             let is_spared = |path: &Path| {
                 path.extension() == first_unissued.extension() && *path >= *first_unissued

@@ -33,7 +33,8 @@ pub(super) fn choose(runs: &[&Listed]) -> Option<Range<usize>> {
     sized.min_by_key(|(size, _)| *size).map(|(_, group)| group)
 }
 
-/// A merge in progress. It runs incrementally, so that sealing and shutdown need not wait for it to finish.
+/// A merge in progress. It runs incrementally, so that sealing and shutdown need not wait for it to
+/// finish.
 #[derive(Debug)]
 pub(super) struct Merge {
     pub(super) id: u64,

@@ -1,4 +1,5 @@
-//! An in-memory cache of the latest blocks. It holds every block that is not yet persisted, and some that are.
+//! An in-memory cache of the latest blocks. It holds every block that is not yet persisted, and
+//! some that are.
 
 use crate::TransactionLocation;
 use alloy_primitives::{B256, map::B256Map};
@@ -29,7 +30,8 @@ impl RecentBlocks {
         self.blocks.insert(number, (block, bytes));
     }
 
-    /// Evicts the blocks up to `persisted`, except for the newest that fit into the limit: clients request those most often.
+    /// Evicts the blocks up to `persisted`, except for the newest that fit into the limit: clients
+    /// request those most often.
     pub(crate) fn shrink(&mut self, persisted: u64) {
         let mut total = 0;
         let excess = self.blocks.range(..=persisted).rev().find(|(_, (_, bytes))| {

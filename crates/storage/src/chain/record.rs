@@ -1,5 +1,6 @@
-//! A block as it is stored: three values with a checksum each. They are the same bytes in the table, in a segment and
-//! between members, so one checksum protects them from their first write on.
+//! A block as it is stored: three values with a checksum each. They are the same bytes in the
+//! table, in a segment and between members, so one checksum protects them from their first write
+//! on.
 
 use super::{
     body::{Body, decode_body, encode_body},

@@ -1,4 +1,5 @@
-//! Finding damage in stored blocks and in their index, and replacing damaged blocks with another member's.
+//! Finding damage in stored blocks and in their index, and replacing damaged blocks with another
+//! member's.
 
 use super::{
     blocks::{self, Blocks, Place},
@@ -33,7 +34,8 @@ pub struct BlockScrub {
     page: Option<(u64, u64)>,
 }
 
-/// Asks other members for consecutive blocks from the start of a range. Returns none if no member has them.
+/// Asks other members for consecutive blocks from the start of a range. Returns none if no member
+/// has them.
 pub type BlockSource<'a> = dyn FnMut(Range<u64>) -> Vec<BlockRecord> + 'a;
 
 impl Blocks {
@@ -73,7 +75,8 @@ impl Blocks {
         Ok(true)
     }
 
-    /// Checks quickly: the blocks in the table and at least the last thousand, and that every file opens.
+    /// Checks quickly: the blocks in the table and at least the last thousand, and that every file
+    /// opens.
     pub(crate) fn check(&self) -> Result<Vec<Damage>, StorageError> {
         let extent = Extent::read(&self.env.read()?)?;
         let mut damage = Vec::new();
@@ -167,7 +170,8 @@ impl Blocks {
         }
     }
 
-    /// Reads blocks from the disk, not from a cache, until a step's bytes are read. Returns the next block.
+    /// Reads blocks from the disk, not from a cache, until a step's bytes are read. Returns the
+    /// next block.
     fn scrub_blocks(&self, blocks: Range<u64>, damage: &mut Vec<Damage>) -> u64 {
         let reader = SegmentReader::new(self.segments.folder());
         let mut bytes = 0;
@@ -248,7 +252,8 @@ impl Blocks {
         Ok(is_stored.then_some(number..number + 1))
     }
 
-    /// Writes blocks again, the damaged ones from `source`. Returns `false` if it lacks one, or the blocks have moved.
+    /// Writes blocks again, the damaged ones from `source`. Returns `false` if it lacks one, or the
+    /// blocks have moved.
     fn rewrite(
         &self,
         blocks: Range<u64>,

@@ -164,7 +164,8 @@ impl Run {
         self.trailer.leaves + self.trailer.top.len() as u64
     }
 
-    /// Returns the first blocks of a range that have a key, in `order`: those of one page. Empty only if there is none.
+    /// Returns the first blocks of a range that have a key, in `order`: those of one page. Empty
+    /// only if there is none.
     pub(super) fn find(
         &self,
         key: Key,

@@ -37,8 +37,9 @@ pub(crate) enum Wanted<'a> {
     Sender(Address),
 }
 
-/// The numbers of the candidate blocks of a search. There are no false negatives but may be false positives, so the caller checks
-/// each block. It reads the index lazily and holds no MDBX transaction.
+/// The numbers of the candidate blocks of a search. There are no false negatives but may be false
+/// positives, so the caller checks each block. It reads the index lazily and holds no MDBX
+/// transaction.
 #[derive(Debug)]
 pub struct BlockSearch {
     blocks: Arc<Blocks>,

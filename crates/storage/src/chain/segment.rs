@@ -5,10 +5,12 @@
 //! table of frames, its checksum (4)  postcard
 //! length of the table (4)
 //! ```
-//! Headers, bodies and receipts lie in frames of their own: they compress better so, and a header costs no body.
+//! Headers, bodies and receipts lie in frames of their own: they compress better so, and a header
+//! costs no body.
 //!
-//! In format 2, a large block has an empty body and empty receipts in those frames. It has one frame for each of its slices instead
-//! (`slices.rs`), and one for its outline, which lists them. A segment without a large block is written in format 1.
+//! In format 2, a large block has an empty body and empty receipts in those frames. It has one
+//! frame for each of its slices instead (`slices.rs`), and one for its outline, which lists them. A
+//! segment without a large block is written in format 1.
 
 use super::{
     cache::Cache,
@@ -166,7 +168,8 @@ struct Segment {
     frames: Vec<Frame>,
 }
 
-/// Reads the segments of a folder. It keeps the last used files open and the last used frames decompressed.
+/// Reads the segments of a folder. It keeps the last used files open and the last used frames
+/// decompressed.
 #[derive(Debug)]
 pub(super) struct SegmentReader {
     folder: PathBuf,
@@ -234,7 +237,8 @@ impl SegmentReader {
         self.content(id, &stored.frames[at], &stored.dictionary)
     }
 
-    /// Returns a part of a block, with its checksum. Body and receipts are empty if the block has an outline.
+    /// Returns a part of a block, with its checksum. Body and receipts are empty if the block has
+    /// an outline.
     pub(super) fn value(&self, id: u64, number: u64, part: Part) -> Result<Bytes, StorageError> {
         let segment = self.open(id)?;
         let missing = || segment.file.corrupt(format!("it does not hold block {number}"));
@@ -256,7 +260,8 @@ impl SegmentReader {
         self.open(id)?.file.check_size(bytes).inspect_err(|_| self.close_files())
     }
 
-    /// Reads every frame of a file, bypassing the caches, and checks that slices restore their blocks.
+    /// Reads every frame of a file, bypassing the caches, and checks that slices restore their
+    /// blocks.
     pub(super) fn verify(&self, id: u64) -> Result<(), StorageError> {
         let segment = Segment::open(self.path(id))?;
         for frame in &segment.frames {

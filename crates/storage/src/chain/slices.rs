@@ -1,8 +1,9 @@
 //! Divides a stored block into slices, so that one transaction can be read without the others.
 //!
-//! A *slice* holds the stored bytes of consecutive transactions, followed by those of their receipts. The block's *outline* says
-//! which slice to read, by 16-bit *tags* of transaction hashes, log addresses and topics. It also holds the remaining bytes of the
-//! body and the receipts, so both values are restored exactly, with their original checksums.
+//! A *slice* holds the stored bytes of consecutive transactions, followed by those of their
+//! receipts. The block's *outline* says which slice to read, by 16-bit *tags* of transaction
+//! hashes, log addresses and topics. It also holds the remaining bytes of the body and the
+//! receipts, so both values are restored exactly, with their original checksums.
 
 use super::{
     items::{Items, ReceiptItem, TransactionItem, parse_log, payload},
@@ -158,10 +159,11 @@ impl SlicedBlock {
         Some(Self { outline: Outline { slices: infos, hash_tags, margins }, slices })
     }
 
-    /// Returns a compression dictionary of the addresses that occur in several slices. Slices are compressed separately, and
-    /// would otherwise each store them.
+    /// Returns a compression dictionary of the addresses that occur in several slices. Slices are
+    /// compressed separately, and would otherwise each store them.
     pub(super) fn dictionary(&self) -> Bytes {
-        // With this prefix, zstd cannot mistake an address for the magic number of a trained dictionary.
+        // With this prefix, zstd cannot mistake an address for the magic number of a trained
+        // dictionary.
         let mut dictionary = ADDRESS_PADDING.to_vec();
         // The only slice with each address so far; `None` once the address is in the dictionary.
         let mut seen = AddressMap::<Option<usize>>::default();

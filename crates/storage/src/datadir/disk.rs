@@ -37,8 +37,8 @@ pub(crate) fn require(path: &Path, needed: u64) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Creates the file if it is missing, and preallocates disk space for its first `bytes`. Without this, a write through a memory map
-/// on a full disk would kill the process.
+/// Creates the file if it is missing, and preallocates disk space for its first `bytes`. Without
+/// this, a write through a memory map on a full disk would kill the process.
 #[expect(clippy::disallowed_methods, reason = "MDBX recreates the content of its lock file")]
 pub(crate) fn allocate(path: &Path, bytes: u64) -> Result<(), StorageError> {
     let file = File::options().create(true).truncate(false).write(true).open(path);

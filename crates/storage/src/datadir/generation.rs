@@ -1,4 +1,5 @@
-//! Generations of chain and state: their paths, the choice of the current one, and the removal of the others.
+//! Generations of chain and state: their paths, the choice of the current one, and the removal of
+//! the others.
 
 use super::{
     DATA_FILE, DOWNLOAD, DataDir, Layout, absence, clear_folder,
@@ -34,7 +35,8 @@ impl DataDir {
         Generation { number, root }
     }
 
-    /// Returns the generation in use. Fails unless it has a chain, because opening would create an empty one.
+    /// Returns the generation in use. Fails unless it has a chain, because opening would create an
+    /// empty one.
     pub(crate) fn current(&self) -> Result<Generation, StorageError> {
         let text = read_if_there(&self.root.join(CURRENT))?;
         let number = text.map_or(Some(0), |text| text.split_whitespace().next()?.parse().ok());
@@ -66,7 +68,8 @@ impl DataDir {
 
     /// Switches to another generation: from here on a restart opens that one.
     pub(crate) fn set_current(&self, number: u64) -> Result<(), StorageError> {
-        // Earlier releases would delete the folders on volumes as generation 0. The suffix makes them refuse the directory first.
+        // Earlier releases would delete the folders on volumes as generation 0. The suffix makes
+        // them refuse the directory first.
         let is_linked = list(&self.generation(number).root)?.iter().any(|path| path.is_symlink());
         let suffix = if is_linked { " linked" } else { "" };
         write_file(&self.root.join(CURRENT), format!("{number}{suffix}\n").as_bytes())
@@ -91,7 +94,8 @@ impl DataDir {
             || later.iter().any(|later| Layout::Directory.has_files(&later.root))
     }
 
-    /// Deletes the generations above 0 and the files that describe the chain, before another chain is put in its place.
+    /// Deletes the generations above 0 and the files that describe the chain, before another chain
+    /// is put in its place.
     pub(crate) fn remove_chain_records(&self) -> Result<(), StorageError> {
         clear_folder(&self.snapshots(), Layout::Snapshots)?;
         remove_if_empty(&self.snapshots());
@@ -139,8 +143,9 @@ impl Generation {
         matches!(absence(&self.chain_file()), Ok(None)) && !self.root.join(DOWNLOAD).exists()
     }
 
-    /// Creates the folder of a generation above 0, if there is none. Where generation 0 has a folder on a volume of its own, this
-    /// one links to a subfolder there, so that its data stays on that volume.
+    /// Creates the folder of a generation above 0, if there is none. Where generation 0 has a
+    /// folder on a volume of its own, this one links to a subfolder there, so that its data stays
+    /// on that volume.
     pub(crate) fn create(&self) -> Result<(), StorageError> {
         fs::create_dir_all(&self.root).map_err(|error| StorageError::io(&self.root, error))?;
         for volume in self.first_folders()?.iter().filter(|folder| volumes::is_volume(folder)) {
@@ -169,7 +174,8 @@ impl Generation {
         sync_dir(&self.root)
     }
 
-    /// Deletes chain and shards. Open readers keep their files, and mount points and foreign files stay.
+    /// Deletes chain and shards. Open readers keep their files, and mount points and foreign files
+    /// stay.
     pub(crate) fn remove(&self) -> Result<(), StorageError> {
         for folder in self.first_folders()? {
             if self.number > 0 {

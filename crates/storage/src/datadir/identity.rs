@@ -1,7 +1,8 @@
 //! The `identity` file: the cluster, the node, and the rules that `genesis.json` must keep.
 //!
-//! The hash of block 0 covers neither the chain id nor the forks, so an edit of these would change one member's rules without
-//! the log. The file therefore holds a copy of the genesis without its accounts. Earlier releases ignore that key.
+//! The hash of block 0 covers neither the chain id nor the forks, so an edit of these would change
+//! one member's rules without the log. The file therefore holds a copy of the genesis without its
+//! accounts. Earlier releases ignore that key.
 
 use super::{DataDir, GENESIS, IDENTITY, read_if_there, write_file};
 use crate::{Identity, StorageError};
@@ -12,7 +13,8 @@ use std::{os::unix::fs::MetadataExt, sync::Arc};
 
 /// The number of changed keys that an error names.
 const SHOWN_KEY_COUNT_MAX: usize = 8;
-/// The size up to which every start hashes the accounts of `genesis.json`. Those of a larger file are hashed after it has changed.
+/// The size up to which every start hashes the accounts of `genesis.json`. Those of a larger file
+/// are hashed after it has changed.
 const CHECKED_BYTES_MAX: u64 = 256 << 10;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -33,7 +35,8 @@ struct RecordedRules {
     /// The version of a large file whose accounts have been verified.
     #[serde(skip_serializing_if = "Option::is_none")]
     verified: Option<FileVersion>,
-    /// Whether the accounts had already been edited under an earlier release. Such a directory still starts.
+    /// Whether the accounts had already been edited under an earlier release. Such a directory
+    /// still starts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     has_edited_accounts: bool,
 }
@@ -86,8 +89,8 @@ impl DataDir {
         self.write_identity_file(&IdentityFile { identity: *identity, rules: Some(rules) })
     }
 
-    /// Checks the accounts of the genesis file, unless it is large and unchanged. Records the rules instead if an earlier release
-    /// has created the directory, or has reset its fork.
+    /// Checks the accounts of the genesis file, unless it is large and unchanged. Records the rules
+    /// instead if an earlier release has created the directory, or has reset its fork.
     pub(crate) fn check_accounts_or_bind(
         &self,
         rules: &ClusterGenesis,
@@ -124,7 +127,8 @@ impl DataDir {
         Some(FileVersion { bytes: file.len(), modified: (file.mtime(), file.mtime_nsec()) })
     }
 
-    /// Undoes the edits of `config` that leave the rules alone, because the cluster id is a hash of that whole section.
+    /// Undoes the edits of `config` that leave the rules alone, because the cluster id is a hash of
+    /// that whole section.
     pub(super) fn without_neutral_edits(&self, mut file: ClusterGenesis) -> ClusterGenesis {
         if let Ok(Some(recorded)) = self.recorded_rules(file.hash())
             && changed_rules(&file, &recorded).is_empty()
@@ -134,7 +138,8 @@ impl DataDir {
         file
     }
 
-    /// Fails unless the content of `genesis.json` has the recorded rules, and the hash of the stored chain's genesis block.
+    /// Fails unless the content of `genesis.json` has the recorded rules, and the hash of the
+    /// stored chain's genesis block.
     pub(crate) fn check_genesis(
         &self,
         file: &ClusterGenesis,

@@ -1,4 +1,5 @@
-//! The names of the files and folders that a node writes. Anything else belongs to the operator, and is never moved or deleted.
+//! The names of the files and folders that a node writes. Anything else belongs to the operator,
+//! and is never moved or deleted.
 
 use super::{
     DATA_FILE, DOWNLOAD, GENESIS, IDENTITY, INIT, LOCK, TEMPORARY, generation, list,
@@ -10,7 +11,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The marker files in a data directory that describe its chain, and become invalid when that chain is replaced.
+/// The marker files in a data directory that describe its chain, and become invalid when that chain
+/// is replaced.
 pub(crate) const CHAIN_MARKERS: [&str; 3] = ["HOLD", "INHERITED", "UNLOGGED"];
 /// The files of an MDBX environment.
 pub(crate) const MDBX_FILES: [&str; 2] = [DATA_FILE, "mdbx.lck"];
@@ -100,7 +102,8 @@ impl Layout {
 }
 
 impl OwnEntry {
-    /// Returns the disk space of the node's files in this entry, in bytes. Holes and unreadable files do not count.
+    /// Returns the disk space of the node's files in this entry, in bytes. Holes and unreadable
+    /// files do not count.
     pub(crate) fn disk_bytes(&self) -> u64 {
         match self.layout {
             Some(layout) => layout.entries(&self.path).iter().flatten().map(Self::disk_bytes).sum(),
@@ -119,7 +122,8 @@ pub(crate) fn is_number(text: &str, digits: usize) -> bool {
     text.len() == digits && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Returns the positive number that follows `prefix` in a path's name, unless it has a sign or leading zeros.
+/// Returns the positive number that follows `prefix` in a path's name, unless it has a sign or
+/// leading zeros.
 pub(crate) fn number_after(prefix: &str, path: &Path) -> Option<u64> {
     let digits = path.file_name()?.to_str()?.strip_prefix(prefix)?;
     digits.parse().ok().filter(|_| !digits.starts_with(['0', '+']))

@@ -1,4 +1,5 @@
-//! Memory and disk statistics from the operating system. Values that Linux provides in `/proc` are `None` on other systems.
+//! Memory and disk statistics from the operating system. Values that Linux provides in `/proc` are
+//! `None` on other systems.
 
 use crate::{StorageError, datadir::disk::disk_space};
 use nix::sys::resource::{UsageWho, getrusage};
@@ -32,7 +33,8 @@ pub fn page_read_count() -> u64 {
     getrusage(UsageWho::RUSAGE_SELF).map_or(0, |usage| usage.major_page_faults().unsigned_abs())
 }
 
-/// Returns the memory limit of this process in bytes: the machine's memory, or a lower cgroup limit such as a container's.
+/// Returns the memory limit of this process in bytes: the machine's memory, or a lower cgroup limit
+/// such as a container's.
 pub fn memory_limit_bytes() -> Option<u64> {
     let machine = kernel_file("/proc/meminfo")?;
     let machine = value(&machine, "MemTotal:")? * 1024;
@@ -44,8 +46,9 @@ pub fn memory_limit_bytes() -> Option<u64> {
     Some(limits.fold(machine, u64::min))
 }
 
-/// Returns the files that may limit the memory of a process in these cgroups: those of its own group and of its ancestors. In a
-/// container the paths may be the host's, of which only the root of the mount exists.
+/// Returns the files that may limit the memory of a process in these cgroups: those of its own
+/// group and of its ancestors. In a container the paths may be the host's, of which only the root
+/// of the mount exists.
 fn group_files(groups: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for line in groups.lines() {

@@ -31,7 +31,8 @@ impl MarkerFile {
         write_file(&self.path(datadir), &json)
     }
 
-    /// Removes the file. A power cut may bring it back, so readers must check that it still applies.
+    /// Removes the file. A power cut may bring it back, so readers must check that it still
+    /// applies.
     pub fn remove(self, datadir: &Path) -> Result<(), StorageError> {
         remove_file(&self.path(datadir))
     }

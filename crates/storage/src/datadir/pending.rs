@@ -1,5 +1,6 @@
-//! Durable writes. A file appears under its name only when it is complete, and both are on disk when
-//! the call returns. Every such write ends in [`PendingFile::publish`] or its non-replacing variant.
+//! Durable writes. A file appears under its name only when it is complete, and both are on disk
+//! when the call returns. Every such write ends in [`PendingFile::publish`] or its non-replacing
+//! variant.
 #![expect(clippy::disallowed_methods, reason = "all durable writes go through this module")]
 
 use super::{TEMPORARY, remove_file};
@@ -18,7 +19,8 @@ const DEFAULT_MODE: u32 = 0o666;
 /// The temporary files of this process, for [`PendingFile::discard_all`].
 static TEMPORARIES: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
-/// A file that is written under a temporary name that no other process uses. Dropping it deletes that file.
+/// A file that is written under a temporary name that no other process uses. Dropping it deletes
+/// that file.
 #[derive(Debug)]
 pub struct PendingFile {
     path: PathBuf,
@@ -92,7 +94,8 @@ impl PendingFile {
         self.publish_with(|from, to| fs::rename(from, to))
     }
 
-    /// Syncs the file and gives it its name. Fails if another process has taken that name meanwhile.
+    /// Syncs the file and gives it its name. Fails if another process has taken that name
+    /// meanwhile.
     pub fn publish_new(self) -> Result<(), StorageError> {
         self.publish_with(|from, to| match fs::hard_link(from, to) {
             Ok(()) => remove_file(from).map_err(io::Error::other),
@@ -101,7 +104,8 @@ impl PendingFile {
         })
     }
 
-    /// Deletes all temporary files of a process that is about to exit. No file is created or published while the result exists.
+    /// Deletes all temporary files of a process that is about to exit. No file is created or
+    /// published while the result exists.
     pub fn discard_all() -> impl Sized {
         let mut temporaries = TEMPORARIES.lock();
         for temporary in temporaries.drain(..) {

@@ -1,4 +1,5 @@
-//! The only module that deletes a node's files. Folders are emptied by the names in [`Layout`], never as a whole.
+//! The only module that deletes a node's files. Folders are emptied by the names in [`Layout`],
+//! never as a whole.
 #![expect(clippy::disallowed_methods, reason = "all removals go through this module")]
 
 use super::layout::Layout;
@@ -13,7 +14,8 @@ pub fn remove_file(path: &Path) -> Result<(), StorageError> {
     }
 }
 
-/// Deletes the node's entries in a folder, and then the folder unless it has others. A link is removed without being followed.
+/// Deletes the node's entries in a folder, and then the folder unless it has others. A link is
+/// removed without being followed.
 pub(crate) fn remove_folder(path: &Path, layout: Layout) -> Result<(), StorageError> {
     if path.is_symlink() {
         return remove_file(path);

@@ -1,9 +1,11 @@
-//! The folder `retired/`: databases that the node has set aside, and the files that transfers of earlier releases saved.
+//! The folder `retired/`: databases that the node has set aside, and the files that transfers of
+//! earlier releases saved.
 //!
-//! A retired generation, `retired/chain-N/`, is a complete data directory. Data on another volume stays there, in a folder
-//! `retired-K` that the generation links to.
+//! A retired generation, `retired/chain-N/`, is a complete data directory. Data on another volume
+//! stays there, in a folder `retired-K` that the generation links to.
 //!
-//! **Invariant:** no `N` is issued twice, and no `K` while a link names it. A repeated removal therefore never finds another chain.
+//! **Invariant:** no `N` is issued twice, and no `K` while a link names it. A repeated removal
+//! therefore never finds another chain.
 
 use super::{
     DataDir, DirLock, GENESIS, IDENTITY, Layout,
@@ -20,9 +22,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The file of a retired generation that holds its [`RetiredChain`]. It is written after all data has been moved.
+/// The file of a retired generation that holds its [`RetiredChain`]. It is written after all data
+/// has been moved.
 pub(crate) const DESCRIPTION: &str = "retired.json";
-/// The file of a data directory that holds the highest number of a retired generation, including removed ones.
+/// The file of a data directory that holds the highest number of a retired generation, including
+/// removed ones.
 const LAST_RETIRED: &str = "LAST_RETIRED";
 const GENERATION_PREFIX: &str = "chain-";
 const VOLUME_PREFIX: &str = "retired-";
@@ -62,15 +66,16 @@ pub struct RetiredChain {
     pub reason: String,
 }
 
-/// A temporary copy of a retired generation. Opening a database writes to it, which a full disk prevents. Dropping the copy
-/// deletes it.
+/// A temporary copy of a retired generation. Opening a database writes to it, which a full disk
+/// prevents. Dropping the copy deletes it.
 #[derive(Debug)]
 pub struct RetiredCopy {
     path: PathBuf,
 }
 
 impl RetiredCopy {
-    /// Copies the directory `source` into a folder beside the file `output`. Returns `None` unless it is a retired generation.
+    /// Copies the directory `source` into a folder beside the file `output`. Returns `None` unless
+    /// it is a retired generation.
     pub fn create(source: &Path, output: &Path) -> Result<Option<Self>, StorageError> {
         if !source.join(DESCRIPTION).exists() {
             return Ok(None);
@@ -131,7 +136,8 @@ impl DataDir {
         Self { root: self.retired_folder().join(format!("{GENERATION_PREFIX}{number}")) }
     }
 
-    /// Creates the folder of a retired generation, with copies of the files that describe the current chain.
+    /// Creates the folder of a retired generation, with copies of the files that describe the
+    /// current chain.
     pub(crate) fn create_retired_generation(&self, number: u64) -> Result<Self, StorageError> {
         let target = self.retired_generation(number);
         fs::create_dir_all(&target.root).map_err(|error| StorageError::io(&target.root, error))?;
@@ -182,7 +188,8 @@ impl DataDir {
             remove_file(&entry.path)?;
             return sync_dir(&self.retired_folder());
         };
-        // Earlier releases did not record the number. A full disk must not prevent the removal that frees it.
+        // Earlier releases did not record the number. A full disk must not prevent the removal that
+        // frees it.
         let recorded = self.record_retired_number(number);
         if recorded.as_ref().is_err_and(|error| !error.is_full()) {
             return recorded;
@@ -205,8 +212,8 @@ impl DataDir {
         recorded.or_else(|_| self.record_retired_number(number))
     }
 
-    /// Returns the lowest `K` that generation `number` may use on a volume. No other generation links to it or to a higher one,
-    /// not even with a dangling link.
+    /// Returns the lowest `K` that generation `number` may use on a volume. No other generation
+    /// links to it or to a higher one, not even with a dangling link.
     pub(crate) fn first_volume_number(&self, number: u64) -> Result<u64, StorageError> {
         let others = self.retired_links(|other| other != number)?;
         let targets = others.iter().filter_map(|link| link.read_link().ok());
@@ -250,8 +257,9 @@ impl DataDir {
     }
 }
 
-/// Moves a file, or the node's files in a folder, into `parent`, except those at the paths in `kept`. It only renames, and an
-/// interrupted call can be repeated. `first_number` is the result of [`DataDir::first_volume_number`].
+/// Moves a file, or the node's files in a folder, into `parent`, except those at the paths in
+/// `kept`. It only renames, and an interrupted call can be repeated. `first_number` is the result
+/// of [`DataDir::first_volume_number`].
 #[expect(clippy::disallowed_methods, reason = "the caller syncs each folder once")]
 pub(crate) fn move_into(
     entry: &OwnEntry,
@@ -281,8 +289,9 @@ pub(crate) fn move_into(
     sync_dir(from)
 }
 
-/// Creates a new folder on the volume of `folder`, and returns its path for a link in `parent`. The path is relative if possible,
-/// so that it stays valid when the data directory or the volume is moved.
+/// Creates a new folder on the volume of `folder`, and returns its path for a link in `parent`. The
+/// path is relative if possible, so that it stays valid when the data directory or the volume is
+/// moved.
 fn create_on_volume(
     folder: &OwnEntry,
     parent: &Path,

@@ -1,4 +1,5 @@
-//! Handles subdirectories of a data directory that are on separate volumes: mount points and symbolic links.
+//! Handles subdirectories of a data directory that are on separate volumes: mount points and
+//! symbolic links.
 #![expect(clippy::disallowed_methods, reason = "moved files are synced once for each folder")]
 
 use super::{
@@ -19,7 +20,8 @@ pub(super) fn is_volume(folder: &Path) -> bool {
 
 /// Returns whether files can be renamed from one folder into another.
 pub(super) fn can_rename(from: &Path, to: &Path) -> bool {
-    // A bind mount has the device of its file system. Linux reports the crossing of mounts before it looks the file up.
+    // A bind mount has the device of its file system. Linux reports the crossing of mounts before
+    // it looks the file up.
     const ABSENT: &str = ".blockraft-mount-probe";
     let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
     let probe = fs::rename(from.join(ABSENT), to.join(ABSENT));
@@ -27,8 +29,8 @@ pub(super) fn can_rename(from: &Path, to: &Path) -> bool {
         && !probe.is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices)
 }
 
-/// Moves a file or a folder into `parent`, where it replaces the node's data of that name. Mount points, links and foreign files
-/// stay in place on both sides.
+/// Moves a file or a folder into `parent`, where it replaces the node's data of that name. Mount
+/// points, links and foreign files stay in place on both sides.
 pub(crate) fn replace(entry: &OwnEntry, parent: &Path) -> Result<(), StorageError> {
     let to = entry.path_in(parent);
     let Some(layout) = entry.layout else { return move_file(&entry.path, &to) };
@@ -39,7 +41,8 @@ pub(crate) fn replace(entry: &OwnEntry, parent: &Path) -> Result<(), StorageErro
     sync_dir(&to)
 }
 
-/// Renames a file, or copies it durably to another volume. The copy gets its name when it is complete.
+/// Renames a file, or copies it durably to another volume. The copy gets its name when it is
+/// complete.
 fn move_file(from: &Path, to: &Path) -> Result<(), StorageError> {
     match fs::rename(from, to) {
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {}

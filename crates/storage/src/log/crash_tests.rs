@@ -23,7 +23,8 @@ fn entries(folder: &Folder) -> Result<Vec<LogRecord>, String> {
     read.map_err(|error| error.to_string())
 }
 
-/// The file of a killed process that wrote entries 0 to 2 and then a frame of several sectors, and the offset of that frame.
+/// The file of a killed process that wrote entries 0 to 2 and then a frame of several sectors, and
+/// the offset of that frame.
 fn killed_after_a_long_frame(folder: &Folder) -> (Vec<u8>, usize) {
     let log = try_open(folder).unwrap();
     log.append(&records(0..3)).unwrap();
@@ -120,7 +121,8 @@ fn missing_or_truncated_log_file_is_reported() {
 
 const CRASH: &str = "BLOCKRAFT_LOG_CRASH";
 
-/// In a process that [`kill_at`] has started, arms the crash point and returns the directory to work in. `None` in any other.
+/// In a process that [`kill_at`] has started, arms the crash point and returns the directory to
+/// work in. `None` in any other.
 pub(crate) fn crashing_child() -> Option<PathBuf> {
     let crash = env::var(CRASH).ok()?;
     let [point, hit, dir] = crash.splitn(3, ' ').collect::<Vec<_>>()[..] else { panic!("{crash}") };
@@ -134,7 +136,8 @@ pub(crate) fn crashing_child() -> Option<PathBuf> {
     Some(dir.into())
 }
 
-/// Runs the calling test in a child process, which must abort when it reaches `point` for the `hit`-th time.
+/// Runs the calling test in a child process, which must abort when it reaches `point` for the
+/// `hit`-th time.
 pub(crate) fn kill_at(point: &str, hit: usize, dir: &Path) {
     let mut command = Command::new(env::current_exe().unwrap());
     command.args(["--exact", std::thread::current().name().unwrap()]);

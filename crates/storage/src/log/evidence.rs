@@ -1,6 +1,7 @@
 //! Saves the transactions of discarded log entries in the folder `evidence/`.
 //!
-//! Such entries are normally uncommitted. A member cannot know that, because its commit mark lags behind acknowledgements.
+//! Such entries are normally uncommitted. A member cannot know that, because its commit mark lags
+//! behind acknowledgements.
 
 use super::RaftLog;
 use crate::{
@@ -21,8 +22,8 @@ pub(crate) const LOG_TAIL_PREFIX: &str = "log-tail-";
 const FILE_BYTES_MIN: u64 = 4096;
 
 impl RaftLog {
-    /// Durably writes raw transactions to a new file, one per line, and evicts the oldest such files beyond their limit. It writes
-    /// nothing if there are none.
+    /// Durably writes raw transactions to a new file, one per line, and evicts the oldest such
+    /// files beyond their limit. It writes nothing if there are none.
     pub fn keep_discarded(
         &self,
         transactions: impl Iterator<Item = Transaction>,

@@ -16,10 +16,11 @@ pub(super) const FILE_BYTES: u64 = 16 << 20;
 /// The number of zero bytes that are preallocated after small frames. A flush within them changes
 /// neither the file's length nor its blocks, so it does not wait for the file system's journal.
 const ROOM_BYTES: u64 = 256 << 10;
-/// Frames of at least this length are not followed by zero padding, which would cost more than it saves.
+/// Frames of at least this length are not followed by zero padding, which would cost more than it
+/// saves.
 const SMALL_FRAME_BYTES: u64 = 32 << 10;
-/// Zeros are written a page at a time. A longer write makes Linux cache the file in larger units, and each small frame would
-/// then dirty a whole unit.
+/// Zeros are written a page at a time. A longer write makes Linux cache the file in larger units,
+/// and each small frame would then dirty a whole unit.
 const PAGE_BYTES: u64 = 4096;
 /// The write buffer shrinks to this after a large frame.
 const BUFFER_BYTES_KEPT: usize = 2 << 20;
@@ -89,8 +90,9 @@ impl Folder {
 }
 
 impl Appender {
-    /// Opens the log for appending at `end`, which is followed by zeros or, if `is_torn`, by a partial write. The file is flushed
-    /// first, because a killed process may leave frames that are only in the page cache.
+    /// Opens the log for appending at `end`, which is followed by zeros or, if `is_torn`, by a
+    /// partial write. The file is flushed first, because a killed process may leave frames that are
+    /// only in the page cache.
     pub(crate) fn open(folder: Folder, end: Place, is_torn: bool) -> Result<Self, StorageError> {
         let file = folder.open(end.file)?;
         let path = folder.file(end.file);
@@ -105,8 +107,8 @@ impl Appender {
         self.end.file
     }
 
-    /// Writes and flushes a frame, and returns the place of its first entry. After an error the log is as it was, and the call
-    /// may be repeated.
+    /// Writes and flushes a frame, and returns the place of its first entry. After an error the log
+    /// is as it was, and the call may be repeated.
     pub(crate) fn append<'e>(
         &mut self,
         frame: &Frame,
@@ -118,7 +120,8 @@ impl Appender {
         self.write(frame, entries, true)
     }
 
-    /// Writes a last frame without waiting for the disk. It shows that the frame before it was complete.
+    /// Writes a last frame without waiting for the disk. It shows that the frame before it was
+    /// complete.
     pub(super) fn close(&mut self, frame: &Frame) -> Result<(), StorageError> {
         self.write(frame, [].into_iter(), false).map(drop)
     }
@@ -148,8 +151,8 @@ impl Appender {
         self.buffer.clear();
         self.buffer.shrink_to(BUFFER_BYTES_KEPT);
         if let Err(error) = written {
-            // After a failed flush the system's cache may hold bytes that never reach the disk: a restart must not find them.
-            // If this fails too, the next write tries again.
+            // After a failed flush the system's cache may hold bytes that never reach the disk: a
+            // restart must not find them. If this fails too, the next write tries again.
             self.is_torn = true;
             let _ = self.cut_torn_write();
             return Err(StorageError::io(&self.folder.file(self.end.file), error));

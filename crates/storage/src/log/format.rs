@@ -1,7 +1,7 @@
 //! The format number of a data directory.
 //!
-//! Every release reads the number from the MDBX environment in the log's folder before it uses the directory, and refuses a
-//! format that it does not know. The environment holds nothing else.
+//! Every release reads the number from the MDBX environment in the log's folder before it uses the
+//! directory, and refuses a format that it does not know. The environment holds nothing else.
 
 use super::files::Folder;
 use crate::{
@@ -18,7 +18,8 @@ use std::{
 
 /// The format of the data directories that this program reads and writes.
 const DIRECTORY_FORMAT: u32 = 4;
-/// The number that marks a directory of format 4 with retired data, which earlier releases would delete.
+/// The number that marks a directory of format 4 with retired data, which earlier releases would
+/// delete.
 const FENCED_FORMAT: u32 = 5;
 
 const VERSION: &[u8] = b"version";
@@ -58,7 +59,8 @@ pub(crate) fn set_fenced(
     }
 }
 
-/// Returns `None` for a new folder, and if an earlier release was killed while it made the environment.
+/// Returns `None` for a new folder, and if an earlier release was killed while it made the
+/// environment.
 fn read_version(folder: &Folder, map_bytes_max: usize) -> Result<Option<u32>, StorageError> {
     if !folder.path.join(DATA_FILE).exists() {
         return Ok(None);
@@ -92,8 +94,8 @@ fn write_version(folder: &Folder, version: u32) -> Result<(), StorageError> {
         tx.put(LOG_META, VERSION, &version.to_be_bytes())?;
         tx.commit()?;
     }
-    // A command that runs as root must leave the file to the node's user, also on a linked volume. Other users cannot change
-    // the owner, and need not.
+    // A command that runs as root must leave the file to the node's user, also on a linked volume.
+    // Other users cannot change the owner, and need not.
     if let Ok(old) = folder.path.join(DATA_FILE).metadata() {
         let _ = chown(unfinished.join(DATA_FILE), Some(old.uid()), Some(old.gid()));
     }

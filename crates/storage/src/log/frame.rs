@@ -6,7 +6,8 @@
 //! entries                                           one after another; the record has their lengths and checksums
 //! ```
 //!
-//! Every frame repeats the marks, so the last frame has their current values and no file depends on earlier files.
+//! Every frame repeats the marks, so the last frame has their current values and no file depends on
+//! earlier files.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -104,7 +105,8 @@ impl Header {
     }
 }
 
-/// The checksum of an entry. It covers the index, so that an entry in the wrong place is found as well.
+/// The checksum of an entry. It covers the index, so that an entry in the wrong place is found as
+/// well.
 pub(crate) fn entry_checksum(index: u64, entry: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&index.to_be_bytes()), entry)
 }

@@ -23,7 +23,8 @@ pub(super) struct Location {
 }
 
 impl Index {
-    /// Applies a frame whose first entry lies at `place`. Its entries must follow the log: see [`Self::next_index`].
+    /// Applies a frame whose first entry lies at `place`. Its entries must follow the log: see
+    /// [`Self::next_index`].
     pub(super) fn apply(&mut self, frame: Frame, mut place: Place) {
         if frame.action == Action::Seal {
             return;

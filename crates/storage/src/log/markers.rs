@@ -1,6 +1,7 @@
 //! Marker files in the log's folder, and the comparison of the log with the database.
 //!
-//! The markers are files because the frames' format is shared with earlier releases, which ignore them.
+//! The markers are files because the frames' format is shared with earlier releases, which ignore
+//! them.
 
 use super::RaftLog;
 use crate::{StorageError, datadir};
@@ -8,11 +9,13 @@ use std::{fs, path::PathBuf};
 
 /// Exists while the member is in quarantine.
 const QUARANTINE: &str = "QUARANTINE";
-/// Holds the index of a snapshot from the start of its installation until the log is purged up to it.
+/// Holds the index of a snapshot from the start of its installation until the log is purged up to
+/// it.
 const INSTALLING: &str = "INSTALLING";
 
 impl RaftLog {
-    /// Stores durably whether the member is in quarantine, in which it neither acknowledges entries nor votes.
+    /// Stores durably whether the member is in quarantine, in which it neither acknowledges entries
+    /// nor votes.
     pub fn set_quarantined(&self, is_quarantined: bool) -> Result<(), StorageError> {
         if is_quarantined {
             return datadir::write_file(&self.marker(QUARANTINE), &[]);
@@ -26,7 +29,8 @@ impl RaftLog {
         self.marker(QUARANTINE).exists()
     }
 
-    /// Records durably that the database is about to be replaced by a snapshot at `index`, which may be beyond the log's end.
+    /// Records durably that the database is about to be replaced by a snapshot at `index`, which
+    /// may be beyond the log's end.
     pub fn begin_install(&self, index: u64) -> Result<(), StorageError> {
         datadir::write_file(&self.marker(INSTALLING), format!("{index}\n").as_bytes())
     }
@@ -47,7 +51,8 @@ impl RaftLog {
     /// Checks that the log reaches `applied`, the index of the last entry in the database.
     ///
     /// # Errors
-    /// [`StorageError::LogBehind`] if it does not, unless an interrupted installation explains that.
+    /// [`StorageError::LogBehind`] if it does not, unless an interrupted installation explains
+    /// that.
     pub fn check_reaches(&self, applied: u64) -> Result<(), StorageError> {
         let next = self.inner.index.read().next_index().unwrap_or(0);
         if next > applied || self.installing() == Some(applied) {

@@ -1,7 +1,8 @@
 //! Entries that Raft has submitted to the log and that are not durable yet.
 //!
-//! Raft may apply an entry that a majority has flushed before this member has. The database waits for the local flush before it
-//! persists that entry, so a log that ends before the database has lost entries.
+//! Raft may apply an entry that a majority has flushed before this member has. The database waits
+//! for the local flush before it persists that entry, so a log that ends before the database has
+//! lost entries.
 
 use super::RaftLog;
 use crate::StorageError;
@@ -43,12 +44,14 @@ impl PendingAppends {
 }
 
 impl RaftLog {
-    /// Announces that the entries up to `last` will be appended. The store persists none of them before that.
+    /// Announces that the entries up to `last` will be appended. The store persists none of them
+    /// before that.
     pub fn announce_append(&self, last: u64) {
         self.inner.pending.state.lock().end = last + 1;
     }
 
-    /// Reports that announced entries will not be appended any more. Persisting them fails from now on.
+    /// Reports that announced entries will not be appended any more. Persisting them fails from now
+    /// on.
     pub fn abandon_appends(&self) {
         self.inner.pending.update(|state| state.is_abandoned = true);
     }

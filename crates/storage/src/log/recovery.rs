@@ -1,8 +1,9 @@
-//! Log recovery: reads the frames of all files, and distinguishes a torn last write from corruption.
+//! Log recovery: reads the frames of all files, and distinguishes a torn last write from
+//! corruption.
 //!
-//! Each frame is flushed before the next is written, so only the last can be incomplete, and it was never acknowledged. Invalid
-//! bytes therefore mark the end of the log if no valid frame follows them, and are corruption if one does. Entries are skipped here
-//! and verified when they are read.
+//! Each frame is flushed before the next is written, so only the last can be incomplete, and it was
+//! never acknowledged. Invalid bytes therefore mark the end of the log if no valid frame follows
+//! them, and are corruption if one does. Entries are skipped here and verified when they are read.
 
 use super::{
     files::{Appender, FIRST_FILE, Folder, file_name},

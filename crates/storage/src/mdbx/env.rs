@@ -1,8 +1,9 @@
 //! One MDBX environment: the only file that calls MDBX.
 //!
 //! The binding does not check sizes in release builds and the C code aborts on a bad one, so every
-//! key and value passes [`check`]. Read transactions are pooled, because beginning one costs as much
-//! as a lookup; an MDBX commit of this process empties the pool, so none pins old pages for long.
+//! key and value passes [`check`]. Read transactions are pooled, because beginning one costs as
+//! much as a lookup; an MDBX commit of this process empties the pool, so none pins old pages for
+//! long.
 
 use super::meta_pages::distrust_unsynced_commits;
 use crate::{
@@ -44,8 +45,9 @@ const READERS_MAX: u64 = 2048;
 const LOCK_FILE: &str = "mdbx.lck";
 /// No smaller than MDBX makes that file for [`READERS_MAX`] readers.
 const LOCK_FILE_BYTES: u64 = 256 << 10;
-/// Changed pages that a write transaction keeps in memory; beyond that, half of them go to the file. MDBX would allow a twentieth of
-/// the machine's memory, whatever a container's limit is. Keys are written in order, so a page that has gone is seldom changed again.
+/// Changed pages that a write transaction keeps in memory; beyond that, half of them go to the
+/// file. MDBX would allow a twentieth of the machine's memory, whatever a container's limit is.
+/// Keys are written in order, so a page that has gone is seldom changed again.
 const DIRTY_PAGES_MAX: u64 = 2048;
 /// Idle read transactions kept.
 const IDLE_READERS_MAX: usize = 64;
@@ -61,13 +63,15 @@ pub(crate) struct Env {
     databases: Vec<Database>,
     sync: SyncMode,
     readers: Mutex<Readers>,
-    /// Held by the write transaction until it is dropped. MDBX has one object for all write transactions and unlocks it
-    /// when a commit fails; the binding aborts it after that, when the next writer could own it.
+    /// Held by the write transaction until it is dropped. MDBX has one object for all write
+    /// transactions and unlocks it when a commit fails; the binding aborts it after that, when the
+    /// next writer could own it.
     writer: Mutex<()>,
     /// The MDBX environment. It is declared after the pooled transactions, so that it is dropped
     /// after them.
     environment: Environment,
-    /// The data file, for read-ahead. It is closed after the environment, because closing it can release MDBX's file locks.
+    /// The data file, for read-ahead. It is closed after the environment, because closing it can
+    /// release MDBX's file locks.
     file: OnceLock<Option<fs::File>>,
 }
 
@@ -175,7 +179,8 @@ impl Env {
         Ok(Tx { env: self, tx, _writer: writer })
     }
 
-    /// Flushes everything MDBX committed to disk, unless the environment need not outlive its machine.
+    /// Flushes everything MDBX committed to disk, unless the environment need not outlive its
+    /// machine.
     pub(crate) fn sync(&self) -> Result<(), StorageError> {
         if self.sync == SyncMode::UtterlyNoSync {
             return Ok(());
@@ -231,8 +236,8 @@ impl ReadTx<'_> {
         Ok(TableSize { entries: stat.entries() as u64, bytes: (pages * PAGE_BYTES) as u64 })
     }
 
-    /// Two numbers that the environment's owner derives from this view of the data, remembered as long
-    /// as the transaction is reused.
+    /// Two numbers that the environment's owner derives from this view of the data, remembered as
+    /// long as the transaction is reused.
     pub(crate) fn note(
         &self,
         derive: impl FnOnce(&Self) -> Result<(u64, u64), StorageError>,
@@ -444,7 +449,8 @@ fn open_mapped(
         })
         .set_flags(EnvironmentFlags {
             mode: Mode::ReadWrite { sync_mode: sync },
-            // Keys are hashes, so access is random. Walks request their pages themselves, see `prefetch.rs`.
+            // Keys are hashes, so access is random. Walks request their pages themselves, see
+            // `prefetch.rs`.
             no_rdahead: true,
             ..Default::default()
         })

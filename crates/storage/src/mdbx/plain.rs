@@ -7,7 +7,8 @@ use std::path::Path;
 const ACCOUNTS: Table = Table { name: "accounts", slot: 0 };
 const STORAGE: Table = Table { name: "storage", slot: 1 };
 
-/// Two tables in one environment that is opened as a state shard is: no history, no markers, no chain.
+/// Two tables in one environment that is opened as a state shard is: no history, no markers, no
+/// chain.
 #[derive(Debug)]
 pub struct PlainTables {
     env: Env,

@@ -1,8 +1,9 @@
 //! Read-ahead for walks over a table.
 //!
-//! The leaves of a B-tree are scattered over its file, so the kernel's read-ahead cannot predict them, and a cursor waits for each
-//! one. This module reads the branch pages, which list the leaves, and requests many leaves at once in file order. The requests are
-//! hints: an error or a malformed page only ends the read-ahead.
+//! The leaves of a B-tree are scattered over its file, so the kernel's read-ahead cannot predict
+//! them, and a cursor waits for each one. This module reads the branch pages, which list the
+//! leaves, and requests many leaves at once in file order. The requests are hints: an error or a
+//! malformed page only ends the read-ahead.
 
 use super::env::{PAGE_BYTES, ReadTx, Record, TableCursor};
 use crate::{StorageError, memory_limit_bytes, tables::Table};
@@ -18,7 +19,8 @@ const WINDOW_PAGES_MAX: usize = 16_384;
 const MEMORY_DIVISOR: u64 = 256;
 /// Windows that [`Prefetcher::load`] requests.
 const LOADED_WINDOWS_MAX: usize = 16;
-/// Pages in one request. The kernel cuts longer requests to the read-ahead size of the device, 128 KiB by default.
+/// Pages in one request. The kernel cuts longer requests to the read-ahead size of the device, 128
+/// KiB by default.
 const REQUEST_PAGES_MAX: u32 = 32;
 /// Unneeded pages that are read to join two requests.
 const GAP_PAGES_MAX: u32 = 2;
@@ -32,8 +34,8 @@ type End = Option<Vec<u8>>;
 /// The ranges of a table that were requested, by their first key.
 type Windows = BTreeMap<Vec<u8>, End>;
 
-/// Requests the pages of one pass over the tables, a window at a time. Each window is requested once, even if the pass spans
-/// several transactions and threads.
+/// Requests the pages of one pass over the tables, a window at a time. Each window is requested
+/// once, even if the pass spans several transactions and threads.
 #[derive(Debug)]
 pub struct Prefetcher {
     window_pages: usize,
@@ -42,14 +44,16 @@ pub struct Prefetcher {
 }
 
 impl Prefetcher {
-    /// Creates a prefetcher for a pass at full speed. Its windows are a small fraction of the available memory.
+    /// Creates a prefetcher for a pass at full speed. Its windows are a small fraction of the
+    /// available memory.
     pub fn bulk() -> Self {
         let pages =
             memory_limit_bytes().map_or(0, |bytes| bytes / MEMORY_DIVISOR / PAGE_BYTES as u64);
         Self::new((pages as usize).clamp(WINDOW_PAGES_MIN, WINDOW_PAGES_MAX))
     }
 
-    /// Creates a prefetcher with small windows, for a pass that must leave the disk and the page cache to other work.
+    /// Creates a prefetcher with small windows, for a pass that must leave the disk and the page
+    /// cache to other work.
     pub(crate) fn background() -> Self {
         Self::new(WINDOW_PAGES_MIN)
     }
@@ -68,7 +72,8 @@ impl Prefetcher {
         (0..LOADED_WINDOWS_MAX).try_fold(from.to_vec(), |from, _| self.cover(tx, table, &from));
     }
 
-    /// Requests a window that starts at `key`, unless an earlier window contains the key. Returns the end of the window.
+    /// Requests a window that starts at `key`, unless an earlier window contains the key. Returns
+    /// the end of the window.
     fn cover(&self, tx: &ReadTx<'_>, table: Table, key: &[u8]) -> End {
         let mut windows = self.windows.lock();
         let windows = windows.entry((tx.env_id(), table.slot)).or_default();
@@ -128,12 +133,14 @@ impl<'tx> Scan<'tx> {
     }
 }
 
-/// Requests the leaves that hold the sorted `keys`, and up to `following` leaves after them. Returns the end of the last leaf.
+/// Requests the leaves that hold the sorted `keys`, and up to `following` leaves after them.
+/// Returns the end of the last leaf.
 pub(crate) fn request(tx: &ReadTx<'_>, table: Table, keys: &[&[u8]], following: usize) -> End {
     request_leaves(tx, table, keys, following)?.pop()?.1
 }
 
-/// Descends a level at a time, so that branch pages are requested together too. Returns the leaves with the ends of their keys.
+/// Descends a level at a time, so that branch pages are requested together too. Returns the leaves
+/// with the ends of their keys.
 fn request_leaves(
     tx: &ReadTx<'_>,
     table: Table,
@@ -154,7 +161,8 @@ fn request_leaves(
     Some(level)
 }
 
-/// Returns the children of `branches` that lead to `keys`, and up to `following` children after them.
+/// Returns the children of `branches` that lead to `keys`, and up to `following` children after
+/// them.
 fn select_children(
     file: &File,
     branches: &[(u32, End)],
@@ -165,7 +173,8 @@ fn select_children(
     let mut page = [0; PAGE_BYTES];
     for (number, branch_end) in branches {
         file.read_exact_at(&mut page, u64::from(*number) * PAGE_BYTES as u64).ok()?;
-        // The header has the page's type at byte 10, and the length of the list of nodes at byte 12.
+        // The header has the page's type at byte 10, and the length of the list of nodes at
+        // byte 12.
         read_u16(&page, 10).filter(|kind| *kind == BRANCH_PAGE)?;
         let count = read_u16(&page, 12)? / 2;
         for index in 0..count {
@@ -186,7 +195,8 @@ fn select_children(
     Some(selected)
 }
 
-/// Returns the page and the lowest key of a branch's child. A node is: page (4), flags (2), length of the key (2), key.
+/// Returns the page and the lowest key of a branch's child. A node is: page (4), flags (2), length
+/// of the key (2), key.
 fn branch_node(page: &[u8], index: usize) -> Option<(u32, &[u8])> {
     let node = page.get(PAGE_HEADER_BYTES + read_u16(page, PAGE_HEADER_BYTES + 2 * index)?..)?;
     Some((read_u32(node, 0)?, node.get(8..8 + read_u16(node, 6)?)?))
@@ -239,7 +249,8 @@ mod tests {
     const TABLE: Table = LOG_TABLES[0];
     const VALUE: [u8; 300] = [0xee; 300];
 
-    /// Returns a table of random keys that was written in several transactions, and its keys in order.
+    /// Returns a table of random keys that was written in several transactions, and its keys in
+    /// order.
     fn table(rng: &mut SmallRng, count: usize) -> (tempfile::TempDir, Env, Vec<[u8; 32]>) {
         let dir = tempfile::tempdir().unwrap();
         let env = Env::open(dir.path(), LOG_TABLES, SyncMode::UtterlyNoSync, 1 << 30).unwrap();

@@ -1,10 +1,12 @@
 //! Migrates the blocks in the tables of disk format 3 into segments.
 //!
-//! The rows have no checksums, so each block is verified against its header. One that fails is sealed with a wrong checksum, and is
-//! then reported and healed like any damaged block. The old tables are cleared only after every block is in a verified segment.
+//! The rows have no checksums, so each block is verified against its header. One that fails is
+//! sealed with a wrong checksum, and is then reported and healed like any damaged block. The old
+//! tables are cleared only after every block is in a verified segment.
 //!
-//! The blocks `sealed..table` of the [`Extent`] are those that remain. The previous release converted them in the background and
-//! recorded its progress in the same way, so a directory that it left half converted continues here.
+//! The blocks `sealed..table` of the [`Extent`] are those that remain. The previous release
+//! converted them in the background and recorded its progress in the same way, so a directory that
+//! it left half converted continues here.
 
 use super::{Progress, explain_full_disk};
 use crate::{
@@ -30,14 +32,15 @@ use blockraft_primitives::{
     receipts_root, transactions_root, without_sidecar,
 };
 
-/// The tables of format 3. The first three hold the blocks, in the order of [`Part::STORED`]; the others are indices.
+/// The tables of format 3. The first three hold the blocks, in the order of [`Part::STORED`]; the
+/// others are indices.
 pub(super) const TABLES: [Table; 6] =
     [HEADERS, BODIES, RECEIPTS, BLOCK_HASHES, TRANSACTIONS, LOG_INDEX];
 /// Rows that one MDBX transaction deletes.
 const CLEARED_AT_ONCE: usize = 100_000;
 
-/// Copies the genesis block and records the range of the blocks in the old tables, unless that is done. It changes no old row, so
-/// a release of format 3 can still use the directory.
+/// Copies the genesis block and records the range of the blocks in the old tables, unless that is
+/// done. It changes no old row, so a release of format 3 can still use the directory.
 pub(crate) fn adopt(chain: &Chain) -> Result<(), StorageError> {
     let Some((head, _)) = chain.meta()?.map(|meta| meta.head) else { return Ok(()) };
     let env = chain.env();
@@ -64,11 +67,12 @@ pub(crate) fn adopt(chain: &Chain) -> Result<(), StorageError> {
     tx.commit()
 }
 
-/// Seals the blocks that [`adopt`] has recorded, one segment at a time, and then clears the old tables. No block but the genesis
-/// block may be read before this has succeeded.
+/// Seals the blocks that [`adopt`] has recorded, one segment at a time, and then clears the old
+/// tables. No block but the genesis block may be read before this has succeeded.
 ///
 /// # Errors
-/// [`StorageError::MigrationNoRoom`] if the disk is full. The next call continues after the last segment.
+/// [`StorageError::MigrationNoRoom`] if the disk is full. The next call continues after the last
+/// segment.
 pub(crate) fn convert(chain: &Chain) -> Result<(), StorageError> {
     let env = chain.env();
     let (extent, rows, bytes) = {

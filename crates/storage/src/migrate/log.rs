@@ -1,7 +1,8 @@
 //! Migrates the Raft log of disk format 3, an MDBX table, into files.
 //!
-//! The entries are copied and read back. One rename then replaces the environment with one that holds only the new format number.
-//! Until that rename the old log is untouched, and an interrupted migration starts over.
+//! The entries are copied and read back. One rename then replaces the environment with one that
+//! holds only the new format number. Until that rename the old log is untouched, and an interrupted
+//! migration starts over.
 
 use super::{Progress, explain_full_disk};
 use crate::{
@@ -101,7 +102,8 @@ fn copy_log(tx: &ReadTx<'_>, folder: &Folder) -> Result<(), StorageError> {
     // A log without entries has marks, too.
     appender.append(&Frame { marks, ..Frame::default() }, [].into_iter())?;
     drop(appender);
-    // Recovery verifies the frames. The last one has no entries, so none of them can pass for a torn write.
+    // Recovery verifies the frames. The last one has no entries, so none of them can pass for a
+    // torn write.
     recovery::recover(folder).map(drop)
 }
 

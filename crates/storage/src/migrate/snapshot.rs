@@ -1,4 +1,5 @@
-//! Reads the snapshot files of earlier releases: the tables of disk format 3 at one applied position.
+//! Reads the snapshot files of earlier releases: the tables of disk format 3 at one applied
+//! position.
 //!
 //! ```text
 //! magic (8), header length (4), header (`ChainMeta`)
@@ -40,8 +41,8 @@ const HASH_BYTES: u64 = 32;
 /// The tables of the chain that a snapshot begins with.
 const FIRST_TABLES: &[Table] = CHAIN_TABLES.split_at(8).0;
 
-/// Builds a whole generation in the current format from a snapshot file. Its environments are synced and closed when this returns.
-/// `expected` are the genesis hash and the number of shards.
+/// Builds a whole generation in the current format from a snapshot file. Its environments are
+/// synced and closed when this returns. `expected` are the genesis hash and the number of shards.
 pub(crate) fn restore(
     file: &Path,
     generation: &Generation,
@@ -58,7 +59,8 @@ pub(crate) fn restore(
     blocks::convert(&chain)
 }
 
-/// Checks the hash at the end of a snapshot, and returns its header. `path` names the input in errors.
+/// Checks the hash at the end of a snapshot, and returns its header. `path` names the input in
+/// errors.
 pub(crate) fn verify(mut input: impl Read, path: &Path) -> Result<ChainMeta, StorageError> {
     let mut buffer = Vec::new();
     let mut fill = |buffer: &mut Vec<u8>| {
@@ -88,8 +90,9 @@ pub(crate) fn verify(mut input: impl Read, path: &Path) -> Result<ChainMeta, Sto
     Ok(meta)
 }
 
-/// Reads the `wanted` shards of a snapshot into new environments of `generation`, and its chain into `chain` if that is given.
-/// Skips the rest, but checks the hash of the whole file. `expected` are the genesis hash and the number of shards.
+/// Reads the `wanted` shards of a snapshot into new environments of `generation`, and its chain
+/// into `chain` if that is given. Skips the rest, but checks the hash of the whole file. `expected`
+/// are the genesis hash and the number of shards.
 pub(crate) fn load(
     file: &Path,
     chain: Option<&Env>,
@@ -124,13 +127,14 @@ pub(crate) fn load(
     Ok(meta)
 }
 
-/// Returns the snapshots that an earlier release left in the directory, oldest first. Their names are log indices.
+/// Returns the snapshots that an earlier release left in the directory, oldest first. Their names
+/// are log indices.
 pub(crate) fn list(dir: &DataDir) -> Result<Vec<PathBuf>, StorageError> {
     list_with_extension(dir, EXTENSION)
 }
 
-/// Deletes the snapshots in the directory that a log beginning at `first_index` does not continue. A repair can start from the
-/// others.
+/// Deletes the snapshots in the directory that a log beginning at `first_index` does not continue.
+/// A repair can start from the others.
 pub(crate) fn remove_outdated(dir: &DataDir, first_index: u64) -> Result<(), StorageError> {
     for path in list(dir)? {
         let index = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok());

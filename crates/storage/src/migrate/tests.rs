@@ -124,7 +124,8 @@ fn genesis(gas_limit: u64) -> ClusterGenesis {
     ClusterGenesis::from_stored_json(json.as_bytes()).unwrap()
 }
 
-/// Returns the genesis block and seven more. Each of these has a transaction, and a log of the address that repeats its number.
+/// Returns the genesis block and seven more. Each of these has a transaction, and a log of the
+/// address that repeats its number.
 fn model() -> Vec<SealedBlock> {
     let block = |header, transactions, receipts| SealedBlock {
         header,
@@ -235,7 +236,8 @@ fn the_migration_of_blocks_survives_a_kill_at_any_point() {
     if let Some(dir) = crashing_child() {
         return drop(Store::open_with(&dir, OPTIONS).unwrap());
     }
-    // Each row has the format that an earlier release sees, and the rows that are left of the headers and of the transactions.
+    // Each row has the format that an earlier release sees, and the rows that are left of the
+    // headers and of the transactions.
     for (point, hit, expected) in [
         ("log-format-built", 1, (3, 6, 5)),
         ("blocks-files-written", 1, (4, 6, 5)),

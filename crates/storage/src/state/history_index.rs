@@ -1,24 +1,28 @@
 //! The index of a key's history: the blocks at which the key changed, in its flat record.
 //!
-//! A history index is a few short lists of blocks. The first has the last changes, up to [`FIRST_LIST_LEN_MAX`].
-//! When it is full, the reverse diff of the next change carries it away and a new list begins; the block of
-//! that change is added to the second list, which is carried away in its turn, and so on. So a key that
-//! changed 100,000 times has three short lists, and each of its changes is at most three steps away.
+//! A history index is a few short lists of blocks. The first has the last changes, up to
+//! [`FIRST_LIST_LEN_MAX`]. When it is full, the reverse diff of the next change carries it away and
+//! a new list begins; the block of that change is added to the second list, which is carried away
+//! in its turn, and so on. So a key that changed 100,000 times has three short lists, and each of
+//! its changes is at most three steps away.
 //!
 //! ```text
 //! lists:  for each, the first first: length (1), blocks, newest first, as differences to the block before
 //! block:  seven bits a byte, lowest first, the high bit set in all but the last
 //! ```
-//! The first block of the first list is a difference to 0. A list that a reverse diff carries begins with
-//! the difference to the block of that diff.
+//! The first block of the first list is a difference to 0. A list that a reverse diff carries
+//! begins with the difference to the block of that diff.
 //!
-//! **Invariant**: the newest block of a list, but of the first, is the oldest block of the list before.
+//! **Invariant**: the newest block of a list, but of the first, is the oldest block of the list
+//! before.
 
 use crate::StorageError;
 
-/// Capacity of the first list. Every changed key has this list, so a small capacity keeps flat records small.
+/// Capacity of the first list. Every changed key has this list, so a small capacity keeps flat
+/// records small.
 const FIRST_LIST_LEN_MAX: usize = 32;
-/// Capacity of the other lists. Only frequently changed keys have them, and a larger capacity keeps lookups short.
+/// Capacity of the other lists. Only frequently changed keys have them, and a larger capacity keeps
+/// lookups short.
 const LIST_LEN_MAX: usize = 64;
 /// More than any number of blocks fills.
 const LISTS_MAX: usize = 12;
@@ -69,7 +73,8 @@ impl HistoryIndex {
         self.blocks.first().copied()
     }
 
-    /// Records a change at `block`. Full lists are moved to `carried`, to be stored in that block's reverse diff.
+    /// Records a change at `block`. Full lists are moved to `carried`, to be stored in that block's
+    /// reverse diff.
     pub(crate) fn push(&mut self, block: u64, carried: &mut Vec<u8>) {
         let full = (0..).take_while(|list| self.lens[*list] == len_max(*list)).count();
         assert!(full + 1 < LISTS_MAX, "no chain is so long");
@@ -109,7 +114,8 @@ impl HistoryIndex {
         Ok(())
     }
 
-    /// Drops the changes up to block `oldest`, because the values before them are no longer queried.
+    /// Drops the changes up to block `oldest`, because the values before them are no longer
+    /// queried.
     pub(crate) fn trim(&mut self, oldest: u64) {
         if self.blocks.last().is_none_or(|last| *last > oldest) {
             return;
@@ -135,7 +141,8 @@ pub(crate) struct HistoryPointer {
     pub(crate) below: usize,
 }
 
-/// Looks up the first change after `number` in a flat record's history index; `None` if there is none.
+/// Looks up the first change after `number` in a flat record's history index; `None` if there is
+/// none.
 pub(crate) fn first_after(
     mut history_index: &[u8],
     number: u64,
@@ -158,7 +165,8 @@ pub(crate) fn first_after(
     Ok(lead)
 }
 
-/// Continues the search of [`first_after`] in the lists that are stored in the reverse diff of `lead.block`.
+/// Continues the search of [`first_after`] in the lists that are stored in the reverse diff of
+/// `lead.block`.
 pub(crate) fn narrow(
     lead: HistoryPointer,
     mut carried: &[u8],
@@ -260,7 +268,8 @@ mod tests {
         bytes
     }
 
-    /// Builds the history index of a key that changes at `blocks`, and the lists that each reverse diff stores.
+    /// Builds the history index of a key that changes at `blocks`, and the lists that each reverse
+    /// diff stores.
     fn grow(blocks: impl Iterator<Item = u64>) -> (HistoryIndex, BTreeMap<u64, Vec<u8>>) {
         let mut history_index = HistoryIndex::default();
         let mut diffs = BTreeMap::new();

@@ -1,8 +1,9 @@
 //! The state changes that are applied and not yet on disk, by key and block.
 //!
-//! A reader at block n looks here first: the last change of its key at or below n counts. If there is none, it opens
-//! an MDBX snapshot. Changes are dropped from here only after the MDBX commit that holds them, so the snapshot has
-//! them. A reader needs no lock over both, and blocks may be persisted in between.
+//! A reader at block n looks here first: the last change of its key at or below n counts. If there
+//! is none, it opens an MDBX snapshot. Changes are dropped from here only after the MDBX commit
+//! that holds them, so the snapshot has them. A reader needs no lock over both, and blocks may be
+//! persisted in between.
 
 use alloy_primitives::{
     Address, B256, Bytes, U256, keccak256,
@@ -60,8 +61,9 @@ impl Overlay {
         }
     }
 
-    /// Drops a block's changes and all older versions of the same keys. A wipe is dropped together with the slots that it cleared,
-    /// because a remaining slot would be read as if it had never been wiped.
+    /// Drops a block's changes and all older versions of the same keys. A wipe is dropped together
+    /// with the slots that it cleared, because a remaining slot would be read as if it had never
+    /// been wiped.
     pub(crate) fn remove(&self, number: u64, diff: &StateDiff) {
         if !diff.codes.is_empty() {
             self.codes.write().retain(|_, (added, _)| *added > number);
@@ -112,13 +114,15 @@ impl Overlay {
         }
     }
 
-    /// Returns the account after block `number`. The outer `None` means that the overlay has no entry.
+    /// Returns the account after block `number`. The outer `None` means that the overlay has no
+    /// entry.
     pub(crate) fn account(&self, address: &Address, number: u64) -> Option<Option<Account>> {
         let part = self.part(address).read();
         part.get(address)?.account.last_until(number).map(|(_, account)| account)
     }
 
-    /// Returns [`Self::account`] for each address. Without a lock between them, the lookups' cache misses overlap.
+    /// Returns [`Self::account`] for each address. Without a lock between them, the lookups' cache
+    /// misses overlap.
     pub(crate) fn accounts(
         &self,
         addresses: &[Address],
@@ -146,7 +150,8 @@ impl Overlay {
         }
     }
 
-    /// Returns whether the account has storage after block `number`, or `None` if the overlay cannot determine it.
+    /// Returns whether the account has storage after block `number`, or `None` if the overlay
+    /// cannot determine it.
     pub(crate) fn has_storage(&self, address: &Address, number: u64) -> Option<bool> {
         let part = self.part(address).read();
         let versions = part.get(address)?;

@@ -6,9 +6,11 @@
 //!           1, hashed address (32), length (2), history index, value  the account itself changed
 //! slot:     2, hashed slot (32), length (2), history index, value     of the account named last
 //! ```
-//! `history_index` is the data that [`HistoryIndex::push`](crate::state::history_index::HistoryIndex::push) moves out of the index.
-//! `value` is the value before the block: account RLP or a number, empty if there was none. Accounts are sorted by key, each before
-//! its slots; so the keys of a block, and its chunks by the highest key in each, are in order.
+//! `history_index` is the data that
+//! [`HistoryIndex::push`](crate::state::history_index::HistoryIndex::push) moves out of the index.
+//! `value` is the value before the block: account RLP or a number, empty if there was none.
+//! Accounts are sorted by key, each before its slots; so the keys of a block, and its chunks by the
+//! highest key in each, are in order.
 
 use crate::{
     StorageError,
@@ -72,7 +74,8 @@ impl ChangeSets {
         Self { first, blocks: (0..count).map(|_| Chunks::default()).collect() }
     }
 
-    /// Records that block `number` changed `key`. `record` holds the lists moved out of the history index and the previous value.
+    /// Records that block `number` changed `key`. `record` holds the lists moved out of the history
+    /// index and the previous value.
     pub(crate) fn push(&mut self, number: u64, key: Key, record: &[u8]) {
         let chunks = &mut self.blocks[(number - self.first) as usize];
         chunks.push(number, key, record);
@@ -146,8 +149,8 @@ pub(crate) fn block_of(key: &[u8]) -> Result<u64, StorageError> {
     decode_u64("a key of the history", key.get(..8).unwrap_or(key))
 }
 
-/// Looks up keys in the reverse diffs. It keeps its position in each block's diff, so lookups in key order merge the diffs and
-/// seek only once for each chunk.
+/// Looks up keys in the reverse diffs. It keeps its position in each block's diff, so lookups in
+/// key order merge the diffs and seek only once for each chunk.
 pub(crate) struct DiffCursor<'tx> {
     table: TableCursor<'tx, Ro>,
     /// For each block, the rest of a chunk from the record that was found last.

@@ -113,8 +113,9 @@ impl Shard {
         bytes.map(|bytes| self.decode_marker(&bytes)).transpose()
     }
 
-    /// Writes the changes of the blocks after the marker, up to `to`, and skips those of earlier blocks. The changes are sorted by
-    /// hashed address and block. Prunes the history up to `to.oldest`.
+    /// Writes the changes of the blocks after the marker, up to `to`, and skips those of earlier
+    /// blocks. The changes are sorted by hashed address and block. Prunes the history up to
+    /// `to.oldest`.
     pub(crate) fn write(
         &self,
         changes: &[Change<'_>],
@@ -128,7 +129,8 @@ impl Shard {
         let first = at.map_or(to.number, |at| at.number) + 1;
         let mut writer = Writer::new(&tx, (first, to.number), to.oldest)?;
         for group in changes.chunk_by(|a, b| a.hashed == b.hashed) {
-            // Skip the changes that are already written. They come first, because a group is in block order.
+            // Skip the changes that are already written. They come first, because a group is in
+            // block order.
             let is_old = |change: &Change<'_>| at.is_some_and(|at| change.number <= at.number);
             let new = &group[group.partition_point(is_old)..];
             if !new.is_empty() {
@@ -238,9 +240,9 @@ impl Shard {
         Ok(code.map(|code| Bytes::copy_from_slice(&code)))
     }
 
-    /// Collects what the persisted blocks after `number` changed, and the slots in the flat table of
-    /// the accounts that `enumerate` names, in one snapshot. Newest block first; `collect` returns
-    /// `false` to stop.
+    /// Collects what the persisted blocks after `number` changed, and the slots in the flat table
+    /// of the accounts that `enumerate` names, in one snapshot. Newest block first; `collect`
+    /// returns `false` to stop.
     pub(crate) fn changes_after(
         &self,
         number: u64,

@@ -1,4 +1,5 @@
-//! The store's blocks as a whole: which it has, searches, their exchange with other members, and background work.
+//! The store's blocks as a whole: which it has, searches, their exchange with other members, and
+//! background work.
 
 use super::{
     Store,
@@ -22,7 +23,8 @@ use std::{
 const BLOCK_HASH_WINDOW: u64 = 256;
 
 impl Store {
-    /// The lowest block from which on all are served: the genesis block where none is missing. That one is always kept.
+    /// The lowest block from which on all are served: the genesis block where none is missing. That
+    /// one is always kept.
     pub fn first_block(&self) -> Result<u64, StorageError> {
         let database = self.database();
         let first = database.chain.blocks.range()?.start.max(database.retained_from());
@@ -38,8 +40,8 @@ impl Store {
         self.database().options.blocks_kept
     }
 
-    /// Returns the header and the selected transactions of a block; `None` above the head. For a sealed block, the cost follows
-    /// the selection and not the size of the block.
+    /// Returns the header and the selected transactions of a block; `None` above the head. For a
+    /// sealed block, the cost follows the selection and not the size of the block.
     ///
     /// # Errors
     /// [`StorageError::BlockPruned`] below [`Self::first_block`].
@@ -57,7 +59,8 @@ impl Store {
         }
     }
 
-    /// Returns the block and the index of a transaction if that block is in memory. It never reads the disk.
+    /// Returns the block and the index of a transaction if that block is in memory. It never reads
+    /// the disk.
     pub fn recent_transaction(&self, hash: &B256) -> Option<(Arc<SealedBlock>, usize)> {
         let database = self.database();
         let recent = database.recent.read();
@@ -65,7 +68,8 @@ impl Store {
         Some((recent.block(location.block)?.clone(), location.index))
     }
 
-    /// Returns whether the steps that are not on disk hold nothing but empty blocks, and at least one.
+    /// Returns whether the steps that are not on disk hold nothing but empty blocks, and at least
+    /// one.
     pub fn has_idle_backlog(&self) -> bool {
         let database = self.database();
         let live = database.live.read();
@@ -78,8 +82,8 @@ impl Store {
             })
     }
 
-    /// Writes a backlog of empty blocks, which the node would postpone for many seconds. After a failure the blocks stay queued,
-    /// and the next regular write reports the error.
+    /// Writes a backlog of empty blocks, which the node would postpone for many seconds. After a
+    /// failure the blocks stay queued, and the next regular write reports the error.
     pub fn flush_idle_backlog(&self) {
         if self.has_idle_backlog() {
             let _ = self.persist_blocks();
@@ -94,8 +98,8 @@ impl Store {
         sizes
     }
 
-    /// Searches for the blocks with logs that match `query`, in ascending order. The result may include blocks in which different
-    /// logs match different parts of the query.
+    /// Searches for the blocks with logs that match `query`, in ascending order. The result may
+    /// include blocks in which different logs match different parts of the query.
     ///
     /// # Errors
     /// [`StorageError::BlockPruned`] if the range has pruned blocks.
@@ -108,8 +112,8 @@ impl Store {
         self.search(Wanted::Logs(query), query.from..query.to.saturating_add(1), Order::Ascending)
     }
 
-    /// Searches the kept blocks of a range for those in which an account sends or receives a transaction, is created,
-    /// emits a log, or is changed by code.
+    /// Searches the kept blocks of a range for those in which an account sends or receives a
+    /// transaction, is created, emits a log, or is changed by code.
     pub fn blocks_with_account(
         &self,
         address: Address,
@@ -119,7 +123,8 @@ impl Store {
         self.search(Wanted::Account(address), blocks, order)
     }
 
-    /// Searches the kept blocks of a range for those with a transaction from an account, in ascending order.
+    /// Searches the kept blocks of a range for those with a transaction from an account, in
+    /// ascending order.
     pub fn blocks_with_sender(
         &self,
         address: Address,
@@ -128,8 +133,9 @@ impl Store {
         self.search(Wanted::Sender(address), blocks, Order::Ascending)
     }
 
-    /// Returns consecutive blocks on disk from the start of a range: as many as fit into `bytes_max`, and the first in
-    /// any case. They end early at the last block on disk and before a damaged one.
+    /// Returns consecutive blocks on disk from the start of a range: as many as fit into
+    /// `bytes_max`, and the first in any case. They end early at the last block on disk and before
+    /// a damaged one.
     ///
     /// # Errors
     /// The first block is pruned or damaged.
@@ -141,7 +147,8 @@ impl Store {
         self.database().chain.blocks.records(blocks, bytes_max)
     }
 
-    /// The blocks that this store would keep and does not have, because it joined without them or once kept fewer.
+    /// The blocks that this store would keep and does not have, because it joined without them or
+    /// once kept fewer.
     pub fn missing_blocks(&self) -> Result<Range<u64>, StorageError> {
         self.database().missing_blocks()
     }
@@ -151,7 +158,8 @@ impl Store {
         self.database().awaits_older_blocks()
     }
 
-    /// Records that no member supplies [`Self::missing_blocks`]: until a restart they count as pruned.
+    /// Records that no member supplies [`Self::missing_blocks`]: until a restart they count as
+    /// pruned.
     pub fn stop_awaiting_older_blocks(&self) {
         self.database().chain.blocks.are_older_unavailable.store(true, Ordering::Relaxed);
     }
@@ -164,8 +172,9 @@ impl Store {
         self.database().chain.blocks.prepend(records)
     }
 
-    /// Does one step of background work on the blocks: it prunes, seals, indexes or merges for a fraction of a second.
-    /// Returns whether there was any to do. After an error nothing is lost, and the call may be repeated.
+    /// Does one step of background work on the blocks: it prunes, seals, indexes or merges for a
+    /// fraction of a second. Returns whether there was any to do. After an error nothing is lost,
+    /// and the call may be repeated.
     pub fn maintain_blocks(&self, sealing: Sealing) -> Result<bool, StorageError> {
         let database = self.database();
         // A transfer or a backup may be reading the oldest blocks.
@@ -173,8 +182,9 @@ impl Store {
         database.chain.blocks.maintain(sealing, if is_held { 0 } else { database.stored_from() })
     }
 
-    /// Verifies the next few megabytes of blocks or index on disk and appends any corruption to `damage`. Returns `false` at the
-    /// end. [`Self::heal_blocks`] repairs damaged blocks, and [`Self::maintain_blocks`] rebuilds the index.
+    /// Verifies the next few megabytes of blocks or index on disk and appends any corruption to
+    /// `damage`. Returns `false` at the end. [`Self::heal_blocks`] repairs damaged blocks, and
+    /// [`Self::maintain_blocks`] rebuilds the index.
     pub fn scrub_blocks(
         &self,
         at: &mut BlockScrub,
@@ -188,8 +198,8 @@ impl Store {
         self.database().chain.blocks.damaged_count()
     }
 
-    /// Replaces the damaged blocks that `source` has intact copies of, and returns their number. A copy must have the
-    /// hash that this chain has for it.
+    /// Replaces the damaged blocks that `source` has intact copies of, and returns their number. A
+    /// copy must have the hash that this chain has for it.
     pub fn heal_blocks(&self, source: &mut BlockSource<'_>) -> Result<u64, StorageError> {
         self.database().chain.blocks.heal(source)
     }
@@ -212,7 +222,8 @@ impl Store {
 }
 
 impl Maintenance {
-    /// Verifies all blocks and the whole index, and returns the corruption found. `progress` receives the next block number.
+    /// Verifies all blocks and the whole index, and returns the corruption found. `progress`
+    /// receives the next block number.
     pub fn scrub_blocks(&self, progress: impl Fn(u64)) -> Result<Vec<Damage>, StorageError> {
         let mut at = BlockScrub::default();
         let mut damage = Vec::new();
@@ -222,15 +233,16 @@ impl Maintenance {
         Ok(damage)
     }
 
-    /// Repairs the damage that [`Self::scrub_blocks`] found: fetches blocks from `source` and rebuilds the index from the blocks.
-    /// Returns the number of repaired blocks.
+    /// Repairs the damage that [`Self::scrub_blocks`] found: fetches blocks from `source` and
+    /// rebuilds the index from the blocks. Returns the number of repaired blocks.
     pub fn repair_blocks(&self, source: &mut BlockSource<'_>) -> Result<u64, StorageError> {
         let healed = self.chain.blocks.heal(source)?;
         while self.chain.blocks.maintain(Sealing::Full, 0)? {}
         Ok(healed)
     }
 
-    /// As [`Self::repair_blocks`], from a backup. A snapshot file of an earlier release supplies no blocks.
+    /// As [`Self::repair_blocks`], from a backup. A snapshot file of an earlier release supplies no
+    /// blocks.
     pub fn repair_blocks_from(&self, backup: &Path) -> Result<u64, StorageError> {
         let mut backup = Backup::open(backup)?;
         let mut copies = BTreeMap::new();
@@ -258,7 +270,8 @@ impl Database {
         Ok(self.stored_from().clamp(self.genesis.header.number + 1, end)..end)
     }
 
-    /// Fails for a block that `blocks_kept` leaves out. Its segment may still be there, but clients see one clear limit.
+    /// Fails for a block that `blocks_kept` leaves out. Its segment may still be there, but clients
+    /// see one clear limit.
     pub(super) fn check_retained(&self, number: u64) -> Result<(), StorageError> {
         let first = self.retained_from();
         if (self.genesis.header.number + 1..first).contains(&number) {
@@ -267,7 +280,8 @@ impl Database {
         Ok(())
     }
 
-    /// The lowest block that is served. A block whose state is kept stays: the chain can be unwound to it.
+    /// The lowest block that is served. A block whose state is kept stays: the chain can be unwound
+    /// to it.
     fn retained_from(&self) -> u64 {
         if self.options.blocks_kept == u64::MAX {
             return 0;

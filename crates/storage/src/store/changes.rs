@@ -16,8 +16,8 @@ struct Keys {
 }
 
 impl Database {
-    /// See [`crate::Store::changes_since`]. Collects the keys from memory and then from disk, so that a concurrent persist cannot
-    /// hide one, and then reads their earlier values.
+    /// See [`crate::Store::changes_since`]. Collects the keys from memory and then from disk, so
+    /// that a concurrent persist cannot hide one, and then reads their earlier values.
     pub(crate) fn changes_since(
         &self,
         number: u64,
@@ -66,7 +66,8 @@ impl Database {
                 let reached = match found {
                     ScanItem::Slot(account, slot) => {
                         keys.add_slot(wiped[&account], slot);
-                        // The wipe is of the newest blocks: nothing older is within the limit either.
+                        // The wipe is of the newest blocks: nothing older is within the limit
+                        // either.
                         self.live.read().head.number
                     }
                     ScanItem::Change(reached, address, slot) => {
@@ -136,8 +137,8 @@ impl Keys {
         self.count += usize::from(slots.insert(slot));
     }
 
-    /// Too many keys count as history that is not kept: `reached` is the oldest block whose changes were added, so
-    /// its own state is out of reach and that of later ones may not be.
+    /// Too many keys count as history that is not kept: `reached` is the oldest block whose changes
+    /// were added, so its own state is out of reach and that of later ones may not be.
     fn check(&self, limit: usize, requested: u64, reached: u64) -> Result<(), StateError> {
         if self.count > limit {
             return Err(StateError::Pruned { requested, oldest: reached });

@@ -26,11 +26,12 @@ pub struct Compaction {
     pub bytes_after: u64,
 }
 
-/// Seals all blocks, then replaces each environment of chain and state with a copy that has no free pages. It may be
-/// interrupted at any point. `progress` gets a line for each step.
+/// Seals all blocks, then replaces each environment of chain and state with a copy that has no free
+/// pages. It may be interrupted at any point. `progress` gets a line for each step.
 ///
 /// # Errors
-/// [`StorageError::Locked`] while a node runs; [`StorageError::NoRoom`] if a copy does not fit beside its original.
+/// [`StorageError::Locked`] while a node runs; [`StorageError::NoRoom`] if a copy does not fit
+/// beside its original.
 pub fn compact(datadir: &Path, progress: impl Fn(&str)) -> Result<Compaction, StorageError> {
     let options = StoreOptions::default();
     let store = Store::open_with(datadir, options)?;
@@ -70,7 +71,8 @@ pub fn compact(datadir: &Path, progress: impl Fn(&str)) -> Result<Compaction, St
     Ok(Compaction { bytes_before, bytes_after: size() })
 }
 
-/// Copies all tables in the order of their keys, which fills every page. Both are closed when this returns.
+/// Copies all tables in the order of their keys, which fills every page. Both are closed when this
+/// returns.
 fn copy_environment(
     from: &Path,
     to: &Path,
@@ -88,7 +90,8 @@ pub(crate) fn table_bytes(read: &ReadTx<'_>, tables: &[Table]) -> Result<u64, St
     tables.iter().map(|table| read.table_size(*table).map(|size| size.bytes)).sum()
 }
 
-/// Writes tables to a new environment, durably. `proceed` runs before each MDBX transaction, and its error ends the copy.
+/// Writes tables to a new environment, durably. `proceed` runs before each MDBX transaction, and
+/// its error ends the copy.
 pub(crate) fn copy_tables<E: From<StorageError>>(
     read: &ReadTx<'_>,
     to: &Path,

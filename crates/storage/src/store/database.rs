@@ -1,4 +1,5 @@
-//! One generation of chain and state: the persisted data, and the in-memory changes applied on top of it.
+//! One generation of chain and state: the persisted data, and the in-memory changes applied on top
+//! of it.
 
 use crate::{
     AppliedStep, Backlog, Prefetcher, RaftLog, StorageError, StoreOptions, TransactionLocation,
@@ -30,7 +31,8 @@ use std::{
     },
 };
 
-/// One generation of chain and state. A snapshot that is installed makes a new one; readers keep the one they have.
+/// One generation of chain and state. A snapshot that is installed makes a new one; readers keep
+/// the one they have.
 #[derive(Debug)]
 pub(crate) struct Database {
     pub(crate) generation: Generation,
@@ -50,11 +52,13 @@ pub(crate) struct Database {
     pub(crate) writer: Mutex<()>,
     /// The target blocks of past unwinds.
     pub(crate) unwinds: Unwinds,
-    /// The number of transfers and backups that read this generation. No history is pruned while there is one.
+    /// The number of transfers and backups that read this generation. No history is pruned while
+    /// there is one.
     pub(crate) history_holds: AtomicU64,
     /// The state of the chain that a fork continues.
     pub(crate) base: OnceLock<ForkBase>,
-    /// The log that the queued steps come from. No step is persisted before its entry is durable there.
+    /// The log that the queued steps come from. No step is persisted before its entry is durable
+    /// there.
     pub(crate) log: OnceLock<RaftLog>,
     /// Keeps other processes away as long as an environment is open.
     _lock: Arc<DirLock>,
@@ -185,7 +189,8 @@ impl Database {
             live.backlog.keys += committed.diff.key_count();
         }
         live.applied = step.applied.clone();
-        // Each development state is whole: a run of commands keeps only its last one. A writer counts on the steps that it took.
+        // Each development state is whole: a run of commands keeps only its last one. A writer
+        // counts on the steps that it took.
         let is_command = |step: &AppliedStep| {
             step.development.is_some() && step.block.is_none() && step.settings.is_none()
         };
@@ -342,7 +347,8 @@ impl Database {
         self.chain.blocks.block(number)
     }
 
-    /// See [`crate::Store::access_list`]. Checks memory first, because a list is evicted only after it is persisted.
+    /// See [`crate::Store::access_list`]. Checks memory first, because a list is evicted only after
+    /// it is persisted.
     pub(crate) fn access_list(&self, number: u64) -> Result<Option<Bytes>, StorageError> {
         {
             let live = self.live.read();
@@ -373,7 +379,8 @@ impl Database {
     }
 }
 
-/// Opens an existing shard and brings it to the chain's head. Also returns the oldest block that it can show.
+/// Opens an existing shard and brings it to the chain's head. Also returns the oldest block that it
+/// can show.
 pub(crate) fn open_shard(
     generation: &Generation,
     index: usize,

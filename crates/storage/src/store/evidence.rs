@@ -5,8 +5,9 @@ use blockraft_primitives::limits::EVIDENCE_FILE_COUNT_MAX;
 use std::path::PathBuf;
 
 impl Store {
-    /// Durably writes `text` to the file `name` in the `evidence` directory and returns its path. Returns `None` if the directory is
-    /// at its limit, because the earliest evidence is the most useful. Discarded log tails have a limit of their own.
+    /// Durably writes `text` to the file `name` in the `evidence` directory and returns its path.
+    /// Returns `None` if the directory is at its limit, because the earliest evidence is the most
+    /// useful. Discarded log tails have a limit of their own.
     pub fn keep_evidence(&self, name: &str, text: &str) -> Result<Option<PathBuf>, StorageError> {
         let folder = self.dir().create_evidence_folder()?;
         let paths = datadir::list(&folder)?;

@@ -19,7 +19,8 @@ impl fmt::Debug for ForkBase {
     }
 }
 
-/// Reads the base values that a store holds. The store holds its base, so this does not keep the store open.
+/// Reads the base values that a store holds. The store holds its base, so this does not keep the
+/// store open.
 #[derive(Debug)]
 pub struct StoredBaseValues(Weak<Inner>);
 
@@ -38,17 +39,20 @@ impl Store {
         StoredBaseValues(Arc::downgrade(&self.inner))
     }
 
-    /// Returns about `bytes_max` of the base values that the log has brought: those with the lowest keys.
+    /// Returns about `bytes_max` of the base values that the log has brought: those with the lowest
+    /// keys.
     pub fn first_base_values(&self, bytes_max: usize) -> Result<Vec<BaseValue>, StorageError> {
         Ok(self.database().chain.base_values(&B256::ZERO, bytes_max)?.0)
     }
 
-    /// Adds the values whose keys have none, durably. By the thread that calls [`Self::apply`] alone, before the entry's step.
+    /// Adds the values whose keys have none, durably. By the thread that calls [`Self::apply`]
+    /// alone, before the entry's step.
     pub fn add_base_values(&self, values: &[BaseValue]) -> Result<(), StorageError> {
         self.database().chain.add_base_values(values)
     }
 
-    /// Returns those of `accounts` that the head's state has no local value for, so that reading them may need the base.
+    /// Returns those of `accounts` that the head's state has no local value for, so that reading
+    /// them may need the base.
     pub fn non_local_accounts(&self, accounts: impl Iterator<Item = Address>) -> Vec<Address> {
         let local = self.view(self.head_number()).map(StateView::without_base);
         let is_local =
@@ -61,13 +65,15 @@ impl Store {
         self.genesis().options.fork.as_ref().is_some_and(|forked| forked.first_hashes.is_some())
     }
 
-    /// Makes views read `base` wherever the store has neither a value nor a mark. Called once, before the first view.
+    /// Makes views read `base` wherever the store has neither a value nor a mark. Called once,
+    /// before the first view.
     pub fn set_base(&self, base: Arc<dyn StateReader>) {
         self.database().base.set(ForkBase(base)).expect("a chain has one base");
     }
 
-    /// Replaces the chain by a new one, on which `step` is applied. By the thread that calls [`Self::apply`] alone.
-    /// A durable directory gets the new genesis file together with the new chain, whenever the process dies.
+    /// Replaces the chain by a new one, on which `step` is applied. By the thread that calls
+    /// [`Self::apply`] alone. A durable directory gets the new genesis file together with the new
+    /// chain, whenever the process dies.
     pub fn restart(
         &self,
         genesis: ClusterGenesis,
@@ -76,7 +82,8 @@ impl Store {
     ) -> Result<(), StorageError> {
         let inner = &self.inner;
         self.discard_download()?;
-        // The next number is skipped, because a transfer may be writing or removing that generation on another thread.
+        // The next number is skipped, because a transfer may be writing or removing that generation
+        // on another thread.
         let generation = inner.dir.generation(self.next_generation().number + 1);
         generation.remove()?;
         Database::create(&generation, &genesis, inner.options)?;

@@ -13,8 +13,8 @@ use std::cmp::Reverse;
 /// Slots of one account that are written together.
 const PART_SLOT_COUNT: usize = 1 << 16;
 
-/// Creates the shards at `indices` with the accounts of the genesis. The accounts are written part by part, so that a large
-/// allocation is never unpacked as a whole; a shard gets its marker last.
+/// Creates the shards at `indices` with the accounts of the genesis. The accounts are written part
+/// by part, so that a large allocation is never unpacked as a whole; a shard gets its marker last.
 pub(crate) fn write_state(
     generation: &Generation,
     genesis: &ClusterGenesis,
@@ -41,8 +41,8 @@ pub(crate) fn write_state(
     Ok(())
 }
 
-/// Takes the slots of large contracts out of a diff, into diffs of their own. These follow the table's order, so that no page is
-/// written again and again.
+/// Takes the slots of large contracts out of a diff, into diffs of their own. These follow the
+/// table's order, so that no page is written again and again.
 fn split_storage(mut whole: StateDiff) -> impl Iterator<Item = StateDiff> {
     for large in whole.accounts.iter_mut().filter(|account| account.storage.len() > PART_SLOT_COUNT)
     {

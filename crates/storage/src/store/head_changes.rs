@@ -1,6 +1,7 @@
 //! Changes of the head that take several steps, as one step for clients.
 //!
-//! A reader looks at a counter before and after its read: odd while the head changes, another number after it has.
+//! A reader looks at a counter before and after its read: odd while the head changes, another
+//! number after it has.
 
 use parking_lot::{Condvar, Mutex};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,5 @@
-//! The marker of a directory whose take-over came with an imported file. It is local: transfers and backups do not carry it.
+//! The marker of a directory whose take-over came with an imported file. It is local: transfers and
+//! backups do not carry it.
 
 use crate::{
     StorageError, Store,
@@ -6,7 +7,8 @@ use crate::{
 };
 use std::{fs, path::PathBuf};
 
-/// The marker file. It is empty until a node starts on the directory, and then holds the height of the last imported block.
+/// The marker file. It is empty until a node starts on the directory, and then holds the height of
+/// the last imported block.
 const INHERITED: &str = "INHERITED";
 
 impl Store {
@@ -15,7 +17,8 @@ impl Store {
         write_file(&self.inherited_file(), &[])
     }
 
-    /// Records that the next block above the head makes an inherited take-over this directory's own.
+    /// Records that the next block above the head makes an inherited take-over this directory's
+    /// own.
     pub fn claim_take_over(&self) -> Result<(), StorageError> {
         write_file(&self.inherited_file(), self.head_number().to_string().as_bytes())
     }
@@ -29,7 +32,8 @@ impl Store {
         sync_dir(self.dir().root())
     }
 
-    /// Returns whether another cluster made the chain's take-over, and no block has been built here since.
+    /// Returns whether another cluster made the chain's take-over, and no block has been built here
+    /// since.
     pub fn is_take_over_inherited(&self) -> bool {
         let path = self.inherited_file();
         let imported = fs::read_to_string(&path).ok().and_then(|text| text.parse::<u64>().ok());

@@ -1,8 +1,8 @@
 //! Offline access to a possibly corrupt data directory, for `blockraft db`.
 //!
-//! Unlike [`crate::Store`], which fails at the first corruption, this module continues and reports each problem with its location.
-//! It rebuilds shards next to the old ones, from another member, a backup or the genesis plus the later blocks, and then swaps them
-//! in.
+//! Unlike [`crate::Store`], which fails at the first corruption, this module continues and reports
+//! each problem with its location. It rebuilds shards next to the old ones, from another member, a
+//! backup or the genesis plus the later blocks, and then swaps them in.
 
 mod pull;
 mod replay;
@@ -50,7 +50,8 @@ pub struct Maintenance {
     meta: ChainMeta,
     head: Sealed<Header>,
     generation: Generation,
-    /// The shards. A shard that cannot be opened is represented by its error, which is reported as damage.
+    /// The shards. A shard that cannot be opened is represented by its error, which is reported as
+    /// damage.
     shards: Vec<Result<Shard, String>>,
     /// Shards that [`Self::rebuild`] made, in the order of their numbers.
     rebuilt: Vec<Option<Shard>>,
@@ -82,8 +83,8 @@ impl Maintenance {
     /// Locks the directory and opens every environment that can be opened.
     ///
     /// # Errors
-    /// [`StorageError::Locked`] while a node runs over it; any error of the log or the chain, without which the
-    /// shards cannot be checked.
+    /// [`StorageError::Locked`] while a node runs over it; any error of the log or the chain,
+    /// without which the shards cannot be checked.
     pub fn open(datadir: &Path, options: StoreOptions) -> Result<Self, StorageError> {
         Self::open_files(datadir, options).map_err(StorageError::at_opening)
     }
@@ -231,8 +232,9 @@ impl Maintenance {
         [log, chain].into_iter().chain(shards).collect()
     }
 
-    /// Checks quickly for damage: shards that cannot be opened or are at another block than the chain, the newest
-    /// blocks, files of blocks that are missing or cut short, and log entries with a wrong checksum.
+    /// Checks quickly for damage: shards that cannot be opened or are at another block than the
+    /// chain, the newest blocks, files of blocks that are missing or cut short, and log entries
+    /// with a wrong checksum.
     pub fn check(&self) -> Vec<Damage> {
         let mut damage: Vec<Damage> = self
             .shards
@@ -266,8 +268,9 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Reads one partition that may be damaged: `visit` gets the accounts with intact records, with their slots, in
-    /// order; many slots come in several calls. [`Self::check`] reports a shard that cannot be opened.
+    /// Reads one partition that may be damaged: `visit` gets the accounts with intact records, with
+    /// their slots, in order; many slots come in several calls. [`Self::check`] reports a shard
+    /// that cannot be opened.
     pub fn scan_partition(
         &self,
         partition: u8,
@@ -286,7 +289,8 @@ impl Maintenance {
         self.readable_shard(shard).map(Shard::scan_rest).unwrap_or_default()
     }
 
-    /// Checks that the scans of a shard's partitions, whose sum is `scanned`, have seen all of its flat records.
+    /// Checks that the scans of a shard's partitions, whose sum is `scanned`, have seen all of its
+    /// flat records.
     pub fn check_counts(&self, shard: usize, scanned: ScanCounts) -> Vec<Damage> {
         self.readable_shard(shard).map(|shard| shard.check_counts(scanned)).unwrap_or_default()
     }
@@ -298,8 +302,9 @@ impl Maintenance {
         Ok(paths)
     }
 
-    /// Rebuilds `shards` next to the old ones, from the backup `from` or, without one, from the genesis. Returns a position from
-    /// which the log can be replayed onto them. Later scans read the rebuilt shards.
+    /// Rebuilds `shards` next to the old ones, from the backup `from` or, without one, from the
+    /// genesis. Returns a position from which the log can be replayed onto them. Later scans read
+    /// the rebuilt shards.
     ///
     /// # Errors
     /// The snapshot is damaged or of another chain; nothing has changed then.
@@ -338,7 +343,8 @@ impl Maintenance {
         Generation { number: 0, root: self.dir.root().join(REBUILT) }
     }
 
-    /// Opens or creates `shards` in the rebuild directory, and unwinds any that are ahead of the chain's head.
+    /// Opens or creates `shards` in the rebuild directory, and unwinds any that are ahead of the
+    /// chain's head.
     fn open_rebuilt(&mut self, shards: &[usize]) -> Result<(), StorageError> {
         for &index in shards {
             let count = self.shards.len();
@@ -375,8 +381,8 @@ impl Maintenance {
         }
     }
 
-    /// Replaces the old shards with the rebuilt ones. After a crash, each shard is either complete or missing, and [`Self::check`]
-    /// reports a missing one.
+    /// Replaces the old shards with the rebuilt ones. After a crash, each shard is either complete
+    /// or missing, and [`Self::check`] reports a missing one.
     pub fn adopt(&mut self) -> Result<(), StorageError> {
         for index in 0..self.shards.len() {
             let Some(shard) = self.rebuilt[index].take() else { continue };
@@ -386,7 +392,8 @@ impl Maintenance {
             drop(shard);
             self.shards[index] = Err("is being replaced".to_owned());
             let place = self.generation.shard(index);
-            // Remove the data file first and move it last, so that an interruption leaves no partial file under its name.
+            // Remove the data file first and move it last, so that an interruption leaves no
+            // partial file under its name.
             datadir::remove_file(&place.join(DATA_FILE))?;
             let built = OwnEntry { path: built, layout: Some(datadir::Layout::Environment) };
             volumes::replace(&built, &self.generation.root)?;

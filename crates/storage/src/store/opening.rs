@@ -1,4 +1,5 @@
-//! The first steps of opening a data directory, which run before anything in it is unwound or deleted.
+//! The first steps of opening a data directory, which run before anything in it is unwound or
+//! deleted.
 
 use crate::{
     RaftLog, StorageError, StoreOptions,
@@ -9,7 +10,8 @@ use crate::{
 };
 use blockraft_primitives::{ClusterGenesis, limits::START_DISK_BYTES_MIN};
 
-/// Opens the chain of the current generation. This is the first use of a database in the directory, so it checks for disk space.
+/// Opens the chain of the current generation. This is the first use of a database in the directory,
+/// so it checks for disk space.
 pub(super) fn open_chain(
     dir: &DataDir,
     current: &Generation,
@@ -23,7 +25,8 @@ pub(super) fn open_chain(
     Ok(chain)
 }
 
-/// Reads the genesis. Its accounts are skipped if the chain has the genesis block, and so their root.
+/// Reads the genesis. Its accounts are skipped if the chain has the genesis block, and so their
+/// root.
 pub(super) fn stored_rules(dir: &DataDir, chain: &Chain) -> Result<ClusterGenesis, StorageError> {
     let Some(header) = chain.header(chain.blocks.genesis()?)? else {
         return dir.read_genesis()?.ok_or_else(|| dir.not_initialised());
@@ -33,10 +36,11 @@ pub(super) fn stored_rules(dir: &DataDir, chain: &Chain) -> Result<ClusterGenesi
     Ok(rules)
 }
 
-/// Fails if the chain is an outdated copy, so that opening would delete the only copy of newer data.
+/// Fails if the chain is an outdated copy, so that opening would delete the only copy of newer
+/// data.
 ///
-/// After a crash, later generations are leftovers and shards that are ahead are unwound. That is safe only while the log has every
-/// entry behind the chain's position.
+/// After a crash, later generations are leftovers and shards that are ahead are unwound. That is
+/// safe only while the log has every entry behind the chain's position.
 pub(super) fn check_is_newest(
     dir: &DataDir,
     current: &Generation,

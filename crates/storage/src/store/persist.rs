@@ -1,8 +1,9 @@
 //! Persists queued blocks in batches, coalesced and sorted.
 //!
-//! Write order: first all shards are written and synced, in parallel on the caller's rayon pool. Then the chain and its position
-//! are written durably. A shard on disk is therefore never behind the chain, and one that is ahead after a crash is unwound when
-//! the directory is opened. In-memory data is released only after both writes.
+//! Write order: first all shards are written and synced, in parallel on the caller's rayon pool.
+//! Then the chain and its position are written durably. A shard on disk is therefore never behind
+//! the chain, and one that is ahead after a crash is unwound when the directory is opened.
+//! In-memory data is released only after both writes.
 
 use crate::{
     AppliedStep, PersistReport, StorageError,
@@ -20,7 +21,8 @@ use std::sync::{Arc, atomic::Ordering};
 const PERSIST_KEYS_MAX: usize = 500_000;
 /// Steps that one call writes at most.
 const PERSIST_STEPS_MAX: usize = 10_000;
-/// Blocks beyond those written whose history one call prunes: a smaller window is reached bit by bit.
+/// Blocks beyond those written whose history one call prunes: a smaller window is reached bit by
+/// bit.
 const PRUNE_BLOCKS_EXTRA: u64 = 256;
 
 impl Database {
@@ -51,7 +53,8 @@ impl Database {
         self.write_steps(&self.next_steps())
     }
 
-    /// Blocks until the step's entry is durable in the log, so that the database on disk is never ahead of the log.
+    /// Blocks until the step's entry is durable in the log, so that the database on disk is never
+    /// ahead of the log.
     pub(crate) fn wait_for_log(&self, step: &AppliedStep) -> Result<(), StorageError> {
         let logged = self.log.get().zip(step.applied.position);
         logged.map_or(Ok(()), |(log, position)| log.wait_until_durable(position.index))
@@ -138,7 +141,8 @@ impl Database {
             live.backlog.keys -= block.diff.key_count();
         }
         drop(live);
-        // Drop overlay entries at or below the persisted head. Each is removed by the first of these blocks that touches it.
+        // Drop overlay entries at or below the persisted head. Each is removed by the first of
+        // these blocks that touches it.
         for block in steps.iter().filter_map(|step| step.block.as_ref()) {
             self.overlay.remove(meta.head.0, &block.diff);
         }
@@ -161,8 +165,8 @@ fn write_shard(shard: &Shard, mut work: ShardWork<'_>, target: Marker) -> Result
     shard.env().sync()
 }
 
-/// Returns the net changes to the stored pool. The pool on disk has no id from `unknown_from` on. Most transactions are added and
-/// removed between two calls, and never reach the disk.
+/// Returns the net changes to the stored pool. The pool on disk has no id from `unknown_from` on.
+/// Most transactions are added and removed between two calls, and never reach the disk.
 pub(crate) fn net_pool_effects(
     steps: &[Arc<AppliedStep>],
     unknown_from: AdmissionId,

@@ -1,7 +1,8 @@
-//! Sets a chain aside as a retired generation. Its data directory returns to the genesis, or switches to a transferred state.
+//! Sets a chain aside as a retired generation. Its data directory returns to the genesis, or
+//! switches to a transferred state.
 //!
-//! Writing the file `RETIRING` commits a return to the genesis; a switch is committed by `CURRENT`. Every later step can be
-//! repeated, and a process that opens the directory finishes them first.
+//! Writing the file `RETIRING` commits a return to the genesis; a switch is committed by `CURRENT`.
+//! Every later step can be repeated, and a process that opens the directory finishes them first.
 //!
 //! **Invariant:** only [`remove_retired`] deletes a retired generation.
 
@@ -56,7 +57,8 @@ impl Store {
         self.dir().retired().into_iter().flatten().map(|it| it.name).collect()
     }
 
-    /// Checks that the chain can be retired, and that every volume has room for another chain of its size.
+    /// Checks that the chain can be retired, and that every volume has room for another chain of
+    /// its size.
     ///
     /// # Errors
     /// [`StorageError::RetiredLimit`] or [`StorageError::NoRoom`].
@@ -73,8 +75,8 @@ impl Store {
         volumes.values().try_for_each(|(path, bytes)| disk::require(path, *bytes))
     }
 
-    /// Moves the database and the log into a retired generation, and returns its path. The directory then holds only the genesis
-    /// block. This must be the only handle of the store.
+    /// Moves the database and the log into a retired generation, and returns its path. The
+    /// directory then holds only the genesis block. This must be the only handle of the store.
     pub fn retire_chain(self, reason: &str) -> Result<PathBuf, StorageError> {
         self.check_retired_count()?;
         let dir = self.dir().clone();
@@ -88,7 +90,8 @@ impl Store {
         Ok(dir.retired_generation(retirement.number).root().to_owned())
     }
 
-    /// Checks that the directory may have another retired generation. The files of earlier releases do not count.
+    /// Checks that the directory may have another retired generation. The files of earlier releases
+    /// do not count.
     ///
     /// # Errors
     /// [`StorageError::RetiredLimit`].
@@ -101,7 +104,8 @@ impl Store {
         Ok(())
     }
 
-    /// Prepares the retirement of the generation in use, before the switch to `successor`. The caller holds its writer lock.
+    /// Prepares the retirement of the generation in use, before the switch to `successor`. The
+    /// caller holds its writer lock.
     pub(super) fn begin_retirement_for(
         &self,
         successor: &Generation,
@@ -135,7 +139,8 @@ impl Store {
         })
     }
 
-    /// Copies the log from the applied entry on. The copy ends early at a damaged entry, or if the disk is nearly full.
+    /// Copies the log from the applied entry on. The copy ends early at a damaged entry, or if the
+    /// disk is nearly full.
     fn copy_log_tail(&self, target: &DataDir) -> Result<(), StorageError> {
         let log = self.raft_log();
         let applied = self.applied_index().unwrap_or(0);
@@ -180,8 +185,8 @@ pub fn list_retired(datadir: &Path) -> Result<Vec<Retired>, StorageError> {
     dir.retired()
 }
 
-/// Deletes the entry of [`list_retired`] with this name. Returns `false` if there is none, unless it was a generation that an
-/// earlier call has removed.
+/// Deletes the entry of [`list_retired`] with this name. Returns `false` if there is none, unless
+/// it was a generation that an earlier call has removed.
 pub fn remove_retired(datadir: &Path, name: &str) -> Result<bool, StorageError> {
     let dir = DataDir::new(datadir);
     match list_retired(datadir)?.iter().find(|entry| entry.name == name) {
@@ -220,7 +225,8 @@ pub(super) fn resume(dir: &DataDir, options: StoreOptions) -> Result<(), Storage
     end(dir, options)
 }
 
-/// Makes earlier releases refuse the directory exactly while they could delete retired data: they empty linked volumes.
+/// Makes earlier releases refuse the directory exactly while they could delete retired data: they
+/// empty linked volumes.
 pub(super) fn update_fence(dir: &DataDir, options: StoreOptions) -> Result<(), StorageError> {
     let retired = dir.retired();
     // Entries that cannot be read may be linked.

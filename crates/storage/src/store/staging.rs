@@ -8,7 +8,8 @@ use crate::{
 use blockraft_primitives::ClusterGenesis;
 use std::path::{Path, PathBuf};
 
-/// A whole data directory within the one that it is to become. Dropped without [`Self::adopt`], it leaves nothing.
+/// A whole data directory within the one that it is to become. Dropped without [`Self::adopt`], it
+/// leaves nothing.
 #[derive(Debug)]
 pub struct Staging {
     dir: DataDir,
@@ -19,7 +20,8 @@ pub struct Staging {
 }
 
 impl Staging {
-    /// Creates a staging data directory with block 0 and its state. The existing contents of `datadir` are not changed.
+    /// Creates a staging data directory with block 0 and its state. The existing contents of
+    /// `datadir` are not changed.
     pub fn begin(
         datadir: &Path,
         genesis: &ClusterGenesis,
@@ -51,8 +53,8 @@ impl Staging {
         retirement::update_fence(&self.dir, StoreOptions::default())
     }
 
-    /// Deletes the staged data. After an interrupted [`Self::adopt`] the empty folder stays, because
-    /// it shows that the parts of a chain beside it may be replaced.
+    /// Deletes the staged data. After an interrupted [`Self::adopt`] the empty folder stays,
+    /// because it shows that the parts of a chain beside it may be replaced.
     fn discard(&self) -> Result<(), StorageError> {
         if self.dir.is_partial() {
             return datadir::clear_folder(&self.path, datadir::Layout::Directory);
@@ -64,7 +66,8 @@ impl Staging {
 impl Drop for Staging {
     fn drop(&mut self) {
         let is_adopted = self.dir.has_genesis();
-        // Anything that cannot be removed now is removed when the directory is next opened or initialised.
+        // Anything that cannot be removed now is removed when the directory is next opened or
+        // initialised.
         let _ = self.discard();
         if self.is_new && !is_adopted {
             let _ = datadir::remove_file(&self.dir.root().join(datadir::LOCK));

@@ -1,8 +1,9 @@
 //! Copies of a chain, in parts: for a member that is far behind, for a repair, and for backups.
 //!
-//! All parts are logical (values at a block), so every member serves the same ones, and a copy may resume from another source. In
-//! order: the state at a *base* block, the blocks with their diffs from the base on, and the *position* (pool, settings and the log
-//! index) at the last of them; of a fork also the base values. A [`Donor`] serves parts, a [`Download`] builds a generation from
+//! All parts are logical (values at a block), so every member serves the same ones, and a copy may
+//! resume from another source. In order: the state at a *base* block, the blocks with their diffs
+//! from the base on, and the *position* (pool, settings and the log index) at the last of them; of
+//! a fork also the base values. A [`Donor`] serves parts, a [`Download`] builds a generation from
 //! them, and [`backup`] writes them to files.
 //!
 //! **Invariant:** a download counts only once [`crate::Store::install`] has switched to it.
@@ -25,7 +26,8 @@ use crate::StorageError;
 use alloy_primitives::B256;
 use std::time::Duration;
 
-/// Number of ancestor blocks whose hashes the EVM can read. A copy has at least this window of blocks below its base.
+/// Number of ancestor blocks whose hashes the EVM can read. A copy has at least this window of
+/// blocks below its base.
 pub const BLOCK_HASH_WINDOW: u64 = 256;
 /// The weight of a block in [`Progress`], in keys of the state.
 const BLOCK_WEIGHT: u64 = 16;
@@ -59,7 +61,8 @@ impl Progress {
         (self.done.saturating_mul(100) / self.total.max(1)).min(99) as u8
     }
 
-    /// Estimates the remaining seconds, given that the units since `done_before` took `elapsed`. Returns `None` if there are none.
+    /// Estimates the remaining seconds, given that the units since `done_before` took `elapsed`.
+    /// Returns `None` if there are none.
     pub fn seconds_left(self, done_before: u64, elapsed: Duration) -> Option<u64> {
         let made = self.done.checked_sub(done_before).filter(|made| *made > 0)?;
         let left = self.total.saturating_sub(self.done);
@@ -118,8 +121,8 @@ pub(crate) fn for_each_part(
     Ok(())
 }
 
-/// Fetches the base values of a fork. Fails if a reset replaces the source's genesis, whose hash is given: the values would be
-/// those of another block.
+/// Fetches the base values of a fork. Fails if a reset replaces the source's genesis, whose hash is
+/// given: the values would be those of another block.
 pub(crate) fn for_each_base_range(
     source: &mut dyn Source,
     genesis: B256,

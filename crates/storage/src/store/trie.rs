@@ -1,7 +1,8 @@
 //! The store as the state trie uses it: ranges of the flat state, and the trie's table.
 //!
-//! Flushes are queued until their block is on disk, and are then written by [`Store::persist`]. The table is a cache and needs no
-//! sync of its own: after a crash it may be slightly stale, which its markers record.
+//! Flushes are queued until their block is on disk, and are then written by [`Store::persist`]. The
+//! table is a cache and needs no sync of its own: after a crash it may be slightly stale, which its
+//! markers record.
 
 use crate::{
     Prefetcher, StaleKeys, StorageError, Store, TrieWrite, TrieWriteKind,
@@ -20,14 +21,17 @@ use std::{
     time::Duration,
 };
 
-/// Slots that [`TrieStore::prefetch_slot`] reads at most. A node without a record normally has no more than 64.
+/// Slots that [`TrieStore::prefetch_slot`] reads at most. A node without a record normally has no
+/// more than 64.
 const SIBLING_SLOTS_MAX: usize = 128;
 
-/// A handle of one generation's flat state and trie table. Block numbers must be on disk; a higher one reads the newest state there.
+/// A handle of one generation's flat state and trie table. Block numbers must be on disk; a higher
+/// one reads the newest state there.
 #[derive(Clone, Debug)]
 pub struct TrieStore(Arc<Database>, Option<Arc<Prefetcher>>);
 
-/// The right to write the trie's table. While it is held, no queued flush is written, so that reads belong together. Its holder may share it with other threads.
+/// The right to write the trie's table. While it is held, no queued flush is written, so that reads
+/// belong together. Its holder may share it with other threads.
 #[derive(Debug)]
 pub struct TrieTableLock<'a> {
     database: &'a Database,
@@ -60,20 +64,22 @@ struct Flush {
 }
 
 impl Store {
-    /// The handle for the state trie. It stays with the present generation when a snapshot is installed.
+    /// The handle for the state trie. It stays with the present generation when a snapshot is
+    /// installed.
     pub fn trie(&self) -> TrieStore {
         TrieStore(self.database(), None)
     }
 }
 
 impl TrieStore {
-    /// Returns a handle for one pass over the flat state in key order. It reads ahead in small windows.
+    /// Returns a handle for one pass over the flat state in key order. It reads ahead in small
+    /// windows.
     pub fn with_read_ahead(self) -> Self {
         Self(self.0, Some(Arc::new(Prefetcher::background())))
     }
 
-    /// Reads the pages from which a trie reloads its evicted nodes above a slot: the records on the slot's path, and the slots below
-    /// the first node without a record.
+    /// Reads the pages from which a trie reloads its evicted nodes above a slot: the records on the
+    /// slot's path, and the slots below the first node without a record.
     pub fn prefetch_slot(&self, address: &Address, slot: U256) -> Result<(), StateError> {
         let account = hash_address(address);
         let slot = hash_slot(slot);
@@ -94,8 +100,8 @@ impl TrieStore {
         })
     }
 
-    /// Visits the accounts after a block in an inclusive range within one partition, until the visitor returns `false`. The flag says
-    /// whether the account has storage.
+    /// Visits the accounts after a block in an inclusive range within one partition, until the
+    /// visitor returns `false`. The flag says whether the account has storage.
     pub fn accounts(
         &self,
         number: u64,
@@ -116,7 +122,8 @@ impl TrieStore {
         read
     }
 
-    /// Visits an account's slots after a block in an inclusive range, until the visitor returns `false`.
+    /// Visits an account's slots after a block in an inclusive range, until the visitor returns
+    /// `false`.
     pub fn slots(
         &self,
         number: u64,
@@ -139,7 +146,8 @@ impl TrieStore {
         read
     }
 
-    /// Returns path and value of the first record whose path starts with `prefix`, which has two nibbles or more.
+    /// Returns path and value of the first record whose path starts with `prefix`, which has two
+    /// nibbles or more.
     pub fn first_record(&self, prefix: &[u8]) -> Result<Option<TrieRecord>, StorageError> {
         let record =
             self.0.shard_of_partition(prefix[0] << 4 | prefix[1]).first_trie_record(prefix)?;
@@ -147,7 +155,8 @@ impl TrieStore {
         Ok(record)
     }
 
-    /// The number of accounts, slots and records that the three methods above have read from this generation.
+    /// The number of accounts, slots and records that the three methods above have read from this
+    /// generation.
     pub fn read_count(&self) -> u64 {
         self.0.trie.read_count.load(Ordering::Relaxed)
     }
@@ -157,9 +166,10 @@ impl TrieStore {
         self.0.shard_of_partition(partition).is_trie_intact(partition)
     }
 
-    /// Returns the keys whose values after a block may differ from those in the table. The result is valid while the table's
-    /// version is unchanged. Above `count_max` keys, the partitions with the most keys are abandoned. All are abandoned if the
-    /// search grows too long or `is_stopped` returns `true`.
+    /// Returns the keys whose values after a block may differ from those in the table. The result
+    /// is valid while the table's version is unchanged. Above `count_max` keys, the partitions with
+    /// the most keys are abandoned. All are abandoned if the search grows too long or `is_stopped`
+    /// returns `true`.
     pub fn stale_keys(
         &self,
         number: u64,
@@ -173,7 +183,8 @@ impl TrieStore {
         Ok(stale)
     }
 
-    /// Queues a flush in the place of its partition's earlier one. It is dropped if its block never reaches the disk.
+    /// Queues a flush in the place of its partition's earlier one. It is dropped if its block never
+    /// reaches the disk.
     ///
     /// # Panics
     /// When the write is no [`TrieWriteKind::Flushed`].
@@ -189,7 +200,8 @@ impl TrieStore {
         self.0.trie.queue.lock().waiting.get(&partition).map(|flush| flush.number)
     }
 
-    /// The tag of each partition's last flush that was written since [`TrieTableLock::clear_queue`].
+    /// The tag of each partition's last flush that was written since
+    /// [`TrieTableLock::clear_queue`].
     pub fn written_tags(&self) -> [Option<u32>; 256] {
         let queue = self.0.trie.queue.lock();
         std::array::from_fn(|partition| queue.written.get(&(partition as u8)).copied())
@@ -223,7 +235,8 @@ impl TrieTableLock<'_> {
         self.write_shards(&writes.iter().collect::<Vec<_>>(), |_| {})
     }
 
-    /// Writes the queued flushes whose blocks are on disk. After an error the others are dropped; later flushes include their changes.
+    /// Writes the queued flushes whose blocks are on disk. After an error the others are dropped;
+    /// later flushes include their changes.
     pub fn write_queued(&self) -> Result<(), StorageError> {
         let (queue, head) = (&self.database.trie.queue, self.database.durable.read().head.0);
         let is_ready = |_: &u8, flush: &mut Flush| flush.number <= head;
@@ -263,7 +276,8 @@ impl TrieTableLock<'_> {
 }
 
 impl Database {
-    /// Writes the queued flushes whose blocks are on disk, unless the table is locked. A full disk drops them.
+    /// Writes the queued flushes whose blocks are on disk, unless the table is locked. A full disk
+    /// drops them.
     pub(crate) fn write_trie_flushes(&self) -> Result<(), StorageError> {
         let Some(version) = self.trie.version.try_lock() else { return Ok(()) };
         match (TrieTableLock { database: self, version }).write_queued() {

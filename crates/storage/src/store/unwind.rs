@@ -1,8 +1,9 @@
 //! Unwinds blocks from the tip of the chain.
 //!
-//! Blocks that are not yet persisted are only removed from memory. Otherwise the queue is persisted first, then the chain is
-//! truncated durably with the new position, and finally the shards are unwound. After a crash in between, opening the directory
-//! unwinds the shards that are ahead of the chain.
+//! Blocks that are not yet persisted are only removed from memory. Otherwise the queue is persisted
+//! first, then the chain is truncated durably with the new position, and finally the shards are
+//! unwound. After a crash in between, opening the directory unwinds the shards that are ahead of
+//! the chain.
 
 use crate::{
     AppliedStep, HistoryVersion, StorageError, Store,
@@ -16,11 +17,13 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
-/// Counts the unwinds of the chain. Neither height nor hash shows that a block was unwound: the same block may come again.
+/// Counts the unwinds of the chain. Neither height nor hash shows that a block was unwound: the
+/// same block may come again.
 #[derive(Debug, Default)]
 pub(crate) struct Unwinds {
     count: AtomicUsize,
-    /// The number and the target of each unwind that no later one has reached or passed. Both ascend.
+    /// The number and the target of each unwind that no later one has reached or passed. Both
+    /// ascend.
     lowest: parking_lot::RwLock<Vec<(usize, u64)>>,
 }
 
@@ -63,19 +66,21 @@ impl Unwinds {
 }
 
 impl Store {
-    /// The number of unwinds since the store was opened. An unwind counts from before it changes anything.
+    /// The number of unwinds since the store was opened. An unwind counts from before it changes
+    /// anything.
     pub fn unwind_count(&self) -> usize {
         self.database().unwinds.count()
     }
 
-    /// Returns a value that changes whenever stored states may be replaced: by an unwind, a reset or a state transfer.
+    /// Returns a value that changes whenever stored states may be replaced: by an unwind, a reset
+    /// or a state transfer.
     pub fn history_version(&self) -> HistoryVersion {
         let database = self.database();
         HistoryVersion { generation: database.generation.number, unwinds: database.unwinds.count() }
     }
 
-    /// The lowest block that the chain was unwound to since [`Self::unwind_count`] returned `count`. The blocks above it were
-    /// replaced, also where they have the same hashes again.
+    /// The lowest block that the chain was unwound to since [`Self::unwind_count`] returned
+    /// `count`. The blocks above it were replaced, also where they have the same hashes again.
     pub fn unwound_since(&self, count: usize) -> Option<u64> {
         self.database().unwinds.lowest_since(count)
     }
@@ -122,8 +127,8 @@ impl Database {
         Ok(())
     }
 
-    /// Unwinds blocks that are not yet persisted. The steps queued since the first of them are merged with `step` into one, so that
-    /// they are persisted atomically.
+    /// Unwinds blocks that are not yet persisted. The steps queued since the first of them are
+    /// merged with `step` into one, so that they are persisted atomically.
     fn unwind_in_memory(&self, to: u64, step: &AppliedStep) -> Result<(), StorageError> {
         let header = self.header(to)?;
         let Some(header) = header.filter(|header| header.number <= self.live.read().head.number)

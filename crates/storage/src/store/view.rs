@@ -14,9 +14,10 @@ const BATCH_LEN_MIN: usize = 8;
 /// Addresses that are hashed together. This number stays on the calling thread.
 const HASH_CHUNK_LEN: usize = 256;
 
-/// A view of the state at one block, which stays consistent while other blocks are applied, persisted or installed. It holds no
-/// MDBX transaction between calls, so it may be long-lived. It returns [`StateError::Pruned`] once its block leaves the history
-/// window, and [`StateError::UnknownBlock`] once its block is unwound.
+/// A view of the state at one block, which stays consistent while other blocks are applied,
+/// persisted or installed. It holds no MDBX transaction between calls, so it may be long-lived. It
+/// returns [`StateError::Pruned`] once its block leaves the history window, and
+/// [`StateError::UnknownBlock`] once its block is unwound.
 #[derive(Clone)]
 pub struct StateView {
     database: Arc<Database>,
@@ -27,7 +28,8 @@ pub struct StateView {
     edits: Option<Arc<DiffIndex>>,
     /// The state of the chain that a fork continues.
     base: Option<Arc<dyn StateReader>>,
-    /// Whether `has_storage` is always false. If so, storage does not prevent a deployment (EIP-7610).
+    /// Whether `has_storage` is always false. If so, storage does not prevent a deployment
+    /// (EIP-7610).
     allows_creation_over_storage: bool,
 }
 
@@ -45,7 +47,8 @@ impl StateView {
         Ok(Self { database, number, unwinds, edits, base, allows_creation_over_storage })
     }
 
-    /// Returns the same view for applying the edits of test methods, which must see an account's storage under all rules.
+    /// Returns the same view for applying the edits of test methods, which must see an account's
+    /// storage under all rules.
     pub fn for_edits(self) -> Self {
         Self { allows_creation_over_storage: false, ..self }
     }
@@ -65,7 +68,8 @@ impl StateView {
         Self { base: None, ..self }
     }
 
-    /// Reads the stored state, ignoring the edits and falling back to the fork's base if there is one.
+    /// Reads the stored state, ignoring the edits and falling back to the fork's base if there is
+    /// one.
     fn read<T>(
         &self,
         read: impl FnOnce(&dyn StateReader) -> Result<T, StateError>,
@@ -187,7 +191,8 @@ impl StateReader for StoredState<'_> {
         if number + 1 == genesis.header.number {
             return Ok(genesis.header.parent_hash);
         }
-        // A chain that begins with a dump has no earlier headers. From Prague on, its state has their hashes.
+        // A chain that begins with a dump has no earlier headers. From Prague on, its state has
+        // their hashes.
         let slot = U256::from(number % eip2935::HISTORY_SERVE_WINDOW as u64);
         Ok(self.storage(eip2935::HISTORY_STORAGE_ADDRESS, slot)?.into())
     }

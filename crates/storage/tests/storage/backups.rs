@@ -157,7 +157,8 @@ fn member_with_corrupt_state_writes_no_backup() {
     assert!(stream.verify(None, &mut |_| {}).unwrap_err().to_string().contains("is truncated"));
 }
 
-/// The writer and the verifier of a file run at the same time. The failure of either must end both, wherever it occurs.
+/// The writer and the verifier of a file run at the same time. The failure of either must end both,
+/// wherever it occurs.
 #[test]
 fn failed_backup_reports_the_cause_and_leaves_no_file() {
     let (_dir, store) = store_of(&chain_of(u64::MAX, 90), options(100));

@@ -314,7 +314,8 @@ fn full_database_loses_no_data() {
     }
     let durable = store.persisted().position.map_or(0, |position| position.index / 10);
     drop(store);
-    // With more space the store recovers: replaying the log restores the steps that were not persisted.
+    // With more space the store recovers: replaying the log restores the steps that were not
+    // persisted.
     let store = Store::open_with(dir.path(), options(u64::MAX)).unwrap();
     assert_eq!(store.head().number, durable);
     for step in &chain.steps[durable as usize..] {

@@ -1,5 +1,5 @@
-//! Kills a process at each fail point, then opens the directory twice and resumes. The final state must equal that of an
-//! uninterrupted run.
+//! Kills a process at each fail point, then opens the directory twice and resumes. The final state
+//! must equal that of an uninterrupted run.
 //!
 //! Each test runs itself again in a child process, which aborts inside the store.
 
@@ -36,8 +36,8 @@ fn chain() -> Chain {
     chain
 }
 
-/// Simulates a node: initialises the directory, then logs, applies and persists blocks, and finally installs another node's backup.
-/// Resumes from the directory's current contents.
+/// Simulates a node: initialises the directory, then logs, applies and persists blocks, and finally
+/// installs another node's backup. Resumes from the directory's current contents.
 fn run(datadir: &Path, snapshot: &Path) {
     let chain = chain();
     chain.init(datadir);
@@ -75,7 +75,8 @@ fn run_if_child() -> bool {
     true
 }
 
-/// Runs the calling test in a child process, where it acts as a node. Returns whether the child survived.
+/// Runs the calling test in a child process, where it acts as a node. Returns whether the child
+/// survived.
 fn spawn(datadir: &Path, snapshot: &Path, crash: Option<(&str, usize)>) -> bool {
     let mut command = Command::new(env::current_exe().unwrap());
     command
@@ -108,7 +109,8 @@ fn snapshot_from_elsewhere(dir: &TempDir) -> PathBuf {
     file
 }
 
-/// Checks that a directory is consistent, is at an applied block and has the logged entries. Returns its position.
+/// Checks that a directory is consistent, is at an applied block and has the logged entries.
+/// Returns its position.
 fn check_whole(chain: &Chain, datadir: &Path) -> AppliedPosition {
     let store = Store::open_with(datadir, options(HISTORY)).unwrap();
     let head = store.head().number;

@@ -1,4 +1,5 @@
-//! Tests on a full file system: no data is lost, reads continue, and writes resume once there is space.
+//! Tests on a full file system: no data is lost, reads continue, and writes resume once there is
+//! space.
 
 use crate::common::Chain;
 use blockraft_storage::{
@@ -257,7 +258,8 @@ fn fill(path: &Path) {
     }
 }
 
-/// Gives a file's space back. Removing it would not, while a child that another test is starting has a copy of its descriptor.
+/// Gives a file's space back. Removing it would not, while a child that another test is starting
+/// has a copy of its descriptor.
 fn empty(path: &Path) {
     fs::write(path, []).unwrap();
 }

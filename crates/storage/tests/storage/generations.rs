@@ -1,4 +1,5 @@
-//! A start deletes no generation before the one that stays is known to be the newest, and generations stay on their volumes.
+//! A start deletes no generation before the one that stays is known to be the newest, and
+//! generations stay on their volumes.
 
 use crate::common::{Chain, IDENTITY, options};
 use blockraft_storage::{Maintenance, Staging, Store, transfer::backup::save_to_file};
@@ -95,7 +96,8 @@ fn opening_an_outdated_block_database_fails_instead_of_irrecoverably_unwinding_s
     chain.check_store(&Store::open_with(dir.path(), options(8)).unwrap(), 0);
 }
 
-/// A link to a folder stands in for a mount point, which only root can make. Neither can be removed or renamed over.
+/// A link to a folder stands in for a mount point, which only root can make. Neither can be removed
+/// or renamed over.
 #[test]
 fn chain_database_stays_on_its_disk_volume_through_state_syncs_and_restores() {
     let (chain, _backups, file) = backup();

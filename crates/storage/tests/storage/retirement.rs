@@ -1,4 +1,5 @@
-//! A retired generation keeps the database and the log through crashes, on any volume, until it is removed.
+//! A retired generation keeps the database and the log through crashes, on any volume, until it is
+//! removed.
 
 use crate::common::{Chain, IDENTITY, options, passes_in_own_process};
 use blockraft_storage::{
@@ -21,7 +22,8 @@ fn log() -> Vec<LogRecord> {
     vec![LogRecord { index: 1, bytes: b"an entry"[..].into() }]
 }
 
-/// Creates a directory with four sealed blocks and a log, and a backup beside it. The folders in `linked` are on volumes.
+/// Creates a directory with four sealed blocks and a log, and a backup beside it. The folders in
+/// `linked` are on volumes.
 fn fill(root: &Path, seed: u64, linked: &[&str]) -> (Chain, PathBuf) {
     let mut chain = Chain::new(seed, 1);
     let datadir = root.join("data");

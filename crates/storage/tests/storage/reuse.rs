@@ -22,7 +22,8 @@ impl Source for Recording {
     }
 }
 
-/// A chain that has the blocks of the seed up to `common`, and others from there to `head` if it `forks`.
+/// A chain that has the blocks of the seed up to `common`, and others from there to `head` if it
+/// `forks`.
 fn chain(common: u64, head: u64, forks: bool) -> Chain {
     let mut chain = Chain::new(SEED, 2);
     while chain.head() < head {
@@ -48,8 +49,8 @@ fn store_of(chain: &Chain, options: StoreOptions) -> (TempDir, Store) {
     (dir, store)
 }
 
-/// Runs a transfer that is interrupted after its local copy. Returns the reuse mode, the requests, and whether the database
-/// was retired for its history.
+/// Runs a transfer that is interrupted after its local copy. Returns the reuse mode, the requests,
+/// and whether the database was retired for its history.
 fn transfer(store: &Store, donor: &Store) -> (Reuse, Vec<Request>, bool) {
     let mut source = Recording { donor: donor.donor(), requests: Vec::new() };
     let head = store.head();
@@ -69,8 +70,8 @@ fn transfer(store: &Store, donor: &Store) -> (Reuse, Vec<Request>, bool) {
 
 #[test]
 fn state_sync_reuses_local_data_that_matches_the_peers_chain() {
-    // Inputs: the last common block, the member's head and history, and the donor's history. Expected: the reuse mode and the
-    // oldest state afterwards.
+    // Inputs: the last common block, the member's head and history, and the donor's history.
+    // Expected: the reuse mode and the oldest state afterwards.
     for (common, own_head, own_history, donor_history, expected, oldest) in [
         (40, 40, u64::MAX, 25, Reuse::State, 0),
         (40, 40, u64::MAX, 20, Reuse::State, 0),

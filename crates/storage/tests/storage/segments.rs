@@ -69,7 +69,8 @@ fn heal(store: &Store, peer: &Store) {
     while store.maintain_blocks(Sealing::Full).unwrap() {}
 }
 
-/// Every block from `first` on reads as in the model, and searches find all of an account's blocks, in order.
+/// Every block from `first` on reads as in the model, and searches find all of an account's blocks,
+/// in order.
 fn check(chain: &Chain, store: &Store, first: u64) {
     (first..=chain.head()).for_each(|number| chain.check_block(store, number));
     chain.blocks[first as usize..].iter().for_each(|block| check_excerpts(store, block).unwrap());

@@ -304,7 +304,8 @@ fn incremental_backup_appends_only_new_data() {
     assert!(second.block == 303 && second.bytes * 20 < first, "{second:?} after {first} bytes");
     check(&chain, 270);
 
-    // The history does not reach back to the last backup: the state is copied again, the blocks are not.
+    // The history does not reach back to the last backup: the state is copied again, the blocks are
+    // not.
     grow(&mut chain, &store, 40);
     grow(&mut chain, &store, 1);
     assert!(save(&store).unwrap().bytes * 3 < first);

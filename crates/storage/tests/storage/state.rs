@@ -84,7 +84,8 @@ fn history_window_advances_with_the_head() {
     }
 }
 
-/// Checks that a key's past values are found however often it changed, and that a full unwind restores the genesis state.
+/// Checks that a key's past values are found however often it changed, and that a full unwind
+/// restores the genesis state.
 #[test]
 fn frequently_changed_keys_are_readable_at_every_block() {
     const BLOCKS: u64 = 2200;

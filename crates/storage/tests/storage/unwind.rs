@@ -1,4 +1,5 @@
-//! Taking blocks back: everything reads as if they had never been, also after a crash in the middle.
+//! Taking blocks back: everything reads as if they had never been, also after a crash in the
+//! middle.
 
 use crate::common::{Chain, addresses, options};
 use blockraft_primitives::{
@@ -9,7 +10,8 @@ use rand::Rng;
 
 const HISTORY: u64 = 20;
 
-/// Unwinds the reference chain to block `to`, and returns the changes that restore the pool's records.
+/// Unwinds the reference chain to block `to`, and returns the changes that restore the pool's
+/// records.
 fn unwind_model(chain: &mut Chain, to: u64) -> Vec<PoolChange> {
     let kept = chain.pools[to as usize].clone();
     let gone = chain.pool.keys().filter(|id| kept.iter().all(|record| record.id != **id));

@@ -1,4 +1,5 @@
-//! A disk-backed trie has the same roots and proofs as an in-memory one, across evictions, flushes, unwinds and crashes.
+//! A disk-backed trie has the same roots and proofs as an in-memory one, across evictions, flushes,
+//! unwinds and crashes.
 
 use crate::common::{Mix, address, expected_root, inverse, random_account, random_diff, rng};
 use alloy_primitives::{B256, U256, keccak256};
@@ -326,7 +327,8 @@ fn root_and_branch_cache_stay_correct_for_large_contracts() {
 
 #[test]
 fn cached_branches_below_extension_nodes_split_and_merge() {
-    // Slots whose hashes share a first byte make a heavy branch at depth two; the others split its extension.
+    // Slots whose hashes share a first byte make a heavy branch at depth two; the others split its
+    // extension.
     let is_close = |slot: &u64| keccak256(B256::from(U256::from(*slot)))[0] == 0x5a;
     let numbers: Vec<u64> = (0..).filter(is_close).take(90).chain(1 << 40..(1 << 40) + 3).collect();
     for seed in 30..36 {

@@ -80,7 +80,8 @@ fn subtrie_roots_computed_from_sorted_leaves_match_the_in_memory_trie() {
 
 #[test]
 fn streaming_trie_root_is_correct_when_its_input_exceeds_the_buffer() {
-    // Keys with few distinct nibbles have long common prefixes, which give extensions and uneven subtries.
+    // Keys with few distinct nibbles have long common prefixes, which give extensions and uneven
+    // subtries.
     for (seed, count, mask) in [(9, 2_048, 0xff), (10, 7_000, 0xff), (11, 5_000, 0x10)] {
         let mut rng = rng(seed);
         let mut keys = || -> BTreeSet<B256> {

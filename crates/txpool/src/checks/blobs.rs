@@ -1,7 +1,8 @@
 //! Validation of blob sidecars (EIP-4844): versioned hashes, commitments and proofs.
 //!
-//! Sidecars have one proof per blob before Osaka, and cell proofs (EIP-7594) from Osaka on. The fork at the
-//! head decides which kind the pool holds. Blob proofs that arrive after Osaka are converted, as in geth.
+//! Sidecars have one proof per blob before Osaka, and cell proofs (EIP-7594) from Osaka on. The
+//! fork at the head decides which kind the pool holds. Blob proofs that arrive after Osaka are
+//! converted, as in geth.
 
 use crate::BlobError;
 use alloy_consensus::{Signed, Transaction as _, TxEip4844Variant, TxEip4844WithSidecar};
@@ -15,13 +16,16 @@ use blockraft_primitives::limits::BLOBS_PER_TX_MAX;
 /// The minimum blob gas price in wei (EIP-4844).
 const BLOB_FEE_MIN: u128 = 1;
 
-/// Loads the KZG trusted setup, which takes seconds the first time. Otherwise the first blob check loads it.
+/// Loads the KZG trusted setup, which takes seconds the first time. Otherwise the first blob check
+/// loads it.
 pub fn load_trusted_setup() -> &'static KzgSettings {
-    // Skip the precomputed tables for proof generation: they take 96 MiB and add 50% to the load time.
+    // Skip the precomputed tables for proof generation: they take 96 MiB and add 50% to the load
+    // time.
     c_kzg::ethereum_kzg_settings(0)
 }
 
-/// Checks the blobs of a transaction, and returns it with the proofs of the fork. Its hash stays the same.
+/// Checks the blobs of a transaction, and returns it with the proofs of the fork. Its hash stays
+/// the same.
 pub(super) fn verified(
     signed: Signed<TxEip4844Variant>,
     osaka: bool,

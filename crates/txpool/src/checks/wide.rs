@@ -1,6 +1,6 @@
-//! Transactions with fees of more than 128 bits. They can be signed and break no rule of their fork, but a single
-//! unit of gas would cost more than all ether. alloy's types cannot hold such fees, so these transactions are checked
-//! from their bytes.
+//! Transactions with fees of more than 128 bits. They can be signed and break no rule of their
+//! fork, but a single unit of gas would cost more than all ether. alloy's types cannot hold such
+//! fees, so these transactions are checked from their bytes.
 
 use super::{
     AdmissionRules, check_chain_id, check_fee_cap, check_gas, check_limits, check_type,
@@ -24,7 +24,8 @@ pub struct UnpayableTransaction {
     pub sender: Address,
     /// Gas limit times fee cap plus value, wei.
     pub cost: U256,
-    /// The transaction with the highest fees that alloy's type can hold. The signature does not cover this form.
+    /// The transaction with the highest fees that alloy's type can hold. The signature does not
+    /// cover this form.
     pub narrowed: TxEnvelope,
 }
 
@@ -43,7 +44,8 @@ pub fn check_unpayable(
     }))
 }
 
-/// Returns the gateway's error for a transaction with a fee wider than 128 bits, or `None` for any other input.
+/// Returns the gateway's error for a transaction with a fee wider than 128 bits, or `None` for any
+/// other input.
 pub(super) fn refusal(raw: &[u8], rules: &AdmissionRules) -> Option<PoolError> {
     let judged = check_unpayable(raw, rules)?;
     Some(match judged {
@@ -103,7 +105,8 @@ impl WideTransaction {
         Some(Self { narrowed, fee_cap, tip, signed })
     }
 
-    /// Applies the same checks as for other transactions, in the same order. Returns the sender and the cost.
+    /// Applies the same checks as for other transactions, in the same order. Returns the sender and
+    /// the cost.
     fn check(&self, rules: &AdmissionRules) -> Result<(Address, U256), PoolError> {
         let Self { narrowed: tx, fee_cap, tip, .. } = self;
         let gas = U256::from(tx.gas_limit());

@@ -46,9 +46,10 @@ impl PrecheckedBatch {
         self.checked.len() - self.passed.len()
     }
 
-    /// Merges the verdicts on the proposed transactions with the early refusals. A "nonce too low" error
-    /// becomes "already known" if the transaction itself is in the chain, because resending it is not an
-    /// error. Only the leader can tell, because other nodes may not have applied that block yet.
+    /// Merges the verdicts on the proposed transactions with the early refusals. A "nonce too low"
+    /// error becomes "already known" if the transaction itself is in the chain, because resending
+    /// it is not an error. Only the leader can tell, because other nodes may not have applied that
+    /// block yet.
     pub fn verdicts(
         self,
         passed: Vec<Result<(), PoolError>>,
@@ -72,10 +73,11 @@ impl PrecheckedBatch {
 }
 
 impl Pool {
-    /// The leader's check before it proposes a transaction. It rejects only transactions that would certainly be
-    /// rejected when the entry is applied. Entries in flight may still close a nonce gap, so gaps, replacements and
-    /// cumulative costs are left to [`Pool::admit`]. So is a nonce used in a proposed block, which may never join the
-    /// chain. In a nearly full pool, it also rejects a transaction that pays less than all others.
+    /// The leader's check before it proposes a transaction. It rejects only transactions that would
+    /// certainly be rejected when the entry is applied. Entries in flight may still close a nonce
+    /// gap, so gaps, replacements and cumulative costs are left to [`Pool::admit`]. So is a nonce
+    /// used in a proposed block, which may never join the chain. In a nearly full pool, it also
+    /// rejects a transaction that pays less than all others.
     pub fn check_early(
         &self,
         tx: &Transaction,
@@ -85,13 +87,15 @@ impl Pool {
         self.check_unknown(tx)?;
         check_basics(tx, account, rules)?;
         self.check_rank(tx)?;
-        // Computing the length is slow, and a pool with room for a whole entry has room for any transaction in one.
+        // Computing the length is slow, and a pool with room for a whole entry has room for any
+        // transaction in one.
         self.check_capacity(limits::ADMIT_BYTES_MAX)
             .or_else(|_| self.check_capacity(tx.encode_2718_len()))
     }
 
-    /// [`Self::check_early`] for a batch, before the leader's shell passes it to the [`Leader`](blockraft_replica::Leader). `is_contract`
-    /// distinguishes contract code from delegations (EIP-7702), because contracts cannot send transactions (EIP-3607).
+    /// [`Self::check_early`] for a batch, before the leader's shell passes it to the
+    /// [`Leader`](blockraft_replica::Leader). `is_contract` distinguishes contract code from
+    /// delegations (EIP-7702), because contracts cannot send transactions (EIP-3607).
     pub fn precheck(
         &self,
         transactions: Vec<Transaction>,
@@ -119,8 +123,8 @@ impl Pool {
         prechecked
     }
 
-    /// Applies the `Admit` entry at log index `index`. `account_of` reads the state of the last applied
-    /// block, and `rules` are those on top of it.
+    /// Applies the `Admit` entry at log index `index`. `account_of` reads the state of the last
+    /// applied block, and `rules` are those on top of it.
     pub fn admit(
         &mut self,
         index: u64,
@@ -135,7 +139,8 @@ impl Pool {
         self.admit_with(index, batch, &accounts, rules, None)
     }
 
-    /// Like [`Self::admit`], with the account of every sender already read, and optionally on several threads.
+    /// Like [`Self::admit`], with the account of every sender already read, and optionally on
+    /// several threads.
     pub fn admit_with(
         &mut self,
         index: u64,
@@ -218,8 +223,8 @@ pub(super) fn check_sender(
     pooled.map_or(Ok(()), |sender| check_against_pooled(tx, account.balance, sender, rules))
 }
 
-/// Checks a transaction independently of its sender's other transactions. The checks are in geth's order, so that both report the
-/// same error.
+/// Checks a transaction independently of its sender's other transactions. The checks are in geth's
+/// order, so that both report the same error.
 fn check_basics(
     tx: &Transaction,
     account: Account,
@@ -239,7 +244,8 @@ fn check_basics(
     Ok(())
 }
 
-/// Enforces cluster version 1's limit on the distance of a nonce from the sender's next nonce, `gapped`.
+/// Enforces cluster version 1's limit on the distance of a nonce from the sender's next nonce,
+/// `gapped`.
 fn check_gap(tx: &Transaction, gapped: u64) -> Result<(), PoolError> {
     let gap_max = if tx.is_eip4844() { 0 } else { NONCE_GAP_MAX_V1 };
     if tx.nonce() > gapped.saturating_add(gap_max) {
@@ -248,8 +254,8 @@ fn check_gap(tx: &Transaction, gapped: u64) -> Result<(), PoolError> {
     Ok(())
 }
 
-/// Refuses a transaction that shares a nonce with another of its sender through an authorization (EIP-7702). Only one of the
-/// two could run.
+/// Refuses a transaction that shares a nonce with another of its sender through an authorization
+/// (EIP-7702). Only one of the two could run.
 fn check_own_authorizations(tx: &Transaction, sender: &Sender) -> Result<(), PoolError> {
     let nonce = tx.nonce();
     if let Some(before) = sender.slots.range(..sender.position(nonce)).next_back()
@@ -316,8 +322,8 @@ fn check_against_pooled(
 
 /// Returns whether pooled transactions of the other kind, with or without blobs, exclude `tx`.
 ///
-/// From version 4 on, blob transactions reserve only the nonces from their first one on. A queue therefore holds transactions
-/// without blobs first, and then those with blobs.
+/// From version 4 on, blob transactions reserve only the nonces from their first one on. A queue
+/// therefore holds transactions without blobs first, and then those with blobs.
 fn is_reserved(tx: &Transaction, sender: &Sender, version: ClusterVersion) -> bool {
     let neighbour = if version < ClusterVersion::V4 {
         sender.slots.front()
@@ -347,7 +353,8 @@ fn tip_cap(tx: &Transaction) -> u128 {
     tx.max_priority_fee_per_gas().unwrap_or_else(|| tx.max_fee_per_gas())
 }
 
-/// Whether `new` exceeds `old` by geth's price bump: strictly more, and by at least `percent`, rounded down.
+/// Whether `new` exceeds `old` by geth's price bump: strictly more, and by at least `percent`,
+/// rounded down.
 fn outbids(new: u128, old: u128, percent: u128) -> bool {
     let bumped = U256::from(old) * U256::from(100 + percent);
     new > old && U256::from(new) >= bumped / U256::from(100)

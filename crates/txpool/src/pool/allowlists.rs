@@ -10,8 +10,8 @@ use blockraft_primitives::{AdmissionId, Allowlist, Allowlists, PoolChange, Trans
 const CREATE2_DEPLOYER: Address = address!("0x4e59b44847b379578588920cA78FbF26c0B4956C");
 
 impl Pool {
-    /// Removes the transactions that the lists do not allow. No block can include them afterwards, because a block that was cut
-    /// before a change of settings is rejected.
+    /// Removes the transactions that the lists do not allow. No block can include them afterwards,
+    /// because a block that was cut before a change of settings is rejected.
     pub fn remove_unauthorized(&mut self, lists: &Allowlists) -> Vec<PoolChange> {
         let denied =
             self.live_transactions().filter(|(_, tx)| check_allowlists(tx, lists).is_err());

@@ -24,7 +24,8 @@ pub enum Departure {
     Expired,
     /// A block dropped it.
     Dropped(DropReason),
-    /// A client of a development chain removed it, or its block was unwound and it was not readmitted.
+    /// A client of a development chain removed it, or its block was unwound and it was not
+    /// readmitted.
     Removed,
     /// An allowlist stopped allowing it.
     NotAuthorized,

@@ -1,4 +1,5 @@
-//! Changes to the pool by clients of a development chain. Blocks that were cut before such a change are not applied.
+//! Changes to the pool by clients of a development chain. Blocks that were cut before such a change
+//! are not applied.
 
 use super::{Departure, Pool};
 use crate::AdmissionRules;
@@ -27,8 +28,8 @@ impl Pool {
         (wanted.into_iter().map(|(_, hash)| hash).collect(), changes)
     }
 
-    /// Replaces the pool's content with the valid ones of these transactions, at log index `index`. `account_of` reads the
-    /// state of the last block, and `rules` are those on top of it.
+    /// Replaces the pool's content with the valid ones of these transactions, at log index `index`.
+    /// `account_of` reads the state of the last block, and `rules` are those on top of it.
     pub fn replace(
         &mut self,
         index: u64,

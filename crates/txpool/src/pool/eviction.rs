@@ -1,8 +1,9 @@
 //! Eviction from a nearly full pool, so that no sender can lock others out.
 //!
-//! The leader proposes a `MakeRoom` entry, and every node evicts the same transactions. Those behind nonce
-//! gaps are evicted first, oldest first, because they had the most time to have their gap closed. Next are
-//! the highest nonces of the sender whose next transaction pays least, because they would wait longest.
+//! The leader proposes a `MakeRoom` entry, and every node evicts the same transactions. Those
+//! behind nonce gaps are evicted first, oldest first, because they had the most time to have their
+//! gap closed. Next are the highest nonces of the sender whose next transaction pays least, because
+//! they would wait longest.
 
 use super::{Departure, Pool};
 use crate::PoolError;
@@ -41,7 +42,8 @@ impl Capacity {
 }
 
 impl Pool {
-    /// Limits the pool to `count` transactions, a quarter of them behind nonce gaps. Simulators use it to reach eviction quickly.
+    /// Limits the pool to `count` transactions, a quarter of them behind nonce gaps. Simulators use
+    /// it to reach eviction quickly.
     pub fn with_capacity(self, count: usize) -> Self {
         Self { capacity: Capacity { count, gapped: count / 4, ..self.capacity }, ..self }
     }
@@ -54,8 +56,8 @@ impl Pool {
         self.gapped_count() > gapped || (is_full && can_evict)
     }
 
-    /// Applies the `MakeRoom` entry at log index `index`. Blocks that are applied later were cut when the leader's pool had
-    /// applied `pool_index` at least.
+    /// Applies the `MakeRoom` entry at log index `index`. Blocks that are applied later were cut
+    /// when the leader's pool had applied `pool_index` at least.
     pub fn make_room(&mut self, index: u64, pool_index: u64) -> Vec<PoolChange> {
         self.evict_down_to(&self.capacity.low_watermark(), index, pool_index)
     }

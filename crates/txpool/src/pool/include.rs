@@ -19,8 +19,8 @@ pub struct IncludeResult {
     pub changes: Vec<PoolChange>,
 }
 
-/// A block that does not fit the pool: its proposer has broken the protocol, or this node's pool is not
-/// the cluster's.
+/// A block that does not fit the pool: its proposer has broken the protocol, or this node's pool is
+/// not the cluster's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IncludeError {
     /// The block includes a transaction that the pool does not hold.
@@ -42,8 +42,8 @@ pub enum IncludeError {
 }
 
 impl Pool {
-    /// Applies the `Block` entry at log index `index`: removes the transactions that it includes, drops or makes stale.
-    /// Changes nothing when it fails.
+    /// Applies the `Block` entry at log index `index`: removes the transactions that it includes,
+    /// drops or makes stale. Changes nothing when it fails.
     pub fn include(
         &mut self,
         index: u64,
@@ -71,7 +71,8 @@ impl Pool {
         })
     }
 
-    /// Like [`Self::include`] for a block that has passed [`Self::check_block`], and optionally on several threads.
+    /// Like [`Self::include`] for a block that has passed [`Self::check_block`], and optionally on
+    /// several threads.
     ///
     /// # Panics
     /// If the pool does not hold one of the block's transactions.
@@ -115,7 +116,8 @@ impl Pool {
         workers: Option<&dyn PoolWorkers>,
         changes: &mut Vec<PoolChange>,
     ) {
-        // Rebuilding the offers is cheaper than updating a large part of them, and a follower never has to.
+        // Rebuilding the offers is cheaper than updating a large part of them, and a follower never
+        // has to.
         if accounts.len() >= BULK_ACCOUNT_COUNT_MIN.max(self.senders.len() / 2) {
             self.offers.take();
         }
@@ -151,9 +153,10 @@ impl Pool {
         }
     }
 
-    /// Updates the indexes and records of a sender whose account now has `nonce`. Transactions with used nonces are removed
-    /// immediately, because no block can contain them any more. Those that it cannot pay for are retired, because a block that was
-    /// cut before this one was applied may fund the sender first.
+    /// Updates the indexes and records of a sender whose account now has `nonce`. Transactions with
+    /// used nonces are removed immediately, because no block can contain them any more. Those that
+    /// it cannot pay for are retired, because a block that was cut before this one was applied may
+    /// fund the sender first.
     fn update_records(
         &mut self,
         index: u64,
@@ -172,7 +175,8 @@ impl Pool {
         }
     }
 
-    /// Removes the transactions that were retired up to `pool_index`. No later block can contain them.
+    /// Removes the transactions that were retired up to `pool_index`. No later block can contain
+    /// them.
     pub(super) fn forget_retired(&mut self, pool_index: u64, changes: &mut Vec<PoolChange>) {
         while let Some(&(at, id)) = self.retired.first()
             && at <= pool_index
@@ -183,7 +187,8 @@ impl Pool {
     }
 }
 
-/// Removes the stale and the unaffordable slots of a changed account. Returns the edit and the account's nonce.
+/// Removes the stale and the unaffordable slots of a changed account. Returns the edit and the
+/// account's nonce.
 fn update_queue(partition: &mut Partition, diff: &AccountDiff) -> Option<(SenderEdit, u64)> {
     let account = match diff.change {
         AccountChange::Unchanged => return None,

@@ -1,6 +1,7 @@
 //! The lifetime of transactions behind nonce gaps.
 //!
-//! The pool has no clock. The leader uses its own to determine which ids have expired, and proposes an `Expire` entry.
+//! The pool has no clock. The leader uses its own to determine which ids have expired, and proposes
+//! an `Expire` entry.
 
 use super::{Departure, Pool};
 use blockraft_primitives::{AdmissionId, PoolChange, Tick, limits::POOL_GAPPED_LIFETIME_MS};
@@ -9,8 +10,8 @@ use std::collections::VecDeque;
 /// Time between two samples, milliseconds: a transaction may outlive its lifetime by twice this.
 const SAMPLE_INTERVAL_MS: u64 = 60_000;
 
-/// Samples of a pool's next id over time. Every member keeps them, so that a change of the leader prolongs no lifetime; a
-/// restart does.
+/// Samples of a pool's next id over time. Every member keeps them, so that a change of the leader
+/// prolongs no lifetime; a restart does.
 #[derive(Clone, Debug, Default)]
 pub struct AdmissionTimes {
     /// The samples, oldest first.
@@ -18,8 +19,8 @@ pub struct AdmissionTimes {
 }
 
 impl AdmissionTimes {
-    /// Takes a sample if one is due. Returns an id below which all transactions were admitted a lifetime ago, at most once for
-    /// each sample.
+    /// Takes a sample if one is due. Returns an id below which all transactions were admitted a
+    /// lifetime ago, at most once for each sample.
     pub fn advance(&mut self, now: Tick, next_id: AdmissionId) -> Option<AdmissionId> {
         if self.samples.back().is_none_or(|(at, _)| now >= at.after(SAMPLE_INTERVAL_MS)) {
             self.samples.push_back((now, next_id));
@@ -35,7 +36,8 @@ impl Pool {
         self.gapped().next().is_some_and(|id| id < below)
     }
 
-    /// Applies the `Expire` entry at log index `index`: retires the transactions behind nonce gaps whose ids are below `below`.
+    /// Applies the `Expire` entry at log index `index`: retires the transactions behind nonce gaps
+    /// whose ids are below `below`.
     pub fn expire(&mut self, index: u64, below: AdmissionId) -> Vec<PoolChange> {
         let mut changes = Vec::new();
         for id in self.gapped().take_while(|id| *id < below).collect::<Vec<_>>() {

@@ -1,4 +1,5 @@
-//! Nonces that pooled authorizations will use (EIP-7702), and the pending nonce that follows from them.
+//! Nonces that pooled authorizations will use (EIP-7702), and the pending nonce that follows from
+//! them.
 
 use super::Pool;
 use alloy_consensus::{Transaction as _, crypto::secp256k1::recover_signer};
@@ -6,9 +7,10 @@ use alloy_primitives::{Address, U256};
 use blockraft_primitives::{AdmissionId, Transaction};
 
 impl Pool {
-    /// Returns the nonce for an account's next transaction: the first that neither the state, nor its pooled transactions,
-    /// nor pooled authorizations use. An authorization in another sender's transaction counts only while that transaction
-    /// is executable and pays `base_fee`, so that a sponsor cannot hold up the account.
+    /// Returns the nonce for an account's next transaction: the first that neither the state, nor
+    /// its pooled transactions, nor pooled authorizations use. An authorization in another sender's
+    /// transaction counts only while that transaction is executable and pays `base_fee`, so that a
+    /// sponsor cannot hold up the account.
     pub fn pending_nonce(&self, address: Address, state_nonce: u64, base_fee: u128) -> u64 {
         let sender = self.senders.get(&address);
         let will_run = |id: AdmissionId| {
@@ -36,7 +38,8 @@ impl Pool {
     }
 }
 
-/// Returns the authority and nonce of each of the transaction's authorizations that is valid on its chain.
+/// Returns the authority and nonce of each of the transaction's authorizations that is valid on its
+/// chain.
 pub(super) fn authorized_nonces(tx: &Transaction) -> Vec<(Address, u64)> {
     let chain_id = U256::from(tx.chain_id().unwrap_or_default());
     let authorizations = tx.authorization_list().unwrap_or_default().iter();
@@ -49,8 +52,8 @@ pub(super) fn authorized_nonces(tx: &Transaction) -> Vec<(Address, u64)> {
         .collect()
 }
 
-/// Returns the sender's nonce after the transaction, whose [`authorized_nonces`] are given: the sender's own authorizations
-/// use one each.
+/// Returns the sender's nonce after the transaction, whose [`authorized_nonces`] are given: the
+/// sender's own authorizations use one each.
 pub(super) fn nonce_after(tx: &Transaction, authorized: &[(Address, u64)]) -> u64 {
     let first = tx.nonce().saturating_add(1);
     authorized.iter().fold(first, |next, used| next + u64::from(*used == (tx.signer(), next)))

@@ -18,7 +18,8 @@ use std::{
     collections::{BTreeMap, vec_deque},
 };
 
-/// Gas assumed for a candidate, unless its limit is lower: that of a transfer. The actual usage is known only after execution.
+/// Gas assumed for a candidate, unless its limit is lower: that of a transfer. The actual usage is
+/// known only after execution.
 const CANDIDATE_GAS: u64 = 21_000;
 
 /// Senders that [`Pool::has_executable`] examines before it builds the offers.
@@ -61,9 +62,11 @@ impl Offers {
 /// The order in which executable transactions are selected for a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Priority {
-    /// Oldest admission first. A replacement keeps the position of the transaction that it replaced.
+    /// Oldest admission first. A replacement keeps the position of the transaction that it
+    /// replaced.
     Age,
-    /// Highest tip first, then oldest. For development chains: the cost grows with the number of senders.
+    /// Highest tip first, then oldest. For development chains: the cost grows with the number of
+    /// senders.
     Tip,
     /// Earliest executable first: anvil's `--order fifo`. A replacement counts from its own
     /// admission, and a transaction behind a gap from the one that closed it.
@@ -84,8 +87,8 @@ impl Priority {
     }
 }
 
-/// Each sender's next nonce after the blocks that are proposed and not applied yet. The pool stays as it is until such a
-/// block is applied.
+/// Each sender's next nonce after the blocks that are proposed and not applied yet. The pool stays
+/// as it is until such a block is applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PendingNonces {
     next_nonces: AddressMap<u64>,
@@ -107,8 +110,8 @@ impl PendingNonces {
         }
     }
 
-    /// Adds the transactions that a block drops. Their senders are skipped until that block is applied, because their later
-    /// transactions will be behind a gap.
+    /// Adds the transactions that a block drops. Their senders are skipped until that block is
+    /// applied, because their later transactions will be behind a gap.
     pub fn add_dropped<'a>(&mut self, transactions: impl IntoIterator<Item = &'a Transaction>) {
         self.held.extend(transactions.into_iter().map(|tx| tx.signer()));
     }
@@ -132,7 +135,8 @@ impl Pool {
             || self.offers().by_fee.keys().next_back().is_some_and(|(cap, _)| *cap >= base_fee)
     }
 
-    /// Returns whether a sender waits for nothing but a base fee below `base_fee`, and empty blocks can take it that low.
+    /// Returns whether a sender waits for nothing but a base fee below `base_fee`, and empty blocks
+    /// can take it that low.
     pub fn waits_for_base_fee(&self, in_flight: &PendingNonces, base_fee: u128) -> bool {
         let reachable =
             self.offers().by_fee.range((MIN_PROTOCOL_BASE_FEE.into(), AdmissionId(0))..);
@@ -140,7 +144,8 @@ impl Pool {
         waiting.any(|(_, sender)| in_flight.next_nonce(*sender).is_none())
     }
 
-    /// The transactions that the `rules` of a new fork forbid, executable or not. The fork's first block drops them.
+    /// The transactions that the `rules` of a new fork forbid, executable or not. The fork's first
+    /// block drops them.
     pub fn outdated(
         &self,
         in_flight: &PendingNonces,
@@ -169,11 +174,13 @@ impl Pool {
         )
     }
 
-    /// Returns executable transactions in the order of their `priority`, each sender's in nonce order without a gap: up to
-    /// `count_max`, and as many as a block of `gas_max` holds if each uses as little as a transfer. Gas limits say little about gas
-    /// used, so execution decides where the block is full. A sender whose next transaction does not pay `base_fee` is skipped.
+    /// Returns executable transactions in the order of their `priority`, each sender's in nonce
+    /// order without a gap: up to `count_max`, and as many as a block of `gas_max` holds if each
+    /// uses as little as a transfer. Gas limits say little about gas used, so execution decides
+    /// where the block is full. A sender whose next transaction does not pay `base_fee` is skipped.
     ///
-    /// By age, the cost grows with the transactions returned and the senders skipped, not with the size of the pool.
+    /// By age, the cost grows with the transactions returned and the senders skipped, not with the
+    /// size of the pool.
     pub fn candidates_after(
         &self,
         in_flight: &PendingNonces,
@@ -199,7 +206,8 @@ impl Pool {
         let mut chosen = Vec::new();
         let mut gas_left = gas_max;
         while chosen.len() < count_max {
-            // In age order, add a sender to `runs` only once its first transaction is older than the best run's.
+            // In age order, add a sender to `runs` only once its first transaction is older than
+            // the best run's.
             while let Some(&(place, (sender, fee_cap))) = heads.peek()
                 && (priority != Priority::Age
                     || runs.last_key_value().is_none_or(|(_, run)| *place < run.slot.place))
@@ -235,7 +243,8 @@ type Rank = (u128, Reverse<AdmissionId>);
 /// A sender's executable transactions from one nonce on.
 struct Run<'a> {
     slot: &'a Slot,
-    /// The latest position among the run's transactions before `slot`. Until that admission, `slot` was behind a gap.
+    /// The latest position among the run's transactions before `slot`. Until that admission, `slot`
+    /// was behind a gap.
     opened: AdmissionId,
     later: vec_deque::Iter<'a, Slot>,
 }

@@ -1,8 +1,9 @@
 //! Optimistic parallel admission.
 //!
-//! Ids and the capacity depend on all earlier verdicts, so each partition assumes that every transaction is accepted and
-//! replaces none. The calling thread then commits the insertions in batch order. At the first transaction for which the assumption
-//! fails, it rolls back the remaining insertions and leaves the rest of the batch to serial admission.
+//! Ids and the capacity depend on all earlier verdicts, so each partition assumes that every
+//! transaction is accepted and replaces none. The calling thread then commits the insertions in
+//! batch order. At the first transaction for which the assumption fails, it rolls back the
+//! remaining insertions and leaves the rest of the batch to serial admission.
 
 use super::{
     AdmitResult, Pool, PoolWorkers,
@@ -82,7 +83,8 @@ impl Pool {
     }
 }
 
-/// Inserts a transaction into its sender's queue, unless it is refused, replaces another or closes a gap.
+/// Inserts a transaction into its sender's queue, unless it is refused, replaces another or closes
+/// a gap.
 fn insert(
     partition: &mut Partition,
     record: PoolRecord,

@@ -40,8 +40,8 @@ impl Senders {
         self.0.iter().flatten()
     }
 
-    /// Calls `edit` with the partition and the position of each address, and returns the results in the order of the addresses.
-    /// Calls for one partition are made in that order too.
+    /// Calls `edit` with the partition and the position of each address, and returns the results in
+    /// the order of the addresses. Calls for one partition are made in that order too.
     pub(super) fn edit_in_parallel<T: Send>(
         &mut self,
         workers: &dyn PoolWorkers,

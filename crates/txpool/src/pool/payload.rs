@@ -6,18 +6,19 @@ use alloy_primitives::Address;
 use blockraft_primitives::{Account, AdmitBatch, PoolChange, StateDiff, Transaction};
 
 impl Pool {
-    /// Applies the `Payload` entry at log index `index`, whose block changes the state by `diff`. Removes the
-    /// included transactions and those that became invalid.
+    /// Applies the `Payload` entry at log index `index`, whose block changes the state by `diff`.
+    /// Removes the included transactions and those that became invalid.
     pub fn apply_diff(&mut self, index: u64, diff: &StateDiff) -> Vec<PoolChange> {
         let mut changes = Vec::new();
         self.update_senders(index, diff, None, &mut changes);
-        // Payloads do not refer to transactions by admission id, so retired records are no longer needed.
+        // Payloads do not refer to transactions by admission id, so retired records are no longer
+        // needed.
         self.forget_retired(index, &mut changes);
         changes
     }
 
-    /// Unwinds blocks at log index `index`: their transactions, oldest first, are offered to the pool again. `account_of`
-    /// and `rules` are those of the block that is the head now.
+    /// Unwinds blocks at log index `index`: their transactions, oldest first, are offered to the
+    /// pool again. `account_of` and `rules` are those of the block that is the head now.
     ///
     /// Blob transactions are lost: a block does not carry their blobs.
     pub fn unwind(

@@ -10,11 +10,13 @@ use alloy_primitives::{Address, B256, U256};
 use blockraft_primitives::{AdmissionId, PoolRecord, Transaction};
 use std::collections::{VecDeque, vec_deque};
 
-/// A live transaction. It repeats the fields that the indexes need, because reading the transaction is usually a cache miss.
+/// A live transaction. It repeats the fields that the indexes need, because reading the transaction
+/// is usually a cache miss.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Slot {
     pub(super) id: AdmissionId,
-    /// Its position in the selection order: its id, or the position of the transaction that it replaced.
+    /// Its position in the selection order: its id, or the position of the transaction that it
+    /// replaced.
     pub(super) place: AdmissionId,
     pub(super) transaction: Transaction,
     pub(super) hash: B256,
@@ -38,7 +40,8 @@ pub(super) struct Sender {
     pub(super) slots: VecDeque<Slot>,
     /// Total cost of the executable slots, wei, modulo 2^256. Those behind a gap may never run.
     pub(super) executable_cost: U256,
-    /// Upper bound on the cost of a slot. It only saves a scan, so it is not lowered when a slot is removed.
+    /// Upper bound on the cost of a slot. It only saves a scan, so it is not lowered when a slot is
+    /// removed.
     cost_bound: U256,
 }
 
@@ -127,7 +130,8 @@ impl Sender {
         self.slots.get(self.position(nonce)).filter(|slot| slot.nonce == nonce)
     }
 
-    /// Returns whether a transaction with this nonce would neither replace another nor make another executable.
+    /// Returns whether a transaction with this nonce would neither replace another nor make another
+    /// executable.
     pub(super) fn is_isolated(&self, nonce: u64) -> bool {
         let closes_gap = nonce == self.next && self.slot(nonce.saturating_add(1)).is_some();
         nonce >= self.next && self.slot(nonce).is_none() && !closes_gap
@@ -155,8 +159,8 @@ impl Sender {
         Some(std::mem::replace(old, slot))
     }
 
-    /// The transactions that became executable by the one with this nonce: none if it is behind a gap, and only itself if
-    /// it `replaces` another.
+    /// The transactions that became executable by the one with this nonce: none if it is behind a
+    /// gap, and only itself if it `replaces` another.
     pub(super) fn promotions_by(
         &self,
         nonce: u64,

@@ -55,7 +55,8 @@ impl Fixture {
         self.admit(std::slice::from_ref(tx)).remove(0)
     }
 
-    /// A block of these transactions; each sender's nonce rises, and `balances` are what they then have.
+    /// A block of these transactions; each sender's nonce rises, and `balances` are what they then
+    /// have.
     fn entry(&self, ids: &[u64], dropped: &[u64], balances: &[(u64, u64)]) -> BlockEntry {
         let mut accounts = BTreeMap::new();
         for (s, balance) in balances {
@@ -569,7 +570,8 @@ fn pool_byte_limit_is_enforced() {
     assert_eq!(fixture.admit_one(&big(fits)), Err(PoolError::PoolFull));
 }
 
-/// Fills the pool with transactions from `next` as long as a leader would propose them, evicting when eviction is due.
+/// Fills the pool with transactions from `next` as long as a leader would propose them, evicting
+/// when eviction is due.
 fn fill(fixture: &mut Fixture, mut next: impl FnMut(u64) -> Transaction) {
     for n in 0..limits::POOL_TX_COUNT_MAX as u64 + 10_000 {
         let tx = next(n);

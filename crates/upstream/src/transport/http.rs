@@ -32,7 +32,8 @@ impl Http {
         headers: HeaderMap,
         uses_proxy: bool,
     ) -> Result<Self, TransportError> {
-        // reqwest's own redirects would send custom headers to other hosts, and the URL's key in `Referer`.
+        // reqwest's own redirects would send custom headers to other hosts, and the URL's key in
+        // `Referer`.
         let builder = Client::builder()
             .use_preconfigured_tls(tls_config())
             .user_agent(USER_AGENT)
@@ -41,7 +42,8 @@ impl Http {
         Ok(Self { client: client.map_err(failure)?, url, headers })
     }
 
-    /// Posts JSON and follows redirects. The configured headers go only to the configured scheme, host and port.
+    /// Posts JSON and follows redirects. The configured headers go only to the configured scheme,
+    /// host and port.
     pub(crate) async fn post(&self, json: String) -> Result<Reply, TransportError> {
         let mut url = self.url.clone();
         for _ in 0..=REDIRECT_COUNT_MAX {

@@ -79,7 +79,8 @@ impl WebSocket {
         if let Some(client) = current.clone().filter(|client| client.is_connected()) {
             return Ok(client);
         }
-        // jsonrpsee would send the headers to any host that a redirect names. Its count includes the first connection.
+        // jsonrpsee would send the headers to any host that a redirect names. Its count includes
+        // the first connection.
         let connections = if self.headers.is_empty() { 1 + REDIRECT_COUNT_MAX } else { 1 };
         let transport = WsTransportClientBuilder::default()
             .set_headers(self.headers.clone())
@@ -94,7 +95,8 @@ impl WebSocket {
     }
 }
 
-/// Removes non-standard fields from errors, such as ganache's `stack`. jsonrpsee closes the connection when it meets one.
+/// Removes non-standard fields from errors, such as ganache's `stack`. jsonrpsee closes the
+/// connection when it meets one.
 struct LenientReceiver<R>(R);
 
 impl<R: TransportReceiverT + Send> TransportReceiverT for LenientReceiver<R> {

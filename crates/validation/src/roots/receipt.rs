@@ -1,5 +1,6 @@
-//! Encodes receipts for their trie (EIP-2718), with the same bytes as alloy's encoder. alloy's makes a dynamic call for every
-//! few bytes and computes the length of each log several times, which takes a tenth of the time of the receipts root.
+//! Encodes receipts for their trie (EIP-2718), with the same bytes as alloy's encoder. alloy's
+//! makes a dynamic call for every few bytes and computes the length of each log several times,
+//! which takes a tenth of the time of the receipts root.
 
 use super::Leaf;
 use alloy_primitives::{Bloom, Log};

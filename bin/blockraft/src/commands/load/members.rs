@@ -1,4 +1,5 @@
-//! The load generator's JSON-RPC client, which uses the members round-robin and avoids unresponsive ones.
+//! The load generator's JSON-RPC client, which uses the members round-robin and avoids unresponsive
+//! ones.
 
 use crate::system::client::{Endpoint, with_advice};
 use alloy_primitives::{B256, Bytes};
@@ -65,7 +66,8 @@ impl Members {
         }
     }
 
-    /// Sends signed transactions in order, and returns once all are acknowledged. Fails if one is refused.
+    /// Sends signed transactions in order, and returns once all are acknowledged. Fails if one is
+    /// refused.
     pub(super) async fn send(&mut self, transactions: &[Bytes]) -> anyhow::Result<()> {
         const METHOD: &str = "eth_sendRawTransaction";
         for transactions in transactions.chunks(BATCH_LEN_MAX) {
@@ -88,7 +90,8 @@ impl Members {
         Ok(())
     }
 
-    /// Returns the result of a request, or `None` if it is to be repeated at the member that is current afterwards.
+    /// Returns the result of a request, or `None` if it is to be repeated at the member that is
+    /// current afterwards.
     async fn accept<T>(
         &mut self,
         method: &str,

@@ -1,4 +1,5 @@
-//! One set of random accounts with their contracts, from its funding until the chain no longer accepts its transactions.
+//! One set of random accounts with their contracts, from its funding until the chain no longer
+//! accepts its transactions.
 
 use super::{Members, faucet};
 use crate::{
@@ -22,7 +23,8 @@ const POOL_COUNT: u64 = 8;
 const FUNDING_DIVISOR: u64 = 50;
 /// A poorer account is not used as funder: the set-up reserves some ether for its fees.
 const FUNDER_WEI_MIN: u128 = 500 * ETHER;
-/// The least gas limit. From Amsterdam on, a transfer that creates an account needs more than 21,000.
+/// The least gas limit. From Amsterdam on, a transfer that creates an account needs more than
+/// 21,000.
 const GAS_LIMIT_MIN: u64 = 250_000;
 /// Time between two checks whether the set-up is in a block.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -92,8 +94,8 @@ impl Session {
         check_pending(members, self.workload.user(self.last_user)).await
     }
 
-    /// Gives user 0 ether and returns the amount. The sources are `funder` alone, or else the first that is available of the
-    /// faucet, `anvil_setBalance` and the last development account.
+    /// Gives user 0 ether and returns the amount. The sources are `funder` alone, or else the first
+    /// that is available of the faucet, `anvil_setBalance` and the last development account.
     async fn fund(&self, members: &mut Members, funder: Option<B256>) -> anyhow::Result<U256> {
         if let Some(wei) =
             self.transfer_from(members, funder.unwrap_or_else(|| faucet().private_key)).await?
@@ -119,7 +121,8 @@ impl Session {
         })
     }
 
-    /// Transfers a part of an account's balance to user 0. Returns the amount, or `None` if the account is too poor.
+    /// Transfers a part of an account's balance to user 0. Returns the amount, or `None` if the
+    /// account is too poor.
     async fn transfer_from(
         &self,
         members: &mut Members,

@@ -1,5 +1,6 @@
-//! Finding blocks and reading them: `block.json` and `pre_state.json` in one folder; codes and hashes of
-//! earlier blocks there or in the folders above; and, if there are such, `witness.json` and the `chain.json` above.
+//! Finding blocks and reading them: `block.json` and `pre_state.json` in one folder; codes and
+//! hashes of earlier blocks there or in the folders above; and, if there are such, `witness.json`
+//! and the `chain.json` above.
 
 use super::pre_state::{PreAccount, PreState};
 use crate::system::{output, text_file};
@@ -99,7 +100,8 @@ pub(super) fn chain_file(folder: &Path) -> anyhow::Result<Option<PathBuf>> {
     Ok(files_above(folder, |name| name == CHAIN)?.into_iter().next())
 }
 
-/// Every folder with a block among these and below them, in the order of their names, numbers by value.
+/// Every folder with a block among these and below them, in the order of their names, numbers by
+/// value.
 pub(super) fn find(dirs: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
     let mut folders = Vec::new();
     for dir in dirs {
@@ -209,7 +211,8 @@ fn hashes_above(folder: &Path, block: u64) -> anyhow::Result<BTreeMap<u64, B256>
             _ => continue,
         };
         let of_file = match of_file {
-            // A file above the block's folder may belong to another program. A block that needs one of its hashes fails.
+            // A file above the block's folder may belong to another program. A block that needs one
+            // of its hashes fails.
             Err(error) if path.parent() != Some(own_folder.as_path()) => {
                 output::progress(&format!(
                     "warning: ignoring {}",
@@ -227,7 +230,8 @@ fn hashes_above(folder: &Path, block: u64) -> anyhow::Result<BTreeMap<u64, B256>
     Ok(hashes)
 }
 
-/// Parses block hashes from a map of numbers to hashes, or from such maps keyed by the number of the block that reads them.
+/// Parses block hashes from a map of numbers to hashes, or from such maps keyed by the number of
+/// the block that reads them.
 fn listed_hashes(
     mut file: BTreeMap<u64, Value>,
     block: u64,
@@ -240,7 +244,8 @@ fn listed_hashes(
     file.into_iter().map(hash).collect()
 }
 
-/// A map of numbers to hashes as bincode 2 writes it: a count, then number, length and bytes of each.
+/// A map of numbers to hashes as bincode 2 writes it: a count, then number, length and bytes of
+/// each.
 fn packed_hashes(mut bytes: &[u8]) -> Option<BTreeMap<u64, B256>> {
     let count = packed_integer(&mut bytes)?;
     let mut hashes = BTreeMap::new();

@@ -57,7 +57,8 @@ pub(super) fn parse(mut json: Value) -> anyhow::Result<ChainConfig> {
     Ok(ClusterGenesis::from_file(genesis.as_bytes())?.genesis.config)
 }
 
-/// Returns a config as JSON that [`parse`] reads: a terminal total difficulty beyond 64 bits is text.
+/// Returns a config as JSON that [`parse`] reads: a terminal total difficulty beyond 64 bits is
+/// text.
 pub(super) fn to_json(config: &ChainConfig) -> Value {
     let mut json = json!(ChainConfig { terminal_total_difficulty: None, ..config.clone() });
     if let Some(difficulty) = config.terminal_total_difficulty {

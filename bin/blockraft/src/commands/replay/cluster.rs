@@ -1,4 +1,5 @@
-//! Runs blocks on the members of a development chain, which get each block with the state that it reads.
+//! Runs blocks on the members of a development chain, which get each block with the state that it
+//! reads.
 
 use super::{blocks::PreparedBlock, chain};
 use crate::{
@@ -155,7 +156,8 @@ impl Cluster {
     }
 }
 
-/// Returns the first of [`PORT_COUNT`] free ports. The search begins by the process id, so that two commands seldom meet.
+/// Returns the first of [`PORT_COUNT`] free ports. The search begins by the process id, so that two
+/// commands seldom meet.
 fn free_ports() -> anyhow::Result<u16> {
     let is_free =
         |port| ports::loopback(port, 0).is_ok_and(|address| ports::check_free(address, "").is_ok());

@@ -1,7 +1,8 @@
 //! Fetches blocks and the state that they read from another node, and saves them as a pack.
 //!
-//! Each block is executed locally on the data that the node returns, and the reads of that run become its `pre_state.json`. A
-//! source may therefore be incomplete: missing values are fetched individually.
+//! Each block is executed locally on the data that the node returns, and the reads of that run
+//! become its `pre_state.json`. A source may therefore be incomplete: missing values are fetched
+//! individually.
 
 use super::{
     blocks::{self, BLOCK, BlockBody, CHAIN, Witness},
@@ -66,7 +67,8 @@ struct ChangedSlot {
     key: U256,
 }
 
-/// Returns the rules of the node's chain, and writes them into the pack. `given` are those of the user.
+/// Returns the rules of the node's chain, and writes them into the pack. `given` are those of the
+/// user.
 pub(super) async fn chain_config(
     (upstream, chain_id): (&Upstream, u64),
     pack: &Path,
@@ -146,7 +148,8 @@ impl Fetcher {
         stream::iter(numbers).map(one).buffered(CONCURRENT_BLOCKS).try_collect().await
     }
 
-    /// Fails if the last of these blocks in the pack differs from the upstream's, as happens when a development chain was reset.
+    /// Fails if the last of these blocks in the pack differs from the upstream's, as happens when a
+    /// development chain was reset.
     async fn check_kept_block(&self, numbers: RangeInclusive<u64>) -> anyhow::Result<()> {
         let file = |number: u64| self.pack.join(number.to_string()).join(BLOCK);
         let Some(number) = numbers.rev().find(|number| file(*number).exists()) else {
@@ -232,8 +235,9 @@ impl Fetcher {
                     "debug_traceBlockByNumber",
                     json!([number, { "tracer": "prestateTracer" }]),
                 );
-                // The tracer leaves out an account that does not exist, so the first that is seen of an account may be its
-                // state after an earlier transaction. Only slots are taken: those of such an account are never read.
+                // The tracer leaves out an account that does not exist, so the first that is seen
+                // of an account may be its state after an earlier transaction. Only slots are
+                // taken: those of such an account are never read.
                 for (address, account) in PreAccount::of_traces(traces.await?)? {
                     keys.push(Key::Account(address));
                     records.extend(
@@ -280,13 +284,15 @@ pub(super) struct Reads {
     pub(super) block_hashes: BTreeMap<u64, alloy_primitives::B256>,
 }
 
-/// Executes a block and returns its reads. A result that differs from the header is for the replay to report.
+/// Executes a block and returns its reads. A result that differs from the header is for the replay
+/// to report.
 fn record(spec: &ChainSpec, block: &BlockBody, state: impl StateReader) -> anyhow::Result<Reads> {
     let recorder = Recorder::new(state);
     let execute = |spec: &ChainSpec| {
         execute_block(spec, &recorder, &block.header, &block.transactions, &[], &block.withdrawals)
     };
-    // The replay chooses among the client variants of a signers' block, so it needs the reads of all.
+    // The replay chooses among the client variants of a signers' block, so it needs the reads of
+    // all.
     let variants = spec.other_variants(&block.header).into_iter();
     let valid_count =
         variants.filter_map(|variant| execute(&spec.with_variant(0, variant)).ok()).count();

@@ -1,4 +1,5 @@
-//! A generated chain whose blocks hold the [mix](crate::commands::workload) of transfers, token transfers and swaps.
+//! A generated chain whose blocks hold the [mix](crate::commands::workload) of transfers, token
+//! transfers and swaps.
 
 use super::{
     blocks::PreparedBlock,
@@ -48,7 +49,8 @@ pub(super) struct Mix<'a> {
 }
 
 impl<'a> Mix<'a> {
-    /// Deploys tokens and pools, and gives every user ether and tokens. A `pack` must be a new or empty folder.
+    /// Deploys tokens and pools, and gives every user ether and tokens. A `pack` must be a new or
+    /// empty folder.
     pub(super) fn new(spec: &'a ChainSpec, pack: Option<&'a Path>) -> anyhow::Result<Self> {
         let built_in = ClusterGenesis::from_json(DEV_GENESIS)?.to_genesis();
         let genesis = ClusterGenesis::new(Genesis { config: spec.config().clone(), ..built_in })?;

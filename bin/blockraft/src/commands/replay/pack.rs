@@ -20,7 +20,8 @@ use tempfile::TempDir;
 const TAR_HEADER_BYTES: u64 = 512;
 const DAMAGED: &str = "the archive is damaged";
 
-/// Unpacks an archive into a temporary folder. The format is detected from the first bytes, not from the file name.
+/// Unpacks an archive into a temporary folder. The format is detected from the first bytes, not
+/// from the file name.
 pub(super) fn unpack(archive: &Path) -> anyhow::Result<TempDir> {
     let mut bytes = decompressed(File::open(archive)?)?;
     let mut start = Vec::new();
@@ -47,7 +48,8 @@ pub(super) fn save_config(pack: &Path, config: &ChainConfig) -> anyhow::Result<(
     write(&pack.join(CHAIN), &chain::to_json(config))
 }
 
-/// Writes the folder of one block. The block is written last, so that its presence shows that the folder is complete.
+/// Writes the folder of one block. The block is written last, so that its presence shows that the
+/// folder is complete.
 pub(super) fn save_block(
     folder: &Path,
     block: &impl Serialize,

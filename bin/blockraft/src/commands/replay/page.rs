@@ -150,7 +150,8 @@ fn plots(reports: &[BlockReport]) -> String {
     .concat()
 }
 
-/// Returns a plot with a row for each block and a colour for each name; nothing if there are no rows.
+/// Returns a plot with a row for each block and a colour for each name; nothing if there are no
+/// rows.
 fn plot(title: &str, names: &[&str], layout: Layout, rows: &[(u64, Vec<f64>)]) -> String {
     let length = |(_, values): &(u64, Vec<f64>)| match layout {
         Layout::Stacked => values.iter().sum(),

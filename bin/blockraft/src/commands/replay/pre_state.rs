@@ -23,7 +23,8 @@ pub(super) struct PreAccount {
 }
 
 impl PreAccount {
-    /// Merges the results of `prestateTracer` over a block: the first value that is seen of each key counts.
+    /// Merges the results of `prestateTracer` over a block: the first value that is seen of each
+    /// key counts.
     pub(super) fn of_traces(traces: Vec<Value>) -> serde_json::Result<BTreeMap<Address, Self>> {
         let mut accounts = BTreeMap::<Address, Self>::new();
         for mut trace in traces {
@@ -96,7 +97,8 @@ impl<S: StateReader> StateReader for Recorder<S> {
     }
 }
 
-/// A partial state with known gaps. Reading a missing value is an error and does not yield an empty value.
+/// A partial state with known gaps. Reading a missing value is an error and does not yield an empty
+/// value.
 #[derive(Debug)]
 pub(super) struct PreState {
     state: MemoryState,
@@ -105,8 +107,8 @@ pub(super) struct PreState {
 }
 
 impl PreState {
-    /// Creates the pre-state, using `code_of` to look up bytecode. Since EIP-161 empty accounts do not exist, so an account that is
-    /// listed as empty is treated as absent.
+    /// Creates the pre-state, using `code_of` to look up bytecode. Since EIP-161 empty accounts do
+    /// not exist, so an account that is listed as empty is treated as absent.
     pub(super) fn new(
         accounts: BTreeMap<Address, PreAccount>,
         block_hashes: BTreeMap<u64, B256>,

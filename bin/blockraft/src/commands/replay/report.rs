@@ -99,7 +99,8 @@ pub(super) struct BlockReport {
     /// The fields of the header that a cluster's result has, too.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) as_in_header: Vec<&'static str>,
-    /// Number of outcomes per repetition that read a value which an earlier transaction then changed.
+    /// Number of outcomes per repetition that read a value which an earlier transaction then
+    /// changed.
     pub(super) conflicts: usize,
     /// Number of transactions per repetition that were re-executed.
     pub(super) executed_again: usize,
@@ -311,7 +312,8 @@ impl Total {
         }
     }
 
-    /// Returns the lowest and the highest speed-up over the serial executor, if several repetitions were measured.
+    /// Returns the lowest and the highest speed-up over the serial executor, if several repetitions
+    /// were measured.
     pub(super) fn speed_up_range(&self) -> Option<(f64, f64)> {
         if self.speed.is_none() || self.serial_seconds.len() < 2 {
             return None;

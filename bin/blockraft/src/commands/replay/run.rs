@@ -70,7 +70,8 @@ impl From<Difference> for Stop {
 }
 
 impl Set {
-    /// Replays a block: one run to verify and warm up, then the measured repetitions. Fails if the cluster cannot be used.
+    /// Replays a block: one run to verify and warm up, then the measured repetitions. Fails if the
+    /// cluster cannot be used.
     pub(super) fn replay(
         &self,
         folder: &Path,
@@ -158,7 +159,8 @@ impl Set {
         Ok(())
     }
 
-    /// Records the stage times of a repetition. The first one loads the block and contributes only its load time.
+    /// Records the stage times of a repetition. The first one loads the block and contributes only
+    /// its load time.
     fn add_stages(&self, stages: &mut Stages, run: &ReplayRound, load_seconds: Option<f64>) {
         match load_seconds {
             Some(seconds) => stages.load_seconds = seconds,
@@ -169,7 +171,8 @@ impl Set {
         }
     }
 
-    /// Returns the client variant under which a signers' block matches its header, unless it is the default one.
+    /// Returns the client variant under which a signers' block matches its header, unless it is the
+    /// default one.
     fn other_variant(&self, block: &PreparedBlock) -> Option<Variant> {
         let matches_header = |spec: &ChainSpec| {
             Self::first_repetition(spec, block).is_ok_and(|(header, serial)| {
@@ -188,8 +191,9 @@ impl Set {
             .find(|variant| matches_header(&self.spec.with_variant(0, variant.clone())))
     }
 
-    /// Returns the reference executor's result and the header that it was checked against. If the pre-state lacks the request
-    /// contracts, the requests hash cannot be verified and is taken from execution.
+    /// Returns the reference executor's result and the header that it was checked against. If the
+    /// pre-state lacks the request contracts, the requests hash cannot be verified and is taken
+    /// from execution.
     fn first_repetition(
         spec: &ChainSpec,
         block: &PreparedBlock,
@@ -286,7 +290,8 @@ impl Set {
         planned
     }
 
-    /// The first difference between the engine's receipts and the oracle's, if only the engine refuses the header.
+    /// The first difference between the engine's receipts and the oracle's, if only the engine
+    /// refuses the header.
     fn engine_difference(
         &self,
         input: &BlockInput<'_>,
@@ -310,8 +315,9 @@ impl Set {
     }
 }
 
-/// Compares a cluster's result with the oracle's, and returns the fields in which it is the header's. Before Byzantium the
-/// receipts root is not among them: it covers state roots, which a pack cannot give.
+/// Compares a cluster's result with the oracle's, and returns the fields in which it is the
+/// header's. Before Byzantium the receipts root is not among them: it covers state roots, which a
+/// pack cannot give.
 fn check_repetition(
     run: &ReplayRound,
     input: &BlockInput<'_>,
@@ -384,8 +390,8 @@ fn serial_run(
     execute_block(spec, &block.state, header, transactions, ommers, withdrawals)
 }
 
-/// Runs a block with the plain loop and returns the time in seconds. The time includes the post-processing that a node needs:
-/// receipts with their root and bloom, and the state diff.
+/// Runs a block with the plain loop and returns the time in seconds. The time includes the
+/// post-processing that a node needs: receipts with their root and bloom, and the state diff.
 fn plain_run(
     input: &BlockInput<'_>,
     mut state: PlainState,

@@ -14,7 +14,8 @@ use std::ops::RangeInclusive;
 // A new hard fork must be detected as Amsterdam is, here and for the last block of a pack.
 const _: () = Hardfork::Amsterdam.assert_newest();
 
-/// Copies the forks that an earlier run has detected, and that `config` lacks, from the pack's config.
+/// Copies the forks that an earlier run has detected, and that `config` lacks, from the pack's
+/// config.
 pub(super) fn keep_detected_forks(config: &mut ChainConfig, kept: &ChainConfig) {
     for fork in later_forks() {
         let start = fork.start(config).or_else(|| fork.start(kept));
@@ -25,7 +26,8 @@ pub(super) fn keep_detected_forks(config: &mut ChainConfig, kept: &ChainConfig) 
     }
 }
 
-/// Adds the forks that the headers of these blocks and the upstream's `eth_config` show, and that `config` lacks.
+/// Adds the forks that the headers of these blocks and the upstream's `eth_config` show, and that
+/// `config` lacks.
 pub(super) async fn add_upstream_forks(
     config: &mut ChainConfig,
     upstream: &Upstream,
@@ -81,7 +83,8 @@ fn later_forks() -> impl Iterator<Item = Hardfork> {
     Hardfork::all().filter(|fork| *fork > Hardfork::MAINNET)
 }
 
-/// Returns the time of the first of these blocks that has Amsterdam's header fields. The last block, at `time`, has them.
+/// Returns the time of the first of these blocks that has Amsterdam's header fields. The last
+/// block, at `time`, has them.
 async fn first_amsterdam_time(
     upstream: &Upstream,
     blocks: RangeInclusive<u64>,

@@ -1,4 +1,5 @@
-//! The text report: a table with one row for each block. Columns have fixed widths, so that rows are printed as blocks complete.
+//! The text report: a table with one row for each block. Columns have fixed widths, so that rows
+//! are printed as blocks complete.
 
 use super::report::{BlockReport, Speed, Stages, Status, Total};
 use crate::system::output;

@@ -194,7 +194,8 @@ fn events(watched: &WatchState, area: Rect) -> Paragraph<'static> {
     Paragraph::new(lines)
 }
 
-/// Describes a block and the members' shares of it. Shares that exceed `width` continue on further lines.
+/// Describes a block and the members' shares of it. Shares that exceed `width` continue on further
+/// lines.
 fn block_lines(block: &BlockReport, width: u16) -> Vec<Line<'static>> {
     let gas = 100 * block.gas_used / block.gas_limit.max(1);
     let count = block.transaction_count;

@@ -23,11 +23,13 @@ use std::{collections::BTreeMap, fs, path::Path, time::SystemTime};
 /// anvil's defaults where they are not those of `dev`.
 const CHAIN_ID: u64 = 31337;
 const GAS_LIMIT: u64 = 30_000_000;
-/// Gas of a block with `--disable-block-gas-limit`: the largest integer that is exact in JavaScript.
+/// Gas of a block with `--disable-block-gas-limit`: the largest integer that is exact in
+/// JavaScript.
 const GAS_LIMIT_DISABLED: u64 = (1 << 53) - 1;
 const CREATE2_DEPLOYER: Address = address!("4e59b44847b379578588920ca78fbf26c0b4956c");
 
-/// A JSON object whose values keep their text: a balance may be too long for a number of `serde_json`.
+/// A JSON object whose values keep their text: a balance may be too long for a number of
+/// `serde_json`.
 type Object = BTreeMap<String, Box<RawValue>>;
 
 /// Returns the genesis. It has the time of block 0 in the `saved` state, so that the saved blocks
@@ -151,7 +153,8 @@ fn read(path: &Path, built_in: Genesis) -> anyhow::Result<Genesis> {
     insert_default(&mut config, "chainId", CHAIN_ID)?;
     insert_default(&mut file, "gasLimit", GAS_LIMIT)?;
     file.insert("config".to_owned(), to_raw_value(&config)?);
-    // Only a development chain may begin above block 0, and the file does not say yet that it is one.
+    // Only a development chain may begin above block 0, and the file does not say yet that it is
+    // one.
     let number =
         take(&mut file, "number").map(|raw| serde_json::from_str::<Option<U64>>(raw.get()));
     let number =
@@ -210,7 +213,8 @@ fn insert_default(object: &mut Object, key: &str, value: u64) -> serde_json::Res
     Ok(())
 }
 
-/// Activates the forks up to `newest` from block 0, and no later one. Those that change only the number of blobs count as Osaka.
+/// Activates the forks up to `newest` from block 0, and no later one. Those that change only the
+/// number of blobs count as Osaka.
 pub(crate) fn set_forks(config: &mut ChainConfig, newest: Hardfork) {
     let is_merged = Hardfork::Paris <= newest;
     *config = ChainConfig {

@@ -1,4 +1,5 @@
-//! The chains that a reset of `blockraft anvil` can change to: the same flags, on another fork or on none.
+//! The chains that a reset of `blockraft anvil` can change to: the same flags, on another fork or
+//! on none.
 
 use super::genesis;
 use crate::{

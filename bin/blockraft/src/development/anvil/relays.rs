@@ -38,7 +38,8 @@ pub(super) async fn tcp(host: IpAddr, port: SocketAddr) -> anyhow::Result<Relay>
     })))
 }
 
-/// Listens at a Unix socket, and passes the messages of each connection through a WebSocket of the RPC port.
+/// Listens at a Unix socket, and passes the messages of each connection through a WebSocket of the
+/// RPC port.
 pub(super) fn ipc(path: &Path, port: SocketAddr) -> anyhow::Result<Relay> {
     let is_socket = fs::metadata(path).is_ok_and(|found| found.file_type().is_socket());
     if is_socket && std::os::unix::net::UnixStream::connect(path).is_err() {

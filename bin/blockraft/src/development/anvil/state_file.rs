@@ -1,4 +1,5 @@
-//! The files of `--state`, `--load-state` and `--dump-state`. They are read and written in pieces, so their size has no limit.
+//! The files of `--state`, `--load-state` and `--dump-state`. They are read and written in pieces,
+//! so their size has no limit.
 
 use crate::{
     cli::AnvilArgs,
@@ -49,7 +50,8 @@ impl StateFile {
         &self.state
     }
 
-    /// Loads the state into the chain. If the chain cannot hold all of it, `target` is moved away from this file.
+    /// Loads the state into the chain. If the chain cannot hold all of it, `target` is moved away
+    /// from this file.
     pub(super) async fn load(
         self,
         states: &SavedStates,
@@ -108,7 +110,8 @@ fn spool(mut stream: impl Read) -> io::Result<File> {
     file.rewind().map(|()| file)
 }
 
-/// Returns the file that the state is saved to, if any. Fails if it cannot be written, before the node accepts work.
+/// Returns the file that the state is saved to, if any. Fails if it cannot be written, before the
+/// node accepts work.
 pub(super) fn target(args: &AnvilArgs) -> anyhow::Result<Option<PathBuf>> {
     let target = args.dump_state.as_deref().or(args.state.as_deref()).map(file_of);
     target.as_deref().map_or(Ok(()), check_writable).map(|()| target)
@@ -127,7 +130,8 @@ fn check_writable(file: &Path) -> anyhow::Result<()> {
     failure.map_or(Ok(()), Err).with_context(|| format!("cannot write {}", file.display()))
 }
 
-/// Saves the state at intervals while it changes, and a last time when `stop` receives a message. Blocking.
+/// Saves the state at intervals while it changes, and a last time when `stop` receives a message.
+/// Blocking.
 pub(super) fn keep_saved(
     states: &SavedStates,
     file: &Path,

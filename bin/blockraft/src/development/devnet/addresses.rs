@@ -26,7 +26,8 @@ pub(super) fn node_ports(args: &DevnetArgs, count: u16) -> anyhow::Result<Vec<(u
         .collect()
 }
 
-/// Binds the cluster address to a port outside `reserved`, and updates the `recorded` port unless it is the default.
+/// Binds the cluster address to a port outside `reserved`, and updates the `recorded` port unless
+/// it is the default.
 pub(super) fn bind_cluster_address(
     args: &DevnetArgs,
     reserved: &[u16],

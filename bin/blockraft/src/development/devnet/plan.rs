@@ -262,7 +262,8 @@ fn new_genesis(
     }
 }
 
-/// Returns the genesis of a devnet with `--follow`: the named file as it is, or that of `dev` without the development mode.
+/// Returns the genesis of a devnet with `--follow`: the named file as it is, or that of `dev`
+/// without the development mode.
 fn followed_genesis(
     args: &DevnetArgs,
     funded: &[accounts::DevAccount],

@@ -17,7 +17,8 @@ use tokio::time::{sleep, timeout};
 const OWNERS_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Completes with the leader once every member is ready and names the same one. Until then, `obstacle` has the reason for waiting.
+/// Completes with the leader once every member is ready and names the same one. Until then,
+/// `obstacle` has the reason for waiting.
 pub(super) async fn ready(plan: &Plan, obstacle: &mut String) -> anyhow::Result<NodeId> {
     let (leader, members) = loop {
         let mut statuses = Vec::new();
@@ -88,7 +89,8 @@ fn agreement(plan: &Plan, statuses: &[ClusterStatus]) -> Result<(NodeId, Vec<Nod
     Ok((leader, ids))
 }
 
-/// Checks the block time, and completes once the leader's partition map, if it dispatches by one, includes all `members`.
+/// Checks the block time, and completes once the leader's partition map, if it dispatches by one,
+/// includes all `members`.
 async fn inspect(plan: &Plan, members: &[NodeId]) -> anyhow::Result<()> {
     let Some(node) = plan.nodes.iter().find(|node| members.contains(&node.id)) else {
         return Ok(());

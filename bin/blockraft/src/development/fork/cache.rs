@@ -1,8 +1,9 @@
 //! The cache of base values that `blockraft anvil` keeps between runs.
 //!
-//! A fork block has one file, `CHAIN-NUMBER-HASH.log`, that is only appended to: a line for the origin, then a line for each
-//! record, each behind its CRC-32C. Several processes may append at once. No URL is part of the name, so another key or provider
-//! finds the file again. `endpoints/` has the origin's file name under a hash of URL and number, so that a start needs no request.
+//! A fork block has one file, `CHAIN-NUMBER-HASH.log`, that is only appended to: a line for the
+//! origin, then a line for each record, each behind its CRC-32C. Several processes may append at
+//! once. No URL is part of the name, so another key or provider finds the file again. `endpoints/`
+//! has the origin's file name under a hash of URL and number, so that a start needs no request.
 
 use crate::system::output;
 use alloy_primitives::{B256, keccak256};
@@ -26,8 +27,8 @@ pub(super) struct Cache {
 }
 
 impl Cache {
-    /// Returns the cache in `folder`, or in the user's cache folder. Without a usable home directory, as in many containers,
-    /// it is a private folder among the temporary files.
+    /// Returns the cache in `folder`, or in the user's cache folder. Without a usable home
+    /// directory, as in many containers, it is a private folder among the temporary files.
     pub(super) fn shared(folder: Option<&Path>) -> Option<Self> {
         let users = env::var_os("XDG_CACHE_HOME")
             .filter(|value| !value.is_empty())
@@ -56,7 +57,8 @@ impl Cache {
         read_origin(&self.folder.join(fs::read_to_string(self.endpoint_file(url, number)).ok()?))
     }
 
-    /// Returns the origin with this number, and this chain id if there is one. `None` unless exactly one fits.
+    /// Returns the origin with this number, and this chain id if there is one. `None` unless
+    /// exactly one fits.
     pub(super) fn only_origin(&self, chain_id: Option<u64>, number: u64) -> Option<Origin> {
         let origins = self.files().map(|(_, origin)| origin);
         let mut fitting = origins.filter(|origin| {
@@ -109,7 +111,8 @@ impl Cache {
             .join(format!("{:x}", keccak256(format!("{}@{number}", url.expose()))))
     }
 
-    /// Returns the files that this cache has written, with their origins. The folder may hold other files too.
+    /// Returns the files that this cache has written, with their origins. The folder may hold other
+    /// files too.
     fn files(&self) -> impl Iterator<Item = (PathBuf, Origin)> {
         fs::read_dir(&self.folder).into_iter().flatten().flatten().filter_map(|entry| {
             let name = entry.file_name().into_string().ok()?;
@@ -121,7 +124,8 @@ impl Cache {
         })
     }
 
-    /// Removes the least recently used files until the rest fits in `bytes_max`. Another process may remove them first.
+    /// Removes the least recently used files until the rest fits in `bytes_max`. Another process
+    /// may remove them first.
     fn evict(&self, bytes_max: u64) {
         let stat = |(path, _): (PathBuf, Origin)| {
             fs::metadata(&path).and_then(|file| Ok((file.modified()?, file.len(), path))).ok()
@@ -144,7 +148,8 @@ fn file_name(origin: &Origin) -> String {
     format!("{}-{}-{:x}.log", origin.chain_id, origin.number, origin.hash)
 }
 
-/// Creates a folder that only this user can write to. An existing one must be such a folder, because its values are trusted.
+/// Creates a folder that only this user can write to. An existing one must be such a folder,
+/// because its values are trusted.
 fn create_private(folder: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     let found = fs::symlink_metadata(folder)?;

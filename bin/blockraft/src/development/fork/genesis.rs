@@ -1,4 +1,5 @@
-//! The genesis of a fork: the fork block's header, with the local state changes that the flags specify.
+//! The genesis of a fork: the fork block's header, with the local state changes that the flags
+//! specify.
 
 use super::{
     Fork,
@@ -20,7 +21,8 @@ use std::collections::BTreeMap;
 // A new hard fork may add system contracts, or header fields that `set_header` must copy.
 const _: () = Hardfork::Amsterdam.assert_newest();
 
-/// The contracts that blocks call, each with the fork that brings it: ring buffers first, then queues of requests.
+/// The contracts that blocks call, each with the fork that brings it: ring buffers first, then
+/// queues of requests.
 pub(super) const SYSTEM_CONTRACTS: [(Hardfork, Address); 6] = [
     (Hardfork::Cancun, eip4788::BEACON_ROOTS_ADDRESS),
     (Hardfork::Prague, eip2935::HISTORY_STORAGE_ADDRESS),
@@ -44,7 +46,8 @@ pub(super) fn keys_of_every_block(newest: Hardfork) -> Vec<Key> {
 }
 
 impl Fork {
-    /// Gives a genesis the forked block's header. Fields that this chain's header lacks stay as they are.
+    /// Gives a genesis the forked block's header. Fields that this chain's header lacks stay as
+    /// they are.
     pub(crate) fn set_header(&self, genesis: &mut Genesis) {
         let origin = self.base.origin();
         genesis.config.chain_id = origin.chain_id;
@@ -87,8 +90,9 @@ impl Fork {
 
     /// Completes the accounts of a genesis whose rules are those of `newest`.
     ///
-    /// Fills in each account's missing nonce and code from the upstream. They are fetched together with the values that every block
-    /// reads, which also proves that the upstream has the fork block's state.
+    /// Fills in each account's missing nonce and code from the upstream. They are fetched together
+    /// with the values that every block reads, which also proves that the upstream has the fork
+    /// block's state.
     pub(crate) async fn complete_accounts(
         &self,
         alloc: &mut BTreeMap<Address, GenesisAccount>,
@@ -104,7 +108,8 @@ impl Fork {
             let Some(account) = self.base.account(*address)? else { continue };
             local.nonce.get_or_insert(account.nonce);
             let code = self.base.code(account.code_hash)?;
-            // On public chains the well-known keys are delegated to contracts that take whatever is sent to them.
+            // On public chains the well-known keys are delegated to contracts that take whatever is
+            // sent to them.
             let is_trap = has_public_keys
                 && code.starts_with(&EIP7702_DELEGATION_DESIGNATOR)
                 && signers.iter().any(|signer| signer.address == *address);

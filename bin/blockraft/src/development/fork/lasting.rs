@@ -1,4 +1,5 @@
-//! The forks of `dev`, `devnet` and clusters. Their genesis names the forked block, and their base values are in the log.
+//! The forks of `dev`, `devnet` and clusters. Their genesis names the forked block, and their base
+//! values are in the log.
 
 use super::{Fork, genesis::keys_of_every_block, reset::Reset, summary};
 use crate::{
@@ -42,8 +43,9 @@ pub(super) struct Recipe {
 }
 
 impl LastingFork {
-    /// Returns the chain of `dev` or `devnet`. `plain` is its genesis without regard to a fork. A directory or a genesis file
-    /// that holds a fork is continued even if the upstream is down, and a directory also without a URL.
+    /// Returns the chain of `dev` or `devnet`. `plain` is its genesis without regard to a fork. A
+    /// directory or a genesis file that holds a fork is continued even if the upstream is down, and
+    /// a directory also without a URL.
     pub(crate) async fn of_development(
         (args, chain): (&ForkArgs, &ChainArgs),
         plain: ClusterGenesis,
@@ -180,7 +182,8 @@ impl Recipe {
     }
 }
 
-/// Returns the options that continue the fork of an existing genesis. Fails if an endpoint is known to serve another chain.
+/// Returns the options that continue the fork of an existing genesis. Fails if an endpoint is known
+/// to serve another chain.
 pub(crate) async fn options_of_stored(
     genesis: &ClusterGenesis,
     upstream: Arc<Upstream>,
@@ -202,7 +205,8 @@ pub(crate) async fn options_of_stored(
     })
 }
 
-/// Turns the genesis of `blockraft genesis` into that of the fork which its arguments ask for, if any.
+/// Turns the genesis of `blockraft genesis` into that of the fork which its arguments ask for, if
+/// any.
 pub(crate) fn for_genesis_file(
     args: &GenesisArgs,
     plain: ClusterGenesis,

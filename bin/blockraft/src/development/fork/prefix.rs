@@ -1,4 +1,5 @@
-//! A fork at a transaction: its first local block has the transactions of the other chain's block up to that one.
+//! A fork at a transaction: its first local block has the transactions of the other chain's block
+//! up to that one.
 
 use crate::development::anvil::set_forks;
 use alloy_consensus::Header;
@@ -76,7 +77,8 @@ impl Prefix {
             .clone())
     }
 
-    /// Executes the transactions under the other chain's rules, on the fork's first state. Blocking.
+    /// Executes the transactions under the other chain's rules, on the fork's first state.
+    /// Blocking.
     pub(crate) fn execute(
         &self,
         genesis: &ClusterGenesis,

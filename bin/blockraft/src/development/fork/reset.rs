@@ -18,7 +18,8 @@ const PUBLIC_ACCOUNT_COUNT: u32 = 20;
 const KEEPS_UPSTREAM: &str =
     "a persistent fork keeps its upstream: restart the node with another --fork-url";
 
-/// Makes the genesis of a persistent fork at another block. It depends on no flag, so all members make equivalent ones.
+/// Makes the genesis of a persistent fork at another block. It depends on no flag, so all members
+/// make equivalent ones.
 #[derive(Debug)]
 pub(super) struct Reset {
     /// The genesis that this node started with.
@@ -50,7 +51,8 @@ impl Reset {
         Ok((String::from_utf8(json)?, fork.base))
     }
 
-    /// Recovers the inputs of the genesis. A value that differs from that of its forked block, `own`, was the user's choice.
+    /// Recovers the inputs of the genesis. A value that differs from that of its forked block,
+    /// `own`, was the user's choice.
     fn recipe(&self, own: &Fork) -> anyhow::Result<Recipe> {
         let mut genesis = self.genesis.to_genesis();
         // Nonces, delegations and system contracts depend on the block, and are filled in again.

@@ -77,7 +77,8 @@ fn deployment(key: &PrivateKeySigner, nonce: u64, to: TxKind) -> (B256, String) 
     signed(key, tx)
 }
 
-/// Sends a transaction that must succeed, and returns the log indexes of its admission and of its block.
+/// Sends a transaction that must succeed, and returns the log indexes of its admission and of its
+/// block.
 async fn log_indexes(client: &HttpClient, tx: &(B256, String)) -> (u64, u64) {
     send(client, tx).await.unwrap();
     assert_eq!(receipt(client, tx.0).await["status"], "0x1");
@@ -96,7 +97,8 @@ async fn allowlist_rejects_unlisted_accounts_on_every_path_without_a_log_entry()
     let file = genesis(dir.path(), &["--senders", &senders, "--deployers", &deployers]);
     let flags = ["--genesis", file.to_str().unwrap(), "--block-time", "0"];
     let net = Devnet::start(&dir.path().join("chain"), &flags);
-    // The leader writes settings entries in the background. None is left once the version is raised and a change has returned.
+    // The leader writes settings entries in the background. None is left once the version is raised
+    // and a change has returned.
     let leader = &net.nodes[net.leader as usize - 1];
     eventually("cluster version 5", PATIENCE, async || {
         let log = fs::read_to_string(leader.datadir.join("node.log")).ok()?;

@@ -1,4 +1,5 @@
-//! `blockraft anvil`: its flags, its test methods, tracers in JavaScript, and states that outlive it.
+//! `blockraft anvil`: its flags, its test methods, tracers in JavaScript, and states that outlive
+//! it.
 
 mod defaults;
 mod dialect;

@@ -1,4 +1,5 @@
-//! Tests that user mistakes and malicious peer input each produce a clear error and cause no damage.
+//! Tests that user mistakes and malicious peer input each produce a clear error and cause no
+//! damage.
 
 use crate::cluster::harness::{
     BLOCKRAFT, Devnet, block_number, blockraft, call, eventually, free_ports, transfer,

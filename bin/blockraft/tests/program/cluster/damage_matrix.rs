@@ -1,8 +1,10 @@
-//! The damage matrix: every kind of damage to every kind of file in a data directory and in a backup.
+//! The damage matrix: every kind of damage to every kind of file in a data directory and in a
+//! backup.
 //!
-//! Each operation must give right answers, or an error that names the file and the next step. No file may be deleted, and nothing
-//! may be lost once the original is back. Every folder also holds foreign files, which must stay intact.
-//! `BLOCKRAFT_DAMAGE_CASES=TEXT` runs only the cases whose name contains the text.
+//! Each operation must give right answers, or an error that names the file and the next step. No
+//! file may be deleted, and nothing may be lost once the original is back. Every folder also holds
+//! foreign files, which must stay intact. `BLOCKRAFT_DAMAGE_CASES=TEXT` runs only the cases whose
+//! name contains the text.
 
 mod files;
 mod fixture;
@@ -149,7 +151,8 @@ fn damage_directory(fixture: &Fixture, case: &Case, scratch: &Path) -> Result<()
     foreign.iter().try_for_each(ForeignFiles::check)
 }
 
-/// Verifies and restores a damaged backup, and adds to it if it is a folder. A node runs over `source`.
+/// Verifies and restores a damaged backup, and adds to it if it is a folder. A node runs over
+/// `source`.
 fn damage_backup(
     fixture: &Fixture,
     case: &Case,
@@ -193,7 +196,8 @@ fn save(backup: &Path, datadir: &Path) -> Result<serde_json::Value, String> {
     command(&["snapshot", "save", backup.to_str().unwrap(), "--datadir"], datadir)
 }
 
-/// Passes a success on, and turns an error that names the damaged file and the next step into `None`.
+/// Passes a success on, and turns an error that names the damaged file and the next step into
+/// `None`.
 fn accept<T>(case: &Case, operation: &str, result: Result<T, String>) -> Result<Option<T>, String> {
     match result {
         Ok(value) => Ok(Some(value)),

@@ -1,5 +1,5 @@
-//! Blocks that several members ran together, under kills and pauses: equal on every member, and equal to
-//! what running them serially on a fresh state gives.
+//! Blocks that several members ran together, under kills and pauses: equal on every member, and
+//! equal to what running them serially on a fresh state gives.
 
 mod partitions;
 
@@ -28,7 +28,8 @@ const SENDERS: usize = 16;
 /// `balances[caller] -= arg1; balances[arg0] += arg1`, with the balances in the mapping of slot 0.
 const TOKEN: &str =
     "33600052600060205260406000208054602435900390556004356000526040600020805460243501905500";
-/// Hashes for a while, then `slot[arg0 % 2] += 1` and a log. Arguments never repeat, so the planner cannot predict the conflicts.
+/// Hashes for a while, then `slot[arg0 % 2] += 1` and a log. Arguments never repeat, so the planner
+/// cannot predict the conflicts.
 const POOL: &str =
     "60ff5b6020600020600052600190038060025750 600435600116 8054600101 9055 60206000a000";
 /// Hashes for a while, then `slot[caller] += 1`. No calls conflict.
@@ -224,8 +225,8 @@ impl Sender {
         }
     }
 
-    /// Ether and tokens to a hub and to other senders, calls that meet, calls that do not, and some that
-    /// fail for lack of gas.
+    /// Ether and tokens to a hub and to other senders, calls that meet, calls that do not, and some
+    /// that fail for lack of gas.
     fn next(&self) -> String {
         let [token, pool, own] = self.contracts;
         let hub = Address::repeat_byte(0x77);

@@ -1,4 +1,5 @@
-//! The Engine API of a devnet: one port and one secret, and blocks only at a consensus client's word.
+//! The Engine API of a devnet: one port and one secret, and blocks only at a consensus client's
+//! word.
 
 use crate::cluster::{
     distributed::{ANSWERED, LOOP, call_data, deployment, leader, metric, sign},
@@ -177,8 +178,8 @@ async fn distributed_payload_execution_survives_a_killed_member() {
         metric(&driven.net.nodes[id as usize - 1].url, name)
     };
 
-    // The leader has each block when it is named: what others run from then on is for the node that is asked.
-    // On a machine that does other things too, some of it comes too late to count.
+    // The leader has each block when it is named: what others run from then on is for the node that
+    // is asked. On a machine that does other things too, some of it comes too late to count.
     let run =
         |driven: &EngineDevnet| metric_of(driven, leading, RUN) + metric_of(driven, third, RUN);
     let mut blocks = 0;

@@ -1,4 +1,5 @@
-//! Kills the leader under load, and checks that block production resumes and no acknowledged transaction is lost.
+//! Kills the leader under load, and checks that block production resumes and no acknowledged
+//! transaction is lost.
 
 use crate::cluster::harness::{
     Devnet, assert_same_chain, block_number, call, eventually, quantity, transfer,

@@ -9,7 +9,8 @@ use jsonrpsee::core::ClientError;
 use serde_json::Value;
 use std::time::Duration;
 
-/// Whether a node says that it is ready for clients, and at which block it is; `None` where it does not answer.
+/// Whether a node says that it is ready for clients, and at which block it is; `None` where it does
+/// not answer.
 async fn standing(node: &Node) -> Option<(bool, u64)> {
     let client = node.client();
     let status = call(&client, "blockraft_status", vec![]).await.ok()?;

@@ -1,5 +1,5 @@
-//! Tests cluster membership: nodes join and leave during block production (`blockraft member`), and one node continues alone after
-//! the others are lost (`blockraft recover`).
+//! Tests cluster membership: nodes join and leave during block production (`blockraft member`), and
+//! one node continues alone after the others are lost (`blockraft recover`).
 
 use crate::cluster::{
     distributed::leader,

@@ -16,7 +16,8 @@ const BY_PEER: &str = r#"blockraft_gateway_recovered_total{where="peer"}"#;
 /// Transactions that arrive in one request.
 const BATCH: u64 = 100;
 
-/// Sends transfers of one account in one request; all are accepted, and their receipts name the sender.
+/// Sends transfers of one account in one request; all are accepted, and their receipts name the
+/// sender.
 async fn send_batch(net: &Devnet, client: &HttpClient, first_nonce: u64) {
     let key = &net.keys[0];
     let signed: Vec<_> = (first_nonce..first_nonce + BATCH)

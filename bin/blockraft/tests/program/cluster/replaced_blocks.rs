@@ -45,7 +45,8 @@ pub(super) async fn lead(net: &mut Devnet, id: u64) {
     eventually("the member leads", PATIENCE, leads).await;
 }
 
-/// Makes member 1 lead, and writes entries until both running members have cut their logs beyond that of the stopped member 3.
+/// Makes member 1 lead, and writes entries until both running members have cut their logs beyond
+/// that of the stopped member 3.
 async fn cut_logs(net: &mut Devnet) {
     // A new leader keeps no entries for a member that it has never heard from.
     lead(net, 2).await;
@@ -81,7 +82,8 @@ async fn member_whose_head_was_reverted_during_its_absence_saves_nothing() {
     net.node(3).stop().await;
     assert_eq!(request(net.node(1), "evm_revert", vec![snapshot]).await, true);
     cut_logs(&mut net).await;
-    // Restarts empty the journals, so that only the leaderships can show that the log has unwound the head.
+    // Restarts empty the journals, so that only the leaderships can show that the log has unwound
+    // the head.
     net.node(2).replace().await;
     net.node(1).replace().await;
     net.node(3).restart();
@@ -122,7 +124,8 @@ async fn pruning_replica_that_returns_ten_times_after_its_head_was_pruned_retire
         request(voter, "anvil_mine", vec![json!(4)]).await;
         let end = metric(&voter.url, "blockraft_raft_commit_index");
         let is_pruned = async || {
-            // A member prunes when it persists blocks, which it postpones while only empty ones arrive.
+            // A member prunes when it persists blocks, which it postpones while only empty ones
+            // arrive.
             request(voter, "evm_mine", vec![]).await;
             request(voter, "evm_snapshot", vec![]).await;
             let params = vec![old_head.clone(), json!(false)];
@@ -143,8 +146,9 @@ async fn pruning_replica_that_returns_ten_times_after_its_head_was_pruned_retire
     }
 }
 
-/// Gets a receipt from member 3, and lets the other members continue without it after a rollback. Member 3 stops cleanly, or
-/// crashes before it has stored that the entry is committed. Returns the raw transaction.
+/// Gets a receipt from member 3, and lets the other members continue without it after a rollback.
+/// Member 3 stops cleanly, or crashes before it has stored that the entry is committed. Returns the
+/// raw transaction.
 async fn lose_last_receipt(net: &mut Devnet, stops_cleanly: bool) -> String {
     pay(net, 1, 0).await;
     lead(net, 3).await;

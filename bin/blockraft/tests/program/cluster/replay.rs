@@ -1,4 +1,5 @@
-//! A stopped node's chain, run once more: serially, from nothing but its genesis and its transactions.
+//! A stopped node's chain, run once more: serially, from nothing but its genesis and its
+//! transactions.
 
 use blockraft_execution::execute_block;
 use blockraft_primitives::MemoryState;

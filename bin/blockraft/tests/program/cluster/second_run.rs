@@ -1,4 +1,5 @@
-//! The flags of `dev` and `devnet` on an existing directory: each is obeyed, named in a warning, or refused with a remedy.
+//! The flags of `dev` and `devnet` on an existing directory: each is obeyed, named in a warning, or
+//! refused with a remedy.
 
 use super::{
     address::{exchange, post},
@@ -84,7 +85,8 @@ enum Effect {
     Refusal(&'static str),
 }
 
-/// Flags without a row. Every run has the first two, JSON output implies `--silent`, and the others open no directory.
+/// Flags without a row. Every run has the first two, JSON output implies `--silent`, and the others
+/// open no directory.
 const EXEMPT_FLAGS: &str = "--datadir --output --silent --help --version";
 
 /// Returns whether the Engine API on 127.0.0.3 accepts a host name.

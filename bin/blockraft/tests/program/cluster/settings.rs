@@ -1,4 +1,5 @@
-//! Tests the settings of a running cluster (`blockraft settings`): they are set once, apply to all members and persist.
+//! Tests the settings of a running cluster (`blockraft settings`): they are set once, apply to all
+//! members and persist.
 
 use crate::cluster::harness::{
     CHAIN_ID, Devnet, assert_same_chain, block_number, call, eventually, quantity, receipt, run,
@@ -152,7 +153,8 @@ async fn running_chain_activates_a_scheduled_hardfork() {
     let paid = receipt(&clients[1], send(&clients[1], paid).await).await;
     assert_eq!((&paid["status"], paid["logs"].as_array().unwrap().len()), (&json!("0x1"), 1));
 
-    // The pending transaction that the fork invalidated is evicted from the pool, so its sender is not blocked.
+    // The pending transaction that the fork invalidated is evicted from the pool, so its sender is
+    // not blocked.
     for client in &clients {
         eventually("it leaves the pool", PATIENCE, async || {
             let known = call(client, "eth_getTransactionByHash", vec![json!(outdated)]).await;

@@ -1,8 +1,10 @@
-//! Slot after slot under a consensus client, while members are killed and stopped at random moments.
+//! Slot after slot under a consensus client, while members are killed and stopped at random
+//! moments.
 //!
-//! The client behaves as real ones do: a payload is named once, another member is asked only when a connection breaks, each call
-//! has the time-out of the specification. `BLOCKRAFT_SLOTS=1000` kills a member every tenth slot, `BLOCKRAFT_STOPS=50` stops all
-//! of them so often; the figures are checked then. `BLOCKRAFT_SLOTS_SEED=N` repeats the moments.
+//! The client behaves as real ones do: a payload is named once, another member is asked only when a
+//! connection breaks, each call has the time-out of the specification. `BLOCKRAFT_SLOTS=1000` kills
+//! a member every tenth slot, `BLOCKRAFT_STOPS=50` stops all of them so often; the figures are
+//! checked then. `BLOCKRAFT_SLOTS_SEED=N` repeats the moments.
 
 use crate::cluster::{
     engine_api::authorized,
@@ -171,7 +173,8 @@ impl World {
         self.net.nodes.iter().map(|node| node.client()).collect()
     }
 
-    /// A slot, in which a member is killed and started again if `kills`. Returns why there is no block.
+    /// A slot, in which a member is killed and started again if `kills`. Returns why there is no
+    /// block.
     async fn slot(&mut self, kills: bool) -> Option<String> {
         let began = Instant::now();
         let clients = self.clients();
@@ -202,7 +205,8 @@ impl World {
         missed
     }
 
-    /// Stops all members at a random moment of a slot, and starts them. Returns how long the last one took to end.
+    /// Stops all members at a random moment of a slot, and starts them. Returns how long the last
+    /// one took to end.
     async fn stop_all(&mut self) -> Duration {
         let is_kill = self.random.below(2) == 0;
         let moment = self.random.moment(SLOT);
@@ -232,7 +236,8 @@ impl World {
         took
     }
 
-    /// Every transaction that was accepted before the last slots is in a block, and all members have the same chain.
+    /// Every transaction that was accepted before the last slots is in a block, and all members
+    /// have the same chain.
     async fn check(&mut self) {
         let accepted = self.sender.accepted.clone();
         for _ in 0..3 {

@@ -1,4 +1,5 @@
-//! Members that the log cannot bring up to date: they pull the state, also in clusters with members of the previous release.
+//! Members that the log cannot bring up to date: they pull the state, also in clusters with members
+//! of the previous release.
 
 use crate::cluster::{
     harness::{Devnet, assert_same_chain, block_number, call, eventually, receipt, run, transfer},
@@ -38,8 +39,8 @@ async fn catches_up(client: HttpClient, other: HttpClient, hash: B256) {
     assert_same_chain(&[other, client]).await;
 }
 
-/// Kills a follower, and hands over to a member that has never heard from it and so keeps no log for it. Returns the ids of the
-/// dead member and of the remaining follower.
+/// Kills a follower, and hands over to a member that has never heard from it and so keeps no log
+/// for it. Returns the ids of the dead member and of the remaining follower.
 async fn leave_one_behind(net: &mut Devnet) -> (u64, u64) {
     let old = net.leader;
     let late = old % 3 + 1;

@@ -1,4 +1,5 @@
-//! Operators' mistakes that could make two chains of one, and members that lose touch with their cluster.
+//! Operators' mistakes that could make two chains of one, and members that lose touch with their
+//! cluster.
 
 use crate::cluster::{
     distributed::leader,
@@ -88,8 +89,8 @@ pub(super) fn copy_while_running(node: &Node, image: &Path) {
     signal(node.pid, "CONT");
 }
 
-/// Makes the majority lose blocks that member 1 keeps. Stops member 1, puts the older `image` in place of member 2's data, and
-/// starts members 2 and 3. Member 3 must be down.
+/// Makes the majority lose blocks that member 1 keeps. Stops member 1, puts the older `image` in
+/// place of member 2's data, and starts members 2 and 3. Member 3 must be down.
 async fn continue_from_image(net: &mut Devnet, image: &Path) {
     persist(net.node(1));
     kill(net.node(1)).await;
@@ -179,7 +180,8 @@ async fn divergence_is_detected_on_a_busy_dev_chain_despite_a_reused_term() {
     net.node(2).restart();
     until_ready(net.node(1)).await;
     let (lost, _) = pay(&mut net, 1, 1).await;
-    // Members 2 and 3 will not know of the last election, so they normally use its term again, and write the same log ids.
+    // Members 2 and 3 will not know of the last election, so they normally use its term again, and
+    // write the same log ids.
     continue_from_image(&mut net, &image).await;
     let (kept, _) = pay(&mut net, 2, 2).await;
     net.node(1).restart();
@@ -266,7 +268,8 @@ async fn restored_node_never_serves_alongside_a_cluster_with_the_same_name() {
     eventually("it takes a transaction", PATIENCE, send).await;
     receipt(&net.node(1).client(), hash).await;
 
-    // Restore the backup on all members: one continues the chain, and the others report how to join it.
+    // Restore the backup on all members: one continues the chain, and the others report how to join
+    // it.
     for node in &mut net.nodes {
         kill(node).await;
         let _ = fs::remove_dir_all(node.datadir.with_extension("old"));

@@ -1,4 +1,5 @@
-//! The upgrade window: a cluster of the previous release is upgraded member by member, and older members are refused.
+//! The upgrade window: a cluster of the previous release is upgraded member by member, and older
+//! members are refused.
 
 use crate::cluster::harness::{
     Devnet, Node, assert_same_chain, block_number, call, eventually, receipt, run, transfer,
@@ -25,10 +26,12 @@ pub(super) const BEFORE_PREVIOUS: &str = "dfeb786";
 pub(super) const OLDEST_MEMBER: &str = "aead74f";
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Returns the program of a release, or reports a skip. `BLOCKRAFT_PREVIOUS` overrides that of the previous release.
+/// Returns the program of a release, or reports a skip. `BLOCKRAFT_PREVIOUS` overrides that of the
+/// previous release.
 pub(super) fn release(commit: &str) -> Option<PathBuf> {
     if let Some(program) = env::var_os("BLOCKRAFT_PREVIOUS").filter(|_| commit == PREVIOUS) {
-        // Tests run in the folder of their crate, and users name paths from the root of the checkout.
+        // Tests run in the folder of their crate, and users name paths from the root of the
+        // checkout.
         let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(program);
         assert!(program.is_file(), "BLOCKRAFT_PREVIOUS: {} does not exist", program.display());
         return Some(program);
@@ -59,8 +62,8 @@ impl Load {
     }
 }
 
-/// Sends transfers to one member after the other until told to stop. One that is down is passed over, as a balancer does;
-/// any other failure ends the test.
+/// Sends transfers to one member after the other until told to stop. One that is down is passed
+/// over, as a balancer does; any other failure ends the test.
 async fn send(key: PrivateKeySigner, clients: Vec<HttpClient>, load: Arc<Load>) -> Vec<B256> {
     let mut sent = Vec::new();
     let mut members = clients.iter().cycle();
@@ -125,7 +128,8 @@ async fn upgrade_under_load(commit: &str) {
     load.goes_on().await;
 
     for id in 1..=3 {
-        // The devnet's own certificates are optional. Removing them leaves a cluster without TLS for the second part.
+        // The devnet's own certificates are optional. Removing them leaves a cluster without TLS
+        // for the second part.
         let config = net.node(id).datadir.join("node.toml");
         let text = fs::read_to_string(&config).unwrap();
         let kept: Vec<_> = text.lines().filter(|line| !line.starts_with("raft-tls-")).collect();
@@ -195,7 +199,8 @@ async fn pay(net: &mut Devnet, id: u64, key: usize) -> B256 {
     hash
 }
 
-/// Upgrades a cluster of a release before the window member by member, and then lets that release join again.
+/// Upgrades a cluster of a release before the window member by member, and then lets that release
+/// join again.
 async fn is_refused_as_leader_follower_and_newcomer(commit: &str) {
     let dir = tempfile::tempdir().unwrap();
     let Some(program) = release(commit) else { return };

@@ -121,7 +121,8 @@ async fn blocks_fill_by_gas_used_and_mining_continues_until_the_base_fee_drops()
     let last = receipt(&client, hashes[39]).await;
     assert_eq!(first["blockHash"], last["blockHash"]);
 
-    // Each fills its block with an invalid instruction, which lifts the base fee above what the next one pays.
+    // Each fills its block with an invalid instruction, which lifts the base fee above what the
+    // next one pays.
     let price = quantity(&call(&client, "eth_baseFee", vec![]).await.unwrap()).into();
     let burner = |nonce| of_key(nonce, 2_000_000, price, TxKind::Create, bytes!("fe"));
     let (hashes, raw): (Vec<_>, Vec<_>) = (40..44).map(burner).unzip();
@@ -130,7 +131,8 @@ async fn blocks_fill_by_gas_used_and_mining_continues_until_the_base_fee_drops()
     assert_eq!(mined, quantity(&last["blockNumber"]) + 7, "one empty block between two full ones");
 }
 
-/// With one member stopped, the remaining follower has logged each transaction before the leader acknowledges it.
+/// With one member stopped, the remaining follower has logged each transaction before the leader
+/// acknowledges it.
 #[tokio::test(flavor = "multi_thread")]
 async fn transaction_is_visible_on_a_follower_right_after_the_leader_acknowledges_it() {
     let dir = tempfile::tempdir().unwrap();

@@ -39,7 +39,8 @@ fn persistent_fork_keeps_its_new_fork_block_after_a_reset() {
     }
     drop(fork);
 
-    // The state of a process that was killed after the switch of the chain, and before that of the genesis file.
+    // The state of a process that was killed after the switch of the chain, and before that of the
+    // genesis file.
     fs::rename(&genesis, upstream.folder.path().join("data/generation-4/genesis.json")).unwrap();
     fs::write(&genesis, first_genesis).unwrap();
     upstream.proxy.lock().refuse = Some(|_| Some(503));

@@ -24,7 +24,8 @@ fn metric(client: &Client, name: &str) -> u64 {
     crate::cluster::distributed::metric(&format!("127.0.0.1:{}", client.port), name)
 }
 
-/// Mines blocks until all `members` have cut their present log, so that a new member needs a state transfer.
+/// Mines blocks until all `members` have cut their present log, so that a new member needs a state
+/// transfer.
 fn cut_log(members: &[Client]) {
     let applied = members.iter().map(|member| metric(member, "blockraft_raft_applied_index"));
     let applied = applied.max().unwrap();
@@ -168,7 +169,8 @@ fn fork_reset_replicates_to_every_member() {
     member.store(&store, 2, 8);
     (1..=3).for_each(|id| wait_for_state(&client(&mut net, id), 1));
 
-    // One member misses a reset, and starts with the first genesis file. A node that is no member yet misses it too.
+    // One member misses a reset, and starts with the first genesis file. A node that is no member
+    // yet misses it too.
     let datadir = net.node(asked).datadir.clone();
     let new = net.start_stranger(4, folder.join("node-4"));
     let address = format!("4={}/{}", new.raft, new.url.trim_start_matches("http://"));

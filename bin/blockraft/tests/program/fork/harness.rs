@@ -34,7 +34,8 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// Starts `blockraft` with the arguments in `line`, using `folder` as working and home directory. The error is its full output.
+    /// Starts `blockraft` with the arguments in `line`, using `folder` as working and home
+    /// directory. The error is its full output.
     pub(super) fn try_start(folder: &TempDir, line: &str) -> Result<Self, String> {
         let port = free_ports(1);
         let mut command = blockraft(&line.split_whitespace().collect::<Vec<_>>());

@@ -1,4 +1,5 @@
-//! Redirects, proxies, second URLs and endpoints of another chain. `tests/clients/providers` draws limits and errors at random.
+//! Redirects, proxies, second URLs and endpoints of another chain. `tests/clients/providers` draws
+//! limits and errors at random.
 
 use super::harness::{ALICE, BOB, KEY, Node, STORE, Upstream, until};
 use crate::cluster::harness::blockraft;
@@ -11,7 +12,8 @@ use std::{
     thread,
 };
 
-/// Starts a server that gives every request this status line and headers. Returns its address and the heads of its requests.
+/// Starts a server that gives every request this status line and headers. Returns its address and
+/// the heads of its requests.
 pub(crate) fn serve(response: String) -> (String, mpsc::Receiver<String>) {
     serve_after(|_| (), response)
 }

@@ -5,7 +5,8 @@ use alloy_consensus::{Block, TxEnvelope};
 use alloy_rlp::Decodable;
 use std::{fs, path::Path};
 
-/// The block of this number with other extra data, which nothing in it depends on: valid, and another block.
+/// The block of this number with other extra data, which nothing in it depends on: valid, and
+/// another block.
 fn sibling(chain: &Chain, number: usize) -> Vec<u8> {
     let bytes = &blocks_of(&chain.bytes())[number - 1];
     let mut block = Block::<TxEnvelope>::decode(&mut bytes.as_slice()).unwrap();

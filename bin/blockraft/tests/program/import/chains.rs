@@ -1,4 +1,5 @@
-//! Whole chains: the expected head and state and the same bytes out again, with any number of executors.
+//! Whole chains: the expected head and state and the same bytes out again, with any number of
+//! executors.
 
 use crate::import::files::{
     errors, every_fork, export, exported, import_command, last_line, merged,

@@ -110,8 +110,8 @@ fn killed_import_resumes_to_the_same_head() {
     let bytes = chain.bytes();
     let mut stored = 0;
     let blocks = blocks_of(&bytes);
-    // The pipe stays open, so the import is always killed within the file. Each attempt lives four times as long as the one
-    // before it, until one has persisted new blocks.
+    // The pipe stays open, so the import is always killed within the file. Each attempt lives four
+    // times as long as the one before it, until one has persisted new blocks.
     for count in [300, 550] {
         let before = stored;
         let mut lifetime = Duration::from_millis(40);

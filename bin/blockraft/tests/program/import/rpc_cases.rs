@@ -1,5 +1,5 @@
-//! The public request and response cases on the chain that they were written for, by the rules of their
-//! runner: everything in an answer counts but the texts of errors.
+//! The public request and response cases on the chain that they were written for, by the rules of
+//! their runner: everything in an answer counts but the texts of errors.
 
 use crate::import::{
     files::{errors, every_fork},
@@ -81,8 +81,9 @@ fn strip(got: &mut Value, expected: &mut Value) {
     }
 }
 
-/// Whether both are results of one kind, an object's fields included; nothing and `null` are the same.
-/// Senders and nonces that name entries are no fields: a pool may hold more than it did there.
+/// Whether both are results of one kind, an object's fields included; nothing and `null` are the
+/// same. Senders and nonces that name entries are no fields: a pool may hold more than it did
+/// there.
 fn same_shape(got: &Value, expected: &Value) -> bool {
     match (got, expected) {
         (Value::Object(got), Value::Object(expected)) => {

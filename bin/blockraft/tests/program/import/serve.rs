@@ -36,7 +36,8 @@ fn imported_external_chain_is_served_read_only_and_accepts_later_imports() {
         assert_eq!(refused["error"]["code"], -32000, "{refused}");
         let text = refused["error"]["message"].as_str().unwrap();
         assert!(text.contains("served for reading alone"), "{text}");
-        // A fork without a field has no such field; receipts before Byzantium have a root and no status.
+        // A fork without a field has no such field; receipts before Byzantium have a root and no
+        // status.
         let old = server.result("eth_getBlockByNumber", json!(["0x4", true]));
         for field in
             ["baseFeePerGas", "withdrawals", "withdrawalsRoot", "blobGasUsed", "requestsHash"]

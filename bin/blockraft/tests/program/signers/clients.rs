@@ -16,8 +16,8 @@ use blockraft_primitives::{
 use blockraft_validation::{HeaderRules, check_header};
 use serde_json::json;
 
-/// Returns a chain whose validators were upgraded from a Besu that calls EIP-2935 and omits the beacon root to one that does
-/// neither. It then passes a transition by time, and makes gas free.
+/// Returns a chain whose validators were upgraded from a Besu that calls EIP-2935 and omits the
+/// beacon root to one that does neither. It then passes a transition by time, and makes gas free.
 fn besu() -> Chain {
     let transitions = json!({ "qbft": [{ "block": 1_700_000_003, "blockreward": "5" }] });
     let mut chain =

@@ -31,7 +31,8 @@ pub(super) struct Member {
 }
 
 impl Member {
-    /// Starts member `id`. Without a genesis file it founds a cluster on its directory; with one it waits to be added.
+    /// Starts member `id`. Without a genesis file it founds a cluster on its directory; with one it
+    /// waits to be added.
     fn start(id: u64, datadir: &Path, genesis: Option<&str>) -> Self {
         Self::start_with(id, datadir, genesis, &[])
     }
@@ -97,7 +98,8 @@ impl Member {
         assert!(self.process.stop("TERM").success());
     }
 
-    /// Asserts that the member serves the foreign blocks under their hashes, with their receipts, logs and traces.
+    /// Asserts that the member serves the foreign blocks under their hashes, with their receipts,
+    /// logs and traces.
     async fn assert_serves(&self, chain: &Chain) {
         for (block, hash) in chain.blocks.iter().zip(&chain.hashes[1..]) {
             let header = &block.header;

@@ -1,5 +1,5 @@
-//! Generates signers' chains from the engines' specifications. It keeps its own account of balances, storage and gas, and uses
-//! none of the program's rules.
+//! Generates signers' chains from the engines' specifications. It keeps its own account of
+//! balances, storage and gas, and uses none of the program's rules.
 
 use crate::cluster::harness::{CHAIN_ID, blockraft};
 use alloy_consensus::{
@@ -15,11 +15,13 @@ use blockraft_primitives::SignerEngine;
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, fs, path::Path};
 
-/// Stores `COINBASE` at slot `NUMBER`, `DIFFICULTY` 0x100 slots later and the parent's `BLOCKHASH` 0x200 slots later, and logs.
+/// Stores `COINBASE` at slot `NUMBER`, `DIFFICULTY` 0x100 slots later and the parent's `BLOCKHASH`
+/// 0x200 slots later, and logs.
 pub(super) const RECORDER: Address = Address::repeat_byte(0xcc);
 const RECORDER_CODE: [u8; 26] =
     hex!("414355" "44436101000155" "6001430340436102000155" "60006000a0");
-/// The gas of a call of the recorder: the intrinsic gas, three new slots, and the other instructions.
+/// The gas of a call of the recorder: the intrinsic gas, three new slots, and the other
+/// instructions.
 const CALL_GAS: u64 = 21_000 + 3 * 22_100 + 431;
 /// A base fee this low does not change.
 const BASE_FEE: u64 = 7;
@@ -85,7 +87,8 @@ impl Chain {
         }
     }
 
-    /// Moves block 0 to Prague, with a contract at the address of EIP-2935 that stores the block's number in slot 0.
+    /// Moves block 0 to Prague, with a contract at the address of EIP-2935 that stores the block's
+    /// number in slot 0.
     pub(super) fn on_prague(mut self) -> Self {
         let history = GenesisAccount::default().with_code(Some(hex!("435f55").into()));
         self.accounts.insert(HISTORY_STORAGE_ADDRESS, history);
@@ -107,7 +110,8 @@ impl Chain {
         self
     }
 
-    /// Appends blocks of an engine. Each Clique block has a vote, and the round of each BFT block is its number modulo 2.
+    /// Appends blocks of an engine. Each Clique block has a vote, and the round of each BFT block
+    /// is its number modulo 2.
     pub(super) fn extend(mut self, engine: SignerEngine, count: usize) -> Self {
         for _ in 0..count {
             self.push(engine, CHAIN_ID);
@@ -193,7 +197,8 @@ impl Chain {
     }
 }
 
-/// Runs a command on a data directory. Returns its JSON output, or its whole standard error if it fails.
+/// Runs a command on a data directory. Returns its JSON output, or its whole standard error if it
+/// fails.
 pub(super) fn command(datadir: &Path, args: &[&str]) -> Result<Value, String> {
     let mut command = blockraft(args);
     let output = command.args(["-o", "json", "--datadir"]).arg(datadir).output().unwrap();

@@ -10,7 +10,8 @@ use alloy_primitives::{Address, TxKind};
 use serde_json::{Value, json};
 use std::{fs, path::Path};
 
-/// Mines blocks on a one-node devnet, and returns the last one's difficulty and the fee recipient's balance.
+/// Mines blocks on a one-node devnet, and returns the last one's difficulty and the fee recipient's
+/// balance.
 async fn mine(datadir: &Path, genesis: &str, count: u64) -> [Value; 2] {
     let mut net = Devnet::start_many(1, datadir, &["--genesis", genesis], &[]);
     let client = net.nodes[0].client();

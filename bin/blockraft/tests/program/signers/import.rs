@@ -1,4 +1,5 @@
-//! The import of foreign blocks, the blocks that it refuses, and the take-over of a stopped directory.
+//! The import of foreign blocks, the blocks that it refuses, and the take-over of a stopped
+//! directory.
 
 use super::generator::{Chain, command, write_beside};
 use crate::import::files::exported;

@@ -156,7 +156,8 @@ impl ListedAccount {
         Ok((is_strict && !is_empty).then_some(listed))
     }
 
-    /// Checks the account after `step` against the list. Returns the number of changes, or `None` on a mismatch.
+    /// Checks the account after `step` against the list. Returns the number of changes, or `None`
+    /// on a mismatch.
     fn confirm(&self, step: u64, now: &Account) -> Option<usize> {
         set(&self.is_loaded);
         Some(
@@ -287,14 +288,15 @@ impl<'a> ListedState<'a> {
         }
     }
 
-    /// Whether a creation at this address clears old storage, which the list does not show. Also `true` if the state cannot be
-    /// read: execution without the list reports that.
+    /// Whether a creation at this address clears old storage, which the list does not show. Also
+    /// `true` if the state cannot be read: execution without the list reports that.
     fn has_storage_to_lose(&self, address: &Address, listed: &ListedAccount) -> bool {
         listed.before.as_ref().is_some_and(is_open)
             && self.reader.has_storage(*address).unwrap_or(true)
     }
 
-    /// Checks an account after a plain transfer against the list. Returns the number of changes, or `None` on a mismatch.
+    /// Checks an account after a plain transfer against the list. Returns the number of changes, or
+    /// `None` on a mismatch.
     pub(super) fn confirm_transfer(
         &self,
         step: u64,
@@ -304,7 +306,8 @@ impl<'a> ListedState<'a> {
         self.find(address)?.confirm(step, &now.unwrap_or_default())
     }
 
-    /// Checks an account in revm's post-transaction state against the list. Returns the number of changes, or `None` on a mismatch.
+    /// Checks an account in revm's post-transaction state against the list. Returns the number of
+    /// changes, or `None` on a mismatch.
     pub(super) fn confirm(&self, step: u64, address: &Address, left: &EvmAccount) -> Option<usize> {
         let listed = self.find(address)?;
         if left.is_created() && self.has_storage_to_lose(address, listed) {
@@ -322,7 +325,8 @@ impl<'a> ListedState<'a> {
         Some(changes)
     }
 
-    /// Checks the access list of a single step against the block's. Returns the number of changes, or `None` on a mismatch.
+    /// Checks the access list of a single step against the block's. Returns the number of changes,
+    /// or `None` on a mismatch.
     pub(super) fn confirm_list(&self, own: &BlockAccessList) -> Option<usize> {
         let mut changes = 0;
         for account in own {
@@ -406,7 +410,8 @@ fn hash_of(code: &Bytes) -> B256 {
     if code.is_empty() { KECCAK256_EMPTY } else { keccak256(code) }
 }
 
-/// Sets a flag unless it is already set. Most are, and a write would invalidate the cache line for the other threads.
+/// Sets a flag unless it is already set. Most are, and a write would invalidate the cache line for
+/// the other threads.
 fn set(flag: &AtomicBool) {
     if !flag.load(Ordering::Relaxed) {
         flag.store(true, Ordering::Relaxed);

@@ -71,8 +71,8 @@ impl<'a> StepRunner<'a> {
         }
     }
 
-    /// Runs consecutive transactions, the first of which is at `first`. Returns `None` if one is invalid, or if its changes are
-    /// not those of the list.
+    /// Runs consecutive transactions, the first of which is at `first`. Returns `None` if one is
+    /// invalid, or if its changes are not those of the list.
     pub(super) fn run(
         &mut self,
         first: usize,

@@ -29,7 +29,8 @@ pub(super) struct RunnerDatabase<'a> {
     pub(super) watch: Watch,
     /// The block access list being built; `None` before Amsterdam.
     pub(super) access_list: Option<AccessListBuilder>,
-    /// The first failed read. It is kept here because alloy-evm converts errors of system calls to strings.
+    /// The first failed read. It is kept here because alloy-evm converts errors of system calls to
+    /// strings.
     pub(super) failure: Option<DatabaseError>,
     /// See [`guards_storage`].
     guards_storage: bool,

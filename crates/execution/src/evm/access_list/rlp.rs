@@ -4,7 +4,8 @@
 use alloy_primitives::U256;
 use alloy_rlp::{EMPTY_LIST_CODE, EMPTY_STRING_CODE};
 
-/// Minimum payload length that uses the long header form, in which the length follows the first byte.
+/// Minimum payload length that uses the long header form, in which the length follows the first
+/// byte.
 const LONG_LEN_MIN: usize = 56;
 
 /// An RLP encoding in reverse byte order. Items are written in reverse order.

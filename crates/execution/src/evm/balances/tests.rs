@@ -40,7 +40,8 @@ fn received_ether_is_recorded_as_a_balance_delta() {
 #[test]
 fn sent_ether_records_a_minimum_balance_requirement() {
     let mut balances = cleared();
-    // The pool receives 20 and pays 50. The second payment of 60 raises the required starting balance to 90.
+    // The pool receives 20 and pays 50. The second payment of 60 raises the required starting
+    // balance to 90.
     balances.spend(POOL, U256::from(50), U256::from(120));
     balances.spend(POOL, U256::from(60), U256::from(70));
     let (reads, deltas) = release(&balances, 10);

@@ -1,11 +1,14 @@
-//! Superinstructions: instructions that also run the next one if it is the one that compilers usually emit there.
+//! Superinstructions: instructions that also run the next one if it is the one that compilers
+//! usually emit there.
 //!
-//! The interpreter dispatches each instruction by an indirect jump, which processors predict badly and which
-//! costs more than most instructions. `PUSH2 JUMPI` and the target `JUMPDEST`, or several `POP`s, need one
-//! dispatch instead of three. Each link is revm's own instruction and charges its own gas, so results, gas
-//! and errors are unchanged. No chain is cyclic: otherwise a loop in a contract would recurse without bound.
+//! The interpreter dispatches each instruction by an indirect jump, which processors predict badly
+//! and which costs more than most instructions. `PUSH2 JUMPI` and the target `JUMPDEST`, or several
+//! `POP`s, need one dispatch instead of three. Each link is revm's own instruction and charges its
+//! own gas, so results, gas and errors are unchanged. No chain is cyclic: otherwise a loop in a
+//! contract would recurse without bound.
 //!
-//! The chosen pairs are frequent in solc's output. Adding more slows down short calls, because there is more code to load.
+//! The chosen pairs are frequent in solc's output. Adding more slows down short calls, because
+//! there is more code to load.
 
 use super::{BlockDatabase, Context, check};
 use alloy_evm::eth::EthEvmContext;
@@ -83,7 +86,8 @@ pub(crate) fn install<DB: BlockDatabase>(
     put(opcode::DUP3, dup::<3, DB>);
 }
 
-/// If the next instruction is `opcode`, advances past it, charges its static gas and returns `true`.
+/// If the next instruction is `opcode`, advances past it, charges its static gas and returns
+/// `true`.
 #[inline(always)]
 fn takes<DB: BlockDatabase>(
     context: &mut Context<'_, DB>,

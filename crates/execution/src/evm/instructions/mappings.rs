@@ -1,9 +1,10 @@
 //! KECCAK256 with a cache for mapping entries.
 //!
-//! Solidity locates a mapping entry by hashing 64 bytes: the key and the mapping's slot number. Contracts read the same entry
-//! several times, and adjacent transactions call the same contracts. Each thread caches the most recent hashes and some
-//! [predicted](crate::evm::prefetch) ones, few enough to stay in the L1 cache. A larger second-level cache serves calls with the
-//! same input, which hash the same hundreds of keys and cannot run in parallel if they write the same slots.
+//! Solidity locates a mapping entry by hashing 64 bytes: the key and the mapping's slot number.
+//! Contracts read the same entry several times, and adjacent transactions call the same contracts.
+//! Each thread caches the most recent hashes and some [predicted](crate::evm::prefetch) ones, few
+//! enough to stay in the L1 cache. A larger second-level cache serves calls with the same input,
+//! which hash the same hundreds of keys and cannot run in parallel if they write the same slots.
 
 use super::{BlockDatabase, Context};
 use crate::rwset::SPREAD;
@@ -24,8 +25,9 @@ pub(crate) type EntryKey = [u8; 64];
 /// Size of a thread's first-level hash cache, a power of two.
 const CACHE_LEN: usize = 64;
 
-/// Number of two-way sets in the second-level cache, a power of two. Its 384 KiB fit into the L2 cache. If it
-/// were direct-mapped, a tenth of a call's 450 keys would evict each other in every call.
+/// Number of two-way sets in the second-level cache, a power of two. Its 384 KiB fit into the L2
+/// cache. If it were direct-mapped, a tenth of a call's 450 keys would evict each other in every
+/// call.
 const RECENT_LEN: usize = 2048;
 
 /// Misses that a thread remembers until [`drain_misses`].
@@ -122,7 +124,8 @@ fn words(key: &EntryKey) -> impl Iterator<Item = u64> {
     key.as_chunks().0.iter().map(|word| u64::from_ne_bytes(*word))
 }
 
-/// Returns the position of a key, modulo the length of a cache. Most keys differ in an address or in a small number.
+/// Returns the position of a key, modulo the length of a cache. Most keys differ in an address or
+/// in a small number.
 fn position(key: &EntryKey) -> usize {
     let mixed = words(key).fold(0_u64, |mixed, word| mixed.rotate_left(9) ^ word);
     (mixed.wrapping_mul(SPREAD) >> 40) as usize

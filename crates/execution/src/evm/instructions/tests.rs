@@ -27,7 +27,8 @@ const STRAIGHT: [u8; 28] = [
     POP, POP, ADD, SUB, AND, ISZERO, ISZERO, LT, GT, EQ, NOT, MSTORE8, JUMPDEST, GAS,
 ];
 
-/// Ten blocks, most with a jump to another one. The top of the stack at the end is returned and stored.
+/// Ten blocks, most with a jump to another one. The top of the stack at the end is returned and
+/// stored.
 fn program(rng: &mut SmallRng) -> Vec<u8> {
     let mut code = vec![PUSH1, 1, PUSH1, 0, PUSH1, 7, PUSH1, 0, PUSH1, 1, PUSH1, 3];
     if rng.random() {

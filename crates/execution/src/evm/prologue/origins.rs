@@ -33,7 +33,8 @@ pub(crate) struct Origins {
 }
 
 impl Origins {
-    /// Tracks the next instruction. Returns `None` and changes nothing if its effect may differ from call to call.
+    /// Tracks the next instruction. Returns `None` and changes nothing if its effect may differ
+    /// from call to call.
     pub(crate) fn follow(&mut self, interpreter: &Interpreter) -> Option<()> {
         let opcode = interpreter.bytecode.opcode();
         match opcode {
@@ -94,8 +95,8 @@ impl Origins {
         self.stack.push(origin);
     }
 
-    /// The origin of an operation's result on the top two values: compilers extract the selector from the first word of the
-    /// input, and check that arguments are addresses.
+    /// The origin of an operation's result on the top two values: compilers extract the selector
+    /// from the first word of the input, and check that arguments are addresses.
     fn result_origin(&mut self, opcode: u8, interpreter: &Interpreter) -> Option<Origin> {
         let top = self.peek(0)?;
         let under = self.peek(1)?;
@@ -124,7 +125,8 @@ impl Origins {
         origin
     }
 
-    /// Returns the offset of the memory word that the next instruction uses, if it is aligned and tracked.
+    /// Returns the offset of the memory word that the next instruction uses, if it is aligned and
+    /// tracked.
     fn word(&self, interpreter: &Interpreter) -> Option<usize> {
         self.expect_same(1)?;
         let at = usize::try_from(*interpreter.stack.data().last()?).ok()?;

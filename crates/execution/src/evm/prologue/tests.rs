@@ -65,7 +65,8 @@ fn piece(rng: &mut SmallRng) -> Vec<u8> {
     }
 }
 
-/// Generates a program of random snippets, some of which may be jumped over. It returns its memory and the top of its stack.
+/// Generates a program of random snippets, some of which may be jumped over. It returns its memory
+/// and the top of its stack.
 fn program(rng: &mut SmallRng) -> Bytes {
     let mut code = vec![PUSH1, 1, PUSH1, 2, PUSH1, 3, PUSH1, 4];
     for _ in 0..rng.random_range(1..30) {

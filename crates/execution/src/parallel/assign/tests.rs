@@ -90,7 +90,8 @@ fn swaps_of_the_same_token_pair_go_to_one_worker() {
         let input = [0; 4].into_iter().chain(numbers.into_iter().flatten()).chain(path);
         tx(sender, Address::repeat_byte(exchange), 0, input.collect())
     };
-    // A swap, its reverse on another exchange, an unrelated pair, and a swap that continues from it.
+    // A swap, its reverse on another exchange, an unrelated pair, and a swap that continues from
+    // it.
     let transactions = [
         swap(1, 0x70, &[ether, token]),
         swap(2, 0x80, &[token, ether]),
@@ -138,7 +139,8 @@ fn long_transactions_start_first_unless_they_share_an_account() {
         let to = TxKind::Call(Address::repeat_byte(to));
         unsigned(Address::repeat_byte(sender), TxEip1559 { to, gas_limit, ..TxEip1559::default() })
     };
-    // After a short one: a known sender, a known recipient, a sender that was paid, and two independent ones.
+    // After a short one: a known sender, a known recipient, a sender that was paid, and two
+    // independent ones.
     let rows = [(1, 9, 0), (1, 20, 4), (2, 9, 4), (9, 21, 4), (3, 22, 3), (4, 23, 5)];
     let transactions = rows.map(|(sender, to, mgas)| call(sender, to, 21_000 + mgas * 1_000_000));
     let mut indices = Vec::from_iter(0..rows.len());

@@ -19,8 +19,9 @@ impl Packer {
         Self { fee_recipient, bytes: Vec::new() }
     }
 
-    /// Packs one transaction. `block_reads` are the indices of the reads that returned a value written earlier in the
-    /// block, ascending. Every written slot was read. Moves the changes of accounts out of `writes`.
+    /// Packs one transaction. `block_reads` are the indices of the reads that returned a value
+    /// written earlier in the block, ascending. Every written slot was read. Moves the changes of
+    /// accounts out of `writes`.
     pub(crate) fn pack(
         &mut self,
         reservation: GasReservation,
@@ -130,7 +131,8 @@ impl Packer {
         }
     }
 
-    /// Begins a record and returns the byte length of its numbers. `numbers` is the bitwise OR of all of them.
+    /// Begins a record and returns the byte length of its numbers. `numbers` is the bitwise OR of
+    /// all of them.
     fn begin(&mut self, read: u8, write: u8, numbers: U256) -> usize {
         let [_, _, third, fourth] = numbers.into_limbs();
         let (wide, len) = if third | fourth == 0 { (0, 16) } else { (read_kind::WIDE, 32) };
@@ -249,7 +251,8 @@ impl Default for AccountWrite {
     }
 }
 
-/// Moves the change of an account out of `writes`, at `position`. Returns no change while its storage is marked as cleared.
+/// Moves the change of an account out of `writes`, at `position`. Returns no change while its
+/// storage is marked as cleared.
 fn take_write(position: Option<usize>, address: Address, writes: &mut Writes) -> AccountWrite {
     let mut write = AccountWrite::default();
     if let Some(AccountDiff { change, storage_wiped, storage, .. }) =

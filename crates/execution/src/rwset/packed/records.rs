@@ -1,5 +1,5 @@
-//! Reads a packed set record by record. Values are decoded on demand, and most never are: a location that the block has not
-//! written needs no comparison.
+//! Reads a packed set record by record. Values are decoded on demand, and most never are: a
+//! location that the block has not written needs no comparison.
 
 use super::{GasReservation, ReadWriteSet, read_kind, write_kind};
 use crate::rwset::{Read, needs_serial};
@@ -373,7 +373,8 @@ impl ReadWriteSet {
     }
 }
 
-/// A cursor over the remaining records. Reading an account and then its slots is faster than using the iterator.
+/// A cursor over the remaining records. Reading an account and then its slots is faster than using
+/// the iterator.
 pub(crate) struct Records<'a>(&'a [u8]);
 
 impl<'a> Records<'a> {

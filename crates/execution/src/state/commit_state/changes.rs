@@ -27,8 +27,8 @@ pub(super) struct Changes {
     pub(super) accounts: Vec<AccountDiff>,
     /// Metadata for each entry of `accounts`.
     pub(super) notes: Vec<Note>,
-    /// Slots that were written more than once and may have their old value again: the position of the account and that of
-    /// the slot in its list. May name a slot twice.
+    /// Slots that were written more than once and may have their old value again: the position of
+    /// the account and that of the slot in its list. May name a slot twice.
     pub(super) rewritten_slots: Vec<(u32, u32)>,
     /// Codes that came with accounts.
     pub(super) codes: B256Map<Bytecode>,
@@ -90,7 +90,8 @@ impl Changes {
         }
     }
 
-    /// The present value of a slot, if it was written or cleared. `found` is the result of [`Self::find_slot`].
+    /// The present value of a slot, if it was written or cleared. `found` is the result of
+    /// [`Self::find_slot`].
     #[inline]
     pub(super) fn slot(&self, position: usize, found: Probe) -> Option<U256> {
         let account = &self.accounts[position];
@@ -123,7 +124,8 @@ impl Changes {
         }
     }
 
-    /// Adds to a balance. `parent` is the account of the parent state, which is used only if the account was not written before.
+    /// Adds to a balance. `parent` is the account of the parent state, which is used only if the
+    /// account was not written before.
     #[inline]
     pub(super) fn credit(&mut self, position: usize, parent: Option<Account>, wei: U256) {
         let change = &mut self.accounts[position].change;
@@ -256,7 +258,8 @@ impl Changes {
         self.notes[position].indexed = len as u32;
     }
 
-    /// Hashes a slot together with its account's position, because contracts use the same slot numbers.
+    /// Hashes a slot together with its account's position, because contracts use the same slot
+    /// numbers.
     #[inline]
     fn slot_hash(&self, position: usize, slot: &U256) -> u64 {
         self.slot_hasher.hash_one(slot) ^ (position as u64).wrapping_mul(SPREAD)

@@ -38,7 +38,8 @@ fn remove_unchanged(
     reader: &dyn StateReader,
 ) -> Result<Vec<B256>, DatabaseError> {
     let Changes { accounts, notes, rewritten_slots, .. } = changes;
-    // Iterate in descending order, so that `swap_remove` does not move a slot that is still to be visited.
+    // Iterate in descending order, so that `swap_remove` does not move a slot that is still to be
+    // visited.
     rewritten_slots.sort_unstable_by(|a, b| b.cmp(a));
     rewritten_slots.dedup();
     for (position, at) in rewritten_slots {
@@ -61,7 +62,8 @@ fn remove_unchanged_slot(
     at: usize,
     reader: &dyn StateReader,
 ) -> Result<(), DatabaseError> {
-    // In cleared storage every non-zero value is a change. The position may also predate the clearing.
+    // In cleared storage every non-zero value is a change. The position may also predate the
+    // clearing.
     let Some(change) = storage.get(at).filter(|_| !*storage_wiped) else { return Ok(()) };
     if parent_slot(reader, *address, change.slot)? == change.value {
         storage.swap_remove(at);
@@ -69,7 +71,8 @@ fn remove_unchanged_slot(
     Ok(())
 }
 
-/// Removes the parts of a change that equal the parent state's account. Returns the code hash if the code is new.
+/// Removes the parts of a change that equal the parent state's account. Returns the code hash if
+/// the code is new.
 fn compare(account: &mut AccountDiff, parent: Option<Account>) -> Option<B256> {
     if account.storage_wiped {
         account.storage.retain(|change| !change.value.is_zero());

@@ -1,6 +1,7 @@
 //! A hash table of positions in a list that only grows.
 
-/// Positions by hash, with open addressing. Entries are never removed; the caller compares the items themselves.
+/// Positions by hash, with open addressing. Entries are never removed; the caller compares the
+/// items themselves.
 #[derive(Debug)]
 pub(super) struct Index {
     /// Each cell has 32 bits of the hash and the position plus one; 0 is free.
@@ -8,7 +9,8 @@ pub(super) struct Index {
     len: usize,
 }
 
-/// The result of a search. An item that was not found can be inserted with it, without another search.
+/// The result of a search. An item that was not found can be inserted with it, without another
+/// search.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Probe {
     /// The cell's value, without a position if the item was not found.
@@ -72,7 +74,8 @@ impl Index {
         }
     }
 
-    /// Inserts an item that `found` says is missing. Nothing may have been inserted since that search.
+    /// Inserts an item that `found` says is missing. Nothing may have been inserted since that
+    /// search.
     #[inline]
     pub(super) fn insert(&mut self, found: Probe, position: usize) {
         let cell = found.cell | encode(position);

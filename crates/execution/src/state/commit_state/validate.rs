@@ -13,11 +13,13 @@ use alloy_primitives::{Address, U256};
 use blockraft_primitives::{Account, SlotChange};
 
 impl CommitState<'_> {
-    /// Validates an optimistically executed transaction and commits it if each of its reads would return the
-    /// same value now. Returns whether it was committed. A stale transaction leaves the state unchanged.
+    /// Validates an optimistically executed transaction and commits it if each of its reads would
+    /// return the same value now. Returns whether it was committed. A stale transaction leaves the
+    /// state unchanged.
     ///
-    /// A value that was read from the parent state is valid as long as the block has not written the location: the members
-    /// agree on the parent by its hash, and a worker of this node reads the same state. All others are compared.
+    /// A value that was read from the parent state is valid as long as the block has not written
+    /// the location: the members agree on the parent by its hash, and a worker of this node reads
+    /// the same state. All others are compared.
     ///
     /// Few of the locations that a transaction reads were written by the block, so the comparisons
     /// are in separate functions, off the hot path.
@@ -117,8 +119,9 @@ impl CommitState<'_> {
         Ok(true)
     }
 
-    /// Writes an account. A balance delta needs the present account, which is read from the parent state if neither the
-    /// changes nor the record have it. A sender's balance changes by the same amount as on its worker.
+    /// Writes an account. A balance delta needs the present account, which is read from the parent
+    /// state if neither the changes nor the record have it. A sender's balance changes by the same
+    /// amount as on its worker.
     #[inline]
     fn apply_account(
         &self,
@@ -198,7 +201,8 @@ impl CommitState<'_> {
         })
     }
 
-    /// Returns whether the transaction's read of the slot is still valid. `written` is its value if the block has written it.
+    /// Returns whether the transaction's read of the slot is still valid. `written` is its value if
+    /// the block has written it.
     #[inline]
     fn is_slot_valid(
         &self,

@@ -38,8 +38,8 @@ impl Replacement {
         Ok(self.compare(own)?.retirement_cause())
     }
 
-    /// Saves the transactions that the installation would lose, and returns the state to install. No entry may be applied between
-    /// this call and the installation.
+    /// Saves the transactions that the installation would lose, and returns the state to install.
+    /// No entry may be applied between this call and the installation.
     pub(super) fn prepare(self, chain: &Chain) -> Result<Staged, StorageError> {
         let comparison = self.compare(&chain.store)?;
         let cause = comparison.retirement_cause();
@@ -125,10 +125,12 @@ impl DiscardedTransactions {
         }
     }
 
-    /// Returns the transactions to save, given the pool, the nonces and the blocks of the pulled state.
+    /// Returns the transactions to save, given the pool, the nonces and the blocks of the pulled
+    /// state.
     ///
-    /// A proof cannot tell apart two logs that have joined the leaders of a reused term at different
-    /// indexes. A proven transaction is therefore saved too, if nothing has taken its nonce.
+    /// A proof cannot tell apart two logs that have joined the leaders of a reused term at
+    /// different indexes. A proven transaction is therefore saved too, if nothing has taken its
+    /// nonce.
     fn missing_in(
         self,
         pool: &[Transaction],

@@ -1,4 +1,5 @@
-//! Trial runs of calls in the pool, which find the slots that the calls will need. Their results are discarded.
+//! Trial runs of calls in the pool, which find the slots that the calls will need. Their results
+//! are discarded.
 
 use super::Job;
 use alloy_consensus::Transaction as _;
@@ -8,20 +9,22 @@ use blockraft_primitives::{Account, StateError, StateReader, Transaction};
 use blockraft_storage::{StateView, Store};
 use parking_lot::Mutex;
 
-/// The highest gas limit of a call that gets a trial run. It bounds the time and the memory of one run.
+/// The highest gas limit of a call that gets a trial run. It bounds the time and the memory of one
+/// run.
 pub(super) const GAS_LIMIT_MAX: u64 = 1 << 25;
 
 /// How a trial run reads slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pass {
-    /// Takes every slot for zero without waiting for the disk, so that all of them can be read at once afterwards.
+    /// Takes every slot for zero without waiting for the disk, so that all of them can be read at
+    /// once afterwards.
     Guess,
     /// Reads the stored values, which finds the slots that depend on other slots.
     Read,
 }
 
-/// Runs a call on the head's state. Returns the jobs that follow from the run, and the gas to charge for the call's runs, which is
-/// zero until the last one.
+/// Runs a call on the head's state. Returns the jobs that follow from the run, and the gas to
+/// charge for the call's runs, which is zero until the last one.
 pub(super) fn run(store: &Store, tx: &Transaction, pass: Pass) -> (Vec<Job>, u64) {
     let head = store.head();
     let settings = store.settings();
@@ -107,7 +110,8 @@ pub(super) mod tests {
     const SENDER: Address = Address::repeat_byte(0x51);
     const CONTRACT: Address = Address::repeat_byte(0xc0);
 
-    /// Opens a chain whose contract reads slot 1, and adds one to the slot whose number is in slot 2.
+    /// Opens a chain whose contract reads slot 1, and adds one to the slot whose number is in
+    /// slot 2.
     pub(crate) fn store(dir: &tempfile::TempDir) -> Store {
         let word = |number| B256::with_last_byte(number).to_string();
         let genesis = serde_json::json!({

@@ -1,5 +1,5 @@
-//! Random commands of test suites, on two members: both do the same with them, and every block has the root of a from-scratch
-//! trie.
+//! Random commands of test suites, on two members: both do the same with them, and every block has
+//! the root of a from-scratch trie.
 
 use super::{DEPLOYER, INIT, RUNTIME, World, open, root_from_scratch};
 use crate::chain::Chain;

@@ -26,7 +26,8 @@ fn block_is_truncated_to_the_log_entry_size_limit() {
     assert!((1..all).contains(&cut.content.transactions.len()));
     world.apply_block(&cut.entry);
 
-    // No transaction fits: each leaves the pool with a block of its own, and the chain keeps advancing.
+    // No transaction fits: each leaves the pool with a block of its own, and the chain keeps
+    // advancing.
     Arc::get_mut(&mut world.builder).unwrap().limits.entry_bytes_max = empty;
     while world.chain.pool.read().status().0 > 0 {
         let proposal = world.build();

@@ -19,7 +19,8 @@ impl HeadTrie {
         Ok(built.map_err(|error| source.explain(error))?.root())
     }
 
-    /// Runs `work` on the scrub's single thread, which confines the trie's parallel code to one core. Nested calls run in place.
+    /// Runs `work` on the scrub's single thread, which confines the trie's parallel code to one
+    /// core. Nested calls run in place.
     pub(crate) fn on_scrub_thread<T: Send>(
         &self,
         work: impl FnOnce() -> T + Send,
@@ -27,14 +28,16 @@ impl HeadTrie {
         Ok(self.scrub_pool.get("scrub", 1)?.install(work))
     }
 
-    /// Rebuilds a partition's records from the flat state, unless they are intact. Returns whether it did.
+    /// Rebuilds a partition's records from the flat state, unless they are intact. Returns whether
+    /// it did.
     pub(crate) fn repair_table(&self, prefix: u8) -> Result<bool, NodeError> {
         let disk = self.store.trie();
         let table = disk.lock();
         if disk.is_intact(prefix)? {
             return Ok(false);
         }
-        // No written flush is newer than this block, so the head trie's stubs will find their records again.
+        // No written flush is newer than this block, so the head trie's stubs will find their
+        // records again.
         let number = self.store.persisted_head();
         let hash = self.store.header(number)?.ok_or(StateError::UnknownBlock(number))?.hash();
         let source = StoredSource::flat(&disk, number);
@@ -45,7 +48,8 @@ impl HeadTrie {
         Ok(true)
     }
 
-    /// Removes the marker of a partition whose flat state is damaged: the next start reads all of it, and so finds the damage.
+    /// Removes the marker of a partition whose flat state is damaged: the next start reads all of
+    /// it, and so finds the damage.
     pub(crate) fn distrust(&self, prefix: u8) -> Result<(), NodeError> {
         let disk = self.store.trie();
         let prefix = vec![prefix >> 4, prefix & 0x0f];

@@ -1,9 +1,9 @@
 //! The state trie at the head, with the changes of this node's unapplied blocks on top, because a
 //! block's root must be known before the block is proposed.
 //!
-//! While a root is computed, the trie is checked out as a [`TrieLease`], so that earlier blocks can be applied
-//! meanwhile. All other users wait until it is returned. Uncommitted changes are reverted before the trie is used for
-//! anything else.
+//! While a root is computed, the trie is checked out as a [`TrieLease`], so that earlier blocks can
+//! be applied meanwhile. All other users wait until it is returned. Uncommitted changes are
+//! reverted before the trie is used for anything else.
 
 use super::{
     maintenance::TrieMaintenance,
@@ -48,7 +48,8 @@ pub(crate) struct TrieSlot {
     /// Changes in the trie on top of the head, in order.
     ahead: VecDeque<PendingChanges>,
     maintenance: TrieMaintenance,
-    /// Number of consecutive blocks after which flushing or eviction was postponed because the trie was leased.
+    /// Number of consecutive blocks after which flushing or eviction was postponed because the trie
+    /// was leased.
     postponed_count: usize,
 }
 
@@ -61,14 +62,16 @@ enum SlotContent {
     Unknown,
 }
 
-/// Maximum number of changed keys that are hashed on the calling thread, because that is faster than waking a worker.
+/// Maximum number of changed keys that are hashed on the calling thread, because that is faster
+/// than waking a worker.
 const INLINE_KEY_COUNT_MAX: usize = 16;
 
 /// Maximum number of consecutive blocks for which flushing and eviction are postponed, so that
 /// applying a block does not wait for the hashing of the next.
 const POSTPONED_COUNT_MAX: usize = 2;
 
-/// Memory that an unwound key may take in the trie. An unwind that would exceed the limit opens the trie from its table instead.
+/// Memory that an unwound key may take in the trie. An unwind that would exceed the limit opens the
+/// trie from its table instead.
 const UNWOUND_KEY_BYTES: usize = 2048;
 /// Number of keys that may always be unwound in the trie, regardless of the memory limit.
 const UNWOUND_KEY_COUNT_MIN: usize = 10_000;
@@ -100,7 +103,8 @@ impl TrieSlot {
         }
     }
 
-    /// Returns the trie and its flush and eviction state. The caller must have waited for any lease to end.
+    /// Returns the trie and its flush and eviction state. The caller must have waited for any lease
+    /// to end.
     fn trie_and_maintenance(
         &mut self,
     ) -> Result<(&mut StateTrie, &mut TrieMaintenance), NodeError> {
@@ -136,18 +140,21 @@ impl TrieSlot {
     }
 }
 
-/// Exclusive use of the trie, which holds the state after some unapplied blocks. Dropping the lease returns the trie to its slot.
+/// Exclusive use of the trie, which holds the state after some unapplied blocks. Dropping the lease
+/// returns the trie to its slot.
 pub(crate) struct TrieLease<'a> {
     head: &'a HeadTrie,
     trie: StateTrie,
     /// Changes written since the lease began.
     written: Option<PendingChanges>,
-    /// Whether the trie's content matches the slot's bookkeeping. If not, the trie is discarded when the lease ends.
+    /// Whether the trie's content matches the slot's bookkeeping. If not, the trie is discarded
+    /// when the lease ends.
     is_consistent: bool,
 }
 
 impl TrieLease<'_> {
-    /// Writes the changes of one more block and returns the root. [`Self::keep`] must follow, or the trie is discarded.
+    /// Writes the changes of one more block and returns the root. [`Self::keep`] must follow, or
+    /// the trie is discarded.
     pub(crate) fn update(&mut self, diff: &StateDiff) -> Result<B256, NodeError> {
         self.is_consistent = false;
         let Self { head, trie, .. } = self;
@@ -198,7 +205,8 @@ impl HeadTrie {
         Ok(Self { store, workers, memory_bytes_max, slot, returned, past, scrub_pool })
     }
 
-    /// Locks the slot, waiting for any lease to end. The store's head does not change while the lock is held.
+    /// Locks the slot, waiting for any lease to end. The store's head does not change while the
+    /// lock is held.
     pub(crate) fn lock(&self) -> MutexGuard<'_, TrieSlot> {
         let mut slot = self.slot.lock();
         self.wait(&mut slot);
@@ -216,8 +224,9 @@ impl HeadTrie {
         }
     }
 
-    /// Moves the trie to the state after a block and compares its root with the header's. The caller holds
-    /// the lock until the store has the block too, so that trie and store are always at the same head.
+    /// Moves the trie to the state after a block and compares its root with the header's. The
+    /// caller holds the lock until the store has the block too, so that trie and store are always
+    /// at the same head.
     pub(crate) fn apply(
         &self,
         block: TrieUpdate<'_>,
@@ -234,8 +243,9 @@ impl HeadTrie {
         Ok(slot)
     }
 
-    /// Reopens the trie and applies the block again, to determine whether a wrong root is this node's fault or the block's. Opening
-    /// verifies the parent's root, so an error that names the block is the block's fault. The trie then stays at the parent.
+    /// Reopens the trie and applies the block again, to determine whether a wrong root is this
+    /// node's fault or the block's. Opening verifies the parent's root, so an error that names the
+    /// block is the block's fault. The trie then stays at the parent.
     fn apply_again(&self, slot: &mut TrieSlot, block: &TrieUpdate<'_>) -> Result<(), NodeError> {
         self.reopen(slot)?;
         let applied = self.push_and_verify(slot, block);
@@ -293,7 +303,8 @@ impl HeadTrie {
         (head.number + slot.ahead.len() as u64, hash)
     }
 
-    /// Leases the trie with the state after `parent`. `blocks` are the unapplied blocks that lead to it.
+    /// Leases the trie with the state after `parent`. `blocks` are the unapplied blocks that lead
+    /// to it.
     pub(crate) fn lease(
         &self,
         blocks: &[Arc<UnappliedBlock>],
@@ -343,8 +354,9 @@ impl HeadTrie {
         Ok(())
     }
 
-    /// Unwinds the trie to an earlier block. This must precede the store's unwind, while stubs still match the flat
-    /// state. Returns `false` if too much has changed; the trie must then be reopened after the store's unwind.
+    /// Unwinds the trie to an earlier block. This must precede the store's unwind, while stubs
+    /// still match the flat state. Returns `false` if too much has changed; the trie must then be
+    /// reopened after the store's unwind.
     pub(crate) fn unwind(&self, slot: &mut TrieSlot, target: &Header) -> Result<bool, NodeError> {
         self.revert_pending(slot)?;
         if target.number == self.store.head_number() {
@@ -360,7 +372,8 @@ impl HeadTrie {
         Ok(trie.push(&back).is_ok() && trie.root() == target.state_root)
     }
 
-    /// Queues a flush of all partitions and writes its block to disk, if the table may lack more than `key_count_max` keys.
+    /// Queues a flush of all partitions and writes its block to disk, if the table may lack more
+    /// than `key_count_max` keys.
     pub(super) fn flush_beyond(&self, key_count_max: u64) -> Result<(), NodeError> {
         let mut slot = self.lock();
         let (trie, maintenance) = slot.trie_and_maintenance()?;
@@ -375,7 +388,8 @@ impl HeadTrie {
         self.persist_up_to(block.0)
     }
 
-    /// Writes the head's records to disk, so that the next start has nothing to catch up on. All blocks must be on disk.
+    /// Writes the head's records to disk, so that the next start has nothing to catch up on. All
+    /// blocks must be on disk.
     pub(crate) fn flush(&self) -> Result<(), NodeError> {
         let mut slot = self.lock();
         self.revert_pending(&mut slot)?;
@@ -383,7 +397,8 @@ impl HeadTrie {
         maintenance.finish(trie, &self.store)
     }
 
-    /// Makes the trie hold the state after `blocks`, which lead upwards from the head. Blocks that it already holds are kept.
+    /// Makes the trie hold the state after `blocks`, which lead upwards from the head. Blocks that
+    /// it already holds are kept.
     pub(crate) fn advance_to<'a>(
         &self,
         slot: &mut TrieSlot,
@@ -445,7 +460,8 @@ impl HeadTrie {
         }
     }
 
-    /// Returns whether the trie already holds `diff` as the next block, is not in use, and needs no maintenance after it.
+    /// Returns whether the trie already holds `diff` as the next block, is not in use, and needs no
+    /// maintenance after it.
     pub(crate) fn holds_next(&self, diff: &Arc<StateDiff>) -> bool {
         self.slot.try_lock().is_some_and(|slot| {
             matches!(slot.content, SlotContent::Trie(_))

@@ -16,7 +16,8 @@ use std::{collections::VecDeque, time::Duration};
 const FLUSH_KEY_COUNT: u64 = 1024;
 /// Minimum number of partitions that are flushed together.
 const FLUSH_PARTITION_COUNT_MIN: u64 = 8;
-/// Number of keys that each block counts as, so that flush markers stay within the retained history on an idle chain too.
+/// Number of keys that each block counts as, so that flush markers stay within the retained history
+/// on an idle chain too.
 const BLOCK_KEY_COUNT: u64 = 8;
 /// Approximate memory that one key adds, with the nodes that are read back around it.
 const KEY_BYTES: u64 = 2048;
@@ -114,8 +115,8 @@ impl TrieMaintenance {
         self.flushed_at = (trie.touched_keys(), block.0);
     }
 
-    /// Writes all records of a trie that holds the state of the store's head, which is on disk, and syncs them: the next start has
-    /// nothing to catch up on.
+    /// Writes all records of a trie that holds the state of the store's head, which is on disk, and
+    /// syncs them: the next start has nothing to catch up on.
     pub(crate) fn finish(&mut self, trie: &mut StateTrie, store: &Store) -> Result<(), NodeError> {
         let head = store.head();
         self.queue_all(trie, (head.number, head.hash()));
@@ -204,8 +205,9 @@ impl TrieMaintenance {
         Ok(())
     }
 
-    /// Evicts partitions round-robin until the trie uses at most `goal` bytes or every partition was visited. Each is
-    /// also flushed, so that its heavy branches can be evicted in the next round. Revisited the remaining bytes.
+    /// Evicts partitions round-robin until the trie uses at most `goal` bytes or every partition
+    /// was visited. Each is also flushed, so that its heavy branches can be evicted in the next
+    /// round. Revisited the remaining bytes.
     fn evict(&self, trie: &mut StateTrie, now: Moment, mut bytes: usize, goal: usize) -> usize {
         let flushed = self.flushed();
         let mut visited = 0;

@@ -1,5 +1,5 @@
-//! Opens the trie of the state on disk: from the table and the keys that changed since its markers. Partitions without a usable
-//! table are built from the flat state.
+//! Opens the trie of the state on disk: from the table and the keys that changed since its markers.
+//! Partitions without a usable table are built from the flat state.
 
 use super::{
     maintenance::TrieMaintenance,
@@ -21,7 +21,8 @@ use std::{
 
 /// The default limit of a trie is the available memory divided by this.
 const MEMORY_DIVISOR: u64 = 4;
-/// Stale keys beyond which the partitions with the most are built from the flat state: several rounds of flushes.
+/// Stale keys beyond which the partitions with the most are built from the flat state: several
+/// rounds of flushes.
 const STALE_KEY_COUNT_MAX: usize = 1_000_000;
 /// Duration after which a load starts to report its progress.
 const QUIET_TIME: Duration = Duration::from_secs(2);
@@ -31,8 +32,8 @@ pub(crate) fn default_memory_bytes() -> usize {
     memory_limit_bytes().map_or(usize::MAX, |bytes| (bytes / MEMORY_DIVISOR) as usize)
 }
 
-/// Opens the trie of the store's head, which must be on disk, on the rayon pool of the caller. Brings the table to that block and
-/// checks the root.
+/// Opens the trie of the store's head, which must be on disk, on the rayon pool of the caller.
+/// Brings the table to that block and checks the root.
 pub(crate) fn open(
     store: &Store,
     memory_bytes_max: usize,

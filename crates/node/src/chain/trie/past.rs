@@ -1,5 +1,6 @@
-//! Temporary tries of historical blocks, for proofs, witnesses and simulated roots. Each is opened from the table and the keys that
-//! differ between the table and the block. They use their own threads, so block production does not wait for them.
+//! Temporary tries of historical blocks, for proofs, witnesses and simulated roots. Each is opened
+//! from the table and the keys that differ between the table and the block. They use their own
+//! threads, so block production does not wait for them.
 
 use super::{
     head::HeadTrie,
@@ -27,7 +28,8 @@ use std::{
 const STALE_KEY_COUNT_MAX: usize = 500_000;
 /// Maximum number of the head's keys that may be unflushed before a request triggers a flush.
 const UNFLUSHED_KEY_COUNT_MAX: u64 = 4_096;
-/// The memory of a private trie beyond the roots of its partitions and the paths that are asked for.
+/// The memory of a private trie beyond the roots of its partitions and the paths that are asked
+/// for.
 const BUDGET_BYTES: usize = 4 << 20;
 /// How often a waiting request checks whether it was cancelled.
 const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -46,7 +48,8 @@ pub(super) struct PastTries {
 #[derive(Debug, Default)]
 pub(super) struct LazyPool(Mutex<Option<Arc<ThreadPool>>>);
 
-/// The partitions of one historical block's trie. Partitions that a cancelled request loaded are reused by the next.
+/// The partitions of one historical block's trie. Partitions that a cancelled request loaded are
+/// reused by the next.
 #[derive(Debug)]
 struct PastTrie {
     block: B256,
@@ -234,8 +237,8 @@ fn lock_table<'a>(
     Err(cancelled().into())
 }
 
-/// Runs `work` on a thread of its own, and sets its flag once the request is cancelled. The request's thread holds no lock: its check
-/// may wait for other requests.
+/// Runs `work` on a thread of its own, and sets its flag once the request is cancelled. The
+/// request's thread holds no lock: its check may wait for other requests.
 fn run_cancellable<T: Send>(
     is_cancelled: IsCancelled<'_>,
     work: impl FnOnce(&Arc<AtomicBool>) -> Result<T, NodeError> + Send,

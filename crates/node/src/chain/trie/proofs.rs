@@ -51,7 +51,8 @@ impl HeadTrie {
         self.read_at(number, &StateDiff::default(), is_cancelled, collect)
     }
 
-    /// Runs `read` on the trie of a block with `changes` on top: on the head's if little has changed since, else on a private one.
+    /// Runs `read` on the trie of a block with `changes` on top: on the head's if little has
+    /// changed since, else on a private one.
     fn read_at<T: Send>(
         &self,
         number: u64,
@@ -68,8 +69,8 @@ impl HeadTrie {
         })
     }
 
-    /// Runs `read` on the head's trie, moved back to an earlier block with `changes` on top. Returns `None` if too much has changed
-    /// since that block.
+    /// Runs `read` on the head's trie, moved back to an earlier block with `changes` on top.
+    /// Returns `None` if too much has changed since that block.
     fn with_trie_at<T>(
         &self,
         number: u64,
@@ -78,8 +79,8 @@ impl HeadTrie {
     ) -> Result<Option<T>, NodeError> {
         let mut slot = self.lock();
         let head = self.store.head().number;
-        // This drops unapplied blocks from the trie. If one is committed, its changes are written again, as on any other
-        // member.
+        // This drops unapplied blocks from the trie. If one is committed, its changes are written
+        // again, as on any other member.
         self.revert_pending(&mut slot)?;
         let back = if number == head {
             Ok(StateDiff::default())

@@ -1,5 +1,5 @@
-//! The head's trie over a real store, against a whole trie: evictions, flushes, unwinds, crashes and damage. Costs are counted in
-//! records read.
+//! The head's trie over a real store, against a whole trie: evictions, flushes, unwinds, crashes
+//! and damage. Costs are counted in records read.
 
 use super::{HeadTrie, TrieUpdate, source::StoredSource};
 use alloy_consensus::{Header, Sealable};
@@ -49,7 +49,8 @@ impl Fixture {
         &self.head().store
     }
 
-    /// Simulates a crash by reopening the directory, which loses unwritten data. Returns the number of records read at startup.
+    /// Simulates a crash by reopening the directory, which loses unwritten data. Returns the number
+    /// of records read at startup.
     fn crash(&mut self) -> u64 {
         self.head = None;
         let store = Store::open_with(self.dir.path(), self.options).unwrap();

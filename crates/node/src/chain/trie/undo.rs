@@ -4,7 +4,8 @@ use blockraft_primitives::{
     AccountChange, AccountDiff, SlotChange, StateDiff, StateError, StateReader,
 };
 
-/// Returns the values in `state` of every key in `diff`: the diff that undoes it, if it names every slot that it changes.
+/// Returns the values in `state` of every key in `diff`: the diff that undoes it, if it names every
+/// slot that it changes.
 pub(crate) fn values_at(
     state: &impl StateReader,
     diff: &StateDiff,
@@ -43,7 +44,8 @@ pub(super) fn removes_unnamed_storage(
     Ok(false)
 }
 
-/// Whether an account loses slots that its change does not name: by a self-destruct before Cancun, or in a simulation.
+/// Whether an account loses slots that its change does not name: by a self-destruct before Cancun,
+/// or in a simulation.
 pub(super) fn loses_unnamed_storage(
     state: &impl StateReader,
     account: &AccountDiff,

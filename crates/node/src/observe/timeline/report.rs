@@ -1,4 +1,5 @@
-//! Reports on recent blocks: stage durations, execution by member, and the gap in block production at each leader change.
+//! Reports on recent blocks: stage durations, execution by member, and the gap in block production
+//! at each leader change.
 
 use super::{Arrival, BlockTimes, Micros, Timelines};
 use crate::observe::dispatch::{Dispatch, PlannedMap};

@@ -1,4 +1,5 @@
-//! The simulated state machine: the list of all entries, written behind, which other members can pull in ranges.
+//! The simulated state machine: the list of all entries, written behind, which other members can
+//! pull in ranges.
 
 use super::{
     Host,

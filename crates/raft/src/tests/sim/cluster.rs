@@ -144,7 +144,8 @@ impl Cluster {
         }
     }
 
-    /// Like [`Self::restart`], and cuts the log below the database's position. Returns whether the log had such entries.
+    /// Like [`Self::restart`], and cuts the log below the database's position. Returns whether the
+    /// log had such entries.
     pub(super) fn shorten_log(self: &Rc<Self>, host: Host, downtime: Duration) -> bool {
         self.restart(host, downtime);
         let mut machine = self.machine(host);

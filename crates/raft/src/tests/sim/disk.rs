@@ -107,7 +107,8 @@ struct Content {
 }
 
 impl Log {
-    /// Stops the machine in the write that follows `write_count` others. The caller then ends its process.
+    /// Stops the machine in the write that follows `write_count` others. The caller then ends its
+    /// process.
     pub(super) fn fail_after(&self, write_count: u64) {
         self.0.lock().writes_left = Some(write_count);
     }

@@ -1,6 +1,7 @@
 //! The tasks of all machines on one thread, on a clock that jumps to the next timer.
 //!
-//! The seed picks the next task among the ready ones, whatever order they were woken in: tokio's `watch` wakes in a random one.
+//! The seed picks the next task among the ready ones, whatever order they were woken in: tokio's
+//! `watch` wakes in a random one.
 
 use super::{Host, rng};
 use futures::{FutureExt, future::LocalBoxFuture};

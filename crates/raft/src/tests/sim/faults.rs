@@ -62,7 +62,8 @@ pub(super) async fn schedule(mutant: Option<Mutant>) {
         Some(Mutant::OldIdLeadsInReplay) => &[1],
         _ => &[1, 1, 3, 3, 3, 5],
     };
-    // This mutant does harm only where a single founder is wiped, and gets its first entries again in small appends.
+    // This mutant does harm only where a single founder is wiped, and gets its first entries again
+    // in small appends.
     let needs_replay = mutant == Some(Mutant::OldIdLeadsInReplay);
     if needs_replay {
         (config.snapshot_entry_interval, config.append_entry_count_max) = (10_000, 2);
@@ -73,7 +74,8 @@ pub(super) async fn schedule(mutant: Option<Mutant>) {
         (2..=3).for_each(|host| enrol(&cluster, host));
     }
     disk::set_stalls(rng::pick(&[0, 5, 50]));
-    // Each schedule has a few kinds of faults, so that rare combinations of them are frequent in some.
+    // Each schedule has a few kinds of faults, so that rare combinations of them are frequent in
+    // some.
     let mut kinds: Vec<_> = (0..rng::within(3..=10)).map(|_| rng::pick(&FAULTS)).collect();
     if needs_replay {
         kinds.push(("attempt to wipe the founder", |cluster, _, time| wipe(cluster, 1, time)));

@@ -97,7 +97,8 @@ pub(super) fn check_membership(membership: StoredMembership) {
     });
 }
 
-/// Abandons the entries from `len` on, which a majority of the disks has lost. Only `stray` still has them.
+/// Abandons the entries from `len` on, which a majority of the disks has lost. Only `stray` still
+/// has them.
 pub(super) fn roll_back(len: usize, stray: Host) {
     event("rollback", len);
     HISTORY.with_borrow_mut(|history| {

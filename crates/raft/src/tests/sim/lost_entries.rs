@@ -1,7 +1,8 @@
 //! Disks that lose acknowledged entries: shortened logs and rolled-back disks.
 //!
-//! A rollback breaks Raft's guarantees, so it is no fault of the random schedule. Its scenario checks what must still hold: no
-//! member splices two histories, the majority's history continues, and the other member joins again.
+//! A rollback breaks Raft's guarantees, so it is no fault of the random schedule. Its scenario
+//! checks what must still hold: no member splices two histories, the majority's history continues,
+//! and the other member joins again.
 
 use super::{Host, Mutant, cluster::Cluster, history, network, rng, run};
 use crate::{LogDevice, RaftConfig, RaftStatus, runtime::sleep};
@@ -11,7 +12,8 @@ const SEED_COUNT: u64 = 12;
 /// The downtime of a machine that the scenario starts itself.
 const UNTIL_STARTED: Duration = Duration::from_secs(3600);
 
-/// Returns a cluster of three whose third machine is down, its leader, its running follower, and that machine.
+/// Returns a cluster of three whose third machine is down, its leader, its running follower, and
+/// that machine.
 async fn with_one_behind(mutant: Option<Mutant>) -> (Rc<Cluster>, [Host; 3]) {
     network::set_latency(rng::pick(&[1, 4]));
     let config = RaftConfig { append_entry_count_max: rng::pick(&[2, 256]), ..Default::default() };
@@ -47,7 +49,8 @@ pub(super) async fn shortened_log(mutant: Option<Mutant>) {
     cluster.settle().await;
 }
 
-/// A follower is rolled back and continues with a member that was behind. Then the former leader returns with its own history.
+/// A follower is rolled back and continues with a member that was behind. Then the former leader
+/// returns with its own history.
 pub(super) async fn rolled_back_disk(mutant: Option<Mutant>) {
     let (cluster, [stray, imaged, behind]) = with_one_behind(mutant).await;
     let image = cluster.machine(imaged).image();

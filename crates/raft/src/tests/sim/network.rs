@@ -1,5 +1,6 @@
-//! TCP between simulated machines. Bytes of a connection arrive in order, late and in pieces; a partition holds them back
-//! until it ends. A machine without power says nothing, and resets a connection only when it is written to afterwards.
+//! TCP between simulated machines. Bytes of a connection arrive in order, late and in pieces; a
+//! partition holds them back until it ends. A machine without power says nothing, and resets a
+//! connection only when it is written to afterwards.
 
 use super::{
     HOSTS, Host,

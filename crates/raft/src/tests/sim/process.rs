@@ -1,5 +1,5 @@
-//! The process of a simulated machine: a [`RaftNode`], its clients, the node's replacement policy, and an operator that
-//! adds and removes machines.
+//! The process of a simulated machine: a [`RaftNode`], its clients, the node's replacement policy,
+//! and an operator that adds and removes machines.
 
 use super::{
     Host, Mutant,
@@ -169,8 +169,9 @@ async fn approach(
     }
 }
 
-/// For [`Mutant::OldIdLeadsInReplay`], a machine neither gives nor gets votes before it has its log again. For
-/// [`Mutant::HoldsIgnored`], holds do not arrive. For [`Mutant::ContradictionSpliced`], appends are made to fit.
+/// For [`Mutant::OldIdLeadsInReplay`], a machine neither gives nor gets votes before it has its log
+/// again. For [`Mutant::HoldsIgnored`], holds do not arrive. For [`Mutant::ContradictionSpliced`],
+/// appends are made to fit.
 struct MutantHandler {
     raft: Arc<dyn Handler>,
     replays: Arc<Replays>,

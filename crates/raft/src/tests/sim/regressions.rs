@@ -1,4 +1,5 @@
-//! Faults that long runs have found, as scenarios of their own: a seed means another run after each change of the code.
+//! Faults that long runs have found, as scenarios of their own: a seed means another run after each
+//! change of the code.
 
 use super::{cluster::Cluster, network, rng, run, transfer};
 use crate::{RaftConfig, runtime::sleep};
@@ -57,7 +58,8 @@ fn delayed_append_responses_do_not_confirm_leadership() {
         network::set_latency(1);
         let cluster = Cluster::found(3, RaftConfig::default(), None).await;
         let raft = cluster.raft(1).unwrap();
-        // Answers to two appends are held back. The first one will commit, which sends a request without entries.
+        // Answers to two appends are held back. The first one will commit, which sends a request
+        // without entries.
         (2..=3).for_each(|other| network::partition(other, 1, Duration::from_millis(20)));
         for write in 0..2_u64 {
             drop(raft.propose_ff(Bytes::copy_from_slice(&write.to_be_bytes())).await.unwrap());

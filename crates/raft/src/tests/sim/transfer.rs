@@ -1,4 +1,5 @@
-//! The simulated receiver of a transfer: it pulls the list of entries in ranges, as the `node` crate pulls the state.
+//! The simulated receiver of a transfer: it pulls the list of entries in ranges, as the `node`
+//! crate pulls the state.
 
 use super::{
     application::{Ledger, Pull, State},

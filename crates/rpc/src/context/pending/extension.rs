@@ -1,7 +1,9 @@
-//! Extends the pending state with newly admitted transactions, without executing the earlier ones again.
+//! Extends the pending state with newly admitted transactions, without executing the earlier ones
+//! again.
 //!
-//! The new transactions run as a block of their own, with the same header, on the pending state. That equals a new build if they
-//! would come last in it, if they fit, and if repeating the block's system calls changes nothing. Otherwise the block is rebuilt.
+//! The new transactions run as a block of their own, with the same header, on the pending state.
+//! That equals a new build if they would come last in it, if they fit, and if repeating the block's
+//! system calls changes nothing. Otherwise the block is rebuilt.
 
 use super::Pending;
 use crate::context::api::Api;
@@ -66,7 +68,8 @@ impl Basis {
         }
     }
 
-    /// Returns the transactions that were admitted since `earlier`; `None` if anything else has changed.
+    /// Returns the transactions that were admitted since `earlier`; `None` if anything else has
+    /// changed.
     fn arrivals_since(&self, earlier: &Self, pool: &Pool) -> Option<Vec<Transaction>> {
         let count = self.next_id.0.checked_sub(earlier.next_id.0)? as usize;
         // A replacement, an eviction or a closed nonce gap gives other counts.
@@ -135,7 +138,8 @@ impl Api {
         }
     }
 
-    /// Brings the pending state up to date. Returns `None` if it must be built again, which also reports any error.
+    /// Brings the pending state up to date. Returns `None` if it must be built again, which also
+    /// reports any error.
     pub(super) fn extend_pending(&self, pending: &mut Pending) -> Option<()> {
         let mut extension = pending.extension.take()?;
         let spec = self.spec();
@@ -179,8 +183,8 @@ impl Api {
     }
 }
 
-/// Returns whether the steps around a block's transactions can run again without effect: it pays no reward, installs no contract
-/// and dequeues no request.
+/// Returns whether the steps around a block's transactions can run again without effect: it pays no
+/// reward, installs no contract and dequeues no request.
 fn is_repeatable(spec: &ChainSpec, built: &BuiltBlock) -> bool {
     let header = &built.header;
     let reward = spec.fixed_reward(header).or_else(|| base_block_reward(spec, header.number));

@@ -1,7 +1,8 @@
 //! The identity and the deadline that the cluster address gives each request (decision 0030).
 //!
-//! A request that must not be repeated has a short deadline. The forwarder extends it with each probe for as long as it waits for
-//! the response, so a slow request succeeds, and an abandoned one soon becomes unable to write.
+//! A request that must not be repeated has a short deadline. The forwarder extends it with each
+//! probe for as long as it waits for the response, so a slow request succeeds, and an abandoned one
+//! soon becomes unable to write.
 
 use blockraft_api::{Deadline, ProcessTime};
 use blockraft_primitives::{ClusterVersion, limits::FORWARDER_DEADLINE_MS};
@@ -19,7 +20,8 @@ pub(crate) const EXTENSION: HeaderName = HeaderName::from_static("x-blockraft-ex
 /// The header of `/readyz` with a [`ClockReport`].
 pub(crate) const CLOCK: HeaderName = HeaderName::from_static("x-blockraft-clock");
 
-/// How long a request that arrives after its deadline, such as a large one, waits for the next probe to extend it.
+/// How long a request that arrives after its deadline, such as a large one, waits for the next
+/// probe to extend it.
 const EXTENSION_WAIT: Duration = Duration::from_millis(500);
 /// Pause between two checks of that deadline.
 const EXTENSION_CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -36,7 +38,8 @@ pub(crate) struct RequestId {
     pub(crate) sequence: u64,
     /// The number of earlier attempts that may have reached a member.
     pub(crate) attempt: u32,
-    /// The number of requests with polls of filters that the forwarder had given up on before this one.
+    /// The number of requests with polls of filters that the forwarder had given up on before this
+    /// one.
     pub(crate) lost_poll_count: u64,
 }
 
@@ -81,8 +84,8 @@ struct Registration<'a> {
 }
 
 impl Deadlines {
-    /// Runs the calls of a stamped request, which must not leave this task. Returns `None`, and runs nothing, if its deadline has
-    /// passed.
+    /// Runs the calls of a stamped request, which must not leave this task. Returns `None`, and
+    /// runs nothing, if its deadline has passed.
     pub(crate) async fn run<T>(
         &self,
         store: &Store,

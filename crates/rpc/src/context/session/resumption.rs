@@ -1,7 +1,9 @@
-//! The protocol of a resumable WebSocket, which connects the cluster address to a member (decision 0030).
+//! The protocol of a resumable WebSocket, which connects the cluster address to a member (decision
+//! 0030).
 //!
-//! Both sides agree on it with the header [`RESUMABLE`] in the handshake. Each message is then one line of JSON, followed by a body.
-//! The lines carry the ids and cursors with which the forwarder continues on another member, so it never interprets calls.
+//! Both sides agree on it with the header [`RESUMABLE`] in the handshake. Each message is then one
+//! line of JSON, followed by a body. The lines carry the ids and cursors with which the forwarder
+//! continues on another member, so it never interprets calls.
 
 use crate::context::retry::stamp::RequestStamp;
 use alloy_primitives::U128;
@@ -9,7 +11,8 @@ use blockraft_api::HeadCursor;
 use http::HeaderName;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// The header that asks for this protocol, and confirms it. An incompatible change needs another name.
+/// The header that asks for this protocol, and confirms it. An incompatible change needs another
+/// name.
 pub(crate) const RESUMABLE: HeaderName = HeaderName::from_static("x-blockraft-resumable");
 /// More than the first line of any [`ToMember`], bytes.
 pub(crate) const LINE_BYTES_MAX: usize = 1024;
@@ -19,7 +22,8 @@ pub(crate) const LINE_BYTES_MAX: usize = 1024;
 pub(crate) enum ToMember {
     /// The body is a client's message.
     Request(RequestStamp),
-    /// Continues a subscription of another member. The body holds the parameters of its `eth_subscribe`.
+    /// Continues a subscription of another member. The body holds the parameters of its
+    /// `eth_subscribe`.
     Resume { id: U128, cursor: Option<HeadCursor> },
     /// Asks for [`ToForwarder::Pong`], optionally after a read barrier.
     Ping { barrier: bool },
@@ -49,8 +53,8 @@ pub(crate) enum ToForwarder {
     },
 }
 
-/// The subscriptions that a request has added and removed. They travel with its response, so the forwarder and its client learn
-/// of them together or not at all.
+/// The subscriptions that a request has added and removed. They travel with its response, so the
+/// forwarder and its client learn of them together or not at all.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct SubscriptionChanges {
     pub(crate) added: Vec<NewSubscription>,

@@ -29,10 +29,12 @@ pub(super) struct Pool {
     runtime: Handle,
     /// A job needs one of these to run.
     pub(super) threads: Permits,
-    /// Limits the jobs that are started but unfinished, including cancelled ones. Each keeps its memory and one of the runtime's
-    /// blocking threads; if those ran out, queued jobs would hold the permits that the others need to finish.
+    /// Limits the jobs that are started but unfinished, including cancelled ones. Each keeps its
+    /// memory and one of the runtime's blocking threads; if those ran out, queued jobs would hold
+    /// the permits that the others need to finish.
     pub(super) may_start: Permits,
-    /// Admits one job that has yielded to the queue for a thread, so that a new job waits behind at most one of them.
+    /// Admits one job that has yielded to the queue for a thread, so that a new job waits behind at
+    /// most one of them.
     may_resume: Semaphore,
 }
 
@@ -55,7 +57,8 @@ struct JobControl {
 #[derive(Debug, Default)]
 struct JobClock {
     ran: Duration,
-    /// The running time at which the job fails, and its error, if the job has replaced its default limit.
+    /// The running time at which the job fails, and its error, if the job has replaced its default
+    /// limit.
     deadline: Option<(Duration, RpcError)>,
 }
 
@@ -86,19 +89,22 @@ impl CancelToken {
         self.0.as_ref().map_or(Duration::ZERO, |job| job.clock.lock().ran)
     }
 
-    /// Returns a running time that is at least `time` ahead, even if the current time slice is nearly over.
+    /// Returns a running time that is at least `time` ahead, even if the current time slice is
+    /// nearly over.
     pub(crate) fn deadline_after(&self, time: Duration) -> Duration {
         (self.running_time() + TIME_SLICE).saturating_add(time)
     }
 
-    /// Replaces the job's time limit: it fails with `error` when its running time reaches `deadline`.
+    /// Replaces the job's time limit: it fails with `error` when its running time reaches
+    /// `deadline`.
     pub(crate) fn set_deadline(&self, deadline: Duration, error: RpcError) {
         if let Some(job) = &self.0 {
             job.clock.lock().deadline = Some((deadline, error));
         }
     }
 
-    /// Returns whether the work must stop. If other jobs wait, it first yields its thread and blocks until its next time slice.
+    /// Returns whether the work must stop. If other jobs wait, it first yields its thread and
+    /// blocks until its next time slice.
     pub(crate) fn is_set(&self) -> bool {
         let Some(job) = &self.0 else { return false };
         match job.signal.load(Relaxed) {
@@ -118,8 +124,8 @@ impl CancelToken {
         }
     }
 
-    /// Locks a mutex that another job may hold while it yields. Waiting with a thread permit could keep that job from resuming.
-    /// Fails if this job is cancelled first.
+    /// Locks a mutex that another job may hold while it yields. Waiting with a thread permit could
+    /// keep that job from resuming. Fails if this job is cancelled first.
     pub(crate) fn lock<'a, T>(&self, mutex: &'a Mutex<T>) -> RpcResult<MutexGuard<'a, T>> {
         let is_stopped = || self.0.as_ref().is_some_and(|job| job.stopped.is_cancelled());
         let wait = || loop {
@@ -131,7 +137,8 @@ impl CancelToken {
         mutex.try_lock().or_else(|| self.without_thread(wait)).ok_or_else(read_timeout_error)
     }
 
-    /// Blocks until `future` completes, while other jobs may use this job's thread permit. Fails if this job is cancelled first.
+    /// Blocks until `future` completes, while other jobs may use this job's thread permit. Fails if
+    /// this job is cancelled first.
     pub(super) fn block_on<T>(&self, future: impl Future<Output = T>) -> RpcResult<T> {
         let stopped = self.0.as_ref().map(|job| job.stopped.clone()).unwrap_or_default();
         let wait = || futures::executor::block_on(stopped.run_until_cancelled(future));
@@ -148,7 +155,8 @@ impl CancelToken {
 }
 
 impl JobControl {
-    /// Yields to other jobs, and returns when `wait` has ended and this job has a thread permit again.
+    /// Yields to other jobs, and returns when `wait` has ended and this job has a thread permit
+    /// again.
     fn without_thread<T>(&self, wait: impl FnOnce() -> T) -> T {
         drop(self.thread.lock().take());
         let result = wait();
@@ -184,7 +192,8 @@ impl Pool {
         self.threads.is_contended()
     }
 
-    /// Runs `work` for at most `running_ms`. Time spent waiting for a thread does not count, but has a limit of its own.
+    /// Runs `work` for at most `running_ms`. Time spent waiting for a thread does not count, but
+    /// has a limit of its own.
     pub(super) async fn run<T: Send + 'static>(
         self: &Arc<Self>,
         running_ms: u64,
@@ -196,7 +205,8 @@ impl Pool {
         Ok(*result.downcast().expect("the work returns a T"))
     }
 
-    /// [`Self::run`] without the result's type, so that the task and its timers are compiled only once.
+    /// [`Self::run`] without the result's type, so that the task and its timers are compiled only
+    /// once.
     async fn run_erased(
         self: &Arc<Self>,
         running_ms: u64,

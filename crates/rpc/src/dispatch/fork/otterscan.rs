@@ -1,5 +1,5 @@
-//! Otterscan's methods for the forked block and those below it. Few providers have them, so their results are composed from
-//! standard methods.
+//! Otterscan's methods for the forked block and those below it. Few providers have them, so their
+//! results are composed from standard methods.
 
 use super::{Fork, Routed, Service, ranges::decode};
 use crate::{
@@ -99,7 +99,8 @@ impl<S: Service> Fork<S> {
     }
 }
 
-/// Returns the result of `ots_getBlockDetails`. The issuance is zero, because the other chain's rewards are unknown.
+/// Returns the result of `ots_getBlockDetails`. The issuance is zero, because the other chain's
+/// rewards are unknown.
 async fn details(base: &Base, mut block: Value) -> RpcResult<Value> {
     if !block.is_object() {
         return Ok(Value::Null);
@@ -154,7 +155,8 @@ async fn transactions_page(
     Ok(json!({ "fullblock": block, "receipts": receipts }))
 }
 
-/// Returns the receipts of some of a block's transactions; one by one if the upstream lacks `eth_getBlockReceipts`.
+/// Returns the receipts of some of a block's transactions; one by one if the upstream lacks
+/// `eth_getBlockReceipts`.
 async fn receipts(
     base: &Base,
     block: &Value,

@@ -1,5 +1,6 @@
-//! Methods over a range of blocks. The range is cut at the forked block, and the upstream's part comes first. If either part
-//! fails, the call fails; only a fee history may be shorter than requested.
+//! Methods over a range of blocks. The range is cut at the forked block, and the upstream's part
+//! comes first. If either part fails, the call fails; only a fee history may be shorter than
+//! requested.
 
 use super::{Fork, Routed, Service};
 use crate::{
@@ -165,10 +166,12 @@ impl<S: Service> Fork<S> {
             return Ok(Some(base.call_cached(old, |_| true).await?));
         }
         let Ok(old) = base.call_cached_with(old, Retry::Brief, |_| true).await else {
-            // Clients estimate fees from this, so it must work without the upstream. The forked block's header is local.
+            // Clients estimate fees from this, so it must work without the upstream. The forked
+            // block's header is local.
             return self.local(part(local_count + 1, newest)).await.map(Some);
         };
-        // The local part is asked for even without a block, since the fee after the forked block is this chain's.
+        // The local part is asked for even without a block, since the fee after the forked block is
+        // this chain's.
         let new: Value = self.local(part(local_count.max(1), newest)).await?;
         let mut history: Value = decode(old.get())?;
         let repeated = usize::from(local_count == 0);

@@ -1,5 +1,6 @@
-//! Otterscan's address searches, joined across the forked block. Standard methods cannot find the transactions of an address, so
-//! the older part is available only if the upstream has Otterscan's methods.
+//! Otterscan's address searches, joined across the forked block. Standard methods cannot find the
+//! transactions of an address, so the older part is available only if the upstream has Otterscan's
+//! methods.
 
 use super::{Fork, Routed, Service, old_number, ranges::decode};
 use crate::{
@@ -82,7 +83,8 @@ impl<S: Service> Fork<S> {
     }
 }
 
-/// Returns the upstream's page without the transactions above the forked block; `None` if it lacks the method.
+/// Returns the upstream's page without the transactions above the forked block; `None` if it lacks
+/// the method.
 async fn old_page(base: &Base, call: Call) -> RpcResult<Option<Page>> {
     let mut page: Page = match base.call_cached(call, |_| true).await {
         Err(error) if error.is_unsupported() => return Ok(None),

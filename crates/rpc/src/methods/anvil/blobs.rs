@@ -1,4 +1,5 @@
-//! The blobs of recent transactions. Blocks do not carry them, so they are kept as the transactions pass through the pool.
+//! The blobs of recent transactions. Blocks do not carry them, so they are kept as the transactions
+//! pass through the pool.
 
 use crate::{
     context::api::Api,

@@ -1,4 +1,5 @@
-//! `eth_callBundle`: signed transactions run in order on a state, with what they pay to the block's beneficiary.
+//! `eth_callBundle`: signed transactions run in order on a state, with what they pay to the block's
+//! beneficiary.
 
 use crate::{
     context::{api::Api, workers::CancelToken},

@@ -1,4 +1,5 @@
-//! anvil's `eth_estimateGas`: the exact lowest gas limit, on the pending state unless a block is named.
+//! anvil's `eth_estimateGas`: the exact lowest gas limit, on the pending state unless a block is
+//! named.
 
 use super::errors::REJECTED;
 use crate::{
@@ -71,7 +72,8 @@ pub(super) fn estimate_gas(api: &Api, params: CallParams, cancel: &CancelToken) 
             );
         }
     };
-    // Most transactions need what they spend, or a little more for the gas that calls hold back (EIP-150).
+    // Most transactions need what they spend, or a little more for the gas that calls hold back
+    // (EIP-150).
     let mut guesses = [peak, peak + peak / 16 + 2_300].into_iter();
     let mut low = peak.saturating_sub(1);
     while low + 1 < high {
@@ -84,7 +86,8 @@ pub(super) fn estimate_gas(api: &Api, params: CallParams, cancel: &CancelToken) 
     Ok(U64::from(high))
 }
 
-/// Returns whether the request runs no code. anvil does not check the sender's balance for such a request.
+/// Returns whether the request runs no code. anvil does not check the sender's balance for such a
+/// request.
 fn is_plain_transfer(
     simulation: &mut Simulation<'_>,
     request: &TransactionRequest,

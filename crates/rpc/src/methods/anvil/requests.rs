@@ -39,7 +39,8 @@ fn number_as_quantity(block: &mut Value) -> Option<()> {
     Some(())
 }
 
-/// Removes the wildcards at the end of a filter's topics. geth requires a log to have a topic there, and anvil does not.
+/// Removes the wildcards at the end of a filter's topics. geth requires a log to have a topic
+/// there, and anvil does not.
 fn trim_topics(filter: &mut Value) -> Option<()> {
     let topics = filter.get_mut("topics")?.as_array_mut()?;
     let is_wildcard = |topic: &Value| match topic {

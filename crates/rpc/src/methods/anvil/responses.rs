@@ -126,7 +126,8 @@ fn block(_: &Api, result: &str) -> Option<Box<RawValue>> {
     to_raw_value(&block).ok()
 }
 
-/// Gives a transaction in the pool the price that it would pay in the next block, and not its fee cap.
+/// Gives a transaction in the pool the price that it would pay in the next block, and not its fee
+/// cap.
 fn pooled_price(api: &Api, result: &str) -> Option<Box<RawValue>> {
     let mut tx: Fields = serde_json::from_str(result).ok()?;
     if field::<B256>(&tx, "blockHash").is_some() {

@@ -1,4 +1,5 @@
-//! `anvil_getLastBlockWallTime`: the wall-clock time at which the head block became the head, regardless of its timestamp.
+//! `anvil_getLastBlockWallTime`: the wall-clock time at which the head block became the head,
+//! regardless of its timestamp.
 
 use crate::{
     context::api::Api,

@@ -69,7 +69,8 @@ async fn sign_and_encode(api: Arc<Api>, (request,): (TransactionArgs,)) -> RpcRe
     Ok(sign_transaction(&api, request, false).await?.encoded_2718().into())
 }
 
-/// Replaces a pooled transaction with one at another price or gas limit. Zero keeps the request's value.
+/// Replaces a pooled transaction with one at another price or gas limit. Zero keeps the request's
+/// value.
 async fn resend(
     api: Arc<Api>,
     (mut request, price, gas): (TransactionArgs, Option<U256>, Option<Quantity>),
@@ -127,7 +128,8 @@ fn fill_transaction(
     Ok(json!({ "raw": raw, "tx": tx }))
 }
 
-/// Fills a request with anvil's defaults. One that cannot be estimated gets the gas of a block, and fails in that block.
+/// Fills a request with anvil's defaults. One that cannot be estimated gets the gas of a block, and
+/// fails in that block.
 pub(super) fn complete(
     api: &Api,
     mut request: TransactionRequest,
@@ -166,7 +168,8 @@ pub(super) fn complete(
         request.gas_price.get_or_insert(price);
     }
     if !matches!(request.preferred_type(), TxType::Legacy | TxType::Eip2930) {
-        // Adjust the defaults to the fee that the request specifies, in cases where anvil would reject the combination.
+        // Adjust the defaults to the fee that the request specifies, in cases where anvil would
+        // reject the combination.
         let tip = request.max_priority_fee_per_gas;
         let with_tip = |tip: u128| tip.saturating_add(next.base_fee_per_gas.unwrap_or(0).into());
         let default = tip.filter(|tip| *tip > price).map_or(price, with_tip);

@@ -1,4 +1,5 @@
-//! Writes the accounts and blocks of the chain in anvil's format, for `anvil_dumpState` and for state files.
+//! Writes the accounts and blocks of the chain in anvil's format, for `anvil_dumpState` and for
+//! state files.
 
 use super::saved_state::{
     SavedAccount, SavedBlock, SavedFork, SavedInfo, SavedOutcome, SavedTransaction,
@@ -65,7 +66,8 @@ impl Write for Limited {
     }
 }
 
-/// Writes the JSON of the chain's state. The accounts are in memory meanwhile, and one block at a time.
+/// Writes the JSON of the chain's state. The accounts are in memory meanwhile, and one block at a
+/// time.
 pub(super) fn write(api: &Api, out: &mut dyn Write) -> io::Result<()> {
     let (head, mut state) = head_and_state(api).map_err(read_error)?;
     if let Some(edits) =
@@ -96,7 +98,8 @@ pub(super) fn write(api: &Api, out: &mut dyn Write) -> io::Result<()> {
     write!(out, "}}")
 }
 
-/// Lists the accounts and slots that edits have cleared. On a fork, a value that is left out would be the upstream's again.
+/// Lists the accounts and slots that edits have cleared. On a fork, a value that is left out would
+/// be the upstream's again.
 fn keep_cleared_values(state: &mut MemoryState, edits: &StateDiff) {
     for AccountDiff { address, storage, .. } in &edits.accounts {
         state.accounts.entry(*address).or_default();
@@ -128,7 +131,8 @@ fn write_accounts(out: &mut dyn Write, mut state: MemoryState) -> io::Result<()>
     Ok(())
 }
 
-/// Visits the blocks that are saved, in ascending order. Fails unless they are the ancestors of `head`.
+/// Visits the blocks that are saved, in ascending order. Fails unless they are the ancestors of
+/// `head`.
 fn for_each_block(
     api: &Api,
     head: &Sealed<Header>,
@@ -152,7 +156,8 @@ fn for_each_block(
     if parent == Some(head.hash()) { Ok(()) } else { Err(unwound()) }
 }
 
-/// Returns the known values of a fork's base, as far as they fit. Codes have the lowest keys, so no account comes without its code.
+/// Returns the known values of a fork's base, as far as they fit. Codes have the lowest keys, so no
+/// account comes without its code.
 fn base_values(api: &Api) -> RpcResult<Vec<BaseValue>> {
     let Some(base) = api.fork() else { return Ok(Vec::new()) };
     // Values move from memory to the store, so this order misses none.
@@ -196,7 +201,8 @@ fn saved_block(api: &Api, block: &SealedBlock) -> RpcResult<SavedBlock> {
     })
 }
 
-/// Returns the new values of the accounts and slots that a block changed; none if its parent's state is pruned.
+/// Returns the new values of the accounts and slots that a block changed; none if its parent's
+/// state is pruned.
 fn changes(api: &Api, number: u64) -> Result<Vec<AccountEdit>, StateError> {
     let before = match api.store.reverse_diff(number) {
         Err(StateError::Pruned { .. }) => return Ok(Vec::new()),

@@ -38,7 +38,8 @@ struct Forking {
     block_number: Option<U64>,
 }
 
-/// Resets the chain with `command`, or replaces the chain if `options` name a different fork origin.
+/// Resets the chain with `command`, or replaces the chain if `options` name a different fork
+/// origin.
 pub(crate) async fn reset(api: Arc<Api>, options: Value, command: Command) -> RpcResult<()> {
     let target = target_of(&options)?;
     let base = api.fork();

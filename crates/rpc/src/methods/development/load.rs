@@ -1,4 +1,5 @@
-//! Loads the blocks, height, time and accounts of a saved state, for `anvil_loadState` and for state files.
+//! Loads the blocks, height, time and accounts of a saved state, for `anvil_loadState` and for
+//! state files.
 
 use super::{
     Outcome,
@@ -105,7 +106,8 @@ async fn blocking<T: Send + 'static>(
     done.map_err(RpcError::internal)?
 }
 
-/// A state whose blocks are being appended to the chain. Its index lists the blocks that are still to come.
+/// A state whose blocks are being appended to the chain. Its index lists the blocks that are still
+/// to come.
 struct Loader {
     api: Arc<Api>,
     state: IndexedState,
@@ -134,8 +136,8 @@ impl Loader {
         Ok(self)
     }
 
-    /// Advances the chain to the saved height and time, and never moves either backwards. Blocks that are missing or cannot be kept
-    /// are replaced by empty ones.
+    /// Advances the chain to the saved height and time, and never moves either backwards. Blocks
+    /// that are missing or cannot be kept are replaced by empty ones.
     async fn advance(mut self, height: u64, timestamp: u64) -> RpcResult<Self> {
         let api = self.api.clone();
         let before = api.store.head_number();
@@ -181,7 +183,8 @@ impl Loader {
         Ok(self)
     }
 
-    /// Reads the next consecutive blocks, as many as fit into a log entry, and counts their transactions. Blocking.
+    /// Reads the next consecutive blocks, as many as fit into a log entry, and counts their
+    /// transactions. Blocking.
     fn read_part(&mut self) -> (Vec<RestoredBlock>, usize) {
         let mut blocks = Vec::<RestoredBlock>::new();
         let mut count = 0;
@@ -199,7 +202,8 @@ impl Loader {
                 }
             };
             self.state.index.blocks.pop_first();
-            // Accounts and slots that a block writes and the saved accounts lack are cleared in the end.
+            // Accounts and slots that a block writes and the saved accounts lack are cleared in the
+            // end.
             for edit in &block.edits {
                 let account = self.state.index.accounts.entry(edit.address).or_default();
                 for (slot, _) in &edit.storage {
@@ -228,7 +232,8 @@ fn final_edits(
     api: &Api,
     accounts: BTreeMap<Address, SavedAccount<U256>>,
 ) -> RpcResult<Vec<Vec<AccountEdit>>> {
-    // Values that the restored blocks have written need no edit. On a fork, a comparison would ask the upstream.
+    // Values that the restored blocks have written need no edit. On a fork, a comparison would ask
+    // the upstream.
     let view = api.fork().is_none().then(|| api.store.view(api.store.head_number())).transpose()?;
     let mut parts = Vec::new();
     let mut part = Vec::new();
@@ -247,7 +252,8 @@ fn final_edits(
     Ok(parts)
 }
 
-/// Returns the edits of one account, without the values that `present` has already. Its slots may take several log entries.
+/// Returns the edits of one account, without the values that `present` has already. Its slots may
+/// take several log entries.
 fn account_edits(
     present: Option<&impl StateReader>,
     address: Address,
@@ -275,7 +281,8 @@ fn account_edits(
     Ok((!is_same).then_some(fields).into_iter().chain(slots).collect())
 }
 
-/// Mines empty blocks of one time up to a height. Returns whether there were any, and so whether it set the clock.
+/// Mines empty blocks of one time up to a height. Returns whether there were any, and so whether it
+/// set the clock.
 async fn mine_up_to(api: &Api, height: u64, timestamp: u64) -> RpcResult<bool> {
     let head = api.store.head();
     if height > head.number {

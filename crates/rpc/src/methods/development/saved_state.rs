@@ -126,7 +126,8 @@ impl SavedBlock {
     }
 }
 
-/// Fills the fields of earlier forks that a header with later ones must have. Old versions of anvil left some out.
+/// Fills the fields of earlier forks that a header with later ones must have. Old versions of anvil
+/// left some out.
 fn with_earlier_fields(mut header: Header) -> Header {
     if header.requests_hash.is_some() {
         header.parent_beacon_block_root.get_or_insert_default();
@@ -145,8 +146,8 @@ fn with_earlier_fields(mut header: Header) -> Header {
 }
 
 impl SavedTransaction {
-    /// Returns the transaction as a block holds it. One that anvil took without a signature gets this node's placeholder, and so
-    /// another hash: anvil's is the same for all senders.
+    /// Returns the transaction as a block holds it. One that anvil took without a signature gets
+    /// this node's placeholder, and so another hash: anvil's is the same for all senders.
     fn sent_by(self, sender: Address) -> Transaction {
         let (Self::WithSender { transaction, .. } | Self::Plain(transaction)) = self;
         let signature = match transaction.signature() {

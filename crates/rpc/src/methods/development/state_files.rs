@@ -23,7 +23,8 @@ impl SavedStates {
         self.0.store.applied().position.map_or(0, |position| position.index)
     }
 
-    /// Writes the state's JSON, one block at a time. Fails if blocks are unwound meanwhile. Blocking.
+    /// Writes the state's JSON, one block at a time. Fails if blocks are unwound meanwhile.
+    /// Blocking.
     pub fn save(&self, out: &mut dyn Write) -> io::Result<()> {
         dump::write(&self.0, out)
     }

@@ -1,7 +1,7 @@
 //! A saved state that is read piece by piece.
 //!
-//! One pass over the JSON keeps the accounts, and the position of each block and transaction outcome. These may be in any order,
-//! and are read again when the chain takes them.
+//! One pass over the JSON keeps the accounts, and the position of each block and transaction
+//! outcome. These may be in any order, and are read again when the chain takes them.
 
 use super::saved_state::{SavedAccount, SavedBlock, SavedFork, SavedHead};
 use alloy_eips::eip7840::BlobParams;
@@ -30,7 +30,8 @@ trait Source: Read + Seek + Send + Sync {}
 
 impl<T: Read + Seek + Send + Sync> Source for T {}
 
-/// A state in anvil's format, ready to be loaded. Its memory grows with the accounts, and by some bytes for each transaction.
+/// A state in anvil's format, ready to be loaded. Its memory grows with the accounts, and by some
+/// bytes for each transaction.
 pub struct IndexedState {
     source: Box<dyn Source>,
     pub(super) index: Index,
@@ -48,8 +49,8 @@ pub(super) struct Index {
     pub(super) blocks: BTreeMap<u64, Range<u64>>,
     /// Byte ranges by block number and transaction index.
     pub(super) outcomes: BTreeMap<(u64, usize), Range<u64>>,
-    /// Whether the state has history that cannot be loaded: anvil's earlier states, records of an unknown form, or
-    /// transactions without an outcome.
+    /// Whether the state has history that cannot be loaded: anvil's earlier states, records of an
+    /// unknown form, or transactions without an outcome.
     pub(super) has_other_history: bool,
     genesis_timestamp: Option<u64>,
     /// The most blob gas that one block has used.

@@ -92,7 +92,8 @@ impl Api {
         self.workers.call(read).await
     }
 
-    /// Finds the storage slot behind a token's getter `call`, and sets it to the first of `answers` that the call then returns.
+    /// Finds the storage slot behind a token's getter `call`, and sets it to the first of `answers`
+    /// that the call then returns.
     async fn set_answer(
         self: &Arc<Self>,
         token: Address,

@@ -11,7 +11,8 @@ use alloy_primitives::B256;
 use blockraft_api::EngineError;
 use blockraft_primitives::limits::ENGINE_BLOBS_COUNT_MAX;
 
-/// `engine_getBlobsV1`: returns blobs with pre-Osaka proofs in request order, with `null` for each that is not in the pool.
+/// `engine_getBlobsV1`: returns blobs with pre-Osaka proofs in request order, with `null` for each
+/// that is not in the pool.
 pub(super) fn v1(api: &Api, hashes: &[B256]) -> RpcResult<Vec<Option<BlobAndProofV1>>> {
     check_count(hashes)?;
     let fork = Fork::at(&api.spec(), api.store.head().timestamp);
@@ -30,12 +31,14 @@ pub(super) fn v1(api: &Api, hashes: &[B256]) -> RpcResult<Vec<Option<BlobAndProo
     Ok(found)
 }
 
-/// `engine_getBlobsV2`: returns all requested blobs with their cell proofs, or `null` if any is missing.
+/// `engine_getBlobsV2`: returns all requested blobs with their cell proofs, or `null` if any is
+/// missing.
 pub(super) fn v2(api: &Api, hashes: &[B256]) -> RpcResult<Option<Vec<BlobAndProofV2>>> {
     Ok(v3(api, hashes)?.into_iter().collect())
 }
 
-/// `engine_getBlobsV3`: returns blobs with cell proofs in request order, with `null` for each that is not in the pool.
+/// `engine_getBlobsV3`: returns blobs with cell proofs in request order, with `null` for each that
+/// is not in the pool.
 pub(super) fn v3(api: &Api, hashes: &[B256]) -> RpcResult<Vec<Option<BlobAndProofV2>>> {
     check_count(hashes)?;
     let mut found = vec![None; hashes.len()];
@@ -49,8 +52,8 @@ pub(super) fn v3(api: &Api, hashes: &[B256]) -> RpcResult<Vec<Option<BlobAndProo
     Ok(found)
 }
 
-/// `engine_getBlobsV4`: returns the cells selected by `cells` and their proofs in request order, with `null` for each blob that is
-/// not in the pool.
+/// `engine_getBlobsV4`: returns the cells selected by `cells` and their proofs in request order,
+/// with `null` for each blob that is not in the pool.
 pub(super) fn v4(
     api: &Api,
     hashes: &[B256],

@@ -8,7 +8,8 @@ use blockraft_api::EngineError;
 use blockraft_primitives::{SealedBlock, limits::ENGINE_BODIES_COUNT_MAX};
 use blockraft_storage::StorageError;
 
-/// `engine_getPayloadBodiesByHash`: returns bodies in request order, with `null` for each unknown block.
+/// `engine_getPayloadBodiesByHash`: returns bodies in request order, with `null` for each unknown
+/// block.
 pub(super) fn by_hash<T>(
     api: &Api,
     hashes: &[B256],

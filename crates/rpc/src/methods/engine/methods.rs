@@ -68,7 +68,8 @@ pub(super) struct Engine(mpsc::Sender<EngineCall>);
 #[derive(Clone)]
 struct ClientVersion(Value);
 
-/// The payload, its blobs' versioned hashes, the parent's beacon block root, and the execution requests.
+/// The payload, its blobs' versioned hashes, the parent's beacon block root, and the execution
+/// requests.
 type NewPayloadParams = (PayloadParam, Option<Vec<B256>>, Option<B256>, Option<Vec<Bytes>>);
 
 /// Adds the methods of the namespace.
@@ -131,7 +132,8 @@ fn register_chain(module: &mut Module) {
         if version < 4 {
             module.add_async_with(name, ENGINE_COMMAND, update);
         } else {
-            // This node keeps no columns of blobs, so the consensus client's custody changes nothing.
+            // This node keeps no columns of blobs, so the consensus client's custody changes
+            // nothing.
             module.add_async_with(
                 name,
                 ENGINE_COMMAND,
@@ -241,8 +243,8 @@ async fn get_payload(
 }
 
 impl Engine {
-    /// Sends a call to the node and waits for the result. A call that is queued for too long is cancelled and never starts. Once
-    /// started, a payload's execution has no timeout.
+    /// Sends a call to the node and waits for the result. A call that is queued for too long is
+    /// cancelled and never starts. Once started, a payload's execution has no timeout.
     pub(super) async fn ask<T>(
         &self,
         call: impl FnOnce(EngineReply<T>) -> EngineCall,

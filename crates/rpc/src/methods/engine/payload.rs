@@ -94,8 +94,8 @@ pub(super) enum PayloadError {
 }
 
 impl PayloadParam {
-    /// The block that the payload describes, if its header has the hash that the payload names and its
-    /// blobs are those that are expected.
+    /// The block that the payload describes, if its header has the hash that the payload names and
+    /// its blobs are those that are expected.
     pub(super) fn into_block(
         self,
         beside: PayloadExtras,
@@ -104,7 +104,8 @@ impl PayloadParam {
         self.into_block_with(beside.versioned_hashes, beside.beacon_root, requests_hash)
     }
 
-    /// Converts the payload like [`Self::into_block`], for a caller that may have only the hash of the requests.
+    /// Converts the payload like [`Self::into_block`], for a caller that may have only the hash of
+    /// the requests.
     pub(super) fn into_block_with(
         self,
         versioned_hashes: Option<Vec<B256>>,
@@ -244,13 +245,15 @@ pub(super) fn encode_payload(
     }
 }
 
-/// Returns the blobs with one proof each (EIP-4844). The builder takes no other sidecars before Osaka.
+/// Returns the blobs with one proof each (EIP-4844). The builder takes no other sidecars before
+/// Osaka.
 fn blob_proofs(built: &BuiltPayload) -> BlobsBundleV1 {
     let sidecars = built.blobs.iter().filter_map(BlobTransactionSidecarVariant::as_eip4844);
     BlobsBundleV1::new(sidecars.cloned())
 }
 
-/// Returns the blobs with a proof for each cell (EIP-7594). The builder takes no other sidecars from Osaka on.
+/// Returns the blobs with a proof for each cell (EIP-7594). The builder takes no other sidecars
+/// from Osaka on.
 fn cell_proofs(built: &BuiltPayload) -> BlobsBundleV2 {
     let sidecars = built.blobs.iter().filter_map(BlobTransactionSidecarVariant::as_eip7594);
     BlobsBundleV2::new(sidecars.cloned())

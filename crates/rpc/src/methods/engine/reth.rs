@@ -1,4 +1,5 @@
-//! reth's variants of the Engine API, which benchmark harnesses call: a block as RLP or as `ExecutionData`, and no versions.
+//! reth's variants of the Engine API, which benchmark harnesses call: a block as RLP or as
+//! `ExecutionData`, and no versions.
 
 use super::{
     methods::Engine,
@@ -59,8 +60,8 @@ impl Param for BlockParam {
 /// A block with its hash and its access list, or the reason why it is invalid.
 type Decoded = Result<(B256, Block<TxEnvelope>, Option<BlockAccessList>), PayloadError>;
 
-/// The block, and whether to wait for persistence and for caches. Both flags are irrelevant here: a block is reported valid only
-/// once it is in a majority's log, and no cache is locked.
+/// The block, and whether to wait for persistence and for caches. Both flags are irrelevant here: a
+/// block is reported valid only once it is in a majority's log, and no cache is locked.
 type Params = (BlockParam, Option<bool>, Option<bool>);
 
 #[derive(Serialize)]
@@ -132,8 +133,8 @@ fn decode_payload(payload: PayloadParam, sidecar: &ExecutionPayloadSidecar) -> D
     Ok((hash, block, list))
 }
 
-/// Checks that the body matches the header. A mismatching body must not reach the engine, which would cache the hash of a possibly
-/// valid block as invalid.
+/// Checks that the body matches the header. A mismatching body must not reach the engine, which
+/// would cache the hash of a possibly valid block as invalid.
 fn check_body(Block { header, body }: &Block<TxEnvelope>) -> Result<(), PayloadError> {
     let is_own = calculate_transaction_root(&body.transactions) == header.transactions_root
         && body.calculate_withdrawals_root() == header.withdrawals_root

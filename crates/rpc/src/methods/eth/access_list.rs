@@ -18,15 +18,16 @@ use blockraft_primitives::StateReader;
 use revm::context::result::ExecutionResult;
 use revm_inspectors::access_list::AccessListInspector;
 
-/// Maximum number of runs for an access list to converge. Each run may reach further with the gas that the previous list saved.
+/// Maximum number of runs for an access list to converge. Each run may reach further with the gas
+/// that the previous list saved.
 const ROUND_COUNT_MAX: usize = 16;
 
 pub(crate) fn register(module: &mut Module) {
     module.add_cancellable(Run::Call, "eth_createAccessList", state_at(1), create_access_list);
 }
 
-/// Reruns the call with the previous run's access list until the list converges. A failing call returns its list along with the
-/// failure, unless the rules make it an error.
+/// Reruns the call with the previous run's access list until the list converges. A failing call
+/// returns its list along with the failure, unless the rules make it an error.
 fn create_access_list(
     api: &Api,
     (request, block, state_overrides, block_overrides): CallParams,

@@ -43,7 +43,8 @@ fn is_short(api: &Api, params: &Params<'_>) -> bool {
     params::first(params).is_ok_and(|id| api.is_short(id))
 }
 
-/// As [`is_short`], but also holds for the head with only its transaction hashes, which wallets poll and which is cached.
+/// As [`is_short`], but also holds for the head with only its transaction hashes, which wallets
+/// poll and which is cached.
 fn is_short_or_head_hashes(api: &Api, params: &Params<'_>) -> bool {
     params::parse(params).is_ok_and(|(id, full): (BlockId, Option<bool>)| {
         let is_head = || {
@@ -147,7 +148,8 @@ fn get_uncle(api: &Api, (id, Quantity(index)): (BlockId, Quantity)) -> RpcResult
     ommer.map(|ommer| json(&convert::ommer(ommer))).transpose()
 }
 
-/// Returns the JSON of the pending block. As in geth, hash, nonce and miner are `null`, unless the rules seal it.
+/// Returns the JSON of the pending block. As in geth, hash, nonce and miner are `null`, unless the
+/// rules seal it.
 fn pending_block(api: &Api, full: bool) -> RpcResult<Value> {
     let block = &api.pending_block()?;
     let mut value = json(&convert::block(block, false))?;

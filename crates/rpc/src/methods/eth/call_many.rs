@@ -1,4 +1,5 @@
-//! Sequences of dependent calls: `eth_callMany`, and the code that `debug_traceCallMany` shares with it.
+//! Sequences of dependent calls: `eth_callMany`, and the code that `debug_traceCallMany` shares
+//! with it.
 
 use crate::{
     context::{api::Api, workers::CancelToken},
@@ -82,7 +83,8 @@ impl<'a> Bundles<'a> {
         Ok(Self { simulation, bundles })
     }
 
-    /// Runs the bundles and returns one list of results for each. `run` must commit a call's changes, so that later calls see them.
+    /// Runs the bundles and returns one list of results for each. `run` must commit a call's
+    /// changes, so that later calls see them.
     pub(crate) fn run<T>(
         self,
         mut run: impl FnMut(&mut Simulation<'a>, TxEnv) -> RpcResult<T>,
@@ -95,7 +97,8 @@ impl<'a> Bundles<'a> {
             simulation.override_block(block_override);
             let env = simulation.env.clone();
             let mut run_one = |request: TransactionArgs| {
-                // Restore the environment, because a call without a gas price sets the base fee to zero.
+                // Restore the environment, because a call without a gas price sets the base fee to
+                // zero.
                 simulation.env = env.clone();
                 let tx = simulation.transaction(request.resolve()?)?;
                 run(&mut simulation, tx)

@@ -45,7 +45,8 @@ pub(crate) struct SyncProgress {
 }
 
 impl SyncProgress {
-    /// Returns the sync progress, or `None` if the node has caught up with its leader, and with the chain that it follows.
+    /// Returns the sync progress, or `None` if the node has caught up with its leader, and with the
+    /// chain that it follows.
     pub(crate) fn of(api: &Api) -> Option<Self> {
         let current = api.store.head_number();
         let cluster = api.cluster();

@@ -43,7 +43,8 @@ pub(crate) fn estimate_gas(
     let mut simulation = match block.unwrap_or_default() {
         id if !id.is_latest() => Simulation::at(api, id, overrides, cancel)?,
         latest => {
-            // The head's state, but the number and time of the block that the transaction will be in.
+            // The head's state, but the number and time of the block that the transaction will be
+            // in.
             let head = api.state(latest)?;
             let mut header = api.next_header(&head.header);
             let is_short =
@@ -109,7 +110,8 @@ fn gas_allowance(simulation: &mut Simulation<'_>, request: &TransactionRequest) 
 
 /// The result of a run with one gas limit.
 enum Attempt {
-    /// The gas limit is sufficient. `used` is the gas used after refunds, and `peak` the highest usage.
+    /// The gas limit is sufficient. `used` is the gas used after refunds, and `peak` the highest
+    /// usage.
     Ok { used: u64, peak: u64 },
     /// The gas limit is too low.
     OutOfGas,
@@ -148,7 +150,8 @@ impl Search<'_> {
         Ok(self.simulation.account(to)?.is_empty_code_hash())
     }
 
-    /// Returns the gas of a transfer to an account without code; `None` if it fails with the highest limit.
+    /// Returns the gas of a transfer to an account without code; `None` if it fails with the
+    /// highest limit.
     fn transfer_gas(&mut self, high: u64) -> RpcResult<Option<u64>> {
         for gas in [TRANSFER_GAS.min(high), high] {
             if let Attempt::Ok { peak, .. } = self.attempt(gas)? {

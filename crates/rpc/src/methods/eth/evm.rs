@@ -45,7 +45,8 @@ pub(crate) const TX_GAS_MAX_AMSTERDAM: u64 = u32::MAX as u64;
 /// The state that calls run on, with a cache of their reads.
 pub(crate) type CallState = CacheDB<CallDatabase>;
 
-/// The parameters of `eth_call` and similar methods: the call, its block, and overrides of the state and of the block.
+/// The parameters of `eth_call` and similar methods: the call, its block, and overrides of the
+/// state and of the block.
 pub(crate) type CallParams =
     (TransactionArgs, Option<BlockId>, Option<StateOverrides>, Option<BlockOverrides>);
 
@@ -64,8 +65,8 @@ pub(crate) struct Simulation<'a> {
     cancel: &'a CancelToken,
 }
 
-/// The outcome of running a transaction. The inner error is for a transaction that no block could include, which each method
-/// reports in its own way. The outer error ends the request.
+/// The outcome of running a transaction. The inner error is for a transaction that no block could
+/// include, which each method reports in its own way. The outer error ends the request.
 pub(crate) type RunResult<T> = RpcResult<Result<T, InvalidTransaction>>;
 
 /// Any inspector of a simulation.
@@ -142,19 +143,22 @@ impl<'a> Simulation<'a> {
         }
     }
 
-    /// Disables the checks that only apply to transactions in a block: of the nonce, the sender's code and the gas limit.
+    /// Disables the checks that only apply to transactions in a block: of the nonce, the sender's
+    /// code and the gas limit.
     pub(crate) fn relax_checks(&mut self) {
         let gas_max = self.execution_gas_cap();
         let rules = &mut self.env.cfg_env;
         rules.disable_nonce_check = true;
         rules.disable_eip3607 = true;
         rules.disable_block_gas_limit = true;
-        // From Amsterdam on this bounds execution gas, and the rest is for state gas alone (EIP-8037).
+        // From Amsterdam on this bounds execution gas, and the rest is for state gas alone
+        // (EIP-8037).
         let amsterdam = rules.spec >= SpecId::AMSTERDAM;
         rules.tx_gas_limit_cap = Some(if amsterdam { gas_max } else { u64::MAX });
     }
 
-    /// Returns the most gas that one request may execute, be it a call, an estimate or a simulation.
+    /// Returns the most gas that one request may execute, be it a call, an estimate or a
+    /// simulation.
     pub(crate) fn execution_gas_cap(&self) -> u64 {
         self.rules.gas_max
     }
@@ -210,7 +214,8 @@ impl<'a> Simulation<'a> {
         }
     }
 
-    /// Applies overrides to accounts. Precompiles that earlier overrides moved return to their addresses.
+    /// Applies overrides to accounts. Precompiles that earlier overrides moved return to their
+    /// addresses.
     pub(crate) fn override_state(&mut self, overrides: StateOverrides) -> RpcResult<()> {
         self.overridden = overrides.moves();
         if !self.overridden.is_empty() {
@@ -237,8 +242,9 @@ impl<'a> Simulation<'a> {
         if self.cancel.is_set() { Err(timeout_error()) } else { Ok(()) }
     }
 
-    /// Converts a request to an EVM transaction. As in geth, the gas limit defaults to the cap, and a request without a gas price
-    /// pays nothing and sees a base fee of zero. The same holds for blobs.
+    /// Converts a request to an EVM transaction. As in geth, the gas limit defaults to the cap, and
+    /// a request without a gas price pays nothing and sees a base fee of zero. The same holds for
+    /// blobs.
     pub(crate) fn transaction(&mut self, request: TransactionRequest) -> RpcResult<TxEnv> {
         let is_tip_above = |cap| request.max_priority_fee_per_gas > Some(cap);
         if self.rules.charges_fee_cap && request.max_fee_per_gas.is_some_and(is_tip_above) {
@@ -302,9 +308,11 @@ impl<'a> Simulation<'a> {
         }))
     }
 
-    /// Runs a transaction with an inspector, without committing its state changes. The inspector must stop on cancellation.
+    /// Runs a transaction with an inspector, without committing its state changes. The inspector
+    /// must stop on cancellation.
     ///
-    /// The EVM's loop is compiled again for each `I`. Use [`DynInspector`] unless a dynamic call per instruction matters.
+    /// The EVM's loop is compiled again for each `I`. Use [`DynInspector`] unless a dynamic call
+    /// per instruction matters.
     pub(crate) fn run_with<I>(&mut self, tx: TxEnv, inspector: &mut I) -> RunResult<ResultAndState>
     where
         I: for<'s> Inspector<EthEvmContext<&'s mut CallState>> + ?Sized,
@@ -331,7 +339,8 @@ impl<'a> Simulation<'a> {
         let evm = factory.create_evm_with_inspector(&mut self.state, env, inspector);
         let mut evm = blockraft_execution::with_block_instructions(evm, true);
         if !self.overridden.is_empty() {
-            // As in geth, the usual addresses are warm whatever runs there, and one that a precompile moves to is cold.
+            // As in geth, the usual addresses are warm whatever runs there, and one that a
+            // precompile moves to is cold.
             let usual = evm.precompiles().addresses().copied().collect();
             evm.ctx_mut().journaled_state.warm_precompiles(&usual);
             replace_precompiles(evm.precompiles_mut(), &self.overridden)?;

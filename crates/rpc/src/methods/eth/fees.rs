@@ -85,8 +85,9 @@ pub(crate) fn register(module: &mut Module) {
 }
 
 impl Api {
-    /// Returns the wei a gas that a transaction should add to the base fee. A cluster's own blocks go by age, so the least
-    /// that it takes is enough. Only where a consensus client drives the chain, others build blocks and recent tips count.
+    /// Returns the wei a gas that a transaction should add to the base fee. A cluster's own blocks
+    /// go by age, so the least that it takes is enough. Only where a consensus client drives the
+    /// chain, others build blocks and recent tips count.
     pub(crate) fn suggested_tip(&self) -> RpcResult<u128> {
         if self.is_gasless() {
             return Ok(0);
@@ -96,7 +97,8 @@ impl Api {
         if self.finality().is_none() {
             return Ok(TIP_DEFAULT.max(least.into()));
         }
-        // Cache the result: wallets request it before every transaction, and scanning large blocks is slow.
+        // Cache the result: wallets request it before every transaction, and scanning large blocks
+        // is slow.
         let known = self.tip_at.lock().filter(|(hash, _)| *hash == head.hash());
         let tip = match known {
             Some((_, tip)) => tip,

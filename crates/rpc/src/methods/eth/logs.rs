@@ -37,7 +37,8 @@ use std::ops::RangeInclusive;
 const LOG_BYTES: usize = 900;
 /// Minimum size of a log in a response, in bytes.
 const LOG_BYTES_MIN: usize = 400;
-/// A search with this many results yields before they are encoded, which takes milliseconds and cannot yield.
+/// A search with this many results yields before they are encoded, which takes milliseconds and
+/// cannot yield.
 const YIELDING_LOG_COUNT_MIN: usize = 1000;
 /// The most blocks that a small search reads.
 const SMALL_SEARCH_BLOCK_COUNT_MAX: usize = 64;
@@ -88,8 +89,8 @@ pub(crate) fn is_small_search(api: &Api, params: &Params<'_>, cancel: &CancelTok
     check().unwrap_or(true)
 }
 
-/// The logs that a client wants. An empty topic position still requires a topic there, which alloy's filter does not
-/// keep.
+/// The logs that a client wants. An empty topic position still requires a topic there, which
+/// alloy's filter does not keep.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogFilter {
     filter: Filter,
@@ -292,7 +293,8 @@ impl Api {
         Ok(logs)
     }
 
-    /// Returns the number and the matching logs of each block from `from` to `to` that the log index selects.
+    /// Returns the number and the matching logs of each block from `from` to `to` that the log
+    /// index selects.
     fn logs_by_block(
         &self,
         filter: &LogFilter,
@@ -313,8 +315,8 @@ impl Api {
         }))
     }
 
-    /// Returns the matching logs of as many of `blocks` as fit into one response, and the last block that was searched. The blocks
-    /// must exist. The first one is always returned whole.
+    /// Returns the matching logs of as many of `blocks` as fit into one response, and the last
+    /// block that was searched. The blocks must exist. The first one is always returned whole.
     pub(crate) fn logs_that_fit(
         &self,
         filter: &LogFilter,
@@ -345,7 +347,8 @@ pub(crate) fn check_range(from: u64, to: u64, head: u64) -> RpcResult<()> {
     if from > to {
         return Err(reversed_range());
     }
-    // Cut short, the response would look complete to a client that knows the head from another node.
+    // Cut short, the response would look complete to a client that knows the head from another
+    // node.
     if to > head {
         return Err(RpcError::invalid_params("block range extends beyond current head block"));
     }

@@ -1,4 +1,5 @@
-//! Prefetches the upstream state that transactions read on a fork before they are admitted, so that block building need not wait.
+//! Prefetches the upstream state that transactions read on a fork before they are admitted, so that
+//! block building need not wait.
 
 use crate::{
     context::{api::Api, fork::TrialScope},
@@ -14,7 +15,8 @@ use futures::future::join_all;
 use std::sync::Arc;
 
 impl Api {
-    /// Errors if a sender cannot be read: admission needs it. A transaction that lacks another value is admitted, and waits.
+    /// Errors if a sender cannot be read: admission needs it. A transaction that lacks another
+    /// value is admitted, and waits.
     pub(crate) async fn prefetch(
         self: &Arc<Self>,
         base: &Base,
@@ -41,8 +43,8 @@ impl Api {
         base.wait_until_logged().await
     }
 
-    /// Runs a transaction on the head's state for the sake of its reads. Errors only if the client's budget is used up: the builder
-    /// would fetch for it otherwise.
+    /// Runs a transaction on the head's state for the sake of its reads. Errors only if the
+    /// client's budget is used up: the builder would fetch for it otherwise.
     async fn try_out(
         self: &Arc<Self>,
         base: &Base,
@@ -84,7 +86,8 @@ impl Api {
     }
 }
 
-/// Decodes a transaction and recovers its sender. Returns `None` for invalid bytes, for which the gateway reports the error.
+/// Decodes a transaction and recovers its sender. Returns `None` for invalid bytes, for which the
+/// gateway reports the error.
 fn decode(raw: &Bytes) -> Option<(Address, TxEnvelope)> {
     let tx = TxEnvelope::decode_2718_exact(raw).ok()?;
     Some((impersonated_sender(tx.signature()).or_else(|| tx.recover_signer().ok())?, tx))

@@ -48,8 +48,8 @@ pub(crate) fn state_before_block<'a>(
     Ok(simulation)
 }
 
-/// The state that a transaction of a stored block ran on. It resumes from earlier requests, so that tracing a block's
-/// transactions one by one, in any order, replays each only once.
+/// The state that a transaction of a stored block ran on. It resumes from earlier requests, so that
+/// tracing a block's transactions one by one, in any order, replays each only once.
 pub(crate) fn state_before_transaction<'a>(
     api: &Api,
     header: &Sealed<Header>,

@@ -100,7 +100,8 @@ fn get_code(api: &Api, (address, block): (Address, Option<BlockId>)) -> RpcResul
     }
 }
 
-/// The account as the state trie holds it; `None` where there is none, unless the rules ask for an empty one.
+/// The account as the state trie holds it; `None` where there is none, unless the rules ask for an
+/// empty one.
 fn get_account(
     api: &Api,
     (address, block): (Address, Option<BlockId>),

@@ -1,4 +1,5 @@
-//! Sending transactions. A response with a hash means: the transaction is in a committed log entry, and this member has it.
+//! Sending transactions. A response with a hash means: the transaction is in a committed log entry,
+//! and this member has it.
 
 use crate::{
     context::{api::Api, convert, head_event::HeadEvent, workers::ReadClass},
@@ -33,21 +34,22 @@ pub(crate) fn register(module: &mut Module) {
 }
 
 impl Api {
-    /// Submits a raw transaction to the gateway and waits for the verdict. Resubmitting a transaction also succeeds, whether it is
-    /// still in the pool or already in a block.
+    /// Submits a raw transaction to the gateway and waits for the verdict. Resubmitting a
+    /// transaction also succeeds, whether it is still in the pool or already in a block.
     pub(crate) async fn submit(self: &Arc<Self>, raw: Bytes) -> Verdict {
         let mut verdicts = self.submit_all(vec![raw]).await;
         verdicts.pop().unwrap_or(Err(SubmitError::ShuttingDown))
     }
 
-    /// Submits a batch of transactions and returns one verdict for each. The batch makes a single round trip to the gateway, which
-    /// costs a tenth as much as separate calls.
+    /// Submits a batch of transactions and returns one verdict for each. The batch makes a single
+    /// round trip to the gateway, which costs a tenth as much as separate calls.
     pub(crate) async fn submit_all(self: &Arc<Self>, raw: Vec<Bytes>) -> Vec<Verdict> {
         self.wait_for_inclusion(self.admit_all(raw).await).await
     }
 
-    /// On a development chain whose blocks are made at once, waits until this node has the blocks of admitted transactions: the
-    /// client's next read sees them. One that has to wait for another is not waited for.
+    /// On a development chain whose blocks are made at once, waits until this node has the blocks
+    /// of admitted transactions: the client's next read sees them. One that has to wait for another
+    /// is not waited for.
     pub(crate) async fn wait_for_inclusion(
         self: &Arc<Self>,
         verdicts: Vec<Verdict>,
@@ -102,7 +104,8 @@ impl Api {
         (self.next_base_fee().unwrap_or(0).into(), self.blob_base_fee())
     }
 
-    /// Hands raw transactions to the gateway. Returns a verdict on each once they are in a committed entry.
+    /// Hands raw transactions to the gateway. Returns a verdict on each once they are in a
+    /// committed entry.
     pub(crate) async fn admit_all(self: &Arc<Self>, raw: Vec<Bytes>) -> Vec<Verdict> {
         let count = raw.len();
         let all = |error: fn() -> SubmitError| (0..count).map(|_| Err(error())).collect();
@@ -135,13 +138,15 @@ impl Api {
     }
 }
 
-/// Returns whether a transaction has the placeholder that stands for the signature of an impersonated account.
+/// Returns whether a transaction has the placeholder that stands for the signature of an
+/// impersonated account.
 fn is_impersonated(raw: &Bytes) -> bool {
     let tx = <alloy_consensus::TxEnvelope as alloy_eips::Decodable2718>::decode_2718_exact(raw);
     tx.is_ok_and(|tx| blockraft_primitives::impersonated_sender(tx.signature()).is_some())
 }
 
-/// Submits a transaction and waits for its receipt (EIP-7966). The wait only watches blocks, so it survives a leader change.
+/// Submits a transaction and waits for its receipt (EIP-7966). The wait only watches blocks, so it
+/// survives a leader change.
 async fn send_sync(
     api: Arc<Api>,
     (raw, timeout): (Bytes, Option<Quantity>),
@@ -156,7 +161,8 @@ async fn send_sync(
         }
         Err(error) => return Err(error.into()),
     };
-    // An instant block is announced before the verdict arrives, which saves a read of the store on another thread.
+    // An instant block is announced before the verdict arrives, which saves a read of the store on
+    // another thread.
     while let Ok(HeadChange::Added(block)) = heads.try_recv() {
         if let Some(receipt) = receipt_in(&api, &block, hash) {
             return Ok(receipt);
@@ -172,7 +178,8 @@ pub(crate) fn sync_timeout_ms(asked: Option<Quantity>) -> u64 {
     asked_ms.unwrap_or(RPC_SYNC_TIMEOUT_DEFAULT_MS).min(RPC_SYNC_TIMEOUT_MAX_MS)
 }
 
-/// The receipt of an admitted transaction, or EIP-7966's error if it is in no block after `wait_ms`.
+/// The receipt of an admitted transaction, or EIP-7966's error if it is in no block after
+/// `wait_ms`.
 pub(crate) async fn receipt_within(
     api: &Arc<Api>,
     hash: B256,

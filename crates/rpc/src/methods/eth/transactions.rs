@@ -51,7 +51,8 @@ pub(crate) fn register(module: &mut Module) {
     module.add(stored, names, block_at(0), raw_at);
 }
 
-/// Returns whether the transaction named by the first parameter is pooled, or is a small one of a block in memory.
+/// Returns whether the transaction named by the first parameter is pooled, or is a small one of a
+/// block in memory.
 fn is_short(api: &Api, params: &Params<'_>) -> bool {
     params::first(params).is_ok_and(|hash| match api.store.recent_transaction(&hash) {
         Some((block, index)) => block.gas_used_by(index) <= SHORT_BLOCK_GAS_MAX,
@@ -67,8 +68,8 @@ impl Api {
             .map(|(header, included)| convert::receipt_in(&self.spec(), &header, included)))
     }
 
-    /// Looks up a transaction in the pool and then in the chain. A transaction leaves the pool only after its block is visible, so
-    /// this order cannot miss one that is included concurrently.
+    /// Looks up a transaction in the pool and then in the chain. A transaction leaves the pool only
+    /// after its block is visible, so this order cannot miss one that is included concurrently.
     fn transaction_by_hash(&self, hash: &B256) -> RpcResult<Option<RpcTransaction>> {
         let pooled = self.pool.read().by_hash(hash).map(|(_, tx)| tx.clone());
         Ok(self

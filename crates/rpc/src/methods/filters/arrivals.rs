@@ -1,5 +1,5 @@
-//! The transactions that filters of pending transactions have not reported yet. All such filters read one queue, each from its
-//! own position.
+//! The transactions that filters of pending transactions have not reported yet. All such filters
+//! read one queue, each from its own position.
 
 use alloy_eips::eip2718::Encodable2718;
 use blockraft_primitives::{Transaction, limits::RPC_FILTER_PENDING_BYTES_MAX};
@@ -28,14 +28,16 @@ impl Arrivals {
         self.first + self.queue.len() as u64
     }
 
-    /// Returns the transactions from `position` on, and moves it past those that were dropped unread.
+    /// Returns the transactions from `position` on, and moves it past those that were dropped
+    /// unread.
     pub(super) fn unread(&mut self, position: &mut u64) -> Vec<Transaction> {
         self.receive();
         *position = self.first.max(*position);
         self.queue.iter().skip((*position - self.first) as usize).cloned().collect()
     }
 
-    /// Drops the transactions before the lowest position of all filters. Without a filter it drops all, and stops listening.
+    /// Drops the transactions before the lowest position of all filters. Without a filter it drops
+    /// all, and stops listening.
     pub(super) fn trim(&mut self, lowest: Option<u64>) {
         let Some(lowest) = lowest else {
             *self = Self { first: self.first + self.queue.len() as u64, ..Self::default() };

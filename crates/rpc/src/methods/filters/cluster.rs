@@ -1,8 +1,9 @@
 //! Filters across members (decision 0030).
 //!
-//! One member owns a filter, and the others relay calls to it. The owner publishes a [`Record`] with the position before its last
-//! poll, whose response may never reach the client. A member that cannot reach the owner continues the filter from that record.
-//! `deliveries.rs` avoids that repetition for polls through the cluster address.
+//! One member owns a filter, and the others relay calls to it. The owner publishes a [`Record`]
+//! with the position before its last poll, whose response may never reach the client. A member that
+//! cannot reach the owner continues the filter from that record. `deliveries.rs` avoids that
+//! repetition for polls through the cluster address.
 
 use super::{
     FilterMethod, Filters, Kind, Position, has_events, not_found,
@@ -28,7 +29,8 @@ use serde_json::{json, value::RawValue};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
-/// A member that does not respond to a short message within this time is treated as failed. A mistake repeats one poll's events.
+/// A member that does not respond to a short message within this time is treated as failed. A
+/// mistake repeats one poll's events.
 const PEER_TIMEOUT: Duration = Duration::from_millis(600);
 /// How long a call waits for the other members to store a record.
 const PUBLISH_TIMEOUT: Duration = Duration::from_millis(250);
@@ -100,7 +102,8 @@ impl ClusterFilters {
         Self { api, run: B64::random(), local: Arc::default(), records: Mutex::default(), stalls }
     }
 
-    /// Removes idle filters, and fetches each other member's records once, for as long as it is polled.
+    /// Removes idle filters, and fetches each other member's records once, for as long as it is
+    /// polled.
     pub(crate) async fn maintain(self: Arc<Self>) {
         let sweep = async {
             loop {
@@ -176,7 +179,8 @@ impl ClusterFilters {
         Ok(id)
     }
 
-    /// Executes a client's call at the filter's owner, and takes the filter over if the owner has failed.
+    /// Executes a client's call at the filter's owner, and takes the filter over if the owner has
+    /// failed.
     pub(super) async fn call(
         self: Arc<Self>,
         id: U128,
@@ -225,8 +229,8 @@ impl ClusterFilters {
         method.without_filter()
     }
 
-    /// Returns whether a call is a poll that may have waited out a stall of this process. Its balancer has then retried it
-    /// elsewhere, and events in this response would be lost.
+    /// Returns whether a call is a poll that may have waited out a stall of this process. Its
+    /// balancer has then retried it elsewhere, and events in this response would be lost.
     fn may_be_abandoned(&self, method: FilterMethod) -> bool {
         method == FilterMethod::Changes
             && self.stalls.lock().has_backlog(Instant::now())
@@ -271,7 +275,8 @@ impl ClusterFilters {
         self.local.has(id).then_some(result)
     }
 
-    /// Publishes a filter's checkpoint if one of its last two polls had events, or if its record is old.
+    /// Publishes a filter's checkpoint if one of its last two polls had events, or if its record is
+    /// old.
     async fn refresh(&self, id: U128, position: Position, has_events: bool) {
         let Position { sequence, checkpoint, delivered } = position;
         if let Some(record) = self.record(id).filter(|record| record.owner == self.process())
@@ -282,7 +287,8 @@ impl ClusterFilters {
     }
 
     async fn take_over(&self, record: Record, request: Option<RequestId>) -> RpcResult<()> {
-        // The owner may have reported blocks that this member has not applied yet. Without a leader, they are reported again.
+        // The owner may have reported blocks that this member has not applied yet. Without a
+        // leader, they are reported again.
         let head = self.api.store.head_number();
         if record.delivered.as_ref().is_some_and(|it| it.end.next_block > head + 1) {
             let _no_leader = self.api.backend.read_barrier().await;
@@ -309,7 +315,8 @@ impl ClusterFilters {
         Ok(())
     }
 
-    /// Sends a call to the owner; `None` if it is dead or hangs. A call may take long, so pings detect the hang.
+    /// Sends a call to the owner; `None` if it is dead or hangs. A call may take long, so pings
+    /// detect the hang.
     async fn relay(&self, owner: u64, call: Call) -> Option<CallOutcome<RpcError>> {
         let hangs = async {
             sleep(PING_INTERVAL).await;
@@ -325,7 +332,8 @@ impl ClusterFilters {
         }
     }
 
-    /// Sends a call to the member that the id names. Filters of pending transactions, and those of earlier releases, have no record.
+    /// Sends a call to the member that the id names. Filters of pending transactions, and those of
+    /// earlier releases, have no record.
     async fn call_creator(&self, Call { id, method, .. }: Call) -> RpcResult<Box<RawValue>> {
         #[derive(Deserialize)]
         struct Response {
@@ -390,7 +398,8 @@ impl ClusterFilters {
         serde_json::from_str(&self.api.backend.forward(member, request).await?).ok()
     }
 
-    /// Stores a record, and returns whether it is the newest. This member gives up a filter that has another owner.
+    /// Stores a record, and returns whether it is the newest. This member gives up a filter that
+    /// has another owner.
     fn store(&self, record: Record) -> bool {
         let id = record.id;
         let owner = record.owner;

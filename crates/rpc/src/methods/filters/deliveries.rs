@@ -1,7 +1,8 @@
 //! Tracks which responses of a filter have reached their client through the cluster address.
 //!
-//! A forwarder repeats a request whose response it has lost, under the same [`RequestId`] with a higher attempt. Every other response
-//! has therefore been delivered, and a member that takes a filter over repeats only the events of the retried request.
+//! A forwarder repeats a request whose response it has lost, under the same [`RequestId`] with a
+//! higher attempt. Every other response has therefore been delivered, and a member that takes a
+//! filter over repeats only the events of the retried request.
 
 use super::records::Checkpoint;
 use crate::context::retry::stamp::RequestId;
@@ -9,10 +10,12 @@ use alloy_rpc_types_eth::Log;
 use blockraft_api::HeadCursor;
 use serde::{Deserialize, Serialize};
 
-/// Responses with events that are remembered. A client rarely has more than one poll of a filter in flight.
+/// Responses with events that are remembered. A client rarely has more than one poll of a filter in
+/// flight.
 const DELIVERY_COUNT_MAX: usize = 8;
 
-/// The last forwarded requests whose responses had events, oldest first. Empty if the last such response was not forwarded.
+/// The last forwarded requests whose responses had events, oldest first. Empty if the last such
+/// response was not forwarded.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Deliveries(Vec<Delivery>);
 
@@ -43,14 +46,16 @@ pub(super) enum PollStart {
     Untracked,
     /// All earlier responses were delivered.
     Continue,
-    /// The response to an earlier attempt was lost. It began with these removed logs, and at this block.
+    /// The response to an earlier attempt was lost. It began with these removed logs, and at this
+    /// block.
     Repeat { first_block: u64, removed: Vec<Log> },
     /// A later attempt has already been served, so this response will be discarded.
     Superseded,
 }
 
 impl Deliveries {
-    /// Returns whether the forwarder of `request` has delivered each of these responses, or is retrying its request.
+    /// Returns whether the forwarder of `request` has delivered each of these responses, or is
+    /// retrying its request.
     pub(super) fn are_tracked_by(&self, request: RequestId) -> bool {
         self.0.last().is_some_and(|last| {
             last.request.forwarder == request.forwarder

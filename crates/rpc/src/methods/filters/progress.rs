@@ -56,14 +56,16 @@ impl Progress {
         let first_block = first.min(api.store.head_number() + 1);
         let mut progress =
             Self { first_block, unconfirmed_block: first_block, unwind_count, ..Self::default() };
-        // The chain so far counts as reported, so that blocks which replace its last ones are noticed.
+        // The chain so far counts as reported, so that blocks which replace its last ones are
+        // noticed.
         if let Some(last) = first_block.checked_sub(1) {
             progress.report(api, 0..=last, &[])?;
         }
         Ok(progress)
     }
 
-    /// Continues from another member's checkpoint, which was on this member's chain after `unwind_count` unwinds.
+    /// Continues from another member's checkpoint, which was on this member's chain after
+    /// `unwind_count` unwinds.
     pub(super) fn resume(
         api: &Api,
         checkpoint: Checkpoint,
@@ -75,7 +77,8 @@ impl Progress {
         let first_replaced = api.store.unwound_since(unwind_count).map_or(u64::MAX, |to| to + 1);
         let next = checkpoint.next_block.min(first_replaced).min(api.store.head_number() + 1);
         let mut progress = Self::new(api, next)?;
-        // The logs that the former owner reported are read again, so that a later unwind can report them as removed.
+        // The logs that the former owner reported are read again, so that a later unwind can report
+        // them as removed.
         if let Some(wanted) = wanted
             && let Some(oldest) = progress.reported.front().map(|block| block.number)
         {
@@ -91,8 +94,8 @@ impl Progress {
         })
     }
 
-    /// Continues after another member's last response, like [`Self::resume`]. Returns `None` if this member cannot tell which of the
-    /// reported blocks are still in the chain.
+    /// Continues after another member's last response, like [`Self::resume`]. Returns `None` if
+    /// this member cannot tell which of the reported blocks are still in the chain.
     pub(super) fn resume_after(
         api: &Api,
         record: DeliveryRecord,
@@ -102,7 +105,8 @@ impl Progress {
     ) -> RpcResult<Option<Self>> {
         let DeliveryRecord { mut end, cursor, mut deliveries } = record;
         let current_count = api.store.unwind_count();
-        // `unwind_count` is too low if the record arrived before this member had applied an earlier unwind.
+        // `unwind_count` is too low if the record arrived before this member had applied an earlier
+        // unwind.
         let first_replaced = cursor
             .and_then(|cursor| first_replaced_after(api, cursor))
             .or_else(|| api.store.unwound_since(unwind_count).map(|to| to + 1))
@@ -117,18 +121,21 @@ impl Progress {
         Ok(Some(Self { deliveries, cursor, ..progress }))
     }
 
-    /// Returns the position from which another member continues if the last response may have been lost.
+    /// Returns the position from which another member continues if the last response may have been
+    /// lost.
     pub(super) fn checkpoint(&self, api: &Api) -> Checkpoint {
         self.checkpoint_at(api, self.unconfirmed_block)
     }
 
-    /// Returns the data with which another member continues after the last response, if that went through the cluster address.
+    /// Returns the data with which another member continues after the last response, if that went
+    /// through the cluster address.
     pub(super) fn delivery_record(&self, api: &Api) -> Option<DeliveryRecord> {
         self.deliveries.to_record(self.cursor, || self.checkpoint_at(api, self.next_block))
     }
 
-    /// Prepares a poll, and returns `false` if its response will be discarded. `may_be_lost` decides whether the last response is
-    /// repeated, unless the forwarder of `request` has tracked it.
+    /// Prepares a poll, and returns `false` if its response will be discarded. `may_be_lost`
+    /// decides whether the last response is repeated, unless the forwarder of `request` has tracked
+    /// it.
     pub(super) fn begin_poll(
         &mut self,
         api: &Api,
@@ -173,8 +180,8 @@ impl Progress {
         Ok(())
     }
 
-    /// Returns as many new logs as fit into a response, and the next poll continues after them. Logs of unwound blocks come first,
-    /// marked as removed.
+    /// Returns as many new logs as fit into a response, and the next poll continues after them.
+    /// Logs of unwound blocks come first, marked as removed.
     pub(super) fn logs(
         &mut self,
         api: &Api,
@@ -232,7 +239,8 @@ impl Progress {
         self.next_block = number;
     }
 
-    /// Rewinds the filter to the last reported block that is still in the chain. Logs reported above it are marked as removed.
+    /// Rewinds the filter to the last reported block that is still in the chain. Logs reported
+    /// above it are marked as removed.
     fn rewind(&mut self, api: &Api) -> RpcResult<()> {
         let store = &api.store;
         self.cursor = api.backend.head_history().map(HeadHistory::latest);
@@ -300,7 +308,8 @@ impl Progress {
     }
 }
 
-/// Returns the lowest block that was unwound after `cursor`, or `u64::MAX` if none was. Returns `None` if that is not known.
+/// Returns the lowest block that was unwound after `cursor`, or `u64::MAX` if none was. Returns
+/// `None` if that is not known.
 fn first_replaced_after(api: &Api, mut cursor: HeadCursor) -> Option<u64> {
     let history = api.backend.head_history()?;
     let mut first = u64::MAX;

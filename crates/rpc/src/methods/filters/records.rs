@@ -1,4 +1,5 @@
-//! The records from which any member can continue a log or block filter. They are kept in memory, outside the Raft log.
+//! The records from which any member can continue a log or block filter. They are kept in memory,
+//! outside the Raft log.
 
 use super::deliveries::DeliveryRecord;
 use crate::{context::api::Api, methods::eth::logs::LogFilter};
@@ -11,7 +12,8 @@ use tokio::time::Instant;
 /// Records in one response to a member that has started.
 const PAGE_LEN: usize = 16;
 
-/// One run of a member. A restart loses the member's filters, and the responses that it was relaying.
+/// One run of a member. A restart loses the member's filters, and the responses that it was
+/// relaying.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Process {
     pub(super) member: u64,
@@ -40,7 +42,8 @@ pub(super) struct Record {
     /// Orders the publications of one owner.
     pub(super) sequence: u64,
     pub(super) checkpoint: Checkpoint,
-    /// `None` unless the last events went through the cluster address. Members of earlier releases drop it.
+    /// `None` unless the last events went through the cluster address. Members of earlier releases
+    /// drop it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) delivered: Option<DeliveryRecord>,
     /// The age of the publication when this record was sent.
@@ -116,7 +119,8 @@ impl Records {
         self.0.remove(&id);
     }
 
-    /// Removes the records of idle filters. A record may be older than its filter's last poll by `slack`.
+    /// Removes the records of idle filters. A record may be older than its filter's last poll by
+    /// `slack`.
     pub(super) fn sweep(&mut self, now: Instant, slack: Duration) {
         self.0.retain(|_, stored| {
             stored.age(now) < Duration::from_millis(RPC_FILTER_IDLE_MS) + slack

@@ -1,7 +1,9 @@
-//! Subscriptions on a [resumable](crate::context::session::resumption) WebSocket, which can continue on another member.
+//! Subscriptions on a [resumable](crate::context::session::resumption) WebSocket, which can
+//! continue on another member.
 //!
-//! A subscription to heads or logs has a cursor in the member's [`HeadHistory`]. It first replays the changes after that cursor, and
-//! then follows new ones. Other kinds of subscriptions start afresh.
+//! A subscription to heads or logs has a cursor in the member's [`HeadHistory`]. It first replays
+//! the changes after that cursor, and then follows new ones. Other kinds of subscriptions start
+//! afresh.
 
 use super::{Kind, LogSubscription, TOO_SLOW, follow, notify_head};
 use crate::{
@@ -25,14 +27,17 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 /// The reason that a client gets for [`EndReason::Missed`].
 const MISSED: &str =
     "missed events are no longer available: subscribe again, and read what is missing";
-/// A subscription without matching logs advances its cursor at every block whose number is a multiple of this.
+/// A subscription without matching logs advances its cursor at every block whose number is a
+/// multiple of this.
 const CHECKPOINT_BLOCK_INTERVAL: u64 = 64;
-/// Attempts to read a block. While it is being unwound, it is briefly neither in the store nor in the history.
+/// Attempts to read a block. While it is being unwound, it is briefly neither in the store nor in
+/// the history.
 const READ_ATTEMPT_COUNT: usize = 20;
 /// Pause between two such attempts.
 const READ_PAUSE: Duration = Duration::from_millis(50);
 
-/// Serves `eth_subscribe`, and adds the subscription to the changes that the forwarder gets with the response.
+/// Serves `eth_subscribe`, and adds the subscription to the changes that the forwarder gets with
+/// the response.
 pub(super) fn subscribe(api: &Arc<Api>, message: &Message, params: &Params<'_>) -> RpcResult<U128> {
     let kind = Kind::parse(api, params)?;
     let follows_head = matches!(kind, Kind::NewHeads | Kind::Logs(_));
@@ -100,7 +105,8 @@ impl HeadSubscription {
                     || logs.as_ref().is_none_or(|logs| logs.may_match(&update.event))
             });
             self.catch_up().await?;
-            // An overflow of the queue or a state transfer ends this loop, and the history fills the gap.
+            // An overflow of the queue or a state transfer ends this loop, and the history fills
+            // the gap.
             loop {
                 let update = tokio::select! {
                     () = self.subscriber.wait_for_close() => return Err(EndReason::Gone),
@@ -117,7 +123,8 @@ impl HeadSubscription {
         }
     }
 
-    /// Notifies of the changes between the cursor and this member's head. The cursor may also be ahead of that head.
+    /// Notifies of the changes between the cursor and this member's head. The cursor may also be
+    /// ahead of that head.
     async fn catch_up(&mut self) -> Result<(), EndReason> {
         let api = self.api.clone();
         let history = api.backend.head_history().ok_or(EndReason::Missed)?;

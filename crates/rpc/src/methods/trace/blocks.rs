@@ -1,4 +1,5 @@
-//! `debug_…` methods that re-execute a whole block: to trace a supplied block, or to get intermediate roots or state changes.
+//! `debug_…` methods that re-execute a whole block: to trace a supplied block, or to get
+//! intermediate roots or state changes.
 
 use super::{
     env_of,
@@ -127,8 +128,8 @@ impl<'de> Deserialize<'de> for NumberOrId {
     }
 }
 
-/// Accounts that changed after the first block up to the second; those of the first block alone where there is no
-/// second.
+/// Accounts that changed after the first block up to the second; those of the first block alone
+/// where there is no second.
 fn modified_accounts(
     api: &Api,
     (first, last): (NumberOrId, Option<NumberOrId>),

@@ -1,5 +1,5 @@
-//! `erc7562Tracer`: the opcodes, slots and contracts that each frame uses, from which ERC-4337 bundlers check the validation rules of
-//! ERC-7562. It keeps counters and no steps.
+//! `erc7562Tracer`: the opcodes, slots and contracts that each frame uses, from which ERC-4337
+//! bundlers check the validation rules of ERC-7562. It keeps counters and no steps.
 
 use super::{
     TraceBudget,
@@ -32,7 +32,8 @@ const IGNORED_OPCODES: [u8; 16] = {
     [POP, ADD, SUB, MUL, DIV, EQ, LT, GT, SLT, SGT, SHL, SHR, AND, OR, NOT, ISZERO]
 };
 
-/// Runs a transaction under the tracer. `first_log` is the number of logs that precede it in its block.
+/// Runs a transaction under the tracer. `first_log` is the number of logs that precede it in its
+/// block.
 pub(super) fn trace(
     simulation: &mut Simulation<'_>,
     tx: &TxEnv,

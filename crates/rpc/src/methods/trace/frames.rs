@@ -31,7 +31,8 @@ pub(super) fn keep_receipt_logs(nodes: &mut [CallTraceNode], config: &CallConfig
     }
 }
 
-/// Takes each `CALL` and `STATICCALL` of a precompile out of a flat trace, whatever its value. The top call stays.
+/// Takes each `CALL` and `STATICCALL` of a precompile out of a flat trace, whatever its value. The
+/// top call stays.
 pub(super) fn hide_precompiles(nodes: &mut [CallTraceNode], spec: SpecId) {
     let precompiles = Precompiles::new(PrecompileSpecId::from_spec_id(spec));
     for node in nodes.iter_mut().skip(1) {

@@ -162,7 +162,8 @@ fn trace_call(
         .map_err(RpcError::server)
 }
 
-/// Traces calls in sequence, each on the state left by the previous ones. Returns one list of traces for each bundle.
+/// Traces calls in sequence, each on the state left by the previous ones. Returns one list of
+/// traces for each bundle.
 fn trace_call_many(
     api: &Api,
     (bundles, context, options): (BundleList, Option<StateContext>, TracedCallOptions),
@@ -198,7 +199,8 @@ impl TxPosition {
     }
 }
 
-/// Runs a transaction with the requested tracer. Returns the trace or the failure of its script, and the execution result.
+/// Runs a transaction with the requested tracer. Returns the trace or the failure of its script,
+/// and the execution result.
 fn trace(
     simulation: &mut Simulation<'_>,
     tx: TxEnv,
@@ -212,7 +214,8 @@ fn trace(
             trace_with_each(simulation, tx, position, options, session)?
         }
         Some(GethDebugTracerType::JsTracer(code)) if !code.is_empty() => {
-            // A JavaScript tracer is an object literal, so text without a brace is an unknown tracer name.
+            // A JavaScript tracer is an object literal, so text without a brace is an unknown
+            // tracer name.
             if !code.contains('{') {
                 return Err(RpcError::invalid_params(format!("unknown tracer: {code}")));
             }
@@ -260,7 +263,8 @@ fn trace_natively(
     }
 }
 
-/// Runs a transaction once under each tracer of a `muxTracer`, so that each gives the trace that it gives alone.
+/// Runs a transaction once under each tracer of a `muxTracer`, so that each gives the trace that it
+/// gives alone.
 fn trace_with_each(
     simulation: &mut Simulation<'_>,
     tx: TxEnv,

@@ -1,5 +1,5 @@
-//! Translates revm's inspector events into geth's tracing hooks, for the tracers that are defined by them: scripts and
-//! `erc7562Tracer`.
+//! Translates revm's inspector events into geth's tracing hooks, for the tracers that are defined
+//! by them: scripts and `erc7562Tracer`.
 
 use super::{
     events::running_balance,
@@ -74,7 +74,8 @@ pub(super) struct HookInspector<T> {
     balance: U256,
     /// The error of the instruction that has ended the innermost frame.
     error: Option<FrameError>,
-    /// Whether the innermost frame has empty init code, for which revm runs a `STOP` and geth runs nothing.
+    /// Whether the innermost frame has empty init code, for which revm runs a `STOP` and geth runs
+    /// nothing.
     is_code_empty: bool,
     /// Whether the innermost frame is a creation that has not run an instruction yet.
     is_before_init_code: bool,

@@ -1,7 +1,8 @@
 //! The error and the cost of an instruction, as geth reports them.
 //!
-//! geth checks the stack and charges all gas before it executes an instruction. revm interleaves these steps and does not keep a
-//! cost that it could not charge, so this module repeats the checks of `core/vm/interpreter.go` in their order.
+//! geth checks the stack and charges all gas before it executes an instruction. revm interleaves
+//! these steps and does not keep a cost that it could not charge, so this module repeats the checks
+//! of `core/vm/interpreter.go` in their order.
 
 use alloy_primitives::{Address, U256};
 use revm::{
@@ -34,7 +35,8 @@ pub(super) struct Instruction {
 pub(super) struct Failure {
     pub(super) error: String,
     pub(super) cost: u64,
-    /// Whether the instruction passed its checks and failed during execution. geth then calls `fault` after a step without an error.
+    /// Whether the instruction passed its checks and failed during execution. geth then calls
+    /// `fault` after a step without an error.
     pub(super) is_fault: bool,
     /// Whether geth reports the failure as a lack of gas.
     pub(super) is_out_of_gas: bool,
@@ -66,8 +68,8 @@ impl Instruction {
         matches!(self.op, op::CALL | op::CALLCODE | op::DELEGATECALL | op::STATICCALL)
     }
 
-    /// Describes the failure that revm has reported as `result`. The cost of `SSTORE`, `EXTCODECOPY` and `SELFDESTRUCT` depends on
-    /// the state, and is a lower bound.
+    /// Describes the failure that revm has reported as `result`. The cost of `SSTORE`,
+    /// `EXTCODECOPY` and `SELFDESTRUCT` depends on the state, and is a lower bound.
     pub(super) fn failure(
         &self,
         result: InstructionResult,
@@ -149,7 +151,8 @@ impl Instruction {
         }
     }
 
-    /// Returns the cost beyond the constant one, for an instruction that failed although it could pay the constant one.
+    /// Returns the cost beyond the constant one, for an instruction that failed although it could
+    /// pay the constant one.
     fn dynamic_cost(&self, spec: SpecId, prices: &GasParams) -> u64 {
         let len = |depth: usize| self.operands[depth].saturating_to::<usize>();
         let init_code = || if spec >= SpecId::SHANGHAI { prices.initcode_cost(len(2)) } else { 0 };
@@ -177,8 +180,8 @@ impl Instruction {
     }
 }
 
-/// Returns the cost of the instruction that has just run. geth counts the gas that is passed to a call, but not the gas that is passed
-/// to a creation.
+/// Returns the cost of the instruction that has just run. geth counts the gas that is passed to a
+/// call, but not the gas that is passed to a creation.
 pub(super) fn step_cost(gas_before: u64, interpreter: &mut Interpreter) -> u64 {
     let spent = gas_before.saturating_sub(interpreter.gas.remaining());
     match interpreter.bytecode.action() {
@@ -209,7 +212,8 @@ pub(super) fn is_out_of_gas(result: InstructionResult) -> bool {
     )
 }
 
-/// Returns geth's error message (`core/vm/errors.go`) for a failed frame, whose last opcode is `op`.
+/// Returns geth's error message (`core/vm/errors.go`) for a failed frame, whose last opcode is
+/// `op`.
 pub(super) fn error_text(result: InstructionResult, op: &str) -> String {
     use InstructionResult as Of;
     match result {

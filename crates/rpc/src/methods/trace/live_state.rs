@@ -50,7 +50,8 @@ impl<'a, DB: Database> LiveState<'a, DB> {
     }
 }
 
-/// Copies a range of memory, padded with zeros beyond its end. Returns `None` if the padding would exceed its limit.
+/// Copies a range of memory, padded with zeros beyond its end. Returns `None` if the padding would
+/// exceed its limit.
 pub(super) fn copy_padded(memory: &[u8], range: Range<usize>) -> Option<Vec<u8>> {
     if range.end.saturating_sub(memory.len()) > RPC_TRACE_PADDING_BYTES_MAX {
         return None;

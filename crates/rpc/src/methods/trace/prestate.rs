@@ -1,4 +1,5 @@
-//! geth's `prestateTracer`: returns the accounts as they were before a transaction, or the transaction's changes to them.
+//! geth's `prestateTracer`: returns the accounts as they were before a transaction, or the
+//! transaction's changes to them.
 
 use crate::{
     error::{RpcError, RpcResult},
@@ -32,7 +33,8 @@ impl Options {
         config.clone().from_value().map_err(RpcError::invalid_params)
     }
 
-    /// Returns geth's form of the library's `frame`. `changed` holds the transaction's changes to `state`.
+    /// Returns geth's form of the library's `frame`. `changed` holds the transaction's changes to
+    /// `state`.
     pub(super) fn complete(
         self,
         frame: PreStateFrame,

@@ -1,4 +1,5 @@
-//! `debug_storageRangeAt`, `debug_accountRange` and `debug_codeByHash`: the state page by page, in the order of its trie.
+//! `debug_storageRangeAt`, `debug_accountRange` and `debug_codeByHash`: the state page by page, in
+//! the order of its trie.
 
 use super::state_inside_block;
 use crate::{
@@ -97,11 +98,13 @@ fn storage_range_at(
     Ok(StorageRange { storage: slots.into_iter().take(most).map(slot).collect(), next_key })
 }
 
-/// Block, first key, count, whether to omit code, whether to omit storage, and geth's `incompletes`.
+/// Block, first key, count, whether to omit code, whether to omit storage, and geth's
+/// `incompletes`.
 type AccountRangeParams =
     (BlockId, Option<Bytes>, Option<Quantity>, Option<bool>, Option<bool>, Ignored);
 
-/// Accounts after a block, in geth's form: balances in decimal digits, roots and stored values without `0x`.
+/// Accounts after a block, in geth's form: balances in decimal digits, roots and stored values
+/// without `0x`.
 fn account_range(
     api: &Api,
     (id, start, most, no_code, no_storage, _): AccountRangeParams,

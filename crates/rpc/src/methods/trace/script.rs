@@ -1,5 +1,6 @@
-//! JavaScript tracers. They run in a separate process, the *script host*, so that the operating system bounds their time and
-//! memory and a crash of the engine spares the node. The host requests the state that it needs from the node.
+//! JavaScript tracers. They run in a separate process, the *script host*, so that the operating
+//! system bounds their time and memory and a crash of the engine spares the node. The host requests
+//! the state that it needs from the node.
 
 mod bindings;
 mod host;
@@ -73,7 +74,8 @@ enum Message {
     Code(B256),
     /// Asks for a block's hash.
     BlockHash(u64),
-    /// The script's result. It stays text, because it may be nested more deeply than the parser allows.
+    /// The script's result. It stays text, because it may be nested more deeply than the parser
+    /// allows.
     Result(Box<RawValue>),
     /// The reason why there is no result.
     Failure(ScriptError),
@@ -300,7 +302,8 @@ fn write_line(output: &mut impl Write, message: &impl Serialize) -> std::io::Res
     output.flush()
 }
 
-/// Reads the next line as a message. Returns `None` at the end of input, or if the line is invalid or too long for a response.
+/// Reads the next line as a message. Returns `None` at the end of input, or if the line is invalid
+/// or too long for a response.
 fn read_line<T: DeserializeOwned>(input: &mut impl BufRead) -> Option<T> {
     let mut line = Vec::new();
     input.take(RPC_RESPONSE_BYTES_MAX.into()).read_until(b'\n', &mut line).ok()?;

@@ -1,8 +1,10 @@
-//! Finds the transactions in which given accounts can be the caller, so that `trace_filter` need not trace the others.
+//! Finds the transactions in which given accounts can be the caller, so that `trace_filter` need
+//! not trace the others.
 //!
-//! An account without code calls only in its own transactions. It gets code by a delegation (EIP-7702), which raises its nonce; by
-//! a creation, which is impossible once it has a nonce or if it has a key; or by a test method. Nonces therefore prove which blocks
-//! can be skipped. The index of senders only proposes them, and whatever cannot be proved is traced.
+//! An account without code calls only in its own transactions. It gets code by a delegation
+//! (EIP-7702), which raises its nonce; by a creation, which is impossible once it has a nonce or if
+//! it has a key; or by a test method. Nonces therefore prove which blocks can be skipped. The index
+//! of senders only proposes them, and whatever cannot be proved is traced.
 
 use crate::context::{api::Api, workers::CancelToken};
 use alloy_primitives::Address;
@@ -17,8 +19,8 @@ pub(super) struct SenderScan<'a> {
     senders: BTreeMap<Address, OnceCell<bool>>,
     /// The end of the last range that could not be skipped as a whole.
     unproved_end: u64,
-    /// The blocks and transactions to read before the next search. A search reads every account, so with many accounts it
-    /// would otherwise cost more than the traces that it saves.
+    /// The blocks and transactions to read before the next search. A search reads every account, so
+    /// with many accounts it would otherwise cost more than the traces that it saves.
     search_delay: usize,
 }
 
@@ -28,7 +30,8 @@ impl<'a> SenderScan<'a> {
         Self { api, cancel, senders, unproved_end: 0, search_delay: 0 }
     }
 
-    /// Returns the first of `blocks` that may hold a call from one of the accounts, or the end of the range.
+    /// Returns the first of `blocks` that may hold a call from one of the accounts, or the end of
+    /// the range.
     pub(super) fn next_block(&mut self, blocks: Range<u64>) -> u64 {
         if self.search_delay > 0
             || blocks.start < self.unproved_end
@@ -50,8 +53,8 @@ impl<'a> SenderScan<'a> {
         blocks.start
     }
 
-    /// Returns the indices of the accounts' transactions in a block; `None` if they may be callers in others too, or if
-    /// tracing the whole block is cheaper than the proof.
+    /// Returns the indices of the accounts' transactions in a block; `None` if they may be callers
+    /// in others too, or if tracing the whole block is cheaper than the proof.
     pub(super) fn transactions(&mut self, block: &SealedBlock) -> Option<Vec<usize>> {
         self.search_delay = self.search_delay.saturating_sub(1 + block.transactions.len());
         if block.transactions.len() < self.senders.len() {
@@ -75,7 +78,8 @@ impl<'a> SenderScan<'a> {
         self.senders.keys().all(only_sends).then_some(indices)
     }
 
-    /// Returns whether an account has provably sent no more than `count` transactions in `blocks`, and has run no code there.
+    /// Returns whether an account has provably sent no more than `count` transactions in `blocks`,
+    /// and has run no code there.
     fn only_sends(&self, sender: Address, blocks: Range<u64>, count: u64) -> bool {
         let store = &self.api.store;
         let nonce_without_code = |account: Option<Account>| {

@@ -1,5 +1,5 @@
-//! geth's struct logger, which records every execution step. Steps are serialized immediately, so that a long trace needs no more
-//! memory than its response.
+//! geth's struct logger, which records every execution step. Steps are serialized immediately, so
+//! that a long trace needs no more memory than its response.
 
 use super::instruction::{error_text, step_cost};
 use alloy_primitives::{Address, B256, Bytes, U256, hex, map::AddressMap};
@@ -28,7 +28,8 @@ pub(super) struct StructLogs {
     room: usize,
     /// The steps, with commas between them.
     text: Vec<u8>,
-    /// The transaction's refund counter after the last step. revm counts refunds by frame, and geth by transaction.
+    /// The transaction's refund counter after the last step. revm counts refunds by frame, and geth
+    /// by transaction.
     refund: u64,
     /// The refund counter at the start of each active frame.
     frame_refunds: Vec<u64>,
@@ -47,7 +48,8 @@ struct Step {
     state_gas_spent: i64,
 }
 
-/// The result of `debug_traceTransaction` without a tracer. Amsterdam's fields are absent before that fork.
+/// The result of `debug_traceTransaction` without a tracer. Amsterdam's fields are absent before
+/// that fork.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Frame {

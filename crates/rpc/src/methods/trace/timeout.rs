@@ -1,4 +1,5 @@
-//! The time limits of `debug_trace*`: the client's `timeout` for each transaction, within the operator's maximum for the request.
+//! The time limits of `debug_trace*`: the client's `timeout` for each transaction, within the
+//! operator's maximum for the request.
 
 use crate::{
     context::{api::Api, workers::CancelToken},
@@ -62,7 +63,8 @@ impl Timeouts {
         traced
     }
 
-    /// Starts the `timeout` of one transaction, and returns a function that reports whether it has expired.
+    /// Starts the `timeout` of one transaction, and returns a function that reports whether it has
+    /// expired.
     pub(super) fn start_timer(&self) -> impl Fn() -> bool {
         let deadline = self.cancel.deadline_after(self.transaction);
         move || self.cancel.running_time() >= deadline

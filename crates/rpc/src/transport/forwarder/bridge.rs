@@ -1,10 +1,11 @@
 //! Keeps a client's WebSocket open while its member changes.
 //!
-//! The bridge sends the client's requests to the current member, and keeps each until its response arrives. After a failure it
-//! repeats the client's handshake at the next member, resumes the subscriptions, and retries requests by the rules of HTTP.
+//! The bridge sends the client's requests to the current member, and keeps each until its response
+//! arrives. After a failure it repeats the client's handshake at the next member, resumes the
+//! subscriptions, and retries requests by the rules of HTTP.
 //!
-//! It reads from the member only while the client has room, so a client that does not read slows its member down instead of filling
-//! the forwarder's memory.
+//! It reads from the member only while the client has room, so a client that does not read slows
+//! its member down instead of filling the forwarder's memory.
 
 use super::{
     members::Members,
@@ -60,7 +61,8 @@ pub(super) async fn serve(
     mut handshake: Request<()>,
     upstream: Upstream,
 ) {
-    // These apply to the first handshake only: after a revert, a minimum block may never be reached again.
+    // These apply to the first handshake only: after a revert, a minimum block may never be reached
+    // again.
     handshake.headers_mut().remove(MIN_BLOCK);
     handshake.headers_mut().remove(CONSISTENCY);
     let (queue, queued) = mpsc::channel(RPC_SOCKET_MESSAGE_COUNT_MAX);
@@ -131,7 +133,8 @@ struct Bridge {
 /// The state of one connection to a member.
 struct Exchange {
     member: usize,
-    /// The frames to write. Their number is bounded by the requests and subscriptions, whose bytes they share.
+    /// The frames to write. Their number is bounded by the requests and subscriptions, whose bytes
+    /// they share.
     frames: mpsc::UnboundedSender<UpstreamFrame>,
     /// The routing's epoch at the last read barrier.
     synced_epoch: Option<u64>,
@@ -228,8 +231,9 @@ impl Bridge {
         }
     }
 
-    /// Sends waiting requests in their order. A ping comes first if the member may lack acknowledged writes, and before a request
-    /// that has only one attempt, which is not spent on a member that failed after its last probe.
+    /// Sends waiting requests in their order. A ping comes first if the member may lack
+    /// acknowledged writes, and before a request that has only one attempt, which is not spent on a
+    /// member that failed after its last probe.
     fn send_unsent(&mut self, exchange: &mut Exchange, epoch: u64, is_leaderless: bool) {
         while exchange.ping.is_none()
             && let Some(mut request) = self.unsent.pop_front()
@@ -381,7 +385,8 @@ impl Bridge {
         self.send_to_client(fail_calls(&request.body, NO_MEMBER)).await;
     }
 
-    /// Queues a message once the client has room for it. The client's side ends the socket if it stays unread.
+    /// Queues a message once the client has room for it. The client's side ends the socket if it
+    /// stays unread.
     async fn send_to_client(&self, text: String) {
         if text.is_empty() {
             return;

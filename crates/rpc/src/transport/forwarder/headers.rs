@@ -1,4 +1,5 @@
-//! Removes the headers that describe one connection, which a proxy must not pass on (RFC 9110, 7.6.1).
+//! Removes the headers that describe one connection, which a proxy must not pass on (RFC 9110,
+//! 7.6.1).
 
 use crate::context::{
     retry::stamp::{EXTENSION, STAMP},
@@ -29,7 +30,8 @@ pub(super) fn head_for_member<B>(request: &Request<B>) -> Request<()> {
     head
 }
 
-/// Removes `Connection`, the headers that it names, and those that are always specific to a connection.
+/// Removes `Connection`, the headers that it names, and those that are always specific to a
+/// connection.
 pub(super) fn remove_hop_by_hop(headers: &mut HeaderMap) {
     let values = headers.get_all(CONNECTION).iter();
     let options = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));

@@ -1,8 +1,9 @@
 //! Decides which of the processes at the configured addresses belong to the forwarder's cluster.
 //!
-//! A port proves nothing, and neither does the cluster id, which all chains with one genesis share. Raft ids are random, so two
-//! memberships that share one have the same founding. Only `recover --force-new-cluster` takes a
-//! Raft id into another cluster, and it always changes the cluster id.
+//! A port proves nothing, and neither does the cluster id, which all chains with one genesis share.
+//! Raft ids are random, so two memberships that share one have the same founding. Only
+//! `recover --force-new-cluster` takes a Raft id into another cluster, and it always changes the
+//! cluster id.
 
 use alloy_primitives::{B256, keccak256};
 use blockraft_primitives::{NodeId, node_number};
@@ -68,7 +69,8 @@ impl Membership {
         Some(Self { own_number, cluster_id: Some(cluster_id), members })
     }
 
-    /// Returns the membership of a release that reports no Raft ids, from node numbers and any Raft addresses.
+    /// Returns the membership of a release that reports no Raft ids, from node numbers and any Raft
+    /// addresses.
     pub(super) fn without_ids<'a>(
         own_number: u64,
         members: impl Iterator<Item = (u64, Option<&'a str>)>,
@@ -117,8 +119,9 @@ impl ClusterIdentity {
 
     /// Records the report from an address, or its absence.
     ///
-    /// The cluster that a majority of the addresses report is always chosen. A forwarder that starts without such a majority takes
-    /// the one with the most reports, once it has probed every address.
+    /// The cluster that a majority of the addresses report is always chosen. A forwarder that
+    /// starts without such a majority takes the one with the most reports, once it has probed every
+    /// address.
     pub(super) fn record(&mut self, address: usize, report: Option<Membership>, is_ready: bool) {
         self.reports[address] = report;
         self.is_probed[address] = true;
@@ -145,7 +148,8 @@ impl ClusterIdentity {
         }
     }
 
-    /// Returns whether the process at an address belongs to the cluster; `None` while that is undecided.
+    /// Returns whether the process at an address belongs to the cluster; `None` while that is
+    /// undecided.
     pub(super) fn recognizes(&self, address: usize) -> Option<bool> {
         // A single address is always a majority.
         if self.reports.len() == 1 {
@@ -165,7 +169,8 @@ mod tests {
     use super::*;
     use blockraft_primitives::raft_id;
 
-    /// Returns the report of node `own` in a cluster whose node n has the n-th of these random parts in its Raft id.
+    /// Returns the report of node `own` in a cluster whose node n has the n-th of these random
+    /// parts in its Raft id.
     fn current(own: u64, random: &[u64]) -> Option<Membership> {
         in_cluster(B256::ZERO, own, random)
     }

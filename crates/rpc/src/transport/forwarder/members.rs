@@ -39,7 +39,8 @@ const BARRIER_CALL: &str = r#"{"jsonrpc":"2.0","id":0,"method":"web3_clientVersi
 /// The members behind a forwarder.
 pub(super) struct Members {
     pub(super) members: Vec<Member>,
-    /// The limit that the last probe reported. It depends on the chain, so all members have the same.
+    /// The limit that the last probe reported. It depends on the chain, so all members have the
+    /// same.
     pub(super) request_bytes_max: AtomicU32,
     pub(super) routing: watch::Sender<Routing>,
     pub(super) stamps: Stamps,
@@ -56,9 +57,11 @@ pub(super) struct Member {
 /// A connection to a member.
 pub(super) struct Link {
     sender: http1::SendRequest<Full<Bytes>>,
-    /// A second handle of the socket, because hyper cannot close only the sending side. `None` once that side is closed.
+    /// A second handle of the socket, because hyper cannot close only the sending side. `None` once
+    /// that side is closed.
     socket: Option<std::net::TcpStream>,
-    /// The routing's epoch at this connection's last read barrier. A new connection has none, because the member may have restarted.
+    /// The routing's epoch at this connection's last read barrier. A new connection has none,
+    /// because the member may have restarted.
     synced_epoch: Option<u64>,
     /// The generation of the cluster in which its last probe recognised the member.
     pub(super) generation: Option<u64>,
@@ -120,15 +123,16 @@ impl Members {
         self.members[member].suspected.notify_one();
     }
 
-    /// Notes that a member may have committed a write. If it is a former one, the current member's last barrier may precede that.
+    /// Notes that a member may have committed a write. If it is a former one, the current member's
+    /// last barrier may precede that.
     pub(super) fn note_write_at(&self, member: usize) {
         if self.routing.borrow().current != member {
             self.routing.send_modify(|routing| routing.epoch += 1);
         }
     }
 
-    /// Returns a connection on which a member has all writes that clients have seen acknowledged. Without a leader, the member's
-    /// state is served as it is.
+    /// Returns a connection on which a member has all writes that clients have seen acknowledged.
+    /// Without a leader, the member's state is served as it is.
     pub(super) async fn synced_link(&self, member: usize) -> Option<Link> {
         let epoch = Some(self.routing.borrow().epoch);
         let mut link = self.link(member).await?;
@@ -144,8 +148,8 @@ impl Members {
         is_serving(&response).then_some(link)
     }
 
-    /// Opens a connection, and verifies that it leads to a member of the cluster. Another process may have taken the port since the
-    /// last probe.
+    /// Opens a connection, and verifies that it leads to a member of the cluster. Another process
+    /// may have taken the port since the last probe.
     async fn connect(&self, member: usize) -> Option<Link> {
         let mut link = self.open(member).await?;
         self.probe(member, &mut link).await?.then_some(link)
@@ -164,8 +168,8 @@ impl Members {
 }
 
 impl Link {
-    /// Sends a request; `None` if the connection fails. If `input_closed` completes first, the sending side is closed, so that the
-    /// member can cancel reads as it does for a direct client.
+    /// Sends a request; `None` if the connection fails. If `input_closed` completes first, the
+    /// sending side is closed, so that the member can cancel reads as it does for a direct client.
     pub(super) async fn send(
         &mut self,
         request: Request<Full<Bytes>>,
@@ -205,7 +209,8 @@ pub(super) fn own_call() -> Builder {
     Request::post("/").header(CONTENT_TYPE, "application/json")
 }
 
-/// Returns whether a response is the last of its connection. A stopping member marks all its responses in this way.
+/// Returns whether a response is the last of its connection. A stopping member marks all its
+/// responses in this way.
 pub(super) fn is_closing(headers: &HeaderMap) -> bool {
     headers.get(CONNECTION).is_some_and(|value| value == "close")
 }

@@ -1,4 +1,5 @@
-//! Probes the members. A probe also reads a member's membership and clock, and extends the deadlines of its running requests.
+//! Probes the members. A probe also reads a member's membership and clock, and extends the
+//! deadlines of its running requests.
 
 use super::{
     identity::{MEMBERSHIP, Membership},
@@ -39,7 +40,8 @@ impl Members {
         }
     }
 
-    /// Probes on the connection of the last probe, or else on a new one. Returns the connection that worked.
+    /// Probes on the connection of the last probe, or else on a new one. Returns the connection
+    /// that worked.
     async fn probe_any(&self, member: usize, kept: Option<Link>) -> Option<Link> {
         if let Some(mut link) = kept
             && self.probe(member, &mut link).await.is_some()
@@ -51,8 +53,8 @@ impl Members {
         Some(link)
     }
 
-    /// Probes the process at the other end of a connection, and records the result. Returns whether it is a member of the cluster
-    /// and takes requests; `None` if it does not respond like a node.
+    /// Probes the process at the other end of a connection, and records the result. Returns whether
+    /// it is a member of the cluster and takes requests; `None` if it does not respond like a node.
     pub(super) async fn probe(&self, member: usize, link: &mut Link) -> Option<bool> {
         let mut request = Request::get("/readyz");
         if let Some(extension) = self.stamps.extension(member) {
@@ -87,7 +89,8 @@ impl Members {
         Some(generation.is_some() && health != Health::Stopping)
     }
 
-    /// Updates the routing with the result of a probe. Returns the cluster's generation if the process belongs to the cluster.
+    /// Updates the routing with the result of a probe. Returns the cluster's generation if the
+    /// process belongs to the cluster.
     fn record(&self, member: usize, health: Health, membership: Option<Membership>) -> Option<u64> {
         let address = &self.members[member].address;
         let mut generation = None;

@@ -120,7 +120,8 @@ impl Relay {
         }
     }
 
-    /// Copies the bytes of a WebSocket to a member of an earlier release and back, until one side closes or the member changes.
+    /// Copies the bytes of a WebSocket to a member of an earlier release and back, until one side
+    /// closes or the member changes.
     async fn tunnel(&self, member: usize, client: Upgraded, server: Upgraded) {
         // Frames are not parsed, so any WebSocket may be a subscriber, which is evicted last.
         self.client.set_has_subscriptions(true);
@@ -186,7 +187,8 @@ impl Relay {
             } else {
                 self.members.link(member).await?
             };
-            // A request that has only one attempt is not spent on a member that failed after its last probe.
+            // A request that has only one attempt is not spent on a member that failed after its
+            // last probe.
             (may_repeat || link.is_alive().await).then_some(link)
         };
         let mut link = tokio::select! {
@@ -204,8 +206,8 @@ impl Relay {
             if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                 return Some(self.accept_handshake(member, &link, request, response));
             }
-            // A stopping member fails the calls that wait for its cluster. A running one also closes the connection
-            // when it refuses a request without reading its body.
+            // A stopping member fails the calls that wait for its cluster. A running one also
+            // closes the connection when it refuses a request without reading its body.
             let may_be_stopping =
                 is_closing(response.headers()) && !response.status().is_client_error();
             if may_be_stopping
@@ -230,7 +232,8 @@ impl Relay {
         response.ok_or(AttemptError::OutcomeUnknown { has_enforced_deadline })
     }
 
-    /// Keeps a member's side of a new WebSocket, and returns the response that completes the client's handshake.
+    /// Keeps a member's side of a new WebSocket, and returns the response that completes the
+    /// client's handshake.
     fn accept_handshake(
         &self,
         member: usize,
@@ -248,7 +251,8 @@ impl Relay {
         response.map(|_| ResponseBody::default())
     }
 
-    /// Completes when the client has closed its sending side, and the whole `body` has been sent to the member.
+    /// Completes when the client has closed its sending side, and the whole `body` has been sent to
+    /// the member.
     async fn input_closed(&self, body: &Bytes) {
         // hyper holds a reference to the body until it has written the last byte.
         while self.client.input_closed_at.get().is_none() || body.is_empty() || !body.is_unique() {
@@ -291,8 +295,8 @@ impl Relay {
     }
 }
 
-/// Lets browsers read one of the forwarder's own errors, which contain no chain data. A page would otherwise see a network failure,
-/// after which libraries repeat the request.
+/// Lets browsers read one of the forwarder's own errors, which contain no chain data. A page would
+/// otherwise see a network failure, after which libraries repeat the request.
 fn for_any_origin(mut response: HttpResponse) -> HttpResponse {
     response.headers_mut().insert(ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"));
     response

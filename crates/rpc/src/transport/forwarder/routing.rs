@@ -4,7 +4,8 @@ use super::identity::{ClusterIdentity, Membership};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long the current member may be unready before another takes its place. Every member is unready during an election.
+/// How long the current member may be unready before another takes its place. Every member is
+/// unready during an election.
 const UNREADY_GRACE: Duration = Duration::from_millis(700);
 /// How long a running majority may have no ready member before reads stop waiting for a leader.
 const ELECTION_WAIT: Duration = Duration::from_secs(5);
@@ -21,13 +22,15 @@ pub(super) enum Health {
     Ready,
 }
 
-/// The members' health, and the member that receives requests. Members are identified by their index.
+/// The members' health, and the member that receives requests. Members are identified by their
+/// index.
 #[derive(Debug)]
 pub(super) struct Routing {
     pub(super) current: usize,
     /// Increases whenever the current member may lack a write that a client has seen acknowledged.
     pub(super) epoch: u64,
-    /// Whether the cluster has no leader and is not about to elect one, so that a read barrier cannot succeed.
+    /// Whether the cluster has no leader and is not about to elect one, so that a read barrier
+    /// cannot succeed.
     pub(super) is_leaderless: bool,
     pub(super) health: Vec<Health>,
     pub(super) identity: ClusterIdentity,

@@ -40,7 +40,8 @@ struct MemberDeadlines {
     leased: BTreeSet<u64>,
 }
 
-/// Has a request's deadline extended until it is dropped. The deadline is then at most [`FORWARDER_DEADLINE_MS`] away.
+/// Has a request's deadline extended until it is dropped. The deadline is then at most
+/// [`FORWARDER_DEADLINE_MS`] away.
 pub(super) struct Lease {
     member: Arc<Mutex<MemberDeadlines>>,
     sequence: u64,
@@ -106,8 +107,8 @@ impl Stamps {
         Some(DeadlineExtension { forwarder: self.forwarder, sequences, until })
     }
 
-    /// Notes that a request may have run, and that its client will not get the response. Filters then stop assuming that their last
-    /// events were delivered.
+    /// Notes that a request may have run, and that its client will not get the response. Filters
+    /// then stop assuming that their last events were delivered.
     pub(super) fn record_loss(&self, body: &[u8]) {
         if body.windows(POLL.len()).any(|window| window == POLL) {
             self.lost_poll_count.fetch_add(1, Relaxed);

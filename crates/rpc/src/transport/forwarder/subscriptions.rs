@@ -17,11 +17,13 @@ pub(super) struct Subscriptions {
 #[derive(Debug)]
 struct Subscription {
     params: Bytes,
-    /// The last checkpoint; `None` if missed events cannot be recovered, as for pending transactions.
+    /// The last checkpoint; `None` if missed events cannot be recovered, as for pending
+    /// transactions.
     cursor: Option<HeadCursor>,
     /// The notifications after `cursor` that the client has received.
     delivered_count: u64,
-    /// The notifications after `cursor` that the current member has sent. Every member sends the same ones.
+    /// The notifications after `cursor` that the current member has sent. Every member sends the
+    /// same ones.
     received_count: u64,
 }
 
@@ -76,7 +78,8 @@ mod tests {
         HeadCursor { position: None, head: BlockNumHash { number, ..BlockNumHash::default() } }
     }
 
-    /// Returns a member's messages after a block: a notification's number, or `Err` with the block of a checkpoint.
+    /// Returns a member's messages after a block: a notification's number, or `Err` with the block
+    /// of a checkpoint.
     fn stream(after: u64) -> Vec<Result<u64, u64>> {
         let blocks = [0..2, 2..2, 2..5, 5..6].into_iter().zip(1..).skip(after as usize);
         blocks.flat_map(|(logs, block)| logs.map(Ok).chain([Err(block)])).collect()

@@ -1,4 +1,5 @@
-//! A [resumable](crate::context::session::resumption) WebSocket to a member: the forwarder's side of its handshake and its frames.
+//! A [resumable](crate::context::session::resumption) WebSocket to a member: the forwarder's side
+//! of its handshake and its frames.
 
 use super::members::Members;
 use crate::context::session::resumption::{RESUMABLE, ToMember, encode};
@@ -74,7 +75,8 @@ pub(super) async fn write(
             }
             UpstreamFrame::Pong(payload) => (OpCode::Pong, String::new(), payload.into()),
         };
-        // The mask is zero, which spares a copy. Masking protects caching proxies, and this connection passes none.
+        // The mask is zero, which spares a copy. Masking protects caching proxies, and this
+        // connection passes none.
         let mut header = Header::new(opcode);
         header.set_masked(true).set_payload_len(line.len() + body.len());
         writer.write_all(codec.encode_header(&header)).await?;

@@ -410,13 +410,15 @@ fn remote_execution_task_does_not_time_out_sooner_than_the_leader_could_run_it()
     let took_us = 200 * cost_us;
     let commands = tracker.step(now, own_run(job_id(0), took_us));
     let [Wake { at }] = commands[..] else { panic!("{commands:?}") };
-    // A third of the block took it so long; the others have the rest, and a little more than a third each.
+    // A third of the block took it so long; the others have the rest, and a little more than a
+    // third each.
     assert!((2 * took_us..3 * took_us).contains(&at.since(now)), "{at:?}, {took_us}");
     tracker.step(at, JobEvent::Timer);
     assert_eq!(units_counted(&tracker, "given_up"), 2);
 }
 
-/// A block may be begun before its parent is applied; until then no member can begin, so none is late.
+/// A block may be begun before its parent is applied; until then no member can begin, so none is
+/// late.
 #[test]
 fn remote_execution_task_does_not_time_out_before_the_leader_applies_the_parent_block() {
     let mut tracker = tracker(&[2]);
@@ -443,7 +445,8 @@ fn remote_execution_task_does_not_time_out_before_the_leader_applies_the_parent_
     assert_eq!(ahead.overhead_ns - on_head.overhead_ns, 350_000_000);
 }
 
-/// A fast member gets more of a block, also shares that were meant for others; a stopped one holds little of it.
+/// A fast member gets more of a block, also shares that were meant for others; a stopped one holds
+/// little of it.
 #[test]
 fn idle_member_steals_remaining_execution_tasks() {
     let mut tracker = tracker(&[2, 3]);

@@ -35,7 +35,8 @@ const ROUTER: Workload = |d| {
     (call(d.from, &words), vec![d.from, 1_000 + d.group])
 };
 const MARKETS: Workload = |d| (call(d.from, &[number(d.group), number(d.random)]), vec![d.group]);
-/// Ids and amounts both recur within a block and change with the next, but only the ids imply conflicts.
+/// Ids and amounts both recur within a block and change with the next, but only the ids imply
+/// conflicts.
 const AUCTIONS: Workload = |d| {
     let id = 100 * d.height + d.group;
     let amount = 100 * d.height + 50 + d.random % 4;
@@ -135,7 +136,8 @@ impl Chain {
         Self { planner: Planner::default(), workers, options, height: 0 }
     }
 
-    /// Runs blocks. Returns the stale calls, and those of the busiest member or thread plus the stale ones, both in percent.
+    /// Runs blocks. Returns the stale calls, and those of the busiest member or thread plus the
+    /// stale ones, both in percent.
     fn run(&mut self, workload: Workload, blocks: usize) -> (usize, usize) {
         let counts = (0..blocks).map(|_| self.run_block(workload));
         let (stale, busiest) = counts.fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1));

@@ -12,7 +12,8 @@ use alloy_consensus::{
 use alloy_primitives::{Address, B256, Log, Signature, hex, keccak256};
 use blockraft_primitives::{SealedBlock, StateDiff, encode_transactions};
 
-/// Returns block 7 with `count` transactions between `account_count` accounts. Each has a log of `log_bytes`, if that is given.
+/// Returns block 7 with `count` transactions between `account_count` accounts. Each has a log of
+/// `log_bytes`, if that is given.
 fn block(count: u64, account_count: u64, log_bytes: Option<usize>) -> Values {
     let word = |seed: u64| keccak256(seed.to_be_bytes());
     let account = |at: u64| Address::from_word(word(at % account_count));
@@ -54,7 +55,8 @@ fn open(dir: &Path, file: &[u8]) -> SegmentReader {
     reader
 }
 
-/// The compressor's output may change with its version, so the format is frozen by a file that must stay readable.
+/// The compressor's output may change with its version, so the format is frozen by a file that must
+/// stay readable.
 #[test]
 fn segment_encoding_is_stable() {
     let file = concat!(

@@ -1,7 +1,8 @@
 //! The diffs of stored blocks, from a sorted join of their reverse diffs with the flat state.
 //!
-//! A reverse diff has only hashed keys and previous values. The flat state has the addresses and slots, and leads to the values
-//! after the block. The keys of many blocks are sorted before they are looked up, so that each page of the flat state is read once.
+//! A reverse diff has only hashed keys and previous values. The flat state has the addresses and
+//! slots, and leads to the values after the block. The keys of many blocks are sorted before they
+//! are looked up, so that each page of the flat state is read once.
 
 use super::{Shard, history::History, history::missing_history_error};
 use crate::{
@@ -73,13 +74,15 @@ impl ChangedKey {
 /// The result of looking up a flat record.
 pub(super) type Lookup<'a> = Result<Option<Cow<'a, [u8]>>, StorageError>;
 
-/// Looks up the flat record of each key, and passes it to `visit`. The order is that of the keys' prefixes, and then of `keys`.
+/// Looks up the flat record of each key, and passes it to `visit`. The order is that of the keys'
+/// prefixes, and then of `keys`.
 pub(super) fn join_flat(
     tx: &ReadTx<'_>,
     keys: &[ChangedKey],
     visit: &mut dyn FnMut(&ChangedKey, Lookup<'_>) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
-    // Prefixes and index in one integer sort several times faster than the keys. Only locality depends on the order.
+    // Prefixes and index in one integer sort several times faster than the keys. Only locality
+    // depends on the order.
     let sort_key = |(key, index): (&ChangedKey, u32)| {
         let mut bytes = [0; 16];
         bytes[..6].copy_from_slice(&key.bytes[..6]);
@@ -107,8 +110,8 @@ pub(super) fn join_flat(
     Ok(())
 }
 
-/// Returns the diffs of the first of `blocks`, which must be persisted and not empty. Stops after the block with which it has
-/// `key_count` keys.
+/// Returns the diffs of the first of `blocks`, which must be persisted and not empty. Stops after
+/// the block with which it has `key_count` keys.
 pub(crate) fn read_diffs(
     shards: &[Shard],
     blocks: RangeInclusive<u64>,
@@ -200,7 +203,8 @@ impl DiffReader<'_> {
 }
 
 impl BlockDiff {
-    /// Sets the address or slot of a key from its flat record. With `after`, replaces its value with the one after the block.
+    /// Sets the address or slot of a key from its flat record. With `after`, replaces its value
+    /// with the one after the block.
     fn complete(
         &mut self,
         key: &ChangedKey,

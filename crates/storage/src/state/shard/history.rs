@@ -31,7 +31,8 @@ impl<'tx> History<'tx> {
         Ok(Self { diffs: DiffCursor::new(tx)?, number })
     }
 
-    /// The earlier value of a flat record; `now` is its present value, `history_index` its history index.
+    /// The earlier value of a flat record; `now` is its present value, `history_index` its history
+    /// index.
     pub(super) fn account(
         &mut self,
         hashed: &B256,
@@ -62,7 +63,8 @@ impl<'tx> History<'tx> {
         self.next_change(key, history_index)?.map_or(Ok(now), |(_, value)| decode(value))
     }
 
-    /// Returns the block of a key's first change after the reader's block, and the key's value before that change.
+    /// Returns the block of a key's first change after the reader's block, and the key's value
+    /// before that change.
     pub(super) fn next_change(
         &mut self,
         key: &Key,
@@ -223,7 +225,8 @@ fn drop_tombstone(
     Ok(())
 }
 
-/// Visits the keys that the blocks after `number` changed, newest block first, until `visit` returns `false`.
+/// Visits the keys that the blocks after `number` changed, newest block first, until `visit`
+/// returns `false`.
 pub(super) fn keys_after(
     tx: &ReadTx<'_>,
     number: u64,

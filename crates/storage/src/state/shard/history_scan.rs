@@ -1,7 +1,8 @@
 //! Checks the history of a shard against its flat state.
 //!
-//! The reverse diffs are read in order, and their keys are joined with the flat state in sorted batches. The opposite direction is
-//! checked by a count, and by lookups only if that count is wrong.
+//! The reverse diffs are read in order, and their keys are joined with the flat state in sorted
+//! batches. The opposite direction is checked by a count, and by lookups only if that count is
+//! wrong.
 
 use super::{
     Shard,
@@ -30,8 +31,8 @@ const BATCH_KEYS: usize = if cfg!(test) { 100 } else { 1 << 19 };
 
 const OUTSIDE: &str = "the block lies outside of the history";
 
-/// Checks that every reverse diff is intact, that the history index of each of its keys leads to it, and that the history holds the
-/// last change of every flat record.
+/// Checks that every reverse diff is intact, that the history index of each of its keys leads to
+/// it, and that the history holds the last change of every flat record.
 pub(super) fn scan_history(shard: &Shard, damage: &mut Vec<Damage>) -> Result<(), StorageError> {
     let tx = shard.env.read()?;
     let (oldest, head) = shard.marker()?.map_or((0, 0), |marker| (marker.oldest, marker.number));
@@ -118,7 +119,8 @@ impl HistoryScan<'_, '_> {
         }
     }
 
-    /// Adds the keys of a chunk to the batch, and checks that a seek for any of them ends at this chunk.
+    /// Adds the keys of a chunk to the batch, and checks that a seek for any of them ends at this
+    /// chunk.
     fn read_chunk(&mut self, block: u64, key: &[u8], chunk: &[u8]) -> Result<(), StorageError> {
         let corrupt =
             |problem| StorageError::corrupt(format!("reverse diff of block {block}"), problem);
@@ -167,8 +169,8 @@ impl HistoryScan<'_, '_> {
         Ok(None)
     }
 
-    /// Checks the history indexes, and that the reverse diffs hold the last change of each. No key is twice in a block's diff, so
-    /// equal counts prove that none is missing.
+    /// Checks the history indexes, and that the reverse diffs hold the last change of each. No key
+    /// is twice in a block's diff, so equal counts prove that none is missing.
     fn check_flat_records(&mut self) -> Result<(), StorageError> {
         let mut changed = 0;
         for table in [ACCOUNTS, STORAGE] {
@@ -201,8 +203,8 @@ impl HistoryScan<'_, '_> {
         })
     }
 
-    /// Returns the block of a flat record's last change, if it is within the history. A record that does not decode has none,
-    /// because the scan of its partition reports it.
+    /// Returns the block of a flat record's last change, if it is within the history. A record that
+    /// does not decode has none, because the scan of its partition reports it.
     fn last_change(&mut self, key: &[u8], value: &[u8]) -> Result<Option<u64>, String> {
         let Ok(history_index) = history_index_of(key, value) else { return Ok(None) };
         self.history_index.read(history_index).map_err(|error| error.to_string())?;
@@ -215,7 +217,8 @@ impl HistoryScan<'_, '_> {
     }
 }
 
-/// Returns the history index of a flat record. The key's length determines whether it is an account or a slot.
+/// Returns the history index of a flat record. The key's length determines whether it is an account
+/// or a slot.
 fn history_index_of<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], StorageError> {
     match key.len() {
         32 => decode_account(value).map(|flat| flat.history_index),

@@ -1,5 +1,5 @@
-//! Checks of a shard that may be damaged: every record against its key, the history indexes against the reverse diffs, and one
-//! shard against another.
+//! Checks of a shard that may be damaged: every record against its key, the history indexes against
+//! the reverse diffs, and one shard against another.
 
 use super::{Shard, history_scan::scan_history};
 use crate::{
@@ -25,7 +25,8 @@ const VISITED_SLOTS_MAX: usize = 4096;
 /// Records whose addresses or slots are hashed together.
 const HASHED_RECORDS: usize = 64;
 
-/// The callback of [`Shard::scan_partition`] for each intact account with its slots. Many slots come in several calls.
+/// The callback of [`Shard::scan_partition`] for each intact account with its slots. Many slots
+/// come in several calls.
 pub(crate) type ScanVisitor<'f> = dyn FnMut(B256, Account, Vec<(B256, U256)>) + 'f;
 
 /// Records of the flat tables that were seen.
@@ -166,7 +167,8 @@ impl Shard {
         }
     }
 
-    /// Verifies everything except the flat state: code against its hash, and history indexes against the reverse diffs.
+    /// Verifies everything except the flat state: code against its hash, and history indexes
+    /// against the reverse diffs.
     pub(crate) fn scan_rest(&self) -> Vec<Damage> {
         let mut damage = Vec::new();
         for (table, scan) in [
@@ -317,7 +319,8 @@ impl<'tx> LiveRecords<'tx> {
     }
 }
 
-/// A flat record, and the hash of the address or slot in its value. The hash is meaningless if the value does not decode.
+/// A flat record, and the hash of the address or slot in its value. The hash is meaningless if the
+/// value does not decode.
 type HashedRecord<'tx> = (Record<'tx>, B256);
 
 /// A walk over one partition of a table that reports keys out of order and leaves them out.

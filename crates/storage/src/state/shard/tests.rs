@@ -1,4 +1,5 @@
-//! Compares the sequential readers of a shard with a model and with lookups of single keys, over random histories.
+//! Compares the sequential readers of a shard with a model and with lookups of single keys, over
+//! random histories.
 
 use super::{
     Marker, Shard,
@@ -81,7 +82,8 @@ impl Fixture {
         Self { shards: shards.into_iter().flatten().collect(), states, _dir: dir }
     }
 
-    /// Returns the keys that differ between the states after two blocks, with their values after `to`.
+    /// Returns the keys that differ between the states after two blocks, with their values after
+    /// `to`.
     fn difference(&self, from: u64, to: u64) -> StateDiff {
         let from = &self.states[from as usize];
         let to = &self.states[to as usize];
@@ -200,7 +202,8 @@ fn history_scan_detects_every_kind_of_corruption_at_any_position() {
         }),
     ];
     for (table, problem, corrupt) in corruptions {
-        // A lost chunk is noticed through the keys whose last change it held, so it is taken from the last block.
+        // A lost chunk is noticed through the keys whose last change it held, so it is taken from
+        // the last block.
         let is_lost = problem == "has nothing of";
         let (key, value) = {
             let tx = shard.env.read().unwrap();

@@ -1,8 +1,9 @@
 //! A shard's part of the state trie's table: records under paths, and a marker for each partition.
 //!
-//! **Invariant:** a partition's records are those of the state at its marker's block, except above its *stale rows*. The reverse diffs
-//! say which keys differ between that block and any other. Before a prune or an unwind deletes a reverse diff that the records depend
-//! on, its keys become stale rows, in the same transaction. The next flush deletes them.
+//! **Invariant:** a partition's records are those of the state at its marker's block, except above
+//! its *stale rows*. The reverse diffs say which keys differ between that block and any other.
+//! Before a prune or an unwind deletes a reverse diff that the records depend on, its keys become
+//! stale rows, in the same transaction. The next flush deletes them.
 
 use super::{Shard, hash_of, shard_of};
 use crate::{
@@ -23,35 +24,41 @@ const MARKER: u8 = 0xff;
 /// A byte above every nibble.
 const PATH_END: u8 = 0x10;
 
-/// Maximum number of changes that a search for stale keys reads per key that it may keep. Hot keys recur in every block.
+/// Maximum number of changes that a search for stale keys reads per key that it may keep. Hot keys
+/// recur in every block.
 const CHANGES_PER_KEY_MAX: usize = 16;
 
 /// The new content of the trie's table below a path.
 #[derive(Clone, Debug)]
 pub struct TrieWrite {
-    /// All records whose path starts with this are replaced. One nibble a byte; the first two are the partition.
+    /// All records whose path starts with this are replaced. One nibble a byte; the first two are
+    /// the partition.
     pub prefix: Vec<u8>,
-    /// The new records, sorted by path. `None` keeps the existing records that start with that path.
+    /// The new records, sorted by path. `None` keeps the existing records that start with that
+    /// path.
     pub records: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     /// The effect on the partition's marker.
     pub kind: TrieWriteKind,
 }
 
-/// The effect of a [`TrieWrite`] on its partition's marker. Blocks are given by number and hash, and must be on disk.
+/// The effect of a [`TrieWrite`] on its partition's marker. Blocks are given by number and hash,
+/// and must be on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TrieWriteKind {
     /// More writes follow; the partition has no marker until the last.
     Partial,
     /// The last write of a partition that was brought to a block.
     Updated(u64, B256),
-    /// The last write of a partition of which every record was replaced. Its checksum is recomputed.
+    /// The last write of a partition of which every record was replaced. Its checksum is
+    /// recomputed.
     Rebuilt(u64, B256),
-    /// Changes on top of the marker's block, or of an earlier one. Refused if there is no marker, or a later one.
+    /// Changes on top of the marker's block, or of an earlier one. Refused if there is no marker,
+    /// or a later one.
     Flushed(u64, B256),
 }
 
-/// The keys that differ between the trie's table and a block, by partition; `None` for a partition whose records are of no use. A key
-/// is a hashed address, alone or with a hashed slot.
+/// The keys that differ between the trie's table and a block, by partition; `None` for a partition
+/// whose records are of no use. A key is a hashed address, alone or with a hashed slot.
 pub type StaleKeys = Vec<Option<BTreeSet<(B256, Option<B256>)>>>;
 
 /// The path and the value of a record.
@@ -60,7 +67,8 @@ pub(crate) type TrieRecord = (Vec<u8>, Vec<u8>);
 /// The state of one partition's records.
 #[derive(Clone, Copy, Debug, Default)]
 struct TrieMarker {
-    /// `None` while the records are incomplete. A block below the history counts as the oldest one in it.
+    /// `None` while the records are incomplete. A block below the history counts as the oldest one
+    /// in it.
     block: Option<u64>,
     /// The sum of the records' checksums.
     checksum: u32,
@@ -115,8 +123,8 @@ impl Shard {
         Ok(marker.block.is_some() && sum_checksums(&mut table, partition)? == marker.checksum)
     }
 
-    /// Applies writes in one transaction, unsynced, and returns for each whether its partition now has its marker. `hash_on_disk` gives
-    /// the hashes of the chain's blocks.
+    /// Applies writes in one transaction, unsynced, and returns for each whether its partition now
+    /// has its marker. `hash_on_disk` gives the hashes of the chain's blocks.
     pub(crate) fn write_trie(
         &self,
         writes: &[&TrieWrite],
@@ -124,7 +132,8 @@ impl Shard {
     ) -> Result<Vec<bool>, StorageError> {
         let _writer = self.writer.lock();
         let Some(at) = self.marker()? else { return Ok(vec![false; writes.len()]) };
-        // An unwind cuts the chain first and waits for the lock above: a block of the chain is this shard's too.
+        // An unwind cuts the chain first and waits for the lock above: a block of the chain is this
+        // shard's too.
         let is_shown = |number: u64, hash: B256| {
             let is_within = (at.oldest..=at.number).contains(&number);
             Ok::<_, StorageError>(
@@ -171,8 +180,9 @@ impl Shard {
         Ok(accepted)
     }
 
-    /// Fills this shard's partitions of `stale` for block `number`. Above `count_max` keys, the partitions with the most keys are
-    /// abandoned. All of the shard's partitions are abandoned if the search grows too long or `is_stopped` returns `true`.
+    /// Fills this shard's partitions of `stale` for block `number`. Above `count_max` keys, the
+    /// partitions with the most keys are abandoned. All of the shard's partitions are abandoned if
+    /// the search grows too long or `is_stopped` returns `true`.
     pub(crate) fn stale_trie_keys(
         &self,
         number: u64,
@@ -325,7 +335,8 @@ fn stale_row((account, slot): &Key) -> Vec<u8> {
     [&[STALE][..], account.as_slice(), slot.as_ref().map_or(&[][..], B256::as_slice)].concat()
 }
 
-/// Visits the keys that the blocks above `after` and up to `last` changed. Returns `false` as soon as the visitor does.
+/// Visits the keys that the blocks above `after` and up to `last` changed. Returns `false` as soon
+/// as the visitor does.
 fn changed_keys(
     diffs: &mut TableCursor<'_, impl TransactionKind>,
     (after, last): (u64, u64),

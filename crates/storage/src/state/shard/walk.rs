@@ -24,7 +24,8 @@ pub(super) struct SlotWalk<'tx> {
 }
 
 impl<'tx> SlotWalk<'tx> {
-    /// Starts a walk at the first slot at or after `from`. With `past`, slots have their values after that block.
+    /// Starts a walk at the first slot at or after `from`. With `past`, slots have their values
+    /// after that block.
     pub(super) fn new(
         tx: &'tx ReadTx<'_>,
         from: &[u8],
@@ -126,8 +127,9 @@ impl Shard {
         Ok(())
     }
 
-    /// Adds the accounts and slots after block `number` to `found`, from a hashed address and a hashed slot on, and deducts them
-    /// from `room`. Returns the next key, or `None` at the end of the shard.
+    /// Adds the accounts and slots after block `number` to `found`, from a hashed address and a
+    /// hashed slot on, and deducts them from `room`. Returns the next key, or `None` at the end of
+    /// the shard.
     pub(crate) fn state_range(
         &self,
         number: u64,

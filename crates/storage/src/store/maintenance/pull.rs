@@ -14,7 +14,8 @@ use crate::{
 use alloy_primitives::B256;
 
 impl Maintenance {
-    /// As [`Self::rebuild`], from a running member: the shards reach the chain's head, or the source's if that is lower.
+    /// As [`Self::rebuild`], from a running member: the shards reach the chain's head, or the
+    /// source's if that is lower.
     pub fn rebuild_from(
         &mut self,
         shards: &[usize],

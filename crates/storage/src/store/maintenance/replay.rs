@@ -1,4 +1,5 @@
-//! Rebuilds shards from the genesis by executing the stored blocks again: for a member without a peer or a backup.
+//! Rebuilds shards from the genesis by executing the stored blocks again: for a member without a
+//! peer or a backup.
 
 use super::Maintenance;
 use crate::{
@@ -14,7 +15,8 @@ type Executor<'a, E> =
     dyn FnMut(&Settings, &SealedBlock, &dyn StateReader) -> Result<StateDiff, E> + 'a;
 
 impl Maintenance {
-    /// As [`Self::rebuild`], up to the chain's head. It takes room for the whole state, whatever `shards` are wanted.
+    /// As [`Self::rebuild`], up to the chain's head. It takes room for the whole state, whatever
+    /// `shards` are wanted.
     pub fn rebuild_by_replay<E: From<StorageError>>(
         &mut self,
         shards: &[usize],

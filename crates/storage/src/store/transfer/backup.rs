@@ -1,6 +1,8 @@
-//! Backups: the genesis and the parts of a transfer, in one file or stream, or in a folder that later backups add to.
+//! Backups: the genesis and the parts of a transfer, in one file or stream, or in a folder that
+//! later backups add to.
 //!
-//! **Invariant:** a save succeeds only after what it wrote has passed the checks of [`BackupReader::verify`].
+//! **Invariant:** a save succeeds only after what it wrote has passed the checks of
+//! [`BackupReader::verify`].
 
 mod reader;
 mod state_root;
@@ -22,7 +24,8 @@ use blockraft_primitives::ClusterGenesis;
 use std::{io::Write, panic::resume_unwind, path::Path, sync::mpsc, thread};
 use verify::{Verifier, later_passes, verify_growing_file};
 
-/// Parts by which the writing of a file may be ahead of its verification. The bound keeps the reported progress accurate.
+/// Parts by which the writing of a file may be ahead of its verification. The bound keeps the
+/// reported progress accurate.
 const UNVERIFIED_PARTS_MAX: usize = 64;
 
 /// A store on this machine that can be backed up.
@@ -54,8 +57,8 @@ impl Saved {
     }
 }
 
-/// Writes a full backup of `source` to a new file. Another thread reads it back meanwhile. The file gets its name after it has
-/// been verified.
+/// Writes a full backup of `source` to a new file. Another thread reads it back meanwhile. The file
+/// gets its name after it has been verified.
 pub fn save_to_file(
     source: &mut dyn BackupSource,
     path: &Path,
@@ -84,8 +87,9 @@ pub fn save_to_file(
     Ok(saved)
 }
 
-/// Writes a full backup of `source` to a stream, which `name` stands for in errors. The last part is written after the others have
-/// been verified, so the output of a failed save is never a complete backup.
+/// Writes a full backup of `source` to a stream, which `name` stands for in errors. The last part
+/// is written after the others have been verified, so the output of a failed save is never a
+/// complete backup.
 pub fn save_to_stream(
     source: &mut dyn BackupSource,
     (output, name): (&mut dyn Write, &Path),
@@ -162,7 +166,8 @@ impl<'a> FullCopy<'a> {
     }
 }
 
-/// Reads the genesis of a source's directory, which must have the hash of the source's genesis block.
+/// Reads the genesis of a source's directory, which must have the hash of the source's genesis
+/// block.
 pub(super) fn read_genesis(
     source: &dyn BackupSource,
     hash: alloy_primitives::B256,
@@ -170,8 +175,8 @@ pub(super) fn read_genesis(
     DataDir::new(source.datadir()).read_checked_genesis(hash)
 }
 
-/// Fails unless the genesis of a backup has the chain id and the forks of `given`. The options in `config.blockraft` may differ, as
-/// they may among the members of a cluster.
+/// Fails unless the genesis of a backup has the chain id and the forks of `given`. The options in
+/// `config.blockraft` may differ, as they may among the members of a cluster.
 pub fn check_rules(own: &ClusterGenesis, given: &ClusterGenesis) -> Result<(), StorageError> {
     let is_rule = |key: &str| key.starts_with("config.") && !key.starts_with("config.blockraft");
     let rules = own.differences(given).into_iter().filter(|difference| is_rule(&difference.key));

@@ -24,8 +24,8 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-/// Parts whose diffs a backup computes at once: half a million keys, at about 200 bytes each. The more keys are looked up together,
-/// the fewer passes over the flat state they take.
+/// Parts whose diffs a backup computes at once: half a million keys, at about 200 bytes each. The
+/// more keys are looked up together, the fewer passes over the flat state they take.
 const BACKUP_BATCH_PARTS: usize = 16;
 /// More than an account or a slot takes in a part.
 const KEY_BYTES: usize = 128;
@@ -40,8 +40,8 @@ pub struct Donor {
     part_bytes: usize,
     /// Parts whose diffs are computed at once.
     batch_parts: usize,
-    /// The request for the next range of blocks, and its first diffs. The request fixes the chain by the hash of its last block, so
-    /// the diffs stay valid for it after any unwind.
+    /// The request for the next range of blocks, and its first diffs. The request fixes the chain
+    /// by the hash of its last block, so the diffs stay valid for it after any unwind.
     prepared: Mutex<Option<(Request, VecDeque<BlockDiff>)>>,
     prefetcher: Prefetcher,
 }
@@ -63,7 +63,8 @@ impl Store {
         }
     }
 
-    /// Keeps every state from [`Self::oldest_state`] on readable. It waits for a write that is under way.
+    /// Keeps every state from [`Self::oldest_state`] on readable. It waits for a write that is
+    /// under way.
     pub fn hold_history(&self) -> HistoryHold {
         let held = self.database();
         // Wait for a running write, which has already decided which history it prunes.
@@ -84,12 +85,14 @@ impl Store {
         self.hold_file().exists()
     }
 
-    /// Records durably that a replay of the log would give another state, so that new members must pull it.
+    /// Records durably that a replay of the log would give another state, so that new members must
+    /// pull it.
     pub fn set_unlogged(&self) -> Result<(), StorageError> {
         write_file(&self.dir().root().join(UNLOGGED), &[])
     }
 
-    /// Whether [`Self::set_unlogged`] was ever called for this directory, or the log began on another genesis.
+    /// Whether [`Self::set_unlogged`] was ever called for this directory, or the log began on
+    /// another genesis.
     pub fn is_unlogged(&self) -> bool {
         self.was_fork_reset() || self.dir().root().join(UNLOGGED).exists()
     }
@@ -106,8 +109,8 @@ impl Donor {
         self
     }
 
-    /// Reads further ahead, for a single reader on this machine. That is faster overall, but some requests take longer than a
-    /// member would wait.
+    /// Reads further ahead, for a single reader on this machine. That is faster overall, but some
+    /// requests take longer than a member would wait.
     pub fn for_backup(self) -> Self {
         Self { batch_parts: BACKUP_BATCH_PARTS, prefetcher: Prefetcher::bulk(), ..self }
     }
@@ -256,7 +259,8 @@ impl Donor {
         Ok(None)
     }
 
-    /// Reads a range of blocks. `prepared` holds the diffs from the first block above `base` on, and keeps those that are left over.
+    /// Reads a range of blocks. `prepared` holds the diffs from the first block above `base` on,
+    /// and keeps those that are left over.
     fn blocks(
         &self,
         from: u64,
@@ -288,7 +292,8 @@ impl Donor {
         Ok(BlockRange { last, records: BlockRecord::encode_all(&records).into(), diffs })
     }
 
-    /// Returns the diff of block `number`, which is the first of `prepared`. If that is empty, refills it with diffs up to `last`.
+    /// Returns the diff of block `number`, which is the first of `prepared`. If that is empty,
+    /// refills it with diffs up to `last`.
     fn forward_diff(
         &self,
         number: u64,
@@ -311,7 +316,8 @@ impl Donor {
     fn read_position(&self) -> Result<Position, StorageError> {
         let database = self.store.database();
         let _writer = database.writer.lock();
-        // Persist up to the applied position, which covers everything acknowledged to clients so far.
+        // Persist up to the applied position, which covers everything acknowledged to clients so
+        // far.
         let applied = database.live.read().applied.position;
         while database.durable.read().applied.position < applied
             && !database.live.read().queue.is_empty()

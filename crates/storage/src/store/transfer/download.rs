@@ -1,7 +1,8 @@
 //! Builds the next generation of a data directory from parts, beside the one in use.
 //!
-//! A state range is synced before the cursor is advanced past it, and writing a range is idempotent. Diffs are synced before their
-//! blocks, and the chain's last block is the cursor for both. A download can therefore resume after any crash.
+//! A state range is synced before the cursor is advanced past it, and writing a range is
+//! idempotent. Diffs are synced before their blocks, and the chain's last block is the cursor for
+//! both. A download can therefore resume after any crash.
 
 mod reuse;
 
@@ -58,7 +59,8 @@ struct Cursor {
 #[derive(Debug)]
 pub struct Staged {
     store: Store,
-    /// The reason for retiring the generation that this one replaces. Without one, that generation is deleted.
+    /// The reason for retiring the generation that this one replaces. Without one, that generation
+    /// is deleted.
     retirement_reason: Option<String>,
 }
 
@@ -77,8 +79,8 @@ impl Store {
         self.begin_download_on(plan, &self.block_records(genesis..genesis + 1, 0)?)
     }
 
-    /// Begins a download from a source whose fork was reset to another block, with that source's genesis. The state is fetched at
-    /// block `base`, or at the source's oldest one above that.
+    /// Begins a download from a source whose fork was reset to another block, with that source's
+    /// genesis. The state is fetched at block `base`, or at the source's oldest one above that.
     pub fn begin_download_after_reset(
         &self,
         source: &mut dyn Source,
@@ -139,8 +141,8 @@ impl Store {
         generation.remove()
     }
 
-    /// Replaces the chain, state and pool with those of `staged`, atomically even across a crash. Existing views keep working. Only
-    /// the thread that calls [`Self::apply`] may call this.
+    /// Replaces the chain, state and pool with those of `staged`, atomically even across a crash.
+    /// Existing views keep working. Only the thread that calls [`Self::apply`] may call this.
     pub fn install(&self, staged: Staged) -> Result<(), StorageError> {
         let Staged { store: staged, retirement_reason } = staged;
         let inner = &self.inner;
@@ -263,8 +265,8 @@ impl Download {
         Progress { done: keys + blocks * BLOCK_WEIGHT, total: all_keys + all_blocks * BLOCK_WEIGHT }
     }
 
-    /// Fetches the missing data up to the source's current position, and returns that position. After an error it may be retried,
-    /// with the same source or another one.
+    /// Fetches the missing data up to the source's current position, and returns that position.
+    /// After an error it may be retried, with the same source or another one.
     pub fn pull(
         &mut self,
         source: &mut dyn Source,
@@ -321,7 +323,8 @@ impl Download {
         }
     }
 
-    /// Ends the download at the position of its last block. If the result is dropped, the download can be resumed.
+    /// Ends the download at the position of its last block. If the result is dropped, the download
+    /// can be resumed.
     pub fn finish(self, position: &Position) -> Result<Staged, StorageError> {
         if self.cursor.state.is_some() || self.last_block()? != position.head {
             return Err(unexpected_part());
@@ -445,14 +448,14 @@ impl Staged {
         &self.store
     }
 
-    /// Makes [`Store::install`] retire the replaced generation instead of deleting it. The caller checks
-    /// [`Store::check_retired_count`] beforehand.
+    /// Makes [`Store::install`] retire the replaced generation instead of deleting it. The caller
+    /// checks [`Store::check_retired_count`] beforehand.
     pub fn retiring(self, reason: &str) -> Self {
         Self { retirement_reason: Some(reason.to_owned()), ..self }
     }
 
-    /// Returns whether `own` keeps all blocks or all states, and has some that are older than those of this generation.
-    /// The states of blocks that this generation has replaced do not count.
+    /// Returns whether `own` keeps all blocks or all states, and has some that are older than those
+    /// of this generation. The states of blocks that this generation has replaced do not count.
     pub fn lacks_history_of(&self, own: &Store) -> Result<bool, StorageError> {
         let stored = own.database().chain.blocks.range()?;
         // The reset of a fork discards the history.
@@ -480,7 +483,8 @@ impl Staged {
     }
 }
 
-/// Writes a range of the state at `base` to the shards that are present, durably. After the last range they get their markers.
+/// Writes a range of the state at `base` to the shards that are present, durably. After the last
+/// range they get their markers.
 pub(crate) fn write_state(
     shards: &[Option<Shard>],
     range: &StateRange,

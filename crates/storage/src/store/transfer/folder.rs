@@ -1,8 +1,9 @@
 //! Incremental backups: a folder of files of parts, and a manifest that lists them.
 //!
-//! A backup adds the new blocks and the position. It copies the state again only if the source's history does not reach back to
-//! the last backup, or if replaying the diffs would cost more than that. New files keep temporary names until the whole backup has
-//! been verified, and the manifest is replaced last, so a save that fails leaves the previous backup unchanged.
+//! A backup adds the new blocks and the position. It copies the state again only if the source's
+//! history does not reach back to the last backup, or if replaying the diffs would cost more than
+//! that. New files keep temporary names until the whole backup has been verified, and the manifest
+//! is replaced last, so a save that fails leaves the previous backup unchanged.
 
 use super::{
     BlockId, Part, Plan, Position, Progress, Source, Summary, TransferError,
@@ -54,10 +55,12 @@ struct BlockFile {
     base: u64,
 }
 
-/// Brings the backup in `folder` up to date, or begins one. The whole backup is read and verified, not only the new files.
+/// Brings the backup in `folder` up to date, or begins one. The whole backup is read and verified,
+/// not only the new files.
 ///
 /// # Errors
-/// [`TransferError::Unavailable`] when the source's chain does not continue the backup. After any error the backup is unchanged.
+/// [`TransferError::Unavailable`] when the source's chain does not continue the backup. After any
+/// error the backup is unchanged.
 pub fn save_to_folder(
     source: &mut dyn BackupSource,
     folder: &Path,
@@ -149,7 +152,8 @@ pub fn save_to_folder(
 pub(crate) struct FileList {
     /// Each with its checksum, if a manifest has one.
     files: Vec<(PathBuf, Option<u32>)>,
-    /// Overrides the plan's first block: older blocks may have been added since the plan was written.
+    /// Overrides the plan's first block: older blocks may have been added since the plan was
+    /// written.
     pub(super) first_block: Option<u64>,
 }
 
@@ -246,7 +250,8 @@ impl Manifest {
         self.genesis.iter().chain([&self.state]).chain(blocks).chain([&self.position])
     }
 
-    /// Returns the files at the paths that `path_of` gives. Fails if one is missing or has another length.
+    /// Returns the files at the paths that `path_of` gives. Fails if one is missing or has another
+    /// length.
     fn list(&self, path_of: impl Fn(&str) -> PathBuf) -> Result<FileList, StorageError> {
         let check = |listed: &Listed| {
             let path = path_of(&listed.name);
@@ -295,7 +300,8 @@ impl Manifest {
         Err(damaged(&path, "the backup does not record a Raft log position"))
     }
 
-    /// Fails if the source has applied less of the log than the backup has. The pool and the settings change without a new block.
+    /// Fails if the source has applied less of the log than the backup has. The pool and the
+    /// settings change without a new block.
     fn check_position(&self, folder: &Path, source: &Position) -> Result<(), TransferError> {
         let index = |at: &Position| at.applied.position.map_or(0, |position| position.index);
         let got = index(source);
@@ -309,8 +315,9 @@ impl Manifest {
         Ok(())
     }
 
-    /// Returns the files of blocks that the source's chain continues. A backup must outlive the mistake that resets a chain, so
-    /// blocks are given up only for a reorganisation that a consensus client may have made.
+    /// Returns the files of blocks that the source's chain continues. A backup must outlive the
+    /// mistake that resets a chain, so blocks are given up only for a reorganisation that a
+    /// consensus client may have made.
     fn kept_blocks(
         &self,
         folder: &Path,
@@ -345,7 +352,8 @@ impl Manifest {
         Ok(blocks)
     }
 
-    /// Returns the last block of a file that no reorganisation can replace: it is finalized, or too far below `head`.
+    /// Returns the last block of a file that no reorganisation can replace: it is finalized, or too
+    /// far below `head`.
     fn last_settled_block(
         &self,
         folder: &Path,

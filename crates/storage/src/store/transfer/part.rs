@@ -1,4 +1,5 @@
-//! Requests, parts, and their bytes: postcard, then crc32c. Backups hold these bytes, so variants and fields are only ever appended.
+//! Requests, parts, and their bytes: postcard, then crc32c. Backups hold these bytes, so variants
+//! and fields are only ever appended.
 
 use crate::StorageError;
 use alloy_primitives::B256;
@@ -34,7 +35,8 @@ pub enum Request {
     },
     /// The [`Position`] that the source has applied.
     Position,
-    /// A [`BaseValueRange`] starting at this key. It is requested after the position, so that it covers the position's values.
+    /// A [`BaseValueRange`] starting at this key. It is requested after the position, so that it
+    /// covers the position's values.
     BaseValues(B256),
     /// The genesis. It is needed by a member that has missed the reset of a fork.
     Genesis,
@@ -96,7 +98,8 @@ pub struct Plan {
     pub head: u64,
 }
 
-/// A place in the state. Codes come first, then the accounts, each followed by its slots; all in the order of their hashes.
+/// A place in the state. Codes come first, then the accounts, each followed by its slots; all in
+/// the order of their hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StateCursor {
     /// At a code hash.
@@ -113,7 +116,8 @@ pub struct StateRange {
     pub(crate) next: Option<StateCursor>,
     /// Accounts and slots in it.
     pub(crate) keys: u64,
-    /// RLP of a `StateDiff` that sets them, in the order of hashes. It may have codes that came after the base.
+    /// RLP of a `StateDiff` that sets them, in the order of hashes. It may have codes that came
+    /// after the base.
     pub(crate) diff: Bytes,
 }
 

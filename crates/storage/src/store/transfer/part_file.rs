@@ -6,7 +6,8 @@
 //! 0 (4)                                                     from version 2 on
 //! length (4), part                                          for each part
 //! ```
-//! Version 0 is the snapshot file of `migrate/snapshot.rs`. Files without a genesis are written in version 1.
+//! Version 0 is the snapshot file of `migrate/snapshot.rs`. Files without a genesis are written in
+//! version 1.
 
 use super::Part;
 use crate::{
@@ -237,7 +238,8 @@ impl PartReader {
         Err(damaged(&self.path, "the file is truncated"))
     }
 
-    /// Reads up to `length` bytes. The buffer grows with the input, because the length may be damaged.
+    /// Reads up to `length` bytes. The buffer grows with the input, because the length may be
+    /// damaged.
     fn read(&mut self, length: u64) -> Result<Vec<u8>, StorageError> {
         let mut bytes = Vec::new();
         let read = self.input.by_ref().take(length).read_to_end(&mut bytes);
@@ -281,7 +283,8 @@ mod tests {
     use super::*;
     use alloy_primitives::hex;
 
-    /// The compressor's output may change with its version, so the format is frozen by a file that must stay readable.
+    /// The compressor's output may change with its version, so the format is frozen by a file that
+    /// must stay readable.
     #[test]
     fn backup_file_format_with_genesis_is_stable() {
         let file = hex::decode(concat!(

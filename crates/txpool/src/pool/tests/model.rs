@@ -1,4 +1,5 @@
-//! Random histories of a pool with blocks in flight. The leader applies entries serially, and the follower in parallel.
+//! Random histories of a pool with blocks in flight. The leader applies entries serially, and the
+//! follower in parallel.
 
 use super::*;
 use proptest::prelude::*;
@@ -9,11 +10,13 @@ const SENDERS: u64 = 4;
 enum Step {
     /// Sender, nonce relative to the state's (it may be low), fee.
     Admit(Vec<(u64, u64, u128)>),
-    /// Cut a block with this number of transactions and propose it; the first may be dropped instead.
+    /// Cut a block with this number of transactions and propose it; the first may be dropped
+    /// instead.
     Cut { count: usize, drop_first: bool },
     /// Transactions leave the pool until this number is left, with this number behind gaps.
     MakeRoom { count: usize, gapped: usize },
-    /// The oldest proposed block is applied, and leaves a sender with a balance for this number of transfers.
+    /// The oldest proposed block is applied, and leaves a sender with a balance for this number of
+    /// transfers.
     Apply { sender: u64, worth: u64, extra_nonces: u64 },
 }
 
@@ -31,7 +34,8 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Runs tasks in reverse order. They share no mutable data, so threads could only change their order.
+/// Runs tasks in reverse order. They share no mutable data, so threads could only change their
+/// order.
 struct Reversed;
 
 impl PoolWorkers for Reversed {
@@ -141,7 +145,8 @@ impl Model {
             .chosen
             .into_iter()
             .filter(|(_, tx)| {
-                // Execution skips a transaction that an earlier block made stale, and its sender's later ones.
+                // Execution skips a transaction that an earlier block made stale, and its sender's
+                // later ones.
                 let state = self.leader.accounts[&tx.signer()];
                 let account = accounts.entry(tx.signer()).or_insert(state);
                 let runs = account.nonce == tx.nonce();

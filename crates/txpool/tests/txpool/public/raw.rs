@@ -1,4 +1,5 @@
-//! The raw transactions of the specification's `eth_sendRawTransaction` cases, one with blobs among them.
+//! The raw transactions of the specification's `eth_sendRawTransaction` cases, one with blobs among
+//! them.
 
 use crate::public::{files_in, transactions::rules_on};
 use alloy_primitives::{B256, hex};

@@ -1,4 +1,5 @@
-//! TransactionTests: which bytes are a valid transaction in which fork, its sender, and its intrinsic gas.
+//! TransactionTests: which bytes are a valid transaction in which fork, its sender, and its
+//! intrinsic gas.
 
 use crate::public::tests_in;
 use alloy_consensus::{Header, Transaction as _, TxEnvelope};
@@ -62,8 +63,8 @@ fn intrinsic(tx: &TxEnvelope, fork: &str) -> u64 {
     intrinsic_gas(input, rules)
 }
 
-/// Whether a refusal is of the class that the suite names; many of its classes are all one fault of the
-/// encoding.
+/// Whether a refusal is of the class that the suite names; many of its classes are all one fault of
+/// the encoding.
 fn is_of_class(error: &PoolError, exception: &str) -> bool {
     let class = exception.strip_prefix("TransactionException.").unwrap_or(exception);
     match class {

@@ -51,7 +51,8 @@ async fn leader_appends_nothing_after_its_deadline_and_a_barrier_shows_the_final
         assert!(response.to_string().contains("was not executed"), "{response}");
     }
 
-    // Without a majority, the first transactions are appended and the others wait in the leader's queue.
+    // Without a majority, the first transactions are appended and the others wait in the leader's
+    // queue.
     followers().for_each(|node| signal(node.pid, "STOP"));
     let deadline = clock(&leader.url).await["now"].as_u64().unwrap() + 300;
     let transfers: Vec<_> =
@@ -98,7 +99,8 @@ async fn deadline_is_extended_while_the_cluster_address_waits_for_the_response()
         (clock(&follower.url).await["are_deadlines_enforced"] == true).then_some(())
     })
     .await;
-    // The first payment waits for a block for longer than one deadline, and stays in the pool after that.
+    // The first payment waits for a block for longer than one deadline, and stays in the pool after
+    // that.
     let payment = json!({ "from": ALICE, "to": ALICE });
     let batch = json!([
         request("evm_setAutomine", json!([false])),

@@ -78,7 +78,8 @@ impl Socket {
         responses.map(|response| response["result"].as_str().unwrap().to_owned()).collect()
     }
 
-    /// Reads until a subscription has an event with this value in `field`, and returns all its events.
+    /// Reads until a subscription has an event with this value in `field`, and returns all its
+    /// events.
     pub(super) async fn events_until(
         &mut self,
         id: &str,
@@ -103,7 +104,8 @@ async fn head(client: &HttpClient) -> Value {
     ask(client, "eth_getBlockByNumber", json!(["latest", false])).await
 }
 
-/// Returns the next poll with events. A member that has just resumed from a pause responds to polls without any.
+/// Returns the next poll with events. A member that has just resumed from a pause responds to polls
+/// without any.
 async fn next_changes(client: &HttpClient, filter: &Value) -> Value {
     eventually("the filter reports", PATIENCE, async || {
         Some(ask(client, "eth_getFilterChanges", filter.clone()).await)
@@ -161,7 +163,8 @@ async fn subscriptions_and_filters_get_each_event_once_when_the_chain_unwinds_du
             expected.push(head(&stable).await["hash"].clone());
         }
         pass_barrier(&urls[2 - failed.id as usize]).await;
-        // The socket keeps its key. A request that must not be repeated is not spent on the failed member.
+        // The socket keeps its key. A request that must not be repeated is not spent on the failed
+        // member.
         let payment = json!([{ "from": ALICE, "data": "0x5f5fa0" }]);
         let sent = socket.call("eth_sendTransaction", payment).await;
         let last =
@@ -211,7 +214,8 @@ async fn thousand_subscriptions_continue_after_a_failover_beside_a_client_that_d
             [1, 2, 3, 4]
         );
     }
-    // The second client has read nothing so far. It gets every event, unless it was too slow and is told so.
+    // The second client has read nothing so far. It gets every event, unless it was too slow and is
+    // told so.
     for _ in 0..4 * 1000 {
         if let Err(close) = sockets[1].receive().await {
             assert_eq!(

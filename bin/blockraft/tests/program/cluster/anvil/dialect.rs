@@ -1,4 +1,5 @@
-//! Rules of anvil's dialect that the differential test does not reach, and methods that are newer than the anvil it runs.
+//! Rules of anvil's dialect that the differential test does not reach, and methods that are newer
+//! than the anvil it runs.
 
 use super::{Anvil, CODE, STRANGER};
 use crate::cluster::harness::quantity;

@@ -3,7 +3,8 @@
 use super::{Anvil, STRANGER};
 use serde_json::{Value, json};
 
-/// Multiplies slot 0 by three and adds the value, so the order of calls matters. Then calls `0xdead`.
+/// Multiplies slot 0 by three and adds the value, so the order of calls matters. Then calls
+/// `0xdead`.
 const MIXER: &str = "0x5f5460030234015f555f5f5f5f5f61dead5af100";
 
 #[tokio::test(flavor = "multi_thread")]

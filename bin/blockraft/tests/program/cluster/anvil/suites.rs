@@ -1,4 +1,5 @@
-//! Tests the development node features that test suites use: reverts, time control, intervals and saved chains.
+//! Tests the development node features that test suites use: reverts, time control, intervals and
+//! saved chains.
 
 use super::{Anvil, CODE, PAST, SLACK, STRANGER};
 use crate::cluster::harness::quantity;
@@ -25,7 +26,8 @@ async fn mining_continues_after_concurrent_reverts() {
             }
             node.ask("evm_revert", json!([snapshot])).await
         };
-        // The transaction and the request for a block may come before or after the revert. Both end.
+        // The transaction and the request for a block may come before or after the revert. Both
+        // end.
         let (_, _, reverted) = tokio::join!(
             node.try_ask("eth_sendTransaction", transfer.clone()),
             node.ask("evm_mine", json!([])),

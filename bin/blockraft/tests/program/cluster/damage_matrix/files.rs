@@ -23,7 +23,8 @@ pub(super) enum Damage {
 pub(super) struct Case {
     pub(super) file: PathBuf,
     pub(super) damage: Damage,
-    /// Another file of the same kind; for a file that is the only one of its kind, the nearest other file.
+    /// Another file of the same kind; for a file that is the only one of its kind, the nearest
+    /// other file.
     sibling: PathBuf,
     /// The absolute path of an older copy.
     older: PathBuf,
@@ -33,7 +34,8 @@ pub(super) struct Case {
 pub(super) struct Originals(Vec<(PathBuf, PathBuf)>);
 
 impl Case {
-    /// Returns the cases for every segment, and for the last file of each other kind. `older` is an earlier copy of `folder`.
+    /// Returns the cases for every segment, and for the last file of each other kind. `older` is an
+    /// earlier copy of `folder`.
     ///
     /// # Panics
     /// Unless the folder has exactly these kinds of files.

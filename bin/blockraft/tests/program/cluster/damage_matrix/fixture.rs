@@ -1,4 +1,5 @@
-//! An intact data directory with its backups, older copies of both, and the answers that its node gives.
+//! An intact data directory with its backups, older copies of both, and the answers that its node
+//! gives.
 
 use super::files::{copy_tree, is_segment, list_files};
 use crate::cluster::harness::{blockraft, call, client, receipt, signed};
@@ -46,7 +47,8 @@ pub(super) struct Node {
 }
 
 impl Fixture {
-    /// Builds a restored directory with a segment of each format, and with blocks that are not sealed.
+    /// Builds a restored directory with a segment of each format, and with blocks that are not
+    /// sealed.
     pub(super) fn new() -> Self {
         let mut fixture = Self {
             dir: tempfile::tempdir().unwrap(),
@@ -114,7 +116,8 @@ impl Fixture {
         self.start_with(datadir, &[])
     }
 
-    /// Fails unless the node comes to give every right answer. It may have to rebuild its index first.
+    /// Fails unless the node comes to give every right answer. It may have to rebuild its index
+    /// first.
     pub(super) fn expect_all_answers(&self, node: &Node) -> Result<(), String> {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -270,7 +273,8 @@ fn segment_format(path: &Path) -> Option<u8> {
     })
 }
 
-/// Runs a command whose last argument is `path`. Returns its JSON result, or its full output if it fails.
+/// Runs a command whose last argument is `path`. Returns its JSON result, or its full output if it
+/// fails.
 pub(super) fn command(args: &[&str], path: &Path) -> Result<Value, String> {
     // The `db` commands name the next step in their text.
     let format = if args[0] == "db" { "text" } else { "json" };

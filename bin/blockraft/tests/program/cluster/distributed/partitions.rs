@@ -109,7 +109,8 @@ impl Builds {
         head
     }
 
-    /// Returns the kept outcomes by member in the blocks above `after`, and how many of them are not the builders' own.
+    /// Returns the kept outcomes by member in the blocks above `after`, and how many of them are
+    /// not the builders' own.
     fn kept(&self, after: u64) -> ([u64; 3], u64) {
         let mut kept = [0; 3];
         let mut of_followers = 0;
@@ -136,7 +137,8 @@ async fn example_transaction_from_the_startup_banner_is_executed_by_a_follower()
     let owner = usize::from(partition) * 3 / 256 + 1;
     assert_eq!(net.lines_with(&format!("Node {owner} "))[0][3], "follower", "{}", net.banner);
 
-    // On a busy machine the owner may miss a deadline, and another member then runs the transaction.
+    // On a busy machine the owner may miss a deadline, and another member then runs the
+    // transaction.
     let expected = format!(
         "partition {partition:#04x}, shard {} · executed by node {owner} · ",
         partition / 64
@@ -185,7 +187,8 @@ async fn every_member_executes_the_transactions_of_its_account_range_and_reports
     send_all(&client, codes.map(create).to_vec()).await;
     let contract = |nonce: usize| TxKind::Call(net.keys[0].address().create(nonce as u64));
 
-    // On a busy machine a member may miss deadlines and lose its work to the others, so each load is repeated until none does.
+    // On a busy machine a member may miss deadlines and lose its work to the others, so each load
+    // is repeated until none does.
     let mut sent = 4;
     eventually("every member executes light calls", PATIENCE, async || {
         let before = builds.update(&net).await;

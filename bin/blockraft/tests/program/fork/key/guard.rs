@@ -1,4 +1,5 @@
-//! The test key guards every method that is not listed as public, in every mode and over every transport.
+//! The test key guards every method that is not listed as public, in every mode and over every
+//! transport.
 
 use crate::{
     cluster::harness::{Devnet, blockraft, free_ports},
@@ -47,7 +48,8 @@ fn collect_names(path: &Path, names: &mut BTreeSet<String>) {
     names.extend(fs::read_to_string(path).unwrap().split('"').filter(is_name).map(str::to_owned));
 }
 
-/// Calls every method with too many parameters, so that none has an effect, and checks which ones ask for the key.
+/// Calls every method with too many parameters, so that none has an effect, and checks which ones
+/// ask for the key.
 async fn check_every_method(guest: &Client) {
     let mut names = BTreeSet::new();
     collect_names(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates/rpc/src"), &mut names);

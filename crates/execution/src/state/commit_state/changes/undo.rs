@@ -45,7 +45,8 @@ impl Changes {
         self.undo.log.clear();
     }
 
-    /// Logs the present state of an account that was in the list before the transaction. To be called before it is written.
+    /// Logs the present state of an account that was in the list before the transaction. To be
+    /// called before it is written.
     #[inline]
     pub(in crate::state::commit_state) fn log(
         &mut self,

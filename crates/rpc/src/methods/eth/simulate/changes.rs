@@ -5,8 +5,9 @@ use alloy_primitives::Address;
 use blockraft_primitives::{Account, AccountChange, AccountDiff, SlotChange, StateDiff};
 use revm::database::{AccountState, DbAccount};
 
-/// Returns the sorted diff against the underlying state, which may include unchanged entries. Bytecode is omitted, because the
-/// state root does not need it. Empty accounts are kept before EIP-161.
+/// Returns the sorted diff against the underlying state, which may include unchanged entries.
+/// Bytecode is omitted, because the state root does not need it. Empty accounts are kept before
+/// EIP-161.
 pub(crate) fn changes(state: &CallState, keeps_empty: bool) -> StateDiff {
     let changed =
         |(address, account): (&Address, &DbAccount)| change(*address, account, keeps_empty);

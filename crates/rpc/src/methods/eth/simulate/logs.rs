@@ -14,7 +14,8 @@ const ETHER: Address = address!("eeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeee");
 /// `Transfer(address,address,uint256)`.
 const TRANSFER: B256 = b256!("ddf252ad1be2c89b69c2b068fc378daa952ba7f163c4a11628f55a4df523b3ef");
 
-/// The logs of a call. As in geth, reverted logs still consume their indexes, which leaves gaps in `logIndex`.
+/// The logs of a call. As in geth, reverted logs still consume their indexes, which leaves gaps in
+/// `logIndex`.
 #[derive(Debug, Default)]
 pub(super) struct NumberedLogs {
     /// Each with its number in the call.
@@ -35,7 +36,8 @@ impl NumberedLogs {
     }
 }
 
-/// Collects logs in their order; a call that fails discards its own and those of the calls below it.
+/// Collects logs in their order; a call that fails discards its own and those of the calls below
+/// it.
 #[derive(Debug, Default)]
 pub(super) struct CallLogs {
     with_transfers: bool,

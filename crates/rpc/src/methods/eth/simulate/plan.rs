@@ -70,8 +70,9 @@ fn number_after(last: u64, wanted: Option<U256>) -> RpcResult<u64> {
 }
 
 impl PlannedBlock {
-    /// Builds the header fields that are known before execution. The fee recipient and gas limit default to the parent's. The
-    /// base fee is derived from the parent only if `base_fee_moves` is set.
+    /// Builds the header fields that are known before execution. The fee recipient and gas limit
+    /// default to the parent's. The base fee is derived from the parent only if `base_fee_moves` is
+    /// set.
     pub(super) fn header(
         &self,
         spec: &ChainSpec,

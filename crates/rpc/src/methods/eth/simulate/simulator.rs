@@ -77,7 +77,8 @@ struct BlockResults {
 }
 
 impl BlockResults {
-    /// Returns the recording state for the block's next step: the pre-execution changes, one call, or the post-execution changes.
+    /// Returns the recording state for the block's next step: the pre-execution changes, one call,
+    /// or the post-execution changes.
     fn recorder<'s>(&'s mut self, state: &'s mut CallState) -> AccessRecorder<'s> {
         if let Some(accesses) = &mut self.accesses {
             accesses.begin_step(self.steps);

@@ -38,13 +38,14 @@ pub(super) enum Output {
     Bytes(Vec<u8>),
 }
 
-/// A function that a script can call. All have one type, so that the engine's glue code is instantiated once.
+/// A function that a script can call. All have one type, so that the engine's glue code is
+/// instantiated once.
 type Method = fn(&Call<'_, '_>) -> Result<Output>;
 
 /// One call of a [`Method`].
 ///
-/// Converting an argument can run the script, which can call another method. Methods therefore convert their arguments before they
-/// borrow the view.
+/// Converting an argument can run the script, which can call another method. Methods therefore
+/// convert their arguments before they borrow the view.
 struct Call<'a, 'js> {
     ctx: &'a Ctx<'js>,
     arguments: &'a [Value<'js>],

@@ -30,7 +30,8 @@ const STACK_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The start of the exception that QuickJS throws when an allocation fails.
 const OUT_OF_MEMORY: &str = "InternalError: out of memory";
 
-/// Runs tracer scripts for the connected node until it disconnects. The caller sets the resource limits of the process.
+/// Runs tracer scripts for the connected node until it disconnects. The caller sets the resource
+/// limits of the process.
 pub fn host_scripts(input: Box<dyn BufRead>, output: Box<dyn Write>) {
     let node = Node(Rc::new(RefCell::new((input, output))));
     while let Some(job) = node.receive::<Job>() {
@@ -80,7 +81,8 @@ fn describe_error(ctx: &Ctx<'_>, error: &rquickjs::Error) -> String {
         return error.to_string();
     }
     match ctx.catch().get::<Coerced<String>>() {
-        // QuickJS throws `null` if it cannot even allocate the error. The guard appends the callback's name.
+        // QuickJS throws `null` if it cannot even allocate the error. The guard appends the
+        // callback's name.
         Ok(Coerced(text)) if text == "null" || text.starts_with("null    in") => {
             format!("{text}; probably {}", memory_error_text())
         }

@@ -8,7 +8,8 @@ const SENDER: Address = address!("0x00000000000000000000000000000000000000aa");
 const OUTER: Address = address!("0x00000000000000000000000000000000000000bb");
 const INNER: Address = address!("0x00000000000000000000000000000000000000cc");
 
-/// Runs `script` on a call of `OUTER` with 5 wei. Each of the three accounts has 1,000 wei and the nonce 3, and every slot holds 7.
+/// Runs `script` on a call of `OUTER` with 5 wei. Each of the three accounts has 1,000 wei and the
+/// nonce 3, and every slot holds 7.
 fn trace(script: &str, outer: &[u8], inner: &[u8]) -> Result<Value, String> {
     trace_raw(script, outer, inner).map(|json| serde_json::from_str(json.get()).unwrap())
 }
@@ -71,7 +72,8 @@ fn evaluate(expression: &str) -> Result<Value, String> {
     trace(&format!("{{ fault() {{}}, result(ctx, db) {{ return {expression} }} }}"), &[0], &[0xfe])
 }
 
-/// Returns a script that collects the value of `expression` at each step for which `condition` holds.
+/// Returns a script that collects the value of `expression` at each step for which `condition`
+/// holds.
 fn collect(condition: &str, expression: &str) -> String {
     format!(
         "{{ all: [], step(log, db) {{ if ({condition}) this.all.push({expression}) }}, \

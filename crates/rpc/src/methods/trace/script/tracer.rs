@@ -52,7 +52,8 @@ pub(super) struct ScriptTracer<'js> {
     outcome: Option<(Address, Option<String>)>,
     /// The length of the journal before the current instruction.
     journal_len: usize,
-    /// An error that the guard could not catch, such as an allocation failure. No callback runs after it.
+    /// An error that the guard could not catch, such as an allocation failure. No callback runs
+    /// after it.
     failure: Option<rquickjs::Error>,
 }
 
@@ -119,7 +120,8 @@ impl<'js> ScriptTracer<'js> {
         json.map_or_else(|| Ok("null".to_owned()), |json| json.to_string())
     }
 
-    /// Calls a function of the script, if it has that function. The loaded accounts move into the view for the call.
+    /// Calls a function of the script, if it has that function. The loaded accounts move into the
+    /// view for the call.
     fn call<DB: Database>(&mut self, context: &mut EthEvmContext<DB>, callback: Callback) {
         let Bindings { log, db, frame, frame_result } = &self.bindings;
         let (function, first, second) = match callback {

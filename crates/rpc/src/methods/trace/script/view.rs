@@ -1,6 +1,7 @@
 //! The data of an execution that a script can read.
 //!
-//! The functions that a script calls outlive any borrow of the EVM, so they share an owned [`View`] with the tracer.
+//! The functions that a script calls outlive any borrow of the EVM, so they share an owned [`View`]
+//! with the tracer.
 
 use super::host::Node;
 use crate::methods::trace::{
@@ -55,7 +56,8 @@ pub(super) struct Step {
     pub(super) overwritten_accounts: Vec<(Address, Option<AccountInfo>)>,
 }
 
-/// The memory before an instruction, read after it: the interpreter's buffer, and a copy of the bytes that were overwritten.
+/// The memory before an instruction, read after it: the interpreter's buffer, and a copy of the
+/// bytes that were overwritten.
 #[derive(Default)]
 pub(super) struct Memory {
     buffer: Option<SharedMemory>,
@@ -87,7 +89,8 @@ impl Step {
         self.address = interpreter.input.target_address;
     }
 
-    /// Records the values that the next instruction may change. A read fails only if the node is gone, and then no result is sent.
+    /// Records the values that the next instruction may change. A read fails only if the node is
+    /// gone, and then no result is sent.
     pub(super) fn capture<DB: Database>(
         &mut self,
         interpreter: &Interpreter,
@@ -122,7 +125,8 @@ impl Step {
         self.stack.iter().rev().nth(depth).copied()
     }
 
-    /// Returns the range of memory that the instruction writes. The output of a call is written only after the step has ended.
+    /// Returns the range of memory that the instruction writes. The output of a call is written
+    /// only after the step has ended.
     fn written_range(&self) -> Range<usize> {
         let operand = |depth| self.peek(depth).unwrap_or_default().saturating_to::<usize>();
         let (offset, len) = match self.op {
@@ -143,7 +147,8 @@ impl Memory {
         self.len
     }
 
-    /// Returns the bytes of `range`, padded with zeros, or `None` if it ends too far beyond the memory.
+    /// Returns the bytes of `range`, padded with zeros, or `None` if it ends too far beyond the
+    /// memory.
     pub(super) fn read(&self, range: Range<usize>) -> Option<Vec<u8>> {
         let Some(buffer) = &self.buffer else { return copy_padded(&[], range) };
         let mut bytes = copy_padded(buffer.context_memory().get(..self.len)?, range.clone())?;

@@ -12,8 +12,8 @@ fn leader(threads: usize) -> JobTracker {
     tracker
 }
 
-/// Runs a block to its end, with `respond` in the place of the other members. Returns the executor of each transaction that
-/// has an outcome, and the time at the end.
+/// Runs a block to its end, with `respond` in the place of the other members. Returns the executor
+/// of each transaction that has an outcome, and the time at the end.
 fn run_block(
     tracker: &mut JobTracker,
     mut now: Micros,

@@ -1,5 +1,5 @@
-//! A leader and its executors with a network that delays, reorders, repeats and loses, on a chain that
-//! moves, under leaders that change.
+//! A leader and its executors with a network that delays, reorders, repeats and loses, on a chain
+//! that moves, under leaders that change.
 
 use super::{super::*, CLUSTER, OPEN_US_MAX, job_id, pool_work, role_event, work};
 use crate::{

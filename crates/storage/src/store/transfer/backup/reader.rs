@@ -69,8 +69,8 @@ impl BackupReader {
         }
     }
 
-    /// Reads the whole backup and checks its checksums, its chain of blocks and its state roots. Writes nothing. `genesis` stands
-    /// in for the one that the backup lacks.
+    /// Reads the whole backup and checks its checksums, its chain of blocks and its state roots.
+    /// Writes nothing. `genesis` stands in for the one that the backup lacks.
     ///
     /// # Errors
     /// The backup cannot be restored.
@@ -197,7 +197,8 @@ impl Store {
     /// Builds a generation from a backup. The store itself does not change.
     ///
     /// # Errors
-    /// [`StorageError::Corrupt`] when the backup is damaged, [`StorageError::AnotherSnapshotGenesis`] when it is of another chain.
+    /// [`StorageError::Corrupt`] when the backup is damaged,
+    /// [`StorageError::AnotherSnapshotGenesis`] when it is of another chain.
     pub fn stage_from(
         &self,
         backup: BackupReader,

@@ -1,4 +1,5 @@
-//! Computes a state root from the ordered ranges of a state and from later diffs, without a database.
+//! Computes a state root from the ordered ranges of a state and from later diffs, without a
+//! database.
 
 use crate::StorageError;
 use alloy_primitives::{B256, U256};
@@ -56,7 +57,8 @@ impl AccountChanges {
 }
 
 impl Changes {
-    /// Collects changes from partition `first` on, for as many partitions as fit into `keys_max`, and at least one.
+    /// Collects changes from partition `first` on, for as many partitions as fit into `keys_max`,
+    /// and at least one.
     pub(super) fn new(first: usize, keys_max: usize) -> Self {
         Self { partitions: first..PARTITIONS, accounts: BTreeMap::new(), keys: 0, keys_max }
     }
@@ -104,7 +106,8 @@ impl Changes {
     }
 }
 
-/// Hashes the partitions of some [`Changes`], applied to a state that arrives in the order of its keys.
+/// Hashes the partitions of some [`Changes`], applied to a state that arrives in the order of its
+/// keys.
 #[derive(Debug)]
 pub(super) struct StateHasher {
     changes: Changes,
@@ -207,7 +210,8 @@ impl StateHasher {
     }
 }
 
-/// Returns the accounts of a diff that are in `partitions` with their hashed addresses, and the hashes of all their slots.
+/// Returns the accounts of a diff that are in `partitions` with their hashed addresses, and the
+/// hashes of all their slots.
 fn hash_keys<'a>(
     diff: &'a StateDiff,
     partitions: &Range<usize>,

@@ -1,8 +1,9 @@
 //! Checks that a backup can be restored, without writing anything.
 //!
-//! The first pass checks the order of the parts, the chain of blocks, the position, and the state root at the base block. It also
-//! merges the diffs, which come behind the state. A second pass hashes the state with these diffs applied, for the root at the last
-//! block. Diffs that do not fit into memory take further passes, each for a range of partitions.
+//! The first pass checks the order of the parts, the chain of blocks, the position, and the state
+//! root at the base block. It also merges the diffs, which come behind the state. A second pass
+//! hashes the state with these diffs applied, for the root at the last block. Diffs that do not fit
+//! into memory take further passes, each for a range of partitions.
 
 use super::{
     Backup, Meter,
@@ -39,8 +40,9 @@ pub struct Verified {
     pub head: BlockId,
     /// The last log entry that its state has applied.
     pub applied: Option<LogPosition>,
-    /// The last block whose state root was recomputed. It is below the head for a large stream, which can be read only once, and
-    /// `None` where the backup's format or a missing genesis allows no such check.
+    /// The last block whose state root was recomputed. It is below the head for a large stream,
+    /// which can be read only once, and `None` where the backup's format or a missing genesis
+    /// allows no such check.
     pub state_root_block: Option<u64>,
 }
 
@@ -74,8 +76,8 @@ pub(crate) fn verify_files(
     later_passes(&backup, next, meter).map(|()| verified)
 }
 
-/// Runs the first pass over a file that is still being written. `written` yields once for each complete part, and is closed after
-/// the last. Returns the arguments for [`later_passes`].
+/// Runs the first pass over a file that is still being written. `written` yields once for each
+/// complete part, and is closed after the last. Returns the arguments for [`later_passes`].
 pub(super) fn verify_growing_file(
     path: &Path,
     written: Receiver<()>,
@@ -110,7 +112,8 @@ pub(super) fn later_passes(
     Ok(())
 }
 
-/// Verifies a backup that can be read only once. The root at the last block is checked if state and diffs fit into memory.
+/// Verifies a backup that can be read only once. The root at the last block is checked if state and
+/// diffs fit into memory.
 pub(super) fn verify_stream(
     mut backup: Backup,
     genesis: Option<&ClusterGenesis>,
@@ -272,7 +275,8 @@ impl<'a> Verifier<'a> {
     }
 }
 
-/// A later pass: it hashes some partitions of the state at the last block, and merges the diffs for the next pass.
+/// A later pass: it hashes some partitions of the state at the last block, and merges the diffs for
+/// the next pass.
 pub(super) struct RootPass {
     hasher: StateHasher,
     following: Option<Changes>,

@@ -1,6 +1,8 @@
-//! Seeds a download from the member's own database, so that it fetches only missing data and keeps its history.
+//! Seeds a download from the member's own database, so that it fetches only missing data and keeps
+//! its history.
 //!
-//! The tables are copied locally and the segments are linked. The generation in use stays untouched until the new one is verified.
+//! The tables are copied locally and the segments are linked. The generation in use stays untouched
+//! until the new one is verified.
 
 use super::{Cursor, Download};
 use crate::{
@@ -38,8 +40,9 @@ pub struct DownloadPlan {
 }
 
 impl Store {
-    /// Plans a download that keeps as much of this store as `source` can continue, up to `limit`. If the state cannot be kept,
-    /// it is fetched at block `base`, or at the source's oldest one above that.
+    /// Plans a download that keeps as much of this store as `source` can continue, up to `limit`.
+    /// If the state cannot be kept, it is fetched at block `base`, or at the source's oldest one
+    /// above that.
     pub fn plan_download(
         &self,
         source: &mut dyn Source,
@@ -89,7 +92,8 @@ impl Store {
         Ok(DownloadPlan { reuse: Reuse::Blocks, shortens_chain: false, plan, kept })
     }
 
-    /// Begins a planned download, in the place of an earlier one. An error of `proceed` interrupts the local copy.
+    /// Begins a planned download, in the place of an earlier one. An error of `proceed` interrupts
+    /// the local copy.
     pub fn begin_planned_download(
         &self,
         DownloadPlan { reuse, plan, kept, .. }: DownloadPlan,
@@ -115,7 +119,8 @@ impl Store {
         Ok(download)
     }
 
-    /// Bisects for the last block on this disk that the source has too. `None` if either side has pruned it.
+    /// Bisects for the last block on this disk that the source has too. `None` if either side has
+    /// pruned it.
     fn last_common_block(
         &self,
         source: &mut dyn Source,
@@ -129,7 +134,8 @@ impl Store {
         };
         let mut low = database.genesis.header.number;
         let mut high = self.persisted_head().min(summary.head);
-        // The last block is tried first, because it is usually common. Pruned blocks lie below common ones.
+        // The last block is tried first, because it is usually common. Pruned blocks lie below
+        // common ones.
         let mut probe = high;
         while low < high {
             match hashes(probe)? {
