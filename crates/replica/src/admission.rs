@@ -1,7 +1,7 @@
 //! Checks transactions against the pool and the head's state.
 
 use crate::{
-    ChainView, Mutant, SerialStage, admission_rules,
+    ChainView, SerialStage, admission_rules,
     step::PoolUpdate,
     view::{head_state, with_accounts},
 };
@@ -12,13 +12,7 @@ use blockraft_primitives::{Account, AdmitBatch, PoolRecord, StateError, StateRea
 use blockraft_txpool::{Pool, PrecheckedBatch};
 
 /// Rebuilds the pool from the records that were stored with the applied position.
-pub fn restore_pool(
-    chain: &impl ChainView,
-    mut records: Vec<PoolRecord>,
-) -> Result<Pool, StateError> {
-    if chain.mutant() == Some(Mutant::PoolNotRestored) {
-        records.clear();
-    }
+pub fn restore_pool(chain: &impl ChainView, records: Vec<PoolRecord>) -> Result<Pool, StateError> {
     let next_id = chain.applied().next_admission;
     with_accounts(&head_state(chain)?, |account_of| Pool::restore(records, next_id, account_of))
 }

@@ -3,8 +3,7 @@
 //! state root.
 
 use crate::{
-    Append, BlockFault, ChainView, Mutant, Rejection, ReplicaError, SerialStage, Step, Update,
-    step::Body,
+    Append, BlockFault, ChainView, Rejection, ReplicaError, SerialStage, Step, Update, step::Body,
 };
 use alloy_consensus::{Header, Sealed};
 use blockraft_execution::{BlockAttributes, next_header};
@@ -51,8 +50,7 @@ pub(crate) fn check(
     // header field.
     let is_checked = settings.version() >= ClusterVersion::V2
         && settings.record().genesis.is_some()
-        && !settings.is_for_development()
-        && chain.mutant() != Some(Mutant::HeadersUnchecked);
+        && !settings.is_for_development();
     if is_checked && let Some(field) = wrong_field(&settings, &head, header) {
         return reject(Rejection::invalid(header, BlockFault::Header(field)));
     }

@@ -28,7 +28,6 @@ mod follow;
 mod forwarding;
 mod instant;
 mod leader;
-mod mutant;
 mod next_block;
 mod outcome;
 mod payload;
@@ -54,7 +53,6 @@ pub use forwarding::{Forwarding, SubmitFailure};
 pub use leader::{
     AdmitId, BuildId, ClockReading, Command, Event, Head, Leader, ProposalFailure, Ticket,
 };
-pub use mutant::Mutant;
 pub use next_block::{
     LocalOptions, NextBlockContext, Origin, admission_rules, block_attributes, least_fee,
 };

@@ -4,7 +4,7 @@
 //! In rising order of precedence, options come from the genesis, a member's flags, the replicated
 //! settings, and test methods.
 
-use crate::{ChainView, Mutant};
+use crate::ChainView;
 use alloy_consensus::{Header, Sealed};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, keccak256};
@@ -139,10 +139,7 @@ pub fn block_attributes(
     let settings = chain.settings();
     let genesis = chain.genesis();
     let number = parent.number + 1;
-    let options = match chain.mutant() {
-        Some(Mutant::OwnSettings) => genesis.agreed_options(),
-        _ => local.merge(&settings, &chain.development().controls, number),
-    };
+    let options = local.merge(&settings, &chain.development().controls, number);
     let fixed_randao = genesis.options.fork.as_ref().and_then(|forked| forked.prev_randao);
     let has_beacon_root = settings.spec().is_cancun_active_at_timestamp(timestamp);
     BlockAttributes {

@@ -7,7 +7,7 @@
 mod batch;
 
 use crate::{
-    ChainView, LocalOptions, Mutant, NextBlockContext, Origin, ReplicaError, SerialStage, Tip,
+    ChainView, LocalOptions, NextBlockContext, Origin, ReplicaError, SerialStage, Tip,
     UnappliedBlock, above_head, block_attributes,
     view::{applied_index, stored_changes},
 };
@@ -151,7 +151,7 @@ impl<'a> BlockPlan<'a> {
         let (ids, candidates) = selected.into_iter().map(|(id, tx)| (id, bare(tx))).unzip();
         Ok(Self {
             head_number: head.number,
-            unapplied: if chain.mutant() == Some(Mutant::StateOfTheHead) { &[] } else { unapplied },
+            unapplied,
             pool_index,
             settings,
             parent,

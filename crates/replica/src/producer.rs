@@ -8,7 +8,7 @@ mod instant;
 
 use crate::{
     AdmitId, BuildId, BuildOrder, ChainView, ClockReading, Command, EntryResult, Event, Head,
-    Leader, LocalOptions, Mutant, NextBlockContext, Origin, Proposal, ProposalFailure, Ticket, Tip,
+    Leader, LocalOptions, NextBlockContext, Origin, Proposal, ProposalFailure, Ticket, Tip,
     UnappliedBlock, is_known, next_block::next_base_fee, view::applied_index,
 };
 use alloy_consensus::{Header, Sealed};
@@ -148,8 +148,8 @@ impl PendingVerdicts {
 
     /// Returns whether a majority must confirm the leader before the verdicts are sent. A refusal
     /// writes no log entry, and a paused or partitioned leader may have a stale log.
-    pub fn needs_confirmation(&self, chain: &impl ChainView) -> bool {
-        self.refused_count() > 0 && chain.mutant() != Some(Mutant::RefusalUnconfirmed)
+    pub fn needs_confirmation(&self) -> bool {
+        self.refused_count() > 0
     }
 
     /// Returns one verdict for each transaction of the batch.
@@ -186,8 +186,6 @@ pub struct Producer<C> {
     waiting: BTreeMap<Ticket, (C, PrecheckedBatch)>,
     next_ticket: Ticket,
     admission_times: AdmissionTimes,
-    /// The proposal that [`Mutant::ChildBeforeParent`] holds back.
-    delayed: Option<Action<C>>,
 }
 
 /// The chain as it was last reported to the [`Leader`].
@@ -236,7 +234,6 @@ impl<C> Producer<C> {
             waiting: BTreeMap::new(),
             next_ticket: 0,
             admission_times: AdmissionTimes::default(),
-            delayed: None,
         }
     }
 
@@ -326,7 +323,6 @@ impl<C> Producer<C> {
     }
 
     fn on_fitness<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>, is_fit: bool) {
-        let is_fit = is_fit || cx.chain.mutant() == Some(Mutant::FitnessIgnored);
         self.notify(cx, Event::Fitness { is_fit });
     }
 
@@ -387,15 +383,14 @@ impl<C> Producer<C> {
         let failure = match outcome {
             // The leader learns of an accepted block from the change of the head.
             Ok(EntryResult::Accepted { .. }) => return,
-            Err(failure) if cx.chain.mutant() != Some(Mutant::SecondBlock) => failure,
-            Ok(_) | Err(_) => ProposalFailure::NotProposed { leader: None },
+            Err(failure) => failure,
+            Ok(_) => ProposalFailure::NotProposed { leader: None },
         };
         self.follow_commands(cx);
         self.notify(cx, Event::ProposalFailed { build, failure });
     }
 
     fn on_tick<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
-        cx.actions.extend(self.delayed.take());
         self.fork_time = self.activated_fork(cx.chain, cx.now.unix_ms);
         // On a fork, transactions that waited for base values may be executable now.
         if cx.chain.is_fork() {
@@ -429,9 +424,7 @@ impl<C> Producer<C> {
     /// Reports a new command of a test method before the result of a build or a proposal. A block
     /// that the command has made stale must be neither proposed nor counted as a failure.
     fn follow_commands<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
-        if Tip::of(cx.chain).command_index != self.seen.command_index
-            && cx.chain.mutant() != Some(Mutant::RevertsIgnored)
-        {
+        if Tip::of(cx.chain).command_index != self.seen.command_index {
             self.follow_chain(cx);
         }
     }
@@ -451,9 +444,7 @@ impl<C> Producer<C> {
             self.seen.timing = Some(timing);
             self.notify(cx, Event::BlockTiming(timing));
         }
-        if self.seen.command_index != tip.command_index
-            && cx.chain.mutant() != Some(Mutant::RevertsIgnored)
-        {
+        if self.seen.command_index != tip.command_index {
             let command_index = tip.command_index;
             self.seen = SeenChain { head, command_index, requested_blocks: requested, ..self.seen };
             self.retain_proposed(|_, _| false);
@@ -491,9 +482,6 @@ impl<C> Producer<C> {
     fn notify<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>, event: Event) {
         for command in self.leader.step(cx.now, event) {
             match command {
-                Command::Barrier { term } if cx.chain.mutant() == Some(Mutant::NoBarrier) => {
-                    self.notify(cx, Event::CaughtUp { term });
-                }
                 Command::Barrier { term } => cx.actions.push(Action::Barrier { term }),
                 Command::ProposeAdmit { admit, batch } => self.propose_batch(cx, admit, batch),
                 Command::BuildBlock { build, parent, timestamp } => {
@@ -538,13 +526,9 @@ impl<C> Producer<C> {
         batch: AdmitBatch,
     ) {
         let bytes = batch.encode_entry();
-        let count = batch.transactions.len();
         let id = Some(ProposalId::Admit(admit));
         let entry = LogEntry::Admit(batch);
         cx.actions.push(Action::Propose { id, bytes, entry });
-        if cx.chain.mutant() == Some(Mutant::AckBeforeCommit) {
-            self.notify(cx, Event::AdmitApplied { admit, verdicts: vec![Ok(()); count] });
-        }
     }
 
     fn order(&self, now: ClockReading, build: BuildId, parent: Head, timestamp: u64) -> BuildOrder {
@@ -587,12 +571,7 @@ impl<C> Producer<C> {
         let (bytes, content) = self.mark_proposed(build);
         let id = Some(ProposalId::Block(build));
         let entry = LogEntry::Block(content);
-        let action = Action::Propose { id, bytes, entry };
-        if cx.chain.mutant() == Some(Mutant::ChildBeforeParent) && self.delayed.is_none() {
-            self.delayed = Some(action);
-        } else {
-            cx.actions.extend([action].into_iter().chain(self.delayed.take()));
-        }
+        cx.actions.push(Action::Propose { id, bytes, entry });
     }
 
     /// Forgets a block that will not join the chain, whether or not it was proposed.

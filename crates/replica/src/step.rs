@@ -5,8 +5,8 @@
 //! chain. These methods never call [`ChainView::pool`].
 
 use crate::{
-    BlockFault, ChainEvent, ChainView, EntryResult, Mutant, Rejection, ReplicaError, Restore,
-    instant, view::with_accounts,
+    BlockFault, ChainEvent, ChainView, EntryResult, Rejection, ReplicaError, Restore, instant,
+    view::with_accounts,
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip4895::Withdrawals;
@@ -139,7 +139,7 @@ impl Update {
             PoolUpdate::Evict { pool_index } => {
                 let changes = pool.make_room(index, pool_index);
                 event = Some(ChainEvent::Evicted(changes.len()));
-                if chain.mutant() == Some(Mutant::EvictionNotStored) { Vec::new() } else { changes }
+                changes
             }
             PoolUpdate::Expire { below } => pool.expire(index, below),
             PoolUpdate::RemoveUnauthorized(lists) => pool.remove_unauthorized(&lists),

@@ -1,8 +1,8 @@
 //! Turns a committed log entry into the steps that apply it.
 
 use crate::{
-    ChainEvent, ChainView, Mutant, Rejection, ReplicaError, Step, Update, admission, block,
-    development, instant, payload, restore, step::PoolUpdate,
+    ChainEvent, ChainView, Rejection, ReplicaError, Step, Update, admission, block, development,
+    instant, payload, restore, step::PoolUpdate,
 };
 use blockraft_primitives::{
     BaseValue, EntryError, Finality, LogEntry, LogPosition, RestoredBlock, SettingsContent,
@@ -184,7 +184,6 @@ pub(crate) fn settings(
             Update {
                 pool: match &record.allowlists {
                     lists if lists.is_open() => PoolUpdate::None,
-                    _ if chain.mutant() == Some(Mutant::DeniedStayPooled) => PoolUpdate::None,
                     lists => PoolUpdate::RemoveUnauthorized(lists.clone()),
                 },
                 settings: Some(Arc::new(record)),

@@ -1,6 +1,5 @@
 //! Read access to a member's chain.
 
-use crate::Mutant;
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256};
 use blockraft_primitives::{
@@ -81,12 +80,6 @@ pub trait ChainView {
 
     /// Returns whether the state continues that of another chain.
     fn is_fork(&self) -> bool;
-
-    /// Returns the bug that a simulator has planted. A node has none, so the compiler removes the
-    /// branches that test for one.
-    fn mutant(&self) -> Option<Mutant> {
-        None
-    }
 }
 
 /// Returns the index of the last applied entry, or 0 before the first.

@@ -264,8 +264,6 @@ pub struct JobTracker {
     parent_wait_us: u64,
     evidence: VecDeque<Evidence>,
     counters: JobCounters,
-    /// See [`Self::plant_missing_deadlines`].
-    ignores_deadlines: bool,
 }
 
 impl JobTracker {
@@ -293,13 +291,7 @@ impl JobTracker {
             parent_wait_us: 0,
             evidence: VecDeque::new(),
             counters: JobCounters::default(),
-            ignores_deadlines: false,
         }
-    }
-
-    /// Plants a bug for the simulator to find: late units are neither repeated nor given up.
-    pub const fn plant_missing_deadlines(&mut self) {
-        self.ignores_deadlines = true;
     }
 
     /// Takes one event and returns the commands that follow, in order.
@@ -315,7 +307,6 @@ impl JobTracker {
             JobEvent::Answered(answer) => self.on_answer(now, answer, &mut out),
             JobEvent::Refused(refused) => self.on_refusal(now, &refused, &mut out),
             JobEvent::Lost { to, unit } => self.on_unit_lost(now, to, &unit, &mut out),
-            JobEvent::Timer if self.ignores_deadlines => {}
             JobEvent::Timer => self.repeat_late(now, &mut out),
         }
         out

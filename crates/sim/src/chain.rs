@@ -2,7 +2,7 @@
 //! later, so a crash loses the newest.
 
 use crate::{
-    Mutant,
+    mutants::{Mutant, MutatedView},
     store::{Disk, Ledger, Write},
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
@@ -64,7 +64,10 @@ impl Chain {
     /// Opens the chain that a disk holds.
     pub(crate) fn open(config: ChainConfig, disk: Disk) -> Result<Self, Failure> {
         let records = disk.records.values().map(|bytes| PoolRecord::decode(bytes));
-        let records = records.collect::<Result<_, _>>()?;
+        let mut records: Vec<_> = records.collect::<Result<_, _>>()?;
+        if config.mutant == Some(Mutant::PoolNotRestored) {
+            records.clear();
+        }
         let ledger = disk.ledger.clone();
         let backlog = VecDeque::new();
         let pool = RefCell::default();
@@ -106,7 +109,11 @@ impl Chain {
         position: LogPosition,
         bytes: &[u8],
     ) -> Result<(EntryResult, Vec<ChainEvent>), Failure> {
-        let mut transition = Transition::new(self, position, LogEntry::decode(bytes)?)?;
+        let entry = LogEntry::decode(bytes)?;
+        let bypasses_pool = self.config.mutant == Some(Mutant::DeniedStayPooled)
+            && matches!(entry, LogEntry::Settings(_));
+        let view = MutatedView::for_entry(self, &entry);
+        let mut transition = Transition::new(&view, position, entry)?;
         let mut events = Vec::new();
         loop {
             let step = transition.next_step(self)?;
@@ -118,7 +125,17 @@ impl Chain {
                 }
                 _ => None,
             };
-            let Applied { step, event, result } = self.run(step)?;
+            let Applied { mut step, event, result } = match step {
+                Step::Update(update) if bypasses_pool => {
+                    update.apply(self, &mut restore_pool(self, Vec::new())?)
+                }
+                step => self.run(step)?,
+            };
+            if self.config.mutant == Some(Mutant::EvictionNotStored)
+                && matches!(event, Some(ChainEvent::Evicted(_)))
+            {
+                step.pool.clear();
+            }
             self.write(Write { unwind_to, step })?;
             events.extend(event);
             if let Some(result) = result {
@@ -164,7 +181,10 @@ impl Chain {
 
     /// Selects the candidates of a block.
     pub(crate) fn plan<'a>(&self, order: &'a BuildOrder) -> Result<BlockPlan<'a>, Failure> {
-        let mut plan = BlockPlan::new(self, order, Cut::WHOLE)?;
+        let mut plan = BlockPlan::new(&MutatedView::for_planning(self), order, Cut::WHOLE)?;
+        if self.config.mutant == Some(Mutant::StateOfTheHead) {
+            plan.unapplied = &[];
+        }
         plan.select_batch(self, order, Cut::WHOLE)?;
         plan.exclude(|tx| tx.input().starts_with(&POISON), Some(DropReason::Poison));
         Ok(plan)
@@ -242,10 +262,6 @@ impl ChainView for Chain {
 
     fn is_fork(&self) -> bool {
         false
-    }
-
-    fn mutant(&self) -> Option<Mutant> {
-        self.config.mutant
     }
 }
 

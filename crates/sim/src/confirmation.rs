@@ -3,6 +3,7 @@
 
 use crate::{
     invariants::Fact,
+    mutants::Mutant,
     node::{Context, Effect, Node, NodeEvent, Packet},
     producer::Submitter,
 };
@@ -38,7 +39,8 @@ impl Node {
         pending: PendingVerdicts,
         ctx: &mut Context<'_>,
     ) {
-        let needs_confirmation = pending.needs_confirmation(&self.chain);
+        let needs_confirmation = pending.needs_confirmation()
+            && self.chain.config.mutant != Some(Mutant::RefusalUnconfirmed);
         let verdicts = pending.merge(&self.chain);
         let term = self.raft.term();
         let held = HeldVerdicts {

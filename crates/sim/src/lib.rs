@@ -14,8 +14,8 @@
 //! log entries with their transactions. In three seeds of eleven, leaders distribute execution.
 //!
 //! **Invariants**: see `src/invariants/`, which has one file per property. A seed always gives the
-//! same trace, bit for bit. [`Mutant`]s are bugs planted in the `replica` crate: a simulator that
-//! does not find them would not find real ones.
+//! same trace, bit for bit. [`Mutant`]s are bugs that a run plants around the product's code: a
+//! simulator that does not find them would not find real ones.
 
 mod chain;
 mod clocks;
@@ -26,6 +26,7 @@ mod follow;
 mod gateway;
 mod invariants;
 mod members;
+mod mutants;
 mod network;
 mod node;
 mod observer;
@@ -41,8 +42,8 @@ mod transfer;
 mod workload;
 mod world;
 
-pub use blockraft_replica::Mutant;
 pub use follow::{FollowSummary, run_following, run_upstream_reset};
+pub use mutants::Mutant;
 pub use recovery::{
     Mistake, RecoveryOutcome, RecoverySummary, Safeguard, run_recovery, run_recovery_without,
 };

@@ -8,6 +8,7 @@ use crate::{
     gateway::{Answer, Gateway},
     invariants::Fact,
     members::Members,
+    mutants::MutatedProducer,
     observer::{AppliedEntry, Observer},
     producer::{EPOCH_MS, Submitter},
     raft::{Message, Output, Raft},
@@ -17,10 +18,9 @@ use crate::{
     transfer::{Transfer, TransferMessage},
 };
 use alloy_primitives::Bytes;
-use blockraft_primitives::{LogPosition, NodeId, Tick, node_number};
+use blockraft_primitives::{LogPosition, NodeId, Tick};
 use blockraft_replica::{
-    BuildId, BuildOrder, ChainView, ClockReading, EntryResult, Input, LocalOptions, Producer,
-    ProposalFailure, ProposalId,
+    BuildId, BuildOrder, ChainView, ClockReading, EntryResult, Input, ProposalFailure, ProposalId,
 };
 use blockraft_scheduler::{Distribution, JobEvent, Unit};
 use std::{collections::BTreeMap, rc::Rc};
@@ -148,7 +148,7 @@ pub(crate) struct Node {
     log_kept: u64,
     pub(crate) raft: Raft,
     pub(crate) chain: Chain,
-    pub(crate) producer: Producer<Submitter>,
+    pub(crate) producer: MutatedProducer,
     /// The time of the producer's timer.
     pub(crate) wake_at: Option<Tick>,
     /// The term and the settings index at the last proposed change of settings.
@@ -186,11 +186,11 @@ impl Node {
             id,
             log_kept,
             raft: Raft::new(id, founded),
-            producer: Producer::new(&chain, now, node_number(id), LocalOptions::default(), true),
+            producer: MutatedProducer::new(&chain, now, id),
             wake_at: None,
             settings_proposed: None,
             gateway: Gateway::default(),
-            sharing: Sharing::new(id, distribution, chain.mutant()),
+            sharing: Sharing::new(id, distribution),
             confirmations: Confirmations::default(),
             transfer: Transfer::default(),
             chain,
@@ -226,7 +226,7 @@ impl Node {
         self.chain = Chain::open(self.chain.config.clone(), self.chain.disk.clone())?;
         self.raft.restart(self.chain.ledger.position(), ctx.now, ctx.rng);
         self.gateway = self.gateway.restart();
-        self.sharing = Sharing::new(self.id, self.sharing.distribution, self.chain.mutant());
+        self.sharing = Sharing::new(self.id, self.sharing.distribution);
         self.running = true;
         self.started_at = ctx.now;
         self.clock = Clock::new(self.clock.wall_ms);
@@ -235,8 +235,7 @@ impl Node {
         self.confirmations.waiting.clear();
         (self.barrier, self.wake_at) = (None, None);
         let now = self.time(ctx.now);
-        let proposer = node_number(self.id);
-        self.producer = Producer::new(&self.chain, now, proposer, LocalOptions::default(), true);
+        self.producer = MutatedProducer::new(&self.chain, now, self.id);
         self.step(Input::Applied, ctx);
         ctx.observer.observe_position(self.id, &self.chain);
         ctx.schedule(0..=50, NodeEvent::Producer(Input::Serving));

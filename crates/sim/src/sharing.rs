@@ -64,11 +64,8 @@ struct Inputs {
 }
 
 impl Sharing {
-    pub(crate) fn new(id: NodeId, distribution: Distribution, mutant: Option<Mutant>) -> Self {
-        let mut tracker = JobTracker::new(id, B256::ZERO, 1, distribution);
-        if mutant == Some(Mutant::LateUnitsAwaited) {
-            tracker.plant_missing_deadlines();
-        }
+    pub(crate) fn new(id: NodeId, distribution: Distribution) -> Self {
+        let tracker = JobTracker::new(id, B256::ZERO, 1, distribution);
         Self { distribution, tracker, guard: UnitGuard::default(), job: None, wake_at: None }
     }
 }
@@ -156,6 +153,9 @@ impl Node {
     }
 
     pub(crate) fn on_job_event(&mut self, event: JobEvent, ctx: &mut Context<'_>) {
+        if event == JobEvent::Timer && self.chain.config.mutant == Some(Mutant::LateUnitsAwaited) {
+            return;
+        }
         let now = Micros(1000 * ctx.now);
         if event != JobEvent::Timer || self.sharing.wake_at.take_if(|at| *at <= now).is_some() {
             for command in self.sharing.tracker.step(now, event) {

@@ -325,7 +325,7 @@ impl ProducerTask {
     /// Sends verdicts, after a majority has confirmed this leader if they need that.
     fn respond(&self, client: Client, verdicts: PendingVerdicts) {
         let refused = verdicts.refused_count();
-        let needs_confirmation = verdicts.needs_confirmation(&*self.chain);
+        let needs_confirmation = verdicts.needs_confirmation();
         let verdicts = blocking_if(refused > INLINE_TX_COUNT_MAX, || verdicts.merge(&*self.chain));
         if !needs_confirmation {
             client.send(Ok(verdicts));

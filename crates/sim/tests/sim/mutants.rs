@@ -1,5 +1,4 @@
-//! Every bug planted in the `replica` crate is found within 200 seeds. `--nocapture` prints the
-//! table.
+//! The chain simulator finds every planted bug within 200 seeds. `--nocapture` prints the table.
 
 use blockraft_sim::{Mutant, Options, run};
 

@@ -1,7 +1,16 @@
-//! Bugs that a simulator can plant in this crate, to show that its invariants find real ones.
+//! The bugs that the chain simulator plants, to show that its invariants find real ones.
+//!
+//! The product's crates contain none of them. The simulator plants each from outside: it changes
+//! the inputs and actions of the producer ([`MutatedProducer`]), the chain that the `replica` crate
+//! reads ([`MutatedView`]), or the way in which it carries a decision out.
 
-/// A deliberate bug. It takes effect only if [`ChainView::mutant`](crate::ChainView::mutant)
-/// returns it.
+mod producer;
+mod view;
+
+pub(crate) use producer::MutatedProducer;
+pub(crate) use view::MutatedView;
+
+/// A deliberate bug in the production or the application of blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {
     /// A transaction is acknowledged when its batch is proposed, instead of when it is applied.
@@ -25,7 +34,7 @@ pub enum Mutant {
     RevertsIgnored,
     /// A leader builds blocks although the other members contradict its clock.
     FitnessIgnored,
-    /// A block's header is not checked against the settings.
+    /// The header of a `Block` entry is not checked against the settings.
     HeadersUnchecked,
     /// An eviction changes the pool in memory, but not its stored records.
     EvictionNotStored,
