@@ -11,7 +11,7 @@
 //! - If a leader contradicts a member in two consecutive rounds, an [`Inquiry`] decides whether the
 //!   member abandons its chain.
 
-use crate::{ChainPoint, Inquiry, Journal, LeadershipDigest, MembershipView, Mutant};
+use crate::{ChainPoint, Inquiry, Journal, LeadershipDigest, MembershipView};
 use alloy_primitives::B256;
 use blockraft_primitives::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -135,15 +135,9 @@ pub struct Comparison {
     /// The donors of invalid chains, each with the invalid block and this member's log index at the
     /// time.
     refuted: BTreeMap<NodeId, (u64, u64)>,
-    mutant: Option<Mutant>,
 }
 
 impl Comparison {
-    /// Creates a comparison with a planted bug.
-    pub fn with_mutant(mutant: Option<Mutant>) -> Self {
-        Self { mutant, ..Self::default() }
-    }
-
     /// Begins a probe while this member is at `point`.
     pub fn query(&mut self, point: ChainPoint) -> Query {
         self.query_count += 1;
@@ -236,7 +230,7 @@ impl Comparison {
             self.tolerated = self.peers[&leader].report.leads.then_some(leader);
         }
         let leaderships = self.peers[&leader].report.leaderships;
-        Some(Inquiry { leader, point, witnesses, leaderships, mutant: self.mutant })
+        Some(Inquiry { leader, point, witnesses, leaderships })
     }
 
     /// Returns the relations on which the quarantine and Raft's votes are based.
@@ -266,11 +260,6 @@ impl Comparison {
     /// Returns whether a majority of the voters has recently had this member's chain. Releases up
     /// to 0.3.0 act on it.
     pub fn is_confirmed(&self, view: &MembershipView<'_>) -> bool {
-        if self.mutant == Some(Mutant::LeaderOpinionTrusted) {
-            let is_lower = |peer: &Observation| peer.report.point.number <= peer.query.point.number;
-            return view
-                .is_majority(|id| id == view.id || self.peers.get(&id).is_some_and(is_lower));
-        }
         self.has_majority(view, self.round_ends[0].index)
     }
 

@@ -1,7 +1,7 @@
 //! A node without a log. It founds a cluster with the other initial members once all respond and
 //! none has a log; otherwise it waits until a cluster adds it.
 
-use crate::{Introduction, Mutant};
+use crate::Introduction;
 use blockraft_primitives::{NodeId, node_number};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,8 +25,6 @@ pub type Introductions = BTreeMap<u64, Result<Introduction, String>>;
 pub struct Founder {
     /// Whether the node may found a cluster. One that has abandoned a chain only joins.
     pub may_found: bool,
-    /// The bug that a simulator has planted.
-    pub mutant: Option<Mutant>,
 }
 
 impl Founder {
@@ -51,7 +49,6 @@ impl Founder {
         }
         for (expected, answer) in answers {
             match answer {
-                Err(_) if self.mutant == Some(Mutant::SilentFoundersIgnored) => {}
                 Err(reason) if !own.founders.contains(expected) => {
                     return FoundingStep::Wait(format!(
                         "node {expected} of --peers may belong to an existing cluster, and is not available: {reason}"
@@ -118,7 +115,7 @@ mod tests {
         may_found: bool,
         is_heard: bool,
     ) -> FoundingStep {
-        Founder { may_found, mutant: None }.plan(own, others, is_heard)
+        Founder { may_found }.plan(own, others, is_heard)
     }
 
     fn wait(reason: &str) -> FoundingStep {

@@ -1,6 +1,6 @@
 //! The only decision that makes a member of a cluster abandon its chain.
 
-use crate::{ChainPoint, ChainReport, LeadershipDigest, MembershipView, Mutant};
+use crate::{ChainPoint, ChainReport, LeadershipDigest, MembershipView};
 use blockraft_primitives::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,6 @@ pub struct Inquiry {
     /// The leader's digest. A witness that contradicts it holds a third chain, even if its point is
     /// the leader's.
     pub(crate) leaderships: Option<LeadershipDigest>,
-    pub(crate) mutant: Option<Mutant>,
 }
 
 impl Inquiry {
@@ -28,9 +27,6 @@ impl Inquiry {
         view: &MembershipView<'_>,
         reports: &BTreeMap<NodeId, ChainReport>,
     ) -> bool {
-        if self.mutant == Some(Mutant::LeaderOpinionTrusted) {
-            return reports.get(&self.leader).is_some_and(|report| report.is_confirmed);
-        }
         view.is_majority(|id| {
             self.witnesses.contains(&id) && reports.get(&id).is_some_and(|it| self.is_held_by(it))
         })

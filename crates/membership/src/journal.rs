@@ -3,7 +3,6 @@
 //! The head after an entry depends only on the log, so two points of one index are comparable even
 //! on a chain that unwinds blocks.
 
-use crate::Mutant;
 use alloy_primitives::B256;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -37,15 +36,9 @@ impl ChainPoint {
 #[derive(Debug, Default)]
 pub struct Journal {
     points: VecDeque<ChainPoint>,
-    mutant: Option<Mutant>,
 }
 
 impl Journal {
-    /// Creates an empty journal with a planted bug.
-    pub fn with_mutant(mutant: Option<Mutant>) -> Self {
-        Self { points: VecDeque::new(), mutant }
-    }
-
     /// Records the point after the last step of an entry.
     pub fn record(&mut self, point: ChainPoint) {
         self.discard_before_gap(&point);
@@ -64,7 +57,7 @@ impl Journal {
     /// exact there.
     pub fn current(&mut self, stored: ChainPoint, can_unwind: bool) -> ChainPoint {
         self.discard_before_gap(&stored);
-        if !can_unwind || self.mutant == Some(Mutant::HalfAppliedIsExact) {
+        if !can_unwind {
             self.record(stored);
         }
         self.at(stored.index).unwrap_or(ChainPoint { exact: None, ..stored })
@@ -87,11 +80,7 @@ impl Journal {
     /// Forgets all points if a state transfer has skipped entries, because it may have replaced the
     /// chain.
     fn discard_before_gap(&mut self, next: &ChainPoint) {
-        let Some(last) = self.points.back().copied() else { return };
-        if self.mutant == Some(Mutant::TransferKeepsHead) && last.hash == next.hash {
-            let skipped = last.index + 1..next.index;
-            self.points.extend(skipped.map(|index| ChainPoint { index, ..last }));
-        } else if last.index + 1 < next.index {
+        if self.points.back().is_some_and(|last| last.index + 1 < next.index) {
             self.points.clear();
         }
     }

@@ -1,6 +1,5 @@
 //! Decides whether a client has used a chain since it was founded or restored.
 
-use crate::Mutant;
 use blockraft_primitives::AdmissionId;
 use serde::{Deserialize, Serialize};
 
@@ -24,16 +23,10 @@ impl UsageMark {
     ///
     /// The transactions of an instant block take no admission ids, so the blocks are checked too.
     /// `is_empty` returns whether the block at a height is known to have no transactions.
-    pub fn advance(
-        self,
-        now: Self,
-        is_empty: impl Fn(u64) -> bool,
-        mutant: Option<Mutant>,
-    ) -> Option<Self> {
+    pub fn advance(self, now: Self, is_empty: impl Fn(u64) -> bool) -> Option<Self> {
         let is_unused = Self { height: now.height, ..self } == now
             && now.height.checked_sub(self.height)? <= CHECKED_BLOCK_COUNT_MAX
-            && (mutant == Some(Mutant::InstantBlocksUnused)
-                || (self.height + 1..=now.height).all(is_empty));
+            && (self.height + 1..=now.height).all(is_empty);
         is_unused.then_some(now)
     }
 }
@@ -53,7 +46,7 @@ mod tests {
             ("a test method", UsageMark { command_index: 30, ..mark }, false),
             ("an unwind", UsageMark { height: 9, ..mark }, false),
         ] {
-            let advanced = mark.advance(now, |height| ![10, 15].contains(&height), None);
+            let advanced = mark.advance(now, |height| ![10, 15].contains(&height));
             assert_eq!(advanced, is_unused.then_some(now), "{claim}");
         }
     }

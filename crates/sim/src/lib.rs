@@ -45,7 +45,8 @@ mod world;
 pub use follow::{FollowSummary, run_following, run_upstream_reset};
 pub use mutants::Mutant;
 pub use recovery::{
-    Mistake, RecoveryOutcome, RecoverySummary, Safeguard, run_recovery, run_recovery_without,
+    Mistake, RecoveryMutant, RecoveryOutcome, RecoverySummary, Safeguard, run_recovery,
+    run_recovery_without,
 };
 use world::World;
 

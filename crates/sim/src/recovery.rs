@@ -9,11 +9,12 @@ mod disputes;
 mod invariants;
 mod machine;
 mod mistakes;
+mod mutants;
 mod preservation;
 mod rounds;
 mod world;
 
-use blockraft_membership::Mutant;
+pub use mutants::RecoveryMutant;
 
 /// An event that Raft's guarantees do not cover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -93,7 +94,7 @@ pub struct RecoveryOutcome {
 }
 
 /// Runs one seed, optionally with a planted bug.
-pub fn run_recovery(seed: u64, mutant: Option<Mutant>) -> RecoveryOutcome {
+pub fn run_recovery(seed: u64, mutant: Option<RecoveryMutant>) -> RecoveryOutcome {
     run(world::World::new(seed, mutant))
 }
 

@@ -148,7 +148,7 @@ impl FoundingTask {
 
     async fn found_or_join(&self) {
         let began = Instant::now();
-        let founder = Founder { may_found: self.is_founder, mutant: None };
+        let founder = Founder { may_found: self.is_founder };
         let mut told = String::new();
         while self.raft.status().borrow().last_log_index.is_none() {
             let own = self.introducer.own();

@@ -142,7 +142,7 @@ pub(crate) fn usage_mark(store: &Store) -> UsageMark {
 /// Returns the current mark if no client has used the chain since `mark`.
 pub(crate) fn advance_usage(mark: UsageMark, store: &Store) -> Option<UsageMark> {
     let is_empty = |number| matches!(store.header(number), Ok(Some(header)) if header.transaction_root_is_empty());
-    mark.advance(usage_mark(store), is_empty, None)
+    mark.advance(usage_mark(store), is_empty)
 }
 
 fn leaderless(rival: u64) -> String {

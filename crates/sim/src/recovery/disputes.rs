@@ -1,9 +1,9 @@
 //! The verification of a pulled chain. It stands for the node's probes of the other members, and
 //! for its trie of an earlier block.
 
-use super::{invariants::Violation, machine::Machine, world::World};
+use super::{RecoveryMutant, invariants::Violation, machine::Machine, world::World};
 use crate::store::Ledger;
-use blockraft_membership::{Mutant, disputed_blocks};
+use blockraft_membership::disputed_blocks;
 use blockraft_primitives::{NodeId, node_number};
 
 impl World {
@@ -34,7 +34,7 @@ impl World {
         }
         let common = responding.map(|it| (it.id(), last_common(it))).collect();
         if disputed_blocks(&view, &common, head).contains(&wrong)
-            && self.env.mutant != Some(Mutant::DisputesIgnored)
+            && self.env.mutant != Some(RecoveryMutant::DisputesIgnored)
         {
             let receiver = &mut self.machines[at];
             receiver.process.comparison.refute(donor, wrong, receiver.chain.index());

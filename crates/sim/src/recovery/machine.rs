@@ -1,6 +1,7 @@
 //! A machine: its disk, and the process that runs Raft under the quarantine and applies entries.
 
 use super::{
+    mutants::{PresumedSupporters, mutate_journal},
     rounds::{Request, Response, Round},
     world::Environment,
 };
@@ -32,6 +33,7 @@ pub(super) enum Packet {
 pub(super) struct Process {
     pub(super) journal: Journal,
     pub(super) comparison: Comparison,
+    pub(super) presumed_supporters: PresumedSupporters,
     pub(super) quarantine: Quarantine,
     pub(super) sole_member: SoleMember,
     pub(super) round: Round,
@@ -116,8 +118,6 @@ impl Machine {
         let is_backup = self.restored_at.is_some_and(|at| at.index == self.chain.index());
         self.starts_at = None;
         self.process = Process {
-            journal: Journal::with_mutant(env.mutant),
-            comparison: Comparison::with_mutant(env.mutant),
             quarantine: Quarantine::new(self.process.quarantine.is_active()),
             unused_at: Some(if is_backup { self.usage_mark() } else { UsageMark::default() }),
             is_held: self.restored_at.is_some(),
@@ -174,7 +174,9 @@ impl Machine {
                 let first_id = *env.applied_ids.entry(last.term).or_insert(last.id);
                 env.summary.has_reused_term |= first_id != last.id;
             }
-            self.process.journal.record(self.chain.ledger.point());
+            let point = self.chain.ledger.point();
+            mutate_journal(env.mutant, &mut self.process.journal, point);
+            self.process.journal.record(point);
         }
         if env.rng.chance(150) {
             self.persist(env);

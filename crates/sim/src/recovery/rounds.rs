@@ -4,11 +4,12 @@
 
 use super::{
     machine::{Machine, Packet},
+    mutants::{RecoveryMutant, mutate_journal},
     world::Environment,
 };
 use alloy_primitives::B256;
 use blockraft_membership::{
-    ChainPoint, ChainReport, EntryId, Founder, FoundingStep, Inquiry, Introduction,
+    ChainPoint, ChainReport, EntryId, Founder, FoundingStep, Inquiry, Introduction, Introductions,
     LeadershipDigest, LocalChain, LogMatch, LogView, Query, SearchOutcome, Usage, UsageMark,
 };
 use blockraft_primitives::{NodeId, node_number};
@@ -106,8 +107,11 @@ impl Machine {
             Response::Inquiry(report) => current.witnesses.extend([(from, report)]),
             Response::Probe(query, report) => {
                 current.silent.remove(&from);
+                let stored = self.chain.ledger.point();
+                mutate_journal(env.mutant, &mut self.process.journal, stored);
+                self.process.presumed_supporters.observe(from, &query, &report);
                 let own = LocalChain {
-                    stored: self.chain.ledger.point(),
+                    stored,
                     hash_at_peer_head: self.block_hash(report.point.number),
                     can_unwind: env.can_unwind,
                     leaderships: LeadershipDigest::of(&self.chain.ledger.settings.leaderships),
@@ -134,7 +138,10 @@ impl Machine {
         let point = self.point(env);
         let comparison = &mut self.process.comparison;
         let quarantine = &mut self.process.quarantine;
-        round.silent.iter().for_each(|peer| comparison.forget(*peer));
+        for peer in &round.silent {
+            comparison.forget(*peer);
+            self.process.presumed_supporters.forget(*peer);
+        }
         quarantine.set_relations(comparison.state_relations());
         let was_active = quarantine.is_active();
         if quarantine.needs_review() {
@@ -144,13 +151,17 @@ impl Machine {
             env.note(view.id, format!("reviews its quarantine: {quarantine:?}"));
         }
         let inquiry = comparison.end_round(&view, quarantine.contradicted_by(), point);
+        let condemns = |inquiry: &Inquiry| {
+            if env.mutant == Some(RecoveryMutant::LeaderOpinionTrusted) {
+                round.witnesses.get(&inquiry.leader).is_some_and(|report| report.is_confirmed)
+            } else {
+                inquiry.condemns(&view, &round.witnesses)
+            }
+        };
         let decision = match members.len() {
             0 => self.plan_founding(round.introductions, env),
             1 => self.end_search(round.introductions, env),
-            _ => round
-                .inquiry
-                .filter(|it| it.condemns(&view, &round.witnesses))
-                .map(|_| Decision::Abandon),
+            _ => round.inquiry.filter(condemns).map(|_| Decision::Abandon),
         };
         self.begin_round(inquiry, env);
         decision
@@ -163,8 +174,12 @@ impl Machine {
     ) -> Option<Decision> {
         let others = (0..env.machine_count).filter(|number| *number != node_number(self.id()));
         let others = others.map(|number| (number, found.remove(&number).ok_or_else(String::new)));
-        let founder = Founder { may_found: true, mutant: env.mutant };
-        match founder.plan(&self.introduction(env), &others.collect(), false) {
+        let mut responses: Introductions = others.collect();
+        if env.mutant == Some(RecoveryMutant::SilentFoundersIgnored) {
+            responses.retain(|_, response| response.is_ok());
+        }
+        let founder = Founder { may_found: true };
+        match founder.plan(&self.introduction(env), &responses, false) {
             FoundingStep::Found(ids) => Some(Decision::Found(ids)),
             // The simulated Raft announces a node without a log to the leader.
             FoundingStep::Join(_) | FoundingStep::Wait(_) => None,
@@ -176,9 +191,11 @@ impl Machine {
         found: BTreeMap<u64, Introduction>,
         env: &Environment,
     ) -> Option<Decision> {
-        let is_empty =
-            |number: u64| self.chain.ledger.blocks[number as usize - 1].transactions.is_empty();
-        let advance = |mark: UsageMark| mark.advance(self.usage_mark(), is_empty, env.mutant);
+        let is_empty = |number: u64| {
+            env.mutant == Some(RecoveryMutant::InstantBlocksUnused)
+                || self.chain.ledger.blocks[number as usize - 1].transactions.is_empty()
+        };
+        let advance = |mark: UsageMark| mark.advance(self.usage_mark(), is_empty);
         self.process.unused_at = self.process.unused_at.and_then(advance);
         let own = self.introduction(env);
         let others = found.into_values().collect::<Vec<_>>();
@@ -210,13 +227,19 @@ impl Machine {
 
     fn report(&mut self, asked: &ChainPoint, env: &Environment) -> ChainReport {
         let members = self.raft.statuses(env.now);
+        let view = self.raft.view(&members);
+        let is_confirmed = if env.mutant == Some(RecoveryMutant::LeaderOpinionTrusted) {
+            self.process.presumed_supporters.are_majority(&view)
+        } else {
+            self.process.comparison.is_confirmed(&view)
+        };
         ChainReport {
             point: self.point(env),
             point_at: self.process.journal.at(asked.index),
             block_hash: self.block_hash(asked.number),
             last_log_index: self.raft.last_index(),
             leads: self.leads(env.now),
-            is_confirmed: self.process.comparison.is_confirmed(&self.raft.view(&members)),
+            is_confirmed,
             can_unwind: env.can_unwind,
             has_journal: true,
             leaderships: LeadershipDigest::of(&self.chain.ledger.settings.leaderships),
@@ -224,7 +247,9 @@ impl Machine {
     }
 
     fn point(&mut self, env: &Environment) -> ChainPoint {
-        self.process.journal.current(self.chain.ledger.point(), env.can_unwind)
+        let stored = self.chain.ledger.point();
+        mutate_journal(env.mutant, &mut self.process.journal, stored);
+        self.process.journal.current(stored, env.can_unwind)
     }
 
     fn block_hash(&self, number: u64) -> Option<B256> {

@@ -1,7 +1,7 @@
 //! The phases of a recovery run, its clock and its network.
 
 use super::{
-    Mistake, RecoverySummary, Safeguard,
+    Mistake, RecoveryMutant, RecoverySummary, Safeguard,
     clients::EntryKind,
     invariants::Violation,
     machine::{Machine, Packet},
@@ -13,7 +13,7 @@ use crate::{
     trace::Trace, workload::small_genesis,
 };
 use alloy_primitives::B256;
-use blockraft_membership::{ChainPoint, LogView, Mutant};
+use blockraft_membership::{ChainPoint, LogView};
 use blockraft_primitives::{NodeId, limits::POOL_TX_COUNT_MAX, node_number};
 use std::collections::BTreeMap;
 
@@ -57,7 +57,7 @@ pub(super) struct Environment {
     pub(super) uses_pool: bool,
     /// The height to which clients revert.
     pub(super) reverts_to: u64,
-    pub(super) mutant: Option<Mutant>,
+    pub(super) mutant: Option<RecoveryMutant>,
     pub(super) is_faulty: bool,
     pub(super) corrupts_next_block: bool,
     /// The hash of the block with a wrong root.
@@ -100,7 +100,7 @@ pub(super) struct World {
 }
 
 impl World {
-    pub(super) fn new(seed: u64, mutant: Option<Mutant>) -> Self {
+    pub(super) fn new(seed: u64, mutant: Option<RecoveryMutant>) -> Self {
         let mut rng = Rng::new(seed);
         let mistakes = [Mistake::Wipe, Mistake::WrongRoot, Mistake::Rollback, Mistake::Restore];
         let mistake = mistakes.get((seed % 5) as usize).copied();

@@ -1,10 +1,10 @@
-//! Seeds of a cluster that recovers from a mistake, and the bugs planted in the `membership` crate.
+//! Seeds of a cluster that recovers from a mistake, and the bugs that are planted in it.
 //! The variables of `seeds.rs` apply.
 
 use crate::seeds::number;
-use blockraft_membership::Mutant;
 use blockraft_sim::{
-    Mistake, RecoveryOutcome, RecoverySummary, Safeguard, run_recovery, run_recovery_without,
+    Mistake, RecoveryMutant, RecoveryOutcome, RecoverySummary, Safeguard, run_recovery,
+    run_recovery_without,
 };
 
 #[test]
@@ -80,12 +80,12 @@ fn members_that_joined_two_leaders_of_a_term_at_different_indexes_notice_it() {
 fn recovery_simulator_detects_every_planted_bug() {
     // A seed modulo 5 selects the mistake.
     for (mutant, first, expected) in [
-        (Mutant::InstantBlocksUnused, 3, "used_chain_is_kept"),
-        (Mutant::LeaderOpinionTrusted, 1, "majority_keeps_its_chain"),
-        (Mutant::HalfAppliedIsExact, 4, "no_false_alarm"),
-        (Mutant::TransferKeepsHead, 4, "no_false_alarm"),
-        (Mutant::DisputesIgnored, 1, "refused_block_is_not_pulled"),
-        (Mutant::SilentFoundersIgnored, 0, "one_cluster"),
+        (RecoveryMutant::InstantBlocksUnused, 3, "used_chain_is_kept"),
+        (RecoveryMutant::LeaderOpinionTrusted, 1, "majority_keeps_its_chain"),
+        (RecoveryMutant::HalfAppliedIsExact, 4, "no_false_alarm"),
+        (RecoveryMutant::TransferKeepsHead, 4, "no_false_alarm"),
+        (RecoveryMutant::DisputesIgnored, 1, "refused_block_is_not_pulled"),
+        (RecoveryMutant::SilentFoundersIgnored, 0, "one_cluster"),
     ] {
         let finds = |seed: &u64| {
             run_recovery(*seed, Some(mutant)).violation.is_some_and(|it| it.0 == expected)
