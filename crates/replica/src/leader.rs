@@ -1,31 +1,11 @@
-//! The state machine that admits transactions and orders blocks: [`Leader::step`] takes an event
-//! and returns commands. It runs on every node; on a follower it refuses everything.
+//! The state machine that admits transactions and orders blocks. It runs on every node; on a
+//! follower it refuses everything.
 //!
-//! # How a shell drives it
+//! # How the producer drives it
 //!
-//! One task owns the `Leader`, takes events from one queue, and carries out commands in their
-//! order. A command must not block that task: results come back as events.
-//!
-//! | Command | Action of the shell | Resulting event |
-//! |---|---|---|
-//! | `Barrier` | waits until earlier commits are applied (a read index, or a blank entry) | `CaughtUp` or `BarrierFailed` |
-//! | `ProposeAdmit` | proposes `LogEntry::Admit` | `AdmitApplied` once applied here, else `AdmitFailed` |
-//! | `BuildBlock` | takes candidates from the pool, without those in proposed blocks, and runs them on the parent | `BlockBuilt` or `BuildFailed` |
-//! | `ProposeBlock` | proposes the built block, after earlier proposals | `BlockApplied` once applied here, else `ProposalFailed` |
-//! | `BuildInstantBlock` | runs the given transactions on the parent; all of them must be in the block | `BlockBuilt` or `BuildFailed` |
-//! | `ProposeInstantBlock` | proposes `LogEntry::InstantBlock` | those of both `ProposeAdmit` and `ProposeBlock` |
-//! | `DiscardBlock` | drops the built block, whether or not it was proposed | |
-//! | `Reply`, `Refuse` | responds to the submissions with these tickets | |
-//! | `Wake` | sets its one timer | `Timer` |
-//! | `StepDown` | hands leadership over | `Deposed` |
-//! | `MakeRoom` | proposes `LogEntry::MakeRoom` | |
-//!
-//! The shell sends `BlockApplied` for every block applied on this node. After each applied entry it
-//! sends `PoolReady` if `Pool::has_executable` holds, and `PoolCrowded` if `Pool::needs_eviction`
-//! does. It sends `Fitness` before each `CaughtUp` and after each change. It first passes a
-//! submitted batch through `Pool::precheck`, which rejects invalid transactions. It also keeps a
-//! `PendingNonces` of all blocks between `ProposeBlock` and `BlockApplied`, so that their
-//! transactions are not selected again.
+//! The [`Producer`](crate::Producer) reports each change by calling one method of the [`Leader`].
+//! It then calls [`Leader::advance`], and carries out the returned [`Command`]s in their order. The
+//! result of a command is reported later, through the method that the command's description names.
 //!
 //! # The pipeline
 //!
@@ -37,7 +17,7 @@
 //! used only in the term of the proposal; the verdict of an applied entry is always used. One block
 //! is built at a time, and is proposed after its parent. In one term there are no two blocks on one
 //! parent, unless the log has rejected the first or a development command has invalidated it
-//! (`ChainEdited`). No block is built and no verdict is given before the barrier.
+//! ([`Leader::on_chain_edited`]). No block is built and no verdict is given before the barrier.
 
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::B256;
@@ -70,7 +50,7 @@ const ROOM_PAUSE_MS: u64 = 250;
 /// Identifies a submitted batch; unique among those that wait at this node.
 pub type Ticket = u64;
 
-/// The current time, which the shell reads just before a step.
+/// The current time, which the caller reads just before a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockReading {
     /// Monotonic time, for intervals.
@@ -120,152 +100,42 @@ pub enum ProposalFailure {
     Unknown,
 }
 
-/// Input of the state machine.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Event {
-    /// This node became the leader.
-    Elected {
-        /// The term in which it leads.
-        term: u64,
-    },
-    /// The barrier of the term is passed.
-    CaughtUp {
-        /// The barrier's term.
-        term: u64,
-    },
-    /// The term ended before its barrier was passed. This node may lead in a later term by now.
-    BarrierFailed {
-        /// The barrier's term.
-        term: u64,
-        /// The leader, if known.
-        leader: Option<NodeId>,
-    },
-    /// This node does not lead. Also sent when a follower learns of a new leader.
-    Deposed {
-        /// The leader, if known.
-        leader: Option<NodeId>,
-    },
-    /// Transactions came in, from this node's gateway or another's.
-    Submitted {
-        /// Identifies the submission in the reply.
-        ticket: Ticket,
-        /// The transactions, whose order is preserved.
-        transactions: Vec<Transaction>,
-    },
-    /// A submission that may share a log entry with its block, because the pool has nothing to run
-    /// and the log is applied.
-    SubmittedToIdlePool {
-        /// Identifies the submission in the reply.
-        ticket: Ticket,
-        /// The transactions, whose order is preserved.
-        transactions: Vec<Transaction>,
-    },
-    /// A proposed batch is committed and applied.
-    AdmitApplied {
-        /// The batch's id.
-        admit: AdmitId,
-        /// One verdict for each transaction.
-        verdicts: Vec<Result<(), PoolError>>,
-    },
-    /// A proposed batch was not applied, as far as is known.
-    AdmitFailed {
-        /// The batch's id.
-        admit: AdmitId,
-        /// Whether it may still be committed.
-        failure: ProposalFailure,
-    },
-    /// The pool has an executable transaction.
-    PoolReady,
-    /// The pool needs eviction.
-    PoolCrowded,
-    /// Reports whether this node is fit to lead: its clock is right, and its disks have room. A
-    /// node is assumed fit until this event says otherwise.
-    Fitness {
-        /// True if it may lead.
-        is_fit: bool,
-    },
-    /// A block was built.
-    BlockBuilt {
-        /// The build's id.
-        build: BuildId,
-        /// The block, as the parent of the next one.
-        head: Head,
-        /// Whether the block neither includes nor drops any transaction.
-        empty: bool,
-    },
-    /// A block could not be built.
-    BuildFailed {
-        /// The build's id.
-        build: BuildId,
-    },
-    /// A block is applied on this node.
-    BlockApplied {
-        /// The new head.
-        head: Head,
-    },
-    /// A proposed block was not applied, as far as is known.
-    ProposalFailed {
-        /// The build's id.
-        build: BuildId,
-        /// Whether it may still be committed.
-        failure: ProposalFailure,
-    },
-    /// A development chain command was applied, which invalidates every block cut before it. The
-    /// head alone does not show this, because a block may be applied and unwound between two
-    /// events. Sent instead of `BlocksRequested` and `BlockApplied`, and before the result of any
-    /// later build.
-    ChainEdited {
-        /// The current head.
-        head: Head,
-        /// The number of blocks requested immediately on top of the head.
-        requested: u64,
-    },
-    /// The intervals between blocks have changed.
-    BlockTiming(BlockTiming),
-    /// Blocks are requested immediately, by a client of a development chain or for a fork. Sent
-    /// before every change of the head.
-    BlocksRequested {
-        /// The number of requested blocks on top of the head.
-        blocks: u64,
-    },
-    /// The node has started serving clients. [`Leader::with_start_delay`] waits for this event.
-    Serving,
-    /// The timer set by the last `Wake` has fired.
-    Timer,
-}
-
 /// Output of the state machine.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Command {
-    /// Wait until all previously committed entries are applied.
+    /// Wait until all previously committed entries are applied. Then call [`Leader::on_caught_up`]
+    /// or [`Leader::on_barrier_failed`].
     Barrier {
         /// The term that begins.
         term: u64,
     },
-    /// Propose a batch to the log.
+    /// Propose a batch to the log. Then call [`Leader::on_admit_applied`] or
+    /// [`Leader::on_admit_failed`].
     ProposeAdmit {
-        /// The batch's id in later events.
+        /// The batch's id in later reports.
         admit: AdmitId,
         /// The entry.
         batch: AdmitBatch,
     },
-    /// Build a block.
+    /// Build a block from the pool, without the transactions of proposed blocks. Then call
+    /// [`Leader::on_block_built`] or [`Leader::on_build_failed`].
     BuildBlock {
-        /// The build's id in later events.
+        /// The build's id in later reports.
         build: BuildId,
         /// The block's parent: the last block applied or the last one proposed.
         parent: Head,
         /// The block's timestamp, seconds since 1970.
         timestamp: u64,
     },
-    /// Propose a built block to the log.
+    /// Propose a built block to the log. Then call [`Leader::on_block_applied`] or
+    /// [`Leader::on_proposal_failed`].
     ProposeBlock {
         /// The build's id.
         build: BuildId,
     },
-    /// Build a block that consists of a submission.
+    /// Build a block that consists of a whole submission, and report it like any other build.
     BuildInstantBlock {
-        /// The build's id in later events.
+        /// The build's id in later reports.
         build: BuildId,
         /// The block's parent: the last block applied.
         parent: Head,
@@ -274,9 +144,10 @@ pub enum Command {
         /// The block's transactions, which are not in the pool.
         transactions: Vec<Transaction>,
     },
-    /// Propose a batch and the block that was built from it in one entry.
+    /// Propose a batch and the block that was built from it in one entry, and report the outcome of
+    /// both.
     ProposeInstantBlock {
-        /// The batch's id in later events.
+        /// The batch's id in later reports.
         admit: AdmitId,
         /// The batch.
         batch: AdmitBatch,
@@ -302,7 +173,7 @@ pub enum Command {
         /// The reason.
         refusal: Refusal,
     },
-    /// Send `Timer` at the given tick, replacing any earlier timer.
+    /// Call [`Leader::on_timer`] at the given tick, replacing any earlier timer.
     Wake {
         /// The tick at which the timer fires.
         at: Tick,
@@ -356,10 +227,12 @@ pub struct Leader {
     step_down_at: Tick,
     /// The number of blocks requested immediately on top of the head.
     requested: u64,
+    /// The commands that the next [`Self::advance`] returns.
+    commands: Vec<Command>,
 }
 
 impl Leader {
-    /// Creates the state machine in the follower role. An [`Event::BlockTiming`] changes
+    /// Creates the state machine in the follower role. [`Self::set_block_timing`] changes
     /// `block_time_ms`.
     pub fn new(block_time_ms: u64, head: Head) -> Self {
         Self {
@@ -377,6 +250,7 @@ impl Leader {
             room_at: Tick::default(),
             step_down_at: Tick::default(),
             requested: 0,
+            commands: Vec::new(),
         }
     }
 
@@ -386,7 +260,7 @@ impl Leader {
         self
     }
 
-    /// Delays the first block until shortly after clients can reach this node.
+    /// Delays the first block until shortly after [`Self::on_serving`].
     pub fn with_start_delay(mut self) -> Self {
         self.schedule.wait_for_clients();
         self
@@ -400,86 +274,27 @@ impl Leader {
         }
     }
 
-    /// Takes one event and returns the commands that follow, in order.
-    pub fn step(&mut self, now: ClockReading, event: Event) -> Vec<Command> {
-        let mut out = Vec::new();
-        self.handle(now, event, &mut out);
-        if let (Role::Leading { term }, true) = (self.role, self.is_fit) {
+    /// Begins the work that is due at `now`. Returns its commands, after those that the last report
+    /// has caused.
+    #[must_use]
+    pub fn advance(&mut self, now: ClockReading) -> Vec<Command> {
+        if let Some(term) = self.leading_term()
+            && self.is_fit
+        {
             if self.hold_deadline(now.tick).is_none() {
-                self.submissions.propose(term, &mut out);
+                self.submissions.propose(term, &mut self.commands);
             }
-            self.build(term, now, &mut out);
+            self.build(term, now);
             if !self.pipeline.are_outcomes_known() && now.tick >= self.step_down_at {
-                self.step_down(term, now, &mut out);
+                self.step_down(term, now);
             }
-            self.set_timer(now.tick, &mut out);
+            self.set_timer(now.tick);
         }
-        out
+        std::mem::take(&mut self.commands)
     }
 
-    fn handle(&mut self, now: ClockReading, event: Event, out: &mut Vec<Command>) {
-        match event {
-            Event::Elected { term } => self.on_elected(term, out),
-            Event::CaughtUp { term } => {
-                if self.role == (Role::CatchingUp { term }) {
-                    self.role = Role::Leading { term };
-                    self.schedule.start(now, self.head);
-                    // The replicated pool may hold executable transactions: the first build shows
-                    // whether it does.
-                    self.ready = true;
-                }
-            }
-            Event::BarrierFailed { term, leader } => {
-                if self.role == (Role::CatchingUp { term }) {
-                    self.on_deposed(leader, out);
-                }
-            }
-            Event::Deposed { leader } => self.on_deposed(leader, out),
-            Event::Submitted { ticket, transactions } => {
-                self.on_submitted(ticket, transactions, out)
-            }
-            Event::SubmittedToIdlePool { ticket, transactions } => {
-                self.on_submitted_to_idle_pool(ticket, transactions, now, out);
-            }
-            Event::AdmitApplied { admit, verdicts } => {
-                self.submissions.on_applied(admit, verdicts, out);
-            }
-            Event::AdmitFailed { admit, failure } => {
-                self.submissions.on_failed(admit, failure, out)
-            }
-            Event::PoolReady => self.ready = true,
-            Event::PoolCrowded => self.make_room(now, out),
-            Event::Fitness { is_fit } => self.set_fitness(is_fit, out),
-            Event::BlockBuilt { build, head, empty } => {
-                self.on_block_built(build, (head, empty), now, out);
-            }
-            Event::BuildFailed { build } => self.on_build_failed(build, now, out),
-            Event::BlockApplied { head } => {
-                self.head = head;
-                self.pipeline.on_applied(head, out);
-            }
-            Event::ChainEdited { head, requested } => {
-                (self.head, self.requested) = (head, requested);
-                if self.pipeline.on_edited(head, out) {
-                    self.schedule.retry_at(now.tick);
-                }
-            }
-            Event::ProposalFailed { build, failure } => {
-                self.on_proposal_failed(build, failure, now, out);
-            }
-            Event::BlockTiming(timing) => self.schedule.set_timing(timing, now.tick),
-            Event::BlocksRequested { blocks } => self.requested = blocks,
-            Event::Serving => {
-                self.schedule.serve(now.tick);
-                if self.leading_term().is_some() {
-                    self.schedule.start(now, self.head);
-                }
-            }
-            Event::Timer => self.wake_at = None,
-        }
-    }
-
-    fn on_elected(&mut self, term: u64, out: &mut Vec<Command>) {
+    /// Reports that this node became the leader of `term`.
+    pub fn on_elected(&mut self, term: u64) {
         let known = match self.role {
             Role::CatchingUp { term } | Role::Leading { term } => Some(term),
             Role::Follower { .. } => None,
@@ -489,13 +304,33 @@ impl Leader {
         }
         self.reset_blocks();
         self.role = Role::CatchingUp { term };
-        out.push(Command::Barrier { term });
+        self.commands.push(Command::Barrier { term });
     }
 
-    fn on_deposed(&mut self, leader: Option<NodeId>, out: &mut Vec<Command>) {
+    /// Reports that the barrier of `term` is passed. [`Self::set_fitness`] must precede it.
+    pub fn on_caught_up(&mut self, term: u64, now: ClockReading) {
+        if self.role == (Role::CatchingUp { term }) {
+            self.role = Role::Leading { term };
+            self.schedule.start(now, self.head);
+            // The replicated pool may hold executable transactions: the first build shows whether
+            // it does.
+            self.ready = true;
+        }
+    }
+
+    /// Reports that `term` ended before its barrier was passed. This node may lead in a later term
+    /// by now.
+    pub fn on_barrier_failed(&mut self, term: u64, leader: Option<NodeId>) {
+        if self.role == (Role::CatchingUp { term }) {
+            self.on_deposed(leader);
+        }
+    }
+
+    /// Reports that this node does not lead, or that it has learned of a new leader.
+    pub fn on_deposed(&mut self, leader: Option<NodeId>) {
         self.reset_blocks();
         self.role = Role::Follower { leader };
-        self.submissions.refuse_queued(Refusal::NotLeader { leader }, out);
+        self.submissions.refuse_queued(Refusal::NotLeader { leader }, &mut self.commands);
     }
 
     /// Forgets the blocks of the previous term. Late results carry that term and are ignored.
@@ -507,15 +342,35 @@ impl Leader {
         self.schedule.stop();
     }
 
-    fn on_submitted(
-        &mut self,
-        ticket: Ticket,
-        transactions: Vec<Transaction>,
-        out: &mut Vec<Command>,
-    ) {
+    /// Reports that the node has started serving clients.
+    pub fn on_serving(&mut self, now: ClockReading) {
+        self.schedule.serve(now.tick);
+        if self.leading_term().is_some() {
+            self.schedule.start(now, self.head);
+        }
+    }
+
+    /// Reports that the timer of the last [`Command::Wake`] has fired.
+    pub fn on_timer(&mut self) {
+        self.wake_at = None;
+    }
+
+    /// Sets the intervals between blocks.
+    pub fn set_block_timing(&mut self, timing: BlockTiming, now: ClockReading) {
+        self.schedule.set_timing(timing, now.tick);
+    }
+
+    /// Sets the number of blocks that are requested immediately on top of the head, by a client of
+    /// a development chain or for a hardfork. It must precede the report of a new head.
+    pub fn set_requested_blocks(&mut self, blocks: u64) {
+        self.requested = blocks;
+    }
+
+    /// Queues prechecked transactions, whose order is preserved. The reply repeats `ticket`.
+    pub fn on_submitted(&mut self, ticket: Ticket, transactions: Vec<Transaction>) {
         let leader = match self.role {
             Role::Leading { .. } if self.is_fit => {
-                return self.submissions.add(ticket, transactions, out);
+                return self.submissions.add(ticket, transactions, &mut self.commands);
             }
             // The batch was checked against a state that may lack earlier committed entries. The
             // gateway will resend it.
@@ -523,38 +378,52 @@ impl Leader {
             Role::Follower { leader } => leader,
         };
         let refusal = Refusal::NotLeader { leader };
-        out.push(Command::Refuse { tickets: vec![ticket], refusal });
+        self.commands.push(Command::Refuse { tickets: vec![ticket], refusal });
     }
 
-    /// Records fitness. An unfit leader proposes nothing and asks to be replaced at every such
-    /// event. If no member takes over, it resumes once it is fit again.
-    fn set_fitness(&mut self, is_fit: bool, out: &mut Vec<Command>) {
+    /// Reports that a proposed batch is applied, with one verdict for each transaction.
+    pub fn on_admit_applied(&mut self, admit: AdmitId, verdicts: Vec<Result<(), PoolError>>) {
+        self.submissions.on_applied(admit, verdicts, &mut self.commands);
+    }
+
+    /// Reports that a proposed batch was not applied, as far as is known.
+    pub fn on_admit_failed(&mut self, admit: AdmitId, failure: ProposalFailure) {
+        self.submissions.on_failed(admit, failure, &mut self.commands);
+    }
+
+    /// Sets whether this node is fit to lead: its clock is right, and its disks have room. It is
+    /// assumed fit at the start.
+    ///
+    /// An unfit leader proposes nothing and asks to be replaced at every such call. If no member
+    /// takes over, it resumes once it is fit again.
+    pub fn set_fitness(&mut self, is_fit: bool) {
         self.is_fit = is_fit;
         let (Role::CatchingUp { term } | Role::Leading { term }) = self.role else { return };
         if !is_fit {
-            self.submissions.refuse_queued(Refusal::NotLeader { leader: None }, out);
-            out.push(Command::StepDown { term });
+            self.submissions.refuse_queued(Refusal::NotLeader { leader: None }, &mut self.commands);
+            self.commands.push(Command::StepDown { term });
         }
     }
 
-    fn make_room(&mut self, now: ClockReading, out: &mut Vec<Command>) {
+    /// Reports that the pool has an executable transaction after an applied entry.
+    pub fn on_pool_ready(&mut self) {
+        self.ready = true;
+    }
+
+    /// Reports that the pool needs eviction.
+    pub fn on_pool_crowded(&mut self, now: ClockReading) {
         let leads = self.leading_term().is_some() && self.is_fit;
         if leads && now.tick >= self.room_at {
             self.room_at = now.tick.after(ROOM_PAUSE_MS);
-            out.push(Command::MakeRoom { is_idle: self.pipeline.is_idle() });
+            self.commands.push(Command::MakeRoom { is_idle: self.pipeline.is_idle() });
         }
     }
 
-    fn on_block_built(
-        &mut self,
-        build: BuildId,
-        (head, empty): (Head, bool),
-        now: ClockReading,
-        out: &mut Vec<Command>,
-    ) {
+    /// Reports a built block. It is `empty` if it neither includes nor drops any transaction.
+    pub fn on_block_built(&mut self, build: BuildId, head: Head, empty: bool, now: ClockReading) {
         let is_held = self.held().is_some();
         if !self.pipeline.finish(build) {
-            out.push(Command::DiscardBlock { build });
+            self.commands.push(Command::DiscardBlock { build });
             return;
         }
         self.build_failures = 0;
@@ -562,20 +431,22 @@ impl Leader {
             self.schedule.due_after(now.tick);
         }
         if empty && !self.schedule.keep_empty() {
-            out.push(Command::DiscardBlock { build });
+            self.commands.push(Command::DiscardBlock { build });
         } else if self.pipeline.are_outcomes_known() && self.is_fit {
             self.pipeline.propose(build, head, empty && self.has_requested_blocks());
-            out.push(match is_held.then(|| self.submissions.take_first(build.term)).flatten() {
+            let held_batch = is_held.then(|| self.submissions.take_first(build.term)).flatten();
+            self.commands.push(match held_batch {
                 Some((admit, batch)) => Command::ProposeInstantBlock { admit, batch, build },
                 None => Command::ProposeBlock { build },
             });
         } else {
-            out.push(Command::DiscardBlock { build });
+            self.commands.push(Command::DiscardBlock { build });
             self.schedule.retry_at(now.tick.after(BUILD_RETRY_MS));
         }
     }
 
-    fn on_build_failed(&mut self, build: BuildId, now: ClockReading, out: &mut Vec<Command>) {
+    /// Reports that a block could not be built.
+    pub fn on_build_failed(&mut self, build: BuildId, now: ClockReading) {
         // An instant build fails whenever its batch needs the pool, which is no fault of this node.
         if !self.pipeline.finish(build) || self.instant.take().is_some_and(|it| it.build == build) {
             return;
@@ -584,21 +455,41 @@ impl Leader {
         if self.build_failures == BUILD_FAILURE_COUNT_MAX {
             // Keep retrying, because there may be no other node to take over.
             self.build_failures = 0;
-            out.push(Command::StepDown { term: build.term });
+            self.commands.push(Command::StepDown { term: build.term });
         }
         self.schedule.retry_at(now.tick.after(BUILD_RETRY_MS));
     }
 
-    fn on_proposal_failed(
+    /// Reports the new head after blocks of any leader were applied on this node.
+    pub fn on_block_applied(&mut self, head: Head) {
+        self.head = head;
+        self.pipeline.on_applied(head, &mut self.commands);
+    }
+
+    /// Reports an applied command of a development chain, which invalidates every block cut before
+    /// it. The head alone does not show this, because a block may be applied and unwound between
+    /// two reports.
+    ///
+    /// It replaces [`Self::set_requested_blocks`] and [`Self::on_block_applied`], and must precede
+    /// the result of any later build.
+    pub fn on_chain_edited(&mut self, head: Head, requested_blocks: u64, now: ClockReading) {
+        self.head = head;
+        self.requested = requested_blocks;
+        if self.pipeline.on_edited(head, &mut self.commands) {
+            self.schedule.retry_at(now.tick);
+        }
+    }
+
+    /// Reports that a proposed block was not applied, as far as is known.
+    pub fn on_proposal_failed(
         &mut self,
         build: BuildId,
         failure: ProposalFailure,
         now: ClockReading,
-        out: &mut Vec<Command>,
     ) {
         match failure {
             ProposalFailure::NotProposed { .. } => {
-                if self.pipeline.on_refused(build, out) {
+                if self.pipeline.on_refused(build, &mut self.commands) {
                     self.schedule.retry_at(now.tick.after(BUILD_RETRY_MS));
                 }
             }
@@ -606,7 +497,7 @@ impl Leader {
             // next leader's barrier settles the outcome.
             ProposalFailure::Unknown => {
                 if self.pipeline.mark_unknown(build) {
-                    self.step_down(build.term, now, out);
+                    self.step_down(build.term, now);
                 }
             }
         }
@@ -614,19 +505,19 @@ impl Leader {
 
     /// Requests a leadership transfer and schedules a retry, because the transfer can fail and the
     /// block may never be applied.
-    fn step_down(&mut self, term: u64, now: ClockReading, out: &mut Vec<Command>) {
+    fn step_down(&mut self, term: u64, now: ClockReading) {
         self.step_down_at = now.tick.after(STEP_DOWN_RETRY_MS);
-        out.push(Command::StepDown { term });
+        self.commands.push(Command::StepDown { term });
     }
 
-    fn build(&mut self, term: u64, now: ClockReading, out: &mut Vec<Command>) {
+    fn build(&mut self, term: u64, now: ClockReading) {
         if !self.pipeline.can_begin()
             || !self.schedule.begin_block(now.tick, self.ready, self.has_requested_blocks())
         {
             return;
         }
         let (build, parent, timestamp) = self.begin_build(term, now);
-        out.push(Command::BuildBlock { build, parent, timestamp });
+        self.commands.push(Command::BuildBlock { build, parent, timestamp });
     }
 
     /// Begins a build, and returns its id, its parent and its timestamp.
@@ -644,7 +535,7 @@ impl Leader {
         self.requested > self.pipeline.proposed_count()
     }
 
-    fn set_timer(&mut self, now: Tick, out: &mut Vec<Command>) {
+    fn set_timer(&mut self, now: Tick) {
         let wanted = self
             .pipeline
             .can_begin()
@@ -658,7 +549,7 @@ impl Leader {
             && self.wake_at != wanted
         {
             self.wake_at = wanted;
-            out.push(Command::Wake { at });
+            self.commands.push(Command::Wake { at });
         }
     }
 }

@@ -50,9 +50,7 @@ pub use follow::{
     final_height, next_finality, standstill_ms,
 };
 pub use forwarding::{Forwarding, SubmitFailure};
-pub use leader::{
-    AdmitId, BuildId, ClockReading, Command, Event, Head, Leader, ProposalFailure, Ticket,
-};
+pub use leader::{AdmitId, BuildId, ClockReading, Command, Head, Leader, ProposalFailure, Ticket};
 pub use next_block::{
     LocalOptions, NextBlockContext, Origin, admission_rules, block_attributes, least_fee,
 };

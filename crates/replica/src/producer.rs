@@ -1,15 +1,15 @@
 //! Decides what a member proposes while it leads.
 //!
-//! [`Producer`] connects the protocol's [`Leader`] to the chain. It derives the leader's events
-//! from the chain and the pool, keeps the blocks and submissions in flight, and turns the leader's
-//! commands into log entries, build orders and responses.
+//! [`Producer`] connects the [`Leader`] to the chain. It reports changes of the chain and the pool
+//! to the leader, keeps the blocks and submissions in flight, and turns the leader's commands into
+//! log entries, build orders and responses.
 
 mod instant;
 
 use crate::{
-    AdmitId, BuildId, BuildOrder, ChainView, ClockReading, Command, EntryResult, Event, Head,
-    Leader, LocalOptions, NextBlockContext, Origin, Proposal, ProposalFailure, Ticket, Tip,
-    UnappliedBlock, is_known, next_block::next_base_fee, view::applied_index,
+    AdmitId, BuildId, BuildOrder, ChainView, ClockReading, Command, EntryResult, Head, Leader,
+    LocalOptions, NextBlockContext, Origin, Proposal, ProposalFailure, Ticket, Tip, UnappliedBlock,
+    is_known, next_block::next_base_fee, view::applied_index,
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip1559::MIN_PROTOCOL_BASE_FEE;
@@ -25,6 +25,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 /// The leader's response to a batch: a verdict on each transaction, or the reason why the batch was
 /// not admitted.
 pub type Verdicts = Result<Vec<Result<(), PoolError>>, Refusal>;
+
+/// The pool's verdicts on a proposed batch, or the reason why there are none.
+type AdmitOutcome = Result<Vec<Result<(), PoolError>>, ProposalFailure>;
 
 /// Identifies a proposed entry whose outcome the producer needs.
 #[derive(Clone, Copy, Debug)]
@@ -285,26 +288,34 @@ impl<C> Producer<C> {
                     self.follow_chain(cx);
                 }
                 self.on_fitness(cx, is_fit);
-                self.notify(cx, Event::CaughtUp { term });
+                self.leader.on_caught_up(term, now);
+                self.advance_leader(cx);
             }
             Input::BarrierFailed { term, leader } => {
-                self.notify(cx, Event::BarrierFailed { term, leader });
+                self.leader.on_barrier_failed(term, leader);
+                self.advance_leader(cx);
             }
             Input::Fitness { is_fit } => self.on_fitness(cx, is_fit),
-            Input::Serving => self.notify(cx, Event::Serving),
+            Input::Serving => {
+                self.leader.on_serving(now);
+                self.advance_leader(cx);
+            }
             Input::Applied => self.on_applied(cx),
             Input::Submitted { client, batch, last_index } => {
                 self.on_submitted(cx, client, batch, last_index)
             }
             Input::Built(build, proposal) => self.on_built(cx, build, proposal),
             Input::Outcome(ProposalId::Admit(admit), outcome) => {
-                self.notify(cx, admit_event(admit, outcome));
+                self.on_admit(cx, admit, admit_verdicts(outcome));
             }
             Input::Outcome(ProposalId::Block(build), outcome) => self.on_block(cx, build, outcome),
             Input::Outcome(ProposalId::InstantBlock { admit, build, count }, outcome) => {
-                self.on_instant_block(cx, (admit, count), build, outcome);
+                self.on_instant_block(cx, admit, count, build, outcome);
             }
-            Input::Timer => self.notify(cx, Event::Timer),
+            Input::Timer => {
+                self.leader.on_timer();
+                self.advance_leader(cx);
+            }
             Input::Tick => self.on_tick(cx),
         }
         std::mem::take(&mut cx.actions)
@@ -319,17 +330,23 @@ impl<C> Producer<C> {
         if std::mem::replace(&mut self.term, term) != term {
             self.retain_proposed(|_, _| false);
         }
-        self.notify(cx, term.map_or(Event::Deposed { leader }, |term| Event::Elected { term }));
+        match term {
+            Some(term) => self.leader.on_elected(term),
+            None => self.leader.on_deposed(leader),
+        }
+        self.advance_leader(cx);
     }
 
     fn on_fitness<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>, is_fit: bool) {
-        self.notify(cx, Event::Fitness { is_fit });
+        self.leader.set_fitness(is_fit);
+        self.advance_leader(cx);
     }
 
     fn on_applied<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
         self.follow_chain(cx);
         if self.leading_term().is_some() && self.has_executable(cx.chain) {
-            self.notify(cx, Event::PoolReady);
+            self.leader.on_pool_ready();
+            self.advance_leader(cx);
         }
         self.check_room(cx);
     }
@@ -346,12 +363,12 @@ impl<C> Producer<C> {
         let transactions = batch.passed.clone();
         self.next_ticket += 1;
         self.waiting.insert(ticket, (client, batch));
-        let event = if self.is_instant(cx, &transactions, last_index) {
-            Event::SubmittedToIdlePool { ticket, transactions }
+        if self.is_instant(cx, &transactions, last_index) {
+            self.leader.on_submitted_to_idle_pool(ticket, transactions, cx.now);
         } else {
-            Event::Submitted { ticket, transactions }
-        };
-        self.notify(cx, event);
+            self.leader.on_submitted(ticket, transactions);
+        }
+        self.advance_leader(cx);
     }
 
     fn on_built<V: ChainView>(
@@ -362,16 +379,32 @@ impl<C> Producer<C> {
     ) {
         self.follow_commands(cx);
         let Some(mut proposal) = proposal else {
-            return self.notify(cx, Event::BuildFailed { build });
+            self.leader.on_build_failed(build, cx.now);
+            return self.advance_leader(cx);
         };
         if self.leader.is_overdue(build) && !instant::bind_to_pool(cx.chain, &mut proposal) {
             cx.actions.push(Action::Abandon(proposal.block.header.hash()));
-            return self.notify(cx, Event::BuildFailed { build });
+            self.leader.on_build_failed(build, cx.now);
+            return self.advance_leader(cx);
         }
         let head = head_of(&proposal.block.header);
         let empty = proposal.is_empty;
         self.built = Some((build, proposal));
-        self.notify(cx, Event::BlockBuilt { build, head, empty });
+        self.leader.on_block_built(build, head, empty, cx.now);
+        self.advance_leader(cx);
+    }
+
+    fn on_admit<V: ChainView>(
+        &mut self,
+        cx: &mut Context<'_, V, C>,
+        admit: AdmitId,
+        outcome: AdmitOutcome,
+    ) {
+        match outcome {
+            Ok(verdicts) => self.leader.on_admit_applied(admit, verdicts),
+            Err(failure) => self.leader.on_admit_failed(admit, failure),
+        }
+        self.advance_leader(cx);
     }
 
     fn on_block<V: ChainView>(
@@ -387,7 +420,8 @@ impl<C> Producer<C> {
             Ok(_) => ProposalFailure::NotProposed { leader: None },
         };
         self.follow_commands(cx);
-        self.notify(cx, Event::ProposalFailed { build, failure });
+        self.leader.on_proposal_failed(build, failure, cx.now);
+        self.advance_leader(cx);
     }
 
     fn on_tick<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
@@ -442,20 +476,24 @@ impl<C> Producer<C> {
         }
         if self.seen.timing.is_some_and(|seen| seen != timing) {
             self.seen.timing = Some(timing);
-            self.notify(cx, Event::BlockTiming(timing));
+            self.leader.set_block_timing(timing, cx.now);
+            self.advance_leader(cx);
         }
         if self.seen.command_index != tip.command_index {
             let command_index = tip.command_index;
             self.seen = SeenChain { head, command_index, requested_blocks: requested, ..self.seen };
             self.retain_proposed(|_, _| false);
-            return self.notify(cx, Event::ChainEdited { head, requested });
+            self.leader.on_chain_edited(head, requested, cx.now);
+            return self.advance_leader(cx);
         }
         if std::mem::replace(&mut self.seen.requested_blocks, requested) != requested {
-            self.notify(cx, Event::BlocksRequested { blocks: requested });
+            self.leader.set_requested_blocks(requested);
+            self.advance_leader(cx);
         }
         if std::mem::replace(&mut self.seen.head, head) != head {
             self.retain_proposed(|_, block| block.header.number > head.number);
-            self.notify(cx, Event::BlockApplied { head });
+            self.leader.on_block_applied(head);
+            self.advance_leader(cx);
         }
     }
 
@@ -474,13 +512,14 @@ impl<C> Producer<C> {
 
     fn check_room<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
         if self.leading_term().is_some() && cx.chain.pool().needs_eviction() {
-            self.notify(cx, Event::PoolCrowded);
+            self.leader.on_pool_crowded(cx.now);
+            self.advance_leader(cx);
         }
     }
 
-    /// Passes an event to the leader, and translates the resulting commands.
-    fn notify<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>, event: Event) {
-        for command in self.leader.step(cx.now, event) {
+    /// Turns the leader's commands into actions. It follows every report to the leader.
+    fn advance_leader<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
+        for command in self.leader.advance(cx.now) {
             match command {
                 Command::Barrier { term } => cx.actions.push(Action::Barrier { term }),
                 Command::ProposeAdmit { admit, batch } => self.propose_batch(cx, admit, batch),
@@ -495,7 +534,7 @@ impl<C> Producer<C> {
                     cx.actions.push(Action::Build(build, order));
                 }
                 Command::ProposeInstantBlock { admit, batch, build } => {
-                    self.propose_instant_block(cx, (admit, batch), build);
+                    self.propose_instant_block(cx, admit, batch, build);
                 }
                 Command::DiscardBlock { build } => cx.actions.extend(self.discard(build)),
                 Command::Reply { ticket, verdicts } => {
@@ -600,11 +639,10 @@ fn propose_untracked<C>(entry: LogEntry) -> Action<C> {
     Action::Propose { id: None, bytes: entry.encode(), entry }
 }
 
-fn admit_event(admit: AdmitId, outcome: Result<EntryResult, ProposalFailure>) -> Event {
-    match outcome {
-        Ok(EntryResult::Admitted(verdicts)) => Event::AdmitApplied { admit, verdicts },
-        Ok(_) => Event::AdmitFailed { admit, failure: ProposalFailure::Unknown },
-        Err(failure) => Event::AdmitFailed { admit, failure },
+fn admit_verdicts(outcome: Result<EntryResult, ProposalFailure>) -> AdmitOutcome {
+    match outcome? {
+        EntryResult::Admitted(verdicts) => Ok(verdicts),
+        _ => Err(ProposalFailure::Unknown),
     }
 }
 

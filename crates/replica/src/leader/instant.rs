@@ -4,7 +4,7 @@
 //! The submission is *held* at the front of the queue while its block is built, and later ones wait
 //! behind it. If the build fails, is discarded or takes too long, the queue is proposed in plain
 //! `Admit` entries. An *overdue* build continues, so that a slow transaction is not executed twice:
-//! the shell turns its result into an ordinary block.
+//! the producer turns its result into an ordinary block.
 
 use super::{BuildId, ClockReading, Command, Leader, Ticket};
 use blockraft_primitives::{Tick, Transaction, limits::INSTANT_BUILD_WAIT_MS};
@@ -29,8 +29,8 @@ impl Leader {
             && self.requested == 0
     }
 
-    /// Returns whether `build` was begun for a submission that is no longer held. Before the shell
-    /// reports such a block, it must make the block refer to the pool.
+    /// Returns whether `build` was begun for a submission that is no longer held. Before the
+    /// producer reports such a block, it must make the block refer to the pool.
     pub fn is_overdue(&self, build: BuildId) -> bool {
         self.instant.is_some_and(|instant| instant.build == build) && self.held().is_none()
     }
@@ -48,20 +48,21 @@ impl Leader {
         self.held().map(|held| held.deadline).filter(|deadline| now < *deadline)
     }
 
-    pub(super) fn on_submitted_to_idle_pool(
+    /// Like [`Self::on_submitted`], for a submission that may share a log entry with its block,
+    /// because the pool has nothing to run and the log is applied.
+    pub fn on_submitted_to_idle_pool(
         &mut self,
         ticket: Ticket,
         transactions: Vec<Transaction>,
         now: ClockReading,
-        out: &mut Vec<Command>,
     ) {
         let was_idle = self.can_begin_instant_block(now.tick);
-        self.on_submitted(ticket, transactions.clone(), out);
+        self.on_submitted(ticket, transactions.clone());
         let is_queued = self.submissions.first_ticket() == Some(ticket);
         let Some(term) = self.leading_term().filter(|_| was_idle && is_queued) else { return };
         let (build, parent, timestamp) = self.begin_build(term, now);
         let deadline = now.tick.after(INSTANT_BUILD_WAIT_MS);
         self.instant = Some(InstantBuild { build, ticket, deadline });
-        out.push(Command::BuildInstantBlock { build, parent, timestamp, transactions });
+        self.commands.push(Command::BuildInstantBlock { build, parent, timestamp, transactions });
     }
 }

@@ -1,5 +1,5 @@
 //! Random histories: events reordered, repeated, delayed and lost, leaders deposed. Single
-//! scenarios are in `testdata/protocol`.
+//! scenarios are in `testdata/leader`.
 
 use super::*;
 use alloy_consensus::Transaction as _;
@@ -118,9 +118,13 @@ impl Shell {
         }
     }
 
-    fn send(&mut self, event: Event) {
-        let now = ClockReading { tick: Tick(self.now), unix_ms: 1_000_000 + self.now };
-        for command in self.leader.step(now, event) {
+    fn clock(&self) -> ClockReading {
+        ClockReading { tick: Tick(self.now), unix_ms: 1_000_000 + self.now }
+    }
+
+    /// Carries out the commands that follow from a report, and checks the invariants.
+    fn advance(&mut self) {
+        for command in self.leader.advance(self.clock()) {
             self.carry_out(command);
         }
         let term = self.term;
@@ -232,18 +236,21 @@ impl Shell {
             Step::Elect => {
                 self.term += 1;
                 (self.leads, self.caught_up, self.timer) = (true, false, None);
-                self.send(Event::Elected { term: self.term });
+                self.leader.on_elected(self.term);
+                self.advance();
             }
             Step::CatchUp => {
                 if self.leads && !self.caught_up {
                     self.apply_blocks_of_old_terms();
                     self.caught_up = true;
-                    self.send(Event::CaughtUp { term: self.term });
+                    self.leader.on_caught_up(self.term, self.clock());
+                    self.advance();
                 }
             }
             Step::Depose => {
                 (self.leads, self.caught_up, self.timer) = (false, false, None);
-                self.send(Event::Deposed { leader: Some(9) });
+                self.leader.on_deposed(Some(9));
+                self.advance();
             }
             Step::Submit { count } => self.submit(count),
             Step::Finish { at, outcome, keep } => {
@@ -252,11 +259,18 @@ impl Shell {
                     self.finish(at, outcome, keep);
                 }
             }
-            Step::PoolReady => self.send(Event::PoolReady),
-            Step::PoolCrowded => self.send(Event::PoolCrowded),
+            Step::PoolReady => {
+                self.leader.on_pool_ready();
+                self.advance();
+            }
+            Step::PoolCrowded => {
+                self.leader.on_pool_crowded(self.clock());
+                self.advance();
+            }
             Step::Fitness(is_fit) => {
                 self.is_fit = is_fit;
-                self.send(Event::Fitness { is_fit });
+                self.leader.set_fitness(is_fit);
+                self.advance();
             }
             Step::Wait { ms } => self.wait(ms),
             Step::Revert { to_genesis } => {
@@ -264,7 +278,8 @@ impl Shell {
                 self.jobs.retain(|job| !matches!(job, Job::Block(..)));
                 self.on_parent.clear();
                 self.head = if to_genesis { GENESIS } else { self.head };
-                self.send(Event::ChainEdited { head: self.head, requested: 0 });
+                self.leader.on_chain_edited(self.head, 0, self.clock());
+                self.advance();
             }
         }
     }
@@ -275,11 +290,12 @@ impl Shell {
         let first = (ticket + 1) * 10_000;
         let transactions = (first..first + count).map(|nonce| transfer(0, nonce, 1)).collect();
         self.sizes.insert(ticket, count as usize);
-        self.send(if count.is_multiple_of(2) {
-            Event::Submitted { ticket, transactions }
+        if count.is_multiple_of(2) {
+            self.leader.on_submitted(ticket, transactions);
         } else {
-            Event::SubmittedToIdlePool { ticket, transactions }
-        });
+            self.leader.on_submitted_to_idle_pool(ticket, transactions, self.clock());
+        }
+        self.advance();
     }
 
     /// Blocks that were proposed before may have been committed.
@@ -297,7 +313,8 @@ impl Shell {
     fn apply(&mut self, build: BuildId) {
         self.head = self.begun[&build].head;
         self.jobs.retain(|job| *job != Job::Block(build));
-        self.send(Event::BlockApplied { head: self.head });
+        self.leader.on_block_applied(self.head);
+        self.advance();
     }
 
     /// Returns whether this is the oldest pending block. Entries are applied in order, so only that
@@ -321,29 +338,34 @@ impl Shell {
         match job {
             Job::Admit(admit, count) if outcome < 2 => {
                 self.jobs.retain(|other| *other != Job::Admit(admit, count));
-                self.send(Event::AdmitApplied { admit, verdicts: vec![Ok(()); count] });
+                self.leader.on_admit_applied(admit, vec![Ok(()); count]);
+                self.advance();
             }
             Job::Admit(admit, count) => {
                 self.jobs.retain(|other| *other != Job::Admit(admit, count));
-                self.send(Event::AdmitFailed { admit, failure });
+                self.leader.on_admit_failed(admit, failure);
+                self.advance();
             }
             Job::Build(build) => {
                 self.jobs.retain(|other| *other != Job::Build(build));
                 let head = self.begun[&build].head;
                 match outcome {
-                    0 | 1 => self.send(Event::BlockBuilt { build, head, empty: outcome == 1 }),
-                    _ => self.send(Event::BuildFailed { build }),
+                    0 | 1 => self.leader.on_block_built(build, head, outcome == 1, self.clock()),
+                    _ => self.leader.on_build_failed(build, self.clock()),
                 }
+                self.advance();
                 if keep {
                     // Report the failure a second time.
                     let before = self.jobs.len();
-                    self.send(Event::BuildFailed { build });
+                    self.leader.on_build_failed(build, self.clock());
+                    self.advance();
                     assert_eq!(self.jobs.len(), before);
                 }
             }
             Job::Block(build) if !current(build) => {
                 self.jobs.remove(at);
-                self.send(Event::ProposalFailed { build, failure });
+                self.leader.on_proposal_failed(build, failure, self.clock());
+                self.advance();
             }
             Job::Block(build) if outcome < 2 => {
                 if !self.is_first(build) {
@@ -356,15 +378,20 @@ impl Shell {
                 self.jobs.remove(at);
                 assert!(self.begun[&build].void);
                 let failure = ProposalFailure::NotProposed { leader: None };
-                self.send(Event::ProposalFailed { build, failure });
+                self.leader.on_proposal_failed(build, failure, self.clock());
+                self.advance();
             }
             Job::Block(build) if outcome == 2 => {
                 self.jobs.remove(at);
                 self.refuse(build);
-                self.send(Event::ProposalFailed { build, failure });
+                self.leader.on_proposal_failed(build, failure, self.clock());
+                self.advance();
             }
             // The block may still be committed.
-            Job::Block(build) => self.send(Event::ProposalFailed { build, failure }),
+            Job::Block(build) => {
+                self.leader.on_proposal_failed(build, failure, self.clock());
+                self.advance();
+            }
         }
     }
 
@@ -373,7 +400,8 @@ impl Shell {
         while let Some(at) = self.timer.filter(|at| *at <= until) {
             self.timer = None;
             self.now = self.now.max(at);
-            self.send(Event::Timer);
+            self.leader.on_timer();
+            self.advance();
         }
         self.now = until;
     }
@@ -396,7 +424,7 @@ impl Shell {
         }
         assert_eq!(self.answered.len(), self.sizes.len(), "every ticket is answered");
         let height = self.head.number;
-        self.send(Event::PoolReady);
+        self.run(Step::PoolReady);
         self.wait(self.interval_ms + BUILD_RETRY_MS);
         for _ in 0..8 {
             if !self.jobs.is_empty() {
@@ -405,6 +433,17 @@ impl Shell {
         }
         assert!(self.head.number > height, "the chain grows");
     }
+}
+
+/// Returns a leader of term 1 that has passed its barrier, and has yet to begin the first of the
+/// requested blocks.
+fn leader_with_requests(head: Head, blocks: u64, now: ClockReading) -> Leader {
+    let mut leader = Leader::new(0, head);
+    leader.set_requested_blocks(blocks);
+    leader.on_elected(1);
+    assert_eq!(leader.advance(now), [Command::Barrier { term: 1 }]);
+    leader.on_caught_up(1, now);
+    leader
 }
 
 #[test]
@@ -416,22 +455,16 @@ fn leader_allows_more_in_flight_proposals_only_when_mining_empty_blocks_on_reque
     ];
     for (blocks, empty, expected) in rows {
         let now = ClockReading { tick: Tick(0), unix_ms: 0 };
-        let mut leader = Leader::new(0, Head { number: 0, hash: B256::ZERO, timestamp: 0 });
-        let start = [
-            Event::BlocksRequested { blocks },
-            Event::Elected { term: 1 },
-            Event::CaughtUp { term: 1 },
-        ];
-        let mut events = VecDeque::from(start);
+        let mut leader = leader_with_requests(Head { timestamp: 0, ..GENESIS }, blocks, now);
+        let mut commands = VecDeque::from(leader.advance(now));
         let mut proposed = 0;
-        while let Some(event) = events.pop_front() {
-            for command in leader.step(now, event) {
-                proposed += usize::from(matches!(command, Command::ProposeBlock { .. }));
-                if let Command::BuildBlock { build, parent, timestamp } = command {
-                    let head =
-                        Head { number: parent.number + 1, hash: keccak256(parent.hash), timestamp };
-                    events.push_back(Event::BlockBuilt { build, head, empty });
-                }
+        while let Some(command) = commands.pop_front() {
+            proposed += usize::from(matches!(command, Command::ProposeBlock { .. }));
+            if let Command::BuildBlock { build, parent, timestamp } = command {
+                let head =
+                    Head { number: parent.number + 1, hash: keccak256(parent.hash), timestamp };
+                leader.on_block_built(build, head, empty, now);
+                commands.extend(leader.advance(now));
             }
         }
         assert_eq!(proposed, expected, "{blocks} owed, empty: {empty}");
@@ -446,17 +479,16 @@ fn block_invalidated_by_a_dev_method_is_rebuilt_immediately_if_still_needed() {
     let kept = Command::ProposeBlock { build: second };
     let discarded = Command::DiscardBlock { build: second };
     for (requested, expected) in [(1, kept), (0, discarded)] {
-        let mut leader = Leader::new(0, GENESIS);
-        leader.step(now, Event::BlocksRequested { blocks: 1 });
-        leader.step(now, Event::Elected { term: 1 });
-        leader.step(now, Event::CaughtUp { term: 1 });
-        leader.step(now, Event::BlockBuilt { build: first, head, empty: true });
+        let mut leader = leader_with_requests(GENESIS, 1, now);
+        let _ = leader.advance(now);
+        leader.on_block_built(first, head, true, now);
+        let _ = leader.advance(now);
         let again =
             Command::BuildBlock { build: second, parent: GENESIS, timestamp: head.timestamp };
-        let commands = leader.step(now, Event::ChainEdited { head: GENESIS, requested });
-        assert_eq!(commands, [Command::DiscardBlock { build: first }, again]);
-        let commands = leader.step(now, Event::BlockBuilt { build: second, head, empty: true });
-        assert_eq!(commands, [expected], "{requested} owed");
+        leader.on_chain_edited(GENESIS, requested, now);
+        assert_eq!(leader.advance(now), [Command::DiscardBlock { build: first }, again]);
+        leader.on_block_built(second, head, true, now);
+        assert_eq!(leader.advance(now), [expected], "{requested} owed");
     }
 }
 

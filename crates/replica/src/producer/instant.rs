@@ -2,7 +2,7 @@
 
 use super::{Action, Context, Producer, ProposalId};
 use crate::{
-    AdmitId, BuildId, ChainView, EntryResult, Event, Proposal, ProposalFailure, view::applied_index,
+    AdmitId, BuildId, ChainView, EntryResult, Proposal, ProposalFailure, view::applied_index,
 };
 use alloy_consensus::Transaction as _;
 use alloy_eips::Typed2718;
@@ -31,7 +31,8 @@ impl<C> Producer<C> {
     pub(super) fn propose_instant_block<V: ChainView>(
         &mut self,
         cx: &mut Context<'_, V, C>,
-        (admit, batch): (AdmitId, AdmitBatch),
+        admit: AdmitId,
+        batch: AdmitBatch,
         build: BuildId,
     ) {
         let (_, mut block) = self.mark_proposed(build);
@@ -46,7 +47,8 @@ impl<C> Producer<C> {
     pub(super) fn on_instant_block<V: ChainView>(
         &mut self,
         cx: &mut Context<'_, V, C>,
-        (admit, count): (AdmitId, usize),
+        admit: AdmitId,
+        count: usize,
         build: BuildId,
         outcome: Result<EntryResult, ProposalFailure>,
     ) {
@@ -58,12 +60,8 @@ impl<C> Producer<C> {
             Ok(result) => (Err(ProposalFailure::Unknown), Ok(result)),
             Err(failure) => (Err(failure), Err(failure)),
         };
-        let event = match verdicts {
-            Ok(verdicts) => Event::AdmitApplied { admit, verdicts },
-            Err(failure) => Event::AdmitFailed { admit, failure },
-        };
         self.on_block(cx, build, block);
-        self.notify(cx, event);
+        self.on_admit(cx, admit, verdicts);
     }
 }
 

@@ -7,9 +7,7 @@
 use alloy_consensus::{Signed, Transaction as _, TxEnvelope, TxLegacy, transaction::Recovered};
 use alloy_primitives::{Address, Signature, keccak256};
 use blockraft_primitives::{AdmitBatch, BlockTiming, NodeId, Tick, Transaction};
-use blockraft_replica::{
-    AdmitId, BuildId, ClockReading, Command, Event, Head, Leader, ProposalFailure,
-};
+use blockraft_replica::{AdmitId, BuildId, ClockReading, Command, Head, Leader, ProposalFailure};
 use blockraft_txpool::{PoolError, Refusal};
 use std::{collections::BTreeMap, fmt::Write as _, fs, path::PathBuf, sync::Arc};
 
@@ -130,7 +128,8 @@ impl Fixture {
 
     fn step(&mut self, line: &Line) -> Vec<Command> {
         let now = ClockReading { tick: Tick(line.tick), unix_ms: self.unix_ms + line.tick };
-        let commands = self.leader.step(now, event_of(line, &self.begun));
+        self.report(line, now);
+        let commands = self.leader.advance(now);
         for command in &commands {
             if let Command::BuildBlock { build, parent, timestamp }
             | Command::BuildInstantBlock { build, parent, timestamp, .. } = *command
@@ -140,55 +139,58 @@ impl Fixture {
         }
         commands
     }
-}
 
-fn event_of(line: &Line, begun: &BTreeMap<BuildId, Head>) -> Event {
-    let admit = || {
-        let (term, seq) = line.id("id");
-        AdmitId { term, seq }
-    };
-    let build = || {
-        let (term, seq) = line.id("id");
-        BuildId { term, seq }
-    };
-    match line.name.as_str() {
-        "elected" => Event::Elected { term: line.number("term") },
-        "caught_up" => Event::CaughtUp { term: line.number("term") },
-        "barrier_failed" => {
-            Event::BarrierFailed { term: line.number("term"), leader: line.node("leader") }
-        }
-        "deposed" => Event::Deposed { leader: line.node("leader") },
-        name @ ("submitted" | "submitted_to_idle_pool") => {
-            let ticket = line.number("ticket");
-            let bytes = line.number_or("bytes", 0);
-            let transaction = |i| transaction(ticket * 10_000 + i, bytes);
-            let transactions = (0..line.number("count")).map(transaction).collect();
-            match name {
-                "submitted" => Event::Submitted { ticket, transactions },
-                _ => Event::SubmittedToIdlePool { ticket, transactions },
+    /// Calls the method of the leader that the line names.
+    fn report(&mut self, line: &Line, now: ClockReading) {
+        let leader = &mut self.leader;
+        let admit = || {
+            let (term, seq) = line.id("id");
+            AdmitId { term, seq }
+        };
+        let build = || {
+            let (term, seq) = line.id("id");
+            BuildId { term, seq }
+        };
+        match line.name.as_str() {
+            "elected" => leader.on_elected(line.number("term")),
+            "caught_up" => leader.on_caught_up(line.number("term"), now),
+            "barrier_failed" => leader.on_barrier_failed(line.number("term"), line.node("leader")),
+            "deposed" => leader.on_deposed(line.node("leader")),
+            name @ ("submitted" | "submitted_to_idle_pool") => {
+                let ticket = line.number("ticket");
+                let bytes = line.number_or("bytes", 0);
+                let transaction = |i| transaction(ticket * 10_000 + i, bytes);
+                let transactions = (0..line.number("count")).map(transaction).collect();
+                match name {
+                    "submitted" => leader.on_submitted(ticket, transactions),
+                    _ => leader.on_submitted_to_idle_pool(ticket, transactions, now),
+                }
             }
+            "admit_applied" => leader.on_admit_applied(admit(), verdicts_of(line)),
+            "admit_failed" => leader.on_admit_failed(admit(), line.failure()),
+            "pool_ready" => leader.on_pool_ready(),
+            "pool_crowded" => leader.on_pool_crowded(now),
+            "fitness" => leader.set_fitness(line.text("fit") == "yes"),
+            "block_built" => {
+                let empty = line.text("empty") == "yes";
+                leader.on_block_built(build(), self.begun[&build()], empty, now);
+            }
+            "build_failed" => leader.on_build_failed(build(), now),
+            "block_applied" => leader.on_block_applied(head_of(line)),
+            "proposal_failed" => leader.on_proposal_failed(build(), line.failure(), now),
+            "pace" => {
+                let timing = BlockTiming {
+                    block_time_ms: line.number("block_time_ms"),
+                    empty_block_time_ms: line.number("empty_block_time_ms"),
+                    on_demand: false,
+                };
+                leader.set_block_timing(timing, now);
+            }
+            "owed" => leader.set_requested_blocks(line.number("blocks")),
+            "serving" => leader.on_serving(now),
+            "timer" => leader.on_timer(),
+            other => panic!("no event {other}"),
         }
-        "admit_applied" => Event::AdmitApplied { admit: admit(), verdicts: verdicts_of(line) },
-        "admit_failed" => Event::AdmitFailed { admit: admit(), failure: line.failure() },
-        "pool_ready" => Event::PoolReady,
-        "pool_crowded" => Event::PoolCrowded,
-        "fitness" => Event::Fitness { is_fit: line.text("fit") == "yes" },
-        "block_built" => {
-            let empty = line.text("empty") == "yes";
-            Event::BlockBuilt { build: build(), head: begun[&build()], empty }
-        }
-        "build_failed" => Event::BuildFailed { build: build() },
-        "block_applied" => Event::BlockApplied { head: head_of(line) },
-        "proposal_failed" => Event::ProposalFailed { build: build(), failure: line.failure() },
-        "pace" => Event::BlockTiming(BlockTiming {
-            block_time_ms: line.number("block_time_ms"),
-            empty_block_time_ms: line.number("empty_block_time_ms"),
-            on_demand: false,
-        }),
-        "owed" => Event::BlocksRequested { blocks: line.number("blocks") },
-        "serving" => Event::Serving,
-        "timer" => Event::Timer,
-        other => panic!("no event {other}"),
     }
 }
 
