@@ -17,6 +17,7 @@
 //! **Terms**: a *point* is a member's head at a log index. It is *exact* if no step of the next
 //! entry has been applied.
 
+mod chain_report;
 mod clock_probes;
 mod clocks;
 mod comparison;
@@ -33,9 +34,10 @@ mod sole_member;
 mod transfer;
 mod usage;
 
+pub use chain_report::ChainReport;
 pub use clock_probes::{ClockCheck, ClockProbes, ClockSample};
 pub use clocks::ClockVerdict;
-pub use comparison::{ChainReport, Comparison, LocalChain, Query, StateRelation};
+pub use comparison::{Comparison, LocalChain, Query, StateRelation};
 pub use dispute::disputed_blocks;
 pub use founding::{Founder, FoundingStep, Introductions};
 pub use inquiry::Inquiry;

@@ -1,16 +1,15 @@
 //! The commands of test methods: account edits, time, mining on demand, snapshots and reverts.
 
 use crate::{
-    ChainView, Restart, Step, Transition, Unwind, Update,
+    ChainView, Restart, Step, Unwind, Update, settings,
     step::{PoolUpdate, command_result},
-    transition,
     view::head_state,
 };
 use alloy_consensus::{Header, Sealed};
 use blockraft_primitives::{
     AccountEdit, ClusterGenesis, Control, Controls, Development, DevelopmentCommand,
-    DevelopmentEntry, DevelopmentOutcome, LogPosition, SettingsChange, SettingsContent,
-    SettingsEntry, SettingsRecord, StateError, Transaction, changes_of,
+    DevelopmentEntry, DevelopmentOutcome, LogPosition, RestoredBlock, SettingsChange,
+    SettingsContent, SettingsEntry, SettingsRecord, StateError, Transaction, changes_of,
     limits::{DEVELOPMENT_MINED_BLOCK_COUNT_MAX, DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX},
 };
 use std::sync::Arc;
@@ -78,12 +77,20 @@ fn without_history<'a>(
     (command, oldest_target)
 }
 
+/// The steps of a `Development` entry.
+pub(crate) enum CommandSteps {
+    /// The entry is applied in one step.
+    Single(Step),
+    /// Each block of a saved state becomes a step once its parent is the head.
+    Restore(Vec<RestoredBlock>),
+}
+
 /// Decides the steps of a `Development` entry.
-pub(crate) fn transition(
+pub(crate) fn steps(
     chain: &impl ChainView,
     position: LogPosition,
     entry: DevelopmentEntry,
-) -> Result<Transition, StateError> {
+) -> Result<CommandSteps, StateError> {
     let DevelopmentEntry { now_ms, command } = entry;
     let (_, oldest_target) = without_history(chain, &command);
     let head = chain.head();
@@ -95,8 +102,8 @@ pub(crate) fn transition(
         Some("this chain is not for development".to_owned())
     };
     match refusal {
-        Some(reason) => Ok(Transition::of(position, [context.refuse(reason)])),
-        None => context.transition(command),
+        Some(reason) => Ok(CommandSteps::Single(context.refuse(reason))),
+        None => context.steps(command),
     }
 }
 
@@ -113,14 +120,14 @@ struct Context<'a, C> {
 }
 
 impl<C: ChainView> Context<'_, C> {
-    fn transition(&self, command: DevelopmentCommand) -> Result<Transition, StateError> {
+    fn steps(&self, command: DevelopmentCommand) -> Result<CommandSteps, StateError> {
         use DevelopmentCommand as Command;
         let Self { chain, position, now_ms, ref head, ref before, .. } = *self;
         let index = position.index;
         let start = chain.genesis().header.number;
         let step = match command {
-            Command::WithHistory { command, .. } => return self.transition(*command),
-            Command::Restore(blocks) => return Ok(Transition::restoring(position, blocks)),
+            Command::WithHistory { command, .. } => return self.steps(*command),
+            Command::Restore(blocks) => return Ok(CommandSteps::Restore(blocks)),
             Command::Edit(edits) => self.edit(&edits)?,
             Command::Set(control) => {
                 let rules = chain.settings().spec().rules();
@@ -147,7 +154,7 @@ impl<C: ChainView> Context<'_, C> {
                 self.update_pool(PoolUpdate::Drop { hash: None, sender })
             }
         };
-        Ok(Transition::of(position, [step]))
+        Ok(CommandSteps::Single(step))
     }
 
     fn update(&self, after: Development, outcome: DevelopmentOutcome) -> Update {
@@ -244,7 +251,7 @@ impl<C: ChainView> Context<'_, C> {
         let after = self.chain.settings().record().index;
         let entry = SettingsEntry { after, content: SettingsContent::Change(change) };
         let result = command_result(self.position, DevelopmentOutcome::Done);
-        Update { result, ..transition::settings(self.chain, self.position, entry) }.into()
+        Update { result, ..settings::step(self.chain, self.position, entry) }.into()
     }
 
     fn restart(&self, genesis: &str) -> Step {

@@ -1,41 +1,16 @@
 //! Appends the blocks of a saved state to a development chain, without executing them.
 
 use crate::{
-    Append, ChainView, ReplicaError, Step, Update,
-    step::Body,
+    ChainView, ReplicaError, Restore, Step, Update,
     view::{head_state, stored_changes},
 };
 use alloy_consensus::Header;
-use alloy_primitives::B256;
 use alloy_rlp::Decodable;
 use blockraft_primitives::{
     DevelopmentOutcome, LogPosition, PayloadEntry, RestoredBlock, StateDiff, changes_of,
     decode_receipts, decode_transactions,
 };
 use std::collections::VecDeque;
-
-/// A block of a saved state whose state root is not known yet.
-#[derive(Debug)]
-pub struct Restore {
-    position: LogPosition,
-    block: PayloadEntry,
-}
-
-impl Restore {
-    /// Returns the block's changes on top of the head.
-    pub fn diff(&self) -> &StateDiff {
-        &self.block.diff
-    }
-
-    /// Returns the step that appends the block, given the root after [`Self::diff`]. The block
-    /// keeps its saved hash if its parent and its changes are those of the saved chain.
-    pub fn with_root(self, root: B256) -> Append {
-        let Self { position, mut block } = self;
-        block.header.state_root = root;
-        let hash = block.header.hash_slow();
-        Append { position, is_last: false, hash, body: Body::Restored(block) }
-    }
-}
 
 /// Returns the step for the first of `blocks` that is above the head. After the last block, or at
 /// an invalid one, returns the entry's last step.

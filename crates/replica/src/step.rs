@@ -4,10 +4,7 @@
 //! that call until it has stored the result, so a transaction is always in the pool or in the
 //! chain. These methods never call [`ChainView::pool`].
 
-use crate::{
-    BlockFault, ChainEvent, ChainView, EntryResult, Rejection, ReplicaError, Restore, instant,
-    view::with_accounts,
-};
+use crate::{ChainEvent, ChainView, EntryResult, Rejection, view::with_accounts};
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip4895::Withdrawals;
 use alloy_primitives::{Address, B256, map::AddressMap};
@@ -211,35 +208,6 @@ impl Append {
         }
     }
 
-    /// Returns the step that replaces this one if the changes produce `root` instead of the
-    /// header's root. The caller must have verified the parent's root, so that every member with a
-    /// correct state rejects the block.
-    ///
-    /// Returns `None` for a block from outside the cluster. Its root was verified before it was
-    /// proposed, so this member is wrong.
-    ///
-    /// The step records the rejection in the leaderships, which tells this member's state from that
-    /// of a leader that has applied the block.
-    pub fn rejection(
-        &self,
-        chain: &impl ChainView,
-        root: B256,
-    ) -> Result<Option<Update>, ReplicaError> {
-        let fault = BlockFault::WrongRoot { got: root, expected: self.header().state_root };
-        let rejection = Rejection::invalid(self.header(), fault);
-        let update = match &self.body {
-            Body::Own(_) => Update::rejection(self.position, rejection),
-            Body::Instant(entry) => {
-                instant::admit_instead(chain, self.position, entry.batch.clone(), rejection)?
-            }
-            Body::Payload(_) | Body::Restored(_) => return Ok(None),
-        };
-        // The record keeps its index, so that blocks and settings in flight stay valid.
-        let mut record = chain.settings().record().clone();
-        let is_recorded = record.leaderships.record_wrong_root(self.position.index);
-        Ok(Some(Update { settings: is_recorded.then(|| Arc::new(record)), ..update }))
-    }
-
     /// Applies the block to the pool.
     ///
     /// # Panics
@@ -302,6 +270,29 @@ fn payload_block(entry: PayloadEntry, hash: B256) -> CommittedBlock {
     let withdrawals = withdrawals.map(Withdrawals::new);
     let block = SealedBlock { header, transactions, receipts, ommers, withdrawals };
     CommittedBlock { block: Arc::new(block), diff: Arc::new(diff), access_list }
+}
+
+/// A block of a saved state whose state root is not known yet.
+#[derive(Debug)]
+pub struct Restore {
+    pub(crate) position: LogPosition,
+    pub(crate) block: PayloadEntry,
+}
+
+impl Restore {
+    /// Returns the block's changes on top of the head.
+    pub fn diff(&self) -> &StateDiff {
+        &self.block.diff
+    }
+
+    /// Returns the step that appends the block, given the root after [`Self::diff`]. The block
+    /// keeps its saved hash if its parent and its changes are those of the saved chain.
+    pub fn with_root(self, root: B256) -> Append {
+        let Self { position, mut block } = self;
+        block.header.state_root = root;
+        let hash = block.header.hash_slow();
+        Append { position, is_last: false, hash, body: Body::Restored(block) }
+    }
 }
 
 /// A step that makes an ancestor, or the head itself, the new head.

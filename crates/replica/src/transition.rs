@@ -1,13 +1,12 @@
 //! Turns a committed log entry into the steps that apply it.
 
 use crate::{
-    ChainEvent, ChainView, Rejection, ReplicaError, Step, Update, admission, block, development,
-    instant, payload, restore, step::PoolUpdate,
+    ChainView, Rejection, ReplicaError, Step, Update, admission, block,
+    development::{self, CommandSteps},
+    instant, payload, restore, settings,
+    step::PoolUpdate,
 };
-use blockraft_primitives::{
-    BaseValue, EntryError, Finality, LogEntry, LogPosition, RestoredBlock, SettingsContent,
-    SettingsEntry, SettingsError, SourceChange,
-};
+use blockraft_primitives::{BaseValue, EntryError, Finality, LogEntry, LogPosition, RestoredBlock};
 use std::{collections::VecDeque, sync::Arc};
 
 /// The steps of one entry that remain to be carried out.
@@ -66,7 +65,9 @@ impl Transition {
             LogEntry::InstantBlock(entry) => {
                 Self::of(position, [instant::step(chain, position, entry)?])
             }
-            LogEntry::Settings(entry) => Self::of(position, [settings(chain, position, *entry)]),
+            LogEntry::Settings(entry) => {
+                Self::of(position, [settings::step(chain, position, *entry)])
+            }
             LogEntry::Leadership { id } => {
                 // The record keeps its index, so that blocks and settings in flight stay valid.
                 let mut record = chain.settings().record().clone();
@@ -87,14 +88,14 @@ impl Transition {
             LogEntry::Forkchoice(entry) => {
                 Self::of(position, payload::forkchoice(chain, position, &entry)?)
             }
-            LogEntry::Development(entry) => development::transition(chain, position, *entry)?,
+            LogEntry::Development(entry) => match development::steps(chain, position, *entry)? {
+                CommandSteps::Single(step) => Self::of(position, [step]),
+                CommandSteps::Restore(blocks) => Self::restoring(position, blocks),
+            },
         })
     }
 
-    pub(crate) fn of<S: Into<Step>>(
-        position: LogPosition,
-        steps: impl IntoIterator<Item = S>,
-    ) -> Self {
+    fn of<S: Into<Step>>(position: LogPosition, steps: impl IntoIterator<Item = S>) -> Self {
         let steps: VecDeque<Step> = steps.into_iter().map(Into::into).collect();
         let finality = steps.iter().find_map(|step| match step {
             Step::Finality(finality) => Some(*finality),
@@ -104,7 +105,7 @@ impl Transition {
     }
 
     /// Creates the transition that appends the blocks of a saved state.
-    pub(crate) fn restoring(position: LogPosition, blocks: Vec<RestoredBlock>) -> Self {
+    fn restoring(position: LogPosition, blocks: Vec<RestoredBlock>) -> Self {
         Self { position, steps: VecDeque::new(), restored: blocks.into(), finality: None }
     }
 
@@ -162,35 +163,5 @@ fn fits_source(chain: &impl ChainView, entry: &LogEntry) -> bool {
         LogEntry::Block(_) | LogEntry::Development(_) => !chain.settings().is_following(),
         LogEntry::NewHead(_) => chain.settings().taken_over_at().is_none(),
         _ => true,
-    }
-}
-
-/// Returns the step of a `Settings` entry.
-pub(crate) fn settings(
-    chain: &impl ChainView,
-    position: LogPosition,
-    entry: SettingsEntry,
-) -> Update {
-    if let SettingsContent::Source(SourceChange::TakeOver(last)) = &entry.content
-        && last.hash != chain.head().hash()
-    {
-        return Update::rejection(position, Rejection::Settings(SettingsError::OtherHead));
-    }
-    match chain.settings().apply(&entry, position.index, &chain.head()) {
-        Ok(settings) => {
-            let mut record = settings.record().clone();
-            let encoded = LogEntry::Settings(Box::new(entry.clone())).encode();
-            record.leaderships.record_settings(position.index, &encoded);
-            Update {
-                pool: match &record.allowlists {
-                    lists if lists.is_open() => PoolUpdate::None,
-                    lists => PoolUpdate::RemoveUnauthorized(lists.clone()),
-                },
-                settings: Some(Arc::new(record)),
-                event: Some(ChainEvent::SettingsChanged(Box::new(entry.content))),
-                ..Update::accepted(position)
-            }
-        }
-        Err(reason) => Update::rejection(position, Rejection::Settings(reason)),
     }
 }
