@@ -48,10 +48,13 @@ impl Forwarding {
             Err(Refusal::OutcomeUnknown) => self.maybe_proposed = true,
             Err(Refusal::NotLeader { .. }) => {}
         }
-        let last_result = |tx: &Transaction| match is_known(chain, tx.tx_hash()) {
-            true => Ok(()),
-            false if self.maybe_proposed => Err(SubmitFailure::OutcomeUnknown),
-            false => Err(SubmitFailure::NoLeader),
+        let failure = if self.maybe_proposed {
+            SubmitFailure::OutcomeUnknown
+        } else {
+            SubmitFailure::NoLeader
+        };
+        let last_result = |tx: &Transaction| {
+            if is_known(chain, tx.tx_hash()) { Ok(()) } else { Err(failure.clone()) }
         };
         is_late.then(|| transactions.iter().map(last_result).collect())
     }

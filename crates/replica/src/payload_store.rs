@@ -114,7 +114,8 @@ mod tests {
     }
 
     fn payload(number: u64, bytes: usize) -> NamedPayload {
-        let (hash, parent) = (hash(number), hash(number - 1));
+        let parent = hash(number - 1);
+        let hash = hash(number);
         NamedPayload { hash, parent, number, block: vec![0; bytes].into(), access_list: None }
     }
 
