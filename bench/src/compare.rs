@@ -10,7 +10,7 @@ use crate::{
     process::{Process, blockraft_binary, child_processes, ensure_free, scratch_dir},
     rpc::Client,
     send::{SendOptions, drive, report::Report},
-    stats,
+    stats::{Spread, median},
     workload::Workload,
 };
 use anyhow::{Context, ensure};
@@ -217,13 +217,13 @@ async fn compare(
         }
     }
     let floors = floors::measure(workload, FLOORS_BLOCK)?;
-    let anvil_rate = median(&anvil, rate);
-    let anvil_cpu = median(&anvil, cpu);
+    let anvil_rate = median(anvil.iter().map(rate));
+    let anvil_cpu = median(anvil.iter().map(cpu));
     let blockraft = args.nodes.iter().zip(ours).map(|(nodes, runs)| ClusterRuns {
         nodes: *nodes,
-        included_ratio: median(&runs, rate) / anvil_rate,
-        cpu_ratio: median(&runs, cpu) / anvil_cpu,
-        floors_ratio: median(&runs, cpu) * 1e3 / floors.sum(),
+        included_ratio: median(runs.iter().map(rate)) / anvil_rate,
+        cpu_ratio: median(runs.iter().map(cpu)) / anvil_cpu,
+        floors_ratio: median(runs.iter().map(cpu)) * 1e3 / floors.sum(),
         runs,
     });
     let sending = Sending { connections: args.options.connections, batch: args.options.batch };
@@ -356,16 +356,6 @@ pub(crate) fn cpu(report: &Report) -> f64 {
     report.cpu.iter().map(|cpu| cpu.ms_per_tx).sum()
 }
 
-fn median(reports: &[Report], of: fn(&Report) -> f64) -> f64 {
-    stats::median(reports.iter().map(of))
-}
-
-fn sorted(reports: &[Report], of: fn(&Report) -> f64) -> Vec<f64> {
-    let mut values: Vec<f64> = reports.iter().map(of).collect();
-    values.sort_by(f64::total_cmp);
-    values
-}
-
 impl Comparison {
     /// Whether no run lost a transaction.
     pub(crate) fn is_clean(&self) -> bool {
@@ -410,10 +400,8 @@ impl fmt::Display for Comparison {
 }
 
 fn spread(reports: &[Report], of: fn(&Report) -> f64, scale: f64) -> String {
-    let values = sorted(reports, of);
-    let least = values[0] * scale;
-    let most = values[values.len() - 1] * scale;
-    format!("{:.0} ({least:.0}-{most:.0})", median(reports, of) * scale)
+    let Spread { min, value, max } = Spread::of(reports.iter().map(|report| of(report) * scale));
+    format!("{value:.0} ({min:.0}-{max:.0})")
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use crate::output::Format;
 #[cfg(target_os = "linux")]
 use anyhow::Context;
 use clap::{Args, ValueEnum};
-pub(crate) use report::{Report as EngineReport, Spread};
+pub(crate) use report::Report as EngineReport;
 
 use report::Report;
 use std::path::PathBuf;

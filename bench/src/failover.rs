@@ -8,6 +8,7 @@ use crate::{
     output::Format,
     process::{blockraft_binary, scratch_dir},
     scenario::{Scenario, load::RunningLoad},
+    stats::Spread,
 };
 use anyhow::Context;
 use clap::Args;
@@ -125,12 +126,12 @@ async fn kill_under_load(
         rounds.push(round);
     }
     let load = load.finish(cluster).await?;
-    let mut block_ms: Vec<f64> = rounds.iter().map(|round| round.block_ms).collect();
-    block_ms.sort_by(f64::total_cmp);
+    let block_ms =
+        (!rounds.is_empty()).then(|| Spread::of(rounds.iter().map(|round| round.block_ms)));
     Ok(Failover {
         load,
-        block_p50_ms: block_ms.get(block_ms.len() / 2).copied().unwrap_or(0.0),
-        block_max_ms: block_ms.last().copied().unwrap_or(0.0),
+        block_p50_ms: block_ms.map_or(0.0, |spread| spread.value),
+        block_max_ms: block_ms.map_or(0.0, |spread| spread.max),
         limit_ms: args.limit_ms,
         rounds,
     })

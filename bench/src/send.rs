@@ -8,6 +8,7 @@ use crate::{
     cpu::process_cpu_ms,
     http::Endpoint,
     output::Format,
+    stats::Spread,
     workload::{SignedTx, Workload},
 };
 use alloy_primitives::U64;
@@ -295,14 +296,13 @@ fn summarize_blocks(seen: &[SeenBlock], receipts: &Receipts) -> Blocks {
     let (Some(first), Some(last)) = (full.first(), full.last()) else {
         return Blocks::default();
     };
-    let mut counts: Vec<u64> = full.iter().map(|block| block.tx_count).collect();
-    counts.sort_unstable();
+    let counts = Spread::of(full.iter().map(|block| block.tx_count as f64));
     Blocks {
         first: first.number,
         last: last.number,
         count: full.len(),
-        tx_max: counts[counts.len() - 1],
-        tx_p50: counts[counts.len() / 2],
+        tx_max: counts.max as u64,
+        tx_p50: counts.value.round() as u64,
         interval: Latency::of(full.windows(2).map(|pair| pair[1].seen_us - pair[0].seen_us)),
         gas_total: receipts.by_hash.values().map(|receipt| receipt.gas_used.to::<u64>()).sum(),
     }

@@ -183,12 +183,6 @@ pub(crate) fn seconds(clock: ClockId) -> f64 {
     time.tv_sec() as f64 + time.tv_nsec() as f64 / 1e9
 }
 
-/// Median, least and greatest.
-fn spread(mut values: Vec<f64>) -> (f64, f64, f64) {
-    values.sort_by(f64::total_cmp);
-    (values[values.len() / 2], values[0], values[values.len() - 1])
-}
-
 /// Least CPU seconds that `run` took this thread in several runs.
 pub(crate) fn cpu(runs: usize, mut run: impl FnMut()) -> f64 {
     least(ClockId::CLOCK_THREAD_CPUTIME_ID, runs, &mut run)

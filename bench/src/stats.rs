@@ -1,4 +1,6 @@
-//! One figure for several measurements.
+//! Summary statistics of repeated measurements.
+
+use serde::Serialize;
 
 /// Returns the middle value, or the mean of the middle two.
 ///
@@ -10,6 +12,34 @@ pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     values[(values.len() - 1) / 2].midpoint(values[values.len() / 2])
 }
 
+/// The range and the representative value of repeated measurements.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(crate) struct Spread {
+    pub(crate) min: f64,
+    /// The median, unless the constructor says otherwise.
+    pub(crate) value: f64,
+    pub(crate) max: f64,
+}
+
+impl Spread {
+    /// Summarizes values by their [`median`]. Without a value, every field is NaN.
+    pub(crate) fn of(values: impl IntoIterator<Item = f64>) -> Self {
+        let mut values: Vec<f64> = values.into_iter().collect();
+        values.sort_by(f64::total_cmp);
+        let (Some(&min), Some(&max)) = (values.first(), values.last()) else {
+            return Self { min: f64::NAN, value: f64::NAN, max: f64::NAN };
+        };
+        Self { min, value: median(values), max }
+    }
+
+    /// Summarizes absolute values by their minimum, because other programs on the processor can
+    /// double a repetition's time, even in CPU time.
+    pub(crate) fn of_absolute(values: impl IntoIterator<Item = f64>) -> Self {
+        let spread = Self::of(values);
+        Self { value: spread.min, ..spread }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -18,5 +48,11 @@ mod tests {
     fn median_handles_odd_and_even_sample_counts() {
         assert_eq!(median([3.0, 1.0, 2.0]), 2.0);
         assert_eq!(median([4.0, 1.0, 2.0, 3.0]), 2.5);
+    }
+
+    #[test]
+    fn spread_of_an_even_sample_count_has_the_mean_of_the_middle_two() {
+        let Spread { min, value, max } = Spread::of([4.0, 1.0, 2.0, 3.0]);
+        assert_eq!([min, value, max], [1.0, 2.5, 4.0]);
     }
 }

@@ -2,10 +2,13 @@
 //! one is imported. Both include the state root.
 
 use super::{
-    report::{Report, Spread},
+    report::Report,
     workload::{Workload, World},
 };
-use crate::state::{at_least, at_most, seconds};
+use crate::{
+    state::{at_least, at_most, seconds},
+    stats::Spread,
+};
 use anyhow::{Context, ensure};
 use blockraft_execution::{BuildInput, ExecutionOptions, ListedBlock, build, execute};
 use blockraft_primitives::{AccountChange, AccountDiff, SlotChange, StateDiff};

@@ -2,9 +2,9 @@
 
 use super::{
     EngineArgs,
-    report::{FREE, Report, Spread},
+    report::{FREE, Report},
 };
-use crate::{process::blockraft_binary, state::at_least};
+use crate::{process::blockraft_binary, state::at_least, stats::Spread};
 use anyhow::{Context, ensure};
 use serde::Deserialize;
 use std::{

@@ -1,6 +1,6 @@
 //! The report table: ratios with their spread and required bounds.
 
-use crate::state::Bound;
+use crate::{state::Bound, stats::Spread};
 use serde::Serialize;
 use std::fmt;
 
@@ -22,34 +22,6 @@ pub(crate) struct Row {
     reach: Option<Bound>,
     /// Whether `must` holds of the value.
     holds: bool,
-}
-
-/// Summary statistics of several repetitions.
-#[derive(Clone, Copy, Debug, Serialize)]
-pub(crate) struct Spread {
-    pub(crate) min: f64,
-    /// The representative value, which is checked against the bound.
-    pub(crate) value: f64,
-    pub(crate) max: f64,
-}
-
-impl Spread {
-    /// Summarizes values by their median. There must be at least one value.
-    pub(crate) fn of(values: impl IntoIterator<Item = f64>) -> Self {
-        let mut values: Vec<f64> = values.into_iter().collect();
-        values.sort_by(f64::total_cmp);
-        let (Some(min), Some(max)) = (values.first(), values.last()) else {
-            return Self { min: f64::NAN, value: f64::NAN, max: f64::NAN };
-        };
-        Self { min: *min, value: values[values.len() / 2], max: *max }
-    }
-
-    /// Summarizes absolute values by their minimum, because other programs on the processor can
-    /// double a repetition's time, even in CPU time.
-    pub(super) fn of_absolute(values: impl IntoIterator<Item = f64>) -> Self {
-        let spread = Self::of(values);
-        Self { value: spread.min, ..spread }
-    }
 }
 
 /// The table.

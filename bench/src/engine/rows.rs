@@ -1,10 +1,13 @@
 //! The rows on made workloads.
 
 use super::{
-    report::{FREE, Report, Spread},
+    report::{FREE, Report},
     workload::{Workload, World},
 };
-use crate::state::{at_least, at_most, seconds};
+use crate::{
+    state::{at_least, at_most, seconds},
+    stats::Spread,
+};
 use alloy_eips::eip7002::WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS;
 use alloy_evm::EvmEnv;
 use alloy_primitives::{Address, B256, Bytes, U256};

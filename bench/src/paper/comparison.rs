@@ -5,7 +5,10 @@ use super::{
     session::{Point, SERIAL, Shape},
     system::Sample,
 };
-use crate::{engine::Spread, scenario::cgroup::PERIOD_US, stats::median};
+use crate::{
+    scenario::cgroup::PERIOD_US,
+    stats::{Spread, median},
+};
 use serde::Serialize;
 
 /// The headings of [`Comparison::cells`].

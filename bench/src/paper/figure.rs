@@ -1,7 +1,7 @@
 //! The results: figures of panels of series, as they appear in `data.json` and the CSV files.
 
 use super::comparison::Comparison;
-use crate::{engine::Spread, stats::median};
+use crate::stats::Spread;
 use clap::ValueEnum;
 use serde::Serialize;
 use std::fmt::{self, Write};
@@ -156,8 +156,7 @@ impl Panel {
                 self.series.push(Series { name: name.to_owned(), unit, style, points: Vec::new() });
                 self.series.len() - 1
             });
-        let Spread { min, max, .. } = Spread::of(samples.iter().copied());
-        let median = median(samples.iter().copied());
+        let Spread { min, value: median, max } = Spread::of(samples.iter().copied());
         self.series[index].points.push(Measured { x, median, min, max, samples });
     }
 

@@ -3,8 +3,8 @@
 use super::Data;
 use crate::{
     compare::{ClusterRuns, Workloads, cpu, rate},
-    engine::Spread,
     send::report::Report,
+    stats::Spread,
 };
 use std::fmt::{Display, Write};
 

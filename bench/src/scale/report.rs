@@ -1,6 +1,9 @@
 //! The report of the scaling benchmark.
 
-use crate::{scenario::ScenarioReport, stats::median};
+use crate::{
+    scenario::ScenarioReport,
+    stats::{self, median},
+};
 use serde::Serialize;
 use std::{collections::BTreeMap, fmt};
 
@@ -110,7 +113,7 @@ impl Calibration {
     }
 }
 
-/// Median, least and greatest.
+/// A [`stats::Spread`] with the field names of this command's JSON report.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(crate) struct Spread {
     median: f64,
@@ -120,14 +123,8 @@ pub(crate) struct Spread {
 
 impl Spread {
     fn of(values: impl Iterator<Item = f64>) -> Self {
-        let mut values: Vec<f64> = values.collect();
-        values.sort_by(f64::total_cmp);
-        let middle = values.len() / 2;
-        let median = match values.len() % 2 {
-            1 => values[middle],
-            _ => (values[middle - 1] + values[middle]) / 2.0,
-        };
-        Self { median, min: values[0], max: values[values.len() - 1] }
+        let stats::Spread { min, value: median, max } = stats::Spread::of(values);
+        Self { median, min, max }
     }
 }
 

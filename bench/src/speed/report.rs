@@ -1,7 +1,10 @@
 //! The table of `blockraft-bench speed`.
 
 use super::Row;
-use crate::{engine::Spread, scenario::ScenarioReport, stats::median};
+use crate::{
+    scenario::ScenarioReport,
+    stats::{Spread, median},
+};
 use serde::Serialize;
 use std::{collections::BTreeMap, fmt};
 
@@ -40,9 +43,9 @@ pub(super) struct Summary {
 impl Summary {
     /// Summarizes the samples of both programs, which are in the order of the repetitions.
     pub(super) fn of(tested: &[Sample], reference: Option<&[Sample]>) -> Self {
-        let values = |samples: &[Sample]| spread(samples.iter().map(|s| s.value).collect());
+        let values = |samples: &[Sample]| Spread::of(samples.iter().map(|s| s.value));
         let ratios = |reference: &[Sample]| {
-            spread(tested.iter().zip(reference).map(|(a, b)| a.value / b.value).collect())
+            Spread::of(tested.iter().zip(reference).map(|(a, b)| a.value / b.value))
         };
         let stage = |name: &String| {
             let times = tested.iter().map(|s| s.stages.get(name).copied().unwrap_or_default());
@@ -132,10 +135,6 @@ impl fmt::Display for Line {
         }
         summary.stages.iter().try_for_each(|(stage, us)| write!(f, "\n  {stage:<27}{us:>28.2}"))
     }
-}
-
-fn spread(values: Vec<f64>) -> Spread {
-    Spread { value: median(values.iter().copied()), ..Spread::of(values) }
 }
 
 /// Formats a median with its minimum and maximum.

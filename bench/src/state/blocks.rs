@@ -3,9 +3,9 @@
 use super::{
     FREE, Report,
     chain::{BenchChain, address},
-    seconds, spread,
+    seconds,
 };
-use crate::cpu::PROCESS_CPU;
+use crate::{cpu::PROCESS_CPU, stats::Spread};
 use alloy_consensus::{Eip658Value, Signed, TxEip1559, TxEnvelope, transaction::Recovered};
 use alloy_primitives::{B256, Signature, TxKind, U256};
 use blockraft_primitives::{
@@ -67,25 +67,22 @@ pub(super) fn measure(dir: &Path, report: &mut Report) -> anyhow::Result<()> {
             least = (least.0.min(in_tables), least.1.min(in_files));
         }
     }
-    let (median, low, high) = spread(whole);
+    let Spread { min, value, max } = Spread::of(whole);
     report.add(
         format!(
             "persistence CPU of a transaction with its receipt, blocks of {TRANSACTIONS_A_BLOCK}"
         ),
-        (median, "us"),
-        format!(
-            "{low:.2} to {high:.2} in {} batches of {BLOCKS_A_BATCH} blocks",
-            BATCHES - WARMING
-        ),
+        (value, "us"),
+        format!("{min:.2} to {max:.2} in {} batches of {BLOCKS_A_BATCH} blocks", BATCHES - WARMING),
         FREE,
     );
-    let (median, low, high) = spread(ratios);
+    let Spread { min, value, max } = Spread::of(ratios);
     let a_transaction = 1e6 / (BLOCKS_A_BATCH * TRANSACTIONS_A_BLOCK) as f64;
     report.add(
         "writing bodies and receipts to MDBX tables against files that are appended to, synced",
-        (median, "x"),
+        (value, "x"),
         format!(
-            "{low:.2} to {high:.2}; {:.2} us against {:.2} us a transaction",
+            "{min:.2} to {max:.2}; {:.2} us against {:.2} us a transaction",
             least.0 * a_transaction,
             least.1 * a_transaction
         ),

@@ -3,8 +3,9 @@
 use super::{
     Bound, Report, at_least, at_most,
     chain::{BenchChain, address, topic},
-    seconds, spread,
+    seconds,
 };
+use crate::stats::{Spread, median};
 use alloy_primitives::{Bytes, Log, LogData, U256};
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, StateDiff, StateReader, limits::RPC_LOGS_BLOCK_RANGE_MAX,
@@ -94,12 +95,12 @@ fn balances(store: &Store, blocks: u64, report: &mut Report) -> anyhow::Result<(
             ratios.push(past / now);
             least = (least.0.min(now), least.1.min(past));
         }
-        let (median, low, high) = spread(ratios);
+        let Spread { min, value, max } = Spread::of(ratios);
         report.add(
             format!("{what} of {blocks} against at the latest, warm, by StateView"),
-            (median, "x"),
+            (value, "x"),
             format!(
-                "{low:.2} to {high:.2}; {:.0} ns against {:.0} ns",
+                "{min:.2} to {max:.2}; {:.0} ns against {:.0} ns",
                 least.1 * 1e9,
                 least.0 * 1e9
             ),
@@ -150,13 +151,13 @@ fn logs(store: &Store, blocks: u64, report: &mut Report) -> anyhow::Result<()> {
             times.push(seconds(ClockId::CLOCK_THREAD_CPUTIME_ID) - start);
             found = candidates.len();
         }
-        let (median, low, high) = spread(times.iter().map(|time| scan / time).collect());
+        let Spread { min, value, max } = Spread::of(times.iter().map(|time| scan / time));
         report.add(
             format!("logs of {what} in {} blocks by the index, against reading all receipts", blocks - from + 1),
-            (median, "x"),
+            (value, "x"),
             format!(
-                "{low:.0} to {high:.0}; {:.2} ms, of which {found} blocks were read, against {:.0} ms",
-                spread(times).0 * 1e3,
+                "{min:.0} to {max:.0}; {:.2} ms, of which {found} blocks were read, against {:.0} ms",
+                median(times) * 1e3,
                 scan * 1e3
             ),
             (Some(Bound::AtLeast(10.0)), at_least(10.0, 50.0).1),

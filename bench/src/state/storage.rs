@@ -3,9 +3,12 @@
 use super::{
     Report, at_most,
     chain::{BenchChain, address},
-    seconds, spread,
+    seconds,
 };
-use crate::cpu::PROCESS_CPU;
+use crate::{
+    cpu::PROCESS_CPU,
+    stats::{Spread, median},
+};
 use alloy_primitives::{B256, U256, keccak256};
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, SlotChange, StateDiff, limits::MDBX_MAP_BYTES_MAX,
@@ -56,16 +59,16 @@ pub(super) fn measure(dir: &Path, keys: usize, report: &mut Report) -> anyhow::R
             count,
         ));
     }
-    let ratios = times.iter().map(|((ours, bare), _)| ours / bare).collect();
-    let (median, least, greatest) = spread(ratios);
+    let ratios = times.iter().map(|((ours, bare), _)| ours / bare);
+    let Spread { min, value, max } = Spread::of(ratios);
     let micros = |of: fn(&((f64, f64), usize)) -> f64| {
-        spread(times.iter().map(|t| of(t) * 1e6 / t.1 as f64).collect()).0
+        median(times.iter().map(|t| of(t) * 1e6 / t.1 as f64))
     };
     report.add(
         format!("persistence CPU per changed key, batches of {BATCH_KEYS} of {keys} keys, against plain sorted MDBX upserts"),
-        (median, "x"),
+        (value, "x"),
         format!(
-            "{least:.2} to {greatest:.2} in {BATCHES} batches; {:.2} us against {:.2} us a key",
+            "{min:.2} to {max:.2} in {BATCHES} batches; {:.2} us against {:.2} us a key",
             micros(|((ours, _), _)| *ours),
             micros(|((_, bare), _)| *bare)
         ),
