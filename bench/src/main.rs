@@ -9,6 +9,7 @@ mod accounts;
 mod address;
 mod age;
 mod agreement;
+mod bounds;
 mod catch_up;
 mod chaos;
 mod cluster;

@@ -2,8 +2,9 @@
 //! after the other, as ratios taken in one run.
 
 use crate::{
+    bounds::{FREE, at_least},
     output::Format,
-    state::{Report, at_least, cpu},
+    state::{Report, cpu},
 };
 use alloy_primitives::{B256, keccak256};
 use alloy_signer::SignerSync;
@@ -46,9 +47,9 @@ pub(crate) fn run(args: &RecoveryArgs, format: Format) -> anyhow::Result<bool> {
     let mut report = Report::default();
     for ((len, is_promised), together) in BATCHES.into_iter().zip(together) {
         let detail = format!("{:.1} us instead of {:.1}", together * 1e6, one_by_one * 1e6);
-        let bounds = if is_promised { at_least(2.8, 3.5) } else { (None, None) };
+        let bounds = if is_promised { at_least(2.8, 3.5) } else { FREE };
         let what = format!("recovery of batches of {len}, against libsecp256k1");
-        report.add(what, (one_by_one / together, "x"), detail, bounds);
+        report.add(what, one_by_one / together, "x", detail, bounds);
     }
     format.result(&report);
     Ok(report.holds())

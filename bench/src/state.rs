@@ -10,7 +10,7 @@ mod history;
 mod storage;
 mod trie;
 
-use crate::output::Format;
+use crate::{bounds::Bounds, output::Format};
 use clap::{Args, ValueEnum};
 use nix::time::{ClockId, clock_gettime};
 use serde::Serialize;
@@ -58,38 +58,10 @@ struct Row {
     unit: &'static str,
     /// The figures from which the value was derived.
     detail: String,
-    /// The required bound, if any.
-    must: Option<Bound>,
-    /// The target bound, which is desirable but not required.
-    reach: Option<Bound>,
-    /// Whether `must` holds.
+    #[serde(flatten)]
+    bounds: Bounds,
+    /// Whether the value meets the required bound.
     holds: bool,
-}
-
-/// A bound of a value.
-#[derive(Clone, Copy, Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) enum Bound {
-    AtLeast(f64),
-    AtMost(f64),
-}
-
-impl Bound {
-    pub(crate) fn holds(self, value: f64) -> bool {
-        match self {
-            Self::AtLeast(bound) => value >= bound,
-            Self::AtMost(bound) => value <= bound,
-        }
-    }
-}
-
-impl fmt::Display for Bound {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::AtLeast(bound) => write!(f, ">= {bound}"),
-            Self::AtMost(bound) => write!(f, "<= {bound}"),
-        }
-    }
 }
 
 /// The result table of the `state` command.
@@ -102,14 +74,15 @@ impl Report {
     pub(crate) fn add(
         &mut self,
         what: impl Into<String>,
-        (value, unit): (f64, &'static str),
+        value: f64,
+        unit: &'static str,
         detail: impl Into<String>,
-        (must, reach): (Option<Bound>, Option<Bound>),
+        bounds: Bounds,
     ) {
-        let holds = must.is_none_or(|must| must.holds(value));
+        let holds = bounds.are_met_by(value);
         let what = what.into();
         let detail = detail.into();
-        self.rows.push(Row { what, value, unit, detail, must, reach, holds });
+        self.rows.push(Row { what, value, unit, detail, bounds, holds });
     }
 
     /// Returns whether every row meets its required bound.
@@ -121,20 +94,8 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "| what | got | must | reach for | holds |\n|---|---|---|---|---|")?;
-        for row in &self.rows {
-            let Row { what, value, unit, detail, must, reach, holds } = row;
-            let bound = |bound: &Option<Bound>| {
-                bound.map_or_else(|| "-".to_owned(), |b| format!("{b}{unit}"))
-            };
-            let holds = if must.is_none() {
-                "-"
-            } else if *holds {
-                "yes"
-            } else {
-                "NO"
-            };
-            let must = bound(must);
-            let reach = bound(reach);
+        for Row { what, value, unit, detail, bounds, .. } in &self.rows {
+            let [must, reach, holds] = bounds.table_cells(*value, unit);
             let decimals = if matches!(*unit, "x" | "us") { 2 } else { 0 };
             writeln!(
                 f,
@@ -144,19 +105,6 @@ impl fmt::Display for Report {
         Ok(())
     }
 }
-
-/// A value that must be at least the first, and would be good at the second.
-pub(crate) const fn at_least(must: f64, reach: f64) -> (Option<Bound>, Option<Bound>) {
-    (Some(Bound::AtLeast(must)), Some(Bound::AtLeast(reach)))
-}
-
-/// A value that must be at most the first, and would be good at the second.
-pub(crate) const fn at_most(must: f64, reach: f64) -> (Option<Bound>, Option<Bound>) {
-    (Some(Bound::AtMost(must)), Some(Bound::AtMost(reach)))
-}
-
-/// The bounds of a row that has no limit.
-const FREE: (Option<Bound>, Option<Bound>) = (None, None);
 
 /// Runs the measurements and prints the report. Returns `false` if a row misses its required bound.
 pub(crate) fn run(args: &StateArgs, format: Format) -> anyhow::Result<bool> {

@@ -6,7 +6,8 @@ use super::{
     workload::{Workload, World},
 };
 use crate::{
-    state::{at_least, at_most, seconds},
+    bounds::{at_least, at_most},
+    state::seconds,
     stats::Spread,
 };
 use anyhow::{Context, ensure};
@@ -54,7 +55,7 @@ fn measure_building(
         }
         let what = format!("2 threads, building by Amsterdam's rules over Osaka's: {}", osaka.name);
         let detail = format!("{} transactions, with the state root", osaka.len());
-        report.add(what, (Spread::of(ratios), "x"), detail, at_most(1.05, 1.0));
+        report.add(what, Spread::of(ratios), "x", detail, at_most(1.05, 1.0));
     }
     Ok(())
 }
@@ -132,7 +133,7 @@ fn measure_import(
         let name = workload.name;
         let what = format!("2 threads, import without the access list over import with it: {name}");
         let detail = format!("{} transactions, with the state root", workload.len());
-        report.add(what, (Spread::of(ratios), "x"), detail, at_least(1.0, 1.5));
+        report.add(what, Spread::of(ratios), "x", detail, at_least(1.0, 1.5));
     }
     Ok(())
 }

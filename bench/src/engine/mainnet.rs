@@ -1,10 +1,11 @@
 //! Measurements on real blocks. They use `blockraft replay`, which also verifies the results.
 
-use super::{
-    EngineArgs,
-    report::{FREE, Report},
+use super::{EngineArgs, report::Report};
+use crate::{
+    bounds::{FREE, at_least},
+    process::blockraft_binary,
+    stats::Spread,
 };
-use crate::{process::blockraft_binary, state::at_least, stats::Spread};
 use anyhow::{Context, ensure};
 use serde::Deserialize;
 use std::{
@@ -87,7 +88,7 @@ fn rows(repeats: u32, binary: &Path, blocks: &Path, report: &mut Report) -> anyh
                 total.executed_again,
             );
             let what = format!("mainnet blocks, {threads} threads, total wall, {name} over engine");
-            report.add(what, (spread, "x"), detail, bounds);
+            report.add(what, spread, "x", detail, bounds);
         }
     }
     Ok(())

@@ -1,11 +1,12 @@
 //! The rows on made workloads.
 
 use super::{
-    report::{FREE, Report},
+    report::Report,
     workload::{Workload, World},
 };
 use crate::{
-    state::{at_least, at_most, seconds},
+    bounds::{FREE, at_least, at_most},
+    state::seconds,
     stats::Spread,
 };
 use alloy_eips::eip7002::WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS;
@@ -279,19 +280,20 @@ fn traced_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result<(
         let detail = format!("{} to {}, {gas} gas", us(&plain), us(&traced));
         report.add(
             format!("1 thread, traced, CPU against plain loop: {name}"),
-            (traced.over(&plain), "x"),
+            traced.over(&plain),
+            "x",
             detail,
             bounds,
         );
         let detail = format!("{} to {}", us(&plain), us(&encoded));
         let what = format!("the same with outcomes encoded: {name}");
-        report.add(what, (encoded.over(&plain), "x"), detail, FREE);
+        report.add(what, encoded.over(&plain), "x", detail, FREE);
         let detail = format!("{} to {}", us(&with_roots), us(&whole));
         let what = format!("whole block by the engine, 1 thread, CPU against plain loop: {name}");
-        report.add(what, (whole.over(&with_roots), "x"), detail, at_most(1.05, 1.0));
+        report.add(what, whole.over(&with_roots), "x", detail, at_most(1.05, 1.0));
         let detail = format!("{} to {}", us(&with_roots), us(&serial));
         let what = format!("whole block by the serial oracle, CPU against plain loop: {name}");
-        report.add(what, (serial.over(&with_roots), "x"), detail, FREE);
+        report.add(what, serial.over(&with_roots), "x", detail, FREE);
     }
     Ok(())
 }
@@ -342,7 +344,7 @@ pub(super) fn threads(repeats: usize, report: &mut Report) -> anyhow::Result<()>
             "2 threads, independent, wall, plain loop over engine: {}",
             bench.workload.name
         );
-        report.add(what, (spread, "x"), detail, bounds);
+        report.add(what, spread, "x", detail, bounds);
         let [mut plain, mut halves, mut serial] = [const { Times(Vec::new()) }; 3];
         let alone = pool(1)?;
         let pool = pool(2)?;
@@ -363,10 +365,10 @@ pub(super) fn threads(repeats: usize, report: &mut Report) -> anyhow::Result<()>
             bench.workload.name
         );
         let detail = format!("{} to {}", us(&plain), us(&halves));
-        report.add(what, (plain.over(&halves), "x"), detail, FREE);
+        report.add(what, plain.over(&halves), "x", detail, FREE);
         let what = format!("plain loop with one thread over one with two: {}", bench.workload.name);
         let detail = format!("{} to {}", us(&serial), us(&plain));
-        report.add(what, (serial.over(&plain), "x"), detail, FREE);
+        report.add(what, serial.over(&plain), "x", detail, FREE);
     }
     Ok(())
 }
@@ -378,7 +380,7 @@ fn measure_round_robin(bench: &Bench, repeats: usize, report: &mut Report) -> an
     let (spread, detail, _) = speed_up(bench, repeats, 2, &outcomes)?;
     let name = bench.workload.name;
     let what = format!("{name}, dealt to {EXECUTORS} executors, the leader's wall");
-    report.add(what, (spread, "x"), detail, at_least(0.95, 1.0));
+    report.add(what, spread, "x", detail, at_least(0.95, 1.0));
     Ok(())
 }
 
@@ -389,7 +391,7 @@ pub(super) fn hot(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     for threads in [1, 2, 4] {
         let (spread, detail, _) = speed_up(&bench, repeats, threads, &[])?;
         let what = format!("one hot pool, {threads} threads, wall, plain loop over engine");
-        report.add(what, (spread, "x"), detail, at_least(0.95, 1.0));
+        report.add(what, spread, "x", detail, at_least(0.95, 1.0));
     }
     measure_round_robin(&bench, repeats, report)?;
     let kinds = [("ERC-20 to one receiver", 1), ("ERC-20, one of 21 to one receiver", 21)];
@@ -453,12 +455,12 @@ fn outcomes_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result
             us(&system)
         );
         let what = format!("validation and merge of seeds, per transaction: {}", workload.name);
-        report.add(what, (Spread::of_absolute(merging), " µs"), detail, bounds);
+        report.add(what, Spread::of_absolute(merging), " µs", detail, bounds);
         let what = format!("the net change drawn up after that: {}", workload.name);
-        report.add(what, (Spread::of(drawing), " µs"), String::new(), FREE);
+        report.add(what, Spread::of(drawing), " µs", String::new(), FREE);
         let what = format!("outcomes decoded before that, per transaction: {}", workload.name);
         let detail = format!("{} bytes", sent.len() / workload.len());
-        report.add(what, (Spread::of_absolute(decoding), " µs"), detail, FREE);
+        report.add(what, Spread::of_absolute(decoding), " µs", detail, FREE);
     }
     Ok(())
 }
@@ -474,8 +476,14 @@ pub(super) fn mix(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
         again.push(result.executed_again as f64 * 100.0 / count);
     }
     let detail = format!("of {count} transactions");
-    let spread = (Spread::of(again), " %");
-    report.add("run more than once, 30 % hot mix, 2 threads", spread, detail, at_most(5.0, 2.0));
+    let spread = Spread::of(again);
+    report.add(
+        "run more than once, 30 % hot mix, 2 threads",
+        spread,
+        " %",
+        detail,
+        at_most(5.0, 2.0),
+    );
     let shares = bench.workload.shares(EXECUTORS);
     let largest = shares.iter().map(Vec::len).max().unwrap_or_default();
     let outcomes = bench.outcomes(&shares)?;
@@ -483,11 +491,12 @@ pub(super) fn mix(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     let what = format!("run more than once, 30 % hot mix, {EXECUTORS} executors by callee");
     let spread = Spread::of([again as f64 * 100.0 / count]);
     let detail = format!("the largest share is {largest}");
-    report.add(what, (spread, " %"), detail, at_most(5.0, 2.0));
+    report.add(what, spread, " %", detail, at_most(5.0, 2.0));
     let (spread, detail, _) = speed_up(&bench, repeats, 2, &[])?;
     report.add(
         "30 % hot mix, 2 threads, wall, plain loop over engine",
-        (spread, "x"),
+        spread,
+        "x",
         detail,
         at_least(0.95, 1.0),
     );
@@ -507,7 +516,7 @@ pub(super) fn recoveries(repeats: usize, report: &mut Report) -> anyhow::Result<
         let [alone, together] = [&plain, &engine].map(|times| times.micros_each(&bench.workload));
         let what = "1 thread, plain loop over engine: calls of ecrecover".to_owned();
         let detail = format!("{together:.1} us each instead of {alone:.1}");
-        report.add(what, (plain.over(&engine), "x"), detail, FREE);
+        report.add(what, plain.over(&engine), "x", detail, FREE);
         Ok(())
     })
 }

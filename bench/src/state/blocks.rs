@@ -1,11 +1,11 @@
 //! Compares the cost of storing a block in the tables with that of append-only files.
 
 use super::{
-    FREE, Report,
+    Report,
     chain::{BenchChain, address},
     seconds,
 };
-use crate::{cpu::PROCESS_CPU, stats::Spread};
+use crate::{bounds::FREE, cpu::PROCESS_CPU, stats::Spread};
 use alloy_consensus::{Eip658Value, Signed, TxEip1559, TxEnvelope, transaction::Recovered};
 use alloy_primitives::{B256, Signature, TxKind, U256};
 use blockraft_primitives::{
@@ -72,7 +72,8 @@ pub(super) fn measure(dir: &Path, report: &mut Report) -> anyhow::Result<()> {
         format!(
             "persistence CPU of a transaction with its receipt, blocks of {TRANSACTIONS_A_BLOCK}"
         ),
-        (value, "us"),
+        value,
+        "us",
         format!("{min:.2} to {max:.2} in {} batches of {BLOCKS_A_BATCH} blocks", BATCHES - WARMING),
         FREE,
     );
@@ -80,7 +81,8 @@ pub(super) fn measure(dir: &Path, report: &mut Report) -> anyhow::Result<()> {
     let a_transaction = 1e6 / (BLOCKS_A_BATCH * TRANSACTIONS_A_BLOCK) as f64;
     report.add(
         "writing bodies and receipts to MDBX tables against files that are appended to, synced",
-        (value, "x"),
+        value,
+        "x",
         format!(
             "{min:.2} to {max:.2}; {:.2} us against {:.2} us a transaction",
             least.0 * a_transaction,
@@ -105,7 +107,8 @@ fn reads(tables: &PlainTables, file: &Segment, report: &mut Report) -> anyhow::R
         cpu(|| picks.iter().try_for_each(|n| file.read(*n).map(|body| drop(black_box(body)))))?;
     report.add(
         "reading the body of a random block from an MDBX table against a file",
-        (from_tables / from_file, "x"),
+        from_tables / from_file,
+        "x",
         format!(
             "{:.2} us against {:.2} us",
             from_tables * 1e6 / READS as f64,

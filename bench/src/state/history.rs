@@ -1,11 +1,14 @@
 //! Reads of earlier blocks: balances, and logs by the index.
 
 use super::{
-    Bound, Report, at_least, at_most,
+    Report,
     chain::{BenchChain, address, topic},
     seconds,
 };
-use crate::stats::{Spread, median};
+use crate::{
+    bounds::{FREE, at_least, at_most},
+    stats::{Spread, median},
+};
 use alloy_primitives::{Bytes, Log, LogData, U256};
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, StateDiff, StateReader, limits::RPC_LOGS_BLOCK_RANGE_MAX,
@@ -85,7 +88,7 @@ fn balances(store: &Store, blocks: u64, report: &mut Report) -> anyhow::Result<(
     let hot_latest = vec![(HOT, blocks); READS];
     for (what, past, now, bounds) in [
         ("a balance at a random block", &random, &latest, at_most(4.0, 2.0)),
-        ("the balance of an account that every block changed", &hot, &hot_latest, super::FREE),
+        ("the balance of an account that every block changed", &hot, &hot_latest, FREE),
     ] {
         let mut ratios = Vec::new();
         let mut least = (f64::MAX, f64::MAX);
@@ -98,7 +101,8 @@ fn balances(store: &Store, blocks: u64, report: &mut Report) -> anyhow::Result<(
         let Spread { min, value, max } = Spread::of(ratios);
         report.add(
             format!("{what} of {blocks} against at the latest, warm, by StateView"),
-            (value, "x"),
+            value,
+            "x",
             format!(
                 "{min:.2} to {max:.2}; {:.0} ns against {:.0} ns",
                 least.1 * 1e9,
@@ -154,13 +158,14 @@ fn logs(store: &Store, blocks: u64, report: &mut Report) -> anyhow::Result<()> {
         let Spread { min, value, max } = Spread::of(times.iter().map(|time| scan / time));
         report.add(
             format!("logs of {what} in {} blocks by the index, against reading all receipts", blocks - from + 1),
-            (value, "x"),
+            value,
+            "x",
             format!(
                 "{min:.0} to {max:.0}; {:.2} ms, of which {found} blocks were read, against {:.0} ms",
                 median(times) * 1e3,
                 scan * 1e3
             ),
-            (Some(Bound::AtLeast(10.0)), at_least(10.0, 50.0).1),
+            at_least(10.0, 50.0),
         );
     }
     Ok(())

@@ -1,11 +1,12 @@
 //! Compares the cost of persisting a changed key with that of a write to a bare table.
 
 use super::{
-    Report, at_most,
+    Report,
     chain::{BenchChain, address},
     seconds,
 };
 use crate::{
+    bounds::at_most,
     cpu::PROCESS_CPU,
     stats::{Spread, median},
 };
@@ -66,7 +67,8 @@ pub(super) fn measure(dir: &Path, keys: usize, report: &mut Report) -> anyhow::R
     };
     report.add(
         format!("persistence CPU per changed key, batches of {BATCH_KEYS} of {keys} keys, against plain sorted MDBX upserts"),
-        (value, "x"),
+        value,
+        "x",
         format!(
             "{min:.2} to {max:.2} in {BATCHES} batches; {:.2} us against {:.2} us a key",
             micros(|((ours, _), _)| *ours),

@@ -1,6 +1,7 @@
 //! The trie: keccak in batches, updates and roots on one core and two, bytes of memory.
 
-use super::{FREE, Report, at_least, at_most, cpu, least, seconds};
+use super::{Report, cpu, least, seconds};
+use crate::bounds::{FREE, at_least, at_most};
 use alloy_primitives::{Address, B256, U256, keccak256};
 use alloy_rlp::Encodable;
 use alloy_trie::{EMPTY_ROOT_HASH, HashBuilder, Nibbles, TrieAccount};
@@ -43,7 +44,8 @@ fn keccak(len: usize, report: &mut Report) {
     let nanos = |seconds: f64| seconds * 1e9 / messages.len() as f64;
     report.add(
         format!("batched keccak against one by one, {len} bytes"),
-        (one_by_one / together, "x"),
+        one_by_one / together,
+        "x",
         format!("{:.0} ns to {:.0} ns", nanos(one_by_one), nanos(together)),
         at_least(1.6, 1.9),
     );
@@ -97,13 +99,14 @@ fn update_accounts(
     );
     report.add(
         format!("build {total} accounts from flat state and hash, one core, against HashBuilder"),
-        (full / build_seconds, "x"),
+        full / build_seconds,
+        "x",
         format!("{:.0} ns a leaf", build_seconds * 1e9 / total as f64),
         FREE,
     );
-    let bytes_each = |trie: &StateTrie| (trie.memory_bytes() as f64 / total as f64, " B");
+    let bytes_each = |trie: &StateTrie| trie.memory_bytes() as f64 / total as f64;
     let bounds = at_most(220.0, 150.0);
-    report.add("trie memory per account", bytes_each(&trie), "just built", bounds);
+    report.add("trie memory per account", bytes_each(&trie), " B", "just built", bounds);
 
     for count in [1_000, CHANGED_ACCOUNTS, 50_000] {
         let runs = if count <= CHANGED_ACCOUNTS { 40 } else { 9 };
@@ -117,7 +120,8 @@ fn update_accounts(
         });
         report.add(
             format!("update {count} random of {total} accounts and root, one core, against a full HashBuilder rebuild"),
-            (full / one_core, "x"),
+            full / one_core,
+            "x",
             format!("{:.0} ms to {:.2} ms", full * 1e3, one_core * 1e3),
             if count == CHANGED_ACCOUNTS { at_least(30.0, 60.0) } else { FREE },
         );
@@ -125,7 +129,7 @@ fn update_accounts(
     let diffs: Vec<_> = (0..60).map(|_| random_diff(&mut rng, total, CHANGED_ACCOUNTS)).collect();
     let (ratio, detail) = two_cores(&mut trie, &diffs, pools);
     let what = format!("the same ({CHANGED_ACCOUNTS}) on two cores against one");
-    report.add(what, (ratio, "x"), detail, at_least(1.7, 1.9));
+    report.add(what, ratio, "x", detail, at_least(1.7, 1.9));
     drop(trie);
 
     // Insert every account into an empty trie through the update path, in random order.
@@ -136,7 +140,13 @@ fn update_accounts(
         grown.update(&set_accounts(&mut rng, chunk.to_vec()));
     }
     grown.root();
-    report.add("trie memory per account", bytes_each(&grown), "grown by 5,000 at a time", bounds);
+    report.add(
+        "trie memory per account",
+        bytes_each(&grown),
+        " B",
+        "grown by 5,000 at a time",
+        bounds,
+    );
     Ok(())
 }
 
@@ -214,7 +224,7 @@ fn update_hot_contract(total: usize, pools: &(ThreadPool, ThreadPool), report: &
     }
     trie.root();
     let bytes = trie.memory_bytes() as f64 / total as f64;
-    report.add("trie memory per slot", (bytes, " B"), "grown in 20 steps", FREE);
+    report.add("trie memory per slot", bytes, " B", "grown in 20 steps", FREE);
     let mut pick = SmallRng::seed_from_u64(3);
     let diffs: Vec<_> = (0..40)
         .map(|_| {
@@ -229,7 +239,8 @@ fn update_hot_contract(total: usize, pools: &(ThreadPool, ThreadPool), report: &
         format!(
             "root of {CHANGED_SLOTS} dirty of {total} slots of one contract, two cores against one"
         ),
-        (ratio, "x"),
+        ratio,
+        "x",
         detail,
         at_least(1.6, 1.85),
     );

@@ -1,0 +1,72 @@
+//! The required and the target bounds of a measurement.
+
+use serde::Serialize;
+use std::fmt;
+
+/// A bound of a value.
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum Bound {
+    AtLeast(f64),
+    AtMost(f64),
+}
+
+impl Bound {
+    fn holds(self, value: f64) -> bool {
+        match self {
+            Self::AtLeast(bound) => value >= bound,
+            Self::AtMost(bound) => value <= bound,
+        }
+    }
+}
+
+impl fmt::Display for Bound {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::AtLeast(bound) => write!(f, ">= {bound}"),
+            Self::AtMost(bound) => write!(f, "<= {bound}"),
+        }
+    }
+}
+
+/// The bounds that a row of a report is checked against.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(crate) struct Bounds {
+    /// The required bound, if any.
+    pub(crate) must: Option<Bound>,
+    /// The target bound, which is desirable but not required.
+    reach: Option<Bound>,
+}
+
+impl Bounds {
+    /// Returns whether a value meets the required bound, or there is none.
+    pub(crate) fn are_met_by(self, value: f64) -> bool {
+        self.must.is_none_or(|must| must.holds(value))
+    }
+
+    /// Formats the required bound, the target bound, and whether `value` meets the required one.
+    pub(crate) fn table_cells(self, value: f64, unit: &str) -> [String; 3] {
+        let format_bound = |bound: Option<Bound>| {
+            bound.map_or_else(|| "-".to_owned(), |bound| format!("{bound}{unit}"))
+        };
+        let verdict = match self.must {
+            None => "-",
+            Some(must) if must.holds(value) => "yes",
+            Some(_) => "NO",
+        };
+        [format_bound(self.must), format_bound(self.reach), verdict.to_owned()]
+    }
+}
+
+/// Returns the bounds of a value that must be at least `must`, with `reach` as its target.
+pub(crate) const fn at_least(must: f64, reach: f64) -> Bounds {
+    Bounds { must: Some(Bound::AtLeast(must)), reach: Some(Bound::AtLeast(reach)) }
+}
+
+/// Returns the bounds of a value that must be at most `must`, with `reach` as its target.
+pub(crate) const fn at_most(must: f64, reach: f64) -> Bounds {
+    Bounds { must: Some(Bound::AtMost(must)), reach: Some(Bound::AtMost(reach)) }
+}
+
+/// No bounds, for a row that is only informative.
+pub(crate) const FREE: Bounds = Bounds { must: None, reach: None };
