@@ -375,7 +375,7 @@ impl Bench<'_> {
         let signer = accounts::stress_accounts(1).remove(0);
         let call = |nonce: u64| {
             let first = B256::from(U256::from(slots + (nonce + 1) * SLOTS_PER_CALL));
-            generate::call(&signer, CHAIN_ID, nonce, (BUSY_CONTRACT, first.into(), BUSY_CALL_GAS))
+            generate::call(&signer, CHAIN_ID, nonce, BUSY_CONTRACT, first.into(), BUSY_CALL_GAS)
         };
         (0..self.args.count / SLOTS_PER_CALL).map(call).collect()
     }

@@ -157,8 +157,8 @@ async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos>
     let seconds = (longest + SETTLED_WITHIN).as_secs_f64();
     let mut load = RunningLoad::start(&injector.cluster, args.tps, seconds)?;
     let readers = Readers::start(&injector.cluster.endpoints());
-    let counts = (args.nodes.into(), features.replicas.len() as u64);
-    let plan = Plan::new(seed, counts, args.upgrade_from.is_some());
+    let replica_count = features.replicas.len() as u64;
+    let plan = Plan::new(seed, args.nodes.into(), replica_count, args.upgrade_from.is_some());
     let plan = if can_lose_power { plan.with_power_cuts() } else { plan };
     let (faults, last_fault) =
         disturb(&mut injector, plan, length, args.faults, &readers, scenario.format).await?;
@@ -242,7 +242,7 @@ async fn emit_log(endpoint: Endpoint) -> anyhow::Result<B256> {
     let caller = &stress_accounts(1)[0];
     let account = json!([caller.address(), "pending"]);
     let nonce: U64 = client.call("eth_getTransactionCount", account).await?;
-    let tx = generate::call(caller, CHAIN_ID, nonce.to(), (LOGGER, Bytes::new(), LOGGER_GAS));
+    let tx = generate::call(caller, CHAIN_ID, nonce.to(), LOGGER, Bytes::new(), LOGGER_GAS);
     client.call("eth_sendRawTransaction", json!([tx.raw])).await
 }
 

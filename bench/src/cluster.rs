@@ -97,7 +97,7 @@ impl Cluster {
             init(binary, genesis, &datadir, index + 1)?;
             let config = dir.join(format!("node{}.toml", index + 1));
             let text =
-                format!("{settings}{}", node_config(&datadir, (count, port, raft_proxy), index));
+                format!("{settings}{}", node_config(&datadir, count, port, raft_proxy, index));
             std::fs::write(&config, text)?;
             let endpoint = Endpoint::local(port + index);
             cluster.members.push(Member {
@@ -139,7 +139,7 @@ impl Cluster {
         let config = file(".toml");
         let log = file(".log");
         init(binary, plan.genesis, &datadir, id)?;
-        let own = node_config(&datadir, (0, plan.port, raft_port), index);
+        let own = node_config(&datadir, 0, plan.port, raft_port, index);
         std::fs::write(&config, format!("{}bootstrap = false\n{own}", plan.settings))?;
         let (leader, _) = self.wait_for_leader(ADDED_WITHIN).await?;
         let Member { binary: program, datadir: through, .. } = self.member(leader);
@@ -425,7 +425,7 @@ pub(crate) fn init(binary: &Path, genesis: &Path, datadir: &Path, id: u16) -> an
 }
 
 /// `node.toml`: keys are the flags of `blockraft node`.
-fn node_config(datadir: &Path, (count, port, proxy): (u16, u16, u16), index: u16) -> String {
+fn node_config(datadir: &Path, count: u16, port: u16, proxy: u16, index: u16) -> String {
     let raft_port = port + RAFT_PORT_OFFSET;
     let mut text = format!(
         "datadir = {datadir:?}\nnode-id = {}\nraft-addr = \"127.0.0.1:{}\"\nrpc-addr = \"127.0.0.1:{}\"\n",
@@ -465,6 +465,6 @@ id = 2
 raft-addr = "127.0.0.1:9101"
 rpc-addr = "127.0.0.1:9001"
 "#;
-        assert_eq!(node_config(Path::new("/d/node2"), (2, 9000, 9100), 1), expected);
+        assert_eq!(node_config(Path::new("/d/node2"), 2, 9000, 9100, 1), expected);
     }
 }

@@ -91,8 +91,8 @@ pub(crate) struct PeerArgs {
 /// How a client sends: on how many connections, and how many transactions in a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Sending {
-    connections: usize,
-    batch: usize,
+    pub(crate) connections: usize,
+    pub(crate) batch: usize,
 }
 
 impl FromStr for Sending {

@@ -392,12 +392,14 @@ pub(crate) fn transfer(
     sign(signer, chain_id, nonce, call)
 }
 
-/// One call of a contract: its address, the input and the gas limit.
+/// Signs one call of a contract.
 pub(crate) fn call(
     signer: &PrivateKeySigner,
     chain_id: u64,
     nonce: u64,
-    (to, input, gas_limit): (Address, Bytes, u64),
+    to: Address,
+    input: Bytes,
+    gas_limit: u64,
 ) -> SignedTx {
     let to = TxKind::Call(to);
     let value = U256::ZERO;

@@ -30,14 +30,22 @@ pub(crate) struct ComparisonReport {
     pub(crate) examples: Vec<String>,
 }
 
-/// The methods that are compared, each with whether it reads state.
-const METHODS: [(&str, bool); 5] = [
-    ("eth_getBlockByNumber", false),
-    ("eth_getTransactionReceipt", false),
-    ("eth_getLogs", false),
-    ("eth_getBalance", true),
-    ("eth_getStorageAt", true),
+/// The methods that are compared.
+const METHODS: [ComparedMethod; 5] = [
+    ComparedMethod { name: "eth_getBlockByNumber", reads_state: false },
+    ComparedMethod { name: "eth_getTransactionReceipt", reads_state: false },
+    ComparedMethod { name: "eth_getLogs", reads_state: false },
+    ComparedMethod { name: "eth_getBalance", reads_state: true },
+    ComparedMethod { name: "eth_getStorageAt", reads_state: true },
 ];
+
+/// An RPC method whose results are compared between nodes.
+#[derive(Clone, Copy)]
+struct ComparedMethod {
+    name: &'static str,
+    /// Whether the method reads past state, and not blocks or receipts.
+    reads_state: bool,
+}
 
 /// A call's parameters, and the oldest block that it reads.
 type Query = (Value, u64);
@@ -80,9 +88,10 @@ impl ComparisonReport {
     async fn ask(
         &mut self,
         nodes: &[(Endpoint, Retention)],
-        (method, reads_state): (&'static str, bool),
+        compared: ComparedMethod,
         queries: &[Query],
     ) -> anyhow::Result<Vec<Option<Value>>> {
+        let ComparedMethod { name: method, reads_state } = compared;
         let mut expected = vec![None; queries.len()];
         for (endpoint, retention) in nodes {
             let mut client = Client::new(endpoint.clone());

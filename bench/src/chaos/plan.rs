@@ -88,7 +88,7 @@ pub(crate) struct Plan {
 
 impl Plan {
     /// Creates a plan. With `upgrades`, every second step upgrades a member until all are upgraded.
-    pub(crate) fn new(seed: u64, (members, replicas): (u64, u64), upgrades: bool) -> Self {
+    pub(crate) fn new(seed: u64, members: u64, replicas: u64, upgrades: bool) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut old_members = if upgrades { (1..=members).collect() } else { Vec::new() };
         old_members.shuffle(&mut rng);
@@ -322,7 +322,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     fn steps(seed: u64, upgrades: bool) -> Vec<Step> {
-        let mut plan = Plan::new(seed, (5, 2), upgrades);
+        let mut plan = Plan::new(seed, 5, 2, upgrades);
         (0..200).map(|_| plan.next_step()).collect()
     }
 
@@ -342,7 +342,7 @@ mod tests {
 
     #[test]
     fn power_cuts_hit_single_members_and_the_whole_cluster() {
-        let mut plan = Plan::new(7, (3, 1), false).with_power_cuts();
+        let mut plan = Plan::new(7, 3, 1, false).with_power_cuts();
         let steps: Vec<_> = (0..30).map(|_| plan.next_step()).collect();
         assert!(kinds(&steps).is_superset(&["power cut", "power cut of all"].into()));
     }

@@ -140,8 +140,8 @@ async fn next_block(session: &mut Session, shape: Shape) -> anyhow::Result<Sampl
 fn add(panel: &mut Panel, has_leader: bool, dead: usize, [during, after]: [Vec<f64>; 2]) {
     let names = SERIES[usize::from(has_leader)];
     let colour = if has_leader { 3 } else { 1 };
-    panel.add((names[0], "ms", Style::Line(colour)), dead, during);
-    panel.add((names[1], "ms", Style::Dashed(colour)), dead, after);
+    panel.add(names[0], "ms", Style::Line(colour), dead, during);
+    panel.add(names[1], "ms", Style::Dashed(colour), dead, after);
 }
 
 fn summary(panel: &Panel) -> String {

@@ -140,7 +140,9 @@ impl Panel {
     /// Adds the repetitions of one point to a series. A point without repetitions is omitted.
     pub(super) fn add(
         &mut self,
-        (name, unit, style): (&str, &'static str, Style),
+        name: &str,
+        unit: &'static str,
+        style: Style,
         x: usize,
         samples: impl IntoIterator<Item = f64>,
     ) {
@@ -190,8 +192,8 @@ mod tests {
     #[test]
     fn benchmark_csv_has_one_row_per_data_point_and_marks_runs_that_lost_quorum() {
         let mut panel = Panel::new("3 members", "dead members", String::new());
-        panel.add(("a, b", "ms", Style::Line(0)), 1, [3.0, 1.0, 2.5]);
-        panel.add(("a, b", "ms", Style::Line(0)), 2, []);
+        panel.add("a, b", "ms", Style::Line(0), 1, [3.0, 1.0, 2.5]);
+        panel.add("a, b", "ms", Style::Line(0), 2, []);
         panel.no_majority.push(2);
         let figure = Figure::new(Name::Crashes, Vec::new(), vec![panel]);
         let expected = "panel,x_label,x,series,unit,median,min,max\n\

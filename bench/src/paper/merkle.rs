@@ -82,7 +82,7 @@ pub(super) async fn measure(
             }
             let of = |variant: usize| repetitions.iter().map(move |times| times[variant]);
             for (index, name) in VARIANTS.into_iter().enumerate() {
-                panel.add((name, "ms", Style::Line(index)), x, of(index));
+                panel.add(name, "ms", Style::Line(index), x, of(index));
             }
             let [each, once, parallel] = [0, 1, 2].map(|variant| number(median(of(variant))));
             let left = progress.finish_point();

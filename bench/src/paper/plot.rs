@@ -31,7 +31,7 @@ struct Axis {
 pub(super) fn panel_svg(panel: &Panel) -> String {
     let mut body = String::new();
     draw(&mut body, panel).expect("a string grows");
-    svg(&format!("{}: {} by {}", panel.title, panel.y_label, panel.x_label), (WIDTH, HEIGHT), &body)
+    svg(&format!("{}: {} by {}", panel.title, panel.y_label, panel.x_label), WIDTH, HEIGHT, &body)
 }
 
 /// Returns all panels of a figure as one SVG file.
@@ -42,12 +42,13 @@ pub(super) fn figure_svg(figure: &Figure) -> String {
         format!("<g transform=\"translate({x} {y})\">{}</g>\n", panel_svg(panel))
     };
     let count = figure.panels.len();
-    let size = (count.min(COLUMNS) as f64 * WIDTH, count.div_ceil(COLUMNS) as f64 * HEIGHT);
+    let width = count.min(COLUMNS) as f64 * WIDTH;
+    let height = count.div_ceil(COLUMNS) as f64 * HEIGHT;
     let body: String = figure.panels.iter().enumerate().map(place).collect();
-    svg(figure.name.title(), size, &body)
+    svg(figure.name.title(), width, height, &body)
 }
 
-fn svg(label: &str, (width, height): (f64, f64), body: &str) -> String {
+fn svg(label: &str, width: f64, height: f64, body: &str) -> String {
     format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" viewBox=\"0 0 {width} {height}\" \
          role=\"img\" aria-label=\"{}\" font-family=\"system-ui, sans-serif\" font-size=\"12\" fill=\"#1c2430\">\n\
@@ -58,29 +59,29 @@ fn svg(label: &str, (width, height): (f64, f64), body: &str) -> String {
 
 fn draw(out: &mut String, panel: &Panel) -> fmt::Result {
     let axis = Axis::of(panel);
-    text(out, (10.0, 20.0), "font-size=\"14\" font-weight=\"600\"", &panel.title)?;
-    text(out, (10.0, 37.0), "fill=\"#566070\"", &panel.cpu)?;
+    text(out, 10.0, 20.0, "font-size=\"14\" font-weight=\"600\"", &panel.title)?;
+    text(out, 10.0, 37.0, "fill=\"#566070\"", &panel.cpu)?;
     legend(out, panel)?;
     for tick in &axis.ticks {
         let y = axis.y(*tick);
         writeln!(out, "<path d=\"M{LEFT} {y:.1}H{RIGHT}\" stroke=\"#e2e5ea\"/>")?;
         // Rounding removes the error of the multiplication that produced the tick.
         let label = ((tick * 1e6).round() / 1e6).to_string();
-        text(out, (LEFT - 6.0, y + 4.0), "text-anchor=\"end\"", &label)?;
+        text(out, LEFT - 6.0, y + 4.0, "text-anchor=\"end\"", &label)?;
     }
     let middle = "text-anchor=\"middle\"";
     for x in &panel.x {
-        text(out, (x_of(panel, *x), BOTTOM + 16.0), middle, &x.to_string())?;
+        text(out, x_of(panel, *x), BOTTOM + 16.0, middle, &x.to_string())?;
     }
     for x in &panel.no_majority {
         let style = "text-anchor=\"middle\" fill=\"#566070\" font-style=\"italic\"";
-        text(out, (x_of(panel, *x), TOP.midpoint(BOTTOM) - 6.0), style, "no majority")?;
+        text(out, x_of(panel, *x), TOP.midpoint(BOTTOM) - 6.0, style, "no majority")?;
     }
-    text(out, (LEFT.midpoint(RIGHT), BOTTOM + 34.0), middle, panel.x_label)?;
+    text(out, LEFT.midpoint(RIGHT), BOTTOM + 34.0, middle, panel.x_label)?;
     let y_label =
         format!("{}{}", panel.y_label, if panel.is_logarithmic { ", log scale" } else { "" });
     let rotated = "text-anchor=\"middle\" transform=\"rotate(-90)\"";
-    text(out, (-TOP.midpoint(BOTTOM), 16.0), rotated, &y_label)?;
+    text(out, -TOP.midpoint(BOTTOM), 16.0, rotated, &y_label)?;
     for (index, series) in panel.series.iter().enumerate() {
         match series.style {
             Style::Line(_) | Style::Dashed(_) => line(out, panel, &axis, series)?,
@@ -91,7 +92,7 @@ fn draw(out: &mut String, panel: &Panel) -> fmt::Result {
     Ok(())
 }
 
-fn text(out: &mut String, (x, y): (f64, f64), attributes: &str, text: &str) -> fmt::Result {
+fn text(out: &mut String, x: f64, y: f64, attributes: &str, text: &str) -> fmt::Result {
     writeln!(out, "<text x=\"{x:.1}\" y=\"{y:.1}\" {attributes}>{}</text>", escape(text))
 }
 
@@ -104,7 +105,7 @@ fn legend(out: &mut String, panel: &Panel) -> fmt::Result {
             (x, y) = (10.0, y + 16.0);
         }
         writeln!(out, "<path d=\"M{x:.1} {}h19\" {}/>", y - 4.0, stroke(series.style))?;
-        text(out, (x + 23.0, y), "", &series.name)?;
+        text(out, x + 23.0, y, "", &series.name)?;
         x += width;
     }
     Ok(())
@@ -215,9 +216,9 @@ mod tests {
     #[test]
     fn plot_axis_covers_all_series_on_one_scale() {
         let mut panel = Panel::new("a < b", "x", String::new());
-        panel.add(("fast", "ms", Style::Line(0)), 1, [2.0, 3.0]);
-        panel.add(("slow", "ms", Style::Dashed(1)), 1, [20.0, 37.0]);
-        panel.add(("share", "%", Style::Hidden), 1, [900.0]);
+        panel.add("fast", "ms", Style::Line(0), 1, [2.0, 3.0]);
+        panel.add("slow", "ms", Style::Dashed(1), 1, [20.0, 37.0]);
+        panel.add("share", "%", Style::Hidden, 1, [900.0]);
         let axis = Axis::of(&panel);
         assert_eq!(axis.ticks, [0.0, 10.0, 20.0, 30.0, 40.0]);
         assert_eq!([axis.y(0.0), axis.y(40.0)], [BOTTOM, TOP]);
@@ -230,8 +231,8 @@ mod tests {
     #[test]
     fn stacked_plot_series_are_cumulative() {
         let mut panel = Panel::new("stages", "x", String::new());
-        panel.add(("first", "ms", Style::Stacked(0)), 1, [4.0]);
-        panel.add(("second", "ms", Style::Stacked(1)), 1, [5.0]);
+        panel.add("first", "ms", Style::Stacked(0), 1, [4.0]);
+        panel.add("second", "ms", Style::Stacked(1), 1, [5.0]);
         assert_eq!(Axis::of(&panel).ticks, [0.0, 2.0, 4.0, 6.0, 8.0, 10.0]);
     }
 }

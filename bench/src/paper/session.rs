@@ -192,7 +192,7 @@ impl Lab<'_> {
             let prepared = async {
                 let mut nodes = match (setup.members, self.hosts) {
                     (Some(count), _) => {
-                        self.start_nodes(session, setup, (count, port), conditions).await?
+                        self.start_nodes(session, setup, count, port, conditions).await?
                     }
                     (None, hosts) => hosts.context("this measurement needs an external cluster: specify its members with --hosts")?.connect().await?,
                 };
@@ -215,7 +215,8 @@ impl Lab<'_> {
         &mut self,
         session: &Session,
         setup: &Setup,
-        (count, port): (u16, u16),
+        count: u16,
+        port: u16,
         conditions: Conditions<'_>,
     ) -> anyhow::Result<Nodes> {
         let dir = session.dir.path().join(setup.name.replace(' ', "-"));

@@ -31,7 +31,7 @@ pub(super) async fn conflicts(lab: &mut Lab<'_>) -> anyhow::Result<[Figure; 2]> 
         levels.iter().map(move |&percent| (percent.into(), Shape { percent, ..shape }))
     });
     let setups = systems(lab, MEMBERS);
-    let points = sweep(lab, (Name::Conflicts, "%"), &setups, quota, &steps).await?;
+    let points = sweep(lab, Name::Conflicts, "%", &setups, quota, &steps).await?;
     let fixed = format!("{}; {}.", block_sizes(lab, Name::Conflicts), cluster_size(lab));
     let panels = new_panels(lab, Name::Conflicts, "conflicting pairs, %", quota);
     let mut figure = Figure::new(Name::Conflicts, vec![fixed.clone()], panels);
@@ -40,7 +40,7 @@ pub(super) async fn conflicts(lab: &mut Lab<'_>) -> anyhow::Result<[Figure; 2]> 
         add_systems(&mut figure.panels[panel], x, point, quota);
         for (index, stage) in STAGES.into_iter().enumerate() {
             let times = point.of(CLUSTER).iter().filter_map(|s| Some(s.stages_ms?[index]));
-            stages[panel].add((stage, "ms", Style::Stacked(index)), x, times);
+            stages[panel].add(stage, "ms", Style::Stacked(index), x, times);
         }
         add_serial(&mut stages[panel], x, point);
         if shape.percent == DEFAULT_CONFLICT
@@ -63,7 +63,7 @@ pub(super) async fn block_size(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
         plan.block_sizes(shape.variant).map(|count| (count, Shape { count, ..shape }))
     });
     let setups = systems(lab, MEMBERS);
-    let points = sweep(lab, (Name::BlockSize, "transactions"), &setups, quota, &steps).await?;
+    let points = sweep(lab, Name::BlockSize, "transactions", &setups, quota, &steps).await?;
     let mut panels = new_panels(lab, Name::BlockSize, "transactions", quota);
     for (&(panel, x, _), point) in steps.iter().zip(&points) {
         add_systems(&mut panels[panel], x, point, quota);
@@ -94,7 +94,7 @@ pub(super) async fn threads(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
         if lab.hosts.is_none() {
             setups.extend(clusters(MEMBERS).map(|setup| Setup { threads, ..setup }));
         }
-        let points = sweep(lab, (Name::Threads, "per node"), &setups, None, &steps).await?;
+        let points = sweep(lab, Name::Threads, "per node", &setups, None, &steps).await?;
         for (&(panel, x, shape), point) in steps.iter().zip(&points) {
             add_systems(&mut figure.panels[panel], x, point, None);
             if threads > 1 && threads == lab.plan.cores && shape.variant == lab.plan.heaviest() {
@@ -117,12 +117,12 @@ pub(super) async fn members(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
     for &size in &plan.members {
         let steps = steps(lab, Name::Members, |shape| [(size.into(), shape)]);
         let setups = systems(lab, size);
-        let points = sweep(lab, (Name::Members, "members"), &setups, quota, &steps).await?;
+        let points = sweep(lab, Name::Members, "members", &setups, quota, &steps).await?;
         for (&(panel, x, shape), point) in steps.iter().zip(&points) {
             let panel = &mut figure.panels[panel];
             add_systems(panel, x, point, quota);
             let cpu = point.of(CLUSTER).iter().filter_map(|sample| sample.leader_cpu_ms);
-            panel.add(("leader's CPU", "ms", Style::Dashed(2)), x, cpu);
+            panel.add("leader's CPU", "ms", Style::Dashed(2), x, cpu);
             if Some(&size) == plan.members.last() && shape.variant == plan.heaviest() {
                 figure.comparisons.extend(compare_clusters(point, &setups));
             }
@@ -150,12 +150,12 @@ pub(super) fn add_busiest<'a>(
     quota: Option<u64>,
 ) {
     let style = if quota.is_none() { Style::Dashed(0) } else { Style::Hidden };
-    panel.add((BUSIEST, "ms", style), x, samples.into_iter().filter_map(|s| s.busiest_cpu_ms));
+    panel.add(BUSIEST, "ms", style, x, samples.into_iter().filter_map(|s| s.busiest_cpu_ms));
 }
 
 /// Adds the block time of the serial node.
 pub(super) fn add_serial(panel: &mut Panel, x: usize, point: &Point) {
-    panel.add((SERIAL, "ms", Style::Line(7)), x, point.of(SERIAL).iter().map(|s| s.block_ms));
+    panel.add(SERIAL, "ms", Style::Line(7), x, point.of(SERIAL).iter().map(|s| s.block_ms));
 }
 
 /// Returns the systems that a figure compares. Under a quota, several threads would share a part of
@@ -225,7 +225,8 @@ fn steps<I: IntoIterator<Item = (usize, Shape)>>(
 /// the points.
 async fn sweep(
     lab: &mut Lab<'_>,
-    (name, unit): (Name, &str),
+    name: Name,
+    unit: &str,
     setups: &[Setup],
     quota: Option<u64>,
     steps: &[Step],
@@ -266,13 +267,15 @@ fn print_point(format: Format, label: &str, point: &Point, time_left: &str) {
 fn add_systems(panel: &mut Panel, x: usize, point: &Point, quota: Option<u64>) {
     add_serial(panel, x, point);
     for (name, colour) in [(ONE_NODE, 1), (CLUSTER, 2), (AUTO, 4)] {
-        panel.add((name, "ms", Style::Line(colour)), x, point.of(name).iter().map(|s| s.block_ms));
+        panel.add(name, "ms", Style::Line(colour), x, point.of(name).iter().map(|s| s.block_ms));
     }
     add_busiest(panel, x, point.of(CLUSTER), quota);
     for (name, samples) in &point.samples {
         let mut add = |quantity: &str, unit, value: fn(&Sample) -> Option<f64>| {
             panel.add(
-                (&format!("{quantity} {name}"), unit, Style::Hidden),
+                &format!("{quantity} {name}"),
+                unit,
+                Style::Hidden,
                 x,
                 samples.iter().filter_map(value),
             );
@@ -283,11 +286,11 @@ fn add_systems(panel: &mut Panel, x: usize, point: &Point, quota: Option<u64>) {
         add("kept from followers of", "%", |sample| sample.kept_percent);
     }
     let blocks = || point.conflicts.iter();
-    panel.add(("conflicting pairs", "%", Style::Hidden), x, blocks().map(|c| c.pairs_percent));
+    panel.add("conflicting pairs", "%", Style::Hidden, x, blocks().map(|c| c.pairs_percent));
     let largest = blocks().map(|conflicts| conflicts.largest_group as f64);
-    panel.add(("largest group", "transactions", Style::Hidden), x, largest);
+    panel.add("largest group", "transactions", Style::Hidden, x, largest);
     let longest = blocks().map(|conflicts| conflicts.longest_chain as f64);
-    panel.add(("longest chain", "transactions", Style::Hidden), x, longest);
+    panel.add("longest chain", "transactions", Style::Hidden, x, longest);
 }
 
 fn longest_stage(panel: &Panel) -> Option<String> {

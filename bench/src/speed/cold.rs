@@ -6,7 +6,9 @@ use super::{
     nodes::{BLOCK_TIME, Program, Role},
     requests::NO_BLOCKS,
 };
-use crate::{accounts, generate, genesis::CHAIN_ID, process::Process, workload::SignedTx};
+use crate::{
+    accounts, compare::Sending, generate, genesis::CHAIN_ID, process::Process, workload::SignedTx,
+};
 use alloy_primitives::{Address, B256, U64, U256};
 use alloy_signer_local::PrivateKeySigner;
 use anyhow::{Context, ensure};
@@ -65,7 +67,7 @@ impl Filled {
         let sign = |number: u64| {
             let signer = &self.signers[(number % senders) as usize];
             let (to, slot) = self.target(number);
-            generate::call(signer, CHAIN_ID, number / senders, (to, slot.into(), CALL_GAS))
+            generate::call(signer, CHAIN_ID, number / senders, to, slot.into(), CALL_GAS)
         };
         numbers.map(sign).collect()
     }
@@ -101,7 +103,8 @@ impl Bench<'_> {
                 self.scenario.format.note(format_args!("  filling: {done} of {keys} keys"));
             }
             let transactions = filled.sign(first..calls.min(first + FILL_CALLS));
-            send(&node, transactions, (1, FILL_CALLS as usize)).await?;
+            send(&node, transactions, Sending { connections: 1, batch: FILL_CALLS as usize })
+                .await?;
         }
         filled.head = node.client.call::<U64>("eth_blockNumber", json!([])).await?.to();
         node.stop()?;

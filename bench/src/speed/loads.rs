@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     accounts::DEV_ACCOUNT_COUNT,
-    compare,
+    compare::{self, Sending},
     generate::{GenArgs, Kind, generate},
     scenario::metrics,
     send::{SendOptions, drive, report::Report},
@@ -20,7 +20,7 @@ use std::{collections::BTreeMap, path::Path};
 /// The counter of the time that a node spends in stages that exclude each other.
 const SERIAL_SECONDS: &str = "blockraft_serial_seconds_total";
 /// Connections, and transactions in a request, of a load in batches.
-pub(super) const IN_BATCHES: (usize, usize) = (8, 100);
+pub(super) const IN_BATCHES: Sending = Sending { connections: 8, batch: 100 };
 /// Receipts that are read after a load. The other transactions are looked up in their blocks.
 const RECEIPT_SAMPLE: usize = 20;
 
@@ -68,7 +68,7 @@ impl Bench<'_> {
         } else {
             self.start_dev(program, &dir.join("data"), BLOCK_TIME).await?
         };
-        let report = send(&node, workload.measured, (1, 1)).await?;
+        let report = send(&node, workload.measured, Sending { connections: 1, batch: 1 }).await?;
         node.stop()?;
         Ok(report.included_per_s)
     }
@@ -99,8 +99,9 @@ impl Bench<'_> {
 pub(super) async fn send(
     node: &Node,
     transactions: Vec<SignedTx>,
-    (connections, batch): (usize, usize),
+    sending: Sending,
 ) -> anyhow::Result<Report> {
+    let Sending { connections, batch } = sending;
     let sample = Some(RECEIPT_SAMPLE);
     let options = SendOptions { connections, batch, tps: None, timeout: 120, sample, poll_ms: 20 };
     let workload = Workload { setup: Vec::new(), measured: transactions };
