@@ -11,6 +11,7 @@ use crate::{
     rpc::Client,
     send::{SendOptions, drive, report::Report},
     stats::{Spread, median},
+    table::{Column, TableLayout},
     workload::Workload,
 };
 use anyhow::{Context, ensure};
@@ -37,6 +38,18 @@ const FLOORS_BLOCK: usize = 10_000;
 
 /// How long a cluster may take to elect its first leader.
 const LEADER_WITHIN: Duration = Duration::from_secs(30);
+
+/// The columns of the text report.
+const TABLE: TableLayout<'static> = TableLayout::FixedWidth(&[
+    Column::Left("workload", 20),
+    Column::Left("sending", 9),
+    Column::Left("node", 10),
+    Column::Right("included/s (min-max)", 24),
+    Column::Right("ratio", 8),
+    Column::Right("CPU us/tx (min-max)", 24),
+    Column::Right("ratio", 8),
+    Column::Right("floors", 8),
+]);
 
 /// Sends the same files to fresh `blockraft dev`, a fresh cluster and fresh anvil, alternately.
 #[derive(Args, Clone, Debug)]
@@ -368,29 +381,29 @@ impl Comparison {
 
 impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let columns = ("included/s (min-max)", "ratio", "CPU us/tx (min-max)", "ratio", "floors");
-        let (a, b, c, d, e) = columns;
-        write!(
-            f,
-            "{:<20}{:<9}{:<10}{a:>24}{b:>8}{c:>24}{d:>8}{e:>8}",
-            "workload", "sending", "node"
-        )?;
+        write!(f, "{}", TABLE.header())?;
         for Workloads { file, sending, anvil, hardhat, blockraft, floors } in &self.files {
             let file = file.file_stem().unwrap_or_default().to_string_lossy();
+            let sending = sending.to_string();
             for ClusterRuns { nodes, runs, included_ratio, cpu_ratio, floors_ratio } in blockraft {
                 let name = if *nodes == 1 { "dev".to_owned() } else { format!("{nodes} nodes") };
-                write!(
-                    f,
-                    "\n{file:<20}{sending:<9}{name:<10}{:>24}{included_ratio:>7.2}x{:>24}{cpu_ratio:>7.2}x{floors_ratio:>7.2}x",
-                    spread(runs, rate, 1.0),
-                    spread(runs, cpu, 1e3),
-                )?;
+                let line = TABLE.row(&[
+                    &file,
+                    &sending,
+                    &name,
+                    &spread(runs, rate, 1.0),
+                    &format!("{included_ratio:.2}x"),
+                    &spread(runs, cpu, 1e3),
+                    &format!("{cpu_ratio:.2}x"),
+                    &format!("{floors_ratio:.2}x"),
+                ]);
+                write!(f, "\n{line}")?;
             }
             for (name, runs) in [("anvil", anvil), ("hardhat", hardhat)] {
                 if !runs.is_empty() {
                     let rates = spread(runs, rate, 1.0);
                     let cpus = spread(runs, cpu, 1e3);
-                    write!(f, "\n{file:<20}{sending:<9}{name:<10}{rates:>24}{:>8}{cpus:>24}", "")?;
+                    write!(f, "\n{}", TABLE.row(&[&file, &sending, name, &rates, "", &cpus]))?;
                 }
             }
             write!(f, "\n{floors}")?;

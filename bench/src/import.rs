@@ -7,7 +7,7 @@
 
 mod chain;
 
-use crate::{output::Format, process::blockraft_binary, stats::median};
+use crate::{output::Format, process::blockraft_binary, stats::median, table::TableLayout};
 use anyhow::{Context, ensure};
 use blockraft_execution::execute_block;
 use blockraft_primitives::MemoryState;
@@ -72,24 +72,29 @@ struct Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(
-            f,
-            "| chain | blocks | transactions | Mgas | serial loop Mgas/s | import Mgas/s | import tx/s | ratio |\n\
-             |---|---|---|---|---|---|---|---|"
-        )?;
+        let table = TableLayout::Markdown(&[
+            "chain",
+            "blocks",
+            "transactions",
+            "Mgas",
+            "serial loop Mgas/s",
+            "import Mgas/s",
+            "import tx/s",
+            "ratio",
+        ]);
+        writeln!(f, "{}", table.header())?;
         for row in &self.rows {
-            writeln!(
-                f,
-                "| {} | {} | {} | {:.0} | {:.0} | {:.0} | {:.0} | {:.2} |",
-                row.chain,
-                row.blocks,
-                row.transactions,
-                row.mgas,
-                row.serial_mgas_per_second,
-                row.import_mgas_per_second,
-                row.import_transactions_per_second,
-                row.ratio
-            )?;
+            let line = table.row(&[
+                &row.chain,
+                &row.blocks.to_string(),
+                &row.transactions.to_string(),
+                &format!("{:.0}", row.mgas),
+                &format!("{:.0}", row.serial_mgas_per_second),
+                &format!("{:.0}", row.import_mgas_per_second),
+                &format!("{:.0}", row.import_transactions_per_second),
+                &format!("{:.2}", row.ratio),
+            ]);
+            writeln!(f, "{line}")?;
         }
         Ok(())
     }

@@ -39,6 +39,7 @@ mod speed;
 mod state;
 mod stats;
 mod straggler;
+mod table;
 mod workload;
 
 use clap::{Parser, Subcommand};

@@ -10,7 +10,7 @@ mod history;
 mod storage;
 mod trie;
 
-use crate::{bounds::Bounds, output::Format};
+use crate::{bounds::Bounds, output::Format, table::TableLayout};
 use clap::{Args, ValueEnum};
 use nix::time::{ClockId, clock_gettime};
 use serde::Serialize;
@@ -93,14 +93,13 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "| what | got | must | reach for | holds |\n|---|---|---|---|---|")?;
+        let table = TableLayout::Markdown(&["what", "got", "must", "reach for", "holds"]);
+        writeln!(f, "{}", table.header())?;
         for Row { what, value, unit, detail, bounds, .. } in &self.rows {
             let [must, reach, holds] = bounds.table_cells(*value, unit);
             let decimals = if matches!(*unit, "x" | "us") { 2 } else { 0 };
-            writeln!(
-                f,
-                "| {what} | {value:.decimals$}{unit} ({detail}) | {must} | {reach} | {holds} |"
-            )?;
+            let measured = format!("{value:.decimals$}{unit} ({detail})");
+            writeln!(f, "{}", table.row(&[what, &measured, &must, &reach, &holds]))?;
         }
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! The table of `blockraft-bench age`.
 
+use crate::table::TableLayout;
 use serde::Serialize;
 use std::fmt;
 
@@ -58,10 +59,9 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(
-            f,
-            "| what | a tenth | the whole | ratio | must | holds |\n|---|---|---|---|---|---|"
-        )?;
+        let table =
+            TableLayout::Markdown(&["what", "a tenth", "the whole", "ratio", "must", "holds"]);
+        writeln!(f, "{}", table.header())?;
         let figure = |value: f64| format!("{value:.*}", if value < 100.0 { 2 } else { 0 });
         for Row { what, small, large, limit, holds } in &self.rows {
             let ratio = small.map(|small| format!("{:.2}", large / small)).unwrap_or_default();
@@ -74,7 +74,7 @@ impl fmt::Display for Report {
             let small = small.map(figure).unwrap_or_default();
             let large = figure(*large);
             let holds = if *holds { "yes" } else { "NO" };
-            writeln!(f, "| {what} | {small} | {large} | {ratio} | {must} | {holds} |")?;
+            writeln!(f, "{}", table.row(&[what, &small, &large, &ratio, &must, holds]))?;
         }
         Ok(())
     }

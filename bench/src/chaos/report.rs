@@ -4,7 +4,10 @@ use super::{
     backups::BackupReport, comparison::ComparisonReport, features::Features, history::ReadReport,
     mistakes::MistakeReport, nonces::NonceReport, plan::Step,
 };
-use crate::scenario::{SETTLED_WITHIN, ScenarioReport, load::LoadReport};
+use crate::{
+    scenario::{SETTLED_WITHIN, ScenarioReport, load::LoadReport},
+    table::TableLayout,
+};
 use blockraft_primitives::limits::CLOCK_OFFSET_MS_MAX;
 use serde::Serialize;
 use std::{collections::BTreeMap, fmt, time::Duration};
@@ -181,9 +184,10 @@ impl ScenarioReport for Chaos {
 
 impl fmt::Display for Chaos {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "| promise | found | holds |\n|---|---|---|")?;
+        let table = TableLayout::Markdown(&["promise", "found", "holds"]);
+        writeln!(f, "{}", table.header())?;
         for (promise, found, holds) in self.rows() {
-            writeln!(f, "| {promise} | {found} | {} |", if holds { "yes" } else { "NO" })?;
+            writeln!(f, "{}", table.row(&[promise, &found, if holds { "yes" } else { "NO" }]))?;
         }
         let FaultReport { faults, concurrent_faults, .. } = &self.faults;
         let total: usize = faults.values().sum();

@@ -1,6 +1,6 @@
 //! The report table: ratios with their spread and required bounds.
 
-use crate::{bounds::Bounds, stats::Spread};
+use crate::{bounds::Bounds, stats::Spread, table::TableLayout};
 use serde::Serialize;
 use std::fmt;
 
@@ -56,15 +56,19 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "| what | value (least to greatest) | must | reach for | holds |")?;
-        writeln!(f, "|---|---|---|---|---|")?;
+        let table = TableLayout::Markdown(&[
+            "what",
+            "value (least to greatest)",
+            "must",
+            "reach for",
+            "holds",
+        ]);
+        writeln!(f, "{}", table.header())?;
         for Row { what, spread, unit, detail, bounds, .. } in &self.rows {
             let Spread { min, value, max } = spread;
             let [must, reach, holds] = bounds.table_cells(*value, unit);
-            writeln!(
-                f,
-                "| {what} | {value:.2}{unit} ({min:.2} to {max:.2}; {detail}) | {must} | {reach} | {holds} |"
-            )?;
+            let measured = format!("{value:.2}{unit} ({min:.2} to {max:.2}; {detail})");
+            writeln!(f, "{}", table.row(&[what, &measured, &must, &reach, &holds]))?;
         }
         Ok(())
     }

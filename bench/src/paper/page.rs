@@ -5,7 +5,10 @@ use super::{
     figure::{Figure, Panel, Series},
     plot::{figure_svg, panel_svg},
 };
-use crate::report::page::{escape, number};
+use crate::{
+    report::page::{escape, number},
+    table::TableLayout,
+};
 use anyhow::Context;
 use serde::Serialize;
 use std::{
@@ -17,6 +20,8 @@ use std::{
 /// The line of `paper.md` after which everything is generated.
 const MARKER: &str =
     "<!-- `blockraft-bench paper --docs docs` writes everything below this line. -->\n";
+/// The summary table of `paper.md`.
+const SUMMARY_TABLE: TableLayout<'static> = TableLayout::Markdown(&HEADINGS);
 
 const METHOD: &str = "Serial is a node with one thread, and one node has a thread for each core. The cluster dispatches every block, \
     and auto only where it predicts a gain. In the table, kept is the share of followers' outcomes that entered the block; executions \
@@ -156,8 +161,7 @@ impl Docs {
                 MARKER.trim_end()
             )
         })?;
-        let headings =
-            format!("| {} |\n{}|\n", HEADINGS.join(" | "), "|---".repeat(HEADINGS.len()));
+        let headings = format!("{}\n", SUMMARY_TABLE.header());
         let (above, rest) = head.split_once(&headings).with_context(|| {
             format!(
                 "cannot update {} for --docs: it does not contain a table with the columns {}",
@@ -176,7 +180,9 @@ impl Docs {
         let folder = self.dir.join("paper");
         fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
         let mut text = self.above_rows.clone();
-        data.rows().iter().try_for_each(|cells| writeln!(text, "| {} |", cells.join(" | ")))?;
+        for cells in data.rows() {
+            writeln!(text, "{}", SUMMARY_TABLE.row(&cells.each_ref().map(String::as_str)))?;
+        }
         writeln!(text, "{}{MARKER}\n## One run\n", self.below_rows)?;
         writeln!(text, "```sh\n{}\n```\n\n{}", data.command, data.summary())?;
         for figure in &data.figures {

@@ -11,6 +11,7 @@ use crate::{
     process::{blockraft_binary, scratch_dir},
     scenario::{Scenario, ScenarioReport, cgroup::Groups},
     stats::median,
+    table::TableLayout,
 };
 use anyhow::Context;
 use clap::{Args, value_parser};
@@ -184,12 +185,18 @@ impl ScenarioReport for Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "| read | elections | median latency of getBalance, ms | of getLogs, ms |\n|---|---|---|---|"
-        )?;
-        self.rows.iter().try_for_each(|Outcome { read, elections, balance_ms, logs_ms }| {
-            write!(f, "\n| {read} | {elections} | {balance_ms:.1} | {logs_ms:.1} |")
-        })
+        let table = TableLayout::Markdown(&[
+            "read",
+            "elections",
+            "median latency of getBalance, ms",
+            "of getLogs, ms",
+        ]);
+        write!(f, "{}", table.header())?;
+        for Outcome { read, elections, balance_ms, logs_ms } in &self.rows {
+            let balance_ms = format!("{balance_ms:.1}");
+            let logs_ms = format!("{logs_ms:.1}");
+            write!(f, "\n{}", table.row(&[read, &elections.to_string(), &balance_ms, &logs_ms]))?;
+        }
+        Ok(())
     }
 }

@@ -1,6 +1,6 @@
 //! The table of `blockraft-bench reads`.
 
-use crate::scenario::ScenarioReport;
+use crate::{scenario::ScenarioReport, table::TableLayout};
 use serde::Serialize;
 use std::fmt;
 
@@ -56,9 +56,11 @@ impl fmt::Display for Report {
             "Milliseconds of server CPU per request, for blocks of {} transactions.\n",
             named.join("/")
         )?;
-        write!(f, "| read | {} |\n|---{}|", columns.join(" | "), "|---".repeat(columns.len()))?;
+        let headings = [&["read"], &columns[..]].concat();
+        let table = TableLayout::Markdown(&headings);
+        write!(f, "{}", table.header())?;
         for read in self.distinct(|it| it.read.as_str()) {
-            write!(f, "\n| {read} |")?;
+            let mut cells = vec![read.to_owned()];
             for column in &columns {
                 let figure = |size: &usize| {
                     let cell = self.cells.iter().find(|it| {
@@ -71,8 +73,10 @@ impl fmt::Display for Report {
                         Some(ms) => format!("{ms:.0}"),
                     }
                 };
-                write!(f, " {} |", sizes.iter().map(figure).collect::<Vec<_>>().join("/"))?;
+                cells.push(sizes.iter().map(figure).collect::<Vec<_>>().join("/"));
             }
+            let cells: Vec<_> = cells.iter().map(String::as_str).collect();
+            write!(f, "\n{}", table.row(&cells))?;
         }
         Ok(())
     }

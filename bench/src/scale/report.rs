@@ -3,12 +3,29 @@
 use crate::{
     scenario::ScenarioReport,
     stats::{self, median},
+    table::{Column, TableLayout},
 };
 use serde::Serialize;
 use std::{collections::BTreeMap, fmt};
 
 /// Maximum calibration drift in percent. More indicates that another program used the machine.
 const DRIFT_MAX_PERCENT: f64 = 10.0;
+
+/// The columns of the text report.
+const TABLE: TableLayout<'static> = TableLayout::FixedWidth(&[
+    Column::Left("workload", 16),
+    Column::Right("nodes", 6),
+    Column::Right("quota", 8),
+    Column::Right("tx/s (min-max)", 24),
+    Column::Right("ratio", 8),
+    Column::Right("equal CPU", 11),
+    Column::Right("CPU us/tx, all nodes", 22),
+    Column::Right("leader", 9),
+    Column::Right("log/raw", 9),
+    Column::Right("wire B", 9),
+    Column::Right("followers", 11),
+    Column::Trailing("throttled"),
+]);
 
 /// One workload on one cluster.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -251,21 +268,7 @@ impl ScenarioReport for Scale {
 
 impl fmt::Display for Scale {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(
-            f,
-            "{:<16}{:>6}{:>8}{:>24}{:>8}{:>11}{:>22}{:>9}{:>9}{:>9}{:>11}  throttled",
-            "workload",
-            "nodes",
-            "quota",
-            "tx/s (min-max)",
-            "ratio",
-            "equal CPU",
-            "CPU us/tx, all nodes",
-            "leader",
-            "log/raw",
-            "wire B",
-            "followers"
-        )?;
+        writeln!(f, "{}", TABLE.header())?;
         for row in &self.rows {
             let spread = |s: &Spread| format!("{:.0} ({:.0}-{:.0})", s.median, s.min, s.max);
             let nodes = format!("{}{}", row.nodes, if row.is_sharing_off { " off" } else { "" });
@@ -278,22 +281,22 @@ impl fmt::Display for Scale {
             } else {
                 "nodes"
             };
-            writeln!(
-                f,
-                "{:<16}{:>6}{:>7}%{:>24}{:>7.2}x{:>11}{:>22}{:>8.0}%{:>9.2}{:>9.0}{:>10.0}%  {held}",
-                row.workload,
-                nodes,
-                row.quota,
-                spread(&row.rate),
-                row.ratio,
-                row.ratio_at_equal_cpu
+            let line = TABLE.row(&[
+                &row.workload,
+                &nodes,
+                &format!("{}%", row.quota),
+                &spread(&row.rate),
+                &format!("{:.2}x", row.ratio),
+                &row.ratio_at_equal_cpu
                     .map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.2}x")),
-                spread(&row.cpu_us),
-                row.leader_percent.median,
-                row.log_ratio.median,
-                row.wire_bytes_per_tx.median,
-                row.shared_percent.median,
-            )?;
+                &spread(&row.cpu_us),
+                &format!("{:.0}%", row.leader_percent.median),
+                &format!("{:.2}", row.log_ratio.median),
+                &format!("{:.0}", row.wire_bytes_per_tx.median),
+                &format!("{:.0}%", row.shared_percent.median),
+                held,
+            ]);
+            writeln!(f, "{line}")?;
         }
         writeln!(
             f,

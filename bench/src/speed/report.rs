@@ -4,9 +4,19 @@ use super::Row;
 use crate::{
     scenario::ScenarioReport,
     stats::{Spread, median},
+    table::{Column, TableLayout},
 };
 use serde::Serialize;
 use std::{collections::BTreeMap, fmt};
+
+/// The columns of the text report.
+const TABLE: TableLayout<'static> = TableLayout::FixedWidth(&[
+    Column::Left("row", 17),
+    Column::Left("unit", 12),
+    Column::Right("tested (min-max)", 28),
+    Column::Right("reference", 28),
+    Column::Right("tested / reference", 21),
+]);
 
 /// One measurement of one program, in the unit of its row.
 #[derive(Clone, Debug)]
@@ -109,26 +119,33 @@ impl ScenarioReport for Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (tested, reference, ratio) = ("tested (min-max)", "reference", "tested / reference");
-        write!(f, "{:<17}{:<12}{tested:>28}{reference:>28}{ratio:>21}", "row", "unit")?;
+        write!(f, "{}", TABLE.header())?;
         self.rows.iter().try_for_each(|line| write!(f, "\n{line}"))
     }
 }
 
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:<17}", self.row)?;
-        let summary = match &self.outcome {
+        let Self { row, unit, against, outcome } = self;
+        let summary = match outcome {
             Outcome::Measured(summary) => summary,
-            Outcome::Skipped(reason) => return write!(f, "SKIPPED: {reason}"),
-            Outcome::Failed(error) => return write!(f, "FAILED: {error}"),
+            Outcome::Skipped(reason) => {
+                return f.write_str(&TABLE.row(&[row, &format!("SKIPPED: {reason}")]));
+            }
+            Outcome::Failed(error) => {
+                return f.write_str(&TABLE.row(&[row, &format!("FAILED: {error}")]));
+            }
         };
-        write!(f, "{:<12}{:>28}", self.unit, range(&summary.tested))?;
-        if let (Some(reference), Some(ratio), Some(against)) =
-            (&summary.reference, &summary.ratio, &self.against)
+        let tested = range(&summary.tested);
+        if let Some(reference) = &summary.reference
+            && let Some(ratio) = &summary.ratio
+            && let Some(against) = against
         {
             let ratio = format!("{:.2}x ({:.2}-{:.2})", ratio.value, ratio.min, ratio.max);
-            write!(f, "{:>28}{ratio:>21}  against {against}", range(reference))?;
+            let line = TABLE.row(&[row, unit, &tested, &range(reference), &ratio]);
+            write!(f, "{line}  against {against}")?;
+        } else {
+            f.write_str(&TABLE.row(&[row, unit, &tested]))?;
         }
         if let Some(ceiling) = summary.ceiling_per_s {
             write!(f, "  ceiling: {ceiling:.0} transactions/s")?;

@@ -1,0 +1,79 @@
+//! Formats the text tables of all reports.
+
+/// The columns of a table, and how its lines are formatted. Lines have no trailing newline.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum TableLayout<'a> {
+    /// A Markdown table with these headings.
+    Markdown(&'a [&'a str]),
+    /// Columns that are padded with spaces. A cell that is too wide is never truncated.
+    FixedWidth(&'a [Column]),
+}
+
+/// The heading, alignment and width in characters of a column in a fixed-width table.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Column {
+    Left(&'static str, usize),
+    Right(&'static str, usize),
+    /// A last column of any width, two spaces after the previous one.
+    Trailing(&'static str),
+}
+
+impl TableLayout<'_> {
+    /// Formats the headings, followed in Markdown by the delimiter line.
+    pub(crate) fn header(self) -> String {
+        match self {
+            Self::Markdown(headings) => {
+                format!("{}\n{}|", self.row(headings), "|---".repeat(headings.len()))
+            }
+            Self::FixedWidth(columns) => {
+                columns.iter().map(|column| column.pad(column.heading())).collect()
+            }
+        }
+    }
+
+    /// Formats a row, which may have fewer cells than the table has columns.
+    pub(crate) fn row(self, cells: &[&str]) -> String {
+        match self {
+            Self::Markdown(_) => format!("| {} |", cells.join(" | ")),
+            Self::FixedWidth(columns) => {
+                columns.iter().zip(cells).map(|(column, cell)| column.pad(cell)).collect()
+            }
+        }
+    }
+}
+
+impl Column {
+    const fn heading(self) -> &'static str {
+        let (Self::Left(heading, _) | Self::Right(heading, _) | Self::Trailing(heading)) = self;
+        heading
+    }
+
+    fn pad(self, cell: &str) -> String {
+        match self {
+            Self::Left(_, width) => format!("{cell:<width$}"),
+            Self::Right(_, width) => format!("{cell:>width$}"),
+            Self::Trailing(_) => format!("  {cell}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn markdown_table_has_a_delimiter_for_each_column() {
+        let table = TableLayout::Markdown(&["what", "holds"]);
+        assert_eq!(table.header(), "| what | holds |\n|---|---|");
+        assert_eq!(table.row(&["", "yes"]), "|  | yes |");
+    }
+
+    #[test]
+    fn fixed_width_table_pads_cells_and_never_truncates_them() {
+        let columns = [Column::Left("row", 5), Column::Right("µs", 4), Column::Trailing("note")];
+        let table = TableLayout::FixedWidth(&columns);
+        assert_eq!(table.header(), "row    µs  note");
+        assert_eq!(table.row(&["a", "12345", "b"]), "a    12345  b");
+        assert_eq!(table.row(&["a", "1"]), "a       1");
+    }
+}
