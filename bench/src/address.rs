@@ -4,8 +4,9 @@
 use crate::{
     cluster::{Cluster, ClusterPlan},
     http::Endpoint,
+    launcher::NodeLauncher,
     output::Format,
-    process::{Process, blockraft_binary, ensure_free, scratch_dir},
+    process::{blockraft_binary, ensure_free, scratch_dir},
     rpc::Client,
     scenario::{SETTLED_WITHIN, Scenario, ScenarioReport},
     stats::median,
@@ -149,8 +150,8 @@ async fn measure(args: &AddressArgs, dir: &Path, format: Format) -> anyhow::Resu
     let mut command = Command::new(&binary);
     command.args(["forward", "--cluster-port", &args.port.to_string()]);
     command.args((1..=3).map(|id| format!("127.0.0.1:{}", args.port + id)));
-    let mut forwarder = Process::start(&mut command, &dir.join("forwarder.log"))?;
-    forwarder.wait_until_it_answers(&Endpoint::local(args.port), "eth_chainId").await?;
+    let forwarder =
+        NodeLauncher::new(command, args.port).launch(&dir.join("forwarder.log")).await?;
     let mut client = Client::new(Endpoint::local(args.port));
     let mut member = Client::new(Endpoint::local(args.port + serving(&mut client).await? as u16));
 
@@ -177,7 +178,7 @@ async fn measure(args: &AddressArgs, dir: &Path, format: Format) -> anyhow::Resu
             );
         }
     }
-    forwarder.terminate()?;
+    forwarder.stop()?;
     cluster.terminate()?;
     Ok(report)
 }

@@ -302,10 +302,10 @@ impl Bench<'_> {
         node.load(self.transfers_to_new(chain, self.args.count)).await?;
         node.kill()?;
         let node = chain.plan.start().await?;
-        let after_kill = node.start_seconds;
+        let after_kill = node.start_seconds();
         node.stop()?;
         let mut node = chain.plan.start().await?;
-        grown.start_seconds = [after_kill, node.start_seconds];
+        grown.start_seconds = [after_kill, node.start_seconds()];
 
         self.format.note(format_args!("  two backups"));
         let first_backup = chain.plan.back_up()?;

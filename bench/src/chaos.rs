@@ -187,7 +187,8 @@ async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos>
         is_restored,
         "cannot save and restore a backup of the archive replica; see backups.log"
     );
-    let (restored, endpoint) = injector.backups.start_restored().await?;
+    let restored = injector.backups.start_restored().await?;
+    let endpoint = restored.client.endpoint().clone();
     comparison.compare(&[&nodes[..], &[(endpoint, Retention::ARCHIVE)]].concat(), height).await?;
     drop(restored);
 

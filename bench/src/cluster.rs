@@ -2,6 +2,7 @@
 
 use crate::{
     http::Endpoint,
+    launcher::ReadinessProbe,
     process::{Process, ensure_free},
     rpc::Client,
 };
@@ -206,7 +207,7 @@ impl Cluster {
     pub(crate) async fn wait_until_started(&mut self, id: u64) -> anyhow::Result<()> {
         let Member { process, endpoint, .. } = self.member(id);
         let process = process.as_mut().with_context(|| format!("node {id} is not running"))?;
-        process.wait_until_it_answers(endpoint, "blockraft_status").await
+        ReadinessProbe::new("blockraft_status").wait(process, endpoint).await
     }
 
     /// Sets the program that a member runs from its next start on.

@@ -5,10 +5,9 @@ use crate::{
     accounts::{DEV_ACCOUNT_COUNT, DEV_MNEMONIC},
     floors::{self, Floors},
     genesis::CHAIN_ID,
-    http::Endpoint,
+    launcher::NodeLauncher,
     output::Format,
-    process::{Process, blockraft_binary, child_processes, ensure_free, scratch_dir},
-    rpc::Client,
+    process::{blockraft_binary, scratch_dir},
     send::{SendOptions, drive, report::Report},
     stats::{Spread, median},
     table::{Column, TableLayout},
@@ -17,13 +16,12 @@ use crate::{
 use anyhow::{Context, ensure};
 use clap::Args;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::{
     fmt,
     path::{Path, PathBuf},
     process::Command,
     str::FromStr,
-    time::{Duration, Instant},
 };
 
 /// Block gas limit on both sides. anvil's default of 30 million holds only 1,428 transfers and
@@ -35,9 +33,6 @@ const RECEIPT_SAMPLE: usize = 200;
 /// Transactions per block when the floors are measured. It is below one second of load, so that a
 /// block of any workload fits.
 const FLOORS_BLOCK: usize = 10_000;
-
-/// How long a cluster may take to elect its first leader.
-const LEADER_WITHIN: Duration = Duration::from_secs(30);
 
 /// The columns of the text report.
 const TABLE: TableLayout<'static> = TableLayout::FixedWidth(&[
@@ -312,53 +307,24 @@ fn hardhat_command(args: &PeerArgs, dir: &Path) -> anyhow::Result<Option<Command
 }
 
 async fn run_one(
-    mut command: Command,
+    command: Command,
     args: &PeerArgs,
     nodes: u16,
     workload: &Workload,
     log: &Path,
 ) -> anyhow::Result<Report> {
-    let ports = args.port..args.port + nodes;
-    ports.clone().try_for_each(ensure_free)?;
     let name = command.get_program().to_string_lossy().into_owned();
-    let endpoints: Vec<_> = ports.map(Endpoint::local).collect();
-    let mut process = Process::start(&mut command, log)?;
-    for endpoint in &endpoints {
-        process
-            .wait_until_it_answers(endpoint, "eth_chainId")
-            .await
-            .with_context(|| name.clone())?;
-    }
+    let launcher = NodeLauncher::new(command, args.port).with_node_count(nodes);
+    let node = launcher.launch(log).await.with_context(|| name.clone())?;
     if nodes > 1 {
-        wait_for_leader(&endpoints).await?;
+        // The election is not part of the measurement.
+        node.wait_for_leader().await?;
     }
-    let children = child_processes(process.pid())?;
-    let pids = if children.is_empty() { vec![process.pid()] } else { children };
+    let pids = node.server_pids()?;
     let options = SendOptions { sample: Some(RECEIPT_SAMPLE), ..args.options.clone() };
-    let report = drive(workload.clone(), &endpoints, &options, &pids).await.context(name)?;
-    process.terminate()?;
+    let report = drive(workload.clone(), &node.endpoints, &options, &pids).await.context(name)?;
+    node.stop()?;
     Ok(report)
-}
-
-/// Waits until the cluster has elected a leader, so that the election is not part of the
-/// measurement.
-async fn wait_for_leader(endpoints: &[Endpoint]) -> anyhow::Result<()> {
-    let until = Instant::now() + LEADER_WITHIN;
-    for endpoint in endpoints {
-        let mut client = Client::new(endpoint.clone());
-        loop {
-            let status: Value = client.call("blockraft_status", json!([])).await?;
-            if !status["leader"].is_null() {
-                break;
-            }
-            ensure!(
-                Instant::now() < until,
-                "timed out waiting for an election: {endpoint} reports no leader"
-            );
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    }
-    Ok(())
 }
 
 pub(crate) fn rate(report: &Report) -> f64 {

@@ -22,6 +22,7 @@ mod generate;
 mod genesis;
 mod http;
 mod import;
+mod launcher;
 mod load;
 mod output;
 mod paper;

@@ -1,8 +1,6 @@
 //! Programs under test, as child processes.
 
-use crate::{http::Endpoint, rpc::Client};
 use anyhow::{Context, bail, ensure};
-use serde_json::{Value, json};
 use std::{
     fs::File,
     path::{Path, PathBuf},
@@ -10,8 +8,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Maximum time for a started program to respond. A first start builds the trie of the whole state.
-const READY_WITHIN: Duration = Duration::from_secs(300);
 /// Maximum time for a program to exit after it is asked to.
 const END_WITHIN: Duration = Duration::from_secs(10);
 
@@ -37,6 +33,11 @@ impl Process {
     /// Returns the process id.
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()
+    }
+
+    /// Returns the file that the program's output is appended to.
+    pub(crate) fn log_path(&self) -> &Path {
+        &self.log
     }
 
     /// Fails if the program has ended.
@@ -111,34 +112,6 @@ impl Process {
         );
         Ok(())
     }
-
-    /// Waits until the process responds to a call. Fails if it exits first or times out.
-    pub(crate) async fn wait_until_it_answers(
-        &mut self,
-        endpoint: &Endpoint,
-        method: &str,
-    ) -> anyhow::Result<()> {
-        let mut client = Client::new(endpoint.clone());
-        let until = Instant::now() + READY_WITHIN;
-        loop {
-            if let Some(status) = self.child.try_wait()? {
-                bail!(
-                    "the process exited during startup ({status}); its log is {}",
-                    self.log.display()
-                );
-            }
-            match client.call::<Value>(method, json!([])).await {
-                Ok(_) => return Ok(()),
-                Err(error) if Instant::now() >= until => {
-                    return Err(error.context(format!(
-                        "the process did not become ready in time; its log is {}",
-                        self.log.display()
-                    )));
-                }
-                Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
-            }
-        }
-    }
 }
 
 impl Drop for Process {
@@ -147,16 +120,6 @@ impl Drop for Process {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
-}
-
-/// Processes that a process has started: the nodes of a devnet.
-pub(crate) fn child_processes(pid: u32) -> anyhow::Result<Vec<u32>> {
-    let mut children = Vec::new();
-    for task in std::fs::read_dir(format!("/proc/{pid}/task"))? {
-        let text = std::fs::read_to_string(task?.path().join("children"))?;
-        children.extend(text.split_ascii_whitespace().filter_map(|id| id.parse::<u32>().ok()));
-    }
-    Ok(children)
 }
 
 /// Returns the path of the `blockraft` program: `told` if given, otherwise the one next to this

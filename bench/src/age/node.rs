@@ -2,15 +2,13 @@
 
 use crate::{
     cluster::RAFT_PORT_OFFSET,
-    http::Endpoint,
-    process::Process,
-    rpc::Client,
+    launcher::{NodeLauncher, ReadinessProbe, RunningNode},
     send::{self, SendOptions},
     stats::median,
     workload::{SignedTx, Workload},
 };
 use anyhow::{Context, ensure};
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::{
     collections::BTreeSet,
     fs,
@@ -19,9 +17,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A first start builds the trie of the whole state.
-const START_WITHIN: Duration = Duration::from_secs(1800);
-const POLL: Duration = Duration::from_millis(2);
+/// Polls often, because the startup time is measured, and for long, because a first start builds
+/// the trie of a large state.
+const STARTUP_PROBE: ReadinessProbe = ReadinessProbe {
+    method: "eth_blockNumber",
+    interval: Duration::from_millis(2),
+    timeout: Duration::from_secs(1800),
+};
 /// Time after a load in which the node writes its last blocks.
 const SETTLE: Duration = Duration::from_millis(1500);
 
@@ -37,10 +39,7 @@ pub(super) struct NodePlan {
 
 /// A running node.
 pub(super) struct Node {
-    process: Process,
-    client: Client,
-    /// Time from the start of the process to its first response.
-    pub(super) start_seconds: f64,
+    running: RunningNode,
 }
 
 /// The cost of a load.
@@ -61,18 +60,8 @@ impl NodePlan {
         if let Some(mib) = self.trie_memory {
             command.args(["--trie-memory", &mib.to_string()]);
         }
-        let started = Instant::now();
-        let mut process = Process::start(&mut command, &self.datadir.with_extension("log"))?;
-        let mut client = Client::new(Endpoint::local(self.port));
-        while client.call::<Value>("eth_blockNumber", json!([])).await.is_err() {
-            process.ensure_running()?;
-            ensure!(
-                started.elapsed() < START_WITHIN,
-                "the node failed to start: it did not respond to eth_blockNumber within {START_WITHIN:?}"
-            );
-            tokio::time::sleep(POLL).await;
-        }
-        Ok(Node { process, client, start_seconds: started.elapsed().as_secs_f64() })
+        let launcher = NodeLauncher::new(command, self.port).with_probe(STARTUP_PROBE);
+        Ok(Node { running: launcher.launch(&self.datadir.with_extension("log")).await? })
     }
 
     /// Adds to the running node's incremental backup, and returns the bytes of the new files.
@@ -88,21 +77,26 @@ impl NodePlan {
 }
 
 impl Node {
+    /// Returns the time from the start of the process to its first response.
+    pub(super) fn start_seconds(&self) -> f64 {
+        self.running.startup_time.as_secs_f64()
+    }
+
     pub(super) fn stop(self) -> anyhow::Result<()> {
-        self.process.terminate()
+        self.running.stop()
     }
 
     pub(super) fn kill(mut self) -> anyhow::Result<()> {
-        self.process.kill()
+        self.running.process.kill()
     }
 
     pub(super) async fn call(&mut self, method: &str, params: Value) -> anyhow::Result<Value> {
-        self.client.call(method, params).await
+        self.running.client.call(method, params).await
     }
 
     /// Sends transactions in batches and waits until they are on the node's disk.
     pub(super) async fn load(&mut self, transactions: Vec<SignedTx>) -> anyhow::Result<Cost> {
-        let pid = self.process.pid();
+        let pid = self.running.process.pid();
         let count = transactions.len() as f64;
         let used =
             || anyhow::Ok((crate::cpu::process_cpu_ms(pid)?, proc_field(pid, "io", "wchar:")?));
@@ -114,7 +108,7 @@ impl Node {
             sample: Some(10),
             poll_ms: 20,
         };
-        let endpoints = [self.client.endpoint().clone()];
+        let endpoints = [self.running.client.endpoint().clone()];
         let before = used()?;
         let report = send::drive(Workload::new(transactions)?, &endpoints, &options, &[]).await?;
         ensure!(report.is_clean(), "the load test did not succeed:\n{report}");
@@ -146,7 +140,7 @@ impl Node {
 
     /// The node's memory without the files that it maps, MiB.
     pub(super) fn memory_mib(&self) -> anyhow::Result<f64> {
-        Ok(proc_field(self.process.pid(), "status", "RssAnon:")? as f64 / 1024.0)
+        Ok(proc_field(self.running.process.pid(), "status", "RssAnon:")? as f64 / 1024.0)
     }
 }
 

@@ -1,6 +1,10 @@
 //! Incremental backups of running members. Every save that reports success is restored.
 
-use crate::{cluster::RAFT_PORT_OFFSET, http::Endpoint, process::Process};
+use crate::{
+    cluster::RAFT_PORT_OFFSET,
+    launcher::{NodeLauncher, ReadinessProbe, RunningNode},
+    process::Process,
+};
 use serde::Serialize;
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
@@ -56,15 +60,15 @@ impl Backups {
     }
 
     /// Starts a node that keeps everything on the last restored directory.
-    pub(crate) async fn start_restored(&self) -> anyhow::Result<(Process, Endpoint)> {
+    pub(crate) async fn start_restored(&self) -> anyhow::Result<RunningNode> {
         let [rpc, raft] = self.addresses();
         let mut node = Command::new(&self.binary);
         node.args(["node", "--exit-with-parent", "--history", "full", "--members", &self.member()]);
         node.args(["--rpc-addr", &rpc, "--raft-addr", &raft, "--datadir"]).arg(self.restored());
-        let mut process = Process::start(&mut node, &self.dir.join("restored.log"))?;
-        let endpoint = Endpoint::local(self.port);
-        process.wait_until_it_answers(&endpoint, "eth_blockNumber").await?;
-        Ok((process, endpoint))
+        NodeLauncher::new(node, self.port)
+            .with_probe(ReadinessProbe::new("eth_blockNumber"))
+            .launch(&self.dir.join("restored.log"))
+            .await
     }
 
     fn restored(&self) -> PathBuf {

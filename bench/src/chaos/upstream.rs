@@ -1,7 +1,12 @@
 //! The chain that a following cluster takes its blocks from, and the take-over that ends it.
 
 use super::injector::Injector;
-use crate::{http::Endpoint, process::Process, rpc::Client, scenario::SETTLED_WITHIN};
+use crate::{
+    launcher::{NodeLauncher, ReadinessProbe, RunningNode},
+    process::Process,
+    rpc::Client,
+    scenario::SETTLED_WITHIN,
+};
 use anyhow::ensure;
 use blockraft_primitives::{BlockSource, SettingsRecord};
 use serde_json::{Value, json};
@@ -18,8 +23,7 @@ const KILL_DELAY_MS_MAX: u64 = 3500;
 /// A development node that makes a block every 100 ms.
 #[derive(Debug)]
 pub(crate) struct Upstream {
-    _process: Process,
-    endpoint: Endpoint,
+    node: RunningNode,
 }
 
 impl Upstream {
@@ -29,16 +33,15 @@ impl Upstream {
         dev.args(["dev", "--silent", "--block-time", "0.1", "--port", &port.to_string()]);
         dev.arg("--genesis").arg(dir.join("genesis.json"));
         dev.arg("--datadir").arg(dir.join("upstream"));
-        let mut process = Process::start(&mut dev, &dir.join("upstream.log"))?;
-        let endpoint = Endpoint::local(port);
-        process.wait_until_it_answers(&endpoint, "eth_blockNumber").await?;
-        Ok(Self { _process: process, endpoint })
+        let launcher =
+            NodeLauncher::new(dev, port).with_probe(ReadinessProbe::new("eth_blockNumber"));
+        Ok(Self { node: launcher.launch(&dir.join("upstream.log")).await? })
     }
 
     /// Stops the blocks, kills the leader during a take-over, and repeats the command until the
     /// cluster makes blocks.
     pub(crate) async fn hand_over(self, injector: &mut Injector, seed: u64) -> anyhow::Result<()> {
-        let mut client = Client::new(self.endpoint.clone());
+        let mut client = Client::new(self.node.client.endpoint().clone());
         let _: Value = client.call("evm_setAutomine", json!([false])).await?;
         let _: Value = client.call("evm_setIntervalMining", json!([0])).await?;
         let log = injector.dir.join("take-over.log");

@@ -5,12 +5,11 @@ use super::{
     rows::{MULTICALL, RARE, Row},
 };
 use crate::{
-    cluster::Status,
     cpu::precise_cpu_ms,
     genesis::CHAIN_ID,
     http::Endpoint,
+    launcher::{NodeLauncher, RunningNode},
     predeploys::predeploys,
-    process::{Process, child_processes, ensure_free},
     rpc::{Client, REQUEST_TIMEOUT},
     stats::median,
     workload::SignedTx,
@@ -60,8 +59,8 @@ pub(super) struct Node {
     pub(super) client: Client,
     /// The account that calls [`RARE`], and sends no transfers.
     pub(super) user: Address,
-    process: Process,
-    /// The process that serves requests. It is a child if the program is a launcher, as npm's
+    running: RunningNode,
+    /// The process that serves requests. It is a child if the program is a wrapper, as npm's
     /// `anvil` is.
     pub(super) pid: u32,
     port: u16,
@@ -81,7 +80,7 @@ impl Node {
             _ => command.args(["dev", "--datadir"]).arg(datadir),
         };
         command.arg("--silent");
-        Self::launch(name, command, datadir, port).await
+        Self::launch(name, command, datadir, port, 1).await
     }
 
     /// Starts a devnet of three members, and connects to its leader.
@@ -92,19 +91,8 @@ impl Node {
     ) -> anyhow::Result<Self> {
         let mut command = Command::new(program);
         command.args(["devnet", "--block-time", "0", "--datadir"]).arg(datadir);
-        let mut node = Self::launch("devnet", command, datadir, port).await?;
-        let election = async {
-            loop {
-                if let Ok(Status { leader: Some(leader), .. }) =
-                    node.client.call("blockraft_status", json!([])).await
-                {
-                    return leader;
-                }
-                sleep(IDLE_TIME).await;
-            }
-        };
-        let leader =
-            timeout(REQUEST_TIMEOUT, election).await.context("the devnet elected no leader")?;
+        let mut node = Self::launch("devnet", command, datadir, port, 3).await?;
+        let leader = node.running.wait_for_leader().await?;
         node.port += u16::try_from(leader)? - 1;
         node.client = Client::new(Endpoint::local(node.port));
         node.datadir.push(format!("node-{leader}"));
@@ -112,7 +100,9 @@ impl Node {
             std::fs::read_to_string(format!("/proc/{pid}/cmdline"))
                 .is_ok_and(|line| line.contains(&*node.datadir.to_string_lossy()))
         };
-        node.pid = child_processes(node.process.pid())?
+        node.pid = node
+            .running
+            .server_pids()?
             .into_iter()
             .find(is_leader)
             .context("cannot find the leader among the devnet's child processes")?;
@@ -124,25 +114,25 @@ impl Node {
         mut command: Command,
         datadir: &Path,
         port: u16,
+        node_count: u16,
     ) -> anyhow::Result<Self> {
-        ensure_free(port)?;
         // From Cancun on, loading the KZG setup would count towards the first reads.
         command.args(["--hardfork", "shanghai", "--accounts", "20", "--gas-limit", "1000000000"]);
         command.args(["--chain-id", &CHAIN_ID.to_string(), "--port", &port.to_string()]);
         command.env_remove("RUST_LOG");
-        let mut process = Process::start(&mut command, &datadir.with_extension("log"))?;
+        let launcher = NodeLauncher::new(command, port).with_node_count(node_count);
+        let running = launcher.launch(&datadir.with_extension("log")).await?;
+        let pid = running.server_pids()?.pop().expect("at least one process serves requests");
         let mut client = Client::new(Endpoint::local(port));
-        process.wait_until_it_answers(client.endpoint(), "eth_chainId").await?;
-        let pid = child_processes(process.pid())?.pop().unwrap_or_else(|| process.pid());
         let user =
             client.call::<Vec<Address>>("eth_accounts", json!([])).await?.pop().context(
                 "the benchmark needs a development account, but eth_accounts returned none",
             )?;
-        Ok(Self { name, client, user, process, pid, port, datadir: datadir.to_owned() })
+        Ok(Self { name, client, user, running, pid, port, datadir: datadir.to_owned() })
     }
 
     pub(super) fn stop(self) -> anyhow::Result<()> {
-        self.process.terminate()
+        self.running.stop()
     }
 
     /// Installs the contracts, and mines the workload's setup.

@@ -3,13 +3,14 @@
 
 use super::{
     Bench,
-    nodes::{BLOCK_TIME, Node, Program, Role},
+    nodes::{BLOCK_TIME, Program, Role},
     report::Sample,
 };
 use crate::{
     accounts::DEV_ACCOUNT_COUNT,
     compare::{self, Sending},
     generate::{GenArgs, Kind, generate},
+    launcher::RunningNode,
     scenario::metrics,
     send::{SendOptions, drive, report::Report},
     workload::{SignedTx, Workload},
@@ -97,7 +98,7 @@ impl Bench<'_> {
 
 /// Sends transactions, and fails unless each is included once.
 pub(super) async fn send(
-    node: &Node,
+    node: &RunningNode,
     transactions: Vec<SignedTx>,
     sending: Sending,
 ) -> anyhow::Result<Report> {
@@ -105,13 +106,12 @@ pub(super) async fn send(
     let sample = Some(RECEIPT_SAMPLE);
     let options = SendOptions { connections, batch, tps: None, timeout: 120, sample, poll_ms: 20 };
     let workload = Workload { setup: Vec::new(), measured: transactions };
-    let endpoints = [node.client.endpoint().clone()];
-    let report = drive(workload, &endpoints, &options, &node.pids).await?;
+    let report = drive(workload, &node.endpoints, &options, &node.server_pids()?).await?;
     ensure!(report.is_clean(), "the load test did not succeed:\n{report}");
     Ok(report)
 }
 
-async fn serial_us(node: &Node) -> anyhow::Result<BTreeMap<String, f64>> {
+async fn serial_us(node: &RunningNode) -> anyhow::Result<BTreeMap<String, f64>> {
     let seconds = metrics::read(node.client.endpoint()).await?.by_label(SERIAL_SECONDS, "stage");
     Ok(seconds.into_iter().map(|(stage, seconds)| (stage, seconds * 1e6)).collect())
 }

@@ -6,8 +6,7 @@ use crate::{
     cluster::{Cluster, ClusterPlan},
     cpu::precise_cpu_ms,
     genesis::{CHAIN_ID, without_blobs},
-    http::Endpoint,
-    process::{Process, child_processes, ensure_free},
+    launcher::{NodeLauncher, RunningNode},
     rpc::Client,
     scenario::SETTLED_WITHIN,
 };
@@ -54,21 +53,6 @@ impl fmt::Display for Program {
     }
 }
 
-/// A running single node.
-pub(super) struct Node {
-    process: Process,
-    /// The processes that serve requests. They are the children if the program is a launcher, as
-    /// npm's `anvil` is.
-    pub(super) pids: Vec<u32>,
-    pub(super) client: Client,
-}
-
-impl Node {
-    pub(super) fn stop(self) -> anyhow::Result<()> {
-        self.process.terminate()
-    }
-}
-
 /// Returns the stress chain with the contracts of the cold rows. It follows Shanghai, so that no
 /// node loads the KZG setup.
 pub(super) fn genesis() -> Value {
@@ -95,7 +79,7 @@ impl Bench<'_> {
         program: &Program,
         datadir: &Path,
         block_time: f64,
-    ) -> anyhow::Result<Node> {
+    ) -> anyhow::Result<RunningNode> {
         let mut command = Command::new(&program.path);
         command.args(["dev", "--block-time", &block_time.to_string()]);
         command.arg("--genesis").arg(self.genesis_path()).arg("--datadir").arg(datadir);
@@ -108,7 +92,7 @@ impl Bench<'_> {
         program: &Program,
         dir: &Path,
         arguments: &[&str],
-    ) -> anyhow::Result<Node> {
+    ) -> anyhow::Result<RunningNode> {
         let mut command = Command::new(&program.path);
         if program.role != Role::Anvil {
             command.arg("anvil");
@@ -119,17 +103,11 @@ impl Bench<'_> {
         self.start(command, &dir.join("anvil.log")).await
     }
 
-    async fn start(&self, mut command: Command, log: &Path) -> anyhow::Result<Node> {
+    async fn start(&self, mut command: Command, log: &Path) -> anyhow::Result<RunningNode> {
         let port = self.args.port;
-        ensure_free(port)?;
         // With any `RUST_LOG`, anvil logs every call.
         command.env_remove("RUST_LOG").args(["--silent", "--port", &port.to_string()]);
-        let mut process = Process::start(&mut command, log)?;
-        let endpoint = Endpoint::local(port);
-        process.wait_until_it_answers(&endpoint, "eth_chainId").await?;
-        let children = child_processes(process.pid())?;
-        let pids = if children.is_empty() { vec![process.pid()] } else { children };
-        Ok(Node { process, pids, client: Client::new(endpoint) })
+        NodeLauncher::new(command, port).launch(log).await
     }
 
     /// Starts three members, and returns them with a client of their leader.

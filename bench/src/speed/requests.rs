@@ -38,7 +38,8 @@ impl Bench<'_> {
     ) -> anyhow::Result<f64> {
         let transfers = self.lone_transfers()?;
         let mut node = self.start_dev(program, &dir.join("data"), NO_BLOCKS).await?;
-        admission_cpu(&mut node.client, &node.pids, &transfers).await
+        let pids = node.server_pids()?;
+        admission_cpu(&mut node.client, &pids, &transfers).await
     }
 
     /// Returns the median time from sending a transfer to the leader of three members until its
@@ -71,14 +72,15 @@ impl Bench<'_> {
         dir: &Path,
     ) -> anyhow::Result<f64> {
         let mut node = self.start_anvil(program, dir, &[]).await?;
+        let pids = node.server_pids()?;
         // The first write waits for the end of the start, which is not measured.
         set_balance(&mut node.client, 0).await?;
         let count = self.anvil_requests();
-        let before = cpu_us(&node.pids)?;
+        let before = cpu_us(&pids)?;
         for wei in 1..=count {
             set_balance(&mut node.client, wei).await?;
         }
-        let used = cpu_us(&node.pids)? - before;
+        let used = cpu_us(&pids)? - before;
         check_balance(&mut node.client, count).await?;
         node.stop()?;
         Ok(used / count as f64)
@@ -91,17 +93,18 @@ impl Bench<'_> {
         dir: &Path,
     ) -> anyhow::Result<f64> {
         let mut node = self.start_anvil(program, dir, &[]).await?;
+        let pids = node.server_pids()?;
         let client = &mut node.client;
         // An outer snapshot around a change proves afterwards that reverts restore the state.
         let outer = client.call("evm_snapshot", json!([])).await?;
         set_balance(client, 1).await?;
         let count = self.anvil_requests();
-        let before = cpu_us(&node.pids)?;
+        let before = cpu_us(&pids)?;
         for _ in 0..count {
             let snapshot = client.call("evm_snapshot", json!([])).await?;
             revert(client, snapshot).await?;
         }
-        let used = cpu_us(&node.pids)? - before;
+        let used = cpu_us(&pids)? - before;
         check_balance(client, 1).await?;
         revert(client, outer).await?;
         check_balance(client, 0).await?;
