@@ -7,6 +7,7 @@
 mod backups;
 mod clocks;
 mod comparison;
+mod directories;
 mod disks;
 mod features;
 mod flushes;

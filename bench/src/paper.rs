@@ -13,6 +13,7 @@ mod merkle;
 mod nodes;
 mod page;
 mod plot;
+mod point_costs;
 mod progress;
 mod reference;
 mod session;
@@ -36,6 +37,7 @@ use clap::{Args, ValueEnum, value_parser};
 use figure::{Figure, Name};
 use hosts::Hosts;
 use page::{Data, Docs};
+use point_costs::point_costs;
 use progress::Progress;
 use serde::Serialize;
 use session::{Lab, Shape};
@@ -220,7 +222,7 @@ async fn measure_until_signal(
     };
     plan.quota = groups.as_ref().map(|_| args.quota.unwrap_or_else(|| plan.equal_share()));
     let logs = args.out.join("logs");
-    let progress = &Progress::start(plan);
+    let progress = &Progress::start(point_costs(plan));
     let mut lab =
         Lab { plan, progress, format, groups, hosts, dir: dir.path(), logs: &logs, started: 0 };
     // Dropping the measurement kills its processes.

@@ -123,7 +123,7 @@ async fn measure(
     let blocks = node.mine_all(batches.by_ref().take(block_count(size))).await?;
     let name = node.name;
     let is_slow = node.name == ANVIL && size > ANVIL_SIZE_MAX;
-    let of_state = rows::of_state(node, &blocks).await?;
+    let of_state = rows::of_state(&mut node.client, node.user, &blocks).await?;
     let of_blocks = rows::of_blocks(node.user, &blocks);
     node.wait_for_disk().await?;
     for row in of_state.iter().chain(&of_blocks) {

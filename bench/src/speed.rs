@@ -9,6 +9,7 @@ mod requests;
 
 use crate::{
     generate::Kind,
+    genesis::without_blobs,
     output::Format,
     process::{blockraft_binary, scratch_dir},
     scenario::Scenario,
@@ -18,6 +19,7 @@ use anyhow::Context;
 use clap::{Args, ValueEnum, value_parser};
 use nodes::{Program, Role};
 use report::{Outcome, Report, Sample, Summary};
+use serde_json::{Value, json};
 use std::{fs, path::PathBuf};
 
 /// `blockraft-bench speed`
@@ -153,10 +155,20 @@ pub(crate) async fn run(args: &SpeedArgs, format: Format) -> anyhow::Result<bool
     scenario.run(bench.measure_all()).await
 }
 
+/// Returns the stress chain with the contracts of the cold rows. It follows Shanghai, so that no
+/// node loads the KZG setup.
+fn genesis() -> Value {
+    let mut genesis = without_blobs(include_str!("../../genesis/stress-10k.json"));
+    for address in (0..cold::COUNTER_COUNT).map(cold::counter_address) {
+        genesis["alloc"][address.to_string()] = json!({"balance": "0x0", "code": cold::COUNTER});
+    }
+    genesis
+}
+
 impl Bench<'_> {
     /// Measures the selected rows. A row that fails is reported, and the others still run.
     async fn measure_all(mut self) -> anyhow::Result<Report> {
-        fs::write(self.genesis_path(), nodes::genesis().to_string())?;
+        fs::write(self.genesis_path(), genesis().to_string())?;
         let only = &self.args.only;
         let mut report = Report::default();
         for &row in Row::value_variants().iter().filter(|r| only.is_empty() || only.contains(r)) {

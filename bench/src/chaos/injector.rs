@@ -3,10 +3,10 @@
 use super::{
     backups::Backups,
     clocks::{Clocks, remove_shared_memory},
+    directories::copy,
     disks::Disks,
     features::Features,
     flushes::Flushes,
-    mistakes::copy,
     plan::{Fault, Step},
     proxies::{Conditions, Proxies},
 };

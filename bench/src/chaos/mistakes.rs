@@ -6,8 +6,9 @@
 //! hashes at one height.
 
 use super::{
+    directories::{copy, empty},
     injector::Injector,
-    report::{ABANDONED, PANIC},
+    report::{ABANDONED, MistakeReport, PANIC},
 };
 use crate::{
     accounts::dev_accounts,
@@ -24,7 +25,7 @@ use rand::{
     rngs::SmallRng,
     seq::{IndexedRandom, SliceRandom},
 };
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use std::{
     collections::BTreeSet,
@@ -32,7 +33,6 @@ use std::{
     io::Read,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
-    process::Command,
     time::{Duration, Instant},
 };
 
@@ -47,36 +47,6 @@ const POLL: Duration = Duration::from_millis(50);
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Bytes at the beginning of a file in which a bit may be flipped.
 const FLIPPED_BYTES_MAX: u64 = 4 << 20;
-
-/// The figures of these faults.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct MistakeReport {
-    pub(crate) reverts: u64,
-    /// Reverts that the leader refused, because its history was too short.
-    pub(crate) refused_reverts: u64,
-    pub(crate) older_directories: u64,
-    pub(crate) earlier_releases: u64,
-    pub(crate) flipped_bits: u64,
-    /// Members that ended after a flipped bit.
-    pub(crate) ended_by_flip: u64,
-    /// Transactions that were acknowledged before a directory came back older.
-    pub(crate) acked_before_older: u64,
-    /// Transactions that were acknowledged before such a rollback, and that the cluster no longer
-    /// has.
-    pub(crate) lost_to_older: u64,
-    /// Lost transactions that are in no member's evidence folder.
-    pub(crate) lost_without_evidence: u64,
-    /// Panics of members with a flipped bit or an earlier release, which may end that way.
-    pub(crate) excused_panics: usize,
-    /// Chains that were abandoned by members with a flipped bit, an earlier release, or blocks that
-    /// the majority had lost.
-    pub(crate) rightly_abandoned: usize,
-    /// Comparisons of two or more ready members.
-    pub(crate) ready_comparisons: u64,
-    /// Comparisons in which ready members had two hashes at one height.
-    pub(crate) ready_with_two_hashes: u64,
-}
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -412,23 +382,6 @@ impl<'a> Mistakes<'a> {
     fn image(&self, id: u64) -> PathBuf {
         self.injector.dir.join(format!("node{id}.image"))
     }
-}
-
-/// Replaces the content of `to`, which may be a mount point, by that of `from`.
-pub(crate) fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
-    empty(to)?;
-    let copied = Command::new("cp").arg("-a").arg(from.join(".")).arg(to).status()?;
-    ensure!(copied.success(), "cannot copy {} to {}", from.display(), to.display());
-    Ok(())
-}
-
-fn empty(dir: &Path) -> anyhow::Result<()> {
-    fs::create_dir_all(dir)?;
-    for entry in fs::read_dir(dir)? {
-        let path = entry?.path();
-        if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) }?;
-    }
-    Ok(())
 }
 
 /// Flips a bit of a byte that is not zero, in one of the files of log, chain and state.

@@ -2,7 +2,7 @@
 
 use super::{
     backups::BackupReport, comparison::ComparisonReport, features::Features, history::ReadReport,
-    mistakes::MistakeReport, nonces::NonceReport, plan::Step,
+    nonces::NonceReport, plan::Step,
 };
 use crate::{
     scenario::{SETTLED_WITHIN, ScenarioReport, load::LoadReport},
@@ -61,6 +61,36 @@ pub(crate) struct EndReport {
     pub(crate) healthy_abandoned: usize,
     /// State transfers that members completed.
     pub(crate) transfers: usize,
+}
+
+/// The results of the faults that Raft's guarantees do not cover.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct MistakeReport {
+    pub(crate) reverts: u64,
+    /// Reverts that the leader refused, because its history was too short.
+    pub(crate) refused_reverts: u64,
+    pub(crate) older_directories: u64,
+    pub(crate) earlier_releases: u64,
+    pub(crate) flipped_bits: u64,
+    /// Members that ended after a flipped bit.
+    pub(crate) ended_by_flip: u64,
+    /// Transactions that were acknowledged before a directory came back older.
+    pub(crate) acked_before_older: u64,
+    /// Transactions that were acknowledged before such a rollback, and that the cluster no longer
+    /// has.
+    pub(crate) lost_to_older: u64,
+    /// Lost transactions that are in no member's evidence folder.
+    pub(crate) lost_without_evidence: u64,
+    /// Panics of members with a flipped bit or an earlier release, which may end that way.
+    pub(crate) excused_panics: usize,
+    /// Chains that were abandoned by members with a flipped bit, an earlier release, or blocks that
+    /// the majority had lost.
+    pub(crate) rightly_abandoned: usize,
+    /// Comparisons of two or more ready members.
+    pub(crate) ready_comparisons: u64,
+    /// Comparisons in which ready members had two hashes at one height.
+    pub(crate) ready_with_two_hashes: u64,
 }
 
 /// The faults of a run, and how fast the cluster recovered.

@@ -102,7 +102,7 @@ async fn measure(
     leader.seal().await?;
     let recent = leader.mine_all(batches).await?;
     let mut reads = rows::of_blocks(leader.user, &sealed);
-    reads.extend(rows::of_state(leader, &recent).await?);
+    reads.extend(rows::of_state(&mut leader.client, leader.user, &recent).await?);
 
     if let Some(groups) = groups {
         let group = groups.make("leader")?;

@@ -2,7 +2,7 @@
 
 use super::{
     ANVIL,
-    rows::{MULTICALL, RARE, Row},
+    rows::{Block, MULTICALL, RARE, Row},
 };
 use crate::{
     cpu::precise_cpu_ms,
@@ -14,11 +14,10 @@ use crate::{
     stats::median,
     workload::SignedTx,
 };
-use alloy_primitives::{Address, B256, Bytes, U64};
+use alloy_primitives::{Address, B256, Bytes};
 use anyhow::{Context, bail, ensure};
 use blockraft_primitives::limits::SEGMENT_BYTES;
 use jsonrpsee::{core::client::SubscriptionClientT, ws_client::WsClientBuilder};
-use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{
     path::{Path, PathBuf},
@@ -37,21 +36,6 @@ const IDLE_CORE_SHARE: f64 = 0.04;
 const WRITE_DELAY: Duration = Duration::from_secs(5);
 /// The input of a transaction that fills a segment, in bytes.
 const FILLER_BYTES: usize = 120_000;
-
-/// A mined block.
-#[derive(Deserialize)]
-pub(super) struct Block {
-    pub(super) number: U64,
-    pub(super) transactions: Vec<B256>,
-}
-
-impl Block {
-    /// Returns a transfer at the end of the block. The very last transaction may be the call of
-    /// [`RARE`].
-    pub(super) fn late_transfer(&self) -> B256 {
-        self.transactions[self.transactions.len() - 2]
-    }
-}
 
 /// `blockraft dev`, anvil, or the leader of a devnet.
 pub(super) struct Node {

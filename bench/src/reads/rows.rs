@@ -1,6 +1,6 @@
 //! The requests of each row.
 
-use super::node::{Block, Node};
+use crate::rpc::Client;
 use alloy_primitives::{Address, B256, Bytes, U64, U256, address};
 use alloy_sol_types::{SolCall, SolEvent, sol};
 use anyhow::ensure;
@@ -21,6 +21,21 @@ sol! {
     function aggregate(Call[] calls);
     function balanceOf(address holder);
     function transfer(address to, uint256 value);
+}
+
+/// A mined block.
+#[derive(Deserialize)]
+pub(super) struct Block {
+    pub(super) number: U64,
+    pub(super) transactions: Vec<B256>,
+}
+
+impl Block {
+    /// Returns a transfer at the end of the block. The very last transaction may be the call of
+    /// [`RARE`].
+    pub(super) fn late_transfer(&self) -> B256 {
+        self.transactions[self.transactions.len() - 2]
+    }
 }
 
 /// One method, and the parameters that its requests rotate through.
@@ -53,8 +68,12 @@ struct TransferLog {
 }
 
 /// Returns the rows that read a recent state.
-pub(super) async fn of_state(node: &mut Node, blocks: &[Block]) -> anyhow::Result<Vec<Row>> {
-    let logs: Vec<TransferLog> = node.client.call("eth_getLogs", all_transfers(&blocks[0])).await?;
+pub(super) async fn of_state(
+    client: &mut Client,
+    user: Address,
+    blocks: &[Block],
+) -> anyhow::Result<Vec<Row>> {
+    let logs: Vec<TransferLog> = client.call("eth_getLogs", all_transfers(&blocks[0])).await?;
     ensure!(
         !logs.is_empty(),
         "cannot prepare the state read benchmarks: eth_getLogs returned no ERC-20 Transfer event for the first block \
@@ -93,12 +112,8 @@ pub(super) async fn of_state(node: &mut Node, blocks: &[Block]) -> anyhow::Resul
             last[..3].iter().map(|it| json!([token, [B256::ZERO], it.number])),
         ),
         row("traceTransaction, last", "debug_traceTransaction", last[2..].iter().map(trace)),
-        row(
-            "trace_filter by sender, 5 hits",
-            "trace_filter",
-            [filter(last, "fromAddress", node.user)],
-        )
-        .returning(SPAN),
+        row("trace_filter by sender, 5 hits", "trace_filter", [filter(last, "fromAddress", user)])
+            .returning(SPAN),
         row("trace_filter by recipient, 5 hits", "trace_filter", [filter(last, "toAddress", RARE)])
             .returning(SPAN),
     ])

@@ -1,17 +1,16 @@
 //! Starts the programs that are compared, and reads their CPU time.
 
-use super::{Bench, cold};
+use super::Bench;
 use crate::{
     accounts::{DEV_ACCOUNT_COUNT, DEV_MNEMONIC},
     cluster::{Cluster, ClusterPlan},
     cpu::precise_cpu_ms,
-    genesis::{CHAIN_ID, without_blobs},
+    genesis::CHAIN_ID,
     launcher::{NodeLauncher, RunningNode},
     rpc::Client,
     scenario::SETTLED_WITHIN,
 };
 use anyhow::Context;
-use serde_json::{Value, json};
 use std::{
     fmt,
     path::{Path, PathBuf},
@@ -51,16 +50,6 @@ impl fmt::Display for Program {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.role.fmt(f)
     }
-}
-
-/// Returns the stress chain with the contracts of the cold rows. It follows Shanghai, so that no
-/// node loads the KZG setup.
-pub(super) fn genesis() -> Value {
-    let mut genesis = without_blobs(include_str!("../../../genesis/stress-10k.json"));
-    for address in (0..cold::COUNTER_COUNT).map(cold::counter_address) {
-        genesis["alloc"][address.to_string()] = json!({"balance": "0x0", "code": cold::COUNTER});
-    }
-    genesis
 }
 
 /// Returns the CPU time that the processes have used so far, in microseconds.
